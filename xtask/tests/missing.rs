@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use mainstay_testing::{SkippedTest, skipped_tests};
+use mainstay_testing::{SkippedTest, take_skipped_tests};
 
 /// Column at which the list of test names wraps.
 const LINE_WIDTH: usize = 100;
 
 fn main() {
-    let report = format_report(&skipped_tests());
+    let report = format_report(&take_skipped_tests());
     // The workspace lints forbid `print!`. A closed stdout is ignored.
     let _ = std::io::Write::write_all(&mut std::io::stdout(), report.as_bytes());
 }
@@ -23,9 +23,10 @@ fn format_report(skipped_tests: &[SkippedTest]) -> String {
 
     let mut tests_by_requirement: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
     for skipped_test in skipped_tests {
-        let tests =
-            tests_by_requirement.entry((&skipped_test.what, &skipped_test.remedy)).or_default();
-        tests.push(format!("{}::{}", skipped_test.program, skipped_test.test));
+        let tests = tests_by_requirement
+            .entry((&skipped_test.prerequisite, &skipped_test.remedy))
+            .or_default();
+        tests.push(format!("{}::{}", skipped_test.binary, skipped_test.test));
     }
 
     let test_count = count_distinct_tests(skipped_tests);
@@ -48,7 +49,7 @@ fn format_report(skipped_tests: &[SkippedTest]) -> String {
 fn count_distinct_tests(skipped_tests: &[SkippedTest]) -> usize {
     let mut names: Vec<_> = skipped_tests
         .iter()
-        .map(|skipped_test| (&skipped_test.program, &skipped_test.test))
+        .map(|skipped_test| (&skipped_test.binary, &skipped_test.test))
         .collect();
     names.sort();
     names.dedup();

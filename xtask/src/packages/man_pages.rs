@@ -1,11 +1,11 @@
 //! Generates man pages and shell completions from the binaries' command-line definitions.
 
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
-use mainstay_cli::args::{Shell, for_readers};
-use mainstay_cli::etcd::Etcd;
-use mainstay_cli::etcdctl::Etcdctl;
-use mainstay_cli::etcdutl::Etcdutl;
-use mainstay_config::table::{Flag, Kind, SECTIONS, Status};
+use mainstay_cli::args::{CompletionCommand, prepare_for_help};
+use mainstay_cli::etcd::EtcdCommand;
+use mainstay_cli::etcdctl::EtcdctlArgs;
+use mainstay_cli::etcdutl::EtcdutlArgs;
+use mainstay_config::table::{FlagSpec, FlagSupport, FlagType, SECTIONS};
 
 use super::staging::{StagingDir, gzip};
 
@@ -21,16 +21,17 @@ pub(super) fn cli_definitions() -> [Command; 3] {
     let flags = SECTIONS
         .iter()
         .flat_map(|section| section.flags)
-        .filter(|flag| flag.status != Status::Ignored)
+        .filter(|flag| flag.status != FlagSupport::Ignored)
         .map(server_flag_to_arg);
-    let etcd = Etcd::command().subcommand_required(false).args(flags).after_help(SERVER_NOTES);
-    [etcd, Etcdctl::command(), Etcdutl::command()]
+    let etcd =
+        EtcdCommand::command().subcommand_required(false).args(flags).after_help(SERVER_NOTES);
+    [etcd, EtcdctlArgs::command(), EtcdutlArgs::command()]
 }
 
-fn server_flag_to_arg(flag: &Flag) -> Arg {
+fn server_flag_to_arg(flag: &FlagSpec) -> Arg {
     let arg = Arg::new(flag.name).long(flag.name).help(flag.help);
     match flag.kind {
-        Kind::Bool if flag.default != "true" => arg.action(ArgAction::SetTrue),
+        FlagType::Bool if flag.default != "true" => arg.action(ArgAction::SetTrue),
         _ => arg.value_name("VALUE").default_value(flag.default),
     }
 }
@@ -43,18 +44,18 @@ pub(super) fn write_pages_and_completions(
 ) -> anyhow::Result<()> {
     let name = command.get_name().to_owned();
     for (shell, path) in [
-        (Shell::Bash, format!("bash-completion/completions/{name}")),
-        (Shell::Zsh, format!("zsh/vendor-completions/_{name}")),
-        (Shell::Fish, format!("fish/vendor_completions.d/{name}.fish")),
+        (CompletionCommand::Bash, format!("bash-completion/completions/{name}")),
+        (CompletionCommand::Zsh, format!("zsh/vendor-completions/_{name}")),
+        (CompletionCommand::Fish, format!("fish/vendor_completions.d/{name}.fish")),
     ] {
         staging.write(
             &format!("usr/share/{path}"),
-            shell.script(command.clone()).as_bytes(),
+            shell.completion_script(command.clone()).as_bytes(),
             0o644,
         )?;
     }
 
-    let mut command = for_readers(command);
+    let mut command = prepare_for_help(command);
     command.build();
     write_man_pages(&command, date, staging)
 }

@@ -23,8 +23,7 @@ pub enum OpenMode {
 
 /// The length, type and permissions of a file or directory, from [`Disk::metadata`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Metadata=FileMetadata
-pub struct Metadata {
+pub struct FileMetadata {
     /// Length in bytes; 0 for a directory.
     pub len: u64,
     /// Whether the path refers to a directory.
@@ -98,7 +97,7 @@ pub trait Disk: Send + Sync {
     ///
     /// # Errors
     /// Returns any I/O error other than `NotFound`.
-    fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>>;
+    fn metadata(&self, path: &Path) -> io::Result<Option<FileMetadata>>;
 
     /// Makes all changes to the entries of a directory durable.
     ///

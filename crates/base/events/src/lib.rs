@@ -1,7 +1,7 @@
 //! Typed cluster events, which `etcdctl events` lists.
 //!
 //! Code that notices an event calls [`emit!`], which logs a line and records the event in the
-//! member's [`Events`]. Code that consumes events must rely on their kind and subject, because the
+//! member's [`EventSink`]. Code that consumes events must rely on their kind and subject, because the
 //! text is meant for humans. This crate does not know how events are stored or served.
 
 use std::fmt;
@@ -98,13 +98,12 @@ pub struct ClusterEvent {
 
 /// The destination of one member's events. The default discards them.
 #[derive(Clone, Default)]
-// RENAME Events=EventSink
-pub struct Events(Option<Arc<dyn Fn(ClusterEvent) + Send + Sync>>);
+pub struct EventSink(Option<Arc<dyn Fn(ClusterEvent) + Send + Sync>>);
 
-impl Events {
+impl EventSink {
     /// Sends events to `sink`, which must not block: callers may hold the Raft lock.
-    pub fn new(sink: impl Fn(ClusterEvent) + Send + Sync + 'static) -> Events {
-        Events(Some(Arc::new(sink)))
+    pub fn new(sink: impl Fn(ClusterEvent) + Send + Sync + 'static) -> EventSink {
+        EventSink(Some(Arc::new(sink)))
     }
 
     /// Records an event without logging it.
@@ -115,7 +114,7 @@ impl Events {
     }
 }
 
-impl fmt::Debug for Events {
+impl fmt::Debug for EventSink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Events").finish_non_exhaustive()
     }
@@ -130,7 +129,7 @@ pub fn format_fields(fields: &[(&str, &dyn fmt::Display)]) -> String {
 
 /// Records an event, regardless of the log level, and logs it.
 ///
-/// The arguments are the member's [`Events`], an [`EventKind`] with an optional subject, the name
+/// The arguments are the member's [`EventSink`], an [`EventKind`] with an optional subject, the name
 /// of a `tracing` macro, and that macro's named fields and message:
 ///
 /// ```text
@@ -177,7 +176,7 @@ mod tests {
     #[test]
     fn emit_records_kind_subject_and_fields_without_logger() {
         let (sender, receiver) = std::sync::mpsc::channel();
-        let events = Events::new(move |event| sender.send(event).unwrap());
+        let events = EventSink::new(move |event| sender.send(event).unwrap());
         let id = MemberId(0xab);
 
         emit!(events, Peer(id), warn, "peer-id" = %id, last = ?Some(1), tries = 3, "lost {id}");

@@ -14,14 +14,12 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 ///
 /// # Panics
 /// Panics if `M` is not defined in this crate's `.proto` files.
-// RENAME of=message_descriptor
-pub fn of<M: prost::Name>() -> MessageDescriptor {
+pub fn message_descriptor<M: prost::Name>() -> MessageDescriptor {
     POOL.get_message_by_name(&M::full_name()).expect("types and descriptors have the same source")
 }
 
 /// Returns the descriptor of the RPC with the path `/<package>.<Service>/<Method>`.
-// RENAME call=method_descriptor
-pub fn call(path: &str) -> Option<MethodDescriptor> {
+pub fn method_descriptor(path: &str) -> Option<MethodDescriptor> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     POOL.get_service_by_name(service)?.methods().find(|candidate| candidate.name() == method)
 }

@@ -28,7 +28,8 @@ pub fn decode<M: Name + Default>(bytes: Bytes) -> Result<M, DecodeError> {
 /// Re-encodes a message with only its known fields and with [escaped](crate::name) strings.
 /// Returns `None` if the message is malformed.
 pub fn rewrite<M: Name>(bytes: &[u8]) -> Option<Bytes> {
-    copy_known_fields(bytes, &crate::descriptors::of::<M>(), NESTING_DEPTH_MAX).map(Bytes::from)
+    copy_known_fields(bytes, &crate::descriptors::message_descriptor::<M>(), NESTING_DEPTH_MAX)
+        .map(Bytes::from)
 }
 
 /// Re-encodes the fields that match `descriptor`, or returns `None` if the message is malformed.
@@ -59,7 +60,7 @@ fn copy_known_fields(
             Kind::Message(nested_descriptor) => {
                 copy_known_fields(value, &nested_descriptor, remaining_depth)?
             }
-            Kind::String => crate::name::text(value).into_bytes(),
+            Kind::String => crate::name::escape_name(value).into_bytes(),
             _ => value.to_vec(),
         };
 

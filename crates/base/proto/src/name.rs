@@ -23,8 +23,7 @@ pub fn may_need_escapes(bytes: &[u8]) -> bool {
 }
 
 /// Converts a stored name to a string, escaping any invalid UTF-8.
-// RENAME text=escape_name
-pub fn text(name: &[u8]) -> String {
+pub fn escape_name(name: &[u8]) -> String {
     let mut escaped_name = String::with_capacity(name.len());
     let escape = |byte: &u8| char::from_u32(ESCAPE_BASE + u32::from(*byte));
 
@@ -43,8 +42,7 @@ pub fn text(name: &[u8]) -> String {
 }
 
 /// Reverses [`text`]. A string that it could not have produced is returned unchanged.
-// RENAME stored=unescape_name
-pub fn stored(escaped_name: &str) -> Cow<'_, [u8]> {
+pub fn unescape_name(escaped_name: &str) -> Cow<'_, [u8]> {
     if !may_need_escapes(escaped_name.as_bytes()) {
         return escaped_name.as_bytes().into();
     }
@@ -54,7 +52,7 @@ pub fn stored(escaped_name: &str) -> Cow<'_, [u8]> {
             .map_or_else(|| character.to_string().into_bytes(), |byte| vec![byte])
     };
     let name: Vec<u8> = escaped_name.chars().flat_map(unescape_char).collect();
-    if text(&name) == escaped_name { name.into() } else { escaped_name.as_bytes().into() }
+    if escape_name(&name) == escaped_name { name.into() } else { escaped_name.as_bytes().into() }
 }
 
 #[cfg(test)]
@@ -71,10 +69,10 @@ mod tests {
             b"\xe2\x82r",
             "\u{10ffe9}".as_bytes(),
         ] {
-            assert_eq!(stored(&text(name)), name);
+            assert_eq!(unescape_name(&escape_name(name)), name);
         }
 
-        assert_ne!(*stored("\u{10ff72}oot"), *b"root");
-        assert_ne!(*stored("jos\u{10ffc3}\u{10ffa9}"), *"josé".as_bytes());
+        assert_ne!(*unescape_name("\u{10ff72}oot"), *b"root");
+        assert_ne!(*unescape_name("jos\u{10ffc3}\u{10ffa9}"), *"josé".as_bytes());
     }
 }

@@ -34,8 +34,7 @@ impl DataDir {
     }
 
     /// Returns the layout for `--data-dir` and `--wal-dir`. An empty `wal` selects the default.
-    // RENAME at=with_wal_dir
-    pub fn at(root: &Path, wal: impl AsRef<Path>) -> DataDir {
+    pub fn with_wal_dir(root: &Path, wal: impl AsRef<Path>) -> DataDir {
         let mut layout = DataDir::new(root);
         if !wal.as_ref().as_os_str().is_empty() {
             layout.wal = wal.as_ref().to_owned();

@@ -203,16 +203,14 @@ pub const ACCEPT_THREADS_MAX: usize = 8;
 pub const EVENT_LOOP_FDS: usize = 4;
 
 /// Returns the limit on incoming peer connections for the given file descriptor limit.
-// RENAME peer_connections=max_peer_connections
-pub fn peer_connections(fd_limit: u64) -> u64 {
+pub fn max_peer_connections(fd_limit: u64) -> u64 {
     (fd_limit / 16).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX)
 }
 
 /// Returns the limit on outgoing query connections per peer for the given file descriptor limit. It
 /// is low enough that six followers leave their leader spare connections for Raft streams.
-// RENAME query_connections=max_query_connections
-pub fn query_connections(fd_limit: u64) -> u64 {
-    peer_connections(fd_limit) / 8
+pub fn max_query_connections(fd_limit: u64) -> u64 {
+    max_peer_connections(fd_limit) / 8
 }
 
 /// Estimated memory per byte of compressed headers (Mainstay). One byte can refer to an HPACK table
@@ -226,13 +224,10 @@ pub const SHARD_RANGE_BYTES_MAX: usize = 1 << 20;
 pub const LARGE_RESPONSE_BYTES: usize = 1 << 20;
 /// Range responses of at least this size are read and sent in chunks of
 /// [`LARGE_RESPONSE_BYTES`] (Mainstay).
-// RENAME RANGE_IN_PIECES_BYTES_MIN=CHUNKED_RANGE_BYTES_MIN
-pub const RANGE_IN_PIECES_BYTES_MIN: usize = 4 << 20;
+pub const CHUNKED_RANGE_BYTES_MIN: usize = 4 << 20;
 /// Maximum number of keys read at a time for a chunked range response (Mainstay). Each key may
 /// keep a page in memory.
-// RENAME RANGE_PIECE_KEYS_MAX=RANGE_CHUNK_KEYS_MAX
-// RENAME RANGE_PIECE_KEYS_MAX=RANGE_CHUNK_KEYS_MAX
-pub const RANGE_PIECE_KEYS_MAX: usize = 2_048;
+pub const RANGE_CHUNK_KEYS_MAX: usize = 2_048;
 /// Maximum number of keys in a range that a shard reads on its own thread (Mainstay).
 pub const SHARD_RANGE_KEYS_MAX: i64 = 1_000;
 
@@ -324,8 +319,7 @@ pub const BOOTSTRAP_RESPONSE_BYTES_MAX: usize = 4 << 20;
 pub const DISCOVERY_MEMBERS_MAX: usize = 1_024;
 /// Maximum size of a DNS response over UDP (Mainstay). If a response is truncated, the
 /// query is retried over TCP.
-// RENAME DNS_UDP_ANSWER_BYTES_MAX=DNS_UDP_RESPONSE_BYTES_MAX
-pub const DNS_UDP_ANSWER_BYTES_MAX: usize = 4_096;
+pub const DNS_UDP_RESPONSE_BYTES_MAX: usize = 4_096;
 /// Maximum number of name servers to use (as in resolv.conf).
 pub const DNS_SERVERS_MAX: usize = 3;
 /// Maximum number of search domains to try (as in resolv.conf).
@@ -376,8 +370,7 @@ pub const BCRYPT_PADDED_COST_MAX: u32 = 14;
 /// used entries are evicted.
 pub const LOGINS_CACHED_MAX: usize = 10_000;
 /// How long a successful login is cached (Mainstay).
-// RENAME LOGIN_CACHED_FOR=LOGIN_CACHE_TTL
-pub const LOGIN_CACHED_FOR: Duration = Duration::from_secs(3_600);
+pub const LOGIN_CACHE_TTL: Duration = Duration::from_secs(3_600);
 /// How long an unused entry stays in the login cache (Mainstay).
 pub const LOGIN_IDLE_MAX: Duration = Duration::from_secs(600);
 

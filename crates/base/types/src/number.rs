@@ -7,8 +7,7 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// An error from parsing a number. The messages match Go's `flag` package.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-// RENAME NumberError=ParseNumberError
-pub enum NumberError {
+pub enum ParseNumberError {
     /// The text is not a number.
     #[error("parse error")]
     Syntax,
@@ -21,11 +20,11 @@ pub enum NumberError {
 ///
 /// # Errors
 /// Returns `Syntax` if Go does not accept the spelling.
-pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
+pub fn parse_bool(text: &str) -> Result<bool, ParseNumberError> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-        _ => Err(NumberError::Syntax),
+        _ => Err(ParseNumberError::Syntax),
     }
 }
 
@@ -34,7 +33,7 @@ pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
 ///
 /// # Errors
 /// Returns `Syntax` for malformed input, and `Range` if the value overflows a `u64`.
-pub fn parse_uint(text: &str) -> Result<u64, NumberError> {
+pub fn parse_uint(text: &str) -> Result<u64, ParseNumberError> {
     let lowercase_text = text.to_ascii_lowercase();
     let (radix, digits, has_prefix) = match lowercase_text.as_bytes() {
         [b'0', b'x', ..] => (16, &lowercase_text[2..], true),
@@ -52,13 +51,13 @@ pub fn parse_uint(text: &str) -> Result<u64, NumberError> {
     for c in digits.chars() {
         if c == '_' {
             if !is_after_digit {
-                return Err(NumberError::Syntax);
+                return Err(ParseNumberError::Syntax);
             }
             is_after_digit = false;
             continue;
         }
 
-        let digit = c.to_digit(radix).ok_or(NumberError::Syntax)?;
+        let digit = c.to_digit(radix).ok_or(ParseNumberError::Syntax)?;
         is_after_digit = true;
         has_digits = true;
         match value.checked_mul(u64::from(radix)).and_then(|v| v.checked_add(u64::from(digit))) {
@@ -67,10 +66,10 @@ pub fn parse_uint(text: &str) -> Result<u64, NumberError> {
         }
     }
     if !has_digits || !is_after_digit {
-        return Err(NumberError::Syntax);
+        return Err(ParseNumberError::Syntax);
     }
     if has_overflowed {
-        return Err(NumberError::Range);
+        return Err(ParseNumberError::Range);
     }
     Ok(value)
 }
@@ -79,21 +78,22 @@ pub fn parse_uint(text: &str) -> Result<u64, NumberError> {
 ///
 /// # Errors
 /// Returns `Syntax` for malformed input, and `Range` if the value overflows an `i64`.
-pub fn parse_int(text: &str) -> Result<i64, NumberError> {
+pub fn parse_int(text: &str) -> Result<i64, ParseNumberError> {
     let (is_negative, rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
     let magnitude = i128::from(parse_uint(rest)?);
-    i64::try_from(if is_negative { -magnitude } else { magnitude }).map_err(|_| NumberError::Range)
+    i64::try_from(if is_negative { -magnitude } else { magnitude })
+        .map_err(|_| ParseNumberError::Range)
 }
 
 /// Parses a duration like Go's `time.ParseDuration`, in nanoseconds: `1h2m3.5s`, `-1ms`, `0`.
 ///
 /// # Errors
 /// Returns `Syntax` for malformed input, and `Range` if the nanoseconds overflow an `i64`.
-pub fn parse_duration(text: &str) -> Result<i64, NumberError> {
+pub fn parse_duration(text: &str) -> Result<i64, ParseNumberError> {
     let (is_negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -103,7 +103,7 @@ pub fn parse_duration(text: &str) -> Result<i64, NumberError> {
         return Ok(0);
     }
     if rest.is_empty() {
-        return Err(NumberError::Syntax);
+        return Err(ParseNumberError::Syntax);
     }
 
     let mut total_nanos: i128 = 0;
@@ -114,22 +114,22 @@ pub fn parse_duration(text: &str) -> Result<i64, NumberError> {
             None => ("", suffix),
         };
         if integer.is_empty() && fraction.is_empty() {
-            return Err(NumberError::Syntax);
+            return Err(ParseNumberError::Syntax);
         }
 
         let unit_len =
             suffix.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(suffix.len());
-        let unit = unit_nanos(&suffix[..unit_len]).ok_or(NumberError::Syntax)?;
+        let unit = unit_nanos(&suffix[..unit_len]).ok_or(ParseNumberError::Syntax)?;
         rest = &suffix[unit_len..];
 
         total_nanos += decimal_to_nanos(integer, fraction, unit)?;
         if total_nanos > i128::from(i64::MAX) + i128::from(is_negative) {
-            return Err(NumberError::Range);
+            return Err(ParseNumberError::Range);
         }
     }
 
     i64::try_from(if is_negative { -total_nanos } else { total_nanos })
-        .map_err(|_| NumberError::Range)
+        .map_err(|_| ParseNumberError::Range)
 }
 
 /// Formats a duration like Go's `Duration.String`: `1m30s`, `100ms`, `0s`.
@@ -150,13 +150,13 @@ fn split_leading_digits(text: &str) -> (&str, &str) {
 
 /// Multiplies `integer.fraction` by `unit`, which is in nanoseconds. Ignores fractional digits
 /// after the 18th, which amount to less than a nanosecond.
-fn decimal_to_nanos(integer: &str, fraction: &str, unit: i128) -> Result<i128, NumberError> {
+fn decimal_to_nanos(integer: &str, fraction: &str, unit: i128) -> Result<i128, ParseNumberError> {
     let mut value: i128 = 0;
     for digit in integer.bytes() {
         value = value * 10 + i128::from(digit - b'0');
         // `i64::MAX + 1` is allowed because its negation is `i64::MIN`.
         if value > i128::from(i64::MAX) + 1 {
-            return Err(NumberError::Range);
+            return Err(ParseNumberError::Range);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Parses listener and member URLs according to etcd's rules.
 //!
-//! [`Url`] is a validated URL from the configuration. [`Origin`] is the part of a URL that a socket
+//! [`Url`] is a validated URL from the configuration. [`UrlOrigin`] is the part of a URL that a socket
 //! needs. Where etcd accepts a different syntax, callers build their own parser from
 //! [`Scheme::split`], [`split_authority`] and [`split_host_port`].
 
@@ -36,8 +36,7 @@ pub struct Url {
 
 /// An error from [`Url::parse`]. Each variant contains the rejected URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-// RENAME UrlError=ParseUrlError
-pub enum UrlError {
+pub enum ParseUrlError {
     /// The port is missing or not a number.
     #[error("URL address does not have the form \"host:port\": {0}")]
     HostPort(String),
@@ -59,16 +58,18 @@ impl Url {
     ///
     /// # Errors
     /// Fails if `text` does not have one of the forms listed for [`Url`].
-    pub fn parse(text: &str) -> Result<Url, UrlError> {
+    pub fn parse(text: &str) -> Result<Url, ParseUrlError> {
         let text = text.trim();
-        let reject = |make_error: fn(String) -> UrlError| Err(make_error(text.to_owned()));
+        let reject = |make_error: fn(String) -> ParseUrlError| Err(make_error(text.to_owned()));
         if text.chars().any(|c| c.is_control() || c == ' ') || text.contains(['?', '#', '@']) {
-            return reject(UrlError::Text);
+            return reject(ParseUrlError::Text);
         }
 
-        let Some((scheme, rest)) = text.split_once(':') else { return reject(UrlError::Scheme) };
+        let Some((scheme, rest)) = text.split_once(':') else {
+            return reject(ParseUrlError::Scheme);
+        };
         let Some(scheme) = Scheme::from_name(&scheme.to_ascii_lowercase()) else {
-            return reject(UrlError::Scheme);
+            return reject(ParseUrlError::Scheme);
         };
         if scheme.is_socket() {
             return Ok(Url {
@@ -79,13 +80,13 @@ impl Url {
             });
         }
 
-        let Some(address) = rest.strip_prefix("//") else { return reject(UrlError::HostPort) };
+        let Some(address) = rest.strip_prefix("//") else { return reject(ParseUrlError::HostPort) };
         if let Some((authority, _)) = address.split_once('/') {
             let has_port = parse_host_port(authority).is_some();
-            return reject(if has_port { UrlError::Path } else { UrlError::HostPort });
+            return reject(if has_port { ParseUrlError::Path } else { ParseUrlError::HostPort });
         }
         let Some((host, port)) = parse_host_port(address) else {
-            return reject(UrlError::HostPort);
+            return reject(ParseUrlError::HostPort);
         };
 
         Ok(Url {
@@ -101,12 +102,13 @@ impl Url {
     ///
     /// # Errors
     /// Fails if [`Url::parse`] rejects any of the URLs.
-    pub fn parse_list(text: &str) -> Result<Vec<Url>, UrlError> {
+    pub fn parse_list(text: &str) -> Result<Vec<Url>, ParseUrlError> {
         if text.is_empty() {
             return Ok(Vec::new());
         }
 
-        let mut urls = text.split(',').map(Url::parse).collect::<Result<Vec<Url>, UrlError>>()?;
+        let mut urls =
+            text.split(',').map(Url::parse).collect::<Result<Vec<Url>, ParseUrlError>>()?;
         urls.sort();
         urls.dedup();
         Ok(urls)
@@ -204,8 +206,7 @@ impl Scheme {
 
 /// The address of a TCP or unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Address=SocketAddress
-pub enum Address {
+pub enum SocketAddress {
     /// A TCP address of the form `host:port`.
     Tcp(String),
     /// Path of a unix socket. etcd writes `unix://localhost:m1` for the file `localhost:m1`.
@@ -214,49 +215,48 @@ pub enum Address {
 
 /// Scheme and address of a URL (RFC 6454), to listen on or to dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Origin=UrlOrigin
-pub struct Origin {
+pub struct UrlOrigin {
     /// Whether connections are encrypted.
     pub tls: bool,
     /// Address of the socket.
-    pub addr: Address,
+    pub addr: SocketAddress,
 }
 
-impl Origin {
+impl UrlOrigin {
     /// Creates an origin. Depending on the scheme, `address` is `host:port` or a socket path.
-    pub fn new(scheme: Scheme, address: &str) -> Origin {
-        let make_address = if scheme.is_socket() { Address::Unix } else { Address::Tcp };
-        Origin { tls: scheme.is_tls(), addr: make_address(address.to_owned()) }
+    pub fn new(scheme: Scheme, address: &str) -> UrlOrigin {
+        let make_address =
+            if scheme.is_socket() { SocketAddress::Unix } else { SocketAddress::Tcp };
+        UrlOrigin { tls: scheme.is_tls(), addr: make_address(address.to_owned()) }
     }
 
     /// Parses a URL, ignoring any path after the port. Returns `None` if the scheme is unknown.
-    pub fn parse(url: &str) -> Option<Origin> {
+    pub fn parse(url: &str) -> Option<UrlOrigin> {
         let (scheme, rest) = Scheme::split(url)?;
         let address = if scheme.is_socket() { rest } else { rest.split('/').next()? };
-        Some(Origin::new(scheme, address))
+        Some(UrlOrigin::new(scheme, address))
     }
 
     /// Returns the value for the `Host` header of a request.
     pub fn host(&self) -> &str {
         match &self.addr {
-            Address::Tcp(address) | Address::Unix(address) => address,
+            SocketAddress::Tcp(address) | SocketAddress::Unix(address) => address,
         }
     }
 
     /// Returns the name that the server's certificate must match: the host, without brackets.
-    // RENAME name=server_name
-    pub fn name(&self) -> &str {
-        let Address::Tcp(address) = &self.addr else { return "localhost" };
+    pub fn server_name(&self) -> &str {
+        let SocketAddress::Tcp(address) = &self.addr else { return "localhost" };
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
         host.trim_start_matches('[').trim_end_matches(']')
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for UrlOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = match &self.addr {
-            Address::Tcp(_) => "http",
-            Address::Unix(_) => "unix",
+            SocketAddress::Tcp(_) => "http",
+            SocketAddress::Unix(_) => "unix",
         };
         write!(f, "{scheme}{}://{}", if self.tls { "s" } else { "" }, self.host())
     }
@@ -301,14 +301,14 @@ mod tests {
         for url in
             ["http://127.0.0.1:0", "https://[::1]:2379", "unix://localhost:m1", "unixs:///run/e"]
         {
-            assert_eq!(Origin::parse(url).expect("the scheme is supported").to_string(), url);
+            assert_eq!(UrlOrigin::parse(url).expect("the scheme is supported").to_string(), url);
         }
         assert_eq!(
-            Origin::parse("http://h:1/").expect("the scheme is supported").to_string(),
+            UrlOrigin::parse("http://h:1/").expect("the scheme is supported").to_string(),
             "http://h:1"
         );
-        assert_eq!(Origin::parse("ftp://h:1"), None);
-        assert_eq!(Origin::parse("h:1"), None);
+        assert_eq!(UrlOrigin::parse("ftp://h:1"), None);
+        assert_eq!(UrlOrigin::parse("h:1"), None);
     }
 
     #[test]

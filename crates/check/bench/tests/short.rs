@@ -5,8 +5,8 @@ mod servers;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use mainstay_testing::{RealProgram, real_program};
-use servers::{Directory, mainstay_binary};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
+use servers::{TestDirectory, mainstay_binary};
 
 /// Rows that cover every kind of workload, in both open and closed loops.
 const ROWS: &str = "put@1,put@200/s,range@8,range-serializable@2,txn@4,page500@2,page500-pinned@2,\
@@ -54,7 +54,7 @@ fn run_compare(
     rows: &str,
     seconds: f64,
 ) -> Vec<Vec<String>> {
-    let directory = Directory::new("bench");
+    let directory = TestDirectory::new("bench");
     let mainstay_path = mainstay_binary();
 
     let output = run_bench(&[
@@ -130,7 +130,7 @@ fn compare_succeeds_over_mutual_tls() {
 
 #[test]
 fn compare_succeeds_against_upstream_etcd() {
-    let Some(upstream_path) = real_program(RealProgram::Etcd) else { return };
+    let Some(upstream_path) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let rows = run_compare(
         &upstream_path,
         "--tls",
@@ -143,7 +143,7 @@ fn compare_succeeds_against_upstream_etcd() {
 
 /// Runs one short turn of `command` with `--alone`.
 fn run_mainstay_only(command: &str, extra_args: &[&str]) -> Output {
-    let directory = Directory::new("bench-alone");
+    let directory = TestDirectory::new("bench-alone");
     let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
     let base_args = [command, "--ours", &mainstay_path, "--dir", &dir, "--alone", "--plain"];
@@ -179,7 +179,7 @@ fn compare_passes_flags_to_server_and_fails_on_rejected_requests() {
 #[test]
 #[ignore = "soak: measures in windows of 0.2 s, and waits for an idle machine"]
 fn big_benchmark_reports_loading_restart_hash_kv_and_read_metrics() {
-    let directory = Directory::new("bench-big");
+    let directory = TestDirectory::new("bench-big");
     let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
 
@@ -219,7 +219,7 @@ fn big_benchmark_reports_loading_restart_hash_kv_and_read_metrics() {
 
 #[test]
 fn scale_benchmark_reports_list_restart_and_disk_write_metrics() {
-    let directory = Directory::new("bench-scale");
+    let directory = TestDirectory::new("bench-scale");
     let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
     let server_args =

@@ -7,15 +7,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_backend::bolt::ChecksumState;
 use mainstay_env::{Disk, Rng as _};
 use mainstay_env_sim::{SimDisk, SimRng};
-use mainstay_member_runtime::{BootHooks, Options, boot};
+use mainstay_member_runtime::{BootHooks, RuntimeOptions, boot};
 use mainstay_raft::Entry;
-use mainstay_snapshot_file::{InitialMembers, Restore, restore};
+use mainstay_snapshot_file::{InitialMembers, RestoreOptions, restore};
 use mainstay_types::Index;
-use mainstay_wal::{Replay, WalOptions};
+use mainstay_wal::{WalOptions, WalReplay};
 
 use crate::fixture::{DATA_DIR, DataDirFixture, SEGMENT_BYTES, apply_entry, bootstrap_config};
 use crate::responses::{ResponseDigests, read_responses};
@@ -215,11 +215,11 @@ struct BootObserver {
 }
 
 impl BootHooks for BootObserver {
-    fn wal_options(&mut self, options: &mut WalOptions) {
+    fn adjust_wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = SEGMENT_BYTES;
     }
 
-    fn log_read(&mut self, start_index: Index, damaged_count: usize, replay: &mut Replay) {
+    fn on_log_read(&mut self, start_index: Index, damaged_count: usize, replay: &mut WalReplay) {
         self.damage_detected = damaged_count > 0 || replay.torn_tail.is_some();
         self.last_index = replay.entries.last().map_or(start_index, |entry| entry.index);
         self.entries.clone_from(&replay.entries);
@@ -228,22 +228,25 @@ impl BootHooks for BootObserver {
 
 /// A member that has applied its entire log, as the only voter of a cluster would.
 struct BootedMember {
-    machine: Machine,
+    machine: StateMachine,
     damage_detected: bool,
     last_index: Index,
 }
 
 fn boot_member(disk: &SimDisk, data_dir: &str) -> anyhow::Result<BootedMember> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let options =
-        Options { data_dir: data_dir.into(), bootstrap: bootstrap_config(), ..Options::default() };
+    let options = RuntimeOptions {
+        data_dir: data_dir.into(),
+        bootstrap: bootstrap_config(),
+        ..RuntimeOptions::default()
+    };
     let mut observer = BootObserver::default();
     let boot_state = boot(&disk, &options, 1, &mut observer)?;
 
     let mut machine = boot_state.machine;
     let has_discarded_checksums =
         matches!(machine.backend().checksum_state(), ChecksumState::Discarded { .. });
-    for entry in observer.entries.iter().filter(|entry| entry.index > boot_state.applied) {
+    for entry in observer.entries.iter().filter(|entry| entry.index > boot_state.applied_index) {
         apply_entry(&mut machine, entry)?;
     }
 
@@ -279,7 +282,7 @@ fn classify_at_startup(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome 
     if matches!(flip.kind, FlipKind::Index | FlipKind::DbWithIndex) {
         disk.install(INDEX_CHECKPOINT_PATH, &fixture.index_checkpoint);
     }
-    disk.flip(&flip.path, flip.offset, flip.bit);
+    disk.flip_bit(&flip.path, flip.offset, flip.bit);
 
     let member = match boot_member(&disk, DATA_DIR) {
         Ok(member) => member,
@@ -311,7 +314,7 @@ fn classify_in_use(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
     let disk = fixture.disk.copy();
     let member =
         boot_member(&disk, DATA_DIR).expect("the member boots from an undamaged directory");
-    disk.flip(&flip.path, flip.offset, flip.bit);
+    disk.flip_bit(&flip.path, flip.offset, flip.bit);
 
     let expected = &fixture.expected_responses[&member.last_index];
     match read_responses(&member.machine) {
@@ -348,7 +351,7 @@ fn restore_and_read_responses(
     let peer_urls_by_name =
         BTreeMap::from([("default".to_owned(), vec!["http://127.0.0.1:2380".to_owned()])]);
     let initial_members = InitialMembers::new(&peer_urls_by_name, "token", "default")?;
-    let restore_options = Restore {
+    let restore_options = RestoreOptions {
         snapshot: Path::new(SNAPSHOT_PATH),
         data_dir: Path::new(RESTORED_DIR),
         wal_dir: None,

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_apply::{Machine, Options, quota::Quota};
-use mainstay_backend::{ChecksumConfig, OpenOptions};
+use mainstay_apply::{StateMachine, StateMachineOptions, quota::Quota};
+use mainstay_backend::{BackendOptions, ChecksumConfig};
 use mainstay_env::{Disk, Rng as _};
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_member_runtime::Bootstrap;
@@ -15,7 +15,7 @@ use mainstay_membership::Member;
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
+use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
 use sha2::{Digest as _, Sha256};
 
 use crate::responses::{ResponseDigests, read_responses};
@@ -62,8 +62,8 @@ pub(crate) fn member_dir() -> PathBuf {
 }
 
 /// Returns state machine options that match what a member uses at startup.
-pub(crate) fn machine_options() -> Options {
-    Options {
+pub(crate) fn machine_options() -> StateMachineOptions {
+    StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
@@ -212,7 +212,7 @@ impl EntryGenerator {
 }
 
 /// Applies an entry. If it starts a compaction, runs the compaction to completion.
-pub(crate) fn apply_entry(machine: &mut Machine, entry: &Entry) -> anyhow::Result<()> {
+pub(crate) fn apply_entry(machine: &mut StateMachine, entry: &Entry) -> anyhow::Result<()> {
     let outcome = machine.apply(entry, |_| false)?;
     if let Some(batch) = outcome.batch {
         machine.backend().append(batch);
@@ -277,14 +277,15 @@ impl DataDirFixture {
     }
 }
 
-fn expected_responses(machine: &Machine) -> ResponseDigests {
+fn expected_responses(machine: &StateMachine) -> ResponseDigests {
     read_responses(machine)
         .unwrap_or_else(|error| panic!("cannot read the undamaged state: {error:?}"))
 }
 
 fn build_snapshot_file(disk: &SimDisk) -> Vec<u8> {
     let path = member_dir().join("snap/db");
-    let reader = mainstay_backend::bolt::Reader::open(disk, &path).expect("the database is valid");
+    let reader =
+        mainstay_backend::bolt::BoltReader::open(disk, &path).expect("the database is valid");
     let image = reader.file_image();
     let mut bytes = vec![0; usize::try_from(image.len()).expect("the database fits in memory")];
     image.read_at(0, &mut bytes).expect("the disk has no faults");
@@ -297,7 +298,7 @@ fn build_snapshot_file(disk: &SimDisk) -> Vec<u8> {
 /// Writes the WAL, database and `.snap` files of a fixture, one entry at a time.
 struct FixtureBuilder {
     disk: Arc<dyn Disk>,
-    machine: Machine,
+    machine: StateMachine,
     wal: Wal,
     generator: EntryGenerator,
     unsaved_entries: Vec<Entry>,
@@ -317,12 +318,13 @@ impl FixtureBuilder {
             member: member_id,
             seed: 0,
         };
-        let db_options = OpenOptions { no_sync: false, checksums: Some(checksums) };
+        let db_options = BackendOptions { no_sync: false, checksums: Some(checksums) };
         let db_path = member_dir().join("snap/db");
-        let machine = Machine::open(Arc::clone(&disk), &db_path, db_options, machine_options())
-            .expect("the disk has no faults");
+        let machine =
+            StateMachine::open(Arc::clone(&disk), &db_path, db_options, machine_options())
+                .expect("the disk has no faults");
 
-        let metadata = Metadata { member: member_id, cluster: cluster_id };
+        let metadata = WalMetadata { member: member_id, cluster: cluster_id };
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, sync: true };
         let wal = Wal::create_with(Arc::clone(&disk), &member_dir().join("wal"), metadata, options)
             .expect("the disk has no faults");

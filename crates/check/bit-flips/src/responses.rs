@@ -1,7 +1,7 @@
 //! Reads a member's entire state and reduces it to digests that can be compared.
 
 use bytes::Bytes;
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_backend::{BackendError, Bucket};
 use mainstay_mvcc::MvccError;
 use mainstay_proto::etcdserverpb as pb;
@@ -76,7 +76,7 @@ impl From<BackendError> for ReadRefused {
 ///
 /// # Errors
 /// Fails if the commit or any of the reads fails.
-pub fn read_responses(machine: &Machine) -> Result<ResponseDigests, ReadRefused> {
+pub fn read_responses(machine: &StateMachine) -> Result<ResponseDigests, ReadRefused> {
     machine.backend().commit()?;
 
     let mut digests = ResponseDigests::default();
@@ -118,7 +118,7 @@ pub fn read_responses(machine: &Machine) -> Result<ResponseDigests, ReadRefused>
         Bucket::MembersRemoved,
     ] {
         let mut digest = Digest::default();
-        for (key, value) in machine.backend().rows_of(bucket)? {
+        for (key, value) in machine.backend().read_bucket(bucket)? {
             digest.add(&key);
             digest.add(&value);
         }
@@ -127,7 +127,7 @@ pub fn read_responses(machine: &Machine) -> Result<ResponseDigests, ReadRefused>
     Ok(digests)
 }
 
-fn digest_keys_at(machine: &Machine, revision: i64) -> Result<u64, ReadRefused> {
+fn digest_keys_at(machine: &StateMachine, revision: i64) -> Result<u64, ReadRefused> {
     let zero_byte = Bytes::from_static(b"\0");
     let request = pb::RangeRequest {
         key: zero_byte.clone(),
@@ -145,7 +145,7 @@ fn digest_keys_at(machine: &Machine, revision: i64) -> Result<u64, ReadRefused> 
     Ok(digest.value())
 }
 
-fn digest_leases(machine: &Machine) -> u64 {
+fn digest_leases(machine: &StateMachine) -> u64 {
     let mut digest = Digest::default();
     for lease in machine.leases().leases() {
         digest.add_i64(lease.id.0);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use mainstay_env_sim::SimDisk;
-use mainstay_testing::http::Client;
+use mainstay_testing::http::TestHttpClient;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -63,7 +63,7 @@ impl UpstreamEtcd {
         if disk.contents(&flip.path).is_none_or(|bytes| bytes.len() as u64 <= flip.offset) {
             return FlipOutcome::Harmless;
         }
-        disk.flip(&flip.path, flip.offset, flip.bit);
+        disk.flip_bit(&flip.path, flip.offset, flip.bit);
 
         match self.start_and_read_responses(&disk) {
             Ok(actual) if actual == *expected => FlipOutcome::Harmless,
@@ -154,7 +154,7 @@ fn digest_response(response: &Value) -> u64 {
 }
 
 fn post_json(port: u16, path: &str, body: &Value) -> anyhow::Result<Value> {
-    let client = Client::tcp(&format!("127.0.0.1:{port}"), STARTUP_TIMEOUT);
+    let client = TestHttpClient::tcp(&format!("127.0.0.1:{port}"), STARTUP_TIMEOUT);
     let response = client.request_once("POST", path, &[], body.to_string().as_bytes())?;
     Ok(serde_json::from_slice(&response.body)?)
 }

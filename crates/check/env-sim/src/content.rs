@@ -15,8 +15,7 @@ const SECTOR_BYTES: u64 = 512;
 
 /// What a crash does to changes that were not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Unsynced=CrashEffect
-pub enum Unsynced {
+pub enum CrashEffect {
     /// All changes survive, as if the kernel had written them back in time.
     Kept,
     /// No unsynced change survives.
@@ -28,15 +27,14 @@ pub enum Unsynced {
     Scattered,
 }
 
-impl Unsynced {
+impl CrashEffect {
     /// Every variant, for tests that try each in turn.
-    pub const ALL: [Unsynced; 4] =
-        [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered, Unsynced::Scattered];
+    pub const ALL: [CrashEffect; 4] =
+        [CrashEffect::Kept, CrashEffect::Lost, CrashEffect::Ordered, CrashEffect::Scattered];
 
     /// Chooses a variant uniformly at random.
-    // RENAME any=random
-    pub fn any(rng: &mut SimRng) -> Unsynced {
-        Unsynced::ALL[rng.below(4) as usize]
+    pub fn random(rng: &mut SimRng) -> CrashEffect {
+        CrashEffect::ALL[rng.below(4) as usize]
     }
 }
 
@@ -128,7 +126,7 @@ impl FileContent {
     /// Simulates a failed sync. Each pending change may or may not have reached the disk. A later
     /// sync does not retry the lost ones, because the kernel has marked their pages clean.
     pub(crate) fn fail_sync(&mut self, rng: &mut SimRng) {
-        self.durable = self.after_crash(Unsynced::any(rng), rng);
+        self.durable = self.after_crash(CrashEffect::random(rng), rng);
         self.pending.clear();
     }
 
@@ -143,19 +141,21 @@ impl FileContent {
     }
 
     /// Returns the contents that the file would have after a crash.
-    pub(crate) fn after_crash(&self, effect: Unsynced, rng: &mut SimRng) -> Pages {
+    pub(crate) fn after_crash(&self, effect: CrashEffect, rng: &mut SimRng) -> Pages {
         let mut contents = self.durable.clone();
         let change_count = self.pending.len();
 
         // Only changes before this position update the file's length. Data can reach the disk
         // without the length that makes it visible, and vice versa.
         let length_cutoff = match effect {
-            Unsynced::Kept => change_count,
-            Unsynced::Lost => return contents,
-            Unsynced::Ordered | Unsynced::Scattered => rng.below(change_count as u64 + 1) as usize,
+            CrashEffect::Kept => change_count,
+            CrashEffect::Lost => return contents,
+            CrashEffect::Ordered | CrashEffect::Scattered => {
+                rng.below(change_count as u64 + 1) as usize
+            }
         };
         let mut block_versions = match effect {
-            Unsynced::Scattered => BlockVersions::scattered(change_count, rng),
+            CrashEffect::Scattered => BlockVersions::scattered(change_count, rng),
             _ => BlockVersions::ordered(length_cutoff, rng),
         };
 

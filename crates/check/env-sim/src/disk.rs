@@ -5,18 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode, Rng};
+use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode, Rng};
 
 use crate::clock::SimClock;
-use crate::content::Unsynced;
+use crate::content::CrashEffect;
 use crate::namespace::{Inode, NameChange};
 use crate::rng::SimRng;
 use crate::state::{DiskLatency, DiskState, io_error, path_message, power_cut_error};
 
 /// The kind of call that modifies a [`SimDisk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME StepKind=DiskStepKind
-pub enum StepKind {
+pub enum DiskStepKind {
     /// [`File::write_at`].
     Write,
     /// [`File::set_len`].
@@ -39,12 +38,11 @@ pub enum StepKind {
 
 /// A call that is about to modify a [`SimDisk`]. The power can be cut at any such step.
 #[derive(Clone, Debug)]
-// RENAME Step=DiskStep
-pub struct Step {
+pub struct DiskStep {
     /// Sequence number of the step, starting at 1, as accepted by [`SimDisk::cut_at`].
     pub number: u64,
     /// The operation being performed.
-    pub kind: StepKind,
+    pub kind: DiskStepKind,
     /// The affected path. For an open file, this is the path it was opened with.
     pub path: PathBuf,
 }
@@ -63,7 +61,7 @@ pub enum FailingCall {
     SyncDir,
 }
 
-type Observer = Arc<Mutex<dyn FnMut(&SimDisk, &Step) + Send>>;
+type Observer = Arc<Mutex<dyn FnMut(&SimDisk, &DiskStep) + Send>>;
 
 /// An in-memory disk whose random decisions derive from a seed. Clones share the same disk.
 #[derive(Clone)]
@@ -102,29 +100,25 @@ impl SimDisk {
 
     /// Schedules a power failure during the given step, counting from 1. That step and all later
     /// calls fail, but the step may still leave an unsynced change.
-    // RENAME cut_at=cut_power_at
-    pub fn cut_at(&self, step: u64) {
+    pub fn cut_power_at(&self, step: u64) {
         self.lock().cut_at = Some(step);
     }
 
     /// Cuts the power immediately, so that all later calls fail.
-    // RENAME cut=cut_power
-    pub fn cut(&self) {
+    pub fn cut_power(&self) {
         self.lock().has_power = false;
     }
 
     /// Restores the power, as if only the process had crashed: its writes remain in the page cache,
     /// still unsynced. Cancels any scheduled power failure.
-    // RENAME revive=restore_power
-    pub fn revive(&self) {
+    pub fn restore_power(&self) {
         let mut state = self.lock();
         state.has_power = true;
         state.cut_at = None;
     }
 
     /// Returns whether the power is off.
-    // RENAME is_cut=is_power_cut
-    pub fn is_cut(&self) -> bool {
+    pub fn is_power_cut(&self) -> bool {
         !self.lock().has_power
     }
 
@@ -135,7 +129,7 @@ impl SimDisk {
     pub fn crash(&self) -> SimDisk {
         let mut state = self.lock();
         let mut rng = state.rng.fork();
-        let effect = Unsynced::any(&mut rng);
+        let effect = CrashEffect::random(&mut rng);
         let crashed_state = state.crash(effect, rng);
         drop(state);
         SimDisk::from_state(crashed_state)
@@ -143,19 +137,19 @@ impl SimDisk {
 
     /// Like [`SimDisk::crash`], but the caller chooses what happens to unsynced changes. The same
     /// seed always produces the same disk.
-    pub fn crash_with(&self, effect: Unsynced, seed: u64) -> SimDisk {
+    pub fn crash_with(&self, effect: CrashEffect, seed: u64) -> SimDisk {
         let crashed_state = self.lock().crash(effect, SimRng::new(seed));
         SimDisk::from_state(crashed_state)
     }
 
     /// Returns an independent copy with everything synced, as after a clean shutdown.
     pub fn copy(&self) -> SimDisk {
-        self.crash_with(Unsynced::Kept, 0)
+        self.crash_with(CrashEffect::Kept, 0)
     }
 
     /// Calls `observer` before every step. The observer may read the disk and crash copies of it,
     /// so that a single run tests a power failure at every step.
-    pub fn observe(&self, observer: impl FnMut(&SimDisk, &Step) + Send + 'static) {
+    pub fn observe(&self, observer: impl FnMut(&SimDisk, &DiskStep) + Send + 'static) {
         let observer: Observer = Arc::new(Mutex::new(observer));
         *self.observer.lock().unwrap_or_else(PoisonError::into_inner) = Some(observer);
     }
@@ -176,8 +170,7 @@ impl SimDisk {
 
     /// Flips a bit on the disk but not in the page cache, so that only uncached reads see it. The
     /// flip lasts until the next crash.
-    // RENAME flip_behind_cache=flip_bit_uncached
-    pub fn flip_behind_cache(&self, path: impl Into<PathBuf>, offset: u64) {
+    pub fn flip_bit_uncached(&self, path: impl Into<PathBuf>, offset: u64) {
         self.lock().hidden_flips.push((path.into(), offset));
     }
 
@@ -193,8 +186,7 @@ impl SimDisk {
     }
 
     /// Returns the total length of all files. Not counted as a step, and works without power.
-    // RENAME used=used_bytes
-    pub fn used(&self) -> u64 {
+    pub fn used_bytes(&self) -> u64 {
         self.lock().used_bytes()
     }
 
@@ -207,8 +199,7 @@ impl SimDisk {
     ///
     /// # Panics
     /// Panics if the file does not exist, or if `offset` or `bit` is out of range.
-    // RENAME flip=flip_bit
-    pub fn flip(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
+    pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) {
         let mut state = self.lock();
         let inode =
             state.find(path.as_ref()).ok().and_then(|entry| entry.inode).expect("the file exists");
@@ -241,21 +232,21 @@ impl SimDisk {
     /// step, the call fails: a sync has no effect, while any other action still takes place.
     fn run_step<T>(
         &self,
-        kind: StepKind,
+        kind: DiskStepKind,
         path: &Path,
         action: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> io::Result<T> {
         let observer = self.observer.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(observer) = observer
-            && !self.is_cut()
+            && !self.is_power_cut()
         {
-            let step = Step { number: self.steps() + 1, kind, path: path.to_owned() };
+            let step = DiskStep { number: self.steps() + 1, kind, path: path.to_owned() };
             observer.lock().unwrap_or_else(PoisonError::into_inner)(self, &step);
         }
 
         let mut state = self.lock();
         let loses_power = state.begin_step()?;
-        if loses_power && matches!(kind, StepKind::Sync | StepKind::SyncDir) {
+        if loses_power && matches!(kind, DiskStepKind::Sync | DiskStepKind::SyncDir) {
             return Err(power_cut_error());
         }
 
@@ -276,7 +267,7 @@ impl SimDisk {
         };
 
         let (inode, handle) = if mode == OpenMode::CreateNew {
-            self.run_step(StepKind::Create, path, |state| {
+            self.run_step(DiskStepKind::Create, path, |state| {
                 let entry = state.find(path)?;
                 if entry.inode.is_some() {
                     return Err(io_error(ErrorKind::AlreadyExists, path_message(path)));
@@ -312,11 +303,11 @@ impl Disk for SimDisk {
             }
         }
 
-        self.run_step(StepKind::CreateDir, path, |state| state.make_dirs(path).map(|_| ()))
+        self.run_step(DiskStepKind::CreateDir, path, |state| state.make_dirs(path).map(|_| ()))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.run_step(StepKind::Rename, from, |state| {
+        self.run_step(DiskStepKind::Rename, from, |state| {
             let source = state.find(from)?;
             let target = state.find(to)?;
             let Some(source_inode) = source.inode else {
@@ -355,7 +346,7 @@ impl Disk for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.run_step(StepKind::Remove, path, |state| {
+        self.run_step(DiskStepKind::Remove, path, |state| {
             let entry = state.find(path)?;
             match entry.inode {
                 Some(inode) if state.is_dir(inode) => {
@@ -371,7 +362,7 @@ impl Disk for SimDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.run_step(StepKind::Remove, path, |state| {
+        self.run_step(DiskStepKind::Remove, path, |state| {
             let inode = state.find_dir(path)?;
             let entry = state.find(path)?;
             state.unlink(entry.dir, &entry.name, inode);
@@ -386,7 +377,7 @@ impl Disk for SimDisk {
         Ok(state.namespace.live[&dir].keys().cloned().collect())
     }
 
-    fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
+    fn metadata(&self, path: &Path) -> io::Result<Option<FileMetadata>> {
         let state = self.lock();
         state.check_power()?;
 
@@ -396,13 +387,13 @@ impl Disk for SimDisk {
             Err(error) => return Err(error),
         };
         Ok(inode.map(|inode| match state.nodes.get(&inode) {
-            Some(node) => Metadata { len: node.content.live.len(), is_dir: false, mode: 0o600 },
-            None => Metadata { len: 0, is_dir: true, mode: 0o700 },
+            Some(node) => FileMetadata { len: node.content.live.len(), is_dir: false, mode: 0o600 },
+            None => FileMetadata { len: 0, is_dir: true, mode: 0o700 },
         }))
     }
 
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
-        self.run_step(StepKind::SyncDir, path, |state| {
+        self.run_step(DiskStepKind::SyncDir, path, |state| {
             let dir = state.find_dir(path)?;
             if state.should_fail(FailingCall::SyncDir) {
                 return Err(injected_io_error("sync of a directory"));
@@ -429,7 +420,7 @@ fn injected_io_error(operation: &str) -> io::Error {
 impl SimFile {
     fn mutate<T>(
         &self,
-        kind: StepKind,
+        kind: DiskStepKind,
         action: impl FnOnce(&mut DiskState) -> io::Result<T>,
     ) -> io::Result<T> {
         if !self.is_writable {
@@ -477,7 +468,7 @@ impl File for SimFile {
     }
 
     fn write_at(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
-        self.mutate(StepKind::Write, |state| {
+        self.mutate(DiskStepKind::Write, |state| {
             state.check_capacity(self.inode, offset + buf.len() as u64)?;
             if state.should_fail(FailingCall::Write) {
                 let written_len = state.rng.below(buf.len() as u64 + 1) as usize;
@@ -491,7 +482,7 @@ impl File for SimFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.mutate(StepKind::SetLen, |state| {
+        self.mutate(DiskStepKind::SetLen, |state| {
             state.check_capacity(self.inode, len)?;
             state.node_mut(self.inode).content.set_len(len);
             Ok(())
@@ -499,7 +490,7 @@ impl File for SimFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.mutate(StepKind::Allocate, |state| {
+        self.mutate(DiskStepKind::Allocate, |state| {
             state.check_capacity(self.inode, len)?;
             let content = &mut state.node_mut(self.inode).content;
             content.set_len(len.max(content.live.len()));
@@ -509,7 +500,7 @@ impl File for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         // Bypass `mutate`, because a read-only file can be synced too.
-        self.disk.run_step(StepKind::Sync, &self.path, |state| {
+        self.disk.run_step(DiskStepKind::Sync, &self.path, |state| {
             let should_fail = state.should_fail(FailingCall::Sync);
             let mut rng = state.rng.fork();
             let content = &mut state.node_mut(self.inode).content;

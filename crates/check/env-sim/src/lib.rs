@@ -32,8 +32,8 @@ mod rng;
 mod state;
 
 pub use clock::SimClock;
-pub use content::Unsynced;
-pub use disk::{FailingCall, SimDisk, SimFile, Step, StepKind};
+pub use content::CrashEffect;
+pub use disk::{DiskStep, DiskStepKind, FailingCall, SimDisk, SimFile};
 pub use rng::SimRng;
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_env::Rng;
 
-use crate::content::Unsynced;
+use crate::content::CrashEffect;
 use crate::rng::SimRng;
 
 /// Identifies a file or directory, independently of its name.
@@ -99,17 +99,17 @@ impl Namespace {
     }
 
     /// Returns the directory tree as it would be after a crash.
-    pub(crate) fn after_crash(&self, effect: Unsynced, rng: &mut SimRng) -> DirTree {
+    pub(crate) fn after_crash(&self, effect: CrashEffect, rng: &mut SimRng) -> DirTree {
         let mut tree = self.durable.clone();
         let mut dirs_with_loss = BTreeSet::new();
         let surviving_count = rng.below(self.pending.len() as u64 + 1);
 
         for (position, change) in self.pending.iter().enumerate() {
             let is_lost = match effect {
-                Unsynced::Kept => false,
-                Unsynced::Lost => true,
-                Unsynced::Ordered => position as u64 >= surviving_count,
-                Unsynced::Scattered => rng.one_in(4),
+                CrashEffect::Kept => false,
+                CrashEffect::Lost => true,
+                CrashEffect::Ordered => position as u64 >= surviving_count,
+                CrashEffect::Scattered => rng.one_in(4),
             };
 
             // Once a directory loses a change, it loses all later ones too.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use mainstay_env::{FsStats, LockKind};
 
 use crate::clock::SimClock;
-use crate::content::{FileContent, Unsynced};
-use crate::disk::{FailingCall, StepKind};
+use crate::content::{CrashEffect, FileContent};
+use crate::disk::{DiskStepKind, FailingCall};
 use crate::namespace::{DirTree, Inode, NameChange, Namespace, ROOT_INODE};
 use crate::pages::Pages;
 use crate::rng::SimRng;
@@ -101,7 +101,7 @@ impl DiskState {
     }
 
     /// Returns the state that the disk would have after a crash.
-    pub(crate) fn crash(&self, effect: Unsynced, mut rng: SimRng) -> DiskState {
+    pub(crate) fn crash(&self, effect: CrashEffect, mut rng: SimRng) -> DiskState {
         let tree = self.namespace.after_crash(effect, &mut rng);
 
         // Keep only the files reachable from the root, as fsck would.
@@ -159,10 +159,10 @@ impl DiskState {
         should_fail
     }
 
-    pub(crate) fn simulate_latency(&self, kind: StepKind) {
+    pub(crate) fn simulate_latency(&self, kind: DiskStepKind) {
         if let Some(latency) = &self.latency {
             latency.clock.advance(match kind {
-                StepKind::Sync | StepKind::SyncDir => latency.sync_latency,
+                DiskStepKind::Sync | DiskStepKind::SyncDir => latency.sync_latency,
                 _ => latency.write_latency,
             });
         }

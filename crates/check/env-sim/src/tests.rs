@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mainstay_env::{Clock, Disk, File, FsStats, LockKind, OpenMode, Rng};
 
-use crate::{FailingCall, SimClock, SimDisk, SimRng, StepKind, Unsynced};
+use crate::{CrashEffect, DiskStepKind, FailingCall, SimClock, SimDisk, SimRng};
 
 fn open(disk: &SimDisk, path: &str, mode: OpenMode) -> Box<dyn File> {
     disk.open(Path::new(path), mode).unwrap()
@@ -88,7 +88,7 @@ fn crash_keeps_loses_or_tears_unsynced_write() {
 
     let mut observed_outcomes = [false; 4];
     for seed in 0..300 {
-        let contents = disk.crash_with(Unsynced::Scattered, seed).contents("/a").unwrap();
+        let contents = disk.crash_with(CrashEffect::Scattered, seed).contents("/a").unwrap();
         assert_eq!(contents.len(), 3000);
         let new_byte_count = contents.iter().filter(|byte| **byte == 2).count();
         let transition_count = contents.windows(2).filter(|pair| pair[0] != pair[1]).count();
@@ -102,7 +102,7 @@ fn crash_keeps_loses_or_tears_unsynced_write() {
     assert_eq!(observed_outcomes, [true; 4], "expected lost, kept, torn and scattered writes");
 
     file.sync().unwrap();
-    for effect in Unsynced::ALL {
+    for effect in CrashEffect::ALL {
         assert_eq!(disk.crash_with(effect, 3).contents("/a"), Some(vec![2; 3000]));
     }
 }
@@ -114,7 +114,7 @@ fn crash_persists_file_length_and_data_independently() {
 
     let mut saw_zero_filled_tail = false;
     for seed in 0..200 {
-        let contents = disk.crash_with(Unsynced::Scattered, seed).contents("/a").unwrap();
+        let contents = disk.crash_with(CrashEffect::Scattered, seed).contents("/a").unwrap();
         assert_eq!(contents[..3000], [1; 3000]);
         assert!(contents.len() == 3000 || contents.len() == 6000);
         saw_zero_filled_tail |=
@@ -125,7 +125,7 @@ fn crash_persists_file_length_and_data_independently() {
     file.set_len(100).unwrap();
     file.write_at(0, &[3; 200]).unwrap();
     for seed in 0..200 {
-        let contents = disk.crash_with(Unsynced::Scattered, seed).contents("/a").unwrap();
+        let contents = disk.crash_with(CrashEffect::Scattered, seed).contents("/a").unwrap();
         assert!(
             contents.len() <= 200 || contents[..3000] == [1; 3000],
             "a write survived although the preceding truncation was lost"
@@ -141,7 +141,7 @@ fn truncate_then_extend_persists_zeros() {
     file.sync().unwrap();
 
     let expected = [[1; 10], [0; 10]].concat();
-    assert_eq!(disk.crash_with(Unsynced::Lost, 0).contents("/a"), Some(expected));
+    assert_eq!(disk.crash_with(CrashEffect::Lost, 0).contents("/a"), Some(expected));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn directory_entries_are_durable_only_after_sync_dir() {
     disk.create_dir_all("/d".as_ref()).unwrap();
     sync_dir(&disk, "/");
     create_file(&disk, "/d/a").sync().unwrap();
-    assert_eq!(disk.crash_with(Unsynced::Lost, 0).paths(), Vec::<String>::new());
+    assert_eq!(disk.crash_with(CrashEffect::Lost, 0).paths(), Vec::<String>::new());
 
     sync_dir(&disk, "/d");
     disk.rename("/d/a".as_ref(), "/d/b".as_ref()).unwrap();
@@ -158,7 +158,7 @@ fn directory_entries_are_durable_only_after_sync_dir() {
 
     let mut listings = Vec::new();
     for seed in 0..100 {
-        listings.push(disk.crash_with(Unsynced::Scattered, seed).paths());
+        listings.push(disk.crash_with(CrashEffect::Scattered, seed).paths());
     }
     listings.sort();
     listings.dedup();
@@ -178,13 +178,13 @@ fn rename_across_directories_is_atomic_on_crash() {
     disk.rename("/x/a".as_ref(), "/y/a".as_ref()).unwrap();
 
     for seed in 0..100 {
-        let paths = disk.crash_with(Unsynced::Scattered, seed).paths();
+        let paths = disk.crash_with(CrashEffect::Scattered, seed).paths();
         let count = paths.iter().filter(|path| path.ends_with("/a")).count();
         assert_eq!(count, 1, "{paths:?}");
     }
 
     sync_dir(&disk, "/y");
-    let paths = disk.crash_with(Unsynced::Lost, 0).paths();
+    let paths = disk.crash_with(CrashEffect::Lost, 0).paths();
     assert_eq!(paths, ["/x/before", "/y/a", "/y/b"], "earlier changes to /x must be synced too");
 }
 
@@ -203,34 +203,34 @@ fn power_cut_fails_scheduled_step_and_later_calls() {
 
     for step in 1..=4 {
         let disk = SimDisk::new(1);
-        disk.cut_at(step);
+        disk.cut_power_at(step);
         write_synced_file(&disk).unwrap_err();
-        assert!(disk.is_cut());
+        assert!(disk.is_power_cut());
         assert_eq!(disk.steps(), step);
         disk.list("/".as_ref()).unwrap_err();
 
-        assert_eq!(disk.crash_with(Unsynced::Lost, 0).paths(), Vec::<String>::new());
-        let crashed_disk = disk.crash_with(Unsynced::Kept, 0);
+        assert_eq!(disk.crash_with(CrashEffect::Lost, 0).paths(), Vec::<String>::new());
+        let crashed_disk = disk.crash_with(CrashEffect::Kept, 0);
         assert_eq!(crashed_disk.paths(), ["/a"]);
         let expected: &[u8] = if step == 1 { b"" } else { b"1" };
         assert_eq!(crashed_disk.contents("/a").unwrap(), expected);
-        assert!(!crashed_disk.is_cut());
+        assert!(!crashed_disk.is_power_cut());
     }
 }
 
 #[test]
 fn restoring_power_keeps_unsynced_writes_in_cache() {
     let (disk, file) = disk_with_file();
-    disk.cut_at(1);
+    disk.cut_power_at(1);
     file.write_at(0, b"2").unwrap_err();
     drop(file);
-    disk.revive();
+    disk.restore_power();
 
     assert_eq!(disk.contents("/a").unwrap()[0], b'2');
-    assert_eq!(disk.crash_with(Unsynced::Lost, 0).contents("/a").unwrap()[0], 1);
+    assert_eq!(disk.crash_with(CrashEffect::Lost, 0).contents("/a").unwrap()[0], 1);
 
     open(&disk, "/a", OpenMode::ReadWrite).sync().unwrap();
-    assert_eq!(disk.crash_with(Unsynced::Lost, 0).contents("/a").unwrap()[0], b'2');
+    assert_eq!(disk.crash_with(CrashEffect::Lost, 0).contents("/a").unwrap()[0], b'2');
 }
 
 #[test]
@@ -239,13 +239,14 @@ fn observer_is_called_before_every_disk_step() {
     let observed_steps = Arc::new(Mutex::new(Vec::new()));
     let step_log = Arc::clone(&observed_steps);
     disk.observe(move |disk, step| {
-        let file_count = disk.crash_with(Unsynced::Kept, 0).paths().len();
+        let file_count = disk.crash_with(CrashEffect::Kept, 0).paths().len();
         step_log.lock().unwrap().push((step.number, step.kind, file_count));
     });
 
     create_file(&disk, "/a").write_at(0, b"1").unwrap();
     disk.remove_file("/a".as_ref()).unwrap();
-    let expected = [(1, StepKind::Create, 0), (2, StepKind::Write, 1), (3, StepKind::Remove, 1)];
+    let expected =
+        [(1, DiskStepKind::Create, 0), (2, DiskStepKind::Write, 1), (3, DiskStepKind::Remove, 1)];
     assert_eq!(*observed_steps.lock().unwrap(), expected);
 }
 
@@ -262,7 +263,7 @@ fn retried_sync_does_not_recover_writes_lost_by_failed_sync() {
         file.sync().unwrap_err();
         file.sync().unwrap();
         assert_eq!(disk.contents("/a"), Some(vec![2; 10]), "the cache shows the new bytes");
-        saw_lost_write |= disk.crash_with(Unsynced::Kept, 0).contents("/a") != Some(vec![2; 10]);
+        saw_lost_write |= disk.crash_with(CrashEffect::Kept, 0).contents("/a") != Some(vec![2; 10]);
     }
     assert!(saw_lost_write);
 }
@@ -306,14 +307,14 @@ fn growth_beyond_capacity_returns_storage_full() {
 
     disk.set_capacity(None);
     file.allocate(5000).unwrap();
-    assert_eq!(disk.used(), 5000);
+    assert_eq!(disk.used_bytes(), 5000);
     assert!(disk.fs_stats("/".as_ref()).unwrap().free > 1 << 60);
 }
 
 #[test]
 fn flip_bit_changes_file_contents() {
     let (disk, _file) = disk_with_file();
-    disk.flip("/a", 2999, 7);
+    disk.flip_bit("/a", 2999, 7);
     assert_eq!(disk.contents("/a").unwrap()[2999], 129);
 }
 
@@ -355,11 +356,11 @@ fn removed_file_stays_accessible_through_open_handle() {
     disk.install("/a", b"1");
     let file = open(&disk, "/a", OpenMode::Read);
     disk.remove_file("/a".as_ref()).unwrap();
-    assert_eq!(disk.crash_with(Unsynced::Lost, 0).contents("/a"), Some(b"1".to_vec()));
+    assert_eq!(disk.crash_with(CrashEffect::Lost, 0).contents("/a"), Some(b"1".to_vec()));
 
     sync_dir(&disk, "/");
     assert_eq!(file.len().unwrap(), 1);
 
     drop(file);
-    assert!(disk.crash_with(Unsynced::Kept, 0).paths().is_empty());
+    assert!(disk.crash_with(CrashEffect::Kept, 0).paths().is_empty());
 }

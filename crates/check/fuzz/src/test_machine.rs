@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_apply::quota::Quota;
-use mainstay_apply::{Applied, LoadError, Machine, Options, StopError};
-use mainstay_backend::OpenOptions;
+use mainstay_apply::{
+    AppliedEntry, FatalApplyError, StateLoadError, StateMachine, StateMachineOptions,
+};
+use mainstay_backend::BackendOptions;
 use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 use mainstay_membership::Member;
-use mainstay_mvcc::HashKv;
+use mainstay_mvcc::KvHash;
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
 use mainstay_types::{MemberId, Term};
@@ -25,7 +27,7 @@ const COMPACTION_SLICES_MAX: usize = 1000;
 /// The state that must be the same on all members that applied the same entries.
 #[derive(Debug, PartialEq)]
 pub struct ReplicatedStateDigest {
-    hash: HashKv,
+    hash: KvHash,
     revision: i64,
     membership_and_alarms: String,
 }
@@ -35,12 +37,12 @@ pub struct TestMachine {
     /// The disk that holds the database.
     pub disk: SimDisk,
     /// The state machine under test.
-    pub machine: Machine,
+    pub machine: StateMachine,
 }
 
 /// Returns the state machine options that all fuzz targets use.
-pub fn machine_options() -> Options {
-    Options {
+pub fn machine_options() -> StateMachineOptions {
+    StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(-1),
@@ -110,12 +112,12 @@ impl TestMachine {
     ///
     /// # Errors
     /// Fails if the database cannot be loaded.
-    pub fn open(disk: &SimDisk) -> Result<TestMachine, LoadError> {
+    pub fn open(disk: &SimDisk) -> Result<TestMachine, StateLoadError> {
         let shared_disk = Arc::new(disk.clone());
-        let machine = Machine::open(
+        let machine = StateMachine::open(
             shared_disk,
             Path::new(DB_PATH),
-            OpenOptions::default(),
+            BackendOptions::default(),
             machine_options(),
         )?;
         Ok(TestMachine { disk: disk.clone(), machine })
@@ -144,8 +146,8 @@ impl TestMachine {
         kind: EntryKind,
         data: &[u8],
         is_local: bool,
-    ) -> Result<Applied, StopError> {
-        let index = self.machine.applied().0.next();
+    ) -> Result<AppliedEntry, FatalApplyError> {
+        let index = self.machine.last_applied().0.next();
         let data = Bytes::copy_from_slice(data);
         let entry = Entry { term: Term(1), index, kind, data };
 

@@ -1,8 +1,8 @@
 //! Test clusters that mix Mainstay and upstream members.
 //!
-//! [`Cluster`] owns the processes and sends requests to them. [`Load`] writes, reads and watches
-//! through all members and checks the results. [`Relays`] forwards the traffic between peers and
-//! can block it. Members are identified by their index in [`Cluster::nodes`].
+//! [`ProcessCluster`] owns the processes and sends requests to them. [`ClusterLoad`] writes, reads and watches
+//! through all members and checks the results. [`PeerRelays`] forwards the traffic between peers and
+//! can block it. Members are identified by their index in [`ProcessCluster::nodes`].
 
 mod implementation;
 mod load;
@@ -16,85 +16,80 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use implementation::{Implementation, RealVersion};
-pub use load::{Load, Report};
-use mainstay_client::Login;
+pub use implementation::{Implementation, UpstreamVersion};
+pub use load::{ClusterLoad, ClusterLoadReport};
+use mainstay_client::ClientCredentials;
 use mainstay_testing::TIMEOUT;
-use mainstay_testing::{Hosts, HostsError};
-pub use node::Node;
-pub use relays::Relays;
-pub use requests::NodeStatus;
+use mainstay_testing::{HostsError, SimulatedHosts};
+pub use node::ClusterNode;
+pub use relays::PeerRelays;
+pub use requests::ClusterNodeStatus;
 
 use crate::signal::Signal;
-use crate::{Directory, missing};
+use crate::{TestDirectory, report_missing};
 
 /// Number of additional hosts, for members that join later.
 const SPARE_HOSTS: usize = 2;
 
 /// Builder for a test cluster.
 #[derive(Clone, Debug, Default)]
-// RENAME Plan=ClusterSpec
-pub struct Plan {
+pub struct ClusterSpec {
     /// Label that appears in the name of the cluster's temporary directory.
     pub name: &'static str,
     /// Implementation of each member.
     pub implementations: Vec<Implementation>,
-    /// Initial value of [`Node::binary`], which overrides the implementation's default binary.
+    /// Initial value of [`ClusterNode::binary`], which overrides the implementation's default binary.
     pub binary: Option<PathBuf>,
     /// Command-line flags passed to every member.
     pub flags: Vec<String>,
     /// Command-line flags passed only to Mainstay members.
-    // RENAME ours=mainstay_flags
-    pub ours: Vec<String>,
-    /// Whether peer traffic goes through [`Relays`].
+    pub mainstay_flags: Vec<String>,
+    /// Whether peer traffic goes through [`PeerRelays`].
     pub with_relays: bool,
     /// Whether each member runs in its own network namespace.
     pub on_hosts: bool,
     /// Number of log entries kept for slow followers after a snapshot, or 0 for etcd's default.
-    // RENAME catch_up=snapshot_catchup_entries
-    pub catch_up: u64,
+    pub snapshot_catchup_entries: u64,
 }
 
-impl Plan {
+impl ClusterSpec {
     /// Describes a cluster with one member per implementation, named `m1`, `m2` and so on.
-    pub fn new(name: &'static str, implementations: &[Implementation]) -> Plan {
-        Plan { name, implementations: implementations.to_vec(), ..Plan::default() }
+    pub fn new(name: &'static str, implementations: &[Implementation]) -> ClusterSpec {
+        ClusterSpec { name, implementations: implementations.to_vec(), ..ClusterSpec::default() }
     }
 
     /// Adds a flag for every member.
     #[must_use]
-    pub fn flag(mut self, flag: &str) -> Plan {
+    pub fn flag(mut self, flag: &str) -> ClusterSpec {
         self.flags.push(flag.to_owned());
         self
     }
 
     /// Adds a flag that is passed only to Mainstay members.
     #[must_use]
-    // RENAME our_flag=mainstay_flag
-    pub fn our_flag(mut self, flag: &str) -> Plan {
-        self.ours.push(flag.to_owned());
+    pub fn mainstay_flag(mut self, flag: &str) -> ClusterSpec {
+        self.mainstay_flags.push(flag.to_owned());
         self
     }
 
-    /// Routes peer traffic through [`Relays`], so that links can be cut.
+    /// Routes peer traffic through [`PeerRelays`], so that links can be cut.
     #[must_use]
-    pub fn with_relays(mut self) -> Plan {
+    pub fn with_relays(mut self) -> ClusterSpec {
         self.with_relays = true;
         self
     }
 
     /// Runs each member in its own network namespace, which requires root.
     #[must_use]
-    pub fn on_hosts(mut self) -> Plan {
+    pub fn on_hosts(mut self) -> ClusterSpec {
         self.on_hosts = true;
         self
     }
 
     /// Makes members snapshot often and retain only a few log entries afterwards.
     #[must_use]
-    // RENAME short_logs=with_short_logs
-    pub fn short_logs(mut self) -> Plan {
-        self.catch_up = 10;
+    pub fn with_short_logs(mut self) -> ClusterSpec {
+        self.snapshot_catchup_entries = 10;
         self.flag("--snapshot-count=100")
     }
 
@@ -103,8 +98,8 @@ impl Plan {
     ///
     /// # Panics
     /// Panics if a member exits or does not become healthy in time.
-    pub fn start(self) -> Option<Cluster> {
-        for implementation in [Implementation::Ours, Implementation::Go] {
+    pub fn start(self) -> Option<ProcessCluster> {
+        for implementation in [Implementation::Mainstay, Implementation::Upstream] {
             if self.implementations.contains(&implementation) {
                 implementation.binary()?;
             }
@@ -115,17 +110,17 @@ impl Plan {
         } else {
             None
         };
-        let directory = Directory::new(self.name);
-        let relays = self.with_relays.then(Relays::new).map(Arc::new);
+        let directory = TestDirectory::new(self.name);
+        let relays = self.with_relays.then(PeerRelays::new).map(Arc::new);
         // A worker thread lets connections close even while the test is not inside `block_on`.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("failed to build the Tokio runtime");
-        let mut cluster = Cluster {
+        let mut cluster = ProcessCluster {
             nodes: Vec::new(),
-            failed_go_transfers: Vec::new(),
+            failed_upstream_transfers: Vec::new(),
             relays,
             login: None,
             hosts,
@@ -142,56 +137,54 @@ impl Plan {
         for member in 0..cluster.nodes.len() {
             let mut flags =
                 vec![initial_cluster_flag.clone(), "--initial-cluster-state=new".to_owned()];
-            if cluster.nodes[member].implementation == Implementation::Ours {
-                let version = RealVersion::of_this_run().cluster_version();
+            if cluster.nodes[member].implementation == Implementation::Mainstay {
+                let version = UpstreamVersion::from_env().cluster_version();
                 flags.push(format!("--initial-cluster-version={version}"));
             }
             cluster.spawn(member, &flags);
         }
 
         cluster.wait_all_healthy();
-        cluster.learn_ids();
+        cluster.fetch_member_ids();
         Some(cluster)
     }
 }
 
 /// Creates a host for each of `count` members, or records the test as skipped and returns `None`.
-fn create_hosts(count: usize) -> Option<Arc<Hosts>> {
-    match Hosts::new(count) {
+fn create_hosts(count: usize) -> Option<Arc<SimulatedHosts>> {
+    match SimulatedHosts::new(count) {
         Ok(hosts) => Some(Arc::new(hosts)),
-        Err(HostsError::Missing(_)) => {
-            missing("ip", "apt-get install iproute2");
+        Err(HostsError::IpToolMissing(_)) => {
+            report_missing("ip", "apt-get install iproute2");
             None
         }
         Err(error) => {
             let remedy = format!("run the tests as root outside a container ({error})");
-            missing("the right to make network namespaces", &remedy);
+            report_missing("the right to make network namespaces", &remedy);
             None
         }
     }
 }
 
 /// Running cluster, whose processes are killed on drop.
-// RENAME Cluster=ProcessCluster
-pub struct Cluster {
+pub struct ProcessCluster {
     /// Members in the order of their creation, including removed ones.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<ClusterNode>,
     /// Relays for peer traffic, if the cluster was started with them.
-    pub relays: Option<Arc<Relays>>,
-    /// Credentials for the requests of [`Cluster::query`].
-    pub login: Option<Login>,
+    pub relays: Option<Arc<PeerRelays>>,
+    /// Credentials for the requests of [`ProcessCluster::query`].
+    pub login: Option<ClientCredentials>,
     /// Periods in which an upstream leader tried and failed to transfer leadership. It drops all
     /// proposals while a transfer is pending.
-    // RENAME failed_go_transfers=failed_upstream_transfers
-    failed_go_transfers: Vec<std::ops::Range<Instant>>,
-    hosts: Option<Arc<Hosts>>,
+    failed_upstream_transfers: Vec<std::ops::Range<Instant>>,
+    hosts: Option<Arc<SimulatedHosts>>,
     runtime: tokio::runtime::Runtime,
-    plan: Plan,
+    plan: ClusterSpec,
     /// Declared last, so that the processes are killed before their data is removed.
-    directory: Directory,
+    directory: TestDirectory,
 }
 
-impl Cluster {
+impl ProcessCluster {
     /// Creates a member and returns its index. The member is not started or added to the cluster.
     pub fn new_node(&mut self, implementation: Implementation) -> usize {
         let member = self.nodes.len();
@@ -201,19 +194,20 @@ impl Cluster {
         // A member that has not started yet has not bound its ports, so they could be handed out
         // a second time.
         let node_ports =
-            |node: &Node| [node.client_port, node.peer_port, node.advertised_peer_port];
+            |node: &ClusterNode| [node.client_port, node.peer_port, node.advertised_peer_port];
         let mut used_ports: BTreeSet<u16> = self.nodes.iter().flat_map(node_ports).collect();
         let mut node = loop {
-            let node = Node::new(&name, implementation, data_dir.clone(), self.plan.flags.clone());
+            let node =
+                ClusterNode::new(&name, implementation, data_dir.clone(), self.plan.flags.clone());
             if node_ports(&node).iter().all(|port| !used_ports.contains(port)) {
                 break node;
             }
         };
         used_ports.extend(node_ports(&node));
 
-        node.snapshot_catchup_entries = self.plan.catch_up;
+        node.snapshot_catchup_entries = self.plan.snapshot_catchup_entries;
         node.binary = self.plan.binary.clone();
-        node.mainstay_flags = self.plan.ours.clone();
+        node.mainstay_flags = self.plan.mainstay_flags.clone();
         if let Some(hosts) = &self.hosts {
             node.assign_host(hosts, member);
         }
@@ -230,9 +224,9 @@ impl Cluster {
         self.directory.path()
     }
 
-    /// Returns an `--initial-cluster` flag that lists every entry of [`Cluster::nodes`].
+    /// Returns an `--initial-cluster` flag that lists every entry of [`ProcessCluster::nodes`].
     pub fn initial_cluster(&self) -> String {
-        let format_peer = |node: &Node| format!("{}={}", node.name, node.peer_url());
+        let format_peer = |node: &ClusterNode| format!("{}={}", node.name, node.peer_url());
         let peers: Vec<String> = self.nodes.iter().map(format_peer).collect();
         format!("--initial-cluster={}", peers.join(","))
     }
@@ -263,7 +257,7 @@ impl Cluster {
     /// Blocks all traffic between two groups of members, in both directions.
     ///
     /// # Panics
-    /// Panics under the same conditions as [`Cluster::cut`].
+    /// Panics under the same conditions as [`ProcessCluster::cut`].
     pub fn partition(&self, group: &[usize], other_group: &[usize]) {
         for &member in group {
             for &peer in other_group {
@@ -289,7 +283,7 @@ impl Cluster {
     /// Restarts `member` with its existing data and waits until it is healthy.
     ///
     /// # Panics
-    /// Panics under the same conditions as [`Cluster::wait_healthy`].
+    /// Panics under the same conditions as [`ProcessCluster::wait_healthy`].
     pub fn restart(&mut self, member: usize) {
         self.spawn(member, &[]);
         self.wait_healthy(member);
@@ -310,10 +304,9 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if the member does not exit in time.
-    // RENAME wait_ended=wait_for_exit
-    pub fn wait_ended(&mut self, member: usize) -> std::process::ExitStatus {
+    pub fn wait_for_exit(&mut self, member: usize) -> std::process::ExitStatus {
         let description = format!("member {} exits on its own", member + 1);
-        self.eventually(&description, |cluster| cluster.nodes[member].ended())
+        self.eventually(&description, |cluster| cluster.nodes[member].try_wait())
     }
 
     /// Calls `poll` repeatedly until it returns a value.
@@ -323,7 +316,7 @@ impl Cluster {
     pub fn eventually<T>(
         &mut self,
         description: &str,
-        mut poll: impl FnMut(&mut Cluster) -> Option<T>,
+        mut poll: impl FnMut(&mut ProcessCluster) -> Option<T>,
     ) -> T {
         let start = Instant::now();
         loop {
@@ -355,30 +348,29 @@ impl Cluster {
     pub fn wait_healthy(&mut self, member: usize) {
         self.eventually(&format!("member {} is healthy", member + 1), |cluster| {
             let node = &mut cluster.nodes[member];
-            if let Some(status) = node.ended() {
+            if let Some(status) = node.try_wait() {
                 let name = &node.name;
                 let implementation = node.implementation;
                 panic!("{name} ({implementation:?}) exited with {status}:\n{}", node.log_tail());
             }
-            cluster.linearizable(member).ok()
+            cluster.read_linearizable_revision(member).ok()
         });
     }
 
     /// Waits until every running member is healthy.
     ///
     /// # Panics
-    /// Panics under the same conditions as [`Cluster::wait_healthy`].
+    /// Panics under the same conditions as [`ProcessCluster::wait_healthy`].
     pub fn wait_all_healthy(&mut self) {
-        for member in self.running() {
+        for member in self.running_members() {
             self.wait_healthy(member);
         }
     }
 
     /// Returns the indexes of the members that are running and not paused.
-    // RENAME running=running_members
-    pub fn running(&self) -> Vec<usize> {
+    pub fn running_members(&self) -> Vec<usize> {
         let is_active =
-            |member: &usize| self.nodes[*member].runs() && !self.nodes[*member].paused();
+            |member: &usize| self.nodes[*member].is_running() && !self.nodes[*member].is_paused();
         (0..self.nodes.len()).filter(is_active).collect()
     }
 }

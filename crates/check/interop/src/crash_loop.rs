@@ -1,6 +1,6 @@
 //! Crash tests, which repeatedly start a member and kill it with SIGKILL.
 
-use crate::{Figures, Load, Start};
+use crate::{DurabilityLoad, LaunchSpec, VerificationStats};
 
 /// Number of concurrent writers.
 const WRITERS: usize = 16;
@@ -8,9 +8,9 @@ const WRITERS: usize = 16;
 /// Repeatedly starts a member on one data directory, puts it under load and kills it. The data is
 /// verified after each restart.
 pub struct CrashLoop {
-    spec: Start,
-    load: Load,
-    stats: Figures,
+    spec: LaunchSpec,
+    load: DurabilityLoad,
+    stats: VerificationStats,
     runtime: tokio::runtime::Runtime,
 }
 
@@ -19,12 +19,17 @@ impl CrashLoop {
     ///
     /// # Panics
     /// Panics if the Tokio runtime cannot be built.
-    pub fn new(seed: u64, spec: Start) -> CrashLoop {
+    pub fn new(seed: u64, spec: LaunchSpec) -> CrashLoop {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .expect("failed to build the Tokio runtime");
-        CrashLoop { spec, load: Load::new(seed, WRITERS), stats: Figures::default(), runtime }
+        CrashLoop {
+            spec,
+            load: DurabilityLoad::new(seed, WRITERS),
+            stats: VerificationStats::default(),
+            runtime,
+        }
     }
 
     /// Starts the member, checks the data of earlier runs, and kills the member after `count` more
@@ -62,8 +67,7 @@ impl CrashLoop {
     }
 
     /// Returns the statistics summed over all verified runs.
-    // RENAME figures=stats
-    pub fn figures(&self) -> Figures {
+    pub fn stats(&self) -> VerificationStats {
         self.stats
     }
 }

@@ -13,7 +13,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::our_program;
+use crate::mainstay_binary;
 use crate::signal::{self, Signal};
 
 /// How often the manifest directory is scanned.
@@ -24,21 +24,20 @@ const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 const MANIFEST_DIRECTORY: &str = "etc/kubernetes/manifests";
 
 /// Handle to a fake kubelet. Dropping it kills all of its containers.
-// RENAME Kubelet=FakeKubelet
-pub struct Kubelet {
+pub struct FakeKubelet {
     /// Dropped to make the thread exit.
     stop_sender: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
     directory: PathBuf,
 }
 
-impl Kubelet {
+impl FakeKubelet {
     /// Starts watching `<root>/etc/kubernetes/manifests`. The containers' logs and PID files are
     /// written to `directory`, which is created if necessary.
     ///
     /// # Panics
     /// Panics if the directory cannot be created.
-    pub fn start(root: &Path, directory: &Path) -> Kubelet {
+    pub fn start(root: &Path, directory: &Path) -> FakeKubelet {
         fs::create_dir_all(directory.join("running")).expect("failed to create the PID directory");
 
         let (stop_sender, stop_receiver) = channel();
@@ -49,7 +48,7 @@ impl Kubelet {
             terminating: Vec::new(),
         };
         let thread = std::thread::spawn(move || supervisor.run(&stop_receiver));
-        Kubelet {
+        FakeKubelet {
             stop_sender: Some(stop_sender),
             thread: Some(thread),
             directory: directory.to_owned(),
@@ -71,8 +70,7 @@ impl Kubelet {
     ///
     /// # Panics
     /// Panics if the script cannot be written.
-    // RENAME crictl=write_fake_crictl
-    pub fn crictl(&self) -> PathBuf {
+    pub fn write_fake_crictl(&self) -> PathBuf {
         let script = format!(
             "#!/bin/sh\nname='*'\nfor word; do case $word in\n\
              io.kubernetes.container.name=*) name=${{word#*=}} ;;\nesac; done\n\
@@ -80,7 +78,7 @@ impl Kubelet {
              [ ! -e \"$file\" ] || cat \"$file\" 2>/dev/null || true\ndone\n",
             self.pid_directory().display()
         );
-        program(&self.directory.join("crictl"), &script)
+        write_executable_script(&self.directory.join("crictl"), &script)
     }
 
     fn pid_directory(&self) -> PathBuf {
@@ -88,7 +86,7 @@ impl Kubelet {
     }
 }
 
-impl Drop for Kubelet {
+impl Drop for FakeKubelet {
     fn drop(&mut self) {
         self.stop_sender.take();
         if let Some(thread) = self.thread.take() {
@@ -102,8 +100,7 @@ impl Drop for Kubelet {
 ///
 /// # Panics
 /// Panics if the file cannot be written.
-// RENAME program=write_executable_script
-pub fn program(path: &Path, script: &str) -> PathBuf {
+pub fn write_executable_script(path: &Path, script: &str) -> PathBuf {
     use std::os::unix::fs::PermissionsExt as _;
     fs::write(path, script).expect("failed to write the script");
     fs::set_permissions(path, fs::Permissions::from_mode(0o755))
@@ -236,7 +233,7 @@ impl PodSupervisor {
         let mut args = container.command.iter().map(|arg| rewrite_mount_paths(arg, &mounts));
 
         let binary_directory =
-            our_program("etcd").parent().expect("the binary has a parent directory").to_owned();
+            mainstay_binary("etcd").parent().expect("the binary has a parent directory").to_owned();
         let search_path = std::env::var("PATH").unwrap_or_default();
         let log_path = self.directory.join(format!("{}.log", container.name));
         let log_file = fs::OpenOptions::new()

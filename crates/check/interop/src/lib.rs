@@ -4,7 +4,7 @@
 //! test can run against either implementation. `mainstay-testing` locates the upstream binaries
 //! and records the tests that were skipped because one is missing.
 //!
-//! Start reading at [`Start`], which launches a single member. [`cluster`] runs mixed clusters, and
+//! Start reading at [`LaunchSpec`], which launches a single member. [`cluster`] runs mixed clusters, and
 //! [`differential`] compares the two implementations on random operations. The tests themselves
 //! are in `tests/interop`.
 
@@ -24,14 +24,15 @@ use std::sync::OnceLock;
 use mainstay_testing::own_programs;
 
 pub use crash_loop::CrashLoop;
-pub use kubelet::{Kubelet, program};
-pub use load::{Figures, Load, PREFIX, RunSummary};
-pub use mainstay_testing::Directory;
+pub use kubelet::{FakeKubelet, write_executable_script};
+pub use load::{DurabilityLoad, LOAD_KEY_PREFIX, LoadRunSummary, VerificationStats};
+pub use mainstay_testing::TestDirectory;
 pub use mainstay_testing::free_ports;
 pub use mainstay_testing::{
-    PEER_VERSION, RealProgram, missing, namespace, real_program, signal, tool,
+    UPSTREAM_TEST_VERSION, UpstreamBinary, find_tool, find_upstream_binary, report_missing, signal,
+    unshare_command,
 };
-pub use member::{Kind, Member, Start};
+pub use member::{EtcdKind, LaunchSpec, StandaloneMember};
 pub use process::InteractiveProcess;
 
 /// Returns the path of the Mainstay binary `name`, building it first if it is out of date.
@@ -41,8 +42,7 @@ pub use process::InteractiveProcess;
 ///
 /// # Panics
 /// Panics if the build fails.
-// RENAME our_program=mainstay_binary
-pub fn our_program(name: &str) -> PathBuf {
+pub fn mainstay_binary(name: &str) -> PathBuf {
     static BUILD_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
     if let Some(directory) = std::env::var_os("MAINSTAY_OURS") {

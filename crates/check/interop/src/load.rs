@@ -1,7 +1,7 @@
 //! Generates load on a single member and verifies its data after a restart.
 //!
 //! Several writers, a watcher and a reader run until the member is killed or enough operations are
-//! acknowledged ([`Load::run`]). Afterwards [`Load::verify`] reads the whole history since the last
+//! acknowledged ([`DurabilityLoad::run`]). Afterwards [`DurabilityLoad::verify`] reads the whole history since the last
 //! check from the restarted member, and checks that
 //!
 //! * each acknowledged operation appears exactly once and in full, with the right revision, value,
@@ -29,16 +29,14 @@ use model::WriterState;
 use observe::{Observations, run_reader, run_watcher};
 use writer::Writer;
 
-pub use verify::Figures;
+pub use verify::VerificationStats;
 
 /// Prefix of every key that the load writes.
-// RENAME PREFIX=LOAD_KEY_PREFIX
-pub const PREFIX: &str = "load/";
+pub const LOAD_KEY_PREFIX: &str = "load/";
 const WRITERS_PER_CONNECTION: usize = 4;
 
 /// Workload for a single member, which tracks the expected data across restarts.
-// RENAME Load=DurabilityLoad
-pub struct Load {
+pub struct DurabilityLoad {
     writers: Vec<Writer>,
     rng: SplitMix64,
     /// Revision up to which the history was checked.
@@ -51,10 +49,9 @@ pub struct Load {
     observations: Observations,
 }
 
-/// Operation counts of one call to [`Load::run`].
+/// Operation counts of one call to [`DurabilityLoad::run`].
 #[derive(Clone, Copy, Debug)]
-// RENAME RunSummary=LoadRunSummary
-pub struct RunSummary {
+pub struct LoadRunSummary {
     /// Number of acknowledged operations.
     pub acknowledged: usize,
     /// Number of operations without a reply.
@@ -74,10 +71,10 @@ struct WriterProgress {
     changed: Notify,
 }
 
-impl Load {
+impl DurabilityLoad {
     /// Creates a load with `writer_count` writers. The same seed yields the same operations.
-    pub fn new(seed: u64, writer_count: usize) -> Load {
-        Load {
+    pub fn new(seed: u64, writer_count: usize) -> DurabilityLoad {
+        DurabilityLoad {
             writers: (0..writer_count).map(|index| Writer::new(index, seed)).collect(),
             rng: SplitMix64::new(!seed),
             verified_revision: 1,
@@ -88,8 +85,7 @@ impl Load {
     }
 
     /// Returns the revision up to which the history was checked.
-    // RENAME verified=verified_revision
-    pub fn verified(&self) -> i64 {
+    pub fn verified_revision(&self) -> i64 {
         self.verified_revision
     }
 
@@ -106,7 +102,7 @@ impl Load {
         endpoint: &str,
         count: usize,
         on_finish: impl FnOnce(),
-    ) -> anyhow::Result<RunSummary> {
+    ) -> anyhow::Result<LoadRunSummary> {
         let mut clients = Vec::new();
         for _ in 0..self.writers.len().div_ceil(WRITERS_PER_CONNECTION) + 1 {
             clients.push(connect(endpoint).await?);
@@ -124,7 +120,8 @@ impl Load {
         }
 
         let observations = Rc::new(RefCell::new(Observations::default()));
-        let read_prefix = format!("{PREFIX}{:03}/", self.rng.below(writer_tasks.len() as u64));
+        let read_prefix =
+            format!("{LOAD_KEY_PREFIX}{:03}/", self.rng.below(writer_tasks.len() as u64));
         let observer_tasks = [
             local_set.spawn_local(run_watcher(
                 observer_client.clone(),
@@ -160,7 +157,7 @@ impl Load {
         self.observations = observations.take();
 
         let sent_ops = self.writers.iter().flat_map(|writer| &writer.sent_ops);
-        Ok(RunSummary {
+        Ok(LoadRunSummary {
             acknowledged: sent_ops.clone().filter(|op| op.revision.is_some()).count(),
             unanswered: sent_ops.filter(|op| op.revision.is_none()).count(),
         })

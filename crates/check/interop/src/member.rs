@@ -6,40 +6,36 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_testing::{TIMEOUT, http, pause_since, until_some};
+use mainstay_testing::{TIMEOUT, http, pause_with_backoff, until_some};
 
 use crate::cluster::Implementation;
 use crate::signal::{self, Signal};
-use crate::{our_program, secrets};
+use crate::{mainstay_binary, secrets};
 
 /// Which etcd implementation a standalone member runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-// RENAME Kind=EtcdKind
-pub enum Kind {
+pub enum EtcdKind {
     /// Mainstay, built from this workspace.
-    // RENAME Ours=Mainstay
-    Ours,
+    Mainstay,
     /// Upstream etcd: 3.5.16, unless `MAINSTAY_MIXED_WITH` selects another version.
-    // RENAME Real=Upstream
-    Real,
+    Upstream,
 }
 
 /// Writes the label used in file names. Some tests open `<data dir>.Ours.log` by name.
-impl fmt::Debug for Kind {
+impl fmt::Debug for EtcdKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Kind::Ours => "Ours",
-            Kind::Real => "Real",
+            EtcdKind::Mainstay => "Ours",
+            EtcdKind::Upstream => "Real",
         })
     }
 }
 
 /// Describes how to launch a standalone member.
 #[derive(Clone, Debug)]
-// RENAME Start=LaunchSpec
-pub struct Start {
+pub struct LaunchSpec {
     /// Implementation of the member.
-    pub kind: Kind,
+    pub kind: EtcdKind,
     /// Data directory, passed as `--data-dir`.
     pub data_dir: PathBuf,
     /// The client port and the peer port; see [`mainstay_testing::free_ports`].
@@ -47,49 +43,47 @@ pub struct Start {
     /// Additional flags.
     pub flags: Vec<String>,
     /// Additional environment variables.
-    // RENAME variables=env_vars
-    pub variables: Vec<(String, String)>,
+    pub env_vars: Vec<(String, String)>,
 }
 
-impl Start {
+impl LaunchSpec {
     /// Describes a member that stores its data in `data_dir` and listens on free ports.
-    pub fn new(kind: Kind, data_dir: &Path) -> Start {
-        Start {
+    pub fn new(kind: EtcdKind, data_dir: &Path) -> LaunchSpec {
+        LaunchSpec {
             kind,
             data_dir: data_dir.to_owned(),
             ports: mainstay_testing::free_ports(),
             flags: Vec::new(),
-            variables: Vec::new(),
+            env_vars: Vec::new(),
         }
     }
 
     /// Appends a command-line flag.
     #[must_use]
-    pub fn flag(mut self, flag: &str) -> Start {
+    pub fn flag(mut self, flag: &str) -> LaunchSpec {
         self.flags.push(flag.to_owned());
         self
     }
 
     /// Adds an environment variable.
     #[must_use]
-    // RENAME variable=env
-    pub fn variable(mut self, name: &str, value: &str) -> Start {
-        self.variables.push((name.to_owned(), value.to_owned()));
+    pub fn env(mut self, name: &str, value: &str) -> LaunchSpec {
+        self.env_vars.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Returns a copy that runs `kind` on the same directory and ports. The additional flags are
     /// cleared.
     #[must_use]
-    pub fn with_kind(&self, kind: Kind) -> Start {
-        Start { kind, flags: Vec::new(), ..self.clone() }
+    pub fn with_kind(&self, kind: EtcdKind) -> LaunchSpec {
+        LaunchSpec { kind, flags: Vec::new(), ..self.clone() }
     }
 
     /// Builds the command without running it. Returns `None` if upstream etcd is missing.
     pub fn command(&self) -> Option<Command> {
         let binary = match self.kind {
-            Kind::Ours => our_program("etcd"),
-            Kind::Real => Implementation::Go.binary()?,
+            EtcdKind::Mainstay => mainstay_binary("etcd"),
+            EtcdKind::Upstream => Implementation::Upstream.binary()?,
         };
         let (client_port, peer_port) = self.ports;
         let client_url = format!("http://127.0.0.1:{client_port}");
@@ -105,8 +99,8 @@ impl Start {
             .arg(format!("--initial-advertise-peer-urls={peer_url}"))
             .arg(format!("--initial-cluster=m1={peer_url}"))
             .args(&self.flags)
-            .envs(mainstay_testing::go_variables())
-            .envs(self.variables.iter().cloned())
+            .envs(mainstay_testing::go_env_vars())
+            .envs(self.env_vars.iter().cloned())
             .stdin(Stdio::null());
         Some(command)
     }
@@ -115,7 +109,7 @@ impl Start {
     ///
     /// # Panics
     /// Panics with the member's log if it exits or does not become healthy in time.
-    pub fn run(&self) -> Option<Member> {
+    pub fn run(&self) -> Option<StandaloneMember> {
         let log_path = self.data_dir.with_extension(format!("{:?}.log", self.kind));
         let log_file = fs::OpenOptions::new()
             .create(true)
@@ -127,21 +121,20 @@ impl Start {
         command.stdout(Stdio::null()).stderr(log_file);
         let child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
 
-        let mut member = Member { child: Some(child), spec: self.clone(), log_path };
+        let mut member = StandaloneMember { child: Some(child), spec: self.clone(), log_path };
         member.wait_healthy();
         Some(member)
     }
 }
 
 /// A running standalone member, which is killed on drop.
-// RENAME Member=StandaloneMember
-pub struct Member {
+pub struct StandaloneMember {
     child: Option<Child>,
-    spec: Start,
+    spec: LaunchSpec,
     log_path: PathBuf,
 }
 
-impl Member {
+impl StandaloneMember {
     /// Returns `host:port` for clients.
     pub fn endpoint(&self) -> String {
         let (client_port, _) = self.spec.ports;
@@ -149,8 +142,7 @@ impl Member {
     }
 
     /// Returns the settings with which the member was launched.
-    // RENAME start=spec
-    pub fn start(&self) -> &Start {
+    pub fn spec(&self) -> &LaunchSpec {
         &self.spec
     }
 
@@ -195,15 +187,14 @@ impl Member {
     /// Panics if the member does not exit in time.
     pub fn stop(self) {
         assert!(signal::send(self.pid(), Signal::TERM), "failed to signal the member");
-        self.ended();
+        self.wait_for_exit();
     }
 
     /// Waits for the member to exit on its own and returns its exit status.
     ///
     /// # Panics
     /// Panics if the member does not exit in time.
-    // RENAME ended=wait_for_exit
-    pub fn ended(mut self) -> ExitStatus {
+    pub fn wait_for_exit(mut self) -> ExitStatus {
         let description = format!("the member exits; its log is {}", self.log_path.display());
         let child = self.child.as_mut().expect("the member is running");
         let status = until_some(&description, || {
@@ -242,21 +233,21 @@ impl Member {
             }
 
             assert!(start.elapsed() < TIMEOUT, "not healthy; it logged:\n{}", self.log());
-            pause_since(start);
+            pause_with_backoff(start);
         }
     }
 }
 
-impl Drop for Member {
+impl Drop for StandaloneMember {
     fn drop(&mut self) {
         self.kill_process();
-        if self.spec.kind == Kind::Ours {
+        if self.spec.kind == EtcdKind::Mainstay {
             secrets::assert_no_password_logged(&self.log_path);
         }
     }
 }
 
 pub(crate) fn http_get(endpoint: &str, path: &str) -> anyhow::Result<String> {
-    let client = http::Client::tcp(endpoint, Duration::from_secs(60));
+    let client = http::TestHttpClient::tcp(endpoint, Duration::from_secs(60));
     Ok(client.request_once("GET", path, &[], b"")?.text())
 }

@@ -4,12 +4,12 @@
 use std::ffi::OsStr;
 use std::process::Command;
 
-use mainstay_client::Options;
-use mainstay_testing::{TIMEOUT, go_variables};
+use mainstay_client::ClientOptions;
+use mainstay_testing::{TIMEOUT, go_env_vars};
 
 /// Returns options for `mainstay-client` with long dial and keepalive timeouts.
-pub fn options() -> Options {
-    Options { dial_timeout: TIMEOUT, keepalive_timeout: TIMEOUT, ..Options::default() }
+pub fn options() -> ClientOptions {
+    ClientOptions { dial_timeout: TIMEOUT, keepalive_timeout: TIMEOUT, ..ClientOptions::default() }
 }
 
 /// Returns long timeouts as etcdctl flags. Repeating one of the flags later overrides it.
@@ -20,10 +20,9 @@ pub fn flags() -> [String; 3] {
 /// Returns a command that runs the given etcdctl binary with [`flags`].
 pub fn etcdctl(binary: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(binary);
-    command.args(flags()).envs(go_variables());
+    command.args(flags()).envs(go_env_vars());
     command
 }
 
 /// Member flag for tests that expect no election. A busy machine can stall a member for seconds.
-// RENAME PATIENT_ELECTIONS=LONG_ELECTION_TIMEOUT_FLAG
-pub const PATIENT_ELECTIONS: &str = "--election-timeout=5000";
+pub const LONG_ELECTION_TIMEOUT_FLAG: &str = "--election-timeout=5000";

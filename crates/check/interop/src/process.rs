@@ -38,8 +38,7 @@ impl InteractiveProcess {
     /// # Panics
     /// Panics if the output is closed or no line arrives within [`TIMEOUT`].
     #[track_caller]
-    // RENAME line=next_stdout_line
-    pub fn line(&self) -> String {
+    pub fn next_stdout_line(&self) -> String {
         self.receive_line(&self.stdout_lines)
     }
 
@@ -66,8 +65,7 @@ impl InteractiveProcess {
     /// # Panics
     /// Panics if the output is closed or no line arrives within [`TIMEOUT`].
     #[track_caller]
-    // RENAME error=next_stderr_line
-    pub fn error(&self) -> String {
+    pub fn next_stderr_line(&self) -> String {
         self.receive_line(&self.stderr_lines)
     }
 
@@ -85,8 +83,7 @@ impl InteractiveProcess {
     /// # Panics
     /// Panics if no line arrives within [`TIMEOUT`].
     #[track_caller]
-    // RENAME logs=wait_for_log
-    pub fn logs(&self, message: &str) -> bool {
+    pub fn wait_for_log(&self, message: &str) -> bool {
         loop {
             match self.stderr_lines.recv_timeout(TIMEOUT) {
                 Ok(line) if line.contains(message) => return true,
@@ -118,8 +115,7 @@ impl InteractiveProcess {
     /// # Panics
     /// Panics if the process does not exit within [`TIMEOUT`].
     #[track_caller]
-    // RENAME end=wait_for_exit
-    pub fn end(mut self) -> (Option<i32>, String) {
+    pub fn wait_for_exit(mut self) -> (Option<i32>, String) {
         let start = Instant::now();
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("failed to poll the child process") {

@@ -10,7 +10,7 @@ const PASSWORD_PREFIX: &str = "canary-of-";
 /// # Panics
 /// Panics if a password is found, unless the thread is already panicking.
 pub(crate) fn assert_no_password_logged(log_path: &Path) {
-    let mut outputs = Outputs::default();
+    let mut outputs = CapturedOutputs::default();
     outputs.add(log_path.display().to_string(), std::fs::read(log_path).unwrap_or_default());
     let leaks = outputs.find(PASSWORD_PREFIX);
     assert!(leaks.is_empty() || std::thread::panicking(), "a password was logged in {leaks:?}");
@@ -19,10 +19,9 @@ pub(crate) fn assert_no_password_logged(log_path: &Path) {
 /// Captured outputs, each labeled with its source. Invalid UTF-8 is replaced, which is safe because
 /// it cannot be part of a secret.
 #[derive(Debug, Default)]
-// RENAME Outputs=CapturedOutputs
-pub struct Outputs(Vec<(String, String)>);
+pub struct CapturedOutputs(Vec<(String, String)>);
 
-impl Outputs {
+impl CapturedOutputs {
     /// Adds `bytes` under the label `source`.
     pub fn add(&mut self, source: impl Into<String>, bytes: impl AsRef<[u8]>) {
         self.0.push((source.into(), String::from_utf8_lossy(bytes.as_ref()).into_owned()));

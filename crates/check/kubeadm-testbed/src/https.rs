@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_testing::http::{Client, Stream};
+use mainstay_testing::http::{TestHttpClient, TestHttpStream};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, StreamOwned};
@@ -34,7 +34,7 @@ impl ControlPlaneResponse {
 /// HTTP connection to a control plane component, opened lazily by the first request.
 pub struct ControlPlaneConnection {
     address: SocketAddr,
-    client: Client,
+    client: TestHttpClient,
 }
 
 impl ControlPlaneConnection {
@@ -43,7 +43,7 @@ impl ControlPlaneConnection {
         tls: Option<Arc<ClientConfig>>,
         timeout: Duration,
     ) -> ControlPlaneConnection {
-        let client = Client::new(move || connect(address, tls.as_ref(), timeout));
+        let client = TestHttpClient::new(move || connect(address, tls.as_ref(), timeout));
         ControlPlaneConnection { address, client }
     }
 
@@ -137,7 +137,7 @@ fn connect(
     address: SocketAddr,
     tls: Option<&Arc<ClientConfig>>,
     timeout: Duration,
-) -> io::Result<Box<dyn Stream>> {
+) -> io::Result<Box<dyn TestHttpStream>> {
     let stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use mainstay_testing::{missing, tool};
+use mainstay_testing::{find_tool, report_missing};
 
 use crate::balancer::LoadBalancer;
 use crate::host::KubeadmHost;
@@ -228,13 +228,13 @@ fn find_tools_directory() -> Option<PathBuf> {
     let tools_dir = binary_dir.as_deref().and_then(Path::parent);
     let Some(tools_dir) = tools_dir.filter(|tools_dir| tools_dir.join("complete").exists()) else {
         let requirement = format!("Kubernetes 1.34 with containerd ({KUBERNETES_DIR_ENV})");
-        missing(&requirement, "eval \"$(bash .ci/kubernetes DIRECTORY)\"");
+        report_missing(&requirement, "eval \"$(bash .ci/kubernetes DIRECTORY)\"");
         return None;
     };
 
-    tool("ip").and(tool("busybox"))?;
+    find_tool("ip").and(find_tool("busybox"))?;
     if !Command::new(SCRIPT).arg("check").status().is_ok_and(|status| status.success()) {
-        missing("a kernel that can run hosts", "run the tests as root, with cgroup v1");
+        report_missing("a kernel that can run hosts", "run the tests as root, with cgroup v1");
         return None;
     }
     Some(tools_dir.to_owned())

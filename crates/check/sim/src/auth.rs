@@ -48,18 +48,18 @@ impl World {
     /// Sends the next setup request, or resends one that got no response. Returns whether the
     /// setup is complete.
     pub(crate) fn continue_auth_setup(&mut self) -> bool {
-        if !self.ctx.plan.auth {
+        if !self.ctx.plan.has_auth {
             return true;
         }
-        if self.auth_setup.pending.is_some_and(|op| self.ops.contains_key(&op)) {
+        if self.auth_setup.pending_op.is_some_and(|op| self.ops.contains_key(&op)) {
             return false;
         }
 
-        let Some(request) = setup_requests().into_iter().nth(self.auth_setup.done) else {
+        let Some(request) = setup_requests().into_iter().nth(self.auth_setup.applied_count) else {
             return true;
         };
         let target = self.draw_node();
-        self.auth_setup.pending = Some(self.send_request(target, None, propose(request)));
+        self.auth_setup.pending_op = Some(self.send_request(target, None, propose(request)));
         false
     }
 }

@@ -9,14 +9,14 @@
 
 use bytes::Bytes;
 use mainstay_env::Rng as _;
-use mainstay_membership::{Change, Membership};
+use mainstay_membership::{Membership, MembershipChange};
 use mainstay_mvcc::View;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
-use crate::node::{FlippedBit, Node, RunningNode, digest, snap_dir};
+use crate::node::{FlippedBit, Node, RunningNode, snap_dir, state_digest};
 use crate::ops::Operation;
-use crate::plan::{SECOND, member};
+use crate::plan::{SECOND, new_member};
 use crate::schedule::Event;
 use crate::world::World;
 
@@ -75,13 +75,13 @@ fn describe_non_kv_state(process: &RunningNode) -> String {
 impl World {
     /// Powers a member off and flips a bit in one of its two meta pages.
     pub(crate) fn flip_meta_page_bit(&mut self, id: MemberId) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
         // The other meta page is only valid after a complete commit, because the next commit
         // overwrites the pages that it refers to.
-        if node.faults.lost_log_end
-            || !node.running.as_ref().is_some_and(|process| process.is_last_commit_complete)
+        if node.faults.has_lost_log_end
+            || !node.process.as_ref().is_some_and(|process| process.is_last_commit_complete)
         {
             return;
         }
@@ -89,7 +89,7 @@ impl World {
         node.power_off(&mut self.ctx);
         let offset = self.ctx.rng.below(2) * PAGE_BYTES + self.ctx.rng.below(META_BYTES);
         self.flip_db_bit(id, offset);
-        self.ctx.stats.count("fault: flipped bit of a meta page");
+        self.ctx.stats.increment("fault: flipped bit of a meta page");
         self.boot_later(id, 5 * SECOND);
     }
 
@@ -99,7 +99,7 @@ impl World {
         if !self.may_damage_member() {
             return;
         }
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
 
@@ -116,11 +116,11 @@ impl World {
         let row_offset = row_offsets[self.ctx.rng.below(row_offsets.len() as u64) as usize] as u64;
         let offset = row_offset + self.ctx.rng.below(2);
         self.flip_db_bit(id, offset);
-        self.ctx.stats.count("fault: flipped bit of a row");
+        self.ctx.stats.increment("fault: flipped bit of a row");
 
         let node = self.nodes.get_mut(&id).expect("the node was looked up above");
         node.faults.may_be_damaged = true;
-        self.ctx.schedule.after(HASH_CHECK_INTERVAL, Event::Compare(id));
+        self.ctx.schedule.push_after(HASH_CHECK_INTERVAL, Event::CorruptionCheck(id));
     }
 
     /// Returns whether the cluster can afford to lose a member's data: it has at least three voters
@@ -142,7 +142,7 @@ impl World {
         }
 
         self.ctx.log(|| format!("{id}: bit {bit} of {path} at {offset} flips"));
-        node.disk.flip(&path, offset, bit);
+        node.disk.flip_bit(&path, offset, bit);
         node.faults.flipped_bit = Some(FlippedBit { path, offset, bit });
     }
 
@@ -165,13 +165,13 @@ impl World {
         }
 
         let interval = if self.is_recovering { SECOND } else { HASH_CHECK_INTERVAL };
-        self.ctx.schedule.after(interval, Event::Compare(id));
+        self.ctx.schedule.push_after(interval, Event::CorruptionCheck(id));
         if self.leader() == Some(id) {
             // The damaged leader sends no snapshots. If other members need one, no entry can be
             // committed, so another member must lead.
             let node = self.nodes.get_mut(&id).expect("the leader has a node");
             node.stop(&mut self.ctx);
-            self.ctx.schedule.after(15 * SECOND, Event::Boot(id));
+            self.ctx.schedule.push_after(15 * SECOND, Event::Boot(id));
         }
         if self.nodes.get(&id).is_some_and(|node| node.faults.is_damage_confirmed) {
             return self.request_removal(id);
@@ -183,15 +183,15 @@ impl World {
     /// Compares a member's data with a peer at the same applied index, if there is one.
     fn compare_with_peer(&mut self, id: MemberId) {
         let Some(suspect) = self.active_process(id) else { return };
-        let applied_index = suspect.applied;
+        let applied_index = suspect.applied_index;
         let peer_ids = self.nodes.keys().filter(|peer_id| **peer_id != id);
         let mut peers = peer_ids.filter_map(|peer_id| self.active_process(*peer_id));
-        let Some(peer) = peers.find(|peer| peer.applied == applied_index) else { return };
+        let Some(peer) = peers.find(|peer| peer.applied_index == applied_index) else { return };
 
         let suspect_hash = suspect.member.machine().view().hash_kv(0);
-        let suspect_digest = digest(&suspect.member.machine());
+        let suspect_digest = state_digest(&suspect.member.machine());
         let peer_hash = peer.member.machine().view().hash_kv(0).expect("the disk is healthy");
-        let peer_digest = digest(&peer.member.machine()).expect("the disk is healthy");
+        let peer_digest = state_digest(&peer.member.machine()).expect("the disk is healthy");
 
         // A member that cannot read its data reports an error, which also reveals the damage.
         let is_detected = suspect_digest.is_err() || suspect_hash.ok() != Some(peer_hash);
@@ -216,7 +216,7 @@ impl World {
             } else {
                 "flipped bits no hash covers"
             };
-            self.ctx.stats.count(counter_name);
+            self.ctx.stats.increment(counter_name);
             self.ctx.log(|| format!("{id} is found to differ at {applied_index}"));
             node.faults.is_damage_confirmed = true;
             return self.request_removal(id);
@@ -225,7 +225,7 @@ impl World {
             return;
         }
 
-        self.ctx.stats.count("flipped bits where nothing was");
+        self.ctx.stats.increment("flipped bits where nothing was");
         node.clear_damage();
     }
 
@@ -236,16 +236,20 @@ impl World {
         if !needs_member || self.is_recovering {
             return;
         }
-        self.ctx.schedule.after(HASH_CHECK_INTERVAL, Event::Compare(removed_id));
+        self.ctx.schedule.push_after(HASH_CHECK_INTERVAL, Event::CorruptionCheck(removed_id));
 
         let new_id = self.next_member_id();
         let target = self.draw_node();
-        self.send_request(target, None, Operation::Change(Change::Add(member(new_id))));
+        self.send_request(
+            target,
+            None,
+            Operation::ChangeMembership(MembershipChange::Add(new_member(new_id))),
+        );
     }
 
     /// Returns the process of a member that is running and not paused.
     fn active_process(&self, id: MemberId) -> Option<&RunningNode> {
-        self.nodes.get(&id).filter(|node| node.is_up())?.running.as_ref()
+        self.nodes.get(&id).filter(|node| node.is_up())?.process.as_ref()
     }
 
     /// Sends a request to remove this member to one of its running peers.
@@ -257,7 +261,11 @@ impl World {
 
         if is_member && !peers.is_empty() {
             let target = peers[self.ctx.rng.below(peers.len() as u64) as usize];
-            self.send_request(target, None, Operation::Change(Change::Remove(id)));
+            self.send_request(
+                target,
+                None,
+                Operation::ChangeMembership(MembershipChange::Remove(id)),
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! State that the simulated clients keep between their requests.
 
 use mainstay_types::MemberId;
-use mainstay_watch::StreamId;
+use mainstay_watch::WatchStreamId;
 
 use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::WatchChecker;
@@ -22,7 +22,7 @@ pub(crate) struct Watcher {
 pub(crate) struct WatchConnection {
     pub(crate) node_id: MemberId,
     pub(crate) incarnation: u32,
-    pub(crate) stream: StreamId,
+    pub(crate) stream: WatchStreamId,
 }
 
 /// A client that holds a lease.
@@ -36,16 +36,13 @@ pub(crate) struct LeaseHolder {
 #[derive(Default)]
 pub(crate) struct AuthSetup {
     /// Number of setup requests that have been applied.
-    // RENAME done=applied_count
-    pub(crate) done: usize,
-    // RENAME pending=pending_op
-    pub(crate) pending: Option<OpId>,
+    pub(crate) applied_count: usize,
+    pub(crate) pending_op: Option<OpId>,
 }
 
 impl AuthSetup {
     /// Advances the setup if `op` is the pending setup request.
-    // RENAME applied=record_applied
-    pub(crate) fn applied(&mut self, op: OpId) {
-        self.done += usize::from(self.pending == Some(op));
+    pub(crate) fn record_applied(&mut self, op: OpId) {
+        self.applied_count += usize::from(self.pending_op == Some(op));
     }
 }

@@ -9,7 +9,7 @@ use pb::request_op::Request as Action;
 
 use crate::checkers::linear::{RegisterCall, RegisterOperation, Verdict, check_linearizable};
 use crate::node::NodeEvent;
-use crate::ops::{OpId, Operation, PendingOperation, Reply, Request};
+use crate::ops::{ClientReply, ClientRequest, OpId, Operation, PendingOperation};
 use crate::plan::{MS, SECOND, Time};
 use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
@@ -37,14 +37,14 @@ impl World {
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         self.clients.register_histories = vec![Vec::new(); REGISTER_COUNT as usize];
 
-        for client in 0..self.ctx.plan.clients {
+        for client in 0..self.ctx.plan.client_count {
             self.clients.connected_to.push(ids[client % ids.len()]);
             let delay = 2 * SECOND + self.ctx.rng.below(self.ctx.plan.client_pause_max);
-            self.ctx.schedule.after(delay, Event::Client(client));
+            self.ctx.schedule.push_after(delay, Event::Client(client));
         }
 
-        for holder in 0..self.ctx.plan.lease_holders {
-            self.ctx.schedule.after(2 * SECOND, Event::LeaseHolder(holder));
+        for holder in 0..self.ctx.plan.lease_holder_count {
+            self.ctx.schedule.push_after(2 * SECOND, Event::LeaseHolder(holder));
         }
     }
 
@@ -87,7 +87,7 @@ impl World {
         {
             self.ctx.checkers.leases.record_revoke_request(revoke.id);
         }
-        self.ctx.stats.count("operations");
+        self.ctx.stats.increment("operations");
         self.ctx.log(|| format!("op {op} at {node}: {operation:?}"));
 
         let revision_min = self.ctx.checkers.max_seen_revision;
@@ -103,7 +103,7 @@ impl World {
             },
         );
 
-        let request = Request { op, operation, is_forwarded: false };
+        let request = ClientRequest { op, operation, is_forwarded: false };
         let delay = self.ctx.rng.below(2 * MS);
         self.ctx.schedule_on_node(
             delay,
@@ -111,7 +111,7 @@ impl World {
             ANY_INCARNATION,
             NodeEvent::Request(Box::new(request)),
         );
-        self.ctx.schedule.after(REQUEST_TIMEOUT, Event::Timeout(op));
+        self.ctx.schedule.push_after(REQUEST_TIMEOUT, Event::Timeout(op));
         op
     }
 
@@ -123,7 +123,7 @@ impl World {
         }
     }
 
-    pub(crate) fn handle_reply(&mut self, id: OpId, from: MemberId, reply: &Reply) {
+    pub(crate) fn handle_reply(&mut self, id: OpId, from: MemberId, reply: &ClientReply) {
         if self.nodes.get(&from).is_some_and(|node| node.faults.may_be_damaged) {
             // Replies of a member whose database may be damaged are not checked.
             return;
@@ -134,36 +134,36 @@ impl World {
         self.ctx.checkers.check_reply(id, &op, from, reply, self.ctx.schedule.now());
 
         let counter_name = match reply {
-            Reply::Refused => "operations refused",
-            Reply::Applied(Err(_)) | Reply::Range(Err(_)) | Reply::LeaseNotFound => {
-                "operations answered with an error"
-            }
-            Reply::Applied(Ok(_)) | Reply::Range(Ok(_)) | Reply::LeaseRenewed(_) => {
-                "operations answered"
-            }
+            ClientReply::Refused => "operations refused",
+            ClientReply::Applied(Err(_))
+            | ClientReply::Range(Err(_))
+            | ClientReply::LeaseNotFound => "operations answered with an error",
+            ClientReply::Applied(Ok(_))
+            | ClientReply::Range(Ok(_))
+            | ClientReply::LeaseRenewed(_) => "operations answered",
         };
-        self.ctx.stats.count(counter_name);
+        self.ctx.stats.increment(counter_name);
 
-        if matches!((&op.operation, reply), (Operation::Propose(_), Reply::Applied(Ok(_))))
+        if matches!((&op.operation, reply), (Operation::Propose(_), ClientReply::Applied(Ok(_))))
             && let Some(leader) = self.leader()
         {
             self.ctx.maybe_kill(200, leader, "fault: killed after an answer");
         }
-        if matches!(reply, Reply::Applied(_)) {
-            self.auth_setup.applied(id);
+        if matches!(reply, ClientReply::Applied(_)) {
+            self.auth_setup.record_applied(id);
         }
-        if self.probe == Some(id) && matches!(reply, Reply::Applied(Ok(_))) {
+        if self.probe == Some(id) && matches!(reply, ClientReply::Applied(Ok(_))) {
             self.has_probe_succeeded = true;
         }
 
         self.record_completion(&op, Some(reply));
-        self.schedule_next_request(&op, matches!(reply, Reply::Refused));
+        self.schedule_next_request(&op, matches!(reply, ClientReply::Refused));
     }
 
     pub(crate) fn handle_timeout(&mut self, id: OpId) {
         let Some(op) = self.ops.remove(&id) else { return };
         self.ctx.log(|| format!("op {id}: no answer"));
-        self.ctx.stats.count("operations unknown");
+        self.ctx.stats.increment("operations unknown");
         self.record_completion(&op, None);
 
         if let Some(client) = op.client {
@@ -179,14 +179,14 @@ impl World {
         if has_failed {
             self.clients.connected_to[client] = self.draw_node();
         }
-        self.ctx.schedule.after(delay, Event::Client(client));
+        self.ctx.schedule.push_after(delay, Event::Client(client));
     }
 
     /// Records a granted lease or a call on a register. `reply` is `None` after a timeout.
-    fn record_completion(&mut self, op: &PendingOperation, reply: Option<&Reply>) {
+    fn record_completion(&mut self, op: &PendingOperation, reply: Option<&ClientReply>) {
         if let Operation::Propose(request) = &op.operation
             && let Some(grant) = &request.lease_grant
-            && matches!(reply, Some(Reply::Applied(Ok(_))))
+            && matches!(reply, Some(ClientReply::Applied(Ok(_))))
         {
             self.clients.leases.push(grant.id);
         }
@@ -202,8 +202,8 @@ impl World {
         let histories = std::mem::take(&mut self.clients.register_histories);
         for (register, calls) in histories.into_iter().enumerate() {
             match check_linearizable(calls, SEARCH_STEPS_MAX) {
-                Verdict::Linearizable => self.ctx.stats.count("registers judged"),
-                Verdict::StepLimit => self.ctx.stats.count("registers too tangled"),
+                Verdict::Linearizable => self.ctx.stats.increment("registers judged"),
+                Verdict::StepLimit => self.ctx.stats.increment("registers too tangled"),
                 Verdict::Violation => panic!("register {register} is not linearizable"),
             }
         }
@@ -232,24 +232,22 @@ impl World {
         }
     }
 
-    // RENAME key=draw_key
-    fn key(&mut self) -> Bytes {
-        let suffix = self.ctx.rng.below(self.ctx.plan.keys);
+    fn draw_key(&mut self) -> Bytes {
+        let suffix = self.ctx.rng.below(self.ctx.plan.key_count);
         Bytes::from(format!("k{suffix:02}"))
     }
 
-    // RENAME value=draw_value
-    fn value(&mut self) -> Bytes {
+    fn draw_value(&mut self) -> Bytes {
         let suffix = self.ctx.rng.below(1 << 20);
         Bytes::from(format!("v{suffix}"))
     }
 
     fn draw_put_request(&mut self, has_lease: bool) -> pb::PutRequest {
-        let lease = if has_lease { self.lease() } else { 0 };
+        let lease = if has_lease { self.draw_lease() } else { 0 };
         let prev_kv = self.ctx.rng.one_in(3);
         pb::PutRequest {
-            key: self.key(),
-            value: self.value(),
+            key: self.draw_key(),
+            value: self.draw_value(),
             lease,
             prev_kv,
             ..Default::default()
@@ -257,8 +255,7 @@ impl World {
     }
 
     /// Returns one of the four most recently granted leases, or 0 if there is none.
-    // RENAME lease=draw_lease
-    fn lease(&mut self) -> i64 {
+    fn draw_lease(&mut self) -> i64 {
         match self.clients.leases.len() {
             0 => 0,
             count => {
@@ -274,7 +271,7 @@ impl World {
     }
 
     fn draw_delete(&mut self) -> pb::DeleteRangeRequest {
-        let key = self.key();
+        let key = self.draw_key();
         let is_range = self.ctx.rng.one_in(4);
         let range_end = if is_range { Bytes::from_static(b"k10") } else { Bytes::new() };
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.ctx.rng.one_in(2) }
@@ -283,8 +280,8 @@ impl World {
     fn draw_range(&mut self) -> pb::RangeRequest {
         let newest_revision = self.ctx.checkers.max_seen_revision;
         let (key, range_end) = match self.ctx.rng.below(3) {
-            0 => (self.key(), Bytes::new()),
-            1 => (self.key(), Bytes::from_static(b"\0")),
+            0 => (self.draw_key(), Bytes::new()),
+            1 => (self.draw_key(), Bytes::from_static(b"\0")),
             _ => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
         };
 
@@ -299,7 +296,7 @@ impl World {
     }
 
     fn draw_txn(&mut self) -> Operation {
-        let key = self.key();
+        let key = self.draw_key();
         let newest_revision = self.ctx.checkers.max_seen_revision;
         let (target, operand) = match self.ctx.rng.below(3) {
             0 => (CompareTarget::Version, TargetUnion::Version(self.ctx.rng.below(3) as i64)),
@@ -325,11 +322,12 @@ impl World {
     /// Draws the operations of one branch. They write distinct keys, because a transaction may
     /// change each key only once.
     fn draw_txn_branch(&mut self) -> Vec<pb::RequestOp> {
-        let first_key_index = self.ctx.rng.below(self.ctx.plan.keys);
+        let first_key_index = self.ctx.rng.below(self.ctx.plan.key_count);
         let mut actions = Vec::new();
         for i in 0..self.ctx.rng.below(3) {
-            let key = Bytes::from(format!("k{:02}", (first_key_index + i) % self.ctx.plan.keys));
-            if actions.len() as u64 >= self.ctx.plan.keys {
+            let key =
+                Bytes::from(format!("k{:02}", (first_key_index + i) % self.ctx.plan.key_count));
+            if actions.len() as u64 >= self.ctx.plan.key_count {
                 break;
             }
             actions.push(match self.ctx.rng.below(3) {
@@ -342,7 +340,7 @@ impl World {
 
         if self.ctx.rng.one_in(2) {
             actions.push(Action::RequestRange(pb::RangeRequest {
-                key: self.key(),
+                key: self.draw_key(),
                 ..Default::default()
             }));
         }
@@ -370,7 +368,7 @@ impl World {
     }
 
     fn draw_lease_operation(&mut self) -> Operation {
-        match self.lease() {
+        match self.draw_lease() {
             0 => self.draw_grant(),
             id if self.ctx.rng.one_in(10) => {
                 let lease_revoke = Some(pb::LeaseRevokeRequest { id });
@@ -429,9 +427,9 @@ fn parse_register_value(value: &[u8]) -> u64 {
 /// operation was rejected or did not access a register.
 fn register_operation(
     op: &PendingOperation,
-    reply: Option<&Reply>,
+    reply: Option<&ClientReply>,
 ) -> Option<(usize, RegisterOperation)> {
-    if matches!(reply, Some(Reply::Refused | Reply::Applied(Err(_)))) {
+    if matches!(reply, Some(ClientReply::Refused | ClientReply::Applied(Err(_)))) {
         return None;
     }
 
@@ -448,13 +446,13 @@ fn register_operation(
         },
         Operation::Range { request, .. } => {
             let register = parse_register_index(&request.key)?;
-            let Some(Reply::Range(Ok(range_reply))) = reply else { return None };
+            let Some(ClientReply::Range(Ok(range_reply))) = reply else { return None };
             let kv = range_reply.kvs.first().map(|bytes| mvccpb::KeyValue::decode(bytes.clone()));
             let value = kv.map(|kv| {
                 parse_register_value(&kv.expect("stored key-values are well-formed").value)
             });
             Some((register, RegisterOperation::Get(value)))
         }
-        Operation::Change(_) | Operation::KeepAlive(_) => None,
+        Operation::ChangeMembership(_) | Operation::KeepAlive(_) => None,
     }
 }

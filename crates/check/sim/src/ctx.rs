@@ -14,7 +14,7 @@ use crate::bug::Bug;
 use crate::checkers::Checkers;
 use crate::net::Net;
 use crate::node::{ExitReason, NodeEvent};
-use crate::ops::{OpId, Reply};
+use crate::ops::{ClientReply, OpId};
 use crate::plan::{MS, RunPlan, Time};
 use crate::prepared_replies::PreparedReplies;
 use crate::schedule::{Event, Schedule};
@@ -40,8 +40,7 @@ pub(crate) struct SimContext {
     /// The features that each running member advertises to its peers.
     pub(crate) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
     /// Whether faults are still being injected.
-    // RENAME faults=are_faults_enabled
-    pub(crate) faults: bool,
+    pub(crate) are_faults_enabled: bool,
     /// Whether old data directories may have been restored. This disables the checkers that assume
     /// a single history (see `old_directory`).
     pub(crate) may_fork: bool,
@@ -67,7 +66,7 @@ impl SimContext {
             exited_nodes: Vec::new(),
             term_reports: Arc::default(),
             features: Arc::default(),
-            faults: true,
+            are_faults_enabled: true,
             may_fork: false,
             sync_time_min: 0,
             trace,
@@ -103,24 +102,24 @@ impl SimContext {
         incarnation: u32,
         event: NodeEvent,
     ) {
-        self.schedule.after(delay, Event::Node { id, incarnation, event });
+        self.schedule.push_after(delay, Event::Node { id, incarnation, event });
     }
 
     /// Kills a node within the next 200 ms, with a probability of 1 in `one_in`.
     pub(crate) fn maybe_kill(&mut self, one_in: u64, id: MemberId, counter_name: &'static str) {
-        if self.faults && self.rng.one_in(one_in) {
-            self.stats.count(counter_name);
+        if self.are_faults_enabled && self.rng.one_in(one_in) {
+            self.stats.increment(counter_name);
             let is_power_loss = self.rng.one_in(2);
             let max_delay = [2, 20, 200][self.rng.below(3) as usize] * MS;
             let delay = self.rng.below(max_delay);
-            self.schedule.after(delay, Event::Kill { id, is_power_loss });
+            self.schedule.push_after(delay, Event::Kill { id, is_power_loss });
         }
     }
 
     /// Sends a reply to a client.
-    pub(crate) fn reply(&mut self, op: OpId, from: MemberId, reply: Reply) {
+    pub(crate) fn reply(&mut self, op: OpId, from: MemberId, reply: ClientReply) {
         let delay = self.rng.below(2 * MS);
-        self.schedule.after(delay, Event::Reply { op, from, reply: Box::new(reply) });
+        self.schedule.push_after(delay, Event::Reply { op, from, reply: Box::new(reply) });
     }
 
     /// Writes a line to the trace. The message is formatted only if tracing is on.
@@ -136,7 +135,7 @@ impl SimContext {
 
     /// Stops injecting faults and repairs the network.
     pub(crate) fn disable_faults(&mut self) {
-        self.faults = false;
+        self.are_faults_enabled = false;
         self.net.heal();
         self.net.is_reliable = true;
     }

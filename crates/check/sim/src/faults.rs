@@ -14,14 +14,10 @@ use crate::world::World;
 /// A scheduled action that undoes a fault.
 #[derive(Debug)]
 pub(crate) enum Repair {
-    // RENAME Net=HealNetwork
-    Net,
-    // RENAME Disk=RestoreDiskSpeed
-    Disk(MemberId),
-    // RENAME DiskSpace=FreeDiskSpace
-    DiskSpace(MemberId),
-    // RENAME Bit=UndoBitFlip
-    Bit(MemberId),
+    HealNetwork,
+    RestoreDiskSpeed(MemberId),
+    FreeDiskSpace(MemberId),
+    UndoBitFlip(MemberId),
 }
 
 impl World {
@@ -32,7 +28,7 @@ impl World {
         }
 
         let delay = self.ctx.jitter(2 * self.ctx.plan.fault_interval);
-        self.ctx.schedule.after(delay, Event::Fault);
+        self.ctx.schedule.push_after(delay, Event::Fault);
         if self.figure8.is_some() || self.ctx.plan.faults.is_empty() {
             return;
         }
@@ -56,7 +52,7 @@ impl World {
             Fault::FlipBit => self.flip_wal_or_snap_bit(victim),
             Fault::FlipMeta => self.flip_meta_page_bit(victim),
             Fault::FlipRow => self.flip_row_bit(victim),
-            Fault::Transfer => self.request_leader_transfer(victim),
+            Fault::TransferLeader => self.request_leader_transfer(victim),
             Fault::Figure8 => self.start_figure8(),
             Fault::ShiftClocks => self.shift_clocks(victim),
             Fault::StaleMemberRows => self.write_stale_member_rows(victim),
@@ -67,7 +63,7 @@ impl World {
     pub(crate) fn inject_stall(&mut self) {
         if !self.is_recovering {
             let delay = self.ctx.jitter(2 * self.ctx.plan.stall_interval);
-            self.ctx.schedule.after(delay, Event::Stall);
+            self.ctx.schedule.push_after(delay, Event::Stall);
             self.stall_any_member();
         }
     }
@@ -104,21 +100,21 @@ impl World {
     pub(crate) fn boot_later(&mut self, id: MemberId, max_delay: u64) {
         let max_delay = if self.ctx.rng.one_in(2) { SECOND / 2 } else { max_delay };
         let delay = 20 * MS + self.ctx.rng.below(max_delay);
-        self.ctx.schedule.after(delay, Event::Boot(id));
+        self.ctx.schedule.push_after(delay, Event::Boot(id));
     }
 
     /// Kills a member and schedules its restart. With `is_power_loss`, unsynced writes may be lost.
     pub(crate) fn kill(&mut self, id: MemberId, is_power_loss: bool) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
 
         if is_power_loss {
             node.power_off(&mut self.ctx);
-            self.ctx.stats.count("fault: power off");
+            self.ctx.stats.increment("fault: power off");
         } else {
             node.stop(&mut self.ctx);
-            self.ctx.stats.count("fault: killed");
+            self.ctx.stats.increment("fault: killed");
         }
 
         self.ctx.log(|| format!("{id} is killed (power: {is_power_loss})"));
@@ -126,7 +122,7 @@ impl World {
     }
 
     fn power_off_all(&mut self) {
-        self.ctx.stats.count("fault: power off everywhere");
+        self.ctx.stats.increment("fault: power off everywhere");
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
         for id in ids {
             self.kill(id, true);
@@ -134,14 +130,14 @@ impl World {
     }
 
     fn cut_power_soon(&mut self, id: MemberId) {
-        let Some(node) = self.nodes.get(&id).filter(|node| node.running.is_some()) else { return };
-        self.ctx.stats.count("fault: power cut at a step");
-        node.disk.cut_at(node.disk.steps() + 1 + self.ctx.rng.below(60));
+        let Some(node) = self.nodes.get(&id).filter(|node| node.process.is_some()) else { return };
+        self.ctx.stats.increment("fault: power cut at a step");
+        node.disk.cut_power_at(node.disk.steps() + 1 + self.ctx.rng.below(60));
     }
 
     fn pause(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
-        self.ctx.stats.count("fault: paused");
+        self.ctx.stats.increment("fault: paused");
         node.faults.is_paused = true;
         if self.ctx.rng.one_in(3) {
             // The whole machine is suspended, and its monotonic clock stops.
@@ -151,8 +147,8 @@ impl World {
         let max_duration = [3, 15, 60][self.ctx.rng.below(3) as usize] * SECOND;
         let delay = SECOND + self.ctx.rng.below(max_duration);
         self.ctx.log(|| format!("{id} is paused for {} ms", delay / MS));
-        self.ctx.schedule.after(delay, Event::Resume(id));
-        self.ctx.schedule.after(delay - 20 * MS, Event::SendToPaused(id));
+        self.ctx.schedule.push_after(delay, Event::Resume(id));
+        self.ctx.schedule.push_after(delay - 20 * MS, Event::SendToPaused(id));
     }
 
     /// Resumes a paused node and immediately sends it a linearizable read.
@@ -214,7 +210,7 @@ impl World {
     /// Returns the first member that considers itself the leader.
     pub(crate) fn leader(&self) -> Option<MemberId> {
         let is_leader = |node: &&Node| {
-            let process = node.running.as_ref();
+            let process = node.process.as_ref();
             process.is_some_and(|process| process.status.leader == Some(node.id))
         };
         self.nodes.values().find(is_leader).map(|node| node.id)
@@ -226,36 +222,36 @@ impl World {
 
     fn heal_network_later(&mut self, max_duration: u64) {
         let delay = SECOND / 4 + self.ctx.rng.below(max_duration);
-        self.ctx.schedule.after(delay, Event::Repair(Repair::Net));
+        self.ctx.schedule.push_after(delay, Event::Repair(Repair::HealNetwork));
     }
 
     pub(crate) fn isolate(&mut self, id: MemberId, max_duration: u64) {
-        self.ctx.stats.count("fault: isolated");
+        self.ctx.stats.increment("fault: isolated");
         self.ctx.log(|| format!("{id} is isolated"));
         for other in self.other_nodes(id) {
-            self.ctx.net.cut(id, other);
-            self.ctx.net.cut(other, id);
+            self.ctx.net.cut_link(id, other);
+            self.ctx.net.cut_link(other, id);
         }
         self.heal_network_later(max_duration);
     }
 
     fn partition_one_way(&mut self, id: MemberId) {
-        self.ctx.stats.count("fault: one-way partition");
+        self.ctx.stats.increment("fault: one-way partition");
         let blocks_incoming = self.ctx.rng.one_in(2);
         self.ctx.log(|| format!("{id} is {}", if blocks_incoming { "deaf" } else { "mute" }));
 
         for other in self.other_nodes(id) {
             if blocks_incoming {
-                self.ctx.net.cut(other, id);
+                self.ctx.net.cut_link(other, id);
             } else {
-                self.ctx.net.cut(id, other);
+                self.ctx.net.cut_link(id, other);
             }
         }
         self.heal_network_later(30 * SECOND);
     }
 
     fn split_network(&mut self) {
-        self.ctx.stats.count("fault: split");
+        self.ctx.stats.increment("fault: split");
         // Bit `i` determines which side of the partition node `i` is on.
         let side_bits = self.ctx.rng.below(u64::MAX);
         let ids: Vec<MemberId> = self.nodes.keys().copied().collect();
@@ -263,7 +259,7 @@ impl World {
         for (i, from) in ids.iter().enumerate() {
             for (j, to) in ids.iter().enumerate() {
                 if (side_bits >> i) & 1 != (side_bits >> j) & 1 {
-                    self.ctx.net.cut(*from, *to);
+                    self.ctx.net.cut_link(*from, *to);
                 }
             }
         }
@@ -273,27 +269,27 @@ impl World {
     }
 
     fn slow_down_links(&mut self, id: MemberId) {
-        self.ctx.stats.count("fault: slow links");
+        self.ctx.stats.increment("fault: slow links");
         for other in self.other_nodes(id) {
-            self.ctx.net.slow(id, other);
-            self.ctx.net.slow(other, id);
+            self.ctx.net.slow_down_link(id, other);
+            self.ctx.net.slow_down_link(other, id);
         }
         self.heal_network_later(20 * SECOND);
     }
 
     fn slow_down_disk(&mut self, id: MemberId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        self.ctx.stats.count("fault: slow disk");
+        self.ctx.stats.increment("fault: slow disk");
         node.faults.disk_slowdown = 20 + self.ctx.rng.below(200);
         let delay = SECOND + self.ctx.rng.below(30 * SECOND);
-        self.ctx.schedule.after(delay, Event::Repair(Repair::Disk(id)));
+        self.ctx.schedule.push_after(delay, Event::Repair(Repair::RestoreDiskSpeed(id)));
     }
 
     fn fail_sync(&mut self, id: MemberId) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
             return;
         };
-        self.ctx.stats.count("fault: sync fails");
+        self.ctx.stats.increment("fault: sync fails");
         node.faults.has_sync_failure = true;
         node.disk.fail(FailingCall::Sync, 1 + self.ctx.rng.below(5));
     }
@@ -302,18 +298,18 @@ impl World {
     fn fill_disks(&mut self, ids: &[MemberId]) {
         let delay = SECOND + self.ctx.rng.below(30 * SECOND);
         for &id in ids {
-            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_some()) else {
+            let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else {
                 continue;
             };
-            self.ctx.stats.count("fault: disk full");
+            self.ctx.stats.increment("fault: disk full");
             self.ctx.log(|| format!("{id}: disk full"));
             node.faults.is_disk_full = true;
 
             // Leave either no free space at all or up to 64 KiB.
             let free_bytes = if self.ctx.rng.one_in(2) { self.ctx.rng.below(64 << 10) } else { 0 };
-            let used_bytes = if free_bytes > 0 { node.disk.used() } else { 1 };
+            let used_bytes = if free_bytes > 0 { node.disk.used_bytes() } else { 1 };
             node.disk.set_capacity(Some(used_bytes + free_bytes));
-            self.ctx.schedule.after(delay, Event::Repair(Repair::DiskSpace(id)));
+            self.ctx.schedule.push_after(delay, Event::Repair(Repair::FreeDiskSpace(id)));
         }
     }
 
@@ -321,7 +317,7 @@ impl World {
     /// sends a lease grant and puts. The leader's disk is the fullest, and its applier may lag.
     fn fill_all_disks(&mut self) {
         let Some(leader) = self.leader() else { return };
-        self.ctx.stats.count("fault: disks full everywhere");
+        self.ctx.stats.increment("fault: disks full everywhere");
         self.fill_disks(&self.nodes.keys().copied().collect::<Vec<_>>());
         self.nodes[&leader].disk.set_capacity(Some(1));
 
@@ -340,14 +336,14 @@ impl World {
     fn write_stale_member_rows(&mut self, id: MemberId) {
         let members: Vec<MemberId> = self.nodes.keys().copied().collect();
         let is_eligible = |node: &&mut Node| {
-            node.running.is_some() && !node.faults.lost_log_end && !node.faults.may_be_damaged
+            node.process.is_some() && !node.faults.has_lost_log_end && !node.faults.may_be_damaged
         };
         let Some(node) = self.nodes.get_mut(&id).filter(is_eligible) else { return };
 
         node.power_off(&mut self.ctx);
         // The rewrite fails on a full disk, which leaves the rows unchanged.
         if node.write_stale_member_rows(&mut self.ctx, &members).is_ok() {
-            self.ctx.stats.count("fault: outdated rows of the membership");
+            self.ctx.stats.increment("fault: outdated rows of the membership");
             self.ctx.log(|| format!("{id}: the rows of the membership are outdated"));
         }
         self.boot_later(id, 5 * SECOND);
@@ -368,8 +364,9 @@ impl World {
     pub(crate) fn end_slow_election(&mut self) {
         let commit = self.ctx.checkers.raft.commit_index();
         if self.slow_election_start.take_if(|start_commit| *start_commit < commit).is_some() {
-            self.ctx.stats.count("leaders elected with slow syncs");
-            let sync_count = (self.ctx.now() - self.ctx.plan.end) / self.ctx.sync_time_min;
+            self.ctx.stats.increment("leaders elected with slow syncs");
+            let sync_count =
+                (self.ctx.now() - self.ctx.plan.faults_end_time) / self.ctx.sync_time_min;
             self.ctx
                 .stats
                 .add("slow elections that took more than 30 syncs", (sync_count > 30).into());
@@ -379,7 +376,8 @@ impl World {
 
     /// Powers a member off and flips a bit in a WAL or `.snap` file, both of which have checksums.
     fn flip_wal_or_snap_bit(&mut self, id: MemberId) {
-        let is_eligible = |node: &&mut Node| node.running.is_some() && !node.faults.lost_log_end;
+        let is_eligible =
+            |node: &&mut Node| node.process.is_some() && !node.faults.has_lost_log_end;
         let Some(node) = self.nodes.get_mut(&id).filter(is_eligible) else { return };
         node.power_off(&mut self.ctx);
 
@@ -391,12 +389,12 @@ impl World {
             let used_len =
                 bytes.iter().rposition(|byte| *byte != 0).map_or(0, |offset| offset as u64 + 1);
             if used_len > 0 {
-                self.ctx.stats.count("fault: flipped bit");
+                self.ctx.stats.increment("fault: flipped bit");
                 let offset = self.ctx.rng.below(used_len);
                 let bit = self.ctx.rng.below(8) as u8;
                 self.ctx
                     .log(|| format!("{id}: bit {bit} of {path} at {offset} of {used_len} flips"));
-                node.disk.flip(&path, offset, bit);
+                node.disk.flip_bit(&path, offset, bit);
                 node.faults.flipped_bit = Some(FlippedBit { path, offset, bit });
             }
         }
@@ -409,12 +407,12 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let now = self.ctx.schedule.now();
         if self.ctx.rng.one_in(2) {
-            self.ctx.stats.count("fault: clock goes at another rate");
+            self.ctx.stats.increment("fault: clock goes at another rate");
             let rate_offset = self.ctx.rng.below(2 * RATE_ERROR_MAX + 1);
             return node.set_clocks(node.clocks().with_rate(now, rate_offset));
         }
 
-        self.ctx.stats.count("fault: time of day jumps");
+        self.ctx.stats.increment("fault: time of day jumps");
         let max_jump = [2, 60, 86_400][self.ctx.rng.below(3) as usize] * SECOND;
         let magnitude = self.ctx.rng.below(max_jump) as i64;
         let jump_micros = if self.ctx.rng.one_in(2) { magnitude } else { -magnitude };
@@ -423,7 +421,7 @@ impl World {
     }
 
     fn request_leader_transfer(&mut self, transferee: MemberId) {
-        self.ctx.stats.count("leader transfers asked for");
+        self.ctx.stats.increment("leader transfers asked for");
         let target = self.draw_node();
         self.ctx.schedule_on_node(0, target, ANY_INCARNATION, NodeEvent::Transfer(transferee));
     }
@@ -431,26 +429,26 @@ impl World {
     pub(crate) fn repair(&mut self, repair: Repair) {
         match repair {
             // The figure 8 scenario controls the network while it runs.
-            Repair::Net if self.figure8.is_some() => {}
-            Repair::Net => self.ctx.net.heal(),
-            Repair::Disk(id) => {
+            Repair::HealNetwork if self.figure8.is_some() => {}
+            Repair::HealNetwork => self.ctx.net.heal(),
+            Repair::RestoreDiskSpeed(id) => {
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.faults.disk_slowdown = 0;
                 }
             }
-            Repair::DiskSpace(id) => {
+            Repair::FreeDiskSpace(id) => {
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.faults.is_disk_full = false;
                     node.disk.set_capacity(None);
                 }
             }
-            Repair::Bit(id) => self.undo_bit_flip(id),
+            Repair::UndoBitFlip(id) => self.undo_bit_flip(id),
         }
     }
 
     /// Undoes the bit flip on a stopped member, as if an operator had restored the file.
     fn undo_bit_flip(&mut self, id: MemberId) {
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.running.is_none()) else {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_none()) else {
             return;
         };
         let Some(FlippedBit { path, offset, bit }) = node.faults.flipped_bit.take() else { return };
@@ -467,7 +465,7 @@ impl World {
         }
 
         if node.disk.contents(&path).is_some_and(|bytes| (bytes.len() as u64) > offset) {
-            node.disk.flip(&path, offset, bit);
+            node.disk.flip_bit(&path, offset, bit);
         }
     }
 
@@ -479,10 +477,10 @@ impl World {
                 continue;
             }
 
-            self.ctx.stats.count("members stopped by their disk");
+            self.ctx.stats.increment("members stopped by their disk");
             let Some(node) = self.nodes.get(&id) else { continue };
-            if node.faults.flipped_bit.is_some() && !node.disk.is_cut() {
-                self.ctx.schedule.after(2 * SECOND, Event::Repair(Repair::Bit(id)));
+            if node.faults.flipped_bit.is_some() && !node.disk.is_power_cut() {
+                self.ctx.schedule.push_after(2 * SECOND, Event::Repair(Repair::UndoBitFlip(id)));
             }
             let max_delay = if self.is_recovering { SECOND } else { 15 * SECOND };
             self.boot_later(id, max_delay + 2 * SECOND);

@@ -49,7 +49,7 @@ impl World {
             return;
         }
 
-        self.ctx.stats.count("fault: figure 8");
+        self.ctx.stats.increment("fault: figure 8");
         self.ctx.log(|| format!("figure 8 begins with {first_leader}"));
         self.connect_only(&self.other_nodes(first_leader));
         for _ in 0..2 {
@@ -63,7 +63,7 @@ impl World {
         let timeout_id = self.ctx.next_id();
         self.ctx.log(|| format!("figure 8: {phase:?}"));
         self.figure8 = Some(Figure8 { first_leader, phase, timeout_id });
-        self.ctx.schedule.after(timeout, Event::Figure8(timeout_id));
+        self.ctx.schedule.push_after(timeout, Event::Figure8Timeout(timeout_id));
     }
 
     /// Restricts the network to links within `group`.
@@ -73,7 +73,7 @@ impl World {
         for from in &ids {
             for to in ids.iter().filter(|to| *to != from) {
                 if !group.contains(from) || !group.contains(to) {
-                    self.ctx.net.cut(*from, *to);
+                    self.ctx.net.cut_link(*from, *to);
                 }
             }
         }
@@ -106,10 +106,11 @@ impl World {
                 self.enter_phase(first_leader, Figure8Phase::Deposed(id), PHASE_TIMEOUT);
             }
             Figure8Phase::Deposed(second_leader) if id == first_leader => {
-                let replication_time = self.ctx.plan.delay * 8 + self.ctx.plan.sync * 8;
+                let replication_time =
+                    self.ctx.plan.message_delay_max * 8 + self.ctx.plan.sync_time_max * 8;
                 let timeout = 100 * MS + replication_time + self.ctx.rng.below(SECOND);
                 self.enter_phase(first_leader, Figure8Phase::Returned(second_leader), timeout);
-                self.ctx.stats.count("figure 8: the first leader is back");
+                self.ctx.stats.increment("figure 8: the first leader is back");
             }
             Figure8Phase::Deposed(_) | Figure8Phase::Overwritten => self.end_figure8(),
             Figure8Phase::Isolated | Figure8Phase::Returned(_) => {}
@@ -126,7 +127,7 @@ impl World {
         }
 
         let Figure8Phase::Returned(second_leader) = phase else { return self.end_figure8() };
-        let process = self.nodes.get(&first_leader).and_then(|node| node.running.as_ref());
+        let process = self.nodes.get(&first_leader).and_then(|node| node.process.as_ref());
         let is_still_leader = process.is_some_and(|process| process.status.role == Role::Leader);
         match self.minimal_quorum(second_leader, first_leader) {
             Some(group) if is_still_leader => {

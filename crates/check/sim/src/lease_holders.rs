@@ -27,7 +27,7 @@ impl World {
 
         let ttl = lease.and_then(|lease| self.ctx.checkers.leases.ttl(lease));
         let delay = self.ctx.jitter(ttl.map_or(SECOND, |ttl| ttl / 3).max(SECOND / 2));
-        self.ctx.schedule.after(delay, Event::LeaseHolder(holder_index));
+        self.ctx.schedule.push_after(delay, Event::LeaseHolder(holder_index));
 
         let Some(lease) = lease else { return };
         let is_up = |id: &MemberId| self.nodes[id].is_up();

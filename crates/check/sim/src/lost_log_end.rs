@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use mainstay_env::Rng as _;
 use mainstay_member_runtime::TermReport;
-use mainstay_membership::{Change, Membership};
+use mainstay_membership::{Membership, MembershipChange};
 use mainstay_raft::Role;
 use mainstay_types::{Index, MemberId, Term};
 
@@ -34,7 +34,7 @@ impl World {
     /// Returns the member that has lost the end of its log and has not caught up yet.
     pub(crate) fn member_with_lost_log_end(&self) -> Option<MemberId> {
         let mut nodes = self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
-        nodes.find(|(_, node)| node.faults.lost_log_end).map(|(id, _)| *id)
+        nodes.find(|(_, node)| node.faults.has_lost_log_end).map(|(id, _)| *id)
     }
 
     pub(crate) fn should_damage_log_end(&mut self) -> bool {
@@ -55,9 +55,9 @@ impl World {
 
         // A member that has applied nothing can only be repaired with the database of another
         // member, which the simulated network does not carry.
-        let has_data = |process: &RunningNode| process.applied > Index(0);
+        let has_data = |process: &RunningNode| process.applied_index > Index(0);
         let node = self.nodes.get_mut(&id);
-        let Some(node) = node.filter(|node| node.running.as_ref().is_some_and(has_data)) else {
+        let Some(node) = node.filter(|node| node.process.as_ref().is_some_and(has_data)) else {
             return;
         };
         node.power_off(&mut self.ctx);
@@ -86,9 +86,9 @@ impl World {
             // beyond the end looks like an interrupted write.
             node.disk.install(&last_segment, &original_bytes);
         } else {
-            self.ctx.stats.count("fault: end of a log lost");
+            self.ctx.stats.increment("fault: end of a log lost");
             self.ctx.log(|| format!("{id}: {last_segment} is rubbish from {start} to {end}"));
-            node.faults.lost_log_end = true;
+            node.faults.has_lost_log_end = true;
         }
         self.boot_later(id, 5 * SECOND);
     }
@@ -97,17 +97,17 @@ impl World {
     pub(crate) fn check_lost_log_end(&mut self) {
         let Some(id) = self.member_with_lost_log_end() else { return };
         let node = self.nodes.get_mut(&id).expect("the damaged member has a node");
-        let Some(process) = &node.running else { return };
+        let Some(process) = &node.process else { return };
         let status = process.status;
 
         // A received snapshot must also be installed, because a power failure would lose it.
-        let applied_index = process.applied;
+        let applied_index = process.applied_index;
         let has_caught_up = [status.commit, status.durable, applied_index]
             .iter()
             .all(|index| *index == status.last);
-        if has_caught_up && !process.member.core().has_lost_promises() {
-            node.faults.lost_log_end = false;
-            self.ctx.stats.count("members that caught up after losing the end of their log");
+        if has_caught_up && !process.member.raft_node().has_lost_promises() {
+            node.faults.has_lost_log_end = false;
+            self.ctx.stats.increment("members that caught up after losing the end of their log");
         }
     }
 
@@ -122,8 +122,12 @@ impl World {
             && self.newest_membership().is_some_and(has_no_queried_peer)
             && let Some(leader) = self.leader()
         {
-            self.ctx.stats.count("removals asked for a member that knows no other one");
-            self.send_request(leader, None, Operation::Change(Change::Remove(id)));
+            self.ctx.stats.increment("removals asked for a member that knows no other one");
+            self.send_request(
+                leader,
+                None,
+                Operation::ChangeMembership(MembershipChange::Remove(id)),
+            );
         }
     }
 
@@ -134,8 +138,9 @@ impl World {
         let Some(damaged_id) = self.member_with_lost_log_end() else { return false };
         let remaining_nodes =
             self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
-        let processes = remaining_nodes.filter_map(|(_, node)| node.running.as_ref());
-        let Some(most_advanced_process) = processes.max_by_key(|process| process.applied) else {
+        let processes = remaining_nodes.filter_map(|(_, node)| node.process.as_ref());
+        let Some(most_advanced_process) = processes.max_by_key(|process| process.applied_index)
+        else {
             return false;
         };
 
@@ -145,7 +150,7 @@ impl World {
         let is_quorum_lost = voters.iter().filter(is_survivor).count() <= voters.len() / 2
             || self.survivors(damaged_id).is_some_and(|survivors| !can_elect(&survivors));
         if is_quorum_lost {
-            self.ctx.stats.count("quorums lost with a log and a member that was removed");
+            self.ctx.stats.increment("quorums lost with a log and a member that was removed");
         }
         is_quorum_lost
     }
@@ -156,12 +161,12 @@ impl World {
         let is_survivor =
             |node: &&Node| node.id != damaged_id && !self.removed_members.contains(&node.id);
         let to_survivor = |node: &Node| {
-            let process = node.running.as_ref()?;
+            let process = node.process.as_ref()?;
             let status = process.status;
-            let term = process.member.core().entry_term(status.last)?;
+            let term = process.member.raft_node().entry_term(status.last)?;
             let voters = process.membership.voters();
-            let survivor = Survivor { id: node.id, voters, last: (term, status.last) };
-            (process.applied == status.commit).then_some(survivor)
+            let survivor = Survivor { id: node.id, voters, last_entry: (term, status.last) };
+            (process.applied_index == status.commit).then_some(survivor)
         };
         self.nodes.values().filter(is_survivor).map(to_survivor).collect()
     }
@@ -170,11 +175,11 @@ impl World {
     /// result is empty unless all peers are running, one is the leader, and all have applied every
     /// entry. In production, a linearizable read ensures this.
     pub(crate) fn term_reports_for(&self, id: MemberId) -> BTreeMap<MemberId, TermReport> {
-        if !self.nodes.get(&id).is_some_and(|node| node.faults.lost_log_end) {
+        if !self.nodes.get(&id).is_some_and(|node| node.faults.has_lost_log_end) {
             return BTreeMap::new();
         }
 
-        let processes = || self.nodes.values().filter_map(|node| node.running.as_ref());
+        let processes = || self.nodes.values().filter_map(|node| node.process.as_ref());
         let highest_term = processes().map(|process| process.status.term).max();
         let is_newest_leader = |process: &&RunningNode| {
             let status = process.status;
@@ -188,8 +193,9 @@ impl World {
         let members: Vec<_> = leader.membership.members().cloned().collect();
         let peers = members.iter().filter(|member| member.id != id);
         let report_from = |peer: MemberId| {
-            let process = self.nodes.get(&peer).filter(|node| node.is_up())?.running.as_ref()?;
-            let is_up_to_date = status.commit == status.last && process.applied == status.last;
+            let process = self.nodes.get(&peer).filter(|node| node.is_up())?.process.as_ref()?;
+            let is_up_to_date =
+                status.commit == status.last && process.applied_index == status.last;
             let report = TermReport { term: process.status.term, members: members.clone() };
             is_up_to_date.then_some((peer, report))
         };
@@ -203,8 +209,7 @@ struct Survivor {
     /// Voters of the last membership that this member has applied.
     voters: Vec<MemberId>,
     /// Term and index of the last entry of the log.
-    // RENAME last=last_entry
-    last: (Term, Index),
+    last_entry: (Term, Index),
 }
 
 /// Returns whether the survivors can elect a leader. Each candidate uses its own list of voters,
@@ -212,7 +217,7 @@ struct Survivor {
 fn can_elect(survivors: &[Survivor]) -> bool {
     survivors.iter().any(|candidate| {
         let grants_vote = |voter: &&Survivor| {
-            candidate.voters.contains(&voter.id) && voter.last <= candidate.last
+            candidate.voters.contains(&voter.id) && voter.last_entry <= candidate.last_entry
         };
         candidate.voters.contains(&candidate.id)
             && survivors.iter().filter(grants_vote).count() > candidate.voters.len() / 2
@@ -225,7 +230,7 @@ mod tests {
 
     fn survivor(id: u64, voters: &[u64], last_index: u64) -> Survivor {
         let voters = voters.iter().copied().map(MemberId).collect();
-        Survivor { id: MemberId(id), voters, last: (Term(1), Index(last_index)) }
+        Survivor { id: MemberId(id), voters, last_entry: (Term(1), Index(last_index)) }
     }
 
     #[test]

@@ -193,7 +193,7 @@ fn print_summary(args: &RunArgs, stats: &SimStats, elapsed: Duration, cpu_secs: 
         args.threads,
         seed_count as f64 / core_minutes,
         stats.get("operations") / seed_count,
-        stats.sum("fault: ") / seed_count,
+        stats.sum_with_prefix("fault: ") / seed_count,
         stats.get("elections") / seed_count,
     ));
 }

@@ -24,11 +24,9 @@ pub(crate) struct Packet {
 #[derive(Debug, Default)]
 pub(crate) struct Net {
     /// Directed links that drop all messages.
-    // RENAME cut=cut_links
-    cut: BTreeSet<(MemberId, MemberId)>,
+    cut_links: BTreeSet<(MemberId, MemberId)>,
     /// Directed links that delay messages by up to 3 s.
-    // RENAME slow=slow_links
-    slow: BTreeSet<(MemberId, MemberId)>,
+    slow_links: BTreeSet<(MemberId, MemberId)>,
     /// A leader whose entries from its current term are dropped in transit (see `figure8`).
     pub(crate) withheld_leader: Option<MemberId>,
     /// Whether messages are no longer lost or duplicated.
@@ -46,25 +44,23 @@ pub(crate) enum Delivery {
 }
 
 impl Net {
-    // RENAME cut=cut_link
-    pub(crate) fn cut(&mut self, from: MemberId, to: MemberId) {
-        self.cut.insert((from, to));
+    pub(crate) fn cut_link(&mut self, from: MemberId, to: MemberId) {
+        self.cut_links.insert((from, to));
     }
 
-    // RENAME slow=slow_down_link
-    pub(crate) fn slow(&mut self, from: MemberId, to: MemberId) {
-        self.slow.insert((from, to));
+    pub(crate) fn slow_down_link(&mut self, from: MemberId, to: MemberId) {
+        self.slow_links.insert((from, to));
     }
 
     /// Restores all links.
     pub(crate) fn heal(&mut self) {
-        self.cut.clear();
-        self.slow.clear();
+        self.cut_links.clear();
+        self.slow_links.clear();
         self.withheld_leader = None;
     }
 
     pub(crate) fn is_cut(&self, from: MemberId, to: MemberId) -> bool {
-        self.cut.contains(&(from, to))
+        self.cut_links.contains(&(from, to))
     }
 
     /// Decides whether and when a message arrives.
@@ -74,7 +70,7 @@ impl Net {
         rng: &mut SimRng,
         message: &Message,
     ) -> Delivery {
-        if !self.cut.is_empty() && self.cut.contains(&(message.from, message.to)) {
+        if !self.cut_links.is_empty() && self.cut_links.contains(&(message.from, message.to)) {
             return Delivery::Lost;
         }
         let loss_roll = rng.below(1000);
@@ -94,7 +90,7 @@ impl Net {
     }
 
     fn draw_delay(&self, plan: &RunPlan, rng: &mut SimRng, message: &Message) -> Time {
-        let base_delay = MS / 10 + rng.below(plan.delay);
+        let base_delay = MS / 10 + rng.below(plan.message_delay_max);
         if message.kind == MessageKind::Snap {
             let max_transfer_time = if self.is_reliable { SECOND } else { 10 * SECOND };
             return base_delay + rng.below(max_transfer_time);
@@ -104,7 +100,7 @@ impl Net {
         }
 
         let is_straggler = rng.below(1000) < plan.stragglers_per_mille;
-        let is_slow_link = self.slow.contains(&(message.from, message.to));
+        let is_slow_link = self.slow_links.contains(&(message.from, message.to));
         if is_slow_link || is_straggler { base_delay + rng.below(3 * SECOND) } else { base_delay }
     }
 }

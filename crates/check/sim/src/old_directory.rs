@@ -6,12 +6,12 @@
 
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_raft::NodeStatus;
+use mainstay_raft::RaftNodeStatus;
 use mainstay_types::MemberId;
 
 use crate::clients::propose;
 use crate::node::{ExitReason, NodeEvent};
-use crate::ops::{Operation, Reply};
+use crate::ops::{ClientReply, Operation};
 use crate::plan::{MS, SECOND, Time, pick};
 use crate::schedule::Event;
 use crate::world::World;
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Restores one follower of a healthy cluster. It must catch up or ask to be replaced.
-    fn restore_follower(&mut self, leader: &NodeStatus, id: MemberId) -> Option<()> {
+    fn restore_follower(&mut self, leader: &RaftNodeStatus, id: MemberId) -> Option<()> {
         let old_disk = self.nodes[&id].disk.copy();
         self.write_entries(leader.id, 3)?;
         let leader = self.status_of(leader.id)?;
@@ -71,7 +71,7 @@ impl World {
 
     /// Commits entries on a minimal quorum, then rolls back all of its members except `old_leader`.
     /// The others elect a leader without those entries. When `old_leader` returns, it must stop.
-    fn fork_history(&mut self, old_leader: &NodeStatus, followers: &[MemberId]) -> Option<()> {
+    fn fork_history(&mut self, old_leader: &RaftNodeStatus, followers: &[MemberId]) -> Option<()> {
         let restored_ids = &followers[..followers.len().div_ceil(2)];
         let old_disks: Vec<SimDisk> =
             restored_ids.iter().map(|id| self.nodes[id].disk.copy()).collect();
@@ -86,8 +86,8 @@ impl World {
             self.replace_disk(*id, old_disk)?;
         }
         for id in followers {
-            self.ctx.net.cut(old_leader.id, *id);
-            self.ctx.net.cut(*id, old_leader.id);
+            self.ctx.net.cut_link(old_leader.id, *id);
+            self.ctx.net.cut_link(*id, old_leader.id);
         }
         self.run_until(DRAIN_TIME, |_| false);
         if self.ctx.rng.one_in(2) {
@@ -107,7 +107,7 @@ impl World {
 
     /// Reconnects `id`, and checks that it stops without serving a linearizable read. `leader` is
     /// the status at the election, so its last entry belongs to the new term.
-    fn check_diverged_member_stops(&mut self, id: MemberId, leader: &NodeStatus) -> Option<()> {
+    fn check_diverged_member_stops(&mut self, id: MemberId, leader: &RaftNodeStatus) -> Option<()> {
         self.nodes.get_mut(&id)?.boot(&mut self.ctx);
         self.status_of(id).filter(|status| status.commit >= leader.last)?;
         self.ctx.net.heal();
@@ -134,7 +134,7 @@ impl World {
     }
 
     fn replace_disk(&mut self, id: MemberId, old_disk: SimDisk) -> Option<()> {
-        self.ctx.stats.count("fault: old directory restored");
+        self.ctx.stats.increment("fault: old directory restored");
         self.ctx.log(|| format!("{id} gets an older copy of its directory"));
         let node = self.nodes.get_mut(&id)?;
         node.stop(&mut self.ctx);
@@ -160,13 +160,13 @@ impl World {
             if self.ctx.now() > deadline {
                 return None;
             }
-            match self.ctx.schedule.next()? {
+            match self.ctx.schedule.pop_next()? {
                 // Skip these events, because their checks assume a single history.
                 Event::Node { event: NodeEvent::List | NodeEvent::Defrag, .. } => {}
                 Event::Node { id, incarnation, event } => {
                     self.nodes.get_mut(&id)?.handle_event(&mut self.ctx, incarnation, event);
                 }
-                Event::Reply { op, reply, .. } if !matches!(*reply, Reply::Refused) => {
+                Event::Reply { op, reply, .. } if !matches!(*reply, ClientReply::Refused) => {
                     self.ops.remove(&op);
                 }
                 _ => {}
@@ -175,17 +175,17 @@ impl World {
         Some(())
     }
 
-    fn status_of(&self, id: MemberId) -> Option<NodeStatus> {
-        Some(self.nodes.get(&id)?.running.as_ref()?.status)
+    fn status_of(&self, id: MemberId) -> Option<RaftNodeStatus> {
+        Some(self.nodes.get(&id)?.process.as_ref()?.status)
     }
 
-    fn has_caught_up_with(&self, id: MemberId, leader: &NodeStatus) -> bool {
+    fn has_caught_up_with(&self, id: MemberId, leader: &RaftNodeStatus) -> bool {
         self.status_of(id)
             .is_some_and(|status| status.term == leader.term && status.applied >= leader.last)
     }
 
     /// Returns `None` unless this member is still the leader in the same term.
-    fn require_same_leader(&self, leader: &NodeStatus) -> Option<()> {
+    fn require_same_leader(&self, leader: &RaftNodeStatus) -> Option<()> {
         let status = self.status_of(leader.id)?;
         (status.term == leader.term && status.leader == Some(leader.id)).then_some(())
     }

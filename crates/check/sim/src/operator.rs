@@ -3,14 +3,14 @@
 use mainstay_env::Rng as _;
 use mainstay_member_runtime::Bootstrap;
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_membership::{Change, Member, Membership};
+use mainstay_membership::{Member, Membership, MembershipChange};
 use mainstay_raft::Role;
 use mainstay_types::MemberId;
 
 use crate::checkers::members::LeaderRemoval;
 use crate::node::{Node, NodeEvent};
 use crate::ops::Operation;
-use crate::plan::{MS, SECOND, member, pick};
+use crate::plan::{MS, SECOND, new_member, pick};
 use crate::schedule::{ANY_INCARNATION, Event};
 use crate::world::World;
 
@@ -21,8 +21,8 @@ const FIRST_ADDED_MEMBER_ID: u64 = 100;
 impl World {
     /// Returns the membership as seen by the running member with the highest applied index.
     pub(crate) fn newest_membership(&self) -> Option<&Membership> {
-        let processes = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let most_advanced_process = processes.max_by_key(|process| process.applied)?;
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let most_advanced_process = processes.max_by_key(|process| process.applied_index)?;
         Some(&most_advanced_process.membership)
     }
 
@@ -32,15 +32,15 @@ impl World {
             return;
         };
         let delay = self.ctx.jitter(interval);
-        self.ctx.schedule.after(delay, Event::Operator);
+        self.ctx.schedule.push_after(delay, Event::Operator);
 
         let Some(membership) = self.newest_membership() else { return };
         let voters = membership.voters();
         let learners = membership.learners();
         let Some(change) = self.draw_change(&voters, &learners) else { return };
-        self.ctx.stats.count("membership changes asked for");
+        self.ctx.stats.increment("membership changes asked for");
 
-        if let Change::Add(Member { id, is_learner: true, .. }) = change
+        if let MembershipChange::Add(Member { id, is_learner: true, .. }) = change
             && self.ctx.rng.one_in(3)
         {
             self.stall_applier_before_adding(id);
@@ -52,7 +52,7 @@ impl World {
             Some(leader) if self.ctx.rng.one_in(2) => leader,
             _ => self.draw_node(),
         };
-        self.send_request(target, None, Operation::Change(change));
+        self.send_request(target, None, Operation::ChangeMembership(change));
         if let Some(leader) = self.leader() {
             self.ctx.maybe_kill(6, leader, "fault: killed during a membership change");
         }
@@ -65,7 +65,7 @@ impl World {
             let duration = self.ctx.jitter(90 * SECOND);
             let stall = NodeEvent::Stall { part: PartName::Apply, duration, is_slow: false };
             self.ctx.schedule_on_node(0, stalled_id, ANY_INCARNATION, stall);
-            self.ctx.schedule.after(2 * SECOND, Event::IsolateStalled { stalled_id, learner });
+            self.ctx.schedule.push_after(2 * SECOND, Event::IsolateStalled { stalled_id, learner });
         }
     }
 
@@ -76,13 +76,20 @@ impl World {
         self.isolate(stalled_id, 20 * SECOND);
 
         let should_promote = self.is_learner_ready(learner) && self.ctx.plan.voters_max > 2;
-        let change =
-            if should_promote { Change::Promote(learner) } else { Change::Remove(learner) };
-        self.send_request(leader, None, Operation::Change(change));
+        let change = if should_promote {
+            MembershipChange::Promote(learner)
+        } else {
+            MembershipChange::Remove(learner)
+        };
+        self.send_request(leader, None, Operation::ChangeMembership(change));
         self.send_puts(leader);
     }
 
-    fn draw_change(&mut self, voters: &[MemberId], learners: &[MemberId]) -> Option<Change> {
+    fn draw_change(
+        &mut self,
+        voters: &[MemberId],
+        learners: &[MemberId],
+    ) -> Option<MembershipChange> {
         if voters.is_empty() {
             return None;
         }
@@ -96,11 +103,11 @@ impl World {
             let voter_index = rng.below(voters.len() as u64) as usize;
             return Some(match rng.below(4) {
                 3 if voters.len() == 1 && self.ctx.plan.voters_min == 1 => {
-                    Change::Remove(voters[0])
+                    MembershipChange::Remove(voters[0])
                 }
-                0 => Change::Promote(voters[voter_index]),
-                1 => Change::Remove(MemberId(FIRST_ADDED_MEMBER_ID - 1)),
-                _ => Change::Add(member(
+                0 => MembershipChange::Promote(voters[voter_index]),
+                1 => MembershipChange::Remove(MemberId(FIRST_ADDED_MEMBER_ID - 1)),
+                _ => MembershipChange::Add(new_member(
                     self.removed_members.first().copied().unwrap_or(voters[voter_index]),
                 )),
             });
@@ -110,10 +117,10 @@ impl World {
         if !learners.is_empty() && rng.one_in(2) {
             let learner = pick(rng, learners);
             if rng.one_in(4) {
-                return Some(Change::Remove(learner));
+                return Some(MembershipChange::Remove(learner));
             }
             return (may_grow && self.is_learner_ready(learner))
-                .then_some(Change::Promote(learner));
+                .then_some(MembershipChange::Promote(learner));
         }
 
         // Favor removals, so that small clusters often have a single voter.
@@ -121,13 +128,17 @@ impl World {
         if voters.len() > voters_min
             && (rng.one_in(2) || voters.len() > voters_min + 1 && rng.one_in(2))
         {
-            return if may_shrink { Some(Change::Remove(pick(rng, voters))) } else { None };
+            return if may_shrink {
+                Some(MembershipChange::Remove(pick(rng, voters)))
+            } else {
+                None
+            };
         }
 
         let is_learner = !may_grow || !rng.one_in(3);
         let id = self.next_member_id();
         let has_capacity = voters.len() + learners.len() < voters_min + EXTRA_MEMBERS_MAX;
-        has_capacity.then(|| Change::Add(Member { is_learner, ..member(id) }))
+        has_capacity.then(|| MembershipChange::Add(Member { is_learner, ..new_member(id) }))
     }
 
     /// Returns whether a leader committed its own removal and stopped before the only other voter
@@ -139,7 +150,7 @@ impl World {
         else {
             return false;
         };
-        let process = self.nodes.get(&remaining_voter).and_then(|node| node.running.as_ref());
+        let process = self.nodes.get(&remaining_voter).and_then(|node| node.process.as_ref());
         self.removed_members.contains(&leader)
             && process.is_some_and(|process| process.status.commit < index)
     }
@@ -151,10 +162,11 @@ impl World {
         let remaining_nodes =
             || self.nodes.values().filter(|node| !self.removed_members.contains(&node.id));
         let is_stranded_candidate = |node: &Node| {
-            let Some(process) = &node.running else { return false };
+            let Some(process) = &node.process else { return false };
             let voters = process.membership.voters();
             // A member that lost the end of its log can start only once there is a leader.
-            let can_respond = |other: &&Node| other.running.is_some() || !other.faults.lost_log_end;
+            let can_respond =
+                |other: &&Node| other.process.is_some() || !other.faults.has_lost_log_end;
             process.status.role == Role::Candidate
                 && remaining_nodes()
                     .filter(can_respond)
@@ -165,12 +177,12 @@ impl World {
             return;
         }
 
-        self.ctx.stats.count("restarts with pre-vote, for a voter that knows no other one");
+        self.ctx.stats.increment("restarts with pre-vote, for a voter that knows no other one");
         self.ctx.plan.pre_vote = true;
         for (id, node) in &mut self.nodes {
             node.stop(&mut self.ctx);
             node.options.pre_vote = true;
-            self.ctx.schedule.after(SECOND, Event::Boot(*id));
+            self.ctx.schedule.push_after(SECOND, Event::Boot(*id));
         }
     }
 
@@ -182,8 +194,9 @@ impl World {
 
     /// Returns whether a learner has replicated at least 90% of the leader's log.
     fn is_learner_ready(&self, learner: MemberId) -> bool {
-        let processes = self.nodes.values().filter_map(|node| node.running.as_ref());
-        let peers: Vec<_> = processes.flat_map(|process| process.member.core().peers()).collect();
+        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
+        let peers: Vec<_> =
+            processes.flat_map(|process| process.member.raft_node().peers()).collect();
         let leader_index = peers.iter().map(|peer| peer.matched).max().unwrap_or_default();
         let learner_index =
             peers.iter().filter(|peer| peer.id == learner).map(|peer| peer.matched).max();
@@ -202,13 +215,13 @@ impl World {
                 .newest_membership()
                 .map(|membership| membership.members().cloned().collect())
                 .unwrap_or_default();
-            let bootstrap = Bootstrap::Join { cluster: self.cluster, me: id, members };
+            let bootstrap = Bootstrap::Join { cluster: self.cluster_id, local_id: id, members };
             let node = Node::new(id, bootstrap, &mut self.ctx);
             self.nodes.insert(id, node);
-            self.ctx.stats.count("members joined");
+            self.ctx.stats.increment("members joined");
 
             let delay = MS + self.ctx.rng.below(10 * SECOND);
-            self.ctx.schedule.after(delay, Event::Boot(id));
+            self.ctx.schedule.push_after(delay, Event::Boot(id));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The requests that simulated clients send, and the replies they receive.
 
 use mainstay_apply::ApplyError;
-use mainstay_membership::Change;
+use mainstay_membership::MembershipChange;
 use mainstay_mvcc::RangeReply;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
@@ -17,8 +17,7 @@ pub(crate) enum Operation {
     /// A write that goes through the Raft log.
     Propose(Box<pb::InternalRaftRequest>),
     /// A membership change.
-    // RENAME Change=ChangeMembership
-    Change(Change),
+    ChangeMembership(MembershipChange),
     /// A linearizable or serializable read.
     Range { request: pb::RangeRequest, serializable: bool },
     /// A renewal of the lease with this ID.
@@ -27,8 +26,7 @@ pub(crate) enum Operation {
 
 /// A request in transit to a node.
 #[derive(Clone, Debug)]
-// RENAME Request=ClientRequest
-pub(crate) struct Request {
+pub(crate) struct ClientRequest {
     pub(crate) op: OpId,
     pub(crate) operation: Operation,
     /// Whether another node has forwarded the request.
@@ -37,10 +35,9 @@ pub(crate) struct Request {
 
 /// A member's reply to a client request.
 #[derive(Clone, Debug)]
-// RENAME Reply=ClientReply
-pub(crate) enum Reply {
+pub(crate) enum ClientReply {
     /// The entry was applied.
-    Applied(Result<mainstay_apply::Reply, ApplyError>),
+    Applied(Result<mainstay_apply::ApplyReply, ApplyError>),
     /// A range was read.
     Range(Result<RangeReply, ReadError>),
     /// The lease was renewed for this many seconds.
@@ -55,8 +52,7 @@ pub(crate) enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadError {
     Compacted,
-    // RENAME Future=FutureRevision
-    Future,
+    FutureRevision,
 }
 
 /// An operation that has neither received a reply nor timed out.

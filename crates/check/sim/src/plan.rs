@@ -36,8 +36,7 @@ pub(crate) enum Fault {
     FlipBit,
     FlipMeta,
     FlipRow,
-    // RENAME Transfer=TransferLeader
-    Transfer,
+    TransferLeader,
     Figure8,
     ShiftClocks,
     /// Makes the membership rows stale, as etcd 3.5 or a restore leaves them.
@@ -50,8 +49,7 @@ pub(crate) struct RunPlan {
     /// Number of initial members.
     pub(crate) initial_members: usize,
     /// Interval between Raft ticks.
-    // RENAME tick=tick_interval
-    pub(crate) tick: Time,
+    pub(crate) tick_interval: Time,
     /// Election timeout in ticks.
     pub(crate) election_ticks: u32,
     /// Messages lost, per thousand.
@@ -61,17 +59,13 @@ pub(crate) struct RunPlan {
     /// Messages with a much longer delay than usual, per thousand.
     pub(crate) stragglers_per_mille: u64,
     /// Maximum network delay of a normal message.
-    // RENAME delay=message_delay_max
-    pub(crate) delay: Time,
+    pub(crate) message_delay_max: Time,
     /// Maximum duration of a normal WAL sync.
-    // RENAME sync=sync_time_max
-    pub(crate) sync: Time,
+    pub(crate) sync_time_max: Time,
     /// Maximum delay between committing and applying an entry, in the absence of stalls.
-    // RENAME apply=apply_delay_max
-    pub(crate) apply: Time,
+    pub(crate) apply_delay_max: Time,
     /// Interval between database commits.
-    // RENAME commit=db_commit_interval
-    pub(crate) commit: Time,
+    pub(crate) db_commit_interval: Time,
     /// Maximum interval between replication rounds. It is much longer than in production, because
     /// simulated clients are slow.
     pub(crate) round_interval: Time,
@@ -83,25 +77,19 @@ pub(crate) struct RunPlan {
     pub(crate) max_snapshots: usize,
     pub(crate) max_wals: usize,
     pub(crate) pre_vote: bool,
-    // RENAME clients=client_count
-    pub(crate) clients: usize,
+    pub(crate) client_count: usize,
     /// Maximum pause of a client between two operations.
     pub(crate) client_pause_max: Time,
-    // RENAME keys=key_count
-    pub(crate) keys: u64,
-    // RENAME watchers=watcher_count
-    pub(crate) watchers: usize,
+    pub(crate) key_count: u64,
+    pub(crate) watcher_count: usize,
     /// Maximum time to live of a lease, in seconds.
     pub(crate) lease_ttl_max: u64,
     /// Number of clients that keep a lease alive.
-    // RENAME lease_holders=lease_holder_count
-    pub(crate) lease_holders: usize,
+    pub(crate) lease_holder_count: usize,
     /// Whether leaders write lease checkpoints.
-    // RENAME checkpoints=has_lease_checkpoints
-    pub(crate) checkpoints: bool,
+    pub(crate) has_lease_checkpoints: bool,
     /// Whether authentication is enabled. Leases are then renewed by a non-root user.
-    // RENAME auth=has_auth
-    pub(crate) auth: bool,
+    pub(crate) has_auth: bool,
     /// Minimum time between two faults. The maximum is twice as long.
     pub(crate) fault_interval: Time,
     /// Faults of this run. A fault that is listed twice is twice as likely.
@@ -127,8 +115,7 @@ pub(crate) struct RunPlan {
     /// Whether the last fault is an election in which every sync exceeds the election timeout.
     pub(crate) has_slow_election: bool,
     /// Time at which fault injection stops.
-    // RENAME end=faults_end_time
-    pub(crate) end: Time,
+    pub(crate) faults_end_time: Time,
 }
 
 impl RunPlan {
@@ -145,15 +132,15 @@ impl RunPlan {
 
         RunPlan {
             initial_members: pick(rng, if is_small { &[1, 1, 2, 3] } else { &[3, 3, 3, 5] }),
-            tick: tick_interval,
+            tick_interval,
             election_ticks: pick(rng, &[4, 10, 10]),
             loss_per_mille,
             duplicates_per_mille: if has_good_network { 0 } else { rng.below(30) },
             stragglers_per_mille: if has_good_network { 2 } else { rng.below(60) },
-            delay: pick(rng, &[2 * MS, 5 * MS, 30 * MS]),
-            sync: pick(rng, &[MS, 4 * MS, 20 * MS]),
-            apply: pick(rng, &[MS / 2, MS, 20 * MS]),
-            commit: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
+            message_delay_max: pick(rng, &[2 * MS, 5 * MS, 30 * MS]),
+            sync_time_max: pick(rng, &[MS, 4 * MS, 20 * MS]),
+            apply_delay_max: pick(rng, &[MS / 2, MS, 20 * MS]),
+            db_commit_interval: pick(rng, &[100 * MS, SECOND, 5 * SECOND]),
             round_interval: pick(rng, &[0, 50 * MS, SECOND]),
             limits: draw_limits(rng, has_slow_election),
             snapshot_count: pick(rng, &[10, 30, 100]),
@@ -162,10 +149,10 @@ impl RunPlan {
             max_snapshots: 1 + rng.below(4) as usize,
             max_wals: 1 + rng.below(4) as usize,
             pre_vote,
-            clients: 3 + rng.below(4) as usize,
+            client_count: 3 + rng.below(4) as usize,
             client_pause_max: pick(rng, &[2, 4]) * SECOND,
-            keys: pick(rng, &[2, 6, 20]),
-            watchers: 1 + rng.below(3) as usize,
+            key_count: pick(rng, &[2, 6, 20]),
+            watcher_count: 1 + rng.below(3) as usize,
             fault_interval: pick(rng, &[8, 15, 30]) * SECOND,
             new_leader_fault_one_in: pick(rng, &[20, 8, 2]),
             message_bytes: pick(rng, &[1 << 20, 1 << 20, 16]),
@@ -177,22 +164,22 @@ impl RunPlan {
             voters_min: if is_small { 1 } else { 3 },
             voters_max: if is_small { pick(rng, &[1, 2, 4]) } else { 6 },
             lease_ttl_max: pick(rng, &[5, 30]),
-            lease_holders: rng.below(3) as usize,
+            lease_holder_count: rng.below(3) as usize,
             // A 3.5 cluster does not persist lease checkpoints.
-            checkpoints: !is_version_3_5 && rng.one_in(4),
-            auth: rng.one_in(3),
+            has_lease_checkpoints: !is_version_3_5 && rng.one_in(4),
+            has_auth: rng.one_in(3),
             faults: draw_faults(rng, is_small, is_version_3_5),
             stall_interval: pick(rng, &[3, 10, 30]) * SECOND,
             stall_max: pick(rng, &[2, 20, 150]) * SECOND,
             stalling_parts: draw_stalling_parts(rng),
             is_version_3_5,
             has_slow_election,
-            end: minutes * 60 * SECOND,
+            faults_end_time: minutes * 60 * SECOND,
         }
     }
 
     pub(crate) fn election_timeout(&self) -> Time {
-        self.tick * u64::from(self.election_ticks)
+        self.tick_interval * u64::from(self.election_ticks)
     }
 }
 
@@ -226,7 +213,7 @@ fn draw_limits(rng: &mut SimRng, has_slow_election: bool) -> ByteLimits {
 /// so runs without them reach other states (Groce and others, "Swarm testing", 2012).
 fn draw_faults(rng: &mut SimRng, is_small: bool, is_version_3_5: bool) -> Vec<Fault> {
     use Fault::*;
-    let common_faults = [Kill, PowerOff, PowerCut, Pause, Isolate, Transfer];
+    let common_faults = [Kill, PowerOff, PowerCut, Pause, Isolate, TransferLeader];
     let rare_faults =
         [OneWayPartition, Split, SlowLinks, SlowDisk, FailSync, FillDisk, FlipBit, Figure8];
     let rarest_faults =
@@ -277,7 +264,6 @@ fn draw_stalling_parts(rng: &mut SimRng) -> Vec<PartName> {
 }
 
 /// Returns a voting member with this ID and a peer URL derived from it.
-// RENAME member=new_member
-pub(crate) fn member(id: MemberId) -> Member {
+pub(crate) fn new_member(id: MemberId) -> Member {
     Member { id, peer_urls: vec![format!("http://n{id}:2380")], ..Member::default() }
 }

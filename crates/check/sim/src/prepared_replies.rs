@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use mainstay_member_runtime::{
-    DbCopy, FetchError, NoPeers, PeerCall, PendingAnswer, TermQuery, TermReport, Transport,
+    DbCopy, NoPeers, PeerCall, PeerFetchError, PendingPeerResponse, TermQuery, TermReport,
+    Transport,
 };
 use mainstay_membership::Membership;
 use mainstay_raft::Message;
@@ -29,14 +30,17 @@ impl Transport for PreparedReplies {
         None
     }
 
-    fn call(&self, peer: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, peer: MemberId, call: PeerCall) -> PendingPeerResponse {
         NoPeers.call(peer, call)
     }
 
-    fn query_terms(&self, query: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        let unavailable_error = || FetchError::NotYet("it is not there".to_owned());
-        *self.queried_peers.lock() = query.others.iter().map(|(id, _)| *id).collect();
+    fn query_terms(
+        &self,
+        query: &TermQuery,
+    ) -> Vec<(MemberId, Result<TermReport, PeerFetchError>)> {
+        let unavailable_error = || PeerFetchError::Temporary("it is not there".to_owned());
+        *self.queried_peers.lock() = query.peers.iter().map(|(id, _)| *id).collect();
         let report_from = |id| self.reports.get(id).cloned().ok_or_else(unavailable_error);
-        query.others.iter().map(|(id, _)| (*id, report_from(id))).collect()
+        query.peers.iter().map(|(id, _)| (*id, report_from(id))).collect()
     }
 }

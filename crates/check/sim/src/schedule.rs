@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 use mainstay_types::MemberId;
 
 use crate::node::NodeEvent;
-use crate::ops::{OpId, Reply};
+use crate::ops::{ClientReply, OpId};
 use crate::plan::Time;
 
 /// Addresses an event to whichever process is running on a node. Real incarnations start at 1.
@@ -26,7 +26,7 @@ pub(crate) enum Event {
     /// Sends requests to a paused node that is about to resume.
     SendToPaused(MemberId),
     /// Delivers a reply to a client.
-    Reply { op: OpId, from: MemberId, reply: Box<Reply> },
+    Reply { op: OpId, from: MemberId, reply: Box<ClientReply> },
     /// The client with this index sends its next request.
     Client(usize),
     /// A client's request times out.
@@ -48,11 +48,9 @@ pub(crate) enum Event {
     /// The operator requests the next membership change.
     Operator,
     /// A phase of the figure 8 scenario times out.
-    // RENAME Figure8=Figure8Timeout
-    Figure8(u64),
+    Figure8Timeout(u64),
     /// Compares this member's hash with a peer's.
-    // RENAME Compare=CorruptionCheck
-    Compare(MemberId),
+    CorruptionCheck(MemberId),
 }
 
 #[derive(Debug)]
@@ -97,16 +95,14 @@ impl Schedule {
         self.now
     }
 
-    // RENAME after=push_after
-    pub(crate) fn after(&mut self, delay: Time, event: Event) {
+    pub(crate) fn push_after(&mut self, delay: Time, event: Event) {
         self.last_sequence += 1;
         let due_time = self.now + delay;
         self.queue.push(ScheduledEvent { due_time, sequence: self.last_sequence, event });
     }
 
     /// Removes the earliest event and advances the simulated time to it.
-    // RENAME next=pop_next
-    pub(crate) fn next(&mut self) -> Option<Event> {
+    pub(crate) fn pop_next(&mut self) -> Option<Event> {
         let entry = self.queue.pop()?;
         self.now = entry.due_time;
         Some(entry.event)

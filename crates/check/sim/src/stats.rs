@@ -10,14 +10,12 @@ pub struct SimStats {
     /// Total number of events handled, messages sent and entries applied.
     pub events: u64,
     /// Simulated time in microseconds.
-    // RENAME time=simulated_micros
-    pub time: u64,
+    pub simulated_micros: u64,
 }
 
 impl SimStats {
     /// Adds one to the named counter.
-    // RENAME count=increment
-    pub fn count(&mut self, name: &'static str) {
+    pub fn increment(&mut self, name: &'static str) {
         self.add(name, 1);
     }
 
@@ -32,8 +30,7 @@ impl SimStats {
     }
 
     /// Returns the sum of all counters whose names begin with `prefix`.
-    // RENAME sum=sum_with_prefix
-    pub fn sum(&self, prefix: &str) -> u64 {
+    pub fn sum_with_prefix(&self, prefix: &str) -> u64 {
         let matching_counters = self.counts.iter().filter(|(name, _)| name.starts_with(prefix));
         matching_counters.map(|(_, amount)| amount).sum()
     }
@@ -44,13 +41,13 @@ impl SimStats {
             self.add(name, *amount);
         }
         self.events += other.events;
-        self.time += other.time;
+        self.simulated_micros += other.simulated_micros;
     }
 }
 
 impl fmt::Display for SimStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "simulated minutes: {}", self.time / 60_000_000)?;
+        writeln!(f, "simulated minutes: {}", self.simulated_micros / 60_000_000)?;
         writeln!(f, "events: {}", self.events)?;
         for (name, amount) in &self.counts {
             writeln!(f, "{name}: {amount}")?;

@@ -3,7 +3,7 @@
 use mainstay_env::Rng as _;
 use mainstay_member_runtime::simulation::PartName;
 use mainstay_types::KeyRange;
-use mainstay_watch::{Body, Create, Filters};
+use mainstay_watch::{CreateWatcher, WatchFilters, WatchResponseBody};
 
 use crate::checkers::progress::ProgressChecker;
 use crate::checkers::watch::{StreamState, WatchChecker};
@@ -15,7 +15,7 @@ use crate::world::World;
 
 impl World {
     pub(crate) fn start_watchers(&mut self) {
-        for index in 0..self.ctx.plan.watchers {
+        for index in 0..self.ctx.plan.watcher_count {
             let watches_idle_key = self.ctx.rng.one_in(4);
             let range = match index {
                 _ if watches_idle_key => KeyRange::single("quiet".into()),
@@ -25,13 +25,13 @@ impl World {
             };
 
             let prev_kv = self.ctx.rng.one_in(2);
-            let checker = WatchChecker { range, prev_kv, next: 0, events: 0 };
+            let checker = WatchChecker { range, prev_kv, next_revision: 0, event_count: 0 };
             self.watchers.push(Watcher {
                 checker,
                 connection: None,
                 progress: watches_idle_key.then(ProgressChecker::default),
             });
-            self.ctx.schedule.after(2 * SECOND, Event::Watcher(index));
+            self.ctx.schedule.push_after(2 * SECOND, Event::Watcher(index));
         }
     }
 
@@ -43,7 +43,7 @@ impl World {
             2 * SECOND
         };
         let delay = 20 * MS + self.ctx.rng.below(max_delay);
-        self.ctx.schedule.after(delay, Event::Watcher(index));
+        self.ctx.schedule.push_after(delay, Event::Watcher(index));
 
         let watcher = &mut self.watchers[index];
         let Some(WatchConnection { node_id, incarnation, stream }) = watcher.connection else {
@@ -51,8 +51,8 @@ impl World {
         };
         let node = self.nodes.get_mut(&node_id);
         let is_paused = node.as_ref().is_some_and(|node| node.faults.is_paused);
-        let process = node.and_then(|node| node.running.as_mut());
-        let Some(process) = process.filter(|process| process.number == incarnation) else {
+        let process = node.and_then(|node| node.process.as_mut());
+        let Some(process) = process.filter(|process| process.incarnation == incarnation) else {
             watcher.connection = None;
             return;
         };
@@ -72,14 +72,16 @@ impl World {
             self.ctx.log(|| format!("watcher {index} gets {response:?}"));
             let stream_state =
                 watcher.checker.check_response(&self.ctx.checkers.kv, node_id, &response);
-            if let (Body::Progress, Some(progress)) = (&response.body, &mut watcher.progress) {
+            if let (WatchResponseBody::Progress, Some(progress)) =
+                (&response.body, &mut watcher.progress)
+            {
                 *progress = ProgressChecker::default();
             }
             // Later linearizable reads must return at least this revision.
             self.ctx.checkers.max_seen_revision =
                 self.ctx.checkers.max_seen_revision.max(response.revision);
             if stream_state == StreamState::Canceled {
-                self.ctx.stats.count("watchers overtaken by compactions");
+                self.ctx.stats.increment("watchers overtaken by compactions");
                 process.close_watch(stream);
                 watcher.connection = None;
                 return;
@@ -113,13 +115,13 @@ impl World {
         if node.faults.may_be_damaged {
             return;
         }
-        let Some(process) = &mut node.running else { return };
+        let Some(process) = &mut node.process else { return };
 
         let Watcher { checker, progress, .. } = &mut self.watchers[index];
         if let Some(progress) = progress {
             // Start at the current revision, because a watcher that is ahead of the member would
             // get no progress notification.
-            checker.next = 0;
+            checker.next_revision = 0;
             *progress = ProgressChecker::default();
             if self.ctx.plan.stalling_parts.contains(&PartName::Watch) && self.ctx.rng.one_in(2) {
                 let part = PartName::Watch;
@@ -133,18 +135,18 @@ impl World {
             }
         }
 
-        let create = Create {
+        let create = CreateWatcher {
             range: checker.range.clone(),
-            start_revision: checker.next,
-            filters: Filters::default(),
+            start_revision: checker.next_revision,
+            filters: WatchFilters::default(),
             prev_kv: checker.prev_kv,
             progress_notify: index == 0 && progress.is_none(),
             fragment: false,
             watch_id: 0,
         };
-        self.ctx.stats.count("watches begun");
-        let incarnation = process.number;
-        let stream = process.watch(&mut self.ctx, create);
+        self.ctx.stats.increment("watches begun");
+        let incarnation = process.incarnation;
+        let stream = process.open_watch(&mut self.ctx, create);
         self.watchers[index].connection =
             Some(WatchConnection { node_id: id, incarnation, stream });
     }

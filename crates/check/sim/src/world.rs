@@ -16,7 +16,7 @@ use crate::ctx::SimContext;
 use crate::figure8::Figure8;
 use crate::node::{Node, NodeEvent};
 use crate::ops::{OpId, PendingOperation};
-use crate::plan::{MS, RunPlan, SECOND, Time, member};
+use crate::plan::{MS, RunPlan, SECOND, Time, new_member};
 use crate::prepared_replies::PreparedReplies;
 use crate::schedule::{ANY_INCARNATION, Event};
 use crate::stats::SimStats;
@@ -32,8 +32,7 @@ const SLOW_ELECTION_SYNCS_MAX: u64 = 150;
 pub(crate) struct World {
     pub(crate) ctx: SimContext,
     pub(crate) nodes: BTreeMap<MemberId, Node>,
-    // RENAME cluster=cluster_id
-    pub(crate) cluster: ClusterId,
+    pub(crate) cluster_id: ClusterId,
     /// Members that were removed and have stopped.
     pub(crate) removed_members: BTreeSet<MemberId>,
     pub(crate) ops: BTreeMap<OpId, PendingOperation>,
@@ -69,26 +68,26 @@ impl World {
         ctx.checkers.kv.lease_ttl_min = (election_timeout * 3 / 2).div_ceil(SECOND) as i64;
 
         let members: Vec<_> =
-            (1..=ctx.plan.initial_members as u64).map(|id| member(MemberId(id))).collect();
+            (1..=ctx.plan.initial_members as u64).map(|id| new_member(MemberId(id))).collect();
         let mut nodes = BTreeMap::new();
         for member in &members {
             let node = Node::new(
                 member.id,
-                Bootstrap::New { me: member.id, members: members.clone() },
+                Bootstrap::New { local_id: member.id, members: members.clone() },
                 &mut ctx,
             );
             nodes.insert(member.id, node);
             let delay = ctx.rng.below(SECOND);
-            ctx.schedule.after(delay, Event::Boot(member.id));
+            ctx.schedule.push_after(delay, Event::Boot(member.id));
         }
 
         World {
             auth_setup: AuthSetup::default(),
-            lease_holders: vec![None; ctx.plan.lease_holders],
-            recovery_start: ctx.plan.end,
+            lease_holders: vec![None; ctx.plan.lease_holder_count],
+            recovery_start: ctx.plan.faults_end_time,
             ctx,
             nodes,
-            cluster: mainstay_membership::cluster_id(members.iter().map(|member| member.id)),
+            cluster_id: mainstay_membership::cluster_id(members.iter().map(|member| member.id)),
             removed_members: BTreeSet::new(),
             ops: BTreeMap::new(),
             clients: Clients::default(),
@@ -110,15 +109,15 @@ impl World {
         self.start_watchers();
 
         let fault_delay = 5 * SECOND + self.ctx.rng.below(self.ctx.plan.fault_interval);
-        self.ctx.schedule.after(fault_delay, Event::Fault);
+        self.ctx.schedule.push_after(fault_delay, Event::Fault);
         let stall_delay = self.ctx.rng.below(2 * self.ctx.plan.stall_interval);
-        self.ctx.schedule.after(stall_delay, Event::Stall);
+        self.ctx.schedule.push_after(stall_delay, Event::Stall);
         if let Some(interval) = self.ctx.plan.change_interval {
             let operator_delay = self.ctx.jitter(interval);
-            self.ctx.schedule.after(operator_delay, Event::Operator);
+            self.ctx.schedule.push_after(operator_delay, Event::Operator);
         }
 
-        while let Some(event) = self.ctx.schedule.next() {
+        while let Some(event) = self.ctx.schedule.pop_next() {
             self.ctx.stats.events += 1;
             self.handle_event(event);
             if !self.ctx.exited_nodes.is_empty() {
@@ -136,13 +135,13 @@ impl World {
         }
 
         self.check_registers();
-        self.ctx.stats.time = self.ctx.now();
-        self.ctx.stats.count("seeds");
+        self.ctx.stats.simulated_micros = self.ctx.now();
+        self.ctx.stats.increment("seeds");
         let entry_count = self.ctx.checkers.raft.applied_index().0;
         self.ctx.stats.add("entries applied", entry_count);
-        let event_count = self.watchers.iter().map(|watcher| watcher.checker.events).sum();
+        let event_count = self.watchers.iter().map(|watcher| watcher.checker.event_count).sum();
         self.ctx.stats.add("events watched", event_count);
-        self.ctx.stats.add("leases expired", self.ctx.checkers.leases.expired);
+        self.ctx.stats.add("leases expired", self.ctx.checkers.leases.expired_count);
 
         self.restore_old_directories();
         self.ctx.stats
@@ -172,8 +171,8 @@ impl World {
             Event::LeaseHolder(holder) => self.run_lease_holder(holder),
             Event::Repair(repair) => self.repair(repair),
             Event::Operator => self.run_operator(),
-            Event::Figure8(timeout_id) => self.handle_figure8_timeout(timeout_id),
-            Event::Compare(id) => self.run_corruption_check(id),
+            Event::Figure8Timeout(timeout_id) => self.handle_figure8_timeout(timeout_id),
+            Event::CorruptionCheck(id) => self.run_corruption_check(id),
         }
     }
 
@@ -188,7 +187,7 @@ impl World {
 
         let Some(node) = self.nodes.get_mut(&id) else { return };
         node.boot(&mut self.ctx);
-        if node.running.is_some() {
+        if node.process.is_some() {
             // A member that has read its files once can read them again, so a flipped bit no longer
             // matters.
             node.faults.flipped_bit = None;
@@ -205,7 +204,7 @@ impl World {
         self.check_lost_log_end();
         if !self.is_recovering {
             self.continue_auth_setup();
-            if now >= self.ctx.plan.end {
+            if now >= self.ctx.plan.faults_end_time {
                 self.end_faults();
             }
             return false;
@@ -223,8 +222,8 @@ impl World {
 
         if self.slow_election_start.is_some() {
             self.recovery_start = now;
-            let is_overdue =
-                now > self.ctx.plan.end + SLOW_ELECTION_SYNCS_MAX * self.ctx.sync_time_min;
+            let is_overdue = now
+                > self.ctx.plan.faults_end_time + SLOW_ELECTION_SYNCS_MAX * self.ctx.sync_time_min;
             assert!(
                 !is_overdue,
                 "no leader is elected while syncs are slow: {}",
@@ -266,9 +265,9 @@ impl World {
             node.faults.disk_slowdown = 0;
             node.faults.is_disk_full = false;
             node.disk.set_capacity(None);
-            let repair = Event::Repair(crate::faults::Repair::Bit(*id));
-            self.ctx.schedule.after(MS, repair);
-            self.ctx.schedule.after(SECOND, Event::Boot(*id));
+            let repair = Event::Repair(crate::faults::Repair::UndoBitFlip(*id));
+            self.ctx.schedule.push_after(MS, repair);
+            self.ctx.schedule.push_after(SECOND, Event::Boot(*id));
         }
 
         if self.ctx.plan.has_slow_election {
@@ -294,7 +293,7 @@ impl World {
     fn has_recovered(&mut self) -> bool {
         self.stop_removed_members();
         if self.has_last_voter_missed_removal() {
-            self.ctx.stats.count("last voters that missed the removal of their leader");
+            self.ctx.stats.increment("last voters that missed the removal of their leader");
             return true;
         }
         if self.possibly_damaged_member().is_some() || self.member_with_lost_log_end().is_some() {
@@ -304,7 +303,7 @@ impl World {
         let remaining_nodes =
             self.nodes.iter().filter(|(id, _)| !self.removed_members.contains(id));
         let processes: Option<Vec<_>> =
-            remaining_nodes.map(|(_, node)| node.running.as_ref()).collect();
+            remaining_nodes.map(|(_, node)| node.process.as_ref()).collect();
         let Some(processes) = processes else { return false };
 
         let index = self.ctx.checkers.raft.applied_index();
@@ -312,7 +311,7 @@ impl World {
         let has_converged = processes.iter().all(|process| {
             let status = process.status;
             let membership = &process.membership;
-            process.applied == index
+            process.applied_index == index
                 && status.commit == index
                 && status.last == index
                 && status.leader == leader
@@ -331,7 +330,7 @@ impl World {
 
         for process in processes {
             let digest =
-                crate::node::digest(&process.member.machine()).expect("the disk is healthy");
+                crate::node::state_digest(&process.member.machine()).expect("the disk is healthy");
             let id = process.status.id;
             self.ctx.checkers.raft.check_digest(id, index, digest);
         }
@@ -350,20 +349,20 @@ impl World {
         );
 
         for watcher in &self.watchers {
-            let next_revision = watcher.checker.next;
+            let next_revision = watcher.checker.next_revision;
             let connection = watcher
                 .connection
                 .map(|connection| (connection.node_id, connection.incarnation, connection.stream));
             report += &format!("\n  watcher at {connection:?} next {next_revision}");
         }
         for (id, node) in &self.nodes {
-            let description = match &node.running {
+            let description = match &node.process {
                 Some(process) => format!(
                     "applied {} members {:?} {:?} {:?}",
-                    process.applied,
+                    process.applied_index,
                     process.membership.voters(),
                     process.status,
-                    process.member.core().peers()
+                    process.member.raft_node().peers()
                 ),
                 None => format!("down, gone {}", self.removed_members.contains(id)),
             };

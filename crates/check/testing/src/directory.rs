@@ -5,16 +5,15 @@ use std::path::Path;
 use tempfile::TempDir;
 
 /// Temporary directory, removed at the end of a test. After a panic it is kept for inspection.
-// RENAME Directory=TestDirectory
-pub struct Directory(TempDir);
+pub struct TestDirectory(TempDir);
 
-impl Directory {
+impl TestDirectory {
     /// Creates a directory whose name contains `name`, to identify leftovers.
     ///
     /// # Panics
     /// Panics if the directory cannot be created.
-    pub fn new(name: &str) -> Directory {
-        Directory(
+    pub fn new(name: &str) -> TestDirectory {
+        TestDirectory(
             TempDir::with_prefix(format!("mainstay-{name}-"))
                 .expect("failed to create a temporary directory"),
         )
@@ -26,7 +25,7 @@ impl Directory {
     }
 }
 
-impl Drop for Directory {
+impl Drop for TestDirectory {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.disable_cleanup(true);

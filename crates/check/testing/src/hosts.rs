@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 const NAMESPACE_PREFIX: &str = "mainstay-";
 /// Number of /24 networks in 198.18.0.0/15, the range reserved for benchmarks (RFC 2544).
 const NETWORK_COUNT: u32 = 512;
-/// Priority of the routing rules that drop packets from other hosts; see [`Hosts::cut`].
+/// Priority of the routing rules that drop packets from other hosts; see [`SimulatedHosts::cut`].
 const DROP_RULE_PRIORITY: u32 = 5;
 /// Priority of the routing rule for local addresses, which must come after the drop rules.
 const LOCAL_RULE_PRIORITY: u32 = 10;
@@ -24,12 +24,10 @@ const LOCAL_RULE_PRIORITY: u32 = 10;
 pub enum HostsError {
     /// The `ip` tool from iproute2 is not installed.
     #[error("ip: {0}")]
-    // RENAME Missing=IpToolMissing
-    Missing(io::Error),
+    IpToolMissing(io::Error),
     /// An `ip` command failed, usually because the process may not create network namespaces.
     #[error("{command}: {output}")]
-    // RENAME Refused=CommandFailed
-    Refused {
+    CommandFailed {
         /// The command that failed.
         command: String,
         /// Error output of the command.
@@ -39,8 +37,7 @@ pub enum HostsError {
 
 /// Simulated hosts. Dropping them deletes their namespaces, and disconnects all processes in them.
 #[derive(Debug)]
-// RENAME Hosts=SimulatedHosts
-pub struct Hosts {
+pub struct SimulatedHosts {
     /// Makes namespace and link names unique: the process ID and a serial number.
     tag: String,
     /// Index of the /24 network that the hosts share.
@@ -48,12 +45,12 @@ pub struct Hosts {
     count: usize,
 }
 
-impl Hosts {
+impl SimulatedHosts {
     /// Creates `count` hosts that can reach one another.
     ///
     /// # Errors
     /// Fails if `ip` is not installed or the process lacks the required privileges.
-    pub fn new(count: usize) -> Result<Hosts, HostsError> {
+    pub fn new(count: usize) -> Result<SimulatedHosts, HostsError> {
         static NEXT_SERIAL: AtomicU32 = AtomicU32::new(0);
 
         // Lock a directory that all processes share, so that none of them picks the same network
@@ -66,7 +63,7 @@ impl Hosts {
         let network = find_free_network(pid.wrapping_mul(31).wrapping_add(serial))?;
 
         // If a step fails, dropping `hosts` removes whatever has been created so far.
-        let mut hosts = Hosts { tag: format!("{pid}-{serial}"), network, count: 0 };
+        let mut hosts = SimulatedHosts { tag: format!("{pid}-{serial}"), network, count: 0 };
         let bridge_name = hosts.bridge_name();
         run_ip(&["link", "add", &bridge_name, "type", "bridge"])?;
         run_ip(&[
@@ -143,7 +140,7 @@ impl Hosts {
         run_ip(&["link", "set", &self.link_name(host), "down"])
     }
 
-    /// Brings the link of `host` back up after [`Hosts::disconnect`].
+    /// Brings the link of `host` back up after [`SimulatedHosts::disconnect`].
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
@@ -161,7 +158,7 @@ impl Hosts {
         self.run_ip_on_host(to, &["rule", "add", "pref", &priority, "from", &source, "blackhole"])
     }
 
-    /// Undoes every [`Hosts::cut`].
+    /// Undoes every [`SimulatedHosts::cut`].
     ///
     /// # Errors
     /// Fails if an `ip` command fails.
@@ -198,9 +195,9 @@ impl Hosts {
     }
 }
 
-impl Drop for Hosts {
+impl Drop for SimulatedHosts {
     fn drop(&mut self) {
-        // Errors are ignored: once this process has exited, `Hosts::new` removes its leftovers.
+        // Errors are ignored: once this process has exited, `SimulatedHosts::new` removes its leftovers.
         for host in 0..self.count {
             let _ = run_ip(&["netns", "delete", &self.namespace_name(host)]);
             let _ = run_ip(&["link", "delete", &self.link_name(host)]);
@@ -244,7 +241,7 @@ fn find_free_network(search_start: u32) -> Result<u32, HostsError> {
 
     let mut candidates =
         (0..NETWORK_COUNT).map(|offset| (search_start % NETWORK_COUNT + offset) % NETWORK_COUNT);
-    candidates.find(is_free).ok_or_else(|| HostsError::Refused {
+    candidates.find(is_free).ok_or_else(|| HostsError::CommandFailed {
         command: "ip address".to_owned(),
         output: "all networks for tests are taken".to_owned(),
     })
@@ -256,11 +253,11 @@ fn run_ip(args: &[&str]) -> Result<(), HostsError> {
 
 fn capture_ip(args: &[&str]) -> Result<String, HostsError> {
     let Output { status, stdout, stderr } =
-        Command::new("ip").args(args).output().map_err(HostsError::Missing)?;
+        Command::new("ip").args(args).output().map_err(HostsError::IpToolMissing)?;
     if status.success() {
         return Ok(String::from_utf8_lossy(&stdout).into_owned());
     }
-    Err(HostsError::Refused {
+    Err(HostsError::CommandFailed {
         command: format!("ip {}", args.join(" ")),
         output: String::from_utf8_lossy(&stderr).trim().to_owned(),
     })
@@ -272,7 +269,7 @@ mod tests {
 
     /// Returns whether host `to` refuses a connection from host `from` in time, which proves that
     /// packets get through.
-    fn can_reach(hosts: &Hosts, from: usize, to: usize, timeout_secs: u64) -> bool {
+    fn can_reach(hosts: &SimulatedHosts, from: usize, to: usize, timeout_secs: u64) -> bool {
         let script = format!(
             "exec timeout {timeout_secs} bash -c 'echo > /dev/tcp/{}/9'",
             hosts.address(to)
@@ -287,7 +284,7 @@ mod tests {
 
     #[test]
     fn hosts_are_reachable_unless_cut_or_disconnected() {
-        let hosts = match Hosts::new(3) {
+        let hosts = match SimulatedHosts::new(3) {
             Ok(hosts) => hosts,
             // Creating namespaces requires root.
             Err(error) => {
@@ -295,7 +292,7 @@ mod tests {
                 return;
             }
         };
-        let assert_reachability = |hosts: &Hosts, expected: [bool; 3]| {
+        let assert_reachability = |hosts: &SimulatedHosts, expected: [bool; 3]| {
             for ((from, to), is_reachable) in [(0, 1), (1, 2), (2, 0)].into_iter().zip(expected) {
                 let timeout_secs = if is_reachable { crate::TIMEOUT.as_secs() } else { 1 };
                 assert_eq!(

@@ -25,13 +25,11 @@ const BODY_BYTES_MAX: u64 = 256 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Request headers as name-value pairs.
-// RENAME Headers=HttpHeaderPairs
-pub type Headers<'a> = &'a [(&'a str, &'a str)];
+pub type HttpHeaderPairs<'a> = &'a [(&'a str, &'a str)];
 
 /// An HTTP response whose body has been read completely.
 #[derive(Debug)]
-// RENAME Response=TestHttpResponse
-pub struct Response {
+pub struct TestHttpResponse {
     /// Status code, such as 200.
     pub status: u16,
     /// Headers, with names in lower case.
@@ -40,7 +38,7 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-impl Response {
+impl TestHttpResponse {
     /// Returns the body as text, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
@@ -55,33 +53,31 @@ impl Response {
 /// Sends one request on a new TCP connection to `host:port`, with a read timeout of [`TIMEOUT`].
 ///
 /// # Errors
-/// See [`Client::request`].
+/// See [`TestHttpClient::request`].
 pub fn request(
     address: &str,
     method: &str,
     path: &str,
-    headers: Headers<'_>,
+    headers: HttpHeaderPairs<'_>,
     body: &[u8],
-) -> io::Result<Response> {
-    Client::tcp(address, TIMEOUT).request_once(method, path, headers, body)
+) -> io::Result<TestHttpResponse> {
+    TestHttpClient::tcp(address, TIMEOUT).request_once(method, path, headers, body)
 }
 
 /// Connection to a server, with or without TLS.
-// RENAME Stream=TestHttpStream
-pub trait Stream: Read + Write + Send + Sync {}
+pub trait TestHttpStream: Read + Write + Send + Sync {}
 
-impl<S: Read + Write + Send + Sync> Stream for S {}
+impl<S: Read + Write + Send + Sync> TestHttpStream for S {}
 
 /// HTTP client for one server. It reuses its connection until a request fails or either side sends
 /// `Connection: close`.
-// RENAME Client=TestHttpClient
-pub struct Client(Agent);
+pub struct TestHttpClient(Agent);
 
-impl Client {
+impl TestHttpClient {
     /// Creates a client that calls `connect`, on the requesting thread, for each new connection.
     pub fn new(
-        connect: impl Fn() -> io::Result<Box<dyn Stream>> + Send + Sync + 'static,
-    ) -> Client {
+        connect: impl Fn() -> io::Result<Box<dyn TestHttpStream>> + Send + Sync + 'static,
+    ) -> TestHttpClient {
         let config = Agent::config_builder()
             .proxy(None)
             .http_status_as_error(false)
@@ -92,13 +88,13 @@ impl Client {
             .accept(AutoHeaderValue::None)
             .accept_encoding(AutoHeaderValue::None)
             .build();
-        Client(Agent::with_parts(config, CallbackConnector(Box::new(connect)), NoResolver))
+        TestHttpClient(Agent::with_parts(config, CallbackConnector(Box::new(connect)), NoResolver))
     }
 
     /// Creates a client that connects to `host:port` over plain TCP, with a read `timeout`.
-    pub fn tcp(address: &str, timeout: Duration) -> Client {
+    pub fn tcp(address: &str, timeout: Duration) -> TestHttpClient {
         let address = address.to_owned();
-        Client::new(move || {
+        TestHttpClient::new(move || {
             let socket = TcpStream::connect(&address)?;
             socket.set_read_timeout(Some(timeout))?;
             Ok(Box::new(socket))
@@ -114,9 +110,9 @@ impl Client {
         &self,
         method: &str,
         path: &str,
-        headers: Headers<'_>,
+        headers: HttpHeaderPairs<'_>,
         body: &[u8],
-    ) -> io::Result<Response> {
+    ) -> io::Result<TestHttpResponse> {
         let mut builder = Request::builder().method(method).uri(format!("http://127.0.0.1{path}"));
         for (name, value) in headers {
             builder = builder.header(*name, *value);
@@ -134,20 +130,20 @@ impl Client {
             .limit(BODY_BYTES_MAX)
             .read_to_vec()
             .map_err(ureq::Error::into_io)?;
-        Ok(Response { status: head.status.as_u16(), headers: head.headers, body })
+        Ok(TestHttpResponse { status: head.status.as_u16(), headers: head.headers, body })
     }
 
     /// Sends a request with `Connection: close`.
     ///
     /// # Errors
-    /// See [`Client::request`].
+    /// See [`TestHttpClient::request`].
     pub fn request_once(
         self,
         method: &str,
         path: &str,
-        headers: Headers<'_>,
+        headers: HttpHeaderPairs<'_>,
         body: &[u8],
-    ) -> io::Result<Response> {
+    ) -> io::Result<TestHttpResponse> {
         self.request(method, path, &[headers, &[("Connection", "close")]].concat(), body)
     }
 }
@@ -168,7 +164,7 @@ impl Resolver for NoResolver {
 }
 
 /// Opens ureq's connections with the caller's callback.
-struct CallbackConnector(Box<dyn Fn() -> io::Result<Box<dyn Stream>> + Send + Sync>);
+struct CallbackConnector(Box<dyn Fn() -> io::Result<Box<dyn TestHttpStream>> + Send + Sync>);
 
 impl fmt::Debug for CallbackConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -191,7 +187,7 @@ impl Connector for CallbackConnector {
 
 /// Adapts the caller's stream to ureq. Only the stream's own timeouts apply.
 struct StreamTransport {
-    stream: Box<dyn Stream>,
+    stream: Box<dyn TestHttpStream>,
     buffers: LazyBuffers,
     pending_output: Vec<u8>,
 }
@@ -266,7 +262,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1\r\nd\r\n0\r\n\r\n",
             "HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\nno",
         ];
-        let client = Client::new(|| Ok(Box::new(ScriptedServer(RESPONSES.iter()))));
+        let client = TestHttpClient::new(|| Ok(Box::new(ScriptedServer(RESPONSES.iter()))));
         let send_request = || {
             let response = client.request("POST", "/", &[], b"body").ok()?;
             Some((response.status, response.text()))

@@ -5,7 +5,7 @@
 //! modules are independent of each other; start reading with the functions in this file.
 //!
 //! Some tests need third-party binaries or privileges that not every machine has. They request
-//! them with [`real_program`], [`tool`] or [`namespace`]. If a prerequisite is unavailable, all or
+//! them with [`find_upstream_binary`], [`tool`] or [`namespace`]. If a prerequisite is unavailable, all or
 //! part of the test is skipped, and [`missing`] records its name.
 //!
 //! The last test binary of `cargo test --workspace` (`xtask/tests/missing.rs`) prints the skipped
@@ -28,25 +28,23 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
-pub use directory::Directory;
-pub use hosts::{Hosts, HostsError};
+pub use directory::TestDirectory;
+pub use hosts::{HostsError, SimulatedHosts};
 pub use ports::free_ports;
-pub use skipped::{SkippedTest, last_skipped_tests, skipped_tests};
-pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_variables, is_soak};
+pub use skipped::{SkippedTest, last_skipped_tests, take_skipped_tests};
+pub use soak::{SOAK_VARIABLE, enable_soak, gate_or_soak, go_env_vars, is_soak};
 pub use temp_path::temp_path;
-pub use wait::{TIMEOUT, pause, pause_since, until, until_some};
+pub use wait::{TIMEOUT, pause, pause_with_backoff, until, until_some};
 
 /// Environment variable that turns a missing prerequisite into a test failure. CI sets it.
 const REQUIRE_PEERS_VARIABLE: &str = "MAINSTAY_REQUIRE_PEERS";
 
 /// Version of upstream etcd that most tests compare Mainstay with.
-// RENAME PEER_VERSION=UPSTREAM_TEST_VERSION
-pub const PEER_VERSION: &str = "3.5.16";
+pub const UPSTREAM_TEST_VERSION: &str = "3.5.16";
 
 /// A binary from an upstream etcd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME RealProgram=UpstreamBinary
-pub enum RealProgram {
+pub enum UpstreamBinary {
     /// `etcd` 3.5.16.
     Etcd,
     /// `etcdctl` 3.5.16.
@@ -61,22 +59,22 @@ pub enum RealProgram {
     Etcd34,
 }
 
-impl RealProgram {
+impl UpstreamBinary {
     /// Returns the environment variable that points to this binary, or to one next to it.
     fn path_variable(self) -> &'static str {
         match self {
-            RealProgram::Etcd => "MAINSTAY_ETCD_3516",
-            RealProgram::Etcdctl | RealProgram::Etcdutl => "MAINSTAY_ETCDCTL_3516",
-            RealProgram::NewerEtcdutl => "MAINSTAY_ETCDUTL_35",
-            RealProgram::Etcdctl34 | RealProgram::Etcd34 => "MAINSTAY_ETCDCTL_34",
+            UpstreamBinary::Etcd => "MAINSTAY_ETCD_3516",
+            UpstreamBinary::Etcdctl | UpstreamBinary::Etcdutl => "MAINSTAY_ETCDCTL_3516",
+            UpstreamBinary::NewerEtcdutl => "MAINSTAY_ETCDUTL_35",
+            UpstreamBinary::Etcdctl34 | UpstreamBinary::Etcd34 => "MAINSTAY_ETCDCTL_34",
         }
     }
 
     /// Returns this binary's file name if its variable points to another binary in its directory.
     fn sibling_name(self) -> Option<&'static str> {
         match self {
-            RealProgram::Etcdutl => Some("etcdutl"),
-            RealProgram::Etcd34 => Some("etcd"),
+            UpstreamBinary::Etcdutl => Some("etcdutl"),
+            UpstreamBinary::Etcd34 => Some("etcd"),
             _ => None,
         }
     }
@@ -84,7 +82,7 @@ impl RealProgram {
     /// Returns the argument that makes the binary print its version.
     fn version_arg(self) -> &'static str {
         match self {
-            RealProgram::Etcd | RealProgram::Etcd34 => "--version",
+            UpstreamBinary::Etcd | UpstreamBinary::Etcd34 => "--version",
             _ => "version",
         }
     }
@@ -92,9 +90,11 @@ impl RealProgram {
     /// Returns the string that the first line of the version output must contain.
     fn expected_version(self) -> &'static str {
         match self {
-            RealProgram::Etcd | RealProgram::Etcdctl | RealProgram::Etcdutl => PEER_VERSION,
-            RealProgram::NewerEtcdutl => "3.5.",
-            RealProgram::Etcdctl34 | RealProgram::Etcd34 => "3.4.",
+            UpstreamBinary::Etcd | UpstreamBinary::Etcdctl | UpstreamBinary::Etcdutl => {
+                UPSTREAM_TEST_VERSION
+            }
+            UpstreamBinary::NewerEtcdutl => "3.5.",
+            UpstreamBinary::Etcdctl34 | UpstreamBinary::Etcd34 => "3.4.",
         }
     }
 }
@@ -103,10 +103,9 @@ impl RealProgram {
 ///
 /// # Panics
 /// Panics if the binary has an unexpected version.
-// RENAME real_program=find_upstream_binary
-pub fn real_program(binary: RealProgram) -> Option<PathBuf> {
+pub fn find_upstream_binary(binary: UpstreamBinary) -> Option<PathBuf> {
     // Tests call this before every command, and a version check is as slow as most commands.
-    static VERIFIED_BINARIES: Mutex<Vec<RealProgram>> = Mutex::new(Vec::new());
+    static VERIFIED_BINARIES: Mutex<Vec<UpstreamBinary>> = Mutex::new(Vec::new());
 
     let variable = binary.path_variable();
     let expected_version = binary.expected_version();
@@ -117,7 +116,7 @@ pub fn real_program(binary: RealProgram) -> Option<PathBuf> {
         });
     let Some(path) = path.filter(|path| path.is_file()) else {
         let name = binary.sibling_name().unwrap_or("real etcd");
-        missing(
+        report_missing(
             &format!("{name} {expected_version} ({variable})"),
             "eval \"$(bash .ci/peers DIRECTORY)\"",
         );
@@ -169,8 +168,7 @@ const TOOLS: [(&str, &str, &str); 15] = [
 ///
 /// # Panics
 /// Panics if the tool is not listed in `TOOLS`.
-// RENAME tool=find_tool
-pub fn tool(name: &str) -> Option<PathBuf> {
+pub fn find_tool(name: &str) -> Option<PathBuf> {
     let entry = TOOLS.iter().find(|(tool_name, ..)| *tool_name == name);
     let (_, probe_arg, packages) = entry.unwrap_or_else(|| panic!("{name} is not listed in TOOLS"));
     let is_installed =
@@ -179,14 +177,13 @@ pub fn tool(name: &str) -> Option<PathBuf> {
         return Some(PathBuf::from(name));
     }
 
-    missing(name, &format!("apt-get install {packages}"));
+    report_missing(name, &format!("apt-get install {packages}"));
     None
 }
 
 /// Returns an `unshare` command with `args`. If the process may not create namespaces, as in most
 /// containers, records the test as skipped and returns `None`.
-// RENAME namespace=unshare_command
-pub fn namespace(args: &[&str]) -> Option<Command> {
+pub fn unshare_command(args: &[&str]) -> Option<Command> {
     let build_command = || {
         let mut command = Command::new("unshare");
         command.args(args);
@@ -196,14 +193,13 @@ pub fn namespace(args: &[&str]) -> Option<Command> {
         return Some(build_command());
     }
 
-    missing("the right to make namespaces", "run the tests as root outside a container");
+    report_missing("the right to make namespaces", "run the tests as root outside a container");
     None
 }
 
 /// Returns the environment variables set by `.ci/jitter`, for passing on to a child process whose
 /// environment is cleared.
-// RENAME jitter_variables=jitter_env_vars
-pub fn jitter_variables() -> impl Iterator<Item = (&'static str, OsString)> {
+pub fn jitter_env_vars() -> impl Iterator<Item = (&'static str, OsString)> {
     ["LD_PRELOAD", "MAINSTAY_JITTER_MS"]
         .into_iter()
         .filter_map(|name| Some((name, std::env::var_os(name)?)))
@@ -214,8 +210,7 @@ pub fn jitter_variables() -> impl Iterator<Item = (&'static str, OsString)> {
 ///
 /// # Panics
 /// Panics if `MAINSTAY_REQUIRE_PEERS` is set.
-// RENAME missing=report_missing
-pub fn missing(prerequisite: &str, remedy: &str) {
+pub fn report_missing(prerequisite: &str, remedy: &str) {
     assert!(
         std::env::var_os(REQUIRE_PEERS_VARIABLE).is_none(),
         "{prerequisite} is missing: {remedy}"

@@ -17,21 +17,18 @@ const LAST_RUN_FILE: &str = "last";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SkippedTest {
     /// The binary or privilege that was missing.
-    // RENAME what=prerequisite
-    pub what: String,
+    pub prerequisite: String,
     /// Instructions for obtaining the prerequisite.
     pub remedy: String,
     /// Name of the test binary, without Cargo's hash suffix.
-    // RENAME program=binary
-    pub program: String,
+    pub binary: String,
     /// Name of the test.
     pub test: String,
 }
 
 /// Returns the records of this `cargo test`, sorted, and moves them to the file that
 /// [`last_skipped_tests`] reads.
-// RENAME skipped_tests=take_skipped_tests
-pub fn skipped_tests() -> Vec<SkippedTest> {
+pub fn take_skipped_tests() -> Vec<SkippedTest> {
     let Some(path) = records_path() else { return Vec::new() };
     // The file does not exist if no test was skipped.
     let contents = fs::read_to_string(&path).unwrap_or_default();
@@ -92,9 +89,9 @@ fn parse_record(line: &str) -> Option<SkippedTest> {
     let mut fields = line.split('\t').map(str::to_owned);
     let mut next_field = || fields.next();
     Some(SkippedTest {
-        what: next_field()?,
+        prerequisite: next_field()?,
         remedy: next_field()?,
-        program: next_field()?,
+        binary: next_field()?,
         test: next_field()?,
     })
 }
@@ -121,9 +118,10 @@ mod tests {
         let contents =
             "zeppelin\tbuild one\tinterop\ta::test\nairship\tbuild one\tinterop\tb::test\n";
         let records = parse_records(&contents.repeat(2));
-        let prerequisites: Vec<&str> = records.iter().map(|record| record.what.as_str()).collect();
+        let prerequisites: Vec<&str> =
+            records.iter().map(|record| record.prerequisite.as_str()).collect();
         assert_eq!(prerequisites, ["airship", "zeppelin"]);
-        assert_eq!((records[1].program.as_str(), records[1].test.as_str()), ("interop", "a::test"));
+        assert_eq!((records[1].binary.as_str(), records[1].test.as_str()), ("interop", "a::test"));
     }
 
     #[test]

@@ -29,7 +29,6 @@ pub fn gate_or_soak<T>(gate: T, soak: T) -> T {
 ///
 /// With several processors, Go's scheduler spends much of a test's time waking idle threads.
 /// Mainstay's binaries ignore these variables.
-// RENAME go_variables=go_env_vars
-pub fn go_variables() -> Vec<(&'static str, &'static str)> {
+pub fn go_env_vars() -> Vec<(&'static str, &'static str)> {
     gate_or_soak(vec![("GOMAXPROCS", "1"), ("GOGC", "400")], Vec::new())
 }

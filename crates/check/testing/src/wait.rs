@@ -34,14 +34,13 @@ pub fn until_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> 
             return value;
         }
         assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
-        pause_since(start);
+        pause_with_backoff(start);
     }
 }
 
 /// Sleeps between two polls of a wait that began at `start`. Polling can be expensive, so the
 /// interval grows with the time already spent waiting.
-// RENAME pause_since=pause_with_backoff
-pub fn pause_since(start: Instant) {
+pub fn pause_with_backoff(start: Instant) {
     thread::sleep((start.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
 }
 

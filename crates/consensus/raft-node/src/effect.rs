@@ -1,7 +1,7 @@
 //! Effects: the actions that a Raft node requests from the runtime.
 
 use mainstay_raft::{
-    Entry, HardState, LogRead, Mark, Message, ProposeError, Role, Snapshot, StepError,
+    Entry, HardState, LogRead, Message, ProposeError, Role, Snapshot, StepError, WriteId,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -23,7 +23,7 @@ pub enum Effect {
         /// Whether the storage must be synced before the write is reported as persisted.
         must_sync: bool,
         /// Identifies this write in [`Input::Persisted`](crate::Input::Persisted).
-        mark: Mark,
+        mark: WriteId,
         /// Messages to send only after this write and all earlier ones are durable.
         then_send: Vec<Message>,
     },

@@ -1,13 +1,12 @@
 //! Inputs: the events that the runtime reports to a Raft node.
 
 use bytes::Bytes;
-use mainstay_raft::{ConfChange, Entry, LogRead, Mark, Message, Snapshot};
+use mainstay_raft::{ConfChange, Entry, LogRead, Message, Snapshot, WriteId};
 use mainstay_types::{Index, MemberId, Term};
 
 /// An event for the Raft node. Inputs must be fed in the order in which they happened.
 #[derive(Debug)]
-// RENAME Input=RaftInput
-pub enum Input {
+pub enum RaftInput {
     /// A heartbeat interval has passed.
     Tick,
     /// The member was paused for an election timeout, so the leader may have changed. Proposals
@@ -44,7 +43,7 @@ pub enum Input {
     /// must be positive and strictly increasing over the lifetime of the node.
     ReadIndex(u64),
     /// This write and all earlier ones are durable.
-    Persisted(Mark),
+    Persisted(WriteId),
     /// The state machine has applied everything up to this index.
     Applied(Index),
     /// The state machine has applied a configuration change. Feed one input per such entry, in

@@ -1,8 +1,8 @@
 //! A member's Raft node. It wraps Raft with a snapshot policy, and with queues for proposals and
 //! reads that are waiting for a leader.
 //!
-//! Start with [`MemberCore`], a pure state machine that must not depend on disks, sockets, clocks
-//! or the contents of client requests. Every event is an [`Input`], and every action is an
+//! Start with [`RaftNode`], a pure state machine that must not depend on disks, sockets, clocks
+//! or the contents of client requests. Every event is an [`RaftInput`], and every action is an
 //! [`Effect`]. The runtime feeds all pending inputs and then flushes, so that the proposals among
 //! them share one [`Effect::Persist`] and one message per follower.
 //!
@@ -38,6 +38,6 @@ mod read_requests;
 mod snapshot_backoff;
 
 pub use effect::{Effect, RefuseReason};
-pub use input::Input;
-pub use node::{MemberCore, Memory};
-pub use policy::MemberConfig;
+pub use input::RaftInput;
+pub use node::{RaftMemoryUsage, RaftNode};
+pub use policy::RaftNodeConfig;

@@ -1,8 +1,9 @@
 //! The Raft node, which turns inputs into calls to Raft, and Raft's output into effects.
 
 use mainstay_raft::{
-    ConfChange, ConfState, HardState, InitialVoter, LogStart, Message, MessageKind, NodeStatus,
-    Output, PeerStatus, ProposeError, Raft, Role, SoftState, StartError, StepError,
+    ConfChange, ConfState, HardState, InitialRaftLog, InitialVoter, Message, MessageKind,
+    PeerStatus, ProposeError, Raft, RaftNodeStatus, RaftOutput, RaftStartError, Role, SoftState,
+    StepError,
 };
 use mainstay_types::{Index, MemberId, Term, limits};
 
@@ -11,12 +12,11 @@ use crate::policy::SnapshotPolicy;
 use crate::proposals::{ForwardedProposals, Proposal, WaitQueue};
 use crate::read_requests::ReadRequests;
 use crate::snapshot_backoff::SnapshotBackoff;
-use crate::{Effect, Input, MemberConfig, RefuseReason};
+use crate::{Effect, RaftInput, RaftNodeConfig, RefuseReason};
 
 /// The memory used by a Raft node's entries and proposals, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Memory=RaftMemoryUsage
-pub struct Memory {
+pub struct RaftMemoryUsage {
     /// Applied entries, which are kept for slow followers.
     pub applied: u64,
     /// Entries that are not applied yet.
@@ -43,10 +43,9 @@ struct ForwardFailures {
 
 /// A member's consensus state machine. See the [crate documentation](crate) for an example.
 #[derive(Debug)]
-// RENAME MemberCore=RaftNode
-pub struct MemberCore {
+pub struct RaftNode {
     raft: Raft,
-    config: MemberConfig,
+    config: RaftNodeConfig,
     policy: SnapshotPolicy,
     /// Ticks since startup.
     now: u64,
@@ -59,7 +58,7 @@ pub struct MemberCore {
     newest_read_ctx: u64,
     read_requests: ReadRequests,
     followers: FollowerMonitor,
-    /// Proposals are queued until this tick. See [`Input::Resumed`].
+    /// Proposals are queued until this tick. See [`RaftInput::Resumed`].
     proposals_wait_until: u64,
     is_disk_full: bool,
     /// Whether a leader's message revealed that the local log lost entries or diverged. All later
@@ -72,19 +71,19 @@ pub struct MemberCore {
     pending_effects: Vec<Effect>,
 }
 
-impl MemberCore {
+impl RaftNode {
     /// Creates a node from its stored state. A lone voter campaigns immediately.
     ///
     /// # Errors
     /// Fails if the configuration or the stored state is inconsistent.
     pub fn new(
-        config: MemberConfig,
+        config: RaftNodeConfig,
         hard_state: HardState,
         conf_state: ConfState,
-        start: LogStart,
-    ) -> Result<MemberCore, StartError> {
+        start: InitialRaftLog,
+    ) -> Result<RaftNode, RaftStartError> {
         let raft = Raft::new(config.raft.clone(), hard_state, conf_state, start)?;
-        Ok(MemberCore::with_raft(config, raft))
+        Ok(RaftNode::with_raft(config, raft))
     }
 
     /// Creates the node for an initial member of a new cluster. `peers` must list all initial
@@ -93,17 +92,17 @@ impl MemberCore {
     /// # Errors
     /// Fails if the configuration is inconsistent.
     pub fn bootstrap(
-        config: MemberConfig,
+        config: RaftNodeConfig,
         peers: Vec<InitialVoter>,
-    ) -> Result<MemberCore, StartError> {
+    ) -> Result<RaftNode, RaftStartError> {
         let raft = Raft::bootstrap(config.raft.clone(), peers)?;
-        Ok(MemberCore::with_raft(config, raft))
+        Ok(RaftNode::with_raft(config, raft))
     }
 
-    fn with_raft(config: MemberConfig, raft: Raft) -> MemberCore {
+    fn with_raft(config: RaftNodeConfig, raft: Raft) -> RaftNode {
         let applied = raft.status().applied;
         let (applied_bytes, _) = raft.log_bytes();
-        let mut node = MemberCore {
+        let mut node = RaftNode {
             policy: SnapshotPolicy::new(&config, applied, applied_bytes),
             local_queue: WaitQueue::new(config.proposals_waiting_bytes),
             forwarded_queue: WaitQueue::new(limits::PROPOSALS_HELD_BYTES_MAX),
@@ -130,47 +129,51 @@ impl MemberCore {
 
     /// Feeds one input and flushes. If several inputs are pending, feed them all before flushing
     /// instead, so that they share a disk write.
-    pub fn handle(&mut self, input: Input, effects: &mut Vec<Effect>) {
+    pub fn handle(&mut self, input: RaftInput, effects: &mut Vec<Effect>) {
         self.feed(input);
         self.flush(effects);
     }
 
-    /// Processes an input. The next [`MemberCore::flush`] returns the resulting effects.
+    /// Processes an input. The next [`RaftNode::flush`] returns the resulting effects.
     ///
     /// # Panics
-    /// Panics if the context of an [`Input::ReadIndex`] does not increase, or if Raft cannot apply
-    /// the change in an [`Input::ConfChangeApplied`].
-    pub fn feed(&mut self, input: Input) {
+    /// Panics if the context of an [`RaftInput::ReadIndex`] does not increase, or if Raft cannot apply
+    /// the change in an [`RaftInput::ConfChangeApplied`].
+    pub fn feed(&mut self, input: RaftInput) {
         match input {
-            Input::Tick => self.tick(),
+            RaftInput::Tick => self.tick(),
             // Wait two ticks, because the first one is overdue and arrives immediately.
-            Input::Resumed if !self.is_lone_leader() => self.proposals_wait_until = self.now + 2,
-            Input::Resumed => {}
-            Input::Peer(message) => self.step(message),
-            Input::Propose { id, data } => self.propose(id, Proposal::Data(data)),
-            Input::ProposeAsLeader { id, term, data } => {
+            RaftInput::Resumed if !self.is_lone_leader() => {
+                self.proposals_wait_until = self.now + 2
+            }
+            RaftInput::Resumed => {}
+            RaftInput::Peer(message) => self.step(message),
+            RaftInput::Propose { id, data } => self.propose(id, Proposal::Data(data)),
+            RaftInput::ProposeAsLeader { id, term, data } => {
                 let status = self.raft.status();
                 let is_stable_leader = status.role == Role::Leader && status.transferee.is_none();
                 if is_stable_leader && status.term == term && !self.has_too_many_unapplied() {
                     self.propose_now(id, Proposal::Data(data));
                 }
             }
-            Input::ProposeConfChange { id, change } => self.propose(id, Proposal::Change(change)),
-            Input::ReadIndex(ctx) => self.start_read(ctx),
-            Input::Persisted(mark) => self.raft.persisted(mark),
-            Input::Applied(index) => self.on_applied(index),
-            Input::ConfChangeApplied { index, change } => {
+            RaftInput::ProposeConfChange { id, change } => {
+                self.propose(id, Proposal::Change(change))
+            }
+            RaftInput::ReadIndex(ctx) => self.start_read(ctx),
+            RaftInput::Persisted(mark) => self.raft.report_persisted(mark),
+            RaftInput::Applied(index) => self.on_applied(index),
+            RaftInput::ConfChangeApplied { index, change } => {
                 self.on_conf_change_applied(index, change)
             }
-            Input::SnapshotTaken { index } => {
+            RaftInput::SnapshotTaken { index } => {
                 self.policy.on_snapshot_taken(index);
                 self.pending_effects.push(Effect::ReleaseLog { to: index });
             }
-            Input::SnapshotReady { to, snapshot } => {
+            RaftInput::SnapshotReady { to, snapshot } => {
                 // Raft may no longer need the snapshot. `SnapshotSent` follows either way.
                 self.raft.send_snapshot(to, snapshot);
             }
-            Input::SnapshotSent { to, ok } => {
+            RaftInput::SnapshotSent { to, ok } => {
                 self.policy.on_send_finished(to, ok, self.now);
                 let election_ticks = u64::from(self.config.raft.election_tick);
                 let should_report = self.snapshot_backoff.record(to, ok, self.now, election_ticks);
@@ -178,14 +181,14 @@ impl MemberCore {
                     self.raft.report_snapshot(to, ok);
                 }
             }
-            Input::LogRead(read, entries) => self.raft.send_read_entries(read, entries),
-            Input::DiskFull(is_full) => self.is_disk_full = is_full,
-            Input::ReturnUnsent(message) => self.retry_unsent(message),
-            Input::Unreachable(peer) => self.raft.report_unreachable(peer),
-            Input::PeerExited(peer) => self.raft.report_peer_exited(peer),
-            Input::TransferLeader(_) if transfer_strands_last_voter(&self.raft) => {}
-            Input::TransferLeader(to) => self.raft.transfer_leader(to),
-            Input::Campaign => self.raft.campaign(),
+            RaftInput::LogRead(read, entries) => self.raft.send_read_entries(read, entries),
+            RaftInput::DiskFull(is_full) => self.is_disk_full = is_full,
+            RaftInput::ReturnUnsent(message) => self.retry_unsent(message),
+            RaftInput::Unreachable(peer) => self.raft.report_unreachable(peer),
+            RaftInput::PeerExited(peer) => self.raft.report_peer_exited(peer),
+            RaftInput::TransferLeader(_) if transfer_strands_last_voter(&self.raft) => {}
+            RaftInput::TransferLeader(to) => self.raft.transfer_leader(to),
+            RaftInput::Campaign => self.raft.campaign(),
         }
     }
 
@@ -205,8 +208,8 @@ impl MemberCore {
         self.push_effects(output, effects);
     }
 
-    fn push_effects(&mut self, mut output: Output, effects: &mut Vec<Effect>) {
-        let needs_persist = output.wants_storage();
+    fn push_effects(&mut self, mut output: RaftOutput, effects: &mut Vec<Effect>) {
+        let needs_persist = output.needs_storage();
         if !output.messages.is_empty() {
             add_report(&mut output.messages, self.applied, self.is_disk_full);
             self.raft.add_term_start(&mut output.messages);
@@ -223,7 +226,7 @@ impl MemberCore {
                 entries: output.entries,
                 hard_state: output.hard_state,
                 must_sync: output.must_sync,
-                mark: output.mark,
+                mark: output.write_id,
                 then_send: output.after_persist,
             });
         }
@@ -235,8 +238,8 @@ impl MemberCore {
             self.on_read_confirmed(state.ctx, state.index, effects);
         }
 
-        effects.extend(output.reads_wanted.into_iter().map(Effect::ReadLog));
-        for to in output.snapshots_wanted {
+        effects.extend(output.log_read_requests.into_iter().map(Effect::ReadLog));
+        for to in output.snapshot_requests {
             self.policy.on_send_started(to);
             effects.push(Effect::SendSnapshot { to });
         }
@@ -481,7 +484,7 @@ impl MemberCore {
 
         self.applied = index;
         let (bytes_before, _) = self.raft.log_bytes();
-        self.raft.applied(index);
+        self.raft.report_applied(index);
         let (bytes_after, _) = self.raft.log_bytes();
 
         if self.policy.poll_snapshot(index, bytes_after - bytes_before) {
@@ -518,14 +521,14 @@ impl MemberCore {
     }
 
     /// Returns Raft's current status. This is cheap to call.
-    pub fn status(&self) -> NodeStatus {
+    pub fn status(&self) -> RaftNodeStatus {
         self.raft.status()
     }
 
     /// Returns the memory used by log entries and queued proposals.
-    pub fn memory(&self) -> Memory {
+    pub fn memory(&self) -> RaftMemoryUsage {
         let (applied, unapplied) = self.raft.log_bytes();
-        Memory { applied, unapplied, proposals: self.local_queue.bytes() }
+        RaftMemoryUsage { applied, unapplied, proposals: self.local_queue.bytes() }
     }
 
     /// Returns whether this member must not vote yet, because it may have lost log data (see
@@ -536,8 +539,7 @@ impl MemberCore {
 
     /// Returns whether a quorum depends on a voter whose disk is full, because too few responsive
     /// voters have free space. Returns `None` if this member is not the leader or cannot tell yet.
-    // RENAME needs_full_disk=quorum_depends_on_full_disk
-    pub fn needs_full_disk(&self) -> Option<bool> {
+    pub fn quorum_depends_on_full_disk(&self) -> Option<bool> {
         self.followers.needs_full_disk(&self.raft, self.is_disk_full)
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_raft::Config;
+use mainstay_raft::RaftConfig;
 use mainstay_types::{Index, MemberId, limits};
 
 /// Number of applied entries between compactions of the in-memory log (etcd 3.7).
@@ -10,10 +10,9 @@ const COMPACTION_INTERVAL_ENTRIES: u64 = 100;
 
 /// The configuration of a Raft node. A tick is one heartbeat interval.
 #[derive(Clone, Debug)]
-// RENAME MemberConfig=RaftNodeConfig
-pub struct MemberConfig {
+pub struct RaftNodeConfig {
     /// The configuration of the Raft algorithm itself.
-    pub raft: Config,
+    pub raft: RaftConfig,
     /// The index of the newest snapshot on disk.
     pub last_snapshot: Index,
     /// Number of applied entries between snapshots.
@@ -40,17 +39,17 @@ pub struct MemberConfig {
     pub read_epoch: u64,
 }
 
-impl MemberConfig {
+impl RaftNodeConfig {
     /// Returns etcd's defaults, for ticks of 100 ms.
-    pub fn new(id: MemberId) -> MemberConfig {
-        MemberConfig {
-            raft: Config {
+    pub fn new(id: MemberId) -> RaftNodeConfig {
+        RaftNodeConfig {
+            raft: RaftConfig {
                 count_reading_voter: true,
                 retry_elections_early: true,
                 sync_change_commits: true,
                 max_inflight_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
                 max_unapplied_bytes: limits::RAFT_BACKLOG_BYTES_MAX,
-                ..Config::new(id)
+                ..RaftConfig::new(id)
             },
             last_snapshot: Index(0),
             snapshot_bytes: limits::SNAPSHOT_BYTES,
@@ -87,7 +86,11 @@ pub(crate) struct SnapshotPolicy {
 }
 
 impl SnapshotPolicy {
-    pub(crate) fn new(config: &MemberConfig, applied: Index, applied_bytes: u64) -> SnapshotPolicy {
+    pub(crate) fn new(
+        config: &RaftNodeConfig,
+        applied: Index,
+        applied_bytes: u64,
+    ) -> SnapshotPolicy {
         SnapshotPolicy {
             snapshot_bytes: config.snapshot_bytes,
             bytes_since_snapshot: applied_bytes,

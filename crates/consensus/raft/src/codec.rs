@@ -15,8 +15,7 @@ use crate::{
 /// An error returned when bytes cannot be decoded as a configuration change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid configuration change: {reason} at offset {offset}")]
-// RENAME DecodeError=ConfChangeDecodeError
-pub struct DecodeError {
+pub struct ConfChangeDecodeError {
     reason: &'static str,
     offset: usize,
 }
@@ -39,7 +38,7 @@ impl ConfChange {
     ///
     /// # Errors
     /// Fails if `data` is not a valid raftpb.ConfChange message.
-    pub fn decode(data: &Bytes) -> Result<ConfChange, DecodeError> {
+    pub fn decode(data: &Bytes) -> Result<ConfChange, ConfChangeDecodeError> {
         let mut change = ConfChange::default();
         let mut reader = FieldReader { data, offset: 0 };
         while let Some(field) = reader.read_field()? {
@@ -80,7 +79,7 @@ impl ConfChangeV2 {
     ///
     /// # Errors
     /// Fails if `data` is not a valid raftpb.ConfChangeV2 message.
-    pub fn decode(data: &Bytes) -> Result<ConfChangeV2, DecodeError> {
+    pub fn decode(data: &Bytes) -> Result<ConfChangeV2, ConfChangeDecodeError> {
         let mut change = ConfChangeV2::default();
         let mut reader = FieldReader { data, offset: 0 };
         while let Some(field) = reader.read_field()? {
@@ -104,8 +103,7 @@ impl ConfChangeV2 {
     ///
     /// # Errors
     /// Fails if the entry's data is not a valid message of the entry's kind.
-    // RENAME of_entry=from_entry
-    pub fn of_entry(entry: &Entry) -> Result<Option<ConfChangeV2>, DecodeError> {
+    pub fn from_entry(entry: &Entry) -> Result<Option<ConfChangeV2>, ConfChangeDecodeError> {
         match entry.kind {
             EntryKind::Normal => Ok(None),
             EntryKind::ConfChange => {
@@ -116,7 +114,7 @@ impl ConfChangeV2 {
     }
 }
 
-fn decode_single_change(data: &Bytes) -> Result<ConfChangeSingle, DecodeError> {
+fn decode_single_change(data: &Bytes) -> Result<ConfChangeSingle, ConfChangeDecodeError> {
     let mut change = ConfChangeSingle::default();
     let mut reader = FieldReader { data, offset: 0 };
     while let Some(field) = reader.read_field()? {
@@ -188,7 +186,7 @@ struct FieldReader<'a> {
 
 impl FieldReader<'_> {
     /// Reads the next field's number and value. Returns `None` at the end of the message.
-    fn read_field(&mut self) -> Result<Option<(u64, FieldValue)>, DecodeError> {
+    fn read_field(&mut self) -> Result<Option<(u64, FieldValue)>, ConfChangeDecodeError> {
         if self.offset == self.data.len() {
             return Ok(None);
         }
@@ -208,7 +206,7 @@ impl FieldReader<'_> {
         Ok(Some((tag >> 3, value)))
     }
 
-    fn read_varint(&mut self) -> Result<u64, DecodeError> {
+    fn read_varint(&mut self) -> Result<u64, ConfChangeDecodeError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = *self
@@ -224,7 +222,7 @@ impl FieldReader<'_> {
         Err(self.error_at_offset("a number of more than 64 bits"))
     }
 
-    fn read_bytes(&mut self, len: u64) -> Result<Bytes, DecodeError> {
+    fn read_bytes(&mut self, len: u64) -> Result<Bytes, ConfChangeDecodeError> {
         let remaining_bytes = (self.data.len() - self.offset) as u64;
         if len > remaining_bytes {
             return Err(self.error_at_offset("a length past the end"));
@@ -236,7 +234,7 @@ impl FieldReader<'_> {
         Ok(bytes)
     }
 
-    fn decode_change_kind(&self, number: u64) -> Result<ConfChangeKind, DecodeError> {
+    fn decode_change_kind(&self, number: u64) -> Result<ConfChangeKind, ConfChangeDecodeError> {
         match number {
             0 => Ok(ConfChangeKind::AddNode),
             1 => Ok(ConfChangeKind::RemoveNode),
@@ -246,8 +244,8 @@ impl FieldReader<'_> {
         }
     }
 
-    fn error_at_offset(&self, reason: &'static str) -> DecodeError {
-        DecodeError { reason, offset: self.offset }
+    fn error_at_offset(&self, reason: &'static str) -> ConfChangeDecodeError {
+        ConfChangeDecodeError { reason, offset: self.offset }
     }
 }
 

@@ -5,8 +5,7 @@ use mainstay_types::{Index, MemberId, Term};
 
 /// The settings of one member. Ticks are the caller's unit of time.
 #[derive(Clone, Debug)]
-// RENAME Config=RaftConfig
-pub struct Config {
+pub struct RaftConfig {
     /// The member's id; never [`MemberId::NONE`].
     pub id: MemberId,
     /// The election timeout in ticks; must exceed `heartbeat_tick`. The actual timeout is drawn
@@ -70,11 +69,11 @@ pub struct Config {
     pub seed: u64,
 }
 
-impl Config {
+impl RaftConfig {
     /// Returns etcd's settings (server/etcdserver/raft.go): 10 ticks, 1 MiB, 512 messages, PreVote
     /// and CheckQuorum.
-    pub fn new(id: MemberId) -> Config {
-        Config {
+    pub fn new(id: MemberId) -> RaftConfig {
+        RaftConfig {
             id,
             election_tick: 10,
             heartbeat_tick: 1,
@@ -95,8 +94,8 @@ impl Config {
         }
     }
 
-    pub(crate) fn validate(&self) -> Result<(), StartError> {
-        let invalid_config = |reason| Err(StartError::Config(reason));
+    pub(crate) fn validate(&self) -> Result<(), RaftStartError> {
+        let invalid_config = |reason| Err(RaftStartError::Config(reason));
 
         if self.id == MemberId::NONE {
             return invalid_config("a member needs an id");
@@ -116,8 +115,7 @@ impl Config {
 
 /// An error returned when a member's settings or stored state are invalid at startup.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME StartError=RaftStartError
-pub enum StartError {
+pub enum RaftStartError {
     /// The settings contradict each other.
     #[error("invalid raft configuration: {0}")]
     Config(&'static str),
@@ -142,7 +140,7 @@ pub enum StartError {
     Conf(&'static str),
 }
 
-impl Config {
+impl RaftConfig {
     /// Draws a random election timeout. It is at least `election_tick`, because peers withhold
     /// their votes for that long after they last heard from a leader.
     ///

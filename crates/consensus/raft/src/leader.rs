@@ -63,7 +63,7 @@ impl Raft {
 
         let mut pending_conf_index = self.pending_conf_index;
         for (offset, entry) in entries.iter_mut().enumerate() {
-            let change = ConfChangeV2::of_entry(entry)
+            let change = ConfChangeV2::from_entry(entry)
                 .map_err(|_| StepError::Malformed(MessageKind::Prop, "no configuration change"))?;
             let Some(change) = change else { continue };
             if self.may_append_change(&change, pending_conf_index) {

@@ -5,7 +5,7 @@
 //! durable writes with [`Raft::persisted`]. Random numbers are derived from a seed.
 //!
 //! [`Raft::take_output`] returns the work that the caller must do next. Messages that must wait
-//! until a write is durable are returned separately, in [`Output::after_persist`].
+//! until a write is durable are returned separately, in [`RaftOutput::after_persist`].
 //!
 //! Start reading at `raft.rs` (state and message dispatch) and `output.rs` (the contract with the
 //! caller). The protocol itself is in `election.rs`, `leader.rs` and `follower.rs`.
@@ -63,15 +63,15 @@ mod reconfigure;
 mod status;
 mod types;
 
-pub use codec::DecodeError;
-pub use config::{Config, StartError};
-pub use log::LogStart;
+pub use codec::ConfChangeDecodeError;
+pub use config::{RaftConfig, RaftStartError};
+pub use log::InitialRaftLog;
 pub use message::{Message, MessageKind};
-pub use output::{LogRead, Output, SoftState};
+pub use output::{LogRead, RaftOutput, SoftState};
 pub use progress::ProgressState;
 pub use raft::{ProposeError, Raft, StepError};
-pub use status::{NodeStatus, PeerStatus};
+pub use status::{PeerStatus, RaftNodeStatus};
 pub use types::{
     ConfChange, ConfChangeKind, ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState,
-    Entry, EntryKind, HardState, InitialVoter, Mark, ReadState, Role, Snapshot,
+    Entry, EntryKind, HardState, InitialVoter, ReadState, Role, Snapshot, WriteId,
 };

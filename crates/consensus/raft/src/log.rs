@@ -14,12 +14,11 @@ use std::collections::VecDeque;
 
 use mainstay_types::{Index, Term};
 
-use crate::{Config, Entry, EntryKind, Mark, Snapshot, StartError};
+use crate::{Entry, EntryKind, RaftConfig, RaftStartError, Snapshot, WriteId};
 
 /// The stored log with which a member starts.
 #[derive(Clone, Debug, Default)]
-// RENAME LogStart=InitialRaftLog
-pub struct LogStart {
+pub struct InitialRaftLog {
     /// The last index that the newest snapshot covers; 0 if there is none.
     pub snapshot_index: Index,
     /// The term of the entry at `snapshot_index`.
@@ -40,7 +39,7 @@ pub(crate) struct EntryId {
 /// A write that storage has not confirmed.
 #[derive(Debug)]
 struct PendingWrite {
-    write_id: Mark,
+    write_id: WriteId,
     /// The last entry that is durable after this write.
     last_index: Index,
     /// The commit index in the hard state of this write.
@@ -71,7 +70,7 @@ pub(crate) struct Log {
     snapshot: Option<Snapshot>,
     /// Whether a snapshot replaced the log and is not known to be durable.
     is_snapshot_pending: bool,
-    /// See [`Config::sync_change_commits`].
+    /// See [`RaftConfig::sync_change_commits`].
     syncs_change_commits: bool,
     /// Committed configuration changes that no durable commit index covers yet, in order.
     unsynced_changes: VecDeque<Index>,
@@ -93,10 +92,10 @@ fn second_to_last_conf_change(entries: &[Entry]) -> Option<Index> {
 impl Log {
     /// Creates the log from stored entries, and checks that they are consistent.
     pub(crate) fn new(
-        initial_log: LogStart,
-        config: &Config,
+        initial_log: InitialRaftLog,
+        config: &RaftConfig,
         stored_commit: Index,
-    ) -> Result<Log, StartError> {
+    ) -> Result<Log, RaftStartError> {
         let applied_index = config.applied;
         let base = EntryId { index: initial_log.snapshot_index, term: initial_log.snapshot_term };
 
@@ -104,7 +103,7 @@ impl Log {
         for entry in &initial_log.entries {
             let id = EntryId { term: entry.term, index: entry.index };
             if id.index != prev_id.index.next() || id.term < prev_id.term {
-                return Err(StartError::Gap { after: prev_id.index, found: id.index });
+                return Err(RaftStartError::Gap { after: prev_id.index, found: id.index });
             }
             prev_id = id;
         }
@@ -119,7 +118,7 @@ impl Log {
         let commit_index =
             commit_index.max(second_to_last_conf_change(&initial_log.entries).unwrap_or_default());
         if commit_index > last_index {
-            return Err(StartError::CommitBeyondLog { commit: commit_index, last: last_index });
+            return Err(RaftStartError::CommitBeyondLog { commit: commit_index, last: last_index });
         }
 
         let applied_index = applied_index.max(base.index);
@@ -395,7 +394,7 @@ impl Log {
     }
 
     /// Records that everything up to `submitted` was given to storage under `write_id`.
-    pub(crate) fn record_write(&mut self, write_id: Mark, has_snapshot: bool) {
+    pub(crate) fn record_write(&mut self, write_id: WriteId, has_snapshot: bool) {
         self.pending_writes.push_back(PendingWrite {
             write_id,
             last_index: self.submitted,
@@ -410,7 +409,7 @@ impl Log {
     }
 
     /// Records that the writes up to `write_id` are durable.
-    pub(crate) fn record_persisted(&mut self, write_id: Mark) {
+    pub(crate) fn record_persisted(&mut self, write_id: WriteId) {
         while self.pending_writes.front().is_some_and(|write| write.write_id <= write_id) {
             let Some(write) = self.pending_writes.pop_front() else { break };
             self.durable = self.durable.max(write.last_index);

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::raft::Raft;
-use crate::{Entry, HardState, Mark, Message, ReadState, Role, Snapshot};
+use crate::{Entry, HardState, Message, ReadState, Role, Snapshot, WriteId};
 
 /// The leader and role as this member sees them. This state is not persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +37,7 @@ pub struct LogRead {
 /// the write is durable, the caller may send `after_persist` and must call [`Raft::persisted`].
 /// Everything else may be processed immediately.
 #[derive(Debug, Default)]
-// RENAME Output=RaftOutput
-pub struct Output {
+pub struct RaftOutput {
     /// The hard state to store. A new commit index alone is stored with the next entries, or at the
     /// next tick.
     pub hard_state: Option<HardState>,
@@ -48,8 +47,7 @@ pub struct Output {
     /// Entries to store, before the hard state.
     pub entries: Vec<Entry>,
     /// The argument for [`Raft::persisted`] when this output is durable.
-    // RENAME mark=write_id
-    pub mark: Mark,
+    pub write_id: WriteId,
     /// Messages to send immediately.
     pub messages: Vec<Message>,
     /// Messages to send when this output and all earlier ones are durable.
@@ -62,19 +60,16 @@ pub struct Output {
     /// already durable.
     pub snapshot: Option<Snapshot>,
     /// Followers that need a snapshot, see [`Raft::send_snapshot`].
-    // RENAME snapshots_wanted=snapshot_requests
-    pub snapshots_wanted: Vec<MemberId>,
+    pub snapshot_requests: Vec<MemberId>,
     /// Entries to read from storage, see [`Raft::send_read_entries`].
-    // RENAME reads_wanted=log_read_requests
-    pub reads_wanted: Vec<LogRead>,
+    pub log_read_requests: Vec<LogRead>,
     /// The new leader, term or role, if one changed.
     pub soft_state: Option<SoftState>,
 }
 
-impl Output {
+impl RaftOutput {
     /// Whether this output contains a write, or messages that wait for one.
-    // RENAME wants_storage=needs_storage
-    pub fn wants_storage(&self) -> bool {
+    pub fn needs_storage(&self) -> bool {
         self.hard_state.is_some()
             || !self.entries.is_empty()
             || self.snapshot.is_some()
@@ -85,7 +80,7 @@ impl Output {
 /// A term and vote that were passed to storage but are not durable yet.
 #[derive(Clone, Copy, Debug)]
 struct PendingVote {
-    write_id: Mark,
+    write_id: WriteId,
     term: Term,
     vote: MemberId,
 }
@@ -100,7 +95,7 @@ pub(crate) struct Outbox {
     pub(crate) log_read_requests: Vec<LogRead>,
     pub(crate) last_hard_state: HardState,
     last_soft_state: Option<SoftState>,
-    last_write_id: Mark,
+    last_write_id: WriteId,
     pending_votes: VecDeque<PendingVote>,
     /// The newest term and vote known to be durable.
     pub(crate) durable_vote: (Term, MemberId),
@@ -111,7 +106,7 @@ pub(crate) struct Outbox {
 
 impl Raft {
     /// Removes and returns all pending work.
-    pub fn take_output(&mut self) -> Output {
+    pub fn take_output(&mut self) -> RaftOutput {
         self.send_deferred_messages();
 
         let hard_state = self.hard_state();
@@ -129,7 +124,7 @@ impl Raft {
 
         let committed_entries = self.log.take_committed();
         self.reduce_uncommitted(&committed_entries);
-        let mut output = Output {
+        let mut output = RaftOutput {
             hard_state: (needs_write && hard_state != last_hard_state).then_some(hard_state),
             must_sync,
             entries,
@@ -138,10 +133,10 @@ impl Raft {
             committed: committed_entries,
             read_states: std::mem::take(&mut self.outbox.read_states),
             snapshot,
-            snapshots_wanted: std::mem::take(&mut self.outbox.snapshot_requests),
-            reads_wanted: std::mem::take(&mut self.outbox.log_read_requests),
+            snapshot_requests: std::mem::take(&mut self.outbox.snapshot_requests),
+            log_read_requests: std::mem::take(&mut self.outbox.log_read_requests),
             soft_state: self.take_soft_state_change(),
-            mark: Mark(0),
+            write_id: WriteId(0),
         };
 
         if needs_write {
@@ -160,7 +155,7 @@ impl Raft {
             output.messages.append(&mut output.after_persist);
         }
 
-        output.mark = self.outbox.last_write_id;
+        output.write_id = self.outbox.last_write_id;
         output
     }
 
@@ -189,8 +184,7 @@ impl Raft {
     ///
     /// # Panics
     /// Panics if no output has carried `write_id` yet.
-    // RENAME persisted=report_persisted
-    pub fn persisted(&mut self, write_id: Mark) {
+    pub fn report_persisted(&mut self, write_id: WriteId) {
         assert!(
             write_id <= self.outbox.last_write_id,
             "storage reported a write that was never issued"
@@ -234,8 +228,7 @@ impl Raft {
     ///
     /// # Panics
     /// Panics if no output has handed out `index` as committed.
-    // RENAME applied=report_applied
-    pub fn applied(&mut self, index: Index) {
+    pub fn report_applied(&mut self, index: Index) {
         self.log.applied_to(index);
         self.maybe_auto_leave_joint();
     }

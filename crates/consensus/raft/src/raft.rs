@@ -12,8 +12,9 @@ use crate::output::Outbox;
 use crate::progress::Inflights;
 use crate::read::ReadRounds;
 use crate::{
-    ConfChange, ConfChangeKind, ConfChangeV2, ConfState, Config, Entry, EntryKind, HardState,
-    InitialVoter, LogStart, Message, MessageKind, Role, SoftState, StartError,
+    ConfChange, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState,
+    InitialRaftLog, InitialVoter, Message, MessageKind, RaftConfig, RaftStartError, Role,
+    SoftState,
 };
 
 /// Upper bound for terms and indexes from peers, so that incrementing them never overflows.
@@ -22,7 +23,7 @@ const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 1;
 /// One member of a Raft group. See the crate documentation for how to drive it.
 #[derive(Debug)]
 pub struct Raft {
-    pub(crate) config: Config,
+    pub(crate) config: RaftConfig,
     pub(crate) rng: SplitMix64,
     pub(crate) term: Term,
     pub(crate) vote: MemberId,
@@ -138,16 +139,16 @@ impl Raft {
     /// # Errors
     /// Fails if `config` is invalid or the stored state is inconsistent.
     pub fn new(
-        config: Config,
+        config: RaftConfig,
         hard_state: HardState,
         conf_state: ConfState,
-        initial_log: LogStart,
-    ) -> Result<Raft, StartError> {
+        initial_log: InitialRaftLog,
+    ) -> Result<Raft, RaftStartError> {
         config.validate()?;
         let log = Log::new(initial_log, &config, hard_state.commit)?;
         let window = Inflights::new(config.max_inflight_messages, config.max_inflight_bytes);
         let tracker = ProgressTracker::restore(window, &conf_state, log.last_index())
-            .map_err(StartError::Conf)?;
+            .map_err(RaftStartError::Conf)?;
 
         let mut raft = Raft {
             // Members with the same seed must not draw the same timeouts.
@@ -191,13 +192,13 @@ impl Raft {
     ///
     /// # Errors
     /// Fails if `config` is invalid or `peers` is empty.
-    pub fn bootstrap(config: Config, peers: Vec<InitialVoter>) -> Result<Raft, StartError> {
+    pub fn bootstrap(config: RaftConfig, peers: Vec<InitialVoter>) -> Result<Raft, RaftStartError> {
         if peers.is_empty() {
-            return Err(StartError::Conf("a cluster has at least one member"));
+            return Err(RaftStartError::Conf("a cluster has at least one member"));
         }
 
         let conf = ConfState::default();
-        let mut raft = Raft::new(config, HardState::default(), conf, LogStart::default())?;
+        let mut raft = Raft::new(config, HardState::default(), conf, InitialRaftLog::default())?;
         raft.become_follower(Term(1), MemberId::NONE);
 
         for InitialVoter { id, context } in peers {
@@ -211,7 +212,7 @@ impl Raft {
             raft.tracker = raft
                 .tracker
                 .with_change(&change.into(), raft.log.last_index())
-                .map_err(StartError::Conf)?;
+                .map_err(RaftStartError::Conf)?;
         }
 
         let is_within_log = raft.log.commit_to(raft.log.last_index());

@@ -8,8 +8,7 @@ use crate::{ConfChangeKind, ConfChangeV2, ProgressState, Role};
 
 /// The status of a member. Cheap to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME NodeStatus=RaftNodeStatus
-pub struct NodeStatus {
+pub struct RaftNodeStatus {
     /// The member's id.
     pub id: MemberId,
     /// The member's current term.
@@ -61,10 +60,10 @@ pub struct PeerStatus {
 
 impl Raft {
     /// Returns the status of this member.
-    pub fn status(&self) -> NodeStatus {
+    pub fn status(&self) -> RaftNodeStatus {
         let to_optional_id = |id| (id != MemberId::NONE).then_some(id);
         let local_progress = self.tracker.progress.get(&self.config.id);
-        NodeStatus {
+        RaftNodeStatus {
             id: self.config.id,
             term: self.term,
             vote: self.vote,
@@ -143,7 +142,7 @@ impl Raft {
     pub fn has_pending_removal(&self) -> bool {
         self.log
             .entries_between(self.log.applied_index(), self.log.last_index())
-            .filter_map(|entry| ConfChangeV2::of_entry(entry).ok().flatten())
+            .filter_map(|entry| ConfChangeV2::from_entry(entry).ok().flatten())
             .flat_map(|change| change.changes)
             .any(|change| {
                 change.kind == ConfChangeKind::RemoveNode && change.node == self.config.id

@@ -218,8 +218,7 @@ pub struct InitialVoter {
 /// The sequence number of a storage write. It increases with every [`crate::Output`] that contains
 /// a write. If a write is durable, so are all earlier ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Mark=WriteId
-pub struct Mark(pub u64);
+pub struct WriteId(pub u64);
 
 /// The result of [`crate::Raft::read_index`]: the read may be served once the state machine has
 /// applied `index`.

@@ -6,7 +6,7 @@ use der::Tagged as _;
 use der::asn1::AnyRef;
 
 use crate::asn1::{decode_first, general_name};
-use crate::errors::ParseError;
+use crate::errors::CertificateParseError;
 use crate::uri;
 
 /// Names for which a certificate is valid. The common name does not count, as in Go.
@@ -44,8 +44,8 @@ impl EncodedIp {
 
 impl AltNames {
     /// Parses the subject alternative name extension.
-    pub(crate) fn parse(value: &[u8]) -> Result<AltNames, ParseError> {
-        let malformed_error = || ParseError::Malformed("subject alternative names");
+    pub(crate) fn parse(value: &[u8]) -> Result<AltNames, CertificateParseError> {
+        let malformed_error = || CertificateParseError::Malformed("subject alternative names");
         let mut names = AltNames::default();
         for name in decode_first::<Vec<AnyRef<'_>>>(value).ok_or_else(malformed_error)? {
             let decode_ascii = || match str::from_utf8(name.value()) {
@@ -58,7 +58,9 @@ impl AltNames {
                 general_name::URI => {
                     let uri_text = decode_ascii()?;
                     let host = uri::parse_host(&uri_text).filter(|host| is_domain(host, false));
-                    names.uri_hosts.push(host.ok_or_else(|| ParseError::Uri(uri_text.clone()))?);
+                    names
+                        .uri_hosts
+                        .push(host.ok_or_else(|| CertificateParseError::Uri(uri_text.clone()))?);
                 }
                 general_name::ADDRESS => names
                     .addresses

@@ -11,9 +11,9 @@ use mainstay_types::limits::CHAIN_SIGNATURES_MAX;
 use rustls_pki_types::CertificateDer;
 
 use crate::certificate::Certificate;
-use crate::chain_error::{Fault, Refusal};
-use crate::errors::{FileError, SignatureError};
-use crate::extensions::Purpose;
+use crate::chain_error::{CertificateChainError, CertificateChainErrorKind};
+use crate::errors::{PemFileError, SignatureError};
+use crate::extensions::CertificatePurpose;
 use crate::policies;
 use crate::signature::{PublicKey, RSA_BITS_MAX};
 use crate::{distinguished_name, time, weakness};
@@ -77,11 +77,11 @@ impl CaPool {
     ///
     /// # Errors
     /// Fails if a certificate cannot be parsed.
-    pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<CaPool, FileError> {
+    pub fn new(file: &Path, certificates: &[CertificateDer<'_>]) -> Result<CaPool, PemFileError> {
         let mut ca_pool = CaPool { pool: CertificateIndex::default(), file: Some(file.to_owned()) };
         for (position, der) in certificates.iter().enumerate() {
-            let certificate = Certificate::read(der)
-                .map_err(|error| FileError::Certificate(position + 1, error))?;
+            let certificate = Certificate::from_der(der)
+                .map_err(|error| PemFileError::Certificate(position + 1, error))?;
             weakness::warn_if_file_weak(&certificate, file);
             ca_pool.pool.add(certificate);
         }
@@ -91,7 +91,7 @@ impl CaPool {
     /// Adds a certificate. Ignores it if it cannot be parsed, because the system's trust store may
     /// contain unusual ones.
     pub(crate) fn add_if_parsable(&mut self, der: &CertificateDer<'_>) {
-        if let Ok(certificate) = Certificate::read(der) {
+        if let Ok(certificate) = Certificate::from_der(der) {
             self.pool.add(certificate);
         }
     }
@@ -110,10 +110,10 @@ impl CaPool {
     pub fn verify(
         &self,
         chain: &[CertificateDer<'_>],
-        purpose: Purpose,
+        purpose: CertificatePurpose,
         host: Option<&str>,
         now: i64,
-    ) -> Result<Certificate, Refusal> {
+    ) -> Result<Certificate, CertificateChainError> {
         let mut peer_certificates = Vec::with_capacity(chain.len());
         for (position, der) in chain.iter().enumerate() {
             let describe_position =
@@ -125,7 +125,10 @@ impl CaPool {
 
         let mut peer_certificates = peer_certificates.into_iter();
         let Some(leaf) = peer_certificates.next() else {
-            return Err(Refusal::new(Fault::Malformed, "no certificate was presented"));
+            return Err(CertificateChainError::new(
+                CertificateChainErrorKind::Malformed,
+                "no certificate was presented",
+            ));
         };
         let mut intermediates = CertificateIndex::default();
         for certificate in peer_certificates {
@@ -154,13 +157,14 @@ impl CaPool {
 
 /// Parses a certificate that the peer presented. Like Go, rejects oversized RSA keys before
 /// verifying any signature.
-fn parse_peer_certificate(der: &CertificateDer<'_>) -> Result<Certificate, Refusal> {
-    let certificate =
-        Certificate::read(der).map_err(|reason| Refusal::new(Fault::Malformed, reason))?;
+fn parse_peer_certificate(der: &CertificateDer<'_>) -> Result<Certificate, CertificateChainError> {
+    let certificate = Certificate::from_der(der).map_err(|reason| {
+        CertificateChainError::new(CertificateChainErrorKind::Malformed, reason)
+    })?;
     match certificate.key {
         PublicKey::Rsa { bits, .. } if bits > RSA_BITS_MAX => {
             let reason = format!("RSA key of {bits} bits is longer than {RSA_BITS_MAX}");
-            Err(Refusal::new(Fault::Invalid, reason))
+            Err(CertificateChainError::new(CertificateChainErrorKind::Invalid, reason))
         }
         _ => Ok(certificate),
     }
@@ -169,12 +173,12 @@ fn parse_peer_certificate(der: &CertificateDer<'_>) -> Result<Certificate, Refus
 /// State of a depth-first search for a chain from a leaf to a trusted certificate.
 struct ChainSearch<'a> {
     roots: &'a CaPool,
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     /// The time of the verification, in Unix seconds.
     now: i64,
     candidates_tried: usize,
     /// Why the first complete chain was rejected. Takes precedence over other errors.
-    first_chain_error: Option<Refusal>,
+    first_chain_error: Option<CertificateChainError>,
 }
 
 /// Position of a certificate in a chain.
@@ -191,13 +195,16 @@ impl<'a> ChainSearch<'a> {
         leaf: &'a Certificate,
         intermediates: &'a CertificateIndex,
         host: Option<&str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CertificateChainError> {
         self.check_certificate(leaf, ChainPosition::Leaf, 0)?;
         if let Some(host) = host {
             check_host(leaf, host)?;
         }
         if !leaf.key.can_sign_handshakes() {
-            return Err(Refusal::new(Fault::Invalid, "unsupported type of public key"));
+            return Err(CertificateChainError::new(
+                CertificateChainErrorKind::Invalid,
+                "unsupported type of public key",
+            ));
         }
 
         if self.roots.pool.contains(leaf) {
@@ -213,7 +220,7 @@ impl<'a> ChainSearch<'a> {
         intermediates: &'a CertificateIndex,
         chain: &mut Vec<&'a Certificate>,
         child: &'a Certificate,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CertificateChainError> {
         let mut first_signature_error = None;
         let mut last_error = None;
         let roots = self.roots;
@@ -225,7 +232,10 @@ impl<'a> ChainSearch<'a> {
                 self.candidates_tried += 1;
                 if self.candidates_tried > CHAIN_SIGNATURES_MAX {
                     let reason = "too many certificates to try";
-                    return Err(Refusal::new(Fault::Invalid, reason));
+                    return Err(CertificateChainError::new(
+                        CertificateChainErrorKind::Invalid,
+                        reason,
+                    ));
                 }
                 if chain_contains(chain, candidate) {
                     continue;
@@ -269,11 +279,11 @@ impl<'a> ChainSearch<'a> {
         certificate: &Certificate,
         position: ChainPosition,
         intermediate_count: usize,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CertificateChainError> {
         let extensions = &certificate.extensions;
-        if let Some(oid) = &extensions.unhandled {
+        if let Some(oid) = &extensions.unhandled_critical_oid {
             let reason = format!("unhandled critical extension {oid}");
-            return Err(Refusal::new(Fault::Invalid, reason));
+            return Err(CertificateChainError::new(CertificateChainErrorKind::Invalid, reason));
         }
 
         let (not_before, not_after) = certificate.validity();
@@ -285,29 +295,29 @@ impl<'a> ChainSearch<'a> {
             let reason = format!(
                 "certificate has expired or is not yet valid: current time {now} is {relation} {limit}"
             );
-            return Err(Refusal::new(Fault::Expired, reason));
+            return Err(CertificateChainError::new(CertificateChainErrorKind::Expired, reason));
         }
 
         if position == ChainPosition::Intermediate
-            && !extensions.basic.is_some_and(|basic| basic.is_ca)
+            && !extensions.basic_constraints.is_some_and(|basic| basic.is_ca)
         {
             let reason = "certificate is not authorized to sign other certificates";
-            return Err(Refusal::new(Fault::Invalid, reason));
+            return Err(CertificateChainError::new(CertificateChainErrorKind::Invalid, reason));
         }
 
-        let max_path_length = extensions.basic.and_then(|basic| basic.path_length);
+        let max_path_length = extensions.basic_constraints.and_then(|basic| basic.path_length);
         if position != ChainPosition::Leaf
             && max_path_length
                 .is_some_and(|max_path_length| intermediate_count as u64 > max_path_length)
         {
             let reason = "too many intermediates for path length constraint";
-            return Err(Refusal::new(Fault::Invalid, reason));
+            return Err(CertificateChainError::new(CertificateChainErrorKind::Invalid, reason));
         }
         Ok(())
     }
 
     /// Checks a complete chain: policies, purposes and name constraints.
-    fn check_chain(&mut self, chain: &[&Certificate]) -> Result<(), Refusal> {
+    fn check_chain(&mut self, chain: &[&Certificate]) -> Result<(), CertificateChainError> {
         let result = self.evaluate_chain(chain);
         if let Err(error) = &result {
             self.first_chain_error.get_or_insert_with(|| error.clone());
@@ -315,25 +325,26 @@ impl<'a> ChainSearch<'a> {
         result
     }
 
-    fn evaluate_chain(&self, chain: &[&Certificate]) -> Result<(), Refusal> {
+    fn evaluate_chain(&self, chain: &[&Certificate]) -> Result<(), CertificateChainError> {
         let reject = |kind, reason: String, certificate: &Certificate| {
-            Err(Refusal::new(kind, reason).with_certificate(|| self.roots.describe(certificate)))
+            Err(CertificateChainError::new(kind, reason)
+                .with_certificate(|| self.roots.describe(certificate)))
         };
 
         if !policies::satisfies_policy_constraints(chain) {
             let reason = "the chain lacks a policy that one of its authorities requires";
-            return reject(Fault::Invalid, reason.to_owned(), chain[0]);
+            return reject(CertificateChainErrorKind::Invalid, reason.to_owned(), chain[0]);
         }
 
         for certificate in chain.iter().rev() {
             let purposes = certificate.extensions.purposes;
             if purposes.is_some_and(|purposes| !purposes.allows(self.purpose)) {
                 let detail = match self.purpose {
-                    Purpose::Client => "the certificate is not valid for clients",
-                    Purpose::Server => "the certificate is not valid for servers",
+                    CertificatePurpose::Client => "the certificate is not valid for clients",
+                    CertificatePurpose::Server => "the certificate is not valid for servers",
                 };
                 let reason = format!("certificate specifies an incompatible key usage: {detail}");
-                return reject(Fault::Purpose, reason, certificate);
+                return reject(CertificateChainErrorKind::WrongPurpose, reason, certificate);
             }
         }
 
@@ -347,7 +358,7 @@ impl<'a> ChainSearch<'a> {
                     let reason = format!(
                         "a root or intermediate certificate is not authorized to sign for this name: {violation}"
                     );
-                    return reject(Fault::Invalid, reason, authority);
+                    return reject(CertificateChainErrorKind::Invalid, reason, authority);
                 }
             }
         }
@@ -359,7 +370,7 @@ fn unknown_authority_error(
     roots: &CaPool,
     child: &Certificate,
     signature_error: Option<(SignatureError, &Certificate)>,
-) -> Refusal {
+) -> CertificateChainError {
     let mut message = "certificate signed by unknown authority".to_owned();
     match signature_error {
         Some((reason, candidate)) => {
@@ -369,10 +380,11 @@ fn unknown_authority_error(
         }
         None => message += &format!(" {:?}", distinguished_name::format_name(&child.issuer)),
     }
-    Refusal::new(Fault::UnknownAuthority, message).with_certificate(|| roots.describe(child))
+    CertificateChainError::new(CertificateChainErrorKind::UnknownAuthority, message)
+        .with_certificate(|| roots.describe(child))
 }
 
-fn check_host(leaf: &Certificate, host: &str) -> Result<(), Refusal> {
+fn check_host(leaf: &Certificate, host: &str) -> Result<(), CertificateChainError> {
     let names = &leaf.extensions.names;
     if names.matches_host(host) {
         return Ok(());
@@ -386,18 +398,18 @@ fn check_host(leaf: &Certificate, host: &str) -> Result<(), Refusal> {
     } else {
         format!("certificate is not valid for any names, but wanted to match {host}")
     };
-    Err(Refusal::new(Fault::Name, reason))
+    Err(CertificateChainError::new(CertificateChainErrorKind::HostMismatch, reason))
 }
 
 /// Checks that `parent` may sign certificates, and that it has signed `child`.
 fn check_signature(child: &Certificate, parent: &Certificate) -> Result<(), SignatureError> {
     let extensions = &parent.extensions;
     // Certificates before version 3 cannot declare that they are CAs.
-    let is_ca = extensions.basic.map_or(parent.version < 3, |basic| basic.is_ca);
+    let is_ca = extensions.basic_constraints.map_or(parent.version < 3, |basic| basic.is_ca);
     if !is_ca || extensions.may_sign_certificates == Some(false) {
         return Err(SignatureError::IssuerNotCa);
     }
-    parent.key.verify(child.scheme, &child.signed, &child.signature)
+    parent.key.verify(child.scheme, &child.signed_bytes, &child.signature)
 }
 
 /// Returns whether `chain` already has a certificate with the same subject, key and alternative

@@ -9,7 +9,7 @@ use rustls_pki_types::CertificateDer;
 
 use crate::asn1::{SignedEnvelope, TbsCertificate};
 use crate::distinguished_name;
-use crate::errors::ParseError;
+use crate::errors::CertificateParseError;
 use crate::extensions::Extensions;
 use crate::signature::{PublicKey, Scheme};
 
@@ -21,8 +21,7 @@ pub struct Certificate {
     pub(crate) version: u8,
     pub(crate) serial: Vec<u8>,
     /// The `TBSCertificate` in DER, which is what the signature covers.
-    // RENAME signed=signed_bytes
-    pub(crate) signed: Vec<u8>,
+    pub(crate) signed_bytes: Vec<u8>,
     pub(crate) scheme: Scheme,
     pub(crate) signature: Vec<u8>,
     pub(crate) issuer: Vec<u8>,
@@ -40,46 +39,47 @@ impl Certificate {
     ///
     /// # Errors
     /// Fails at the first part of the certificate that is malformed or unsupported.
-    // RENAME read=from_der
-    pub fn read(der: &CertificateDer<'_>) -> Result<Certificate, ParseError> {
-        let to_parse_error = |error: der::Error| ParseError::Der("certificate", error);
+    pub fn from_der(der: &CertificateDer<'_>) -> Result<Certificate, CertificateParseError> {
+        let to_parse_error = |error: der::Error| CertificateParseError::Der("certificate", error);
         let encode = |part: AnyRef<'_>| part.to_der().map_err(to_parse_error);
         let envelope = SignedEnvelope::from_der(der).map_err(to_parse_error)?;
         let content: TbsCertificate<'_> = envelope.content.decode_as().map_err(to_parse_error)?;
         // The version is encoded zero-based.
         let encoded_version = content.version.unwrap_or(0);
         if encoded_version >= 3 {
-            return Err(ParseError::Malformed("version"));
+            return Err(CertificateParseError::Malformed("version"));
         }
         let version = encoded_version + 1;
         let serial = match content.serial.as_bytes() {
-            [0x80..=0xff, ..] => return Err(ParseError::NegativeSerial),
+            [0x80..=0xff, ..] => return Err(CertificateParseError::NegativeSerial),
             [0, serial @ ..] | serial => serial.to_vec(),
         };
         if content.algorithm != envelope.algorithm {
-            return Err(ParseError::AlgorithmsDiffer);
+            return Err(CertificateParseError::AlgorithmsDiffer);
         }
 
         let issuer = encode(content.issuer)?;
         let subject = encode(content.subject)?;
-        distinguished_name::parse_attributes(&issuer).ok_or(ParseError::Malformed("issuer"))?;
-        distinguished_name::parse_attributes(&subject).ok_or(ParseError::Malformed("subject"))?;
+        distinguished_name::parse_attributes(&issuer)
+            .ok_or(CertificateParseError::Malformed("issuer"))?;
+        distinguished_name::parse_attributes(&subject)
+            .ok_or(CertificateParseError::Malformed("subject"))?;
 
         let to_key_error =
-            |error| ParseError::Key(error, distinguished_name::format_name(&subject));
+            |error| CertificateParseError::Key(error, distinguished_name::format_name(&subject));
         // Only version 3 has extensions. Go ignores this part in other versions.
         let extensions = content.extensions.filter(|_| version == 3).map(Extensions::parse);
         Ok(Certificate {
             der: der.clone().into_owned(),
             version,
             serial,
-            signed: encode(envelope.content)?,
+            signed_bytes: encode(envelope.content)?,
             scheme: Scheme::parse(content.algorithm)
-                .ok_or(ParseError::Malformed("signature algorithm"))?,
+                .ok_or(CertificateParseError::Malformed("signature algorithm"))?,
             signature: envelope
                 .signature
                 .as_bytes()
-                .ok_or(ParseError::Malformed("signature"))?
+                .ok_or(CertificateParseError::Malformed("signature"))?
                 .to_vec(),
             not_before: content.validity.not_before.0,
             not_after: content.validity.not_after.0,
@@ -122,15 +122,13 @@ impl Certificate {
     }
 
     /// Returns whether the certificate is valid for a host, which is an IP address or a name.
-    // RENAME is_for=is_valid_for_host
-    pub fn is_for(&self, host: &str) -> bool {
+    pub fn is_valid_for_host(&self, host: &str) -> bool {
         self.extensions.names.matches_host(host)
     }
 
     /// Returns whether a server may use the certificate, which is the case if its extended key
     /// usage includes server authentication or is absent.
-    // RENAME may_serve=allows_server_auth
-    pub fn may_serve(&self) -> bool {
+    pub fn allows_server_auth(&self) -> bool {
         self.extensions.purposes.as_ref().is_none_or(|purposes| purposes.allows_servers())
     }
 

@@ -8,7 +8,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::certificate::Certificate;
-use crate::errors::FileError;
+use crate::errors::PemFileError;
 use crate::signature::PublicKey;
 use crate::weakness;
 
@@ -23,19 +23,19 @@ pub fn certified_key(
     file: &Path,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-) -> Result<Arc<SingleCertAndKey>, FileError> {
-    let leaf_der = chain.first().ok_or(FileError::NoCertificate)?;
-    let leaf = Certificate::read(leaf_der)?;
+) -> Result<Arc<SingleCertAndKey>, PemFileError> {
+    let leaf_der = chain.first().ok_or(PemFileError::NoCertificate)?;
+    let leaf = Certificate::from_der(leaf_der)?;
 
     let key = provider.key_provider.load_private_key(key).map_err(|error| match leaf.key {
         PublicKey::Rsa { bits, .. } if leaf.key.weak_rsa_bits().is_some() => {
-            FileError::ShortRsaKey(bits)
+            PemFileError::ShortRsaKey(bits)
         }
-        PublicKey::Rsa { .. } => FileError::RefusedRsaKey,
-        _ => FileError::RefusedKey(error),
+        PublicKey::Rsa { .. } => PemFileError::UnsupportedRsaKey,
+        _ => PemFileError::UnsupportedKey(error),
     })?;
     if key.public_key().is_some_and(|public_key| public_key.as_ref() != leaf.key_info) {
-        return Err(FileError::OtherKey);
+        return Err(PemFileError::KeyMismatch);
     }
 
     weakness::warn_if_file_weak(&leaf, file);

@@ -7,8 +7,7 @@ const REASON_CHARS_MAX: usize = 1_000;
 
 /// The category of a verification failure, which determines the TLS alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Fault=CertificateChainErrorKind
-pub enum Fault {
+pub enum CertificateChainErrorKind {
     /// A certificate cannot be parsed.
     Malformed,
     /// The chain does not lead to a trusted CA.
@@ -16,50 +15,52 @@ pub enum Fault {
     /// A certificate of the chain has expired or is not valid yet.
     Expired,
     /// A certificate of the chain is not valid for this purpose.
-    // RENAME Purpose=WrongPurpose
-    Purpose,
+    WrongPurpose,
     /// The certificate is not valid for this host.
-    // RENAME Name=HostMismatch
-    Name,
+    HostMismatch,
     /// The chain is invalid for any other reason.
     Invalid,
 }
 
 /// Why a certificate chain failed verification.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Refusal=CertificateChainError
-pub struct Refusal {
-    kind: Fault,
+pub struct CertificateChainError {
+    kind: CertificateChainErrorKind,
     reason: String,
     /// Subject of the offending certificate, and its file if there is one.
     certificate: Option<String>,
 }
 
-impl Refusal {
-    pub(crate) fn new(kind: Fault, reason: impl fmt::Display) -> Refusal {
+impl CertificateChainError {
+    pub(crate) fn new(
+        kind: CertificateChainErrorKind,
+        reason: impl fmt::Display,
+    ) -> CertificateChainError {
         let mut reason = reason.to_string();
         if let Some((end, _)) = reason.char_indices().nth(REASON_CHARS_MAX) {
             reason.truncate(end);
             reason.push('…');
         }
-        Refusal { kind, reason, certificate: None }
+        CertificateChainError { kind, reason, certificate: None }
     }
 
     /// Names the offending certificate, unless one is already named.
     #[must_use]
-    pub(crate) fn with_certificate(mut self, describe: impl FnOnce() -> String) -> Refusal {
+    pub(crate) fn with_certificate(
+        mut self,
+        describe: impl FnOnce() -> String,
+    ) -> CertificateChainError {
         self.certificate.get_or_insert_with(describe);
         self
     }
 
     /// Returns the category of the failure.
-    // RENAME fault=kind
-    pub fn fault(&self) -> Fault {
+    pub fn kind(&self) -> CertificateChainErrorKind {
         self.kind
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for CertificateChainError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "x509: {}", self.reason)?;
         match &self.certificate {
@@ -69,4 +70,4 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for CertificateChainError {}

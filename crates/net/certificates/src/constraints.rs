@@ -12,7 +12,7 @@ use der::{Decode as _, Tagged as _};
 
 use crate::alt_names::{AltNames, EncodedIp, is_domain};
 use crate::asn1::{NameConstraints, Subtree, general_name};
-use crate::errors::{ConstraintError, ParseError};
+use crate::errors::{CertificateParseError, ConstraintError};
 
 /// Permitted and excluded names of a CA.
 #[derive(Clone, Debug, Default)]
@@ -58,13 +58,13 @@ struct EmailAddress {
 
 impl Constraints {
     /// Parses the extension. Also returns whether all kinds of constraints in it are supported.
-    pub(crate) fn parse(value: &[u8]) -> Result<(Constraints, bool), ParseError> {
-        let malformed_error = || ParseError::Malformed("name constraints");
+    pub(crate) fn parse(value: &[u8]) -> Result<(Constraints, bool), CertificateParseError> {
+        let malformed_error = || CertificateParseError::Malformed("name constraints");
         let extension = NameConstraints::from_der(value).map_err(|_| malformed_error())?;
         let permitted = extension.permitted.unwrap_or_default();
         let excluded = extension.excluded.unwrap_or_default();
         if permitted.is_empty() && excluded.is_empty() {
-            return Err(ParseError::EmptyConstraints);
+            return Err(CertificateParseError::EmptyConstraints);
         }
 
         let mut is_fully_supported = true;

@@ -9,8 +9,7 @@ pub(crate) const NEW_KEY_ADVICE: &str =
 /// A certificate that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages document the variants")]
-// RENAME ParseError=CertificateParseError
-pub enum ParseError {
+pub enum CertificateParseError {
     #[error("malformed {0}: {1}")]
     Der(&'static str, der::Error),
     #[error("malformed {0}")]
@@ -28,14 +27,13 @@ pub enum ParseError {
     #[error("cannot parse URI {0:?}")]
     Uri(String),
     #[error("{0} (certificate \"{1}\")")]
-    Key(KeyError, String),
+    Key(PublicKeyError, String),
 }
 
 /// A public key that cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages document the variants")]
-// RENAME KeyError=PublicKeyError
-pub enum KeyError {
+pub enum PublicKeyError {
     #[error("malformed {0}")]
     Malformed(&'static str),
     #[error("{0}")]
@@ -86,16 +84,15 @@ pub(crate) enum ConstraintError {
 /// A certificate or key file that cannot be used. The caller adds the path to the message.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages document the variants")]
-// RENAME FileError=PemFileError
-pub enum FileError {
+pub enum PemFileError {
     #[error(transparent)]
     Read(#[from] io::Error),
     #[error("the file has no complete PEM block with a certificate")]
     NoCertificate,
     #[error(transparent)]
-    Leaf(#[from] ParseError),
+    Leaf(#[from] CertificateParseError),
     #[error("certificate {0} in it: {1}")]
-    Certificate(usize, ParseError),
+    Certificate(usize, CertificateParseError),
     #[error("the file has no complete PEM block with a private key")]
     NoKey,
     #[error("the private key has a passphrase; remove it with `openssl pkey`")]
@@ -105,12 +102,9 @@ pub enum FileError {
     #[error("the RSA key has {0} bits, fewer than 2048; {NEW_KEY_ADVICE}")]
     ShortRsaKey(u64),
     #[error("the RSA key is damaged, too long, or has more than two primes; {NEW_KEY_ADVICE}")]
-    // RENAME RefusedRsaKey=UnsupportedRsaKey
-    RefusedRsaKey,
+    UnsupportedRsaKey,
     #[error(transparent)]
-    // RENAME RefusedKey=UnsupportedKey
-    RefusedKey(rustls::Error),
+    UnsupportedKey(rustls::Error),
     #[error("the private key does not belong to the certificate")]
-    // RENAME OtherKey=KeyMismatch
-    OtherKey,
+    KeyMismatch,
 }

@@ -10,19 +10,17 @@ use crate::asn1::{
     self, AccessDescription, DistributionPoint, Extension, Oid, decode_first, decode_items,
 };
 use crate::constraints::Constraints;
-use crate::errors::ParseError;
+use crate::errors::CertificateParseError;
 use crate::policies::PolicyExtensions;
 
 /// The contents of a certificate's extensions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extensions {
     /// OID of the first critical extension that is not supported.
-    // RENAME unhandled=unhandled_critical_oid
-    pub(crate) unhandled: Option<String>,
+    pub(crate) unhandled_critical_oid: Option<String>,
     /// Whether the key may sign certificates. `None` if there is no restriction.
     pub(crate) may_sign_certificates: Option<bool>,
-    // RENAME basic=basic_constraints
-    pub(crate) basic: Option<BasicConstraints>,
+    pub(crate) basic_constraints: Option<BasicConstraints>,
     pub(crate) names: AltNames,
     /// The subject's alternative names in DER.
     pub(crate) alt_names_der: Option<Vec<u8>>,
@@ -50,8 +48,7 @@ pub(crate) struct ExtendedKeyUsage {
 
 /// Role of a certificate in a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Purpose=CertificatePurpose
-pub enum Purpose {
+pub enum CertificatePurpose {
     /// Authenticates a TLS client (`clientAuth`).
     Client,
     /// Authenticates a TLS server (`serverAuth`).
@@ -59,16 +56,16 @@ pub enum Purpose {
 }
 
 impl ExtendedKeyUsage {
-    pub(crate) fn allows(self, purpose: Purpose) -> bool {
+    pub(crate) fn allows(self, purpose: CertificatePurpose) -> bool {
         let is_listed = match purpose {
-            Purpose::Client => self.has_client_auth,
-            Purpose::Server => self.has_server_auth,
+            CertificatePurpose::Client => self.has_client_auth,
+            CertificatePurpose::Server => self.has_server_auth,
         };
         self.has_any_usage || is_listed
     }
 
     pub(crate) fn allows_servers(&self) -> bool {
-        self.allows(Purpose::Server)
+        self.allows(CertificatePurpose::Server)
     }
 
     /// Parses the extended key usage extension. Returns `None` if it is malformed, and `Some(None)`
@@ -93,20 +90,20 @@ impl ExtendedKeyUsage {
 
 impl Extensions {
     /// Parses the list of extensions.
-    pub(crate) fn parse(list: AnyRef<'_>) -> Result<Extensions, ParseError> {
+    pub(crate) fn parse(list: AnyRef<'_>) -> Result<Extensions, CertificateParseError> {
         let raw_extensions: Vec<Extension<'_>> =
-            list.decode_as().map_err(|error| ParseError::Der("extensions", error))?;
+            list.decode_as().map_err(|error| CertificateParseError::Der("extensions", error))?;
 
         let mut extensions = Extensions::default();
         let mut seen_oids = BTreeSet::new();
         for Extension { id, is_critical, value } in raw_extensions {
             if !seen_oids.insert(id) {
-                return Err(ParseError::DuplicateExtension(id.to_string()));
+                return Err(CertificateParseError::DuplicateExtension(id.to_string()));
             }
             let is_critical = is_critical == Some(true);
             let is_handled = extensions.parse_extension(id.0, is_critical, value.as_bytes())?;
-            if is_critical && !is_handled && extensions.unhandled.is_none() {
-                extensions.unhandled = Some(id.to_string());
+            if is_critical && !is_handled && extensions.unhandled_critical_oid.is_none() {
+                extensions.unhandled_critical_oid = Some(id.to_string());
             }
         }
         Ok(extensions)
@@ -118,14 +115,14 @@ impl Extensions {
         oid: &[u8],
         is_critical: bool,
         value: &[u8],
-    ) -> Result<bool, ParseError> {
+    ) -> Result<bool, CertificateParseError> {
         // 1.3.6.1.5.5.7.1.1: authorityInfoAccess, which is validated but not used.
         if oid == [0x2b, 6, 1, 5, 5, 7, 1, 1] {
             if is_critical {
-                return Err(ParseError::MarkedCritical("authority information access"));
+                return Err(CertificateParseError::MarkedCritical("authority information access"));
             }
             decode_first::<Vec<AccessDescription<'_>>>(value)
-                .ok_or(ParseError::Malformed("authority information access"))?;
+                .ok_or(CertificateParseError::Malformed("authority information access"))?;
             return Ok(true);
         }
 
@@ -133,10 +130,10 @@ impl Extensions {
         let Some(&[extension_number]) = oid.strip_prefix(&[0x55, 0x1d]) else { return Ok(false) };
         let require_valid = |result: Option<()>, extension_name: &'static str| match result {
             Some(()) => Ok(true),
-            None => Err(ParseError::Malformed(extension_name)),
+            None => Err(CertificateParseError::Malformed(extension_name)),
         };
         match extension_number {
-            14 | 35 if is_critical => Err(ParseError::MarkedCritical("key identifier")),
+            14 | 35 if is_critical => Err(CertificateParseError::MarkedCritical("key identifier")),
             14 => require_valid(self.parse_subject_key_id(value), "subject key identifier"),
             15 => require_valid(self.parse_key_usage(value), "key usage"),
             17 => {
@@ -157,7 +154,7 @@ impl Extensions {
             36 => require_valid(self.policies.parse_constraints(value), "policy constraints"),
             37 => {
                 self.purposes = ExtendedKeyUsage::parse(value)
-                    .ok_or(ParseError::Malformed("extended key usage"))?;
+                    .ok_or(CertificateParseError::Malformed("extended key usage"))?;
                 Ok(true)
             }
             54 => require_valid(self.policies.parse_inhibit_any(value), "inhibit any policy"),
@@ -185,7 +182,7 @@ impl Extensions {
     fn parse_basic_constraints(&mut self, value: &[u8]) -> Option<()> {
         let asn1::BasicConstraints { is_ca, path_length } = decode_first(value)?;
         let path_length = path_length.map(u64::try_from).transpose().ok()?;
-        self.basic = Some(BasicConstraints { is_ca: is_ca == Some(true), path_length });
+        self.basic_constraints = Some(BasicConstraints { is_ca: is_ca == Some(true), path_length });
         Some(())
     }
 

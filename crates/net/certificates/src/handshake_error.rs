@@ -9,7 +9,7 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, Error};
 
-use crate::chain_error::{Fault, Refusal};
+use crate::chain_error::{CertificateChainError, CertificateChainErrorKind};
 
 thread_local! {
     /// The reason for the most recent certificate rejection on this thread.
@@ -17,24 +17,23 @@ thread_local! {
 }
 
 /// Returns the error for a rejected client, with the alert that Go's server sends.
-pub(crate) fn reject_client(error: &Refusal) -> Error {
-    let alert = match error.fault() {
-        Fault::UnknownAuthority => CertificateError::UnknownIssuer,
-        Fault::Expired => CertificateError::Expired,
+pub(crate) fn reject_client(error: &CertificateChainError) -> Error {
+    let alert = match error.kind() {
+        CertificateChainErrorKind::UnknownAuthority => CertificateError::UnknownIssuer,
+        CertificateChainErrorKind::Expired => CertificateError::Expired,
         _ => CertificateError::NotValidForName,
     };
     store_reason(format_chain_error(error), alert)
 }
 
 /// Returns the error for a rejected server. Go's client sends the same alert for every reason.
-pub(crate) fn reject_server(error: &Refusal) -> Error {
-    refuse(format_chain_error(error))
+pub(crate) fn reject_server(error: &CertificateChainError) -> Error {
+    reject_certificate(format_chain_error(error))
 }
 
 /// Returns an error with the alert `bad certificate`, for valid certificates that are not allowed.
 /// [`reason`] will report `message` for this error.
-// RENAME refuse=reject_certificate
-pub fn refuse(message: String) -> Error {
+pub fn reject_certificate(message: String) -> Error {
     store_reason(message, CertificateError::NotValidForName)
 }
 
@@ -44,9 +43,11 @@ pub(crate) fn reject_signature(cause: &str) -> Error {
     store_reason(message, CertificateError::BadSignature)
 }
 
-fn format_chain_error(error: &Refusal) -> String {
-    match error.fault() {
-        Fault::Malformed => format!("tls: failed to parse certificate: {error}"),
+fn format_chain_error(error: &CertificateChainError) -> String {
+    match error.kind() {
+        CertificateChainErrorKind::Malformed => {
+            format!("tls: failed to parse certificate: {error}")
+        }
         _ => format!("tls: failed to verify certificate: {error}"),
     }
 }
@@ -58,8 +59,7 @@ fn store_reason(message: String, alert: CertificateError) -> Error {
 
 /// Returns the message for a handshake error, using Go's wording where it exists. Must be called
 /// immediately after awaiting the handshake, with no other `await` in between.
-// RENAME reason=describe_handshake_error
-pub fn reason(error: &io::Error) -> String {
+pub fn describe_handshake_error(error: &io::Error) -> String {
     let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
@@ -85,15 +85,13 @@ pub fn reason(error: &io::Error) -> String {
 }
 
 /// Replaces the message of `error` with the result of [`reason`], keeping its kind.
-// RENAME with_reason=with_handshake_reason
-pub fn with_reason(error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), reason(&error))
+pub fn with_handshake_reason(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), describe_handshake_error(&error))
 }
 
 /// Returns whether the peer was rejected because its certificate was invalid or missing. Other
 /// errors, such as a disconnect or a rejection by the peer, do not count.
-// RENAME is_refusal=is_certificate_rejection
-pub fn is_refusal(error: &io::Error) -> bool {
+pub fn is_certificate_rejection(error: &io::Error) -> bool {
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     matches!(tls_error, Some(Error::NoCertificatesPresented | Error::InvalidCertificate(_)))
 }
@@ -124,7 +122,9 @@ mod tests {
     /// External tools search for these messages.
     #[test]
     fn handshake_error_messages_match_go() {
-        let describe = |error: Error| reason(&io::Error::new(io::ErrorKind::InvalidData, error));
+        let describe = |error: Error| {
+            describe_handshake_error(&io::Error::new(io::ErrorKind::InvalidData, error))
+        };
         let describe_received_alert = |alert| describe(Error::AlertReceived(alert));
         assert_eq!(
             describe_received_alert(AlertDescription::BadCertificate),
@@ -133,10 +133,13 @@ mod tests {
         let expected = "remote error: tls: unknown certificate authority";
         assert_eq!(describe_received_alert(AlertDescription::UnknownCA), expected);
 
-        let error = Refusal::new(Fault::Expired, "certificate has expired");
+        let error = CertificateChainError::new(
+            CertificateChainErrorKind::Expired,
+            "certificate has expired",
+        );
         let expected = "tls: failed to verify certificate: x509: certificate has expired";
         assert_eq!(describe(reject_client(&error)), expected);
-        assert_eq!(describe(refuse("no".to_owned())), "no");
-        assert_eq!(reason(&io::ErrorKind::UnexpectedEof.into()), "EOF");
+        assert_eq!(describe(reject_certificate("no".to_owned())), "no");
+        assert_eq!(describe_handshake_error(&io::ErrorKind::UnexpectedEof.into()), "EOF");
     }
 }

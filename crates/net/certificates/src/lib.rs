@@ -41,10 +41,12 @@ mod weakness;
 pub use ca_pool::CaPool;
 pub use certificate::Certificate;
 pub use certified_key::certified_key;
-pub use chain_error::{Fault, Refusal};
-pub use errors::{FileError, KeyError, ParseError};
-pub use extensions::Purpose;
-pub use handshake_error::{is_refusal, reason, refuse, with_reason};
+pub use chain_error::{CertificateChainError, CertificateChainErrorKind};
+pub use errors::{CertificateParseError, PemFileError, PublicKeyError};
+pub use extensions::CertificatePurpose;
+pub use handshake_error::{
+    describe_handshake_error, is_certificate_rejection, reject_certificate, with_handshake_reason,
+};
 pub use pem::{first_key_block, read_certificates, read_private_key};
 pub use revocation::RevokedSerials;
 pub use verifiers::{AcceptAnyServer, ClientVerifier, ServerVerifier};

@@ -6,7 +6,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use crate::certificate::Certificate;
-use crate::errors::FileError;
+use crate::errors::PemFileError;
 
 /// A complete PEM block.
 struct PemBlock {
@@ -19,7 +19,7 @@ struct PemBlock {
 ///
 /// # Errors
 /// Fails if the file is unreadable or has no certificate. The message does not include the path.
-pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
+pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, PemFileError> {
     extract_certificates(read_blocks(file)?)
 }
 
@@ -27,7 +27,7 @@ pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Fi
 ///
 /// # Errors
 /// Fails if the file is unreadable or has no usable key. The message does not include the path.
-pub fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
+pub fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, PemFileError> {
     extract_private_key(read_blocks(file)?)
 }
 
@@ -38,7 +38,7 @@ pub fn first_key_block(pem: &[u8]) -> Option<Vec<u8>> {
     blocks.into_iter().find(|block| block.label != "EC PARAMETERS").map(|block| block.der)
 }
 
-fn read_blocks(file: &Path) -> Result<Vec<PemBlock>, FileError> {
+fn read_blocks(file: &Path) -> Result<Vec<PemBlock>, PemFileError> {
     let bytes = mainstay_env_os::read_file(file)?;
     let (blocks, damaged_count) = parse_blocks(&String::from_utf8_lossy(&bytes));
     if damaged_count > 0 && !blocks.is_empty() {
@@ -47,31 +47,34 @@ fn read_blocks(file: &Path) -> Result<Vec<PemBlock>, FileError> {
     Ok(blocks)
 }
 
-fn extract_certificates(blocks: Vec<PemBlock>) -> Result<Vec<CertificateDer<'static>>, FileError> {
+fn extract_certificates(
+    blocks: Vec<PemBlock>,
+) -> Result<Vec<CertificateDer<'static>>, PemFileError> {
     let to_certificate = |PemBlock { label, der, .. }| {
         let der = CertificateDer::from(der);
         // OpenSSL also writes the labels `TRUSTED CERTIFICATE` and `X509 CERTIFICATE`.
-        let has_openssl_label = label.ends_with(" CERTIFICATE") && Certificate::read(&der).is_ok();
+        let has_openssl_label =
+            label.ends_with(" CERTIFICATE") && Certificate::from_der(&der).is_ok();
         (label == "CERTIFICATE" || has_openssl_label).then_some(der)
     };
 
     let certificates: Vec<_> = blocks.into_iter().filter_map(to_certificate).collect();
     if certificates.is_empty() {
-        return Err(FileError::NoCertificate);
+        return Err(PemFileError::NoCertificate);
     }
     Ok(certificates)
 }
 
-fn extract_private_key(blocks: Vec<PemBlock>) -> Result<PrivateKeyDer<'static>, FileError> {
+fn extract_private_key(blocks: Vec<PemBlock>) -> Result<PrivateKeyDer<'static>, PemFileError> {
     let block = blocks
         .into_iter()
         .find(|block| block.label.ends_with("PRIVATE KEY"))
-        .ok_or(FileError::NoKey)?;
+        .ok_or(PemFileError::NoKey)?;
     if block.is_encrypted {
-        return Err(FileError::Passphrase);
+        return Err(PemFileError::Passphrase);
     }
     // Detect the format from the content. Go ignores the label, so mislabeled keys work upstream.
-    PrivateKeyDer::try_from(block.der).map_err(|_| FileError::KeyFormat)
+    PrivateKeyDer::try_from(block.der).map_err(|_| PemFileError::KeyFormat)
 }
 
 /// Returns the complete blocks in `text` and the number of damaged ones.
@@ -129,7 +132,7 @@ mod tests {
                 PrivateKeyDer::Pkcs8(key_pair.serialize_der().into())
             );
         }
-        assert!(matches!(parse_with_label("ENCRYPTED PRIVATE"), Err(FileError::Passphrase)));
+        assert!(matches!(parse_with_label("ENCRYPTED PRIVATE"), Err(PemFileError::Passphrase)));
         assert!(parse_with_label("PUBLIC").is_err());
     }
 

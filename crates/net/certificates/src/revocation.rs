@@ -18,8 +18,7 @@ impl RevokedSerials {
     ///
     /// # Errors
     /// Fails if the list is malformed or followed by trailing data.
-    // RENAME read=from_der
-    pub fn read(der: &[u8]) -> Result<RevokedSerials, der::Error> {
+    pub fn from_der(der: &[u8]) -> Result<RevokedSerials, der::Error> {
         let list: TbsRevocationList<'_> = SignedEnvelope::from_der(der)?.content.decode_as()?;
         let entries = list.revoked.unwrap_or_default();
         Ok(RevokedSerials {

@@ -4,7 +4,7 @@ use aws_lc_rs::signature::{self, ParsedPublicKey, RsaPublicKeyComponents, Verifi
 use der::asn1::{AnyRef, UintRef};
 
 use crate::asn1::{Algorithm, KeyInfo, Oid, PssParameters, RsaKey, decode_first};
-use crate::errors::{KeyError, SignatureError};
+use crate::errors::{PublicKeyError, SignatureError};
 
 /// Shortest RSA key with which aws-lc signs, and for which it verifies all schemes.
 const RSA_BITS_FULL_SUPPORT_MIN: u64 = 2048;
@@ -65,8 +65,8 @@ impl PublicKey {
     ///
     /// # Errors
     /// Fails if the key is malformed or uses an unsupported curve.
-    pub(crate) fn parse(info: AnyRef<'_>) -> Result<PublicKey, KeyError> {
-        let malformed_error = KeyError::Malformed("public key");
+    pub(crate) fn parse(info: AnyRef<'_>) -> Result<PublicKey, PublicKeyError> {
+        let malformed_error = PublicKeyError::Malformed("public key");
         let KeyInfo { algorithm, key } = info.decode_as().map_err(|_| malformed_error)?;
         let parameters = algorithm.parameters;
         let key = key.as_bytes().ok_or(malformed_error)?;
@@ -74,7 +74,7 @@ impl PublicKey {
         match algorithm.id.0 {
             // 1.2.840.113549.1.1.1: RSA
             [0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1] => {
-                parse_rsa_key(parameters, key).map_err(KeyError::Rsa)
+                parse_rsa_key(parameters, key).map_err(PublicKeyError::Rsa)
             }
             // 1.2.840.10045.2.1: ECDSA
             [0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1] => parse_ecdsa_key(parameters, key),
@@ -82,10 +82,10 @@ impl PublicKey {
             [0x2b, 0x65, 0x70] if key.len() == 32 && parameters.is_none() => {
                 Ok(PublicKey::Ed25519(key.to_vec()))
             }
-            [0x2b, 0x65, 0x70] => Err(KeyError::Malformed("Ed25519 key")),
+            [0x2b, 0x65, 0x70] => Err(PublicKeyError::Malformed("Ed25519 key")),
             // 1.2.840.10040.4.1: DSA
             [0x2a, 0x86, 0x48, 0xce, 0x38, 4, 1] => {
-                Ok(parse_dsa_key(parameters, key).ok_or(KeyError::Malformed("DSA key"))?)
+                Ok(parse_dsa_key(parameters, key).ok_or(PublicKeyError::Malformed("DSA key"))?)
             }
             _ => Ok(PublicKey::Unknown),
         }
@@ -171,10 +171,13 @@ fn bit_length(number: UintRef<'_>) -> u64 {
     8 * bytes.len() as u64 - bytes.first().map_or(0, |byte| u64::from(byte.leading_zeros()))
 }
 
-fn parse_ecdsa_key(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<PublicKey, KeyError> {
+fn parse_ecdsa_key(
+    parameters: Option<AnyRef<'_>>,
+    point: &[u8],
+) -> Result<PublicKey, PublicKeyError> {
     let Oid(curve_oid) = parameters
         .and_then(|curve| curve.decode_as::<Oid<'_>>().ok())
-        .ok_or(KeyError::Malformed("ECDSA parameters"))?;
+        .ok_or(PublicKeyError::Malformed("ECDSA parameters"))?;
     let (curve, coordinate_len) = match curve_oid {
         // 1.2.840.10045.3.1.7: prime256v1
         [0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7] => (Curve::P256, 32),
@@ -183,16 +186,16 @@ fn parse_ecdsa_key(parameters: Option<AnyRef<'_>>, point: &[u8]) -> Result<Publi
         // 1.3.132.0.35: secp521r1
         [0x2b, 0x81, 4, 0, 35] => (Curve::P521, 66),
         // 1.3.132.0.33: secp224r1
-        [0x2b, 0x81, 4, 0, 33] => return Err(KeyError::P224),
-        _ => return Err(KeyError::UnknownCurve),
+        [0x2b, 0x81, 4, 0, 33] => return Err(PublicKeyError::P224),
+        _ => return Err(PublicKeyError::UnknownCurve),
     };
 
     // An uncompressed point is the byte 4 followed by the two coordinates.
     if point.len() != 1 + 2 * coordinate_len || point[0] != 4 {
-        return Err(KeyError::NotOnCurve);
+        return Err(PublicKeyError::NotOnCurve);
     }
     ParsedPublicKey::new(ecdsa_algorithm(curve, Hash::Sha256), point)
-        .map_err(|_| KeyError::NotOnCurve)?;
+        .map_err(|_| PublicKeyError::NotOnCurve)?;
     Ok(PublicKey::Ecdsa(curve, point.to_vec()))
 }
 

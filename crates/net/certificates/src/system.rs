@@ -23,8 +23,7 @@ const CA_DIRECTORIES: [&str; 2] = ["/etc/ssl/certs", "/etc/pki/tls/certs"];
 impl CaPool {
     /// Loads the system's CAs. `SSL_CERT_FILE` and `SSL_CERT_DIR` override the default locations.
     /// Ignores certificates that cannot be parsed.
-    // RENAME of_system=from_system
-    pub fn of_system() -> CaPool {
+    pub fn from_system() -> CaPool {
         let non_empty_env_var =
             |variable: &str| std::env::var_os(variable).filter(|value| !value.is_empty());
         let bundles = match non_empty_env_var("SSL_CERT_FILE") {

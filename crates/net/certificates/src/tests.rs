@@ -73,7 +73,7 @@ fn run_handshake(
         ClientConnection::new(Arc::new(client_config), "localhost".try_into().unwrap()).unwrap();
     let describe_error = |side: &str, error: rustls::Error| {
         let error = io::Error::new(io::ErrorKind::InvalidData, error);
-        anyhow!("{side}: {}", reason(&error))
+        anyhow!("{side}: {}", describe_handshake_error(&error))
     };
 
     while client.wants_write() || server.wants_write() {
@@ -198,7 +198,7 @@ fn x509_v1_certificate_is_accepted_for_client_but_not_server() {
         .unwrap();
     let v1_identity =
         Identity { chain: vec![convert_to_version_1(leaf.der(), &ca_key)], key: leaf_key };
-    let certificate = Certificate::read(&v1_identity.chain[0]).unwrap();
+    let certificate = Certificate::from_der(&v1_identity.chain[0]).unwrap();
     assert_eq!(certificate.version, 1);
     assert_eq!(certificate.common_name().as_deref(), Some("root"));
 

@@ -10,7 +10,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::ca_pool::CaPool;
 use crate::certificate::Certificate;
 use crate::errors::NEW_KEY_ADVICE;
-use crate::extensions::Purpose;
+use crate::extensions::CertificatePurpose;
 use crate::handshake_error::{reject_client, reject_server, reject_signature};
 use crate::signature::{Curve, Hash, PublicKey, Scheme};
 
@@ -61,8 +61,7 @@ impl ServerVerifier {
 
     /// Trusts the system's CAs. As in Go, they are loaded during the first handshake, because most
     /// members never need them.
-    // RENAME of_system=with_system_cas
-    pub fn of_system() -> Arc<ServerVerifier> {
+    pub fn with_system_cas() -> Arc<ServerVerifier> {
         Arc::new(ServerVerifier(OnceLock::new()))
     }
 }
@@ -86,7 +85,7 @@ fn verify_signature(
     is_tls13: bool,
 ) -> Result<HandshakeSignatureValid, Error> {
     let certificate =
-        Certificate::read(certificate).map_err(|error| reject_signature(&error.to_string()))?;
+        Certificate::from_der(certificate).map_err(|error| reject_signature(&error.to_string()))?;
     let key = &certificate.key;
     if let Some(bits) = key.weak_rsa_bits() {
         let reason = format!("the RSA key of {certificate} has {bits} bits, fewer than 2048");
@@ -160,7 +159,7 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let chain = build_chain(end_entity, intermediates);
         self.authorities
-            .verify(&chain, Purpose::Client, None, unix_seconds(now))
+            .verify(&chain, CertificatePurpose::Client, None, unix_seconds(now))
             .map_err(|error| reject_client(&error))?;
         Ok(ClientCertVerified::assertion())
     }
@@ -179,13 +178,14 @@ impl ServerCertVerifier for ServerVerifier {
     ) -> Result<ServerCertVerified, Error> {
         let chain = build_chain(end_entity, intermediates);
         let host = server_name.to_str();
-        let verify =
-            |pool: &CaPool| pool.verify(&chain, Purpose::Server, Some(&host), unix_seconds(now));
+        let verify = |pool: &CaPool| {
+            pool.verify(&chain, CertificatePurpose::Server, Some(&host), unix_seconds(now))
+        };
 
         let result = match self.0.get() {
             Some(authorities) => verify(authorities),
             None => {
-                let authorities = CaPool::of_system();
+                let authorities = CaPool::from_system();
                 let result = verify(&authorities);
                 // An empty pool may mean that the process ran out of file descriptors, so it is
                 // not cached and the next handshake tries again.

@@ -9,10 +9,10 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower_service::Service;
 
-use crate::cluster::{CallError, Cluster};
+use crate::cluster::{CallError, ClusterChannel};
 use crate::connect::{self, ConnectError};
 use crate::login::{TokenCell, authenticate};
-use crate::{Login, Options};
+use crate::{ClientCredentials, ClientOptions};
 
 /// Transport to which the generated clients send their calls.
 #[derive(Clone, Debug)]
@@ -23,18 +23,18 @@ pub(crate) enum TransportKind {
     /// One endpoint, and the token for its calls.
     SingleEndpoint(Channel, TokenCell),
     /// Several endpoints, of which the first to respond is used.
-    Cluster(Cluster),
+    Cluster(ClusterChannel),
 }
 
 impl ClientTransport {
     pub(crate) async fn connect_to_endpoint(
         endpoint: &str,
-        options: &Options,
+        options: &ClientOptions,
     ) -> Result<ClientTransport, ConnectError> {
         let channel = connect::open_channel(endpoint, options).await?;
 
         let token_cell = TokenCell::default();
-        let login: Option<&Login> = options.login.as_ref();
+        let login: Option<&ClientCredentials> = options.login.as_ref();
         if let Some(login) = login
             && let Some(token) = authenticate(channel.clone(), login).await?
         {

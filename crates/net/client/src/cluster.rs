@@ -1,7 +1,7 @@
 //! Failover between the endpoints of a cluster.
 //!
 //! Endpoints are dialed in order. The next attempt starts as soon as one fails, or after
-//! [`Options::attempt_delay`]. The first connection to receive the server's HTTP/2 SETTINGS frame
+//! [`ClientOptions::attempt_delay`]. The first connection to receive the server's HTTP/2 SETTINGS frame
 //! is used until it fails.
 //!
 //! - A call fails over to the next endpoint if no member can have received it. A read also fails
@@ -29,27 +29,26 @@ use tower_service::Service as _;
 use crate::connect::{ConnectError, connect_ready};
 use crate::first_frame::format_error_chain;
 use crate::login::{TokenCell, authenticate};
-use crate::{Login, Options};
+use crate::{ClientCredentials, ClientOptions};
 
 /// Delay before retrying once every endpoint has been tried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 // Error messages that indicate an expired, stale or missing token (etcd's `rpctypes`).
-const INVALID_TOKEN: &str = mainstay_grpc::errors::INVALID_AUTH_TOKEN.text;
-const AUTH_OLD_REVISION: &str = mainstay_grpc::errors::AUTH_OLD_REVISION.text;
-const USER_EMPTY: &str = mainstay_grpc::errors::USER_EMPTY.text;
+const INVALID_TOKEN: &str = mainstay_grpc::errors::INVALID_AUTH_TOKEN.message;
+const AUTH_OLD_REVISION: &str = mainstay_grpc::errors::AUTH_OLD_REVISION.message;
+const USER_EMPTY: &str = mainstay_grpc::errors::USER_EMPTY.message;
 
 pub(crate) type CallError = Box<dyn std::error::Error + Send + Sync>;
 type CallResult = Result<Response<Body>, CallError>;
 
 /// A connection to a cluster that fails over between its members. Shared by all clones.
 #[derive(Clone)]
-// RENAME Cluster=ClusterChannel
-pub(crate) struct Cluster(Arc<ClusterInner>);
+pub(crate) struct ClusterChannel(Arc<ClusterInner>);
 
 struct ClusterInner {
     endpoints: Vec<String>,
-    options: Options,
+    options: ClientOptions,
     /// Time limit for finding a reachable member, and for the retries of one call.
     timeout: Duration,
     token: TokenCell,
@@ -76,7 +75,7 @@ struct MemberConnection {
     login_id: u64,
 }
 
-impl fmt::Debug for Cluster {
+impl fmt::Debug for ClusterChannel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Cluster").field(&self.0.endpoints).finish()
     }
@@ -90,17 +89,17 @@ pub fn is_transient(status: &Status) -> bool {
         || matches!(status.code(), Code::Unavailable | Code::Internal)
 }
 
-impl Cluster {
+impl ClusterChannel {
     /// Connects to the first member that responds, and logs in.
     ///
     /// # Errors
     /// Fails if no member responds within `timeout`, or if the login is rejected.
     pub(crate) async fn connect(
         endpoints: &[String],
-        options: &Options,
+        options: &ClientOptions,
         timeout: Duration,
-    ) -> Result<Cluster, ConnectError> {
-        let cluster = Cluster(Arc::new(ClusterInner {
+    ) -> Result<ClusterChannel, ConnectError> {
+        let cluster = ClusterChannel(Arc::new(ClusterInner {
             endpoints: endpoints.to_vec(),
             options: options.clone(),
             timeout,
@@ -243,13 +242,14 @@ impl Cluster {
     /// it can. `login_id` identifies the login whose token was rejected, if known.
     async fn try_schedule_login(&self, status: &Status, login_id: Option<u64>) -> bool {
         // A new token can only be obtained with both a user name and a password.
-        let has_password = matches!(&self.0.options.login, Some(Login::Password { user, password })
+        let has_password = matches!(&self.0.options.login, Some(ClientCredentials::Password { user, password })
             if !user.is_empty() && !password.is_empty());
         match status.message() {
             INVALID_TOKEN | USER_EMPTY if has_password => {}
             // Users authenticated by certificate have no token, but their requests can
             // still carry a stale auth revision.
-            AUTH_OLD_REVISION if !matches!(self.0.options.login, Some(Login::Token(_))) => {}
+            AUTH_OLD_REVISION
+                if !matches!(self.0.options.login, Some(ClientCredentials::Token(_))) => {}
             _ => return false,
         }
 
@@ -360,7 +360,7 @@ impl EndpointErrors {
     /// Records an error, except that a timeout never replaces an earlier, more specific error.
     fn record_error(&mut self, endpoint: &str, error: &ConnectError, is_past_deadline: bool) {
         let has_earlier_error = self.0.iter().any(|(name, _)| name == endpoint);
-        let is_timeout = is_past_deadline || matches!(error, ConnectError::NoReply);
+        let is_timeout = is_past_deadline || matches!(error, ConnectError::TimedOut);
         if !has_earlier_error || !is_timeout {
             self.record(endpoint, error.to_string());
         }
@@ -370,7 +370,7 @@ impl EndpointErrors {
 /// Converts a connection failure into the gRPC status that the caller sees.
 fn into_call_error(error: ConnectError) -> CallError {
     match error {
-        ConnectError::Refused(status) => status.into(),
+        ConnectError::LoginRejected(status) => status.into(),
         error => {
             let mut status = Status::unavailable(error.to_string());
             status.set_source(Arc::new(error));
@@ -435,7 +435,7 @@ fn is_read(path: &str, message: &[u8]) -> bool {
 impl ConnectError {
     /// Returns whether the endpoint may work later.
     fn is_transient(&self) -> bool {
-        matches!(self, Self::NoReply | Self::Lost(_) | Self::Transport(_) | Self::Unreachable(_))
+        matches!(self, Self::TimedOut | Self::Io(_) | Self::Transport(_) | Self::Unreachable(_))
     }
 
     /// Formats an error without tonic's wrapping, and with all of its causes.

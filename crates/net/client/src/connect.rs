@@ -14,7 +14,7 @@ use hyper_util::rt::TokioIo;
 use mainstay_certificates::{
     AcceptAnyServer, CaPool, ServerVerifier, certified_key, read_certificates, read_private_key,
 };
-use mainstay_dial::{Proxy, TcpDialer, deadline_after};
+use mainstay_dial::{HttpProxy, TcpDialer, deadline_after};
 use mainstay_types::url::split_authority;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::Options;
+use crate::ClientOptions;
 use crate::cluster::CallError;
 use crate::encrypted::{EncryptedStream, explain_tls_error};
 use crate::first_frame::{SettingsDetector, SettingsResult, format_error_chain};
@@ -40,35 +40,29 @@ const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 pub enum ConnectError {
     /// The endpoint could not be parsed.
     #[error("endpoint {0:?} is not host:port or a URL with http, https, unix or unixs")]
-    // RENAME Endpoint=InvalidEndpoint
-    Endpoint(String),
-    /// The endpoint has no TLS, and [`Options::requires_tls`] is set.
+    InvalidEndpoint(String),
+    /// The endpoint has no TLS, and [`ClientOptions::requires_tls`] is set.
     #[error(
         "no credentials are sent to {0}, because it does not use TLS and the given endpoints do"
     )]
-    // RENAME Plain=TlsRequired
-    Plain(String),
+    TlsRequired(String),
     /// A certificate or key file cannot be used.
-    #[error("{path}: {why}")]
+    #[error("{path}: {reason}")]
     File {
         /// Path of the certificate or key file.
         path: PathBuf,
         /// Why the file could not be read or used.
-        // RENAME why=reason
-        why: String,
+        reason: String,
     },
     /// The server rejected the login.
     #[error("{}", .0.message())]
-    // RENAME Refused=LoginRejected
-    Refused(#[from] tonic::Status),
+    LoginRejected(#[from] tonic::Status),
     /// The server did not respond in time.
     #[error("no answer in time")]
-    // RENAME NoReply=TimedOut
-    NoReply,
+    TimedOut,
     /// Connecting failed, or the connection broke before the server had replied.
     #[error("{}", format_error_chain(.0))]
-    // RENAME Lost=Io
-    Lost(#[from] std::io::Error),
+    Io(#[from] std::io::Error),
     /// tonic could not establish the channel.
     #[error("{}", ConnectError::format_transport_error(.0))]
     Transport(#[from] tonic::transport::Error),
@@ -139,7 +133,7 @@ fn parse_unix_endpoint(endpoint: &str) -> Option<DialTarget> {
 /// Opens a channel that reconnects automatically.
 pub(crate) async fn open_channel(
     endpoint: &str,
-    options: &Options,
+    options: &ClientOptions,
 ) -> Result<Channel, ConnectError> {
     let connector = Connector::new(endpoint, options, b"h2")?;
     let channel_builder = configure_endpoint(&connector, endpoint, options)?;
@@ -151,7 +145,7 @@ pub(crate) async fn open_channel(
 /// calls fail with [`ConnectionClosed`].
 pub(crate) async fn connect_ready(
     endpoint: &str,
-    options: &Options,
+    options: &ClientOptions,
     overall_deadline: Instant,
 ) -> Result<Channel, ConnectError> {
     let connector = Connector::new(endpoint, options, b"h2")?;
@@ -163,20 +157,20 @@ pub(crate) async fn connect_ready(
     let handshake = async {
         let dial = PendingDial { connector, deadline, result_sender };
         let channel = channel_builder.connect_with_connector(OneShotConnector(Some(dial))).await?;
-        let result = result_receiver.await.map_err(|_| ConnectError::NoReply)?;
+        let result = result_receiver.await.map_err(|_| ConnectError::TimedOut)?;
         result.map_err(|error| if is_plaintext { explain_missing_tls(error) } else { error })?;
         Ok(channel)
     };
-    timeout_at(deadline, handshake).await.unwrap_or(Err(ConnectError::NoReply))
+    timeout_at(deadline, handshake).await.unwrap_or(Err(ConnectError::TimedOut))
 }
 
 fn configure_endpoint(
     connector: &Connector,
     endpoint: &str,
-    options: &Options,
+    options: &ClientOptions,
 ) -> Result<Endpoint, ConnectError> {
     let uri = format!("http://{}", connector.target.authority());
-    let uri: Uri = uri.parse().map_err(|_| ConnectError::Endpoint(endpoint.to_owned()))?;
+    let uri: Uri = uri.parse().map_err(|_| ConnectError::InvalidEndpoint(endpoint.to_owned()))?;
     Ok(Endpoint::from(uri)
         .http2_keep_alive_interval(options.keepalive_time.max(PING_INTERVAL_MIN))
         .keep_alive_timeout(options.keepalive_timeout)
@@ -212,11 +206,14 @@ struct PendingDial {
 }
 
 type OneShotConnectFuture = Pin<
-    Box<dyn Future<Output = Result<TokioIo<SettingsDetector<Box<dyn Socket>>>, CallError>> + Send>,
+    Box<
+        dyn Future<Output = Result<TokioIo<SettingsDetector<Box<dyn DialedSocket>>>, CallError>>
+            + Send,
+    >,
 >;
 
 impl tower_service::Service<Uri> for OneShotConnector {
-    type Response = TokioIo<SettingsDetector<Box<dyn Socket>>>;
+    type Response = TokioIo<SettingsDetector<Box<dyn DialedSocket>>>;
     type Error = CallError;
     type Future = OneShotConnectFuture;
 
@@ -240,7 +237,11 @@ impl tower_service::Service<Uri> for OneShotConnector {
 /// # Errors
 /// Fails if the connection fails, the status is not 200, or the body is larger than
 /// `options.receive_bytes_max`.
-pub async fn http_get(endpoint: &str, options: &Options, path: &str) -> std::io::Result<String> {
+pub async fn http_get(
+    endpoint: &str,
+    options: &ClientOptions,
+    path: &str,
+) -> std::io::Result<String> {
     let connector =
         Connector::new(endpoint, options, b"http/1.1").map_err(std::io::Error::other)?;
     let host = connector.target.authority();
@@ -271,7 +272,7 @@ pub async fn http_get(endpoint: &str, options: &Options, path: &str) -> std::io:
 ///
 /// # Errors
 /// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
-pub async fn probe(endpoint: &str, options: &Options) -> std::io::Result<()> {
+pub async fn probe(endpoint: &str, options: &ClientOptions) -> std::io::Result<()> {
     let connector = Connector::new(endpoint, options, b"h2").map_err(std::io::Error::other)?;
     connector.open(deadline_after(options.dial_timeout)).await.map(drop)
 }
@@ -286,7 +287,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if the endpoint is invalid or a certificate file is unusable.
-    pub fn new(endpoint: &str, options: &Options) -> Result<Dialer, ConnectError> {
+    pub fn new(endpoint: &str, options: &ClientOptions) -> Result<Dialer, ConnectError> {
         Connector::new(endpoint, options, b"h2").map(Dialer)
     }
 
@@ -300,12 +301,12 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
-    pub async fn dial(&self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
+    pub async fn dial(&self, deadline: Instant) -> std::io::Result<Box<dyn DialedSocket>> {
         self.0.clone().open(deadline).await
     }
 }
 
-fn wants_tls(options: &Options) -> bool {
+fn wants_tls(options: &ClientOptions) -> bool {
     options.wants_tls
         || options.ca_file.is_some()
         || options.identity.is_some()
@@ -313,7 +314,7 @@ fn wants_tls(options: &Options) -> bool {
 }
 
 /// Returns whether a connection to `endpoint` would use TLS.
-pub(crate) fn has_tls(endpoint: &str, options: &Options) -> bool {
+pub(crate) fn has_tls(endpoint: &str, options: &ClientOptions) -> bool {
     parse_endpoint(endpoint, wants_tls(options)).is_some_and(|target| target.tls)
 }
 
@@ -343,12 +344,15 @@ fn parse_endpoint(endpoint: &str, wants_tls: bool) -> Option<DialTarget> {
     })
 }
 
-fn build_tls_config(options: &Options, alpn_protocol: &[u8]) -> Result<ClientConfig, ConnectError> {
+fn build_tls_config(
+    options: &ClientOptions,
+    alpn_protocol: &[u8],
+) -> Result<ClientConfig, ConnectError> {
     let builder = ClientConfig::builder();
     let provider = Arc::clone(builder.crypto_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match &options.ca_file {
         _ if options.skip_verify => Arc::new(AcceptAnyServer),
-        None => ServerVerifier::of_system(),
+        None => ServerVerifier::with_system_cas(),
         Some(path) => {
             let ca_pool = CaPool::new(path, &load_ca_certificates(path)?)
                 .map_err(|error| file_error(path, &error))?;
@@ -401,7 +405,7 @@ fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Connec
 }
 
 fn file_error(path: &Path, error: &dyn std::fmt::Display) -> ConnectError {
-    ConnectError::File { path: path.to_owned(), why: error.to_string() }
+    ConnectError::File { path: path.to_owned(), reason: error.to_string() }
 }
 
 /// The TLS configuration, and the path of the client certificate for error messages.
@@ -417,20 +421,19 @@ struct Connector {
     target: DialTarget,
     tls: Option<TlsSettings>,
     server_name: String,
-    proxy: Option<Proxy>,
+    proxy: Option<HttpProxy>,
     dial_timeout: Duration,
 }
 
 /// A connected socket, with or without TLS.
-// RENAME Socket=DialedSocket
-pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+pub trait DialedSocket: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> DialedSocket for T {}
 
 type ConnectFuture =
-    Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Box<dyn Socket>>>> + Send>>;
+    Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Box<dyn DialedSocket>>>> + Send>>;
 
 impl tower_service::Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Socket>>;
+    type Response = TokioIo<Box<dyn DialedSocket>>;
     type Error = std::io::Error;
     type Future = ConnectFuture;
 
@@ -448,13 +451,13 @@ impl tower_service::Service<Uri> for Connector {
 impl Connector {
     fn new(
         endpoint: &str,
-        options: &Options,
+        options: &ClientOptions,
         alpn_protocol: &[u8],
     ) -> Result<Connector, ConnectError> {
         let target = parse_endpoint(endpoint, wants_tls(options))
-            .ok_or_else(|| ConnectError::Endpoint(endpoint.to_owned()))?;
+            .ok_or_else(|| ConnectError::InvalidEndpoint(endpoint.to_owned()))?;
         if options.requires_tls && !target.tls {
-            return Err(ConnectError::Plain(endpoint.to_owned()));
+            return Err(ConnectError::TlsRequired(endpoint.to_owned()));
         }
 
         let tls = if target.tls {
@@ -468,7 +471,7 @@ impl Connector {
         let server_name = options.server_name.clone().unwrap_or_else(|| target.host());
         let proxy = match &target.address {
             Address::Tcp { port, .. } if options.uses_proxy_variables => {
-                Proxy::for_grpc(&target.host(), *port)
+                HttpProxy::for_grpc(&target.host(), *port)
             }
             _ => None,
         };
@@ -477,7 +480,7 @@ impl Connector {
     }
 
     /// Connects and completes the TLS handshake.
-    async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn Socket>> {
+    async fn open(self, deadline: Instant) -> std::io::Result<Box<dyn DialedSocket>> {
         let server_name = &self.server_name;
         let dialer = TcpDialer::default();
         let socket = match (&self.target.address, &self.proxy) {
@@ -496,11 +499,11 @@ impl Connector {
     }
 }
 
-async fn tls_handshake<S: Socket + 'static>(
+async fn tls_handshake<S: DialedSocket + 'static>(
     socket: S,
     host: &str,
     tls: Option<TlsSettings>,
-) -> std::io::Result<Box<dyn Socket>> {
+) -> std::io::Result<Box<dyn DialedSocket>> {
     let Some(TlsSettings { config, cert_file }) = tls else { return Ok(Box::new(socket)) };
 
     // Certificates list IPv6 addresses without the zone suffix.
@@ -577,10 +580,11 @@ mod tests {
 
     #[test]
     fn requires_tls_rejects_plaintext_endpoint() {
-        let options = Options { skip_verify: true, requires_tls: true, ..Options::default() };
-        assert!(options.have_tls(&["https://a:1".into(), "b:1".into()]));
-        assert!(!options.have_tls(&["https://a:1".into(), "http://b:1".into()]));
+        let options =
+            ClientOptions { skip_verify: true, requires_tls: true, ..ClientOptions::default() };
+        assert!(options.uses_tls_for_all(&["https://a:1".into(), "b:1".into()]));
+        assert!(!options.uses_tls_for_all(&["https://a:1".into(), "http://b:1".into()]));
         assert!(Dialer::new("b:1", &options).is_ok());
-        assert!(matches!(Dialer::new("http://b:1", &options), Err(ConnectError::Plain(_))));
+        assert!(matches!(Dialer::new("http://b:1", &options), Err(ConnectError::TlsRequired(_))));
     }
 }

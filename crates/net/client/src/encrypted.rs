@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use mainstay_certificates::reason;
+use mainstay_certificates::describe_handshake_error;
 use rustls::AlertDescription;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -22,9 +22,11 @@ pub(crate) struct EncryptedStream<S> {
 /// which was loaded from `cert_file`.
 pub(crate) fn explain_tls_error(error: &io::Error, cert_file: Option<&PathBuf>) -> io::Error {
     let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let Some(tls_error) = tls_error else { return io::Error::new(error.kind(), reason(error)) };
+    let Some(tls_error) = tls_error else {
+        return io::Error::new(error.kind(), describe_handshake_error(error));
+    };
 
-    let mut message = reason(error);
+    let mut message = describe_handshake_error(error);
     if let rustls::Error::AlertReceived(alert) = tls_error
         && is_certificate_alert(*alert)
     {

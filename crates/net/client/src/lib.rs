@@ -49,17 +49,16 @@ use stubs::{v3electionpb::election_client::ElectionClient, v3lockpb::lock_client
 
 pub use client_transport::ClientTransport;
 pub use cluster::is_transient;
-pub use connect::{ConnectError, Dialer, Socket, http_get, probe};
-pub use login::Login;
+pub use connect::{ConnectError, DialedSocket, Dialer, http_get, probe};
+pub use login::ClientCredentials;
 
 use client_transport::TransportKind;
-use cluster::Cluster;
+use cluster::ClusterChannel;
 use stubs::mainstaypb::{insight_client::InsightClient, upgrade_client::UpgradeClient};
 
 /// Timeouts, message size limits, TLS settings and credentials for a [`Client`].
 #[derive(Clone, Debug)]
-// RENAME Options=ClientOptions
-pub struct Options {
+pub struct ClientOptions {
     /// Timeout for establishing a connection.
     pub dial_timeout: Duration,
     /// How long to wait for an endpoint before dialing the next one in parallel.
@@ -87,24 +86,23 @@ pub struct Options {
     /// Name that the server's certificate must be valid for, if it is not the endpoint's host.
     pub server_name: Option<String>,
     /// Credentials for all calls.
-    pub login: Option<Login>,
+    pub login: Option<ClientCredentials>,
     /// Whether `HTTPS_PROXY` and `NO_PROXY` apply, as in Go's client.
     pub uses_proxy_variables: bool,
 }
 
-impl Options {
+impl ClientOptions {
     /// Returns whether all `endpoints` use TLS. If so, their credentials must not be sent to
     /// any plaintext endpoint that the cluster advertises.
-    // RENAME have_tls=uses_tls_for_all
-    pub fn have_tls(&self, endpoints: &[String]) -> bool {
+    pub fn uses_tls_for_all(&self, endpoints: &[String]) -> bool {
         endpoints.iter().all(|endpoint| connect::has_tls(endpoint, self))
     }
 }
 
-impl Default for Options {
+impl Default for ClientOptions {
     /// Returns the defaults of Go's clientv3.
-    fn default() -> Options {
-        Options {
+    fn default() -> ClientOptions {
+        ClientOptions {
             dial_timeout: Duration::from_secs(2),
             attempt_delay: Duration::from_millis(20),
             keepalive_time: Duration::from_secs(2),
@@ -148,7 +146,7 @@ impl Client {
     /// # Errors
     /// Fails if the endpoint is invalid or unreachable, a certificate file is unusable, or the
     /// server rejects the password.
-    pub async fn connect(endpoint: &str, options: &Options) -> Result<Client, ConnectError> {
+    pub async fn connect(endpoint: &str, options: &ClientOptions) -> Result<Client, ConnectError> {
         let transport = ClientTransport::connect_to_endpoint(endpoint, options).await?;
         Ok(Client::with_transport(transport, options))
     }
@@ -168,14 +166,14 @@ impl Client {
     /// invalid, or the login is rejected.
     pub async fn connect_to_any(
         endpoints: &[String],
-        options: &Options,
+        options: &ClientOptions,
         timeout: Duration,
     ) -> Result<Client, ConnectError> {
-        let cluster = Cluster::connect(endpoints, options, timeout).await?;
+        let cluster = ClusterChannel::connect(endpoints, options, timeout).await?;
         Ok(Client::with_transport(ClientTransport(TransportKind::Cluster(cluster)), options))
     }
 
-    fn with_transport(transport: ClientTransport, options: &Options) -> Client {
+    fn with_transport(transport: ClientTransport, options: &ClientOptions) -> Client {
         let send_bytes_max = options.send_bytes_max;
         let receive_bytes_max = options.receive_bytes_max;
         Client { transport, send_bytes_max, receive_bytes_max }

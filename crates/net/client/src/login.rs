@@ -10,12 +10,11 @@ use tonic::transport::Channel;
 use crate::stubs::etcdserverpb::auth_client::AuthClient;
 
 /// The error message for a login while authentication is disabled.
-const AUTH_NOT_ENABLED: &str = mainstay_grpc::errors::AUTH_NOT_ENABLED.text;
+const AUTH_NOT_ENABLED: &str = mainstay_grpc::errors::AUTH_NOT_ENABLED.message;
 
 /// How a client authenticates to the cluster.
 #[derive(Clone, PartialEq, Eq)]
-// RENAME Login=ClientCredentials
-pub enum Login {
+pub enum ClientCredentials {
     /// Name and password, for which the server issues a token.
     Password {
         /// The user's name.
@@ -28,11 +27,11 @@ pub enum Login {
 }
 
 /// Formats a login without its secrets.
-impl fmt::Debug for Login {
+impl fmt::Debug for ClientCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Login::Password { user, .. } => write!(f, "Login of {user:?}"),
-            Login::Token(_) => f.write_str("Login by a token"),
+            ClientCredentials::Password { user, .. } => write!(f, "Login of {user:?}"),
+            ClientCredentials::Token(_) => f.write_str("Login by a token"),
         }
     }
 }
@@ -44,15 +43,17 @@ impl fmt::Debug for Login {
 /// Fails if the server rejects the password or does not respond.
 pub(crate) async fn authenticate(
     channel: Channel,
-    login: &Login,
+    login: &ClientCredentials,
 ) -> Result<Option<String>, Status> {
     let (name, password) = match login {
-        Login::Token(token) => return Ok(Some(token.clone())),
+        ClientCredentials::Token(token) => return Ok(Some(token.clone())),
         // Like Go's client, do not log in without both a name and a password.
-        Login::Password { user, password } if user.is_empty() || password.is_empty() => {
+        ClientCredentials::Password { user, password }
+            if user.is_empty() || password.is_empty() =>
+        {
             return Ok(None);
         }
-        Login::Password { user, password } => (user.clone(), password.clone()),
+        ClientCredentials::Password { user, password } => (user.clone(), password.clone()),
     };
 
     let request = mainstay_proto::etcdserverpb::AuthenticateRequest { name, password };

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_certificates::{is_refusal, reason};
+use mainstay_certificates::{describe_handshake_error, is_certificate_rejection};
 use mainstay_limits::Limit;
 use mainstay_tls::{RevocationGuard, ServerTls, run_until_revoked};
 use mainstay_types::limits::SPARE_CONNECTIONS;
@@ -17,26 +17,24 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio_rustls::TlsAcceptor;
 
-use super::admission::{Admission, AdmissionControl};
+use super::admission::{AdmissionControl, ConnectionAdmission};
 use super::client_stream::ClientStream;
-use super::listener::{Acceptor, Listener, ListenerKind};
-use super::rewind::{Protocol, Rewind};
-use super::shutdown::Shutdown;
-use super::socket::{DetachedSocket, Socket};
+use super::listener::{Acceptor, ListenerKind, ServerListener};
+use super::rewind::{DetectedProtocol, RewindStream};
+use super::shutdown::ShutdownSignal;
+use super::socket::{AcceptedSocket, DetachedSocket};
 
 /// Delay after a failed accept. Go's `net/http` starts at 5 ms and doubles it.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A connection that has completed its handshake and is ready to be served by a shard.
-// RENAME Accepted=AcceptedConnection
-pub struct Accepted {
+pub struct AcceptedConnection {
     /// The plaintext or TLS stream.
     pub io: ClientStream,
     /// Protocol that the client speaks.
-    pub protocol: Protocol,
+    pub protocol: DetectedProtocol,
     /// Kind of the listener that accepted the connection.
-    // RENAME listener=listener_kind
-    pub listener: ListenerKind,
+    pub listener_kind: ListenerKind,
     /// Common name of the client certificate, if it is a user name.
     pub common_name: Option<String>,
     /// Closes the connection if its certificate is revoked.
@@ -46,7 +44,7 @@ pub struct Accepted {
     /// Whether this is a probe admitted over the limit, which must close after one request.
     pub is_spare: bool,
     /// Limits for the connection while its client is untrusted.
-    pub admission: Admission,
+    pub admission: ConnectionAdmission,
 }
 
 /// A new connection, before its handshake.
@@ -68,28 +66,26 @@ struct ConnectionSlot {
 
 /// A callback for rejected client certificates. Receives the listener kind, the remote address
 /// and the reason.
-// RENAME RefusalHook=CertRejectionHook
-pub type RefusalHook = Arc<dyn Fn(ListenerKind, &str, &str) + Send + Sync>;
+pub type CertRejectionHook = Arc<dyn Fn(ListenerKind, &str, &str) + Send + Sync>;
 
 /// State that the accept threads of a server share.
 #[derive(Clone)]
 pub struct AcceptLoop {
     /// All listeners of the server.
-    pub listeners: Arc<[Listener]>,
+    pub listeners: Arc<[ServerListener]>,
     /// Limits for the connections of clients or peers.
     pub admission: Arc<AdmissionControl>,
     /// Separate limits for the metrics listeners, so that clients cannot exhaust them.
     pub metrics_admission: Arc<AdmissionControl>,
     /// Channels to the shards, used round-robin. These and the [`NewConnection`] channels need
     /// no bound of their own, because every queued connection holds a permit.
-    pub shards: Vec<mpsc::UnboundedSender<Accepted>>,
+    pub shards: Vec<mpsc::UnboundedSender<AcceptedConnection>>,
     /// Signals the accept threads to exit.
-    pub shutdown: Shutdown,
+    pub shutdown: ShutdownSignal,
     /// Whether client listeners accept connections. Other listeners always do.
     pub accepts_clients: watch::Receiver<bool>,
     /// Called when a client's certificate is rejected.
-    // RENAME on_refusal=on_cert_rejected
-    pub on_refusal: Option<RefusalHook>,
+    pub on_cert_rejected: Option<CertRejectionHook>,
     /// Time after which a peer connection is closed if the peer has not acknowledged written data.
     pub peer_write_timeout: Duration,
     /// Time limit for the TLS handshake.
@@ -230,8 +226,8 @@ async fn negotiate_connection(
     let NewConnection { socket, remote, listener_index, spare_permit } = connection;
     let listener = &accept_loop.listeners[listener_index];
     let admission = match listener.kind {
-        ListenerKind::Metrics => Admission::new(&accept_loop.metrics_admission, &remote),
-        _ => Admission::new(&accept_loop.admission, &remote),
+        ListenerKind::Metrics => ConnectionAdmission::new(&accept_loop.metrics_admission, &remote),
+        _ => ConnectionAdmission::new(&accept_loop.admission, &remote),
     };
 
     let mut slot = ConnectionSlot { permit: spare_permit, is_spare: true };
@@ -246,7 +242,7 @@ async fn negotiate_connection(
         Some(Ok(None)) | None => return,
         Some(Err(error)) => {
             if error.kind() == io::ErrorKind::PermissionDenied
-                && let Some(on_refusal) = &accept_loop.on_refusal
+                && let Some(on_refusal) = &accept_loop.on_cert_rejected
             {
                 on_refusal(listener.kind, &remote, &error.to_string());
             }
@@ -258,7 +254,7 @@ async fn negotiate_connection(
     let mut common_name = None;
     if let (ClientStream::Tls(stream), Some(tls)) = (&mut io, &listener.tls) {
         let (_, session) = stream.inner().get_ref();
-        common_name = tls.user_of(session.peer_certificates());
+        common_name = tls.certificate_user_name(session.peer_certificates());
     }
 
     // The shard registers the socket with its own runtime.
@@ -267,10 +263,10 @@ async fn negotiate_connection(
     }
 
     let ConnectionSlot { permit, is_spare } = slot;
-    let connection = Accepted {
+    let connection = AcceptedConnection {
         io,
         protocol,
-        listener: listener.kind,
+        listener_kind: listener.kind,
         common_name,
         revocation_guard,
         permit,
@@ -285,9 +281,9 @@ async fn negotiate_connection(
 /// in `slot`. Only a probe may proceed on its spare slot.
 async fn detect_protocol_and_admit(
     accept_loop: &AcceptLoop,
-    listener: &Listener,
+    listener: &ServerListener,
     socket: DetachedSocket,
-    admission: &Admission,
+    admission: &ConnectionAdmission,
     slot: &mut ConnectionSlot,
 ) -> io::Result<Option<NegotiatedStream>> {
     let detection = async {
@@ -300,7 +296,7 @@ async fn detect_protocol_and_admit(
 
     // Boxed so that it can be freed early: thousands of silent connections may already have a
     // slot and still be waiting in this function.
-    let mut pending_permit = Box::pin(admission.take_place());
+    let mut pending_permit = Box::pin(admission.acquire_slot());
     tokio::select! {
         biased;
         permit = &mut pending_permit => {
@@ -336,7 +332,7 @@ fn log_rejected_connection(kind: ListenerKind, remote: &str, error: &io::Error) 
 /// A connection whose protocol is known.
 struct NegotiatedStream {
     io: ClientStream,
-    protocol: Protocol,
+    protocol: DetectedProtocol,
     revocation_guard: Option<RevocationGuard>,
 }
 
@@ -348,24 +344,25 @@ struct NegotiatedStream {
 /// the client's choice of TLS or plaintext.
 async fn detect_protocol(
     accept_loop: &AcceptLoop,
-    listener: &Listener,
+    listener: &ServerListener,
     socket: DetachedSocket,
-    admission: &Admission,
+    admission: &ConnectionAdmission,
 ) -> io::Result<Option<NegotiatedStream>> {
-    let mut socket = Socket::from(socket);
+    let mut socket = AcceptedSocket::from(socket);
     socket.register()?;
     if listener.kind == ListenerKind::Peer {
         socket.set_write_timeout(accept_loop.peer_write_timeout);
     }
 
-    let allows_plaintext = listener.plain;
+    let allows_plaintext = listener.allows_plaintext;
     let (timeout, limit) = if allows_plaintext {
         (accept_loop.header_timeout, Limit::HeaderSeconds)
     } else {
         (accept_loop.handshake_timeout, Limit::HandshakeSeconds)
     };
-    let Ok(peek_result) = tokio::time::timeout(timeout, Rewind::peek_protocol(socket)).await else {
-        limit.refuse(admission.remote());
+    let Ok(peek_result) = tokio::time::timeout(timeout, RewindStream::peek_protocol(socket)).await
+    else {
+        limit.record_refusal(admission.remote());
         return Ok(None);
     };
     // A client that resets the connection without sending anything was only probing the port.
@@ -374,15 +371,15 @@ async fn detect_protocol(
     };
 
     match (protocol, &listener.tls) {
-        (Protocol::Closed, _) => Ok(None),
-        (Protocol::Tls, Some(tls)) => {
+        (DetectedProtocol::Closed, _) => Ok(None),
+        (DetectedProtocol::Tls, Some(tls)) => {
             // Boxed to keep this future small for connections that never send anything.
             Box::pin(tls_handshake(accept_loop, tls, io, admission)).await
         }
-        (Protocol::Tls, None) => {
+        (DetectedProtocol::Tls, None) => {
             Err(io::Error::new(io::ErrorKind::InvalidData, "a TLS handshake on a plain listener"))
         }
-        (Protocol::Http1 | Protocol::Http2, _) if !allows_plaintext => {
+        (DetectedProtocol::Http1 | DetectedProtocol::Http2, _) if !allows_plaintext => {
             let message = "tls: first record does not look like a TLS handshake";
             Err(io::Error::new(io::ErrorKind::InvalidData, message))
         }
@@ -403,21 +400,21 @@ fn permission_denied(error: impl Into<Box<dyn std::error::Error + Send + Sync>>)
 async fn tls_handshake(
     accept_loop: &AcceptLoop,
     tls: &Arc<ServerTls>,
-    io: Rewind<Socket>,
-    admission: &Admission,
+    io: RewindStream<AcceptedSocket>,
+    admission: &ConnectionAdmission,
 ) -> io::Result<Option<NegotiatedStream>> {
     let remote = admission.remote();
     let report_timeout = |_| {
-        Limit::HandshakeSeconds.refuse(remote);
+        Limit::HandshakeSeconds.record_refusal(remote);
         io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out")
     };
-    let handshake = async { TlsAcceptor::from(tls.reloaded().await).accept(io).await };
+    let handshake = async { TlsAcceptor::from(tls.reload_config().await).accept(io).await };
     let handshake_result = tokio::time::timeout(accept_loop.handshake_timeout, handshake).await;
     let stream = handshake_result.map_err(report_timeout)?.map_err(|error| {
-        if is_refusal(&error) {
-            permission_denied(reason(&error))
+        if is_certificate_rejection(&error) {
+            permission_denied(describe_handshake_error(&error))
         } else {
-            io::Error::new(error.kind(), reason(&error))
+            io::Error::new(error.kind(), describe_handshake_error(&error))
         }
     })?;
 
@@ -435,13 +432,13 @@ async fn tls_handshake(
     }
 
     let peek_future =
-        tokio::time::timeout(accept_loop.header_timeout, Rewind::peek_protocol(stream));
+        tokio::time::timeout(accept_loop.header_timeout, RewindStream::peek_protocol(stream));
     let peek_result = run_until_revoked(revocation_guard.as_ref(), peek_future).await;
     if matches!(peek_result, Some(Err(_))) {
-        Limit::HeaderSeconds.refuse(remote);
+        Limit::HeaderSeconds.record_refusal(remote);
     }
     let Some(Ok(Ok((protocol, io)))) = peek_result else { return Ok(None) };
-    if protocol == Protocol::Closed {
+    if protocol == DetectedProtocol::Closed {
         return Ok(None);
     }
     Ok(Some(NegotiatedStream { io: ClientStream::Tls(Box::new(io)), protocol, revocation_guard }))

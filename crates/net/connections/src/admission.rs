@@ -2,7 +2,7 @@
 //!
 //! A connection is untrusted until it presents a certificate or a valid token, or logs in. If
 //! authentication is disabled, one complete request is enough. The calls of an untrusted connection
-//! are charged to [`Account::Untrusted`] until they complete, and so is its data if authentication
+//! are charged to [`MemoryAccount::Untrusted`] until they complete, and so is its data if authentication
 //! is enabled. Reading pauses while that account is full. See `docs/design/memory.md`.
 
 mod open_request;
@@ -20,7 +20,9 @@ use std::time::{Duration, Instant};
 
 use hyper::server::conn::http2;
 use mainstay_limits::Limit;
-use mainstay_limits::memory::{Account, Budget, Client, Reservation, STALL_TICKS, Wait};
+use mainstay_limits::memory::{
+    ClientBudget, MemoryAccount, MemoryBudget, PendingReservation, Reservation, STALL_TICKS,
+};
 use mainstay_types::limits::{
     CONNECTION_BYTES, PROGRESS_BYTES, RESET_CALLS_MAX, UNTRUSTED_GUARANTEED_BYTES,
 };
@@ -28,8 +30,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Sleep, sleep};
 
-use super::connection_permit::connection_permit;
-pub use open_request::{Counted, OpenRequest};
+use super::connection_permit::acquire_connection_permit;
+pub use open_request::{OpenRequest, TrackedResponse};
 
 /// How often a connection that is waiting for a slot tries to evict another one. The initial delay
 /// gives a probe, which needs no slot, time to identify itself.
@@ -39,16 +41,15 @@ const STREAM_WINDOWS_PER_CONNECTION: usize = 2_048;
 
 /// Returns the flow control window of an HTTP/2 stream in bytes. It scales from 32 KiB at a memory
 /// limit of 256 MiB to 1 MiB at 8 GiB, and bounds the data buffered for a waiting message.
-pub fn stream_window(budget: &Budget) -> u32 {
+pub fn stream_window(budget: &MemoryBudget) -> u32 {
     (budget.limit() / 8_192).clamp(32 << 10, 1 << 20) as u32
 }
 
 /// Configures the limits of an HTTP/2 server. If `max_concurrent_streams` is `u32::MAX`, the
 /// number of calls is limited only by memory.
-// RENAME limit_http2=configure_http2_limits
-pub fn limit_http2<E>(
+pub fn configure_http2_limits<E>(
     builder: &mut http2::Builder<E>,
-    budget: &Budget,
+    budget: &MemoryBudget,
     max_concurrent_streams: u32,
 ) {
     let window = stream_window(budget);
@@ -63,7 +64,7 @@ pub fn limit_http2<E>(
 
 /// The memory and file descriptors shared by all connections of a group of listeners.
 pub struct AdmissionControl {
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     stall_timeout: Duration,
     descriptor_permits: Arc<Semaphore>,
     /// Untrusted connections that hold a slot, keyed by connection ID and thus oldest first.
@@ -74,14 +75,14 @@ pub struct AdmissionControl {
 /// A connection that may be evicted in favor of a new one.
 struct UntrustedConnection {
     admitted_at: Instant,
-    client: Client,
+    client: ClientBudget,
 }
 
 impl AdmissionControl {
     /// Admits up to `max_connections` connections. A connection that makes no progress for
     /// `stall_timeout` is closed if others are waiting for its memory.
     pub fn new(
-        budget: Arc<Budget>,
+        budget: Arc<MemoryBudget>,
         max_connections: usize,
         stall_timeout: Duration,
     ) -> AdmissionControl {
@@ -112,11 +113,10 @@ impl AdmissionControl {
 }
 
 /// The trust state and memory accounting of one connection.
-// RENAME Admission=ConnectionAdmission
-pub struct Admission {
+pub struct ConnectionAdmission {
     control: Arc<AdmissionControl>,
     connection_id: u64,
-    client: Client,
+    client: ClientBudget,
     /// Covers the fixed overhead of an open connection.
     connection_memory: Cell<Option<Reservation>>,
     is_trusted: Cell<bool>,
@@ -128,37 +128,37 @@ pub struct Admission {
     /// Covers the part of `received_bytes` that exceeds [`UNTRUSTED_GUARANTEED_BYTES`].
     reservation: RefCell<Option<Reservation>>,
     /// Memory that must be granted before reading can resume.
-    pending_reservation: RefCell<Option<Wait>>,
+    pending_reservation: RefCell<Option<PendingReservation>>,
     /// Number of [`OpenRequest`]s.
     open_requests: Cell<usize>,
     /// Number of messages that are waiting for memory.
     pub(crate) waiting_messages: Cell<usize>,
 }
 
-impl std::fmt::Debug for Admission {
+impl std::fmt::Debug for ConnectionAdmission {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Admission").field("is_trusted", &self.is_trusted).finish_non_exhaustive()
     }
 }
 
-impl Default for Admission {
+impl Default for ConnectionAdmission {
     /// Creates the state for a trusted connection with a large budget of its own.
-    fn default() -> Admission {
+    fn default() -> ConnectionAdmission {
         let control = AdmissionControl::new(Arc::default(), 1, Duration::MAX);
-        let admission = Admission::new(&Arc::new(control), "");
+        let admission = ConnectionAdmission::new(&Arc::new(control), "");
         admission.mark_trusted();
         admission
     }
 }
 
-impl Admission {
+impl ConnectionAdmission {
     /// Creates the state for a new, untrusted connection. `remote` is the client's address, or
     /// empty for a unix socket.
-    pub fn new(control: &Arc<AdmissionControl>, remote: &str) -> Admission {
-        Admission {
+    pub fn new(control: &Arc<AdmissionControl>, remote: &str) -> ConnectionAdmission {
+        ConnectionAdmission {
             control: Arc::clone(control),
             connection_id: control.next_connection_id.fetch_add(1, Ordering::Relaxed),
-            client: Client::new(&control.budget, remote),
+            client: ClientBudget::new(&control.budget, remote),
             connection_memory: Cell::default(),
             is_trusted: Cell::default(),
             is_exempt: Cell::default(),
@@ -172,7 +172,7 @@ impl Admission {
     }
 
     /// Returns the handle through which the connection reserves memory.
-    pub fn client(&self) -> &Client {
+    pub fn client(&self) -> &ClientBudget {
         &self.client
     }
 
@@ -186,13 +186,13 @@ impl Admission {
         self.is_trusted.get()
     }
 
-    /// Returns whether calls are charged to [`Account::Untrusted`], so that reading pauses
+    /// Returns whether calls are charged to [`MemoryAccount::Untrusted`], so that reading pauses
     /// while that account is full.
     pub(crate) fn is_throttled(&self) -> bool {
         !self.is_trusted.get() && !self.is_exempt.get()
     }
 
-    /// Returns whether all received data is also charged to [`Account::Untrusted`].
+    /// Returns whether all received data is also charged to [`MemoryAccount::Untrusted`].
     pub(crate) fn charges_all_data(&self) -> bool {
         self.is_throttled() && !self.is_auth_disabled.get()
     }
@@ -200,7 +200,8 @@ impl Admission {
     /// Returns whether an unauthenticated client is sending a large message or many small ones.
     pub fn has_large_untrusted_requests(&self) -> bool {
         self.charges_all_data()
-            && (self.waiting_messages.get() > 0 || self.client.held(Account::Untrusted) > 0)
+            && (self.waiting_messages.get() > 0
+                || self.client.reserved_bytes(MemoryAccount::Untrusted) > 0)
     }
 
     /// Returns whether another message may wait for memory. Waiting messages must leave part of
@@ -218,8 +219,7 @@ impl Admission {
 
     /// Sets whether authentication is disabled. If so, every client has full access, and its
     /// data need not be charged as untrusted.
-    // RENAME set_access=set_auth_disabled
-    pub fn set_access(&self, is_auth_disabled: bool) {
+    pub fn set_auth_disabled(&self, is_auth_disabled: bool) {
         self.is_auth_disabled.set(is_auth_disabled);
     }
 
@@ -248,8 +248,7 @@ impl Admission {
 
     /// Waits for the memory and the file descriptor that a connection needs, evicting untrusted
     /// connections if necessary. The caller must hold the permit while the socket is open.
-    // RENAME take_place=acquire_slot
-    pub async fn take_place(&self) -> OwnedSemaphorePermit {
+    pub async fn acquire_slot(&self) -> OwnedSemaphorePermit {
         let control = &self.control;
         let eviction_loop = async {
             loop {
@@ -263,15 +262,15 @@ impl Admission {
         };
 
         let acquisition = async {
-            let pending_memory = self.client.reserve(Account::Connections, CONNECTION_BYTES);
-            if control.budget.waiting(Account::Connections) == 1 {
+            let pending_memory = self.client.reserve(MemoryAccount::Connections, CONNECTION_BYTES);
+            if control.budget.waiter_count(MemoryAccount::Connections) == 1 {
                 tracing::warn!(
                     "connections have used up their memory: new connections wait until others \
                      close; raise the memory limit (--limits=memory-bytes)"
                 );
             }
             self.connection_memory.set(pending_memory.await.ok());
-            connection_permit(&control.descriptor_permits)
+            acquire_connection_permit(&control.descriptor_permits)
                 .await
                 .expect("the semaphore is never closed")
         };
@@ -304,21 +303,21 @@ impl Admission {
         poll_fn(|cx| {
             if !is_waker_registered {
                 is_waker_registered = true;
-                client.set_task(cx.waker());
+                client.set_waker(cx.waker());
             }
 
             while !client.is_closed() {
                 if let Poll::Ready(outcome) = work.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
                 }
-                if timer.is_none() && !client.is_awaited() {
+                if timer.is_none() && !client.is_awaiting_client() {
                     return Poll::Pending;
                 }
 
                 let start_tick_timer = || Box::pin(sleep(self.control.stall_timeout / STALL_TICKS));
                 ready!(timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
                 timer = None;
-                if client.is_stalled() {
+                if client.tick_stall_detector() {
                     client.close(Limit::StallSeconds);
                 }
             }
@@ -335,9 +334,12 @@ impl Admission {
         let mut pending_reservation = self.pending_reservation.borrow_mut();
         if unreserved_bytes > 0 {
             // These bytes are already in memory, so only the next read can be delayed.
-            self.hold_until_idle(self.client.count(Account::Untrusted, unreserved_bytes));
-            pending_reservation
-                .get_or_insert_with(|| self.client.reserve(Account::Untrusted, PROGRESS_BYTES));
+            self.hold_until_idle(
+                self.client.force_reserve(MemoryAccount::Untrusted, unreserved_bytes),
+            );
+            pending_reservation.get_or_insert_with(|| {
+                self.client.reserve(MemoryAccount::Untrusted, PROGRESS_BYTES)
+            });
         }
 
         if let Some(future) = &mut *pending_reservation {
@@ -354,7 +356,7 @@ impl Admission {
     pub(crate) fn hold_until_idle(&self, extra_memory: Reservation) {
         match &mut *self.reservation.borrow_mut() {
             Some(reservation) => reservation.merge(extra_memory),
-            empty_slot => empty_slot.insert(extra_memory).set_awaited(true),
+            empty_slot => empty_slot.insert(extra_memory).set_awaiting_client(true),
         }
 
         // The borrow fails when called from `poll_read`, which needs no wakeup.
@@ -390,7 +392,7 @@ impl Admission {
     }
 }
 
-impl Drop for Admission {
+impl Drop for ConnectionAdmission {
     fn drop(&mut self) {
         // Removes the connection from the candidates for eviction.
         self.mark_trusted();

@@ -225,7 +225,7 @@ impl HeaderRewriter {
             output.append(&mut std::mem::take(&mut self.buffered_frames));
             return Ok(());
         }
-        if !should_buffer(header) || self.buffered_frames.len() > Limit::HeaderBytes.size() {
+        if !should_buffer(header) || self.buffered_frames.len() > Limit::HeaderBytes.as_usize() {
             return Err(MalformedHeaders);
         }
 

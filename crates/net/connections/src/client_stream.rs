@@ -6,19 +6,19 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::rewind::Rewind;
-use super::socket::Socket;
+use super::rewind::RewindStream;
+use super::socket::AcceptedSocket;
 
 /// An accepted stream, which replays the bytes consumed by protocol detection.
 pub enum ClientStream {
     /// A plaintext connection.
-    Plain(Rewind<Socket>),
+    Plain(RewindStream<AcceptedSocket>),
     /// A TLS connection whose handshake has completed.
-    Tls(Box<Rewind<tokio_rustls::server::TlsStream<Rewind<Socket>>>>),
+    Tls(Box<RewindStream<tokio_rustls::server::TlsStream<RewindStream<AcceptedSocket>>>>),
 }
 
 impl ClientStream {
-    pub(crate) fn socket(&mut self) -> &mut Socket {
+    pub(crate) fn socket(&mut self) -> &mut AcceptedSocket {
         match self {
             ClientStream::Plain(io) => io.inner(),
             ClientStream::Tls(io) => {

@@ -14,8 +14,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Fails if the semaphore is closed.
-// RENAME connection_permit=acquire_connection_permit
-pub async fn connection_permit(
+pub async fn acquire_connection_permit(
     permits: &Arc<Semaphore>,
 ) -> Result<OwnedSemaphorePermit, AcquireError> {
     if permits.available_permits() == 0 {

@@ -14,13 +14,13 @@ use std::time::Instant;
 
 use mainstay_env_os::wake_after_io;
 use mainstay_limits::Limit;
-use mainstay_limits::memory::Account;
+use mainstay_limits::memory::MemoryAccount;
 use mainstay_types::limits::{
     CALL_BYTES, FRAMES_PER_POLL_MAX, PROGRESS_BYTES, UNTRUSTED_HEADERS_FACTOR,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::admission::Admission;
+use super::admission::ConnectionAdmission;
 use super::ping_policy::PingPolicy;
 
 /// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
@@ -38,7 +38,7 @@ impl PollTick {
 /// A connection wrapper that accounts for received data, and pauses reading during floods.
 pub struct FloodGuard<IO> {
     io: IO,
-    admission: Rc<Admission>,
+    admission: Rc<ConnectionAdmission>,
     /// The call count at the time when writes started to block. `None` while they succeed.
     calls_when_blocked: Option<u64>,
     tick: PollTick,
@@ -48,7 +48,7 @@ pub struct FloodGuard<IO> {
 
 impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
-    pub fn http1(io: IO, admission: Rc<Admission>) -> FloodGuard<IO> {
+    pub fn http1(io: IO, admission: Rc<ConnectionAdmission>) -> FloodGuard<IO> {
         let tick = PollTick::default();
         FloodGuard { io, admission, calls_when_blocked: None, tick, frame_counter: None }
     }
@@ -57,7 +57,7 @@ impl<IO> FloodGuard<IO> {
     /// limits how often the client may ping.
     pub fn http2(
         io: IO,
-        admission: Rc<Admission>,
+        admission: Rc<ConnectionAdmission>,
         tick: PollTick,
         ping_policy: Option<PingPolicy>,
     ) -> FloodGuard<IO> {
@@ -166,7 +166,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
         match &mut self.frame_counter {
             Some(frame_counter) => frame_counter.count_written(written_len),
             // HTTP/1 has one call at a time, so every written byte is progress for it.
-            None => self.admission.client().count_moved(Account::Responses, written_len),
+            None => self.admission.client().record_progress(MemoryAccount::Responses, written_len),
         }
         Poll::Ready(Ok(written_len))
     }
@@ -243,7 +243,7 @@ impl FrameCounter {
     pub(super) fn count_frames(
         &mut self,
         mut bytes: &[u8],
-        admission: &Admission,
+        admission: &ConnectionAdmission,
     ) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.skip_bytes > 0 {
@@ -272,7 +272,7 @@ impl FrameCounter {
         Ok(())
     }
 
-    fn process_frame_header(&mut self, admission: &Admission) -> io::Result<()> {
+    fn process_frame_header(&mut self, admission: &ConnectionAdmission) -> io::Result<()> {
         let [high, middle, low, frame_type, flags, stream_id @ ..] = self.header;
         let payload_len = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         let stream_id = u32::from_be_bytes(stream_id) & (u32::MAX >> 1);
@@ -310,17 +310,17 @@ impl FrameCounter {
         Ok(())
     }
 
-    fn count_header_fragment(&mut self, fragment_len: usize, admission: &Admission) {
+    fn count_header_fragment(&mut self, fragment_len: usize, admission: &ConnectionAdmission) {
         admission.count_received(fragment_len);
         self.header_fragment_len = fragment_len;
 
         let previous_len = self.header_block_len;
-        let max_len = Limit::HeaderBytes.size();
+        let max_len = Limit::HeaderBytes.as_usize();
         self.header_block_len += fragment_len;
         // h2 rejects oversized headers without notifying the server, so record the rejection
         // here. This misses some cases, because h2 applies the limit after decompression.
         if previous_len <= max_len && self.header_block_len > max_len {
-            Limit::HeaderBytes.refuse(admission.remote());
+            Limit::HeaderBytes.record_refusal(admission.remote());
         }
     }
 

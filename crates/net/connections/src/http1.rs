@@ -18,7 +18,7 @@ use mainstay_limits::Limit;
 use mainstay_types::limits::HEADER_FIELDS_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::rewind::Rewind;
+use super::rewind::RewindStream;
 
 /// Serves HTTP/1 requests from `io` with `service`.
 ///
@@ -33,7 +33,7 @@ pub async fn serve_http1<IO, S>(
     mut service: S,
     head_timeout: Duration,
     allows_idle: bool,
-    mut drive_connection: impl AsyncFnMut(Pin<&mut Http1<IO, S>>) -> hyper::Result<()>,
+    mut drive_connection: impl AsyncFnMut(Pin<&mut Http1Connection<IO, S>>) -> hyper::Result<()>,
 ) -> (hyper::Result<()>, IO, Bytes)
 where
     IO: AsyncRead + AsyncWrite + Unpin,
@@ -49,12 +49,12 @@ where
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(read_timeout)
-        .max_buf_size(Limit::HeaderBytes.size())
+        .max_buf_size(Limit::HeaderBytes.as_usize())
         .max_headers(HEADER_FIELDS_MAX)
         // Match upstream's capitalization, because scripts search responses for `X-Etcd-Index`.
         .title_case_headers(true);
 
-    let mut io = TokioIo::new(Rewind::new(io));
+    let mut io = TokioIo::new(RewindStream::new(io));
     // The part of a request head that had arrived when the timeout last expired.
     let mut partial_head = Bytes::new();
     loop {
@@ -67,9 +67,9 @@ where
         let is_same_head = !partial_head.is_empty() && parts.read_buf.starts_with(&partial_head);
         if !is_timeout || !allows_idle || is_same_head {
             if is_timeout && is_same_head {
-                Limit::HeaderSeconds.refuse("");
+                Limit::HeaderSeconds.record_refusal("");
             } else if result.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
-                Limit::HeaderBytes.refuse("");
+                Limit::HeaderBytes.record_refusal("");
             }
             let (io, unread_bytes) = io.into_inner().into_parts();
             debug_assert!(unread_bytes.is_empty(), "hyper consumes the entire rewound head");
@@ -83,5 +83,4 @@ where
 }
 
 /// The type of hyper connection that [`serve_http1`] creates.
-// RENAME Http1=Http1Connection
-pub type Http1<IO, S> = Connection<TokioIo<Rewind<IO>>, S>;
+pub type Http1Connection<IO, S> = Connection<TokioIo<RewindStream<IO>>, S>;

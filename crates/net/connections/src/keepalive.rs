@@ -4,8 +4,7 @@ use std::time::Duration;
 
 /// HTTP/2 keepalive (`--grpc-keepalive-interval`, `-timeout`, `-min-time`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Keepalive=KeepaliveConfig
-pub struct Keepalive {
+pub struct KeepaliveConfig {
     /// Idle time after which the server pings a connection. `None` disables pings.
     pub interval: Option<Duration>,
     /// Time after which a connection with an unanswered ping is closed.
@@ -14,10 +13,10 @@ pub struct Keepalive {
     pub min_time: Duration,
 }
 
-impl Default for Keepalive {
+impl Default for KeepaliveConfig {
     /// Returns upstream's defaults.
-    fn default() -> Keepalive {
-        Keepalive {
+    fn default() -> KeepaliveConfig {
+        KeepaliveConfig {
             interval: Some(Duration::from_secs(2 * 60 * 60)),
             timeout: Duration::from_secs(20),
             min_time: Duration::from_secs(5),

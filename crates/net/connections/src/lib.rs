@@ -4,13 +4,13 @@
 //! must not know about the services that handle the requests. A connection passes through these
 //! stages, which are also a good reading order:
 //!
-//! 1. [`Listener`] binds a socket, and an [`AcceptLoop`] accepts connections from it.
+//! 1. [`ServerListener`] binds a socket, and an [`AcceptLoop`] accepts connections from it.
 //! 2. [`AdmissionControl`] limits the number of connections, and the memory for their requests.
-//! 3. [`Rewind`] detects the [`Protocol`], and `mainstay-tls` performs the handshake.
+//! 3. [`RewindStream`] detects the [`DetectedProtocol`], and `mainstay-tls` performs the handshake.
 //! 4. [`FloodGuard`] counts bytes, frames and pings.
 //! 5. [`AuthorityFilter`] corrects invalid `:authority` headers for hyper, and [`CoalescedWrites`]
 //!    batches the output of each poll into a single write.
-//! 6. [`Messages`] reads the gRPC messages of a call within the memory budget.
+//! 6. [`GrpcMessageReader`] reads the gRPC messages of a call within the memory budget.
 
 mod accept;
 mod admission;
@@ -33,28 +33,29 @@ mod socket;
 
 use std::pin::Pin;
 
-pub use accept::{AcceptLoop, Accepted, NewConnection, RefusalHook};
+pub use accept::{AcceptLoop, AcceptedConnection, CertRejectionHook, NewConnection};
 pub use admission::{
-    Admission, AdmissionControl, Counted, OpenRequest, limit_http2, stream_window,
+    AdmissionControl, ConnectionAdmission, OpenRequest, TrackedResponse, configure_http2_limits,
+    stream_window,
 };
 pub use authority::AuthorityFilter;
 pub use client_stream::ClientStream;
 pub use coalesce::CoalescedWrites;
-pub use connection_permit::connection_permit;
+pub use connection_permit::acquire_connection_permit;
 pub use flood_guard::{FloodGuard, PollTick};
-pub use http1::{Http1, serve_http1};
-pub use keepalive::Keepalive;
-pub use listener::{Acceptor, Listener, ListenerKind, bind_tcp};
-pub use messages::{MessageReservation, Messages, too_large, too_many_calls};
-pub use metrics::report_limits;
-pub use ping_policy::{GoAway, PingPolicy};
+pub use http1::{Http1Connection, serve_http1};
+pub use keepalive::KeepaliveConfig;
+pub use listener::{Acceptor, ListenerKind, ServerListener, bind_tcp};
+pub use messages::{GrpcMessageReader, MessageReservation, reject_excess_call, too_large_status};
+pub use metrics::add_limit_metrics;
+pub use ping_policy::{PingGoAway, PingPolicy};
 pub use raft_handler::{
-    InFlightCount, InFlightGuard, RaftBody, RaftHttpHandler, RaftResponse, is_raft,
+    InFlightCount, InFlightGuard, RaftBody, RaftHttpHandler, RaftResponse, is_raft_path,
 };
 pub use request_body::{DRAIN_TIMEOUT, RequestBody, UnreadBody, drain_body};
-pub use rewind::{Protocol, Rewind};
-pub use shutdown::{Shutdown, ShutdownTrigger};
-pub use socket::Socket;
+pub use rewind::{DetectedProtocol, RewindStream};
+pub use shutdown::{ShutdownSignal, ShutdownTrigger};
+pub use socket::AcceptedSocket;
 
 /// A task to run on an existing server thread. The thread calls the closure, and drives the
 /// resulting future to completion on its `LocalSet`.
@@ -64,7 +65,7 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 /// Returns the bytes that h2 would read.
 #[doc(hidden)]
 pub fn filter_http2(bytes: &[u8], chunk_len: usize) -> Vec<u8> {
-    let admission = Admission::default();
+    let admission = ConnectionAdmission::default();
     let mut frame_counter = flood_guard::FrameCounter::new(None);
     let mut rewriter = authority::HeaderRewriter::new();
     let mut has_rewrite_failed = false;

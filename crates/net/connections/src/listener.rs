@@ -9,9 +9,9 @@ use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mainstay_dial::{host_and_port, resolve_blocking};
+use mainstay_dial::{parse_host_and_port, resolve_blocking};
 use mainstay_tls::ServerTls;
-use mainstay_types::url::{Address, Origin};
+use mainstay_types::url::{SocketAddress, UrlOrigin};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::socket::DetachedSocket;
@@ -42,17 +42,15 @@ impl ListenerKind {
 }
 
 /// A bound listener. One socket may serve both plain and encrypted connections.
-// RENAME Listener=ServerListener
-pub struct Listener {
+pub struct ServerListener {
     /// The kind of traffic that this listener serves.
     pub kind: ListenerKind,
     /// Whether connections without TLS are accepted.
-    // RENAME plain=allows_plaintext
-    pub plain: bool,
+    pub allows_plaintext: bool,
     /// TLS configuration, if encrypted connections are accepted.
     pub tls: Option<Arc<ServerTls>>,
     /// The bound address.
-    pub addr: Address,
+    pub addr: SocketAddress,
     /// The socket. `None` once an accept thread has taken it.
     socket: Mutex<Option<BoundSocket>>,
 }
@@ -62,13 +60,17 @@ enum BoundSocket {
     Unix(UnixListener),
 }
 
-impl Listener {
+impl ServerListener {
     /// Binds a socket. With `reuse_port`, other processes that also set the option can share the
     /// port. A stale unix socket file, on which no process is listening, is replaced.
     ///
     /// # Errors
     /// Returns the OS error, with the address added to its message.
-    pub fn bind(kind: ListenerKind, addr: Address, reuse_port: bool) -> io::Result<Listener> {
+    pub fn bind(
+        kind: ListenerKind,
+        addr: SocketAddress,
+        reuse_port: bool,
+    ) -> io::Result<ServerListener> {
         // Use Go's error messages, because operators search their logs for them.
         let add_context = |error: io::Error, address: &str| {
             let reason = match error.kind() {
@@ -80,14 +82,14 @@ impl Listener {
         };
 
         let (socket, addr) = match addr {
-            Address::Tcp(host) => {
+            SocketAddress::Tcp(host) => {
                 let listener = bind_tcp(&host, reuse_port)
                     .map_err(|error| add_context(error, &format!("tcp {host}")))?;
                 listener.set_nonblocking(true)?;
-                let addr = Address::Tcp(listener.local_addr()?.to_string());
+                let addr = SocketAddress::Tcp(listener.local_addr()?.to_string());
                 (BoundSocket::Tcp(listener), addr)
             }
-            Address::Unix(path) => {
+            SocketAddress::Unix(path) => {
                 let add_path_context = |error| add_context(error, &format!("unix {path}"));
                 // A connection succeeds if another member is running. Replacing its socket would
                 // cut off its clients.
@@ -103,19 +105,25 @@ impl Listener {
                 let listener = UnixListener::bind(&path).map_err(add_path_context)?;
                 listen_with_max_backlog(&listener)?;
                 listener.set_nonblocking(true)?;
-                (BoundSocket::Unix(listener), Address::Unix(path))
+                (BoundSocket::Unix(listener), SocketAddress::Unix(path))
             }
         };
 
-        Ok(Listener { kind, plain: false, tls: None, addr, socket: Mutex::new(Some(socket)) })
+        Ok(ServerListener {
+            kind,
+            allows_plaintext: false,
+            tls: None,
+            addr,
+            socket: Mutex::new(Some(socket)),
+        })
     }
 
     /// Returns the URLs of the listener.
     pub fn urls(&self) -> Vec<String> {
-        let format_url = |tls| Origin { addr: self.addr.clone(), tls }.to_string();
+        let format_url = |tls| UrlOrigin { addr: self.addr.clone(), tls }.to_string();
 
         let mut urls = Vec::new();
-        if self.plain {
+        if self.allows_plaintext {
             urls.push(format_url(false));
         }
         if self.tls.is_some() {
@@ -129,8 +137,7 @@ impl Listener {
     ///
     /// # Errors
     /// Fails if the socket was already taken.
-    // RENAME acceptor=take_acceptor
-    pub fn acceptor(&self) -> io::Result<Acceptor> {
+    pub fn take_acceptor(&self) -> io::Result<Acceptor> {
         let socket = self.socket.lock().unwrap_or_else(PoisonError::into_inner).take();
         socket.map(Acceptor).ok_or_else(|| io::Error::other("the listener is in use"))
     }
@@ -144,7 +151,7 @@ impl Listener {
 /// # Errors
 /// Fails if the host cannot be resolved or the address cannot be bound.
 pub fn bind_tcp(host: &str, reuse_port: bool) -> io::Result<TcpListener> {
-    let (host, port) = host_and_port(host)?;
+    let (host, port) = parse_host_and_port(host)?;
     let addresses = resolve_blocking(host, port)?;
     let Some(address) = addresses.iter().find(|address| address.is_ipv4()).or(addresses.first())
     else {

@@ -10,20 +10,23 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
-use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, first_message, message};
+use mainstay_grpc::{
+    Code, MessageEncoding, PREFIX_BYTES, Status, extract_payload, first_message_len,
+};
 use mainstay_limits::Limit;
-use mainstay_limits::memory::{Account, Client, Reservation, TooLarge, Wait};
+use mainstay_limits::memory::{
+    ClientBudget, MemoryAccount, PendingReservation, Reservation, ReservationTooLarge,
+};
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
 
-use crate::admission::{Admission, stream_window};
+use crate::admission::{ConnectionAdmission, stream_window};
 
 /// Number of copies of a message to reserve memory for. A request is copied into its log entry.
 const MESSAGE_COPIES: usize = 2;
 
 /// Records the rejection of a call that cannot wait for memory, and returns its status.
-// RENAME too_many_calls=reject_excess_call
-pub fn too_many_calls(client: &Client) -> Status {
-    Limit::Memory.refuse(client.name());
+pub fn reject_excess_call(client: &ClientBudget) -> Status {
+    Limit::Memory.record_refusal(client.name());
     Status::new(
         Code::ResourceExhausted,
         "mainstay: too many calls and watchers are open for the memory limit (--limits=memory-bytes)",
@@ -31,8 +34,7 @@ pub fn too_many_calls(client: &Client) -> Status {
 }
 
 /// Returns the status for a call that needs more memory than its account can grant.
-// RENAME too_large=too_large_status
-pub fn too_large(error: TooLarge) -> Status {
+pub fn too_large_status(error: ReservationTooLarge) -> Status {
     Status::new(Code::ResourceExhausted, error.to_string())
 }
 
@@ -40,9 +42,9 @@ pub fn too_large(error: TooLarge) -> Status {
 /// and never waits.
 #[derive(Default)]
 pub struct MessageReservation {
-    admission: Option<Rc<Admission>>,
+    admission: Option<Rc<ConnectionAdmission>>,
     /// Overrides the account to charge, for messages that are not requests.
-    account: Option<Account>,
+    account: Option<MemoryAccount>,
     /// The message length that memory was reserved for, or 0 if there is no reservation.
     reserved_len: usize,
     reservation: Option<Reservation>,
@@ -51,15 +53,15 @@ pub struct MessageReservation {
 
 /// A message that is waiting for its memory.
 struct QueuedMessage {
-    pending_reservation: Wait,
+    pending_reservation: PendingReservation,
     /// Covers the data that flow control lets through in the meantime.
     _window_memory: Option<Reservation>,
 }
 
 impl MessageReservation {
     /// Creates an empty reservation for the requests of a call. The connection's task must run
-    /// [`Admission::run`].
-    pub fn new(admission: &Rc<Admission>) -> MessageReservation {
+    /// [`ConnectionAdmission::run`].
+    pub fn new(admission: &Rc<ConnectionAdmission>) -> MessageReservation {
         MessageReservation {
             admission: Some(Rc::clone(admission)),
             account: None,
@@ -70,17 +72,22 @@ impl MessageReservation {
     }
 
     /// Creates an empty reservation for the responses that a proxy receives.
-    pub fn for_responses(admission: &Rc<Admission>) -> MessageReservation {
+    pub fn for_responses(admission: &Rc<ConnectionAdmission>) -> MessageReservation {
         let mut reservation = MessageReservation::new(admission);
-        reservation.account = Some(Account::Responses);
+        reservation.account = Some(MemoryAccount::Responses);
         reservation
     }
 
-    fn select_account(&self, admission: &Admission, bytes: usize) -> Account {
+    fn select_account(&self, admission: &ConnectionAdmission, bytes: usize) -> MemoryAccount {
         // Without authentication, a first request may be as large as any other.
-        let is_large = || bytes > admission.client().budget().largest(Account::Untrusted);
+        let is_large =
+            || bytes > admission.client().budget().max_reservation_bytes(MemoryAccount::Untrusted);
         let is_trusted = admission.is_trusted() || (!admission.charges_all_data() && is_large());
-        self.account.unwrap_or(if is_trusted { Account::Requests } else { Account::Untrusted })
+        self.account.unwrap_or(if is_trusted {
+            MemoryAccount::Requests
+        } else {
+            MemoryAccount::Untrusted
+        })
     }
 
     /// Returns `Ready` once a message of up to `length` bytes may be read. Small messages need
@@ -105,7 +112,7 @@ impl MessageReservation {
         if admission.charges_all_data() {
             // Do not reject the message for its size, because the client may need to learn that
             // its token has expired. Everything that it sends is charged anyway.
-            bytes = bytes.min(client.budget().largest(account));
+            bytes = bytes.min(client.budget().max_reservation_bytes(account));
         }
 
         let mut immediate_grant = None;
@@ -127,15 +134,15 @@ impl MessageReservation {
                 let queued_message = self.queued_message.as_mut().expect("queued above");
                 let result = ready!(Pin::new(&mut queued_message.pending_reservation).poll(cx));
                 self.release();
-                result.map_err(too_large)?
+                result.map_err(too_large_status)?
             }
         };
 
         self.reserved_len = length;
-        if admission.charges_all_data() && account == Account::Untrusted {
+        if admission.charges_all_data() && account == MemoryAccount::Untrusted {
             admission.hold_until_idle(reservation);
         } else {
-            self.reservation.insert(reservation).set_awaited(true);
+            self.reservation.insert(reservation).set_awaiting_client(true);
         }
         Poll::Ready(Ok(()))
     }
@@ -151,7 +158,7 @@ impl MessageReservation {
     /// Records that part of the message has arrived, which counts as progress by the client.
     pub fn count_received(&self, bytes: usize) {
         if let Some(reservation) = &self.reservation {
-            reservation.count_moved(bytes);
+            reservation.record_progress(bytes);
         }
     }
 
@@ -172,9 +179,10 @@ impl MessageReservation {
             return message;
         }
 
-        let mut reservation = reservation
-            .unwrap_or_else(|| admission.client().count(self.select_account(admission, bytes), 0));
-        reservation.set_awaited(false);
+        let mut reservation = reservation.unwrap_or_else(|| {
+            admission.client().force_reserve(self.select_account(admission, bytes), 0)
+        });
+        reservation.set_awaiting_client(false);
         reservation.resize(bytes);
         reservation.attach(message)
     }
@@ -205,7 +213,7 @@ impl Drop for MessageReservation {
 /// # Errors
 /// Returns `ResourceExhausted` if the message cannot wait, for lack of memory or connection window.
 fn reserve_stream_window(
-    admission: &Admission,
+    admission: &ConnectionAdmission,
     message_len: usize,
 ) -> Result<Option<Reservation>, Status> {
     let client = admission.client();
@@ -214,23 +222,22 @@ fn reserve_stream_window(
 
     let mut window_memory = None;
     if !admission.charges_all_data() {
-        window_memory = client.try_reserve(Account::Calls, window_bytes);
+        window_memory = client.try_reserve(MemoryAccount::Calls, window_bytes);
         if window_memory.is_none() {
-            return Err(too_many_calls(client));
+            return Err(reject_excess_call(client));
         }
     }
 
     if !admission.can_queue_message() {
-        return Err(too_many_calls(client));
+        return Err(reject_excess_call(client));
     }
     Ok(window_memory)
 }
 
 /// Splits a body into gRPC messages. A message within one DATA frame is a slice of that frame.
-// RENAME Messages=GrpcMessageReader
-pub struct Messages<B: http_body::Body> {
+pub struct GrpcMessageReader<B: http_body::Body> {
     body: B,
-    encoding: Encoding,
+    encoding: MessageEncoding,
     max_bytes: usize,
     /// Converts an error from the body into the status of the call.
     on_error: fn(&B::Error) -> Status,
@@ -244,15 +251,15 @@ pub struct Messages<B: http_body::Body> {
     trailers: Option<HeaderMap>,
 }
 
-impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
+impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
     /// Creates a reader that limits messages to `max_bytes`, before and after decompression.
     pub fn new(
         body: B,
-        (encoding, max_bytes): (Encoding, usize),
+        (encoding, max_bytes): (MessageEncoding, usize),
         reservation: MessageReservation,
         on_error: fn(&B::Error) -> Status,
-    ) -> Messages<B> {
-        Messages {
+    ) -> GrpcMessageReader<B> {
+        GrpcMessageReader {
             body,
             encoding,
             max_bytes,
@@ -266,8 +273,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
     }
 
     /// Takes the trailers, which are available once the last message has been read.
-    // RENAME trailers=take_trailers
-    pub fn trailers(&mut self) -> Option<HeaderMap> {
+    pub fn take_trailers(&mut self) -> Option<HeaderMap> {
         self.trailers.take()
     }
 
@@ -280,7 +286,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// The poll-based version of [`Messages::next`].
+    /// The poll-based version of [`GrpcMessageReader::next`].
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if self.compressed_message.is_none() {
             let Some(framed_message) = ready!(self.poll_framed(cx))? else {
@@ -295,7 +301,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
             } else {
                 self.max_bytes
             };
-            match message(framed_message.clone(), max_bytes) {
+            match extract_payload(framed_message.clone(), max_bytes) {
                 Err(_) if max_bytes < self.max_bytes => {
                     self.compressed_message = Some(framed_message)
                 }
@@ -305,7 +311,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
 
         ready!(self.reservation.poll_reserve(self.max_bytes.min(UNKNOWN_LENGTH_BYTES_MAX), cx))?;
         let framed_message = self.compressed_message.take().expect("stored above");
-        let payload = message(framed_message, self.max_bytes)?;
+        let payload = extract_payload(framed_message, self.max_bytes)?;
         Poll::Ready(Ok(Some(self.reservation.finish(payload))))
     }
 
@@ -317,7 +323,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> Messages<B> {
             } else {
                 &self.partial_message[..]
             };
-            let is_complete = first_message(unread_bytes, self.encoding, self.max_bytes)?.is_some();
+            let is_complete =
+                first_message_len(unread_bytes, self.encoding, self.max_bytes)?.is_some();
             // An incomplete prefix is treated as a length of 0, so that the prefix is read first.
             let [compressed_flag, length_bytes @ ..] =
                 unread_bytes.first_chunk::<PREFIX_BYTES>().copied().unwrap_or_default();

@@ -1,34 +1,48 @@
 //! Metrics for the memory budget and for clients rejected by a limit.
 
-use mainstay_limits::memory::{Account, Budget};
-use mainstay_limits::{Limit, METRIC, METRIC_HELP};
-use mainstay_metrics::{Sample, Table, Type};
+use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
+use mainstay_limits::{Limit, REFUSALS_METRIC, REFUSALS_METRIC_HELP};
+use mainstay_metrics::{MetricSample, MetricsTable, Type};
 
 /// Adds the rejection counters and the memory budget gauges to `table`.
-// RENAME report_limits=add_limit_metrics
-pub fn report_limits(table: &mut Table, budget: &Budget) {
+pub fn add_limit_metrics(table: &mut MetricsTable, budget: &MemoryBudget) {
     let sample_refusals = |limit: &Limit| {
-        Sample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
+        MetricSample::Value(vec![("reason", limit.name().to_owned())], limit.refusals() as f64)
     };
-    table.add(Type::Counter, METRIC, METRIC_HELP, Limit::ALL.iter().map(sample_refusals).collect());
+    table.add(
+        Type::Counter,
+        REFUSALS_METRIC,
+        REFUSALS_METRIC_HELP,
+        Limit::ALL.iter().map(sample_refusals).collect(),
+    );
 
-    let sample_accounts = |read_value: fn(&Budget, Account) -> usize| {
-        let sample_account = |account: Account| {
-            Sample::Value(
+    let sample_accounts = |read_value: fn(&MemoryBudget, MemoryAccount) -> usize| {
+        let sample_account = |account: MemoryAccount| {
+            MetricSample::Value(
                 vec![("account", account.name().to_owned())],
                 read_value(budget, account) as f64,
             )
         };
-        Account::ALL.map(sample_account).into()
+        MemoryAccount::ALL.map(sample_account).into()
     };
 
     let help = "Bytes reserved in each account of the memory budget.";
-    table.add(Type::Gauge, "mainstay_memory_bytes", help, sample_accounts(Budget::used));
+    table.add(
+        Type::Gauge,
+        "mainstay_memory_bytes",
+        help,
+        sample_accounts(MemoryBudget::used_bytes),
+    );
 
     let help = "Number of reservations waiting in each account of the memory budget.";
-    table.add(Type::Gauge, "mainstay_memory_waiting", help, sample_accounts(Budget::waiting));
+    table.add(
+        Type::Gauge,
+        "mainstay_memory_waiting",
+        help,
+        sample_accounts(MemoryBudget::waiter_count),
+    );
 
     let help = "Bytes of the memory limit that the key index and clients share.";
-    let samples = vec![Sample::Value(Vec::new(), budget.shared() as f64)];
+    let samples = vec![MetricSample::Value(Vec::new(), budget.shared_bytes() as f64)];
     table.add(Type::Gauge, "mainstay_memory_budget_bytes", help, samples);
 }

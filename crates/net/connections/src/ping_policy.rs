@@ -27,15 +27,14 @@ pub struct PingPolicy {
     has_responded: bool,
     /// The highest stream ID that the client has used.
     last_stream_id: u32,
-    go_away: GoAway,
+    go_away: PingGoAway,
 }
 
 /// The GOAWAY frame for a client that has pinged too often.
 #[derive(Clone, Default)]
-// RENAME GoAway=PingGoAway
-pub struct GoAway(Rc<Cell<Option<u32>>>);
+pub struct PingGoAway(Rc<Cell<Option<u32>>>);
 
-impl GoAway {
+impl PingGoAway {
     /// Returns the encoded GOAWAY frame (RFC 9113, 6.8) if the client has violated the policy.
     /// Its debug data makes Go's client ping less often.
     pub fn frame(&self) -> Option<Vec<u8>> {
@@ -56,7 +55,7 @@ impl GoAway {
 impl PingPolicy {
     /// Creates a policy that allows one ping per `min_time` while calls are open. If the client
     /// pings too often, `go_away` provides the frame to send.
-    pub fn new(min_time: Duration, open_calls: InFlightCount, go_away: GoAway) -> PingPolicy {
+    pub fn new(min_time: Duration, open_calls: InFlightCount, go_away: PingGoAway) -> PingPolicy {
         PingPolicy {
             min_time,
             open_calls,
@@ -119,7 +118,7 @@ mod tests {
     fn ping_policy_rejects_third_early_ping() {
         let open_calls = InFlightCount::default();
         let new_policy =
-            || PingPolicy::new(Duration::from_secs(5), open_calls.clone(), GoAway::default());
+            || PingPolicy::new(Duration::from_secs(5), open_calls.clone(), PingGoAway::default());
 
         // Without calls, pings must be two hours apart. The first one is always accepted.
         assert_eq!(find_rejected_ping(&mut new_policy(), &[0, 10, 20, 30]), Some(30));
@@ -139,7 +138,7 @@ mod tests {
 
     #[test]
     fn goaway_contains_last_stream_id_and_reason() {
-        let go_away = GoAway::default();
+        let go_away = PingGoAway::default();
         let mut policy =
             PingPolicy::new(Duration::from_secs(5), InFlightCount::default(), go_away.clone());
         policy.on_headers(7);

@@ -24,8 +24,7 @@ pub trait RaftHttpHandler: Send + Sync + 'static {
 }
 
 /// Returns whether requests for `path` are routed to the [`RaftHttpHandler`].
-// RENAME is_raft=is_raft_path
-pub fn is_raft(path: &str) -> bool {
+pub fn is_raft_path(path: &str) -> bool {
     let suffix = path.strip_prefix("/raft");
     suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('/'))
         && path != PROBING_PATH
@@ -64,15 +63,15 @@ impl Drop for InFlightGuard {
 
 #[cfg(test)]
 mod tests {
-    use super::is_raft;
+    use super::is_raft_path;
 
     #[test]
     fn raft_handler_matches_raft_paths_except_probing() {
         for path in ["/raft", "/raft/snapshot", "/raft/stream/message/8e9e05c52164694d", "/raft/"] {
-            assert!(is_raft(path), "{path}");
+            assert!(is_raft_path(path), "{path}");
         }
         for path in ["/", "/raft/probing", "/rafts", "/members", "/version"] {
-            assert!(!is_raft(path), "{path}");
+            assert!(!is_raft_path(path), "{path}");
         }
     }
 }

@@ -91,8 +91,7 @@ impl Body for RequestBody {
 impl UnreadBody {
     /// Discards the rest of the body. If it exceeds [`REQUEST_DRAIN_BYTES_MAX`] or takes longer
     /// than `timeout`, adds `connection: close` to `response`.
-    // RENAME drain_before=drain_or_close
-    pub async fn drain_before<B>(&self, response: &mut Response<B>, timeout: Duration) {
+    pub async fn drain_or_close<B>(&self, response: &mut Response<B>, timeout: Duration) {
         let remainder = std::mem::take(&mut *self.0.borrow_mut());
         let is_drained = match remainder {
             BodyRemainder::Nothing => return,
@@ -117,7 +116,7 @@ pub async fn drain_body<B>(request: Request<Incoming>, response: &mut Response<B
     drop(RequestBody::new(body, &parts.headers, &unread_body));
 
     if parts.version < Version::HTTP_2 {
-        unread_body.drain_before(response, DRAIN_TIMEOUT).await;
+        unread_body.drain_or_close(response, DRAIN_TIMEOUT).await;
     }
 }
 

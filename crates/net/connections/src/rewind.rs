@@ -7,8 +7,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// A stream that replays already consumed bytes before reading from the underlying stream.
-// RENAME Rewind=RewindStream
-pub struct Rewind<IO> {
+pub struct RewindStream<IO> {
     prefix: Vec<u8>,
     prefix_offset: usize,
     io: IO,
@@ -16,8 +15,7 @@ pub struct Rewind<IO> {
 
 /// The protocol of a connection, as detected from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Protocol=DetectedProtocol
-pub enum Protocol {
+pub enum DetectedProtocol {
     /// The client sent a TLS handshake record.
     Tls,
     /// The client sent the HTTP/2 preface.
@@ -33,12 +31,12 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Type of a TLS handshake record.
 const TLS_HANDSHAKE: u8 = 22;
 
-impl<IO: AsyncRead + Unpin> Rewind<IO> {
+impl<IO: AsyncRead + Unpin> RewindStream<IO> {
     /// Reads until the protocol is known, and returns it with a stream that replays those bytes.
     ///
     /// # Errors
     /// Fails if reading from `io` fails.
-    pub async fn peek_protocol(mut io: IO) -> io::Result<(Protocol, Rewind<IO>)> {
+    pub async fn peek_protocol(mut io: IO) -> io::Result<(DetectedProtocol, RewindStream<IO>)> {
         let mut prefix = Vec::with_capacity(PREFACE.len());
         let protocol = loop {
             if let Some(protocol) = detect_protocol(&prefix) {
@@ -49,16 +47,20 @@ impl<IO: AsyncRead + Unpin> Rewind<IO> {
             let capacity = PREFACE.len() - prefix.len();
             let read_len = io.read(&mut buffer[..capacity]).await?;
             if read_len == 0 {
-                break if prefix.is_empty() { Protocol::Closed } else { Protocol::Http1 };
+                break if prefix.is_empty() {
+                    DetectedProtocol::Closed
+                } else {
+                    DetectedProtocol::Http1
+                };
             }
             prefix.extend_from_slice(&buffer[..read_len]);
         };
 
-        Ok((protocol, Rewind { prefix, prefix_offset: 0, io }))
+        Ok((protocol, RewindStream { prefix, prefix_offset: 0, io }))
     }
 }
 
-impl<IO> Rewind<IO> {
+impl<IO> RewindStream<IO> {
     /// Returns whether the stream starts with a request for a health or metrics endpoint.
     pub(crate) fn is_probe(&self) -> bool {
         let Some(path) = self.prefix.strip_prefix(b"GET /") else { return false };
@@ -68,8 +70,8 @@ impl<IO> Rewind<IO> {
     }
 
     /// Wraps a stream that has not been read yet.
-    pub(crate) fn new(io: IO) -> Rewind<IO> {
-        Rewind { prefix: Vec::new(), prefix_offset: 0, io }
+    pub(crate) fn new(io: IO) -> RewindStream<IO> {
+        RewindStream { prefix: Vec::new(), prefix_offset: 0, io }
     }
 
     /// Puts `bytes` back in front of the stream.
@@ -90,17 +92,17 @@ impl<IO> Rewind<IO> {
 }
 
 /// Identifies the protocol from a connection's first bytes. Returns `None` if more are needed.
-fn detect_protocol(prefix: &[u8]) -> Option<Protocol> {
+fn detect_protocol(prefix: &[u8]) -> Option<DetectedProtocol> {
     if *prefix.first()? == TLS_HANDSHAKE {
-        return Some(Protocol::Tls);
+        return Some(DetectedProtocol::Tls);
     }
     if !PREFACE.starts_with(prefix) {
-        return Some(Protocol::Http1);
+        return Some(DetectedProtocol::Http1);
     }
-    (prefix.len() == PREFACE.len()).then_some(Protocol::Http2)
+    (prefix.len() == PREFACE.len()).then_some(DetectedProtocol::Http2)
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Rewind<IO> {
+impl<IO: AsyncRead + Unpin> AsyncRead for RewindStream<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -118,7 +120,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Rewind<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Rewind<IO> {
+impl<IO: AsyncWrite + Unpin> AsyncWrite for RewindStream<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -155,11 +157,11 @@ mod tests {
     #[test]
     fn detect_protocol_distinguishes_tls_http1_and_http2() {
         assert_eq!(detect_protocol(b""), None);
-        assert_eq!(detect_protocol(b"\x16\x03"), Some(Protocol::Tls));
+        assert_eq!(detect_protocol(b"\x16\x03"), Some(DetectedProtocol::Tls));
         assert_eq!(detect_protocol(b"P"), None);
         assert_eq!(detect_protocol(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r"), None);
-        assert_eq!(detect_protocol(PREFACE), Some(Protocol::Http2));
-        assert_eq!(detect_protocol(b"POST"), Some(Protocol::Http1));
-        assert_eq!(detect_protocol(b"GET / HTTP/1.1\r\n"), Some(Protocol::Http1));
+        assert_eq!(detect_protocol(PREFACE), Some(DetectedProtocol::Http2));
+        assert_eq!(detect_protocol(b"POST"), Some(DetectedProtocol::Http1));
+        assert_eq!(detect_protocol(b"GET / HTTP/1.1\r\n"), Some(DetectedProtocol::Http1));
     }
 }

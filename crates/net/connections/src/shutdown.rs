@@ -7,26 +7,25 @@ use tokio::sync::watch;
 
 /// A handle for checking or awaiting the server's shutdown.
 #[derive(Clone)]
-// RENAME Shutdown=ShutdownSignal
-pub struct Shutdown {
+pub struct ShutdownSignal {
     is_triggered: Arc<AtomicBool>,
     signal: watch::Receiver<bool>,
 }
 
-/// Triggers the shutdown that [`Shutdown`] signals.
+/// Triggers the shutdown that [`ShutdownSignal`] signals.
 pub struct ShutdownTrigger {
     is_triggered: Arc<AtomicBool>,
     signal: watch::Sender<bool>,
 }
 
-impl Shutdown {
+impl ShutdownSignal {
     /// Creates a connected trigger and signal.
-    pub fn pair() -> (ShutdownTrigger, Shutdown) {
+    pub fn pair() -> (ShutdownTrigger, ShutdownSignal) {
         let is_triggered = Arc::new(AtomicBool::new(false));
         let (sender, receiver) = watch::channel(false);
         (
             ShutdownTrigger { is_triggered: Arc::clone(&is_triggered), signal: sender },
-            Shutdown { is_triggered, signal: receiver },
+            ShutdownSignal { is_triggered, signal: receiver },
         )
     }
 
@@ -44,7 +43,7 @@ impl Shutdown {
 }
 
 impl ShutdownTrigger {
-    /// Signals the shutdown to all clones of [`Shutdown`].
+    /// Signals the shutdown to all clones of [`ShutdownSignal`].
     pub fn trigger(&self) {
         self.is_triggered.store(true, Ordering::Release);
         // An error means that all receivers are gone.

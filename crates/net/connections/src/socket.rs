@@ -18,8 +18,7 @@ pub enum DetachedSocket {
 }
 
 /// A connected socket that can move between tokio runtimes.
-// RENAME Socket=AcceptedSocket
-pub enum Socket {
+pub enum AcceptedSocket {
     /// A TCP socket that is registered with a runtime.
     Tcp(TcpStream),
     /// A unix socket that is registered with a runtime.
@@ -27,29 +26,28 @@ pub enum Socket {
     /// Not registered, while the socket moves to another thread.
     Detached(DetachedSocket),
     /// The socket was closed because registering or deregistering it failed.
-    // RENAME Lost=Closed
-    Lost,
+    Closed,
 }
 
-impl From<DetachedSocket> for Socket {
-    fn from(socket: DetachedSocket) -> Socket {
-        Socket::Detached(socket)
+impl From<DetachedSocket> for AcceptedSocket {
+    fn from(socket: DetachedSocket) -> AcceptedSocket {
+        AcceptedSocket::Detached(socket)
     }
 }
 
-impl Socket {
+impl AcceptedSocket {
     /// Registers the socket with the runtime of the current thread.
     ///
     /// # Errors
     /// Fails if the runtime's I/O driver rejects the socket, which is then closed.
     pub(crate) fn register(&mut self) -> io::Result<()> {
-        *self = match std::mem::replace(self, Socket::Lost) {
-            Socket::Detached(DetachedSocket::Tcp(stream)) => {
+        *self = match std::mem::replace(self, AcceptedSocket::Closed) {
+            AcceptedSocket::Detached(DetachedSocket::Tcp(stream)) => {
                 mainstay_dial::set_tcp_options(&stream, TCP_KEEPALIVE);
-                Socket::Tcp(TcpStream::from_std(stream)?)
+                AcceptedSocket::Tcp(TcpStream::from_std(stream)?)
             }
-            Socket::Detached(DetachedSocket::Unix(stream)) => {
-                Socket::Unix(UnixStream::from_std(stream)?)
+            AcceptedSocket::Detached(DetachedSocket::Unix(stream)) => {
+                AcceptedSocket::Unix(UnixStream::from_std(stream)?)
             }
             socket => socket,
         };
@@ -61,9 +59,13 @@ impl Socket {
     /// # Errors
     /// Fails if the runtime cannot release the socket, which is then closed.
     pub(crate) fn deregister(&mut self) -> io::Result<()> {
-        *self = match std::mem::replace(self, Socket::Lost) {
-            Socket::Tcp(stream) => Socket::Detached(DetachedSocket::Tcp(stream.into_std()?)),
-            Socket::Unix(stream) => Socket::Detached(DetachedSocket::Unix(stream.into_std()?)),
+        *self = match std::mem::replace(self, AcceptedSocket::Closed) {
+            AcceptedSocket::Tcp(stream) => {
+                AcceptedSocket::Detached(DetachedSocket::Tcp(stream.into_std()?))
+            }
+            AcceptedSocket::Unix(stream) => {
+                AcceptedSocket::Detached(DetachedSocket::Unix(stream.into_std()?))
+            }
             socket => socket,
         };
         Ok(())
@@ -72,7 +74,7 @@ impl Socket {
     /// Makes the kernel close the connection if written data is not acknowledged within `timeout`.
     /// Errors are ignored.
     pub(crate) fn set_write_timeout(&self, timeout: Duration) {
-        if let Socket::Tcp(stream) = self {
+        if let AcceptedSocket::Tcp(stream) = self {
             let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
             let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms);
         }
@@ -83,46 +85,46 @@ fn not_connected_error<T>() -> Poll<io::Result<T>> {
     Poll::Ready(Err(io::ErrorKind::NotConnected.into()))
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for AcceptedSocket {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Socket::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
-            Socket::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
-            Socket::Detached(_) | Socket::Lost => not_connected_error(),
+            AcceptedSocket::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
+            AcceptedSocket::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
+            AcceptedSocket::Detached(_) | AcceptedSocket::Closed => not_connected_error(),
         }
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for AcceptedSocket {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Socket::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
-            Socket::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
-            Socket::Detached(_) | Socket::Lost => not_connected_error(),
+            AcceptedSocket::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
+            AcceptedSocket::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
+            AcceptedSocket::Detached(_) | AcceptedSocket::Closed => not_connected_error(),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Socket::Tcp(stream) => Pin::new(stream).poll_flush(cx),
-            Socket::Unix(stream) => Pin::new(stream).poll_flush(cx),
-            Socket::Detached(_) | Socket::Lost => not_connected_error(),
+            AcceptedSocket::Tcp(stream) => Pin::new(stream).poll_flush(cx),
+            AcceptedSocket::Unix(stream) => Pin::new(stream).poll_flush(cx),
+            AcceptedSocket::Detached(_) | AcceptedSocket::Closed => not_connected_error(),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Socket::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
-            Socket::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-            Socket::Detached(_) | Socket::Lost => not_connected_error(),
+            AcceptedSocket::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
+            AcceptedSocket::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
+            AcceptedSocket::Detached(_) | AcceptedSocket::Closed => not_connected_error(),
         }
     }
 }

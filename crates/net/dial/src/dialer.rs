@@ -40,15 +40,14 @@ pub fn deadline_after(timeout: Duration) -> Instant {
 pub struct TcpDialer {
     /// Local address to bind, or `None` to let the system choose. If set, remote addresses of the
     /// other IP family are skipped.
-    // RENAME local=local_address
-    pub local: Option<IpAddr>,
+    pub local_address: Option<IpAddr>,
     /// Interval of TCP keepalive probes. See [`set_tcp_options`].
     pub keepalive: Duration,
 }
 
 impl Default for TcpDialer {
     fn default() -> TcpDialer {
-        TcpDialer { local: None, keepalive: TCP_KEEPALIVE }
+        TcpDialer { local_address: None, keepalive: TCP_KEEPALIVE }
     }
 }
 
@@ -74,7 +73,7 @@ impl TcpDialer {
         if matches!(addresses[..], [address] if address.ip() == Ipv6Addr::UNSPECIFIED) {
             addresses.push((Ipv4Addr::UNSPECIFIED, port).into());
         }
-        if let Some(local_address) = self.local {
+        if let Some(local_address) = self.local_address {
             addresses.retain(|address| address.is_ipv4() == local_address.is_ipv4());
             if addresses.is_empty() {
                 let message =
@@ -119,7 +118,7 @@ impl TcpDialer {
 
     async fn connect(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-        if let Some(local_address) = self.local {
+        if let Some(local_address) = self.local_address {
             socket.bind(SocketAddr::new(local_address, 0))?;
         }
         let socket = reject_self_connection(socket.connect(address).await?)?;

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use domain::base::Rtype;
 use domain::base::iana::Rcode;
-use mainstay_types::limits::DNS_UDP_ANSWER_BYTES_MAX;
+use mainstay_types::limits::DNS_UDP_RESPONSE_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
@@ -37,8 +37,7 @@ pub struct SrvRecord {
 }
 
 /// Client that queries name servers as Go's resolver does.
-// RENAME Dns=DnsClient
-pub struct Dns {
+pub struct DnsClient {
     conf: ResolvConf,
 }
 
@@ -62,15 +61,14 @@ enum QueryError {
 /// A failed DNS lookup. The message matches Go's resolver.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-// RENAME LookupError=DnsLookupError
-pub struct LookupError(LookupErrorKind);
+pub struct DnsLookupError(LookupErrorKind);
 
 #[derive(Debug, thiserror::Error)]
 enum LookupErrorKind {
     #[error("lookup {name}{}: {cause}", .server.map(|server| format!(" on {server}")).unwrap_or_default())]
     Single { name: String, server: Option<SocketAddr>, cause: QueryError },
     #[error("dns lookup errors: {}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and "))]
-    Multiple(Vec<LookupError>),
+    Multiple(Vec<DnsLookupError>),
 }
 
 /// A query error, together with the name server that caused it, if any.
@@ -79,12 +77,11 @@ struct QueryFailure {
     server: Option<SocketAddr>,
 }
 
-impl Dns {
+impl DnsClient {
     /// Reads `/etc/resolv.conf`. If the file is missing, the name server on localhost is used.
-    // RENAME from_machine=from_system
-    pub fn from_machine() -> Dns {
+    pub fn from_system() -> DnsClient {
         let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-        Dns { conf: ResolvConf::parse(&text) }
+        DnsClient { conf: ResolvConf::parse(&text) }
     }
 
     #[cfg(test)]
@@ -92,19 +89,19 @@ impl Dns {
         servers: Vec<SocketAddr>,
         search_domains: &[&str],
         query_timeout: std::time::Duration,
-    ) -> Dns {
+    ) -> DnsClient {
         let mut conf = ResolvConf::parse("");
         conf.servers = servers;
         conf.search = search_domains.iter().map(|&suffix| suffix.to_owned()).collect();
         conf.timeout = query_timeout;
-        Dns { conf }
+        DnsClient { conf }
     }
 
     /// Returns the SRV records of `name`, sorted by ascending priority and then descending weight.
     ///
     /// # Errors
     /// Fails if the name has no records, no server replies, or a record has an invalid host name.
-    pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, LookupError> {
+    pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvRecord>, DnsLookupError> {
         let mut last_failure = QueryFailure { cause: QueryError::NoSuchHost, server: None };
         for full_name in self.conf.full_names(name) {
             match self.query_servers(&full_name, Rtype::SRV).await {
@@ -129,8 +126,8 @@ impl Dns {
     ///
     /// # Errors
     /// Fails if the address has no name or no server replies.
-    pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, LookupError> {
-        let mut names = HostsFile::from_machine().names(address);
+    pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, DnsLookupError> {
+        let mut names = HostsFile::from_system().names(address);
         if names.is_empty() {
             let full_name = reverse_name(address);
             let reply = self.query_servers(&full_name, Rtype::PTR).await;
@@ -145,21 +142,24 @@ impl Dns {
     ///
     /// # Errors
     /// Fails with etcd's message if neither TLS nor plaintext endpoints are found.
-    // RENAME endpoints=lookup_client_endpoints
-    pub async fn endpoints(&self, domain: &str, suffix: &str) -> Result<Vec<String>, LookupError> {
+    pub async fn lookup_client_endpoints(
+        &self,
+        domain: &str,
+        suffix: &str,
+    ) -> Result<Vec<String>, DnsLookupError> {
         let endpoints = self.lookup_client_srv(domain, suffix).await?;
         Ok(endpoints.into_iter().map(|(endpoint, _)| endpoint).collect())
     }
 
-    /// Returns the client endpoints of `domain` like [`Dns::endpoints`], each with its record.
+    /// Returns the client endpoints of `domain` like [`DnsClient::endpoints`], each with its record.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Dns::endpoints`].
+    /// Fails under the same conditions as [`DnsClient::endpoints`].
     pub async fn lookup_client_srv(
         &self,
         domain: &str,
         suffix: &str,
-    ) -> Result<Vec<(String, SrvRecord)>, LookupError> {
+    ) -> Result<Vec<(String, SrvRecord)>, DnsLookupError> {
         let separator = if suffix.is_empty() { "" } else { "-" };
         let mut endpoints = Vec::new();
         let mut errors = Vec::new();
@@ -175,7 +175,7 @@ impl Dns {
         }
 
         if endpoints.is_empty() {
-            return Err(LookupError(LookupErrorKind::Multiple(errors)));
+            return Err(DnsLookupError(LookupErrorKind::Multiple(errors)));
         }
         Ok(endpoints)
     }
@@ -230,9 +230,9 @@ impl Dns {
     }
 }
 
-fn lookup_error(name: &str, failure: QueryFailure) -> LookupError {
+fn lookup_error(name: &str, failure: QueryFailure) -> DnsLookupError {
     let QueryFailure { cause, server } = failure;
-    LookupError(LookupErrorKind::Single { name: name.to_owned(), server, cause })
+    DnsLookupError(LookupErrorKind::Single { name: name.to_owned(), server, cause })
 }
 
 /// Returns the domain name that holds the PTR records of `address` (RFC 3596, 2.5).
@@ -256,7 +256,7 @@ async fn query_udp(server: SocketAddr, query: &[u8]) -> Result<DnsReply, QueryEr
     socket.connect(server).await?;
     socket.send(query).await?;
 
-    let mut buffer = vec![0; DNS_UDP_ANSWER_BYTES_MAX];
+    let mut buffer = vec![0; DNS_UDP_RESPONSE_BYTES_MAX];
     loop {
         let len = socket.recv(&mut buffer).await?;
         if message::is_reply_to(&buffer[..len], query) {

@@ -7,8 +7,7 @@ pub(crate) struct HostsFile(String);
 
 impl HostsFile {
     /// Reads `/etc/hosts`, treating a missing file as empty.
-    // RENAME from_machine=from_system
-    pub(crate) fn from_machine() -> HostsFile {
+    pub(crate) fn from_system() -> HostsFile {
         let bytes = std::fs::read("/etc/hosts").unwrap_or_default();
         HostsFile(String::from_utf8_lossy(&bytes).into_owned())
     }

@@ -5,7 +5,7 @@
 //!
 //! - [`TcpDialer`] tries all addresses of a host, and is the place to start reading.
 //! - [`resolve`] looks up the addresses of a host, and [`dns`] looks up SRV and PTR records.
-//! - [`Proxy`] is the HTTP proxy that environment variables select for a server.
+//! - [`HttpProxy`] is the HTTP proxy that environment variables select for a server.
 
 mod dialer;
 pub mod dns;
@@ -14,5 +14,5 @@ mod proxy;
 mod resolve;
 
 pub use dialer::{TCP_KEEPALIVE, TcpDialer, deadline_after, set_tcp_options};
-pub use proxy::{Proxy, basic_authorization, open_tunnel};
-pub use resolve::{host_and_port, resolve, resolve_blocking};
+pub use proxy::{HttpProxy, basic_authorization, open_tunnel};
+pub use resolve::{parse_host_and_port, resolve, resolve_blocking};

@@ -18,8 +18,7 @@ const RESPONSE_HEAD_BYTES_MAX: usize = 16 << 10;
 /// Address of a proxy, and the credentials for it.
 #[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Debug))]
-// RENAME Proxy=HttpProxy
-pub struct Proxy {
+pub struct HttpProxy {
     /// Scheme of the proxy's URL, in lower case.
     scheme: String,
     /// Host without brackets.
@@ -30,18 +29,18 @@ pub struct Proxy {
     pub authorization: Option<String>,
 }
 
-impl Proxy {
+impl HttpProxy {
     /// Returns the proxy for a server, from `HTTPS_PROXY` if `uses_tunnel` and from `HTTP_PROXY`
     /// otherwise. Returns `None` if the server should be contacted directly.
     ///
     /// Go's gRPC always uses a tunnel. Go's HTTP client uses one for servers with TLS.
-    pub fn from_environment(host: &str, port: u16, uses_tunnel: bool) -> Option<Proxy> {
-        Proxy::from_variables(host, port, uses_tunnel, |name| std::env::var(name).ok())
+    pub fn from_environment(host: &str, port: u16, uses_tunnel: bool) -> Option<HttpProxy> {
+        HttpProxy::from_variables(host, port, uses_tunnel, |name| std::env::var(name).ok())
     }
 
     /// Returns the proxy for a gRPC server. Like Go's gRPC, this ignores the scheme `https`.
-    pub fn for_grpc(host: &str, port: u16) -> Option<Proxy> {
-        let mut proxy = Proxy::from_environment(host, port, true)?;
+    pub fn for_grpc(host: &str, port: u16) -> Option<HttpProxy> {
+        let mut proxy = HttpProxy::from_environment(host, port, true)?;
         if proxy.scheme == "https" {
             proxy.scheme = "http".to_owned();
         }
@@ -54,7 +53,7 @@ impl Proxy {
     /// # Errors
     /// Fails if the proxy requires SOCKS or TLS.
     pub fn check_supported(&self) -> io::Result<()> {
-        let Proxy { scheme, host, port, .. } = self;
+        let HttpProxy { scheme, host, port, .. } = self;
         if scheme == "https" || scheme.starts_with("socks") {
             return Err(io::Error::other(format!(
                 "the proxy {scheme}://{host}:{port} is not supported; set HTTP_PROXY and \
@@ -77,7 +76,7 @@ impl Proxy {
     ) -> io::Result<TcpStream> {
         self.check_supported()?;
 
-        let Proxy { host, port, authorization, .. } = self;
+        let HttpProxy { host, port, authorization, .. } = self;
         let connect_future = async {
             let mut socket = dialer.dial(host, *port, deadline).await?;
             if let Some(server) = tunnel_to {
@@ -96,20 +95,20 @@ impl Proxy {
         port: u16,
         uses_tunnel: bool,
         read_variable: impl Fn(&str) -> Option<String>,
-    ) -> Option<Proxy> {
+    ) -> Option<HttpProxy> {
         let first_non_empty = |names: [&str; 2]| {
             names.iter().find_map(|name| read_variable(name).filter(|value| !value.is_empty()))
         };
         let names =
             if uses_tunnel { ["HTTPS_PROXY", "https_proxy"] } else { ["HTTP_PROXY", "http_proxy"] };
-        let proxy = Proxy::parse(&first_non_empty(names)?)?;
+        let proxy = HttpProxy::parse(&first_non_empty(names)?)?;
 
         let no_proxy = first_non_empty(["NO_PROXY", "no_proxy"]).unwrap_or_default();
         if bypasses_proxy(host, port, &no_proxy) { None } else { Some(proxy) }
     }
 
     /// Parses a URL, which may lack `http://`.
-    fn parse(text: &str) -> Option<Proxy> {
+    fn parse(text: &str) -> Option<HttpProxy> {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let scheme = scheme.to_ascii_lowercase();
         let (user_info, host_port, _) = split_authority(rest);
@@ -121,7 +120,7 @@ impl Proxy {
         }
 
         let authorization = user_info.map(basic_authorization);
-        Some(Proxy { scheme, host: host.to_owned(), port, authorization })
+        Some(HttpProxy { scheme, host: host.to_owned(), port, authorization })
     }
 }
 
@@ -256,7 +255,7 @@ mod tests {
     #[test]
     fn proxy_is_selected_from_environment_variables() {
         let select_proxy = |uppercase_value: &str, lowercase_value: &str, host: &str| {
-            Proxy::from_variables(host, 2379, true, |name| match name {
+            HttpProxy::from_variables(host, 2379, true, |name| match name {
                 "HTTPS_PROXY" => Some(uppercase_value.to_owned()),
                 "https_proxy" => Some(lowercase_value.to_owned()),
                 "NO_PROXY" => Some("10.0.0.0/8".to_owned()),
@@ -265,7 +264,12 @@ mod tests {
         };
         let http_proxy = |host: &str, port, authorization: Option<&str>| {
             let authorization = authorization.map(str::to_owned);
-            Some(Proxy { scheme: "http".to_owned(), host: host.to_owned(), port, authorization })
+            Some(HttpProxy {
+                scheme: "http".to_owned(),
+                host: host.to_owned(),
+                port,
+                authorization,
+            })
         };
 
         assert_eq!(select_proxy("http://p:3128", "q:1", "a.b"), http_proxy("p", 3128, None));

@@ -23,8 +23,7 @@ static PENDING_LOOKUPS: Mutex<BTreeMap<String, watch::Receiver<LookupState>>> =
 ///
 /// # Errors
 /// Returns `InvalidInput` if `address` has any other form.
-// RENAME host_and_port=parse_host_and_port
-pub fn host_and_port(address: &str) -> io::Result<(&str, u16)> {
+pub fn parse_host_and_port(address: &str) -> io::Result<(&str, u16)> {
     let parts = split_host_port(address).and_then(|(host, port)| Some((host, port.parse().ok()?)));
     parts.ok_or_else(|| {
         io::Error::new(io::ErrorKind::InvalidInput, format!("address {address} is not host:port"))
@@ -73,7 +72,7 @@ pub fn resolve_blocking(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     // The C library stops at the first matching line of `/etc/hosts`, unless `/etc/host.conf` has
     // `multi on`, and container images rarely include that file. Add the remaining lines, except if
     // the addresses came from another source.
-    let hosts_file_addresses = HostsFile::from_machine().addresses(host);
+    let hosts_file_addresses = HostsFile::from_system().addresses(host);
     if addresses.iter().all(|address| hosts_file_addresses.contains(&address.ip())) {
         for address in
             hosts_file_addresses.into_iter().map(|address| SocketAddr::new(address, port))
@@ -140,7 +139,7 @@ mod tests {
             ("[fe80::1%lo]:3", "[fe80::1%1]:3"),
             ("[fe80::1%25lo]:4", "[fe80::1%1]:4"),
         ] {
-            let (host, port) = host_and_port(address).expect(address);
+            let (host, port) = parse_host_and_port(address).expect(address);
             assert_eq!(resolve(host, port).await.expect(address)[0].to_string(), expected);
         }
     }

@@ -10,8 +10,7 @@ use crate::{Code, Status};
 
 /// The compression that a client may apply to the messages of a call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Encoding=MessageEncoding
-pub enum Encoding {
+pub enum MessageEncoding {
     /// No compression.
     #[default]
     Identity,
@@ -19,17 +18,16 @@ pub enum Encoding {
     Gzip,
 }
 
-impl Encoding {
+impl MessageEncoding {
     /// Parses the `grpc-encoding` header.
     ///
     /// # Errors
     /// Returns `Unimplemented`, with grpc-go's message, for any compression other than gzip.
     /// etcd supports no other algorithm.
-    // RENAME of=from_headers
-    pub fn of(headers: &HeaderMap) -> Result<Encoding, Status> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<MessageEncoding, Status> {
         match headers.get("grpc-encoding").map(HeaderValue::as_bytes) {
-            None | Some(b"identity") => Ok(Encoding::Identity),
-            Some(b"gzip") => Ok(Encoding::Gzip),
+            None | Some(b"identity") => Ok(MessageEncoding::Identity),
+            Some(b"gzip") => Ok(MessageEncoding::Gzip),
             Some(name) => {
                 let name = String::from_utf8_lossy(name);
                 let message =
@@ -46,8 +44,8 @@ impl Encoding {
     /// `grpc-encoding` header.
     pub(crate) fn check_flag(self, flag: u8) -> Result<(), Status> {
         match (flag, self) {
-            (0, _) | (1, Encoding::Gzip) => Ok(()),
-            (1, Encoding::Identity) => {
+            (0, _) | (1, MessageEncoding::Gzip) => Ok(()),
+            (1, MessageEncoding::Identity) => {
                 let message = "grpc: compressed flag set with identity or empty encoding";
                 Err(Status::internal(message))
             }

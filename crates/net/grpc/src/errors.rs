@@ -14,14 +14,13 @@ pub struct EtcdError {
     /// The status code that is sent on the wire.
     pub code: Code,
     /// The exact message that clients match on.
-    // RENAME text=message
-    pub text: &'static str,
+    pub message: &'static str,
 }
 
 impl EtcdError {
     /// Returns this error as the status of a call.
     pub fn status(self) -> Status {
-        Status::new(self.code, self.text)
+        Status::new(self.code, self.message)
     }
 }
 
@@ -36,7 +35,7 @@ macro_rules! etcd_errors {
         $(
             #[doc = concat!("`", $text, "`")]
             pub const $constant: EtcdError =
-                EtcdError { name: stringify!($name), code: Code::$code, text: $text };
+                EtcdError { name: stringify!($name), code: Code::$code, message: $text };
         )*
         /// All named errors.
         pub const ALL: &[EtcdError] = &[$($constant),*];
@@ -112,9 +111,8 @@ etcd_errors! {
 }
 
 /// Looks up a named error by its exact message.
-// RENAME by_text=find_by_message
-pub fn by_text(message: &str) -> Option<EtcdError> {
-    ALL.iter().copied().find(|error| error.text == message)
+pub fn find_by_message(message: &str) -> Option<EtcdError> {
+    ALL.iter().copied().find(|error| error.message == message)
 }
 
 /// Maps internal membership errors to the errors that clients see (etcd's `toGRPCErrorMap`).
@@ -129,9 +127,8 @@ const MEMBERSHIP_ERRORS: &[(&str, EtcdError)] = &[
 
 /// Converts an error message to the status of the matching named error. As in etcd, a message
 /// without a match is sent unchanged with the code `Unknown`.
-// RENAME from_text=status_from_message
-pub fn from_text(message: String) -> Status {
-    if let Some(error) = by_text(&message) {
+pub fn status_from_message(message: String) -> Status {
+    if let Some(error) = find_by_message(&message) {
         return error.status();
     }
 
@@ -149,7 +146,7 @@ mod tests {
     fn etcd_error_messages_and_names_are_unique() {
         for (index, error) in ALL.iter().enumerate() {
             for other_error in &ALL[index + 1..] {
-                assert_ne!(error.text, other_error.text);
+                assert_ne!(error.message, other_error.message);
                 assert_ne!(error.name, other_error.name);
             }
         }
@@ -164,9 +161,9 @@ mod tests {
 
     #[test]
     fn error_message_maps_to_named_error_or_unknown() {
-        assert_eq!(from_text("etcdserver: no leader".into()), NO_LEADER.status());
+        assert_eq!(status_from_message("etcdserver: no leader".into()), NO_LEADER.status());
         let internal_message = "membership: ID removed".to_owned();
-        assert_eq!(from_text(internal_message), MEMBER_NOT_FOUND.status());
-        assert_eq!(from_text("strange".into()), Status::new(Code::Unknown, "strange"));
+        assert_eq!(status_from_message(internal_message), MEMBER_NOT_FOUND.status());
+        assert_eq!(status_from_message("strange".into()), Status::new(Code::Unknown, "strange"));
     }
 }

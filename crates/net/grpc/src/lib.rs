@@ -5,7 +5,7 @@
 //!
 //! - [`method`] lists all gRPC methods with their access rules.
 //! - [`errors`] lists etcd's named errors. A failed call returns a [`Status`].
-//! - [`first_message`] and [`prefix`] frame messages, which may be [compressed](Encoding).
+//! - [`first_message_len`] and [`prefix`] frame messages, which may be [compressed](Encoding).
 //! - [`trailers`] encodes the result of a call.
 
 mod encoding;
@@ -15,7 +15,7 @@ pub mod method;
 mod status;
 mod trailers;
 
-pub use encoding::Encoding;
-pub use framing::{PREFIX_BYTES, first_message, message, prefix};
+pub use encoding::MessageEncoding;
+pub use framing::{PREFIX_BYTES, encode_prefix, extract_payload, first_message_len};
 pub use status::{Code, Status};
-pub use trailers::trailers;
+pub use trailers::encode_trailers;

@@ -7,8 +7,7 @@ use mainstay_proto::RPCS;
 
 /// Whether a method streams its requests or responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Kind=RpcKind
-pub enum Kind {
+pub enum RpcKind {
     /// One request, one response.
     Unary,
     /// One request, many responses.
@@ -17,13 +16,13 @@ pub enum Kind {
     BidiStream,
 }
 
-impl Kind {
+impl RpcKind {
     /// Returns the value of the `grpc_type` metric label.
     pub fn label(self) -> &'static str {
         match self {
-            Kind::Unary => "unary",
-            Kind::ServerStream => "server_stream",
-            Kind::BidiStream => "bidi_stream",
+            RpcKind::Unary => "unary",
+            RpcKind::ServerStream => "server_stream",
+            RpcKind::BidiStream => "bidi_stream",
         }
     }
 }
@@ -36,7 +35,7 @@ pub struct Method {
     /// The HTTP/2 request path: `/<package>.<Service>/<Method>`.
     pub path: &'static str,
     /// Whether the method is unary or streaming.
-    pub kind: Kind,
+    pub kind: RpcKind,
     /// Who may call the method while authentication is enabled.
     pub access: AccessLevel,
 }
@@ -93,7 +92,7 @@ macro_rules! methods {
 
         /// All methods, in the order of [`Rpc`].
         pub static METHODS: &[Method] = &[
-            $(Method { rpc: Rpc::$rpc, path: $path, kind: Kind::$kind, access: AccessLevel::$rule }),*
+            $(Method { rpc: Rpc::$rpc, path: $path, kind: RpcKind::$kind, access: AccessLevel::$rule }),*
         ];
     };
 }

@@ -27,8 +27,7 @@ fn percent_encode(message: &str) -> HeaderValue {
 }
 
 /// Returns the `grpc-status` trailer for `result`, plus `grpc-message` if the call failed.
-// RENAME trailers=encode_trailers
-pub fn trailers(result: &Result<(), Status>) -> HeaderMap {
+pub fn encode_trailers(result: &Result<(), Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     let code = result.as_ref().err().map_or(Code::Ok, |status| status.code);
     trailers.insert("grpc-status", HeaderValue::from_static(code.as_decimal_str()));

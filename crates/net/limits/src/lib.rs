@@ -16,11 +16,9 @@ use mainstay_types::limits;
 use parking_lot::Mutex;
 
 /// Name of the metric that counts rejections, labeled by `reason`.
-// RENAME METRIC=REFUSALS_METRIC
-pub const METRIC: &str = "mainstay_refusals_total";
-/// Help text of [`METRIC`].
-// RENAME METRIC_HELP=REFUSALS_METRIC_HELP
-pub const METRIC_HELP: &str =
+pub const REFUSALS_METRIC: &str = "mainstay_refusals_total";
+/// Help text of [`REFUSALS_METRIC`].
+pub const REFUSALS_METRIC_HELP: &str =
     "Total number of calls and connections terminated by a limit, by its name in --limits.";
 
 /// Minimum interval between log messages about the same limit.
@@ -107,14 +105,12 @@ impl Limit {
     }
 
     /// Returns the value as a length or a count.
-    // RENAME size=as_usize
-    pub fn size(self) -> usize {
+    pub fn as_usize(self) -> usize {
         usize::try_from(self.get()).unwrap_or(usize::MAX)
     }
 
     /// Returns the value as a duration, for limits that are measured in seconds.
-    // RENAME time=as_duration
-    pub fn time(self) -> Duration {
+    pub fn as_duration(self) -> Duration {
         Duration::from_secs(self.get().min(u32::MAX.into()))
     }
 
@@ -125,8 +121,7 @@ impl Limit {
 
     /// Counts a rejection, and logs it at most once every ten seconds per limit. `remote_addr`
     /// is the client's address, or empty if it is unknown.
-    // RENAME refuse=record_refusal
-    pub fn refuse(self, remote_addr: &str) {
+    pub fn record_refusal(self, remote_addr: &str) {
         let state = self.state();
         let total = state.refusals.fetch_add(1, Ordering::Relaxed) + 1;
 
@@ -151,47 +146,43 @@ impl Limit {
 /// The parsed `--limits` flag: a comma-separated list of `NAME=NUMBER`. A number may have the
 /// suffix `KiB`, `MiB` or `GiB`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Overrides=LimitOverrides
-pub struct Overrides(Vec<(Limit, u64)>);
+pub struct LimitOverrides(Vec<(Limit, u64)>);
 
 /// An error from parsing the `--limits` flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME OverrideError=LimitOverrideError
-pub enum OverrideError {
+pub enum LimitOverrideError {
     /// No limit has this name.
     #[error("unknown limit {0:?}; the limits are {names}", names = format_limit_names())]
-    // RENAME Name=UnknownName
-    Name(String),
+    UnknownName(String),
     /// The number is missing or out of range.
     #[error("expected {}=NUMBER, with a number from {} to {VALUE_MAX}", .0.name(), .0.state().minimum)]
-    // RENAME Value=InvalidValue
-    Value(Limit),
+    InvalidValue(Limit),
 }
 
 fn format_limit_names() -> String {
     Limit::ALL.iter().map(|limit| limit.name()).collect::<Vec<_>>().join(", ")
 }
 
-impl FromStr for Overrides {
-    type Err = OverrideError;
+impl FromStr for LimitOverrides {
+    type Err = LimitOverrideError;
 
-    fn from_str(text: &str) -> Result<Overrides, OverrideError> {
+    fn from_str(text: &str) -> Result<LimitOverrides, LimitOverrideError> {
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-        items.map(parse_override).collect::<Result<_, _>>().map(Overrides)
+        items.map(parse_override).collect::<Result<_, _>>().map(LimitOverrides)
     }
 }
 
 /// Parses one `NAME=NUMBER` item.
-fn parse_override(item: &str) -> Result<(Limit, u64), OverrideError> {
+fn parse_override(item: &str) -> Result<(Limit, u64), LimitOverrideError> {
     let (name, value_text) = item.split_once('=').unwrap_or((item, ""));
     let Some(&limit) = Limit::ALL.iter().find(|limit| limit.name() == name) else {
-        return Err(OverrideError::Name(name.to_owned()));
+        return Err(LimitOverrideError::UnknownName(name.to_owned()));
     };
 
     let valid_range = limit.state().minimum..=VALUE_MAX;
     match parse_number_with_unit(value_text) {
         Some(value) if valid_range.contains(&value) => Ok((limit, value)),
-        _ => Err(OverrideError::Value(limit)),
+        _ => Err(LimitOverrideError::InvalidValue(limit)),
     }
 }
 
@@ -202,7 +193,7 @@ fn parse_number_with_unit(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-impl Overrides {
+impl LimitOverrides {
     /// Returns the override for `limit`. If there are several, the last one wins.
     pub fn get(&self, limit: Limit) -> Option<u64> {
         self.0.iter().rfind(|(candidate, _)| *candidate == limit).map(|(_, value)| *value)
@@ -224,18 +215,22 @@ mod tests {
     fn limits_flag_parses_names_and_values_with_units() {
         let result = "header-bytes=1MiB, stall-seconds=9".parse();
         let expected = vec![(Limit::HeaderBytes, 1 << 20), (Limit::StallSeconds, 9)];
-        assert_eq!(result, Ok(Overrides(expected)));
-        assert_eq!("".parse(), Ok(Overrides::default()));
+        assert_eq!(result, Ok(LimitOverrides(expected)));
+        assert_eq!("".parse(), Ok(LimitOverrides::default()));
     }
 
     #[test]
     fn limits_flag_rejects_invalid_value_and_unknown_name() {
         for suffix in ["", "=", "=1", "=-1", "=1MB", "=99999999999GiB"] {
-            let result = format!("header-bytes{suffix}").parse::<Overrides>();
-            assert_eq!(result, Err(OverrideError::Value(Limit::HeaderBytes)), "{suffix}");
+            let result = format!("header-bytes{suffix}").parse::<LimitOverrides>();
+            assert_eq!(
+                result,
+                Err(LimitOverrideError::InvalidValue(Limit::HeaderBytes)),
+                "{suffix}"
+            );
         }
 
-        let error = "headers=1".parse::<Overrides>().expect_err("no such limit");
+        let error = "headers=1".parse::<LimitOverrides>().expect_err("no such limit");
         assert!(error.to_string().contains("header-bytes"), "{error}");
     }
 

@@ -1,6 +1,6 @@
 //! The memory budget: accounts, reservations, fair queueing and stall detection.
 //!
-//! A [`Client`] reserves bytes in an [`Account`] before it allocates them, and drops the
+//! A [`ClientBudget`] reserves bytes in an [`MemoryAccount`] before it allocates them, and drops the
 //! [`Reservation`] when it frees them. A reservation that fits immediately takes no lock. The
 //! module uses no clock and no thread. `docs/design/memory.md` explains the design, including why
 //! waiting cannot deadlock.
@@ -20,17 +20,16 @@ use tokio::sync::oneshot;
 
 use crate::Limit;
 
-/// How many times to call [`Client::is_stalled`] per `stall-seconds` period.
+/// How many times to call [`ClientBudget::is_stalled`] per `stall-seconds` period.
 pub const STALL_TICKS: u32 = 10;
 /// How much longer a client may take to read than to send. The kernel frees socket buffer space
 /// in steps of up to a few megabytes, so a reader's progress is only visible occasionally.
 const READ_TIMEOUT_FACTOR: u32 = 6;
-const ACCOUNT_COUNT: usize = Account::ALL.len();
+const ACCOUNT_COUNT: usize = MemoryAccount::ALL.len();
 
 /// A category of memory use with its own share of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Account=MemoryAccount
-pub enum Account {
+pub enum MemoryAccount {
     /// The key index, leases and users. These never wait, but leave less memory for clients.
     Index,
     /// Partially received messages from peers. Clients cannot use this memory.
@@ -47,23 +46,23 @@ pub enum Account {
     Responses,
 }
 
-impl Account {
+impl MemoryAccount {
     /// All accounts.
-    pub const ALL: [Account; 7] = {
-        use Account::*;
+    pub const ALL: [MemoryAccount; 7] = {
+        use MemoryAccount::*;
         [Index, Replication, Connections, Calls, Untrusted, Requests, Responses]
     };
 
     /// Returns the name used in metrics and error messages.
     pub fn name(self) -> &'static str {
         match self {
-            Account::Index => "index",
-            Account::Replication => "replication",
-            Account::Connections => "connections",
-            Account::Calls => "calls",
-            Account::Untrusted => "untrusted",
-            Account::Requests => "requests",
-            Account::Responses => "responses",
+            MemoryAccount::Index => "index",
+            MemoryAccount::Replication => "replication",
+            MemoryAccount::Connections => "connections",
+            MemoryAccount::Calls => "calls",
+            MemoryAccount::Untrusted => "untrusted",
+            MemoryAccount::Requests => "requests",
+            MemoryAccount::Responses => "responses",
         }
     }
 }
@@ -75,8 +74,7 @@ impl Account {
      for one call at the moment: request less data per call, or raise the limit",
     format_bytes(*.bytes as u64), format_bytes(*.limit as u64), format_bytes(*.max_bytes as u64)
 )]
-// RENAME TooLarge=ReservationTooLarge
-pub struct TooLarge {
+pub struct ReservationTooLarge {
     bytes: usize,
     limit: usize,
     max_bytes: usize,
@@ -84,8 +82,7 @@ pub struct TooLarge {
 
 /// Divides the memory limit of a process among accounts and clients.
 #[derive(Debug)]
-// RENAME Budget=MemoryBudget
-pub struct Budget {
+pub struct MemoryBudget {
     limit: usize,
     /// The part of the limit for the index and for clients.
     shared_bytes: usize,
@@ -115,34 +112,33 @@ struct QueuePosition {
     arrival_number: usize,
 }
 
-type GrantResult = Result<Reservation, TooLarge>;
+type GrantResult = Result<Reservation, ReservationTooLarge>;
 
 #[derive(Debug)]
 struct Waiter {
-    client: Client,
+    client: ClientBudget,
     bytes: usize,
     sender: oneshot::Sender<GrantResult>,
 }
 
-impl Default for Budget {
+impl Default for MemoryBudget {
     /// Returns a budget with a generous limit of 16 GiB.
-    fn default() -> Budget {
-        Budget::new(16 << 30)
+    fn default() -> MemoryBudget {
+        MemoryBudget::new(16 << 30)
     }
 }
 
-impl Budget {
+impl MemoryBudget {
     /// Creates the budget for a process that may use `limit` bytes. Three eighths of the limit
     /// are set aside for replication, the member's queues and allocator overhead.
-    pub fn new(limit: usize) -> Budget {
+    pub fn new(limit: usize) -> MemoryBudget {
         let shared_bytes = (limit / 8 * 5).saturating_sub(MEMORY_BASE_BYTES).max(limit / 4);
-        Budget::sharing(limit, shared_bytes)
+        MemoryBudget::with_shared_bytes(limit, shared_bytes)
     }
 
     /// Creates a budget in which the index and clients together may use `shared_bytes`.
-    // RENAME sharing=with_shared_bytes
-    pub fn sharing(limit: usize, shared_bytes: usize) -> Budget {
-        Budget {
+    pub fn with_shared_bytes(limit: usize, shared_bytes: usize) -> MemoryBudget {
+        MemoryBudget {
             limit,
             shared_bytes,
             used_bytes: Default::default(),
@@ -158,55 +154,53 @@ impl Budget {
     }
 
     /// Returns the part of the limit that the index and clients share.
-    // RENAME shared=shared_bytes
-    pub fn shared(&self) -> usize {
+    pub fn shared_bytes(&self) -> usize {
         self.shared_bytes
     }
 
     /// Returns the number of bytes currently reserved in `account`.
-    // RENAME used=used_bytes
-    pub fn used(&self, account: Account) -> usize {
+    pub fn used_bytes(&self, account: MemoryAccount) -> usize {
         self.used_bytes[account as usize].load(SeqCst)
     }
 
     /// Returns the number of reservations queued for `account`.
-    // RENAME waiting=waiter_count
-    pub fn waiting(&self, account: Account) -> usize {
+    pub fn waiter_count(&self, account: MemoryAccount) -> usize {
         self.queue_lengths[account as usize].load(SeqCst)
     }
 
     /// Returns the size of the largest reservation that the account can grant now.
-    // RENAME largest=max_reservation_bytes
-    pub fn largest(&self, account: Account) -> usize {
+    pub fn max_reservation_bytes(&self, account: MemoryAccount) -> usize {
         self.capacity(account) / 8 * 6
     }
 
     /// Returns whether `account` is so full that clients are queued or heavy clients rejected.
-    // RENAME is_short=is_under_pressure
-    pub fn is_short(&self, account: Account) -> bool {
-        self.waiting(account) > 0
-            || (account == Account::Calls && self.used(account) > self.largest(account))
+    pub fn is_under_pressure(&self, account: MemoryAccount) -> bool {
+        self.waiter_count(account) > 0
+            || (account == MemoryAccount::Calls
+                && self.used_bytes(account) > self.max_reservation_bytes(account))
     }
 
     /// Returns the name of the client with the most memory in `account`, and its usage in bytes.
-    pub fn largest_holder(&self, account: Account) -> Option<(String, usize)> {
+    pub fn largest_holder(&self, account: MemoryAccount) -> Option<(String, usize)> {
         let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
-        let top_client =
-            clients.into_iter().map(Client).max_by_key(|client| client.held(account))?;
-        Some((top_client.name().to_owned(), top_client.held(account)))
+        let top_client = clients
+            .into_iter()
+            .map(ClientBudget)
+            .max_by_key(|client| client.reserved_bytes(account))?;
+        Some((top_client.name().to_owned(), top_client.reserved_bytes(account)))
     }
 
     /// Returns the bytes guaranteed to each client account: an eighth of the memory for clients.
     /// However large the index grows, clients keep at least a quarter of the shared memory.
     fn guaranteed_share(&self) -> usize {
-        let client_bytes = self.shared_bytes.saturating_sub(self.used(Account::Index));
+        let client_bytes = self.shared_bytes.saturating_sub(self.used_bytes(MemoryAccount::Index));
         client_bytes.max(self.shared_bytes / 4) / 8
     }
 
     /// Returns the maximum size of `account` in bytes. A client account may borrow any memory
     /// that is neither used by nor guaranteed to the other accounts.
-    fn capacity(&self, account: Account) -> usize {
-        use Account::*;
+    fn capacity(&self, account: MemoryAccount) -> usize {
+        use MemoryAccount::*;
 
         let share = self.guaranteed_share();
         match account {
@@ -217,20 +211,20 @@ impl Budget {
                 let claimed_bytes: usize = [Connections, Calls, Requests, Responses]
                     .into_iter()
                     .filter(|other| *other != account)
-                    .map(|other| self.used(other).max(share))
+                    .map(|other| self.used_bytes(other).max(share))
                     .sum();
-                (8 * share).saturating_sub(claimed_bytes + self.used(Untrusted)).max(share)
+                (8 * share).saturating_sub(claimed_bytes + self.used_bytes(Untrusted)).max(share)
             }
         }
     }
 
     /// Charges `bytes` to `account` if it stays within `allowed_eighths` of its capacity.
-    fn try_charge(&self, account: Account, bytes: usize, allowed_eighths: usize) -> bool {
+    fn try_charge(&self, account: MemoryAccount, bytes: usize, allowed_eighths: usize) -> bool {
         // Beyond this amount, more memory would not serve clients any faster. It is a soft limit,
         // which the last reservation may cross.
         let useful_bytes = match account {
-            Account::Requests => self.guaranteed_share().min(256 << 20),
-            Account::Responses => 1 << 30,
+            MemoryAccount::Requests => self.guaranteed_share().min(256 << 20),
+            MemoryAccount::Responses => 1 << 30,
             _ => usize::MAX,
         };
         let soft_limit = useful_bytes / 8 * allowed_eighths;
@@ -245,11 +239,11 @@ impl Budget {
 
     /// Returns whether freeing memory in `account` could help a waiter: either one in its own
     /// queue, or one in any queue if `used_bytes` includes borrowed memory.
-    fn is_contended(&self, account: Account, used_bytes: usize) -> bool {
-        if self.waiting(account) > 0 {
+    fn is_contended(&self, account: MemoryAccount, used_bytes: usize) -> bool {
+        if self.waiter_count(account) > 0 {
             return true;
         }
-        let has_waiters = Account::ALL.iter().any(|other| self.waiting(*other) > 0);
+        let has_waiters = MemoryAccount::ALL.iter().any(|other| self.waiter_count(*other) > 0);
         has_waiters && used_bytes > self.guaranteed_share()
     }
 
@@ -258,16 +252,16 @@ impl Budget {
         let mut queues = self.queues.lock();
         let mut results = Vec::new();
 
-        for (account, queue) in Account::ALL.into_iter().zip(&mut *queues) {
+        for (account, queue) in MemoryAccount::ALL.into_iter().zip(&mut *queues) {
             while let Some(head) = queue.waiters.first_entry() {
                 let client = &head.get().client;
                 let bytes = head.get().bytes;
-                let max_bytes = self.largest(account);
+                let max_bytes = self.max_reservation_bytes(account);
                 let allowed_eighths = client.allowed_eighths(account, bytes);
                 let result = if self.try_charge(account, bytes, allowed_eighths) {
                     Ok(client.create_reservation(account, bytes))
                 } else if bytes > max_bytes {
-                    Err(TooLarge { bytes, limit: self.limit, max_bytes })
+                    Err(ReservationTooLarge { bytes, limit: self.limit, max_bytes })
                 } else {
                     break;
                 };
@@ -288,12 +282,11 @@ impl Budget {
 
 /// One client's handle to the budget. A client is usually a connection. Cheap to clone.
 #[derive(Clone, Debug)]
-// RENAME Client=ClientBudget
-pub struct Client(Arc<ClientState>);
+pub struct ClientBudget(Arc<ClientState>);
 
 #[derive(Debug)]
 struct ClientState {
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     name: String,
     usage_by_account: [AccountUsage; ACCOUNT_COUNT],
     is_closed: AtomicBool,
@@ -317,16 +310,16 @@ struct AccountUsage {
     last_finish_tag: AtomicUsize,
 }
 
-impl Default for Client {
+impl Default for ClientBudget {
     /// Creates a client with a large budget of its own.
-    fn default() -> Client {
-        Client::new(&Arc::default(), "")
+    fn default() -> ClientBudget {
+        ClientBudget::new(&Arc::default(), "")
     }
 }
 
-impl Client {
+impl ClientBudget {
     /// Registers a new client with `budget`. `name` is its remote address, if it has one.
-    pub fn new(budget: &Arc<Budget>, name: &str) -> Client {
+    pub fn new(budget: &Arc<MemoryBudget>, name: &str) -> ClientBudget {
         let state = Arc::new(ClientState {
             budget: Arc::clone(budget),
             name: name.to_owned(),
@@ -335,11 +328,11 @@ impl Client {
             waker: Mutex::default(),
         });
         state.budget.clients.lock().insert(Arc::as_ptr(&state).addr(), Arc::downgrade(&state));
-        Client(state)
+        ClientBudget(state)
     }
 
     /// Returns the budget that this client reserves memory from.
-    pub fn budget(&self) -> &Arc<Budget> {
+    pub fn budget(&self) -> &Arc<MemoryBudget> {
         &self.0.budget
     }
 
@@ -348,20 +341,19 @@ impl Client {
         &self.0.name
     }
 
-    fn usage(&self, account: Account) -> &AccountUsage {
+    fn usage(&self, account: MemoryAccount) -> &AccountUsage {
         &self.0.usage_by_account[account as usize]
     }
 
     /// Returns the bytes that the client has reserved in an account.
-    // RENAME held=reserved_bytes
-    pub fn held(&self, account: Account) -> usize {
+    pub fn reserved_bytes(&self, account: MemoryAccount) -> usize {
         self.usage(account).bytes.load(Relaxed)
     }
 
     /// Returns how many eighths of an account a reservation may fill. The last two are for small
     /// reservations and light clients, so that heavy clients cannot block either of them.
-    fn allowed_eighths(&self, account: Account, bytes: usize) -> usize {
-        let total_bytes = self.held(account).saturating_add(bytes);
+    fn allowed_eighths(&self, account: MemoryAccount, bytes: usize) -> usize {
+        let total_bytes = self.reserved_bytes(account).saturating_add(bytes);
         let is_light_client = total_bytes <= self.budget().guaranteed_share() / 32;
         if is_light_client {
             8
@@ -373,7 +365,7 @@ impl Client {
     }
 
     /// Creates the reservation for `bytes` that were already charged to `account`.
-    fn create_reservation(&self, account: Account, bytes: usize) -> Reservation {
+    fn create_reservation(&self, account: MemoryAccount, bytes: usize) -> Reservation {
         self.usage(account).bytes.fetch_add(bytes, Relaxed);
         self.usage(account).reservation_count.fetch_add(1, Relaxed);
         Reservation {
@@ -387,10 +379,10 @@ impl Client {
 
     /// Reserves `bytes` if they fit immediately. Only small reservations and light clients may
     /// bypass queued reservations.
-    pub fn try_reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
+    pub fn try_reserve(&self, account: MemoryAccount, bytes: usize) -> Option<Reservation> {
         let budget = self.budget();
         let allowed_eighths = self.allowed_eighths(account, bytes);
-        let may_proceed = allowed_eighths > 6 || budget.waiting(account) == 0;
+        let may_proceed = allowed_eighths > 6 || budget.waiter_count(account) == 0;
         if !may_proceed {
             return None;
         }
@@ -398,14 +390,13 @@ impl Client {
     }
 
     /// Reserves `bytes` for work that cannot wait. Bypasses the queue, and may fill the account.
-    // RENAME try_reserve_first=try_reserve_urgent
-    pub fn try_reserve_first(&self, account: Account, bytes: usize) -> Option<Reservation> {
+    pub fn try_reserve_urgent(&self, account: MemoryAccount, bytes: usize) -> Option<Reservation> {
         self.try_reserve_within(account, bytes, 8)
     }
 
     fn try_reserve_within(
         &self,
-        account: Account,
+        account: MemoryAccount,
         bytes: usize,
         allowed_eighths: usize,
     ) -> Option<Reservation> {
@@ -417,8 +408,7 @@ impl Client {
     }
 
     /// Reserves `bytes` that are already allocated, even if that overdraws the account.
-    // RENAME count=force_reserve
-    pub fn count(&self, account: Account, bytes: usize) -> Reservation {
+    pub fn force_reserve(&self, account: MemoryAccount, bytes: usize) -> Reservation {
         self.budget().used_bytes[account as usize].fetch_add(bytes, SeqCst);
         self.create_reservation(account, bytes)
     }
@@ -428,18 +418,20 @@ impl Client {
     ///
     /// # Errors
     /// The future fails if `bytes` exceeds what the account can grant to one reservation.
-    pub fn reserve(&self, account: Account, bytes: usize) -> Wait {
+    pub fn reserve(&self, account: MemoryAccount, bytes: usize) -> PendingReservation {
         let budget = self.budget();
         let (sender, receiver) = oneshot::channel();
-        let max_bytes = budget.largest(account);
-        let mut future = Wait { client: self.clone(), account, position: None, receiver };
+        let max_bytes = budget.max_reservation_bytes(account);
+        let mut future =
+            PendingReservation { client: self.clone(), account, position: None, receiver };
 
         match self.try_reserve(account, bytes) {
             Some(reservation) => {
                 let _ = sender.send(Ok(reservation));
             }
             None if bytes > max_bytes => {
-                let _ = sender.send(Err(TooLarge { bytes, limit: budget.limit, max_bytes }));
+                let _ =
+                    sender.send(Err(ReservationTooLarge { bytes, limit: budget.limit, max_bytes }));
             }
             None => {
                 let mut queues = budget.queues.lock();
@@ -463,22 +455,19 @@ impl Client {
     }
 
     /// Records that the client sent or read `bytes` for its reservations in `account`.
-    // RENAME count_moved=record_progress
-    pub fn count_moved(&self, account: Account, bytes: usize) {
+    pub fn record_progress(&self, account: MemoryAccount, bytes: usize) {
         self.usage(account).transferred_bytes.fetch_add(bytes, Relaxed);
     }
 
     /// Returns whether any reservation is held until the client sends or reads more data.
-    // RENAME is_awaited=is_awaiting_client
-    pub fn is_awaited(&self) -> bool {
+    pub fn is_awaiting_client(&self) -> bool {
         self.0.usage_by_account.iter().any(|usage| usage.awaiting_client_count.load(Relaxed) > 0)
     }
 
     /// Advances stall detection by one tick, and returns whether the client must be closed
     /// because it makes no progress while holding memory that others are waiting for.
-    // RENAME is_stalled=tick_stall_detector
-    pub fn is_stalled(&self) -> bool {
-        for account in Account::ALL {
+    pub fn tick_stall_detector(&self) -> bool {
+        for account in MemoryAccount::ALL {
             if self.tick_account(account) {
                 return true;
             }
@@ -487,10 +476,10 @@ impl Client {
     }
 
     /// Advances stall detection for one account, and returns whether the client is stalled in it.
-    fn tick_account(&self, account: Account) -> bool {
+    fn tick_account(&self, account: MemoryAccount) -> bool {
         let usage = self.usage(account);
         let timeout_factor =
-            if account == Account::Responses { READ_TIMEOUT_FACTOR as usize } else { 1 };
+            if account == MemoryAccount::Responses { READ_TIMEOUT_FACTOR as usize } else { 1 };
 
         let awaiting_client_count = usage.awaiting_client_count.load(Relaxed);
         if awaiting_client_count == 0
@@ -509,16 +498,15 @@ impl Client {
         let budget = self.budget();
         let stalled_ticks = usage.stalled_ticks.fetch_add(1, Relaxed);
         stalled_ticks >= STALL_TICKS as usize * timeout_factor
-            && budget.is_contended(account, budget.used(account))
+            && budget.is_contended(account, budget.used_bytes(account))
     }
 
     /// Registers the task to wake when the client is closed or stall detection must start.
-    // RENAME set_task=set_waker
-    pub fn set_task(&self, waker: &Waker) {
+    pub fn set_waker(&self, waker: &Waker) {
         *self.0.waker.lock() = Some(waker.clone());
     }
 
-    /// Wakes the task registered with [`Client::set_task`].
+    /// Wakes the task registered with [`ClientBudget::set_task`].
     pub fn wake(&self) {
         if let Some(waker) = &*self.0.waker.lock() {
             waker.wake_by_ref();
@@ -527,12 +515,12 @@ impl Client {
 
     /// Signals the connection's task to close it, and records a rejection by `limit`.
     pub fn close(&self, limit: Limit) {
-        limit.refuse(self.name());
+        limit.record_refusal(self.name());
         self.0.is_closed.store(true, SeqCst);
         self.wake();
     }
 
-    /// Returns whether [`Client::close`] was called.
+    /// Returns whether [`ClientBudget::close`] was called.
     pub fn is_closed(&self) -> bool {
         self.0.is_closed.load(SeqCst)
     }
@@ -544,17 +532,16 @@ impl Drop for ClientState {
     }
 }
 
-/// The future returned by [`Client::reserve`]. Dropping it cancels the reservation.
+/// The future returned by [`ClientBudget::reserve`]. Dropping it cancels the reservation.
 #[derive(Debug)]
-// RENAME Wait=PendingReservation
-pub struct Wait {
-    client: Client,
-    account: Account,
+pub struct PendingReservation {
+    client: ClientBudget,
+    account: MemoryAccount,
     position: Option<QueuePosition>,
     receiver: oneshot::Receiver<GrantResult>,
 }
 
-impl Future for Wait {
+impl Future for PendingReservation {
     type Output = GrantResult;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<GrantResult> {
@@ -563,13 +550,13 @@ impl Future for Wait {
 
         let result = receive_result.expect("a live waiter is never dequeued without a result");
         if result.is_err() {
-            Limit::Memory.refuse(self.client.name());
+            Limit::Memory.record_refusal(self.client.name());
         }
         Poll::Ready(result)
     }
 }
 
-impl Drop for Wait {
+impl Drop for PendingReservation {
     fn drop(&mut self) {
         if let Some(position) = self.position {
             let budget = self.client.budget();
@@ -584,8 +571,8 @@ impl Drop for Wait {
 /// Reserved memory, which is returned to its account when dropped.
 #[derive(Debug)]
 pub struct Reservation {
-    client: Client,
-    account: Account,
+    client: ClientBudget,
+    account: MemoryAccount,
     bytes: usize,
     is_awaiting_client: AtomicBool,
     is_shared: bool,
@@ -616,7 +603,7 @@ impl Reservation {
     pub fn try_resize(&mut self, bytes: usize) -> bool {
         let extra_bytes = bytes.saturating_sub(self.bytes);
         if extra_bytes > 0 {
-            let Some(extension) = self.client.try_reserve_first(self.account, extra_bytes) else {
+            let Some(extension) = self.client.try_reserve_urgent(self.account, extra_bytes) else {
                 return false;
             };
             self.merge(extension);
@@ -633,8 +620,7 @@ impl Reservation {
 
     /// Sets whether the reservation is held until the client sends or reads more data. Only
     /// such reservations can make a client count as stalled.
-    // RENAME set_awaited=set_awaiting_client
-    pub fn set_awaited(&self, is_awaiting: bool) {
+    pub fn set_awaiting_client(&self, is_awaiting: bool) {
         let usage = self.client.usage(self.account);
         let was_awaiting = self.is_awaiting_client.swap(is_awaiting, Relaxed);
 
@@ -649,14 +635,13 @@ impl Reservation {
             if previous_count == 1 {
                 // The client has caught up. Credit enough progress to reset the tick count.
                 let progress_bytes = PROGRESS_BYTES * READ_TIMEOUT_FACTOR as usize;
-                self.client.count_moved(self.account, progress_bytes);
+                self.client.record_progress(self.account, progress_bytes);
             }
         }
     }
 
     /// Excludes the reservation from stall detection, because other clients share its data.
-    // RENAME share=mark_shared
-    pub fn share(&mut self) {
+    pub fn mark_shared(&mut self) {
         if !self.is_shared {
             self.is_shared = true;
             self.client.usage(self.account).reservation_count.fetch_sub(1, Relaxed);
@@ -664,9 +649,8 @@ impl Reservation {
     }
 
     /// Records that the client sent or read `bytes` for this reservation.
-    // RENAME count_moved=record_progress
-    pub fn count_moved(&self, bytes: usize) {
-        self.client.count_moved(self.account, bytes);
+    pub fn record_progress(&self, bytes: usize) {
+        self.client.record_progress(self.account, bytes);
     }
 
     /// Ties the reservation to `bytes`, so that it is released when the last slice is dropped.
@@ -677,9 +661,9 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.set_awaited(false);
+        self.set_awaiting_client(false);
         // Removes this reservation from the client's count, unless that was already done.
-        self.share();
+        self.mark_shared();
         self.resize(0);
     }
 }

@@ -18,5 +18,5 @@ mod tests;
 mod write;
 
 pub use object_splitter::{NextObject, ObjectSplitter};
-pub use read::{ReadError, read};
-pub use write::{Malformed, text, write};
+pub use read::{JsonToProtoError, json_to_proto};
+pub use write::{MalformedProtoError, proto_to_json, write_json_string};

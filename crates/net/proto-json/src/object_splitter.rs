@@ -27,8 +27,7 @@ pub enum NextObject {
     /// The next object is incomplete.
     Incomplete {
         /// Whether the opening brace has arrived.
-        // RENAME begun=has_started
-        begun: bool,
+        has_started: bool,
     },
     /// The next value is not an object.
     NotAnObject,
@@ -41,8 +40,7 @@ const BLOCK_BYTES: usize = 32;
 
 impl ObjectSplitter {
     /// Appends a chunk of the stream. The caller must limit [`ObjectSplitter::buffered_bytes`].
-    // RENAME add=push_chunk
-    pub fn add(&mut self, chunk: &[u8]) {
+    pub fn push_chunk(&mut self, chunk: &[u8]) {
         let buffer_len = self.buffer.len();
         let is_scanned = self.scanned_len == self.buffer.len();
         if is_scanned && buffer_len > 0 && buffer_len + chunk.len() > SEGMENT_BYTES {
@@ -65,7 +63,7 @@ impl ObjectSplitter {
             let whitespace_len = self.buffer.iter().take_while(is_whitespace).count();
             self.buffer.advance(whitespace_len);
             match self.buffer.first() {
-                None => return NextObject::Incomplete { begun: false },
+                None => return NextObject::Incomplete { has_started: false },
                 Some(b'{') => {}
                 Some(_) => return NextObject::NotAnObject,
             }
@@ -90,7 +88,7 @@ impl ObjectSplitter {
                 _ => {}
             }
         }
-        NextObject::Incomplete { begun: true }
+        NextObject::Incomplete { has_started: true }
     }
 
     /// Inside a string, skips whole blocks that contain no quote or backslash.

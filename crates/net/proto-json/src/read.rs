@@ -11,8 +11,7 @@ use serde_json::Number;
 
 /// An error from converting JSON to protobuf.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME ReadError=JsonToProtoError
-pub enum ReadError {
+pub enum JsonToProtoError {
     /// The input is not valid JSON, or does not match the message type.
     #[error("{0}")]
     Malformed(String),
@@ -32,20 +31,19 @@ pub enum ReadError {
 /// # Errors
 /// Returns `TooLong` if the encoded message exceeds `max_len` bytes. Returns `Malformed` if the
 /// JSON is invalid for the type, which includes setting a field or a `oneof` twice.
-// RENAME read=json_to_proto
-pub fn read(
+pub fn json_to_proto(
     descriptor: &MessageDescriptor,
     json: &[u8],
     max_len: usize,
-) -> Result<Vec<u8>, ReadError> {
+) -> Result<Vec<u8>, JsonToProtoError> {
     let mut writer = ProtoWriter { bytes: Vec::new(), max_len };
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let visitor = MessageVisitor { descriptor, writer: &mut writer };
 
     match deserializer.deserialize_map(visitor).and_then(|()| deserializer.end()) {
         Ok(()) => Ok(writer.bytes),
-        Err(_) if writer.bytes.len() > max_len => Err(ReadError::TooLong { max: max_len }),
-        Err(error) => Err(ReadError::Malformed(format!("proto: {error}"))),
+        Err(_) if writer.bytes.len() > max_len => Err(JsonToProtoError::TooLong { max: max_len }),
+        Err(error) => Err(JsonToProtoError::Malformed(format!("proto: {error}"))),
     }
 }
 

@@ -1,19 +1,19 @@
 //! Tests for compatibility with the JSON of etcd's gateway.
 
-use mainstay_proto::descriptors::call;
+use mainstay_proto::descriptors::method_descriptor;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::reflect::MessageDescriptor;
 use prost::Message;
 
-use crate::{NextObject, ObjectSplitter, ReadError, read, write};
+use crate::{JsonToProtoError, NextObject, ObjectSplitter, json_to_proto, proto_to_json};
 
 fn request_type(path: &str) -> MessageDescriptor {
-    call(path).expect("the method exists").input()
+    method_descriptor(path).expect("the method exists").input()
 }
 
 fn response_type(path: &str) -> MessageDescriptor {
-    call(path).expect("the method exists").output()
+    method_descriptor(path).expect("the method exists").output()
 }
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -21,8 +21,8 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-fn parse_request<T: Message + Default>(path: &str, json: &str) -> Result<T, ReadError> {
-    let bytes = read(&request_type(path), json.as_bytes(), 1 << 20)?;
+fn parse_request<T: Message + Default>(path: &str, json: &str) -> Result<T, JsonToProtoError> {
+    let bytes = json_to_proto(&request_type(path), json.as_bytes(), 1 << 20)?;
     Ok(T::decode(&bytes[..]).expect("the output is valid protobuf"))
 }
 
@@ -79,9 +79,9 @@ fn json_integer_accepts_number_or_string_within_range() {
 #[test]
 fn json_uint32_rejects_out_of_range_values() {
     let descriptor = &response_type("/etcdserverpb.Maintenance/HashKV");
-    assert!(read(descriptor, b"{\"hash\":4294967295}", 100).is_ok());
-    assert!(read(descriptor, b"{\"hash\":4294967296}", 100).is_err());
-    assert!(read(descriptor, b"{\"hash\":-1}", 100).is_err());
+    assert!(json_to_proto(descriptor, b"{\"hash\":4294967295}", 100).is_ok());
+    assert!(json_to_proto(descriptor, b"{\"hash\":4294967296}", 100).is_err());
+    assert!(json_to_proto(descriptor, b"{\"hash\":-1}", 100).is_err());
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn json_to_proto_rejects_invalid_syntax_and_wrong_types() {
     }
 
     let invalid_utf8 = b"{\"key\":\"\xff\"}";
-    assert!(read(&request_type(RANGE), invalid_utf8, 100).is_err());
+    assert!(json_to_proto(&request_type(RANGE), invalid_utf8, 100).is_err());
 }
 
 #[test]
@@ -224,24 +224,26 @@ fn json_to_proto_limits_nesting_depth() {
 fn json_to_proto_limits_message_length() {
     let long_json = format!("{{\"key\":\"{}\"}}", "QUFB".repeat(100));
     let descriptor = &request_type(RANGE);
-    let message_len = read(descriptor, long_json.as_bytes(), 1000).expect("within the limit").len();
+    let message_len =
+        json_to_proto(descriptor, long_json.as_bytes(), 1000).expect("within the limit").len();
     assert_eq!(message_len, 303);
-    assert!(read(descriptor, long_json.as_bytes(), message_len).is_ok());
+    assert!(json_to_proto(descriptor, long_json.as_bytes(), message_len).is_ok());
     assert_eq!(
-        read(descriptor, long_json.as_bytes(), message_len - 1),
-        Err(ReadError::TooLong { max: message_len - 1 })
+        json_to_proto(descriptor, long_json.as_bytes(), message_len - 1),
+        Err(JsonToProtoError::TooLong { max: message_len - 1 })
     );
 
     // The encoded message can be longer than its JSON.
     let filters = vec!["-1"; 1000].join(",");
     let json = format!("{{\"create_request\":{{\"filters\":[{filters}]}}}}");
-    let result = read(&request_type(WATCH), json.as_bytes(), json.len());
-    assert_eq!(result, Err(ReadError::TooLong { max: json.len() }));
+    let result = json_to_proto(&request_type(WATCH), json.as_bytes(), json.len());
+    assert_eq!(result, Err(JsonToProtoError::TooLong { max: json.len() }));
 }
 
 fn to_json(path: &str, message: &impl Message) -> String {
     let mut json = Vec::new();
-    write(&response_type(path), &message.encode_to_vec(), &mut json).expect("valid message");
+    proto_to_json(&response_type(path), &message.encode_to_vec(), &mut json)
+        .expect("valid message");
     String::from_utf8(json).expect("JSON is UTF-8")
 }
 
@@ -316,7 +318,7 @@ fn proto_to_json_uses_original_field_names() {
 #[test]
 fn proto_to_json_rejects_truncated_message() {
     let truncated_message = &sample_key_value().encode_to_vec()[..4];
-    assert!(write(&response_type(RANGE), truncated_message, &mut Vec::new()).is_err());
+    assert!(proto_to_json(&response_type(RANGE), truncated_message, &mut Vec::new()).is_err());
 }
 
 #[test]
@@ -331,8 +333,8 @@ fn put_request_round_trips_through_json() {
 
     let mut json = Vec::new();
     let descriptor = &request_type(PUT);
-    write(descriptor, &put.encode_to_vec(), &mut json).expect("valid message");
-    assert_eq!(read(descriptor, &json, 1000).expect("valid JSON"), put.encode_to_vec());
+    proto_to_json(descriptor, &put.encode_to_vec(), &mut json).expect("valid message");
+    assert_eq!(json_to_proto(descriptor, &json, 1000).expect("valid JSON"), put.encode_to_vec());
 }
 
 #[test]
@@ -342,7 +344,7 @@ fn object_splitter_finds_boundaries_for_any_chunk_size() {
         let mut splitter = ObjectSplitter::default();
         let mut objects = Vec::new();
         'chunks: for chunk in json.as_bytes().chunks(chunk_len) {
-            splitter.add(chunk);
+            splitter.push_chunk(chunk);
             loop {
                 match splitter.next_object() {
                     NextObject::Object(object) => {
@@ -363,12 +365,12 @@ fn object_splitter_finds_boundaries_for_any_chunk_size() {
 #[test]
 fn object_splitter_discards_whitespace_and_reports_partial_object() {
     let mut splitter = ObjectSplitter::default();
-    splitter.add(b" \n");
-    assert_eq!(splitter.next_object(), NextObject::Incomplete { begun: false });
+    splitter.push_chunk(b" \n");
+    assert_eq!(splitter.next_object(), NextObject::Incomplete { has_started: false });
     assert_eq!(splitter.buffered_bytes(), 0);
 
-    splitter.add(b"{");
-    assert_eq!(splitter.next_object(), NextObject::Incomplete { begun: true });
+    splitter.push_chunk(b"{");
+    assert_eq!(splitter.next_object(), NextObject::Incomplete { has_started: true });
 }
 
 #[test]
@@ -381,7 +383,7 @@ fn object_splitter_reassembles_objects_spanning_segments() {
         let mut objects = Vec::new();
         let mut added_len = 0;
         for chunk in json.as_bytes().chunks(chunk_len) {
-            splitter.add(chunk);
+            splitter.push_chunk(chunk);
             added_len += chunk.len();
             while let NextObject::Object(object) = splitter.next_object() {
                 objects.push(object);

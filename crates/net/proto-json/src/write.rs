@@ -9,8 +9,7 @@ use mainstay_types::base64;
 /// The bytes are not a valid message of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name}: the message's bytes cannot be read")]
-// RENAME Malformed=MalformedProtoError
-pub struct Malformed {
+pub struct MalformedProtoError {
     /// Name of the message type.
     pub name: String,
 }
@@ -20,13 +19,12 @@ pub struct Malformed {
 ///
 /// # Errors
 /// Fails if `message` is not valid for `descriptor`. `output` may then contain incomplete JSON.
-// RENAME write=proto_to_json
-pub fn write(
+pub fn proto_to_json(
     descriptor: &MessageDescriptor,
     message: &[u8],
     output: &mut Vec<u8>,
-) -> Result<(), Malformed> {
-    let malformed_error = || Malformed { name: descriptor.full_name().to_owned() };
+) -> Result<(), MalformedProtoError> {
+    let malformed_error = || MalformedProtoError { name: descriptor.full_name().to_owned() };
 
     output.push(b'{');
     let content_start = output.len();
@@ -143,14 +141,16 @@ fn write_value(kind: &Kind, wire_value: WireValue<'_>, output: &mut Vec<u8>) -> 
         (Kind::Enum(descriptor), WireValue::Varint(value)) => {
             write_enum(descriptor, value as i32, output)
         }
-        (Kind::String, WireValue::Bytes(value)) => text(&String::from_utf8_lossy(value), output),
+        (Kind::String, WireValue::Bytes(value)) => {
+            write_json_string(&String::from_utf8_lossy(value), output)
+        }
         (Kind::Bytes, WireValue::Bytes(value)) => {
             output.push(b'"');
             base64::encode_into(value, output);
             output.push(b'"');
         }
         (Kind::Message(descriptor), WireValue::Bytes(value)) => {
-            write(descriptor, value, output).ok()?
+            proto_to_json(descriptor, value, output).ok()?
         }
         _ => return None,
     }
@@ -170,8 +170,7 @@ fn write_enum(descriptor: &EnumDescriptor, value: i32, output: &mut Vec<u8>) {
 }
 
 /// Appends `value` as a JSON string.
-// RENAME text=write_json_string
-pub fn text(value: &str, output: &mut Vec<u8>) {
+pub fn write_json_string(value: &str, output: &mut Vec<u8>) {
     output.push(b'"');
     for byte in value.bytes() {
         match byte {

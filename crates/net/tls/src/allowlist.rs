@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use mainstay_certificates::{Certificate, ClientVerifier, ServerVerifier, refuse};
+use mainstay_certificates::{Certificate, ClientVerifier, ServerVerifier, reject_certificate};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
@@ -16,26 +16,24 @@ use super::crl::RevocationList;
 /// The names that are allowed to connect. A certificate must have at least one of them. An empty
 /// list accepts every verified certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME AllowList=CertificateAllowList
-pub struct AllowList {
+pub struct CertificateAllowList {
     /// Common names, compared exactly.
-    // RENAME names=common_names
-    pub names: Vec<String>,
+    pub common_names: Vec<String>,
     /// Hosts and IP addresses for which the certificate must be valid.
     pub hosts: Vec<String>,
 }
 
-impl AllowList {
+impl CertificateAllowList {
     /// Returns whether every verified certificate is accepted.
     pub fn allows_all(&self) -> bool {
-        self.names.is_empty() && self.hosts.is_empty()
+        self.common_names.is_empty() && self.hosts.is_empty()
     }
 
     fn allows(&self, cert: &Certificate) -> bool {
-        if !self.names.is_empty() {
-            return cert.common_name().is_some_and(|name| self.names.contains(&name));
+        if !self.common_names.is_empty() {
+            return cert.common_name().is_some_and(|name| self.common_names.contains(&name));
         }
-        self.hosts.iter().any(|host| cert.is_for(host))
+        self.hosts.iter().any(|host| cert.is_valid_for_host(host))
     }
 
     fn check(&self, cert: &CertificateDer<'_>) -> Result<(), Error> {
@@ -43,15 +41,17 @@ impl AllowList {
             return Ok(());
         }
 
-        let cert = Certificate::read(cert).map_err(|error| refuse(error.to_string()))?;
+        let cert =
+            Certificate::from_der(cert).map_err(|error| reject_certificate(error.to_string()))?;
         if self.allows(&cert) {
             return Ok(());
         }
 
-        let allowed_names = if self.names.is_empty() { &self.hosts } else { &self.names };
+        let allowed_names =
+            if self.common_names.is_empty() { &self.hosts } else { &self.common_names };
         let name_list = allowed_names.join(", ");
         // The part before the colon matches etcd's message.
-        Err(refuse(format!(
+        Err(reject_certificate(format!(
             "client certificate authentication failed: certificate {cert} has none of the allowed names {name_list}"
         )))
     }
@@ -59,13 +59,13 @@ impl AllowList {
 
 /// Returns the common name of a certificate. If there are several, returns the last.
 pub fn common_name(cert: &CertificateDer<'_>) -> Option<String> {
-    Certificate::read(cert).ok()?.common_name()
+    Certificate::from_der(cert).ok()?.common_name()
 }
 
 /// Accepts the client certificates that `inner` accepts and the allow list contains.
 #[derive(Debug)]
 pub(super) struct AllowListClientVerifier {
-    pub(super) allowlist: AllowList,
+    pub(super) allowlist: CertificateAllowList,
     pub(super) inner: ClientVerifier,
 }
 
@@ -120,7 +120,7 @@ impl ClientCertVerifier for AllowListClientVerifier {
 /// are revoked.
 #[derive(Debug)]
 pub(super) struct AllowListServerVerifier {
-    pub(super) allowlist: AllowList,
+    pub(super) allowlist: CertificateAllowList,
     pub(super) crl: Option<Arc<RevocationList>>,
     pub(super) inner: Arc<ServerVerifier>,
 }
@@ -145,7 +145,7 @@ impl ServerCertVerifier for AllowListServerVerifier {
         self.allowlist.check(end_entity)?;
         if let Some(crl) = &self.crl {
             let chain: Vec<_> = [end_entity].into_iter().chain(intermediates).collect();
-            crl.check(&chain).map_err(|error| refuse(error.to_string()))?;
+            crl.check(&chain).map_err(|error| reject_certificate(error.to_string()))?;
         }
         Ok(verification)
     }

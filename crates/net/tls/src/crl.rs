@@ -16,22 +16,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 
 use mainstay_certificates::{Certificate, RevokedSerials};
-use mainstay_env_os::ReloadedFiles;
+use mainstay_env_os::FileReloader;
 use parking_lot::Mutex;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
-use super::errors::{CrlError, Rejection};
-use super::expiry::{Expiry, TlsMaterial, Validity};
+use super::errors::{CertificateRejection, CrlError};
+use super::expiry::{TlsExpiryTracker, TlsMaterial, Validity};
 
 /// The revocation file, which is reloaded when it changes, and the open connections to check.
 #[derive(Debug)]
 pub(super) struct RevocationList {
     side: &'static str,
     path: PathBuf,
-    expiry: Arc<Expiry>,
+    expiry: Arc<TlsExpiryTracker>,
     /// Locked during a reload.
-    file: Mutex<ReloadedFiles>,
+    file: Mutex<FileReloader>,
     /// Never locked while a file is read, because shards and the peer thread take this lock.
     state: Mutex<RevocationState>,
 }
@@ -113,9 +113,9 @@ impl RevocationList {
     pub(super) fn load(
         side: &'static str,
         path: &Path,
-        expiry: &Arc<Expiry>,
+        expiry: &Arc<TlsExpiryTracker>,
     ) -> Result<Arc<RevocationList>, CrlError> {
-        let file = Mutex::new(ReloadedFiles::new([path]));
+        let file = Mutex::new(FileReloader::new([path]));
         let CrlFile { serials, validity } = CrlFile::read(path)?;
         let expiry = Arc::clone(expiry);
         expiry.update(side, TlsMaterial::Revocations, path, validity);
@@ -180,7 +180,7 @@ impl RevocationList {
     ///
     /// # Errors
     /// Fails with upstream's message if a certificate is revoked or malformed.
-    pub(super) fn check(&self, chain: &[&CertificateDer<'_>]) -> Result<(), Rejection> {
+    pub(super) fn check(&self, chain: &[&CertificateDer<'_>]) -> Result<(), CertificateRejection> {
         let serials = parse_serials(chain)?;
         check_serials(&self.state.lock(), &serials)
     }
@@ -192,7 +192,7 @@ impl RevocationList {
     pub(super) fn register_connection(
         self: &Arc<Self>,
         chain: &[CertificateDer<'_>],
-    ) -> Result<RevocationGuard, Rejection> {
+    ) -> Result<RevocationGuard, CertificateRejection> {
         let serials = parse_serials(&chain.iter().collect::<Vec<_>>())?;
         let mut state = self.state.lock();
         check_serials(&state, &serials)?;
@@ -210,16 +210,16 @@ impl RevocationList {
     }
 }
 
-fn check_serials(state: &RevocationState, serials: &[Vec<u8>]) -> Result<(), Rejection> {
+fn check_serials(state: &RevocationState, serials: &[Vec<u8>]) -> Result<(), CertificateRejection> {
     let Some(serial) = serials.iter().find(|serial| state.serials.contains(*serial)) else {
         return Ok(());
     };
-    Err(Rejection::Revoked(hex::encode(serial)))
+    Err(CertificateRejection::Revoked(hex::encode(serial)))
 }
 
-fn parse_serials(chain: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, Rejection> {
+fn parse_serials(chain: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, CertificateRejection> {
     let parse_serial = |cert: &&CertificateDer<'_>| {
-        Ok(strip_leading_zeros(Certificate::read(cert)?.serial()).to_vec())
+        Ok(strip_leading_zeros(Certificate::from_der(cert)?.serial()).to_vec())
     };
     chain.iter().map(parse_serial).collect()
 }
@@ -250,7 +250,8 @@ impl CrlFile {
     }
 
     fn add_list(&mut self, der: &[u8]) -> Result<(), CrlError> {
-        let list = RevokedSerials::read(der).map_err(|error| CrlError::Malformed(error.into()))?;
+        let list =
+            RevokedSerials::from_der(der).map_err(|error| CrlError::Malformed(error.into()))?;
         self.serials.extend(list.serials.iter().map(|serial| strip_leading_zeros(serial).to_vec()));
         if let Some((not_before, not_after)) = list.validity {
             self.validity =
@@ -270,15 +271,15 @@ fn strip_leading_zeros(mut serial: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_testing::{Directory, until};
+    use mainstay_testing::{TestDirectory, until};
 
     use super::*;
 
     #[test]
     fn blocked_crl_reload_does_not_block_connection_registration() {
-        let directory = Directory::new("crl-hangs");
+        let directory = TestDirectory::new("crl-hangs");
         let path = directory.path().join("crl");
-        let file = Mutex::new(ReloadedFiles::new([&path]));
+        let file = Mutex::new(FileReloader::new([&path]));
         assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
         let state = RevocationState {
             serials: BTreeSet::new(),

@@ -2,23 +2,20 @@
 
 use std::net::IpAddr;
 
-use mainstay_certificates::ParseError;
+use mainstay_certificates::CertificateParseError;
 
 /// Why a client was rejected even though its chain is valid. Most messages match etcd's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages document the variants")]
-// RENAME Rejection=CertificateRejection
-pub enum Rejection {
+pub enum CertificateRejection {
     #[error(transparent)]
-    Malformed(#[from] ParseError),
+    Malformed(#[from] CertificateParseError),
     #[error("transport: certificate serial {0} revoked")]
     Revoked(String),
-    #[error("x509: certificate is valid for {named}, not {remote}")]
-    // RENAME OtherAddress=AddressMismatch named=valid_names
-    OtherAddress { named: String, remote: IpAddr },
-    #[error("tls: \"{remote}\" does not match any of DNSNames [{named}]{lookup_error}")]
-    // RENAME OtherHost=HostMismatch named=valid_names
-    OtherHost { named: String, remote: IpAddr, lookup_error: String },
+    #[error("x509: certificate is valid for {valid_names}, not {remote}")]
+    AddressMismatch { valid_names: String, remote: IpAddr },
+    #[error("tls: \"{remote}\" does not match any of DNSNames [{valid_names}]{lookup_error}")]
+    HostMismatch { valid_names: String, remote: IpAddr, lookup_error: String },
     #[error(
         "client certificate authentication failed: certificate {certificate} is a client-only \
          certificate and does not name {address}; if a member presents it, add its address to the \

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use mainstay_certificates::Certificate;
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 
@@ -76,7 +76,7 @@ impl Validity {
     }
 
     fn from_certificate(cert: &CertificateDer<'_>) -> Option<Validity> {
-        let (not_before, not_after) = Certificate::read(cert).ok()?.validity();
+        let (not_before, not_after) = Certificate::from_der(cert).ok()?.validity();
         Some(Validity { not_before, not_after })
     }
 
@@ -112,9 +112,8 @@ struct TrackedFile {
 
 /// Tracks the expiry of all TLS files that a member uses for listeners and outgoing connections.
 #[derive(Debug, Default)]
-// RENAME Expiry=TlsExpiryTracker
-pub struct Expiry {
-    pub(crate) events: Events,
+pub struct TlsExpiryTracker {
+    pub(crate) events: EventSink,
     files: Mutex<BTreeMap<FileKey, TrackedFile>>,
     /// Number of failed reloads for each side.
     failures: Mutex<BTreeMap<&'static str, u64>>,
@@ -122,8 +121,7 @@ pub struct Expiry {
 
 /// The expiry time of one file, as exported in metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME ExpiryEntry=TlsFileExpiry
-pub struct ExpiryEntry {
+pub struct TlsFileExpiry {
     /// `client` or `peer`.
     pub side: &'static str,
     /// Content of the file.
@@ -134,10 +132,10 @@ pub struct ExpiryEntry {
     pub expires_at: i64,
 }
 
-impl Expiry {
+impl TlsExpiryTracker {
     /// Returns a tracker that reports expiring and reloaded files to `events`.
-    pub fn new(events: Events) -> Expiry {
-        Expiry { events, ..Expiry::default() }
+    pub fn new(events: EventSink) -> TlsExpiryTracker {
+        TlsExpiryTracker { events, ..TlsExpiryTracker::default() }
     }
 
     /// Stores the validity of a file that was loaded.
@@ -171,9 +169,8 @@ impl Expiry {
     }
 
     /// Returns the expiry of all files.
-    // RENAME all=entries
-    pub fn all(&self) -> Vec<ExpiryEntry> {
-        let to_entry = |(key, file): (&FileKey, &TrackedFile)| ExpiryEntry {
+    pub fn entries(&self) -> Vec<TlsFileExpiry> {
+        let to_entry = |(key, file): (&FileKey, &TrackedFile)| TlsFileExpiry {
             side: key.side,
             material: key.material,
             path: key.path.clone(),
@@ -183,15 +180,13 @@ impl Expiry {
     }
 
     /// Returns the number of failed reloads for each side.
-    // RENAME failures=reload_failures
-    pub fn failures(&self) -> Vec<(&'static str, u64)> {
+    pub fn reload_failures(&self) -> Vec<(&'static str, u64)> {
         self.failures.lock().iter().map(|(side, count)| (*side, *count)).collect()
     }
 
     /// Warns about each file that is close to or past its expiry. Warnings repeat once a day, with
     /// an additional one as soon as the file expires.
-    // RENAME warn=warn_if_expiring
-    pub fn warn(&self) {
+    pub fn warn_if_expiring(&self) {
         for ExpiryWarning { file, remaining_secs } in self.take_due_warnings(unix_now()) {
             let FileKey { side, material, path } = file;
             let display_path = path.display();
@@ -273,7 +268,7 @@ mod tests {
 
     #[test]
     fn certificate_warning_repeats_daily_and_at_expiry() {
-        let expiry = Expiry::default();
+        let expiry = TlsExpiryTracker::default();
         let one_year = Validity { not_before: 0, not_after: 365 * SECS_PER_DAY };
         expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_year));
         let warnings_at = |now: i64| -> Vec<i64> {

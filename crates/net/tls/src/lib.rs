@@ -3,7 +3,7 @@
 //! - [`ServerTls`] and [`ClientTls`] are the two sides of a connection. Both are built from
 //!   [`TlsSettings`], which is the place to start reading.
 //! - [`run_until_revoked`] closes a connection when one of its certificates is revoked.
-//! - [`Expiry`] tracks the expiry times of all files, for metrics and warnings.
+//! - [`TlsExpiryTracker`] tracks the expiry times of all files, for metrics and warnings.
 //!
 //! The crate knows nothing about the requests on a connection, and leaves chain verification to
 //! `mainstay-certificates`.
@@ -22,19 +22,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use mainstay_env_os::ReloadedFiles;
+use mainstay_env_os::FileReloader;
 use parking_lot::Mutex;
 
 use crl::RevocationList;
 
-pub use allowlist::{AllowList, common_name};
+pub use allowlist::{CertificateAllowList, common_name};
 pub use client::ClientTls;
 pub use crl::{RevocationGuard, run_until_revoked};
-pub use errors::Rejection;
-pub use expiry::{Expiry, ExpiryEntry, TlsMaterial};
+pub use errors::CertificateRejection;
+pub use expiry::{TlsExpiryTracker, TlsFileExpiry, TlsMaterial};
 pub use load::TlsError;
 pub use mainstay_types::TlsVersion;
-pub use reload::ReloadThread;
+pub use reload::TlsReloadThread;
 pub use server::ServerTls;
 
 /// TLS files and settings for a listener, or for connections to other members.
@@ -58,12 +58,11 @@ pub struct TlsSettings {
     pub crl_file: Option<PathBuf>,
     /// Allow list for verified certificates: `--peer-cert-allowed-cn` and `-hostname`,
     /// `--client-cert-allowed-hostname`.
-    pub allowlist: AllowList,
+    pub allowlist: CertificateAllowList,
     /// Whether a client-only certificate must contain the client's address. Member certificates are
     /// usually valid for servers too. API servers and health checks may have client-only
     /// certificates from the same CA, and must not be able to pose as members.
-    // RENAME servers_only=restrict_client_only_certs
-    pub servers_only: bool,
+    pub restrict_client_only_certs: bool,
     /// Whether the client's address must match its certificate. Applies to peer listeners, unless
     /// `--peer-skip-client-san-verification` is set.
     pub check_client_san: bool,
@@ -75,7 +74,7 @@ pub struct TlsSettings {
     /// Go, TLS 1.3 suites are not configurable.
     pub cipher_suites: Option<Vec<String>>,
     /// Receives the expiry times of the files.
-    pub expiry: Arc<Expiry>,
+    pub expiry: Arc<TlsExpiryTracker>,
 }
 
 impl TlsSettings {
@@ -89,8 +88,8 @@ impl TlsSettings {
             client_cert_auth: false,
             common_name_is_user: false,
             crl_file: None,
-            allowlist: AllowList::default(),
-            servers_only: false,
+            allowlist: CertificateAllowList::default(),
+            restrict_client_only_certs: false,
             check_client_san: false,
             min_version: TlsVersion::Tls12,
             max_version: None,
@@ -136,12 +135,12 @@ struct ReloadableConfig<C> {
     build: BuildConfig<C>,
     config: ArcSwap<C>,
     /// Locked during a reload.
-    watched_files: Mutex<ReloadedFiles>,
+    watched_files: Mutex<FileReloader>,
 }
 
 impl<C> ReloadableConfig<C> {
     fn load(settings: TlsSettings, build: BuildConfig<C>) -> Result<ReloadableConfig<C>, TlsError> {
-        let watched_files = Mutex::new(ReloadedFiles::new(settings.paths()));
+        let watched_files = Mutex::new(FileReloader::new(settings.paths()));
         let config = build(&settings)?;
         Ok(ReloadableConfig { settings, build, config: ArcSwap::new(config), watched_files })
     }

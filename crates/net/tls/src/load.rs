@@ -37,8 +37,7 @@ pub enum TlsError {
     },
     /// The certificate and key do not match, or rustls rejects them.
     #[error("--{cert_flag} {} with --{key_flag} {}: {problem}", cert.display(), key.display())]
-    // RENAME Pair=KeyPair
-    Pair {
+    KeyPair {
         /// Flag that names the certificate file.
         cert_flag: String,
         /// Path of the certificate.
@@ -55,16 +54,13 @@ pub enum TlsError {
         "--{0}client-cert-auth needs --{0}trusted-ca-file; to trust all of the system's CAs, as \
          upstream etcd would, specify their bundle, such as /etc/ssl/certs/ca-certificates.crt"
     )]
-    // RENAME NoAuthority=MissingCaFile
-    NoAuthority(&'static str),
+    MissingCaFile(&'static str),
     /// The minimum version is higher than the maximum version.
     #[error("--tls-min-version is above --tls-max-version")]
-    // RENAME NoVersion=EmptyVersionRange
-    NoVersion,
+    EmptyVersionRange,
     /// The cipher suite is not supported.
     #[error("--cipher-suites: {0} is not a supported cipher suite")]
-    // RENAME NoCipherSuite=UnsupportedCipherSuite
-    NoCipherSuite(String),
+    UnsupportedCipherSuite(String),
 }
 
 /// Returns the supported TLS 1.2 cipher suites with their IANA names.
@@ -84,7 +80,7 @@ fn crypto_provider(settings: &TlsSettings) -> Result<Arc<CryptoProvider>, TlsErr
     for name in suite_names {
         let (_, suite) = tls12_cipher_suites()
             .find(|(suite_name, _)| suite_name == name)
-            .ok_or_else(|| TlsError::NoCipherSuite(name.clone()))?;
+            .ok_or_else(|| TlsError::UnsupportedCipherSuite(name.clone()))?;
         provider.cipher_suites.push(suite);
     }
     Ok(Arc::new(provider))
@@ -144,7 +140,7 @@ fn load_identity(
 }
 
 fn key_pair_error(settings: &TlsSettings, problem: String) -> TlsError {
-    TlsError::Pair {
+    TlsError::KeyPair {
         cert_flag: format!("{}cert-file", settings.flag_prefix),
         cert: settings.cert_file.clone(),
         key_flag: format!("{}key-file", settings.flag_prefix),
@@ -174,7 +170,7 @@ pub(super) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>,
 
     let (builder, ca_certs) = match load_cas(settings)? {
         None if settings.client_cert_auth => {
-            return Err(TlsError::NoAuthority(settings.flag_prefix));
+            return Err(TlsError::MissingCaFile(settings.flag_prefix));
         }
         None => (builder.with_no_client_auth(), Vec::new()),
         Some((ca_pool, ca_certs)) => {
@@ -217,7 +213,7 @@ pub(super) fn client_config(
     let verifier: Arc<dyn ServerCertVerifier> = if trust_any_server {
         Arc::new(AcceptAnyServer)
     } else {
-        let inner = ca_pool.map_or_else(ServerVerifier::of_system, ServerVerifier::new);
+        let inner = ca_pool.map_or_else(ServerVerifier::with_system_cas, ServerVerifier::new);
         Arc::new(AllowListServerVerifier { allowlist: settings.allowlist.clone(), crl, inner })
     };
 
@@ -244,7 +240,7 @@ fn protocol_versions(
     if is_enabled(TlsVersion::Tls12) {
         versions.push(&version::TLS12);
     }
-    if versions.is_empty() { Err(TlsError::NoVersion) } else { Ok(versions) }
+    if versions.is_empty() { Err(TlsError::EmptyVersionRange) } else { Ok(versions) }
 }
 
 fn load_certificates(path: &Path, flag: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {

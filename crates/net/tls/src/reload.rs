@@ -13,19 +13,18 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Stops the reload thread when dropped. The thread is not joined, because reading a file may block
 /// indefinitely.
-// RENAME ReloadThread=TlsReloadThread
-pub struct ReloadThread {
+pub struct TlsReloadThread {
     _stop: Sender<()>,
 }
 
-impl ReloadThread {
+impl TlsReloadThread {
     /// Starts the thread for these configurations. Returns `None` if there are none.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start<'a>(
         configs: impl Iterator<Item = &'a Arc<ServerTls>>,
-    ) -> io::Result<Option<ReloadThread>> {
+    ) -> io::Result<Option<TlsReloadThread>> {
         let mut unique_configs: Vec<Arc<ServerTls>> = Vec::new();
         for config in configs {
             if !unique_configs.iter().any(|existing| Arc::ptr_eq(existing, config)) {
@@ -45,6 +44,6 @@ impl ReloadThread {
             }
         };
         std::thread::Builder::new().name("certificates".to_owned()).spawn(run_reload_loop)?;
-        Ok(Some(ReloadThread { _stop: stop_sender }))
+        Ok(Some(TlsReloadThread { _stop: stop_sender }))
     }
 }

@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 
 use mainstay_certificates::Certificate;
-use mainstay_dial::dns::Dns;
+use mainstay_dial::dns::DnsClient;
 use mainstay_dial::resolve;
 
-use crate::errors::Rejection;
+use crate::errors::CertificateRejection;
 
 /// Checks a verified certificate against the client's address. A certificate that lists no IP
 /// addresses or DNS names is valid from any address.
@@ -17,7 +17,7 @@ use crate::errors::Rejection;
 pub(crate) async fn check_client_address(
     cert: &Certificate,
     remote: IpAddr,
-) -> Result<(), Rejection> {
+) -> Result<(), CertificateRejection> {
     let addresses = cert.addresses();
     let hosts = cert.dns_names();
     if addresses.is_empty() && hosts.is_empty() {
@@ -27,11 +27,18 @@ pub(crate) async fn check_client_address(
 
     if hosts.is_empty() {
         let valid_addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        return Err(Rejection::OtherAddress { named: valid_addresses.join(", "), remote });
+        return Err(CertificateRejection::AddressMismatch {
+            valid_names: valid_addresses.join(", "),
+            remote,
+        });
     }
     let quoted_hosts: Vec<String> = hosts.iter().map(|host| format!("{host:?}")).collect();
     let error_suffix = lookup_error.map(|error| format!(" ({error})")).unwrap_or_default();
-    Err(Rejection::OtherHost { named: quoted_hosts.join(" "), remote, lookup_error: error_suffix })
+    Err(CertificateRejection::HostMismatch {
+        valid_names: quoted_hosts.join(" "),
+        remote,
+        lookup_error: error_suffix,
+    })
 }
 
 /// Requires a client-only certificate to name the client's address. A member's certificate does,
@@ -42,14 +49,14 @@ pub(crate) async fn check_client_address(
 pub(crate) async fn check_client_only_cert(
     cert: &Certificate,
     remote: Option<IpAddr>,
-) -> Result<(), Rejection> {
+) -> Result<(), CertificateRejection> {
     if let Some(remote) = remote
         && find_address(cert, remote).await.is_ok()
     {
         return Ok(());
     }
     let address = remote.map_or_else(|| "a unix socket".to_owned(), |remote| remote.to_string());
-    Err(Rejection::ClientOnly { certificate: cert.to_string(), address })
+    Err(CertificateRejection::ClientOnly { certificate: cert.to_string(), address })
 }
 
 /// Result of a search for an address. The error holds the last lookup that failed, if any did.
@@ -88,7 +95,7 @@ async fn find_address(cert: &Certificate, remote: IpAddr) -> SearchResult {
 
 async fn search_by_reverse_lookup(hosts: &[String], remote: IpAddr) -> SearchResult {
     let names =
-        Dns::from_machine().lookup_names(remote).await.map_err(|error| error.to_string())?;
+        DnsClient::from_system().lookup_names(remote).await.map_err(|error| error.to_string())?;
     let has_match = names.iter().any(|name| hosts.iter().any(|host| matches_dns_name(host, name)));
     if has_match { Ok(()) } else { Err(None) }
 }
@@ -125,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    fn check_cert_with_names(names: &[&str], remote: [u8; 4]) -> Result<(), Rejection> {
+    fn check_cert_with_names(names: &[&str], remote: [u8; 4]) -> Result<(), CertificateRejection> {
         let key = KeyPair::generate().expect("generate key");
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let params = CertificateParams::new(names).expect("valid names");
@@ -135,7 +142,7 @@ mod tests {
             .enable_all()
             .build()
             .expect("build runtime");
-        let cert = Certificate::read(cert.der()).expect("parse certificate");
+        let cert = Certificate::from_der(cert.der()).expect("parse certificate");
         runtime.block_on(check_client_address(&cert, remote.into()))
     }
 

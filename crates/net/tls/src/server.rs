@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_certificates::{Certificate, with_reason};
+use mainstay_certificates::{Certificate, with_handshake_reason};
 use rustls::ServerConfig;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -16,7 +16,7 @@ use tokio_rustls::server::TlsStream;
 use super::crl::RevocationList;
 use super::{ReloadableConfig, RevocationGuard, TlsError, TlsSettings, common_name, load, san};
 
-use crate::errors::Rejection;
+use crate::errors::CertificateRejection;
 
 /// Maximum number of reloads queued in blocking pools. A reload outlives an abandoned handshake.
 const QUEUED_RELOADS_MAX: usize = 1024;
@@ -55,8 +55,8 @@ impl ServerTls {
         self: &Arc<Self>,
         io: IO,
     ) -> io::Result<(TlsStream<IO>, Option<RevocationGuard>)> {
-        let acceptor = TlsAcceptor::from(self.reloaded().await);
-        let stream = acceptor.accept(io).await.map_err(with_reason)?;
+        let acceptor = TlsAcceptor::from(self.reload_config().await);
+        let stream = acceptor.accept(io).await.map_err(with_handshake_reason)?;
 
         let (_, session) = stream.get_ref();
         let guard =
@@ -67,8 +67,7 @@ impl ServerTls {
     /// Reloads changed files on the runtime's blocking pool and returns the configuration, so that,
     /// as in etcd, the first handshake after a change uses the new files. If reading a file blocks,
     /// the previous configuration is returned.
-    // RENAME reloaded=reload_config
-    pub async fn reloaded(self: &Arc<Self>) -> Arc<ServerConfig> {
+    pub async fn reload_config(self: &Arc<Self>) -> Arc<ServerConfig> {
         let tls = Arc::clone(self);
         let reload_task = async move {
             let permit = Arc::clone(&tls.reload_permits).acquire_owned().await;
@@ -91,13 +90,15 @@ impl ServerTls {
             crl.reload_if_changed();
         }
         self.config.reload_if_changed();
-        self.config.settings.expiry.warn();
+        self.config.settings.expiry.warn_if_expiring();
     }
 
     /// Returns the user name in a client's verified certificate. Returns an empty name if the
     /// certificate has no common name, and `None` unless `common_name_is_user` is set.
-    // RENAME user_of=certificate_user_name
-    pub fn user_of(&self, chain: Option<&[CertificateDer<'static>]>) -> Option<String> {
+    pub fn certificate_user_name(
+        &self,
+        chain: Option<&[CertificateDer<'static>]>,
+    ) -> Option<String> {
         let cert = chain?.first().filter(|_| self.config.settings.common_name_is_user)?;
         Some(common_name(cert).unwrap_or_default())
     }
@@ -110,7 +111,7 @@ impl ServerTls {
     pub fn register_connection(
         &self,
         chain: Option<&[CertificateDer<'static>]>,
-    ) -> Result<Option<RevocationGuard>, Rejection> {
+    ) -> Result<Option<RevocationGuard>, CertificateRejection> {
         let Some((crl, chain)) = self.crl.as_ref().zip(chain) else { return Ok(None) };
         crl.register_connection(chain).map(Some)
     }
@@ -124,16 +125,17 @@ impl ServerTls {
         &self,
         chain: Option<&[CertificateDer<'static>]>,
         remote: &str,
-    ) -> Result<(), Rejection> {
-        let TlsSettings { servers_only, check_client_san, .. } = self.config.settings;
+    ) -> Result<(), CertificateRejection> {
+        let TlsSettings { restrict_client_only_certs: servers_only, check_client_san, .. } =
+            self.config.settings;
         if !servers_only && !check_client_san {
             return Ok(());
         }
         let Some(cert) = chain.and_then(<[_]>::first) else { return Ok(()) };
 
-        let cert = Certificate::read(cert)?;
+        let cert = Certificate::from_der(cert)?;
         let remote = remote.parse::<SocketAddr>().ok().map(|remote| remote.ip());
-        if servers_only && !cert.may_serve() {
+        if servers_only && !cert.allows_server_auth() {
             san::check_client_only_cert(&cert, remote).await?;
         }
         match remote.filter(|_| check_client_san) {

@@ -14,8 +14,7 @@ use serde::{Deserialize, Serialize};
 /// Cipher of a key, named as in Kubernetes' `EncryptionConfiguration`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-// RENAME Cipher=ProviderCipher
-pub enum Cipher {
+pub enum ProviderCipher {
     /// AES-CBC with PKCS#7 padding.
     AesCbc,
     /// AES-GCM with a random nonce.
@@ -28,19 +27,18 @@ pub enum Cipher {
 /// entries are used for reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-// RENAME Provider=EncryptionProvider
-pub enum Provider {
+pub enum EncryptionProvider {
     /// Stores values unencrypted.
     Identity,
     /// Encrypts values with the key that has this number and cipher.
-    Key(u32, Cipher),
+    Key(u32, ProviderCipher),
 }
 
 /// Encryption state, stored in the status of `KubeAPIServer`. It contains no key material.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
     /// Entries of the encryption file. Empty until encryption is first enabled.
-    pub file: Vec<Provider>,
+    pub file: Vec<EncryptionProvider>,
     /// Number of the most recently created key.
     pub newest: u32,
     /// Whether a scan of etcd has verified that every value uses the first provider.
@@ -55,20 +53,17 @@ pub struct Keyring {
 
 /// The desired and observed state from which the next [`EncryptionStep`] is chosen.
 #[derive(Clone, Debug)]
-// RENAME Facts=EncryptionInputs
-pub struct Facts {
+pub struct EncryptionInputs {
     /// The current time, in seconds since the Unix epoch.
     pub now: u64,
     /// The cipher that the administrator has configured, or `None` for no encryption.
-    // RENAME wanted=desired_cipher
-    pub wanted: Option<Cipher>,
+    pub desired_cipher: Option<ProviderCipher>,
     /// The administrator's rotation reason. Changing it triggers a rotation.
     pub reason: String,
     /// Whether every API server has loaded exactly the file that the keyring describes.
     pub is_loaded: bool,
     /// The providers used by the stored values, or `None` if etcd was not scanned in this round.
-    // RENAME stored=stored_providers
-    pub stored: Option<BTreeSet<Provider>>,
+    pub stored_providers: Option<BTreeSet<EncryptionProvider>>,
 }
 
 /// The controller's next action towards the desired encryption state.
@@ -79,11 +74,9 @@ pub enum EncryptionStep {
     /// API servers have not loaded the file yet.
     Wait,
     /// Stores a new keyring, from which each agent writes its host's file.
-    // RENAME Store=StoreKeyring
-    Store(Keyring),
+    StoreKeyring(Keyring),
     /// Scans etcd to find out which providers are in use, and then decides again.
-    // RENAME Read=ScanValues
-    Read,
+    ScanValues,
     /// Rewrites every value that does not use the first provider.
     Rewrite,
     /// Stored values use keys that the keyring lacks. A new file would make them unreadable.
@@ -92,7 +85,7 @@ pub enum EncryptionStep {
 
 impl Keyring {
     /// Returns the controller's next step. `rotation_secs` is the interval between key rotations.
-    pub fn next_step(&self, inputs: &Facts, rotation_secs: u64) -> EncryptionStep {
+    pub fn next_step(&self, inputs: &EncryptionInputs, rotation_secs: u64) -> EncryptionStep {
         let Some(write_provider) = self.file.first().copied() else {
             return self.plan_first_key(inputs);
         };
@@ -100,52 +93,58 @@ impl Keyring {
             return EncryptionStep::Wait;
         }
 
-        let newest_key = inputs.wanted.map(|cipher| self.newest_key_with_cipher(cipher));
+        let newest_key = inputs.desired_cipher.map(|cipher| self.newest_key_with_cipher(cipher));
         let desired_provider = match newest_key {
-            None => Provider::Identity,
+            None => EncryptionProvider::Identity,
             Some(Some(key)) if !self.is_rotation_due(key, inputs, rotation_secs) => key,
             // Every API server must be able to read a new key before any of them writes with it.
-            Some(_) => return EncryptionStep::Store(self.with_new_key(inputs)),
+            Some(_) => return EncryptionStep::StoreKeyring(self.with_new_key(inputs)),
         };
         if write_provider != desired_provider {
-            return EncryptionStep::Store(self.with_write_provider(desired_provider));
+            return EncryptionStep::StoreKeyring(self.with_write_provider(desired_provider));
         }
 
         if self.proved {
             return EncryptionStep::Done;
         }
-        match &inputs.stored {
-            None => EncryptionStep::Read,
+        match &inputs.stored_providers {
+            None => EncryptionStep::ScanValues,
             Some(providers) if providers.iter().all(|provider| *provider == write_provider) => {
-                EncryptionStep::Store(self.mark_verified(inputs.now))
+                EncryptionStep::StoreKeyring(self.mark_verified(inputs.now))
             }
             Some(_) => EncryptionStep::Rewrite,
         }
     }
 
-    fn plan_first_key(&self, inputs: &Facts) -> EncryptionStep {
-        match (inputs.wanted, &inputs.stored) {
+    fn plan_first_key(&self, inputs: &EncryptionInputs) -> EncryptionStep {
+        match (inputs.desired_cipher, &inputs.stored_providers) {
             (None, _) => EncryptionStep::Done,
-            (_, None) => EncryptionStep::Read,
+            (_, None) => EncryptionStep::ScanValues,
             (_, Some(providers))
-                if providers.iter().all(|provider| *provider == Provider::Identity) =>
+                if providers.iter().all(|provider| *provider == EncryptionProvider::Identity) =>
             {
-                let plaintext_keyring = Keyring { file: vec![Provider::Identity], ..self.clone() };
-                EncryptionStep::Store(plaintext_keyring.with_new_key(inputs))
+                let plaintext_keyring =
+                    Keyring { file: vec![EncryptionProvider::Identity], ..self.clone() };
+                EncryptionStep::StoreKeyring(plaintext_keyring.with_new_key(inputs))
             }
             _ => EncryptionStep::Refuse,
         }
     }
 
-    fn newest_key_with_cipher(&self, desired_cipher: Cipher) -> Option<Provider> {
+    fn newest_key_with_cipher(&self, desired_cipher: ProviderCipher) -> Option<EncryptionProvider> {
         let keys = self.file.iter().filter(
-            |provider| matches!(provider, Provider::Key(_, cipher) if *cipher == desired_cipher),
+            |provider| matches!(provider, EncryptionProvider::Key(_, cipher) if *cipher == desired_cipher),
         );
         keys.max().copied()
     }
 
     /// Returns whether a new key has to replace `key`.
-    fn is_rotation_due(&self, key: Provider, inputs: &Facts, rotation_secs: u64) -> bool {
+    fn is_rotation_due(
+        &self,
+        key: EncryptionProvider,
+        inputs: &EncryptionInputs,
+        rotation_secs: u64,
+    ) -> bool {
         self.proved
             && self.file.first() == Some(&key)
             && (inputs.now >= self.proved_at.saturating_add(rotation_secs)
@@ -153,21 +152,21 @@ impl Keyring {
     }
 
     /// Adds a key in second position, where it is used only for reading.
-    fn with_new_key(&self, inputs: &Facts) -> Keyring {
+    fn with_new_key(&self, inputs: &EncryptionInputs) -> Keyring {
         let mut keyring = self.clone();
         keyring.newest += 1;
-        let cipher = inputs.wanted.unwrap_or(Cipher::AesCbc);
-        keyring.file.insert(1, Provider::Key(keyring.newest, cipher));
+        let cipher = inputs.desired_cipher.unwrap_or(ProviderCipher::AesCbc);
+        keyring.file.insert(1, EncryptionProvider::Key(keyring.newest, cipher));
         keyring.reason.clone_from(&inputs.reason);
         keyring
     }
 
-    fn with_write_provider(&self, write_provider: Provider) -> Keyring {
+    fn with_write_provider(&self, write_provider: EncryptionProvider) -> Keyring {
         let mut keyring = self.clone();
         keyring.file.retain(|provider| *provider != write_provider);
         keyring.file.insert(0, write_provider);
         keyring.proved = false;
-        keyring.encrypted &= write_provider != Provider::Identity;
+        keyring.encrypted &= write_provider != EncryptionProvider::Identity;
         keyring
     }
 
@@ -176,27 +175,26 @@ impl Keyring {
     fn mark_verified(&self, now: u64) -> Keyring {
         let mut keyring = self.clone();
         let write_provider = self.file.first().copied();
-        let is_read_only_key = |provider: &&Provider| {
-            matches!(provider, Provider::Key(..)) && Some(**provider) != write_provider
+        let is_read_only_key = |provider: &&EncryptionProvider| {
+            matches!(provider, EncryptionProvider::Key(..)) && Some(**provider) != write_provider
         };
         let retained_key = self.file.iter().filter(is_read_only_key).max().copied();
         keyring.file.retain(|provider| {
-            *provider == Provider::Identity
+            *provider == EncryptionProvider::Identity
                 || Some(*provider) == write_provider
                 || Some(*provider) == retained_key
         });
 
         keyring.proved = true;
-        keyring.encrypted = write_provider != Some(Provider::Identity);
+        keyring.encrypted = write_provider != Some(EncryptionProvider::Identity);
         keyring.proved_at = now;
         keyring
     }
 
     /// Returns the status, reason and message of the `Encrypted` condition, worded as in OpenShift.
-    // RENAME condition=encrypted_condition
-    pub fn condition(
+    pub fn encrypted_condition(
         &self,
-        desired_cipher: Option<Cipher>,
+        desired_cipher: Option<ProviderCipher>,
         resources: &str,
     ) -> (bool, &'static str, String) {
         match desired_cipher {
@@ -208,7 +206,7 @@ impl Keyring {
             None if self.file.is_empty() => {
                 (false, "EncryptionDisabled", "Encryption is not enabled".to_owned())
             }
-            None if self.proved && self.file.first() == Some(&Provider::Identity) => {
+            None if self.proved && self.file.first() == Some(&EncryptionProvider::Identity) => {
                 let message = "Encryption mode set to identity and everything is decrypted";
                 (false, "DecryptionCompleted", message.to_owned())
             }

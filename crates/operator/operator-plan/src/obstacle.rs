@@ -1,17 +1,16 @@
 //! Reasons why a host has to wait, as reported in the `RolloutWaiting` condition.
 
-use crate::Component;
+use crate::KubeComponent;
 
 /// The reason why a host cannot stop a component or join the cluster. Hosts and members are
 /// identified by Node name, or by member ID if the member has no Node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error message describes each variant")]
-// RENAME Obstacle=RolloutObstacle
-pub enum Obstacle {
+pub enum RolloutObstacle {
     #[error("{0}")]
     UnsupportedCluster(String),
     #[error("{0} restarts {name}", name = .1.name())]
-    OtherRestart(String, Component),
+    OtherRestart(String, KubeComponent),
     #[error("the last restart finished less than {0} s ago")]
     Settling(u64),
     #[error("{0} has no Node")]

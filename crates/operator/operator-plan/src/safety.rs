@@ -1,6 +1,6 @@
 //! Safety checks that run before a control plane process is stopped.
 
-use crate::{Component, Obstacle, View};
+use crate::{KubeComponent, ObservedCluster, RolloutObstacle};
 
 /// Checks whether `host` may stop `component` now. `settle_secs` is the minimum time between
 /// restarts.
@@ -14,54 +14,55 @@ use crate::{Component, Obstacle, View};
 /// Returns the obstacle to wait for if a host or member is down, unknown, cordoned or restarting,
 /// or if the cluster would lose its only API server.
 pub fn may_stop(
-    cluster: &View,
+    cluster: &ObservedCluster,
     host: &str,
-    component: Component,
+    component: KubeComponent,
     settle_secs: u64,
-) -> Result<(), Obstacle> {
-    if let Some(reason) = &cluster.refusal {
-        return Err(Obstacle::UnsupportedCluster(reason.clone()));
+) -> Result<(), RolloutObstacle> {
+    if let Some(reason) = &cluster.unsupported_reason {
+        return Err(RolloutObstacle::UnsupportedCluster(reason.clone()));
     }
-    match &cluster.restart.holder {
+    match &cluster.restart_lock.holder {
         Some(holder) if holder.host != host => {
-            return Err(Obstacle::OtherRestart(holder.host.clone(), holder.component));
+            return Err(RolloutObstacle::OtherRestart(holder.host.clone(), holder.component));
         }
-        None if cluster.now < cluster.restart.ended.saturating_add(settle_secs) => {
-            return Err(Obstacle::Settling(settle_secs));
+        None if cluster.now < cluster.restart_lock.last_finished_at.saturating_add(settle_secs) => {
+            return Err(RolloutObstacle::Settling(settle_secs));
         }
         _ => {}
     }
 
-    let local_host = cluster.hosts.get(host).ok_or_else(|| Obstacle::NoNode(host.to_owned()))?;
+    let local_host =
+        cluster.hosts.get(host).ok_or_else(|| RolloutObstacle::NoNode(host.to_owned()))?;
     // A kubelet that restarted without an API server can leave the old container running.
-    if !local_host.ready && !local_host.lacks(Component::ApiServer) {
-        return Err(Obstacle::KubeletNotReady(host.to_owned()));
+    if !local_host.is_ready && !local_host.lacks_manifest(KubeComponent::ApiServer) {
+        return Err(RolloutObstacle::KubeletNotReady(host.to_owned()));
     }
-    if local_host.cordoned {
-        return Err(Obstacle::Cordoned(host.to_owned()));
+    if local_host.is_cordoned {
+        return Err(RolloutObstacle::Cordoned(host.to_owned()));
     }
 
     for (name, other_host) in cluster.hosts.iter().filter(|(name, _)| *name != host) {
-        if other_host.cordoned {
-            return Err(Obstacle::Cordoned(name.clone()));
+        if other_host.is_cordoned {
+            return Err(RolloutObstacle::Cordoned(name.clone()));
         }
         // The administrator removed this host's API server, so its kubelet cannot report ready.
-        if other_host.lacks(Component::ApiServer) {
+        if other_host.lacks_manifest(KubeComponent::ApiServer) {
             continue;
         }
-        if !other_host.ready {
-            return Err(Obstacle::HostNotReady(name.clone()));
+        if !other_host.is_ready {
+            return Err(RolloutObstacle::HostNotReady(name.clone()));
         }
-        if !other_host.api_ready {
-            return Err(Obstacle::ApiServerNotReady(name.clone()));
+        if !other_host.is_api_ready {
+            return Err(RolloutObstacle::ApiServerNotReady(name.clone()));
         }
     }
 
     may_stop_member(cluster, host)?;
-    if matches!(component, Component::Etcd | Component::ApiServer)
+    if matches!(component, KubeComponent::Etcd | KubeComponent::ApiServer)
         && cluster.has_only_api_server(host)
     {
-        return Err(Obstacle::OnlyApiServer(host.to_owned()));
+        return Err(RolloutObstacle::OnlyApiServer(host.to_owned()));
     }
     Ok(())
 }
@@ -71,26 +72,26 @@ pub fn may_stop(
 /// # Errors
 /// Fails if there is no quorum, an alarm is active, `host` has two members, or another member is
 /// unstarted, unresponsive or a learner.
-pub fn may_stop_member(cluster: &View, host: &str) -> Result<(), Obstacle> {
-    let members = cluster.members.as_ref().ok_or(Obstacle::NoQuorum)?;
-    if cluster.alarm {
-        return Err(Obstacle::Alarm);
+pub fn may_stop_member(cluster: &ObservedCluster, host: &str) -> Result<(), RolloutObstacle> {
+    let members = cluster.members.as_ref().ok_or(RolloutObstacle::NoQuorum)?;
+    if cluster.has_alarm {
+        return Err(RolloutObstacle::Alarm);
     }
     // A host runs only one member, so a second one is dead but still counts towards the quorum.
     if members.iter().filter(|member| member.host.as_deref() == Some(host)).count() > 1 {
-        return Err(Obstacle::TwoMembers(host.to_owned()));
+        return Err(RolloutObstacle::TwoMembers(host.to_owned()));
     }
 
     for member in members.iter().filter(|member| member.host.as_deref() != Some(host)) {
         let name = member.host.clone().unwrap_or_else(|| format!("{:x}", member.id));
-        if !member.started {
-            return Err(Obstacle::MemberNotStarted(name));
+        if !member.has_started {
+            return Err(RolloutObstacle::MemberNotStarted(name));
         }
-        if member.learner {
-            return Err(Obstacle::Learner(name));
+        if member.is_learner {
+            return Err(RolloutObstacle::Learner(name));
         }
-        if !member.healthy {
-            return Err(Obstacle::MemberSilent(name));
+        if !member.is_healthy {
+            return Err(RolloutObstacle::MemberSilent(name));
         }
     }
     Ok(())
@@ -99,13 +100,20 @@ pub fn may_stop_member(cluster: &View, host: &str) -> Result<(), Obstacle> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Host, Installed, Member, Report};
+    use crate::{AgentReport, InstalledComponent, ObservedHost, ObservedMember};
 
     #[test]
     fn may_stop_member_rejects_host_with_second_dead_member() {
         let make_member = |id, host: &str, healthy| {
             let host = Some(host.to_owned());
-            Member { id, host, learner: false, started: true, healthy, leader: false }
+            ObservedMember {
+                id,
+                host,
+                is_learner: false,
+                has_started: true,
+                is_healthy: healthy,
+                is_leader: false,
+            }
         };
         let members = [
             make_member(1, "a", true),
@@ -113,8 +121,10 @@ mod tests {
             make_member(3, "c", true),
             make_member(4, "a", false),
         ];
-        let cluster_with_members =
-            |count| View { members: Some(members[..count].to_vec()), ..View::default() };
+        let cluster_with_members = |count| ObservedCluster {
+            members: Some(members[..count].to_vec()),
+            ..ObservedCluster::default()
+        };
 
         assert_eq!(may_stop_member(&cluster_with_members(3), "a"), Ok(()));
         assert!(may_stop_member(&cluster_with_members(4), "a").is_err());
@@ -123,22 +133,26 @@ mod tests {
     #[test]
     fn may_stop_ignores_missing_api_server_only_if_reported_by_healthy_uncordoned_host() {
         let try_stop = |has_report: bool, is_healthy, is_cordoned| {
-            let components = [(Component::ApiServer, Installed::default())].into();
-            let report = has_report.then_some(Report { components });
-            let local_host = Host { ready: true, ..Host::default() };
-            let other_host = Host { cordoned: is_cordoned, report, ..Host::default() };
+            let components = [(KubeComponent::ApiServer, InstalledComponent::default())].into();
+            let report = has_report.then_some(AgentReport { components });
+            let local_host = ObservedHost { is_ready: true, ..ObservedHost::default() };
+            let other_host = ObservedHost { is_cordoned, report, ..ObservedHost::default() };
             let hosts = [("a".to_owned(), local_host), ("b".to_owned(), other_host)].into();
             let host = Some("b".to_owned());
-            let member = Member {
+            let member = ObservedMember {
                 id: 2,
                 host,
-                learner: false,
-                started: true,
-                healthy: is_healthy,
-                leader: false,
+                is_learner: false,
+                has_started: true,
+                is_healthy,
+                is_leader: false,
             };
-            let cluster = View { hosts, members: Some(vec![member]), ..View::default() };
-            may_stop(&cluster, "a", Component::Scheduler, 0)
+            let cluster = ObservedCluster {
+                hosts,
+                members: Some(vec![member]),
+                ..ObservedCluster::default()
+            };
+            may_stop(&cluster, "a", KubeComponent::Scheduler, 0)
         };
 
         assert_eq!(try_stop(true, true, false), Ok(()));

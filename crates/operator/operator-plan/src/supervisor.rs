@@ -8,8 +8,7 @@ use std::cmp::Reverse;
 
 /// The state of a host's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Volume=VolumeState
-pub enum Volume {
+pub enum VolumeState {
     /// The directory has never held a member.
     New,
     /// The directory's member is damaged or was removed from the cluster.
@@ -25,37 +24,34 @@ pub enum Volume {
 
 /// The state of a host, as observed by a supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Peer=PeerHostState
-pub enum Peer {
+pub enum PeerHostState {
     /// The host has no volume.
     Absent,
     /// The host does not respond, so nothing is known about its data.
     Unknown,
-    /// The host's supervisor is waiting with [`Volume::New`].
+    /// The host's supervisor is waiting with [`VolumeState::New`].
     New,
-    /// The host's supervisor is waiting with [`Volume::Unusable`].
+    /// The host's supervisor is waiting with [`VolumeState::Unusable`].
     Unusable,
-    /// The host's supervisor is waiting with [`Volume::Foreign`]. The number is the database's
+    /// The host's supervisor is waiting with [`VolumeState::Foreign`]. The number is the database's
     /// applied index, or 0 if the database cannot be read.
     Foreign(u64),
     /// The host's member is running without a quorum. The number is its commit index.
     Survivor(u64),
     /// The host's member is serving clients.
-    // RENAME Serves=Serving
-    Serves,
+    Serving,
 }
 
-impl Peer {
+impl PeerHostState {
     /// Returns whether the host has reported that it has no member that can start.
     fn lacks_member(self) -> bool {
-        matches!(self, Peer::New | Peer::Unusable | Peer::Foreign(_))
+        matches!(self, PeerHostState::New | PeerHostState::Unusable | PeerHostState::Foreign(_))
     }
 }
 
 /// An entry in etcd's member list, mapped to a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Member=SupervisedMember
-pub struct Member {
+pub struct SupervisedMember {
     /// The etcd member ID.
     pub id: u64,
     /// Index of the host that has the member's peer URL. Members without one are never changed.
@@ -66,43 +62,35 @@ pub struct Member {
 
 /// Everything that a supervisor has observed in one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME View=SupervisorView
-pub struct View {
+pub struct SupervisorView {
     /// Index of the host on which this supervisor runs.
-    // RENAME own=local_host
-    pub own: usize,
+    pub local_host: usize,
     /// The data directory of this host.
-    pub volume: Volume,
+    pub volume: VolumeState,
     /// The desired number of members, if known. 0 stops the cluster without membership changes.
-    // RENAME size=desired_size
-    pub size: Option<usize>,
+    pub desired_size: Option<usize>,
     /// The state of every host by index, including this one.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerHostState>,
     /// Whether `members` comes from a linearizable read. Otherwise it is the local member's copy of
     /// the list, or empty.
     pub has_quorum: bool,
     /// The member list.
-    pub members: Vec<Member>,
+    pub members: Vec<SupervisedMember>,
     /// Whether this host's member is the leader.
-    // RENAME leads=is_leader
-    pub leads: bool,
+    pub is_leader: bool,
 }
 
 /// The next step of a supervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Step=SupervisorStep
-pub enum Step {
+pub enum SupervisorStep {
     /// Nothing needs to be done.
-    // RENAME Rest=Idle
-    Rest,
+    Idle,
     /// Bootstrap a cluster with this host as its only member.
-    // RENAME Found=Bootstrap
-    Found,
+    Bootstrap,
     /// Move the data aside, remove the previous member, and join as a learner with a new ID.
     Join {
         /// ID of this host's previous member, if the cluster still lists one.
-        // RENAME old=old_member_id
-        old: Option<u64>,
+        old_member_id: Option<u64>,
     },
     /// Start the member despite its foreign peer URL, because the cluster lists it at this host.
     Start,
@@ -115,13 +103,12 @@ pub enum Step {
     /// Remove a surplus member.
     Remove(u64),
     /// Wait for other hosts or for an administrator.
-    Wait(Reason),
+    Wait(SupervisorWaitReason),
 }
 
 /// The reason why a supervisor is waiting. All `usize` values are host indexes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Reason=SupervisorWaitReason
-pub enum Reason {
+pub enum SupervisorWaitReason {
     /// The size of the cluster is not known.
     SizeUnknown,
     /// This host is beyond the desired cluster size.
@@ -135,7 +122,7 @@ pub enum Reason {
     /// No desired host has a member that can start. This host has the newest data, which belongs
     /// to another address. An administrator may bootstrap a new cluster from it.
     OnlyForeignData,
-    /// Like [`Reason::OnlyForeignData`], but the given host has the data to restore from.
+    /// Like [`SupervisorWaitReason::OnlyForeignData`], but the given host has the data to restore from.
     RestoreOn(usize),
     /// The cluster lists this host's member (with this ID) at an address that matches no host.
     ListedElsewhere(u64),
@@ -159,26 +146,28 @@ pub enum Reason {
 }
 
 /// Returns the supervisor's next step for the observed state.
-pub fn next_step(view: &View) -> Step {
+pub fn next_step(view: &SupervisorView) -> SupervisorStep {
     match (view.volume, view.has_quorum) {
-        (Volume::Member(id), true) => plan_running_member(view, id),
-        (Volume::Member(_), false) => Step::Wait(diagnose_missing_quorum(view)),
+        (VolumeState::Member(id), true) => plan_running_member(view, id),
+        (VolumeState::Member(_), false) => SupervisorStep::Wait(diagnose_missing_quorum(view)),
         _ => plan_member_startup(view),
     }
 }
 
 /// Returns whether this host's member must leave the cluster before it stops. Otherwise a cluster
 /// that shrinks from three members to one would lose its quorum.
-pub fn must_leave(view: &View) -> bool {
-    let Volume::Member(id) = view.volume else { return false };
-    view.is_surplus(view.own)
+pub fn must_leave(view: &SupervisorView) -> bool {
+    let VolumeState::Member(id) = view.volume else { return false };
+    view.is_surplus(view.local_host)
         && (!view.has_quorum || view.members.iter().any(|member| member.id == id))
 }
 
-fn plan_member_startup(view: &View) -> Step {
-    let Some(size) = view.size else { return Step::Wait(Reason::SizeUnknown) };
-    if view.own >= size {
-        return Step::Wait(Reason::Surplus);
+fn plan_member_startup(view: &SupervisorView) -> SupervisorStep {
+    let Some(size) = view.desired_size else {
+        return SupervisorStep::Wait(SupervisorWaitReason::SizeUnknown);
+    };
+    if view.local_host >= size {
+        return SupervisorStep::Wait(SupervisorWaitReason::Surplus);
     }
     if let Some(step) = protect_intact_data(view) {
         return step;
@@ -187,109 +176,116 @@ fn plan_member_startup(view: &View) -> Step {
     if view.has_quorum {
         // Even a learner that seems never to have started gets a new ID, because it may have
         // started and then lost its volume.
-        let old_member = view.members.iter().find(|member| member.host == Some(view.own));
-        return Step::Join { old: old_member.map(|member| member.id) };
+        let old_member = view.members.iter().find(|member| member.host == Some(view.local_host));
+        return SupervisorStep::Join { old_member_id: old_member.map(|member| member.id) };
     }
 
-    let is_lost = |host: usize| host == view.own || view.peers[host].lacks_member();
+    let is_lost = |host: usize| host == view.local_host || view.peers[host].lacks_member();
     let are_all_lost = (0..size.min(view.peers.len())).all(is_lost);
-    let is_survivor = |host: &usize| matches!(view.peers[*host], Peer::Survivor(_));
+    let is_survivor = |host: &usize| matches!(view.peers[*host], PeerHostState::Survivor(_));
     let survivors: Vec<usize> = (0..view.peers.len()).filter(is_survivor).collect();
-    if matches!(view.volume, Volume::Foreign(_)) {
+    if matches!(view.volume, VolumeState::Foreign(_)) {
         let may_bootstrap = are_all_lost && survivors.is_empty();
-        return Step::Wait(if may_bootstrap {
+        return SupervisorStep::Wait(if may_bootstrap {
             choose_restore_host(view, size)
         } else {
-            Reason::ForeignData
+            SupervisorWaitReason::ForeignData
         });
     }
     if !survivors.is_empty() {
-        return Step::Wait(Reason::Survivors(survivors));
+        return SupervisorStep::Wait(SupervisorWaitReason::Survivors(survivors));
     }
-    if view.volume == Volume::Unusable && are_all_lost {
-        return Step::Wait(Reason::NoUsableData);
+    if view.volume == VolumeState::Unusable && are_all_lost {
+        return SupervisorStep::Wait(SupervisorWaitReason::NoUsableData);
     }
 
     // Only host 0 may bootstrap, so that two hosts cannot do so concurrently.
-    if view.own != 0 || view.volume != Volume::New {
-        return Step::Wait(Reason::NoCluster);
+    if view.local_host != 0 || view.volume != VolumeState::New {
+        return SupervisorStep::Wait(SupervisorWaitReason::NoCluster);
     }
 
     // A desired host's volume claim may be created at any moment, so that host has to respond.
     let is_empty = |host: usize| match view.peers[host] {
-        Peer::New => true,
-        Peer::Absent => host >= size,
+        PeerHostState::New => true,
+        PeerHostState::Absent => host >= size,
         _ => false,
     };
     let hosts_with_data: Vec<usize> =
         (1..view.peers.len()).filter(|host| !is_empty(*host)).collect();
     if hosts_with_data.is_empty() {
-        Step::Found
+        SupervisorStep::Bootstrap
     } else {
-        Step::Wait(Reason::MayHoldData(hosts_with_data))
+        SupervisorStep::Wait(SupervisorWaitReason::MayHoldData(hosts_with_data))
     }
 }
 
 /// Chooses the desired host with the newest foreign data. Only one host may offer to restore its
 /// copy, because two restores would create two clusters.
-fn choose_restore_host(view: &View, size: usize) -> Reason {
+fn choose_restore_host(view: &SupervisorView, size: usize) -> SupervisorWaitReason {
     let rank_host = |host: &usize| match view.peers[*host] {
-        Peer::Foreign(index) => Some((index, Reverse(*host))),
+        PeerHostState::Foreign(index) => Some((index, Reverse(*host))),
         _ => None,
     };
-    if rank_host(&view.own).is_none() {
-        return Reason::ForeignData;
+    if rank_host(&view.local_host).is_none() {
+        return SupervisorWaitReason::ForeignData;
     }
 
     match (0..size.min(view.peers.len())).max_by_key(rank_host) {
-        Some(best_host) if best_host != view.own => Reason::RestoreOn(best_host),
-        _ => Reason::OnlyForeignData,
+        Some(best_host) if best_host != view.local_host => {
+            SupervisorWaitReason::RestoreOn(best_host)
+        }
+        _ => SupervisorWaitReason::OnlyForeignData,
     }
 }
 
 /// Returns the step for an undamaged directory that must not be replaced yet.
-fn protect_intact_data(view: &View) -> Option<Step> {
+fn protect_intact_data(view: &SupervisorView) -> Option<SupervisorStep> {
     let find_member = |id| view.members.iter().find(|member| member.id == id);
     match view.volume {
         // Wait until an administrator accepts the loss of the member's writes by removing it.
-        Volume::Diverged(id) if !view.has_quorum || find_member(id).is_some() => {
-            Some(Step::Wait(Reason::Diverged(id)))
+        VolumeState::Diverged(id) if !view.has_quorum || find_member(id).is_some() => {
+            Some(SupervisorStep::Wait(SupervisorWaitReason::Diverged(id)))
         }
-        Volume::Foreign(id) if view.has_quorum => match find_member(id)?.host {
-            None => Some(Step::Wait(Reason::ListedElsewhere(id))),
-            Some(host) => (host == view.own).then_some(Step::Start),
+        VolumeState::Foreign(id) if view.has_quorum => match find_member(id)?.host {
+            None => Some(SupervisorStep::Wait(SupervisorWaitReason::ListedElsewhere(id))),
+            Some(host) => (host == view.local_host).then_some(SupervisorStep::Start),
         },
         _ => None,
     }
 }
 
-fn plan_running_member(view: &View, id: u64) -> Step {
+fn plan_running_member(view: &SupervisorView, id: u64) -> SupervisorStep {
     match view.members.iter().find(|member| member.id == id) {
-        None => Step::Stop,
-        Some(local_member) if local_member.is_learner && view.is_surplus(view.own) => {
-            Step::Wait(Reason::Surplus)
+        None => SupervisorStep::Stop,
+        Some(local_member) if local_member.is_learner && view.is_surplus(view.local_host) => {
+            SupervisorStep::Wait(SupervisorWaitReason::Surplus)
         }
         Some(local_member) if local_member.is_learner && view.is_serving(local_member) => {
-            Step::Promote(id)
+            SupervisorStep::Promote(id)
         }
-        Some(local_member) if local_member.is_learner => Step::Wait(Reason::CatchingUp),
+        Some(local_member) if local_member.is_learner => {
+            SupervisorStep::Wait(SupervisorWaitReason::CatchingUp)
+        }
         // Only the leader's supervisor removes members, because two removals that are each safe
         // may be unsafe together.
-        Some(_) if view.leads => plan_shrink(view, id),
-        Some(_) => Step::Rest,
+        Some(_) if view.is_leader => plan_shrink(view, id),
+        Some(_) => SupervisorStep::Idle,
     }
 }
 
-fn plan_shrink(view: &View, leader_id: u64) -> Step {
-    let is_surplus = |member: &&Member| member.host.is_some_and(|host| view.is_surplus(host));
-    if view.is_surplus(view.own) {
+fn plan_shrink(view: &SupervisorView, leader_id: u64) -> SupervisorStep {
+    let is_surplus =
+        |member: &&SupervisedMember| member.host.is_some_and(|host| view.is_surplus(host));
+    if view.is_surplus(view.local_host) {
         // Transfer leadership first: the last voter might never learn that a leader removed itself.
         let successor = view.voters().find(|member| !is_surplus(member) && view.is_serving(member));
         return successor
-            .map_or(Step::Wait(Reason::RemovalUnsafe), |successor| Step::MoveLeader(successor.id));
+            .map_or(SupervisorStep::Wait(SupervisorWaitReason::RemovalUnsafe), |successor| {
+                SupervisorStep::MoveLeader(successor.id)
+            });
     }
 
-    let keeps_quorum = |candidate: &&Member| {
+    let keeps_quorum = |candidate: &&SupervisedMember| {
         let remaining_voters = || view.voters().filter(|member| member.id != candidate.id);
         let serving_voters =
             remaining_voters().filter(|member| member.id == leader_id || view.is_serving(member));
@@ -297,18 +293,20 @@ fn plan_shrink(view: &View, leader_id: u64) -> Step {
     };
     let surplus_members = || view.members.iter().filter(is_surplus);
     match surplus_members().filter(keeps_quorum).max_by_key(|member| member.host) {
-        Some(member) => Step::Remove(member.id),
-        None if surplus_members().next().is_some() => Step::Wait(Reason::RemovalUnsafe),
-        None => Step::Rest,
+        Some(member) => SupervisorStep::Remove(member.id),
+        None if surplus_members().next().is_some() => {
+            SupervisorStep::Wait(SupervisorWaitReason::RemovalUnsafe)
+        }
+        None => SupervisorStep::Idle,
     }
 }
 
-fn diagnose_missing_quorum(view: &View) -> Reason {
+fn diagnose_missing_quorum(view: &SupervisorView) -> SupervisorWaitReason {
     let hosts = view.voters().filter_map(|member| member.host);
     let (lost_hosts, remaining_hosts): (Vec<usize>, Vec<usize>) =
         hosts.partition(|host| view.peers[*host].lacks_member());
     let rank_host = |host: &usize| match view.peers[*host] {
-        Peer::Survivor(index) => Some((index, Reverse(*host))),
+        PeerHostState::Survivor(index) => Some((index, Reverse(*host))),
         _ => None,
     };
     let unresponsive_hosts: Vec<usize> =
@@ -321,26 +319,26 @@ fn diagnose_missing_quorum(view: &View) -> Reason {
             if unresponsive_hosts.is_empty()
                 && voter_count - lost_hosts.len() <= voter_count / 2 =>
         {
-            if best_host == view.own {
-                Reason::QuorumLost(lost_hosts)
+            if best_host == view.local_host {
+                SupervisorWaitReason::QuorumLost(lost_hosts)
             } else {
-                Reason::RecoverOn(best_host)
+                SupervisorWaitReason::RecoverOn(best_host)
             }
         }
-        _ => Reason::NoQuorum(unresponsive_hosts),
+        _ => SupervisorWaitReason::NoQuorum(unresponsive_hosts),
     }
 }
 
-impl View {
+impl SupervisorView {
     fn is_surplus(&self, host: usize) -> bool {
-        self.size.is_some_and(|size| size > 0 && host >= size)
+        self.desired_size.is_some_and(|size| size > 0 && host >= size)
     }
 
-    fn voters(&self) -> impl Iterator<Item = &Member> {
+    fn voters(&self) -> impl Iterator<Item = &SupervisedMember> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    fn is_serving(&self, member: &Member) -> bool {
-        member.host.is_some_and(|host| self.peers[host] == Peer::Serves)
+    fn is_serving(&self, member: &SupervisedMember) -> bool {
+        member.host.is_some_and(|host| self.peers[host] == PeerHostState::Serving)
     }
 }

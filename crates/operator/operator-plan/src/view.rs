@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// A control plane component, which runs as a static pod on each host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-// RENAME Component=KubeComponent
-pub enum Component {
+pub enum KubeComponent {
     /// The etcd member.
     #[serde(rename = "etcd")]
     Etcd,
@@ -22,135 +21,123 @@ pub enum Component {
     Scheduler,
 }
 
-impl Component {
+impl KubeComponent {
     /// All components, in the order in which a host starts them.
-    pub const ALL: [Component; 4] =
-        [Component::Etcd, Component::ApiServer, Component::ControllerManager, Component::Scheduler];
+    pub const ALL: [KubeComponent; 4] = [
+        KubeComponent::Etcd,
+        KubeComponent::ApiServer,
+        KubeComponent::ControllerManager,
+        KubeComponent::Scheduler,
+    ];
 
     /// Returns the component on the same host that must be healthy before this one is updated.
     /// Otherwise a good revision would appear to fail.
-    // RENAME needs=dependency
-    pub fn needs(self) -> Option<Component> {
+    pub fn dependency(self) -> Option<KubeComponent> {
         match self {
-            Component::Etcd => None,
-            Component::ApiServer => Some(Component::Etcd),
-            Component::ControllerManager | Component::Scheduler => Some(Component::ApiServer),
+            KubeComponent::Etcd => None,
+            KubeComponent::ApiServer => Some(KubeComponent::Etcd),
+            KubeComponent::ControllerManager | KubeComponent::Scheduler => {
+                Some(KubeComponent::ApiServer)
+            }
         }
     }
 
     /// Returns the name of the container, of kubeadm's manifest and of the revision directories.
     pub fn name(self) -> &'static str {
         match self {
-            Component::Etcd => "etcd",
-            Component::ApiServer => "kube-apiserver",
-            Component::ControllerManager => "kube-controller-manager",
-            Component::Scheduler => "kube-scheduler",
+            KubeComponent::Etcd => "etcd",
+            KubeComponent::ApiServer => "kube-apiserver",
+            KubeComponent::ControllerManager => "kube-controller-manager",
+            KubeComponent::Scheduler => "kube-scheduler",
         }
     }
 }
 
 /// The operator's intervals and timeouts, in seconds.
 #[derive(Clone, Copy, Debug)]
-// RENAME Periods=OperatorTimings
-pub struct Periods {
+pub struct OperatorTimings {
     /// Minimum time between the end of one restart and the start of the next.
-    // RENAME settle=settle_secs
-    pub settle: u64,
+    pub settle_secs: u64,
     /// Time within which a new revision must become healthy.
-    // RENAME restart_timeout=restart_timeout_secs
-    pub restart_timeout: u64,
+    pub restart_timeout_secs: u64,
     /// Time between the end of one key rotation and the beginning of the next one.
-    // RENAME rotation=rotation_secs
-    pub rotation: u64,
+    pub rotation_secs: u64,
     /// Time without a response after which a member without a Node counts as lost.
-    // RENAME silence=member_timeout_secs
-    pub silence: u64,
+    pub member_timeout_secs: u64,
 }
 
 /// Everything that the operator has observed in one round. A missing response is represented as
 /// `None` or `false`, never as a healthy state.
 #[derive(Clone, Debug, Default)]
-// RENAME View=ObservedCluster
-pub struct View {
+pub struct ObservedCluster {
     /// Time of the observation, in seconds since the Unix epoch.
     pub now: u64,
     /// Control plane hosts, by the name of their Node.
-    pub hosts: BTreeMap<String, Host>,
+    pub hosts: BTreeMap<String, ObservedHost>,
     /// The custom resource of each component.
-    pub rollouts: BTreeMap<Component, Rollout>,
+    pub rollouts: BTreeMap<KubeComponent, ComponentRollout>,
     /// The lock that allows only one restart at a time.
-    // RENAME restart=restart_lock
-    pub restart: Restart,
+    pub restart_lock: RestartLock,
     /// etcd's member list from a linearizable read, or `None` if there was no response.
-    pub members: Option<Vec<Member>>,
+    pub members: Option<Vec<ObservedMember>>,
     /// Whether a member has raised an alarm.
-    // RENAME alarm=has_alarm
-    pub alarm: bool,
+    pub has_alarm: bool,
     /// Reason why the operator must not act on this cluster.
-    // RENAME refusal=unsupported_reason
-    pub refusal: Option<String>,
+    pub unsupported_reason: Option<String>,
 }
 
-impl View {
+impl ObservedCluster {
     /// Returns whether all hosts except `host` have reported that they lack an API server, as they
     /// do after a restore. Always false in a single-host cluster.
     pub fn has_only_api_server(&self, host: &str) -> bool {
         self.hosts.len() > 1
             && self.hosts.iter().all(|(name, state)| {
                 let is_other_host = name != host;
-                state.lacks(Component::ApiServer) == is_other_host
+                state.lacks_manifest(KubeComponent::ApiServer) == is_other_host
             })
     }
 }
 
 /// The observed state of a control plane host.
 #[derive(Clone, Debug, Default)]
-// RENAME Host=ObservedHost
-pub struct Host {
+pub struct ObservedHost {
     /// Whether the Node is `Ready` and its kubelet has renewed its Lease.
-    // RENAME ready=is_ready
-    pub ready: bool,
+    pub is_ready: bool,
     /// Whether the Node is cordoned.
-    // RENAME cordoned=is_cordoned
-    pub cordoned: bool,
+    pub is_cordoned: bool,
     /// Whether the host's API server has responded to `/readyz` with 200.
-    // RENAME api_ready=is_api_ready
-    pub api_ready: bool,
+    pub is_api_ready: bool,
     /// The latest report from the host's agent, or `None` if it is stale or missing.
-    pub report: Option<Report>,
+    pub report: Option<AgentReport>,
 }
 
-impl Host {
+impl ObservedHost {
     /// Returns the reported state of a component.
-    // RENAME installed=component_state
-    pub fn installed(&self, component: Component) -> Option<&Installed> {
+    pub fn component_state(&self, component: KubeComponent) -> Option<&InstalledComponent> {
         self.report.as_ref()?.components.get(&component)
     }
 
     /// Returns whether the agent has reported that the component has no manifest.
-    // RENAME lacks=lacks_manifest
-    pub fn lacks(&self, component: Component) -> bool {
-        self.installed(component).is_some_and(|installed| installed.revision.is_none())
+    pub fn lacks_manifest(&self, component: KubeComponent) -> bool {
+        self.component_state(component).is_some_and(|installed| installed.revision.is_none())
     }
 }
 
 /// State of one host, written by its own agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Report=AgentReport
-pub struct Report {
+pub struct AgentReport {
     /// The state of each component on the host.
-    pub components: BTreeMap<Component, Installed>,
+    pub components: BTreeMap<KubeComponent, InstalledComponent>,
 }
 
 /// The state of one component's files and process on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME Installed=InstalledComponent
-pub struct Installed {
+pub struct InstalledComponent {
     /// Revision of the current manifest, or `None` if there is no manifest.
     pub revision: Option<u32>,
     /// Highest revision that has a directory.
     pub newest: u32,
-    /// The [`Status::requested_at`] for which `newest` was installed, or 0 if kubeadm wrote it.
+    /// The [`RolloutStatus::requested_at`] for which `newest` was installed, or 0 if kubeadm wrote it.
     pub requested_at: u64,
     /// When the agent first found the manifest missing, in seconds since the Unix epoch.
     pub missing_at: Option<u64>,
@@ -162,8 +149,7 @@ pub struct Installed {
     pub healthy: bool,
     /// Seconds since the manifest was installed.
     #[serde(skip)]
-    // RENAME age=age_secs
-    pub age: u64,
+    pub age_secs: u64,
     /// Whether the next revision would leave the pod unchanged. Only set for etcd.
     #[serde(skip)]
     pub keeps_pod: bool,
@@ -176,9 +162,9 @@ pub struct Installed {
     pub failure: String,
 }
 
-impl Installed {
+impl InstalledComponent {
     /// Returns whether an administrator removed the manifest and has requested no revision since.
-    pub fn is_withdrawn(&self, status: &Status) -> bool {
+    pub fn is_withdrawn(&self, status: &RolloutStatus) -> bool {
         self.revision.is_none()
             && self.missing_at.is_none_or(|missing_at| missing_at >= status.requested_at)
     }
@@ -186,96 +172,77 @@ impl Installed {
 
 /// The parts of a component's custom resource that control its rollout.
 #[derive(Clone, Debug, Default)]
-// RENAME Rollout=ComponentRollout
-pub struct Rollout {
+pub struct ComponentRollout {
     /// The parts of `spec` whose modification triggers a new revision. Empty if the object has
     /// never been edited.
-    // RENAME wanted=desired_spec
-    pub wanted: String,
+    pub desired_spec: String,
     /// Whether the object is managed (`managementState`).
-    // RENAME managed=is_managed
-    pub managed: bool,
+    pub is_managed: bool,
     /// Status that the controller has written.
-    pub status: Status,
+    pub status: RolloutStatus,
 }
 
 /// The rollout status of a component across all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Status=RolloutStatus
-pub struct Status {
-    /// The value of [`Rollout::wanted`] when the latest revision was created.
-    // RENAME observed=observed_spec
-    pub observed: String,
+pub struct RolloutStatus {
+    /// The value of [`ComponentRollout::wanted`] when the latest revision was created.
+    pub observed_spec: String,
     /// The latest revision, or 0 until the first status is written.
-    // RENAME latest=latest_revision
-    pub latest: u32,
-    /// When [`Status::observed`] last changed, in seconds since the Unix epoch. Unlike a revision
+    pub latest_revision: u32,
+    /// When [`RolloutStatus::observed`] last changed, in seconds since the Unix epoch. Unlike a revision
     /// number, this value is not reused after a restore.
     pub requested_at: u64,
     /// State of each host.
-    pub nodes: BTreeMap<String, NodeStatus>,
+    pub nodes: BTreeMap<String, NodeRolloutStatus>,
     /// Maps the ID of each unresponsive member without a Node to the time of its first missed
     /// response. Only used in etcd's status.
-    // RENAME silent=unresponsive_since
-    pub silent: BTreeMap<u64, u64>,
+    pub unresponsive_since: BTreeMap<u64, u64>,
 }
 
 /// State of a component on one host, as the controller has written it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME NodeStatus=NodeRolloutStatus
-pub struct NodeStatus {
+pub struct NodeRolloutStatus {
     /// The last revision that became healthy, or 0 if the host has no manifest.
-    // RENAME current=current_revision
-    pub current: u32,
+    pub current_revision: u32,
     /// Revision that the host's agent has to install.
-    // RENAME target=target_revision
-    pub target: Option<u32>,
+    pub target_revision: Option<u32>,
     /// Revision that has failed on this host, and the reason.
-    // RENAME failed=last_failure
-    pub failed: Option<(u32, String)>,
+    pub last_failure: Option<(u32, String)>,
 }
 
 /// The cluster-wide lock that a host holds while it restarts a component.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Restart=RestartLock
-pub struct Restart {
+pub struct RestartLock {
     /// The current holder, or `None` if the lock is free.
-    pub holder: Option<Holder>,
+    pub holder: Option<RestartLockHolder>,
     /// End of the last restart, in seconds since the Unix epoch.
-    // RENAME ended=last_finished_at
-    pub ended: u64,
+    pub last_finished_at: u64,
 }
 
 /// The host that holds the restart lock, and the restart that it is performing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Holder=RestartLockHolder
-pub struct Holder {
+pub struct RestartLockHolder {
     /// Name of the host.
     pub host: String,
     /// The component being restarted.
-    pub component: Component,
+    pub component: KubeComponent,
     /// New revision of the component.
     pub revision: u32,
 }
 
 /// The observed state of an etcd member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Member=ObservedMember
-pub struct Member {
+pub struct ObservedMember {
     /// The etcd member ID.
     pub id: u64,
     /// Name of the member's host, or `None` if it has no Node.
     pub host: Option<String>,
     /// Whether the member is a learner.
-    // RENAME learner=is_learner
-    pub learner: bool,
+    pub is_learner: bool,
     /// Whether the member has ever started.
-    // RENAME started=has_started
-    pub started: bool,
+    pub has_started: bool,
     /// Whether the member has served a linearizable read.
-    // RENAME healthy=is_healthy
-    pub healthy: bool,
+    pub is_healthy: bool,
     /// Whether the member is the Raft leader.
-    // RENAME leader=is_leader
-    pub leader: bool,
+    pub is_leader: bool,
 }

@@ -4,7 +4,10 @@
 //! are lost or damaged, and the desired size changes. The etcd model rejects only changes without a
 //! quorum and a second learner. A planted bug falsifies the view.
 
-use mainstay_operator_plan::supervisor::{Member, Peer, Reason, Step, View, Volume, next_step};
+use mainstay_operator_plan::supervisor::{
+    PeerHostState, SupervisedMember, SupervisorStep, SupervisorView, SupervisorWaitReason,
+    VolumeState, next_step,
+};
 use mainstay_testing::gate_or_soak;
 
 const HOST_COUNT: usize = 5;
@@ -21,10 +24,10 @@ enum PlantedBug {
 #[derive(Clone, Default)]
 struct SimulatedHost {
     /// `None` while the host has no volume.
-    volume: Option<Volume>,
+    volume: Option<VolumeState>,
     is_running: bool,
     /// The step that has been chosen but not yet executed.
-    pending_step: Option<Step>,
+    pending_step: Option<SupervisorStep>,
     /// Whether nothing has failed since that decision.
     is_decision_current: bool,
 }
@@ -34,7 +37,7 @@ struct SupervisorSimulation {
     bug: Option<PlantedBug>,
     size: usize,
     hosts: [SimulatedHost; HOST_COUNT],
-    members: Vec<Member>,
+    members: Vec<SupervisedMember>,
     leader: u64,
     last_id: u64,
 }
@@ -47,14 +50,14 @@ impl SupervisorSimulation {
         (self.rng_state >> 33) as usize % bound
     }
 
-    fn is_up(&self, member: &Member) -> bool {
+    fn is_up(&self, member: &SupervisedMember) -> bool {
         let is_running = |host: &SimulatedHost| {
-            host.is_running && host.volume == Some(Volume::Member(member.id))
+            host.is_running && host.volume == Some(VolumeState::Member(member.id))
         };
         self.hosts.iter().any(is_running)
     }
 
-    fn voters(&self) -> impl Iterator<Item = &Member> {
+    fn voters(&self) -> impl Iterator<Item = &SupervisedMember> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
@@ -62,7 +65,7 @@ impl SupervisorSimulation {
         self.voters().filter(|member| self.is_up(member)).count() > self.voters().count() / 2
     }
 
-    fn observe_cluster(&mut self, local_host: usize) -> View {
+    fn observe_cluster(&mut self, local_host: usize) -> SupervisorView {
         let running_voters: Vec<u64> =
             self.voters().filter(|member| self.is_up(member)).map(|member| member.id).collect();
         if !running_voters.contains(&self.leader) && !running_voters.is_empty() {
@@ -74,41 +77,43 @@ impl SupervisorSimulation {
         let bug = self.bug;
         let observe_peer =
             |(host_index, host): (usize, &SimulatedHost)| match (host.volume, host.is_running) {
-                (None, _) => Peer::Absent,
-                (_, false) if bug == Some(PlantedBug::SilentHostLooksNew) => Peer::New,
+                (None, _) => PeerHostState::Absent,
+                (_, false) if bug == Some(PlantedBug::SilentHostLooksNew) => PeerHostState::New,
                 (_, false)
                     if bug == Some(PlantedBug::SurplusVolumeIsUnseen)
                         && host_index >= self.size =>
                 {
-                    Peer::Absent
+                    PeerHostState::Absent
                 }
-                (_, false) if bug == Some(PlantedBug::DeadMemberServes) => Peer::Serves,
-                (Some(Volume::New), true) => Peer::New,
-                (Some(Volume::Unusable), true) => Peer::Unusable,
-                (Some(Volume::Member(_)), true) if has_quorum => Peer::Serves,
-                (Some(Volume::Member(_)), true) if bug == Some(PlantedBug::OwnLogLooksNewest) => {
-                    Peer::Survivor((host_index == local_host).into())
+                (_, false) if bug == Some(PlantedBug::DeadMemberServes) => PeerHostState::Serving,
+                (Some(VolumeState::New), true) => PeerHostState::New,
+                (Some(VolumeState::Unusable), true) => PeerHostState::Unusable,
+                (Some(VolumeState::Member(_)), true) if has_quorum => PeerHostState::Serving,
+                (Some(VolumeState::Member(_)), true)
+                    if bug == Some(PlantedBug::OwnLogLooksNewest) =>
+                {
+                    PeerHostState::Survivor((host_index == local_host).into())
                 }
-                (Some(Volume::Member(id)), true) => Peer::Survivor(id % 3),
-                _ => Peer::Unknown,
+                (Some(VolumeState::Member(id)), true) => PeerHostState::Survivor(id % 3),
+                _ => PeerHostState::Unknown,
             };
         let peers = self.hosts.iter().enumerate().map(observe_peer).collect();
 
-        let knows_members = has_quorum || matches!(volume, Volume::Member(_));
+        let knows_members = has_quorum || matches!(volume, VolumeState::Member(_));
         let mut members = if knows_members { self.members.clone() } else { Vec::new() };
         if bug == Some(PlantedBug::OldListHasQuorum) {
             members.pop_if(|member| member.is_learner);
         }
 
-        let is_leader = volume == Volume::Member(self.leader);
-        View {
-            own: local_host,
+        let is_leader = volume == VolumeState::Member(self.leader);
+        SupervisorView {
+            local_host,
             volume,
-            size: Some(self.size),
+            desired_size: Some(self.size),
             peers,
             has_quorum,
             members,
-            leads: is_leader,
+            is_leader,
         }
     }
 
@@ -123,24 +128,27 @@ impl SupervisorSimulation {
 
         let had_quorum = self.has_quorum();
         match step {
-            Step::Found => self.bootstrap_cluster(local_host)?,
-            Step::Stop => self.stop_member(local_host)?,
-            Step::Wait(Reason::QuorumLost(_)) => self.recover_quorum(local_host)?,
-            _ if !had_quorum => {}
-            Step::Join { old: Some(old_member_id) } => {
-                self.remove_member(old_member_id);
-                self.hosts[local_host].pending_step = Some(Step::Join { old: None });
+            SupervisorStep::Bootstrap => self.bootstrap_cluster(local_host)?,
+            SupervisorStep::Stop => self.stop_member(local_host)?,
+            SupervisorStep::Wait(SupervisorWaitReason::QuorumLost(_)) => {
+                self.recover_quorum(local_host)?
             }
-            Step::Join { old: None } => self.join_as_learner(local_host),
-            Step::Promote(id) => {
+            _ if !had_quorum => {}
+            SupervisorStep::Join { old_member_id: Some(old_member_id) } => {
+                self.remove_member(old_member_id);
+                self.hosts[local_host].pending_step =
+                    Some(SupervisorStep::Join { old_member_id: None });
+            }
+            SupervisorStep::Join { old_member_id: None } => self.join_as_learner(local_host),
+            SupervisorStep::Promote(id) => {
                 for member in self.members.iter_mut().filter(|member| member.id == id) {
                     member.is_learner = false;
                 }
                 self.mark_decisions_stale();
             }
-            Step::MoveLeader(id) => self.leader = id,
-            Step::Remove(id) => self.remove_member(id),
-            Step::Rest | Step::Start | Step::Wait(_) => {}
+            SupervisorStep::MoveLeader(id) => self.leader = id,
+            SupervisorStep::Remove(id) => self.remove_member(id),
+            SupervisorStep::Idle | SupervisorStep::Start | SupervisorStep::Wait(_) => {}
         }
 
         if had_quorum && !self.has_quorum() && self.hosts[local_host].is_decision_current {
@@ -160,7 +168,7 @@ impl SupervisorSimulation {
     }
 
     fn bootstrap_cluster(&mut self, local_host: usize) -> Result<(), String> {
-        if self.hosts.iter().any(|host| !matches!(host.volume, None | Some(Volume::New))) {
+        if self.hosts.iter().any(|host| !matches!(host.volume, None | Some(VolumeState::New))) {
             return Err("a second cluster is founded".to_owned());
         }
         self.members.clear();
@@ -174,13 +182,17 @@ impl SupervisorSimulation {
             return;
         }
         self.last_id += 1;
-        self.members.push(Member { id: self.last_id, host: Some(local_host), is_learner: true });
-        self.hosts[local_host].volume = Some(Volume::Member(self.last_id));
+        self.members.push(SupervisedMember {
+            id: self.last_id,
+            host: Some(local_host),
+            is_learner: true,
+        });
+        self.hosts[local_host].volume = Some(VolumeState::Member(self.last_id));
     }
 
     fn stop_member(&mut self, local_host: usize) -> Result<(), String> {
-        let volume = self.hosts[local_host].volume.replace(Volume::Unusable);
-        match self.members.iter().find(|member| volume == Some(Volume::Member(member.id))) {
+        let volume = self.hosts[local_host].volume.replace(VolumeState::Unusable);
+        match self.members.iter().find(|member| volume == Some(VolumeState::Member(member.id))) {
             Some(member) => Err(format!("{member:?} is given up")),
             None => Ok(()),
         }
@@ -190,13 +202,13 @@ impl SupervisorSimulation {
     fn recover_quorum(&mut self, local_host: usize) -> Result<(), String> {
         if !matches!(
             next_step(&self.observe_cluster(local_host)),
-            Step::Wait(Reason::QuorumLost(_))
+            SupervisorStep::Wait(SupervisorWaitReason::QuorumLost(_))
         ) {
             return Ok(());
         }
 
-        let has_data = |member: &&Member| {
-            self.hosts.iter().any(|host| host.volume == Some(Volume::Member(member.id)))
+        let has_data = |member: &&SupervisedMember| {
+            self.hosts.iter().any(|host| host.volume == Some(VolumeState::Member(member.id)))
         };
         if self.voters().filter(has_data).count() > self.voters().count() / 2 {
             return Err("a cluster is recovered that could get its quorum back".to_owned());
@@ -206,7 +218,7 @@ impl SupervisorSimulation {
             if self.hosts[other_host].is_running
                 && matches!(
                     next_step(&self.observe_cluster(other_host)),
-                    Step::Wait(Reason::QuorumLost(_))
+                    SupervisorStep::Wait(SupervisorWaitReason::QuorumLost(_))
                 )
             {
                 return Err(format!("hosts {local_host} and {other_host} both offer the recovery"));
@@ -215,7 +227,7 @@ impl SupervisorSimulation {
 
         let volume = self.hosts[local_host].volume;
         let survivor =
-            self.voters().find(|member| volume == Some(Volume::Member(member.id))).copied();
+            self.voters().find(|member| volume == Some(VolumeState::Member(member.id))).copied();
         if let Some(survivor) = survivor {
             self.members = vec![survivor];
         }
@@ -225,7 +237,7 @@ impl SupervisorSimulation {
     fn start_host(&mut self, host_index: usize) {
         if host_index < self.size {
             self.hosts[host_index].is_running = true;
-            self.hosts[host_index].volume.get_or_insert(Volume::New);
+            self.hosts[host_index].volume.get_or_insert(VolumeState::New);
         }
     }
 
@@ -233,9 +245,11 @@ impl SupervisorSimulation {
         let volume = self.hosts[host_index].volume;
         match self.random_below(8) {
             0 => self.hosts[host_index] = SimulatedHost::default(),
-            1 if matches!(volume, Some(Volume::Member(_))) => {
-                self.hosts[host_index] =
-                    SimulatedHost { volume: Some(Volume::Unusable), ..SimulatedHost::default() };
+            1 if matches!(volume, Some(VolumeState::Member(_))) => {
+                self.hosts[host_index] = SimulatedHost {
+                    volume: Some(VolumeState::Unusable),
+                    ..SimulatedHost::default()
+                };
             }
             2 | 3 => self.size = [0, 1, 3, 3, 5, 5][self.random_below(6)],
             _ => self.hosts[host_index] = SimulatedHost { volume, ..SimulatedHost::default() },
@@ -254,7 +268,8 @@ impl SupervisorSimulation {
             self.step_supervisor(host_index)?;
         }
 
-        let is_on_desired_host = |member: &&Member| self.is_up(member) && member.host < Some(size);
+        let is_on_desired_host =
+            |member: &&SupervisedMember| self.is_up(member) && member.host < Some(size);
         Ok(self.members.len() == size && self.voters().filter(is_on_desired_host).count() == size)
     }
 }
@@ -283,8 +298,8 @@ fn run_simulation(seed: u64, bug: Option<PlantedBug>) -> Result<(), String> {
         }
     }
 
-    let has_data = |member: &Member| {
-        simulation.hosts.iter().any(|host| host.volume == Some(Volume::Member(member.id)))
+    let has_data = |member: &SupervisedMember| {
+        simulation.hosts.iter().any(|host| host.volume == Some(VolumeState::Member(member.id)))
     };
     // If no voter has data left, the cluster can only be restored from a backup.
     if !simulation.voters().any(has_data) {
@@ -328,47 +343,86 @@ fn supervisor_simulation_detects_every_planted_bug() {
 
 /// Returns the next step of host 1. `members` holds the ID and host of each listed member, and is
 /// empty if there is no quorum.
-fn plan_startup(volume: Volume, peers: [Peer; 3], members: &[(u64, Option<usize>)]) -> Step {
-    next_step(&View {
-        own: 1,
+fn plan_startup(
+    volume: VolumeState,
+    peers: [PeerHostState; 3],
+    members: &[(u64, Option<usize>)],
+) -> SupervisorStep {
+    next_step(&SupervisorView {
+        local_host: 1,
         volume,
-        size: Some(3),
+        desired_size: Some(3),
         peers: peers.to_vec(),
         has_quorum: !members.is_empty(),
-        members: members.iter().map(|&(id, host)| Member { id, host, is_learner: false }).collect(),
-        leads: false,
+        members: members
+            .iter()
+            .map(|&(id, host)| SupervisedMember { id, host, is_learner: false })
+            .collect(),
+        is_leader: false,
     })
 }
 
 #[test]
 fn diverged_member_is_replaced_only_after_removal() {
-    let plan_with_members = |members| plan_startup(Volume::Diverged(7), [Peer::New; 3], members);
-    assert_eq!(plan_with_members(&[]), Step::Wait(Reason::Diverged(7)));
-    assert_eq!(plan_with_members(&[(7, Some(1))]), Step::Wait(Reason::Diverged(7)));
-    assert_eq!(plan_with_members(&[(8, Some(0))]), Step::Join { old: None });
+    let plan_with_members =
+        |members| plan_startup(VolumeState::Diverged(7), [PeerHostState::New; 3], members);
+    assert_eq!(plan_with_members(&[]), SupervisorStep::Wait(SupervisorWaitReason::Diverged(7)));
+    assert_eq!(
+        plan_with_members(&[(7, Some(1))]),
+        SupervisorStep::Wait(SupervisorWaitReason::Diverged(7))
+    );
+    assert_eq!(plan_with_members(&[(8, Some(0))]), SupervisorStep::Join { old_member_id: None });
 }
 
 #[test]
 fn member_with_foreign_peer_url_starts_only_if_listed_at_local_host() {
-    let plan_with_members = |members| plan_startup(Volume::Foreign(7), [Peer::Unknown; 3], members);
-    assert_eq!(plan_with_members(&[(7, Some(1))]), Step::Start);
-    assert_eq!(plan_with_members(&[(7, None)]), Step::Wait(Reason::ListedElsewhere(7)));
-    assert_eq!(plan_with_members(&[(7, Some(0)), (8, Some(1))]), Step::Join { old: Some(8) });
+    let plan_with_members =
+        |members| plan_startup(VolumeState::Foreign(7), [PeerHostState::Unknown; 3], members);
+    assert_eq!(plan_with_members(&[(7, Some(1))]), SupervisorStep::Start);
+    assert_eq!(
+        plan_with_members(&[(7, None)]),
+        SupervisorStep::Wait(SupervisorWaitReason::ListedElsewhere(7))
+    );
+    assert_eq!(
+        plan_with_members(&[(7, Some(0)), (8, Some(1))]),
+        SupervisorStep::Join { old_member_id: Some(8) }
+    );
 }
 
 #[test]
 fn only_host_with_newest_foreign_data_offers_restore() {
-    let local_state = Peer::Foreign(5);
+    let local_state = PeerHostState::Foreign(5);
     for (peers, reason) in [
-        ([Peer::Foreign(4), local_state, Peer::Foreign(5)], Reason::OnlyForeignData),
-        ([Peer::Unusable, local_state, Peer::New], Reason::OnlyForeignData),
-        ([Peer::Foreign(5), local_state, Peer::Foreign(5)], Reason::RestoreOn(0)),
-        ([Peer::New, local_state, Peer::Foreign(6)], Reason::RestoreOn(2)),
-        ([Peer::New, local_state, Peer::Unknown], Reason::ForeignData),
-        ([Peer::New, local_state, Peer::Survivor(1)], Reason::ForeignData),
-        ([Peer::Foreign(4), Peer::Unknown, Peer::New], Reason::ForeignData),
+        (
+            [PeerHostState::Foreign(4), local_state, PeerHostState::Foreign(5)],
+            SupervisorWaitReason::OnlyForeignData,
+        ),
+        (
+            [PeerHostState::Unusable, local_state, PeerHostState::New],
+            SupervisorWaitReason::OnlyForeignData,
+        ),
+        (
+            [PeerHostState::Foreign(5), local_state, PeerHostState::Foreign(5)],
+            SupervisorWaitReason::RestoreOn(0),
+        ),
+        (
+            [PeerHostState::New, local_state, PeerHostState::Foreign(6)],
+            SupervisorWaitReason::RestoreOn(2),
+        ),
+        (
+            [PeerHostState::New, local_state, PeerHostState::Unknown],
+            SupervisorWaitReason::ForeignData,
+        ),
+        (
+            [PeerHostState::New, local_state, PeerHostState::Survivor(1)],
+            SupervisorWaitReason::ForeignData,
+        ),
+        (
+            [PeerHostState::Foreign(4), PeerHostState::Unknown, PeerHostState::New],
+            SupervisorWaitReason::ForeignData,
+        ),
     ] {
-        let step = plan_startup(Volume::Foreign(7), peers, &[]);
-        assert_eq!(step, Step::Wait(reason), "{peers:?}");
+        let step = plan_startup(VolumeState::Foreign(7), peers, &[]);
+        assert_eq!(step, SupervisorStep::Wait(reason), "{peers:?}");
     }
 }

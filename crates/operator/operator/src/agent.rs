@@ -6,18 +6,21 @@ use std::time::{Duration, Instant, SystemTime};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::PostParams;
 use kube::{Api, ResourceExt as _};
-use mainstay_client::{Options, http_get};
+use mainstay_client::{ClientOptions, http_get};
 use mainstay_operator_plan::{
-    Component, Holder, Installed, Joining, Provider, Report, Step, joining, may_stop_member,
-    next_step,
+    AgentReport, AgentStep, EncryptionProvider, InstalledComponent, KubeComponent, MemberJoinPlan,
+    RestartLockHolder, may_stop_member, next_step, plan_member_join,
 };
 use tracing::{info, warn};
 
-use crate::api::allow_conflict;
-use crate::container::{self, Processes};
-use crate::context::{Context, DATA_PATH, RESTART, RESTORE, Round, STOP_AT, now};
+use crate::api::ignore_conflict;
+use crate::container::{self, ContainerProcesses};
+use crate::context::{
+    DATA_PATH_ANNOTATION, OperatorContext, RESTART_LEASE, RESTORE_LEASE, RoundState,
+    STOP_AT_ANNOTATION, unix_time_secs,
+};
 use crate::error::{Error, Result};
-use crate::etcd::OWN;
+use crate::etcd::LOCAL_ENDPOINT;
 use crate::kinds::{ETCD, KINDS, NAMESPACE};
 use crate::{archive, crash, kubeadm, leases, manifest, member_flags, rewrite};
 
@@ -36,11 +39,11 @@ const CANCEL_CHECK_LEAD_SECS: u64 = 3;
 /// The metric that holds a process's start time, in seconds since the Unix epoch.
 const START_TIME_METRIC: &str = "process_start_time_seconds";
 
-type InstalledComponents = BTreeMap<Component, Installed>;
+type InstalledComponents = BTreeMap<KubeComponent, InstalledComponent>;
 
 /// The observed cluster state on which the decision to stop a process is based.
 struct SafetyCheck {
-    round: Round,
+    round: RoundState,
     /// When the observation began. No part of `round` is older than this.
     started_at: Instant,
 }
@@ -49,12 +52,11 @@ struct SafetyCheck {
 ///
 /// # Errors
 /// Fails if the host is not managed, its files cannot be accessed, or an API request fails.
-// RENAME round=reconcile
-pub(crate) async fn round(context: &Context) -> Result<()> {
+pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
     if let Some(aside_dir) = context.files.set_former_cluster_aside()? {
         info!("the files of this host's former cluster are in {}", aside_dir.display());
     }
-    if let Some(path) = context.files.unfinished_restore()? {
+    if let Some(path) = context.files.find_unfinished_restore()? {
         return Err(Error::UnfinishedRestore(path));
     }
 
@@ -65,29 +67,30 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
     let round = safety_check.map(|check| &check.round);
     let view = round.map(|round| &round.view);
     if let Some(round) = round
-        && let Some(etcd) = installed.get_mut(&Component::Etcd)
+        && let Some(etcd) = installed.get_mut(&KubeComponent::Etcd)
     {
-        etcd.keeps_pod = next_revision_has_same_pod(context, round, Component::Etcd);
+        etcd.keeps_pod = next_revision_has_same_pod(context, round, KubeComponent::Etcd);
     }
 
-    let step = next_step(view, &context.node, &installed, &context.flags.periods());
-    if let Step::Revert(component, ..)
-    | Step::Replace(component, _)
-    | Step::Renumber(component, _)
-    | Step::Record(component, _) = step
+    let step = next_step(view, &context.node_name, &installed, &context.flags.periods());
+    if let AgentStep::Revert(component, ..)
+    | AgentStep::Replace(component, _)
+    | AgentStep::Renumber(component, _)
+    | AgentStep::Record(component, _) = step
     {
         // An administrator may have changed the manifest while the cluster was being queried.
-        let current_state = context.files.look(component)?;
+        let current_state = context.files.read_state(component)?;
         if installed.get(&component).is_none_or(|state| state.revision != current_state.revision) {
             return Ok(());
         }
     }
     if let Some(round) = round {
-        check_revert_is_safe(context, round, &step, context.etcd.is_healthy(OWN)).await?;
+        check_revert_is_safe(context, round, &step, context.etcd.is_healthy(LOCAL_ENDPOINT))
+            .await?;
     }
     execute_step(context, step, safety_check).await?;
 
-    match observation?.round.view.refusal {
+    match observation?.round.view.unsupported_reason {
         Some(reason) => Err(Error::UnsupportedHost(reason)),
         None => Ok(()),
     }
@@ -96,32 +99,35 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
 /// Fails if `step` would roll back, and so restart, a voting member that the others depend on.
 /// A member can be voting although its revision counts as failed, e.g. if it serves no metrics.
 async fn check_revert_is_safe(
-    context: &Context,
-    round: &Round,
-    step: &Step,
+    context: &OperatorContext,
+    round: &RoundState,
+    step: &AgentStep,
     is_voting: impl Future<Output = bool>,
 ) -> Result<()> {
-    let stops_member = matches!(step, Step::Revert(Component::Etcd, _, Some(_)));
+    let stops_member = matches!(step, AgentStep::Revert(KubeComponent::Etcd, _, Some(_)));
     if stops_member && has_target_or_lock(context, round) && is_voting.await {
-        may_stop_member(&round.view, &context.node).map_err(Error::RevertWaits)?;
+        may_stop_member(&round.view, &context.node_name).map_err(Error::RevertBlocked)?;
     }
     Ok(())
 }
 
-async fn observe_host(context: &Context) -> Result<InstalledComponents> {
+async fn observe_host(context: &OperatorContext) -> Result<InstalledComponents> {
     let mut installed = BTreeMap::new();
-    for component in Component::ALL {
+    for component in KubeComponent::ALL {
         let to_files_error = |error| Error::Files(component, error);
-        let mut state = context.files.look(component).map_err(to_files_error)?;
-        state.missing_at = context.files.note_missing(component, now()).map_err(to_files_error)?;
+        let mut state = context.files.read_state(component).map_err(to_files_error)?;
+        state.missing_at = context
+            .files
+            .track_missing_manifest(component, unix_time_secs())
+            .map_err(to_files_error)?;
         installed.insert(component, state);
     }
 
     let (etcd, api_server, controller_manager, scheduler) = tokio::join!(
-        is_healthy(context, Component::Etcd, &installed),
-        is_healthy(context, Component::ApiServer, &installed),
-        is_healthy(context, Component::ControllerManager, &installed),
-        is_healthy(context, Component::Scheduler, &installed),
+        is_healthy(context, KubeComponent::Etcd, &installed),
+        is_healthy(context, KubeComponent::ApiServer, &installed),
+        is_healthy(context, KubeComponent::ControllerManager, &installed),
+        is_healthy(context, KubeComponent::Scheduler, &installed),
     );
     // The order matches the keys of `installed`.
     let health = [etcd, api_server, controller_manager, scheduler];
@@ -133,23 +139,23 @@ async fn observe_host(context: &Context) -> Result<InstalledComponents> {
 
 /// Observes the cluster, publishes this host's report, and updates the host's key files.
 async fn observe_cluster_and_report(
-    context: &Context,
+    context: &OperatorContext,
     installed: &InstalledComponents,
 ) -> Result<SafetyCheck> {
     let server = context.ready_server().await.ok_or(Error::NoApiServer)?;
     let started_at = Instant::now();
-    let mut round = context.look(server).await?;
+    let mut round = context.observe_cluster(server).await?;
 
-    if round.view.refusal.is_none() {
+    if round.view.unsupported_reason.is_none() {
         stop_for_restore(context, &round).await?;
         publish_report(context, &round, installed).await?;
-        context.files.rename_own_pod()?;
+        context.files.rename_operator_pod()?;
         sync_encryption_file(context, &round)?;
         if round.objects.get(ETCD.name).is_some_and(|etcd| etcd.spec.archive.is_some()) {
-            archive::write_files(&context.files)?;
+            archive::write_key_and_config_files(&context.files)?;
         }
         if has_target_or_lock(context, &round) {
-            context.look_around(&mut round).await;
+            context.probe_health(&mut round).await;
         }
     }
     Ok(SafetyCheck { round, started_at })
@@ -159,13 +165,15 @@ async fn observe_cluster_and_report(
 ///
 /// All hosts stop simultaneously, because the first ones to stop make the API unavailable to the
 /// rest. The restored cluster may contain the same Lease, but by then its stop time has passed.
-async fn stop_for_restore(context: &Context, round: &Round) -> Result<()> {
-    let lease = round.leases.get(RESTORE);
-    let restoring_host =
-        lease.and_then(leases::holder).filter(|restoring_host| *restoring_host != context.node);
-    let stop_time = lease.and_then(|lease| leases::annotation(lease, STOP_AT)?.parse::<u64>().ok());
+async fn stop_for_restore(context: &OperatorContext, round: &RoundState) -> Result<()> {
+    let lease = round.leases.get(RESTORE_LEASE);
+    let restoring_host = lease
+        .and_then(leases::holder)
+        .filter(|restoring_host| *restoring_host != context.node_name);
+    let stop_time =
+        lease.and_then(|lease| leases::annotation(lease, STOP_AT_ANNOTATION)?.parse::<u64>().ok());
     let delay_secs = stop_time
-        .and_then(|stop_time| stop_time.checked_sub(now()))
+        .and_then(|stop_time| stop_time.checked_sub(unix_time_secs()))
         .filter(|delay_secs| *delay_secs <= STOP_DELAY_SECS_MAX);
     let Some((restoring_host, delay_secs)) = restoring_host.zip(delay_secs) else { return Ok(()) };
 
@@ -178,38 +186,41 @@ async fn stop_for_restore(context: &Context, round: &Round) -> Result<()> {
     // An interrupted restore clears the Lease's holder. If the Lease cannot be read, assume that
     // the other hosts have already stopped.
     let remaining_delay = Duration::from_secs(delay_secs.min(CANCEL_CHECK_LEAD_SECS));
-    let (current_lease, ()) =
-        tokio::join!(leases::read(&round.server, RESTORE), tokio::time::sleep(remaining_delay));
+    let (current_lease, ()) = tokio::join!(
+        leases::read(&round.server, RESTORE_LEASE),
+        tokio::time::sleep(remaining_delay)
+    );
     if current_lease.is_ok_and(|lease| leases::holder(&lease).is_none()) {
         return Err(Error::RestoreCancelled);
     }
 
-    for component in [Component::ApiServer, Component::Etcd] {
+    for component in [KubeComponent::ApiServer, KubeComponent::Etcd] {
         context.files.stop_for_restore(component)?;
-        context.files.note_missing(component, now())?;
+        context.files.track_missing_manifest(component, unix_time_secs())?;
     }
     Err(Error::StoppedForRestore(restoring_host.to_owned()))
 }
 
 /// Executes `step`. `safety_check` is `None` if the cluster could not be observed.
 async fn execute_step(
-    context: &Context,
-    step: Step,
+    context: &OperatorContext,
+    step: AgentStep,
     safety_check: Option<&SafetyCheck>,
 ) -> Result<()> {
     match (step, safety_check) {
-        (Step::Wait, _) => Ok(()),
-        (Step::Record(component, revision), _) => {
-            context.files.write_for_scripts()?;
-            Ok(context.files.record(component, revision)?)
+        (AgentStep::Wait, _) => Ok(()),
+        (AgentStep::Record(component, revision), _) => {
+            context.files.write_ca_and_script_env()?;
+            Ok(context.files.record_revision(component, revision)?)
         }
-        (Step::Prove(component, revision), _) => {
+        (AgentStep::MarkHealthy(component, revision), _) => {
             info!("{} is healthy at revision {revision}", component.name());
-            context.files.prove(component, revision).map_err(Error::from)
+            context.files.mark_healthy(component, revision).map_err(Error::from)
         }
-        (Step::Revert(component, revision, previous_revision), _) => {
-            let timeout_secs = context.flags.periods().restart_timeout;
-            let placed_at = context.files.placed(component).unwrap_or(SystemTime::UNIX_EPOCH);
+        (AgentStep::Revert(component, revision, previous_revision), _) => {
+            let timeout_secs = context.flags.periods().restart_timeout_secs;
+            let placed_at =
+                context.files.manifest_mtime(component).unwrap_or(SystemTime::UNIX_EPOCH);
             let logged_error = container::last_error(&context.flags.root, component, placed_at);
             let detail =
                 logged_error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
@@ -222,19 +233,23 @@ async fn execute_step(
             warn!("{reason}; revision {revision} {action}");
 
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
-            Ok(context.files.revert(component, revision, previous_revision, &reason)?)
+            Ok(context.files.revert_revision(component, revision, previous_revision, &reason)?)
         }
-        (Step::Lock(holder), Some(check)) => lock(&check.round, Some(&holder), false).await,
-        (Step::Unlock { restarted }, Some(check)) => lock(&check.round, None, restarted).await,
-        (Step::Replace(component, revision), Some(check)) => {
+        (AgentStep::Lock(holder), Some(check)) => {
+            set_restart_lock(&check.round, Some(&holder), false).await
+        }
+        (AgentStep::Unlock { restarted }, Some(check)) => {
+            set_restart_lock(&check.round, None, restarted).await
+        }
+        (AgentStep::Replace(component, revision), Some(check)) => {
             replace_revision(context, &check.round, component, revision, check.started_at).await
         }
-        (Step::Renumber(component, revision), Some(check)) => {
+        (AgentStep::Renumber(component, revision), Some(check)) => {
             info!("{} keeps running as revision {revision}", component.name());
             let request_time = requested_at(&check.round, component);
-            Ok(context.files.renumber(component, revision, request_time)?)
+            Ok(context.files.renumber_revision(component, revision, request_time)?)
         }
-        (Step::Start(component, revision), Some(check)) => {
+        (AgentStep::Start(component, revision), Some(check)) => {
             start_component(context, &check.round, component, revision).await
         }
         (_, None) => Err(Error::NoApiServer),
@@ -242,34 +257,47 @@ async fn execute_step(
 }
 
 /// Returns whether a component's next revision describes the same pod as the installed manifest.
-fn next_revision_has_same_pod(context: &Context, round: &Round, component: Component) -> bool {
-    let old_manifest = context.files.manifest(component).ok().flatten();
+fn next_revision_has_same_pod(
+    context: &OperatorContext,
+    round: &RoundState,
+    component: KubeComponent,
+) -> bool {
+    let old_manifest = context.files.read_manifest(component).ok().flatten();
     let new_manifest = build_next_manifest(context, round, component, 0).ok();
     old_manifest.zip(new_manifest).is_some_and(|(old, new)| manifest::is_same_pod(&old, &new))
 }
 
 /// Restarts a component with a new revision, unless its flags are known to be invalid.
 async fn replace_revision(
-    context: &Context,
-    round: &Round,
-    component: Component,
+    context: &OperatorContext,
+    round: &RoundState,
+    component: KubeComponent,
     revision: u32,
     check_started_at: Instant,
 ) -> Result<()> {
-    let old_manifest = context.files.manifest(component)?.unwrap_or_default();
+    let old_manifest = context.files.read_manifest(component)?.unwrap_or_default();
     let mut new_manifest = build_next_manifest(context, round, component, revision)?;
     let is_same_pod = manifest::is_same_pod(&old_manifest, &new_manifest);
 
-    if component == Component::Etcd {
+    if component == KubeComponent::Etcd {
         let is_mainstay = is_same_pod || may_be_mainstay(&old_manifest).await;
-        if let Err(error) =
-            member_flags::check(&context.flags.root, &old_manifest, &new_manifest, is_mainstay)
-        {
+        if let Err(error) = member_flags::check_new_flags(
+            &context.flags.root,
+            &old_manifest,
+            &new_manifest,
+            is_mainstay,
+        ) {
             warn!("{error}; revision {revision} is not installed");
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
             let request_time = requested_at(round, component);
             let reason = error.to_string();
-            context.files.refuse(component, revision, &new_manifest, request_time, &reason)?;
+            context.files.reject_revision(
+                component,
+                revision,
+                &new_manifest,
+                request_time,
+                &reason,
+            )?;
             return Ok(());
         }
         transfer_leadership(context, round).await;
@@ -278,33 +306,34 @@ async fn replace_revision(
     // The kubelet does not restart an unchanged pod. Signal its processes if possible, and
     // otherwise change a label below to make it a different pod.
     let processes = if is_same_pod && !container::has_long_backoff(&context.flags.root, component) {
-        Processes::restartable(&manifest::command(&old_manifest)).await
+        ContainerProcesses::find_restartable(&manifest::container_command(&old_manifest)).await
     } else {
         None
     };
     if check_started_at.elapsed() > SAFETY_CHECK_AGE_MAX {
-        return Err(Error::StaleCheck);
+        return Err(Error::StaleSafetyCheck);
     }
 
     info!("{} is being updated to revision {revision}", component.name());
     context.metrics.restarts.get_or_create(&[("component", component.name())]).inc();
     if is_same_pod && processes.is_none() {
-        new_manifest = manifest::as_new_pod(&new_manifest, revision);
+        new_manifest = manifest::with_replacement_label(&new_manifest, revision);
     }
     let request_time = requested_at(round, component);
-    let staged_dir = context.files.stage(component, revision, &new_manifest, request_time)?;
+    let staged_dir =
+        context.files.stage_revision(component, revision, &new_manifest, request_time)?;
 
     // Send the signal just before writing the manifest. A crash in between only costs a second
     // restart, whereas the opposite order would leave a revision that never starts.
     if let Some(processes) = processes {
         processes.stop();
     }
-    Ok(context.files.place_staged(&staged_dir, component, revision, &new_manifest)?)
+    Ok(context.files.install_staged(&staged_dir, component, revision, &new_manifest)?)
 }
 
 /// Returns false only if the member's metrics show that it runs upstream etcd.
 async fn may_be_mainstay(etcd_manifest: &str) -> bool {
-    let options = Options::default();
+    let options = ClientOptions::default();
     let scrape = tokio::time::timeout(
         PROBE_TIMEOUT,
         http_get(manifest::metrics_url(etcd_manifest), &options, "/metrics"),
@@ -313,49 +342,54 @@ async fn may_be_mainstay(etcd_manifest: &str) -> bool {
 }
 
 /// Returns whether this host has a new revision to install, or holds the restart lock.
-fn has_target_or_lock(context: &Context, round: &Round) -> bool {
-    let holder = round.view.restart.holder.as_ref();
+fn has_target_or_lock(context: &OperatorContext, round: &RoundState) -> bool {
+    let holder = round.view.restart_lock.holder.as_ref();
     let mut rollouts = round.view.rollouts.values();
-    holder.is_some_and(|holder| holder.host == context.node)
+    holder.is_some_and(|holder| holder.host == context.node_name)
         || rollouts.any(|rollout| {
-            let node = rollout.status.nodes.get(&context.node);
-            node.is_some_and(|node| node.target.is_some())
+            let node = rollout.status.nodes.get(&context.node_name);
+            node.is_some_and(|node| node.target_revision.is_some())
         })
 }
 
 /// Returns whether a component passes its health check. Until its revision has been marked
 /// healthy, the process must also have started after the manifest was written.
 async fn is_healthy(
-    context: &Context,
-    component: Component,
+    context: &OperatorContext,
+    component: KubeComponent,
     installed: &InstalledComponents,
 ) -> bool {
     let state = installed.get(&component).filter(|state| state.revision.is_some());
     let Some(state) = state else { return false };
 
-    let manifest = context.files.manifest(component).ok().flatten().unwrap_or_default();
-    let server = context.own_server();
+    let manifest = context.files.read_manifest(component).ok().flatten().unwrap_or_default();
+    let server = context.local_server();
     let read_secure_port =
-        |default_port| manifest::flag(&manifest, "secure-port").unwrap_or(default_port);
+        |default_port| manifest::flag_value(&manifest, "secure-port").unwrap_or(default_port);
     let url = match component {
-        Component::Etcd => manifest::metrics_url(&manifest).to_owned(),
-        Component::ApiServer => server.url.clone(),
-        Component::ControllerManager => format!("https://127.0.0.1:{}", read_secure_port("10257")),
-        Component::Scheduler => format!("https://127.0.0.1:{}", read_secure_port("10259")),
+        KubeComponent::Etcd => manifest::metrics_url(&manifest).to_owned(),
+        KubeComponent::ApiServer => server.url.clone(),
+        KubeComponent::ControllerManager => {
+            format!("https://127.0.0.1:{}", read_secure_port("10257"))
+        }
+        KubeComponent::Scheduler => format!("https://127.0.0.1:{}", read_secure_port("10259")),
     };
 
     let base_url = &url;
-    let tls_options = &context.options;
+    let tls_options = &context.probe_options;
     let fetch = |path| async move {
-        let options =
-            if base_url.starts_with("http://") { Options::default() } else { tls_options.clone() };
+        let options = if base_url.starts_with("http://") {
+            ClientOptions::default()
+        } else {
+            tls_options.clone()
+        };
         let request = tokio::time::timeout(PROBE_TIMEOUT, http_get(base_url, &options, path));
         request.await.ok()?.ok()
     };
 
     let is_responding = match component {
-        Component::Etcd => context.etcd.is_healthy(OWN).await,
-        Component::ApiServer => server.is_ready().await,
+        KubeComponent::Etcd => context.etcd.is_healthy(LOCAL_ENDPOINT).await,
+        KubeComponent::ApiServer => server.is_ready().await,
         _ => fetch("/healthz").await.is_some(),
     };
 
@@ -365,15 +399,15 @@ async fn is_healthy(
     }
 
     let metrics = match component {
-        Component::ApiServer => server.text("/metrics").await.ok(),
+        KubeComponent::ApiServer => server.get_text("/metrics").await.ok(),
         _ => fetch("/metrics").await,
     };
     let placed_at = context
         .files
-        .placed(component)
+        .manifest_mtime(component)
         .ok()
         .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let start_secs = metrics.and_then(|text| archive::metric(&text, START_TIME_METRIC));
+    let start_secs = metrics.and_then(|text| archive::parse_metric(&text, START_TIME_METRIC));
     placed_at.zip(start_secs).is_some_and(|(placed_at, start_secs)| {
         start_secs + START_TOLERANCE_SECS >= placed_at.as_secs_f64()
     })
@@ -381,17 +415,19 @@ async fn is_healthy(
 
 /// Writes this host's report to its Lease, unless the Lease is fresh and has the same content.
 async fn publish_report(
-    context: &Context,
-    round: &Round,
+    context: &OperatorContext,
+    round: &RoundState,
     installed: &InstalledComponents,
 ) -> Result<()> {
-    let lease_name = &leases::of_host(&context.node);
-    let report = serde_json::to_string(&Report { components: installed.clone() })?;
+    let lease_name = &leases::host_lease_name(&context.node_name);
+    let report = serde_json::to_string(&AgentReport { components: installed.clone() })?;
     let mut annotations = context.errors.lock().clone();
     annotations
-        .extend([("report", report), ("address", context.own_address().unwrap_or_default())]);
-    let etcd_manifest = context.files.manifest(Component::Etcd).ok().flatten().unwrap_or_default();
-    annotations.insert(DATA_PATH, manifest::data_path(&etcd_manifest).unwrap_or_default());
+        .extend([("report", report), ("address", context.local_address().unwrap_or_default())]);
+    let etcd_manifest =
+        context.files.read_manifest(KubeComponent::Etcd).ok().flatten().unwrap_or_default();
+    annotations
+        .insert(DATA_PATH_ANNOTATION, manifest::data_path(&etcd_manifest).unwrap_or_default());
 
     let mut lease = leases::new(lease_name);
     for (key, value) in annotations {
@@ -401,20 +437,20 @@ async fn publish_report(
     let old_lease = round.leases.get(lease_name);
     if old_lease.is_some_and(|old_lease| {
         leases::is_fresh(old_lease, REPORT_INTERVAL_SECS)
-            && leases::notes(old_lease) == leases::notes(&lease)
+            && leases::signed_annotations(old_lease) == leases::signed_annotations(&lease)
     }) {
         return Ok(());
     }
 
     lease.metadata.resource_version = old_lease.and_then(|old_lease| old_lease.resource_version());
-    leases::renew(&mut lease, Some(context.node.clone()));
+    leases::renew(&mut lease, Some(context.node_name.clone()));
     match leases::write(&round.server, &lease).await {
-        Err(error) if error.is_missing() => create_namespace(round).await,
-        result => Ok(allow_conflict(result)?),
+        Err(error) if error.is_not_found() => create_namespace(round).await,
+        result => Ok(ignore_conflict(result)?),
     }
 }
 
-async fn create_namespace(round: &Round) -> Result<()> {
+async fn create_namespace(round: &RoundState) -> Result<()> {
     let mut namespace = Namespace::default();
     namespace.metadata.name = Some(NAMESPACE.to_owned());
     // Pod Security admission would otherwise reject mirror pods with `hostPath` volumes.
@@ -425,28 +461,31 @@ async fn create_namespace(round: &Round) -> Result<()> {
     let request = round.server.call(|client| async {
         Api::<Namespace>::all(client).create(&PostParams::default(), &namespace).await
     });
-    Ok(allow_conflict(request.await)?)
+    Ok(ignore_conflict(request.await)?)
 }
 
 /// Writes this host's encryption file if it does not match the keyring.
-fn sync_encryption_file(context: &Context, round: &Round) -> Result<()> {
+fn sync_encryption_file(context: &OperatorContext, round: &RoundState) -> Result<()> {
     if round.encryption.keyring.file.is_empty() {
         return Ok(());
     }
-    let manifest = context.files.newest_manifest(Component::ApiServer)?;
+    let manifest = context.files.newest_manifest(KubeComponent::ApiServer)?;
     kubeadm::check_encryption_flag(&manifest.unwrap_or_default())?;
 
     let keyring = &round.encryption.keyring;
-    let (text, hash) = match round.encryption.file(&context.files.kubernetes("pki/sa.key")) {
+    let (text, hash) = match round
+        .encryption
+        .render_file(&context.files.kubernetes_path("pki/sa.key"))
+    {
         Ok(file) => file,
         // After decryption no value needs a key, so a replaced `sa.key` must not block rollouts.
-        Err(_) if keyring.proved && keyring.file.first() == Some(&Provider::Identity) => {
+        Err(_) if keyring.proved && keyring.file.first() == Some(&EncryptionProvider::Identity) => {
             return Ok(());
         }
         Err(error) => return Err(error.into()),
     };
 
-    let old_text = context.files.encryption_file()?;
+    let old_text = context.files.read_encryption_file()?;
     if old_text.as_ref() != Some(&text) {
         info!("updating the encryption file");
     }
@@ -457,37 +496,40 @@ fn sync_encryption_file(context: &Context, round: &Round) -> Result<()> {
 /// `has_restarted` starts the settle period that delays the next restart.
 ///
 /// A conflict with another writer is ignored. The next round shows who holds the lock.
-// RENAME lock=set_restart_lock
-pub(crate) async fn lock(
-    round: &Round,
-    holder: Option<&Holder>,
+pub(crate) async fn set_restart_lock(
+    round: &RoundState,
+    holder: Option<&RestartLockHolder>,
     has_restarted: bool,
 ) -> Result<()> {
-    let mut lease = round.leases.get(RESTART).cloned().unwrap_or_else(|| leases::new(RESTART));
-    let format_identity = |holder: &Holder| {
+    let mut lease =
+        round.leases.get(RESTART_LEASE).cloned().unwrap_or_else(|| leases::new(RESTART_LEASE));
+    let format_identity = |holder: &RestartLockHolder| {
         format!("{}/{}/{}", holder.host, holder.component.name(), holder.revision)
     };
     leases::renew(&mut lease, holder.map(format_identity));
     if holder.is_none() && has_restarted {
-        leases::annotate(&mut lease, "ended", now().to_string());
+        leases::annotate(&mut lease, "ended", unix_time_secs().to_string());
     }
 
     let result = leases::write(&round.server, &lease).await;
-    crash::after(format!("{lease:?}"));
-    Ok(allow_conflict(result)?)
+    crash::inject_after(format!("{lease:?}"));
+    Ok(ignore_conflict(result)?)
 }
 
 /// If the local member is the leader, transfers leadership to another voter so that the restart
 /// does not interrupt writes. This is best effort: the restart proceeds either way.
-async fn transfer_leadership(context: &Context, round: &Round) {
+async fn transfer_leadership(context: &OperatorContext, round: &RoundState) {
     let members = round.view.members.iter().flatten();
-    let local_member = members.clone().find(|member| member.host.as_ref() == Some(&context.node));
-    if !local_member.is_some_and(|member| member.leader) {
+    let local_member =
+        members.clone().find(|member| member.host.as_ref() == Some(&context.node_name));
+    if !local_member.is_some_and(|member| member.is_leader) {
         return;
     }
 
-    for candidate in members.filter(|member| !member.leader && !member.learner && member.healthy) {
-        match context.etcd.move_leader(OWN, candidate.id).await {
+    for candidate in
+        members.filter(|member| !member.is_leader && !member.is_learner && member.is_healthy)
+    {
+        match context.etcd.move_leader(LOCAL_ENDPOINT, candidate.id).await {
             Ok(()) => return,
             Err(error) => info!("leadership is not transferred for now: {error}"),
         }
@@ -496,9 +538,9 @@ async fn transfer_leadership(context: &Context, round: &Round) {
 
 /// Returns the manifest of a new revision: kubeadm's text with the operator's additions.
 fn build_next_manifest(
-    context: &Context,
-    round: &Round,
-    component: Component,
+    context: &OperatorContext,
+    round: &RoundState,
+    component: KubeComponent,
     revision: u32,
 ) -> Result<String> {
     let base_manifest =
@@ -510,11 +552,11 @@ fn build_next_manifest(
         for (name, value) in &object.spec.arguments {
             manifest = manifest::with_flag(&manifest, name, value);
         }
-        if component == Component::Etcd {
-            manifest = archive::with_flags(&manifest, &object.spec);
+        if component == KubeComponent::Etcd {
+            manifest = archive::with_archive_flags(&manifest, &object.spec);
         }
     }
-    if component == Component::ApiServer && !round.encryption.keyring.file.is_empty() {
+    if component == KubeComponent::ApiServer && !round.encryption.keyring.file.is_empty() {
         manifest = with_encryption(&manifest);
     }
     Ok(manifest)
@@ -524,7 +566,7 @@ fn build_next_manifest(
 pub(crate) fn with_encryption(yaml: &str) -> String {
     let mut yaml =
         manifest::with_mount(yaml, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
-    for (name, value) in kubeadm::FLAGS {
+    for (name, value) in kubeadm::ENCRYPTION_FLAGS {
         yaml = manifest::with_flag(&yaml, name, value);
     }
     yaml
@@ -532,34 +574,41 @@ pub(crate) fn with_encryption(yaml: &str) -> String {
 
 /// Installs a component's manifest on a host that has none. etcd joins the cluster if necessary.
 async fn start_component(
-    context: &Context,
-    round: &Round,
-    component: Component,
+    context: &OperatorContext,
+    round: &RoundState,
+    component: KubeComponent,
     revision: u32,
 ) -> Result<()> {
     let mut manifest = build_next_manifest(context, round, component, revision)?;
-    let (flag, path) = kubeadm::FLAGS[0];
-    if manifest::flag(&manifest, flag) == Some(path) && round.encryption.keyring.file.is_empty() {
+    let (flag, path) = kubeadm::ENCRYPTION_FLAGS[0];
+    if manifest::flag_value(&manifest, flag) == Some(path)
+        && round.encryption.keyring.file.is_empty()
+    {
         // After restoring a backup that predates encryption, only this host has these keys.
         // Drop the flags, provided that no stored value is encrypted.
-        if rewrite::read(context, round, Provider::Identity).await?.others.is_empty() {
-            for (name, _) in kubeadm::FLAGS {
+        if rewrite::scan_stored_values(context, round, EncryptionProvider::Identity)
+            .await?
+            .outdated_keys
+            .is_empty()
+        {
+            for (name, _) in kubeadm::ENCRYPTION_FLAGS {
                 manifest = manifest::without_flag(&manifest, name);
             }
         }
     }
 
-    if component == Component::Etcd {
-        if manifest::data_path(&manifest).as_deref() != Some(kubeadm::DATA_DIR) {
-            return Err(Error::OtherDataPath);
+    if component == KubeComponent::Etcd {
+        if manifest::data_path(&manifest).as_deref() != Some(kubeadm::DEFAULT_DATA_DIR) {
+            return Err(Error::UnsupportedDataPath);
         }
-        let join_plan = joining(&round.view, &context.node, context.files.has_data()?)?;
-        if let Joining::Join { add, set_aside } = join_plan {
+        let join_plan =
+            plan_member_join(&round.view, &context.node_name, context.files.has_data()?)?;
+        if let MemberJoinPlan::Join { needs_member_add: add, has_old_data: set_aside } = join_plan {
             let initial_cluster = join_cluster(context, round, &manifest, add).await?;
             if set_aside {
                 let aside_dir = context.files.set_data_aside()?;
                 info!("data of another cluster is in {}", aside_dir.display());
-                crash::after(aside_dir);
+                crash::inject_after(aside_dir);
             }
             manifest = manifest::with_flag(&manifest, "initial-cluster-state", "existing");
             manifest = manifest::with_flag(&manifest, "initial-cluster", &initial_cluster);
@@ -567,30 +616,35 @@ async fn start_component(
     }
 
     info!("{} is starting at revision {revision}", component.name());
-    Ok(context.files.install(component, revision, &manifest, requested_at(round, component))?)
+    Ok(context.files.install_revision(
+        component,
+        revision,
+        &manifest,
+        requested_at(round, component),
+    )?)
 }
 
 /// Returns when a component's current rollout was requested, in seconds since the Unix epoch.
-fn requested_at(round: &Round, component: Component) -> u64 {
+fn requested_at(round: &RoundState, component: KubeComponent) -> u64 {
     round.view.rollouts.get(&component).map_or(0, |rollout| rollout.status.requested_at)
 }
 
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.
 async fn join_cluster(
-    context: &Context,
-    round: &Round,
+    context: &OperatorContext,
+    round: &RoundState,
     manifest: &str,
     needs_add: bool,
 ) -> Result<String> {
-    let require_flag = |name| manifest::flag(manifest, name).ok_or(Error::MissingFlag(name));
+    let require_flag = |name| manifest::flag_value(manifest, name).ok_or(Error::MissingFlag(name));
     let local_name = require_flag("name")?;
     let peer_url = require_flag("initial-advertise-peer-urls")?;
 
-    let (endpoint, mut members) = context.member_list(&round.addresses).await?;
+    let (endpoint, mut members) = context.fetch_member_list(&round.addresses).await?;
     if needs_add {
         members = context.etcd.add_learner(&endpoint, peer_url).await?;
         info!("{local_name} is a learner now");
-        crash::after(format!("{members:?}"));
+        crash::inject_after(format!("{members:?}"));
     }
 
     let entries = members.iter().flat_map(|member| {
@@ -609,35 +663,35 @@ async fn join_cluster(
 mod tests {
     use std::fs;
 
-    use mainstay_operator_plan::{Cipher, Keyring, Member};
+    use mainstay_operator_plan::{Keyring, ObservedMember, ProviderCipher};
 
     use super::*;
-    use crate::context::tests::{offline, with_target};
+    use crate::context::tests::{offline_fixture, set_etcd_target};
 
     #[test]
     fn metric_parses_process_start_time() {
         let metrics = "# TYPE x gauge\nprocess_start_time_seconds 1.76647e+09\nother 1\n";
-        assert_eq!(archive::metric(metrics, START_TIME_METRIC), Some(1_766_470_000.0));
-        assert_eq!(archive::metric("nothing", START_TIME_METRIC), None);
+        assert_eq!(archive::parse_metric(metrics, START_TIME_METRIC), Some(1_766_470_000.0));
+        assert_eq!(archive::parse_metric("nothing", START_TIME_METRIC), None);
     }
 
     #[tokio::test]
     async fn revert_of_voting_member_is_rejected_while_peer_is_unhealthy() {
-        let (context, mut round) = offline("revert");
-        with_target(&mut round, "a");
-        let step = Step::Revert(Component::Etcd, 2, Some(1));
+        let (context, mut round) = offline_fixture("revert");
+        set_etcd_target(&mut round, "a");
+        let step = AgentStep::Revert(KubeComponent::Etcd, 2, Some(1));
 
         for (is_voting, is_peer_healthy, is_rejected) in
             [(true, false, true), (true, true, false), (false, false, false)]
         {
             let host = Some("b".to_owned());
-            let peer = Member {
+            let peer = ObservedMember {
                 id: 2,
                 host,
-                learner: false,
-                started: true,
-                healthy: is_peer_healthy,
-                leader: false,
+                is_learner: false,
+                has_started: true,
+                is_healthy: is_peer_healthy,
+                is_leader: false,
             };
             round.view.members = Some(vec![peer]);
             let result = check_revert_is_safe(&context, &round, &step, async { is_voting }).await;
@@ -651,18 +705,19 @@ mod tests {
 
     #[test]
     fn changed_sa_key_blocks_agent_until_decryption_is_complete() {
-        let (context, mut round) = offline("sa-key");
-        let sa_key = context.files.kubernetes("pki/sa.key");
+        let (context, mut round) = offline_fixture("sa-key");
+        let sa_key = context.files.kubernetes_path("pki/sa.key");
         let format_pem =
             |key| format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
-        fs::create_dir_all(context.files.kubernetes("pki")).unwrap();
+        fs::create_dir_all(context.files.kubernetes_path("pki")).unwrap();
         fs::write(&sa_key, format_pem("AAAA")).unwrap();
 
-        let providers = vec![Provider::Key(1, Cipher::AesCbc), Provider::Identity];
+        let providers =
+            vec![EncryptionProvider::Key(1, ProviderCipher::AesCbc), EncryptionProvider::Identity];
         let keyring = Keyring { file: providers, newest: 1, proved: true, ..Keyring::default() };
-        round.encryption = round.encryption.with(keyring, &sa_key).unwrap();
+        round.encryption = round.encryption.with_keyring(keyring, &sa_key).unwrap();
         sync_encryption_file(&context, &round).unwrap();
-        let original_file = context.files.encryption_file().unwrap();
+        let original_file = context.files.read_encryption_file().unwrap();
 
         fs::write(&sa_key, format_pem("BBBB")).unwrap();
         assert!(
@@ -675,7 +730,7 @@ mod tests {
             round.encryption.keyring.proved = is_verified;
             assert_eq!(sync_encryption_file(&context, &round).is_ok(), is_verified);
         }
-        assert_eq!(context.files.encryption_file().unwrap(), original_file);
+        assert_eq!(context.files.read_encryption_file().unwrap(), original_file);
         fs::remove_dir_all(&context.flags.root).unwrap();
     }
 }

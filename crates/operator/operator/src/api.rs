@@ -24,7 +24,7 @@ pub(crate) enum ApiError {
     Failed(String, Box<kube::Error>),
     /// The key that signs and verifies Leases is unavailable.
     #[error(transparent)]
-    Key(#[from] crate::keys::KeyError),
+    Key(#[from] crate::keys::KeyDerivationError),
     /// The request to this URL timed out. The server may still execute it.
     #[error("{0}: no response in time")]
     Timeout(String),
@@ -40,8 +40,7 @@ fn format_with_root_cause(error: &kube::Error) -> String {
 
 impl ApiError {
     /// Returns whether the object does not exist.
-    // RENAME is_missing=is_not_found
-    pub(crate) fn is_missing(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, ApiError::Refused(404, _))
     }
 
@@ -52,14 +51,12 @@ impl ApiError {
 }
 
 /// Returns the parameters of a server-side apply that makes the operator own the fields it sets.
-// RENAME as_owner=force_apply_params
-pub(crate) fn as_owner() -> PatchParams {
+pub(crate) fn force_apply_params() -> PatchParams {
     PatchParams::apply("mainstay-operator").force()
 }
 
 /// Treats a conflict as success, because it means that another host wrote the object first.
-// RENAME allow_conflict=ignore_conflict
-pub(crate) fn allow_conflict<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
+pub(crate) fn ignore_conflict<T>(result: Result<T, ApiError>) -> Result<(), ApiError> {
     match result {
         Err(error) if !error.is_conflict() => Err(error),
         _ => Ok(()),
@@ -68,28 +65,25 @@ pub(crate) fn allow_conflict<T>(result: Result<T, ApiError>) -> Result<(), ApiEr
 
 /// A client for one API server. Clones share their connections.
 #[derive(Clone)]
-// RENAME Server=ApiClient
-pub(crate) struct Server {
+pub(crate) struct ApiClient {
     pub(crate) url: String,
     /// kubeadm's certificate directory.
-    // RENAME pki=pki_dir
-    pub(crate) pki: Arc<Path>,
+    pub(crate) pki_dir: Arc<Path>,
     client: Arc<Mutex<Option<Client>>>,
 }
 
-impl Server {
-    pub(crate) fn new(url: &str, pki: &Path) -> Server {
-        Server { url: url.to_owned(), pki: pki.into(), client: Arc::default() }
+impl ApiClient {
+    pub(crate) fn new(url: &str, pki: &Path) -> ApiClient {
+        ApiClient { url: url.to_owned(), pki_dir: pki.into(), client: Arc::default() }
     }
 
     /// Returns whether `/readyz` responds with status 200.
     pub(crate) async fn is_ready(&self) -> bool {
-        self.text("/readyz").await.is_ok()
+        self.get_text("/readyz").await.is_ok()
     }
 
     /// Sends a GET request for `path` and returns the response body.
-    // RENAME text=get_text
-    pub(crate) async fn text(&self, path: &str) -> Result<String, ApiError> {
+    pub(crate) async fn get_text(&self, path: &str) -> Result<String, ApiError> {
         self.call(|client| async move {
             let request = hyper::Request::get(path).body(Vec::new());
             client.request_text(request.map_err(kube::Error::HttpError)?).await
@@ -125,11 +119,11 @@ impl Server {
             return Ok(client.clone());
         }
 
-        let pki_path = |name| Some(self.pki.join(name).to_string_lossy().into_owned());
+        let pki_path = |name| Some(self.pki_dir.join(name).to_string_lossy().into_owned());
         let url =
             self.url.parse::<hyper::Uri>().map_err(|error| kube::Error::HttpError(error.into()))?;
         let mut config = Config::new(url);
-        config.root_cert_file = Some(self.pki.join("ca.crt"));
+        config.root_cert_file = Some(self.pki_dir.join("ca.crt"));
         // Otherwise kube also loads the system's CAs, and fails on a host that has none.
         config.root_cert = Some(Vec::new());
         config.auth_info = AuthInfo {

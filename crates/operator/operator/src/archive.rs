@@ -6,15 +6,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use mainstay_client::{Options, http_get};
-use mainstay_operator_plan::Component;
+use mainstay_client::{ClientOptions, http_get};
+use mainstay_operator_plan::KubeComponent;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 use tracing::info;
 
-use crate::context::{ArchiveVerification, Context, now};
+use crate::context::{ArchiveVerification, OperatorContext, unix_time_secs};
 use crate::error::{ArchiveFault, Error, Result};
-use crate::etcd::OWN;
-use crate::files::{self, Files};
+use crate::etcd::LOCAL_ENDPOINT;
+use crate::files::{self, HostFiles};
 use crate::kinds::{ARCHIVE_CONFIG, ARCHIVE_FLAGS, ARCHIVE_KEYS, ARCHIVE_VOLUME, OperandSpec};
 use crate::{backups, keys, manifest};
 
@@ -27,10 +27,9 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns etcd's manifest with the flags for `spec.archive`. If that field is unset, removes the
 /// archive flags that the operator added earlier, but keeps manually configured ones.
-// RENAME with_flags=with_archive_flags
-pub(crate) fn with_flags(yaml: &str, spec: &OperandSpec) -> String {
+pub(crate) fn with_archive_flags(yaml: &str, spec: &OperandSpec) -> String {
     let mut yaml = yaml.to_owned();
-    if spec.archive.is_none() && manifest::flag(&yaml, "archive-keys") == Some(ARCHIVE_KEYS) {
+    if spec.archive.is_none() && manifest::flag_value(&yaml, "archive-keys") == Some(ARCHIVE_KEYS) {
         for name in ARCHIVE_FLAGS {
             yaml = manifest::without_flag(&yaml, name);
         }
@@ -53,17 +52,16 @@ pub(crate) fn with_flags(yaml: &str, spec: &OperandSpec) -> String {
 ///
 /// # Errors
 /// Fails if a file cannot be read or written.
-// RENAME write_files=write_key_and_config_files
-pub(crate) fn write_files(files: &Files) -> Result<()> {
-    let (name, secret) = keys::of_archive(&files.kubernetes("pki/sa.key"))?;
+pub(crate) fn write_key_and_config_files(files: &HostFiles) -> Result<()> {
+    let (name, secret) = keys::derive_archive_key(&files.kubernetes_path("pki/sa.key"))?;
     let write_file = |path: &Path, text: &str| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        files::write_bytes(path.parent().unwrap_or(path), &name, text.as_bytes())
+        files::write_atomically(path.parent().unwrap_or(path), &name, text.as_bytes())
     };
 
-    let keys_path = files.on_host(ARCHIVE_KEYS);
-    let config_path = files.on_host(ARCHIVE_CONFIG);
-    let old_keys = files::optional(fs::read_to_string(&keys_path))?
+    let keys_path = files.host_path(ARCHIVE_KEYS);
+    let config_path = files.host_path(ARCHIVE_CONFIG);
+    let old_keys = files::none_if_not_found(fs::read_to_string(&keys_path))?
         .unwrap_or_else(|| "providers:\n".to_owned());
     if !old_keys.contains(&secret) {
         write_file(
@@ -85,33 +83,35 @@ pub(crate) fn write_files(files: &Files) -> Result<()> {
 ///
 /// # Errors
 /// Returns the reason why the archive is degraded, or `SpecUnknown` if the API is unavailable.
-// RENAME round=reconcile
-pub(crate) async fn round(context: &Context) -> Result<()> {
+pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
     let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
-    let Some(spec) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.archive) else {
+    let Some(spec) = context.fetch_etcd_object(&server).await?.and_then(|etcd| etcd.spec.archive)
+    else {
         return Ok(());
     };
-    let Some(manifest) = context.files.manifest(Component::Etcd)? else { return Ok(()) };
+    let Some(manifest) = context.files.read_manifest(KubeComponent::Etcd)? else { return Ok(()) };
 
-    let options = Options::default();
+    let options = ClientOptions::default();
     let scrape = tokio::time::timeout(
         SCRAPE_TIMEOUT,
         http_get(manifest::metrics_url(&manifest), &options, "/metrics"),
     );
     let metrics = scrape.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
 
-    let has_url = manifest::flag(&manifest, "archive-url") == Some(&spec.url);
+    let has_url = manifest::flag_value(&manifest, "archive-url") == Some(&spec.url);
     if has_url && spec.url.starts_with("file:") && !manifest::has_mount(&manifest, ARCHIVE_VOLUME) {
         return Err(ArchiveFault::NoVolume.into());
     }
 
     // Continue despite lag: if a failed verification caused it, only a successful one clears it.
     let health = match check_health(&metrics, has_url) {
-        Err(fault @ (ArchiveFault::GoMember | ArchiveFault::NoFlags)) => return Err(fault.into()),
+        Err(fault @ (ArchiveFault::UpstreamMember | ArchiveFault::NoFlags)) => {
+            return Err(fault.into());
+        }
         health => health.map_err(Error::from),
     };
 
-    let metric_or_zero = |name| metric(&metrics, name).unwrap_or(0.0);
+    let metric_or_zero = |name| parse_metric(&metrics, name).unwrap_or(0.0);
     // Only one member archives at a time, so only one agent verifies.
     if metric_or_zero("mainstay_archive_active") == 0.0
         || metric_or_zero("mainstay_archive_base_timestamp_seconds") == 0.0
@@ -129,7 +129,7 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
         .lock()
         .clone()
         .filter(|attempt| attempt.finished_at.elapsed() < interval.min(VERIFY_RETRY_DELAY_MAX));
-    let is_recently_verified = now() as f64
+    let is_recently_verified = unix_time_secs() as f64
         - metric_or_zero("mainstay_archive_verified_timestamp_seconds")
         < interval.as_secs_f64();
 
@@ -138,7 +138,7 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
         Some(attempt) => attempt.failure,
         None if is_recently_verified => None,
         None => {
-            let db_size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
+            let db_size = context.etcd.status(LOCAL_ENDPOINT).await?.db_size.unsigned_abs();
             let files = context.files.clone();
             let timeline = metric_or_zero("mainstay_archive_timeline");
             let task = tokio::task::spawn_blocking(move || {
@@ -156,20 +156,19 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
 }
 
 /// Returns the value of an unlabeled metric in Prometheus text output.
-// RENAME metric=parse_metric
-pub(crate) fn metric(metrics: &str, name: &str) -> Option<f64> {
+pub(crate) fn parse_metric(metrics: &str, name: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
 /// Checks a member's archive metrics. `has_url` is whether its manifest has the desired URL.
 fn check_health(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
     if !metrics.contains("\nmainstay_") {
-        return Err(ArchiveFault::GoMember);
+        return Err(ArchiveFault::UpstreamMember);
     }
-    let lag = metric(metrics, "mainstay_archive_lag_seconds").filter(|_| has_url);
+    let lag = parse_metric(metrics, "mainstay_archive_lag_seconds").filter(|_| has_url);
     match lag.ok_or(ArchiveFault::NoFlags)? {
         lag if lag > ARCHIVE_LAG_SECONDS_MAX as f64 => Err(ArchiveFault::Lag),
-        _ if metric(metrics, "mainstay_archive_conflict") > Some(0.0) => {
+        _ if parse_metric(metrics, "mainstay_archive_conflict") > Some(0.0) => {
             Err(ArchiveFault::Conflict)
         }
         _ => Ok(()),
@@ -177,9 +176,8 @@ fn check_health(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
 }
 
 /// Returns the `etcdutl archive` arguments that open the local member's archive.
-// RENAME arguments=etcdutl_args
-pub(crate) fn arguments(files: &Files, url: &str) -> [String; 3] {
-    let resolve = |path| files.on_host(path).display().to_string();
+pub(crate) fn etcdutl_args(files: &HostFiles, url: &str) -> [String; 3] {
+    let resolve = |path| files.host_path(path).display().to_string();
     let url = match url.strip_prefix("file://") {
         Some(path) => format!("file://{}", resolve(path)),
         None => url.to_owned(),
@@ -191,17 +189,17 @@ pub(crate) fn arguments(files: &Files, url: &str) -> [String; 3] {
     ]
 }
 
-fn verify_archive(files: &Files, url: &str, timeline: f64, db_size: u64) -> io::Result<()> {
-    let scratch_dir = files.on_host(files::BACKUPS).join(".verify");
-    files::create_private(&scratch_dir)?;
-    backups::check_room(&scratch_dir, db_size)?;
+fn verify_archive(files: &HostFiles, url: &str, timeline: f64, db_size: u64) -> io::Result<()> {
+    let scratch_dir = files.host_path(files::BACKUPS_DIR).join(".verify");
+    files::create_private_dir(&scratch_dir)?;
+    backups::check_free_space(&scratch_dir, db_size)?;
 
     let mut etcdutl = Command::new("etcdutl");
     etcdutl
         .args(["archive", "verify"])
-        .args(arguments(files, url))
+        .args(etcdutl_args(files, url))
         .arg(format!("--timeline={timeline}"));
-    backups::run(etcdutl.arg("--dir").arg(&scratch_dir))?;
+    backups::run_command(etcdutl.arg("--dir").arg(&scratch_dir))?;
     info!("the archive is verified");
     Ok(())
 }
@@ -214,18 +212,19 @@ mod tests {
     fn manifest_archive_flags_follow_spec_archive() {
         let base_manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
         let spec = serde_json::from_str(r#"{"archive": {"url": "s3://a/b"}}"#).unwrap();
-        let s3_manifest = with_flags(base_manifest, &spec);
-        assert_eq!(manifest::flag(&s3_manifest, "archive-url"), Some("s3://a/b"));
-        assert_eq!(with_flags(&s3_manifest, &spec), s3_manifest);
-        assert_eq!(with_flags(&s3_manifest, &OperandSpec::default()), base_manifest);
+        let s3_manifest = with_archive_flags(base_manifest, &spec);
+        assert_eq!(manifest::flag_value(&s3_manifest, "archive-url"), Some("s3://a/b"));
+        assert_eq!(with_archive_flags(&s3_manifest, &spec), s3_manifest);
+        assert_eq!(with_archive_flags(&s3_manifest, &OperandSpec::default()), base_manifest);
 
         let spec_json = r#"{"archive": {"url": "file:///var/lib/etcd-archive/nfs"}}"#;
-        let file_manifest = with_flags(base_manifest, &serde_json::from_str(spec_json).unwrap());
+        let file_manifest =
+            with_archive_flags(base_manifest, &serde_json::from_str(spec_json).unwrap());
         assert!(manifest::has_mount(&file_manifest, ARCHIVE_VOLUME));
         assert_eq!(manifest::data_path(&file_manifest), manifest::data_path(base_manifest));
 
         let manual_manifest = manifest::with_flag(base_manifest, "archive-url", "s3://own");
-        assert_eq!(with_flags(&manual_manifest, &OperandSpec::default()), manual_manifest);
+        assert_eq!(with_archive_flags(&manual_manifest, &OperandSpec::default()), manual_manifest);
     }
 
     #[test]
@@ -240,22 +239,28 @@ mod tests {
         assert_eq!(detect_fault(1, 0), None);
         assert_eq!(detect_fault(61, 0), Some(ArchiveFault::Lag));
         assert_eq!(detect_fault(1, 1), Some(ArchiveFault::Conflict));
-        assert_eq!(check_health("\netcd_server_has_leader 1\n", true), Err(ArchiveFault::GoMember));
+        assert_eq!(
+            check_health("\netcd_server_has_leader 1\n", true),
+            Err(ArchiveFault::UpstreamMember)
+        );
         assert_eq!(check_health("\nmainstay_stuck_threads 0\n", true), Err(ArchiveFault::NoFlags));
     }
 
     #[test]
     fn changed_sa_key_adds_archive_key_and_keeps_old_keys() {
         let root = tempfile::tempdir().unwrap();
-        let files = Files::new(root.path());
-        fs::create_dir_all(files.kubernetes("pki/etcd")).unwrap();
+        let files = HostFiles::new(root.path());
+        fs::create_dir_all(files.kubernetes_path("pki/etcd")).unwrap();
 
         for (key, expected_key_count) in [("AAAA", 1), ("AAAA", 1), ("BBBB", 2)] {
             let pem = format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
-            fs::write(files.kubernetes("pki/sa.key"), pem).unwrap();
-            write_files(&files).unwrap();
+            fs::write(files.kubernetes_path("pki/sa.key"), pem).unwrap();
+            write_key_and_config_files(&files).unwrap();
             assert_eq!(
-                fs::read_to_string(files.on_host(ARCHIVE_KEYS)).unwrap().matches("secret").count(),
+                fs::read_to_string(files.host_path(ARCHIVE_KEYS))
+                    .unwrap()
+                    .matches("secret")
+                    .count(),
                 expected_key_count
             );
         }

@@ -13,10 +13,10 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tracing::info;
 
-use crate::context::{Context, now};
+use crate::context::{OperatorContext, unix_time_secs};
 use crate::error::{Error, Result};
-use crate::etcd::OWN;
-use crate::files::{self, Files};
+use crate::etcd::LOCAL_ENDPOINT;
+use crate::files::{self, HostFiles};
 
 /// Number of backups to keep if `spec.backup.keep` is not set. OpenShift has the same default.
 const DEFAULT_KEEP_COUNT: usize = 15;
@@ -29,43 +29,44 @@ const STAGING_DIR: &str = ".new";
 ///
 /// # Errors
 /// Fails if the member is unhealthy, the disk is too full, or the snapshot is damaged.
-// RENAME round=reconcile
-pub(crate) async fn round(context: &Context) -> Result<()> {
+pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
     let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
-    let Some(spec) = context.etcd_object(&server).await?.and_then(|etcd| etcd.spec.backup) else {
+    let Some(spec) = context.fetch_etcd_object(&server).await?.and_then(|etcd| etcd.spec.backup)
+    else {
         return Ok(());
     };
-    let interval = mainstay_cli::duration::parse(&spec.every).ok_or(Error::BackupSchedule)?;
+    let interval =
+        mainstay_cli::duration::parse(&spec.every).ok_or(Error::InvalidBackupSchedule)?;
     let keep_count =
         spec.keep.and_then(|keep_count| keep_count.try_into().ok()).unwrap_or(DEFAULT_KEEP_COUNT);
-    if context.refusal(&server).await?.is_some() {
+    if context.unsupported_reason(&server).await?.is_some() {
         return Ok(());
     }
 
-    let directory = context.flags.root.join(files::BACKUPS);
+    let directory = context.flags.root.join(files::BACKUPS_DIR);
     let result = back_up_if_due(context, &directory, interval, keep_count).await;
     result.map_err(|error| Error::Backup(directory, Box::new(error)))
 }
 
 async fn back_up_if_due(
-    context: &Context,
+    context: &OperatorContext,
     directory: &Path,
     interval: Duration,
     keep_count: usize,
 ) -> Result<()> {
     let age = newest_backup_age(directory)?;
-    let last_backup_time = age.map_or(0, |age| now().saturating_sub(age.as_secs()));
+    let last_backup_time = age.map_or(0, |age| unix_time_secs().saturating_sub(age.as_secs()));
     context.metrics.last_backup.set(last_backup_time.cast_signed());
     if age.is_some_and(|age| age < interval) {
         return Ok(());
     }
 
     // Stale data from a partitioned member must not displace good backups.
-    if !context.etcd.is_healthy(OWN).await {
-        return Err(Error::OwnMemberUnhealthy);
+    if !context.etcd.is_healthy(LOCAL_ENDPOINT).await {
+        return Err(Error::LocalMemberUnhealthy);
     }
 
-    let db_size = context.etcd.status(OWN).await?.db_size.unsigned_abs();
+    let db_size = context.etcd.status(LOCAL_ENDPOINT).await?.db_size.unsigned_abs();
     let files = context.files.clone();
     let directory = directory.to_owned();
     let task = tokio::task::spawn_blocking(move || {
@@ -77,7 +78,7 @@ async fn back_up_if_due(
 
 /// Returns the age of the newest backup in `directory`, which is created if it is missing.
 fn newest_backup_age(directory: &Path) -> io::Result<Option<Duration>> {
-    files::create_private(directory)?;
+    files::create_private_dir(directory)?;
     let mut ages = Vec::new();
     for backup in files::list_backups(directory)? {
         // Skip backups dated in the future, so that a clock set back does not stop the schedule.
@@ -97,36 +98,38 @@ fn pack_tar_gz(files: &[(String, Vec<u8>)]) -> io::Result<Vec<u8>> {
         header.set_mode(0o600);
         header.set_uid(0);
         header.set_gid(0);
-        header.set_mtime(now());
+        header.set_mtime(unix_time_secs());
         archive.append_data(&mut header, name, &bytes[..])?;
     }
     archive.into_inner()?.finish()
 }
 
 /// Writes and verifies a backup under `directory`, and returns its path.
-fn create_backup(files: &Files, directory: &Path, db_size: u64) -> io::Result<PathBuf> {
+fn create_backup(files: &HostFiles, directory: &Path, db_size: u64) -> io::Result<PathBuf> {
     let staging_dir = directory.join(STAGING_DIR);
-    files::optional(fs::remove_dir_all(&staging_dir))?;
-    check_room(directory, db_size)?;
-    files::create_private(&staging_dir)?;
+    files::none_if_not_found(fs::remove_dir_all(&staging_dir))?;
+    check_free_space(directory, db_size)?;
+    files::create_private_dir(&staging_dir)?;
 
-    let timestamp = jiff::Timestamp::now().strftime(files::BACKUP_NAME).to_string();
+    let timestamp = jiff::Timestamp::now().strftime(files::BACKUP_TIME_FORMAT).to_string();
     let archive = pack_tar_gz(&files.resources_to_back_up()?)?;
-    files::write_bytes(
+    files::write_atomically(
         &staging_dir,
         &format!("static_kuberesources_{timestamp}.tar.gz"),
         &archive,
     )?;
 
     let snapshot_path = staging_dir.join(format!("snapshot_{timestamp}.db"));
-    run(Command::new("etcdctl")
-        .env("ETCDCTL_ENDPOINTS", OWN)
-        .env("ETCDCTL_CACERT", files.kubernetes("pki/etcd/ca.crt"))
-        .env("ETCDCTL_CERT", files.kubernetes("pki/apiserver-etcd-client.crt"))
-        .env("ETCDCTL_KEY", files.kubernetes("pki/apiserver-etcd-client.key"))
-        .args(["--dial-timeout=30s", "--command-timeout=1h", "snapshot", "save"])
-        .arg(&snapshot_path))?;
-    run(Command::new("etcdutl").args(["snapshot", "status"]).arg(&snapshot_path))?;
+    run_command(
+        Command::new("etcdctl")
+            .env("ETCDCTL_ENDPOINTS", LOCAL_ENDPOINT)
+            .env("ETCDCTL_CACERT", files.kubernetes_path("pki/etcd/ca.crt"))
+            .env("ETCDCTL_CERT", files.kubernetes_path("pki/apiserver-etcd-client.crt"))
+            .env("ETCDCTL_KEY", files.kubernetes_path("pki/apiserver-etcd-client.key"))
+            .args(["--dial-timeout=30s", "--command-timeout=1h", "snapshot", "save"])
+            .arg(&snapshot_path),
+    )?;
+    run_command(Command::new("etcdutl").args(["snapshot", "status"]).arg(&snapshot_path))?;
     verify_checksum(&snapshot_path)?;
 
     File::open(&staging_dir)?.sync_all()?;
@@ -138,8 +141,7 @@ fn create_backup(files: &Files, directory: &Path, db_size: u64) -> io::Result<Pa
 }
 
 /// Fails unless the disk can hold a copy of `db_size` bytes and still has space for the member.
-// RENAME check_room=check_free_space
-pub(crate) fn check_room(directory: &Path, db_size: u64) -> io::Result<()> {
+pub(crate) fn check_free_space(directory: &Path, db_size: u64) -> io::Result<()> {
     let stats = rustix::fs::statvfs(directory)?;
     let free_bytes = stats.f_bavail * stats.f_frsize;
     let required_bytes = db_size.saturating_mul(FREE_SPACE_FACTOR);
@@ -152,8 +154,7 @@ pub(crate) fn check_room(directory: &Path, db_size: u64) -> io::Result<()> {
 }
 
 /// Runs a command. If it fails, the error contains the last line of its standard error.
-// RENAME run=run_command
-pub(crate) fn run(command: &mut Command) -> io::Result<()> {
+pub(crate) fn run_command(command: &mut Command) -> io::Result<()> {
     let reason = match command.output() {
         Ok(output) if output.status.success() => return Ok(()),
         Ok(output) => {

@@ -10,8 +10,8 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use mainstay_client::{Options, http_get};
-use mainstay_operator_plan::Component;
+use mainstay_client::{ClientOptions, http_get};
+use mainstay_operator_plan::KubeComponent;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
 
 /// Time between SIGTERM and SIGKILL. It matches the grace period of kubeadm's pods.
@@ -40,22 +40,20 @@ const ERROR_PATTERNS: [&str; 8] = [
 ];
 
 /// The pidfds of the processes in one container.
-// RENAME Processes=ContainerProcesses
-pub(crate) struct Processes(Vec<OwnedFd>);
+pub(crate) struct ContainerProcesses(Vec<OwnedFd>);
 
-impl Processes {
+impl ContainerProcesses {
     /// Finds the processes that run `command`. Returns `None` if none of them can be signaled, or
     /// if the kubelet, which has to restart the container, does not respond.
-    // RENAME restartable=find_restartable
-    pub(crate) async fn restartable(command: &[String]) -> Option<Processes> {
-        let options = Options::default();
+    pub(crate) async fn find_restartable(command: &[String]) -> Option<ContainerProcesses> {
+        let options = ClientOptions::default();
         let health_check =
             tokio::time::timeout(KUBELET_TIMEOUT, http_get(KUBELET_URL, &options, "/healthz"));
         health_check.await.ok()?.ok()?;
-        Processes::find(command)
+        ContainerProcesses::find(command)
     }
 
-    fn find(command: &[String]) -> Option<Processes> {
+    fn find(command: &[String]) -> Option<ContainerProcesses> {
         let expected_cmdline: String = command.iter().flat_map(|arg| [arg, "\0"]).collect();
         let open_if_matching = |entry: fs::DirEntry| {
             let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
@@ -68,7 +66,7 @@ impl Processes {
 
         let pidfds: Vec<OwnedFd> =
             fs::read_dir("/proc").ok()?.flatten().filter_map(open_if_matching).collect();
-        (!pidfds.is_empty()).then_some(Processes(pidfds))
+        (!pidfds.is_empty()).then_some(ContainerProcesses(pidfds))
     }
 
     /// Sends SIGTERM now, and SIGKILL after the grace period.
@@ -90,7 +88,7 @@ impl Processes {
 
 /// Returns whether the kubelet might delay the next start of a container by more than ten seconds.
 /// The delay doubles with each consecutive restart, up to five minutes. A new pod has no delay.
-pub(crate) fn has_long_backoff(root: &Path, component: Component) -> bool {
+pub(crate) fn has_long_backoff(root: &Path, component: KubeComponent) -> bool {
     let logs = list_logs(root, component, SystemTime::now() - BACKOFF_WINDOW);
     let [.., previous_log, newest_log] = &logs[..] else { return false };
 
@@ -101,7 +99,7 @@ pub(crate) fn has_long_backoff(root: &Path, component: Component) -> bool {
 }
 
 /// Returns the logs of a component's containers that were written after `since`, oldest first.
-fn list_logs(root: &Path, component: Component, since: SystemTime) -> Vec<PathBuf> {
+fn list_logs(root: &Path, component: KubeComponent, since: SystemTime) -> Vec<PathBuf> {
     let name = component.name();
     let is_component_pod = |pod: &PathBuf| {
         let directory = pod.file_name().and_then(|directory| directory.to_str());
@@ -118,7 +116,11 @@ fn list_logs(root: &Path, component: Component, since: SystemTime) -> Vec<PathBu
 }
 
 /// Returns the last error that a component has logged after `since`.
-pub(crate) fn last_error(root: &Path, component: Component, since: SystemTime) -> Option<String> {
+pub(crate) fn last_error(
+    root: &Path,
+    component: KubeComponent,
+    since: SystemTime,
+) -> Option<String> {
     // Search two logs: the newest container may have only just started, while much older ones
     // may belong to the previous revision.
     list_logs(root, component, since)
@@ -166,10 +168,11 @@ mod tests {
         let command = ["sleep".to_owned(), seconds.clone()];
         let mut target_child = Command::new("sleep").arg(&seconds).spawn().unwrap();
         let mut other_child = Command::new("sleep").args([&seconds, "1"]).spawn().unwrap();
-        assert!(Processes::find(&[]).is_none());
+        assert!(ContainerProcesses::find(&[]).is_none());
 
-        let processes =
-            mainstay_testing::until_some("the process to start", || Processes::find(&command));
+        let processes = mainstay_testing::until_some("the process to start", || {
+            ContainerProcesses::find(&command)
+        });
         processes.stop();
         other_child.kill().unwrap();
         assert_eq!(
@@ -186,7 +189,7 @@ mod tests {
         let touch_log_and_check = |restarts: u32, minutes_ago: u64| {
             let log = File::create(directory.join(format!("{restarts}.log"))).unwrap();
             log.set_modified(SystemTime::now() - Duration::from_secs(60 * minutes_ago)).unwrap();
-            has_long_backoff(&root, Component::Etcd)
+            has_long_backoff(&root, KubeComponent::Etcd)
         };
 
         assert!(!touch_log_and_check(0, 20));

@@ -11,66 +11,57 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
-use mainstay_client::Options;
-use mainstay_operator_plan::{Component, Holder, Host, Member, Restart, View, progress};
+use mainstay_client::ClientOptions;
+use mainstay_operator_plan::{
+    KubeComponent, ObservedCluster, ObservedHost, ObservedMember, RestartLock, RestartLockHolder,
+    progressing_condition,
+};
 use parking_lot::Mutex;
 
-use crate::api::Server;
+use crate::api::ApiClient;
 use crate::error::{Error, Result};
-use crate::etcd::{Etcd, OWN};
-use crate::files::Files;
-use crate::flags::Flags;
+use crate::etcd::{EtcdClientPool, LOCAL_ENDPOINT};
+use crate::files::HostFiles;
+use crate::flags::OperatorArgs;
 use crate::keys::Encryption;
-use crate::kinds::{ApiServer, CLUSTER, ETCD, KINDS, KUBE_API_SERVER, Operand};
+use crate::kinds::{ApiServer, ETCD, KINDS, KUBE_API_SERVER, Operand, SINGLETON_NAME};
 use crate::leases::{self, annotation, is_fresh};
 use crate::manifest;
-use crate::metrics::Metrics;
+use crate::metrics::OperatorMetrics;
 
 /// Age at which a host's report or a kubelet's Lease is treated as missing.
 const LEASE_AGE_SECS_MAX: u64 = 40;
 /// The Lease that serves as the restart lock, which allows one restart at a time in the cluster.
-// RENAME RESTART=RESTART_LEASE
-pub(crate) const RESTART: &str = "mainstay-operator-restart";
+pub(crate) const RESTART_LEASE: &str = "mainstay-operator-restart";
 /// The Lease through which a restore asks the other hosts to stop. The restoring host holds it.
-// RENAME RESTORE=RESTORE_LEASE
-pub(crate) const RESTORE: &str = "mainstay-operator-restore";
+pub(crate) const RESTORE_LEASE: &str = "mainstay-operator-restore";
 /// Annotation on the restore Lease: when to stop, in seconds since the Unix epoch.
-// RENAME STOP_AT=STOP_AT_ANNOTATION
-pub(crate) const STOP_AT: &str = "stop-at";
+pub(crate) const STOP_AT_ANNOTATION: &str = "stop-at";
 
 /// Annotation on a host's Lease: the error from the agent's last round.
-// RENAME AGENT_ERROR=AGENT_ERROR_ANNOTATION
-pub(crate) const AGENT_ERROR: &str = "agent-error";
+pub(crate) const AGENT_ERROR_ANNOTATION: &str = "agent-error";
 /// Annotation on a host's Lease: the error from the last scheduled backup.
-// RENAME BACKUP_ERROR=BACKUP_ERROR_ANNOTATION
-pub(crate) const BACKUP_ERROR: &str = "backup-error";
+pub(crate) const BACKUP_ERROR_ANNOTATION: &str = "backup-error";
 /// Annotation on a host's Lease: the error from the last archive check.
-// RENAME ARCHIVE_ERROR=ARCHIVE_ERROR_ANNOTATION
-pub(crate) const ARCHIVE_ERROR: &str = "archive-error";
+pub(crate) const ARCHIVE_ERROR_ANNOTATION: &str = "archive-error";
 /// Annotation on a host's Lease: the `hostPath` of etcd's data, or empty if it has no manifest.
-// RENAME DATA_PATH=DATA_PATH_ANNOTATION
-pub(crate) const DATA_PATH: &str = "data-path";
+pub(crate) const DATA_PATH_ANNOTATION: &str = "data-path";
 
 /// The configuration, clients and state that all roles on this host share across rounds.
-// RENAME Context=OperatorContext
-pub(crate) struct Context {
-    pub(crate) flags: Flags,
-    pub(crate) files: Files,
-    // RENAME node=node_name
-    pub(crate) node: String,
+pub(crate) struct OperatorContext {
+    pub(crate) flags: OperatorArgs,
+    pub(crate) files: HostFiles,
+    pub(crate) node_name: String,
     /// TLS options for the probes of this host's components.
-    // RENAME options=probe_options
-    pub(crate) options: Options,
-    pub(crate) metrics: Metrics,
-    pub(crate) etcd: Etcd,
+    pub(crate) probe_options: ClientOptions,
+    pub(crate) metrics: OperatorMetrics,
+    pub(crate) etcd: EtcdClientPool,
     /// API clients by URL.
-    servers: Mutex<BTreeMap<String, Server>>,
+    servers: Mutex<BTreeMap<String, ApiClient>>,
     /// URLs of the API servers on the control plane Nodes, as last observed.
-    // RENAME others=known_server_urls
-    others: Mutex<BTreeSet<String>>,
+    known_server_urls: Mutex<BTreeSet<String>>,
     /// The API server in use. It is cleared when a round fails.
-    // RENAME current=current_server
-    current: Mutex<Option<Server>>,
+    current_server: Mutex<Option<ApiClient>>,
     /// Whether the cluster is known to be supported: it is not OpenShift, and etcd runs locally.
     is_supported: AtomicBool,
     /// Whether the last observation found no rollout in progress.
@@ -99,17 +90,16 @@ pub(crate) struct ArchiveVerification {
 
 /// The result of probing all etcd members.
 struct EtcdHealth {
-    members: Vec<Member>,
+    members: Vec<ObservedMember>,
     /// Client URLs by member ID.
     client_urls: BTreeMap<u64, String>,
     has_alarm: bool,
 }
 
 /// The state of the cluster as observed in one reconciliation round.
-// RENAME Round=RoundState
-pub(crate) struct Round {
-    pub(crate) server: Server,
-    pub(crate) view: View,
+pub(crate) struct RoundState {
+    pub(crate) server: ApiClient,
+    pub(crate) view: ObservedCluster,
     /// The operator's custom resources, by kind name.
     pub(crate) objects: BTreeMap<&'static str, Operand>,
     pub(crate) api_server: Option<ApiServer>,
@@ -118,54 +108,52 @@ pub(crate) struct Round {
     /// Addresses of the control plane Nodes, by Node name.
     pub(crate) addresses: BTreeMap<String, String>,
     /// Client URLs by member ID. Members that have never started have none.
-    // RENAME clients=client_urls
-    pub(crate) clients: BTreeMap<u64, String>,
+    pub(crate) client_urls: BTreeMap<u64, String>,
     pub(crate) encryption: Encryption,
 }
 
 /// Returns the time in seconds since the Unix epoch.
-// RENAME now=unix_time_secs
-pub(crate) fn now() -> u64 {
+pub(crate) fn unix_time_secs() -> u64 {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since_epoch.unwrap_or(Duration::ZERO).as_secs()
 }
 
-impl Context {
+impl OperatorContext {
     /// Creates the context without contacting the cluster.
     ///
     /// # Errors
     /// Returns `NoNodeName` if neither `--node-name` nor the etcd manifest names this host's Node.
-    pub(crate) fn new(flags: Flags) -> Result<Context> {
-        let files = Files::new(&flags.root);
+    pub(crate) fn new(flags: OperatorArgs) -> Result<OperatorContext> {
+        let files = HostFiles::new(&flags.root);
         let node =
             flags.node_name.clone().or_else(|| read_node_name(&files)).ok_or(Error::NoNodeName)?;
 
         let cert_and_key_paths = |name: &str| {
-            let pki_path = |extension| files.kubernetes(&format!("pki/{name}.{extension}"));
+            let pki_path = |extension| files.kubernetes_path(&format!("pki/{name}.{extension}"));
             Some((pki_path("crt"), pki_path("key")))
         };
-        let options = Options {
+        let options = ClientOptions {
             skip_verify: true,
             receive_bytes_max: 16 << 20,
             identity: cert_and_key_paths("apiserver-kubelet-client"),
-            ..Options::default()
+            ..ClientOptions::default()
         };
-        let etcd = Etcd::new(Options {
-            ca_file: Some(files.kubernetes("pki/etcd/ca.crt")),
+        let etcd = EtcdClientPool::new(ClientOptions {
+            ca_file: Some(files.kubernetes_path("pki/etcd/ca.crt")),
             identity: cert_and_key_paths("apiserver-etcd-client"),
-            ..Options::default()
+            ..ClientOptions::default()
         });
 
-        Ok(Context {
+        Ok(OperatorContext {
             flags,
             files,
-            node,
-            options,
-            metrics: Metrics::default(),
+            node_name: node,
+            probe_options: options,
+            metrics: OperatorMetrics::default(),
             etcd,
             servers: Mutex::default(),
-            others: Mutex::default(),
-            current: Mutex::default(),
+            known_server_urls: Mutex::default(),
+            current_server: Mutex::default(),
             is_supported: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
             errors: Mutex::default(),
@@ -175,22 +163,22 @@ impl Context {
     }
 
     /// Returns the cached client for the API server at `url`, creating it if necessary.
-    pub(crate) fn server(&self, url: &str) -> Server {
+    pub(crate) fn server(&self, url: &str) -> ApiClient {
         let mut servers = self.servers.lock();
-        let create_client = || Server::new(url, &self.files.kubernetes("pki"));
+        let create_client = || ApiClient::new(url, &self.files.kubernetes_path("pki"));
         servers.entry(url.to_owned()).or_insert_with(create_client).clone()
     }
 
     /// Returns the client for the API server at the IP address `address`.
-    pub(crate) fn server_at(&self, address: &str) -> Server {
-        self.server(&self.url(address))
+    pub(crate) fn server_at(&self, address: &str) -> ApiClient {
+        self.server(&self.server_url(address))
     }
 
     /// Returns the URL of the API server at `address`. All hosts use the same port.
-    // RENAME url=server_url
-    fn url(&self, address: &str) -> String {
-        let manifest = self.files.newest_manifest(Component::ApiServer).ok().flatten();
-        let port = manifest.as_deref().and_then(|manifest| manifest::flag(manifest, "secure-port"));
+    fn server_url(&self, address: &str) -> String {
+        let manifest = self.files.newest_manifest(KubeComponent::ApiServer).ok().flatten();
+        let port =
+            manifest.as_deref().and_then(|manifest| manifest::flag_value(manifest, "secure-port"));
         let port = port.unwrap_or("6443");
         if address.contains(':') {
             format!("https://[{address}]:{port}")
@@ -200,53 +188,51 @@ impl Context {
     }
 
     /// Returns the client for this host's API server.
-    // RENAME own_server=local_server
-    pub(crate) fn own_server(&self) -> Server {
-        self.server_at(self.own_address().as_deref().unwrap_or("127.0.0.1"))
+    pub(crate) fn local_server(&self) -> ApiClient {
+        self.server_at(self.local_address().as_deref().unwrap_or("127.0.0.1"))
     }
 
     /// Returns the address that the API server of this host advertises.
-    // RENAME own_address=local_address
-    pub(crate) fn own_address(&self) -> Option<String> {
-        let manifest = self.files.newest_manifest(Component::ApiServer).ok()??;
-        manifest::flag(&manifest, "advertise-address").map(str::to_owned)
+    pub(crate) fn local_address(&self) -> Option<String> {
+        let manifest = self.files.newest_manifest(KubeComponent::ApiServer).ok()??;
+        manifest::flag_value(&manifest, "advertise-address").map(str::to_owned)
     }
 
     /// Returns the API server in use, or selects the first ready one, starting with this host's.
     /// Others must be tried because only one host runs an API server after a restore.
-    pub(crate) async fn ready_server(&self) -> Option<Server> {
-        let current_server = self.current.lock().clone();
+    pub(crate) async fn ready_server(&self) -> Option<ApiClient> {
+        let current_server = self.current_server.lock().clone();
         if current_server.is_some() {
             return current_server;
         }
 
         let server = self.find_server().await;
-        self.current.lock().clone_from(&server);
+        self.current_server.lock().clone_from(&server);
         server
     }
 
     /// Makes the next round choose an API server again.
     pub(crate) fn forget_server(&self) {
-        *self.current.lock() = None;
+        *self.current_server.lock() = None;
     }
 
-    async fn find_server(&self) -> Option<Server> {
-        let local_server = self.own_server();
+    async fn find_server(&self) -> Option<ApiClient> {
+        let local_server = self.local_server();
         if local_server.is_ready().await {
             return Some(local_server);
         }
 
         // Collect candidates from the last observation, etcd's peers and the kubeconfig files.
-        let mut urls = self.others.lock().clone();
-        if let Ok(Some(etcd_manifest)) = self.files.newest_manifest(Component::Etcd) {
+        let mut urls = self.known_server_urls.lock().clone();
+        if let Ok(Some(etcd_manifest)) = self.files.newest_manifest(KubeComponent::Etcd) {
             let initial_cluster =
-                manifest::flag(&etcd_manifest, "initial-cluster").unwrap_or_default();
+                manifest::flag_value(&etcd_manifest, "initial-cluster").unwrap_or_default();
             let peers = initial_cluster.split(',').filter_map(|member| member.split_once('='));
-            urls.extend(peers.filter_map(|(_, url)| Some(self.url(&address_of(url)?))));
+            urls.extend(peers.filter_map(|(_, url)| Some(self.server_url(&parse_url_host(url)?))));
         }
         for file in ["admin.conf", "kubelet.conf"] {
             let kubeconfig =
-                std::fs::read_to_string(self.files.kubernetes(file)).unwrap_or_default();
+                std::fs::read_to_string(self.files.kubernetes_path(file)).unwrap_or_default();
             let server_url =
                 kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server: "));
             urls.extend(server_url.map(str::to_owned));
@@ -265,16 +251,17 @@ impl Context {
     ///
     /// # Errors
     /// Fails if an API request fails or `status.encryption` is malformed.
-    // RENAME look=observe_cluster
-    pub(crate) async fn look(&self, server: Server) -> Result<Round> {
-        let mut view = View { now: now(), ..View::default() };
+    pub(crate) async fn observe_cluster(&self, server: ApiClient) -> Result<RoundState> {
+        let mut view = ObservedCluster { now: unix_time_secs(), ..ObservedCluster::default() };
         let node_selector = &ListParams::default().labels("node-role.kubernetes.io/control-plane");
         let operand_requests = KINDS.iter().map(|kind| {
-            server.call(move |client| async move { kind.api(client).get_opt(CLUSTER).await })
+            server.call(move |client| async move { kind.api(client).get_opt(SINGLETON_NAME).await })
         });
         let (operands, api_server, leases, nodes) = tokio::try_join!(
             try_join_all(operand_requests),
-            server.call(|client| async { Api::<ApiServer>::all(client).get_opt(CLUSTER).await }),
+            server.call(|client| async {
+                Api::<ApiServer>::all(client).get_opt(SINGLETON_NAME).await
+            }),
             leases::read_all(&server),
             server.call(|client| async { Api::<Node>::all(client).list(node_selector).await }),
         )?;
@@ -286,20 +273,20 @@ impl Context {
             .collect();
         let encryption_status =
             objects.get(KUBE_API_SERVER.name).and_then(|object| object.status.encryption.as_ref());
-        let encryption = Encryption::read(encryption_status)?;
+        let encryption = Encryption::from_status(encryption_status)?;
         let has_keys = !encryption.keyring.file.is_empty();
         for kind in &KINDS {
             if let (Some(component), Some(object)) = (kind.component, objects.get(kind.name)) {
-                let needs_keys = has_keys && component == Component::ApiServer;
-                view.rollouts.insert(component, object.rollout(needs_keys));
+                let needs_keys = has_keys && component == KubeComponent::ApiServer;
+                view.rollouts.insert(component, object.to_rollout(needs_keys));
             }
         }
-        view.restart = leases.get(RESTART).map(restart).unwrap_or_default();
+        view.restart_lock = leases.get(RESTART_LEASE).map(parse_restart_lock).unwrap_or_default();
 
         let mut addresses = BTreeMap::new();
         for node in &nodes {
-            let report_lease = leases.get(&leases::of_host(&node.name_any()));
-            view.hosts.insert(node.name_any(), host(node, report_lease));
+            let report_lease = leases.get(&leases::host_lease_name(&node.name_any()));
+            view.hosts.insert(node.name_any(), host_from_node(node, report_lease));
             // On a multi-homed host, the kubelet may report a different address than kubeadm uses.
             let advertised_address = report_lease
                 .and_then(|lease| annotation(lease, "address"))
@@ -309,29 +296,38 @@ impl Context {
                 addresses.insert(node.name_any(), address);
             }
             if node.annotations().contains_key("cluster.x-k8s.io/machine") {
-                view.refusal = Some("the nodes belong to Cluster API".to_owned());
+                view.unsupported_reason = Some("the nodes belong to Cluster API".to_owned());
             }
         }
 
-        let urls = addresses.values().map(|address| self.url(address)).collect();
-        *self.others.lock() = urls;
-        if let Some(reason) = self.refusal(&server).await? {
-            view.refusal = Some(reason);
+        let urls = addresses.values().map(|address| self.server_url(address)).collect();
+        *self.known_server_urls.lock() = urls;
+        if let Some(reason) = self.unsupported_reason(&server).await? {
+            view.unsupported_reason = Some(reason);
         }
 
-        let is_idle = view.rollouts.len() == Component::ALL.len()
+        let is_idle = view.rollouts.len() == KubeComponent::ALL.len()
             && view.rollouts.values().all(|rollout| {
-                rollout.wanted == rollout.status.observed && !progress(&rollout.status).0
+                rollout.desired_spec == rollout.status.observed_spec
+                    && !progressing_condition(&rollout.status).0
             });
         self.is_idle.store(is_idle, Ordering::Relaxed);
 
         let clients = BTreeMap::new();
-        Ok(Round { server, view, objects, api_server, leases, addresses, clients, encryption })
+        Ok(RoundState {
+            server,
+            view,
+            objects,
+            api_server,
+            leases,
+            addresses,
+            client_urls: clients,
+            encryption,
+        })
     }
 
     /// Returns why the operator must not manage this cluster, or `None` if it is supported.
-    // RENAME refusal=unsupported_reason
-    pub(crate) async fn refusal(&self, server: &Server) -> Result<Option<String>> {
+    pub(crate) async fn unsupported_reason(&self, server: &ApiClient) -> Result<Option<String>> {
         if self.is_supported.load(Ordering::Relaxed) {
             return Ok(None);
         }
@@ -344,15 +340,16 @@ impl Context {
             return Ok(Some("this is OpenShift, which has its own operators".to_owned()));
         }
 
-        let Some(api_server_manifest) = self.files.newest_manifest(Component::ApiServer)? else {
+        let Some(api_server_manifest) = self.files.newest_manifest(KubeComponent::ApiServer)?
+        else {
             return Ok(Some("this host has no kube-apiserver.yaml from kubeadm".to_owned()));
         };
         let etcd_servers =
-            manifest::flag(&api_server_manifest, "etcd-servers").unwrap_or("127.0.0.1");
+            manifest::flag_value(&api_server_manifest, "etcd-servers").unwrap_or("127.0.0.1");
         let uses_loopback = ["127.0.0.1", "localhost", "[::1]"]
             .iter()
             .any(|loopback| etcd_servers.contains(loopback));
-        let etcd_manifest = self.files.newest_manifest(Component::Etcd)?;
+        let etcd_manifest = self.files.newest_manifest(KubeComponent::Etcd)?;
         let is_local = uses_loopback && etcd_manifest.is_some();
         self.is_supported.store(is_local, Ordering::Relaxed);
         Ok((!is_local).then(|| format!("etcd is external ({etcd_servers})")))
@@ -360,8 +357,7 @@ impl Context {
 
     /// Adds the health of every API server, kubelet and member to `round`. A restart is never
     /// allowed without this information.
-    // RENAME look_around=probe_health
-    pub(crate) async fn look_around(&self, round: &mut Round) {
+    pub(crate) async fn probe_health(&self, round: &mut RoundState) {
         // Fetch the Leases individually, because a list would include one for every worker Node.
         let lease_requests = round.view.hosts.keys().map(|node| {
             round.server.call(move |client| async move {
@@ -382,23 +378,22 @@ impl Context {
             .map(|lease| lease.name_any())
             .collect();
         for (node, host) in &mut round.view.hosts {
-            host.ready &= live_nodes.contains(node);
-            host.api_ready = api_ready_nodes.contains(node);
+            host.is_ready &= live_nodes.contains(node);
+            host.is_api_ready = api_ready_nodes.contains(node);
         }
 
         if let Ok(health) = etcd_health {
             round.view.members = Some(health.members);
-            round.clients = health.client_urls;
-            round.view.alarm = health.has_alarm;
+            round.client_urls = health.client_urls;
+            round.view.has_alarm = health.has_alarm;
         }
     }
 
     /// Returns the `Etcd` custom resource, or `None` if it does not exist.
-    // RENAME etcd_object=fetch_etcd_object
-    pub(crate) async fn etcd_object(&self, server: &Server) -> Result<Option<Operand>> {
-        match server.call(|client| async { ETCD.api(client).get(CLUSTER).await }).await {
+    pub(crate) async fn fetch_etcd_object(&self, server: &ApiClient) -> Result<Option<Operand>> {
+        match server.call(|client| async { ETCD.api(client).get(SINGLETON_NAME).await }).await {
             Ok(etcd) => Ok(Some(etcd)),
-            Err(error) if error.is_missing() => Ok(None),
+            Err(error) if error.is_not_found() => Ok(None),
             Err(_) => Err(Error::SpecUnknown),
         }
     }
@@ -412,13 +407,12 @@ impl Context {
     }
 
     /// Fetches the member list, trying the local member first. Also returns the endpoint used.
-    // RENAME member_list=fetch_member_list
-    pub(crate) async fn member_list(
+    pub(crate) async fn fetch_member_list(
         &self,
         addresses: &BTreeMap<String, String>,
     ) -> Result<(String, Vec<mainstay_proto::etcdserverpb::Member>)> {
         let mut fallback_endpoints = addresses.values().map(|address| client_url(address));
-        let mut endpoint = OWN.to_owned();
+        let mut endpoint = LOCAL_ENDPOINT.to_owned();
         loop {
             match self.etcd.members(&endpoint).await {
                 Ok(members) => return Ok((endpoint, members)),
@@ -432,14 +426,14 @@ impl Context {
 
     /// Lists the members and checks their health concurrently.
     async fn probe_members(&self, addresses: &BTreeMap<String, String>) -> Result<EtcdHealth> {
-        let (endpoint, member_list) = self.member_list(addresses).await?;
+        let (endpoint, member_list) = self.fetch_member_list(addresses).await?;
         let mut client_urls = BTreeMap::new();
         let has_alarm = self.etcd.has_alarm(&endpoint).await?;
         let leader_id = self.etcd.status(&endpoint).await?.leader;
 
         let mut probes = Vec::new();
         for member in member_list {
-            let peer_address = member.peer_ur_ls.first().and_then(|url| address_of(url));
+            let peer_address = member.peer_ur_ls.first().and_then(|url| parse_url_host(url));
             let is_member_host = |(node, node_address): &(&String, &String)| {
                 Some(*node_address) == peer_address.as_ref() || **node == member.name
             };
@@ -457,13 +451,13 @@ impl Context {
                     Some(client_url) => etcd.is_healthy(client_url).await,
                     None => false,
                 };
-                Member {
+                ObservedMember {
                     id: member.id,
                     host,
-                    learner: member.is_learner,
-                    started: client_url.is_some(),
-                    healthy: is_healthy,
-                    leader: member.id == leader_id,
+                    is_learner: member.is_learner,
+                    has_started: client_url.is_some(),
+                    is_healthy,
+                    is_leader: member.id == leader_id,
                 }
             });
         }
@@ -475,9 +469,9 @@ impl Context {
 }
 
 /// Reads this host's Node name from the etcd manifest: kubeadm names each member after its Node.
-fn read_node_name(files: &Files) -> Option<String> {
-    let manifest = files.newest_manifest(Component::Etcd).ok().flatten()?;
-    manifest::flag(&manifest, "name").map(str::to_owned)
+fn read_node_name(files: &HostFiles) -> Option<String> {
+    let manifest = files.newest_manifest(KubeComponent::Etcd).ok().flatten()?;
+    manifest::flag_value(&manifest, "name").map(str::to_owned)
 }
 
 /// Returns the client URL of a kubeadm member.
@@ -490,8 +484,7 @@ fn client_url(address: &str) -> String {
 }
 
 /// Returns the host part of a URL, without the port or IPv6 brackets.
-// RENAME address_of=parse_url_host
-pub(crate) fn address_of(url: &str) -> Option<String> {
+pub(crate) fn parse_url_host(url: &str) -> Option<String> {
     let (_, authority) = url.split_once("://")?;
     let (address, _) = authority.trim_end_matches('/').rsplit_once(':')?;
     Some(address.trim_start_matches('[').trim_end_matches(']').to_owned())
@@ -503,34 +496,37 @@ fn internal_address(node: &Node) -> Option<String> {
 }
 
 /// Combines a Node's status with the report in its host's Lease, if that Lease is fresh.
-// RENAME host=host_from_node
-fn host(node: &Node, lease: Option<&Lease>) -> Host {
+fn host_from_node(node: &Node, lease: Option<&Lease>) -> ObservedHost {
     let mut conditions = node.status.iter().flat_map(|status| &status.conditions).flatten();
     let fresh_lease = lease.filter(|lease| is_fresh(lease, LEASE_AGE_SECS_MAX));
     let report = fresh_lease.and_then(|lease| annotation(lease, "report"));
-    Host {
-        ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
-        cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false),
-        api_ready: false,
+    ObservedHost {
+        is_ready: conditions
+            .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+        is_cordoned: node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or(false),
+        is_api_ready: false,
         report: report.and_then(|text| serde_json::from_str(text).ok()),
     }
 }
 
 /// Parses the restart lock from its Lease, whose holder has the form `NODE/COMPONENT/REVISION`.
-// RENAME restart=parse_restart_lock
-fn restart(lease: &Lease) -> Restart {
+fn parse_restart_lock(lease: &Lease) -> RestartLock {
     let holder = leases::holder(lease).and_then(|value| {
         let mut parts = value.split('/');
         let host = parts.next()?;
         let component_name = parts.next()?;
         let revision = parts.next()?;
         let component =
-            Component::ALL.into_iter().find(|component| component.name() == component_name)?;
-        Some(Holder { host: host.to_owned(), component, revision: revision.parse().ok()? })
+            KubeComponent::ALL.into_iter().find(|component| component.name() == component_name)?;
+        Some(RestartLockHolder {
+            host: host.to_owned(),
+            component,
+            revision: revision.parse().ok()?,
+        })
     });
     let last_restart_end =
         annotation(lease, "ended").and_then(|value| value.parse().ok()).unwrap_or(0);
-    Restart { holder, ended: last_restart_end }
+    RestartLock { holder, last_finished_at: last_restart_end }
 }
 
 #[cfg(test)]
@@ -540,51 +536,49 @@ pub(crate) mod tests {
     use super::*;
 
     /// Returns a context for Node `a`, which has no files, and a round with no objects or members.
-    // RENAME offline=offline_fixture
-    pub(crate) fn offline(name: &str) -> (Context, Round) {
-        let mut flags = Flags::parse_from(["operator", "--node-name=a"]);
+    pub(crate) fn offline_fixture(name: &str) -> (OperatorContext, RoundState) {
+        let mut flags = OperatorArgs::parse_from(["operator", "--node-name=a"]);
         flags.root = mainstay_testing::temp_path(name);
-        let context = Context::new(flags).unwrap();
-        let round = Round {
-            server: context.own_server(),
-            view: View { members: Some(Vec::new()), ..View::default() },
+        let context = OperatorContext::new(flags).unwrap();
+        let round = RoundState {
+            server: context.local_server(),
+            view: ObservedCluster { members: Some(Vec::new()), ..ObservedCluster::default() },
             objects: BTreeMap::new(),
             api_server: None,
             leases: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            clients: BTreeMap::new(),
+            client_urls: BTreeMap::new(),
             encryption: Encryption::default(),
         };
         (context, round)
     }
 
     /// Sets the target etcd revision of `host` to 2.
-    // RENAME with_target=set_etcd_target
-    pub(crate) fn with_target(round: &mut Round, host: &str) {
-        let rollout = round.view.rollouts.entry(Component::Etcd).or_default();
-        rollout.status.nodes.entry(host.to_owned()).or_default().target = Some(2);
+    pub(crate) fn set_etcd_target(round: &mut RoundState, host: &str) {
+        let rollout = round.view.rollouts.entry(KubeComponent::Etcd).or_default();
+        rollout.status.nodes.entry(host.to_owned()).or_default().target_revision = Some(2);
     }
 
     #[test]
     fn parse_url_host_strips_port_and_ipv6_brackets() {
-        assert_eq!(address_of("https://10.0.0.1:2380").as_deref(), Some("10.0.0.1"));
-        assert_eq!(address_of("https://[fd00::1]:2380/").as_deref(), Some("fd00::1"));
-        assert_eq!(address_of("nonsense"), None);
+        assert_eq!(parse_url_host("https://10.0.0.1:2380").as_deref(), Some("10.0.0.1"));
+        assert_eq!(parse_url_host("https://[fd00::1]:2380/").as_deref(), Some("fd00::1"));
+        assert_eq!(parse_url_host("nonsense"), None);
     }
 
     #[test]
     fn parse_restart_lock_returns_host_component_and_revision() {
-        let mut lease = leases::new(RESTART);
-        assert_eq!(restart(&lease), Restart::default());
+        let mut lease = leases::new(RESTART_LEASE);
+        assert_eq!(parse_restart_lock(&lease), RestartLock::default());
 
         leases::annotate(&mut lease, "ended", "12".to_owned());
         leases::renew(&mut lease, Some("node-1/kube-apiserver/7".to_owned()));
-        let lock = restart(&lease);
+        let lock = parse_restart_lock(&lease);
         let holder = lock.holder.unwrap();
         assert_eq!(
             (&*holder.host, holder.component, holder.revision),
-            ("node-1", Component::ApiServer, 7)
+            ("node-1", KubeComponent::ApiServer, 7)
         );
-        assert_eq!(lock.ended, 12);
+        assert_eq!(lock.last_finished_at, 12);
     }
 }

@@ -8,20 +8,23 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{DeleteParams, Patch, PostParams};
 use kube::{Api, ResourceExt as _};
 use mainstay_operator_plan::{
-    Component, EncryptionStep, Facts, MemberStep, Provider, Status, abandoned_restart, may_stop,
-    member_steps, next_status, progress,
+    EncryptionInputs, EncryptionProvider, EncryptionStep, KubeComponent, MembershipStep,
+    RolloutStatus, is_restart_abandoned, may_stop, next_membership_step, next_status,
+    progressing_condition,
 };
 use serde_json::Value;
 use tracing::info;
 
-use crate::agent::lock;
-use crate::api::{Server, allow_conflict, as_owner};
+use crate::agent::set_restart_lock;
+use crate::api::{ApiClient, force_apply_params, ignore_conflict};
 use crate::context::{
-    AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context, DATA_PATH, EncryptionWait, Round, now,
+    AGENT_ERROR_ANNOTATION, ARCHIVE_ERROR_ANNOTATION, BACKUP_ERROR_ANNOTATION,
+    DATA_PATH_ANNOTATION, EncryptionWait, OperatorContext, RoundState, unix_time_secs,
 };
 use crate::error::{EncryptionObstacle, Error, Result};
 use crate::kinds::{
-    self, ApiServer, CLUSTER, ConditionState, KINDS, KUBE_API_SERVER, Kind, NAMESPACE, Operand,
+    self, ApiServer, ConditionState, KINDS, KUBE_API_SERVER, NAMESPACE, Operand, OperandKind,
+    SINGLETON_NAME,
 };
 use crate::leases::{self, annotation, is_fresh};
 use crate::{crash, kubeadm, manifest, rewrite};
@@ -39,11 +42,10 @@ const ENCRYPTION_RETRY_DELAY: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// Fails if an object or member cannot be changed, or the Lease is lost. The next round retries.
-// RENAME round=reconcile
-pub(crate) async fn round(context: &Context) -> Result<()> {
+pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
     let Some(server) = context.ready_server().await else { return Ok(()) };
     // Only the leader continues, unless the cluster is unsupported, which every operator reports.
-    if context.refusal(&server).await?.is_none()
+    if context.unsupported_reason(&server).await?.is_none()
         && !acquire_or_renew_leadership(context, &server).await?
     {
         return Ok(());
@@ -63,22 +65,22 @@ pub(crate) async fn round(context: &Context) -> Result<()> {
     };
     tokio::select! {
         result = reconcile_as_leader(context, server.clone()) => result,
-        () = renewal_loop => Err(Error::Deposed),
+        () = renewal_loop => Err(Error::LeadershipLost),
     }
 }
 
-async fn reconcile_as_leader(context: &Context, server: Server) -> Result<()> {
-    let mut round = context.look(server).await?;
-    if let Some(reason) = round.view.refusal.clone() {
+async fn reconcile_as_leader(context: &OperatorContext, server: ApiClient) -> Result<()> {
+    let mut round = context.observe_cluster(server).await?;
+    if let Some(reason) = round.view.unsupported_reason.clone() {
         return report_unsupported_cluster(&round, &reason).await;
     }
     if round.objects.len() < KINDS.len() || round.api_server.is_none() {
         return create_crds_and_objects(&round).await;
     }
 
-    context.look_around(&mut round).await;
-    if abandoned_restart(&round.view) {
-        lock(&round, None, true).await?;
+    context.probe_health(&mut round).await;
+    if is_restart_abandoned(&round.view) {
+        set_restart_lock(&round, None, true).await?;
     }
 
     let encryption_progress = advance_encryption_with_backoff(context, &round).await;
@@ -93,8 +95,10 @@ async fn reconcile_as_leader(context: &Context, server: Server) -> Result<()> {
 /// Deletes etcd mirror pods that appear ready although their host has no member. After a restore,
 /// those hosts' kubelets cannot reach an API server, yet the runbook waits for only one pod to
 /// remain.
-async fn delete_stale_pods(round: &Round) -> Result<()> {
-    for (node, _) in round.view.hosts.iter().filter(|(_, host)| host.lacks(Component::Etcd)) {
+async fn delete_stale_pods(round: &RoundState) -> Result<()> {
+    for (node, _) in
+        round.view.hosts.iter().filter(|(_, host)| host.lacks_manifest(KubeComponent::Etcd))
+    {
         let pod_name = &format!("etcd-{node}");
         let pod_api = |client| Api::<Pod>::namespaced(client, NAMESPACE);
         let pod =
@@ -114,7 +118,7 @@ async fn delete_stale_pods(round: &Round) -> Result<()> {
 }
 
 /// Sets `Degraded` on the component objects that already exist. Always returns an error.
-async fn report_unsupported_cluster(round: &Round, reason: &str) -> Result<()> {
+async fn report_unsupported_cluster(round: &RoundState, reason: &str) -> Result<()> {
     for kind in KINDS.iter().filter(|kind| kind.component.is_some()) {
         let Some(old_object) = round.objects.get(kind.name) else { continue };
         let mut object = old_object.clone();
@@ -130,9 +134,12 @@ fn now_rfc3339() -> String {
 }
 
 /// Acquires or renews the leader Lease. Returns whether this operator is the controller.
-async fn acquire_or_renew_leadership(context: &Context, server: &Server) -> Result<bool> {
+async fn acquire_or_renew_leadership(
+    context: &OperatorContext,
+    server: &ApiClient,
+) -> Result<bool> {
     let mut lease = leases::read(server, LEADER_LEASE).await?;
-    let is_holder = leases::holder(&lease) == Some(&context.node);
+    let is_holder = leases::holder(&lease) == Some(&context.node_name);
     context.metrics.is_controller.set(is_holder.into());
     if !is_holder && is_fresh(&lease, LEADER_TIMEOUT_SECS) {
         return Ok(false);
@@ -141,7 +148,7 @@ async fn acquire_or_renew_leadership(context: &Context, server: &Server) -> Resu
         return Ok(true);
     }
 
-    leases::renew(&mut lease, Some(context.node.clone()));
+    leases::renew(&mut lease, Some(context.node_name.clone()));
     match leases::write(server, &lease).await {
         Ok(_) => {
             if !is_holder {
@@ -150,20 +157,22 @@ async fn acquire_or_renew_leadership(context: &Context, server: &Server) -> Resu
             Ok(true)
         }
         // Another operator won the race, or the agent has not created the namespace yet.
-        Err(error) if error.is_conflict() || error.is_missing() => Ok(false),
+        Err(error) if error.is_conflict() || error.is_not_found() => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
 /// Applies the CRDs and creates any missing `cluster` objects.
-async fn create_crds_and_objects(round: &Round) -> Result<()> {
+async fn create_crds_and_objects(round: &RoundState) -> Result<()> {
     let server = &round.server;
     let params = &PostParams::default();
     for definition in &kinds::definitions() {
         let request = server.call(|client| async move {
             let name = definition.name_any();
             let patch = Patch::Apply(definition);
-            Api::<CustomResourceDefinition>::all(client).patch(&name, &as_owner(), &patch).await
+            Api::<CustomResourceDefinition>::all(client)
+                .patch(&name, &force_apply_params(), &patch)
+                .await
         });
         request.await?;
     }
@@ -171,26 +180,26 @@ async fn create_crds_and_objects(round: &Round) -> Result<()> {
     let mut results = Vec::new();
     for kind in KINDS.iter().filter(|kind| !round.objects.contains_key(kind.name)) {
         let create_object =
-            |client| async move { kind.api(client).create(params, &kind.object()).await };
-        results.push(allow_conflict(server.call(create_object).await));
+            |client| async move { kind.api(client).create(params, &kind.default_object()).await };
+        results.push(ignore_conflict(server.call(create_object).await));
     }
     if round.api_server.is_none() {
-        let object = &ApiServer::with_cipher_of(&round.encryption.keyring);
+        let object = &ApiServer::from_keyring(&round.encryption.keyring);
         let create_object =
             |client| async move { Api::<ApiServer>::all(client).create(params, object).await };
-        results.push(allow_conflict(server.call(create_object).await));
+        results.push(ignore_conflict(server.call(create_object).await));
     }
 
     // Ignore 404 errors: the API server needs a moment before it serves a new CRD.
-    let error = results.into_iter().filter_map(Result::err).find(|error| !error.is_missing());
+    let error = results.into_iter().filter_map(Result::err).find(|error| !error.is_not_found());
     error.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Recomputes the status of the object of `kind`, and writes it if it has changed.
 async fn update_status(
-    context: &Context,
-    round: &Round,
-    kind: &Kind,
+    context: &OperatorContext,
+    round: &RoundState,
+    kind: &OperandKind,
     encryption: &EncryptionProgress,
 ) -> Result<()> {
     let Some(old_object) = round.objects.get(kind.name) else {
@@ -205,7 +214,7 @@ async fn update_status(
         object.set_status(&status);
         object.set_condition("Degraded", ConditionState::AS_EXPECTED, &now);
 
-        let (is_progressing, reason, message) = progress(&status);
+        let (is_progressing, reason, message) = progressing_condition(&status);
         let state = ConditionState::new(is_progressing, reason, &message);
         object.set_condition("NodeInstallerProgressing", state, &now);
 
@@ -218,7 +227,7 @@ async fn update_status(
         object.set_condition("RolloutWaiting", state, &now);
     }
 
-    if kind.component == Some(Component::Etcd) {
+    if kind.component == Some(KubeComponent::Etcd) {
         set_member_conditions(&mut object, round, &now);
         set_host_conditions(&mut object, round, &now);
         if let Err(error) = persist_archive_flags(context, round, old_object).await {
@@ -227,17 +236,18 @@ async fn update_status(
             object.set_condition("ArchiveDegraded", state, &now);
         }
         // Without its ConfigMap kubeadm cannot regenerate manifests, so there is nothing to check.
-        if let Ok(data_dir) = kubeadm::data_dir(&round.server).await {
+        if let Ok(data_dir) = kubeadm::fetch_data_dir(&round.server).await {
             set_data_path_condition(&mut object, round, &data_dir, &now);
         }
     }
 
-    if let Some(resources) = kind.encrypted {
+    if let Some(resources) = kind.encrypted_resources {
         let keyring = &round.encryption.keyring;
-        let (is_done, reason, message) = keyring.condition(desired_cipher(round), resources);
+        let (is_done, reason, message) =
+            keyring.encrypted_condition(desired_cipher(round), resources);
         object.set_condition("Encrypted", ConditionState::new(is_done, reason, &message), &now);
     }
-    if kind.component == Some(Component::ApiServer) {
+    if kind.component == Some(KubeComponent::ApiServer) {
         let state = match encryption {
             EncryptionProgress::Waiting(message) => ConditionState::new(true, "Waiting", message),
             _ => ConditionState::AS_EXPECTED,
@@ -253,8 +263,8 @@ async fn update_status(
 
 /// Writes the status of `object` if it differs from `old_object`, and logs the changed conditions.
 async fn write_status(
-    round: &Round,
-    kind: &Kind,
+    round: &RoundState,
+    kind: &OperandKind,
     old_object: &Operand,
     object: &Operand,
 ) -> Result<()> {
@@ -272,11 +282,11 @@ async fn write_status(
     }
 
     let request = round.server.call(|client| async {
-        kind.api(client).replace_status(CLUSTER, &PostParams::default(), object).await
+        kind.api(client).replace_status(SINGLETON_NAME, &PostParams::default(), object).await
     });
     // On a conflict, the next round starts from the other writer's result.
-    allow_conflict(request.await)?;
-    crash::after(format!(
+    ignore_conflict(request.await)?;
+    crash::inject_after(format!(
         "{:?}",
         (kind.name, &object.status.node_statuses, &object.status.encryption)
     ));
@@ -284,22 +294,22 @@ async fn write_status(
 }
 
 /// Returns the error that the operator on `node` has reported in the annotation `key`.
-fn reported_error<'a>(round: &'a Round, node: &str, key: &str) -> Option<&'a str> {
+fn reported_error<'a>(round: &'a RoundState, node: &str, key: &str) -> Option<&'a str> {
     if round.view.hosts.get(node)?.report.is_none() {
         return Some("the operator is not reporting");
     }
-    let lease = round.leases.get(&leases::of_host(node))?;
+    let lease = round.leases.get(&leases::host_lease_name(node))?;
     annotation(lease, key).filter(|reason| !reason.is_empty())
 }
 
 /// Copies the hosts' errors into conditions, since they would otherwise appear only in the logs.
-fn set_host_conditions(object: &mut Operand, round: &Round, now: &str) {
+fn set_host_conditions(object: &mut Operand, round: &RoundState, now: &str) {
     let has_backups = object.spec.backup.is_some();
     let has_archive = object.spec.archive.is_some();
     for (name, key, is_enabled) in [
-        ("AgentsDegraded", AGENT_ERROR, true),
-        ("BackupsDegraded", BACKUP_ERROR, has_backups),
-        ("ArchiveDegraded", ARCHIVE_ERROR, has_archive),
+        ("AgentsDegraded", AGENT_ERROR_ANNOTATION, true),
+        ("BackupsDegraded", BACKUP_ERROR_ANNOTATION, has_backups),
+        ("ArchiveDegraded", ARCHIVE_ERROR_ANNOTATION, has_archive),
     ] {
         let nodes = round.view.hosts.keys().filter(|_| is_enabled);
         let errors =
@@ -311,21 +321,26 @@ fn set_host_conditions(object: &mut Operand, round: &Round, now: &str) {
 
 /// Stores the archive flags in kubeadm's configuration, but only once the local member has run
 /// successfully with them, because upstream etcd would refuse to start.
-async fn persist_archive_flags(context: &Context, round: &Round, etcd: &Operand) -> Result<()> {
+async fn persist_archive_flags(
+    context: &OperatorContext,
+    round: &RoundState,
+    etcd: &Operand,
+) -> Result<()> {
     let flags = etcd.spec.archive_flags();
-    let manifest = context.files.manifest(Component::Etcd)?.unwrap_or_default();
+    let manifest = context.files.read_manifest(KubeComponent::Etcd)?.unwrap_or_default();
     let has_flags =
-        flags.iter().all(|(name, value)| manifest::flag(&manifest, name) == Some(value));
-    if has_flags && context.files.look(Component::Etcd)?.proved {
+        flags.iter().all(|(name, value)| manifest::flag_value(&manifest, name) == Some(value));
+    if has_flags && context.files.read_state(KubeComponent::Etcd)?.proved {
         kubeadm::set_archive_flags(&round.server, &flags).await?;
     }
     Ok(())
 }
 
 /// Reports the hosts on which `kubeadm upgrade` would switch etcd to a different data directory.
-fn set_data_path_condition(object: &mut Operand, round: &Round, data_dir: &str, now: &str) {
+fn set_data_path_condition(object: &mut Operand, round: &RoundState, data_dir: &str, now: &str) {
     let describe_mismatch = |node: &String| {
-        let path = annotation(round.leases.get(&leases::of_host(node))?, DATA_PATH)?;
+        let path =
+            annotation(round.leases.get(&leases::host_lease_name(node))?, DATA_PATH_ANNOTATION)?;
         (!path.is_empty() && path != data_dir).then(|| format!("{node} has its data in {path}; "))
     };
     let mismatches: String = round.view.hosts.keys().filter_map(describe_mismatch).collect();
@@ -342,10 +357,10 @@ fn set_data_path_condition(object: &mut Operand, round: &Round, data_dir: &str, 
 }
 
 /// Lists the hosts on which the latest revision has failed. The result is empty if none has.
-fn describe_failures(status: &Status) -> String {
+fn describe_failures(status: &RolloutStatus) -> String {
     let messages = status.nodes.iter().filter_map(|(name, node)| {
-        let (revision, reason) = node.failed.as_ref()?;
-        let is_latest = *revision == status.latest;
+        let (revision, reason) = node.last_failure.as_ref()?;
+        let is_latest = *revision == status.latest_revision;
         is_latest.then(|| format!("{name} has failed at revision {revision}: {reason}"))
     });
     messages.collect::<Vec<_>>().join("; ")
@@ -353,30 +368,33 @@ fn describe_failures(status: &Status) -> String {
 
 /// Explains what the component's next restart is waiting for, or returns an empty string.
 fn describe_rollout_obstacle(
-    context: &Context,
-    round: &Round,
-    component: Component,
-    status: &Status,
+    context: &OperatorContext,
+    round: &RoundState,
+    component: KubeComponent,
+    status: &RolloutStatus,
 ) -> String {
     let lacks_report =
         |name: &&String| round.view.hosts.get(*name).is_some_and(|host| host.report.is_none());
     let silent_host = round.view.hosts.keys().find(lacks_report);
-    let target_host = status.nodes.iter().find(|(_, node)| node.target.is_some());
-    let has_outdated_host = status.nodes.values().any(|node| node.current < status.latest);
+    let target_host = status.nodes.iter().find(|(_, node)| node.target_revision.is_some());
+    let has_outdated_host =
+        status.nodes.values().any(|node| node.current_revision < status.latest_revision);
 
     match (target_host, silent_host) {
         (Some((name, _)), _) => {
-            let is_missing = round.view.hosts.get(name).is_some_and(|host| host.lacks(component));
+            let is_missing =
+                round.view.hosts.get(name).is_some_and(|host| host.lacks_manifest(component));
             let safety_check =
-                may_stop(&round.view, name, component, context.flags.periods().settle);
+                may_stop(&round.view, name, component, context.flags.periods().settle_secs);
             let safety_obstacle =
                 safety_check.err().filter(|_| !is_missing).map(|obstacle| obstacle.to_string());
             let obstacle = safety_obstacle.or_else(|| {
-                let dependency = component.needs()?;
-                let state = round.view.hosts.get(name)?.installed(dependency)?;
+                let dependency = component.dependency()?;
+                let state = round.view.hosts.get(name)?.component_state(dependency)?;
                 (!state.healthy).then(|| format!("its {} is not healthy", dependency.name()))
             });
-            let reason = obstacle.as_deref().or_else(|| reported_error(round, name, AGENT_ERROR));
+            let reason =
+                obstacle.as_deref().or_else(|| reported_error(round, name, AGENT_ERROR_ANNOTATION));
             reason.map(|reason| format!("{name} waits: {reason}")).unwrap_or_default()
         }
         (None, Some(name)) if has_outdated_host => {
@@ -384,14 +402,14 @@ fn describe_rollout_obstacle(
         }
         _ => {
             let host_without_manifest =
-                round.view.hosts.iter().find(|(_, host)| host.lacks(component));
+                round.view.hosts.iter().find(|(_, host)| host.lacks_manifest(component));
             let advice = "has no manifest: set a new forceRedeploymentReason";
             host_without_manifest.map(|(name, _)| format!("{name} {advice}")).unwrap_or_default()
         }
     }
 }
 
-fn set_member_conditions(object: &mut Operand, round: &Round, now: &str) {
+fn set_member_conditions(object: &mut Operand, round: &RoundState, now: &str) {
     let Some(members) = &round.view.members else {
         let state =
             ConditionState::new(false, "NoQuorum", "etcd does not serve linearizable reads");
@@ -399,8 +417,9 @@ fn set_member_conditions(object: &mut Operand, round: &Round, now: &str) {
         return;
     };
 
-    let healthy_count = members.iter().filter(|member| member.healthy && !member.learner).count();
-    let voter_count = members.iter().filter(|member| !member.learner).count();
+    let healthy_count =
+        members.iter().filter(|member| member.is_healthy && !member.is_learner).count();
+    let voter_count = members.iter().filter(|member| !member.is_learner).count();
     let message = format!("{healthy_count} of {voter_count} members are available");
     let has_quorum = healthy_count > voter_count / 2;
     let reason = if has_quorum { "EtcdQuorate" } else { "NoQuorum" };
@@ -419,19 +438,21 @@ fn set_member_conditions(object: &mut Operand, round: &Round, now: &str) {
     );
 }
 
-async fn reconcile_membership(context: &Context, round: &Round) -> Result<()> {
-    let Some(step) = member_steps(&round.view, &context.flags.periods()) else { return Ok(()) };
-    let (endpoint, members) = context.member_list(&round.addresses).await?;
+async fn reconcile_membership(context: &OperatorContext, round: &RoundState) -> Result<()> {
+    let Some(step) = next_membership_step(&round.view, &context.flags.periods()) else {
+        return Ok(());
+    };
+    let (endpoint, members) = context.fetch_member_list(&round.addresses).await?;
     match step {
-        MemberStep::Promote(id) => {
+        MembershipStep::Promote(id) => {
             // etcd rejects the promotion until the learner has caught up.
-            if context.etcd.promote(&endpoint, id).await.is_ok() {
+            if context.etcd.promote_learner(&endpoint, id).await.is_ok() {
                 info!("member {id:x} was promoted to a voting member");
-                crash::after(("promoted", id));
+                crash::inject_after(("promoted", id));
             }
             Ok(())
         }
-        MemberStep::Remove(id) => {
+        MembershipStep::Remove(id) => {
             // A Node that merely lost its label is also absent from the view, so look it up.
             if let Some(member) =
                 members.iter().find(|member| member.id == id && !member.name.is_empty())
@@ -440,19 +461,19 @@ async fn reconcile_membership(context: &Context, round: &Round) -> Result<()> {
                     .server
                     .call(|client| async { Api::<Node>::all(client).get(&member.name).await })
                     .await;
-                if !node.is_err_and(|error| error.is_missing()) {
-                    return Err(Error::NodeRemains(id, member.name.clone()));
+                if !node.is_err_and(|error| error.is_not_found()) {
+                    return Err(Error::NodeStillExists(id, member.name.clone()));
                 }
             }
             info!("member {id:x} was removed: its Node is gone, and it does not respond");
-            context.etcd.remove(&endpoint, id).await?;
-            crash::after(("removed", id));
+            context.etcd.remove_member(&endpoint, id).await?;
+            crash::inject_after(("removed", id));
             Ok(())
         }
     }
 }
 
-fn desired_cipher(round: &Round) -> Option<mainstay_operator_plan::Cipher> {
+fn desired_cipher(round: &RoundState) -> Option<mainstay_operator_plan::ProviderCipher> {
     round.api_server.as_ref()?.cipher()
 }
 
@@ -467,7 +488,10 @@ enum EncryptionProgress {
 }
 
 /// Calls [`advance_encryption`], unless it failed less than [`ENCRYPTION_RETRY_DELAY`] ago.
-async fn advance_encryption_with_backoff(context: &Context, round: &Round) -> EncryptionProgress {
+async fn advance_encryption_with_backoff(
+    context: &OperatorContext,
+    round: &RoundState,
+) -> EncryptionProgress {
     let last_wait = context.encryption_wait.lock().clone();
     if let Some(wait) = last_wait
         && wait.failed_at.elapsed() < ENCRYPTION_RETRY_DELAY
@@ -488,20 +512,23 @@ async fn advance_encryption_with_backoff(context: &Context, round: &Round) -> En
 }
 
 /// Executes the next encryption step. Returns the new `status.encryption` if it has changed.
-async fn advance_encryption(context: &Context, round: &Round) -> Result<Option<Value>> {
-    let rotation_secs = context.flags.periods().rotation;
+async fn advance_encryption(
+    context: &OperatorContext,
+    round: &RoundState,
+) -> Result<Option<Value>> {
+    let rotation_secs = context.flags.periods().rotation_secs;
     let keyring = &round.encryption.keyring;
     let overrides = round
         .objects
         .get(KUBE_API_SERVER.name)
         .and_then(|object| object.spec.unsupported_config_overrides.as_ref());
     let rotation_reason = overrides.and_then(|overrides| overrides.pointer("/encryption/reason"));
-    let mut facts = Facts {
-        now: now(),
-        wanted: desired_cipher(round),
+    let mut facts = EncryptionInputs {
+        now: unix_time_secs(),
+        desired_cipher: desired_cipher(round),
         reason: rotation_reason.and_then(Value::as_str).unwrap_or_default().to_owned(),
         is_loaded: true,
-        stored: None,
+        stored_providers: None,
     };
 
     // `is_loaded` is only assumed so far. It is verified below if there is anything to do.
@@ -510,36 +537,38 @@ async fn advance_encryption(context: &Context, round: &Round) -> Result<Option<V
         return Ok(None);
     }
 
-    if round.view.rollouts.get(&Component::ApiServer).is_none_or(|rollout| !rollout.managed) {
+    if round.view.rollouts.get(&KubeComponent::ApiServer).is_none_or(|rollout| !rollout.is_managed)
+    {
         return Err(EncryptionObstacle::Unmanaged.into());
     }
-    let manifest = context.files.newest_manifest(Component::ApiServer)?;
+    let manifest = context.files.newest_manifest(KubeComponent::ApiServer)?;
     kubeadm::check_encryption_flag(&manifest.unwrap_or_default())?;
     if !keyring.file.is_empty() {
-        rewrite::check_loaded(context, round).await?;
+        rewrite::check_encryption_file_loaded(context, round).await?;
     }
 
-    if step == EncryptionStep::Read {
-        let write_provider = keyring.file.first().copied().unwrap_or(Provider::Identity);
-        let scan = rewrite::read(context, round, write_provider).await?;
-        facts.stored = Some(scan.forms);
+    if step == EncryptionStep::ScanValues {
+        let write_provider = keyring.file.first().copied().unwrap_or(EncryptionProvider::Identity);
+        let scan = rewrite::scan_stored_values(context, round, write_provider).await?;
+        facts.stored_providers = Some(scan.providers);
         step = keyring.next_step(&facts, rotation_secs);
         if step == EncryptionStep::Refuse {
-            let key = scan.others.first().map_or("a value", String::as_str);
+            let key = scan.outdated_keys.first().map_or("a value", String::as_str);
             return Err(EncryptionObstacle::UnknownKey(key.to_owned()).into());
         } else if step == EncryptionStep::Rewrite {
-            rewrite::rewrite(&round.server, &scan.others).await?;
-        } else if !keyring.encrypted && write_provider != Provider::Identity {
-            rewrite::forget(context, round, scan.revision).await?;
+            rewrite::rewrite_objects(&round.server, &scan.outdated_keys).await?;
+        } else if !keyring.encrypted && write_provider != EncryptionProvider::Identity {
+            rewrite::purge_plaintext(context, round, scan.revision).await?;
         }
     }
 
-    let EncryptionStep::Store(next_keyring) = step else { return Ok(None) };
+    let EncryptionStep::StoreKeyring(next_keyring) = step else { return Ok(None) };
     if keyring.file.is_empty() {
         kubeadm::add_encryption(&round.server).await?;
     }
     info!("API servers read values with {:?}", next_keyring.file);
-    let next_status =
-        round.encryption.with(next_keyring, &context.files.kubernetes("pki/sa.key"))?;
+    let next_status = round
+        .encryption
+        .with_keyring(next_keyring, &context.files.kubernetes_path("pki/sa.key"))?;
     Ok(Some(serde_json::to_value(next_status)?))
 }

@@ -13,8 +13,7 @@ use rustix::process::{Signal, getpid, kill_process};
 const CRASH_DIR_ENV_VAR: &str = "MAINSTAY_OPERATOR_CRASHES";
 
 /// Kills this process with SIGKILL if crashes are enabled and `change` has not caused one yet.
-// RENAME after=inject_after
-pub(crate) fn after(change: impl Hash) {
+pub(crate) fn inject_after(change: impl Hash) {
     let Some(directory) = std::env::var_os(CRASH_DIR_ENV_VAR).filter(|_| cfg!(debug_assertions))
     else {
         return;

@@ -3,11 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
-use mainstay_operator_plan::{Component, Obstacle};
+use mainstay_operator_plan::{KubeComponent, RolloutObstacle};
 
 use crate::api::ApiError;
 use crate::etcd::EtcdError;
-use crate::keys::KeyError;
+use crate::keys::KeyDerivationError;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -18,9 +18,9 @@ pub(crate) enum Error {
     #[error(transparent)]
     Etcd(#[from] EtcdError),
     #[error(transparent)]
-    Key(#[from] KeyError),
+    Key(#[from] KeyDerivationError),
     #[error(transparent)]
-    Obstacle(#[from] Obstacle),
+    Obstacle(#[from] RolloutObstacle),
     #[error(transparent)]
     Encryption(#[from] EncryptionObstacle),
     #[error(transparent)]
@@ -30,7 +30,7 @@ pub(crate) enum Error {
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error("the files of {name}: {1}", name = .0.name())]
-    Files(Component, io::Error),
+    Files(KubeComponent, io::Error),
     #[error("no etcd manifest names this Node: set --node-name")]
     NoNodeName,
     #[error("no API server is ready")]
@@ -50,30 +50,23 @@ pub(crate) enum Error {
     #[error("this cluster is not managed: {0}")]
     UnsupportedCluster(String),
     #[error("another operator is the controller now")]
-    // RENAME Deposed=LeadershipLost
-    Deposed,
+    LeadershipLost,
     #[error("the failed revision of etcd is not rolled back yet: {0}")]
-    // RENAME RevertWaits=RevertBlocked
-    RevertWaits(Obstacle),
+    RevertBlocked(RolloutObstacle),
     #[error("the safety check took too long and will be retried")]
-    // RENAME StaleCheck=StaleSafetyCheck
-    StaleCheck,
+    StaleSafetyCheck,
     #[error("no kubeadm manifest for {}: run `kubeadm init phase`", .0.name())]
-    NoManifest(Component),
+    NoManifest(KubeComponent),
     #[error("the etcd manifest lacks --{0}")]
     MissingFlag(&'static str),
     #[error("etcd's hostPath is not /var/lib/etcd: add the member manually")]
-    // RENAME OtherDataPath=UnsupportedDataPath
-    OtherDataPath,
+    UnsupportedDataPath,
     #[error("member {0:x} is kept until Node {1} is deleted")]
-    // RENAME NodeRemains=NodeStillExists
-    NodeRemains(u64, String),
+    NodeStillExists(u64, String),
     #[error("spec.backup.every of etcd must be a duration, such as 24h")]
-    // RENAME BackupSchedule=InvalidBackupSchedule
-    BackupSchedule,
+    InvalidBackupSchedule,
     #[error("the member on this host does not serve linearizable reads")]
-    // RENAME OwnMemberUnhealthy=LocalMemberUnhealthy
-    OwnMemberUnhealthy,
+    LocalMemberUnhealthy,
     #[error("no backup in {path}: {1}", path = .0.display())]
     Backup(PathBuf, Box<Error>),
 }
@@ -82,8 +75,7 @@ pub(crate) enum Error {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ArchiveFault {
     #[error("the member runs upstream etcd, which does not write an archive")]
-    // RENAME GoMember=UpstreamMember
-    GoMember,
+    UpstreamMember,
     #[error("the member does not have the flags of spec.archive yet")]
     NoFlags,
     #[error("the member does not serve metrics")]
@@ -114,8 +106,7 @@ pub(crate) enum EncryptionObstacle {
         "kube-apiserver has --encryption-provider-config={0}: decrypt, and remove the flag. Keep \
          the file for older backups"
     )]
-    // RENAME OtherFile=CustomEncryptionFile
-    OtherFile(String),
+    CustomEncryptionFile(String),
     #[error(
         "ClusterConfiguration in kubeadm-config has an unknown format or another encryption file: \
          set the flags encryption-provider-config and encryption-provider-config-automatic-reload \
@@ -131,13 +122,11 @@ pub(crate) enum EncryptionObstacle {
     #[error("kube-apiserver on {0} has not loaded the new file")]
     NotLoaded(String),
     #[error("etcd has no ConfigMap in /registry: --etcd-prefix is not supported")]
-    // RENAME OtherPrefix=UnsupportedPrefix
-    OtherPrefix,
+    UnsupportedPrefix,
     #[error("{0} has a key that status.encryption lacks: decrypt manually")]
     UnknownKey(String),
     #[error("{0} in etcd is not an object")]
-    // RENAME NoObject=NotAnObject
-    NoObject(String),
+    NotAnObject(String),
     #[error("{0}: {1}")]
     RewriteRefused(String, ApiError),
     #[error("defragmentation is waiting for the restart on {0}")]

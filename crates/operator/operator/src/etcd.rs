@@ -5,13 +5,12 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mainstay_client::{Client, ConnectError, Options};
+use mainstay_client::{Client, ClientOptions, ConnectError};
 use mainstay_grpc::errors;
 use mainstay_proto::etcdserverpb as pb;
 
 /// Endpoint of this host's member.
-// RENAME OWN=LOCAL_ENDPOINT
-pub(crate) const OWN: &str = "https://127.0.0.1:2379";
+pub(crate) const LOCAL_ENDPOINT: &str = "https://127.0.0.1:2379";
 /// Timeout of a request, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout of a defragmentation or physical compaction, either of which can take minutes.
@@ -23,9 +22,8 @@ const KEYS_PER_PAGE: i64 = 200;
 
 /// A client that can call any member. Clones share their connections.
 #[derive(Clone, Debug)]
-// RENAME Etcd=EtcdClientPool
-pub(crate) struct Etcd {
-    options: Options,
+pub(crate) struct EtcdClientPool {
+    options: ClientOptions,
     /// Connections by endpoint.
     clients: Arc<Mutex<BTreeMap<String, Client>>>,
 }
@@ -43,23 +41,22 @@ pub(crate) enum EtcdError {
 
 impl EtcdError {
     /// Returns whether the member responded with the given etcd API error.
-    // RENAME is=is_api_error
-    pub(crate) fn is(&self, api_error: &errors::EtcdError) -> bool {
+    pub(crate) fn is_api_error(&self, api_error: &errors::EtcdError) -> bool {
         let status = match self {
             EtcdError::Refused(status) => status,
             EtcdError::Connect(error) => match &**error {
-                ConnectError::Refused(status) => status,
+                ConnectError::LoginRejected(status) => status,
                 _ => return false,
             },
             EtcdError::Timeout => return false,
         };
-        errors::by_text(status.message()) == Some(*api_error)
+        errors::find_by_message(status.message()) == Some(*api_error)
     }
 }
 
-impl Etcd {
-    pub(crate) fn new(options: Options) -> Etcd {
-        Etcd { options, clients: Arc::default() }
+impl EtcdClientPool {
+    pub(crate) fn new(options: ClientOptions) -> EtcdClientPool {
+        EtcdClientPool { options, clients: Arc::default() }
     }
 
     fn clients(&self) -> MutexGuard<'_, BTreeMap<String, Client>> {
@@ -174,8 +171,7 @@ impl Etcd {
     }
 
     /// Promotes a learner to a voter. Fails if the learner has not caught up.
-    // RENAME promote=promote_learner
-    pub(crate) async fn promote(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
+    pub(crate) async fn promote_learner(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberPromoteRequest { id };
@@ -185,8 +181,7 @@ impl Etcd {
     }
 
     /// Removes the member `id` from the cluster.
-    // RENAME remove=remove_member
-    pub(crate) async fn remove(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
+    pub(crate) async fn remove_member(&self, endpoint: &str, id: u64) -> Result<(), EtcdError> {
         self.call_with_timeout(REQUEST_TIMEOUT, async {
             let client = self.client(endpoint).await?;
             let request = pb::MemberRemoveRequest { id };
@@ -236,8 +231,7 @@ impl Etcd {
     }
 
     /// Calls `visit` with each key and value under `prefix`. Returns the revision that was read.
-    // RENAME read_all=scan_prefix
-    pub(crate) async fn read_all(
+    pub(crate) async fn scan_prefix(
         &self,
         endpoint: &str,
         prefix: &str,
@@ -288,7 +282,7 @@ impl Etcd {
             loop {
                 match client.kv().compact(request).await.map_err(EtcdError::Refused) {
                     // Kubernetes renews Leases every few seconds, so the revision will soon exist.
-                    Err(error) if error.is(&errors::FUTURE_REV) => {
+                    Err(error) if error.is_api_error(&errors::FUTURE_REV) => {
                         tokio::time::sleep(FUTURE_REVISION_RETRY_DELAY).await;
                     }
                     result => return result.map(drop),

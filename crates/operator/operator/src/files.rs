@@ -12,32 +12,27 @@ use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
-use mainstay_operator_plan::{Component, Installed};
+use mainstay_operator_plan::{InstalledComponent, KubeComponent};
 use mainstay_types::DataDir;
 
 use crate::{crash, manifest};
 
 /// Marker file in the directory of a revision that has been healthy.
-// RENAME HEALTHY=HEALTHY_MARKER
-pub(crate) const HEALTHY: &str = "healthy";
+pub(crate) const HEALTHY_MARKER: &str = "healthy";
 /// Marker file in the directory of a failed revision. It contains the reason.
 const FAILED_MARKER: &str = "failed";
 /// File in a revision directory that records when the revision's rollout was requested.
 const REQUEST_TIME_FILE: &str = "requested";
 /// Copy of the encryption file in an API server revision, so that backups include the keys.
-// RENAME KEYS=ENCRYPTION_CONFIG_COPY
-pub(crate) const KEYS: &str = "encryption-config.yaml";
+pub(crate) const ENCRYPTION_CONFIG_COPY: &str = "encryption-config.yaml";
 /// Copy of the CA certificate, which identifies the cluster that the revisions belong to.
 const CA_COPY_FILE: &str = "ca.crt";
 /// Directory of the scheduled backups, relative to the host's root directory.
-// RENAME BACKUPS=BACKUPS_DIR
-pub(crate) const BACKUPS: &str = "var/lib/etcd-backups";
+pub(crate) const BACKUPS_DIR: &str = "var/lib/etcd-backups";
 /// Directory under `/etc/kubernetes` to which manifests are moved while another host restores.
-// RENAME STOPPED_FOR_RESTORE=STOPPED_FOR_RESTORE_DIR
-pub(crate) const STOPPED_FOR_RESTORE: &str = "manifests-stopped/for-restore";
+pub(crate) const STOPPED_FOR_RESTORE_DIR: &str = "manifests-stopped/for-restore";
 /// `strftime` format of the timestamp in a backup's name. Scheduled backups use UTC.
-// RENAME BACKUP_NAME=BACKUP_TIME_FORMAT
-pub(crate) const BACKUP_NAME: &str = "%Y-%m-%d_%H%M%S";
+pub(crate) const BACKUP_TIME_FORMAT: &str = "%Y-%m-%d_%H%M%S";
 
 const ETCD_ENV: &str = "export ETCDCTL_CACERT=\"/etc/kubernetes/pki/etcd/ca.crt\"
 export ETCDCTL_CERT=\"/etc/kubernetes/pki/apiserver-etcd-client.crt\"
@@ -46,70 +41,66 @@ export ETCDCTL_KEY=\"/etc/kubernetes/pki/apiserver-etcd-client.key\"
 
 /// Access to the files under this host's root directory.
 #[derive(Clone, Debug)]
-// RENAME Files=HostFiles
-pub(crate) struct Files {
+pub(crate) struct HostFiles {
     root: PathBuf,
 }
 
-impl Files {
-    pub(crate) fn new(root: &Path) -> Files {
-        Files { root: root.to_owned() }
+impl HostFiles {
+    pub(crate) fn new(root: &Path) -> HostFiles {
+        HostFiles { root: root.to_owned() }
     }
 
     /// Resolves a path relative to `/etc/kubernetes`, such as `pki/ca.crt`.
-    // RENAME kubernetes=kubernetes_path
-    pub(crate) fn kubernetes(&self, name: &str) -> PathBuf {
+    pub(crate) fn kubernetes_path(&self, name: &str) -> PathBuf {
         self.root.join("etc/kubernetes").join(name)
     }
 
     /// Resolves an absolute host path against the root directory (`--root`).
-    // RENAME on_host=host_path
-    pub(crate) fn on_host(&self, path: &str) -> PathBuf {
+    pub(crate) fn host_path(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }
 
     /// Stops a component as the runbook does, by moving its manifest out of the kubelet's
     /// directory.
-    pub(crate) fn stop_for_restore(&self, component: Component) -> io::Result<()> {
+    pub(crate) fn stop_for_restore(&self, component: KubeComponent) -> io::Result<()> {
         let manifest_path = self.manifest_path(component);
-        let directory = self.kubernetes(STOPPED_FOR_RESTORE);
-        create_private(&directory)?;
-        optional(fs::rename(
+        let directory = self.kubernetes_path(STOPPED_FOR_RESTORE_DIR);
+        create_private_dir(&directory)?;
+        none_if_not_found(fs::rename(
             &manifest_path,
             directory.join(manifest_path.file_name().unwrap_or_default()),
         ))?;
-        mainstay_env_os::sync_directory(self.kubernetes("manifests"))
+        mainstay_env_os::sync_directory(self.kubernetes_path("manifests"))
     }
 
-    fn manifest_path(&self, component: Component) -> PathBuf {
-        self.kubernetes("manifests").join(format!("{}.yaml", component.name()))
+    fn manifest_path(&self, component: KubeComponent) -> PathBuf {
+        self.kubernetes_path("manifests").join(format!("{}.yaml", component.name()))
     }
 
     /// Reads the installed manifest, or returns `None` if there is none.
-    // RENAME manifest=read_manifest
-    pub(crate) fn manifest(&self, component: Component) -> io::Result<Option<String>> {
-        optional(fs::read_to_string(self.manifest_path(component)))
+    pub(crate) fn read_manifest(&self, component: KubeComponent) -> io::Result<Option<String>> {
+        none_if_not_found(fs::read_to_string(self.manifest_path(component)))
     }
 
     /// Returns when the installed manifest was written.
-    // RENAME placed=manifest_mtime
-    pub(crate) fn placed(&self, component: Component) -> io::Result<SystemTime> {
+    pub(crate) fn manifest_mtime(&self, component: KubeComponent) -> io::Result<SystemTime> {
         fs::metadata(self.manifest_path(component))?.modified()
     }
 
     /// Returns the installed manifest, falling back to the newest revision that has not failed.
     /// Manifests that kubeadm did not generate are skipped.
-    pub(crate) fn newest_manifest(&self, component: Component) -> io::Result<Option<String>> {
-        let is_from_kubeadm = |yaml: &String| manifest::is_kubeadms(yaml, component.name());
-        if let Some(yaml) = self.manifest(component)?.filter(is_from_kubeadm) {
+    pub(crate) fn newest_manifest(&self, component: KubeComponent) -> io::Result<Option<String>> {
+        let is_from_kubeadm = |yaml: &String| manifest::has_kubeadm_labels(yaml, component.name());
+        if let Some(yaml) = self.read_manifest(component)?.filter(is_from_kubeadm) {
             return Ok(Some(yaml));
         }
 
-        let directories = self.directories(component)?;
+        let directories = self.list_revision_dirs(component)?;
         for directory in
             directories.values().rev().filter(|directory| !directory.join(FAILED_MARKER).exists())
         {
-            let yaml = optional(fs::read_to_string(manifest_copy_path(directory, component)))?;
+            let yaml =
+                none_if_not_found(fs::read_to_string(manifest_copy_path(directory, component)))?;
             if let Some(yaml) = yaml.filter(is_from_kubeadm) {
                 return Ok(Some(yaml));
             }
@@ -118,19 +109,17 @@ impl Files {
     }
 
     fn resources_dir(&self) -> PathBuf {
-        self.kubernetes("static-pod-resources")
+        self.kubernetes_path("static-pod-resources")
     }
 
-    // RENAME directory=revision_dir
-    fn directory(&self, component: Component, revision: u32) -> PathBuf {
+    fn revision_dir(&self, component: KubeComponent, revision: u32) -> PathBuf {
         self.resources_dir().join(format!("{}-pod-{revision}", component.name()))
     }
 
-    // RENAME directories=list_revision_dirs
-    fn directories(&self, component: Component) -> io::Result<BTreeMap<u32, PathBuf>> {
+    fn list_revision_dirs(&self, component: KubeComponent) -> io::Result<BTreeMap<u32, PathBuf>> {
         let prefix = format!("{}-pod-", component.name());
         let mut revision_dirs = BTreeMap::new();
-        for entry in optional(fs::read_dir(self.resources_dir()))?.into_iter().flatten() {
+        for entry in none_if_not_found(fs::read_dir(self.resources_dir()))?.into_iter().flatten() {
             let path = entry?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let revision = name.strip_prefix(&prefix).and_then(|text| text.parse().ok());
@@ -142,9 +131,8 @@ impl Files {
     }
 
     /// Returns the rollback script of a `cluster-restore.sh` run that is in progress or has failed.
-    // RENAME unfinished_restore=find_unfinished_restore
-    pub(crate) fn unfinished_restore(&self) -> io::Result<Option<PathBuf>> {
-        let attempts = optional(fs::read_dir(self.kubernetes("manifests-stopped")))?;
+    pub(crate) fn find_unfinished_restore(&self) -> io::Result<Option<PathBuf>> {
+        let attempts = none_if_not_found(fs::read_dir(self.kubernetes_path("manifests-stopped")))?;
         for attempt in attempts.into_iter().flatten() {
             let attempt = attempt?;
             let script = attempt.path().join("go-back.sh");
@@ -158,8 +146,9 @@ impl Files {
     /// Moves aside the revisions, keys and backups of a previous cluster, which `kubeadm reset`
     /// does not delete. Returns the directory that now holds the revisions, if anything was moved.
     pub(crate) fn set_former_cluster_aside(&self) -> io::Result<Option<PathBuf>> {
-        let recorded_ca = optional(fs::read_to_string(self.resources_dir().join(CA_COPY_FILE)))?;
-        let current_ca = optional(fs::read_to_string(self.kubernetes("pki/ca.crt")))?;
+        let recorded_ca =
+            none_if_not_found(fs::read_to_string(self.resources_dir().join(CA_COPY_FILE)))?;
+        let current_ca = none_if_not_found(fs::read_to_string(self.kubernetes_path("pki/ca.crt")))?;
         let Some((recorded_ca, current_ca)) =
             recorded_ca.zip(current_ca).filter(|(old, new)| old != new)
         else {
@@ -169,34 +158,37 @@ impl Files {
         // Distinguish a CA rotation from a reset: during a rotation the file holds both CAs for a
         // while, and a reset removes all manifests.
         let mut has_revision = false;
-        for component in Component::ALL {
+        for component in KubeComponent::ALL {
             has_revision |=
-                self.manifest(component)?.as_deref().and_then(manifest::revision).is_some();
+                self.read_manifest(component)?.as_deref().and_then(manifest::revision).is_some();
         }
         if have_common_certificate(&recorded_ca, &current_ca) || has_revision {
-            write(&self.resources_dir(), CA_COPY_FILE, &current_ca)?;
+            write_text(&self.resources_dir(), CA_COPY_FILE, &current_ca)?;
             return Ok(None);
         }
 
         let aside_name = format!("former-cluster-{}", Timestamp::now().as_second());
         // Backups stay within their directory, which may be a separate file system.
-        let backups_dir = self.root.join(BACKUPS);
-        for backup in optional(list_backups(&backups_dir))?.unwrap_or_default() {
+        let backups_dir = self.root.join(BACKUPS_DIR);
+        for backup in none_if_not_found(list_backups(&backups_dir))?.unwrap_or_default() {
             let aside_dir = backups_dir.join(&aside_name);
-            create_private(&aside_dir)?;
+            create_private_dir(&aside_dir)?;
             fs::rename(&backup, aside_dir.join(backup.file_name().unwrap_or_default()))?;
         }
 
         // The keys are still in use if they were copied here for a join, or if only the CA changed.
-        let api_server_manifest = self.manifest(Component::ApiServer)?.unwrap_or_default();
+        let api_server_manifest = self.read_manifest(KubeComponent::ApiServer)?.unwrap_or_default();
         let are_keys_used =
-            manifest::flag(&api_server_manifest, "encryption-provider-config").is_some();
+            manifest::flag_value(&api_server_manifest, "encryption-provider-config").is_some();
         let keys_dir = (!are_keys_used).then_some("encryption");
-        let aside_dir = self.kubernetes(&aside_name);
-        create_private(&aside_dir)?;
+        let aside_dir = self.kubernetes_path(&aside_name);
+        create_private_dir(&aside_dir)?;
         // Move the directory with the recorded CA last, so that a crash causes a retry.
         for directory in keys_dir.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
-            optional(fs::rename(self.kubernetes(directory), aside_dir.join(directory)))?;
+            none_if_not_found(fs::rename(
+                self.kubernetes_path(directory),
+                aside_dir.join(directory),
+            ))?;
         }
         Ok(Some(aside_dir))
     }
@@ -204,11 +196,12 @@ impl Files {
     /// Renames the operator's pod to `etcd`, the name that OpenShift's runbooks expect.
     /// The manifest ships with a different name, because on OpenShift this one would displace the
     /// member's pod.
-    // RENAME rename_own_pod=rename_operator_pod
-    pub(crate) fn rename_own_pod(&self) -> io::Result<()> {
-        let directory = self.kubernetes("manifests");
+    pub(crate) fn rename_operator_pod(&self) -> io::Result<()> {
+        let directory = self.kubernetes_path("manifests");
         let name = "mainstay-operator.yaml";
-        let Some(text) = optional(fs::read_to_string(directory.join(name)))? else { return Ok(()) };
+        let Some(text) = none_if_not_found(fs::read_to_string(directory.join(name)))? else {
+            return Ok(());
+        };
         write_if_changed(
             &directory,
             name,
@@ -218,17 +211,22 @@ impl Files {
 
     /// Records and returns when the manifest was first found missing. Returns `None` if it exists
     /// or has no revisions. The time is kept on disk, because a restore rolls back the API objects.
-    // RENAME note_missing=track_missing_manifest
-    pub(crate) fn note_missing(&self, component: Component, now: u64) -> io::Result<Option<u64>> {
+    pub(crate) fn track_missing_manifest(
+        &self,
+        component: KubeComponent,
+        now: u64,
+    ) -> io::Result<Option<u64>> {
         let name = missing_marker_name(component);
         let path = self.resources_dir().join(&name);
-        if self.manifest(component)?.is_some() || self.directories(component)?.is_empty() {
-            optional(fs::remove_file(path))?;
+        if self.read_manifest(component)?.is_some()
+            || self.list_revision_dirs(component)?.is_empty()
+        {
+            none_if_not_found(fs::remove_file(path))?;
             return Ok(None);
         }
 
         if read_number(&path)?.is_none() {
-            write(&self.resources_dir(), &name, &now.to_string())?;
+            write_text(&self.resources_dir(), &name, &now.to_string())?;
         }
         read_number(&path)
     }
@@ -236,15 +234,20 @@ impl Files {
     /// Returns the path and contents of each file in every component's newest healthy revision.
     pub(crate) fn resources_to_back_up(&self) -> io::Result<Vec<(String, Vec<u8>)>> {
         let mut entries = Vec::new();
-        for component in Component::ALL {
+        for component in KubeComponent::ALL {
             let name = component.name();
-            let mut directories = self.directories(component)?.into_iter();
+            let mut directories = self.list_revision_dirs(component)?.into_iter();
             let (revision, directory) = directories
-                .rfind(|(_, directory)| directory.join(HEALTHY).exists())
+                .rfind(|(_, directory)| directory.join(HEALTHY_MARKER).exists())
                 .ok_or_else(|| io::Error::other(format!("{name} has no healthy revision yet")))?;
-            for file in [&format!("{name}-pod.yaml"), HEALTHY, REQUEST_TIME_FILE, KEYS] {
+            for file in [
+                &format!("{name}-pod.yaml"),
+                HEALTHY_MARKER,
+                REQUEST_TIME_FILE,
+                ENCRYPTION_CONFIG_COPY,
+            ] {
                 let entry_path = format!("static-pod-resources/{name}-pod-{revision}/{file}");
-                if let Some(bytes) = optional(fs::read(directory.join(file)))? {
+                if let Some(bytes) = none_if_not_found(fs::read(directory.join(file)))? {
                     entries.push((entry_path, bytes));
                 }
             }
@@ -253,19 +256,20 @@ impl Files {
     }
 
     /// Reads a component's state from its files, without probing its process.
-    // RENAME look=read_state
-    pub(crate) fn look(&self, component: Component) -> io::Result<Installed> {
-        let directories = self.directories(component)?;
+    pub(crate) fn read_state(&self, component: KubeComponent) -> io::Result<InstalledComponent> {
+        let directories = self.list_revision_dirs(component)?;
         let newest_revision = directories.keys().next_back().copied().unwrap_or(0);
-        let yaml = self.manifest(component)?;
-        let mut state = Installed { newest: newest_revision, ..Installed::default() };
+        let yaml = self.read_manifest(component)?;
+        let mut state =
+            InstalledComponent { newest: newest_revision, ..InstalledComponent::default() };
         state.requested_at =
-            read_number(&self.directory(component, newest_revision).join(REQUEST_TIME_FILE))?
+            read_number(&self.revision_dir(component, newest_revision).join(REQUEST_TIME_FILE))?
                 .unwrap_or(0);
 
         for (number, directory) in directories.iter().rev() {
             if state.failed.is_none()
-                && let Some(reason) = optional(fs::read_to_string(directory.join(FAILED_MARKER)))?
+                && let Some(reason) =
+                    none_if_not_found(fs::read_to_string(directory.join(FAILED_MARKER)))?
             {
                 state.failed = Some(*number);
                 state.failure = reason;
@@ -277,33 +281,32 @@ impl Files {
         state.revision = Some(revision);
         if let Some(directory) = directories.get(&revision) {
             let saved_yaml =
-                optional(fs::read_to_string(manifest_copy_path(directory, component)))?;
+                none_if_not_found(fs::read_to_string(manifest_copy_path(directory, component)))?;
             // Treat the restore pod as recorded, so that it never overwrites kubeadm's manifest.
             state.recorded = saved_yaml.as_ref() == Some(&yaml)
-                || !manifest::is_kubeadms(&yaml, component.name());
-            state.proved = directory.join(HEALTHY).exists();
+                || !manifest::has_kubeadm_labels(&yaml, component.name());
+            state.proved = directory.join(HEALTHY_MARKER).exists();
         }
 
-        let placed_at = self.placed(component)?;
-        state.age = placed_at.elapsed().unwrap_or(Duration::ZERO).as_secs();
-        state.former = self.former(component, revision, &yaml, &directories)?;
+        let placed_at = self.manifest_mtime(component)?;
+        state.age_secs = placed_at.elapsed().unwrap_or(Duration::ZERO).as_secs();
+        state.former = self.find_rollback_revision(component, revision, &yaml, &directories)?;
         Ok(state)
     }
 
     /// Returns the newest earlier revision that was healthy and is safe to roll back to.
     /// etcd never rolls back to a different image, since the current one may have migrated the
     /// data.
-    // RENAME former=find_rollback_revision
-    fn former(
+    fn find_rollback_revision(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         yaml: &str,
         directories: &BTreeMap<u32, PathBuf>,
     ) -> io::Result<Option<u32>> {
         for (number, directory) in directories.range(..revision).rev() {
             let Some(saved_yaml) =
-                optional(fs::read_to_string(manifest_copy_path(directory, component)))?
+                none_if_not_found(fs::read_to_string(manifest_copy_path(directory, component)))?
             else {
                 continue;
             };
@@ -311,18 +314,18 @@ impl Files {
             // With its flags from before joining, a member without data bootstraps an empty
             // cluster.
             let has_same_flag =
-                |name| manifest::flag(&saved_yaml, name) == manifest::flag(yaml, name);
-            let is_compatible = component != Component::Etcd
+                |name| manifest::flag_value(&saved_yaml, name) == manifest::flag_value(yaml, name);
+            let is_compatible = component != KubeComponent::Etcd
                 || manifest::image(&saved_yaml) == manifest::image(yaml)
                     && has_same_flag("initial-cluster")
                     && has_same_flag("initial-cluster-state");
             // After restoring a backup that predates encryption, only this host would have the
             // keys.
             let has_encryption =
-                |yaml| manifest::flag(yaml, "encryption-provider-config").is_some();
+                |yaml| manifest::flag_value(yaml, "encryption-provider-config").is_some();
             let adds_encryption = has_encryption(&saved_yaml) && !has_encryption(yaml);
 
-            if directory.join(HEALTHY).exists() && is_compatible && !adds_encryption {
+            if directory.join(HEALTHY_MARKER).exists() && is_compatible && !adds_encryption {
                 return Ok(Some(*number));
             }
         }
@@ -331,144 +334,142 @@ impl Files {
 
     /// Copies the installed manifest to its revision directory. A manifest without a revision was
     /// written by kubeadm and is already running, so a new directory for it is marked healthy.
-    // RENAME record=record_revision
-    pub(crate) fn record(&self, component: Component, revision: u32) -> io::Result<()> {
-        let Some(yaml) = self.manifest(component)? else { return Ok(()) };
-        let directory = self.directory(component, revision);
+    pub(crate) fn record_revision(
+        &self,
+        component: KubeComponent,
+        revision: u32,
+    ) -> io::Result<()> {
+        let Some(yaml) = self.read_manifest(component)? else { return Ok(()) };
+        let directory = self.revision_dir(component, revision);
         if !directory.is_dir() {
             let is_from_kubeadm = manifest::revision(&yaml).is_none();
             let staged_dir = self.write_staging_dir(component, revision, &yaml)?;
             if is_from_kubeadm {
-                write(&staged_dir, HEALTHY, "")?;
+                write_text(&staged_dir, HEALTHY_MARKER, "")?;
             }
             return self.commit_staging_dir(&staged_dir, &directory);
         }
 
-        write(&directory, &format!("{}-pod.yaml", component.name()), &yaml)
+        write_text(&directory, &format!("{}-pod.yaml", component.name()), &yaml)
     }
 
     /// Records that a revision has been healthy, which makes it eligible for rollbacks and backups.
-    // RENAME prove=mark_healthy
-    pub(crate) fn prove(&self, component: Component, revision: u32) -> io::Result<()> {
-        let directory = self.directory(component, revision);
+    pub(crate) fn mark_healthy(&self, component: KubeComponent, revision: u32) -> io::Result<()> {
+        let directory = self.revision_dir(component, revision);
         // With nothing to roll back to, a timed-out revision stays installed and may recover later.
-        optional(fs::remove_file(directory.join(FAILED_MARKER)))?;
-        write(&directory, HEALTHY, "")
+        none_if_not_found(fs::remove_file(directory.join(FAILED_MARKER)))?;
+        write_text(&directory, HEALTHY_MARKER, "")
     }
 
     /// Marks `revision` as failed, and reinstalls `previous_revision` if there is one.
-    // RENAME revert=revert_revision
-    pub(crate) fn revert(
+    pub(crate) fn revert_revision(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         previous_revision: Option<u32>,
         reason: &str,
     ) -> io::Result<()> {
-        write(&self.directory(component, revision), FAILED_MARKER, reason)?;
+        write_text(&self.revision_dir(component, revision), FAILED_MARKER, reason)?;
         let Some(previous_revision) = previous_revision else { return Ok(()) };
         let saved_yaml = fs::read_to_string(manifest_copy_path(
-            &self.directory(component, previous_revision),
+            &self.revision_dir(component, previous_revision),
             component,
         ))?;
         self.write_manifest(component, &saved_yaml)
     }
 
     /// Installs a new revision, which causes the kubelet to replace the pod.
-    // RENAME install=install_revision
-    pub(crate) fn install(
+    pub(crate) fn install_revision(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         yaml: &str,
         requested_at: u64,
     ) -> io::Result<()> {
-        let staged_dir = self.stage(component, revision, yaml, requested_at)?;
-        self.place_staged(&staged_dir, component, revision, yaml)
+        let staged_dir = self.stage_revision(component, revision, yaml, requested_at)?;
+        self.install_staged(&staged_dir, component, revision, yaml)
     }
 
     /// Writes a new revision to a staging directory, where it has no effect yet. Returns the path.
-    // RENAME stage=stage_revision
-    pub(crate) fn stage(
+    pub(crate) fn stage_revision(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         yaml: &str,
         requested_at: u64,
     ) -> io::Result<PathBuf> {
         let staged_dir = self.write_staging_dir(component, revision, yaml)?;
         // Remove any marker left by an earlier attempt that crashed.
-        for marker in [HEALTHY, FAILED_MARKER] {
-            optional(fs::remove_file(staged_dir.join(marker)))?;
+        for marker in [HEALTHY_MARKER, FAILED_MARKER] {
+            none_if_not_found(fs::remove_file(staged_dir.join(marker)))?;
         }
-        write(&staged_dir, REQUEST_TIME_FILE, &requested_at.to_string())?;
+        write_text(&staged_dir, REQUEST_TIME_FILE, &requested_at.to_string())?;
         Ok(staged_dir)
     }
 
     /// Installs the manifest of a staged revision, and gives its directory the final name.
-    // RENAME place_staged=install_staged
-    pub(crate) fn place_staged(
+    pub(crate) fn install_staged(
         &self,
         staged_dir: &Path,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         yaml: &str,
     ) -> io::Result<()> {
         self.write_manifest(component, yaml)?;
-        optional(fs::remove_file(self.resources_dir().join(missing_marker_name(component))))?;
-        self.commit_staging_dir(staged_dir, &self.directory(component, revision))
+        none_if_not_found(fs::remove_file(
+            self.resources_dir().join(missing_marker_name(component)),
+        ))?;
+        self.commit_staging_dir(staged_dir, &self.revision_dir(component, revision))
     }
 
     /// Assigns a new, healthy revision to the installed manifest without restarting the pod.
-    // RENAME renumber=renumber_revision
-    pub(crate) fn renumber(
+    pub(crate) fn renumber_revision(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         requested_at: u64,
     ) -> io::Result<()> {
-        let Some(yaml) = self.manifest(component)? else { return Ok(()) };
+        let Some(yaml) = self.read_manifest(component)? else { return Ok(()) };
         let yaml = manifest::with_revision(&yaml, revision);
-        let staged_dir = self.stage(component, revision, &yaml, requested_at)?;
-        write(&staged_dir, HEALTHY, "")?;
-        self.place_staged(&staged_dir, component, revision, &yaml)
+        let staged_dir = self.stage_revision(component, revision, &yaml, requested_at)?;
+        write_text(&staged_dir, HEALTHY_MARKER, "")?;
+        self.install_staged(&staged_dir, component, revision, &yaml)
     }
 
     /// Records a revision as failed without ever installing it.
-    // RENAME refuse=reject_revision
-    pub(crate) fn refuse(
+    pub(crate) fn reject_revision(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         yaml: &str,
         requested_at: u64,
         reason: &str,
     ) -> io::Result<()> {
-        let staged_dir = self.stage(component, revision, yaml, requested_at)?;
-        write(&staged_dir, FAILED_MARKER, reason)?;
-        self.commit_staging_dir(&staged_dir, &self.directory(component, revision))
+        let staged_dir = self.stage_revision(component, revision, yaml, requested_at)?;
+        write_text(&staged_dir, FAILED_MARKER, reason)?;
+        self.commit_staging_dir(&staged_dir, &self.revision_dir(component, revision))
     }
 
-    fn write_manifest(&self, component: Component, yaml: &str) -> io::Result<()> {
-        write(&self.kubernetes("manifests"), &format!("{}.yaml", component.name()), yaml)
+    fn write_manifest(&self, component: KubeComponent, yaml: &str) -> io::Result<()> {
+        write_text(&self.kubernetes_path("manifests"), &format!("{}.yaml", component.name()), yaml)
     }
 
     /// Writes a revision's files to a hidden directory that is not listed as a revision. Files from
     /// an earlier attempt are kept, because they are the only record of the request time.
     fn write_staging_dir(
         &self,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         yaml: &str,
     ) -> io::Result<PathBuf> {
         let staged_dir =
             self.resources_dir().join(format!(".{}-pod-{revision}.new", component.name()));
-        create_private(&staged_dir)?;
-        write(&staged_dir, &format!("{}-pod.yaml", component.name()), yaml)?;
-        if component == Component::ApiServer
-            && let Some(keys) = self.encryption_file()?
+        create_private_dir(&staged_dir)?;
+        write_text(&staged_dir, &format!("{}-pod.yaml", component.name()), yaml)?;
+        if component == KubeComponent::ApiServer
+            && let Some(keys) = self.read_encryption_file()?
         {
-            write(&staged_dir, KEYS, &keys)?;
+            write_text(&staged_dir, ENCRYPTION_CONFIG_COPY, &keys)?;
         }
         Ok(staged_dir)
     }
@@ -479,16 +480,15 @@ impl Files {
     }
 
     /// Returns the encryption file of this host's API server.
-    // RENAME encryption_file=read_encryption_file
-    pub(crate) fn encryption_file(&self) -> io::Result<Option<String>> {
-        optional(fs::read_to_string(self.kubernetes("encryption/config.yaml")))
+    pub(crate) fn read_encryption_file(&self) -> io::Result<Option<String>> {
+        none_if_not_found(fs::read_to_string(self.kubernetes_path("encryption/config.yaml")))
     }
 
     /// Writes the encryption file, a permanent copy so that no key is ever lost, and the copies in
     /// the revision directories that `cluster-backup.sh` saves.
     pub(crate) fn write_encryption_file(&self, text: &str, hash: &str) -> io::Result<()> {
-        let directory = self.kubernetes("encryption");
-        create_private(&directory)?;
+        let directory = self.kubernetes_path("encryption");
+        create_private_dir(&directory)?;
         write_if_changed(
             &directory,
             &format!("config-{}.yaml", hash.get(..16).unwrap_or(hash)),
@@ -496,9 +496,9 @@ impl Files {
         )?;
 
         // Backups use the newest healthy revision, so update that one and all later ones.
-        for revision_dir in self.directories(Component::ApiServer)?.values().rev() {
-            write_if_changed(revision_dir, KEYS, text)?;
-            if revision_dir.join(HEALTHY).exists() {
+        for revision_dir in self.list_revision_dirs(KubeComponent::ApiServer)?.values().rev() {
+            write_if_changed(revision_dir, ENCRYPTION_CONFIG_COPY, text)?;
+            if revision_dir.join(HEALTHY_MARKER).exists() {
                 break;
             }
         }
@@ -507,14 +507,13 @@ impl Files {
     }
 
     /// Records the cluster's CA, and writes the certificate paths that `cluster-backup.sh` reads.
-    // RENAME write_for_scripts=write_ca_and_script_env
-    pub(crate) fn write_for_scripts(&self) -> io::Result<()> {
+    pub(crate) fn write_ca_and_script_env(&self) -> io::Result<()> {
         let directory = self.resources_dir().join("etcd-certs/configmaps/etcd-scripts");
-        create_private(&directory)?;
+        create_private_dir(&directory)?;
         write_if_changed(
             &self.resources_dir(),
             CA_COPY_FILE,
-            &fs::read_to_string(self.kubernetes("pki/ca.crt"))?,
+            &fs::read_to_string(self.kubernetes_path("pki/ca.crt"))?,
         )?;
         write_if_changed(&directory, "etcd.env", ETCD_ENV)
     }
@@ -528,7 +527,7 @@ impl Files {
     pub(crate) fn set_data_aside(&self) -> io::Result<PathBuf> {
         let data_dir = self.root.join("var/lib/etcd");
         let aside_dir = data_dir.join(format!("replaced-{}", Timestamp::now().as_second()));
-        create_private(&aside_dir)?;
+        create_private_dir(&aside_dir)?;
         fs::rename(data_dir.join(DataDir::MEMBER), aside_dir.join(DataDir::MEMBER))?;
         mainstay_env_os::sync_directory(&data_dir)?;
         Ok(aside_dir)
@@ -540,7 +539,7 @@ pub(crate) fn list_backups(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut backups = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if DateTime::strptime(BACKUP_NAME, entry.file_name().as_encoded_bytes()).is_ok() {
+        if DateTime::strptime(BACKUP_TIME_FORMAT, entry.file_name().as_encoded_bytes()).is_ok() {
             backups.push(entry.path());
         }
     }
@@ -556,7 +555,7 @@ fn adopted_revision(directories: &BTreeMap<u32, PathBuf>) -> u32 {
     newest_entry.map_or(1, |(number, _)| *number)
 }
 
-fn missing_marker_name(component: Component) -> String {
+fn missing_marker_name(component: KubeComponent) -> String {
     format!("{}-missing", component.name())
 }
 
@@ -567,16 +566,15 @@ fn have_common_certificate(pem: &str, other_pem: &str) -> bool {
 }
 
 fn read_number(path: &Path) -> io::Result<Option<u64>> {
-    Ok(optional(fs::read_to_string(path))?.and_then(|text| text.parse().ok()))
+    Ok(none_if_not_found(fs::read_to_string(path))?.and_then(|text| text.parse().ok()))
 }
 
-fn manifest_copy_path(directory: &Path, component: Component) -> PathBuf {
+fn manifest_copy_path(directory: &Path, component: KubeComponent) -> PathBuf {
     directory.join(format!("{}-pod.yaml", component.name()))
 }
 
 /// Converts a `NotFound` error into `Ok(None)`.
-// RENAME optional=none_if_not_found
-pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(value) => Ok(Some(value)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -585,33 +583,30 @@ pub(crate) fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Creates a directory that only its owner can access.
-// RENAME create_private=create_private_dir
-pub(crate) fn create_private(directory: &Path) -> io::Result<()> {
+pub(crate) fn create_private_dir(directory: &Path) -> io::Result<()> {
     mainstay_env_os::create_private_directory(directory)
 }
 
 /// Writes a file unless it already contains `text`.
 fn write_if_changed(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let old_contents = optional(fs::read(directory.join(name)))?;
+    let old_contents = none_if_not_found(fs::read(directory.join(name)))?;
     if old_contents.as_deref() == Some(text.as_bytes()) {
         Ok(())
     } else {
-        write(directory, name, text)
+        write_text(directory, name, text)
     }
 }
 
-// RENAME write=write_text
-fn write(directory: &Path, name: &str, text: &str) -> io::Result<()> {
+fn write_text(directory: &Path, name: &str, text: &str) -> io::Result<()> {
     let add_path = |error| io::Error::other(format!("{}: {error}", directory.join(name).display()));
-    write_bytes(directory, name, text.as_bytes()).map_err(add_path)?;
-    crash::after((directory, name, text));
+    write_atomically(directory, name, text.as_bytes()).map_err(add_path)?;
+    crash::inject_after((directory, name, text));
     Ok(())
 }
 
 /// Replaces a file atomically and durably. The temporary name starts with a dot, so that the
 /// kubelet ignores it.
-// RENAME write_bytes=write_atomically
-pub(crate) fn write_bytes(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn write_atomically(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temp_path = directory.join(format!(".{name}.new"));
     let mut file = mainstay_env_os::create_private_file(&temp_path)?;
     file.write_all(bytes)?;
@@ -627,12 +622,12 @@ mod tests {
     const ETCD_MANIFEST: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
     /// Creates a temporary root directory with kubeadm's etcd manifest and a data directory.
-    fn create_kubeadm_host(name: &str) -> (PathBuf, Files) {
+    fn create_kubeadm_host(name: &str) -> (PathBuf, HostFiles) {
         let root = mainstay_testing::temp_path(name);
         fs::create_dir_all(root.join("etc/kubernetes/manifests")).unwrap();
         fs::create_dir_all(root.join("var/lib/etcd/member")).unwrap();
-        let files = Files::new(&root);
-        fs::write(files.manifest_path(Component::Etcd), ETCD_MANIFEST).unwrap();
+        let files = HostFiles::new(&root);
+        fs::write(files.manifest_path(KubeComponent::Etcd), ETCD_MANIFEST).unwrap();
         (root, files)
     }
 
@@ -643,29 +638,34 @@ mod tests {
             std::os::unix::fs::symlink(name, root.path().join(name)).unwrap();
         }
 
-        let files = Files::new(root.path());
+        let files = HostFiles::new(root.path());
         assert!(files.has_data().is_err());
-        assert!(files.unfinished_restore().is_err());
+        assert!(files.find_unfinished_restore().is_err());
     }
 
     #[test]
     fn revert_of_failed_revision_restores_kubeadm_manifest() {
         let (root, files) = create_kubeadm_host("revisions");
-        let state = files.look(Component::Etcd).unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.recorded), (Some(1), 0, false));
 
-        files.record(Component::Etcd, 1).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files.record_revision(KubeComponent::Etcd, 1).unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert!(state.recorded && state.proved && state.newest == 1, "{state:?}");
 
-        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files
+            .install_revision(KubeComponent::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7)
+            .unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.former), (Some(2), 2, Some(1)));
         assert!(state.recorded && !state.proved, "{state:?}");
 
-        files.revert(Component::Etcd, 2, Some(1), "no start").unwrap();
-        assert_eq!(files.manifest(Component::Etcd).unwrap().as_deref(), Some(ETCD_MANIFEST));
-        let state = files.look(Component::Etcd).unwrap();
+        files.revert_revision(KubeComponent::Etcd, 2, Some(1), "no start").unwrap();
+        assert_eq!(
+            files.read_manifest(KubeComponent::Etcd).unwrap().as_deref(),
+            Some(ETCD_MANIFEST)
+        );
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.failed), (Some(1), Some(2)));
         assert_eq!((state.failure.as_str(), state.proved), ("no start", true));
         fs::remove_dir_all(root).unwrap();
@@ -674,32 +674,36 @@ mod tests {
     #[test]
     fn rollback_never_selects_revision_that_reenables_encryption() {
         let (root, files) = create_kubeadm_host("old-keys");
-        let component = Component::ApiServer;
+        let component = KubeComponent::ApiServer;
         let manifest_with_keys =
             manifest::with_flag(ETCD_MANIFEST, "encryption-provider-config", "/config.yaml");
         files.write_manifest(component, &manifest_with_keys).unwrap();
-        files.record(component, 1).unwrap();
+        files.record_revision(component, 1).unwrap();
 
-        files.install(component, 2, &manifest::with_revision(&manifest_with_keys, 2), 7).unwrap();
-        assert_eq!(files.look(component).unwrap().former, Some(1));
+        files
+            .install_revision(component, 2, &manifest::with_revision(&manifest_with_keys, 2), 7)
+            .unwrap();
+        assert_eq!(files.read_state(component).unwrap().former, Some(1));
 
-        files.install(component, 3, &manifest::with_revision(ETCD_MANIFEST, 3), 8).unwrap();
-        assert_eq!(files.look(component).unwrap().former, None);
+        files
+            .install_revision(component, 3, &manifest::with_revision(ETCD_MANIFEST, 3), 8)
+            .unwrap();
+        assert_eq!(files.read_state(component).unwrap().former, None);
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
     fn record_revision_recovers_from_crash_after_manifest_write() {
         let (root, files) = create_kubeadm_host("crash");
-        files.record(Component::Etcd, 1).unwrap();
+        files.record_revision(KubeComponent::Etcd, 1).unwrap();
         let yaml = manifest::with_revision(ETCD_MANIFEST, 2);
-        files.write_staging_dir(Component::Etcd, 2, &yaml).unwrap();
-        files.write_manifest(Component::Etcd, &yaml).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files.write_staging_dir(KubeComponent::Etcd, 2, &yaml).unwrap();
+        files.write_manifest(KubeComponent::Etcd, &yaml).unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.newest, state.recorded), (Some(2), 1, false));
 
-        files.record(Component::Etcd, 2).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files.record_revision(KubeComponent::Etcd, 2).unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert!(state.recorded && !state.proved && state.newest == 2, "{state:?}");
         fs::remove_dir_all(root).unwrap();
     }
@@ -707,21 +711,23 @@ mod tests {
     #[test]
     fn upgraded_kubeadm_manifest_is_recorded_but_restore_pod_is_not() {
         let (root, files) = create_kubeadm_host("adopted");
-        files.record(Component::Etcd, 1).unwrap();
-        files.install(Component::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7).unwrap();
-        files.prove(Component::Etcd, 2).unwrap();
+        files.record_revision(KubeComponent::Etcd, 1).unwrap();
+        files
+            .install_revision(KubeComponent::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7)
+            .unwrap();
+        files.mark_healthy(KubeComponent::Etcd, 2).unwrap();
 
         let upgraded_manifest = ETCD_MANIFEST.replace("image: localhost", "image: upgraded");
-        files.write_manifest(Component::Etcd, &upgraded_manifest).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files.write_manifest(KubeComponent::Etcd, &upgraded_manifest).unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.recorded, state.proved), (Some(2), false, true));
-        files.record(Component::Etcd, 2).unwrap();
+        files.record_revision(KubeComponent::Etcd, 2).unwrap();
 
         let restore_pod = include_str!("../../../../deploy/restore-etcd-pod.yaml");
-        files.write_manifest(Component::Etcd, restore_pod).unwrap();
-        assert!(files.look(Component::Etcd).unwrap().recorded);
+        files.write_manifest(KubeComponent::Etcd, restore_pod).unwrap();
+        assert!(files.read_state(KubeComponent::Etcd).unwrap().recorded);
         assert_eq!(
-            files.newest_manifest(Component::Etcd).unwrap().as_deref(),
+            files.newest_manifest(KubeComponent::Etcd).unwrap().as_deref(),
             Some(&*upgraded_manifest)
         );
         fs::remove_dir_all(root).unwrap();
@@ -730,34 +736,36 @@ mod tests {
     #[test]
     fn joining_member_never_rolls_back_to_bootstrap_flags() {
         let (root, files) = create_kubeadm_host("joining");
-        files.record(Component::Etcd, 1).unwrap();
-        fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
-        assert_eq!(files.note_missing(Component::Etcd, 5).unwrap(), Some(5));
-        assert_eq!(files.note_missing(Component::Etcd, 6).unwrap(), Some(5));
+        files.record_revision(KubeComponent::Etcd, 1).unwrap();
+        fs::remove_file(files.manifest_path(KubeComponent::Etcd)).unwrap();
+        assert_eq!(files.track_missing_manifest(KubeComponent::Etcd, 5).unwrap(), Some(5));
+        assert_eq!(files.track_missing_manifest(KubeComponent::Etcd, 6).unwrap(), Some(5));
 
         let yaml = manifest::with_flag(ETCD_MANIFEST, "initial-cluster-state", "existing");
-        files.install(Component::Etcd, 2, &manifest::with_revision(&yaml, 2), 7).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files
+            .install_revision(KubeComponent::Etcd, 2, &manifest::with_revision(&yaml, 2), 7)
+            .unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.former, state.requested_at), (None, 7));
 
-        fs::remove_file(files.manifest_path(Component::Etcd)).unwrap();
-        assert_eq!(files.note_missing(Component::Etcd, 8).unwrap(), Some(8));
+        fs::remove_file(files.manifest_path(KubeComponent::Etcd)).unwrap();
+        assert_eq!(files.track_missing_manifest(KubeComponent::Etcd, 8).unwrap(), Some(8));
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
     fn rejected_and_renumbered_revisions_leave_pod_unchanged() {
         let (root, files) = create_kubeadm_host("no-restart");
-        files.record(Component::Etcd, 1).unwrap();
-        files.refuse(Component::Etcd, 2, "wrong", 7, "no such flag").unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files.record_revision(KubeComponent::Etcd, 1).unwrap();
+        files.reject_revision(KubeComponent::Etcd, 2, "wrong", 7, "no such flag").unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.failed, state.proved), (Some(1), Some(2), true));
 
-        files.renumber(Component::Etcd, 3, 8).unwrap();
-        let state = files.look(Component::Etcd).unwrap();
+        files.renumber_revision(KubeComponent::Etcd, 3, 8).unwrap();
+        let state = files.read_state(KubeComponent::Etcd).unwrap();
         assert_eq!((state.revision, state.proved, state.requested_at), (Some(3), true, 8));
         assert!(manifest::is_same_pod(
-            &files.manifest(Component::Etcd).unwrap().unwrap(),
+            &files.read_manifest(KubeComponent::Etcd).unwrap().unwrap(),
             ETCD_MANIFEST
         ));
         fs::remove_dir_all(root).unwrap();
@@ -767,34 +775,34 @@ mod tests {
     fn former_cluster_files_are_set_aside_except_keys_in_use() {
         for are_keys_used in [false, true] {
             let (root, files) = create_kubeadm_host("reset");
-            let backup = root.join(BACKUPS).join("2026-01-01_000000");
-            for directory in [&backup, &files.kubernetes("pki")] {
+            let backup = root.join(BACKUPS_DIR).join("2026-01-01_000000");
+            for directory in [&backup, &files.kubernetes_path("pki")] {
                 fs::create_dir_all(directory).unwrap();
             }
-            fs::write(files.kubernetes("pki/ca.crt"), "first").unwrap();
-            files.write_for_scripts().unwrap();
-            files.record(Component::Etcd, 3).unwrap();
+            fs::write(files.kubernetes_path("pki/ca.crt"), "first").unwrap();
+            files.write_ca_and_script_env().unwrap();
+            files.record_revision(KubeComponent::Etcd, 3).unwrap();
             files.write_encryption_file("keys", "1111").unwrap();
 
             // A CA rotation must not be mistaken for a new cluster.
             for ca_pem in ["first", "first-----END CERTIFICATE-----next", "next"] {
-                fs::write(files.kubernetes("pki/ca.crt"), ca_pem).unwrap();
+                fs::write(files.kubernetes_path("pki/ca.crt"), ca_pem).unwrap();
                 assert_eq!(files.set_former_cluster_aside().unwrap(), None, "{ca_pem}");
             }
 
-            fs::write(files.kubernetes("pki/ca.crt"), "second").unwrap();
+            fs::write(files.kubernetes_path("pki/ca.crt"), "second").unwrap();
             if are_keys_used {
                 let yaml = manifest::with_flag(
                     ETCD_MANIFEST,
                     "encryption-provider-config",
                     "/config.yaml",
                 );
-                files.write_manifest(Component::ApiServer, &yaml).unwrap();
+                files.write_manifest(KubeComponent::ApiServer, &yaml).unwrap();
             }
             let aside_dir = files.set_former_cluster_aside().unwrap().unwrap();
             assert!(aside_dir.join("static-pod-resources/etcd-pod-3").exists() && !backup.exists());
-            assert_eq!(files.look(Component::Etcd).unwrap().newest, 0);
-            assert_eq!(files.encryption_file().unwrap().is_some(), are_keys_used);
+            assert_eq!(files.read_state(KubeComponent::Etcd).unwrap().newest, 0);
+            assert_eq!(files.read_encryption_file().unwrap().is_some(), are_keys_used);
             assert_eq!(files.set_former_cluster_aside().unwrap(), None);
             fs::remove_dir_all(root).unwrap();
         }
@@ -814,9 +822,9 @@ mod tests {
         files.write_encryption_file("first", "1111").unwrap();
         files.write_encryption_file("second", "2222").unwrap();
 
-        assert_eq!(files.encryption_file().unwrap().as_deref(), Some("second"));
+        assert_eq!(files.read_encryption_file().unwrap().as_deref(), Some("second"));
         let first_copy =
-            fs::read_to_string(files.kubernetes("encryption/config-1111.yaml")).unwrap();
+            fs::read_to_string(files.kubernetes_path("encryption/config-1111.yaml")).unwrap();
         assert_eq!(first_copy, "first");
         fs::remove_dir_all(root).unwrap();
     }

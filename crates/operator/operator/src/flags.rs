@@ -5,20 +5,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use mainstay_cli::args::duration;
-use mainstay_operator_plan::Periods;
+use mainstay_cli::args::parse_duration_flag;
+use mainstay_operator_plan::OperatorTimings;
 
-use crate::runbooks::Runbook;
+use crate::runbooks::RunbookCommand;
 use crate::supervisor;
 
 /// Manages the static pods of a kubeadm control plane.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mainstay-operator", version, args_override_self = true)]
 #[command(args_conflicts_with_subcommands = true)]
-// RENAME Flags=OperatorArgs
-pub(crate) struct Flags {
+pub(crate) struct OperatorArgs {
     #[command(subcommand)]
-    pub(crate) command: Option<Command>,
+    pub(crate) command: Option<OperatorCommand>,
     /// Name of this host's Node (default: --name in the etcd manifest).
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
@@ -26,16 +25,16 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "DIR", default_value = "/")]
     pub(crate) root: PathBuf,
     /// Interval between restarts.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration_flag)]
     settle: Duration,
     /// Time within which a new revision must become healthy.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration_flag)]
     restart_timeout: Duration,
     /// Interval between rotations of the encryption key.
-    #[arg(long, value_name = "DURATION", default_value = "168h", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "168h", value_parser = parse_duration_flag)]
     rotation: Duration,
     /// Interval between reconciliations during a rollout; four times as long otherwise.
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration_flag)]
     interval: Duration,
     /// Address at which /metrics is served.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:2384")]
@@ -43,8 +42,7 @@ pub(crate) struct Flags {
 }
 
 #[derive(Clone, Debug, Subcommand)]
-// RENAME Command=OperatorCommand
-pub(crate) enum Command {
+pub(crate) enum OperatorCommand {
     /// Print the operator's CustomResourceDefinitions.
     Crds,
     /// Run an etcd member and keep it in its cluster. Does not require a running operator.
@@ -52,18 +50,18 @@ pub(crate) enum Command {
     /// The hosts of the cluster are listed in the member's --initial-cluster. A host with an empty or
     /// unusable data directory replaces its former member. The first host bootstraps the cluster
     /// if all are empty. Data is moved aside, never deleted.
-    Supervise(Box<supervisor::Flags>),
+    Supervise(Box<supervisor::SuperviseArgs>),
     #[command(flatten)]
-    Runbook(Box<Runbook>),
+    Runbook(Box<RunbookCommand>),
 }
 
-impl Flags {
-    pub(crate) fn periods(&self) -> Periods {
-        Periods {
-            settle: self.settle.as_secs(),
-            restart_timeout: self.restart_timeout.as_secs(),
-            rotation: self.rotation.as_secs(),
-            silence: 60,
+impl OperatorArgs {
+    pub(crate) fn periods(&self) -> OperatorTimings {
+        OperatorTimings {
+            settle_secs: self.settle.as_secs(),
+            restart_timeout_secs: self.restart_timeout.as_secs(),
+            rotation_secs: self.rotation.as_secs(),
+            member_timeout_secs: 60,
         }
     }
 
@@ -78,8 +76,8 @@ mod tests {
 
     #[test]
     fn duration_flags_require_unit_and_reject_overflow() {
-        let parse = |arg: &str| Flags::try_parse_from(["operator", arg]);
-        assert_eq!(parse("--rotation=2h").unwrap().periods().rotation, 7200);
+        let parse = |arg: &str| OperatorArgs::try_parse_from(["operator", arg]);
+        assert_eq!(parse("--rotation=2h").unwrap().periods().rotation_secs, 7200);
         assert_eq!(parse("--interval=200ms").unwrap().interval(), Duration::from_millis(200));
         for invalid_arg in ["--settle=30", "--rotation=99999999999999999h", "--nothing=1"] {
             assert!(parse(invalid_arg).is_err(), "{invalid_arg}");

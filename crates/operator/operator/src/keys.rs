@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::{digest, hkdf, hmac, rand};
-use mainstay_operator_plan::{Cipher, Keyring, Provider};
+use mainstay_operator_plan::{EncryptionProvider, Keyring, ProviderCipher};
 use mainstay_types::base64;
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::kinds::{cipher_name, cipher_named, encrypted_resources};
+use crate::kinds::{cipher_name, encrypted_resources, parse_cipher};
 
 // HKDF `info` strings. They keep the keys derived for different purposes independent.
 const RESOURCE_KEY_PURPOSE: &[u8] = b"mainstay operator: encryption of resources";
@@ -25,8 +25,7 @@ const FINGERPRINT_PURPOSE: &[u8] = b"mainstay operator: check of sa.key";
 
 /// A failure to derive a key or to build the encryption file.
 #[derive(Debug, thiserror::Error)]
-// RENAME KeyError=KeyDerivationError
-pub(crate) enum KeyError {
+pub(crate) enum KeyDerivationError {
     #[error("status.encryption of kubeapiserver is damaged: {0}")]
     Status(serde_json::Error),
     #[error("the salt of key {0} is missing or damaged")]
@@ -61,27 +60,28 @@ impl Encryption {
     ///
     /// # Errors
     /// Fails if the field is malformed, in which case no encryption file may be written.
-    // RENAME read=from_status
-    pub(crate) fn read(field: Option<&Value>) -> Result<Encryption, KeyError> {
-        field.map_or(Ok(Encryption::default()), Encryption::deserialize).map_err(KeyError::Status)
+    pub(crate) fn from_status(field: Option<&Value>) -> Result<Encryption, KeyDerivationError> {
+        field
+            .map_or(Ok(Encryption::default()), Encryption::deserialize)
+            .map_err(KeyDerivationError::Status)
     }
 
     /// Returns a copy with the given keyring, and generates a salt if the keyring has a new key.
     ///
     /// # Errors
     /// Fails if `sa.key` cannot be read.
-    // RENAME with=with_keyring
-    pub(crate) fn with(
+    pub(crate) fn with_keyring(
         &self,
         keyring: Keyring,
         sa_key_path: &Path,
-    ) -> Result<Encryption, KeyError> {
+    ) -> Result<Encryption, KeyDerivationError> {
         let mut encryption = Encryption { keyring, salts: self.salts.clone() };
         if encryption.keyring.newest > self.keyring.newest {
             let mut salt = [0; 32];
             rand::fill(&mut salt)?;
-            let fingerprint =
-                hex::encode(&derive(&secret(sa_key_path)?, &salt, FINGERPRINT_PURPOSE)?[..8]);
+            let fingerprint = hex::encode(
+                &derive_key(&read_sa_key(sa_key_path)?, &salt, FINGERPRINT_PURPOSE)?[..8],
+            );
             encryption.salts.insert(
                 encryption.keyring.newest,
                 Salt { salt: hex::encode(salt), check: fingerprint },
@@ -94,8 +94,10 @@ impl Encryption {
     ///
     /// # Errors
     /// Fails if `sa.key` cannot be read, or is not the one from which the keys were first derived.
-    // RENAME file=render_file
-    pub(crate) fn file(&self, sa_key_path: &Path) -> Result<(String, String), KeyError> {
+    pub(crate) fn render_file(
+        &self,
+        sa_key_path: &Path,
+    ) -> Result<(String, String), KeyDerivationError> {
         let mut text = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
                         resources:\n- resources:\n"
             .to_owned();
@@ -105,19 +107,22 @@ impl Encryption {
 
         text += "  providers:\n";
         for provider in &self.keyring.file {
-            let Provider::Key(number, cipher) = provider else {
+            let EncryptionProvider::Key(number, cipher) = provider else {
                 text += "  - identity: {}\n";
                 continue;
             };
 
-            let salt = self.salts.get(number).ok_or(KeyError::Salt(*number))?;
-            let secret = secret(sa_key_path)?;
-            let salt_bytes = hex::decode(&salt.salt).map_err(|_| KeyError::Salt(*number))?;
-            if hex::encode(&derive(&secret, &salt_bytes, FINGERPRINT_PURPOSE)?[..8]) != salt.check {
-                return Err(KeyError::SaKeyMismatch(sa_key_path.to_owned()));
+            let salt = self.salts.get(number).ok_or(KeyDerivationError::Salt(*number))?;
+            let secret = read_sa_key(sa_key_path)?;
+            let salt_bytes =
+                hex::decode(&salt.salt).map_err(|_| KeyDerivationError::Salt(*number))?;
+            if hex::encode(&derive_key(&secret, &salt_bytes, FINGERPRINT_PURPOSE)?[..8])
+                != salt.check
+            {
+                return Err(KeyDerivationError::SaKeyMismatch(sa_key_path.to_owned()));
             }
 
-            let key = base64::encode(&derive(&secret, &salt_bytes, RESOURCE_KEY_PURPOSE)?);
+            let key = base64::encode(&derive_key(&secret, &salt_bytes, RESOURCE_KEY_PURPOSE)?);
             let cipher = cipher_name(*cipher);
             text += &format!(
                 "  - {cipher}:\n      keys:\n      - name: \"{number}\"\n        secret: {key}\n"
@@ -133,43 +138,50 @@ impl Encryption {
 ///
 /// # Errors
 /// Fails if `sa.key` cannot be read.
-// RENAME of_archive=derive_archive_key
-pub(crate) fn of_archive(sa_key_path: &Path) -> Result<(String, String), KeyError> {
+pub(crate) fn derive_archive_key(
+    sa_key_path: &Path,
+) -> Result<(String, String), KeyDerivationError> {
     // No salt is used, because a restore must derive the key from the `pki` directory alone.
-    let secret = secret(sa_key_path)?;
-    let name = format!("sa-key-{}", hex::encode(&derive(&secret, &[], FINGERPRINT_PURPOSE)?[..4]));
-    Ok((name, base64::encode(&derive(&secret, &[], ARCHIVE_KEY_PURPOSE)?)))
+    let secret = read_sa_key(sa_key_path)?;
+    let name =
+        format!("sa-key-{}", hex::encode(&derive_key(&secret, &[], FINGERPRINT_PURPOSE)?[..4]));
+    Ok((name, base64::encode(&derive_key(&secret, &[], ARCHIVE_KEY_PURPOSE)?)))
 }
 
 /// Returns the key with which the operators sign their Leases.
 ///
 /// # Errors
 /// Fails if `sa.key` cannot be read.
-// RENAME of_leases=derive_lease_key
-pub(crate) fn of_leases(sa_key_path: &Path) -> Result<hmac::Key, KeyError> {
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &derive(&secret(sa_key_path)?, &[], LEASE_KEY_PURPOSE)?))
+pub(crate) fn derive_lease_key(sa_key_path: &Path) -> Result<hmac::Key, KeyDerivationError> {
+    Ok(hmac::Key::new(
+        hmac::HMAC_SHA256,
+        &derive_key(&read_sa_key(sa_key_path)?, &[], LEASE_KEY_PURPOSE)?,
+    ))
 }
 
 /// Returns the provider that wrote a stored value, based on its `k8s:enc:CIPHER:v1:NAME:` prefix.
 /// A key whose name is not a number was not created by the operator, and is given number 0.
-// RENAME form=detect_provider
-pub(crate) fn form(value: &[u8]) -> Provider {
-    let Some(envelope) = value.strip_prefix(b"k8s:enc:") else { return Provider::Identity };
+pub(crate) fn detect_provider(value: &[u8]) -> EncryptionProvider {
+    let Some(envelope) = value.strip_prefix(b"k8s:enc:") else {
+        return EncryptionProvider::Identity;
+    };
     let header = String::from_utf8_lossy(&envelope[..envelope.len().min(64)]).into_owned();
     let mut parts = header.split(':');
-    let cipher = parts.next().and_then(cipher_named).unwrap_or(Cipher::AesCbc);
+    let cipher = parts.next().and_then(parse_cipher).unwrap_or(ProviderCipher::AesCbc);
     let number = parts.nth(1).and_then(|number| number.parse().ok()).unwrap_or(0);
-    Provider::Key(number, cipher)
+    EncryptionProvider::Key(number, cipher)
 }
 
-// RENAME secret=read_sa_key
-fn secret(sa_key_path: &Path) -> Result<PrivateKeyDer<'static>, KeyError> {
+fn read_sa_key(sa_key_path: &Path) -> Result<PrivateKeyDer<'static>, KeyDerivationError> {
     PrivateKeyDer::from_pem_file(sa_key_path)
-        .map_err(|error| KeyError::SaKey(sa_key_path.to_owned(), error))
+        .map_err(|error| KeyDerivationError::SaKey(sa_key_path.to_owned(), error))
 }
 
-// RENAME derive=derive_key
-fn derive(secret: &PrivateKeyDer<'_>, salt: &[u8], purpose: &[u8]) -> Result<[u8; 32], KeyError> {
+fn derive_key(
+    secret: &PrivateKeyDer<'_>,
+    salt: &[u8],
+    purpose: &[u8],
+) -> Result<[u8; 32], KeyDerivationError> {
     let pseudorandom_key = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret.secret_der());
     let mut key = [0; 32];
     pseudorandom_key.expand(&[purpose], hkdf::HKDF_SHA256)?.fill(&mut key)?;
@@ -192,29 +204,35 @@ mod tests {
     fn encryption_file_is_derived_from_sa_key_and_status_has_no_secret() {
         let directory = tempfile::tempdir().unwrap();
         let sa_key = write_sa_key(directory.path());
-        let key = Provider::Key(1, Cipher::AesCbc);
-        let providers = vec![key, Provider::Identity];
+        let key = EncryptionProvider::Key(1, ProviderCipher::AesCbc);
+        let providers = vec![key, EncryptionProvider::Identity];
         let keyring = Keyring { file: providers, newest: 1, ..Keyring::default() };
-        let encryption = Encryption::default().with(keyring, &sa_key).unwrap();
+        let encryption = Encryption::default().with_keyring(keyring, &sa_key).unwrap();
 
-        let (text, hash) = encryption.file(&sa_key).unwrap();
-        assert_eq!(encryption.file(&sa_key).unwrap(), (text.clone(), hash));
+        let (text, hash) = encryption.render_file(&sa_key).unwrap();
+        assert_eq!(encryption.render_file(&sa_key).unwrap(), (text.clone(), hash));
         let secret = text.lines().find_map(|line| line.trim().strip_prefix("secret: ")).unwrap();
         assert_eq!(secret.len(), 44);
 
         let status_json = serde_json::json!(encryption);
         assert!(!status_json.to_string().contains(secret));
-        assert_eq!(Encryption::read(Some(&status_json)).unwrap(), encryption);
+        assert_eq!(Encryption::from_status(Some(&status_json)).unwrap(), encryption);
 
         let pem = "-----BEGIN PRIVATE KEY-----\nAAECAwQFBgg=\n-----END PRIVATE KEY-----\n";
         std::fs::write(&sa_key, pem).unwrap();
-        assert!(encryption.file(&sa_key).unwrap_err().to_string().contains("differs"));
+        assert!(encryption.render_file(&sa_key).unwrap_err().to_string().contains("differs"));
     }
 
     #[test]
     fn detect_provider_parses_cipher_and_key_number() {
-        assert_eq!(form(b"k8s:enc:aescbc:v1:12:\x00\xff"), Provider::Key(12, Cipher::AesCbc));
-        assert_eq!(form(b"k8s\x00..."), Provider::Identity);
-        assert_eq!(form(b"k8s:enc:kms:v2:x:"), Provider::Key(0, Cipher::AesCbc));
+        assert_eq!(
+            detect_provider(b"k8s:enc:aescbc:v1:12:\x00\xff"),
+            EncryptionProvider::Key(12, ProviderCipher::AesCbc)
+        );
+        assert_eq!(detect_provider(b"k8s\x00..."), EncryptionProvider::Identity);
+        assert_eq!(
+            detect_provider(b"k8s:enc:kms:v2:x:"),
+            EncryptionProvider::Key(0, ProviderCipher::AesCbc)
+        );
     }
 }

@@ -11,45 +11,44 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 use kube::api::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, CustomResource, CustomResourceExt as _};
-use mainstay_operator_plan::{Cipher, Component, Keyring, NodeStatus, Provider, Rollout, Status};
+use mainstay_operator_plan::{
+    ComponentRollout, EncryptionProvider, Keyring, KubeComponent, NodeRolloutStatus,
+    ProviderCipher, RolloutStatus,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// API group of all kinds.
-// RENAME GROUP=API_GROUP
-pub(crate) const GROUP: &str = "mainstay.internal";
+pub(crate) const API_GROUP: &str = "mainstay.internal";
 /// Namespace of the operator's pods and Leases, as on OpenShift.
 pub(crate) const NAMESPACE: &str = "openshift-etcd";
 /// Name of the only object of each kind.
-// RENAME CLUSTER=SINGLETON_NAME
-pub(crate) const CLUSTER: &str = "cluster";
+pub(crate) const SINGLETON_NAME: &str = "cluster";
 
 /// A kind whose object is an [`Operand`].
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Kind=OperandKind
-pub(crate) struct Kind {
+pub(crate) struct OperandKind {
     pub(crate) name: &'static str,
-    pub(crate) component: Option<Component>,
+    pub(crate) component: Option<KubeComponent>,
     /// The resources that are encrypted, comma-separated as in the `Encrypted` condition.
-    // RENAME encrypted=encrypted_resources
-    pub(crate) encrypted: Option<&'static str>,
+    pub(crate) encrypted_resources: Option<&'static str>,
 }
 
-pub(crate) const ETCD: Kind = Kind::for_component("Etcd", Component::Etcd);
-pub(crate) const KUBE_API_SERVER: Kind = Kind {
-    encrypted: Some("secrets, configmaps"),
-    ..Kind::for_component("KubeAPIServer", Component::ApiServer)
+pub(crate) const ETCD: OperandKind = OperandKind::for_component("Etcd", KubeComponent::Etcd);
+pub(crate) const KUBE_API_SERVER: OperandKind = OperandKind {
+    encrypted_resources: Some("secrets, configmaps"),
+    ..OperandKind::for_component("KubeAPIServer", KubeComponent::ApiServer)
 };
-pub(crate) const KINDS: [Kind; 5] = [
+pub(crate) const KINDS: [OperandKind; 5] = [
     ETCD,
     KUBE_API_SERVER,
-    Kind::for_component("KubeControllerManager", Component::ControllerManager),
-    Kind::for_component("KubeScheduler", Component::Scheduler),
-    Kind {
+    OperandKind::for_component("KubeControllerManager", KubeComponent::ControllerManager),
+    OperandKind::for_component("KubeScheduler", KubeComponent::Scheduler),
+    OperandKind {
         name: "OpenShiftAPIServer",
         component: None,
-        encrypted: Some(
+        encrypted_resources: Some(
             "routes.route.openshift.io, oauthaccesstokens.oauth.openshift.io, \
              oauthauthorizetokens.oauth.openshift.io",
         ),
@@ -70,12 +69,12 @@ const CLUSTER_IDENTITY_FLAGS: [&str; 7] = [
 
 /// Returns the names of all resources that are encrypted.
 pub(crate) fn encrypted_resources() -> impl Iterator<Item = &'static str> {
-    KINDS.iter().filter_map(|kind| kind.encrypted).flat_map(|names| names.split(", "))
+    KINDS.iter().filter_map(|kind| kind.encrypted_resources).flat_map(|names| names.split(", "))
 }
 
 /// Returns the CRDs of all kinds.
 pub(crate) fn definitions() -> Vec<CustomResourceDefinition> {
-    KINDS.iter().map(Kind::definition).chain([ApiServer::crd()]).collect()
+    KINDS.iter().map(OperandKind::definition).chain([ApiServer::crd()]).collect()
 }
 
 /// The custom resource that holds a control plane component's desired and observed state.
@@ -111,16 +110,15 @@ pub(crate) struct OperandSpec {
     pub(crate) unsupported_config_overrides: Option<Value>,
     /// Scheduled backups on each host.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) backup: Option<Backup>,
+    pub(crate) backup: Option<BackupSpec>,
     /// Continuous backup for point-in-time restore. The members must run Mainstay.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) archive: Option<Archive>,
+    pub(crate) archive: Option<ArchiveSpec>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-// RENAME Archive=ArchiveSpec
-pub(crate) struct Archive {
+pub(crate) struct ArchiveSpec {
     /// s3://, gs://, az://, or file:///var/lib/etcd-archive or one of its subdirectories.
     #[schemars(
         length(max = 512),
@@ -148,7 +146,7 @@ pub(crate) const ARCHIVE_FLAGS: [&str; 4] =
 impl OperandSpec {
     /// Returns the etcd flags for `spec.archive` as `(name, value)` pairs, or none if it is unset.
     pub(crate) fn archive_flags(&self) -> Vec<(&'static str, &str)> {
-        let Some(Archive { url, retention, .. }) = &self.archive else { return Vec::new() };
+        let Some(ArchiveSpec { url, retention, .. }) = &self.archive else { return Vec::new() };
         let values = [url, retention.as_deref().unwrap_or("168h"), ARCHIVE_CONFIG, ARCHIVE_KEYS];
         ARCHIVE_FLAGS.into_iter().zip(values).collect()
     }
@@ -162,8 +160,7 @@ pub(crate) enum ManagementState {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-// RENAME Backup=BackupSpec
-pub(crate) struct Backup {
+pub(crate) struct BackupSpec {
     /// Interval between backups, such as 24h.
     #[schemars(pattern(r"^[1-9][0-9]{0,5}[smh]$"))]
     pub(crate) every: String,
@@ -200,7 +197,7 @@ pub(crate) struct OperandStatus {
         "rule": "self.filter(n, has(n.targetRevision)).size() <= 1",
         "message": "only one node may have a target revision",
     }]))]
-    pub(crate) node_statuses: Vec<Node>,
+    pub(crate) node_statuses: Vec<NodeRevisionStatus>,
     /// Time since which each member without a Node has been unresponsive, by hexadecimal member ID.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(skip)]
@@ -250,8 +247,7 @@ pub(crate) struct Condition {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-// RENAME Node=NodeRevisionStatus
-pub(crate) struct Node {
+pub(crate) struct NodeRevisionStatus {
     node_name: String,
     #[schemars(with = "Option<i32>")]
     current_revision: Option<u32>,
@@ -286,44 +282,42 @@ struct EncryptionSpec {
 impl ApiServer {
     /// Returns a new object with the cipher currently in use, so that deleting the object does not
     /// trigger decryption.
-    // RENAME with_cipher_of=from_keyring
-    pub(crate) fn with_cipher_of(keyring: &Keyring) -> ApiServer {
+    pub(crate) fn from_keyring(keyring: &Keyring) -> ApiServer {
         let cipher = match keyring.file.first() {
-            Some(Provider::Key(_, cipher)) => cipher_name(*cipher),
+            Some(EncryptionProvider::Key(_, cipher)) => cipher_name(*cipher),
             _ => "identity",
         };
         let encryption = Some(EncryptionSpec { cipher: Some(cipher.to_owned()) });
-        ApiServer::new(CLUSTER, ApiServerSpec { encryption })
+        ApiServer::new(SINGLETON_NAME, ApiServerSpec { encryption })
     }
 
     /// Returns the desired cipher, or `None` if values are to be stored unencrypted.
-    pub(crate) fn cipher(&self) -> Option<Cipher> {
-        cipher_named(self.spec.encryption.as_ref()?.cipher.as_deref()?)
+    pub(crate) fn cipher(&self) -> Option<ProviderCipher> {
+        parse_cipher(self.spec.encryption.as_ref()?.cipher.as_deref()?)
     }
 }
 
 /// Returns the cipher's name in `EncryptionConfiguration` and in stored values.
-pub(crate) fn cipher_name(cipher: Cipher) -> &'static str {
+pub(crate) fn cipher_name(cipher: ProviderCipher) -> &'static str {
     match cipher {
-        Cipher::AesCbc => "aescbc",
-        Cipher::AesGcm => "aesgcm",
-        Cipher::SecretBox => "secretbox",
+        ProviderCipher::AesCbc => "aescbc",
+        ProviderCipher::AesGcm => "aesgcm",
+        ProviderCipher::SecretBox => "secretbox",
     }
 }
 
-// RENAME cipher_named=parse_cipher
-pub(crate) fn cipher_named(name: &str) -> Option<Cipher> {
-    let ciphers = [Cipher::AesCbc, Cipher::AesGcm, Cipher::SecretBox];
+pub(crate) fn parse_cipher(name: &str) -> Option<ProviderCipher> {
+    let ciphers = [ProviderCipher::AesCbc, ProviderCipher::AesGcm, ProviderCipher::SecretBox];
     ciphers.into_iter().find(|cipher| cipher_name(*cipher) == name)
 }
 
-impl Kind {
-    const fn for_component(name: &'static str, component: Component) -> Kind {
-        Kind { name, component: Some(component), encrypted: None }
+impl OperandKind {
+    const fn for_component(name: &'static str, component: KubeComponent) -> OperandKind {
+        OperandKind { name, component: Some(component), encrypted_resources: None }
     }
 
     fn resource(&self) -> ApiResource {
-        ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", self.name))
+        ApiResource::from_gvk(&GroupVersionKind::gvk(API_GROUP, "v1", self.name))
     }
 
     pub(crate) fn api(&self, client: Client) -> Api<Operand> {
@@ -331,12 +325,11 @@ impl Kind {
     }
 
     /// Returns the object that the operator creates if this kind has none.
-    // RENAME object=default_object
-    pub(crate) fn object(&self) -> Operand {
+    pub(crate) fn default_object(&self) -> Operand {
         let mut object = Operand::default();
         let ApiResource { api_version, kind, .. } = self.resource();
         object.types = kube::api::TypeMeta { api_version, kind };
-        object.metadata.name = Some(CLUSTER.to_owned());
+        object.metadata.name = Some(SINGLETON_NAME.to_owned());
         object
     }
 
@@ -345,7 +338,7 @@ impl Kind {
     fn definition(&self) -> CustomResourceDefinition {
         let mut definition = Etcd::crd();
         let plural = self.resource().plural;
-        definition.metadata.name = Some(format!("{plural}.{GROUP}"));
+        definition.metadata.name = Some(format!("{plural}.{API_GROUP}"));
         let names = &mut definition.spec.names;
         names.kind = self.name.to_owned();
         names.plural = plural;
@@ -410,8 +403,7 @@ impl kube::Resource for Operand {
 impl Operand {
     /// Converts this object to the planner's representation of a rollout. `has_keys` is whether the
     /// component needs the encryption flags.
-    // RENAME rollout=to_rollout
-    pub(crate) fn rollout(&self, has_keys: bool) -> Rollout {
+    pub(crate) fn to_rollout(&self, has_keys: bool) -> ComponentRollout {
         // Any change to this string triggers a new revision.
         let mut request = self.spec.force_redeployment_reason.clone();
         for (name, value) in &self.spec.arguments {
@@ -424,50 +416,56 @@ impl Operand {
             request += " encryption";
         }
 
-        let to_node_status = |node: &Node| {
+        let to_node_status = |node: &NodeRevisionStatus| {
             let reason = node.last_failed_revision_errors.first().cloned().unwrap_or_default();
-            let status = NodeStatus {
-                current: node.current_revision.unwrap_or(0),
-                target: node.target_revision,
-                failed: node.last_failed_revision.map(|revision| (revision, reason)),
+            let status = NodeRolloutStatus {
+                current_revision: node.current_revision.unwrap_or(0),
+                target_revision: node.target_revision,
+                last_failure: node.last_failed_revision.map(|revision| (revision, reason)),
             };
             (node.node_name.clone(), status)
         };
         let parse_silent_member =
             |(id, since): (&String, &u64)| Some((u64::from_str_radix(id, 16).ok()?, *since));
 
-        let status = Status {
-            observed: self.status.observed_request.clone().unwrap_or_default(),
-            latest: self.status.latest_available_revision.unwrap_or(0),
+        let status = RolloutStatus {
+            observed_spec: self.status.observed_request.clone().unwrap_or_default(),
+            latest_revision: self.status.latest_available_revision.unwrap_or(0),
             requested_at: self.status.requested_at.unwrap_or(0),
             nodes: self.status.node_statuses.iter().map(to_node_status).collect(),
-            silent: self.status.silent_members.iter().filter_map(parse_silent_member).collect(),
+            unresponsive_since: self
+                .status
+                .silent_members
+                .iter()
+                .filter_map(parse_silent_member)
+                .collect(),
         };
-        Rollout {
-            wanted: request,
-            managed: self.spec.management_state == ManagementState::Managed,
+        ComponentRollout {
+            desired_spec: request,
+            is_managed: self.spec.management_state == ManagementState::Managed,
             status,
         }
     }
 
     /// Stores the rollout's state, leaving the other status fields unchanged.
-    pub(crate) fn set_status(&mut self, status: &Status) {
-        let to_status_entry = |(name, node): (&String, &NodeStatus)| Node {
+    pub(crate) fn set_status(&mut self, status: &RolloutStatus) {
+        let to_status_entry = |(name, node): (&String, &NodeRolloutStatus)| NodeRevisionStatus {
             node_name: name.clone(),
-            current_revision: Some(node.current),
-            target_revision: node.target,
-            last_failed_revision: node.failed.as_ref().map(|(revision, _)| *revision),
-            last_failed_reason: node.failed.as_ref().map(|_| "InstallerFailed".to_owned()),
+            current_revision: Some(node.current_revision),
+            target_revision: node.target_revision,
+            last_failed_revision: node.last_failure.as_ref().map(|(revision, _)| *revision),
+            last_failed_reason: node.last_failure.as_ref().map(|_| "InstallerFailed".to_owned()),
             last_failed_revision_errors: node
-                .failed
+                .last_failure
                 .iter()
                 .map(|(_, reason)| reason.clone())
                 .collect(),
         };
-        let silent_members = status.silent.iter().map(|(id, since)| (format!("{id:x}"), *since));
+        let silent_members =
+            status.unresponsive_since.iter().map(|(id, since)| (format!("{id:x}"), *since));
 
-        self.status.observed_request = Some(status.observed.clone());
-        self.status.latest_available_revision = Some(status.latest);
+        self.status.observed_request = Some(status.observed_spec.clone());
+        self.status.latest_available_revision = Some(status.latest_revision);
         self.status.requested_at = Some(status.requested_at);
         self.status.node_statuses = status.nodes.iter().map(to_status_entry).collect();
         self.status.silent_members = silent_members.collect();
@@ -504,15 +502,22 @@ mod tests {
 
     #[test]
     fn operand_status_round_trips_and_preserves_unknown_fields() {
-        let failed_node =
-            NodeStatus { current: 2, target: None, failed: Some((3, "no start".to_owned())) };
-        let updating_node = NodeStatus { current: 2, target: Some(4), ..NodeStatus::default() };
-        let status = Status {
-            observed: "recovery-1".to_owned(),
-            latest: 4,
+        let failed_node = NodeRolloutStatus {
+            current_revision: 2,
+            target_revision: None,
+            last_failure: Some((3, "no start".to_owned())),
+        };
+        let updating_node = NodeRolloutStatus {
+            current_revision: 2,
+            target_revision: Some(4),
+            ..NodeRolloutStatus::default()
+        };
+        let status = RolloutStatus {
+            observed_spec: "recovery-1".to_owned(),
+            latest_revision: 4,
             requested_at: 9,
             nodes: [("a".to_owned(), failed_node), ("b".to_owned(), updating_node)].into(),
-            silent: [(0x8000_0000_0000_0001, 7)].into(),
+            unresponsive_since: [(0x8000_0000_0000_0001, 7)].into(),
         };
 
         let input_json = json!({"apiVersion": "v1", "kind": "Etcd", "status": {"later": 1}});
@@ -520,28 +525,29 @@ mod tests {
         object.set_status(&status);
         let output_json = serde_json::to_value(object).unwrap();
         assert_eq!(output_json["status"]["later"], 1);
-        assert_eq!(Operand::deserialize(output_json).unwrap().rollout(false).status, status);
+        assert_eq!(Operand::deserialize(output_json).unwrap().to_rollout(false).status, status);
     }
 
     #[test]
     fn rollout_request_is_empty_until_arguments_are_set() {
-        let mut object = ETCD.object();
-        assert_eq!(object.rollout(false).wanted, "");
+        let mut object = ETCD.default_object();
+        assert_eq!(object.to_rollout(false).desired_spec, "");
         object.spec.arguments.insert("quota-backend-bytes".to_owned(), "7".to_owned());
-        assert_eq!(object.rollout(false).wanted, " --quota-backend-bytes=7");
-        assert!(object.rollout(true).managed);
+        assert_eq!(object.to_rollout(false).desired_spec, " --quota-backend-bytes=7");
+        assert!(object.to_rollout(true).is_managed);
     }
 
     #[test]
     fn recreated_apiserver_object_keeps_current_cipher() {
-        let providers = vec![Provider::Key(1, Cipher::AesGcm), Provider::Identity];
-        let object = ApiServer::with_cipher_of(&Keyring { file: providers, ..Keyring::default() });
+        let providers =
+            vec![EncryptionProvider::Key(1, ProviderCipher::AesGcm), EncryptionProvider::Identity];
+        let object = ApiServer::from_keyring(&Keyring { file: providers, ..Keyring::default() });
         assert_eq!(serde_json::to_value(object).unwrap()["spec"]["encryption"]["type"], "aesgcm");
     }
 
     #[test]
     fn set_condition_updates_transition_time_only_on_status_change() {
-        let mut object = ETCD.object();
+        let mut object = ETCD.default_object();
         let mut set_encrypted = |state, now| {
             object.set_condition("Encrypted", state, now);
             serde_json::to_value(&object.status.conditions).unwrap()

@@ -8,7 +8,7 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use serde_json::{Value, json};
 
-use crate::api::{ApiError, Server};
+use crate::api::{ApiClient, ApiError};
 use crate::error::{ArchiveFault, EncryptionObstacle, Error, Result};
 use crate::kinds::{ARCHIVE_FLAGS, ARCHIVE_KEYS};
 use crate::manifest;
@@ -16,11 +16,9 @@ use crate::manifest;
 const CONFIG_MAP_NAME: &str = "kubeadm-config";
 const CLUSTER_CONFIG_KEY: &str = "ClusterConfiguration";
 /// etcd's data directory if the configuration does not set one.
-// RENAME DATA_DIR=DEFAULT_DATA_DIR
-pub(crate) const DATA_DIR: &str = "/var/lib/etcd";
+pub(crate) const DEFAULT_DATA_DIR: &str = "/var/lib/etcd";
 /// Flags with which an API server reads the operator's encryption file.
-// RENAME FLAGS=ENCRYPTION_FLAGS
-pub(crate) const FLAGS: [(&str, &str); 2] = [
+pub(crate) const ENCRYPTION_FLAGS: [(&str, &str); 2] = [
     ("encryption-provider-config", "/etc/kubernetes/encryption/config.yaml"),
     ("encryption-provider-config-automatic-reload", "true"),
 ];
@@ -29,14 +27,13 @@ pub(crate) const FLAGS: [(&str, &str); 2] = [
 ///
 /// # Errors
 /// Fails if the ConfigMap cannot be read.
-// RENAME data_dir=fetch_data_dir
-pub(crate) async fn data_dir(server: &Server) -> Result<String, ApiError> {
+pub(crate) async fn fetch_data_dir(server: &ApiClient) -> Result<String, ApiError> {
     let config_map =
         server.call(|client| async { config_map_api(client).get(CONFIG_MAP_NAME).await }).await?;
     let yaml = config_map.data.unwrap_or_default().remove(CLUSTER_CONFIG_KEY).unwrap_or_default();
     let configured_dir = yaml.lines().find_map(|line| line.trim().strip_prefix("dataDir: "));
     Ok(configured_dir
-        .unwrap_or(DATA_DIR)
+        .unwrap_or(DEFAULT_DATA_DIR)
         .trim_matches(['"', '\''])
         .trim_end_matches('/')
         .to_owned())
@@ -44,9 +41,9 @@ pub(crate) async fn data_dir(server: &Server) -> Result<String, ApiError> {
 
 /// Fails if an API server's manifest uses an encryption file other than the operator's.
 pub(crate) fn check_encryption_flag(yaml: &str) -> Result<()> {
-    let (name, operator_path) = FLAGS[0];
-    match manifest::flag(yaml, name).filter(|path| *path != operator_path) {
-        Some(path) => Err(EncryptionObstacle::OtherFile(path.to_owned()).into()),
+    let (name, operator_path) = ENCRYPTION_FLAGS[0];
+    match manifest::flag_value(yaml, name).filter(|path| *path != operator_path) {
+        Some(path) => Err(EncryptionObstacle::CustomEncryptionFile(path.to_owned()).into()),
         None => Ok(()),
     }
 }
@@ -55,7 +52,7 @@ pub(crate) fn check_encryption_flag(yaml: &str) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the ConfigMap cannot be read or written, or has an unknown format.
-pub(crate) async fn add_encryption(server: &Server) -> Result<()> {
+pub(crate) async fn add_encryption(server: &ApiClient) -> Result<()> {
     edit_cluster_config(server, with_encryption, EncryptionObstacle::KubeadmConfiguration.into())
         .await
 }
@@ -64,7 +61,7 @@ pub(crate) async fn add_encryption(server: &Server) -> Result<()> {
 ///
 /// # Errors
 /// Fails in the same cases as [`add_encryption`].
-pub(crate) async fn set_archive_flags(server: &Server, flags: &[(&str, &str)]) -> Result<()> {
+pub(crate) async fn set_archive_flags(server: &ApiClient, flags: &[(&str, &str)]) -> Result<()> {
     edit_cluster_config(
         server,
         |yaml| with_archive_flags(yaml, flags),
@@ -76,7 +73,7 @@ pub(crate) async fn set_archive_flags(server: &Server, flags: &[(&str, &str)]) -
 /// Applies `edit` to `ClusterConfiguration`, and writes the result if it differs. Fails with
 /// `format_error` if the configuration is missing from the ConfigMap or `edit` returns `None`.
 async fn edit_cluster_config(
-    server: &Server,
+    server: &ApiClient,
     edit: impl Fn(&str) -> Option<String>,
     format_error: Error,
 ) -> Result<()> {
@@ -147,7 +144,7 @@ fn with_archive_flags(yaml: &str, flags: &[(&str, &str)]) -> Option<String> {
 /// Adds the encryption flags and volume to the configuration. Returns `None` if its format is
 /// unknown or it already has different encryption flags.
 fn with_encryption(yaml: &str) -> Option<String> {
-    let [(config_flag, config_path), (reload_flag, _)] = FLAGS;
+    let [(config_flag, config_path), (reload_flag, _)] = ENCRYPTION_FLAGS;
     if yaml.contains(config_flag) {
         let has_operator_flags = yaml.contains(config_path) && yaml.contains(reload_flag);
         return has_operator_flags.then(|| yaml.to_owned());
@@ -164,7 +161,7 @@ fn with_encryption(yaml: &str) -> Option<String> {
             format!("    {name}: \"{value}\"\n")
         }
     };
-    let flags: String = FLAGS.iter().map(format_flag).collect();
+    let flags: String = ENCRYPTION_FLAGS.iter().map(format_flag).collect();
     let volume = "  - hostPath: /etc/kubernetes/encryption\n    \
                   mountPath: /etc/kubernetes/encryption\n    name: encryption\n    \
                   pathType: DirectoryOrCreate\n    readOnly: true\n";

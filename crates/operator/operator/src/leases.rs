@@ -14,9 +14,9 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 
-use crate::api::{ApiError, Server};
+use crate::api::{ApiClient, ApiError};
 use crate::keys;
-use crate::kinds::{GROUP, NAMESPACE};
+use crate::kinds::{API_GROUP, NAMESPACE};
 
 /// The annotation that holds the hex-encoded HMAC of a Lease.
 const SIGNATURE_ANNOTATION: &str = "signature";
@@ -33,8 +33,7 @@ pub(crate) fn new(name: &str) -> Lease {
 }
 
 /// Returns the name of the Lease that holds a Node's report.
-// RENAME of_host=host_lease_name
-pub(crate) fn of_host(node: &str) -> String {
+pub(crate) fn host_lease_name(node: &str) -> String {
     format!("mainstay-operator-{node}")
 }
 
@@ -59,18 +58,17 @@ pub(crate) fn is_fresh(lease: &Lease, max_age_secs: u64) -> bool {
 
 /// Returns the annotation `name`, which is qualified with the operator's API group.
 pub(crate) fn annotation<'a>(lease: &'a Lease, name: &str) -> Option<&'a str> {
-    lease.annotations().get(&format!("{GROUP}/{name}")).map(String::as_str)
+    lease.annotations().get(&format!("{API_GROUP}/{name}")).map(String::as_str)
 }
 
 pub(crate) fn annotate(lease: &mut Lease, name: &str, value: String) {
-    lease.annotations_mut().insert(format!("{GROUP}/{name}"), value);
+    lease.annotations_mut().insert(format!("{API_GROUP}/{name}"), value);
 }
 
 /// Returns the operator's annotations, except for the signature.
-// RENAME notes=signed_annotations
-pub(crate) fn notes(lease: &Lease) -> Vec<(&str, &str)> {
+pub(crate) fn signed_annotations(lease: &Lease) -> Vec<(&str, &str)> {
     let annotations = lease.annotations().iter().filter_map(|(name, value)| {
-        Some((name.strip_prefix(GROUP)?.strip_prefix('/')?, value.as_str()))
+        Some((name.strip_prefix(API_GROUP)?.strip_prefix('/')?, value.as_str()))
     });
     annotations.filter(|(name, _)| *name != SIGNATURE_ANNOTATION).collect()
 }
@@ -79,7 +77,8 @@ pub(crate) fn notes(lease: &Lease) -> Vec<(&str, &str)> {
 fn signature_payload(lease: &Lease) -> String {
     let renew_time =
         lease.spec.as_ref().and_then(|spec| Some(spec.renew_time.as_ref()?.0.as_second()));
-    serde_json::json!([lease.name_any(), holder(lease), renew_time, notes(lease)]).to_string()
+    serde_json::json!([lease.name_any(), holder(lease), renew_time, signed_annotations(lease)])
+        .to_string()
 }
 
 fn sign_lease(key: &hmac::Key, mut lease: Lease) -> Lease {
@@ -102,29 +101,28 @@ fn verify_or_clear(key: &hmac::Key, lease: Lease) -> Lease {
     empty_lease
 }
 
-// RENAME key=signing_key
-fn key(server: &Server) -> Result<hmac::Key, ApiError> {
-    Ok(keys::of_leases(&server.pki.join("sa.key"))?)
+fn signing_key(server: &ApiClient) -> Result<hmac::Key, ApiError> {
+    Ok(keys::derive_lease_key(&server.pki_dir.join("sa.key"))?)
 }
 
 /// Reads a Lease. Returns an empty one if it is missing or its signature is invalid.
-pub(crate) async fn read(server: &Server, name: &str) -> Result<Lease, ApiError> {
+pub(crate) async fn read(server: &ApiClient, name: &str) -> Result<Lease, ApiError> {
     let lease = server.call(|client| async { api(client).get_opt(name).await }).await?;
-    Ok(verify_or_clear(&key(server)?, lease.unwrap_or_else(|| new(name))))
+    Ok(verify_or_clear(&signing_key(server)?, lease.unwrap_or_else(|| new(name))))
 }
 
 /// Returns all Leases by name.
-pub(crate) async fn read_all(server: &Server) -> Result<BTreeMap<String, Lease>, ApiError> {
+pub(crate) async fn read_all(server: &ApiClient) -> Result<BTreeMap<String, Lease>, ApiError> {
     let leases =
         server.call(|client| async { api(client).list(&ListParams::default()).await }).await?;
-    let key = key(server)?;
+    let key = signing_key(server)?;
     Ok(leases.into_iter().map(|lease| (lease.name_any(), verify_or_clear(&key, lease))).collect())
 }
 
 /// Signs a Lease and creates it, or replaces it if it has a resource version. Fails with a conflict
 /// if another writer has changed it since it was read.
-pub(crate) async fn write(server: &Server, lease: &Lease) -> Result<Lease, ApiError> {
-    let lease = &sign_lease(&key(server)?, lease.clone());
+pub(crate) async fn write(server: &ApiClient, lease: &Lease) -> Result<Lease, ApiError> {
+    let lease = &sign_lease(&signing_key(server)?, lease.clone());
     let create_or_replace = |client| async move {
         match lease.resource_version() {
             Some(_) => api(client).replace(&lease.name_any(), &PostParams::default(), lease).await,
@@ -165,7 +163,7 @@ mod tests {
             tampered_leases.into_iter().chain([lease.clone(), sign_lease(&other_key, lease)])
         {
             let result = verify_or_clear(&key, forged_lease);
-            assert_eq!((holder(&result), notes(&result)), (None, Vec::new()));
+            assert_eq!((holder(&result), signed_annotations(&result)), (None, Vec::new()));
             assert_eq!(result.resource_version().as_deref(), Some("7"));
         }
     }

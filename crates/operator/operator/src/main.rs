@@ -50,8 +50,10 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use context::{AGENT_ERROR, ARCHIVE_ERROR, BACKUP_ERROR, Context};
-use flags::{Command, Flags};
+use context::{
+    AGENT_ERROR_ANNOTATION, ARCHIVE_ERROR_ANNOTATION, BACKUP_ERROR_ANNOTATION, OperatorContext,
+};
+use flags::{OperatorArgs, OperatorCommand};
 
 /// Interval at which the age of the last backup and the health of the archive are checked.
 const BACKUP_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,7 +66,7 @@ const ERROR_CHARS_MAX: usize = 1000;
 
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
-    let flags = Flags::parse();
+    let flags = OperatorArgs::parse();
 
     // Log only this crate's events: kube logs undecodable responses, which may contain Secrets.
     let log_filter = Targets::new().with_target(env!("CARGO_CRATE_NAME"), Level::INFO);
@@ -76,9 +78,9 @@ fn main() -> ExitCode {
         .init();
 
     let result = match flags.command {
-        Some(Command::Crds) => print_crds(),
-        Some(Command::Runbook(runbook)) => return runbook.run(),
-        Some(Command::Supervise(flags)) => return supervisor::run(&flags),
+        Some(OperatorCommand::Crds) => print_crds(),
+        Some(OperatorCommand::Runbook(runbook)) => return runbook.run(),
+        Some(OperatorCommand::Supervise(flags)) => return supervisor::run(&flags),
         None => start_operator(flags),
     };
     match result {
@@ -96,8 +98,8 @@ fn print_crds() -> error::Result<()> {
     Ok(writeln!(std::io::stdout(), "{list:#}")?)
 }
 
-fn start_operator(flags: Flags) -> error::Result<()> {
-    let context = Arc::new(Context::new(flags)?);
+fn start_operator(flags: OperatorArgs) -> error::Result<()> {
+    let context = Arc::new(OperatorContext::new(flags)?);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(run(context));
 
@@ -107,8 +109,8 @@ fn start_operator(flags: Flags) -> error::Result<()> {
 }
 
 /// Runs all roles until SIGTERM or SIGINT.
-async fn run(context: Arc<Context>) -> error::Result<()> {
-    info!("the operator on {} is starting", context.node);
+async fn run(context: Arc<OperatorContext>) -> error::Result<()> {
+    info!("the operator on {} is starting", context.node_name);
     let mut signals = StopSignals::listen()?;
 
     tokio::spawn(metrics::listen(context.flags.metrics_address, context.metrics.registry()));
@@ -148,15 +150,15 @@ impl OperatorRole {
 }
 
 /// Runs the rounds of one role forever. A repeated error is logged only once.
-async fn run_role(context: Arc<Context>, role: OperatorRole) {
+async fn run_role(context: Arc<OperatorContext>, role: OperatorRole) {
     let mut last_error = String::new();
     loop {
         let round_start = Instant::now();
         let result = match role {
-            OperatorRole::Agent => agent::round(&context).await,
-            OperatorRole::Controller => controller::round(&context).await,
-            OperatorRole::Backups => backups::round(&context).await,
-            OperatorRole::Archive => archive::round(&context).await,
+            OperatorRole::Agent => agent::reconcile(&context).await,
+            OperatorRole::Controller => controller::reconcile(&context).await,
+            OperatorRole::Backups => backups::reconcile(&context).await,
+            OperatorRole::Archive => archive::reconcile(&context).await,
         };
 
         // Nothing was checked, so keep the previous result. The agent reports API outages.
@@ -178,9 +180,9 @@ async fn run_role(context: Arc<Context>, role: OperatorRole) {
         }
 
         let annotation = match role {
-            OperatorRole::Agent => Some(AGENT_ERROR),
-            OperatorRole::Backups => Some(BACKUP_ERROR),
-            OperatorRole::Archive => Some(ARCHIVE_ERROR),
+            OperatorRole::Agent => Some(AGENT_ERROR_ANNOTATION),
+            OperatorRole::Backups => Some(BACKUP_ERROR_ANNOTATION),
+            OperatorRole::Archive => Some(ARCHIVE_ERROR_ANNOTATION),
             OperatorRole::Controller => None,
         };
         if let Some(annotation) = annotation {

@@ -11,8 +11,7 @@ pub(crate) fn revision(yaml: &str) -> Option<u32> {
 }
 
 /// Returns whether the manifest has the labels that kubeadm gives to the component `name`.
-// RENAME is_kubeadms=has_kubeadm_labels
-pub(crate) fn is_kubeadms(yaml: &str, name: &str) -> bool {
+pub(crate) fn has_kubeadm_labels(yaml: &str, name: &str) -> bool {
     yaml.lines().any(|line| line == format!("    component: {name}"))
         && yaml.lines().any(|line| line == "    tier: control-plane")
 }
@@ -35,8 +34,7 @@ pub(crate) fn is_same_pod(yaml: &str, other_yaml: &str) -> bool {
 }
 
 /// Sets a label that is unique to `revision`, which forces the kubelet to replace the pod.
-// RENAME as_new_pod=with_replacement_label
-pub(crate) fn as_new_pod(yaml: &str, revision: u32) -> String {
+pub(crate) fn with_replacement_label(yaml: &str, revision: u32) -> String {
     let mut output = String::new();
     for line in yaml.lines().filter(|line| !line.starts_with(REPLACEMENT_LABEL)) {
         output += &format!("{line}\n");
@@ -48,8 +46,7 @@ pub(crate) fn as_new_pod(yaml: &str, revision: u32) -> String {
 }
 
 /// Returns the first container's command: the executable followed by its arguments.
-// RENAME command=container_command
-pub(crate) fn command(yaml: &str) -> Vec<String> {
+pub(crate) fn container_command(yaml: &str) -> Vec<String> {
     let lines = yaml.lines().skip_while(|line| !is_command_key(line)).skip(1);
     let unquote = |item: &str| match item.strip_prefix('\'') {
         Some(rest) => rest.strip_suffix('\'').unwrap_or(rest).replace("''", "'"),
@@ -88,7 +85,7 @@ pub(crate) fn data_path(yaml: &str) -> Option<String> {
     let mount_path = normalize_value(mount_path)?;
     let host_path = normalize_value(host_path)?;
 
-    let data_dir = setting(yaml, "data-dir")?;
+    let data_dir = normalized_flag_value(yaml, "data-dir")?;
     Some(match data_dir.strip_prefix(mount_path) {
         Some(suffix) if suffix.is_empty() || suffix.starts_with('/') => {
             format!("{host_path}{suffix}")
@@ -113,7 +110,9 @@ pub(crate) fn with_data_path(yaml: &str, path: &str) -> Option<String> {
 
 /// Replaces the advertise, bind and probe addresses in an API server's manifest with `address`.
 pub(crate) fn with_address(yaml: &str, address: &str) -> String {
-    let Some(old_address) = setting(yaml, "advertise-address") else { return yaml.to_owned() };
+    let Some(old_address) = normalized_flag_value(yaml, "advertise-address") else {
+        return yaml.to_owned();
+    };
     let address_keys = ["advertise-address", "bind-address", "host: "];
     let replace_address = |line: &str| {
         if address_keys.iter().any(|key| line.contains(key)) {
@@ -127,24 +126,22 @@ pub(crate) fn with_address(yaml: &str, address: &str) -> String {
 
 /// Returns the first URL at which etcd serves clients.
 pub(crate) fn client_url(yaml: &str) -> Option<&str> {
-    setting(yaml, "listen-client-urls")?.split(',').next()
+    normalized_flag_value(yaml, "listen-client-urls")?.split(',').next()
 }
 
 /// Returns the first URL at which etcd serves metrics, or kubeadm's default.
 pub(crate) fn metrics_url(yaml: &str) -> &str {
-    let urls = flag(yaml, "listen-metrics-urls");
+    let urls = flag_value(yaml, "listen-metrics-urls");
     urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
 }
 
 /// Returns a flag's value without comments, quotes or trailing slashes. It must not contain spaces.
-// RENAME setting=normalized_flag_value
-pub(crate) fn setting<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
-    normalize_value(flag(yaml, name)?)
+pub(crate) fn normalized_flag_value<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
+    normalize_value(flag_value(yaml, name)?)
 }
 
 /// Returns the value of the flag `--name`.
-// RENAME flag=flag_value
-pub(crate) fn flag<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
+pub(crate) fn flag_value<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
     yaml.lines().find_map(|line| parse_flag_line(line, name))
 }
 
@@ -224,20 +221,20 @@ mod tests {
         let revised_manifest = with_revision(&with_revision(MANIFEST, 1), 2);
         assert_eq!(revision(&revised_manifest), Some(2));
         assert!(
-            is_kubeadms(&revised_manifest, "etcd")
-                && !is_kubeadms(&revised_manifest, "kube-apiserver")
+            has_kubeadm_labels(&revised_manifest, "etcd")
+                && !has_kubeadm_labels(&revised_manifest, "kube-apiserver")
         );
         assert_eq!(revised_manifest.lines().count(), MANIFEST.lines().count() + 1);
         assert!(is_same_pod(&revised_manifest, MANIFEST));
         assert!(!is_same_pod(
-            &as_new_pod(&revised_manifest, 2),
-            &as_new_pod(&as_new_pod(&revised_manifest, 2), 3)
+            &with_replacement_label(&revised_manifest, 2),
+            &with_replacement_label(&with_replacement_label(&revised_manifest, 2), 3)
         ));
     }
 
     #[test]
     fn container_command_returns_unquoted_arguments() {
-        let args = command(&with_flag(MANIFEST, "v", "a b"));
+        let args = container_command(&with_flag(MANIFEST, "v", "a b"));
         assert_eq!(args[..2], ["etcd", "--v=a b"]);
         assert_eq!(args.last().unwrap(), "--watch-progress-notify-interval=5s");
     }
@@ -272,13 +269,13 @@ mod tests {
     #[test]
     fn with_flag_replaces_existing_flag_or_adds_new_one() {
         let yaml = with_flag(MANIFEST, "snapshot-count", "5");
-        assert_eq!(flag(&yaml, "snapshot-count"), Some("5"));
+        assert_eq!(flag_value(&yaml, "snapshot-count"), Some("5"));
         assert_eq!(yaml.lines().count(), MANIFEST.lines().count());
 
         let yaml = with_flag(MANIFEST, "quota-backend-bytes", "7");
-        assert_eq!(flag(&yaml, "quota-backend-bytes"), Some("7"));
+        assert_eq!(flag_value(&yaml, "quota-backend-bytes"), Some("7"));
         assert!(yaml.contains("    - etcd\n    - --quota-backend-bytes=7\n"));
-        assert_eq!(flag(&yaml, "name"), Some("node-1"));
+        assert_eq!(flag_value(&yaml, "name"), Some("node-1"));
     }
 
     #[test]

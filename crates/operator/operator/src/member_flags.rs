@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mainstay_config::{Input, Loaded, load, table};
+use mainstay_config::{ConfigOutcome, ConfigSources, load, table};
 
 use crate::manifest;
 
@@ -24,8 +24,7 @@ pub(crate) enum MemberFlagError {
 ///
 /// # Errors
 /// Fails if the member would not start with the new flags.
-// RENAME check=check_new_flags
-pub(crate) fn check(
+pub(crate) fn check_new_flags(
     root: &Path,
     running_manifest: &str,
     new_manifest: &str,
@@ -38,7 +37,7 @@ pub(crate) fn check(
 }
 
 fn check_manifest(root: &Path, yaml: &str, is_mainstay: bool) -> Result<(), MemberFlagError> {
-    let command = manifest::command(yaml);
+    let command = manifest::container_command(yaml);
     let args = command.get(1..).unwrap_or_default();
     let mut names = args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next());
     if let Some(name) = names.find(|name| !is_mainstay && table::is_extension(name)) {
@@ -46,12 +45,12 @@ fn check_manifest(root: &Path, yaml: &str, is_mainstay: bool) -> Result<(), Memb
     }
 
     let read_file = |path: &str| std::fs::read_to_string(root.join(path.trim_start_matches('/')));
-    let input = Input { args, env: &[], read_file: &read_file, default_host: &|| None };
+    let input = ConfigSources { args, env: &[], read_file: &read_file, default_host: &|| None };
     let error = match load(&input) {
-        Loaded::Run { .. } => return Ok(()),
-        Loaded::Refused { invalid, .. } => invalid.to_string(),
-        Loaded::Print { code: 0, .. } => "it would print a message and exit".to_owned(),
-        Loaded::Print { stderr, .. } => stderr.lines().next().unwrap_or_default().to_owned(),
+        ConfigOutcome::Run { .. } => return Ok(()),
+        ConfigOutcome::Refused { error: invalid, .. } => invalid.to_string(),
+        ConfigOutcome::Print { code: 0, .. } => "it would print a message and exit".to_owned(),
+        ConfigOutcome::Print { stderr, .. } => stderr.lines().next().unwrap_or_default().to_owned(),
     };
     Err(MemberFlagError::Refused(error))
 }
@@ -63,10 +62,14 @@ mod tests {
     const MANIFEST: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
     /// Returns the error message caused by setting a flag, or an empty string if it is accepted.
-    // RENAME error=validation_error
-    fn error(running_manifest: &str, name: &str, value: &str, is_mainstay: bool) -> String {
+    fn validation_error(
+        running_manifest: &str,
+        name: &str,
+        value: &str,
+        is_mainstay: bool,
+    ) -> String {
         let new_manifest = manifest::with_flag(running_manifest, name, value);
-        let result = check(Path::new("/"), running_manifest, &new_manifest, is_mainstay);
+        let result = check_new_flags(Path::new("/"), running_manifest, &new_manifest, is_mainstay);
         result.err().map(|error| error.to_string()).unwrap_or_default()
     }
 
@@ -77,18 +80,21 @@ mod tests {
             ("quota-backend-bytes", "much", "invalid value \"much\""),
             ("heartbeat-interval", "900", "should be at least as 5 times"),
         ] {
-            let error = error(MANIFEST, name, value, true);
+            let error = validation_error(MANIFEST, name, value, true);
             assert!(error.contains(expected_message), "{name}: {error}");
         }
 
-        assert_eq!(error(MANIFEST, "quota-backend-bytes", "8589934592", false), "");
-        assert_eq!(error(MANIFEST, "repair-from-peers", "false", true), "");
-        assert!(error(MANIFEST, "repair-from-peers", "false", false).contains("only Mainstay"));
+        assert_eq!(validation_error(MANIFEST, "quota-backend-bytes", "8589934592", false), "");
+        assert_eq!(validation_error(MANIFEST, "repair-from-peers", "false", true), "");
+        assert!(
+            validation_error(MANIFEST, "repair-from-peers", "false", false)
+                .contains("only Mainstay")
+        );
     }
 
     #[test]
     fn check_new_flags_is_skipped_if_running_member_has_unknown_flag() {
         let running_manifest = manifest::with_flag(MANIFEST, "of-a-later-version", "1");
-        assert_eq!(error(&running_manifest, "snapshot-count", "5", true), "");
+        assert_eq!(validation_error(&running_manifest, "snapshot-count", "5", true), "");
     }
 }

@@ -22,8 +22,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 type LabeledCounters<const N: usize> = Family<[(&'static str, &'static str); N], Counter>;
 
 #[derive(Default)]
-// RENAME Metrics=OperatorMetrics
-pub(crate) struct Metrics {
+pub(crate) struct OperatorMetrics {
     pub(crate) rounds: LabeledCounters<2>,
     pub(crate) restarts: LabeledCounters<1>,
     pub(crate) reverts: LabeledCounters<1>,
@@ -31,7 +30,7 @@ pub(crate) struct Metrics {
     pub(crate) last_backup: Gauge,
 }
 
-impl Metrics {
+impl OperatorMetrics {
     pub(crate) fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("mainstay_operator");
         registry.register(
@@ -107,20 +106,20 @@ fn respond(path: &str, registry: &Registry) -> Response<String> {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_client::{Options, http_get};
+    use mainstay_client::{ClientOptions, http_get};
 
     use super::*;
 
     #[tokio::test]
     async fn operator_serves_metrics_only_at_metrics_path() {
-        let metrics = Metrics::default();
+        let metrics = OperatorMetrics::default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(serve(listener, Arc::new(metrics.registry())));
 
         metrics.restarts.get_or_create(&[("component", "etcd")]).inc();
-        let body = http_get(&url, &Options::default(), "/metrics").await.unwrap();
+        let body = http_get(&url, &ClientOptions::default(), "/metrics").await.unwrap();
         assert!(body.contains("mainstay_operator_restarts_total{component=\"etcd\"} 1"), "{body}");
-        assert!(http_get(&url, &Options::default(), "/").await.is_err());
+        assert!(http_get(&url, &ClientOptions::default(), "/").await.is_err());
     }
 }

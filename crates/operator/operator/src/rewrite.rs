@@ -6,11 +6,11 @@ use futures_util::stream::{self, StreamExt as _};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::Api;
 use kube::api::{GetParams, ListParams, PostParams};
-use mainstay_operator_plan::{Component, Obstacle, Provider};
+use mainstay_operator_plan::{EncryptionProvider, KubeComponent, RolloutObstacle};
 use tracing::info;
 
-use crate::api::{ApiError, Server};
-use crate::context::{Context, Round};
+use crate::api::{ApiClient, ApiError};
+use crate::context::{OperatorContext, RoundState};
 use crate::error::{EncryptionObstacle, Result};
 use crate::{crash, keys, kinds};
 
@@ -22,24 +22,27 @@ const REWRITES_PER_ROUND_MAX: usize = 2000;
 /// The result of scanning the stored values of all encrypted resources.
 pub(crate) struct EncryptionScan {
     /// The providers that wrote at least one value.
-    // RENAME forms=providers
-    pub(crate) forms: BTreeSet<Provider>,
+    pub(crate) providers: BTreeSet<EncryptionProvider>,
     /// Up to [`REWRITES_PER_ROUND_MAX`] etcd keys whose values do not use the write provider.
-    // RENAME others=outdated_keys
-    pub(crate) others: Vec<String>,
+    pub(crate) outdated_keys: Vec<String>,
     /// Revision of the last read.
     pub(crate) revision: i64,
 }
 
 /// Checks that every API server reports the hash of the current encryption file in its metrics.
-// RENAME check_loaded=check_encryption_file_loaded
-pub(crate) async fn check_loaded(context: &Context, round: &Round) -> Result<()> {
+pub(crate) async fn check_encryption_file_loaded(
+    context: &OperatorContext,
+    round: &RoundState,
+) -> Result<()> {
     // Wait for a rollout to finish: metrics are large, and the remaining servers are already busy.
-    let nodes = round.view.rollouts.get(&Component::ApiServer).map(|rollout| &rollout.status.nodes);
-    if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
+    let nodes =
+        round.view.rollouts.get(&KubeComponent::ApiServer).map(|rollout| &rollout.status.nodes);
+    if let Some((name, _)) =
+        nodes.into_iter().flatten().find(|(_, node)| node.target_revision.is_some())
+    {
         return Err(EncryptionObstacle::Rollout(name.clone()).into());
     }
-    let (_, hash) = round.encryption.file(&context.files.kubernetes("pki/sa.key"))?;
+    let (_, hash) = round.encryption.render_file(&context.files.kubernetes_path("pki/sa.key"))?;
 
     // An API server that belongs to no Node would escape the check below.
     let endpoint_slices = round.server.call(|client| async {
@@ -56,7 +59,7 @@ pub(crate) async fn check_loaded(context: &Context, round: &Round) -> Result<()>
     for node in round.view.hosts.keys() {
         let address =
             round.addresses.get(node).ok_or_else(|| EncryptionObstacle::NoAddress(node.clone()))?;
-        let metrics = context.server_at(address).text("/metrics").await?;
+        let metrics = context.server_at(address).get_text("/metrics").await?;
         let has_hash = metrics.lines().any(|line| {
             line.starts_with("apiserver_encryption_config_controller_last_config_info")
                 && line.contains(&format!("hash=\"sha256:{hash}\""))
@@ -77,28 +80,28 @@ fn encrypted_prefixes() -> impl Iterator<Item = String> {
 }
 
 /// Reads the encrypted resources directly from etcd, and detects the provider of each value.
-// RENAME read=scan_stored_values
-pub(crate) async fn read(
-    context: &Context,
-    round: &Round,
-    write_provider: Provider,
+pub(crate) async fn scan_stored_values(
+    context: &OperatorContext,
+    round: &RoundState,
+    write_provider: EncryptionProvider,
 ) -> Result<EncryptionScan> {
-    let (endpoint, _) = context.member_list(&round.addresses).await?;
-    let mut scan = EncryptionScan { forms: BTreeSet::new(), others: Vec::new(), revision: 0 };
+    let (endpoint, _) = context.fetch_member_list(&round.addresses).await?;
+    let mut scan =
+        EncryptionScan { providers: BTreeSet::new(), outdated_keys: Vec::new(), revision: 0 };
     for prefix in encrypted_prefixes() {
         let visit = |key: &[u8], value: &[u8]| {
-            let provider = keys::form(value);
-            scan.forms.insert(provider);
-            if provider != write_provider && scan.others.len() < REWRITES_PER_ROUND_MAX {
-                scan.others.push(String::from_utf8_lossy(key).into_owned());
+            let provider = keys::detect_provider(value);
+            scan.providers.insert(provider);
+            if provider != write_provider && scan.outdated_keys.len() < REWRITES_PER_ROUND_MAX {
+                scan.outdated_keys.push(String::from_utf8_lossy(key).into_owned());
             }
         };
-        scan.revision = context.etcd.read_all(&endpoint, &prefix, visit).await?;
+        scan.revision = context.etcd.scan_prefix(&endpoint, &prefix, visit).await?;
     }
 
     // Every cluster has ConfigMaps, so finding nothing means that they are stored elsewhere.
-    if scan.forms.is_empty() {
-        return Err(EncryptionObstacle::OtherPrefix.into());
+    if scan.providers.is_empty() {
+        return Err(EncryptionObstacle::UnsupportedPrefix.into());
     }
     Ok(scan)
 }
@@ -124,8 +127,7 @@ fn api_path(key: &str) -> Option<String> {
 ///
 /// # Errors
 /// Fails if the API server rejects an object or does not respond. The next round starts over.
-// RENAME rewrite=rewrite_objects
-pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<()> {
+pub(crate) async fn rewrite_objects(server: &ApiClient, keys: &[String]) -> Result<()> {
     info!("re-encrypting {} values with another key", keys.len());
     let writes: Vec<_> = keys.iter().map(|key| rewrite_object(server, key)).collect();
     let mut writes = stream::iter(writes).buffer_unordered(CONCURRENT_WRITES_MAX);
@@ -136,14 +138,14 @@ pub(crate) async fn rewrite(server: &Server, keys: &[String]) -> Result<()> {
         first_rejection = first_rejection.or(result?);
     }
 
-    crash::after(keys);
+    crash::inject_after(keys);
     first_rejection.map_or(Ok(()), |obstacle| Err(obstacle.into()))
 }
 
 /// Rewrites one object. Returns the obstacle if the API server rejects it, and an error if the
 /// server does not respond.
-async fn rewrite_object(server: &Server, key: &str) -> Result<Option<EncryptionObstacle>> {
-    let path = api_path(key).ok_or_else(|| EncryptionObstacle::NoObject(key.to_owned()))?;
+async fn rewrite_object(server: &ApiClient, key: &str) -> Result<Option<EncryptionObstacle>> {
+    let path = api_path(key).ok_or_else(|| EncryptionObstacle::NotAnObject(key.to_owned()))?;
     let (collection, name) = path.rsplit_once('/').unwrap_or_default();
 
     // Keep the object as text, because deserializing it would drop unknown fields.
@@ -161,7 +163,7 @@ async fn rewrite_object(server: &Server, key: &str) -> Result<Option<EncryptionO
     match round_trip.await {
         Ok(_) => Ok(None),
         // Another writer has already stored the object with the new provider, or deleted it.
-        Err(error) if error.is_conflict() || error.is_missing() => Ok(None),
+        Err(error) if error.is_conflict() || error.is_not_found() => Ok(None),
         Err(error @ ApiError::Refused(..)) => {
             Ok(Some(EncryptionObstacle::RewriteRefused(path, error)))
         }
@@ -170,32 +172,37 @@ async fn rewrite_object(server: &Server, key: &str) -> Result<Option<EncryptionO
 }
 
 /// Removes unencrypted values from etcd's history and free pages, both of which snapshots include.
-// RENAME forget=purge_plaintext
-pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> Result<()> {
-    let members = round.view.members.as_ref().ok_or(Obstacle::NoQuorum)?;
-    if let Some(holder) = &round.view.restart.holder {
+pub(crate) async fn purge_plaintext(
+    context: &OperatorContext,
+    round: &RoundState,
+    revision: i64,
+) -> Result<()> {
+    let members = round.view.members.as_ref().ok_or(RolloutObstacle::NoQuorum)?;
+    if let Some(holder) = &round.view.restart_lock.holder {
         return Err(EncryptionObstacle::Restart(holder.host.clone()).into());
     }
     // A host with a target revision could take the restart lock at any moment. No new target can
     // appear meanwhile, because only this controller assigns them.
-    let nodes = round.view.rollouts.get(&Component::Etcd).map(|rollout| &rollout.status.nodes);
-    if let Some((name, _)) = nodes.into_iter().flatten().find(|(_, node)| node.target.is_some()) {
+    let nodes = round.view.rollouts.get(&KubeComponent::Etcd).map(|rollout| &rollout.status.nodes);
+    if let Some((name, _)) =
+        nodes.into_iter().flatten().find(|(_, node)| node.target_revision.is_some())
+    {
         return Err(EncryptionObstacle::EtcdRollout(name.clone()).into());
     }
-    if members.iter().any(|member| !member.healthy || member.learner) {
+    if members.iter().any(|member| !member.is_healthy || member.is_learner) {
         return Err(EncryptionObstacle::MembersNotVoting.into());
     }
 
     info!("removing unencrypted values from etcd's history");
-    let (leader, followers): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leader);
+    let (leader, followers): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_leader);
     // A physical compaction waits only for the member that receives it, so each member gets its
     // own. Every compaction needs a higher revision than the previous one.
     for (member, revision) in followers.iter().chain(&leader).zip(revision..) {
         let client_url =
-            round.clients.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
+            round.client_urls.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
         context.etcd.compact(client_url, revision).await?;
         // Defragmentation blocks an upstream member, so all other members must be healthy.
-        for endpoint in round.clients.values() {
+        for endpoint in round.client_urls.values() {
             if !context.etcd.is_healthy(endpoint).await {
                 return Err(EncryptionObstacle::MemberUnhealthy(endpoint.clone()).into());
             }
@@ -208,7 +215,7 @@ pub(crate) async fn forget(context: &Context, round: &Round, revision: i64) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::tests::{offline, with_target};
+    use crate::context::tests::{offline_fixture, set_etcd_target};
 
     #[test]
     fn api_path_maps_etcd_keys_to_object_urls() {
@@ -233,11 +240,11 @@ mod tests {
 
     #[tokio::test]
     async fn defragmentation_waits_for_pending_etcd_rollout() {
-        let (context, mut round) = offline("defragmentation");
-        forget(&context, &round, 1).await.unwrap();
+        let (context, mut round) = offline_fixture("defragmentation");
+        purge_plaintext(&context, &round, 1).await.unwrap();
 
-        with_target(&mut round, "b");
-        let message = forget(&context, &round, 1).await.unwrap_err().to_string();
+        set_etcd_target(&mut round, "b");
+        let message = purge_plaintext(&context, &round, 1).await.unwrap_err().to_string();
         assert!(message.contains("new revision of etcd on b"), "{message}");
     }
 }

@@ -17,30 +17,29 @@ use std::process::ExitCode;
 use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 
-use host::{Host, Layout, warn};
+use host::{HostLayout, RunbookHost, print_warning};
 
 const ENVIRONMENT_HELP: &str =
     "Set ETCDCTL, ETCDUTL and CRICTL to the paths of those binaries if they are not in PATH.";
 
 #[derive(Clone, Debug, Subcommand)]
-// RENAME Runbook=RunbookCommand
-pub(crate) enum Runbook {
+pub(crate) enum RunbookCommand {
     /// Back up etcd and the static pods of this host.
     ///
     /// Writes DIR/snapshot_TIME.db and DIR/static_kuberesources_TIME.tar.gz, both or none.
     /// Uses the certificates in ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
     #[command(after_help = ENVIRONMENT_HELP)]
-    ClusterBackup(ClusterBackup),
+    ClusterBackup(ClusterBackupArgs),
     /// Save and check a snapshot of kubeadm's etcd on this host.
     #[command(after_help = ENVIRONMENT_HELP)]
-    KubeadmBackup(KubeadmBackup),
+    KubeadmBackup(KubeadmBackupArgs),
     /// Restore a backup as a single-member cluster on this host.
     ///
     /// Everything is checked before anything is stopped, and old data is only moved. After a
     /// failure the command prints how to roll back. Uses the certificates in ETCDCTL_CACERT,
     /// ETCDCTL_CERT and ETCDCTL_KEY, or else the host's.
     #[command(visible_alias = "kubeadm-restore", after_help = ENVIRONMENT_HELP)]
-    ClusterRestore(Restore),
+    ClusterRestore(ClusterRestoreArgs),
     /// Wait until kubeadm's etcd process has exited. Used when a restore is rolled back.
     #[command(hide = true)]
     WaitForEtcdToStop(HostRootArgs),
@@ -54,21 +53,19 @@ pub(crate) struct HostRootArgs {
 }
 
 #[derive(Clone, Debug, Args)]
-// RENAME ClusterBackup=ClusterBackupArgs
-pub(crate) struct ClusterBackup {
+pub(crate) struct ClusterBackupArgs {
     /// Directory to write to. Each backup needs its own.
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Client URL of the member.
-    #[arg(long, value_name = "URL", default_value = host::ENDPOINT)]
+    #[arg(long, value_name = "URL", default_value = host::DEFAULT_ENDPOINT)]
     endpoint: String,
     #[command(flatten)]
     host: HostRootArgs,
 }
 
 #[derive(Clone, Debug, Args)]
-// RENAME KubeadmBackup=KubeadmBackupArgs
-pub(crate) struct KubeadmBackup {
+pub(crate) struct KubeadmBackupArgs {
     /// File to write, which must not exist.
     file: PathBuf,
     /// Client URL of the member (default: the first of --listen-client-urls in etcd.yaml).
@@ -88,8 +85,7 @@ pub(crate) struct KubeadmBackup {
 }
 
 #[derive(Clone, Debug, Args)]
-// RENAME Restore=ClusterRestoreArgs
-pub(crate) struct Restore {
+pub(crate) struct ClusterRestoreArgs {
     /// Directory written by cluster-backup or, under kubeadm, a snapshot file.
     #[arg(required_unless_present = "archive", conflicts_with_all = ["archive", "moment", "timeline", "lost"])]
     backup: Option<PathBuf>,
@@ -148,38 +144,38 @@ fn reject_to_flag(_: &str) -> anyhow::Result<String> {
     bail!("omit --to: kubeadm upgrade would switch from another directory back to the old data")
 }
 
-impl Runbook {
+impl RunbookCommand {
     /// Runs the command. The exit code is 1 after a failure, and 130 after SIGINT or SIGTERM.
     pub(crate) fn run(&self) -> ExitCode {
         // The files written here contain all of the cluster's Secrets.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
 
-        let (Runbook::ClusterBackup(ClusterBackup { host, .. })
-        | Runbook::KubeadmBackup(KubeadmBackup { host, .. })
-        | Runbook::ClusterRestore(Restore { host, .. })
-        | Runbook::WaitForEtcdToStop(host)) = self;
-        let host = match Host::new(&host.root) {
+        let (RunbookCommand::ClusterBackup(ClusterBackupArgs { host, .. })
+        | RunbookCommand::KubeadmBackup(KubeadmBackupArgs { host, .. })
+        | RunbookCommand::ClusterRestore(ClusterRestoreArgs { host, .. })
+        | RunbookCommand::WaitForEtcdToStop(host)) = self;
+        let host = match RunbookHost::new(&host.root) {
             Ok(host) => host,
             Err(error) => {
-                warn(format_args!("{error:#}"));
+                print_warning(format_args!("{error:#}"));
                 return ExitCode::FAILURE;
             }
         };
 
         let result = match self {
-            Runbook::ClusterBackup(args) => backup::cluster(&host, args),
-            Runbook::KubeadmBackup(args) => backup::kubeadm(&host, args),
-            Runbook::ClusterRestore(args) => match (&args.backup, &args.archive) {
+            RunbookCommand::ClusterBackup(args) => backup::run_cluster_backup(&host, args),
+            RunbookCommand::KubeadmBackup(args) => backup::run_kubeadm_backup(&host, args),
+            RunbookCommand::ClusterRestore(args) => match (&args.backup, &args.archive) {
                 (Some(backup), _) => restore::run(&host, args, backup),
                 (None, url) => from_archive::run(&host, args, url.as_deref().unwrap_or_default()),
             },
-            Runbook::WaitForEtcdToStop(_) => {
-                restore::wait_for_stop(&host, Layout::Kubeadm, "etcd", u32::MAX)
+            RunbookCommand::WaitForEtcdToStop(_) => {
+                restore::wait_for_stop(&host, HostLayout::Kubeadm, "etcd", u32::MAX)
             }
         };
 
         let Err(error) = result else { return ExitCode::SUCCESS };
-        warn(format_args!("{error:#}"));
+        print_warning(format_args!("{error:#}"));
         ExitCode::from(if host.check_signals().is_err() { 130 } else { 1 })
     }
 }

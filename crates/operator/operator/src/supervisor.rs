@@ -20,16 +20,19 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_env_os::StopSignals;
-use mainstay_operator_plan::supervisor::{Peer, Reason, Step, View, Volume, must_leave, next_step};
+use mainstay_operator_plan::supervisor::{
+    PeerHostState, SupervisorStep, SupervisorView, SupervisorWaitReason, VolumeState, must_leave,
+    next_step,
+};
 use mainstay_types::{ClusterId, MemberId};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
-use data_dir::DataDir;
-use hosts::{Hosts, Quorum};
-use process::Process;
-pub(crate) use settings::Flags;
-use settings::Settings;
+use data_dir::SupervisedDataDir;
+use hosts::{HostProber, QuorumConnection};
+use process::ChildProcess;
+pub(crate) use settings::SuperviseArgs;
+use settings::SupervisorSettings;
 use stateful_set::StatefulSet;
 
 /// Interval between rounds while a change is in progress.
@@ -45,10 +48,10 @@ const RECOVERY_IGNORED_MESSAGE: &str =
     "the request is ignored: this host does not offer a recovery now";
 
 /// Runs until a stop signal arrives or the member exits, and returns the member's exit code.
-pub(crate) fn run(flags: &Flags) -> ExitCode {
+pub(crate) fn run(flags: &SuperviseArgs) -> ExitCode {
     let main_task = async {
         let mut signals = StopSignals::listen()?;
-        let settings = Settings::new(flags)?;
+        let settings = SupervisorSettings::new(flags)?;
         let mut supervisor = Supervisor::new(&settings)?;
         tokio::select! {
             result = supervisor.supervise() => result,
@@ -67,13 +70,13 @@ pub(crate) fn run(flags: &Flags) -> ExitCode {
 }
 
 struct Supervisor<'a> {
-    settings: &'a Settings<'a>,
-    data_dir: DataDir,
-    hosts: Hosts<'a>,
+    settings: &'a SupervisorSettings<'a>,
+    data_dir: SupervisedDataDir,
+    hosts: HostProber<'a>,
     stateful_set: Option<StatefulSet>,
     /// The last error from reading the StatefulSet's replica count.
     api_error: String,
-    member: Option<Process>,
+    member: Option<ChildProcess>,
     /// Whether authentication has been set up. This is done only once per process, so that an
     /// administrator can disable it afterwards.
     has_seen_auth: bool,
@@ -92,11 +95,11 @@ enum MemberStopReason {
 }
 
 impl<'a> Supervisor<'a> {
-    fn new(settings: &'a Settings<'a>) -> Result<Supervisor<'a>> {
+    fn new(settings: &'a SupervisorSettings<'a>) -> Result<Supervisor<'a>> {
         Ok(Supervisor {
             settings,
-            data_dir: DataDir::new(&settings.member.data_dir),
-            hosts: Hosts::new(settings),
+            data_dir: SupervisedDataDir::new(&settings.member.data_dir),
+            hosts: HostProber::new(settings),
             stateful_set: settings
                 .flags
                 .stateful_set
@@ -113,27 +116,27 @@ impl<'a> Supervisor<'a> {
 
     async fn supervise(&mut self) -> Result<ExitCode> {
         if self.data_dir.has_member()?
-            && let Some(id) = address::foreign_member(self.settings, &self.data_dir)?
+            && let Some(id) = address::detect_foreign_member(self.settings, &self.data_dir)?
         {
-            self.prepare_data_dir(Volume::Foreign(id.0)).await?;
+            self.prepare_data_dir(VolumeState::Foreign(id.0)).await?;
         }
 
         loop {
             if !self.data_dir.has_member()? {
-                self.prepare_data_dir(self.data_dir.volume()?).await?;
+                self.prepare_data_dir(self.data_dir.classify_volume()?).await?;
                 continue;
             }
 
             self.start_member()?;
             let volume = match self.monitor_member().await? {
                 MemberStopReason::Recovered => continue,
-                MemberStopReason::Removed => Volume::Unusable,
+                MemberStopReason::Removed => VolumeState::Unusable,
                 MemberStopReason::Exited(status) => match self.volume_after_exit(status).await {
                     Some(volume) => volume,
                     None => return Ok(process::exit_code(status)),
                 },
             };
-            if volume == Volume::Unusable {
+            if volume == VolumeState::Unusable {
                 warn!(
                     "this member is damaged, has lost entries or was removed. It will be replaced \
                      once the others have a quorum"
@@ -147,7 +150,7 @@ impl<'a> Supervisor<'a> {
         // Discard any earlier recovery request, which may refer to a different situation.
         self.data_dir.take_recovery_request();
         let command = &self.settings.flags.command;
-        self.member = Some(Process::start(Command::new(&command[0]).args(&command[1..]))?);
+        self.member = Some(ChildProcess::start(Command::new(&command[0]).args(&command[1..]))?);
         Ok(())
     }
 
@@ -159,22 +162,24 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Runs rounds while no member is running, until the data directory holds one worth starting.
-    async fn prepare_data_dir(&mut self, volume: Volume) -> Result<()> {
+    async fn prepare_data_dir(&mut self, volume: VolumeState) -> Result<()> {
         let start = Instant::now();
-        let may_retry = !matches!(volume, Volume::Foreign(_));
+        let may_retry = !matches!(volume, VolumeState::Foreign(_));
         // Discard any earlier recovery request, which may have been copied with the volume.
         self.data_dir.take_recovery_request();
         // Binding the peer port also ensures that no other process runs a member on this host.
-        let state_server = self.hosts.answer_with(volume, &self.data_dir)?;
+        let state_server = self.hosts.serve_volume_state(volume, &self.data_dir)?;
 
         let rounds = async {
             while !(may_retry && self.data_dir.has_member()? && start.elapsed() > RETRY_INTERVAL) {
-                let (view, quorum) = self.look(volume).await;
+                let (view, quorum) = self.observe_cluster(volume).await;
                 let planned_step = next_step(&view);
                 let is_recovery_requested = self.data_dir.take_recovery_request();
                 let step = match (planned_step, is_recovery_requested) {
-                    (Step::Start, _) => break,
-                    (Step::Wait(Reason::OnlyForeignData), true) => Step::Found,
+                    (SupervisorStep::Start, _) => break,
+                    (SupervisorStep::Wait(SupervisorWaitReason::OnlyForeignData), true) => {
+                        SupervisorStep::Bootstrap
+                    }
                     (step, true) => {
                         warn!("{RECOVERY_IGNORED_MESSAGE}");
                         step
@@ -183,7 +188,14 @@ impl<'a> Supervisor<'a> {
                 };
 
                 match self.execute_step(&step, quorum.as_ref()).await {
-                    Ok(()) if matches!(step, Step::Found | Step::Join { .. }) => break,
+                    Ok(())
+                        if matches!(
+                            step,
+                            SupervisorStep::Bootstrap | SupervisorStep::Join { .. }
+                        ) =>
+                    {
+                        break;
+                    }
                     Ok(()) => {}
                     Err(error) => self.log_waiting(format!("{error:#}")),
                 }
@@ -210,15 +222,17 @@ impl<'a> Supervisor<'a> {
 
             let Some((view, quorum)) = self.observe_as_member().await else { continue };
             let step = next_step(&view);
-            interval = if step == Step::Rest { IDLE_INTERVAL } else { ACTIVE_INTERVAL };
+            interval = if step == SupervisorStep::Idle { IDLE_INTERVAL } else { ACTIVE_INTERVAL };
 
             let is_recovery_requested = self.data_dir.take_recovery_request();
             match (&step, is_recovery_requested) {
-                (Step::Stop, _) => {
+                (SupervisorStep::Stop, _) => {
                     self.stop_member().await?;
                     return Ok(MemberStopReason::Removed);
                 }
-                (Step::Wait(Reason::QuorumLost(_)), true) => return self.recover().await,
+                (SupervisorStep::Wait(SupervisorWaitReason::QuorumLost(_)), true) => {
+                    return self.recover().await;
+                }
                 (_, true) => {
                     warn!("{RECOVERY_IGNORED_MESSAGE}")
                 }
@@ -232,13 +246,15 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Classifies the volume after the member has exited, or returns `None` if it is not the cause.
-    async fn volume_after_exit(&mut self, status: ExitStatus) -> Option<Volume> {
+    async fn volume_after_exit(&mut self, status: ExitStatus) -> Option<VolumeState> {
         match status.code().and_then(|code| u8::try_from(code).ok()) {
-            Some(EXIT_REPLACE) => Some(Volume::Unusable),
-            Some(EXIT_DIVERGED) => Some(Volume::Diverged(self.data_dir.owner().ok()?.member.0)),
+            Some(EXIT_REPLACE) => Some(VolumeState::Unusable),
+            Some(EXIT_DIVERGED) => {
+                Some(VolumeState::Diverged(self.data_dir.owner().ok()?.member.0))
+            }
             _ => {
                 let (view, _) = self.observe_as_member().await?;
-                (next_step(&view) == Step::Stop).then_some(Volume::Unusable)
+                (next_step(&view) == SupervisorStep::Stop).then_some(VolumeState::Unusable)
             }
         }
     }
@@ -255,7 +271,9 @@ impl<'a> Supervisor<'a> {
     /// Stops the member. A surplus member first keeps serving until it has been removed.
     async fn shut_down(&mut self) -> Result<ExitCode> {
         let leave_cluster = async {
-            while self.member.as_mut().is_some_and(Process::runs) && self.is_surplus().await {
+            while self.member.as_mut().is_some_and(ChildProcess::is_running)
+                && self.is_surplus().await
+            {
                 let Some((view, quorum)) = self.observe_as_member().await else { return };
                 if !must_leave(&view) {
                     return;
@@ -289,19 +307,21 @@ impl<'a> Supervisor<'a> {
 
     /// Returns whether a scale-down excludes this host. Scaling to zero removes no members.
     async fn is_surplus(&mut self) -> bool {
-        self.desired_size().await.is_some_and(|size| (1..=self.settings.own).contains(&size))
+        self.desired_size()
+            .await
+            .is_some_and(|size| (1..=self.settings.local_index).contains(&size))
     }
 
     /// Observes the cluster on behalf of the local member. Returns `None` if its WAL cannot be
     /// read, or belongs to a different cluster than the other members.
-    async fn observe_as_member(&mut self) -> Option<(View, Option<Quorum>)> {
+    async fn observe_as_member(&mut self) -> Option<(SupervisorView, Option<QuorumConnection>)> {
         let owner = self.data_dir.owner().ok()?;
-        let (view, quorum) = self.look(Volume::Member(owner.member.0)).await;
+        let (view, quorum) = self.observe_cluster(VolumeState::Member(owner.member.0)).await;
         if let Some(quorum) = &quorum
-            && quorum.cluster != owner.cluster.0
+            && quorum.cluster_id != owner.cluster.0
         {
             let local_id = owner.cluster;
-            let remote_id = ClusterId(quorum.cluster);
+            let remote_id = ClusterId(quorum.cluster_id);
             self.log_waiting(format!(
                 "this volume belongs to cluster {local_id}, and the other members to {remote_id}. \
                  It may be the last copy of its cluster. To join the others and keep it, rename \
@@ -312,47 +332,55 @@ impl<'a> Supervisor<'a> {
         Some((view, quorum))
     }
 
-    // RENAME look=observe_cluster
-    async fn look(&mut self, volume: Volume) -> (View, Option<Quorum>) {
+    async fn observe_cluster(
+        &mut self,
+        volume: VolumeState,
+    ) -> (SupervisorView, Option<QuorumConnection>) {
         let size = self.desired_size().await;
-        let (mut view, quorum) = self.hosts.look(volume).await;
-        view.size = size;
+        let (mut view, quorum) = self.hosts.observe_hosts(volume).await;
+        view.desired_size = size;
 
         // An unreachable host without a volume claim cannot hold any data.
-        if volume == Volume::New
+        if volume == VolumeState::New
             && let Some(stateful_set) = &self.stateful_set
         {
             for (host, peer) in self.settings.hosts.iter().zip(&mut view.peers) {
                 if quorum.is_none()
-                    && *peer == Peer::Unknown
+                    && *peer == PeerHostState::Unknown
                     && stateful_set.lacks_claim(&host.name).await
                 {
-                    *peer = Peer::Absent;
+                    *peer = PeerHostState::Absent;
                 }
             }
         }
         (view, quorum)
     }
 
-    async fn execute_step(&mut self, step: &Step, quorum: Option<&Quorum>) -> Result<()> {
-        let Quorum { etcd, endpoint, cluster } = match (step, quorum) {
-            (Step::Wait(reason), _) => bail!(self.explain_wait(reason)),
-            (Step::Found, _) => return bootstrap::found(self.settings, &self.data_dir).await,
+    async fn execute_step(
+        &mut self,
+        step: &SupervisorStep,
+        quorum: Option<&QuorumConnection>,
+    ) -> Result<()> {
+        let QuorumConnection { etcd, endpoint, cluster_id: cluster } = match (step, quorum) {
+            (SupervisorStep::Wait(reason), _) => bail!(self.explain_wait(reason)),
+            (SupervisorStep::Bootstrap, _) => {
+                return bootstrap::bootstrap_cluster(self.settings, &self.data_dir).await;
+            }
             (_, quorum) => quorum.context("no member with a quorum responds")?,
         };
 
         match *step {
-            Step::Join { old: old_id } => {
+            SupervisorStep::Join { old_member_id: old_id } => {
                 // Do this first, so that the cluster is unchanged if the directory is not writable.
                 self.data_dir.set_aside()?;
                 if let Some(old_id) = old_id {
-                    etcd.remove(endpoint, old_id)
+                    etcd.remove_member(endpoint, old_id)
                         .await
                         .context("cannot remove the former member")?;
                     info!("removed member {}, which this host ran before", MemberId(old_id));
                 }
 
-                let peer_url = self.settings.hosts[self.settings.own].peer_url.to_string();
+                let peer_url = self.settings.hosts[self.settings.local_index].peer_url.to_string();
                 let members =
                     etcd.add_learner(endpoint, &peer_url).await.context("cannot join yet")?;
                 let learner = members.iter().find(|member| member.peer_ur_ls.contains(&peer_url));
@@ -360,15 +388,15 @@ impl<'a> Supervisor<'a> {
                 self.data_dir.create_member(ClusterId(*cluster), id)?;
                 info!("joining as learner {id}");
             }
-            Step::Promote(id) => {
-                etcd.promote(endpoint, id).await.context("cannot be promoted yet")?;
+            SupervisorStep::Promote(id) => {
+                etcd.promote_learner(endpoint, id).await.context("cannot be promoted yet")?;
                 info!("promoted member {} to a voting member", MemberId(id));
             }
-            Step::MoveLeader(id) => {
+            SupervisorStep::MoveLeader(id) => {
                 etcd.move_leader(endpoint, id).await.context("cannot transfer leadership")?;
             }
-            Step::Remove(id) => {
-                etcd.remove(endpoint, id).await.context("cannot remove a surplus member")?;
+            SupervisorStep::Remove(id) => {
+                etcd.remove_member(endpoint, id).await.context("cannot remove a surplus member")?;
                 info!("removed surplus member {}", MemberId(id));
             }
             _ if self.has_seen_auth => {}
@@ -384,12 +412,12 @@ impl<'a> Supervisor<'a> {
 
     /// Returns a log message that explains the wait and what an administrator can do about it.
     #[expect(clippy::too_many_lines, reason = "one message for each reason")]
-    fn explain_wait(&self, reason: &Reason) -> String {
+    fn explain_wait(&self, reason: &SupervisorWaitReason) -> String {
         let join_names = |hosts: &[usize]| {
             let names = hosts.iter().map(|host| self.settings.hosts[*host].name.as_str());
             names.collect::<Vec<_>>().join(", ")
         };
-        if let Some(rejection) = self.hosts.refusal() {
+        if let Some(rejection) = self.hosts.credential_error() {
             return format!(
                 "the members reject this supervisor: {rejection}. Check the root password (in the \
                  chart: auth) and the client certificates"
@@ -397,80 +425,82 @@ impl<'a> Supervisor<'a> {
         }
 
         match reason {
-            Reason::SizeUnknown => {
+            SupervisorWaitReason::SizeUnknown => {
                 format!("cannot read the replicas of the StatefulSet: {}", self.api_error)
             }
-            Reason::Surplus => "this host is not meant to be a member".into(),
-            Reason::CatchingUp => {
+            SupervisorWaitReason::Surplus => "this host is not meant to be a member".into(),
+            SupervisorWaitReason::CatchingUp => {
                 "waiting for this learner to catch up. No other member can join meanwhile. If \
                  this persists, check the member's log for the cause, such as a wrong certificate"
                     .into()
             }
-            Reason::NoUsableData => format!(
+            SupervisorWaitReason::NoUsableData => format!(
                 "no running host has a usable member. `etcdutl repair --data-dir {}` reports what \
                  can be recovered here. Keep these volumes, which may be the last copy, and \
                  restore any backup into new ones",
                 self.data_dir.path().display()
             ),
-            Reason::RecoverOn(host) => format!(
+            SupervisorWaitReason::RecoverOn(host) => format!(
                 "the quorum is lost. The log of {} shows the command that recovers the cluster",
                 join_names(&[*host])
             ),
-            Reason::NoQuorum(hosts) if hosts.is_empty() => "waiting for a quorum".into(),
-            Reason::RemovalUnsafe => {
+            SupervisorWaitReason::NoQuorum(hosts) if hosts.is_empty() => {
+                "waiting for a quorum".into()
+            }
+            SupervisorWaitReason::RemovalUnsafe => {
                 "the cluster will shrink once the remaining members are up".into()
             }
-            Reason::NoCluster => format!(
+            SupervisorWaitReason::NoCluster => format!(
                 "waiting for a cluster with a quorum to join. If none appears, read the log of a \
                  host that has its data, or that of {}",
                 join_names(&[0])
             ),
-            Reason::MayHoldData(hosts) => format!(
+            SupervisorWaitReason::MayHoldData(hosts) => format!(
                 "no cluster with a quorum responds, and none is bootstrapped while {} may hold \
                  data. If this persists, start them and read their logs. Keep their volumes, \
                  which may be the last copy",
                 join_names(hosts)
             ),
-            Reason::NoQuorum(hosts) => format!(
+            SupervisorWaitReason::NoQuorum(hosts) => format!(
                 "waiting for a quorum: {} do not respond. Start them. Only if their volumes are \
                  lost permanently, start them with empty ones, never with older copies",
                 join_names(hosts)
             ),
-            Reason::QuorumLost(hosts) => format!(
+            SupervisorWaitReason::QuorumLost(hosts) => format!(
                 "the quorum is lost with the data of {}. To continue with the data of this \
                  member, which may lack the latest writes, run: {}",
                 join_names(hosts),
                 self.recovery_command()
             ),
-            Reason::Survivors(hosts) => format!(
+            SupervisorWaitReason::Survivors(hosts) => format!(
                 "waiting for a quorum. The cluster's data is on {}, and may be the last copy: keep \
                  those volumes. If this persists, the log there shows what to do",
                 join_names(hosts)
             ),
-            Reason::ForeignData => {
+            SupervisorWaitReason::ForeignData => {
                 "this volume belongs to another address. Once the other hosts have a quorum, its \
                  data is set aside and this host joins them. If all volumes are copies, start all \
                  hosts, and this log will show what to do"
                     .into()
             }
-            Reason::RestoreOn(host) => format!(
+            SupervisorWaitReason::RestoreOn(host) => format!(
                 "this volume belongs to another address, and no host has a usable member. The log \
                  of {} shows the command that restores a separate cluster from the newest copy",
                 join_names(&[*host])
             ),
-            Reason::OnlyForeignData => format!(
+            SupervisorWaitReason::OnlyForeignData => format!(
                 "this volume belongs to another address, and no host has a usable member. To \
                  restore a separate cluster from its database, which may lack the latest writes, \
                  run: {}",
                 self.recovery_command()
             ),
-            Reason::ListedElsewhere(id) => format!(
+            SupervisorWaitReason::ListedElsewhere(id) => format!(
                 "the cluster lists this member at another address. If it was moved here, and no \
                  longer runs there, run: etcdctl member update {} --peer-urls={}",
                 MemberId(*id),
-                self.settings.hosts[self.settings.own].peer_url
+                self.settings.hosts[self.settings.local_index].peer_url
             ),
-            Reason::Diverged(id) => format!(
+            SupervisorWaitReason::Diverged(id) => format!(
                 "this member has diverged, and its volume may be the only copy of acknowledged \
                  writes. To keep them, see docs/repair.md. To continue without them, and have this \
                  data set aside, run on another member: etcdctl member remove {}",
@@ -483,11 +513,11 @@ impl<'a> Supervisor<'a> {
         let exec_prefix = self
             .stateful_set
             .as_ref()
-            .map(|stateful_set| stateful_set.exec(&self.settings.member.name));
+            .map(|stateful_set| stateful_set.kubectl_exec_prefix(&self.settings.member.name));
         format!(
             "{}touch {}",
             exec_prefix.unwrap_or_default(),
-            self.data_dir.recovery_request().display()
+            self.data_dir.recovery_request_path().display()
         )
     }
 

@@ -42,8 +42,7 @@ static PURGE_INTERVAL_MS: AtomicU64 = AtomicU64::new(1_000);
 
 /// Shortens the purge interval if the memory limit is below 4 GiB. In measurements, heavy load
 /// accumulated 70 MiB of freed memory per second.
-// RENAME fit_to_limit=scale_purge_interval
-pub fn fit_to_limit(memory_limit_bytes: u64) {
+pub fn scale_purge_interval(memory_limit_bytes: u64) {
     // One millisecond per 4 MiB.
     PURGE_INTERVAL_MS.store((memory_limit_bytes >> 22).clamp(50, 1_000), Ordering::Relaxed);
 }

@@ -10,10 +10,9 @@ use rustix::io::retry_on_intr;
 ///
 /// `O_NONBLOCK` is shared by all processes that have the stream open, and `ssh` and Node.js set it.
 /// Without waiting, output would be truncated.
-// RENAME Blocking=BlockingStream
-pub struct Blocking<S>(pub S);
+pub struct BlockingStream<S>(pub S);
 
-impl<S: AsFd> Blocking<S> {
+impl<S: AsFd> BlockingStream<S> {
     fn retry_until_ready<T>(
         &mut self,
         event: PollFlags,
@@ -30,13 +29,13 @@ impl<S: AsFd> Blocking<S> {
     }
 }
 
-impl<S: AsFd + Read> Read for Blocking<S> {
+impl<S: AsFd + Read> Read for BlockingStream<S> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.retry_until_ready(PollFlags::IN, |stream| stream.read(buffer))
     }
 }
 
-impl<S: AsFd + io::BufRead> io::BufRead for Blocking<S> {
+impl<S: AsFd + io::BufRead> io::BufRead for BlockingStream<S> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         // Return early at EOF, because on a terminal a second `fill_buf` would wait for more input.
         let is_eof = self
@@ -52,7 +51,7 @@ impl<S: AsFd + io::BufRead> io::BufRead for Blocking<S> {
     }
 }
 
-impl<S: AsFd + Write> Write for Blocking<S> {
+impl<S: AsFd + Write> Write for BlockingStream<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.retry_until_ready(PollFlags::OUT, |stream| stream.write(bytes))
     }

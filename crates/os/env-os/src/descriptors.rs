@@ -35,8 +35,7 @@ pub fn descriptor_limit() -> u64 {
 ///
 /// # Errors
 /// Fails if `/proc` is not mounted, or if no descriptor is available to list it.
-// RENAME open_descriptors=count_open_descriptors
-pub fn open_descriptors() -> io::Result<u64> {
+pub fn count_open_descriptors() -> io::Result<u64> {
     const FD_DIRECTORY: &str = "/proc/self/fd";
     // Since Linux 6.2, the directory's size is the descriptor count. Listing it can take a second.
     match fs::metadata(FD_DIRECTORY)?.len() {

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, statfs, statvfs};
 use rustix::io::Errno;
 
@@ -114,12 +114,12 @@ impl Disk for OsDisk {
         Ok(names)
     }
 
-    fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
+    fn metadata(&self, path: &Path) -> io::Result<Option<FileMetadata>> {
         match fs::metadata(path) {
             Ok(metadata) => {
                 let is_dir = metadata.is_dir();
                 let len = if is_dir { 0 } else { metadata.len() };
-                Ok(Some(Metadata { len, is_dir, mode: metadata.permissions().mode() & 0o7777 }))
+                Ok(Some(FileMetadata { len, is_dir, mode: metadata.permissions().mode() & 0o7777 }))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),

@@ -14,8 +14,7 @@ pub struct FileStamp {
 
 impl FileStamp {
     /// Returns the stamp of a file, or `None` if its metadata cannot be read.
-    // RENAME of=from_path
-    pub fn of(path: &Path) -> Option<FileStamp> {
+    pub fn from_path(path: &Path) -> Option<FileStamp> {
         let metadata = std::fs::metadata(path).ok()?;
 
         // A pipe is read only once, so writing to it must not count as a change.
@@ -31,8 +30,7 @@ impl FileStamp {
 
 /// A set of files that are reloaded together whenever one of them changes.
 #[derive(Debug)]
-// RENAME ReloadedFiles=FileReloader
-pub struct ReloadedFiles {
+pub struct FileReloader {
     paths: Vec<PathBuf>,
     /// Stamps from before the last successful load.
     loaded_stamps: Vec<Option<FileStamp>>,
@@ -40,11 +38,11 @@ pub struct ReloadedFiles {
     failed_stamps: Vec<Option<FileStamp>>,
 }
 
-impl ReloadedFiles {
+impl FileReloader {
     /// Records the current stamps of the files. Call this before loading them for the first time.
-    pub fn new(paths: impl IntoIterator<Item = impl Into<PathBuf>>) -> ReloadedFiles {
+    pub fn new(paths: impl IntoIterator<Item = impl Into<PathBuf>>) -> FileReloader {
         let paths: Vec<PathBuf> = paths.into_iter().map(Into::into).collect();
-        ReloadedFiles { loaded_stamps: read_stamps(&paths), paths, failed_stamps: Vec::new() }
+        FileReloader { loaded_stamps: read_stamps(&paths), paths, failed_stamps: Vec::new() }
     }
 
     /// Calls `load` and returns its result if the files have changed. A failed load is retried on
@@ -70,7 +68,7 @@ impl ReloadedFiles {
 }
 
 fn read_stamps(paths: &[PathBuf]) -> Vec<Option<FileStamp>> {
-    paths.iter().map(|path| FileStamp::of(path)).collect()
+    paths.iter().map(|path| FileStamp::from_path(path)).collect()
 }
 
 #[cfg(test)]
@@ -81,7 +79,7 @@ mod tests {
     fn failed_file_reload_is_retried_but_reported_only_once() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        let mut files = ReloadedFiles::new([&path]);
+        let mut files = FileReloader::new([&path]);
         std::fs::write(&path, "new").unwrap();
 
         let results = [Err(1), Err(2), Ok(3), Ok(4)].map(|result| files.reload(|| result));

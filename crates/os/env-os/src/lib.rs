@@ -21,14 +21,16 @@ mod rng;
 mod signals;
 mod yield_to_io;
 
-pub use blocking::Blocking;
+pub use blocking::BlockingStream;
 pub use clock::OsClock;
-pub use descriptors::{descriptor_limit, open_descriptors, spawn_child};
+pub use descriptors::{count_open_descriptors, descriptor_limit, spawn_child};
 pub use disk::{OsDisk, OsFile, sync_directory, sync_directory_if_supported};
-pub use file_stamp::{FileStamp, ReloadedFiles};
+pub use file_stamp::{FileReloader, FileStamp};
 pub use memory::memory_limit;
 pub use owner::{create_private_directory, create_private_file, inherit_owner};
-pub use panics::{Panicked, contain, contain_thread, contained_panics, exit_on_panic};
+pub use panics::{
+    ContainedPanic, contain_panic, contain_panics_on_thread, contained_panics, exit_on_panic,
+};
 pub use process_times::{ProcessTimes, RunQueueWaits};
 pub use read_file::read_file;
 pub use rng::OsRng;

@@ -21,8 +21,7 @@ thread_local! {
 /// The error returned when an optional component panics.
 #[derive(Debug, thiserror::Error)]
 #[error("internal error in component {part}, please report it: {message}")]
-// RENAME Panicked=ContainedPanic
-pub struct Panicked {
+pub struct ContainedPanic {
     part: &'static str,
     message: String,
 }
@@ -46,8 +45,10 @@ pub fn exit_on_panic() {
 ///
 /// # Errors
 /// Fails if `work` panics. The caller should report the error and retry later.
-// RENAME contain=contain_panic
-pub fn contain<T>(component: &'static str, work: impl FnOnce() -> T) -> Result<T, Panicked> {
+pub fn contain_panic<T>(
+    component: &'static str,
+    work: impl FnOnce() -> T,
+) -> Result<T, ContainedPanic> {
     let was_optional = IN_OPTIONAL_COMPONENT.replace(true);
     let result = catch_unwind(AssertUnwindSafe(|| {
         #[cfg(debug_assertions)]
@@ -56,13 +57,12 @@ pub fn contain<T>(component: &'static str, work: impl FnOnce() -> T) -> Result<T
     }));
     IN_OPTIONAL_COMPONENT.set(was_optional);
 
-    result.map_err(|_| Panicked { part: component, message: LAST_PANIC.take() })
+    result.map_err(|_| ContainedPanic { part: component, message: LAST_PANIC.take() })
 }
 
 /// Prevents panics on this thread from exiting the process. Meant for the threads of an optional
 /// component whose async runtime catches panics itself.
-// RENAME contain_thread=contain_panics_on_thread
-pub fn contain_thread() {
+pub fn contain_panics_on_thread() {
     IN_OPTIONAL_COMPONENT.set(true);
 }
 

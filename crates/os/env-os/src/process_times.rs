@@ -66,8 +66,7 @@ pub struct RunQueueWaits(BTreeMap<OsString, u64>);
 
 impl RunQueueWaits {
     /// Returns the longest time that any one thread has spent waiting since the previous call.
-    // RENAME longest=sample_longest_wait
-    pub fn longest(&mut self) -> Duration {
+    pub fn sample_longest_wait(&mut self) -> Duration {
         let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
         let waits = threads.filter_map(|thread| {
             let wait_nanos = read_second_field(thread.path().join("schedstat"))?;

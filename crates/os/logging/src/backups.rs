@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::{Rotation, time};
+use crate::{RotationPolicy, time};
 
 /// Suffix of a compressed file.
 const COMPRESSED_SUFFIX: &str = ".gz";
@@ -90,7 +90,7 @@ impl RotatedFiles {
     }
 
     /// Removes the oldest files if there are too many, and files that are too old.
-    pub(crate) fn prune(&self, rotation: Rotation, now_micros: i64) -> io::Result<()> {
+    pub(crate) fn prune(&self, rotation: RotationPolicy, now_micros: i64) -> io::Result<()> {
         let mut stamps = self.list_stamps("")?;
         stamps.extend(self.list_stamps(COMPRESSED_SUFFIX)?);
         stamps.sort_unstable_by(|a, b| b.cmp(a));

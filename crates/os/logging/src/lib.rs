@@ -29,14 +29,13 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 pub use line::{JSON_SUFFIX, json_string, json_strings};
-pub use sink::{LogFile, Rotation};
+pub use sink::{LogFile, RotationPolicy};
 pub use systemd::notify_ready;
 pub use time::push_timestamp;
 
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-// RENAME Format=LogLineFormat
-pub enum Format {
+pub enum LogLineFormat {
     /// One JSON object per line.
     #[default]
     Json,
@@ -46,8 +45,7 @@ pub enum Format {
 
 /// A destination for log lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Output=LogDestination
-pub enum Output {
+pub enum LogDestination {
     /// Standard error.
     Stderr,
     /// Standard output.
@@ -60,32 +58,30 @@ pub enum Output {
 
 /// Determines what is logged, in which format, and where.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Settings=LoggerSettings
-pub struct Settings {
+pub struct LoggerSettings {
     /// Minimum level. `OFF` corresponds to `panic` and `fatal` in etcd.
     pub level: LevelFilter,
     /// The line format used for all outputs.
-    pub format: Format,
+    pub format: LogLineFormat,
     /// The destinations, each of which receives every line.
-    pub outputs: Vec<Output>,
+    pub outputs: Vec<LogDestination>,
     /// Rotation of log files. `None` disables it.
-    pub rotation: Option<Rotation>,
+    pub rotation: Option<RotationPolicy>,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for LoggerSettings {
+    fn default() -> LoggerSettings {
+        LoggerSettings {
             level: LevelFilter::INFO,
-            format: Format::Json,
-            outputs: vec![Output::Stderr],
+            format: LogLineFormat::Json,
+            outputs: vec![LogDestination::Stderr],
             rotation: None,
         }
     }
 }
 
 /// Parses a value of etcd's `--log-level`. Returns `None` if the name is unknown.
-// RENAME level_named=parse_log_level
-pub fn level_named(name: &str) -> Option<LevelFilter> {
+pub fn parse_log_level(name: &str) -> Option<LevelFilter> {
     Some(match name {
         "debug" => LevelFilter::DEBUG,
         "info" => LevelFilter::INFO,
@@ -100,7 +96,7 @@ pub fn level_named(name: &str) -> Option<LevelFilter> {
 ///
 /// # Errors
 /// Fails if a log file cannot be opened, or if the process already has a logger.
-pub fn init(settings: &Settings) -> io::Result<()> {
+pub fn init(settings: &LoggerSettings) -> io::Result<()> {
     let logger = Logger::open(settings)?;
     tracing::subscriber::set_global_default(logger)
         .map_err(|_| io::Error::other("the process already has a logger"))
@@ -127,7 +123,7 @@ pub fn set_level(level: LevelFilter) {
 /// A `tracing` subscriber that writes each event as one log line.
 pub struct Logger {
     level: LevelFilter,
-    format: Format,
+    format: LogLineFormat,
     sampler: sampler::Sampler,
     sinks: Mutex<Vec<sink::Sink>>,
 }
@@ -137,7 +133,7 @@ impl Logger {
     ///
     /// # Errors
     /// Fails if a log file cannot be opened. The error contains its path.
-    pub fn open(settings: &Settings) -> io::Result<Logger> {
+    pub fn open(settings: &LoggerSettings) -> io::Result<Logger> {
         let sinks = settings
             .outputs
             .iter()
@@ -146,7 +142,7 @@ impl Logger {
         Ok(Logger::with_sinks(settings.level, settings.format, sinks))
     }
 
-    fn with_sinks(level: LevelFilter, format: Format, sinks: Vec<sink::Sink>) -> Logger {
+    fn with_sinks(level: LevelFilter, format: LogLineFormat, sinks: Vec<sink::Sink>) -> Logger {
         Logger { level, format, sampler: sampler::Sampler::new(), sinks: Mutex::new(sinks) }
     }
 

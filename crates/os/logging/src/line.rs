@@ -5,7 +5,7 @@ use std::fmt::{self, Write};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata};
 
-use crate::{Format, time};
+use crate::{LogLineFormat, time};
 
 /// Suffix of fields whose value is raw JSON. The field is written under the name without the
 /// suffix.
@@ -36,13 +36,13 @@ pub fn json_strings<T: AsRef<str>>(items: impl IntoIterator<Item = T>) -> String
 /// Appends the log line for an event, including its newline.
 pub(crate) fn render(
     out: &mut String,
-    format: Format,
+    format: LogLineFormat,
     metadata: &Metadata<'_>,
     fields: &EventFields,
     now_micros: i64,
 ) {
     match format {
-        Format::Json => {
+        LogLineFormat::Json => {
             out.push_str("{\"level\":\"");
             out.push_str(level_name(*metadata.level()));
             out.push_str("\",\"ts\":\"");
@@ -54,7 +54,7 @@ pub(crate) fn render(
             out.push_str(&fields.json_fields);
             out.push_str("}\n");
         }
-        Format::Console => {
+        LogLineFormat::Console => {
             time::push_timestamp(out, now_micros);
             let level = level_name(*metadata.level());
             let caller = format_caller(metadata);

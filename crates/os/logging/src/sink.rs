@@ -5,17 +5,16 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mainstay_env_os::Blocking;
+use mainstay_env_os::BlockingStream;
 use tracing::Level;
 
-use crate::Output;
+use crate::LogDestination;
 use crate::backups::{Compressor, RotatedFiles};
 use crate::systemd::send_to_journal;
 
 /// Determines when a log file is rotated, and how rotated files are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Rotation=RotationPolicy
-pub struct Rotation {
+pub struct RotationPolicy {
     /// Maximum size of a file in bytes, at least 1. A line that would exceed it begins a new file.
     pub bytes_max: u64,
     /// Number of rotated files to keep. 0 keeps all.
@@ -36,13 +35,16 @@ pub(crate) enum Sink {
 }
 
 impl Sink {
-    pub(crate) fn open(output: &Output, rotation: Option<Rotation>) -> io::Result<Sink> {
+    pub(crate) fn open(
+        output: &LogDestination,
+        rotation: Option<RotationPolicy>,
+    ) -> io::Result<Sink> {
         Ok(match output {
-            Output::Stderr => Sink::Writer(Box::new(Blocking(io::stderr()))),
+            LogDestination::Stderr => Sink::Writer(Box::new(BlockingStream(io::stderr()))),
             // Rust buffers standard output by line, and each write is a whole line.
-            Output::Stdout => Sink::Writer(Box::new(Blocking(io::stdout()))),
-            Output::Journal => Sink::Journal,
-            Output::File(path) => {
+            LogDestination::Stdout => Sink::Writer(Box::new(BlockingStream(io::stdout()))),
+            LogDestination::Journal => Sink::Journal,
+            LogDestination::File(path) => {
                 // Upstream creates the directory only if rotation is enabled. If that fails,
                 // `LogFile::open` returns an error that includes the path.
                 if rotation.is_some()
@@ -63,7 +65,7 @@ impl Sink {
             }
             Sink::File(file) => file.write(line.as_bytes(), now_micros),
             Sink::Journal => send_to_journal(line, level)
-                .or_else(|_| Blocking(io::stderr()).write_all(line.as_bytes())),
+                .or_else(|_| BlockingStream(io::stderr()).write_all(line.as_bytes())),
         }
     }
 }
@@ -78,12 +80,12 @@ pub struct LogFile {
     path: PathBuf,
     file: File,
     file_len: u64,
-    rotation: Option<Rotation>,
+    rotation: Option<RotationPolicy>,
     mode: u32,
     backups: RotatedFiles,
     /// The timestamp in the name of the most recently rotated file.
     last_stamp_micros: i64,
-    /// Present only with [`Rotation::compress`].
+    /// Present only with [`RotationPolicy::compress`].
     compressor: Option<Compressor>,
 }
 
@@ -94,7 +96,7 @@ impl LogFile {
     /// # Errors
     /// Fails if the file cannot be opened (the error contains its path), or if the compression
     /// thread cannot be spawned.
-    pub fn open(path: &Path, rotation: Option<Rotation>, mode: u32) -> io::Result<LogFile> {
+    pub fn open(path: &Path, rotation: Option<RotationPolicy>, mode: u32) -> io::Result<LogFile> {
         let add_path_context =
             |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let file = open_for_append(path, mode).map_err(add_path_context)?;
@@ -157,7 +159,7 @@ impl LogFile {
         Ok(())
     }
 
-    fn rotate(&mut self, rotation: Rotation, now_micros: i64) -> io::Result<()> {
+    fn rotate(&mut self, rotation: RotationPolicy, now_micros: i64) -> io::Result<()> {
         // Two rotations within a millisecond would produce the same name, so use the next free
         // timestamp. Timestamps must never decrease, or the newest file would be pruned first.
         let mut stamp_micros = now_micros.max(self.last_stamp_micros.saturating_add(1000));

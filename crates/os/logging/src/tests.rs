@@ -19,7 +19,7 @@ impl Write for SharedBuffer {
     }
 }
 
-fn capture_log(level: LevelFilter, format: Format, emit_logs: impl FnOnce()) -> String {
+fn capture_log(level: LevelFilter, format: LogLineFormat, emit_logs: impl FnOnce()) -> String {
     let buffer = SharedBuffer::default();
     let logger =
         Logger::with_sinks(level, format, vec![sink::Sink::Writer(Box::new(buffer.clone()))]);
@@ -32,7 +32,7 @@ fn capture_log(level: LevelFilter, format: Format, emit_logs: impl FnOnce()) -> 
 #[test]
 fn repeated_log_lines_are_sampled() {
     let start = std::time::Instant::now();
-    let output = capture_log(LevelFilter::INFO, Format::Json, || {
+    let output = capture_log(LevelFilter::INFO, LogLineFormat::Json, || {
         for n in 0..1000 {
             tracing::warn!(n, "rejected connection on client endpoint");
         }
@@ -49,7 +49,7 @@ fn repeated_log_lines_are_sampled() {
 /// Each line is one JSON object that starts with level, ts, caller and msg, in zap's order.
 #[test]
 fn json_log_line_matches_zap_format() {
-    let line = capture_log(LevelFilter::INFO, Format::Json, || {
+    let line = capture_log(LevelFilter::INFO, LogLineFormat::Json, || {
         tracing::info!(
             "snapshot-catchup-entries" = 5000_u64,
             "pre-vote" = true,
@@ -88,15 +88,17 @@ fn logger_drops_lines_below_configured_level() {
     for (name, expected_lines) in
         [("debug", 4), ("info", 3), ("warn", 2), ("error", 1), ("fatal", 0)]
     {
-        let output = capture_log(level_named(name).unwrap(), Format::Json, log_at_each_level);
+        let output =
+            capture_log(parse_log_level(name).unwrap(), LogLineFormat::Json, log_at_each_level);
         assert_eq!(output.lines().count(), expected_lines, "{name}");
     }
-    assert_eq!(level_named("loud"), None);
+    assert_eq!(parse_log_level("loud"), None);
 }
 
 #[test]
 fn console_format_separates_with_tabs_and_escapes_newlines() {
-    let line = capture_log(LevelFilter::INFO, Format::Console, || tracing::warn!(n = 1, "a\nb"));
+    let line =
+        capture_log(LevelFilter::INFO, LogLineFormat::Console, || tracing::warn!(n = 1, "a\nb"));
     let parts: Vec<&str> = line.split('\t').collect();
     assert_eq!(parts[1], "warn");
     assert_eq!(&parts[3..], ["a\\nb", "{\"n\":1}\n"]);
@@ -114,7 +116,7 @@ fn logging_from_display_impl_keeps_outer_line_intact() {
 
     let output = capture_log(
         LevelFilter::INFO,
-        Format::Json,
+        LogLineFormat::Json,
         || tracing::info!(v = %LogsWhenDisplayed, "outer"),
     );
     assert!(
@@ -123,13 +125,19 @@ fn logging_from_display_impl_keeps_outer_line_intact() {
     );
 }
 
-const TINY_ROTATION: Rotation =
-    Rotation { bytes_max: 10, backups_max: 0, days_max: 0, compress: false, local_time: false };
+const TINY_ROTATION: RotationPolicy = RotationPolicy {
+    bytes_max: 10,
+    backups_max: 0,
+    days_max: 0,
+    compress: false,
+    local_time: false,
+};
 
 #[test]
 fn log_rotation_creates_missing_directory() {
     let dir = std::env::temp_dir().join(format!("mainstay-log-new-{}", std::process::id()));
-    sink::Sink::open(&Output::File(dir.join("etcd/etcd.log")), Some(TINY_ROTATION)).unwrap();
+    sink::Sink::open(&LogDestination::File(dir.join("etcd/etcd.log")), Some(TINY_ROTATION))
+        .unwrap();
     std::fs::remove_dir_all(&dir).unwrap();
 }
 
@@ -140,8 +148,8 @@ fn log_rotation_renames_full_files_and_prunes_oldest() {
     let path = dir.join("etcd.log");
     std::fs::write(dir.join("etcd-notes.log"), "not ours").unwrap();
 
-    let rotation = Rotation { backups_max: 2, ..TINY_ROTATION };
-    let mut sink = sink::Sink::open(&Output::File(path.clone()), Some(rotation)).unwrap();
+    let rotation = RotationPolicy { backups_max: 2, ..TINY_ROTATION };
+    let mut sink = sink::Sink::open(&LogDestination::File(path.clone()), Some(rotation)).unwrap();
     for n in 0..5 {
         sink.write(&format!("line {n}\n"), Level::INFO, 1_000_000).unwrap();
     }
@@ -175,8 +183,8 @@ fn rotated_logs_are_compressed_and_count_once_toward_backups_max() {
     std::fs::write(dir.join("etcd-1970-01-01T00-00-00.400.log.gz.tmp"), "half").unwrap();
     std::fs::write(dir.join("etcd-notes.log"), "not ours").unwrap();
 
-    let rotation = Rotation { backups_max: 3, compress: true, ..TINY_ROTATION };
-    let mut sink = sink::Sink::open(&Output::File(path.clone()), Some(rotation)).unwrap();
+    let rotation = RotationPolicy { backups_max: 3, compress: true, ..TINY_ROTATION };
+    let mut sink = sink::Sink::open(&LogDestination::File(path.clone()), Some(rotation)).unwrap();
     for n in 0..3 {
         sink.write(&format!("line {n}\n"), Level::INFO, 1_000_000).unwrap();
     }
@@ -205,7 +213,7 @@ fn rotated_logs_are_compressed_and_count_once_toward_backups_max() {
     assert_eq!(text, "early\nline 0\nline 1\n");
 
     // The oldest file is removed, although it is compressed.
-    let mut sink = sink::Sink::open(&Output::File(path), Some(rotation)).unwrap();
+    let mut sink = sink::Sink::open(&LogDestination::File(path), Some(rotation)).unwrap();
     sink.write("line 3\n", Level::INFO, 1_000_000).unwrap();
     drop(sink);
     assert!(!dir.join(expected[0]).exists());
@@ -217,7 +225,7 @@ proptest::proptest! {
     /// Whatever string a client supplies, the output is a single line of valid JSON.
     #[test]
     fn arbitrary_log_field_round_trips_as_single_json_line(text in ".*") {
-        let line = capture_log(LevelFilter::INFO, Format::Json, || tracing::info!(key = %text, "m"));
+        let line = capture_log(LevelFilter::INFO, LogLineFormat::Json, || tracing::info!(key = %text, "m"));
         assert_eq!(line.matches('\n').count(), 1);
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["key"].as_str(), Some(text.as_str()));

@@ -1,7 +1,7 @@
 //! Prometheus metrics, built on `prometheus-client`.
 //!
 //! Start with [`declare!`], which defines metrics that any thread can update. Each scrape builds a
-//! [`Table`] from those metrics and from values read on demand, such as the database size. This
+//! [`MetricsTable`] from those metrics and from values read on demand, such as the database size. This
 //! crate defines no metrics of its own, and does not know how they are served.
 
 mod histogram;
@@ -10,9 +10,9 @@ mod table;
 pub use histogram::Histogram;
 pub use prometheus_client::metrics::counter::Counter;
 pub use prometheus_client::metrics::gauge::Gauge;
-pub use table::{Labels, Metric, Sample, Table, Type};
+pub use table::{Labels, Metric, MetricSample, MetricsTable, Type};
 
-/// Defines a struct of metrics, its `Default`, and `report`, which adds all of them to a [`Table`].
+/// Defines a struct of metrics, its `Default`, and `report`, which adds all of them to a [`MetricsTable`].
 ///
 /// Each metric needs a one-line doc comment, which becomes its help text. A histogram's arguments
 /// are passed to [`Histogram::exponential`]. Fields under `others` must be reported by the caller.
@@ -44,7 +44,7 @@ macro_rules! declare {
 
         impl $struct {
             /// Adds the current values of the declared metrics to `table`.
-            $visibility fn report(&self, table: &mut $crate::Table) {
+            $visibility fn report(&self, table: &mut $crate::MetricsTable) {
                 $(table.metric($name, $help.trim_start(), &self.$field);)*
             }
         }

@@ -16,8 +16,7 @@ pub type Labels = Vec<(&'static str, String)>;
 
 /// The value of a metric for one set of labels.
 #[derive(Debug)]
-// RENAME Sample=MetricSample
-pub enum Sample {
+pub enum MetricSample {
     /// The value of a counter or a gauge.
     Value(Labels, f64),
     /// The buckets of a histogram.
@@ -33,23 +32,22 @@ pub enum Sample {
     },
 }
 
-impl Sample {
+impl MetricSample {
     /// Reads the current value of `metric`.
-    // RENAME of=from_metric
-    pub fn of(labels: Labels, metric: &impl Metric) -> Sample {
+    pub fn from_metric(labels: Labels, metric: &impl Metric) -> MetricSample {
         metric.sample(labels)
     }
 
     fn encode(&self, kind: Type, family: &mut MetricEncoder<'_>) -> fmt::Result {
-        let (Sample::Value(labels, _) | Sample::Buckets { labels, .. }) = self;
+        let (MetricSample::Value(labels, _) | MetricSample::Buckets { labels, .. }) = self;
         let mut series = family.encode_family(labels)?;
 
         match self {
-            Sample::Buckets { bounds, counts, sum, .. } => {
+            MetricSample::Buckets { bounds, counts, sum, .. } => {
                 let buckets: Vec<_> = bounds.iter().copied().zip(counts.iter().copied()).collect();
                 series.encode_histogram::<NoLabelSet>(*sum, counts.iter().sum(), &buckets, None)
             }
-            Sample::Value(_, value) => {
+            MetricSample::Value(_, value) => {
                 // Encode whole numbers as integers: scripts expect `1`, but a float prints `1.0`.
                 let integer = *value as u64;
                 let is_integer = integer as f64 == *value;
@@ -72,32 +70,32 @@ pub trait Metric {
     const TYPE: Type;
 
     /// Reads the current value and attaches `labels` to it.
-    fn sample(&self, labels: Labels) -> Sample;
+    fn sample(&self, labels: Labels) -> MetricSample;
 }
 
 impl Metric for Counter {
     const TYPE: Type = Type::Counter;
 
-    fn sample(&self, labels: Labels) -> Sample {
-        Sample::Value(labels, self.get() as f64)
+    fn sample(&self, labels: Labels) -> MetricSample {
+        MetricSample::Value(labels, self.get() as f64)
     }
 }
 
 impl Metric for Gauge {
     const TYPE: Type = Type::Gauge;
 
-    fn sample(&self, labels: Labels) -> Sample {
-        Sample::Value(labels, self.get() as f64)
+    fn sample(&self, labels: Labels) -> MetricSample {
+        MetricSample::Value(labels, self.get() as f64)
     }
 }
 
 impl Metric for Histogram {
     const TYPE: Type = Type::Histogram;
 
-    fn sample(&self, labels: Labels) -> Sample {
+    fn sample(&self, labels: Labels) -> MetricSample {
         let bounds = self.bounds().to_vec();
         let counts = self.counts();
-        Sample::Buckets { labels, bounds, counts, sum: self.sum() }
+        MetricSample::Buckets { labels, bounds, counts, sum: self.sum() }
     }
 }
 
@@ -107,22 +105,21 @@ struct MetricFamily {
     name: &'static str,
     help: &'static str,
     kind: Type,
-    samples: Vec<Sample>,
+    samples: Vec<MetricSample>,
 }
 
 /// The metric families of one scrape.
 #[derive(Debug, Default)]
-// RENAME Table=MetricsTable
-pub struct Table(Vec<MetricFamily>);
+pub struct MetricsTable(Vec<MetricFamily>);
 
-impl Table {
+impl MetricsTable {
     /// Adds a metric family. A family without samples is omitted, as in the Go client.
     pub fn add(
         &mut self,
         kind: Type,
         name: &'static str,
         help: &'static str,
-        samples: Vec<Sample>,
+        samples: Vec<MetricSample>,
     ) {
         if !samples.is_empty() {
             self.0.push(MetricFamily { name, help, kind, samples });
@@ -136,12 +133,12 @@ impl Table {
 
     /// Adds an unlabeled counter whose value the caller tracks.
     pub fn counter(&mut self, name: &'static str, help: &'static str, value: u64) {
-        self.add(Type::Counter, name, help, vec![Sample::Value(Vec::new(), value as f64)]);
+        self.add(Type::Counter, name, help, vec![MetricSample::Value(Vec::new(), value as f64)]);
     }
 
     /// Adds an unlabeled gauge whose value the caller tracks.
     pub fn gauge(&mut self, name: &'static str, help: &'static str, value: f64) {
-        self.add(Type::Gauge, name, help, vec![Sample::Value(Vec::new(), value)]);
+        self.add(Type::Gauge, name, help, vec![MetricSample::Value(Vec::new(), value)]);
     }
 
     /// Adds an info metric: a gauge that is always 1 and carries its information in a label.
@@ -152,12 +149,16 @@ impl Table {
         label: &'static str,
         label_value: String,
     ) {
-        self.add(Type::Gauge, name, help, vec![Sample::Value(vec![(label, label_value)], 1.0)]);
+        self.add(
+            Type::Gauge,
+            name,
+            help,
+            vec![MetricSample::Value(vec![(label, label_value)], 1.0)],
+        );
     }
 
     /// Encodes all families in the Prometheus text format, sorted by name.
-    // RENAME text=into_text
-    pub fn text(mut self) -> String {
+    pub fn into_text(mut self) -> String {
         self.0.sort_by_key(|family| family.name);
         self.0.into_iter().map(MetricFamily::into_text).collect()
     }
@@ -211,9 +212,9 @@ mod tests {
     #[test]
     fn metrics_text_format_matches_go_client() {
         let metrics = TestMetrics::default();
-        let mut table = Table::default();
+        let mut table = MetricsTable::default();
         let labels = vec![("l", "x\"\\\n".to_owned())];
-        table.add(Type::Counter, "z_total", "Last.", vec![Sample::Value(labels, 2.5)]);
+        table.add(Type::Counter, "z_total", "Last.", vec![MetricSample::Value(labels, 2.5)]);
         table.add(Type::Gauge, "none", "Empty.", Vec::new());
 
         metrics.histogram.observe_value(0.25);
@@ -239,6 +240,6 @@ c 1
 # TYPE z_total counter
 z_total{l="x\"\\\n"} 2.5
 "#;
-        assert_eq!(table.text(), expected);
+        assert_eq!(table.into_text(), expected);
     }
 }

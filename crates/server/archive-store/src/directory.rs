@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use mainstay_archive::{Listed, PROBE, Store, StoreError};
+use mainstay_archive::{ArchiveStore, ArchiveStoreError, ListedObject, PROBE_OBJECT};
 use mainstay_env_os::{create_private_directory, create_private_file, inherit_owner};
 use rustix::fs::{statfs, statvfs};
 
@@ -30,8 +30,7 @@ pub struct MemberFiles {
     /// The member's `--data-dir`.
     pub data_dir: PathBuf,
     /// A file in which the member records the archive's path once it has seen the archive there.
-    // RENAME note=marker_file
-    pub note: PathBuf,
+    pub marker_file: PathBuf,
 }
 
 pub(crate) struct DirectoryStore {
@@ -39,12 +38,12 @@ pub(crate) struct DirectoryStore {
     pub(crate) member: Option<MemberFiles>,
 }
 
-impl Store for DirectoryStore {
-    fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
+impl ArchiveStore for DirectoryStore {
+    fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveStoreError> {
         self.write_new_file(name, &mut &bytes[..])
     }
 
-    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         // Uploads are rare, so this is a cheap place to remove files left over from crashes.
         for entry in read_entries(&self.root)? {
             let modified_at = entry.metadata().and_then(|metadata| metadata.modified());
@@ -59,17 +58,22 @@ impl Store for DirectoryStore {
         self.write_new_file(name, reader)
     }
 
-    fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
+    fn open(&self, name: &str) -> Result<Box<dyn Read>, ArchiveStoreError> {
         match File::open(self.root.join(name)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::Missing),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(ArchiveStoreError::Missing),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                Err(StoreError::Withheld(error))
+                Err(ArchiveStoreError::AccessDenied(error))
             }
             file => Ok(Box::new(file?)),
         }
     }
 
-    fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
+    fn list(
+        &self,
+        directory: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<ListedObject>, ArchiveStoreError> {
         let mut names: Vec<String> = read_entries(&self.root.join(directory))?
             .filter_map(|entry| entry.file_name().into_string().ok())
             .filter(|name| name.as_str() > after)
@@ -84,21 +88,21 @@ impl Store for DirectoryStore {
                 metadata => metadata?,
             };
             let since_epoch = metadata.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-            objects.push(Listed {
+            objects.push(ListedObject {
                 name,
                 bytes: metadata.len(),
-                created: since_epoch.as_millis() as u64,
+                created_at: since_epoch.as_millis() as u64,
             });
         }
         Ok(objects)
     }
 
-    fn directories(&self) -> Result<Vec<String>, StoreError> {
+    fn directories(&self) -> Result<Vec<String>, ArchiveStoreError> {
         let directories = read_entries(&self.root)?.filter(|entry| entry.path().is_dir());
         Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
-    fn delete(&self, name: &str) -> Result<(), StoreError> {
+    fn delete(&self, name: &str) -> Result<(), ArchiveStoreError> {
         match fs::remove_file(self.root.join(name)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
@@ -115,7 +119,7 @@ impl Store for DirectoryStore {
         Ok(())
     }
 
-    fn check_place(&self) -> io::Result<()> {
+    fn check_location(&self) -> io::Result<()> {
         let Some(MemberFiles { data_dir, .. }) = &self.member else { return Ok(()) };
         let file_system_type = |path: &Path| statfs(path).map(|stats| stats.f_type as u32);
         let is_in_memory =
@@ -141,7 +145,7 @@ impl Store for DirectoryStore {
 
 impl DirectoryStore {
     /// Writes and syncs a temporary file, then renames it to `name` unless that file exists.
-    fn write_new_file(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+    fn write_new_file(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         let path = self.root.join(name);
         let directory = path.parent().unwrap_or(&self.root);
         self.check_archive_still_exists()?;
@@ -157,7 +161,7 @@ impl DirectoryStore {
 
         match file.persist_noclobber(&path) {
             Err(failure) if failure.error.kind() == ErrorKind::AlreadyExists => {
-                Err(StoreError::Exists)
+                Err(ArchiveStoreError::Exists)
             }
             Err(failure) => Err(failure.error.into()),
             Ok(_) => Ok(mainstay_env_os::sync_directory_if_supported(directory)?),
@@ -167,16 +171,16 @@ impl DirectoryStore {
     /// Fails if an archive that the member has seen here has disappeared. Its disk is probably not
     /// mounted, and a new archive would be written to the file system beneath the mount point.
     fn check_archive_still_exists(&self) -> io::Result<()> {
-        let Some(MemberFiles { note: marker_file, .. }) = &self.member else { return Ok(()) };
+        let Some(MemberFiles { marker_file, .. }) = &self.member else { return Ok(()) };
         let root = self.root.as_os_str().as_encoded_bytes();
         let is_recorded = fs::read(marker_file).is_ok_and(|recorded_root| recorded_root == root);
-        let is_present = self.root.join(PROBE).try_exists()?;
+        let is_present = self.root.join(PROBE_OBJECT).try_exists()?;
 
         if is_recorded && !is_present {
             let root = self.root.display();
             return Err(io::Error::other(format!(
                 "the archive in {root} has disappeared: mount its disk or volume again. To begin \
-                 a new archive there, create the empty file {root}/{PROBE}"
+                 a new archive there, create the empty file {root}/{PROBE_OBJECT}"
             )));
         }
 

@@ -10,22 +10,20 @@ mod settings;
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_archive::{Archive, Store};
-use mainstay_encryption::Keys;
+use mainstay_archive::{Archive, ArchiveStore};
+use mainstay_encryption::EncryptionKeys;
 
 pub use directory::MemberFiles;
 
 /// Why an archive URL is invalid. The message omits the URL, because it may contain a password.
 #[derive(Debug, thiserror::Error)]
-// RENAME UrlError=ArchiveUrlError
-pub enum UrlError {
+pub enum ArchiveUrlError {
     /// The scheme is unknown, or the bucket or path is missing.
     #[error(
         "an archive URL must be file:///DIRECTORY, s3://BUCKET/PATH, gs://BUCKET/PATH or \
          az://CONTAINER/PATH"
     )]
-    // RENAME Form=Malformed
-    Form,
+    Malformed,
     /// The URL may contain credentials, which would leak because flags are logged.
     #[error(
         "the URL of an archive must not contain a user or a query: put settings into \
@@ -45,18 +43,22 @@ pub enum UrlError {
 pub fn open(
     url: &str,
     config: Option<&Path>,
-    keys: Arc<Keys>,
+    keys: Arc<EncryptionKeys>,
     member: Option<MemberFiles>,
-) -> Result<Archive, UrlError> {
-    let store: Arc<dyn Store> = match url.split_once("://").ok_or(UrlError::Form)? {
-        ("file", path) if path.starts_with('/') => {
-            Arc::new(directory::DirectoryStore { root: path.into(), member })
-        }
-        (_, location) if location.contains(['@', '?', '#']) => return Err(UrlError::Credentials),
-        (scheme, location) => {
-            Arc::new(remote::RemoteStore::new(scheme, location, config).ok_or(UrlError::Form)?)
-        }
-    };
+) -> Result<Archive, ArchiveUrlError> {
+    let store: Arc<dyn ArchiveStore> =
+        match url.split_once("://").ok_or(ArchiveUrlError::Malformed)? {
+            ("file", path) if path.starts_with('/') => {
+                Arc::new(directory::DirectoryStore { root: path.into(), member })
+            }
+            (_, location) if location.contains(['@', '?', '#']) => {
+                return Err(ArchiveUrlError::Credentials);
+            }
+            (scheme, location) => Arc::new(
+                remote::RemoteStore::new(scheme, location, config)
+                    .ok_or(ArchiveUrlError::Malformed)?,
+            ),
+        };
     Ok(Archive::new(store, keys))
 }
 
@@ -67,7 +69,7 @@ mod tests {
     #[test]
     fn open_rejects_invalid_archive_url_without_leaking_credentials() {
         let try_open = |url| {
-            open(url, None, Arc::new(Keys::new(None)), None)
+            open(url, None, Arc::new(EncryptionKeys::new(None)), None)
                 .map(drop)
                 .map_err(|error| error.to_string())
         };

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use futures_util::StreamExt as _;
-use mainstay_archive::{Listed, Store, StoreError};
-use mainstay_env_os::{FileStamp, contain, contain_thread};
+use mainstay_archive::{ArchiveStore, ArchiveStoreError, ListedObject};
+use mainstay_env_os::{FileStamp, contain_panic, contain_panics_on_thread};
 use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
@@ -96,7 +96,7 @@ impl RemoteStore {
     /// Returns the client. New settings replace working ones only after a request with them has
     /// succeeded, because a bad edit of the file would otherwise affect all members simultaneously.
     fn connection(&self) -> io::Result<Arc<Connection>> {
-        let stamp = self.config.as_deref().and_then(FileStamp::of);
+        let stamp = self.config.as_deref().and_then(FileStamp::from_path);
         let mut slot = self.active_settings.lock();
         let active_settings = match &mut *slot {
             Some(active_settings) => active_settings,
@@ -141,9 +141,12 @@ impl RemoteStore {
     }
 
     fn connect(&self) -> io::Result<Arc<Connection>> {
-        let store = contain("store", || self.build_client()).map_err(io::Error::other)??;
+        let store = contain_panic("store", || self.build_client()).map_err(io::Error::other)??;
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        builder.worker_threads(1).thread_name("archive-store").on_thread_start(contain_thread);
+        builder
+            .worker_threads(1)
+            .thread_name("archive-store")
+            .on_thread_start(contain_panics_on_thread);
         Ok(Arc::new(Connection { store, runtime: builder.enable_all().build()? }))
     }
 
@@ -193,20 +196,20 @@ impl Connection {
         let timeout = REQUEST_TIMEOUT + Duration::from_secs(body_len / BYTES_PER_SECOND_MIN);
         let request = async { tokio::time::timeout(timeout, request).await };
         let result =
-            contain("store", || self.runtime.block_on(request)).map_err(io::Error::other)?;
+            contain_panic("store", || self.runtime.block_on(request)).map_err(io::Error::other)?;
         result.map_err(|_| io::Error::other(format!("the store has not responded in {timeout:?}")))
     }
 }
 
-fn to_store_error(error: Error) -> StoreError {
+fn to_store_error(error: Error) -> ArchiveStoreError {
     match error {
-        Error::AlreadyExists { .. } | Error::Precondition { .. } => StoreError::Exists,
-        other => StoreError::Failed(io::Error::other(other)),
+        Error::AlreadyExists { .. } | Error::Precondition { .. } => ArchiveStoreError::Exists,
+        other => ArchiveStoreError::Failed(io::Error::other(other)),
     }
 }
 
-impl Store for RemoteStore {
-    fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
+impl ArchiveStore for RemoteStore {
+    fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveStoreError> {
         let connection = self.connection()?;
         let path = self.path(name);
         let len = bytes.len() as u64;
@@ -214,7 +217,7 @@ impl Store for RemoteStore {
         connection.run_request(len, request)?.map(drop).map_err(to_store_error)
     }
 
-    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         let mut read_next_part = || {
             let mut part = Vec::new();
             reader.take(PART_BYTES).read_to_end(&mut part).map(|_| Bytes::from(part))
@@ -246,16 +249,16 @@ impl Store for RemoteStore {
         result
     }
 
-    fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
+    fn open(&self, name: &str) -> Result<Box<dyn Read>, ArchiveStoreError> {
         let connection = self.connection()?;
         let path = self.path(name);
         let mut reader = ObjectReader { connection, path, part: Bytes::new(), offset: 0, len: 0 };
         match reader.fetch_part(FIRST_PART_BYTES)? {
             Ok(()) => {}
-            Err(Error::NotFound { .. }) => return Err(StoreError::Missing),
+            Err(Error::NotFound { .. }) => return Err(ArchiveStoreError::Missing),
             // For cold storage, S3 responds with 403 and Azure with 409.
             Err(error @ (Error::PermissionDenied { .. } | Error::AlreadyExists { .. })) => {
-                return Err(StoreError::Withheld(io::Error::other(error)));
+                return Err(ArchiveStoreError::AccessDenied(io::Error::other(error)));
             }
             // A range request for an empty object fails.
             Err(_) if reader.is_empty() => {}
@@ -264,7 +267,12 @@ impl Store for RemoteStore {
         Ok(Box::new(reader))
     }
 
-    fn list(&self, directory: &str, after: &str, limit: usize) -> Result<Vec<Listed>, StoreError> {
+    fn list(
+        &self,
+        directory: &str,
+        after: &str,
+        limit: usize,
+    ) -> Result<Vec<ListedObject>, ArchiveStoreError> {
         let connection = self.connection()?;
         let prefix = self.path(directory);
         let offset = self.path(&format!("{directory}/{after}"));
@@ -279,10 +287,10 @@ impl Store for RemoteStore {
             connection.run_request(0, objects.next())?.transpose().map_err(to_store_error)?
         {
             let name = object.location.as_ref().get(prefix.as_ref().len() + 1..);
-            listing.push(Listed {
+            listing.push(ListedObject {
                 name: name.unwrap_or_default().to_owned(),
                 bytes: object.size,
-                created: object.last_modified.timestamp_millis().max(0).cast_unsigned(),
+                created_at: object.last_modified.timestamp_millis().max(0).cast_unsigned(),
             });
         }
 
@@ -290,7 +298,7 @@ impl Store for RemoteStore {
         Ok(listing)
     }
 
-    fn directories(&self) -> Result<Vec<String>, StoreError> {
+    fn directories(&self) -> Result<Vec<String>, ArchiveStoreError> {
         let connection = self.connection()?;
         let prefix = self.path("");
         let listing =
@@ -299,7 +307,7 @@ impl Store for RemoteStore {
         Ok(directories.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
-    fn delete(&self, name: &str) -> Result<(), StoreError> {
+    fn delete(&self, name: &str) -> Result<(), ArchiveStoreError> {
         let connection = self.connection()?;
         match connection.run_request(0, connection.store.delete(&self.path(name)))? {
             Err(Error::NotFound { .. }) => Ok(()),

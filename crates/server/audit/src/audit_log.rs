@@ -7,31 +7,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mainstay_logging::{LogFile, Rotation, now_micros, push_timestamp};
+use mainstay_logging::{LogFile, RotationPolicy, now_micros, push_timestamp};
 use mainstay_types::limits::{
     AUDIT_QUEUE_BYTES_MAX, AUDIT_RECORD_BYTES_MAX, AUDIT_RECORDS_WAITING_MAX,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use crate::policy::{Detail, Policy};
-use crate::record::Record;
+use crate::policy::{AuditDetail, AuditPolicy};
+use crate::record::AuditRecord;
 
 /// Specifies where the audit log is written and which calls it records.
 #[derive(Clone, Debug)]
-// RENAME Settings=AuditLogSettings
-pub struct Settings {
+pub struct AuditLogSettings {
     /// Path of the log file (`--audit-log-path`).
     pub path: PathBuf,
     /// When to rotate the file. `None` disables rotation.
-    pub rotation: Option<Rotation>,
+    pub rotation: Option<RotationPolicy>,
     /// Selects the calls to record.
-    pub policy: Policy,
+    pub policy: AuditPolicy,
 }
 
 /// The number of records written and lost since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Counts=AuditCounts
-pub struct Counts {
+pub struct AuditCounts {
     /// Lines that were written to the file.
     pub written: u64,
     /// Lines dropped because a write failed, or the caller disconnected while no slot was free.
@@ -43,7 +41,7 @@ pub struct Counts {
 /// The writer thread exits when the last clone is dropped.
 #[derive(Clone)]
 pub struct AuditLog {
-    policy: Arc<Policy>,
+    policy: Arc<AuditPolicy>,
     counters: Arc<RecordCounters>,
     queue: mpsc::Sender<WriterCommand>,
     /// One permit for each free byte of the queue.
@@ -52,7 +50,7 @@ pub struct AuditLog {
 
 /// Messages to the writer thread.
 enum WriterCommand {
-    Record(Box<Record>, OwnedSemaphorePermit),
+    Record(Box<AuditRecord>, OwnedSemaphorePermit),
     /// Requests a notification once all earlier records are written.
     Flush(oneshot::Sender<()>),
 }
@@ -64,8 +62,7 @@ struct RecordCounters {
 }
 
 /// Queue capacity reserved for one record.
-// RENAME Slot=AuditSlot
-pub struct Slot {
+pub struct AuditSlot {
     queue_permit: mpsc::OwnedPermit<WriterCommand>,
     bytes_permit: OwnedSemaphorePermit,
 }
@@ -86,7 +83,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// Fails if the file cannot be opened or the thread cannot be spawned.
-    pub fn start(settings: Settings) -> io::Result<AuditLog> {
+    pub fn start(settings: AuditLogSettings) -> io::Result<AuditLog> {
         let file = LogFile::open(&settings.path, settings.rotation, FILE_MODE)?;
         let (queue, commands) = mpsc::channel(AUDIT_RECORDS_WAITING_MAX);
         let counters = Arc::<RecordCounters>::default();
@@ -112,14 +109,14 @@ impl AuditLog {
 
     /// Waits for a free slot. If the writer thread has died, counts the record as lost and
     /// returns `None`.
-    pub async fn reserve(&self) -> Option<Slot> {
+    pub async fn reserve(&self) -> Option<AuditSlot> {
         let queue_permit = self.queue.clone().reserve_owned().await.ok();
         let bytes_permit = Arc::clone(&self.free_bytes).acquire_many_owned(SLOT_BYTES).await.ok();
         self.slot_from_permits(queue_permit, bytes_permit)
     }
 
     /// Returns a slot if one is free now. Otherwise the record counts as lost.
-    pub fn try_reserve(&self) -> Option<Slot> {
+    pub fn try_reserve(&self) -> Option<AuditSlot> {
         let queue_permit = self.queue.clone().try_reserve_owned().ok();
         let bytes_permit = Arc::clone(&self.free_bytes).try_acquire_many_owned(SLOT_BYTES).ok();
         self.slot_from_permits(queue_permit, bytes_permit)
@@ -130,23 +127,23 @@ impl AuditLog {
         &self,
         queue_permit: Option<mpsc::OwnedPermit<WriterCommand>>,
         bytes_permit: Option<OwnedSemaphorePermit>,
-    ) -> Option<Slot> {
+    ) -> Option<AuditSlot> {
         let Some((queue_permit, bytes_permit)) = queue_permit.zip(bytes_permit) else {
             self.counters.lost.fetch_add(1, Ordering::Relaxed);
             return None;
         };
-        Some(Slot { queue_permit, bytes_permit })
+        Some(AuditSlot { queue_permit, bytes_permit })
     }
 
     /// Records a call, with the level of detail that the policy selects.
-    pub fn record(&self, slot: Slot, mut record: Record) {
+    pub fn record(&self, slot: AuditSlot, mut record: AuditRecord) {
         match self.policy.detail_for(&record) {
-            Detail::None => return,
-            Detail::Call => record.request = None,
-            Detail::Keys => {}
+            AuditDetail::None => return,
+            AuditDetail::Call => record.request = None,
+            AuditDetail::Keys => {}
         }
 
-        let Slot { queue_permit, mut bytes_permit } = slot;
+        let AuditSlot { queue_permit, mut bytes_permit } = slot;
         let record_bytes = record.truncate_and_measure();
         // Release the part of the reservation that this record does not need.
         drop(bytes_permit.split(AUDIT_RECORD_BYTES_MAX.saturating_sub(record_bytes)));
@@ -163,8 +160,8 @@ impl AuditLog {
     }
 
     /// Returns the number of written and lost lines.
-    pub fn counts(&self) -> Counts {
-        Counts {
+    pub fn counts(&self) -> AuditCounts {
+        AuditCounts {
             written: self.counters.written.load(Ordering::Relaxed),
             lost: self.counters.lost.load(Ordering::Relaxed),
         }

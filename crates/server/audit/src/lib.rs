@@ -1,9 +1,9 @@
 //! The audit log: one JSON line for each call that the policy selects.
 //!
 //! Each line contains the caller, its address, the request with its keys, and the result. Values,
-//! passwords and tokens are never logged, because a [`Record`] has no fields for them.
+//! passwords and tokens are never logged, because a [`AuditRecord`] has no fields for them.
 //!
-//! **Every call is recorded before its response is sent.** A call waits for a free [`Slot`] before
+//! **Every call is recorded before its response is sent.** A call waits for a free [`AuditSlot`] before
 //! it executes, and reserves one before it responds. It holds no slot in between, because a call
 //! may block for hours. If a caller disconnects while no slot is free, its record counts as lost.
 //! A slow disk therefore delays only the calls that are audited.
@@ -15,15 +15,17 @@
 //! (`--audit-log-path`, `--audit-policy-file`, ...).
 //!
 //! This crate must not depend on gRPC or the request types; `mainstay-client-api` converts calls
-//! to records. Start reading at [`AuditLog`], and then see [`Policy`].
+//! to records. Start reading at [`AuditLog`], and then see [`AuditPolicy`].
 
 mod audit_log;
 mod policy;
 mod record;
 
-pub use audit_log::{AuditLog, Counts, Settings, Slot};
-pub use policy::{Detail, Outcomes, Policy, PolicyError};
-pub use record::{Api, AuthMethod, Item, Record, RequestSummary, escape_key};
+pub use audit_log::{AuditCounts, AuditLog, AuditLogSettings, AuditSlot};
+pub use policy::{AuditDetail, AuditPolicy, AuditPolicyError, OutcomeFilter};
+pub use record::{
+    AuditRecord, AuditedOperation, AuthMethod, CallProtocol, RequestSummary, escape_key,
+};
 
 #[cfg(test)]
 mod tests;

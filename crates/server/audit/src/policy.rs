@@ -4,13 +4,12 @@ use std::cmp::Ordering;
 
 use serde::Deserialize;
 
-use crate::record::{Record, escape_key};
+use crate::record::{AuditRecord, escape_key};
 
 /// How much of a call is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
-// RENAME Detail=AuditDetail
-pub enum Detail {
+pub enum AuditDetail {
     /// The call is not recorded.
     None,
     /// Records the caller, the method and the result.
@@ -22,8 +21,7 @@ pub enum Detail {
 /// Restricts a rule to successful or to failed calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-// RENAME Outcomes=OutcomeFilter
-pub enum Outcomes {
+pub enum OutcomeFilter {
     /// Successful and failed calls.
     #[default]
     All,
@@ -37,7 +35,7 @@ pub enum Outcomes {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Rule {
-    detail: Detail,
+    detail: AuditDetail,
     /// Method names, such as `Put` or `etcdserverpb.KV/Put`.
     #[serde(default)]
     calls: Vec<String>,
@@ -49,22 +47,20 @@ struct Rule {
     #[serde(default)]
     prefixes: Vec<String>,
     #[serde(default)]
-    outcomes: Outcomes,
+    outcomes: OutcomeFilter,
 }
 
 /// An ordered list of rules in which the first match wins. A call that matches no rule is
 /// recorded with its keys.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-// RENAME Policy=AuditPolicy
-pub struct Policy {
+pub struct AuditPolicy {
     rules: Vec<Rule>,
 }
 
 /// Errors in a policy file.
 #[derive(Debug, thiserror::Error)]
-// RENAME PolicyError=AuditPolicyError
-pub enum PolicyError {
+pub enum AuditPolicyError {
     /// The file is not valid YAML, or does not have the structure of a policy.
     #[error("{0}")]
     Syntax(String),
@@ -72,8 +68,7 @@ pub enum PolicyError {
     #[error(
         "rule {rule}: unknown call {call:?}; specify a method such as Put, or etcdserverpb.KV/Put"
     )]
-    // RENAME Call=UnknownCall
-    Call {
+    UnknownCall {
         /// Position of the rule in the file, starting at 1.
         rule: usize,
         /// The unrecognized method name.
@@ -104,37 +99,36 @@ const READ_CALLS: &[&str] = &[
     "grpc.health.v1.Health/List",
 ];
 
-impl Default for Policy {
+impl Default for AuditPolicy {
     /// Records all calls with their keys, except for successful reads.
-    fn default() -> Policy {
+    fn default() -> AuditPolicy {
         let calls = READ_CALLS.iter().map(|call| (*call).to_owned()).collect();
         let skip_successful_reads = Rule {
-            detail: Detail::None,
+            detail: AuditDetail::None,
             calls,
             users: None,
             prefixes: Vec::new(),
-            outcomes: Outcomes::Done,
+            outcomes: OutcomeFilter::Done,
         };
-        Policy { rules: vec![skip_successful_reads] }
+        AuditPolicy { rules: vec![skip_successful_reads] }
     }
 }
 
-impl Policy {
+impl AuditPolicy {
     /// Parses the contents of a policy file. `known_calls` lists every method, in the form
     /// `package.Service/Method`.
     ///
     /// # Errors
     /// Fails if the YAML is invalid or a rule names an unknown call. Such a rule would never
     /// match, which could go unnoticed.
-    // RENAME read=parse
-    pub fn read(yaml: &str, known_calls: &[&str]) -> Result<Policy, PolicyError> {
-        let mut policy: Policy =
-            serde_saphyr::from_str(yaml).map_err(|error| PolicyError::Syntax(error.to_string()))?;
+    pub fn parse(yaml: &str, known_calls: &[&str]) -> Result<AuditPolicy, AuditPolicyError> {
+        let mut policy: AuditPolicy = serde_saphyr::from_str(yaml)
+            .map_err(|error| AuditPolicyError::Syntax(error.to_string()))?;
 
         for (index, rule) in policy.rules.iter_mut().enumerate() {
             let is_known = |name: &String| known_calls.iter().any(|call| name_matches(name, call));
             if let Some(call) = rule.calls.iter().find(|call| !is_known(call)) {
-                return Err(PolicyError::Call { rule: index + 1, call: call.clone() });
+                return Err(AuditPolicyError::UnknownCall { rule: index + 1, call: call.clone() });
             }
 
             // Records hold escaped keys, so the prefixes must be escaped in the same way.
@@ -148,12 +142,13 @@ impl Policy {
     /// Returns whether calls to this method may be recorded, for any caller or result.
     pub fn may_record(&self, call: &str) -> bool {
         for rule in self.rules.iter().filter(|rule| rule.matches_call(call)) {
-            if rule.detail > Detail::None {
+            if rule.detail > AuditDetail::None {
                 return true;
             }
 
-            let is_unconditional =
-                rule.users.is_none() && rule.prefixes.is_empty() && rule.outcomes == Outcomes::All;
+            let is_unconditional = rule.users.is_none()
+                && rule.prefixes.is_empty()
+                && rule.outcomes == OutcomeFilter::All;
             if is_unconditional {
                 return false;
             }
@@ -162,8 +157,8 @@ impl Policy {
     }
 
     /// Returns the level of detail for this call.
-    pub(crate) fn detail_for(&self, record: &Record) -> Detail {
-        let mut min_detail = Detail::None;
+    pub(crate) fn detail_for(&self, record: &AuditRecord) -> AuditDetail {
+        let mut min_detail = AuditDetail::None;
         for rule in self.rules.iter().filter(|rule| rule.matches_ignoring_keys(record)) {
             if rule.prefixes.is_empty() || rule.covers_all_keys(record) {
                 return rule.detail.max(min_detail);
@@ -172,7 +167,7 @@ impl Policy {
                 min_detail = min_detail.max(rule.detail);
             }
         }
-        Detail::Keys
+        AuditDetail::Keys
     }
 }
 
@@ -182,12 +177,12 @@ impl Rule {
             || self.calls.iter().any(|name_in_rule| name_matches(name_in_rule, call))
     }
 
-    fn matches_ignoring_keys(&self, record: &Record) -> bool {
+    fn matches_ignoring_keys(&self, record: &AuditRecord) -> bool {
         let has_succeeded = record.code == "OK";
         let matches_outcome = match self.outcomes {
-            Outcomes::All => true,
-            Outcomes::Done => has_succeeded,
-            Outcomes::Failed => !has_succeeded,
+            OutcomeFilter::All => true,
+            OutcomeFilter::Done => has_succeeded,
+            OutcomeFilter::Failed => !has_succeeded,
         };
 
         matches_outcome
@@ -196,7 +191,7 @@ impl Rule {
     }
 
     /// Returns whether any key or range of the call may overlap one of the prefixes.
-    fn may_cover_any_key(&self, record: &Record) -> bool {
+    fn may_cover_any_key(&self, record: &AuditRecord) -> bool {
         let Some(request) = &record.request else { return false };
         request.omitted_items > 0
             || request.items.iter().any(|item| {
@@ -205,7 +200,7 @@ impl Rule {
     }
 
     /// Returns whether the call has keys, and all of them are under the prefixes.
-    fn covers_all_keys(&self, record: &Record) -> bool {
+    fn covers_all_keys(&self, record: &AuditRecord) -> bool {
         let Some(request) = &record.request else { return false };
         request.omitted_items == 0
             && !request.items.is_empty()

@@ -29,8 +29,7 @@ impl AuthMethod {
 
 /// The protocol over which a call arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Api=CallProtocol
-pub enum Api {
+pub enum CallProtocol {
     /// A native gRPC call.
     #[default]
     Grpc,
@@ -40,20 +39,19 @@ pub enum Api {
     Tls,
 }
 
-impl Api {
+impl CallProtocol {
     fn as_str(self) -> &'static str {
         match self {
-            Api::Grpc => "grpc",
-            Api::Gateway => "gateway",
-            Api::Tls => "tls",
+            CallProtocol::Grpc => "grpc",
+            CallProtocol::Gateway => "gateway",
+            CallProtocol::Tls => "tls",
         }
     }
 }
 
 /// An operation on a key or a key range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Item=AuditedOperation
-pub struct Item {
+pub struct AuditedOperation {
     /// Name of the operation: `put`, `range`, `delete_range`, `compare`, `watch`, ...
     pub op: &'static str,
     /// The key, escaped with [`escape_key`].
@@ -66,7 +64,7 @@ pub struct Item {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestSummary {
     /// The operations on keys, in request order.
-    pub items: Vec<Item>,
+    pub items: Vec<AuditedOperation>,
     /// The number of operations omitted because the list reached its size limit.
     pub omitted_items: usize,
     /// The user that the request refers to, who need not be the caller.
@@ -85,16 +83,14 @@ pub struct RequestSummary {
 
 impl RequestSummary {
     /// Summarizes a request that has a single operation on a key or range.
-    // RENAME of_range=for_range
-    pub fn of_range(op: &'static str, key: &[u8], range_end: &[u8]) -> RequestSummary {
+    pub fn for_range(op: &'static str, key: &[u8], range_end: &[u8]) -> RequestSummary {
         let mut summary = RequestSummary::default();
         summary.push_item(op, key, range_end);
         summary
     }
 
     /// Summarizes a request that refers to a lease.
-    // RENAME of_lease=for_lease
-    pub fn of_lease(id: i64) -> RequestSummary {
+    pub fn for_lease(id: i64) -> RequestSummary {
         RequestSummary { lease: Some(id), ..RequestSummary::default() }
     }
 
@@ -112,7 +108,7 @@ impl RequestSummary {
         self.items_bytes += added_bytes;
         let key = escape_key(key);
         let range_end = escape_key(range_end);
-        self.items.push(Item { op, key, range_end });
+        self.items.push(AuditedOperation { op, key, range_end });
     }
 }
 
@@ -150,18 +146,15 @@ fn push_hex_escapes(out: &mut String, bytes: &[u8]) {
 
 /// Everything that the audit log records about a completed call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Record=AuditRecord
-pub struct Record {
+pub struct AuditRecord {
     /// Start time of the call, in microseconds since the Unix epoch.
-    // RENAME begun_micros=start_micros
-    pub begun_micros: i64,
+    pub start_micros: i64,
     /// Duration of the call in microseconds.
-    // RENAME took_micros=duration_micros
-    pub took_micros: u64,
+    pub duration_micros: u64,
     /// The full method name, in the form `package.Service/Method`.
     pub call: &'static str,
     /// The protocol over which the call arrived.
-    pub api: Api,
+    pub api: CallProtocol,
     /// The client's address. Empty for a Unix socket.
     pub remote: String,
     /// The common name in the client's certificate, if any.
@@ -180,10 +173,10 @@ pub struct Record {
     pub revision: Option<i64>,
 }
 
-impl Record {
+impl AuditRecord {
     /// Truncates overlong strings, and returns the memory that the record then uses, in bytes.
     pub(crate) fn truncate_and_measure(&mut self) -> usize {
-        let mut total_bytes = size_of::<Record>();
+        let mut total_bytes = size_of::<AuditRecord>();
 
         let call_fields = [&mut self.remote, &mut self.user, &mut self.message];
         for field in call_fields.into_iter().chain(&mut self.certificate) {
@@ -200,13 +193,13 @@ impl Record {
 
         let key_bytes: usize =
             request.items.iter().map(|item| item.key.capacity() + item.range_end.capacity()).sum();
-        total_bytes + request.items.capacity() * size_of::<Item>() + key_bytes
+        total_bytes + request.items.capacity() * size_of::<AuditedOperation>() + key_bytes
     }
 
     /// Appends the record to `out` as one line of JSON, including the newline.
     pub fn push_line(&self, out: &mut String) {
         out.push_str("{\"ts\":\"");
-        push_timestamp(out, self.begun_micros);
+        push_timestamp(out, self.start_micros);
         out.push('"');
 
         push_field(out, "call", self.call);
@@ -226,7 +219,7 @@ impl Record {
         if let Some(revision) = self.revision {
             let _ = write!(out, ",\"revision\":{revision}");
         }
-        let _ = writeln!(out, ",\"took_us\":{}}}", self.took_micros);
+        let _ = writeln!(out, ",\"took_us\":{}}}", self.duration_micros);
     }
 }
 

@@ -5,21 +5,21 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mainstay_logging::Rotation;
+use mainstay_logging::RotationPolicy;
 use serde_json::{Value, json};
 
-use crate::record::{AuthMethod, Record, RequestSummary, escape_key};
-use crate::{Api, AuditLog, Counts, Detail, Policy, Settings};
+use crate::record::{AuditRecord, AuthMethod, RequestSummary, escape_key};
+use crate::{AuditCounts, AuditDetail, AuditLog, AuditLogSettings, AuditPolicy, CallProtocol};
 
 const CALLS: &[&str] =
     &["etcdserverpb.KV/Put", "etcdserverpb.KV/Range", "etcdserverpb.Auth/UserAdd"];
 
-fn put_record(key: &[u8]) -> Record {
+fn put_record(key: &[u8]) -> AuditRecord {
     let mut request = RequestSummary::default();
     request.push_item("put", key, b"");
-    Record {
-        begun_micros: 951_782_400_000_001,
-        took_micros: 7,
+    AuditRecord {
+        start_micros: 951_782_400_000_001,
+        duration_micros: 7,
         call: CALLS[0],
         remote: "127.0.0.1:4711".to_owned(),
         user: "alice".to_owned(),
@@ -27,11 +27,11 @@ fn put_record(key: &[u8]) -> Record {
         request: Some(request),
         code: "OK",
         revision: Some(12),
-        ..Record::default()
+        ..AuditRecord::default()
     }
 }
 
-fn to_json(record: &Record) -> Value {
+fn to_json(record: &AuditRecord) -> Value {
     let mut out = String::new();
     record.push_line(&mut out);
     assert_eq!(out.matches('\n').count(), 1, "{out:?}");
@@ -55,7 +55,7 @@ fn audit_line_of_failed_call_contains_error_and_optional_fields() {
     record.code = "PermissionDenied";
     record.message = "etcdserver: permission denied".to_owned();
     record.revision = None;
-    record.api = Api::Gateway;
+    record.api = CallProtocol::Gateway;
     record.certificate = Some("node-1".to_owned());
 
     let request = record.request.as_mut().expect("the record has a request");
@@ -119,10 +119,10 @@ fn request_summary_omits_items_beyond_size_limit() {
 }
 
 /// Returns the detail that the policy in `yaml` selects for a put after `modify` has changed it.
-fn evaluate_policy(yaml: &str, modify: impl FnOnce(&mut Record)) -> Detail {
+fn evaluate_policy(yaml: &str, modify: impl FnOnce(&mut AuditRecord)) -> AuditDetail {
     let mut record = put_record(b"/registry/events/x");
     modify(&mut record);
-    Policy::read(yaml, CALLS).expect("the policy is valid").detail_for(&record)
+    AuditPolicy::parse(yaml, CALLS).expect("the policy is valid").detail_for(&record)
 }
 
 #[test]
@@ -133,31 +133,31 @@ rules:
 - {detail: call, calls: [Put], prefixes: [/registry/events/, /x]}
 - {detail: none, calls: [etcdserverpb.KV/Put]}
 ";
-    assert_eq!(evaluate_policy(rules, |_| {}), Detail::Call);
-    assert_eq!(evaluate_policy(rules, |record| record.user.clear()), Detail::None);
-    let make_anonymous_failure = |record: &mut Record| {
+    assert_eq!(evaluate_policy(rules, |_| {}), AuditDetail::Call);
+    assert_eq!(evaluate_policy(rules, |record| record.user.clear()), AuditDetail::None);
+    let make_anonymous_failure = |record: &mut AuditRecord| {
         record.user = String::new();
         record.code = "Unavailable";
     };
-    assert_eq!(evaluate_policy(rules, make_anonymous_failure), Detail::Call);
+    assert_eq!(evaluate_policy(rules, make_anonymous_failure), AuditDetail::Call);
 
     // With a key outside the prefixes, later rules decide, but cannot lower the detail.
-    let add_unrelated_key = |record: &mut Record| {
+    let add_unrelated_key = |record: &mut AuditRecord| {
         record.request.as_mut().expect("the record has a request").push_item("put", b"/y", b"")
     };
-    assert_eq!(evaluate_policy(rules, add_unrelated_key), Detail::Call);
+    assert_eq!(evaluate_policy(rules, add_unrelated_key), AuditDetail::Call);
     assert_eq!(
         evaluate_policy("rules: [{detail: none, prefixes: [/registry/]}]", add_unrelated_key),
-        Detail::Keys
+        AuditDetail::Keys
     );
 
     assert_eq!(
         evaluate_policy(rules, |record| record.call = CALLS[2]),
-        Detail::Keys,
+        AuditDetail::Keys,
         "no rule matches"
     );
     // A policy without rules records every call.
-    assert_eq!(evaluate_policy("rules: []", |_| {}), Detail::Keys);
+    assert_eq!(evaluate_policy("rules: []", |_| {}), AuditDetail::Keys);
 }
 
 #[test]
@@ -177,12 +177,12 @@ fn prefix_rule_matches_only_ranges_entirely_within_prefix() {
             request.push_item("range", key, range_end);
             record.request = Some(request);
         });
-        assert_eq!(detail == Detail::None, is_within_prefix, "{key:?} {range_end:?}");
+        assert_eq!(detail == AuditDetail::None, is_within_prefix, "{key:?} {range_end:?}");
     }
 
     assert_eq!(
         evaluate_policy(rules, |record| record.request = Some(RequestSummary::default())),
-        Detail::Keys,
+        AuditDetail::Keys,
         "no keys"
     );
 }
@@ -196,15 +196,16 @@ fn audit_policy_rejects_unknown_names_and_malformed_yaml() {
         ("- a", ""),
         ("", ""),
     ] {
-        let error = Policy::read(yaml, CALLS).expect_err(yaml).to_string();
+        let error = AuditPolicy::parse(yaml, CALLS).expect_err(yaml).to_string();
         assert!(error.contains(expected_error), "{yaml}: {error}");
     }
 }
 
 #[test]
 fn may_record_is_false_only_for_unconditionally_excluded_calls() {
-    let may_record =
-        |yaml: &str, call| Policy::read(yaml, CALLS).expect("the policy is valid").may_record(call);
+    let may_record = |yaml: &str, call| {
+        AuditPolicy::parse(yaml, CALLS).expect("the policy is valid").may_record(call)
+    };
     let range_call = CALLS[1];
     assert!(!may_record("rules: [{detail: none, calls: [Range]}]", range_call));
     assert!(may_record("rules: [{detail: none, calls: [Range]}]", CALLS[0]));
@@ -216,25 +217,31 @@ fn may_record_is_false_only_for_unconditionally_excluded_calls() {
 #[test]
 fn default_audit_policy_skips_only_successful_reads() {
     let range_call = CALLS[1];
-    let policy = Policy::default();
-    let success = Record { code: "OK", ..Record::default() };
+    let policy = AuditPolicy::default();
+    let success = AuditRecord { code: "OK", ..AuditRecord::default() };
     assert!(policy.may_record(range_call), "failed reads are recorded");
-    assert_eq!(policy.detail_for(&Record { call: range_call, ..success.clone() }), Detail::None);
-    assert_eq!(policy.detail_for(&Record { call: range_call, ..Record::default() }), Detail::Keys);
-    assert_eq!(policy.detail_for(&Record { call: CALLS[0], ..success }), Detail::Keys);
+    assert_eq!(
+        policy.detail_for(&AuditRecord { call: range_call, ..success.clone() }),
+        AuditDetail::None
+    );
+    assert_eq!(
+        policy.detail_for(&AuditRecord { call: range_call, ..AuditRecord::default() }),
+        AuditDetail::Keys
+    );
+    assert_eq!(policy.detail_for(&AuditRecord { call: CALLS[0], ..success }), AuditDetail::Keys);
 }
 
 /// A temporary directory for an audit log, which is removed at the end of the test.
-struct LogDirectory(mainstay_testing::Directory);
+struct LogDirectory(mainstay_testing::TestDirectory);
 
 impl LogDirectory {
     fn new(name: &str) -> LogDirectory {
-        LogDirectory(mainstay_testing::Directory::new(name))
+        LogDirectory(mainstay_testing::TestDirectory::new(name))
     }
 
-    fn start_log(&self, rotation: Option<Rotation>) -> AuditLog {
-        let policy = Policy::read("rules: []", CALLS).expect("the policy is valid");
-        AuditLog::start(Settings { path: self.log_path(), rotation, policy })
+    fn start_log(&self, rotation: Option<RotationPolicy>) -> AuditLog {
+        let policy = AuditPolicy::parse("rules: []", CALLS).expect("the policy is valid");
+        AuditLog::start(AuditLogSettings { path: self.log_path(), rotation, policy })
             .expect("the audit log starts")
     }
 
@@ -278,7 +285,7 @@ fn audit_log_writes_records_in_order_to_private_file() {
     for (n, line) in lines.iter().enumerate() {
         assert_eq!(line["items"][0]["key"], n.to_string());
     }
-    assert_eq!(audit_log.counts(), Counts { written: 1000, lost: 0 });
+    assert_eq!(audit_log.counts(), AuditCounts { written: 1000, lost: 0 });
 
     let mode =
         fs::metadata(directory.log_path()).expect("the log file exists").permissions().mode();
@@ -306,7 +313,7 @@ fn audit_log_recreates_file_after_rename() {
 #[test]
 fn audit_log_rotates_full_file() {
     let directory = LogDirectory::new("full");
-    let rotation = Rotation {
+    let rotation = RotationPolicy {
         bytes_max: 1000,
         backups_max: 2,
         days_max: 0,
@@ -381,7 +388,7 @@ fn audit_log_reports_lost_records_after_write_errors_stop() {
     let audit_log = directory.start_log(None);
     log_put(&audit_log, b"lost");
     flush(&audit_log);
-    assert_eq!(audit_log.counts(), Counts { written: 0, lost: 1 });
+    assert_eq!(audit_log.counts(), AuditCounts { written: 0, lost: 1 });
 
     fs::remove_file(directory.log_path()).expect("the removal succeeds");
     while !directory.log_path().exists() || directory.lines().is_empty() {

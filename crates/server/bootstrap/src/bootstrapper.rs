@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::discovery_error::DiscoveryError;
-use crate::http::Http;
-use crate::list::MemberList;
+use crate::http::HttpClient;
+use crate::list::InitialCluster;
 use crate::resolver::Resolver;
 use crate::url_compare::UrlComparer;
 use crate::{Error, Timeouts, discovery_v2, discovery_v3, peers, srv, tls};
@@ -21,14 +21,14 @@ use crate::{Error, Timeouts, discovery_v2, discovery_v3, peers, srv, tls};
 pub(crate) struct Bootstrapper<'a, R> {
     pub(crate) config: &'a Config,
     pub(crate) resolver: R,
-    pub(crate) http: Http,
+    pub(crate) http: HttpClient,
     pub(crate) timeouts: Timeouts,
 }
 
 impl<'a, R: Resolver> Bootstrapper<'a, R> {
     pub(crate) fn new(config: &'a Config, resolver: R, timeouts: Timeouts) -> Result<Self, Error> {
-        let http = Http {
-            tls: tls::peer_tls(config)?,
+        let http = HttpClient {
+            tls: tls::peer_client_config(config)?,
             server_name: None,
             // As in etcd: 1 s for queueing delays, plus one election timeout.
             dial_timeout: Duration::from_secs(1) + config.election_timeout,
@@ -43,18 +43,18 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         self.http.server_name = srv::peer_server_name(self.config, &list);
         match self.config.initial_cluster_state {
             ClusterState::New => self.create_cluster(&list, &token).await,
-            ClusterState::Existing => self.join(&list, &token).await,
+            ClusterState::Existing => self.join_cluster(&list, &token).await,
         }
     }
 
     /// Returns the configured member list and the token from which IDs are derived. With a
     /// discovery service, these are a list of just this member and the discovery token.
-    async fn initial_cluster_and_token(&self) -> Result<(MemberList, String), Error> {
+    async fn initial_cluster_and_token(&self) -> Result<(InitialCluster, String), Error> {
         let config = self.config;
         let token = config.initial_cluster_token.clone();
 
         let list_local_member =
-            || MemberList::of(&config.name, &config.initial_advertise_peer_urls);
+            || InitialCluster::single_member(&config.name, &config.initial_advertise_peer_urls);
         if !config.discovery.endpoints.is_empty() {
             return Ok((list_local_member(), config.discovery.token.clone()));
         }
@@ -65,18 +65,18 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         let initial_cluster = if config.discovery_srv.is_empty() {
             config.initial_cluster.clone()
         } else {
-            srv::members(config, &self.resolver).await.map_err(Error::setup)?
+            srv::discover_members(config, &self.resolver).await.map_err(Error::setup)?
         };
-        let list = MemberList::parse(&initial_cluster).map_err(Error::setup)?;
-        if !config.discovery_srv.is_empty() && list.urls_of(&config.name).is_none() {
+        let list = InitialCluster::parse(&initial_cluster).map_err(Error::setup)?;
+        if !config.discovery_srv.is_empty() && list.peer_urls(&config.name).is_none() {
             let message = format!("cannot find local etcd member {:?} in SRV records", config.name);
             return Err(Error::Setup(message));
         }
         Ok((list, token))
     }
 
-    async fn create_cluster(&self, list: &MemberList, token: &str) -> Result<Bootstrap, Error> {
-        self.check_has_local(list)?;
+    async fn create_cluster(&self, list: &InitialCluster, token: &str) -> Result<Bootstrap, Error> {
+        self.check_local_member_listed(list)?;
         self.check_advertised_urls(list).await?;
         if list.has_duplicate_url() {
             return Err(Error::Refused(format!("initial cluster {list} has duplicate url")));
@@ -85,27 +85,32 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         let members = list.initial_members(token).map_err(Error::refused)?;
         // Derive the ID from the listed URLs, as the other members do. They may differ from the
         // advertised URLs by using hostnames instead of addresses.
-        let listed_urls = list.urls_of(&self.config.name).unwrap_or_default();
+        let listed_urls = list.peer_urls(&self.config.name).unwrap_or_default();
         let peer_urls: Vec<String> = listed_urls.iter().map(Url::to_string).collect();
         let local_id = member_id(&peer_urls, token, None);
         self.check_not_bootstrapped(local_id, &members).await?;
-        if !self.discovers() {
-            return Ok(Bootstrap::New { me: local_id, members });
+        if !self.uses_discovery_service() {
+            return Ok(Bootstrap::New { local_id, members });
         }
 
         let discovery_result = if self.config.discovery_url.is_empty() {
             info!("Bootstrapping cluster using v3 discovery.");
-            discovery_v3::join(&self.config.discovery, local_id, &list.to_string(), self.timeouts)
-                .await
+            discovery_v3::join_cluster(
+                &self.config.discovery,
+                local_id,
+                &list.to_string(),
+                self.timeouts,
+            )
+            .await
         } else {
             let url = &self.config.discovery_url;
             let proxy = &self.config.discovery_proxy;
-            discovery_v2::join(url, local_id, &list.to_string(), proxy, self.timeouts).await
+            discovery_v2::join_cluster(url, local_id, &list.to_string(), proxy, self.timeouts).await
         };
         let initial_cluster =
             discovery_result.map_err(|error| self.report_discovery_error(&error))?;
 
-        let full_list = MemberList::parse(&initial_cluster).map_err(Error::refused)?;
+        let full_list = InitialCluster::parse(&initial_cluster).map_err(Error::refused)?;
         if full_list.has_duplicate_url() {
             return Err(Error::Refused(format!("discovery cluster {full_list} has duplicate url")));
         }
@@ -115,12 +120,11 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         if !members.iter().any(|member| member.id == local_id) {
             return Err(self.report_discovery_error(&DiscoveryError::DuplicateName));
         }
-        Ok(Bootstrap::New { me: local_id, members })
+        Ok(Bootstrap::New { local_id, members })
     }
 
     /// Returns whether a discovery service provides the member list.
-    // RENAME discovers=uses_discovery_service
-    pub(crate) fn discovers(&self) -> bool {
+    pub(crate) fn uses_discovery_service(&self) -> bool {
         !self.config.discovery.endpoints.is_empty() || !self.config.discovery_url.is_empty()
     }
 
@@ -129,10 +133,9 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         Duration::from_secs(5) + 2 * self.config.election_timeout
     }
 
-    // RENAME check_has_local=check_local_member_listed
-    pub(crate) fn check_has_local(&self, list: &MemberList) -> Result<(), Error> {
+    pub(crate) fn check_local_member_listed(&self, list: &InitialCluster) -> Result<(), Error> {
         let name = &self.config.name;
-        match list.urls_of(name) {
+        match list.peer_urls(name) {
             Some(_) => Ok(()),
             None => Err(Error::Refused(format!(
                 "couldn't find local name {name:?} in the initial cluster configuration"
@@ -141,14 +144,14 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
     }
 
     /// Checks that this member is listed with the URLs that it advertises.
-    async fn check_advertised_urls(&self, list: &MemberList) -> Result<(), Error> {
+    async fn check_advertised_urls(&self, list: &InitialCluster) -> Result<(), Error> {
         let name = &self.config.name;
         let advertised_urls = &self.config.initial_advertise_peer_urls;
-        let listed_urls = list.urls_of(name).unwrap_or_default();
+        let listed_urls = list.peer_urls(name).unwrap_or_default();
         let comparer = UrlComparer {
             resolver: &self.resolver,
             deadline: Instant::now() + self.timeouts.resolve,
-            pause: self.timeouts.resolve_pause,
+            retry_delay: self.timeouts.resolve_retry_delay,
         };
         let Err(mismatch) = comparer.check_equal(advertised_urls, listed_urls).await else {
             return Ok(());
@@ -160,7 +163,7 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         let unadvertised_urls = subtract(listed_urls, advertised_urls);
         let unlisted_urls = subtract(advertised_urls, listed_urls);
         let flag_value = advertised_urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",");
-        let local_list = MemberList::of(name, advertised_urls);
+        let local_list = InitialCluster::single_member(name, advertised_urls);
 
         // The messages match etcd's.
         let message = if !unadvertised_urls.is_empty() {
@@ -193,8 +196,10 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         local_id: MemberId,
         members: &[Member],
     ) -> Result<(), Error> {
-        let urls = self.urls_of_others(members);
-        let response = peers::members_of_any(&self.http, urls, self.timeouts.previous_run).await;
+        let urls = self.remote_peer_urls(members);
+        let response =
+            peers::fetch_cluster_concurrently(&self.http, urls, self.timeouts.previous_run_check)
+                .await;
         let Some(cluster) = response else { return Ok(()) };
 
         // A member publishes its client URLs when it first runs.
@@ -207,8 +212,7 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
     }
 
     /// Returns the peer URLs of the other members in lexicographic order.
-    // RENAME urls_of_others=remote_peer_urls
-    pub(crate) fn urls_of_others(&self, members: &[Member]) -> Vec<Url> {
+    pub(crate) fn remote_peer_urls(&self, members: &[Member]) -> Vec<Url> {
         let remote_members = members.iter().filter(|member| member.name != self.config.name);
         let mut urls: Vec<Url> = remote_members
             .flat_map(|member| &member.peer_urls)
@@ -223,7 +227,7 @@ impl<'a, R: Resolver> Bootstrapper<'a, R> {
         let v3_config = &self.config.discovery;
         if v3_config.endpoints.is_empty() {
             let url = &self.config.discovery_url;
-            discovery_v2::explain(error, url, self.config);
+            discovery_v2::log_failure_advice(error, url, self.config);
         } else {
             warn!(
                 "discovery-token" = %v3_config.token,

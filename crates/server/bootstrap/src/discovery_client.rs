@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_client::stubs::etcdserverpb::auth_client::AuthClient;
-use mainstay_client::{Client, Options};
+use mainstay_client::{Client, ClientOptions};
 use mainstay_config::DiscoveryConfig;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::BOOTSTRAP_RESPONSE_BYTES_MAX;
@@ -18,7 +18,7 @@ use crate::discovery_error::{CallError, DiscoveryError};
 /// Uses one endpoint of the discovery service at a time, and moves to the next after a failure.
 pub(crate) struct DiscoveryClient<'a> {
     config: &'a DiscoveryConfig,
-    options: Options,
+    options: ClientOptions,
     /// Index of the current endpoint in `config.endpoints`.
     endpoint_index: usize,
     connection: Option<OpenConnection>,
@@ -49,7 +49,7 @@ impl<'a> DiscoveryClient<'a> {
         if config.cert.is_some() != config.key.is_some() {
             let key = config.key.clone().unwrap_or_default();
             let cert = config.cert.clone().unwrap_or_default();
-            return Err(DiscoveryError::HalfIdentity { key, cert });
+            return Err(DiscoveryError::IncompleteKeyPair { key, cert });
         }
 
         let mut client = DiscoveryClient {
@@ -120,8 +120,7 @@ impl<'a> DiscoveryClient<'a> {
     }
 
     /// Drops the connection, so that the next call connects to the next endpoint.
-    // RENAME next_endpoint=switch_endpoint
-    pub(crate) fn next_endpoint(&mut self) {
+    pub(crate) fn switch_endpoint(&mut self) {
         self.connection = None;
         self.endpoint_index = (self.endpoint_index + 1) % self.config.endpoints.len().max(1);
     }
@@ -142,7 +141,7 @@ impl<'a> DiscoveryClient<'a> {
         .unwrap_or(Err(CallError::Timeout));
 
         if result.is_err() {
-            self.next_endpoint();
+            self.switch_endpoint();
         }
         result
     }
@@ -168,7 +167,7 @@ impl<'a> DiscoveryClient<'a> {
         client: &Client,
     ) -> Result<Option<AsciiMetadataValue>, ConnectFailure> {
         let name = &self.config.user;
-        let password = self.config.password.text();
+        let password = self.config.password.plaintext();
         if name.is_empty() || password.is_empty() {
             return Ok(None);
         }
@@ -180,7 +179,7 @@ impl<'a> DiscoveryClient<'a> {
                 let token = AsciiMetadataValue::try_from(response.into_inner().token);
                 Ok(token.ok())
             }
-            Err(status) if status.message() == mainstay_grpc::errors::AUTH_NOT_ENABLED.text => {
+            Err(status) if status.message() == mainstay_grpc::errors::AUTH_NOT_ENABLED.message => {
                 Ok(None)
             }
             Err(status) if status.code() == tonic::Code::Unavailable => {
@@ -209,8 +208,8 @@ enum ConnectFailure {
 
 /// Converts the discovery flags to client options. As in the Go client, TLS is used if a TLS file
 /// is configured or insecure transport is disabled. Without a CA file, the system's CAs are used.
-fn client_options(config: &DiscoveryConfig) -> Options {
-    Options {
+fn client_options(config: &DiscoveryConfig) -> ClientOptions {
+    ClientOptions {
         dial_timeout: config.dial_timeout,
         keepalive_time: config.keepalive_time,
         keepalive_timeout: config.keepalive_timeout,
@@ -220,6 +219,6 @@ fn client_options(config: &DiscoveryConfig) -> Options {
         skip_verify: config.insecure_skip_verify,
         receive_bytes_max: BOOTSTRAP_RESPONSE_BYTES_MAX,
         uses_proxy_variables: true,
-        ..Options::default()
+        ..ClientOptions::default()
     }
 }

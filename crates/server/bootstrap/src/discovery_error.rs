@@ -33,13 +33,11 @@ pub(crate) enum DiscoveryError {
     #[error("discovery: bad discovery endpoint")]
     BadEndpoint,
     #[error("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")]
-    // RENAME HalfIdentity=IncompleteKeyPair
-    HalfIdentity { key: PathBuf, cert: PathBuf },
+    IncompleteKeyPair { key: PathBuf, cert: PathBuf },
     #[error(transparent)]
-    Unreachable(Unreachable),
+    Unreachable(UnreachableError),
     #[error(transparent)]
-    // RENAME Keys=KeysApi
-    Keys(#[from] Failure),
+    KeysApi(#[from] KeysApiError),
     #[error(transparent)]
     Call(#[from] CallError),
 }
@@ -54,8 +52,7 @@ pub(crate) enum CallError {
     #[error("{}", .0.message())]
     Status(Box<Status>),
     #[error("the service closed the watch")]
-    // RENAME WatchEnded=WatchClosed
-    WatchEnded,
+    WatchClosed,
     /// The service canceled the watch.
     #[error("{reason}")]
     WatchCanceled { reason: String },
@@ -81,11 +78,10 @@ pub(crate) struct ApiError {
 
 /// Failure of a request to the v2 keys API.
 #[derive(Debug, thiserror::Error)]
-// RENAME Failure=KeysApiError
-pub(crate) enum Failure {
+pub(crate) enum KeysApiError {
     /// The service is unreachable or has no leader. This is retried wherever etcd retries it.
     #[error("client: etcd cluster is unavailable or misconfigured; error #0: {0}\n")]
-    Unreachable(Unreachable),
+    Unreachable(UnreachableError),
     #[error("context deadline exceeded")]
     Timeout,
     #[error("{0}")]
@@ -93,18 +89,15 @@ pub(crate) enum Failure {
     #[error(
         "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint"
     )]
-    // RENAME Json=InvalidJson
-    Json,
+    InvalidJson,
     /// The response has no body, which happens when the server closes an idle watch.
     #[error("client: response body is empty")]
-    // RENAME Empty=EmptyBody
-    Empty,
+    EmptyBody,
 }
 
 /// Reason why the v2 keys API is considered unreachable.
 #[derive(Debug, thiserror::Error)]
-// RENAME Unreachable=UnreachableError
-pub(crate) enum Unreachable {
+pub(crate) enum UnreachableError {
     #[error("location header not set")]
     NoLocation,
     #[error("location header not valid URL: {0}")]

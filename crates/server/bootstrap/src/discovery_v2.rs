@@ -14,10 +14,10 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::discovery_error::{DiscoveryError, Failure, Unreachable};
-use crate::http::{Http, HttpError, HttpRequest, HttpResponse, Target};
-use crate::list::MemberList;
-use crate::proxy::Proxy;
+use crate::discovery_error::{DiscoveryError, KeysApiError, UnreachableError};
+use crate::http::{HttpClient, HttpError, HttpRequest, HttpResponse, HttpTarget};
+use crate::list::InitialCluster;
+use crate::proxy::ProxyEndpoint;
 use crate::{Timeouts, tls};
 
 /// v2 API error code for a key that already exists.
@@ -31,21 +31,20 @@ const REDIRECTS_MAX: usize = 10;
 /// # Errors
 /// Fails with etcd 3.5's message if a URL or the cluster size is invalid, the cluster is full, an
 /// ID or name is registered twice, or a request fails that cannot be retried.
-// RENAME join=join_cluster
-pub(crate) async fn join(
+pub(crate) async fn join_cluster(
     url: &str,
     local_id: MemberId,
     member_info: &str,
     proxy: &str,
     timeouts: Timeouts,
 ) -> Result<String, DiscoveryError> {
-    let proxy = Proxy::parse(proxy)?;
+    let proxy = ProxyEndpoint::parse(proxy)?;
     let (target, path) =
         split_url(url).filter(|(_, path)| !path.contains('?')).ok_or(DiscoveryError::InvalidUrl)?;
-    let directory = clean(&path);
+    let directory = clean_path(&path);
 
-    let http = Http {
-        tls: tls::discovery_tls(),
+    let http = HttpClient {
+        tls: tls::discovery_client_config(),
         server_name: None,
         dial_timeout: timeouts.discovery_dial,
         proxy,
@@ -57,8 +56,7 @@ pub(crate) async fn join(
 }
 
 /// Logs etcd 3.5's troubleshooting advice for `error`.
-// RENAME explain=log_failure_advice
-pub(crate) fn explain(error: &DiscoveryError, url: &str, config: &Config) {
+pub(crate) fn log_failure_advice(error: &DiscoveryError, url: &str, config: &Config) {
     match error {
         DiscoveryError::DuplicateId => {
             warn!(
@@ -96,8 +94,8 @@ pub(crate) fn explain(error: &DiscoveryError, url: &str, config: &Config) {
 
 /// One member's session with a v2 discovery service.
 struct V2Discovery<'a> {
-    http: Http,
-    target: Target,
+    http: HttpClient,
+    target: HttpTarget,
     /// Path of the URL, under which the members register.
     directory: String,
     local_id: MemberId,
@@ -147,7 +145,7 @@ struct Registrations {
 /// Outcome of one attempt to read the registrations.
 enum ReadOutcome {
     Success(Registrations),
-    Retry(Failure),
+    Retry(KeysApiError),
     Failed(DiscoveryError),
 }
 
@@ -161,7 +159,7 @@ impl V2Discovery<'_> {
 
         let entries: Vec<&str> = members.iter().map(|node| node.value.as_str()).collect();
         let list = entries.join(",");
-        match MemberList::parse(&list) {
+        match InitialCluster::parse(&list) {
             Err(_) => Err(DiscoveryError::InvalidUrl),
             Ok(parsed_list) if parsed_list.len() != size => Err(DiscoveryError::DuplicateName),
             Ok(_) => Ok(list),
@@ -177,13 +175,16 @@ impl V2Discovery<'_> {
             form: Some(format!("value={}", query_escape(member_info))),
         };
 
-        let node = match self.send_keys_request(put_request, self.timeouts.discovery).await {
+        let node = match self.send_keys_request(put_request, self.timeouts.discovery_request).await
+        {
             Ok((node, _)) => node,
-            Err(Failure::Api(error)) if error.code == ERROR_CODE_NODE_EXISTS => {
+            Err(KeysApiError::Api(error)) if error.code == ERROR_CODE_NODE_EXISTS => {
                 return Err(DiscoveryError::DuplicateId);
             }
             // Do not retry: if the first PUT was applied, a second would report a duplicate ID.
-            Err(Failure::Unreachable(error)) => return Err(DiscoveryError::Unreachable(error)),
+            Err(KeysApiError::Unreachable(error)) => {
+                return Err(DiscoveryError::Unreachable(error));
+            }
             Err(failure) => return Err(failure.into()),
         };
 
@@ -214,26 +215,33 @@ impl V2Discovery<'_> {
     }
 
     async fn read_registrations(&mut self) -> ReadOutcome {
-        let size_key = clean(&format!("{}/_config/size", self.directory));
-        let size =
-            match self.send_keys_request(get_request(&size_key), self.timeouts.discovery).await {
-                Ok((node, _)) => node.value.parse::<usize>().ok(),
-                Err(Failure::Json) => return ReadOutcome::Failed(DiscoveryError::BadEndpoint),
-                Err(failure @ Failure::Unreachable(_)) => return ReadOutcome::Retry(failure),
-                Err(failure) => return ReadOutcome::Failed(failure.into()),
-            };
+        let size_key = clean_path(&format!("{}/_config/size", self.directory));
+        let size = match self
+            .send_keys_request(get_request(&size_key), self.timeouts.discovery_request)
+            .await
+        {
+            Ok((node, _)) => node.value.parse::<usize>().ok(),
+            Err(KeysApiError::InvalidJson) => {
+                return ReadOutcome::Failed(DiscoveryError::BadEndpoint);
+            }
+            Err(failure @ KeysApiError::Unreachable(_)) => return ReadOutcome::Retry(failure),
+            Err(failure) => return ReadOutcome::Failed(failure.into()),
+        };
         let Some(size) = size.filter(|size| (1..=DISCOVERY_MEMBERS_MAX).contains(size)) else {
             return ReadOutcome::Failed(DiscoveryError::BadSize);
         };
 
-        match self.send_keys_request(get_request(&self.directory), self.timeouts.discovery).await {
+        match self
+            .send_keys_request(get_request(&self.directory), self.timeouts.discovery_request)
+            .await
+        {
             Ok((node, index)) => {
                 let mut members = node.nodes;
                 members.retain(|node| node.name() != "_config");
                 members.sort_by_key(|node| node.created_index);
                 ReadOutcome::Success(Registrations { members, size, index })
             }
-            Err(failure @ Failure::Unreachable(_)) => ReadOutcome::Retry(failure),
+            Err(failure @ KeysApiError::Unreachable(_)) => ReadOutcome::Retry(failure),
             Err(failure) => ReadOutcome::Failed(failure.into()),
         }
     }
@@ -280,7 +288,7 @@ impl V2Discovery<'_> {
                         wait_index = node.modified_index + 1;
                         registrations.members.push(node);
                     }
-                    Err(failure @ Failure::Unreachable(_)) => break failure,
+                    Err(failure @ KeysApiError::Unreachable(_)) => break failure,
                     Err(failure) => return Err(failure.into()),
                 }
             };
@@ -297,12 +305,15 @@ impl V2Discovery<'_> {
         key: &str,
         index: u64,
         recursive: bool,
-    ) -> Result<KeyNode, Failure> {
+    ) -> Result<KeyNode, KeysApiError> {
         let path = format!("{key}?recursive={recursive}&wait=true&waitIndex={index}");
         loop {
-            match self.send_keys_request(HttpRequest::get(path.clone()), self.timeouts.poll).await {
+            match self
+                .send_keys_request(HttpRequest::get(path.clone()), self.timeouts.long_poll)
+                .await
+            {
                 Ok((node, _)) => return Ok(node),
-                Err(Failure::Empty | Failure::Timeout) => {}
+                Err(KeysApiError::EmptyBody | KeysApiError::Timeout) => {}
                 Err(failure) => return Err(failure),
             }
         }
@@ -313,56 +324,58 @@ impl V2Discovery<'_> {
         &self,
         mut request: HttpRequest,
         timeout: Duration,
-    ) -> Result<(KeyNode, u64), Failure> {
+    ) -> Result<(KeyNode, u64), KeysApiError> {
         let mut target = self.target.clone();
         let mut response = self.send_once(&target, request.clone(), timeout).await?;
 
         for _ in 0..REDIRECTS_MAX {
-            let Some(location) = response.location() else { return parse_response(&response) };
+            let Some(location) = response.redirect_location() else {
+                return parse_response(&response);
+            };
             let Some((next_target, path)) = split_url(location) else {
                 let error = if location.is_empty() {
-                    Unreachable::NoLocation
+                    UnreachableError::NoLocation
                 } else {
-                    Unreachable::InvalidLocation(location.to_owned())
+                    UnreachableError::InvalidLocation(location.to_owned())
                 };
-                return Err(Failure::Unreachable(error));
+                return Err(KeysApiError::Unreachable(error));
             };
             target = next_target;
             request.path = path;
             response = self.send_once(&target, request.clone(), timeout).await?;
         }
 
-        if response.location().is_some() {
-            return Err(Failure::Unreachable(Unreachable::TooManyRedirects));
+        if response.redirect_location().is_some() {
+            return Err(KeysApiError::Unreachable(UnreachableError::TooManyRedirects));
         }
         parse_response(&response)
     }
 
     async fn send_once(
         &self,
-        target: &Target,
+        target: &HttpTarget,
         request: HttpRequest,
         timeout: Duration,
-    ) -> Result<HttpResponse, Failure> {
-        match self.http.request(target, request, timeout).await {
+    ) -> Result<HttpResponse, KeysApiError> {
+        match self.http.send_request(target, request, timeout).await {
             Ok(response) if response.status.is_server_error() => {
                 let url = self.url.to_owned();
                 let status = response.status;
-                Err(Failure::Unreachable(Unreachable::ServerError { url, status }))
+                Err(KeysApiError::Unreachable(UnreachableError::ServerError { url, status }))
             }
             Ok(response) => Ok(response),
-            Err(HttpError::Timeout) => Err(Failure::Timeout),
-            Err(error) => Err(Failure::Unreachable(Unreachable::Http(error))),
+            Err(HttpError::Timeout) => Err(KeysApiError::Timeout),
+            Err(error) => Err(KeysApiError::Unreachable(UnreachableError::Http(error))),
         }
     }
 
     fn local_member_key(&self) -> String {
-        clean(&format!("{}/{}", self.directory, self.local_id))
+        clean_path(&format!("{}/{}", self.directory, self.local_id))
     }
 
-    async fn back_off(&mut self, step: &str, error: &Failure) {
+    async fn back_off(&mut self, step: &str, error: &KeysApiError) {
         self.failure_count = self.failure_count.saturating_add(1);
-        let backoff = self.timeouts.retry_pause(self.failure_count);
+        let backoff = self.timeouts.retry_delay(self.failure_count);
         warn!("discovery-url" = self.url, error = %error, "failed to get from discovery server");
         info!(
             url = self.url,
@@ -379,22 +392,23 @@ fn get_request(key: &str) -> HttpRequest {
 }
 
 /// Extracts the node and the store's index from a response of the keys API.
-fn parse_response(response: &HttpResponse) -> Result<(KeyNode, u64), Failure> {
+fn parse_response(response: &HttpResponse) -> Result<(KeyNode, u64), KeysApiError> {
     if !matches!(response.status.as_u16(), 200 | 201) {
         let error = serde_json::from_slice(&response.body);
-        return Err(error.map_or(Failure::Json, Failure::Api));
+        return Err(error.map_or(KeysApiError::InvalidJson, KeysApiError::Api));
     }
     if response.body.is_empty() {
-        return Err(Failure::Empty);
+        return Err(KeysApiError::EmptyBody);
     }
 
-    let body: SuccessBody = serde_json::from_slice(&response.body).map_err(|_| Failure::Json)?;
+    let body: SuccessBody =
+        serde_json::from_slice(&response.body).map_err(|_| KeysApiError::InvalidJson)?;
     let index = response.header("X-Etcd-Index").parse().unwrap_or(0);
     Ok((body.node, index))
 }
 
 /// Splits a URL into the server to connect to and the path, including any query.
-fn split_url(url: &str) -> Option<(Target, String)> {
+fn split_url(url: &str) -> Option<(HttpTarget, String)> {
     let (scheme, rest) = Scheme::split(url).filter(|(scheme, _)| !scheme.is_socket())?;
     if url
         .bytes()
@@ -407,13 +421,12 @@ fn split_url(url: &str) -> Option<(Target, String)> {
     if authority.is_empty() || authority.contains(['@', '?']) {
         return None;
     }
-    Some((Target::authority(scheme.is_tls(), authority)?, path.to_owned()))
+    Some((HttpTarget::from_authority(scheme.is_tls(), authority)?, path.to_owned()))
 }
 
 /// Normalizes an absolute path like Go's `path.Clean`: resolves `.` and `..`, and removes repeated
 /// and trailing slashes.
-// RENAME clean=clean_path
-pub(crate) fn clean(path: &str) -> String {
+pub(crate) fn clean_path(path: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in path.split('/') {
         match segment {
@@ -452,15 +465,15 @@ mod tests {
             split_url("http://h:2379/v2/keys/_etcd/registry/t").expect("valid URL");
         assert_eq!(
             (target, path.as_str()),
-            (Target::tcp(false, "h", 2379), "/v2/keys/_etcd/registry/t")
+            (HttpTarget::tcp(false, "h", 2379), "/v2/keys/_etcd/registry/t")
         );
         assert_eq!(
             split_url("https://h/x").expect("port is optional").0,
-            Target::tcp(true, "h", 443)
+            HttpTarget::tcp(true, "h", 443)
         );
         assert_eq!(
             split_url("http://[::1]:1/x").expect("valid IPv6 URL").0,
-            Target::tcp(false, "::1", 1)
+            HttpTarget::tcp(false, "::1", 1)
         );
     }
 
@@ -482,8 +495,8 @@ mod tests {
 
     #[test]
     fn clean_path_removes_dot_segments_and_extra_slashes() {
-        assert_eq!(clean("//a/./b//../c/"), "/a/c");
-        assert_eq!(clean("/../.."), "/");
+        assert_eq!(clean_path("//a/./b//../c/"), "/a/c");
+        assert_eq!(clean_path("/../.."), "/");
     }
 
     #[test]

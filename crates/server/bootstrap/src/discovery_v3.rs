@@ -14,7 +14,7 @@ use tracing::{error, info, warn};
 
 use crate::discovery_client::{DiscoveryClient, WatchStream};
 use crate::discovery_error::{CallError, DiscoveryError};
-use crate::list::MemberList;
+use crate::list::InitialCluster;
 use crate::{Timeouts, discovery_v2};
 
 /// Registers `member_info` (`name=url,...`) under `local_id`, waits for the other members, and
@@ -23,8 +23,7 @@ use crate::{Timeouts, discovery_v2};
 /// # Errors
 /// Fails with etcd's message if the credentials are rejected, the cluster size is missing or
 /// invalid, the cluster is full, or a member's URL is invalid.
-// RENAME join=join_cluster
-pub(crate) async fn join(
+pub(crate) async fn join_cluster(
     config: &DiscoveryConfig,
     local_id: MemberId,
     member_info: &str,
@@ -48,23 +47,21 @@ pub(crate) async fn join(
 
 /// The keys that belong to one discovery token.
 struct RegistryKeys {
-    // RENAME size=size_key
-    size: String,
-    // RENAME members=members_prefix
-    members: String,
+    size_key: String,
+    members_prefix: String,
 }
 
 impl RegistryKeys {
     fn for_token(token: &str) -> RegistryKeys {
-        let prefix = discovery_v2::clean(&format!("/_etcd/registry/{token}"));
+        let prefix = discovery_v2::clean_path(&format!("/_etcd/registry/{token}"));
         RegistryKeys {
-            size: format!("{prefix}/_config/size"),
-            members: format!("{prefix}/members"),
+            size_key: format!("{prefix}/_config/size"),
+            members_prefix: format!("{prefix}/members"),
         }
     }
 
     fn member_key(&self, id: MemberId) -> String {
-        format!("{}/{id}", self.members)
+        format!("{}/{id}", self.members_prefix)
     }
 }
 
@@ -100,7 +97,7 @@ impl RegisteredMembers {
         keys: &RegistryKeys,
         registration: &Registration,
     ) -> Result<(), &'static str> {
-        if !registration.key.starts_with(&keys.members) {
+        if !registration.key.starts_with(&keys.members_prefix) {
             return Err("invalid peer registry key");
         }
         if !registration.value.contains('=') {
@@ -110,8 +107,10 @@ impl RegisteredMembers {
             return Err("found duplicate peer from discovery service");
         }
 
-        self.by_revision
-            .insert((registration.revision, registration.key.clone()), registration.value.clone());
+        self.by_revision.insert(
+            (registration.create_revision, registration.key.clone()),
+            registration.value.clone(),
+        );
         Ok(())
     }
 
@@ -126,11 +125,10 @@ impl RegisteredMembers {
     }
 
     /// Formats the first `size` members as `name=url,...`.
-    // RENAME list=to_initial_cluster
-    fn list(&self, size: usize) -> Result<String, DiscoveryError> {
+    fn to_initial_cluster(&self, size: usize) -> Result<String, DiscoveryError> {
         let entries: Vec<&str> = self.by_revision.values().take(size).map(String::as_str).collect();
         let list = entries.join(",");
-        match MemberList::parse(&list) {
+        match InitialCluster::parse(&list) {
             Ok(_) => Ok(list),
             Err(_) => Err(DiscoveryError::InvalidPeerUrl),
         }
@@ -141,8 +139,7 @@ impl RegisteredMembers {
 struct Registration {
     key: String,
     value: String,
-    // RENAME revision=create_revision
-    revision: i64,
+    create_revision: i64,
 }
 
 impl V3Discovery<'_> {
@@ -153,7 +150,7 @@ impl V3Discovery<'_> {
         while registry.members.len() < registry.size {
             self.wait_for_peers(&mut registry).await;
         }
-        registry.members.list(registry.size)
+        registry.members.to_initial_cluster(registry.size)
     }
 
     /// Reads the registry, with retries. Fails if the cluster is full without this member.
@@ -175,10 +172,10 @@ impl V3Discovery<'_> {
 
     /// Reads the registry once. The outer error is retryable; the inner error is fatal.
     async fn try_read_registry(&mut self) -> Result<Result<RegistryState, DiscoveryError>, ()> {
-        let size_response = match self.range(&self.keys.size.clone(), "").await {
+        let size_response = match self.read_range(&self.keys.size_key.clone(), "").await {
             Ok(response) => response,
             Err(error) => {
-                let key = &self.keys.size;
+                let key = &self.keys.size_key;
                 warn!(
                     "clusterSizeKey" = %key,
                     error = %error,
@@ -194,9 +191,9 @@ impl V3Discovery<'_> {
             return Ok(Err(DiscoveryError::BadSize));
         };
 
-        let prefix = self.keys.members.clone();
-        let range_end = prefix_end(&self.keys.members);
-        let response = match self.range(&prefix, &range_end).await {
+        let prefix = self.keys.members_prefix.clone();
+        let range_end = prefix_end(&self.keys.members_prefix);
+        let response = match self.read_range(&prefix, &range_end).await {
             Ok(response) => response,
             Err(error) => {
                 warn!(
@@ -251,8 +248,8 @@ impl V3Discovery<'_> {
         );
 
         let request = pb::WatchCreateRequest {
-            key: self.keys.members.clone().into(),
-            range_end: prefix_end(&self.keys.members).into(),
+            key: self.keys.members_prefix.clone().into(),
+            range_end: prefix_end(&self.keys.members_prefix).into(),
             start_revision: registry.revision + 1,
             ..pb::WatchCreateRequest::default()
         };
@@ -272,7 +269,7 @@ impl V3Discovery<'_> {
         };
 
         warn!(error = %error, "error while waiting for peers");
-        self.client.next_endpoint();
+        self.client.switch_endpoint();
         self.back_off("waiting for other members").await;
     }
 
@@ -282,7 +279,7 @@ impl V3Discovery<'_> {
         registry: &mut RegistryState,
     ) -> Result<(), CallError> {
         while registry.members.len() < registry.size {
-            let response = watch.responses.message().await?.ok_or(CallError::WatchEnded)?;
+            let response = watch.responses.message().await?.ok_or(CallError::WatchClosed)?;
             self.failure_count = 0;
 
             for kv in response.events.iter().filter_map(|event| event.kv.as_ref()) {
@@ -315,7 +312,7 @@ impl V3Discovery<'_> {
         let registration = Registration {
             key: decode(&kv.key),
             value: decode(&kv.value),
-            revision: kv.create_revision,
+            create_revision: kv.create_revision,
         };
 
         let key = &registration.key;
@@ -332,8 +329,7 @@ impl V3Discovery<'_> {
         }
     }
 
-    // RENAME range=read_range
-    async fn range(&mut self, key: &str, end: &str) -> Result<pb::RangeResponse, CallError> {
+    async fn read_range(&mut self, key: &str, end: &str) -> Result<pb::RangeResponse, CallError> {
         let request = pb::RangeRequest {
             key: key.to_owned().into(),
             range_end: end.to_owned().into(),
@@ -344,7 +340,7 @@ impl V3Discovery<'_> {
 
     async fn back_off(&mut self, step: &str) {
         self.failure_count = self.failure_count.saturating_add(1);
-        let backoff = self.timeouts.retry_pause(self.failure_count);
+        let backoff = self.timeouts.retry_delay(self.failure_count);
         warn!(reason = step, backoff = ?backoff, "retry connecting to discovery service");
         sleep(backoff).await;
     }
@@ -370,24 +366,24 @@ mod tests {
     use super::*;
 
     fn registration(key: &str, value: &str, revision: i64) -> Registration {
-        Registration { key: key.to_owned(), value: value.to_owned(), revision }
+        Registration { key: key.to_owned(), value: value.to_owned(), create_revision: revision }
     }
 
     #[test]
     fn earliest_valid_registrations_form_cluster() {
         let keys = RegistryKeys::for_token("t/");
-        assert_eq!(keys.size, "/_etcd/registry/t/_config/size");
-        assert_eq!(prefix_end(&keys.members), "/_etcd/registry/t/membert");
+        assert_eq!(keys.size_key, "/_etcd/registry/t/_config/size");
+        assert_eq!(prefix_end(&keys.members_prefix), "/_etcd/registry/t/membert");
 
         let mut members = RegisteredMembers::default();
         for (id, revision) in [("a", 9), ("b", 4), ("c", 7)] {
-            let key = format!("{}/{id}", keys.members);
+            let key = format!("{}/{id}", keys.members_prefix);
             let value = format!("{id}=http://{id}:1");
             assert_eq!(members.add(&keys, &registration(&key, &value, revision)), Ok(()));
         }
 
         // Duplicate and malformed registrations are rejected.
-        let duplicate = registration(&format!("{}/a", keys.members), "a=http://a:2", 10);
+        let duplicate = registration(&format!("{}/a", keys.members_prefix), "a=http://a:2", 10);
         let duplicate_error = Err("found duplicate peer from discovery service");
         assert_eq!(members.add(&keys, &duplicate), duplicate_error);
         let value_error = Err("invalid peer info returned from discovery service");
@@ -399,15 +395,18 @@ mod tests {
         assert_eq!(members.add(&keys, &registration("/else", "a=b", 1)), key_error);
 
         // The create revision decides which members are admitted.
-        assert_eq!(members.list(2).expect("valid member list"), "b=http://b:1,c=http://c:1");
-        let member_key = |id: &str| format!("{}/{id}", keys.members);
+        assert_eq!(
+            members.to_initial_cluster(2).expect("valid member list"),
+            "b=http://b:1,c=http://c:1"
+        );
+        let member_key = |id: &str| format!("{}/{id}", keys.members_prefix);
         assert!(members.admits(&member_key("c"), 2) && !members.admits(&member_key("a"), 2));
         assert!(members.admits(&member_key("new"), 4) && !members.admits(&member_key("new"), 3));
 
         // URLs are only validated when the list is built.
         let invalid_registration = registration(&member_key("d"), "d=nowhere", 1);
         assert_eq!(members.add(&keys, &invalid_registration), Ok(()));
-        assert!(matches!(members.list(2), Err(DiscoveryError::InvalidPeerUrl)));
+        assert!(matches!(members.to_initial_cluster(2), Err(DiscoveryError::InvalidPeerUrl)));
     }
 
     #[test]

@@ -7,48 +7,45 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mainstay_config::{Config, Input, Loaded, load};
+use mainstay_config::{Config, ConfigOutcome, ConfigSources, load};
 
 use crate::Timeouts;
 use crate::resolver::{ResolveError, Resolver, SrvRecord};
 
 /// A timeout that expires only if the test hangs.
-// RENAME LONG=HANG_TIMEOUT
-pub(crate) const LONG: Duration = Duration::from_secs(240);
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Loads a configuration from `args`. Panics if it is invalid.
-// RENAME config=load_config
-pub(crate) fn config(args: &[&str]) -> Config {
+pub(crate) fn load_config(args: &[&str]) -> Config {
     // Use the maximum election timeout, because dial and request timeouts are derived from it.
     let mut all_args =
         vec!["--data-dir=/nowhere".to_owned(), "--election-timeout=50000".to_owned()];
     all_args.extend(args.iter().map(|&arg| arg.to_owned()));
 
-    let outcome = load(&Input {
+    let outcome = load(&ConfigSources {
         args: &all_args,
         env: &[],
         read_file: &|path| Err(std::io::Error::other(path.to_owned())),
         default_host: &|| None,
     });
     match outcome {
-        Loaded::Run { config, .. } => *config,
+        ConfigOutcome::Run { config, .. } => *config,
         other => panic!("{args:?}: {other:?}"),
     }
 }
 
 /// Returns timeouts that are short where tests expect them to expire, and long elsewhere.
-// RENAME short_timeouts=test_timeouts
-pub(crate) fn short_timeouts() -> Timeouts {
+pub(crate) fn test_timeouts() -> Timeouts {
     let short_timeout = Duration::from_millis(300);
     Timeouts {
         resolve: short_timeout,
-        resolve_pause: Duration::from_millis(5),
-        members: LONG,
-        previous_run: short_timeout,
-        backoff: Duration::from_millis(1),
-        discovery: LONG,
-        discovery_dial: LONG,
-        poll: LONG,
+        resolve_retry_delay: Duration::from_millis(5),
+        fetch_members: HANG_TIMEOUT,
+        previous_run_check: short_timeout,
+        backoff_base: Duration::from_millis(1),
+        discovery_request: HANG_TIMEOUT,
+        discovery_dial: HANG_TIMEOUT,
+        long_poll: HANG_TIMEOUT,
     }
 }
 
@@ -58,25 +55,25 @@ pub(crate) struct FakeResolver {
     hosts: BTreeMap<&'static str, IpAddr>,
     services: BTreeMap<(String, String), Vec<SrvRecord>>,
     /// Number of host lookups that will fail before hosts start to resolve.
-    // RENAME late=remaining_failures
-    pub(crate) late: Cell<u32>,
+    pub(crate) remaining_failures: Cell<u32>,
 }
 
 impl FakeResolver {
-    // RENAME host=with_host
-    pub(crate) fn host(mut self, name: &'static str, address: &str) -> FakeResolver {
+    pub(crate) fn with_host(mut self, name: &'static str, address: &str) -> FakeResolver {
         self.hosts.insert(name, address.parse().expect("valid IP address"));
         self
     }
 
-    // RENAME late=with_initial_failures
-    pub(crate) fn late(self, count: u32) -> FakeResolver {
-        self.late.set(count);
+    pub(crate) fn with_initial_failures(self, count: u32) -> FakeResolver {
+        self.remaining_failures.set(count);
         self
     }
 
-    // RENAME service=with_srv_records
-    pub(crate) fn service(mut self, service: &str, targets: &[(&str, u16)]) -> FakeResolver {
+    pub(crate) fn with_srv_records(
+        mut self,
+        service: &str,
+        targets: &[(&str, u16)],
+    ) -> FakeResolver {
         let records = targets.iter().map(|&(target, port)| SrvRecord {
             priority: 0,
             weight: 0,
@@ -94,10 +91,10 @@ fn no_such_host_error(name: &str) -> ResolveError {
 }
 
 impl Resolver for FakeResolver {
-    async fn addresses(&self, host: &str, _port: u16) -> Result<Vec<IpAddr>, ResolveError> {
+    async fn lookup_host(&self, host: &str, _port: u16) -> Result<Vec<IpAddr>, ResolveError> {
         let make_error = || no_such_host_error(host);
-        if self.late.get() > 0 {
-            self.late.set(self.late.get() - 1);
+        if self.remaining_failures.get() > 0 {
+            self.remaining_failures.set(self.remaining_failures.get() - 1);
             return Err(make_error());
         }
 
@@ -105,7 +102,11 @@ impl Resolver for FakeResolver {
         address.map(|address| vec![*address]).ok_or_else(make_error)
     }
 
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError> {
+    async fn lookup_srv(
+        &self,
+        service: &str,
+        domain: &str,
+    ) -> Result<Vec<SrvRecord>, ResolveError> {
         let records = self.services.get(&(service.to_owned(), domain.to_owned()));
         records.cloned().ok_or_else(|| no_such_host_error(&format!("_{service}._tcp.{domain}")))
     }
@@ -158,8 +159,7 @@ impl FakePeer {
     }
 
     /// Queues a response to `request` (`METHOD path`). The last one queued repeats forever.
-    // RENAME on=queue_response
-    pub(crate) fn on(&self, request: &str, response: FakeResponse) -> &FakePeer {
+    pub(crate) fn queue_response(&self, request: &str, response: FakeResponse) -> &FakePeer {
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
         routes.entry(request.to_owned()).or_default().push(response);
         self
@@ -175,15 +175,16 @@ impl FakePeer {
     }
 
     /// Queues a response to `GET /members`.
-    // RENAME set_members=queue_member_list
-    pub(crate) fn set_members(&self, cluster_id: &str, members_json: &str) -> &FakePeer {
-        self.on("GET /members", ok(members_json).with_header("X-Etcd-Cluster-ID", cluster_id))
+    pub(crate) fn queue_member_list(&self, cluster_id: &str, members_json: &str) -> &FakePeer {
+        self.queue_response(
+            "GET /members",
+            ok_response(members_json).with_header("X-Etcd-Cluster-ID", cluster_id),
+        )
     }
 }
 
 /// Returns a `200 OK` response with `body`.
-// RENAME ok=ok_response
-pub(crate) fn ok(body: &str) -> FakeResponse {
+pub(crate) fn ok_response(body: &str) -> FakeResponse {
     FakeResponse::new(200, body)
 }
 

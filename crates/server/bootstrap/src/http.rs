@@ -10,7 +10,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, LOCATION, PROXY_AUTHORIZATION};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use mainstay_certificates::with_reason;
+use mainstay_certificates::with_handshake_reason;
 use mainstay_config::Url;
 use mainstay_dial::{TcpDialer, deadline_after};
 use mainstay_types::limits::BOOTSTRAP_RESPONSE_BYTES_MAX;
@@ -20,14 +20,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::proxy::Proxy;
+use crate::proxy::ProxyEndpoint;
 
 /// The server to which a request is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Target=HttpTarget
-pub(crate) struct Target {
-    // RENAME tls=uses_tls
-    tls: bool,
+pub(crate) struct HttpTarget {
+    uses_tls: bool,
     address: Address,
     /// Value of the `Host` header.
     authority: String,
@@ -40,33 +38,31 @@ enum Address {
     Unix(PathBuf),
 }
 
-impl Target {
+impl HttpTarget {
     /// Converts a peer URL, which may refer to a Unix socket.
-    // RENAME peer=from_peer_url
-    pub(crate) fn peer(url: &Url) -> Target {
+    pub(crate) fn from_peer_url(url: &Url) -> HttpTarget {
         match url.socket_path() {
-            Some(path) => Target {
-                tls: url.is_tls(),
+            Some(path) => HttpTarget {
+                uses_tls: url.is_tls(),
                 address: Address::Unix(path.into()),
                 authority: "localhost".to_owned(),
             },
-            None => Target::tcp(url.is_tls(), url.host(), url.port()),
+            None => HttpTarget::tcp(url.is_tls(), url.host(), url.port()),
         }
     }
 
     /// Creates a TCP target. `host` is a hostname or an IP address without brackets.
-    pub(crate) fn tcp(uses_tls: bool, host: &str, port: u16) -> Target {
+    pub(crate) fn tcp(uses_tls: bool, host: &str, port: u16) -> HttpTarget {
         let url_host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        Target {
-            tls: uses_tls,
+        HttpTarget {
+            uses_tls,
             address: Address::Tcp(host.to_owned(), port),
             authority: format!("{url_host}:{port}"),
         }
     }
 
     /// Parses the authority of a URL: `host`, `host:port` or `[ipv6]:port`.
-    // RENAME authority=from_authority
-    pub(crate) fn authority(uses_tls: bool, authority: &str) -> Option<Target> {
+    pub(crate) fn from_authority(uses_tls: bool, authority: &str) -> Option<HttpTarget> {
         let (host, port) = match authority.strip_prefix('[') {
             Some(ipv6_and_port) => {
                 let (host, port) = ipv6_and_port.split_once(']')?;
@@ -77,7 +73,7 @@ impl Target {
 
         let default_port = if uses_tls { 443 } else { 80 };
         let port = if port.is_empty() { default_port } else { port.parse().ok()? };
-        (!host.is_empty()).then(|| Target::tcp(uses_tls, host, port))
+        (!host.is_empty()).then(|| HttpTarget::tcp(uses_tls, host, port))
     }
 
     fn host(&self) -> &str {
@@ -119,8 +115,7 @@ impl HttpResponse {
     }
 
     /// Returns the `Location` of a redirect (`""` if missing), or `None` for other responses.
-    // RENAME location=redirect_location
-    pub(crate) fn location(&self) -> Option<&str> {
+    pub(crate) fn redirect_location(&self) -> Option<&str> {
         if !self.status.is_redirection() {
             return None;
         }
@@ -153,8 +148,7 @@ pub(crate) enum HttpError {
 
 /// HTTP client that supports TLS, proxies and Unix sockets.
 #[derive(Clone)]
-// RENAME Http=HttpClient
-pub(crate) struct Http {
+pub(crate) struct HttpClient {
     /// TLS configuration for `https` targets.
     pub(crate) tls: Arc<ClientConfig>,
     /// Name that certificates must contain, instead of the host of the target.
@@ -162,7 +156,7 @@ pub(crate) struct Http {
     /// Timeout for establishing a connection, including the TLS handshake.
     pub(crate) dial_timeout: Duration,
     /// Proxy for TCP targets.
-    pub(crate) proxy: Option<Proxy>,
+    pub(crate) proxy: Option<ProxyEndpoint>,
     /// Whether to take the proxy from environment variables instead of `proxy`.
     pub(crate) uses_proxy_variables: bool,
 }
@@ -170,16 +164,15 @@ pub(crate) struct Http {
 pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
-impl Http {
+impl HttpClient {
     /// Sends one request on a new connection.
     ///
     /// # Errors
     /// Fails on a connection or protocol error, or if the response is not complete within
     /// `time_limit`.
-    // RENAME request=send_request
-    pub(crate) async fn request(
+    pub(crate) async fn send_request(
         &self,
-        target: &Target,
+        target: &HttpTarget,
         request: HttpRequest,
         time_limit: Duration,
     ) -> Result<HttpResponse, HttpError> {
@@ -190,7 +183,7 @@ impl Http {
 
     async fn round_trip(
         &self,
-        target: &Target,
+        target: &HttpTarget,
         request: HttpRequest,
     ) -> Result<HttpResponse, HttpError> {
         let to_timeout_error = |_| HttpError::DialTimeout(target.authority.clone());
@@ -202,7 +195,7 @@ impl Http {
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
 
         // Without TLS there is no tunnel: the proxy forwards the request, and needs the full URL.
-        let forwarding_proxy = proxy.as_ref().filter(|_| !target.tls);
+        let forwarding_proxy = proxy.as_ref().filter(|_| !target.uses_tls);
         let uri = match forwarding_proxy {
             Some(_) => format!("http://{}{}", target.authority, request.path),
             None => request.path,
@@ -237,33 +230,33 @@ impl Http {
         }
     }
 
-    fn proxy_for(&self, target: &Target) -> Result<Option<Proxy>, HttpError> {
+    fn proxy_for(&self, target: &HttpTarget) -> Result<Option<ProxyEndpoint>, HttpError> {
         let Address::Tcp(host, port) = &target.address else { return Ok(None) };
         if self.uses_proxy_variables {
-            return Proxy::from_environment(host, *port, target.tls);
+            return ProxyEndpoint::from_environment(host, *port, target.uses_tls);
         }
         Ok(self.proxy.clone())
     }
 
     async fn connect(
         &self,
-        target: &Target,
-        proxy: Option<&Proxy>,
+        target: &HttpTarget,
+        proxy: Option<&ProxyEndpoint>,
         deadline: Instant,
     ) -> Result<Box<dyn ByteStream>, HttpError> {
         let Some(proxy) = proxy else { return self.open_socket(target, deadline).await };
 
         let mut stream = self.open_socket(&proxy.target, deadline).await?;
-        if !target.tls {
+        if !target.uses_tls {
             return Ok(stream);
         }
-        proxy.tunnel(&mut stream, &target.authority).await?;
+        proxy.open_tunnel(&mut stream, &target.authority).await?;
         self.wrap_in_tls_if_needed(stream, target).await
     }
 
     async fn open_socket(
         &self,
-        target: &Target,
+        target: &HttpTarget,
         deadline: Instant,
     ) -> Result<Box<dyn ByteStream>, HttpError> {
         match &target.address {
@@ -280,15 +273,15 @@ impl Http {
     async fn wrap_in_tls_if_needed<S: ByteStream + 'static>(
         &self,
         socket: S,
-        target: &Target,
+        target: &HttpTarget,
     ) -> Result<Box<dyn ByteStream>, HttpError> {
-        if !target.tls {
+        if !target.uses_tls {
             return Ok(Box::new(socket));
         }
 
         let name = self.server_name.as_deref().unwrap_or(target.host());
         let name = ServerName::try_from(name.to_owned()).map_err(std::io::Error::other)?;
         let connector = tokio_rustls::TlsConnector::from(Arc::clone(&self.tls));
-        Ok(Box::new(connector.connect(name, socket).await.map_err(with_reason)?))
+        Ok(Box::new(connector.connect(name, socket).await.map_err(with_handshake_reason)?))
     }
 }

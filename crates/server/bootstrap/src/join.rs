@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::bootstrapper::Bootstrapper;
-use crate::list::MemberList;
-use crate::peers::{ExistingCluster, Remote};
+use crate::list::InitialCluster;
+use crate::peers::{ExistingCluster, RemoteMember};
 use crate::resolver::Resolver;
 use crate::url_compare::{UrlComparer, UrlMismatch};
 use crate::{Error, peers};
@@ -37,28 +37,32 @@ enum MemberMatchError {
 
 impl<R: Resolver> Bootstrapper<'_, R> {
     /// Validates `list` against the running cluster, and looks up the ID assigned to this member.
-    // RENAME join=join_cluster
-    pub(crate) async fn join(&self, list: &MemberList, token: &str) -> Result<Bootstrap, Error> {
+    pub(crate) async fn join_cluster(
+        &self,
+        list: &InitialCluster,
+        token: &str,
+    ) -> Result<Bootstrap, Error> {
         let refuse = |message: String| Err(Error::Refused(message));
-        self.check_has_local(list)?;
+        self.check_local_member_listed(list)?;
         if list.has_duplicate_url() {
             return refuse(format!("initial cluster {list} has duplicate url"));
         }
-        if self.discovers() {
+        if self.uses_discovery_service() {
             return refuse(
                 "discovery URL should not be set when joining existing initial cluster".to_owned(),
             );
         }
 
         let listed_members = list.initial_members(token).map_err(Error::refused)?;
-        let urls = self.urls_of_others(&listed_members);
-        let timeout = self.timeouts.members;
-        let cluster = match peers::members(&self.http, &urls, listed_members.len(), timeout).await {
-            Ok(cluster) => cluster,
-            Err(error) => {
-                return refuse(format!("cannot fetch cluster info from peer urls: {error}"));
-            }
-        };
+        let urls = self.remote_peer_urls(&listed_members);
+        let timeout = self.timeouts.fetch_members;
+        let cluster =
+            match peers::fetch_cluster(&self.http, &urls, listed_members.len(), timeout).await {
+                Ok(cluster) => cluster,
+                Err(error) => {
+                    return refuse(format!("cannot fetch cluster info from peer urls: {error}"));
+                }
+            };
         let ids = match self.match_members(&listed_members, &cluster).await {
             Ok(ids) => ids,
             Err(error) => {
@@ -74,14 +78,17 @@ impl<R: Resolver> Bootstrapper<'_, R> {
             .position(|member| member.name == self.config.name)
             .expect("the local member is listed, as checked above");
         let local_id = ids[local_index];
-        let remotes: Vec<Remote> = listed_members
+        let remotes: Vec<RemoteMember> = listed_members
             .iter()
             .zip(&ids)
             .enumerate()
             .filter(|(index, _)| *index != local_index)
-            .map(|(_, (member, id))| Remote { id: id.to_string(), urls: listed_peer_urls(member) })
+            .map(|(_, (member, id))| RemoteMember {
+                id: id.to_string(),
+                urls: listed_peer_urls(member),
+            })
             .collect();
-        if !peers::is_compatible(&self.http, &remotes, self.request_timeout()).await {
+        if !peers::is_cluster_compatible(&self.http, &remotes, self.request_timeout()).await {
             return refuse("incompatible with current running cluster".to_owned());
         }
 
@@ -98,7 +105,7 @@ impl<R: Resolver> Bootstrapper<'_, R> {
                  member and add it again when the cluster can keep its quorum without it"
             );
         }
-        Ok(Bootstrap::Join { cluster: cluster.cluster, me: local_id, members: cluster.members })
+        Ok(Bootstrap::Join { cluster: cluster.id, local_id, members: cluster.members })
     }
 
     /// Matches the listed members to the cluster's members by peer URLs. Returns the IDs that the
@@ -115,7 +122,7 @@ impl<R: Resolver> Bootstrapper<'_, R> {
         let comparer = UrlComparer {
             resolver: &self.resolver,
             deadline: Instant::now() + self.timeouts.resolve,
-            pause: self.timeouts.resolve_pause,
+            retry_delay: self.timeouts.resolve_retry_delay,
         };
         let mut ids: Vec<Option<MemberId>> = vec![None; listed_members.len()];
         for member in &cluster.members {
@@ -156,7 +163,7 @@ fn parse_urls(urls: &[String]) -> Result<Vec<Url>, MemberMatchError> {
 
 /// Formats a cluster the way etcd prints it in error messages.
 fn format_cluster(cluster: &ExistingCluster) -> String {
-    let mut output = format!("{{ClusterID:{} Members:[", cluster.cluster);
+    let mut output = format!("{{ClusterID:{} Members:[", cluster.id);
     for (index, member) in cluster.members.iter().enumerate() {
         let _ = write!(
             output,

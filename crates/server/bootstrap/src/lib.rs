@@ -40,16 +40,15 @@ use mainstay_config::Config;
 use mainstay_member_runtime::Bootstrap;
 
 pub use error::Error;
-pub use list::{ListError, MemberList};
-pub use tls::{dialing_tls, tls_settings};
+pub use list::{InitialCluster, InitialClusterError};
+pub use tls::{load_peer_client_tls, tls_settings};
 
 use bootstrapper::Bootstrapper;
 use resolver::SystemResolver;
 
 /// The result of [`bootstrap`].
 #[derive(Debug)]
-// RENAME Bootstrapped=BootstrapOutcome
-pub struct Bootstrapped {
+pub struct BootstrapOutcome {
     /// Whether the member creates a cluster or joins one.
     pub bootstrap: Bootstrap,
     /// Name that peer certificates must be valid for, in place of each peer's hostname.
@@ -66,15 +65,15 @@ pub struct Bootstrapped {
 /// # Errors
 /// Fails with etcd's message if the member list is invalid, conflicts with what other members
 /// report, or cannot be discovered. Also fails if the peer TLS files cannot be loaded.
-pub fn bootstrap(config: &Config) -> Result<Bootstrapped, Error> {
+pub fn bootstrap(config: &Config) -> Result<BootstrapOutcome, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let resolver = SystemResolver::from_machine();
+    let resolver = SystemResolver::from_resolv_conf();
     let mut bootstrapper = Bootstrapper::new(config, resolver, Timeouts::default())?;
 
     let result = runtime.block_on(bootstrapper.run());
     // Do not wait for a lookup that hangs in the system's resolver.
     runtime.shutdown_background();
-    Ok(Bootstrapped { bootstrap: result?, peer_server_name: bootstrapper.http.server_name })
+    Ok(BootstrapOutcome { bootstrap: result?, peer_server_name: bootstrapper.http.server_name })
 }
 
 /// Timeouts and retry delays of the bootstrap. Tests override them.
@@ -83,39 +82,33 @@ struct Timeouts {
     /// Timeout for a name to resolve (etcd: 30 s).
     resolve: Duration,
     /// Delay between attempts to resolve a hostname (etcd: 1 s).
-    // RENAME resolve_pause=resolve_retry_delay
-    resolve_pause: Duration,
+    resolve_retry_delay: Duration,
     /// Timeout for fetching the member list of the cluster to join (etcd: 10 s).
-    // RENAME members=fetch_members
-    members: Duration,
+    fetch_members: Duration,
     /// Timeout for checking with peers whether this member has run before (etcd: 1 s).
-    // RENAME previous_run=previous_run_check
-    previous_run: Duration,
+    previous_run_check: Duration,
     /// Base delay of the exponential backoff between discovery attempts (etcd: 1 s).
-    // RENAME backoff=backoff_base
-    backoff: Duration,
+    backoff_base: Duration,
     /// Timeout for a request to the v2 discovery service (etcd: 5 s).
-    // RENAME discovery=discovery_request
-    discovery: Duration,
+    discovery_request: Duration,
     /// Timeout for connecting to the v2 discovery service (etcd: 30 s).
     discovery_dial: Duration,
     /// Timeout for one long poll of the v2 discovery service. Without it, a dead connection
     /// would block forever.
-    // RENAME poll=long_poll
-    poll: Duration,
+    long_poll: Duration,
 }
 
 impl Default for Timeouts {
     fn default() -> Timeouts {
         Timeouts {
             resolve: Duration::from_secs(30),
-            resolve_pause: Duration::from_secs(1),
-            members: Duration::from_secs(10),
-            previous_run: Duration::from_secs(1),
-            backoff: Duration::from_secs(1),
-            discovery: Duration::from_secs(5),
+            resolve_retry_delay: Duration::from_secs(1),
+            fetch_members: Duration::from_secs(10),
+            previous_run_check: Duration::from_secs(1),
+            backoff_base: Duration::from_secs(1),
+            discovery_request: Duration::from_secs(5),
             discovery_dial: Duration::from_secs(30),
-            poll: Duration::from_secs(300),
+            long_poll: Duration::from_secs(300),
         }
     }
 }
@@ -123,8 +116,7 @@ impl Default for Timeouts {
 impl Timeouts {
     /// Returns the delay before the next retry. As in etcd, it doubles with each of the first
     /// eight failures.
-    // RENAME retry_pause=retry_delay
-    fn retry_pause(&self, failure_count: u32) -> Duration {
-        self.backoff * (1 << failure_count.min(8))
+    fn retry_delay(&self, failure_count: u32) -> Duration {
+        self.backoff_base * (1 << failure_count.min(8))
     }
 }

@@ -8,7 +8,7 @@ use mainstay_types::{ClusterId, ETCD_VERSION, Version};
 use serde::Deserialize;
 use tracing::warn;
 
-use crate::http::{Http, HttpError, HttpRequest, Target};
+use crate::http::{HttpClient, HttpError, HttpRequest, HttpTarget};
 
 /// Failure of a query to other members.
 #[derive(Debug, thiserror::Error)]
@@ -30,14 +30,13 @@ pub(crate) enum QueryError {
     #[error(transparent)]
     Utf8(#[from] std::str::Utf8Error),
     #[error(transparent)]
-    Bool(#[from] number::NumberError),
+    Bool(#[from] number::ParseNumberError),
 }
 
 /// A running cluster, as reported by one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExistingCluster {
-    // RENAME cluster=id
-    pub(crate) cluster: ClusterId,
+    pub(crate) id: ClusterId,
     /// Members sorted by ID.
     pub(crate) members: Vec<Member>,
 }
@@ -50,9 +49,8 @@ pub(crate) struct ExistingCluster {
 ///
 /// # Errors
 /// Fails with etcd's message if no member responds, or if the first response lists no members.
-// RENAME members=fetch_cluster
-pub(crate) async fn members(
-    http: &Http,
+pub(crate) async fn fetch_cluster(
+    http: &HttpClient,
     urls: &[Url],
     expected_count: usize,
     timeout: Duration,
@@ -65,7 +63,7 @@ pub(crate) async fn members(
             }
             Ok(cluster) => {
                 let is_same_cluster =
-                    fallback.as_ref().is_none_or(|fallback| fallback.cluster == cluster.cluster);
+                    fallback.as_ref().is_none_or(|fallback| fallback.id == cluster.id);
                 if is_same_cluster && cluster.members.len() == expected_count {
                     return Ok(cluster);
                 }
@@ -87,9 +85,8 @@ pub(crate) async fn members(
 ///
 /// Upstream queries sequentially. Members that bootstrap at the same time already listen but do not
 /// respond yet, so upstream waits for one timeout per member.
-// RENAME members_of_any=fetch_cluster_concurrently
-pub(crate) async fn members_of_any(
-    http: &Http,
+pub(crate) async fn fetch_cluster_concurrently(
+    http: &HttpClient,
     urls: Vec<Url>,
     timeout: Duration,
 ) -> Option<ExistingCluster> {
@@ -110,11 +107,13 @@ pub(crate) async fn members_of_any(
 }
 
 async fn fetch_cluster_from_url(
-    http: &Http,
+    http: &HttpClient,
     url: &Url,
     timeout: Duration,
 ) -> Result<ExistingCluster, QueryError> {
-    let response = http.request(&Target::peer(url), HttpRequest::get("/members"), timeout).await?;
+    let response = http
+        .send_request(&HttpTarget::from_peer_url(url), HttpRequest::get("/members"), timeout)
+        .await?;
 
     // As in etcd, the status code is ignored as long as the body parses.
     let json_members: Vec<serde_json::Value> =
@@ -131,15 +130,14 @@ async fn fetch_cluster_from_url(
     let cluster_id =
         parse_member_id(id_header).ok_or_else(|| QueryError::ClusterId(id_header.to_owned()))?;
     Ok(ExistingCluster {
-        cluster: ClusterId(cluster_id.0),
+        id: ClusterId(cluster_id.0),
         members: members.map_err(QueryError::InvalidMembers)?,
     })
 }
 
 /// A member to query, with its URLs from the flags.
 #[derive(Clone, Debug)]
-// RENAME Remote=RemoteMember
-pub(crate) struct Remote {
+pub(crate) struct RemoteMember {
     /// Member ID, used only for logging.
     pub(crate) id: String,
     /// Peer URLs, in the order in which they are tried.
@@ -148,8 +146,11 @@ pub(crate) struct Remote {
 
 /// Returns whether this member can join `remotes`: at least one of them must report a cluster
 /// version, and this release must support every reported version.
-// RENAME is_compatible=is_cluster_compatible
-pub(crate) async fn is_compatible(http: &Http, remotes: &[Remote], timeout: Duration) -> bool {
+pub(crate) async fn is_cluster_compatible(
+    http: &HttpClient,
+    remotes: &[RemoteMember],
+    timeout: Duration,
+) -> bool {
     let mut versions = Vec::new();
     for remote in remotes {
         match fetch_cluster_version(http, remote, timeout).await {
@@ -239,8 +240,8 @@ struct VersionResponse {
 }
 
 async fn fetch_cluster_version(
-    http: &Http,
-    remote: &Remote,
+    http: &HttpClient,
+    remote: &RemoteMember,
     timeout: Duration,
 ) -> Result<String, QueryError> {
     query_member(http, remote, "/version", timeout, |body| {
@@ -252,7 +253,11 @@ async fn fetch_cluster_version(
 }
 
 /// Returns the downgrade status from the first member that responds, or false if none does.
-async fn fetch_downgrade_enabled(http: &Http, remotes: &[Remote], timeout: Duration) -> bool {
+async fn fetch_downgrade_enabled(
+    http: &HttpClient,
+    remotes: &[RemoteMember],
+    timeout: Duration,
+) -> bool {
     for remote in remotes {
         let parse_body = |body: &[u8]| {
             let text = str::from_utf8(body)?;
@@ -274,8 +279,8 @@ async fn fetch_downgrade_enabled(http: &Http, remotes: &[Remote], timeout: Durat
 
 /// Tries each URL of a member until one returns a valid response. Otherwise returns the last error.
 async fn query_member<T>(
-    http: &Http,
-    remote: &Remote,
+    http: &HttpClient,
+    remote: &RemoteMember,
     path: &str,
     timeout: Duration,
     parse_body: impl Fn(&[u8]) -> Result<T, QueryError>,
@@ -283,7 +288,9 @@ async fn query_member<T>(
     let mut last_error = QueryError::NoUrl;
     for url in &remote.urls {
         let address = format!("{url}{path}");
-        let result = http.request(&Target::peer(url), HttpRequest::get(path), timeout).await;
+        let result = http
+            .send_request(&HttpTarget::from_peer_url(url), HttpRequest::get(path), timeout)
+            .await;
         last_error = match result {
             Ok(response) => match parse_body(&response.body) {
                 Ok(value) => return Ok(value),

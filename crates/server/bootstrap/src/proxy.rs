@@ -8,23 +8,22 @@ use mainstay_types::url::split_authority;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::discovery_error::DiscoveryError;
-use crate::http::{HttpError, Target};
+use crate::http::{HttpError, HttpTarget};
 
 /// Address and credentials of an HTTP proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Proxy=ProxyEndpoint
-pub(crate) struct Proxy {
-    pub(crate) target: Target,
+pub(crate) struct ProxyEndpoint {
+    pub(crate) target: HttpTarget,
     /// Value of `Proxy-Authorization`.
     pub(crate) authorization: Option<String>,
 }
 
-impl Proxy {
+impl ProxyEndpoint {
     /// Parses `--discovery-proxy`, a URL whose scheme is optional. Returns `None` if it is empty.
     ///
     /// # Errors
     /// Fails with etcd 3.5's message if the URL is invalid.
-    pub(crate) fn parse(text: &str) -> Result<Option<Proxy>, DiscoveryError> {
+    pub(crate) fn parse(text: &str) -> Result<Option<ProxyEndpoint>, DiscoveryError> {
         if text.is_empty() {
             return Ok(None);
         }
@@ -35,10 +34,10 @@ impl Proxy {
             _ => (false, text),
         };
         let (user, host_port, _) = split_authority(rest);
-        let target = Target::authority(uses_tls, host_port)
+        let target = HttpTarget::from_authority(uses_tls, host_port)
             .ok_or_else(|| DiscoveryError::InvalidProxy(text.to_owned()))?;
         let authorization = user.map(basic_authorization);
-        Ok(Some(Proxy { target, authorization }))
+        Ok(Some(ProxyEndpoint { target, authorization }))
     }
 
     /// Returns the proxy that the environment variables select for `host:port`, if any.
@@ -46,21 +45,24 @@ impl Proxy {
         host: &str,
         port: u16,
         uses_tls: bool,
-    ) -> Result<Option<Proxy>, HttpError> {
-        let Some(proxy) = mainstay_dial::Proxy::from_environment(host, port, uses_tls) else {
+    ) -> Result<Option<ProxyEndpoint>, HttpError> {
+        let Some(proxy) = mainstay_dial::HttpProxy::from_environment(host, port, uses_tls) else {
             return Ok(None);
         };
         proxy.check_supported()?;
-        let target = Target::tcp(false, &proxy.host, proxy.port);
-        Ok(Some(Proxy { target, authorization: proxy.authorization }))
+        let target = HttpTarget::tcp(false, &proxy.host, proxy.port);
+        Ok(Some(ProxyEndpoint { target, authorization: proxy.authorization }))
     }
 
     /// Requests a tunnel to `authority` on a connection to the proxy.
     ///
     /// # Errors
     /// Fails if the proxy refuses the tunnel or the connection breaks.
-    // RENAME tunnel=open_tunnel
-    pub(crate) async fn tunnel<S>(&self, socket: &mut S, authority: &str) -> Result<(), HttpError>
+    pub(crate) async fn open_tunnel<S>(
+        &self,
+        socket: &mut S,
+        authority: &str,
+    ) -> Result<(), HttpError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -74,13 +76,13 @@ mod tests {
 
     #[test]
     fn proxy_parse_accepts_optional_scheme_and_credentials() {
-        let parse = |text| Proxy::parse(text).expect("valid URL").expect("non-empty URL");
-        let anonymous_proxy = |uses_tls, host, port| Proxy {
-            target: Target::tcp(uses_tls, host, port),
+        let parse = |text| ProxyEndpoint::parse(text).expect("valid URL").expect("non-empty URL");
+        let anonymous_proxy = |uses_tls, host, port| ProxyEndpoint {
+            target: HttpTarget::tcp(uses_tls, host, port),
             authorization: None,
         };
 
-        assert_eq!(Proxy::parse("").unwrap(), None);
+        assert_eq!(ProxyEndpoint::parse("").unwrap(), None);
         assert_eq!(parse("http://p:3128"), anonymous_proxy(false, "p", 3128));
         assert_eq!(parse("p:3128"), anonymous_proxy(false, "p", 3128));
         assert_eq!(parse("https://p/path"), anonymous_proxy(true, "p", 443));
@@ -94,7 +96,7 @@ mod tests {
     #[test]
     fn proxy_parse_rejects_invalid_address() {
         for address in ["http://", "p:x", "http://:1", "http://me@"] {
-            let error = Proxy::parse(address).expect_err("invalid address").to_string();
+            let error = ProxyEndpoint::parse(address).expect_err("invalid address").to_string();
             assert_eq!(error, format!("invalid proxy address {address:?}"));
         }
     }
@@ -108,9 +110,10 @@ mod tests {
             runtime.block_on(async {
                 let (mut client_socket, mut proxy_socket) = duplex(1 << 16);
                 proxy_socket.write_all(response).await.expect("write the response");
-                let proxy =
-                    Proxy::parse("http://me:x@p:1").expect("valid URL").expect("non-empty URL");
-                let result = proxy.tunnel(&mut client_socket, "d:443").await;
+                let proxy = ProxyEndpoint::parse("http://me:x@p:1")
+                    .expect("valid URL")
+                    .expect("non-empty URL");
+                let result = proxy.open_tunnel(&mut client_socket, "d:443").await;
                 drop(client_socket);
                 let mut request = String::new();
                 proxy_socket.read_to_string(&mut request).await.expect("read the request");

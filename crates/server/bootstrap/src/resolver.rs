@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 pub(crate) use mainstay_dial::dns::SrvRecord;
-use mainstay_dial::dns::{Dns, LookupError};
+use mainstay_dial::dns::{DnsClient, DnsLookupError};
 
 /// Failure of an address or SRV lookup.
 #[derive(Debug, thiserror::Error)]
@@ -11,7 +11,7 @@ pub(crate) enum ResolveError {
     #[error(transparent)]
     Host(#[from] std::io::Error),
     #[error(transparent)]
-    Service(#[from] LookupError),
+    Service(#[from] DnsLookupError),
     #[error("context deadline exceeded")]
     Timeout,
 }
@@ -19,34 +19,36 @@ pub(crate) enum ResolveError {
 /// DNS lookups, abstracted so that tests can fake them.
 pub(crate) trait Resolver {
     /// Returns the addresses of a host in order of preference. The list is never empty.
-    // RENAME addresses=lookup_host
-    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, ResolveError>;
+    async fn lookup_host(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, ResolveError>;
 
     /// Returns the SRV records of `_SERVICE._tcp.DOMAIN`. The list is never empty.
-    // RENAME services=lookup_srv
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError>;
+    async fn lookup_srv(&self, service: &str, domain: &str)
+    -> Result<Vec<SrvRecord>, ResolveError>;
 }
 
 /// Resolver that uses the system's DNS configuration.
 pub(crate) struct SystemResolver {
-    dns: Dns,
+    dns: DnsClient,
 }
 
 impl SystemResolver {
     /// Reads `/etc/resolv.conf`.
-    // RENAME from_machine=from_resolv_conf
-    pub(crate) fn from_machine() -> SystemResolver {
-        SystemResolver { dns: Dns::from_machine() }
+    pub(crate) fn from_resolv_conf() -> SystemResolver {
+        SystemResolver { dns: DnsClient::from_system() }
     }
 }
 
 impl Resolver for SystemResolver {
-    async fn addresses(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, ResolveError> {
+    async fn lookup_host(&self, host: &str, port: u16) -> Result<Vec<IpAddr>, ResolveError> {
         let addresses = mainstay_dial::resolve(host, port).await?;
         Ok(addresses.iter().map(|address| address.ip()).collect())
     }
 
-    async fn services(&self, service: &str, domain: &str) -> Result<Vec<SrvRecord>, ResolveError> {
+    async fn lookup_srv(
+        &self,
+        service: &str,
+        domain: &str,
+    ) -> Result<Vec<SrvRecord>, ResolveError> {
         Ok(self.dns.lookup_srv(&format!("_{service}._tcp.{domain}")).await?)
     }
 }

@@ -6,7 +6,7 @@ use mainstay_config::{Config, Url};
 use mainstay_logging::json_strings;
 use tracing::{info, warn};
 
-use crate::list::MemberList;
+use crate::list::InitialCluster;
 use crate::resolver::{ResolveError, Resolver};
 
 /// The errors of all failed SRV lookups, displayed one per line.
@@ -39,8 +39,7 @@ enum RecordError {
 ///
 /// # Errors
 /// Fails if neither service yields a member.
-// RENAME members=discover_members
-pub(crate) async fn members<R: Resolver>(
+pub(crate) async fn discover_members<R: Resolver>(
     config: &Config,
     resolver: &R,
 ) -> Result<String, SrvDiscoveryError> {
@@ -101,7 +100,7 @@ async fn lookup_service_members<R: Resolver>(
 
     let to_service_error = |cause| ServiceError::Records { service: service.to_owned(), cause };
     let records = resolver
-        .services(service, &config.discovery_srv)
+        .lookup_srv(service, &config.discovery_srv)
         .await
         .map_err(|cause| to_service_error(RecordError::Resolve(cause)))?;
 
@@ -162,7 +161,7 @@ async fn resolve_address<R: Resolver>(
         return Ok(SocketAddr::new(address, port));
     }
 
-    let addresses = resolver.addresses(host, port).await?;
+    let addresses = resolver.lookup_host(host, port).await?;
     let preferred_address =
         addresses.iter().find(|address| address.is_ipv4()).unwrap_or(&addresses[0]);
     Ok(SocketAddr::new(*preferred_address, port))
@@ -173,7 +172,7 @@ async fn resolve_address<R: Resolver>(
 /// An attacker who forges a DNS response can point it at a host for which they hold a publicly
 /// trusted certificate. Unless a private CA rules that out, upstream etcd therefore requires a
 /// certificate for the discovery domain.
-pub(crate) fn peer_server_name(config: &Config, members: &MemberList) -> Option<String> {
+pub(crate) fn peer_server_name(config: &Config, members: &InitialCluster) -> Option<String> {
     let domain = config.discovery_srv.trim_end_matches('.');
     let trusts_public_cas = members.has_tls_url() && config.peer_tls.trusted_ca.is_none();
     (!domain.is_empty() && trusts_public_cas).then(|| domain.to_owned())

@@ -9,19 +9,18 @@ use mainstay_member_runtime::Bootstrap;
 
 use crate::Error;
 use crate::bootstrapper::Bootstrapper;
-use crate::fakes::{FakeResolver, LONG, config, short_timeouts};
+use crate::fakes::{FakeResolver, HANG_TIMEOUT, load_config, test_timeouts};
 
 /// Runs the bootstrap with the command line `args`.
-// RENAME bootstrap=run_bootstrap
-fn bootstrap(args: &[&str], resolver: FakeResolver) -> Result<Bootstrap, Error> {
-    let config = config(args);
-    let mut timeouts = short_timeouts();
-    if resolver.late.get() > 0 {
-        timeouts.resolve = LONG;
+fn run_bootstrap(args: &[&str], resolver: FakeResolver) -> Result<Bootstrap, Error> {
+    let config = load_config(args);
+    let mut timeouts = test_timeouts();
+    if resolver.remaining_failures.get() > 0 {
+        timeouts.resolve = HANG_TIMEOUT;
     }
     // A loopback port responds or refuses the connection. Other addresses may never respond.
     if config.initial_cluster.contains("//127.0.0.1:") {
-        timeouts.previous_run = LONG;
+        timeouts.previous_run_check = HANG_TIMEOUT;
     }
 
     let mut bootstrapper =
@@ -34,19 +33,17 @@ fn bootstrap(args: &[&str], resolver: FakeResolver) -> Result<Bootstrap, Error> 
 }
 
 /// Runs a bootstrap that must fail, and returns the error message.
-// RENAME bootstrap_error=expect_bootstrap_error
-fn bootstrap_error(args: &[&str], resolver: FakeResolver) -> String {
-    match bootstrap(args, resolver) {
+fn expect_bootstrap_error(args: &[&str], resolver: FakeResolver) -> String {
+    match run_bootstrap(args, resolver) {
         Err(error) => error.to_string(),
         Ok(outcome) => panic!("{args:?}: {outcome:?}"),
     }
 }
 
 /// Runs a bootstrap that must create a cluster, and returns each member as `id name urls`.
-// RENAME initial_members=expect_new_cluster
-fn initial_members(args: &[&str], resolver: FakeResolver) -> Vec<String> {
-    match bootstrap(args, resolver) {
-        Ok(Bootstrap::New { me: local_id, members }) => {
+fn expect_new_cluster(args: &[&str], resolver: FakeResolver) -> Vec<String> {
+    match run_bootstrap(args, resolver) {
+        Ok(Bootstrap::New { local_id, members }) => {
             assert!(members.iter().any(|member| member.id == local_id));
             members
                 .iter()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstay_certificates::{AcceptAnyServer, CaPool, ServerVerifier, read_certificates};
 use mainstay_config::{Config, TlsFiles, TlsVersion};
-use mainstay_tls::{AllowList, ClientTls, Expiry, TlsError, TlsSettings};
+use mainstay_tls::{CertificateAllowList, ClientTls, TlsError, TlsExpiryTracker, TlsSettings};
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::{ClientConfig, SupportedProtocolVersion};
@@ -17,8 +17,10 @@ use crate::Error;
 ///
 /// # Errors
 /// Fails if a TLS file is unreadable or invalid.
-// RENAME dialing_tls=load_peer_client_tls
-pub fn dialing_tls(config: &Config, expiry: &Arc<Expiry>) -> Result<Option<ClientTls>, TlsError> {
+pub fn load_peer_client_tls(
+    config: &Config,
+    expiry: &Arc<TlsExpiryTracker>,
+) -> Result<Option<ClientTls>, TlsError> {
     let files = &config.peer_tls;
     let client_files = match (&files.client_cert, &files.client_key) {
         (Some(cert), Some(key)) => {
@@ -38,21 +40,25 @@ pub fn tls_settings(
     config: &Config,
     files: &TlsFiles,
     prefix: &'static str,
-    expiry: &Arc<Expiry>,
+    expiry: &Arc<TlsExpiryTracker>,
 ) -> Option<TlsSettings> {
     let (cert, key) = files.cert.as_ref().zip(files.key.as_ref())?;
-    let allowlist =
-        AllowList { names: files.allowed_cns.clone(), hosts: files.allowed_hostnames.clone() };
+    let allowlist = CertificateAllowList {
+        common_names: files.allowed_cns.clone(),
+        hosts: files.allowed_hostnames.clone(),
+    };
 
     Some(TlsSettings {
         flag_prefix: prefix,
         trusted_ca_file: files.trusted_ca.clone(),
-        client_cert_auth: files.requires_caller_cert(),
+        client_cert_auth: files.requires_client_cert(),
         common_name_is_user: prefix.is_empty() && files.cert_auth,
         crl_file: files.crl.clone(),
         // If members dial with a separate client certificate, the listener's certificate may be
         // valid only for server authentication.
-        servers_only: prefix == "peer-" && allowlist.allows_all() && files.client_cert.is_none(),
+        restrict_client_only_certs: prefix == "peer-"
+            && allowlist.allows_all()
+            && files.client_cert.is_none(),
         allowlist,
         check_client_san: prefix == "peer-" && !files.skip_client_san_verification,
         min_version: config.tls_min_version,
@@ -68,9 +74,10 @@ pub fn tls_settings(
 ///
 /// # Errors
 /// Fails if a TLS file is unreadable or invalid.
-// RENAME peer_tls=peer_client_config
-pub(crate) fn peer_tls(config: &Config) -> Result<Arc<ClientConfig>, Error> {
-    match dialing_tls(config, &Arc::default()).map_err(|error| Error::Tls(error.to_string()))? {
+pub(crate) fn peer_client_config(config: &Config) -> Result<Arc<ClientConfig>, Error> {
+    match load_peer_client_tls(config, &Arc::default())
+        .map_err(|error| Error::Tls(error.to_string()))?
+    {
         Some(tls) => Ok(tls.current()),
         None => anonymous_client_config(
             &config.peer_tls,
@@ -89,7 +96,7 @@ fn anonymous_client_config(
     let verifier: Arc<dyn ServerCertVerifier> = match &files.trusted_ca {
         // Certificates from `--peer-auto-tls` are self-signed, so they cannot be verified.
         _ if files.auto => Arc::new(AcceptAnyServer),
-        None => ServerVerifier::of_system(),
+        None => ServerVerifier::with_system_cas(),
         Some(path) => {
             let ca_pool = CaPool::new(path, &load_certificates(path)?)
                 .map_err(|error| file_error(path, &error))?;
@@ -117,9 +124,8 @@ fn anonymous_client_config(
 }
 
 /// Returns the TLS configuration for v2 discovery: the system's CAs and no client certificate.
-// RENAME discovery_tls=discovery_client_config
-pub(crate) fn discovery_tls() -> Arc<ClientConfig> {
-    let verifier = ServerVerifier::of_system();
+pub(crate) fn discovery_client_config() -> Arc<ClientConfig> {
+    let verifier = ServerVerifier::with_system_cas();
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
     Arc::new(builder.with_no_client_auth())
 }

@@ -26,8 +26,7 @@ pub(crate) struct UrlComparer<'a, R> {
     /// No lookup is started after this time.
     pub(crate) deadline: Instant,
     /// Delay before a failed lookup is retried.
-    // RENAME pause=retry_delay
-    pub(crate) pause: Duration,
+    pub(crate) retry_delay: Duration,
 }
 
 impl<R: Resolver> UrlComparer<'_, R> {
@@ -80,7 +79,7 @@ impl<R: Resolver> UrlComparer<'_, R> {
 
         let mut error = ResolveError::Timeout;
         while Instant::now() < self.deadline {
-            match self.resolver.addresses(url.host(), url.port()).await {
+            match self.resolver.lookup_host(url.host(), url.port()).await {
                 Ok(addresses) => {
                     let resolved_url = url.with_host(&addresses[0].to_string());
                     info!(
@@ -95,7 +94,7 @@ impl<R: Resolver> UrlComparer<'_, R> {
             }
             warn!(url = %url, host = url.host(), error = %error, "failed to resolve URL Host");
             let remaining_time = self.deadline.saturating_duration_since(Instant::now());
-            sleep(self.pause.min(remaining_time)).await;
+            sleep(self.retry_delay.min(remaining_time)).await;
         }
         Err(error)
     }

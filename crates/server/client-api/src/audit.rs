@@ -15,16 +15,16 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use mainstay_audit::{Api, AuditLog, Record, RequestSummary, Slot};
+use mainstay_audit::{AuditLog, AuditRecord, AuditSlot, CallProtocol, RequestSummary};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
 use mainstay_logging::now_micros;
 
-use crate::api::{Call, RequestMessages};
+use crate::api::{RequestMessages, RpcCall};
 use crate::authz::caller::Caller;
 use request_summary::summarize;
 
-pub use handshake_refusals::HANDSHAKES;
+pub use handshake_refusals::HANDSHAKE_CALL_NAMES;
 pub(crate) use handshake_refusals::HandshakeRefusals;
 
 /// The audit record of a call in progress, which is written when the call finishes.
@@ -34,7 +34,7 @@ pub(crate) struct PendingRecord {
     /// The encoded request. For a streaming call, [`FirstMessageTap`] fills it in.
     request: Rc<RefCell<Option<Bytes>>>,
     /// `None` once the record has been written or discarded.
-    record: Option<Record>,
+    record: Option<AuditRecord>,
     start_time: Instant,
 }
 
@@ -42,7 +42,7 @@ impl PendingRecord {
     /// Starts recording a call. Returns `None` if auditing is off or the policy excludes the call.
     pub(crate) fn new(
         audit_log: Option<&AuditLog>,
-        call: &Call,
+        call: &RpcCall,
         request: Option<&Bytes>,
     ) -> Option<PendingRecord> {
         let audit_log = audit_log?;
@@ -61,8 +61,7 @@ impl PendingRecord {
     }
 
     /// Waits until the audit log has capacity, so that no call runs while records would be lost.
-    // RENAME wait_for_room=wait_for_capacity
-    pub(crate) async fn wait_for_room(&self) {
+    pub(crate) async fn wait_for_capacity(&self) {
         // Release the slot immediately: a call may run for hours and would block other records.
         drop(self.audit_log.reserve().await);
     }
@@ -76,8 +75,7 @@ impl PendingRecord {
 
     /// Writes the record, given the encoded `response`. Waits for capacity in the audit log, so
     /// that the client never receives a response before its call is recorded.
-    // RENAME end=finish
-    pub(crate) async fn end(mut self, result: Result<(), &Status>, response: &[u8]) {
+    pub(crate) async fn finish(mut self, result: Result<(), &Status>, response: &[u8]) {
         // If the client cancels the call during this wait, `Drop` still records it.
         let slot = self.audit_log.reserve().await;
         let revision = if result.is_ok() { parse_header_revision(response) } else { None };
@@ -89,12 +87,17 @@ impl PendingRecord {
         self.record = None;
     }
 
-    fn write(&mut self, slot: Option<Slot>, result: Result<(), &Status>, revision: Option<i64>) {
+    fn write(
+        &mut self,
+        slot: Option<AuditSlot>,
+        result: Result<(), &Status>,
+        revision: Option<i64>,
+    ) {
         let Some((slot, mut record)) = slot.zip(self.record.take()) else { return };
 
         set_result(&mut record, result);
         record.revision = revision;
-        record.took_micros =
+        record.duration_micros =
             u64::try_from(self.start_time.elapsed().as_micros()).unwrap_or(u64::MAX);
         let request = self.request.borrow_mut().take();
         record.request = request.map(|request| summarize(self.rpc, request));
@@ -117,7 +120,7 @@ impl Drop for PendingRecord {
 /// Records one message of a stream.
 pub(crate) fn record_message(
     audit_log: &AuditLog,
-    call: &Call,
+    call: &RpcCall,
     caller: Option<&Caller>,
     build_summary: impl FnOnce() -> RequestSummary,
     result: Result<(), &Status>,
@@ -136,24 +139,24 @@ pub(crate) fn record_message(
     audit_log.record(slot, record);
 }
 
-fn new_record(call: &Call) -> Record {
+fn new_record(call: &RpcCall) -> AuditRecord {
     let is_gateway_call = call.metadata.contains_key("grpcgateway-accept");
-    Record {
-        begun_micros: now_micros(),
+    AuditRecord {
+        start_micros: now_micros(),
         call: &call.method.path[1..],
-        api: if is_gateway_call { Api::Gateway } else { Api::Grpc },
+        api: if is_gateway_call { CallProtocol::Gateway } else { CallProtocol::Grpc },
         remote: call.client.address.clone(),
         certificate: call.client.common_name.clone(),
-        ..Record::default()
+        ..AuditRecord::default()
     }
 }
 
-fn set_user(record: &mut Record, caller: &Caller) {
+fn set_user(record: &mut AuditRecord, caller: &Caller) {
     record.user.clone_from(&caller.identity().user);
     record.auth_method = caller.auth_method();
 }
 
-fn set_result(record: &mut Record, result: Result<(), &Status>) {
+fn set_result(record: &mut AuditRecord, result: Result<(), &Status>) {
     match result {
         Ok(()) => record.code = Code::Ok.name(),
         Err(status) => {

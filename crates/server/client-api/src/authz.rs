@@ -1,7 +1,7 @@
 //! Authentication and authorization of all calls.
 //!
 //! **From the connection to the log.** Every entry point (gRPC, JSON gateway, WebSocket, lock
-//! service) creates a [`Call`] for each request, with its metadata and the
+//! service) creates a [`RpcCall`] for each request, with its metadata and the
 //! [`ClientConn`](crate::api::ClientConn) of its connection.
 //!
 //! 1. `Services` calls [`authenticate`] once per call. The result is a [`Caller`], identified by
@@ -32,15 +32,15 @@ mod stream_auth;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, permission};
+use mainstay_apply::{AuthError, AuthInfo, AuthRequest, AuthStore, permission};
 use mainstay_grpc::Status;
 use mainstay_grpc::method::AccessLevel;
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use pb::alarm_request::AlarmAction;
 
-use crate::api::{Call, IntoStatus};
+use crate::api::{IntoStatus, RpcCall};
 use crate::member::MemberApi;
-use authorized::RootOnly;
+use authorized::RootOnlyRequest;
 
 pub use authorized::Authorized;
 pub(crate) use caller::Caller;
@@ -63,7 +63,7 @@ pub(crate) trait AccessRule {
 
     /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
     /// while authentication is enabled.
-    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError>;
+    fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError>;
 }
 
 /// Accepts every authenticated user.
@@ -75,7 +75,7 @@ fn require_user(auth_info: &AuthInfo) -> Result<(), AuthError> {
 macro_rules! impl_access_rules {
     ($($request:ty: |$this:ident, $auth:ident, $auth_info:ident| $rule:expr;)*) => {
         $(impl AccessRule for $request {
-            fn check(&self, $auth: &Auth, $auth_info: &AuthInfo) -> Result<(), AuthError> {
+            fn check(&self, $auth: &AuthStore, $auth_info: &AuthInfo) -> Result<(), AuthError> {
                 let $this = self;
                 $rule
             }
@@ -109,7 +109,7 @@ impl_access_rules! {
 }
 
 fn check_prefix_readable(
-    auth: &Auth,
+    auth: &AuthStore,
     auth_info: &AuthInfo,
     prefix: &[u8],
 ) -> Result<(), AuthError> {
@@ -122,7 +122,7 @@ fn check_prefix_readable(
 impl AccessRule for pb::LeaseRevokeRequest {
     const NEEDS_CONFIRMATION_FOR_USERS: bool = true;
 
-    fn check(&self, _: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+    fn check(&self, _: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
         require_user(auth_info)
     }
 }
@@ -130,7 +130,7 @@ impl AccessRule for pb::LeaseRevokeRequest {
 impl AccessRule for pb::AlarmRequest {
     const NEEDS_CONFIRMATION: bool = true;
 
-    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+    fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
         match self.action() {
             AlarmAction::Get => require_user(auth_info),
             AlarmAction::Activate | AlarmAction::Deactivate => auth.check_admin(auth_info),
@@ -145,7 +145,7 @@ macro_rules! impl_proposal_rules {
         $(impl AccessRule for $request {
             const IS_PROPOSAL: bool = true;
 
-            fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+            fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
                 $rule(auth, auth_info, self)
             }
         })*
@@ -153,31 +153,31 @@ macro_rules! impl_proposal_rules {
 }
 
 impl_proposal_rules! {
-    pb::PutRequest: permission::put;
-    pb::DeleteRangeRequest: permission::delete_range;
-    pb::TxnRequest: permission::txn;
+    pb::PutRequest: permission::check_put;
+    pb::DeleteRangeRequest: permission::check_delete_range;
+    pb::TxnRequest: permission::check_txn;
 }
 
 impl AccessRule for AuthRequest {
     const IS_PROPOSAL: bool = true;
     const NEEDS_CONFIRMATION: bool = true;
 
-    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
-        permission::auth_request(auth, auth_info, self)
+    fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
+        permission::check_auth_request(auth, auth_info, self)
     }
 }
 
-/// Implements [`AccessRule`] and [`RootOnly`] for requests that require the root role.
+/// Implements [`AccessRule`] and [`RootOnlyRequest`] for requests that require the root role.
 macro_rules! impl_root_only {
     (needs_confirmation: $needs_confirmation:literal; $($request:ty),* $(,)?) => {
         $(impl AccessRule for $request {
             const NEEDS_CONFIRMATION: bool = $needs_confirmation;
 
-            fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+            fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
                 auth.check_admin(auth_info)
             }
         }
-        impl RootOnly for $request {})*
+        impl RootOnlyRequest for $request {})*
     };
 }
 
@@ -211,7 +211,10 @@ impl_root_only! {
 ///
 /// # Errors
 /// Returns `invalid auth token`, or a timeout if this member does not apply the login in time.
-pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
+pub(crate) async fn authenticate<M: MemberApi>(
+    member: &M,
+    call: &RpcCall,
+) -> Result<Caller, Status> {
     if call.method.access == AccessLevel::Public {
         return Ok(Caller::anonymous());
     }
@@ -220,7 +223,7 @@ pub(crate) async fn authenticate<M: MemberApi>(member: &M, call: &Call) -> Resul
         // A token issued before a restore also looks newer, and its call may not need a quorum.
         // So wait only briefly, then decide with the users and roles that are known locally.
         let timeout = member.settings().election_timeout;
-        let _ = Box::pin(tokio::time::timeout(timeout, member.linearizable())).await;
+        let _ = Box::pin(tokio::time::timeout(timeout, member.read_barrier())).await;
     }
 
     if !member.auth_enabled() {
@@ -249,7 +252,7 @@ pub(crate) async fn confirm_read<'c, M: MemberApi>(
         return Ok(Cow::Borrowed(caller));
     }
 
-    member.linearizable().await?;
+    member.read_barrier().await?;
     if !member.auth_enabled() || caller.identity().revision == member.auth().revision() {
         return Ok(Cow::Borrowed(caller));
     }
@@ -266,7 +269,7 @@ pub(crate) async fn authorize_forwarded<M: MemberApi, T: AccessRule>(
     token: &str,
     request: T,
 ) -> Result<Authorized<T>, Status> {
-    member.linearizable().await?;
+    member.read_barrier().await?;
     let caller = if member.auth_enabled() {
         caller::identify_by_token(member, token.strip_prefix("Bearer ").unwrap_or(token))?
     } else {
@@ -281,7 +284,7 @@ pub(crate) async fn authorize_forwarded<M: MemberApi, T: AccessRule>(
 /// Fails if the caller may not call this method, regardless of the request's content.
 pub(crate) async fn authorize_call<M: MemberApi>(
     member: &M,
-    call: &Call,
+    call: &RpcCall,
     caller: &Caller,
 ) -> Result<(), Status> {
     match call.method.access {
@@ -301,7 +304,7 @@ struct AnyRootRequest;
 impl AccessRule for AnyRootRequest {
     const IS_PROPOSAL: bool = true;
 
-    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+    fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
         auth.check_admin(auth_info)
     }
 }
@@ -327,7 +330,7 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
         Err((status, _)) => return Err(status),
     };
 
-    member.linearizable().await?;
+    member.read_barrier().await?;
     // `refresh` rejects anonymous callers, but they may call `AuthStatus`, so let the rule decide.
     let caller = if has_user { caller.refresh(member)? } else { caller.clone() };
     authorize_now(member, &caller, request).map_err(|(status, _)| status)
@@ -408,7 +411,7 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
         }
 
         // A lagging member may be missing keys of the lease, or a recently granted permission.
-        member.linearizable().await?;
+        member.read_barrier().await?;
         caller = caller.refresh(member)?;
         auth = member.auth();
         check_lease_keys(member, &auth, caller.identity(), vec![lease], access).await?;
@@ -475,7 +478,7 @@ pub(crate) async fn authorize_renewal<M: MemberApi>(
 struct LeaseKeys(Vec<bytes::Bytes>);
 
 impl AccessRule for LeaseKeys {
-    fn check(&self, auth: &Auth, auth_info: &AuthInfo) -> Result<(), AuthError> {
+    fn check(&self, auth: &AuthStore, auth_info: &AuthInfo) -> Result<(), AuthError> {
         for key in &self.0 {
             auth.check_write(auth_info, key, &bytes::Bytes::new())?;
         }
@@ -486,7 +489,7 @@ impl AccessRule for LeaseKeys {
 /// Checks access to every key that is attached to these leases on this member.
 async fn check_lease_keys<M: MemberApi>(
     member: &M,
-    auth: &Arc<Auth>,
+    auth: &Arc<AuthStore>,
     auth_info: &AuthInfo,
     leases: Vec<i64>,
     access: LeaseAccess,

@@ -5,19 +5,18 @@ use std::rc::Rc;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use mainstay_grpc::method::Rpc;
 
-use crate::api::{Call, ClientConn, Protocol};
+use crate::api::{ClientConn, Protocol, RpcCall};
 use crate::gateway::websocket_frames::DecodeOutcome;
 use crate::gateway::{self, websocket_frames};
 
 /// Decodes websocket frames that arrive in chunks of `chunk_len` bytes. Returns the messages, and
 /// the close code if a frame was rejected.
-// RENAME websocket=decode_websocket_frames
-pub fn websocket(
+pub fn decode_websocket_frames(
     bytes: &[u8],
     chunk_len: usize,
     max_message_bytes: usize,
 ) -> (Vec<Vec<u8>>, Option<u16>) {
-    let mut protocol = websocket_frames::protocol(&[], max_message_bytes);
+    let mut protocol = websocket_frames::new_server_protocol(&[], max_message_bytes);
     let mut payloads = Vec::new();
     for chunk in bytes.chunks(chunk_len) {
         protocol.get_mut().inbox.extend_from_slice(chunk);
@@ -36,8 +35,7 @@ pub fn websocket(
 
 /// Protocol over which a call arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Api=ClientProtocol
-pub enum Api {
+pub enum ClientProtocol {
     /// Protobuf messages over HTTP/2.
     Grpc,
     /// JSON over HTTP.
@@ -46,15 +44,18 @@ pub enum Api {
     Websocket,
 }
 
-impl Api {
+impl ClientProtocol {
     /// All protocols.
-    pub const ALL: [Api; 3] = [Api::Grpc, Api::Json, Api::Websocket];
+    pub const ALL: [ClientProtocol; 3] =
+        [ClientProtocol::Grpc, ClientProtocol::Json, ClientProtocol::Websocket];
 }
 
 /// Returns the auth token in the request headers, and whether a client certificate could
 /// authenticate the call in the absence of a token.
-// RENAME credentials=extract_credentials
-pub fn credentials(protocol: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>, bool) {
+pub fn extract_credentials(
+    protocol: ClientProtocol,
+    headers: &[(&[u8], &[u8])],
+) -> (Option<String>, bool) {
     let mut header_map = HeaderMap::new();
     for (name, value) in headers {
         if let (Ok(name), Ok(value)) =
@@ -65,13 +66,13 @@ pub fn credentials(protocol: Api, headers: &[(&[u8], &[u8])]) -> (Option<String>
     }
 
     let metadata = match protocol {
-        Api::Grpc => header_map,
-        Api::Json => gateway::build_json_metadata(&header_map),
-        Api::Websocket => gateway::build_websocket_metadata(&header_map),
+        ClientProtocol::Grpc => header_map,
+        ClientProtocol::Json => gateway::build_json_metadata(&header_map),
+        ClientProtocol::Websocket => gateway::build_websocket_metadata(&header_map),
     };
 
     let client =
         Rc::new(ClientConn { common_name: Some("name".to_owned()), ..ClientConn::default() });
-    let call = Call::new(Rpc::Range.method(), metadata, &client, Protocol::Grpc);
+    let call = RpcCall::new(Rpc::Range.method(), metadata, &client, Protocol::Grpc);
     (call.token().map(str::to_owned), call.common_name().is_some())
 }

@@ -15,13 +15,13 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, Response, StatusCode};
-use mainstay_grpc::method::Kind;
+use mainstay_grpc::method::RpcKind;
 use mainstay_grpc::{Code, Status};
 use mainstay_proto::reflect::MessageDescriptor;
 use mainstay_proto_json as json;
 
-use crate::api::{Call, ClientConn, Protocol, ResponsePieces};
-use crate::grpc::{self, Body, Frame, Service, SingleMessage};
+use crate::api::{ClientConn, Protocol, ResponseChunks, RpcCall};
+use crate::grpc::{self, ResponseBody, ResponseFrame, Service, SingleMessage};
 use crate::http::request::HttpRequest;
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
 use json_stream::{ChunkedRangeJson, JsonStream};
@@ -55,7 +55,7 @@ impl<S: Clone> Clone for Gateway<S> {
 /// The response of a call that has started.
 enum StartedCall {
     /// The complete JSON response, or its first part together with the remaining chunks.
-    Unary(Bytes, Option<(ResponsePieces, MessageDescriptor)>),
+    Unary(Bytes, Option<(ResponseChunks, MessageDescriptor)>),
     /// A stream of lines.
     Stream(JsonStream),
 }
@@ -75,7 +75,11 @@ impl<S: Service> Gateway<S> {
     }
 
     /// Handles a request, given its normalized `path` from [`gateway_path`].
-    pub(crate) async fn handle(&self, request: &mut HttpRequest, path: &str) -> Response<Body> {
+    pub(crate) async fn handle(
+        &self,
+        request: &mut HttpRequest,
+        path: &str,
+    ) -> Response<ResponseBody> {
         let headers = request.head.headers();
         if websocket::is_upgrade_request(headers)
             && let Some(slot) = request.upgrade.take()
@@ -101,12 +105,12 @@ impl<S: Service> Gateway<S> {
         let mut response = match self.start_call(route, call, body, true).await {
             Err(status) => error_response(&status),
             Ok(StartedCall::Unary(json_body, None)) => {
-                json_response(StatusCode::OK, Frame::plain(json_body))
+                json_response(StatusCode::OK, ResponseFrame::plain(json_body))
             }
             Ok(StartedCall::Unary(header_json, Some((chunks, descriptor)))) => {
                 let range = ChunkedRangeJson::new(header_json, chunks, descriptor);
-                json_response(StatusCode::OK, Frame::default())
-                    .map(|_| Body::Lines(Box::new(range)))
+                json_response(StatusCode::OK, ResponseFrame::default())
+                    .map(|_| ResponseBody::Lines(Box::new(range)))
             }
             Ok(StartedCall::Stream(lines)) => streaming_response(lines).await,
         };
@@ -122,7 +126,7 @@ impl<S: Service> Gateway<S> {
     async fn start_call<B>(
         &self,
         route: Route,
-        call: Call,
+        call: RpcCall,
         body: B,
         waits_for_full_body: bool,
     ) -> Result<StartedCall, Status>
@@ -131,8 +135,8 @@ impl<S: Service> Gateway<S> {
     {
         let method = route.method;
         let descriptor = route.descriptor;
-        let reservation = call.client.reservation();
-        if method.kind == Kind::BidiStream {
+        let reservation = call.client.new_message_reservation();
+        if method.kind == RpcKind::BidiStream {
             let call_metrics = CallMetrics::start(&self.counters, method);
             let requests = JsonRequests::new(
                 &self.limits,
@@ -142,7 +146,8 @@ impl<S: Service> Gateway<S> {
                 body,
                 reservation,
             );
-            let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
+            let streaming =
+                grpc::start_streaming_call(self.services.clone(), call, requests, call_metrics);
             return Ok(StartedCall::Stream(JsonStream::new(streaming, descriptor.output())));
         }
 
@@ -154,25 +159,27 @@ impl<S: Service> Gateway<S> {
             reservation,
         )
         .await?;
-        let message = call.keep(message)?;
+        let message = call.retain_request(message)?;
         let mut call_metrics = CallMetrics::start(&self.counters, method);
-        call_metrics.received(message.len());
-        if method.kind == Kind::ServerStream {
+        call_metrics.record_received(message.len());
+        if method.kind == RpcKind::ServerStream {
             let requests = SingleMessage(Some(message));
-            let streaming = grpc::streaming(self.services.clone(), call, requests, call_metrics);
+            let streaming =
+                grpc::start_streaming_call(self.services.clone(), call, requests, call_metrics);
             return Ok(StartedCall::Stream(JsonStream::new(streaming, descriptor.output())));
         }
 
         let mut encoded_response = BytesMut::new();
-        grpc::unary(&self.services, &call, message, &mut encoded_response, &mut call_metrics)
+        grpc::run_unary(&self.services, &call, message, &mut encoded_response, &mut call_metrics)
             .await?;
 
         let mut json_body = Vec::with_capacity(encoded_response.len() * 2);
-        json::write(&descriptor.output(), &encoded_response, &mut json_body)
-            .map_err(json_stream::encode_error)?;
+        json::proto_to_json(&descriptor.output(), &encoded_response, &mut json_body)
+            .map_err(json_stream::encoding_error_status)?;
         json_body.shrink_to_fit();
-        let json_body = call.client.unread(json_body.into(), call.reservation.take());
-        let remaining_chunks = call.pieces.take().map(|chunks| (chunks, descriptor.output()));
+        let json_body = call.client.charge_response(json_body.into(), call.reservation.take());
+        let remaining_chunks =
+            call.response_chunks.take().map(|chunks| (chunks, descriptor.output()));
         Ok(StartedCall::Unary(json_body, remaining_chunks))
     }
 }
@@ -196,39 +203,40 @@ fn build_call(
     metadata: HeaderMap,
     client: &Rc<ClientConn>,
     protocol: Protocol,
-) -> Result<Call, Status> {
+) -> Result<RpcCall, Status> {
     let timeout = metadata::client_timeout(headers)?;
-    Ok(Call { timeout, ..Call::new(route.method, metadata, client, protocol) })
+    Ok(RpcCall { timeout, ..RpcCall::new(route.method, metadata, client, protocol) })
 }
 
 /// Waits until the stream has sent its first message or finished, then builds the HTTP response.
-async fn streaming_response(mut lines: JsonStream) -> Response<Body> {
-    if let Some(Err(status)) = lines.first().await {
+async fn streaming_response(mut lines: JsonStream) -> Response<ResponseBody> {
+    if let Some(Err(status)) = lines.wait_for_first_output().await {
         // Returning drops the call and its request reader, so that the rest of the body can be
         // discarded.
         let line = json_stream::format_error_line(&status);
-        return json_response(http_status(status.code), Frame::plain(line.into()));
+        return json_response(http_status(status.code), ResponseFrame::plain(line.into()));
     }
 
-    let mut response = Response::new(Body::Lines(Box::new(lines)));
+    let mut response = Response::new(ResponseBody::Lines(Box::new(lines)));
     response.headers_mut().insert(CONTENT_TYPE, JSON_CONTENT_TYPE);
     response
 }
 
 const JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 
-fn json_response(code: StatusCode, json_body: Frame) -> Response<Body> {
-    let mut response = Response::new(Body::Plain(Some(json_body)));
+fn json_response(code: StatusCode, json_body: ResponseFrame) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Plain(Some(json_body)));
     *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, JSON_CONTENT_TYPE);
     response
 }
 
 /// Returns the response of a failed call.
-fn error_response(status: &Status) -> Response<Body> {
+fn error_response(status: &Status) -> Response<ResponseBody> {
     let mut json_body = Vec::new();
     json_stream::write_error(status, &mut json_body);
-    let mut response = json_response(http_status(status.code), Frame::plain(json_body.into()));
+    let mut response =
+        json_response(http_status(status.code), ResponseFrame::plain(json_body.into()));
     if status.code == Code::Unauthenticated
         && let Ok(challenge) = HeaderValue::from_str(&status.message)
     {

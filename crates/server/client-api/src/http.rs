@@ -16,29 +16,27 @@ use mainstay_connections::ListenerKind;
 use mainstay_types::ETCD_VERSION;
 
 use self::request::HttpRequest;
-use self::response::{error, not_found, ok_response, reject_unless_get};
+use self::response::{not_found, ok_response, plain_text_error, reject_unless_get};
 use crate::gateway::{self, Gateway};
-use crate::grpc::Body;
+use crate::grpc::ResponseBody;
 use crate::member::MemberApi;
-use crate::metrics::Registry;
+use crate::metrics::MetricsRegistry;
 use crate::services::Services;
-use crate::v2::V2;
+use crate::v2::V2Api;
 
-pub use access::Access;
+pub use access::HttpAccessPolicy;
 
 /// Per-shard state of the HTTP endpoints.
-// RENAME Http=HttpEndpoints
-pub(crate) struct Http<M> {
+pub(crate) struct HttpEndpoints<M> {
     pub(crate) member: M,
-    pub(crate) access: Arc<Access>,
-    pub(crate) registry: Arc<Registry>,
+    pub(crate) access: Arc<HttpAccessPolicy>,
+    pub(crate) registry: Arc<MetricsRegistry>,
     /// `None` with `--enable-grpc-gateway=false`.
     pub(crate) gateway: Option<Gateway<Services<M>>>,
     /// Present only with `--enable-v2`.
-    pub(crate) v2: Option<V2<Services<M>>>,
+    pub(crate) v2: Option<V2Api<Services<M>>>,
     /// Whether `--enable-pprof` is set.
-    // RENAME pprof=is_pprof_enabled
-    pub(crate) pprof: bool,
+    pub(crate) is_pprof_enabled: bool,
     /// Whether startup has finished. The metrics listeners respond even before then.
     pub(crate) accepts_clients: tokio::sync::watch::Receiver<bool>,
 }
@@ -51,9 +49,9 @@ const NO_PROFILER_MESSAGE: &str =
 
 /// Routes a request according to its listener and path.
 pub(crate) async fn handle<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     mut request: HttpRequest,
-) -> Response<Body> {
+) -> Response<ResponseBody> {
     match request.listener {
         ListenerKind::Client | ListenerKind::ClientHttp => {
             if let Some(refusal) = http.access.check_host(&request) {
@@ -64,13 +62,13 @@ pub(crate) async fn handle<M: MemberApi>(
             }
 
             let mut response = if request.head.method() == Method::OPTIONS {
-                Response::new(Body::Empty)
+                Response::new(ResponseBody::Empty)
             } else if let Some(redirect) = redirect_to_clean_path(&request) {
                 redirect
             } else {
                 handle_client(http, &mut request).await
             };
-            http.access.allow_origin(&request, response.headers_mut());
+            http.access.add_cors_headers(&request, response.headers_mut());
             response
         }
         ListenerKind::Metrics => match redirect_to_clean_path(&request) {
@@ -87,7 +85,7 @@ pub(crate) async fn handle<M: MemberApi>(
 
 /// Redirects a path containing `//`, `.` or `..` to its canonical form, as Go's router does. The v2
 /// API is exempt, because it normalizes its keys itself.
-fn redirect_to_clean_path(request: &HttpRequest) -> Option<Response<Body>> {
+fn redirect_to_clean_path(request: &HttpRequest) -> Option<Response<ResponseBody>> {
     let path = request.path();
     if !(path.contains("//") || path.contains("/.")) || path.starts_with("/v2/") {
         return None;
@@ -111,7 +109,7 @@ fn redirect_to_clean_path(request: &HttpRequest) -> Option<Response<Body>> {
     let query = request.head.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     // Escape backslashes, because browsers would treat `/\host` as a redirect to another host.
     let location = (clean_path.replace('\\', "%5C") + &query).try_into().ok()?;
-    let mut response = error(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
+    let mut response = plain_text_error(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
     response.headers_mut().insert(http::header::LOCATION, location);
     Some(response)
 }
@@ -119,9 +117,9 @@ fn redirect_to_clean_path(request: &HttpRequest) -> Option<Response<Body>> {
 /// Rejects a gateway request with a client certificate while authentication is enabled. The gateway
 /// ignores certificates, so the client would not get the permissions that it expects.
 fn reject_gateway_client_cert<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     request: &HttpRequest,
-) -> Option<Response<Body>> {
+) -> Option<Response<ResponseBody>> {
     let has_common_name = request.client.common_name.as_ref().is_some_and(|name| !name.is_empty());
     if !has_common_name || http.gateway.is_none() || gateway::gateway_path(request.path()).is_none()
     {
@@ -130,10 +128,13 @@ fn reject_gateway_client_cert<M: MemberApi>(
 
     let message = "CommonName of client sending a request against gateway will be ignored and not \
                 used as expected";
-    http.member.auth_enabled().then(|| error(StatusCode::BAD_REQUEST, message))
+    http.member.auth_enabled().then(|| plain_text_error(StatusCode::BAD_REQUEST, message))
 }
 
-async fn handle_client<M: MemberApi>(http: &Http<M>, request: &mut HttpRequest) -> Response<Body> {
+async fn handle_client<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: &mut HttpRequest,
+) -> Response<ResponseBody> {
     if let Some(gateway) = &http.gateway
         && let Some(path) = gateway::gateway_path(request.path())
     {
@@ -149,19 +150,19 @@ async fn handle_client<M: MemberApi>(http: &Http<M>, request: &mut HttpRequest) 
     match request.path() {
         "/version" => handle_version(http, request),
         "/debug/vars" => vars::handle(http, request),
-        path if http.pprof && path.starts_with("/debug/pprof") => {
-            error(StatusCode::NOT_IMPLEMENTED, NO_PROFILER_MESSAGE)
+        path if http.is_pprof_enabled && path.starts_with("/debug/pprof") => {
+            plain_text_error(StatusCode::NOT_IMPLEMENTED, NO_PROFILER_MESSAGE)
         }
         _ => handle_metrics_or_health(http, request).await.unwrap_or_else(not_found),
     }
 }
 
 async fn handle_metrics_or_health<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     request: &HttpRequest,
-) -> Option<Response<Body>> {
+) -> Option<Response<ResponseBody>> {
     if request.path() == "/metrics" {
-        let body = http.registry.text(&http.member).await;
+        let body = http.registry.scrape(&http.member).await;
         let content_type = "text/plain; version=0.0.4; charset=utf-8";
         return Some(ok_response(content_type, body));
     }
@@ -169,7 +170,10 @@ async fn handle_metrics_or_health<M: MemberApi>(
 }
 
 /// Serves `/version` on client and peer listeners.
-fn handle_version<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+fn handle_version<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: &HttpRequest,
+) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }

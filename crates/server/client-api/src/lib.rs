@@ -30,12 +30,12 @@ mod serve;
 mod services;
 mod v2;
 
-pub use audit::HANDSHAKES;
+pub use audit::HANDSHAKE_CALL_NAMES;
 pub use authz::Authorized;
-pub use http::Access;
-pub use local_member::{LocalMember, Login};
-pub use metrics::Feature;
-pub use serve::{BindError, BoundListeners, RunningServer, Server, ServerConfig};
+pub use http::HttpAccessPolicy;
+pub use local_member::{LocalMember, LoginAuthenticator};
+pub use metrics::FeatureGateStatus;
+pub use serve::{ApiServer, BindError, BoundListeners, RunningServer, ServerConfig};
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! The production implementation of [`MemberApi`], backed by the runtime's [`Handle`].
+//! The production implementation of [`MemberApi`], backed by the runtime's [`MemberHandle`].
 //!
 //! This module sits above both `member` and `services`, neither of which imports it.
 
@@ -12,52 +12,52 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply, classify};
+use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore, classify};
 use mainstay_backend::bolt::{self, FileImage};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
-    DbCopy, DiskState, Handle, Identity, RequestError, RequestField, WatchCommand, WatchStream,
-    Watchers,
+    DbCopy, DiskState, MemberHandle, MemberIdentity, RequestError, RequestField, WatchCommand,
+    WatchStream, WatcherPage,
 };
-use mainstay_mvcc::{Estimate, KeyIndex, RangePieces};
+use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use mainstay_types::{KeyRange, LeaseId, MemberId, Version};
-use mainstay_watch::{Header, Response};
+use mainstay_watch::{WatchReply, WatchResponseHeader};
 
 use crate::api::{IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::Authorized;
 use crate::member::{
-    Cluster as _, HashKv, IfLeader, MemberApi, NextKey, RaftStatus, RangeResult, Settings,
-    StoreSizes, TokenOwner, WatchAuthorizer,
+    HashKvCallResult, LeaderOnlyResult, MemberApi, MemberClusterApi as _, NextKeyFn, RangeResult,
+    ReportedRaftStatus, ServiceSettings, StoreSizes, TokenOwner, WatchAuthorizer,
 };
 use crate::services::watch::{self, ResponseKind, WatchLink};
 
-pub use auth::Login;
+pub use auth::LoginAuthenticator;
 
 /// The member running in this process, as seen by the services. Clones share the same member.
 #[derive(Clone)]
 pub struct LocalMember {
-    handle: Handle,
-    settings: Arc<Settings>,
+    handle: MemberHandle,
+    settings: Arc<ServiceSettings>,
     strict_reconfig: bool,
-    login: Arc<Login>,
+    login: Arc<LoginAuthenticator>,
 }
 
 impl LocalMember {
     /// Wraps a runtime handle, using simple tokens and strict reconfiguration checks.
-    pub fn new(handle: Handle) -> LocalMember {
+    pub fn new(handle: MemberHandle) -> LocalMember {
         let options = handle.options();
         let quota = mainstay_apply::quota::Quota::from_flag(options.quota_bytes);
-        let settings = Settings {
+        let settings = ServiceSettings {
             max_request_bytes: options.max_request_bytes,
             max_txn_ops: options.max_txn_ops,
             election_timeout: options.election_timeout,
             request_timeout: options.request_timeout(),
             quota_bytes: quota.limit(),
-            warning_apply: options.warning_apply,
+            warning_apply_duration: options.warning_apply_duration,
         };
 
         LocalMember {
@@ -76,7 +76,7 @@ impl LocalMember {
 
     /// Sets the login configuration: the bcrypt cost and the token type.
     #[must_use]
-    pub fn with_login(self, login: Login) -> LocalMember {
+    pub fn with_login(self, login: LoginAuthenticator) -> LocalMember {
         LocalMember { login: Arc::new(login), ..self }
     }
 
@@ -95,12 +95,12 @@ impl LocalMember {
 
     /// Returns `not_found` for a lease whose expiry this member is not tracking. If the lease does
     /// exist, this member has just lost leadership, and the request must go to the new leader.
-    fn recheck_leadership<T>(&self, lease: LeaseId, not_found: T) -> IfLeader<T> {
+    fn recheck_leadership<T>(&self, lease: LeaseId, not_found: T) -> LeaderOnlyResult<T> {
         let lease_exists = self.handle.lease_table().contains(lease);
-        if lease_exists || !self.handle.leads() {
-            IfLeader::NotLeader
+        if lease_exists || !self.handle.is_leader() {
+            LeaderOnlyResult::NotLeader
         } else {
-            IfLeader::Done(not_found)
+            LeaderOnlyResult::Done(not_found)
         }
     }
 
@@ -111,7 +111,7 @@ impl LocalMember {
 }
 
 /// Returns the error for a reply whose type does not match its request, which indicates a bug.
-fn unexpected_reply<T>(reply: Reply) -> Result<T, Status> {
+fn unexpected_reply<T>(reply: ApplyReply) -> Result<T, Status> {
     Err(Status::new(Code::Unknown, format!("etcdserver: unexpected reply {reply:?}")))
 }
 
@@ -122,7 +122,7 @@ macro_rules! propose {
         let proposal =
             $self.handle.propose_as(authorized.identity(), RequestField::$kind, &**authorized);
         match proposal.await.map_err(IntoStatus::into_status)? {
-            Reply::$kind(reply) => Ok(reply),
+            ApplyReply::$kind(reply) => Ok(reply),
             other => unexpected_reply(other),
         }
     }};
@@ -139,22 +139,22 @@ impl MemberApi for LocalMember {
         self.handle.report_progress().await;
     }
 
-    fn identity(&self) -> Identity {
+    fn identity(&self) -> MemberIdentity {
         self.handle.identity()
     }
 
-    fn raft_status(&self) -> RaftStatus {
+    fn raft_status(&self) -> ReportedRaftStatus {
         let raft_status = self.handle.raft_status();
-        RaftStatus {
+        ReportedRaftStatus {
             term: raft_status.term,
             leader: raft_status.leader,
-            committed: raft_status.committed,
-            applied: raft_status.applied,
-            learner: self.is_learner(raft_status.leader),
+            commit_index: raft_status.committed,
+            applied_index: raft_status.applied,
+            is_learner: self.is_learner(raft_status.leader),
         }
     }
 
-    fn settings(&self) -> &Settings {
+    fn settings(&self) -> &ServiceSettings {
         &self.settings
     }
 
@@ -167,7 +167,7 @@ impl MemberApi for LocalMember {
         self.handle.view().count(&range) as u64
     }
 
-    fn estimate<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> Estimate {
+    fn estimate_range<T>(&self, _: &Authorized<T>, range: &pb::RangeRequest) -> RangeEstimate {
         self.handle.view().estimate(range)
     }
 
@@ -179,16 +179,16 @@ impl MemberApi for LocalMember {
         self.handle.lease_table()
     }
 
-    async fn watchers(
+    async fn list_watchers(
         &self,
         _: &Authorized<mainstaypb::WatchersRequest>,
         batch_index: usize,
-    ) -> Result<Option<Watchers>, Status> {
-        self.handle.watchers(batch_index).await.map_err(IntoStatus::into_status)
+    ) -> Result<Option<WatcherPage>, Status> {
+        self.handle.list_watchers(batch_index).await.map_err(IntoStatus::into_status)
     }
 
-    fn delays(&self, period: Duration) -> [Duration; 2] {
-        self.handle.delays(period)
+    fn recent_delays(&self, period: Duration) -> [Duration; 2] {
+        self.handle.recent_delays(period)
     }
 
     fn db_size(&self) -> u64 {
@@ -204,18 +204,18 @@ impl MemberApi for LocalMember {
         let backend = self.handle.backend();
         let (disk_free, disk_reserve) = self.handle.disk_space();
         StoreSizes {
-            db: backend.size(),
-            db_in_use: backend.size_in_use(),
-            keys: view.len() as u64,
+            db_bytes: backend.size(),
+            db_in_use_bytes: backend.size_in_use(),
+            key_count: view.len() as u64,
             revision: view.revision(),
-            compacted: view.compact_revision(),
+            compact_revision: view.compact_revision(),
             open_readers: backend.open_readers() as u64,
             proposals_pending: self.handle.proposals_pending() as u64,
             proposals_failed: self.handle.proposals_failed(),
             leader_changes: self.handle.leader_changes(),
-            db_pending: backend.pending_bytes(),
-            disk_free,
-            disk_reserve,
+            db_pending_bytes: backend.pending_bytes(),
+            disk_free_bytes: disk_free,
+            disk_reserve_bytes: disk_reserve,
         }
     }
 
@@ -227,7 +227,7 @@ impl MemberApi for LocalMember {
         self.handle.auth_enabled()
     }
 
-    fn auth(&self) -> Arc<Auth> {
+    fn auth(&self) -> Arc<AuthStore> {
         self.handle.auth()
     }
 
@@ -239,8 +239,8 @@ impl MemberApi for LocalMember {
         self.login.token_owner(&self.handle, token)
     }
 
-    fn signed_revision(&self, token: &str) -> Option<u64> {
-        self.login.signed_revision(token)
+    fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
+        self.login.jwt_auth_revision(token)
     }
 
     fn has_simple_tokens(&self) -> bool {
@@ -255,7 +255,7 @@ impl MemberApi for LocalMember {
         self.log_in(request, origin).await
     }
 
-    async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<Reply, Status> {
+    async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<ApplyReply, Status> {
         let (request, auth_info) = request.into_parts();
         self.propose_auth(&auth_info, request).await
     }
@@ -263,18 +263,21 @@ impl MemberApi for LocalMember {
     async fn check_leases(
         &self,
         leases: Vec<i64>,
-        check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
+        check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
         let table = self.handle.lease_table();
         let check_all_leases = move || -> Result<(), AuthError> {
             for lease in leases {
-                check(&|start_key: &Bytes| table.key_from(LeaseId(lease), start_key))?;
+                check(&|start_key: &Bytes| table.first_key_from(LeaseId(lease), start_key))?;
             }
             Ok(())
         };
 
-        let result =
-            self.handle.on_read_pool(check_all_leases).await.map_err(IntoStatus::into_status)?;
+        let result = self
+            .handle
+            .run_on_read_pool(check_all_leases)
+            .await
+            .map_err(IntoStatus::into_status)?;
         result.map_err(IntoStatus::into_status)
     }
 
@@ -290,12 +293,12 @@ impl MemberApi for LocalMember {
         self.handle.storage_version()
     }
 
-    async fn linearizable(&self) -> Result<(), Status> {
-        self.handle.linearizable().await.map_err(IntoStatus::into_status)
+    async fn read_barrier(&self) -> Result<(), Status> {
+        self.handle.read_barrier().await.map_err(IntoStatus::into_status)
     }
 
     async fn wait_until_persisted(&self) -> Result<(), Status> {
-        self.handle.log_synced().await.map_err(IntoStatus::into_status)
+        self.handle.wait_for_log_sync().await.map_err(IntoStatus::into_status)
     }
 
     fn range(&self, request: &Authorized<pb::RangeRequest>) -> Result<RangeResult, Status> {
@@ -304,47 +307,47 @@ impl MemberApi for LocalMember {
         Ok(reply)
     }
 
-    fn range_in_pieces(
+    fn start_chunked_range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<Option<(RangeResult, RangePieces)>, Status> {
+    ) -> Result<Option<(RangeResult, RangeChunks)>, Status> {
         let plan =
-            RangePieces::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
+            RangeChunks::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(plan)
     }
 
-    fn move_to_newest_view(&self, chunks: &mut RangePieces) -> bool {
-        chunks.move_to(self.handle.view())
+    fn move_to_newest_view(&self, chunks: &mut RangeChunks) -> bool {
+        chunks.switch_view(self.handle.view())
     }
 
     fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status> {
-        let reply = classify::read_only_txn(&self.handle.view(), request)
+        let reply = classify::execute_read_only_txn(&self.handle.view(), request)
             .map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
         Ok(reply)
     }
 
-    async fn on_read_pool<T: Send + 'static>(
+    async fn run_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let member = self.clone();
-        self.handle.on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
+        self.handle.run_on_read_pool(move || work(&member)).await.map_err(IntoStatus::into_status)
     }
 
-    async fn first_on_read_pool<T: Send + 'static>(
+    async fn run_first_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.handle.first_on_read_pool(work).await.map_err(IntoStatus::into_status)
+        self.handle.run_first_on_read_pool(work).await.map_err(IntoStatus::into_status)
     }
 
-    async fn on_background_thread<T: Send + 'static>(
+    async fn run_on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        self.handle.on_background_thread(work).await.map_err(IntoStatus::into_status)
+        self.handle.run_on_background_thread(work).await.map_err(IntoStatus::into_status)
     }
 
     async fn put(&self, request: Authorized<pb::PutRequest>) -> Result<pb::PutResponse, Status> {
@@ -368,7 +371,7 @@ impl MemberApi for LocalMember {
     ) -> Result<pb::CompactionResponse, Status> {
         let compaction = self.handle.compact(request.identity(), &request);
         let reply = match compaction.await.map_err(IntoStatus::into_status)? {
-            Reply::Compaction(reply) => reply,
+            ApplyReply::Compaction(reply) => reply,
             other => return unexpected_reply(other),
         };
 
@@ -389,7 +392,7 @@ impl MemberApi for LocalMember {
 
         let proposal = self.handle.propose_as(&auth_info, RequestField::LeaseGrant, &request);
         match proposal.await.map_err(IntoStatus::into_status)? {
-            Reply::LeaseGrant(reply) => Ok(reply),
+            ApplyReply::LeaseGrant(reply) => Ok(reply),
             other => unexpected_reply(other),
         }
     }
@@ -404,12 +407,12 @@ impl MemberApi for LocalMember {
     async fn lease_renew(
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
-    ) -> Result<IfLeader<Option<i64>>, Status> {
+    ) -> Result<LeaderOnlyResult<Option<i64>>, Status> {
         let lease = request.id;
         match self.handle.lease_renew(LeaseId(lease)).await {
-            Ok(ttl) => Ok(IfLeader::Done(Some(ttl))),
+            Ok(ttl) => Ok(LeaderOnlyResult::Done(Some(ttl))),
             Err(RequestError::LeaseNotFound) => Ok(self.recheck_leadership(LeaseId(lease), None)),
-            Err(RequestError::NoLeader) => Ok(IfLeader::NotLeader),
+            Err(RequestError::NoLeader) => Ok(LeaderOnlyResult::NotLeader),
             Err(error) => Err(error.into_status()),
         }
     }
@@ -417,7 +420,7 @@ impl MemberApi for LocalMember {
     async fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
-    ) -> Result<IfLeader<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> Result<LeaderOnlyResult<pb::LeaseTimeToLiveResponse>, Status> {
         let id = LeaseId(request.id);
         let mut response =
             pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
@@ -429,12 +432,13 @@ impl MemberApi for LocalMember {
         response.granted_ttl = times.granted;
         if request.keys {
             let table = self.handle.lease_table();
-            let pending_keys = self.handle.on_read_pool(move || table.keys(id).cloned().collect());
+            let pending_keys =
+                self.handle.run_on_read_pool(move || table.keys(id).cloned().collect());
             response.keys = pending_keys.await.map_err(IntoStatus::into_status)?;
         }
 
         self.recheck(request)?;
-        Ok(IfLeader::Done(response))
+        Ok(LeaderOnlyResult::Done(response))
     }
 
     async fn leases(
@@ -474,19 +478,23 @@ impl MemberApi for LocalMember {
 
     async fn hash(&self, _: &Authorized<pb::HashRequest>) -> Result<u32, Status> {
         self.commit_applied().await?;
-        let hash_backend =
-            |member: &Self| mainstay_backend::hash(member.handle.backend().snapshot().reader());
-        self.on_read_pool(hash_backend).await?.map_err(IntoStatus::into_status)
+        let hash_backend = |member: &Self| {
+            mainstay_backend::hash_buckets(member.handle.backend().snapshot().reader())
+        };
+        self.run_on_read_pool(hash_backend).await?.map_err(IntoStatus::into_status)
     }
 
-    async fn hash_kv(&self, request: &Authorized<pb::HashKvRequest>) -> Result<HashKv, Status> {
+    async fn hash_kv(
+        &self,
+        request: &Authorized<pb::HashKvRequest>,
+    ) -> Result<HashKvCallResult, Status> {
         let revision = request.revision;
-        self.handle.until_compaction_hashed(revision).await;
+        self.handle.wait_for_compaction_hash(revision).await;
 
-        self.on_read_pool(move |member| {
+        self.run_on_read_pool(move |member| {
             let view = member.handle.view();
             let hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
-            Ok(HashKv {
+            Ok(HashKvCallResult {
                 hash: hash.hash,
                 compact_revision: hash.compact_revision,
                 hash_revision: hash.revision,
@@ -521,7 +529,7 @@ impl MemberApi for LocalMember {
         };
         let make_header = move || {
             let identity = member.handle.identity();
-            Header {
+            WatchResponseHeader {
                 cluster_id: identity.cluster.0,
                 member_id: identity.member.0,
                 raft_term: member.handle.raft_status().term.0,
@@ -554,7 +562,7 @@ impl DbCopy for SnapshotImage {
 /// Connects one Watch stream to the runtime's watch hub and send metrics.
 struct RuntimeWatchLink {
     stream: WatchStream,
-    handle: Handle,
+    handle: MemberHandle,
 }
 
 impl WatchLink for RuntimeWatchLink {
@@ -566,7 +574,7 @@ impl WatchLink for RuntimeWatchLink {
         self.stream.send(command);
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>> {
         self.stream.poll_next(cx)
     }
 

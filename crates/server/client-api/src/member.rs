@@ -12,48 +12,42 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
+use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::Status;
 use mainstay_lease::LeaseTable;
-use mainstay_member_runtime::{DbCopy, DiskState, Identity, WatchClient, Watchers};
-use mainstay_mvcc::{Estimate, KeyIndex, RangePieces};
+use mainstay_member_runtime::{DbCopy, DiskState, MemberIdentity, WatchClient, WatcherPage};
+use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, MemberId, Term, Version};
 
 use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::authorized::Authorized;
 
-pub use cluster::{Cluster, IfLeader};
+pub use cluster::{LeaderOnlyResult, MemberClusterApi};
 pub use mainstay_mvcc::RangeReply as RangeResult;
 
 /// The message reported by `Status`, health probes and rejected requests when the disk is full.
-// RENAME DISK_IS_FULL=DISK_FULL_MESSAGE
-pub(crate) const DISK_IS_FULL: &str = "etcdserver: the disk of this member is full";
+pub(crate) const DISK_FULL_MESSAGE: &str = "etcdserver: the disk of this member is full";
 
 /// Raft state of the member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME RaftStatus=ReportedRaftStatus
-pub struct RaftStatus {
+pub struct ReportedRaftStatus {
     /// Current term.
     pub term: Term,
     /// The leader, or [`MemberId::NONE`].
     pub leader: MemberId,
     /// Index of the last committed entry.
-    // RENAME committed=commit_index
-    pub committed: Index,
+    pub commit_index: Index,
     /// Index of the last applied entry.
-    // RENAME applied=applied_index
-    pub applied: Index,
+    pub applied_index: Index,
     /// Whether this member is a learner, which has no vote.
-    // RENAME learner=is_learner
-    pub learner: bool,
+    pub is_learner: bool,
 }
 
 /// The member's settings that the services enforce or report.
 #[derive(Clone, Debug)]
-// RENAME Settings=ServiceSettings
-pub struct Settings {
+pub struct ServiceSettings {
     /// Maximum size of a request (`--max-request-bytes`).
     pub max_request_bytes: u64,
     /// Maximum number of operations in a transaction (`--max-txn-ops`).
@@ -65,27 +59,22 @@ pub struct Settings {
     /// Quota of the backend in bytes. `None` means no quota.
     pub quota_bytes: Option<u64>,
     /// Threshold for logging slow requests, including reads (`--warning-apply-duration`).
-    // RENAME warning_apply=warning_apply_duration
-    pub warning_apply: Duration,
+    pub warning_apply_duration: Duration,
 }
 
 /// Storage sizes and counters, as reported by `Status` and the metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSizes {
     /// Allocated size of the database in bytes.
-    // RENAME db=db_bytes
-    pub db: u64,
+    pub db_bytes: u64,
     /// Number of database bytes that hold data.
-    // RENAME db_in_use=db_in_use_bytes
-    pub db_in_use: u64,
+    pub db_in_use_bytes: u64,
     /// Number of live keys.
-    // RENAME keys=key_count
-    pub keys: u64,
+    pub key_count: u64,
     /// Current revision.
     pub revision: i64,
     /// Compacted revision; -1 before the first compaction.
-    // RENAME compacted=compact_revision
-    pub compacted: i64,
+    pub compact_revision: i64,
     /// Number of open read transactions.
     pub open_readers: u64,
     /// Number of proposals that are waiting for a reply.
@@ -95,20 +84,16 @@ pub struct StoreSizes {
     /// Number of leader changes that this member has seen.
     pub leader_changes: u64,
     /// Size of the rows that have been applied but not yet written to the database file.
-    // RENAME db_pending=db_pending_bytes
-    pub db_pending: u64,
+    pub db_pending_bytes: u64,
     /// Free bytes on the disk.
-    // RENAME disk_free=disk_free_bytes
-    pub disk_free: u64,
+    pub disk_free_bytes: u64,
     /// Bytes on the disk that the member keeps in reserve.
-    // RENAME disk_reserve=disk_reserve_bytes
-    pub disk_reserve: u64,
+    pub disk_reserve_bytes: u64,
 }
 
 /// Result of `HashKV`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME HashKv=HashKvCallResult
-pub struct HashKv {
+pub struct HashKvCallResult {
     /// Hash of the key-value history up to `hash_revision`.
     pub hash: u32,
     /// The compacted revision. Older revisions are not part of the hash.
@@ -153,13 +138,11 @@ pub struct TokenOwner {
     /// which case it is valid at every revision.
     pub revision: Option<u64>,
     /// Whether a password change is known to invalidate the token. False for upstream's JWTs.
-    // RENAME ends_with_password=is_bound_to_password
-    pub ends_with_password: bool,
+    pub is_bound_to_password: bool,
 }
 
 /// Returns the first key at or after a given key in a sorted set.
-// RENAME NextKey=NextKeyFn
-pub type NextKey<'a> = dyn Fn(&Bytes) -> Option<&'a Bytes> + 'a;
+pub type NextKeyFn<'a> = dyn Fn(&Bytes) -> Option<&'a Bytes> + 'a;
 
 /// The operations that the services need from the member.
 ///
@@ -168,7 +151,7 @@ pub type NextKey<'a> = dyn Fn(&Bytes) -> Option<&'a Bytes> + 'a;
 /// in-memory fake in `tests/fake.rs`.
 ///
 /// Operations that read or modify the store only accept [`Authorized`] requests; see `authz.rs`.
-pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
+pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
     /// Passes requests and replies between a shard and the member. Each shard runs this future
     /// for as long as it serves clients.
     fn run_on_shard(&self) -> impl Future<Output = ()> {
@@ -181,13 +164,13 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     }
 
     /// Returns the cluster ID and the member ID.
-    fn identity(&self) -> Identity;
+    fn identity(&self) -> MemberIdentity;
 
     /// Returns the member's current Raft state.
-    fn raft_status(&self) -> RaftStatus;
+    fn raft_status(&self) -> ReportedRaftStatus;
 
     /// Returns the member's settings.
-    fn settings(&self) -> &Settings;
+    fn settings(&self) -> &ServiceSettings;
 
     /// Returns the revision of the newest published view.
     fn revision(&self) -> i64;
@@ -197,8 +180,11 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn count_keys<T>(&self, authorized: &Authorized<T>, range: &pb::RangeRequest) -> u64;
 
     /// Estimates the memory needed to read a range, which must be part of the authorized request.
-    // RENAME estimate=estimate_range
-    fn estimate<T>(&self, authorized: &Authorized<T>, range: &pb::RangeRequest) -> Estimate;
+    fn estimate_range<T>(
+        &self,
+        authorized: &Authorized<T>,
+        range: &pb::RangeRequest,
+    ) -> RangeEstimate;
 
     /// Returns the newest key index. Only keys covered by the authorized request may be revealed.
     fn key_index<T>(&self, authorized: &Authorized<T>) -> KeyIndex;
@@ -210,16 +196,14 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     ) -> Arc<LeaseTable>;
 
     /// Returns one batch of watchers, or `None` if `batch_index` is past the last batch.
-    // RENAME watchers=list_watchers
-    fn watchers(
+    fn list_watchers(
         &self,
         authorized: &Authorized<mainstaypb::WatchersRequest>,
         batch_index: usize,
-    ) -> impl Future<Output = Result<Option<Watchers>, Status>>;
+    ) -> impl Future<Output = Result<Option<WatcherPage>, Status>>;
 
     /// Returns the time spent in slow WAL writes and in slow applies during the last `period`.
-    // RENAME delays=recent_delays
-    fn delays(&self, period: Duration) -> [Duration; 2];
+    fn recent_delays(&self, period: Duration) -> [Duration; 2];
 
     /// Returns the database size in bytes, including pending rows. Called for every write.
     fn db_size(&self) -> u64;
@@ -240,7 +224,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn auth_enabled(&self) -> bool;
 
     /// Returns users and roles as of the last applied entry.
-    fn auth(&self) -> Arc<Auth>;
+    fn auth(&self) -> Arc<AuthStore>;
 
     /// Returns a receiver that is notified whenever [`MemberApi::auth`] changes.
     fn auth_changes(&self) -> tokio::sync::watch::Receiver<u64>;
@@ -250,8 +234,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn token_owner(&self, token: &str) -> Option<TokenOwner>;
 
     /// Returns the auth revision of a token with a valid signature.
-    // RENAME signed_revision=jwt_auth_revision
-    fn signed_revision(&self, token: &str) -> Option<u64>;
+    fn jwt_auth_revision(&self, token: &str) -> Option<u64>;
 
     /// Returns whether the member issues simple tokens, which are created by log entries.
     fn has_simple_tokens(&self) -> bool;
@@ -271,7 +254,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn change_auth(
         &self,
         request: Authorized<AuthRequest>,
-    ) -> impl Future<Output = Result<Reply, Status>>;
+    ) -> impl Future<Output = Result<ApplyReply, Status>>;
 
     /// Checks access to all keys that are attached to these leases on this member. `check` is
     /// called for each lease, with a function that finds the lease's first key at or after a given
@@ -279,7 +262,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn check_leases(
         &self,
         leases: Vec<i64>,
-        check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
+        check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> impl Future<Output = Result<(), Status>>;
 
     /// Returns whether a user may write all keys that this member knows to be attached to a lease,
@@ -291,8 +274,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
 
     /// The read barrier: waits until reads on this member see every write that was acknowledged
     /// before the call.
-    // RENAME linearizable=read_barrier
-    fn linearizable(&self) -> impl Future<Output = Result<(), Status>>;
+    fn read_barrier(&self) -> impl Future<Output = Result<(), Status>>;
 
     /// Waits until all entries appended to the log before the call are on disk.
     fn wait_until_persisted(&self) -> impl Future<Output = Result<(), Status>>;
@@ -309,15 +291,14 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future, or if users or roles changed.
-    // RENAME range_in_pieces=start_chunked_range
-    fn range_in_pieces(
+    fn start_chunked_range(
         &self,
         request: &Authorized<pb::RangeRequest>,
-    ) -> Result<Option<(RangeResult, RangePieces)>, Status>;
+    ) -> Result<Option<(RangeResult, RangeChunks)>, Status>;
 
     /// Moves a chunked read to the newest view, so that it does not pin old database pages.
     /// Returns `false` if the revision being read has been compacted in that view.
-    fn move_to_newest_view(&self, chunks: &mut RangePieces) -> bool;
+    fn move_to_newest_view(&self, chunks: &mut RangeChunks) -> bool;
 
     /// Evaluates a read-only transaction at the newest view. Blocks the thread.
     ///
@@ -326,23 +307,20 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn read_txn(&self, request: &Authorized<pb::TxnRequest>) -> Result<pb::TxnResponse, Status>;
 
     /// Runs `work` on the read pool, so that it does not block a shard.
-    // RENAME on_read_pool=run_on_read_pool
-    fn on_read_pool<T: Send + 'static>(
+    fn run_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
     /// Runs a short job on the read pool, ahead of all queued jobs. The caller must limit the
     /// number of such jobs, so that threads remain available for other reads.
-    // RENAME first_on_read_pool=run_first_on_read_pool
-    fn first_on_read_pool<T: Send + 'static>(
+    fn run_first_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
 
     /// Runs slow `work` on the background thread, so that it does not delay reads.
-    // RENAME on_background_thread=run_on_background_thread
-    fn on_background_thread<T: Send + 'static>(
+    fn run_on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T, Status>>;
@@ -390,7 +368,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn lease_renew(
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
-    ) -> impl Future<Output = Result<IfLeader<Option<i64>>, Status>>;
+    ) -> impl Future<Output = Result<LeaderOnlyResult<Option<i64>>, Status>>;
 
     /// Returns the TTLs of a lease and, if requested, its keys, if this member is the leader. A TTL
     /// of -1 with a granted TTL of 0 means that the lease does not exist. The header is left empty.
@@ -398,7 +376,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
-    ) -> impl Future<Output = Result<IfLeader<pb::LeaseTimeToLiveResponse>, Status>>;
+    ) -> impl Future<Output = Result<LeaderOnlyResult<pb::LeaseTimeToLiveResponse>, Status>>;
 
     /// Returns the IDs of all leases, ordered by expiry time.
     fn leases(
@@ -431,7 +409,7 @@ pub trait MemberApi: Cluster + Clone + Send + Sync + 'static {
     fn hash_kv(
         &self,
         request: &Authorized<pb::HashKvRequest>,
-    ) -> impl Future<Output = Result<HashKv, Status>>;
+    ) -> impl Future<Output = Result<HashKvCallResult, Status>>;
 
     /// Rewrites the database without its free pages.
     fn defragment(

@@ -10,82 +10,78 @@ mod table;
 use std::sync::Arc;
 
 use mainstay_audit::AuditLog;
-use mainstay_insight::Insight;
+use mainstay_insight::InsightCollector;
 use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_metrics::Counter;
-use mainstay_tls::Expiry;
+use mainstay_tls::TlsExpiryTracker;
 
 use crate::member::MemberApi;
-use health::{Health, HealthCounters};
+use health::{HealthCounters, ServingState};
 
 pub(crate) use client_versions::{ClientVersions, VersionCalls};
-pub(crate) use requests::{Kind, Requests};
+pub(crate) use requests::{RequestDurations, RequestKind};
 
 /// Feature gate that makes the health service report `NOT_SERVING` during a defragmentation.
 const STOP_ON_DEFRAG_GATE: &str = "StopGRPCServiceOnDefrag";
 
 /// A feature gate, as `/metrics` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Feature=FeatureGateStatus
-pub struct Feature {
+pub struct FeatureGateStatus {
     /// Name on the command line.
     pub name: &'static str,
     /// `ALPHA` or `BETA`. Empty for a stable feature.
     pub stage: &'static str,
     /// Whether the feature is enabled.
-    // RENAME on=is_enabled
-    pub on: bool,
+    pub is_enabled: bool,
 }
 
 /// The metrics that the client-facing server owns, shared by all shards.
-// RENAME Registry=MetricsRegistry
-pub(crate) struct Registry {
+pub(crate) struct MetricsRegistry {
     /// Counters of each shard.
     pub(crate) shards: Vec<Arc<grpc::ShardCounters>>,
-    // RENAME clients=client_versions
-    pub(crate) clients: ClientVersions,
-    pub(crate) requests: Requests,
+    pub(crate) client_versions: ClientVersions,
+    pub(crate) requests: RequestDurations,
     pub(crate) health: HealthCounters,
     /// State of the `grpc.health.v1` service.
-    // RENAME serving=serving_state
-    pub(crate) serving: Health,
+    pub(crate) serving_state: ServingState,
     /// `etcd_server_feature_enabled`.
-    features: Vec<Feature>,
+    features: Vec<FeatureGateStatus>,
     /// Sources of the `etcd_network_*` metrics about other members.
     network: Arc<NetworkStats>,
     /// Sources of the `mainstay_tls_*` metrics.
-    expiry: Arc<Expiry>,
+    expiry: Arc<TlsExpiryTracker>,
     /// The audit log, if it is enabled.
     audit_log: Option<AuditLog>,
     /// `etcd_network_server_stream_failures_total{Type="receive"}`, by the value of `API`.
     pub(crate) stream_failures: [(&'static str, Counter); 2],
     /// `promhttp_metric_handler_requests_total{code="200"}`.
     scrapes: Counter,
-    insight: Arc<Insight>,
-    pub(crate) budget: Arc<mainstay_limits::memory::Budget>,
+    insight: Arc<InsightCollector>,
+    pub(crate) budget: Arc<mainstay_limits::memory::MemoryBudget>,
     /// `mainstay_prefix_quota_refusals_total`.
     pub(crate) prefix_refusals: Counter,
 }
 
-impl Registry {
+impl MetricsRegistry {
     /// Creates a registry with separate gRPC counters for each shard.
     pub(crate) fn new(
         shard_count: usize,
         config: &crate::ServerConfig,
         network: Arc<NetworkStats>,
         audit_log: Option<AuditLog>,
-    ) -> Registry {
+    ) -> MetricsRegistry {
         let new_counters = |_| Arc::new(grpc::ShardCounters::new(config.extensive_metrics));
         let features = config.features.clone();
-        let stops_on_defrag =
-            features.iter().any(|feature| feature.on && feature.name == STOP_ON_DEFRAG_GATE);
+        let stops_on_defrag = features
+            .iter()
+            .any(|feature| feature.is_enabled && feature.name == STOP_ON_DEFRAG_GATE);
 
-        Registry {
+        MetricsRegistry {
             shards: (0..shard_count).map(new_counters).collect(),
-            clients: ClientVersions::default(),
-            requests: Requests::default(),
+            client_versions: ClientVersions::default(),
+            requests: RequestDurations::default(),
             health: HealthCounters::default(),
-            serving: Health::new(stops_on_defrag),
+            serving_state: ServingState::new(stops_on_defrag),
             features,
             network,
             expiry: Arc::clone(&config.expiry),
@@ -99,17 +95,15 @@ impl Registry {
     }
 
     /// Counts a scrape and renders all metrics in Prometheus text format 0.0.4, sorted by name.
-    // RENAME text=scrape
-    pub(crate) async fn text<M: MemberApi>(&self, member: &M) -> String {
+    pub(crate) async fn scrape<M: MemberApi>(&self, member: &M) -> String {
         self.scrapes.inc();
-        self.text_without_scrape(member).await
+        self.render(member).await
     }
 
     /// Renders all metrics without counting a scrape, for inclusion in a report.
-    // RENAME text_without_scrape=render
-    pub(crate) async fn text_without_scrape<M: MemberApi>(&self, member: &M) -> String {
+    pub(crate) async fn render<M: MemberApi>(&self, member: &M) -> String {
         // A member that is stopping cannot list its alarms, but still reports everything else.
         let alarms = member.alarms().await.unwrap_or_default();
-        table::collect_families(self, member, &alarms).text()
+        table::collect_families(self, member, &alarms).into_text()
     }
 }

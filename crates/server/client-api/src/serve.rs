@@ -5,4 +5,4 @@ mod server;
 mod shard;
 mod shard_context;
 
-pub use server::{BindError, BoundListeners, RunningServer, Server, ServerConfig};
+pub use server::{ApiServer, BindError, BoundListeners, RunningServer, ServerConfig};

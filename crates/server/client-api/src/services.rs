@@ -34,22 +34,22 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http::HeaderValue;
 use mainstay_audit::AuditLog;
-use mainstay_connections::Shutdown;
+use mainstay_connections::ShutdownSignal;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
-use mainstay_insight::Insight;
+use mainstay_insight::InsightCollector;
 use mainstay_limits::Limit;
-use mainstay_limits::memory::Account;
+use mainstay_limits::memory::MemoryAccount;
 use mainstay_proto::etcdserverpb::ResponseHeader;
 use mainstay_types::MemberId;
 use mainstay_types::limits::SMALL_RESERVATION_BYTES_MAX;
 
-use crate::api::{BuildPermits, Call, RequestMessages, ResponseSink};
+use crate::api::{BuildPermits, RequestMessages, ResponseSink, RpcCall};
 use crate::audit::{FirstMessageTap, PendingRecord};
 use crate::authz::{self, Authorized, Caller, StreamAuth};
 use crate::grpc::Service;
 use crate::member::MemberApi;
-use crate::metrics::{Registry, VersionCalls};
+use crate::metrics::{MetricsRegistry, VersionCalls};
 use observation::CallObservation;
 
 /// All services of one shard. Cheap to clone, and bound to its thread.
@@ -57,9 +57,9 @@ pub(crate) struct Services<M>(Rc<ServicesInner<M>>);
 
 struct ServicesInner<M> {
     member: M,
-    registry: Arc<Registry>,
-    shutdown: Shutdown,
-    insight: Arc<Insight>,
+    registry: Arc<MetricsRegistry>,
+    shutdown: ShutdownSignal,
+    insight: Arc<InsightCollector>,
     /// Index of this shard.
     shard: usize,
     /// Accumulates the sampling rate (per million). A call is traced when this reaches a million.
@@ -84,9 +84,9 @@ const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 impl<M: MemberApi> Services<M> {
     pub(crate) fn new(
         member: M,
-        registry: Arc<Registry>,
-        shutdown: Shutdown,
-        (insight, shard): (Arc<Insight>, usize),
+        registry: Arc<MetricsRegistry>,
+        shutdown: ShutdownSignal,
+        (insight, shard): (Arc<InsightCollector>, usize),
         audit_log: Option<AuditLog>,
         permits: BuildPermits,
     ) -> Services<M> {
@@ -108,19 +108,19 @@ impl<M: MemberApi> Services<M> {
         &self.0.member
     }
 
-    fn registry(&self) -> &Registry {
+    fn registry(&self) -> &MetricsRegistry {
         &self.0.registry
     }
 
     /// Checks a call before its message is decoded. Returns the authenticated caller.
     async fn check_call(
         &self,
-        call: &Call,
+        call: &RpcCall,
         is_unary: bool,
         pending_record: &mut Option<PendingRecord>,
     ) -> Result<Caller, Status> {
         let raft_status = self.member().raft_status();
-        if raft_status.learner {
+        if raft_status.is_learner {
             let is_allowed = match call.method.rpc {
                 Rpc::Snapshot | Rpc::Status => true,
                 // Learners serve serializable reads. The handler rejects linearizable ones.
@@ -149,7 +149,7 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Authenticates the caller, and marks the connection as trusted unless it is anonymous.
-    async fn identify(&self, call: &Call) -> Result<Caller, Status> {
+    async fn identify(&self, call: &RpcCall) -> Result<Caller, Status> {
         let caller = authz::authenticate(self.member(), call).await?;
         if !caller.identity().user.is_empty() {
             // A lagging member may not have known the token when the request arrived.
@@ -174,7 +174,7 @@ impl<M: MemberApi> Services<M> {
 
     /// Returns the counters for the caller's API version. Caches the last one, because most callers
     /// of a shard use the same version.
-    fn version_counters(&self, call: &Call) -> Result<Arc<VersionCalls>, Status> {
+    fn version_counters(&self, call: &RpcCall) -> Result<Arc<VersionCalls>, Status> {
         let version = call.metadata.get("client-api-version");
         if let Some((cached_version, counters)) = &*self.0.last_api_version.borrow()
             && cached_version.as_ref() == version
@@ -182,7 +182,7 @@ impl<M: MemberApi> Services<M> {
             return Ok(Arc::clone(counters));
         }
 
-        let counters = self.registry().clients.of(call.client_api_version()?);
+        let counters = self.registry().client_versions.get_or_insert(call.client_api_version()?);
         *self.0.last_api_version.borrow_mut() = Some((version.cloned(), Arc::clone(&counters)));
         Ok(counters)
     }
@@ -216,7 +216,7 @@ impl<M: MemberApi> Services<M> {
     async fn dispatch_infrequent(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -275,8 +275,8 @@ impl<M: MemberApi> Services<M> {
             Rpc::Proclaim => self.proclaim(call, request, out).await,
             Rpc::Leader => self.leader(call, request, out).await,
             Rpc::Resign => self.resign(call, request, out).await,
-            Rpc::HealthCheck => health::check(&self.registry().serving, request, out),
-            Rpc::HealthList => health::list(&self.registry().serving, out),
+            Rpc::HealthCheck => health::check(&self.registry().serving_state, request, out),
+            Rpc::HealthList => health::list(&self.registry().serving_state, out),
             // Calls that are dispatched elsewhere, or are not unary.
             Rpc::Range
             | Rpc::Put
@@ -294,7 +294,7 @@ impl<M: MemberApi> Services<M> {
     fn dispatch_stream<R, W>(
         self,
         caller: Caller,
-        call: Box<Call>,
+        call: Box<RpcCall>,
         requests: R,
         responses: W,
     ) -> Pin<Box<dyn Future<Output = Result<(), Status>>>>
@@ -336,7 +336,7 @@ impl<M: MemberApi> Services<M> {
                 )
             }
             Rpc::HealthWatch => Box::pin(async move {
-                health::watch(&self.registry().serving, requests, responses).await
+                health::watch(&self.registry().serving_state, requests, responses).await
             }),
             _ => Box::pin(std::future::ready(Err(Status::internal("routed to the wrong place")))),
         }
@@ -346,7 +346,7 @@ impl<M: MemberApi> Services<M> {
     async fn send_snapshot_while_authorized(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let member = self.member().clone();
@@ -371,7 +371,9 @@ impl<M: MemberApi> Services<M> {
     /// while large responses delay the shutdown, because their client may know no other member.
     async fn wait_for_stream_shutdown(&self, rpc: Rpc) -> Status {
         self.0.shutdown.wait().await;
-        while rpc == Rpc::LeaseKeepAlive && self.registry().budget.used(Account::Responses) > 0 {
+        while rpc == Rpc::LeaseKeepAlive
+            && self.registry().budget.used_bytes(MemoryAccount::Responses) > 0
+        {
             // Boxed to keep this future small, since there may be thousands of streams.
             Box::pin(tokio::time::sleep(Duration::from_millis(50))).await;
         }
@@ -406,7 +408,7 @@ impl<M: MemberApi> Services<M> {
 }
 
 impl<M: MemberApi> Service for Services<M> {
-    async fn check_credentials(&self, call: &Call) -> Result<(), Status> {
+    async fn check_credentials(&self, call: &RpcCall) -> Result<(), Status> {
         let result = match self.identify(call).await {
             Ok(_) if call.client.admission.is_trusted() || !self.member().auth_enabled() => Ok(()),
             Ok(anonymous_caller) => {
@@ -418,18 +420,23 @@ impl<M: MemberApi> Service for Services<M> {
         if let Err(status) = &result
             && let Some(record) = PendingRecord::new(self.0.audit_log.as_ref(), call, None)
         {
-            record.end(Err(status), &[]).await;
+            record.finish(Err(status), &[]).await;
         }
         result
     }
 
-    async fn unary(&self, call: &Call, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
+    async fn unary(
+        &self,
+        call: &RpcCall,
+        request: Bytes,
+        out: &mut BytesMut,
+    ) -> Result<(), Status> {
         let mut pending_record =
             PendingRecord::new(self.0.audit_log.as_ref(), call, Some(&request));
         if let Some(pending_record) = &pending_record
             && !call.is_urgent
         {
-            pending_record.wait_for_room().await;
+            pending_record.wait_for_capacity().await;
         }
 
         let response_offset = out.len();
@@ -441,12 +448,12 @@ impl<M: MemberApi> Service for Services<M> {
 
         if let Some(pending_record) = pending_record {
             let response = out.get(response_offset..).unwrap_or_default();
-            pending_record.end(result.as_ref().copied(), response).await;
+            pending_record.finish(result.as_ref().copied(), response).await;
         }
         result
     }
 
-    async fn stream<R, W>(self, call: Box<Call>, requests: R, responses: W) -> Result<(), Status>
+    async fn stream<R, W>(self, call: Box<RpcCall>, requests: R, responses: W) -> Result<(), Status>
     where
         R: RequestMessages,
         W: ResponseSink,
@@ -456,7 +463,7 @@ impl<M: MemberApi> Service for Services<M> {
         if let Some(pending_record) = &pending_record
             && call.method.rpc != Rpc::LeaseKeepAlive
         {
-            pending_record.wait_for_room().await;
+            pending_record.wait_for_capacity().await;
         }
 
         let caller = self.check_call(&call, false, &mut pending_record).await;
@@ -475,7 +482,7 @@ impl<M: MemberApi> Service for Services<M> {
         };
 
         if let Some(pending_record) = pending_record {
-            pending_record.end(result.as_ref().copied(), &[]).await;
+            pending_record.finish(result.as_ref().copied(), &[]).await;
         }
         result
     }
@@ -486,7 +493,7 @@ impl<M: MemberApi> Services<M> {
     async fn dispatch_unary(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -504,7 +511,7 @@ impl<M: MemberApi> Services<M> {
 
         let response_len = out.len().saturating_sub(response_offset);
         let result = result.and_then(|()| check_response_fits(call, response_len));
-        observation.finish(&result, response_len + call.bytes_in_pieces());
+        observation.finish(&result, response_len + call.remaining_chunk_bytes());
         result
     }
 
@@ -512,7 +519,7 @@ impl<M: MemberApi> Services<M> {
     async fn serve_stream<R, W>(
         self,
         caller: Caller,
-        call: Box<Call>,
+        call: Box<RpcCall>,
         requests: R,
         responses: W,
     ) -> Result<(), Status>
@@ -534,12 +541,12 @@ impl<M: MemberApi> Services<M> {
 }
 
 /// Rejects a response whose size was not known in advance if it exceeds the memory budget.
-fn check_response_fits(call: &Call, response_len: usize) -> Result<(), Status> {
+fn check_response_fits(call: &RpcCall, response_len: usize) -> Result<(), Status> {
     if response_len <= SMALL_RESERVATION_BYTES_MAX || call.try_fit_response(response_len) {
         return Ok(());
     }
 
-    Limit::Memory.refuse(&call.client.address);
+    Limit::Memory.record_refusal(&call.client.address);
     let message = "mainstay: the request was executed, but its response does not fit into the memory limit (--limits=memory-bytes)";
     Err(Status::new(Code::ResourceExhausted, message))
 }

@@ -31,16 +31,16 @@ use pb::response_op::Response as OpResponse;
 use crate::api::bytes_with_source;
 use crate::gateway::estimate_reservation_bytes;
 use crate::gateway::gateway_metadata;
-use crate::grpc::{Body, Frame, Service};
+use crate::grpc::{ResponseBody, ResponseFrame, Service};
 use crate::http::request::HttpRequest;
-use crate::http::response::{error, with_cluster_id};
-use crate::http::time::since_epoch;
+use crate::http::response::{plain_text_error, with_cluster_id};
+use crate::http::time::unix_time_now;
 use crate::member::MemberApi;
 use crate::services::internal_client::InternalClient;
 use line_stream::LineStream;
-use request::{Form, Operation, Request};
-use response::{Code, Event, V2Error};
-use tree::View;
+use request::{Form, KeysOperation, KeysRequest};
+use response::{V2Error, V2ErrorCode, V2Event};
+use tree::TreeView;
 use watch::EventFilter;
 
 const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
@@ -63,17 +63,16 @@ enum BodyError {
 }
 
 /// The v2 API of one shard.
-// RENAME V2=V2Api
-pub(crate) struct V2<S> {
+pub(crate) struct V2Api<S> {
     services: S,
     max_body_bytes: usize,
 }
 
-impl<S: Service> V2<S> {
+impl<S: Service> V2Api<S> {
     /// Creates the v2 API for values of up to `max_message_bytes`. A body may be three times
     /// as long, because percent-encoding expands each byte to at most three.
-    pub(crate) fn new(services: S, max_message_bytes: usize) -> V2<S> {
-        V2 { services, max_body_bytes: max_message_bytes.saturating_mul(3) }
+    pub(crate) fn new(services: S, max_message_bytes: usize) -> V2Api<S> {
+        V2Api { services, max_body_bytes: max_message_bytes.saturating_mul(3) }
     }
 
     /// Routes a request whose path starts with `/v2/`.
@@ -81,7 +80,7 @@ impl<S: Service> V2<S> {
         &self,
         member: &M,
         request: &mut HttpRequest,
-    ) -> Response<Body> {
+    ) -> Response<ResponseBody> {
         let path = request.head.uri().path().to_owned();
         let strip_path_prefix = |prefix: &str| {
             let rest = path.strip_prefix(prefix)?;
@@ -103,11 +102,12 @@ impl<S: Service> V2<S> {
         member: &M,
         request: &mut HttpRequest,
         path: &str,
-    ) -> Response<Body> {
+    ) -> Response<ResponseBody> {
         let method = request.head.method().clone();
         if ![Method::HEAD, Method::GET, Method::PUT, Method::POST, Method::DELETE].contains(&method)
         {
-            let mut refusal = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+            let mut refusal =
+                plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
             let allowed_methods = HeaderValue::from_static("HEAD,GET,PUT,POST,DELETE");
             refusal.headers_mut().insert(ALLOW, allowed_methods);
             return refusal;
@@ -116,8 +116,8 @@ impl<S: Service> V2<S> {
         match self.execute_keys_request(member, request, &method, path).await {
             Ok(response) => with_raft_headers(member, response),
             Err(v2_error) => {
-                let status = StatusCode::from_u16(v2_error.status()).unwrap_or_default();
-                let mut response = json_response(status, v2_error.text());
+                let status = StatusCode::from_u16(v2_error.http_status()).unwrap_or_default();
+                let mut response = json_response(status, v2_error.to_json_line());
                 response.headers_mut().insert(ETCD_INDEX_HEADER, v2_error.index.into());
                 response
             }
@@ -130,25 +130,25 @@ impl<S: Service> V2<S> {
         request: &mut HttpRequest,
         method: &Method,
         path: &str,
-    ) -> Result<Response<Body>, V2Error> {
+    ) -> Result<Response<ResponseBody>, V2Error> {
         if member.auth_enabled() {
             let cause = "Insufficient credentials: there is no v2 API while authentication is on";
-            return Err(V2Error::new(Code::Unauthorized, cause));
+            return Err(V2Error::new(V2ErrorCode::Unauthorized, cause));
         }
 
         let body = self.read_form_body(request).await?;
         let query = request.head.uri().query().unwrap_or_default();
-        let form = Form::read([&body[..], query.as_bytes()]);
-        let Request { path, operation } = Request::read(method, path, &form)?;
+        let form = Form::parse([&body[..], query.as_bytes()]);
+        let KeysRequest { path, operation } = KeysRequest::parse(method, path, &form)?;
 
         let client = InternalClient::with_metadata(
             self.services.clone(),
             gateway_metadata(),
             &request.client,
         );
-        let omits_nodes = matches!(&operation, Operation::Put(put) if put.silent);
+        let omits_nodes = matches!(&operation, KeysOperation::Put(put) if put.omits_nodes);
         let (mut event, revision) = match operation {
-            Operation::Wait { recursive, stream, since } => {
+            KeysOperation::Wait { recursive, stream, since } => {
                 return wait_for_event(
                     member,
                     client,
@@ -157,10 +157,13 @@ impl<S: Service> V2<S> {
                     stream,
                 );
             }
-            Operation::Get { recursive, quorum } => {
+            KeysOperation::Get { recursive, quorum } => {
                 let view = read_view(&client, &path, true, !quorum).await?;
-                let node = Some(view.listed(&path, recursive)?);
-                (Event { action: response::Action::Get, node, prev: None }, view.revision)
+                let node = Some(view.get_with_children(&path, recursive)?);
+                (
+                    V2Event { action: response::EventAction::Get, node, prev_node: None },
+                    view.revision,
+                )
             }
             operation => {
                 let timeout = member.settings().request_timeout;
@@ -170,16 +173,16 @@ impl<S: Service> V2<S> {
             }
         };
 
-        let status = if event.has_created() { StatusCode::CREATED } else { StatusCode::OK };
+        let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
         if omits_nodes {
             event.node = None;
-            event.prev = None;
+            event.prev_node = None;
         }
 
         // No reservation is passed: the read already waited for the memory budget and released it.
-        let json = request.client.unread(event.text(since_epoch()).into(), None);
+        let json = request.client.charge_response(event.to_json_line(unix_time_now()).into(), None);
         let response = json_response(status, Vec::new());
-        let mut response = response.map(|_| Body::Plain(Some(Frame::plain(json))));
+        let mut response = response.map(|_| ResponseBody::Plain(Some(ResponseFrame::plain(json))));
         response.headers_mut().insert(ETCD_INDEX_HEADER, revision.into());
         Ok(response)
     }
@@ -191,14 +194,14 @@ impl<S: Service> V2<S> {
             content_type.as_bytes().starts_with(FORM_CONTENT_TYPE.as_bytes())
         });
         let body = if has_form { self.read_body(request).await } else { Ok(Bytes::new()) };
-        body.map_err(|read_error| V2Error::new(Code::InvalidForm, read_error.to_string()))
+        body.map_err(|read_error| V2Error::new(V2ErrorCode::InvalidForm, read_error.to_string()))
     }
 
     /// Reads a complete request body, subject to the size limit and the memory budget.
     async fn read_body(&self, request: &mut HttpRequest) -> Result<Bytes, BodyError> {
         let Some(mut body) = request.body.take() else { return Ok(Bytes::new()) };
         let mut buffer = Vec::new();
-        let mut reservation = request.client.reservation();
+        let mut reservation = request.client.new_message_reservation();
         let declared_len = body.size_hint().exact().and_then(|len| usize::try_from(len).ok());
 
         loop {
@@ -207,9 +210,10 @@ impl<S: Service> V2<S> {
             reservation.reserve(bytes_to_reserve.min(self.max_body_bytes)).await?;
 
             let next_frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx));
-            let Ok(frame) = tokio::time::timeout(Limit::HeaderSeconds.time(), next_frame).await
+            let Ok(frame) =
+                tokio::time::timeout(Limit::HeaderSeconds.as_duration(), next_frame).await
             else {
-                Limit::HeaderSeconds.refuse("");
+                Limit::HeaderSeconds.record_refusal("");
                 return Err(BodyError::Timeout);
             };
             let Some(frame) = frame else {
@@ -233,23 +237,26 @@ const ETCD_INDEX_HEADER: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX_HEADER: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM_HEADER: HeaderName = HeaderName::from_static("x-raft-term");
 
-fn json_response(status: StatusCode, json: Vec<u8>) -> Response<Body> {
-    let mut response = Response::new(Body::Plain(Some(Frame::plain(json.into()))));
+fn json_response(status: StatusCode, json: Vec<u8>) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Plain(Some(ResponseFrame::plain(json.into()))));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
-fn with_raft_headers<M: MemberApi>(member: &M, mut response: Response<Body>) -> Response<Body> {
+fn with_raft_headers<M: MemberApi>(
+    member: &M,
+    mut response: Response<ResponseBody>,
+) -> Response<ResponseBody> {
     let raft_status = member.raft_status();
-    response.headers_mut().insert(RAFT_INDEX_HEADER, raft_status.committed.0.into());
+    response.headers_mut().insert(RAFT_INDEX_HEADER, raft_status.commit_index.0.into());
     response.headers_mut().insert(RAFT_TERM_HEADER, raft_status.term.0.into());
     response
 }
 
 /// Reports a failed v3 call as a v2 `RaftInternal` error.
 fn internal_error(status: &Status) -> V2Error {
-    V2Error::new(Code::RaftInternal, status.message.as_ref())
+    V2Error::new(V2ErrorCode::RaftInternal, status.message.as_ref())
 }
 
 /// Reads a node, its ancestor directories and optionally its descendants at a single revision.
@@ -258,15 +265,15 @@ async fn read_view<S: Service>(
     path: &str,
     includes_descendants: bool,
     serializable: bool,
-) -> Result<View, V2Error> {
+) -> Result<TreeView, V2Error> {
     let mut ranges: Vec<_> =
-        tree::above(path).map(|ancestor| (tree::path_to_key(ancestor), Bytes::new())).collect();
+        tree::ancestors(path).map(|ancestor| (tree::path_to_key(ancestor), Bytes::new())).collect();
     ranges.push((tree::EVENT_KEY.into(), Bytes::new()));
     if !path.is_empty() {
         ranges.push((tree::path_to_key(path), Bytes::new()));
     }
     if includes_descendants {
-        ranges.push(tree::below(path));
+        ranges.push(tree::descendant_range(path));
     }
 
     let to_range_op = |(key, range_end)| {
@@ -284,7 +291,7 @@ async fn read_view<S: Service>(
         _ => Vec::new(),
     });
     let revision = reply.header.map_or(0, |header| header.revision);
-    Ok(View::new(revision, since_epoch(), kvs.collect()))
+    Ok(TreeView::new(revision, unix_time_now(), kvs.collect()))
 }
 
 /// Applies a put or delete, retrying on conflicts with other clients. Returns the resulting event
@@ -292,26 +299,26 @@ async fn read_view<S: Service>(
 async fn apply_change<S: Service>(
     client: &InternalClient<S>,
     path: &str,
-    operation: &Operation,
-) -> Result<(Event, i64), V2Error> {
+    operation: &KeysOperation,
+) -> Result<(V2Event, i64), V2Error> {
     loop {
         let needs_empty_dir =
-            matches!(operation, Operation::Delete { dir: true, recursive: false, .. });
+            matches!(operation, KeysOperation::Delete { dir: true, recursive: false, .. });
         let view = read_view(client, path, needs_empty_dir, false).await?;
         let plan = match operation {
-            Operation::Delete { dir, recursive, previous } => {
+            KeysOperation::Delete { dir, recursive, previous } => {
                 change::plan_delete(&view, path, *dir, *recursive, previous)?
             }
-            Operation::Put(put) => change::plan_put(&view, path, put)?,
-            Operation::Get { .. } | Operation::Wait { .. } => {
-                return Err(V2Error::new(Code::InvalidField, "a read changes nothing"));
+            KeysOperation::Put(put) => change::plan_put(&view, path, put)?,
+            KeysOperation::Get { .. } | KeysOperation::Wait { .. } => {
+                return Err(V2Error::new(V2ErrorCode::InvalidField, "a read changes nothing"));
             }
         };
 
         // Revoke overdue leases first, or watchers would miss the `expire` event of a node that the
         // put overwrites. This may fail the transaction, and the retry no longer sees that node.
-        if matches!(operation, Operation::Put(_)) {
-            for lease in &view.overdue {
+        if matches!(operation, KeysOperation::Put(_)) {
+            for lease in &view.overdue_leases {
                 revoke_lease(client, Some(*lease)).await;
             }
         }
@@ -320,15 +327,15 @@ async fn apply_change<S: Service>(
             Some(ttl) => Some(grant_lease(client, ttl).await?),
             None => None,
         };
-        match client.txn(&plan.transaction(lease)).await {
+        match client.txn(&plan.build_txn(lease)).await {
             Ok(reply) if reply.succeeded => {
-                revoke_lease(client, plan.released).await;
+                revoke_lease(client, plan.lease_to_revoke).await;
                 let revision = reply.header.map_or(0, |header| header.revision);
-                return Ok((plan.done(revision), revision));
+                return Ok((plan.into_event(revision), revision));
             }
             // Another client has made a change, or a directory has just expired.
             Ok(_) => revoke_lease(client, lease).await,
-            Err(status) if status.message == errors::LEASE_NOT_FOUND.text => {
+            Err(status) if status.message == errors::LEASE_NOT_FOUND.message => {
                 revoke_lease(client, lease).await;
             }
             // The write may have succeeded, so keep its lease and let it expire on its own.
@@ -344,7 +351,7 @@ async fn grant_lease<S: Service>(
     let ttl = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX).max(1);
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
     let response = client
-        .unary::<pb::LeaseGrantResponse>(Rpc::LeaseGrant, &request)
+        .call_unary::<pb::LeaseGrantResponse>(Rpc::LeaseGrant, &request)
         .await
         .map_err(|status| internal_error(&status))?;
     Ok(response.id)
@@ -354,7 +361,7 @@ async fn grant_lease<S: Service>(
 async fn revoke_lease<S: Service>(client: &InternalClient<S>, lease: Option<i64>) {
     if let Some(id) = lease {
         let request = pb::LeaseRevokeRequest { id };
-        let _ = client.unary::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request).await;
+        let _ = client.call_unary::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request).await;
     }
 }
 
@@ -365,19 +372,19 @@ fn wait_for_event<M: MemberApi, S: Service>(
     filter: EventFilter,
     wait_index: Option<u64>,
     is_stream: bool,
-) -> Result<Response<Body>, V2Error> {
+) -> Result<Response<ResponseBody>, V2Error> {
     let revision = member.revision();
-    let compacted_revision = member.sizes().compacted;
+    let compacted_revision = member.sizes().compact_revision;
     let start_revision =
         wait_index.map_or(revision + 1, |index| i64::try_from(index).unwrap_or(i64::MAX));
     if start_revision < compacted_revision {
         let cause = format!(
             "the requested history has been cleared [{compacted_revision}/{start_revision}]"
         );
-        return Err(V2Error { code: Code::EventIndexCleared, cause, index: revision });
+        return Err(V2Error { code: V2ErrorCode::EventIndexCleared, cause, index: revision });
     }
 
-    let (key, range_end) = tree::everything();
+    let (key, range_end) = tree::full_range();
     let create_request = pb::WatchCreateRequest {
         key,
         range_end,
@@ -391,8 +398,9 @@ fn wait_for_event<M: MemberApi, S: Service>(
         // If the watch closes, the response finishes too, and the client sends a new request.
         while let Ok(response) = watch_stream.next().await.map(Arc::new) {
             for event in filter.matching_events(&response.events) {
-                let line = bytes_with_source(event.text(since_epoch()), Arc::clone(&response));
-                sink.send(Frame::plain(line)).await;
+                let line =
+                    bytes_with_source(event.to_json_line(unix_time_now()), Arc::clone(&response));
+                sink.send(ResponseFrame::plain(line)).await;
                 if !is_stream {
                     return;
                 }
@@ -400,7 +408,7 @@ fn wait_for_event<M: MemberApi, S: Service>(
         }
     });
 
-    let mut response = Response::new(Body::Lines(Box::new(line_stream)));
+    let mut response = Response::new(ResponseBody::Lines(Box::new(line_stream)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response.headers_mut().insert(ETCD_INDEX_HEADER, revision.into());
     Ok(response)

@@ -1,23 +1,19 @@
 //! Parser for the command line, with the rules of Go's `flag` package.
 
-use crate::renamed_flags::{self, Removed, Renamed};
-use crate::settings::{Settings, Value, kind_of_old};
-use crate::table::{self, Flag, Kind, Status};
+use crate::renamed_flags::{self, RemovedFlag, RenamedFlag};
+use crate::settings::{FlagValue, FlagValues, renamed_flag_type};
+use crate::table::{self, FlagSpec, FlagSupport, FlagType};
 
 /// Result of parsing a command line.
 #[derive(Debug, Default)]
-// RENAME Args=ParsedArgs
-pub(crate) struct Args {
-    pub(crate) settings: Settings,
+pub(crate) struct ParsedArgs {
+    pub(crate) settings: FlagValues,
     /// The first argument that is neither a flag nor a flag's value. Parsing stops there.
-    // RENAME leftover=first_positional
-    pub(crate) leftover: Option<String>,
+    pub(crate) first_positional: Option<String>,
     /// Flag names as written, including old names. Used to detect conflicts with the environment.
-    // RENAME given=flag_names
-    pub(crate) given: Vec<String>,
+    pub(crate) flag_names: Vec<String>,
     /// Flags from etcd 3.5 that are still accepted but have no effect.
-    // RENAME without_effect=removed_flags
-    pub(crate) without_effect: Vec<(&'static Removed, Value)>,
+    pub(crate) removed_flags: Vec<(&'static RemovedFlag, FlagValue)>,
 }
 
 /// Reason to exit without parsing the rest of the command line.
@@ -31,26 +27,25 @@ pub(crate) enum ParseExit {
 
 /// A flag name that the command line accepts.
 enum KnownFlag {
-    Flag(&'static Flag),
-    Renamed(&'static Renamed),
+    Flag(&'static FlagSpec),
+    Renamed(&'static RenamedFlag),
     /// A removed flag, and the type of its value.
-    Removed(&'static Removed, Kind),
+    Removed(&'static RemovedFlag, FlagType),
 }
 
 /// Parses `args`, which must not include the name of the binary.
-// RENAME read=parse_args
-pub(crate) fn read(args: &[String]) -> Result<Args, ParseExit> {
-    let mut parsed_args = Args::default();
+pub(crate) fn parse_args(args: &[String]) -> Result<ParsedArgs, ParseExit> {
+    let mut parsed_args = ParsedArgs::default();
     let mut remaining_args = args.iter();
     while let Some(arg) = remaining_args.next() {
         let Some(flag_text) = arg.strip_prefix('-').filter(|flag_text| !flag_text.is_empty())
         else {
-            parsed_args.leftover = Some(arg.clone());
+            parsed_args.first_positional = Some(arg.clone());
             break;
         };
         let flag_text = flag_text.strip_prefix('-').unwrap_or(flag_text);
         if arg == "--" {
-            parsed_args.leftover = remaining_args.next().cloned();
+            parsed_args.first_positional = remaining_args.next().cloned();
             break;
         }
         if flag_text.is_empty() || flag_text.starts_with(['-', '=']) {
@@ -65,7 +60,7 @@ pub(crate) fn read(args: &[String]) -> Result<Args, ParseExit> {
         let kind = known_flag.kind();
         let value = match inline_value {
             Some(value) => value,
-            None if kind == Kind::Bool => "true",
+            None if kind == FlagType::Bool => "true",
             None => remaining_args
                 .next()
                 .ok_or_else(|| ParseExit::Usage(format!("flag needs an argument: -{name}")))?,
@@ -75,40 +70,40 @@ pub(crate) fn read(args: &[String]) -> Result<Args, ParseExit> {
     Ok(parsed_args)
 }
 
-impl Args {
+impl ParsedArgs {
     fn record_flag(
         &mut self,
         known_flag: KnownFlag,
         name: &str,
-        kind: Kind,
+        kind: FlagType,
         text: &str,
     ) -> Result<(), ParseExit> {
         if let KnownFlag::Flag(flag) = &known_flag
-            && flag.status == Status::Ignored
+            && flag.status == FlagSupport::Ignored
         {
             return Ok(());
         }
 
-        let value = Value::parse(kind, text).map_err(|error| {
+        let value = FlagValue::parse(kind, text).map_err(|error| {
             ParseExit::Usage(match kind {
-                Kind::Bool => format!("invalid boolean value {text:?} for -{name}: {error}"),
+                FlagType::Bool => format!("invalid boolean value {text:?} for -{name}: {error}"),
                 _ => format!("invalid value {text:?} for flag -{name}: {error}"),
             })
         })?;
         if let KnownFlag::Removed(flag, _) = known_flag {
-            self.without_effect.push((flag, value));
+            self.removed_flags.push((flag, value));
             return Ok(());
         }
 
-        self.given.push(name.to_owned());
+        self.flag_names.push(name.to_owned());
         match known_flag {
             // As in etcd, an empty URL list keeps the previous value but marks the flag as set.
-            KnownFlag::Flag(flag) if kind == Kind::Urls && text.is_empty() => {
+            KnownFlag::Flag(flag) if kind == FlagType::Urls && text.is_empty() => {
                 let previous_value = self.settings.value(flag);
                 self.settings.set(flag, previous_value);
             }
             KnownFlag::Flag(flag) => self.settings.set(flag, value),
-            KnownFlag::Renamed(flag) => self.settings.set_old(flag, value),
+            KnownFlag::Renamed(flag) => self.settings.set_renamed(flag, value),
             KnownFlag::Removed(..) => {}
         }
         Ok(())
@@ -116,10 +111,10 @@ impl Args {
 }
 
 impl KnownFlag {
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> FlagType {
         match self {
             KnownFlag::Flag(flag) => flag.kind,
-            KnownFlag::Renamed(flag) => kind_of_old(flag),
+            KnownFlag::Renamed(flag) => renamed_flag_type(flag),
             KnownFlag::Removed(_, kind) => *kind,
         }
     }
@@ -129,14 +124,14 @@ fn look_up_flag(name: &str) -> Result<KnownFlag, ParseExit> {
     if let Some(flag) = table::find(name) {
         return Ok(KnownFlag::Flag(flag));
     }
-    if let Some(flag) = renamed_flags::renamed(name) {
+    if let Some(flag) = renamed_flags::find_renamed(name) {
         return Ok(KnownFlag::Renamed(flag));
     }
     if matches!(name, "h" | "help") {
         return Err(ParseExit::Help);
     }
 
-    let removed_flag = renamed_flags::removed(name);
+    let removed_flag = renamed_flags::find_removed(name);
     if let Some(flag) = removed_flag
         && let Some(kind) = flag.kind
     {

@@ -1,6 +1,6 @@
 //! Parser for `--cipher-suites`: accepts all names that Go knows, and selects the supported suites.
 
-use crate::{Invalid, Notice};
+use crate::{ConfigNotice, InvalidConfig};
 
 /// The supported TLS 1.2 suites, all with forward secrecy and authenticated encryption.
 const SUPPORTED_SUITES: [&str; 6] = [
@@ -44,12 +44,11 @@ const WEAK_SUITES: [&str; 16] = [
 ///
 /// # Errors
 /// Fails with etcd's message if Go does not know a name. Also fails if all listed suites are weak.
-// RENAME tls12_suites=select_tls12_suites
-pub fn tls12_suites(
+pub fn select_tls12_suites(
     flag: &str,
     names: &[String],
-    notices: &mut Vec<Notice>,
-) -> Result<Vec<String>, Invalid> {
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Vec<String>, InvalidConfig> {
     let mut suites: Vec<String> = Vec::new();
     let mut weak_suites: Vec<&str> = Vec::new();
     let mut has_tls13 = false;
@@ -68,7 +67,7 @@ pub fn tls12_suites(
         } else if TLS13_SUITES.contains(&name.as_str()) {
             has_tls13 = true;
         } else {
-            return Err(Invalid(format!("unexpected TLS cipher suite {name:?}")));
+            return Err(InvalidConfig(format!("unexpected TLS cipher suite {name:?}")));
         }
     }
 
@@ -78,13 +77,13 @@ pub fn tls12_suites(
 
     let weak_list = weak_suites.join(",");
     if suites.is_empty() && !has_tls13 {
-        return Err(Invalid(format!(
+        return Err(InvalidConfig(format!(
             "--{flag} lists only unsupported cipher suites, which lack forward secrecy or \
              authenticated encryption ({weak_list}); add one of {}",
             SUPPORTED_SUITES.join(", ")
         )));
     }
-    notices.push(Notice::warn(format!(
+    notices.push(ConfigNotice::warn(format!(
         "--{flag}: ignoring {weak_list}, which lack forward secrecy or authenticated encryption; \
          clients use the other suites in the list"
     )));
@@ -95,10 +94,10 @@ pub fn tls12_suites(
 mod tests {
     use super::*;
 
-    fn parse_suites(names: &[&str]) -> Result<(Vec<String>, Vec<Notice>), Invalid> {
+    fn parse_suites(names: &[&str]) -> Result<(Vec<String>, Vec<ConfigNotice>), InvalidConfig> {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut notices = Vec::new();
-        let suites = tls12_suites("cipher-suites", &names, &mut notices)?;
+        let suites = select_tls12_suites("cipher-suites", &names, &mut notices)?;
         Ok((suites, notices))
     }
 
@@ -116,7 +115,7 @@ mod tests {
             let (suites, notices) =
                 parse_suites(&[name, SUPPORTED_SUITES[0]]).expect("the other suite is enough");
             assert_eq!(suites, [SUPPORTED_SUITES[0]]);
-            let [Notice::Warn(warning)] = &notices[..] else { panic!("{notices:?}") };
+            let [ConfigNotice::Warn(warning)] = &notices[..] else { panic!("{notices:?}") };
             assert!(warning.contains(&format!("ignoring {name},")), "{warning}");
 
             assert_eq!(
@@ -144,7 +143,7 @@ mod tests {
         for name in ["", "tls_aes_128_gcm_sha256", "TLS_RSA_WITH_CHACHA20_POLY1305", "AES128-SHA"] {
             assert_eq!(
                 parse_suites(&[name]),
-                Err(Invalid(format!("unexpected TLS cipher suite {name:?}")))
+                Err(InvalidConfig(format!("unexpected TLS cipher suite {name:?}")))
             );
         }
     }

@@ -214,28 +214,26 @@ pub struct DiscoveryConfig {
     /// User to authenticate as. Empty disables authentication.
     pub user: String,
     /// Password of the user.
-    pub password: Password,
+    pub password: RedactedPassword,
 }
 
 /// A password, which is hidden in debug output.
 #[derive(Clone, PartialEq, Eq)]
-// RENAME Password=RedactedPassword
-pub struct Password(String);
+pub struct RedactedPassword(String);
 
-impl Password {
+impl RedactedPassword {
     /// Wraps a password.
-    pub fn new(plaintext: String) -> Password {
-        Password(plaintext)
+    pub fn new(plaintext: String) -> RedactedPassword {
+        RedactedPassword(plaintext)
     }
 
     /// Returns the password in plain text.
-    // RENAME text=plaintext
-    pub fn text(&self) -> &str {
+    pub fn plaintext(&self) -> &str {
         &self.0
     }
 }
 
-impl fmt::Debug for Password {
+impl fmt::Debug for RedactedPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_empty() { "none" } else { "..." })
     }
@@ -267,7 +265,7 @@ pub struct BackendConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemConfig {
     /// Overrides for the limits on clients, from `--limits` (Mainstay only).
-    pub limits: mainstay_limits::Overrides,
+    pub limits: mainstay_limits::LimitOverrides,
     /// Whether to lock the process's memory, so that it is not swapped out.
     pub memory_mlock: bool,
     /// Whether other processes may listen on the same ports (`SO_REUSEPORT`).
@@ -300,7 +298,7 @@ pub struct KeepaliveConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactionConfig {
     /// How much history automatic compaction retains.
-    pub auto: AutoCompaction,
+    pub auto: AutoCompactionConfig,
     /// Number of revisions deleted per batch, at least 1.
     pub batch_limit: u64,
     /// Pause between batches.
@@ -339,16 +337,14 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     /// Returns whether clients must present a certificate. Configuring a trusted CA implies this.
-    // RENAME requires_caller_cert=requires_client_cert
-    pub fn requires_caller_cert(&self) -> bool {
+    pub fn requires_client_cert(&self) -> bool {
         self.cert_auth || self.trusted_ca.is_some()
     }
 }
 
 /// The values of `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME AutoCompaction=AutoCompactionConfig
-pub enum AutoCompaction {
+pub enum AutoCompactionConfig {
     /// No automatic compaction.
     Off,
     /// Compacts revisions that are older than this.
@@ -445,15 +441,14 @@ pub struct ArchiveConfig {
     /// Maximum bytes of Raft log to retain while the archive store is unavailable.
     pub log_bytes: u64,
     /// If set, a single-member cluster without data is restored from the archive.
-    pub restore: Option<ArchiveRestore>,
+    pub restore: Option<ArchiveRestoreMode>,
     /// Whether a member without a WAL follows the archive as a standby.
     pub follow: bool,
 }
 
 /// The values of `--archive-restore`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME ArchiveRestore=ArchiveRestoreMode
-pub enum ArchiveRestore {
+pub enum ArchiveRestoreMode {
     /// Restores into an empty data directory. Creates a new cluster if the archive is also empty.
     IfEmpty,
     /// Restores into an empty data directory. Fails if the archive is empty.

@@ -6,29 +6,31 @@ use serde_json::Value as Json;
 use serde_saphyr::DuplicateKeyPolicy;
 
 use crate::Url;
-use crate::renamed_flags::{REMOVED, RENAMED};
-use crate::settings::{Settings, Value, ValueError, kind_of_old, word_set};
-use crate::table::{self, Flag, Kind};
-use crate::{Gates, Invalid, Notice};
+use crate::renamed_flags::{REMOVED_FLAGS, RENAMED_FLAGS};
+use crate::settings::{FlagValue, FlagValueError, FlagValues, renamed_flag_type, sort_and_dedup};
+use crate::table::{self, FlagSpec, FlagType};
+use crate::{ConfigNotice, Gates, InvalidConfig};
 
 /// Parses the contents of a configuration file.
 ///
 /// # Errors
 ///
 /// Fails if the document is not a YAML map, has an invalid value, or enables the v2 proxy.
-// RENAME read=parse_config_file
-pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings, Invalid> {
+pub(crate) fn parse_config_file(
+    document: &str,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<FlagValues, InvalidConfig> {
     let tree = parse_yaml(document)
-        .map_err(|error| Invalid(format!("error parsing the configuration file: {error}")))?;
+        .map_err(|error| InvalidConfig(format!("error parsing the configuration file: {error}")))?;
     let root = match tree {
         Json::Null => Json::Object(serde_json::Map::new()),
         Json::Object(_) => tree,
-        _ => return Err(Invalid("the configuration file is not a map of keys".to_owned())),
+        _ => return Err(InvalidConfig("the configuration file is not a map of keys".to_owned())),
     };
 
-    let mut settings = Settings::default();
-    for flag in table::all() {
-        let Some(path) = flag.yaml else { continue };
+    let mut settings = FlagValues::default();
+    for flag in table::all_flags() {
+        let Some(path) = flag.yaml_path else { continue };
         let Some(json) = look_up_path(&root, path)? else { continue };
         if keeps_default(flag, json) {
             continue;
@@ -37,30 +39,30 @@ pub(crate) fn read(document: &str, notices: &mut Vec<Notice>) -> Result<Settings
         // etcd reads each of these lists from a comma-separated string.
         let value = match flag.name {
             "cors" | "host-whitelist" => parse_string(json)
-                .and_then(|joined_items| Ok(Value::parse(flag.kind, &joined_items)?)),
+                .and_then(|joined_items| Ok(FlagValue::parse(flag.kind, &joined_items)?)),
             _ => convert_value(flag.kind, json),
         }
-        .map_err(|error| Invalid(format!("configuration file: {path}: {error}")))?;
+        .map_err(|error| InvalidConfig(format!("configuration file: {path}: {error}")))?;
         settings.set(flag, value);
     }
 
-    for renamed_flag in RENAMED {
-        let Some(json) = look_up_path(&root, renamed_flag.old)? else { continue };
-        let value = convert_value(kind_of_old(renamed_flag), json).map_err(|error| {
-            Invalid(format!("configuration file: {}: {error}", renamed_flag.old))
+    for renamed_flag in RENAMED_FLAGS {
+        let Some(json) = look_up_path(&root, renamed_flag.old_name)? else { continue };
+        let value = convert_value(renamed_flag_type(renamed_flag), json).map_err(|error| {
+            InvalidConfig(format!("configuration file: {}: {error}", renamed_flag.old_name))
         })?;
-        settings.set_old(renamed_flag, value);
+        settings.set_renamed(renamed_flag, value);
     }
 
-    for removed_flag in REMOVED {
+    for removed_flag in REMOVED_FLAGS {
         // etcd's sample file still contains removed keys, with empty values or "off".
         if let Some(json) = look_up_path(&root, removed_flag.name)?
             && !matches!(json.as_str(), Some("" | "off"))
             && json.as_bool() != Some(false)
         {
             // YAML reads an unquoted `on` as true.
-            removed_flag.check(json.as_str().unwrap_or("on"))?;
-            notices.push(Notice::warn(format!(
+            removed_flag.reject_v2_proxy(json.as_str().unwrap_or("on"))?;
+            notices.push(ConfigNotice::warn(format!(
                 "{} in the configuration file is not used: {}",
                 removed_flag.name, removed_flag.advice
             )));
@@ -99,21 +101,21 @@ fn parse_yaml(document: &str) -> Result<Json, serde_saphyr::Error> {
 
 /// Returns whether an empty value means the default. That applies to URLs, and to the lists that
 /// etcd reads from a comma-separated string.
-fn keeps_default(flag: &Flag, json: &Json) -> bool {
+fn keeps_default(flag: &FlagSpec, json: &Json) -> bool {
     let is_comma_separated =
-        flag.kind == Kind::Urls || matches!(flag.name, "cors" | "host-whitelist");
+        flag.kind == FlagType::Urls || matches!(flag.name, "cors" | "host-whitelist");
     is_comma_separated && json.as_str() == Some("")
 }
 
 /// Returns the value at a dotted path. Returns `None` if the value is missing or null.
-fn look_up_path<'a>(root: &'a Json, path: &str) -> Result<Option<&'a Json>, Invalid> {
+fn look_up_path<'a>(root: &'a Json, path: &str) -> Result<Option<&'a Json>, InvalidConfig> {
     let mut node = root;
     let mut parent_key = "";
     for segment in path.split('.') {
         let map = match node {
             Json::Object(map) => map,
             Json::Null => return Ok(None),
-            _ => return Err(Invalid(format!("invalid {parent_key}"))),
+            _ => return Err(InvalidConfig(format!("invalid {parent_key}"))),
         };
 
         let exact_match = map.get(segment);
@@ -136,50 +138,52 @@ enum FileValueError {
     #[error("unexpected clusterState {0:?}")]
     ClusterState(String),
     #[error(transparent)]
-    Value(#[from] ValueError),
+    Value(#[from] FlagValueError),
 }
 
 /// Converts a value to the type of its flag. The error describes the expected type.
-fn convert_value(kind: Kind, json: &Json) -> Result<Value, FileValueError> {
+fn convert_value(kind: FlagType, json: &Json) -> Result<FlagValue, FileValueError> {
     Ok(match kind {
-        Kind::Bool => {
-            Value::Bool(parse_bool(json).ok_or(FileValueError::WrongType("true or false"))?)
+        FlagType::Bool => {
+            FlagValue::Bool(parse_bool(json).ok_or(FileValueError::WrongType("true or false"))?)
         }
-        Kind::Text => Value::Text(parse_string(json)?),
-        Kind::Words => Value::Words(parse_string_list(json)?),
-        Kind::WordSet => Value::Words(word_set(parse_string_list(json)?)),
-        Kind::Origins => Value::parse(kind, &parse_string(json)?)?,
-        Kind::Urls => match json.as_str() {
-            Some(urls) => Value::Urls(Url::parse_list(urls).map_err(ValueError::Url)?),
+        FlagType::Text => FlagValue::Text(parse_string(json)?),
+        FlagType::List => FlagValue::List(parse_string_list(json)?),
+        FlagType::Set => FlagValue::List(sort_and_dedup(parse_string_list(json)?)),
+        FlagType::Origins => FlagValue::parse(kind, &parse_string(json)?)?,
+        FlagType::Urls => match json.as_str() {
+            Some(urls) => FlagValue::Urls(Url::parse_list(urls).map_err(FlagValueError::Url)?),
             None => return Err(FileValueError::WrongType("a string of comma-separated URLs")),
         },
-        Kind::Uint => Value::Uint(
+        FlagType::Uint => FlagValue::Uint(
             parse_integer(json).ok_or(FileValueError::WrongType("a whole number, 0 or more"))?,
         ),
-        Kind::Uint32 => Value::Uint(
+        FlagType::Uint32 => FlagValue::Uint(
             parse_integer::<u32>(json)
                 .ok_or(FileValueError::WrongType("a whole number of at most 4294967295"))?
                 .into(),
         ),
-        Kind::Int => {
-            Value::Int(parse_integer(json).ok_or(FileValueError::WrongType("a whole number"))?)
+        FlagType::Int => {
+            FlagValue::Int(parse_integer(json).ok_or(FileValueError::WrongType("a whole number"))?)
         }
-        Kind::Duration => Value::Duration(
+        FlagType::Duration => FlagValue::Duration(
             parse_integer(json)
                 .ok_or(FileValueError::WrongType("a duration as a whole number of nanoseconds"))?,
         ),
-        Kind::Choice(choices) => {
+        FlagType::Choice(choices) => {
             let choice = parse_string(json)?;
             match (choice.as_str(), choices) {
                 // In etcd, an empty state means `new`.
-                ("", [first_choice, ..]) => Value::Text((*first_choice).to_owned()),
+                ("", [first_choice, ..]) => FlagValue::Text((*first_choice).to_owned()),
                 (_, ["new", "existing"]) if !choices.contains(&choice.as_str()) => {
                     return Err(FileValueError::ClusterState(choice));
                 }
-                _ => Value::parse(kind, &choice)?,
+                _ => FlagValue::parse(kind, &choice)?,
             }
         }
-        Kind::Gates => Value::Gates(Gates::parse(&parse_string(json)?).map_err(ValueError::Gates)?),
+        FlagType::Gates => {
+            FlagValue::Gates(Gates::parse(&parse_string(json)?).map_err(FlagValueError::Gates)?)
+        }
     })
 }
 

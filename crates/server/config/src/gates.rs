@@ -13,8 +13,7 @@ enum FeatureStage {
 
 /// A feature gate of etcd 3.7 or 3.8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME Gate=FeatureGate
-pub enum Gate {
+pub enum FeatureGate {
     /// The leader compares the compaction hashes of its followers.
     CompactHashCheck,
     /// Lease renewals do not wait for the applied index.
@@ -38,26 +37,24 @@ pub enum Gate {
     TxnModeWriteWithSharedBuffer,
 }
 
-impl Gate {
+impl FeatureGate {
     /// Returns the name used in `--feature-gates`.
     pub fn name(self) -> &'static str {
         self.spec().name
     }
 
     /// Returns the gate with this name.
-    // RENAME find=from_name
-    pub fn find(name: &str) -> Option<Gate> {
+    pub fn from_name(name: &str) -> Option<FeatureGate> {
         GATES.iter().find(|spec| spec.name == name).map(|spec| spec.gate)
     }
 
     /// Returns all gates, ordered by name.
-    pub fn all() -> impl Iterator<Item = Gate> {
+    pub fn all() -> impl Iterator<Item = FeatureGate> {
         GATES.iter().map(|spec| spec.gate)
     }
 
     /// Returns whether the gate is enabled by default in etcd 3.7.
-    // RENAME default_on=is_enabled_by_default
-    pub fn default_on(self) -> bool {
+    pub fn is_enabled_by_default(self) -> bool {
         self.spec().is_enabled_by_default
     }
 
@@ -73,7 +70,7 @@ impl Gate {
 
 /// The static properties of a feature gate.
 struct GateSpec {
-    gate: Gate,
+    gate: FeatureGate,
     name: &'static str,
     stage: FeatureStage,
     is_enabled_by_default: bool,
@@ -82,70 +79,70 @@ struct GateSpec {
 
 const GATES: &[GateSpec] = &[
     GateSpec {
-        gate: Gate::CompactHashCheck,
+        gate: FeatureGate::CompactHashCheck,
         name: "CompactHashCheck",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: true,
     },
     GateSpec {
-        gate: Gate::FastLeaseKeepAlive,
+        gate: FeatureGate::FastLeaseKeepAlive,
         name: "FastLeaseKeepAlive",
         stage: FeatureStage::Beta,
         is_enabled_by_default: true,
         has_effect: false,
     },
     GateSpec {
-        gate: Gate::InitialCorruptCheck,
+        gate: FeatureGate::InitialCorruptCheck,
         name: "InitialCorruptCheck",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: true,
     },
     GateSpec {
-        gate: Gate::LeaseCheckpoint,
+        gate: FeatureGate::LeaseCheckpoint,
         name: "LeaseCheckpoint",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: true,
     },
     GateSpec {
-        gate: Gate::LeaseCheckpointPersist,
+        gate: FeatureGate::LeaseCheckpointPersist,
         name: "LeaseCheckpointPersist",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: true,
     },
     GateSpec {
-        gate: Gate::NonBlockingDefrag,
+        gate: FeatureGate::NonBlockingDefrag,
         name: "NonBlockingDefrag",
         stage: FeatureStage::Beta,
         is_enabled_by_default: true,
         has_effect: false,
     },
     GateSpec {
-        gate: Gate::PriorityRequest,
+        gate: FeatureGate::PriorityRequest,
         name: "PriorityRequest",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: false,
     },
     GateSpec {
-        gate: Gate::SetMemberLocalAddr,
+        gate: FeatureGate::SetMemberLocalAddr,
         name: "SetMemberLocalAddr",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: true,
     },
     GateSpec {
-        gate: Gate::StopGRPCServiceOnDefrag,
+        gate: FeatureGate::StopGRPCServiceOnDefrag,
         name: "StopGRPCServiceOnDefrag",
         stage: FeatureStage::Alpha,
         is_enabled_by_default: false,
         has_effect: true,
     },
     GateSpec {
-        gate: Gate::TxnModeWriteWithSharedBuffer,
+        gate: FeatureGate::TxnModeWriteWithSharedBuffer,
         name: "TxnModeWriteWithSharedBuffer",
         stage: FeatureStage::Beta,
         is_enabled_by_default: true,
@@ -155,8 +152,7 @@ const GATES: &[GateSpec] = &[
 
 /// An invalid value of `--feature-gates`. The messages match etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-// RENAME GateError=FeatureGateError
-pub enum GateError {
+pub enum FeatureGateError {
     /// The named gate has no value.
     #[error("missing bool value for {0}")]
     MissingValue(String),
@@ -180,7 +176,7 @@ pub enum GateError {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Gates {
     /// Explicitly set gates, in sorted order.
-    named: Vec<(Gate, bool)>,
+    named: Vec<(FeatureGate, bool)>,
     all_alpha: Option<bool>,
     all_beta: Option<bool>,
 }
@@ -190,37 +186,36 @@ impl Gates {
     ///
     /// # Errors
     /// Fails with etcd's message if a gate is unknown, or its value is missing or not a boolean.
-    pub fn parse(text: &str) -> Result<Gates, GateError> {
+    pub fn parse(text: &str) -> Result<Gates, FeatureGateError> {
         let mut gates = Gates::default();
         for entry in text.split(',').filter(|entry| !entry.is_empty()) {
             let (name, value) = entry
                 .split_once('=')
-                .ok_or_else(|| GateError::MissingValue(entry.trim().to_owned()))?;
+                .ok_or_else(|| FeatureGateError::MissingValue(entry.trim().to_owned()))?;
             let name = name.trim();
             let value = value.trim();
-            let is_enabled = parse_bool(value).map_err(|_| GateError::InvalidValue {
+            let is_enabled = parse_bool(value).map_err(|_| FeatureGateError::InvalidValue {
                 name: name.to_owned(),
                 value: value.to_owned(),
             })?;
 
-            match (name, Gate::find(name)) {
+            match (name, FeatureGate::from_name(name)) {
                 ("AllAlpha", _) => gates.all_alpha = Some(is_enabled),
                 ("AllBeta", _) => gates.all_beta = Some(is_enabled),
                 (_, Some(gate)) => gates.set(gate, is_enabled),
-                (_, None) => return Err(GateError::Unknown(name.to_owned())),
+                (_, None) => return Err(FeatureGateError::Unknown(name.to_owned())),
             }
         }
         Ok(gates)
     }
 
     /// Returns whether `gate` is enabled, be it explicitly, through its stage or by default.
-    // RENAME on=is_enabled
-    pub fn on(&self, gate: Gate) -> bool {
+    pub fn is_enabled(&self, gate: FeatureGate) -> bool {
         let stage_value = match gate.spec().stage {
             FeatureStage::Alpha => self.all_alpha,
             FeatureStage::Beta => self.all_beta,
         };
-        self.named(gate).or(stage_value).unwrap_or(gate.default_on())
+        self.explicit_value(gate).or(stage_value).unwrap_or(gate.is_enabled_by_default())
     }
 
     /// Returns `(name, stage, is_enabled)` for `AllAlpha`, `AllBeta` and every gate, as etcd
@@ -235,14 +230,13 @@ impl Gates {
                 FeatureStage::Alpha => "ALPHA",
                 FeatureStage::Beta => "BETA",
             };
-            (spec.name, stage, self.on(spec.gate))
+            (spec.name, stage, self.is_enabled(spec.gate))
         });
         stages.into_iter().chain(gates)
     }
 
     /// Returns the value set explicitly for `gate`, ignoring its stage and its default.
-    // RENAME named=explicit_value
-    pub fn named(&self, gate: Gate) -> Option<bool> {
+    pub fn explicit_value(&self, gate: FeatureGate) -> Option<bool> {
         self.named
             .iter()
             .find(|(other_gate, _)| *other_gate == gate)
@@ -250,7 +244,7 @@ impl Gates {
     }
 
     /// Sets `gate` explicitly, replacing any earlier value.
-    pub fn set(&mut self, gate: Gate, is_enabled: bool) {
+    pub fn set(&mut self, gate: FeatureGate, is_enabled: bool) {
         self.named.retain(|(other_gate, _)| *other_gate != gate);
         self.named.push((gate, is_enabled));
         self.named.sort();

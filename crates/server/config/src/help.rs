@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use crate::Gate;
-use crate::renamed_flags::{REMOVED, RENAMED};
-use crate::table::{Flag, Kind, SECTIONS, Status};
+use crate::FeatureGate;
+use crate::renamed_flags::{REMOVED_FLAGS, RENAMED_FLAGS};
+use crate::table::{FlagSpec, FlagSupport, FlagType, SECTIONS};
 
 /// Returns the short usage, for standard error.
 pub fn usage() -> String {
@@ -88,7 +88,7 @@ pub fn flags_markdown() -> String {
                 "| `--{}` | {} | {default} | {} | {} | {} |",
                 flag.name,
                 format_flag_type(flag.kind),
-                flag.yaml.map_or(String::new(), format_inline_code),
+                flag.yaml_path.map_or(String::new(), format_inline_code),
                 format_status(flag.status),
                 flag.help,
             );
@@ -96,24 +96,25 @@ pub fn flags_markdown() -> String {
     }
 
     output.push_str("\n## Feature gates\n\n| Gate | Default | Status |\n|---|---|---|\n");
-    for gate in Gate::all() {
+    for gate in FeatureGate::all() {
         let status = if gate.has_effect() { "works" } else { "no effect yet" };
-        let _ = writeln!(output, "| `{}` | {} | {status} |", gate.name(), gate.default_on());
+        let _ =
+            writeln!(output, "| `{}` | {} | {status} |", gate.name(), gate.is_enabled_by_default());
     }
 
     output.push_str("\n## Old names that still work\n\n| Old | New |\n|---|---|\n");
-    for flag in RENAMED {
-        let _ = writeln!(output, "| `--{}` | `{}` |", flag.old, flag.advice());
+    for flag in RENAMED_FLAGS {
+        let _ = writeln!(output, "| `--{}` | `{}` |", flag.old_name, flag.format_replacement());
     }
 
     output.push_str("\n## Removed\n\n| Flag | Command line | Instead |\n|---|---|---|\n");
-    for flag in REMOVED {
+    for flag in REMOVED_FLAGS {
         let handling = if flag.is_accepted() { "no effect, with a warning" } else { "refused" };
         let _ = writeln!(output, "| `--{}` | {handling} | {} |", flag.name, flag.advice);
     }
 
-    let ignored_flags: Vec<String> = crate::table::all()
-        .filter(|flag| flag.status == Status::Ignored)
+    let ignored_flags: Vec<String> = crate::table::all_flags()
+        .filter(|flag| flag.status == FlagSupport::Ignored)
         .map(|flag| format_inline_code(flag.name))
         .collect();
     let _ = writeln!(
@@ -124,40 +125,40 @@ pub fn flags_markdown() -> String {
     output
 }
 
-fn has_documented_flags(flags: &[Flag]) -> bool {
-    flags.iter().any(|flag| flag.status != Status::Ignored)
+fn has_documented_flags(flags: &[FlagSpec]) -> bool {
+    flags.iter().any(|flag| flag.status != FlagSupport::Ignored)
 }
 
-fn status_note(status: Status) -> Option<String> {
+fn status_note(status: FlagSupport) -> Option<String> {
     match status {
-        Status::Works | Status::Ignored => None,
-        Status::Unsupported => Some("(no effect in this release)".to_owned()),
-        Status::NotNeeded(reason) => Some(format!("(no effect: {reason})")),
+        FlagSupport::Works | FlagSupport::Ignored => None,
+        FlagSupport::Unsupported => Some("(no effect in this release)".to_owned()),
+        FlagSupport::NotNeeded(reason) => Some(format!("(no effect: {reason})")),
     }
 }
 
-fn format_status(status: Status) -> String {
+fn format_status(status: FlagSupport) -> String {
     match status {
-        Status::Works => "works".to_owned(),
-        Status::Unsupported => "no effect yet".to_owned(),
-        Status::NotNeeded(reason) => format!("no effect: {reason}"),
-        Status::Ignored => "ignored".to_owned(),
+        FlagSupport::Works => "works".to_owned(),
+        FlagSupport::Unsupported => "no effect yet".to_owned(),
+        FlagSupport::NotNeeded(reason) => format!("no effect: {reason}"),
+        FlagSupport::Ignored => "ignored".to_owned(),
     }
 }
 
-fn format_flag_type(kind: Kind) -> String {
+fn format_flag_type(kind: FlagType) -> String {
     match kind {
-        Kind::Bool => "bool".to_owned(),
-        Kind::Text => "text".to_owned(),
-        Kind::Words | Kind::WordSet => "list".to_owned(),
-        Kind::Urls => "URLs".to_owned(),
-        Kind::Origins => "`*` or URLs".to_owned(),
-        Kind::Uint => "uint".to_owned(),
-        Kind::Uint32 => "uint32".to_owned(),
-        Kind::Int => "int".to_owned(),
-        Kind::Duration => "duration".to_owned(),
-        Kind::Choice(choices) => choices.join(", "),
-        Kind::Gates => "gates".to_owned(),
+        FlagType::Bool => "bool".to_owned(),
+        FlagType::Text => "text".to_owned(),
+        FlagType::List | FlagType::Set => "list".to_owned(),
+        FlagType::Urls => "URLs".to_owned(),
+        FlagType::Origins => "`*` or URLs".to_owned(),
+        FlagType::Uint => "uint".to_owned(),
+        FlagType::Uint32 => "uint32".to_owned(),
+        FlagType::Int => "int".to_owned(),
+        FlagType::Duration => "duration".to_owned(),
+        FlagType::Choice(choices) => choices.join(", "),
+        FlagType::Gates => "gates".to_owned(),
     }
 }
 

@@ -5,7 +5,7 @@
 //! this table. [`load`] builds a typed [`Config`] and validates it with etcd's rules.
 //!
 //! The crate must not perform I/O or know how the server uses a setting. Arguments, environment
-//! variables and file contents are passed in through [`Input`].
+//! variables and file contents are passed in through [`ConfigSources`].
 //!
 //! Start reading at [`load`]. The parsers `args`, `variables` and `file` collect values by flag
 //! name, `typed` converts them to a [`Config`], and `validate` checks the result.
@@ -29,25 +29,25 @@ mod variables;
 use std::io;
 use std::net::IpAddr;
 
-pub use ciphers::tls12_suites;
+pub use ciphers::select_tls12_suites;
 pub use config::{
-    ArchiveConfig, ArchiveRestore, AuditConfig, AuthConfig, AutoCompaction, BackendConfig,
-    ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat,
-    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles, TracingConfig,
+    ArchiveConfig, ArchiveRestoreMode, AuditConfig, AuthConfig, AutoCompactionConfig,
+    BackendConfig, ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig,
+    LogConfig, LogFormat, LogOutput, LogRotation, RedactedPassword, ScrubConfig, SystemConfig,
+    TlsFiles, TracingConfig,
 };
-pub use gates::{Gate, Gates};
+pub use gates::{FeatureGate, Gates};
 pub use greeting::greeting;
 pub use help::{flags_markdown, help, usage, version_lines};
 pub use mainstay_types::TlsVersion;
 pub use mainstay_types::number;
-pub use mainstay_types::url::{Scheme, Url, UrlError};
-pub use os_text::{to_path, to_text};
+pub use mainstay_types::url::{ParseUrlError, Scheme, Url};
+pub use os_text::{escape_os_str, unescape_path};
 pub use prefix_quota::PrefixQuota;
 pub use typed::PEER_URL_DEFAULT;
 
 /// The inputs from which [`load`] builds a configuration.
-// RENAME Input=ConfigSources
-pub struct Input<'a> {
+pub struct ConfigSources<'a> {
     /// Command-line arguments, without the name of the binary.
     pub args: &'a [String],
     /// Environment variables as `(name, value)` pairs.
@@ -61,14 +61,13 @@ pub struct Input<'a> {
 
 /// What the process should do after loading the configuration.
 #[derive(Debug)]
-// RENAME Loaded=ConfigOutcome
-pub enum Loaded {
+pub enum ConfigOutcome {
     /// Start the member.
     Run {
         /// The complete, validated configuration.
         config: Box<Config>,
         /// Messages to log before the member starts.
-        notices: Vec<Notice>,
+        notices: Vec<ConfigNotice>,
     },
     /// Print `stdout` and `stderr`, then exit with `code`.
     Print {
@@ -82,23 +81,20 @@ pub enum Loaded {
     /// Log the error and exit with status 1.
     Refused {
         /// The first problem found in the configuration.
-        // RENAME invalid=error
-        invalid: Invalid,
+        error: InvalidConfig,
         /// Messages to log before the error.
-        notices: Vec<Notice>,
+        notices: Vec<ConfigNotice>,
     },
 }
 
 /// An invalid configuration. The message matches etcd's wherever tools or users may rely on it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-// RENAME Invalid=InvalidConfig
-pub struct Invalid(pub String);
+pub struct InvalidConfig(pub String);
 
 /// A message about the configuration, to be logged once logging has been set up.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Notice=ConfigNotice
-pub enum Notice {
+pub enum ConfigNotice {
     /// A message to log at info level.
     Info(String),
     /// A message to log at warning level.
@@ -131,21 +127,21 @@ pub enum Notice {
     },
 }
 
-impl Notice {
-    pub(crate) fn warn(message: impl Into<String>) -> Notice {
-        Notice::Warn(message.into())
+impl ConfigNotice {
+    pub(crate) fn warn(message: impl Into<String>) -> ConfigNotice {
+        ConfigNotice::Warn(message.into())
     }
 }
 
 /// Reads, merges and validates all sources.
-pub fn load(input: &Input<'_>) -> Loaded {
-    let args = match args::read(input.args) {
+pub fn load(input: &ConfigSources<'_>) -> ConfigOutcome {
+    let args = match args::parse_args(input.args) {
         Ok(args) => args,
         Err(args::ParseExit::Help) => {
-            return Loaded::Print { code: 0, stdout: help(), stderr: usage() };
+            return ConfigOutcome::Print { code: 0, stdout: help(), stderr: usage() };
         }
         Err(args::ParseExit::Usage(message)) => {
-            return Loaded::Print {
+            return ConfigOutcome::Print {
                 code: 2,
                 stdout: String::new(),
                 stderr: format!("{message}\n{}", usage()),
@@ -155,30 +151,32 @@ pub fn load(input: &Input<'_>) -> Loaded {
 
     let mut notices = Vec::new();
     match build_config(args, input, &mut notices) {
-        Ok(Some(config)) => Loaded::Run { config: Box::new(config), notices },
-        Ok(None) => Loaded::Print { code: 0, stdout: version_lines(), stderr: String::new() },
-        Err(invalid) => Loaded::Refused { invalid, notices },
+        Ok(Some(config)) => ConfigOutcome::Run { config: Box::new(config), notices },
+        Ok(None) => {
+            ConfigOutcome::Print { code: 0, stdout: version_lines(), stderr: String::new() }
+        }
+        Err(invalid) => ConfigOutcome::Refused { error: invalid, notices },
     }
 }
 
 /// Returns the configuration, or `None` if the command line asks for the version.
 fn build_config(
-    mut args: args::Args,
-    input: &Input<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<Option<Config>, Invalid> {
-    if let Some(arg) = args.leftover {
-        return Err(Invalid(format!("{arg:?} is not a valid flag")));
+    mut args: args::ParsedArgs,
+    input: &ConfigSources<'_>,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Option<Config>, InvalidConfig> {
+    if let Some(arg) = args.first_positional {
+        return Err(InvalidConfig(format!("{arg:?} is not a valid flag")));
     }
 
     let find_flag = |name| table::find(name).expect("flag is in the table");
-    if args.settings.value(find_flag("version")) == settings::Value::Bool(true) {
+    if args.settings.value(find_flag("version")) == settings::FlagValue::Bool(true) {
         return Ok(None);
     }
 
     // As in etcd, a configuration file replaces all other flags and environment variables.
     let config_path = match args.settings.value(find_flag("config-file")) {
-        settings::Value::Text(path) if !path.is_empty() => Some(path),
+        settings::FlagValue::Text(path) if !path.is_empty() => Some(path),
         _ => input
             .env
             .iter()
@@ -188,23 +186,23 @@ fn build_config(
     let mut source = match config_path.filter(|path| !path.is_empty()) {
         Some(path) => {
             let contents = (input.read_file)(&path)
-                .map_err(|error| Invalid(format!("open {path}: {error}")))?;
-            let settings = file::read(&contents, notices)?;
-            notices.push(Notice::UsedFile { path });
-            typed::Source { settings, is_file: true }
+                .map_err(|error| InvalidConfig(format!("open {path}: {error}")))?;
+            let settings = file::parse_config_file(&contents, notices)?;
+            notices.push(ConfigNotice::UsedFile { path });
+            typed::FlagSource { settings, is_file: true }
         }
         None => {
-            for (removed_flag, value) in &args.without_effect {
-                notices.push(removed_flag.given(value)?);
+            for (removed_flag, value) in &args.removed_flags {
+                notices.push(removed_flag.no_effect_warning(value)?);
             }
-            variables::apply(&mut args, input.env, notices)?;
-            typed::Source { settings: args.settings, is_file: false }
+            variables::apply_env_vars(&mut args, input.env, notices)?;
+            typed::FlagSource { settings: args.settings, is_file: false }
         }
     };
-    source.settings.rename(notices)?;
+    source.settings.resolve_renamed_flags(notices)?;
 
-    let config = typed::build(&source, input.default_host, notices)?;
-    validate::check(&config, &source, notices)?;
+    let config = typed::to_config(&source, input.default_host, notices)?;
+    validate::validate_config(&config, &source, notices)?;
     Ok(Some(config))
 }
 

@@ -12,8 +12,7 @@ use std::path::PathBuf;
 const ESCAPE_BASE: u32 = 0x10_ff00;
 
 /// Converts an OS string to a `String`, escaping bytes that are not valid UTF-8.
-// RENAME to_text=escape_os_str
-pub fn to_text(os_str: &OsStr) -> String {
+pub fn escape_os_str(os_str: &OsStr) -> String {
     let mut text = String::with_capacity(os_str.len());
     for chunk in os_str.as_bytes().utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -30,9 +29,8 @@ pub fn to_text(os_str: &OsStr) -> String {
     text
 }
 
-/// Converts a string from [`to_text`] to a path, restoring the escaped bytes.
-// RENAME to_path=unescape_path
-pub fn to_path(text: &str) -> PathBuf {
+/// Converts a string from [`escape_os_str`] to a path, restoring the escaped bytes.
+pub fn unescape_path(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
         match unescape_byte(c) {
@@ -64,9 +62,9 @@ mod tests {
         let all_bytes: Vec<u8> = (1..=u8::MAX).collect();
         for bytes in [&b"plain"[..], "\u{e9}\u{10ffe9}".as_bytes(), b"d\xe9", b"d\xe8", &all_bytes]
         {
-            let text = to_text(OsStr::from_bytes(bytes));
-            assert_eq!(to_path(&text).as_os_str().as_bytes(), bytes, "{text:?}");
+            let text = escape_os_str(OsStr::from_bytes(bytes));
+            assert_eq!(unescape_path(&text).as_os_str().as_bytes(), bytes, "{text:?}");
         }
-        assert_eq!(to_text(OsStr::new("\u{e9}")), "\u{e9}", "valid UTF-8 must not change");
+        assert_eq!(escape_os_str(OsStr::new("\u{e9}")), "\u{e9}", "valid UTF-8 must not change");
     }
 }

@@ -22,8 +22,7 @@ const SIZE_UNITS: [(&str, u64); 8] = [
 
 impl PrefixQuota {
     /// Description of the syntax, for error messages.
-    // RENAME FORM=SYNTAX
-    pub const FORM: &str = "a list of PREFIX=SIZE, such as /registry/events/=1GiB,/jobs/=50MB";
+    pub const SYNTAX: &str = "a list of PREFIX=SIZE, such as /registry/events/=1GiB,/jobs/=50MB";
 
     /// Parses a possibly empty list of `PREFIX=SIZE` entries. Returns `None` if it is malformed.
     pub fn parse_list(text: &str) -> Option<Vec<PrefixQuota>> {

@@ -8,21 +8,18 @@ mod rows;
 
 /// Type of a flag's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Kind=FlagType
-pub enum Kind {
+pub enum FlagType {
     /// A boolean as accepted by Go's `ParseBool`. On the command line, a value must follow `=`.
     Bool,
     /// An arbitrary string.
     Text,
     /// Comma-separated strings whose order is preserved.
-    // RENAME Words=List
-    Words,
+    List,
     /// Comma-separated strings, sorted and without duplicates.
-    // RENAME WordSet=Set
-    WordSet,
+    Set,
     /// Comma-separated URLs, sorted and without duplicates. See [`crate::Url`].
     Urls,
-    /// `*`, or at least one URL as in [`Kind::Urls`].
+    /// `*`, or at least one URL as in [`FlagType::Urls`].
     Origins,
     /// 64-bit unsigned number, with an optional base prefix (`0x10`, `0o17`, `1_000`).
     Uint,
@@ -40,8 +37,7 @@ pub enum Kind {
 
 /// How far this release supports a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Status=FlagSupport
-pub enum Status {
+pub enum FlagSupport {
     /// The flag is implemented.
     Works,
     /// Accepted, but Mainstay lacks the feature. A value other than the default logs a warning.
@@ -54,47 +50,43 @@ pub enum Status {
 
 /// The definition of a server flag: one row of the flag table.
 #[derive(Debug, Clone, Copy)]
-// RENAME Flag=FlagSpec
-pub struct Flag {
+pub struct FlagSpec {
     /// Name without leading dashes.
     pub name: &'static str,
     /// Type of the value.
-    pub kind: Kind,
+    pub kind: FlagType,
     /// Default, written as on the command line.
     pub default: &'static str,
     /// Dotted path in the configuration file. `None` if a file cannot set the flag.
-    // RENAME yaml=yaml_path
-    pub yaml: Option<&'static str>,
+    pub yaml_path: Option<&'static str>,
     /// Whether the flag has an effect in this release.
-    pub status: Status,
+    pub status: FlagSupport,
     /// Description for users, in one or two sentences.
     pub help: &'static str,
 }
 
-impl Flag {
+impl FlagSpec {
     /// Returns the name of the flag's environment variable, such as `ETCD_DATA_DIR`.
-    // RENAME variable=env_var
-    pub fn variable(&self) -> String {
-        variable_of(self.name)
+    pub fn env_var(&self) -> String {
+        env_var_name(self.name)
     }
 }
 
 /// A group of flags with a title, as in `--help`.
 #[derive(Debug, Clone, Copy)]
-// RENAME Section=FlagSection
-pub struct Section {
+pub struct FlagSection {
     /// Heading in `--help` and `docs/flags.md`.
     pub title: &'static str,
     /// The section's flags, in display order.
-    pub flags: &'static [Flag],
+    pub flags: &'static [FlagSpec],
 }
 
 /// The whole flag table, in display order.
-pub const SECTIONS: &[Section] = rows::SECTIONS;
+pub const SECTIONS: &[FlagSection] = rows::SECTIONS;
 
 /// Looks up a flag by its name, without leading dashes.
-pub fn find(name: &str) -> Option<&'static Flag> {
-    all().find(|flag| flag.name == name)
+pub fn find(name: &str) -> Option<&'static FlagSpec> {
+    all_flags().find(|flag| flag.name == name)
 }
 
 /// Returns whether only Mainstay has the flag `name`.
@@ -103,20 +95,17 @@ pub fn is_extension(name: &str) -> bool {
 }
 
 /// Iterates over all flags in display order.
-// RENAME all=all_flags
-pub fn all() -> impl Iterator<Item = &'static Flag> {
+pub fn all_flags() -> impl Iterator<Item = &'static FlagSpec> {
     SECTIONS.iter().flat_map(|section| section.flags)
 }
 
 /// Converts a flag name such as `data-dir` to its environment variable, `ETCD_DATA_DIR`.
-// RENAME variable_of=env_var_name
-pub fn variable_of(name: &str) -> String {
+pub fn env_var_name(name: &str) -> String {
     format!("ETCD_{}", name.to_ascii_uppercase().replace('-', "_"))
 }
 
 /// Deprecated flags with their etcd 3.7 warnings. Some tools search the log for the first warning.
-// RENAME DEPRECATED=DEPRECATED_FLAGS
-pub const DEPRECATED: &[(&str, &str)] = &[
+pub const DEPRECATED_FLAGS: &[(&str, &str)] = &[
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (
         "v2-deprecation",

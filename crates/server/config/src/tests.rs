@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use proptest::prelude::*;
 
 use super::*;
-use crate::renamed_flags::{REMOVED, RENAMED, Replacement};
-use crate::settings::Value;
-use crate::table::{Kind, SECTIONS, Status};
+use crate::renamed_flags::{FlagReplacement, REMOVED_FLAGS, RENAMED_FLAGS};
+use crate::settings::FlagValue;
+use crate::table::{FlagSupport, FlagType, SECTIONS};
 
-fn load_sources(args: &[String], env: &[(String, String)], yaml: &str) -> Loaded {
-    load(&Input {
+fn load_sources(args: &[String], env: &[(String, String)], yaml: &str) -> ConfigOutcome {
+    load(&ConfigSources {
         args,
         env,
         read_file: &|path| match path {
@@ -61,7 +61,7 @@ fn split_shell_words(line: &str) -> Vec<String> {
 }
 
 /// Loads the configuration for `VAR=x etcd --flag`, with `yaml` as the contents of `conf.yaml`.
-fn run_command(command: &str, yaml: &str) -> Loaded {
+fn run_command(command: &str, yaml: &str) -> ConfigOutcome {
     let words = split_shell_words(command);
     let binary_index = words.iter().position(|word| word == "etcd").expect("the command runs etcd");
     let parse_assignment = |word: &String| {
@@ -75,7 +75,7 @@ fn run_command(command: &str, yaml: &str) -> Loaded {
 
 fn expect_config(command: &str) -> Config {
     match run_command(command, "") {
-        Loaded::Run { config, .. } => *config,
+        ConfigOutcome::Run { config, .. } => *config,
         other => panic!("{command}: {other:?}"),
     }
 }
@@ -103,7 +103,7 @@ fn format_fields(config: &Config) -> BTreeMap<String, String> {
 fn format_command_result(command: &str, yaml: &str) -> String {
     let mut output = String::new();
     let (notices, summary) = match run_command(command, yaml) {
-        Loaded::Print { code, stdout, stderr } => {
+        ConfigOutcome::Print { code, stdout, stderr } => {
             let strip_usage = |text: &str| {
                 text.lines()
                     .take_while(|line| !line.starts_with("Usage"))
@@ -119,8 +119,10 @@ fn format_command_result(command: &str, yaml: &str) -> String {
                 ),
             )
         }
-        Loaded::Refused { invalid, notices } => (notices, format!("refused: {invalid}\n")),
-        Loaded::Run { config, notices } => {
+        ConfigOutcome::Refused { error: invalid, notices } => {
+            (notices, format!("refused: {invalid}\n"))
+        }
+        ConfigOutcome::Run { config, notices } => {
             let default_fields = format_fields(&expect_config("etcd"));
             let changed_fields = format_fields(&config)
                 .into_iter()
@@ -207,57 +209,64 @@ fn flag_table_has_unique_names_and_valid_defaults() {
         for flag in section.flags {
             assert!(names.insert(flag.name), "duplicate flag {}", flag.name);
             // Panics if the default does not parse.
-            settings::default_of(flag);
-            let is_ignored = flag.status == Status::Ignored;
+            settings::default_value(flag);
+            let is_ignored = flag.status == FlagSupport::Ignored;
             assert_eq!(flag.help.is_empty(), is_ignored, "{}", flag.name);
         }
     }
 
-    for flag in RENAMED {
-        assert!(names.insert(flag.old), "duplicate flag {}", flag.old);
-        if let Replacement::Flag(name) = flag.new {
+    for flag in RENAMED_FLAGS {
+        assert!(names.insert(flag.old_name), "duplicate flag {}", flag.old_name);
+        if let FlagReplacement::Flag(name) = flag.replacement {
             assert!(table::find(name).is_some(), "{name}");
         }
     }
-    assert!(REMOVED.iter().all(|flag| names.insert(flag.name)));
+    assert!(REMOVED_FLAGS.iter().all(|flag| names.insert(flag.name)));
 }
 
 #[test]
 fn feature_gate_names_are_unique_and_round_trip() {
-    assert_eq!(Gate::all().map(Gate::name).collect::<std::collections::BTreeSet<_>>().len(), 10);
-    for gate in Gate::all() {
-        assert_eq!(Gate::find(gate.name()), Some(gate));
+    assert_eq!(
+        FeatureGate::all().map(FeatureGate::name).collect::<std::collections::BTreeSet<_>>().len(),
+        10
+    );
+    for gate in FeatureGate::all() {
+        assert_eq!(FeatureGate::from_name(gate.name()), Some(gate));
     }
 }
 
 /// Returns a value that differs from the flag's default.
-fn non_default_value(flag: &table::Flag) -> &'static str {
+fn non_default_value(flag: &table::FlagSpec) -> &'static str {
     match flag.kind {
-        Kind::Bool => unreachable!("the caller negates booleans"),
-        Kind::Text | Kind::Words | Kind::WordSet => "other",
-        Kind::Urls | Kind::Origins => "http://127.0.0.1:9",
-        Kind::Uint | Kind::Uint32 | Kind::Int => "7",
-        Kind::Duration => "7s",
-        Kind::Choice(choices) => choices.iter().find(|choice| **choice != flag.default).unwrap(),
-        Kind::Gates => "AllAlpha=true",
+        FlagType::Bool => unreachable!("the caller negates booleans"),
+        FlagType::Text | FlagType::List | FlagType::Set => "other",
+        FlagType::Urls | FlagType::Origins => "http://127.0.0.1:9",
+        FlagType::Uint | FlagType::Uint32 | FlagType::Int => "7",
+        FlagType::Duration => "7s",
+        FlagType::Choice(choices) => {
+            choices.iter().find(|choice| **choice != flag.default).unwrap()
+        }
+        FlagType::Gates => "AllAlpha=true",
     }
 }
 
 #[test]
 fn unsupported_flags_warn_and_unneeded_flags_do_not() {
-    for flag in table::all() {
-        let value = match settings::default_of(flag) {
-            Value::Bool(is_enabled) => (!is_enabled).to_string(),
+    for flag in table::all_flags() {
+        let value = match settings::default_value(flag) {
+            FlagValue::Bool(is_enabled) => (!is_enabled).to_string(),
             _ => non_default_value(flag).to_owned(),
         };
         let outcome = run_command(&format!("etcd --{}={value}", flag.name), "");
         let expects_warning = match flag.status {
-            Status::Unsupported => true,
-            Status::NotNeeded(_) => false,
-            Status::Works | Status::Ignored => continue,
+            FlagSupport::Unsupported => true,
+            FlagSupport::NotNeeded(_) => false,
+            FlagSupport::Works | FlagSupport::Ignored => continue,
         };
 
-        let Loaded::Run { notices, .. } = outcome else { panic!("{}: {outcome:?}", flag.name) };
+        let ConfigOutcome::Run { notices, .. } = outcome else {
+            panic!("{}: {outcome:?}", flag.name)
+        };
         let has_warning =
             notices.iter().any(|notice| format!("{notice:?}").contains("has no effect"));
         assert_eq!(has_warning, expects_warning, "{}: {notices:?}", flag.name);
@@ -269,10 +278,10 @@ fn unsupported_flags_warn_and_unneeded_flags_do_not() {
 fn every_supported_flag_affects_config() {
     // These flags control loading, are only validated, or depend on another flag.
     let exempt_flags = ["config-file", "version", "logger", "log-rotation-config-json"];
-    let supported_flags = table::all().filter(|flag| flag.status == Status::Works);
+    let supported_flags = table::all_flags().filter(|flag| flag.status == FlagSupport::Works);
     for flag in supported_flags.filter(|flag| !exempt_flags.contains(&flag.name)) {
-        let value = match (flag.name, settings::default_of(flag)) {
-            (_, Value::Bool(is_enabled)) => (!is_enabled).to_string(),
+        let value = match (flag.name, settings::default_value(flag)) {
+            (_, FlagValue::Bool(is_enabled)) => (!is_enabled).to_string(),
             ("metrics", _) => "extensive".to_owned(),
             _ => non_default_value(flag).to_owned(),
         };
@@ -281,8 +290,10 @@ fn every_supported_flag_affects_config() {
         let command = format!("etcd --name=default --enable-distributed-tracing={needs_tracing}");
         let base_config = expect_config(&command);
         match run_command(&format!("{command} --{}={value}", flag.name), "") {
-            Loaded::Run { config, .. } => assert_ne!(*config, base_config, "{}={value}", flag.name),
-            Loaded::Refused { .. } => {}
+            ConfigOutcome::Run { config, .. } => {
+                assert_ne!(*config, base_config, "{}={value}", flag.name)
+            }
+            ConfigOutcome::Refused { .. } => {}
             other => panic!("{}: {other:?}", flag.name),
         }
     }
@@ -297,9 +308,9 @@ fn greeting_is_short_and_shows_data_dir_and_example() {
 
 /// Generates arguments that are often valid.
 fn argument_strategy() -> impl Strategy<Value = String> {
-    let names: Vec<String> = table::all()
+    let names: Vec<String> = table::all_flags()
         .map(|flag| flag.name.to_owned())
-        .chain(RENAMED.iter().map(|flag| flag.old.to_owned()))
+        .chain(RENAMED_FLAGS.iter().map(|flag| flag.old_name.to_owned()))
         .collect();
     let value = prop_oneof![
         any::<String>(),
@@ -321,7 +332,7 @@ fn argument_strategy() -> impl Strategy<Value = String> {
 proptest! {
     #[test]
     fn arbitrary_arguments_do_not_panic(args in prop::collection::vec(argument_strategy(), 0..6)) {
-        if let Loaded::Run { config, .. } = load_sources(&args, &[], "") {
+        if let ConfigOutcome::Run { config, .. } = load_sources(&args, &[], "") {
             let _ = greeting(&config, true);
         }
     }
@@ -331,7 +342,7 @@ proptest! {
         let env: Vec<_> = args
             .iter()
             .filter_map(|arg| arg.strip_prefix("--")?.split_once('='))
-            .map(|(name, value)| (table::variable_of(name), value.to_owned()))
+            .map(|(name, value)| (table::env_var_name(name), value.to_owned()))
             .collect();
         load_sources(&[], &env, "");
     }
@@ -374,7 +385,7 @@ fn log_outputs_accepts_file_url() {
 #[test]
 fn auto_compaction_retention_without_mode_is_ignored_with_warning() {
     let command = "etcd --auto-compaction-mode= --auto-compaction-retention=1";
-    assert_eq!(expect_config(command).compaction.auto, AutoCompaction::Off);
+    assert_eq!(expect_config(command).compaction.auto, AutoCompactionConfig::Off);
     assert!(
         format_command_result(command, "").contains("--auto-compaction-retention=1 has no effect")
     );
@@ -388,6 +399,9 @@ fn v2_proxy_mode_is_rejected_in_env_and_config_file() {
         (file_command, "proxy: 'readonly'"),
         (file_command, "proxy: on"),
     ] {
-        assert!(matches!(run_command(command, yaml), Loaded::Refused { .. }), "{command} {yaml}");
+        assert!(
+            matches!(run_command(command, yaml), ConfigOutcome::Refused { .. }),
+            "{command} {yaml}"
+        );
     }
 }

@@ -8,19 +8,19 @@ use mainstay_types::TlsVersion;
 use mainstay_types::Version;
 
 use crate::config::{
-    ArchiveConfig, ArchiveRestore, AuditConfig, AuthConfig, AutoCompaction, BackendConfig,
-    ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig, LogConfig, LogFormat,
-    LogOutput, LogRotation, Password, ScrubConfig, SystemConfig, TlsFiles, TracingConfig,
+    ArchiveConfig, ArchiveRestoreMode, AuditConfig, AuthConfig, AutoCompactionConfig,
+    BackendConfig, ClusterState, CompactionConfig, Config, DiscoveryConfig, KeepaliveConfig,
+    LogConfig, LogFormat, LogOutput, LogRotation, RedactedPassword, ScrubConfig, SystemConfig,
+    TlsFiles, TracingConfig,
 };
-use crate::os_text::to_path;
-use crate::settings::{Settings, Value};
-use crate::{Gates, Invalid, Notice, PrefixQuota, Url, ciphers, number, table};
+use crate::os_text::unescape_path;
+use crate::settings::{FlagValue, FlagValues};
+use crate::{ConfigNotice, Gates, InvalidConfig, PrefixQuota, Url, ciphers, number, table};
 
 /// Typed access to flag values by name. The getters may panic if a flag is unknown or has another
 /// type, which would be a bug in this crate.
-// RENAME Source=FlagSource
-pub(crate) struct Source {
-    pub(crate) settings: Settings,
+pub(crate) struct FlagSource {
+    pub(crate) settings: FlagValues,
     /// Whether the values come from a configuration file, for which some of etcd's rules differ.
     pub(crate) is_file: bool,
 }
@@ -33,23 +33,25 @@ type DefaultHostFn<'a> = &'a dyn Fn() -> Option<IpAddr>;
 /// # Errors
 ///
 /// Fails if a value has the right type but is not allowed, such as a negative duration.
-// RENAME build=to_config
-pub(crate) fn build(
-    source: &Source,
+pub(crate) fn to_config(
+    source: &FlagSource,
     default_host: DefaultHostFn<'_>,
-    notices: &mut Vec<Notice>,
-) -> Result<Config, Invalid> {
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Config, InvalidConfig> {
     let config = convert_flags(source, notices)?;
     Ok(adjust_default_urls(config, source, default_host, notices))
 }
 
 /// Converts each flag to its field. The field order determines the order of errors and notices.
 #[expect(clippy::too_many_lines, reason = "one line for each flag")]
-fn convert_flags(source: &Source, notices: &mut Vec<Notice>) -> Result<Config, Invalid> {
+fn convert_flags(
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Config, InvalidConfig> {
     Ok(Config {
-        name: source.text("name"),
+        name: source.get_string("name"),
         data_dir: read_data_dir(source, notices),
-        wal_dir: source.path("wal-dir"),
+        wal_dir: source.get_path("wal-dir"),
         snapshot_count: default_if_zero(source.get_u64("snapshot-count"), 10_000),
         snapshot_catchup_entries: default_if_zero(
             source.get_u64("snapshot-catchup-entries"),
@@ -57,24 +59,24 @@ fn convert_flags(source: &Source, notices: &mut Vec<Notice>) -> Result<Config, I
         ),
         heartbeat_interval: Duration::from_millis(source.get_u64("heartbeat-interval")),
         election_timeout: Duration::from_millis(source.get_u64("election-timeout")),
-        initial_election_tick_advance: source.on("initial-election-tick-advance"),
-        listen_peer_urls: source.listen_urls("listen-peer-urls"),
-        listen_client_urls: source.listen_urls("listen-client-urls"),
-        listen_client_http_urls: source.listen_urls("listen-client-http-urls"),
-        listen_metrics_urls: source.listen_urls("listen-metrics-urls"),
-        initial_advertise_peer_urls: source.urls("initial-advertise-peer-urls"),
-        advertise_client_urls: source.urls("advertise-client-urls"),
+        initial_election_tick_advance: source.get_bool("initial-election-tick-advance"),
+        listen_peer_urls: source.get_listen_urls("listen-peer-urls"),
+        listen_client_urls: source.get_listen_urls("listen-client-urls"),
+        listen_client_http_urls: source.get_listen_urls("listen-client-http-urls"),
+        listen_metrics_urls: source.get_listen_urls("listen-metrics-urls"),
+        initial_advertise_peer_urls: source.get_urls("initial-advertise-peer-urls"),
+        advertise_client_urls: source.get_urls("advertise-client-urls"),
         initial_cluster: read_initial_cluster(source),
         initial_cluster_state: read_cluster_state(source),
         discovery: read_discovery_config(source)?,
-        discovery_url: source.text("discovery"),
-        discovery_proxy: source.text("discovery-proxy"),
-        discovery_srv: source.text("discovery-srv"),
-        discovery_srv_name: source.text("discovery-srv-name"),
-        force_new_cluster: source.on("force-new-cluster"),
-        initial_cluster_token: source.text("initial-cluster-token"),
+        discovery_url: source.get_string("discovery"),
+        discovery_proxy: source.get_string("discovery-proxy"),
+        discovery_srv: source.get_string("discovery-srv"),
+        discovery_srv_name: source.get_string("discovery-srv-name"),
+        force_new_cluster: source.get_bool("force-new-cluster"),
+        initial_cluster_token: source.get_string("initial-cluster-token"),
         initial_cluster_version: source.read_initial_cluster_version()?,
-        hold_cluster_version: source.on("hold-cluster-version"),
+        hold_cluster_version: source.get_bool("hold-cluster-version"),
         peer_read_timeout: read_peer_timeout(source, "raft-read-timeout", notices)?,
         peer_write_timeout: read_peer_timeout(source, "raft-write-timeout", notices)?,
         max_snapshots: source.get_u64("max-snapshots"),
@@ -85,11 +87,11 @@ fn convert_flags(source: &Source, notices: &mut Vec<Notice>) -> Result<Config, I
         max_concurrent_streams: normalize_stream_limit(source.get_u32("max-concurrent-streams")),
         keepalive: read_keepalive_config(source)?,
         system: read_system_config(source)?,
-        enable_grpc_gateway: source.on("enable-grpc-gateway"),
-        enable_v2: source.on("enable-v2"),
-        gates: source.gates(),
-        pre_vote: source.on("pre-vote"),
-        strict_reconfig_check: source.on("strict-reconfig-check"),
+        enable_grpc_gateway: source.get_bool("enable-grpc-gateway"),
+        enable_v2: source.get_bool("enable-v2"),
+        gates: source.get_feature_gates(),
+        pre_vote: source.get_bool("pre-vote"),
+        strict_reconfig_check: source.get_bool("strict-reconfig-check"),
         max_learners: source.get_count_or("max-learners", 0)?,
         compaction: read_compaction_config(source, notices)?,
         watch_progress_notify_interval: source
@@ -97,8 +99,8 @@ fn convert_flags(source: &Source, notices: &mut Vec<Notice>) -> Result<Config, I
         corrupt_check_time: source.get_duration("corrupt-check-time")?,
         compact_hash_check_time: source.get_duration("compact-hash-check-time")?,
         downgrade_check_time: source.get_duration("downgrade-check-time")?,
-        old_members_with_auth: source.on("unsafe-old-members-with-auth"),
-        repair_from_peers: source.on("repair-from-peers"),
+        old_members_with_auth: source.get_bool("unsafe-old-members-with-auth"),
+        repair_from_peers: source.get_bool("repair-from-peers"),
         max_round_interval: source.get_duration("max-round-interval")?,
         archive: read_archive_config(source)?,
         scrub: read_scrub_config(source)?,
@@ -109,54 +111,55 @@ fn convert_flags(source: &Source, notices: &mut Vec<Notice>) -> Result<Config, I
         client_tls: source.read_tls_files("", notices),
         peer_tls: source.read_tls_files("peer-", notices),
         self_signed_cert_validity: source.get_u64("self-signed-cert-validity"),
-        cors: source.words("cors"),
-        host_whitelist: normalize_host_whitelist(source.words("host-whitelist")),
-        tls_min_version: parse_tls_version(&source.text("tls-min-version"))?
+        cors: source.get_list("cors"),
+        host_whitelist: normalize_host_whitelist(source.get_list("host-whitelist")),
+        tls_min_version: parse_tls_version(&source.get_string("tls-min-version"))?
             .unwrap_or(TlsVersion::Tls12),
-        tls_max_version: parse_tls_version(&source.text("tls-max-version"))?,
+        tls_max_version: parse_tls_version(&source.get_string("tls-max-version"))?,
         cipher_suites: read_cipher_suites(source, notices)?,
         auth: read_auth_config(source, notices),
         log: read_log_config(source, notices)?,
         audit: read_audit_config(source)?,
-        metrics_extensive: source.text("metrics") == "extensive",
-        insight: source.on("insight"),
+        metrics_extensive: source.get_string("metrics") == "extensive",
+        insight: source.get_bool("insight"),
         prefix_quota: read_prefix_quota(source)?,
-        enable_pprof: source.on("enable-pprof"),
+        enable_pprof: source.get_bool("enable-pprof"),
         tracing: read_tracing_config(source),
         all_defaults: source.settings.is_empty(),
     })
 }
 
-fn read_auth_config(source: &Source, notices: &mut Vec<Notice>) -> AuthConfig {
+fn read_auth_config(source: &FlagSource, notices: &mut Vec<ConfigNotice>) -> AuthConfig {
     AuthConfig {
         bcrypt_cost: normalize_bcrypt_cost(source.get_u64("bcrypt-cost"), notices),
-        token: source.text("auth-token"),
+        token: source.get_string("auth-token"),
         token_ttl: Duration::from_secs(source.get_u64("auth-token-ttl")),
     }
 }
 
 /// Returns the configured directory, or `NAME.etcd` by default.
-fn read_data_dir(source: &Source, notices: &mut Vec<Notice>) -> PathBuf {
-    let mut dir = source.text("data-dir");
+fn read_data_dir(source: &FlagSource, notices: &mut Vec<ConfigNotice>) -> PathBuf {
+    let mut dir = source.get_string("data-dir");
     if dir.is_empty() {
-        dir = format!("{}.etcd", source.text("name"));
-        notices.push(Notice::warn(format!("'data-dir' was empty; using default {dir}")));
+        dir = format!("{}.etcd", source.get_string("name"));
+        notices.push(ConfigNotice::warn(format!("'data-dir' was empty; using default {dir}")));
     }
-    to_path(&dir)
+    unescape_path(&dir)
 }
 
 /// Returns the configured list of members, or the default. The default is dropped if discovery is
 /// configured.
-fn read_initial_cluster(source: &Source) -> String {
-    let initial_cluster = source.text("initial-cluster");
+fn read_initial_cluster(source: &FlagSource) -> String {
+    let initial_cluster = source.get_string("initial-cluster");
 
     let mut discovery_flags = vec!["discovery-srv", "discovery"];
     // In a configuration file, etcd does not count this flag as enabling discovery.
     if !source.is_file {
         discovery_flags.push("discovery-srv-name");
     }
-    let uses_discovery = discovery_flags.into_iter().any(|name| !source.text(name).is_empty())
-        || !source.words("discovery-endpoints").is_empty();
+    let uses_discovery =
+        discovery_flags.into_iter().any(|name| !source.get_string(name).is_empty())
+            || !source.get_list("discovery-endpoints").is_empty();
 
     let is_default = if source.is_file {
         initial_cluster == INITIAL_CLUSTER_DEFAULT
@@ -166,44 +169,44 @@ fn read_initial_cluster(source: &Source) -> String {
     if uses_discovery && is_default { String::new() } else { initial_cluster }
 }
 
-fn read_cluster_state(source: &Source) -> ClusterState {
-    match source.text("initial-cluster-state").as_str() {
+fn read_cluster_state(source: &FlagSource) -> ClusterState {
+    match source.get_string("initial-cluster-state").as_str() {
         "existing" => ClusterState::Existing,
         _ => ClusterState::New,
     }
 }
 
-fn read_discovery_config(source: &Source) -> Result<DiscoveryConfig, Invalid> {
+fn read_discovery_config(source: &FlagSource) -> Result<DiscoveryConfig, InvalidConfig> {
     Ok(DiscoveryConfig {
-        endpoints: source.words("discovery-endpoints"),
-        token: source.text("discovery-token"),
+        endpoints: source.get_list("discovery-endpoints"),
+        token: source.get_string("discovery-token"),
         dial_timeout: source.get_duration("discovery-dial-timeout")?,
         request_timeout: source.get_duration("discovery-request-timeout")?,
         keepalive_time: source.get_duration("discovery-keepalive-time")?,
         keepalive_timeout: source.get_duration("discovery-keepalive-timeout")?,
-        insecure_transport: source.on("discovery-insecure-transport"),
-        insecure_skip_verify: source.on("discovery-insecure-skip-tls-verify"),
-        cert: source.path("discovery-cert"),
-        key: source.path("discovery-key"),
-        ca: source.path("discovery-cacert"),
-        user: source.text("discovery-user"),
-        password: Password::new(source.text("discovery-password")),
+        insecure_transport: source.get_bool("discovery-insecure-transport"),
+        insecure_skip_verify: source.get_bool("discovery-insecure-skip-tls-verify"),
+        cert: source.get_path("discovery-cert"),
+        key: source.get_path("discovery-key"),
+        ca: source.get_path("discovery-cacert"),
+        user: source.get_string("discovery-user"),
+        password: RedactedPassword::new(source.get_string("discovery-password")),
     })
 }
 
 /// Returns the timeout for connections between members. As in etcd, the minimum is 5 s.
 fn read_peer_timeout(
-    source: &Source,
+    source: &FlagSource,
     name: &str,
-    notices: &mut Vec<Notice>,
-) -> Result<Duration, Invalid> {
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Duration, InvalidConfig> {
     let timeout = source.get_duration(name)?;
     if timeout < PEER_TIMEOUT_MIN {
         let message = format!(
             "{name} increased to minimum value: {}",
             number::format_std_duration(PEER_TIMEOUT_MIN)
         );
-        notices.push(Notice::Info(message));
+        notices.push(ConfigNotice::Info(message));
     }
     Ok(timeout.max(PEER_TIMEOUT_MIN))
 }
@@ -218,9 +221,9 @@ fn normalize_host_whitelist(hosts: Vec<String>) -> Vec<String> {
     if hosts.is_empty() { vec![String::new()] } else { hosts }
 }
 
-fn read_backend_config(source: &Source) -> Result<BackendConfig, Invalid> {
+fn read_backend_config(source: &FlagSource) -> Result<BackendConfig, InvalidConfig> {
     Ok(BackendConfig {
-        quota_bytes: match source.int("quota-backend-bytes") {
+        quota_bytes: match source.get_i64("quota-backend-bytes") {
             0 => Some(QUOTA_BYTES_DEFAULT),
             bytes => u64::try_from(bytes).ok(),
         },
@@ -234,67 +237,67 @@ fn read_backend_config(source: &Source) -> Result<BackendConfig, Invalid> {
     })
 }
 
-fn read_archive_config(source: &Source) -> Result<Option<ArchiveConfig>, Invalid> {
+fn read_archive_config(source: &FlagSource) -> Result<Option<ArchiveConfig>, InvalidConfig> {
     let Some(url) = source.get_optional_string("archive-url") else {
-        let mut archive_flags = table::all()
+        let mut archive_flags = table::all_flags()
             .filter(|flag| flag.name.starts_with("archive-") && flag.name != "archive-url");
         return match archive_flags.find(|flag| source.settings.is_set(flag.name)) {
-            Some(flag) => Err(Invalid(format!("--{} needs --archive-url", flag.name))),
+            Some(flag) => Err(InvalidConfig(format!("--{} needs --archive-url", flag.name))),
             None => Ok(None),
         };
     };
 
     let interval = source.get_duration("archive-interval")?;
     if !(Duration::from_millis(10)..=Duration::from_secs(3600)).contains(&interval) {
-        return Err(Invalid("--archive-interval must be between 10ms and 1h".to_owned()));
+        return Err(InvalidConfig("--archive-interval must be between 10ms and 1h".to_owned()));
     }
 
     let restore = match source.get_optional_string("archive-restore").as_deref() {
         None => None,
-        Some("if-empty") => Some(ArchiveRestore::IfEmpty),
-        Some("required") => Some(ArchiveRestore::Required),
+        Some("if-empty") => Some(ArchiveRestoreMode::IfEmpty),
+        Some("required") => Some(ArchiveRestoreMode::Required),
         Some(_) => {
-            return Err(Invalid("--archive-restore must be if-empty or required".to_owned()));
+            return Err(InvalidConfig("--archive-restore must be if-empty or required".to_owned()));
         }
     };
 
     Ok(Some(ArchiveConfig {
         restore,
-        follow: source.on("archive-follow"),
+        follow: source.get_bool("archive-follow"),
         url,
-        config: source.path("archive-config"),
-        keys: source.path("archive-keys"),
+        config: source.get_path("archive-config"),
+        keys: source.get_path("archive-keys"),
         interval,
         retention: source.get_duration("archive-retention")?,
         log_bytes: source.get_u64("archive-log-megabytes").saturating_mul(1 << 20),
     }))
 }
 
-fn read_prefix_quota(source: &Source) -> Result<String, Invalid> {
-    let quotas = source.text("prefix-quota");
+fn read_prefix_quota(source: &FlagSource) -> Result<String, InvalidConfig> {
+    let quotas = source.get_string("prefix-quota");
     if PrefixQuota::parse_list(&quotas).is_none() {
-        return Err(Invalid(format!("--prefix-quota must be {}", PrefixQuota::FORM)));
+        return Err(InvalidConfig(format!("--prefix-quota must be {}", PrefixQuota::SYNTAX)));
     }
     Ok(quotas)
 }
 
-fn read_tracing_config(source: &Source) -> Option<TracingConfig> {
-    source.on("enable-distributed-tracing").then(|| TracingConfig {
-        address: source.text("distributed-tracing-address"),
-        service_name: source.text("distributed-tracing-service-name"),
-        instance_id: source.text("distributed-tracing-instance-id"),
-        sampling_rate: source.int("distributed-tracing-sampling-rate"),
+fn read_tracing_config(source: &FlagSource) -> Option<TracingConfig> {
+    source.get_bool("enable-distributed-tracing").then(|| TracingConfig {
+        address: source.get_string("distributed-tracing-address"),
+        service_name: source.get_string("distributed-tracing-service-name"),
+        instance_id: source.get_string("distributed-tracing-instance-id"),
+        sampling_rate: source.get_i64("distributed-tracing-sampling-rate"),
     })
 }
 
-fn read_scrub_config(source: &Source) -> Result<ScrubConfig, Invalid> {
+fn read_scrub_config(source: &FlagSource) -> Result<ScrubConfig, InvalidConfig> {
     Ok(ScrubConfig {
         period: source.get_duration("scrub-period")?,
         rate_megabytes: source.get_u64("scrub-rate"),
     })
 }
 
-fn read_keepalive_config(source: &Source) -> Result<KeepaliveConfig, Invalid> {
+fn read_keepalive_config(source: &FlagSource) -> Result<KeepaliveConfig, InvalidConfig> {
     Ok(KeepaliveConfig {
         // grpc-go replaces 0 with its default of five minutes.
         min_time: source.get_duration_or("grpc-keepalive-min-time", 300_000)?,
@@ -303,24 +306,24 @@ fn read_keepalive_config(source: &Source) -> Result<KeepaliveConfig, Invalid> {
     })
 }
 
-fn read_system_config(source: &Source) -> Result<SystemConfig, Invalid> {
+fn read_system_config(source: &FlagSource) -> Result<SystemConfig, InvalidConfig> {
     Ok(SystemConfig {
         limits: source
-            .text("limits")
+            .get_string("limits")
             .parse()
-            .map_err(|error| Invalid(format!("--limits: {error}")))?,
-        memory_mlock: source.on("memory-mlock"),
-        reuse_port: source.on("socket-reuse-port"),
-        no_fsync: source.on("unsafe-no-fsync"),
+            .map_err(|error| InvalidConfig(format!("--limits: {error}")))?,
+        memory_mlock: source.get_bool("memory-mlock"),
+        reuse_port: source.get_bool("socket-reuse-port"),
+        no_fsync: source.get_bool("unsafe-no-fsync"),
     })
 }
 
 fn read_compaction_config(
-    source: &Source,
-    notices: &mut Vec<Notice>,
-) -> Result<CompactionConfig, Invalid> {
-    let mode = source.text("auto-compaction-mode");
-    let retention = source.text("auto-compaction-retention");
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<CompactionConfig, InvalidConfig> {
+    let mode = source.get_string("auto-compaction-mode");
+    let retention = source.get_string("auto-compaction-retention");
     Ok(CompactionConfig {
         auto: parse_auto_compaction(&mode, &retention, notices)?,
         batch_limit: source.get_count_or("compaction-batch-limit", 1_000)?,
@@ -335,9 +338,9 @@ fn read_compaction_config(
 /// - The default initial cluster takes the member's name and advertised peer URLs.
 fn adjust_default_urls(
     mut config: Config,
-    source: &Source,
+    source: &FlagSource,
     default_host: &dyn Fn() -> Option<IpAddr>,
-    notices: &mut Vec<Notice>,
+    notices: &mut Vec<ConfigNotice>,
 ) -> Config {
     let is_set = |name| source.settings.is_set(name);
     if !source.is_file && is_set("listen-client-urls") && !is_set("advertise-client-urls") {
@@ -362,7 +365,7 @@ fn adjust_default_urls(
         }
     }
     if let Some(Some(address)) = cached_host {
-        notices.push(Notice::Info(format!("detected default host for advertise: {address}")));
+        notices.push(ConfigNotice::Info(format!("detected default host for advertise: {address}")));
     }
 
     if config.name != NAME_DEFAULT && config.initial_cluster == INITIAL_CLUSTER_DEFAULT {
@@ -373,57 +376,55 @@ fn adjust_default_urls(
     config
 }
 
-impl Source {
-    pub(crate) fn value(&self, name: &str) -> Value {
+impl FlagSource {
+    pub(crate) fn value(&self, name: &str) -> FlagValue {
         self.settings.value(table::find(name).expect("flag is in the table"))
     }
 
-    // RENAME text=get_string
-    pub(crate) fn text(&self, name: &str) -> String {
+    pub(crate) fn get_string(&self, name: &str) -> String {
         match self.value(name) {
-            Value::Text(text) => text,
+            FlagValue::Text(text) => text,
             other => unreachable!("expected a string for {name}, got {other:?}"),
         }
     }
 
     fn get_optional_string(&self, name: &str) -> Option<String> {
-        Some(self.text(name)).filter(|text| !text.is_empty())
+        Some(self.get_string(name)).filter(|text| !text.is_empty())
     }
 
-    // RENAME on=get_bool
-    pub(crate) fn on(&self, name: &str) -> bool {
-        self.value(name) == Value::Bool(true)
+    pub(crate) fn get_bool(&self, name: &str) -> bool {
+        self.value(name) == FlagValue::Bool(true)
     }
 
-    // RENAME words=get_list
-    pub(crate) fn words(&self, name: &str) -> Vec<String> {
+    pub(crate) fn get_list(&self, name: &str) -> Vec<String> {
         match self.value(name) {
-            Value::Words(items) => items,
+            FlagValue::List(items) => items,
             other => unreachable!("expected a list for {name}, got {other:?}"),
         }
     }
 
-    // RENAME urls=get_urls
-    pub(crate) fn urls(&self, name: &str) -> Vec<Url> {
+    pub(crate) fn get_urls(&self, name: &str) -> Vec<Url> {
         match self.value(name) {
-            Value::Urls(urls) => urls,
+            FlagValue::Urls(urls) => urls,
             other => unreachable!("expected URLs for {name}, got {other:?}"),
         }
     }
 
     /// Returns a list of listen URLs, with `unix:PATH` normalized to `unix://PATH`.
-    // RENAME listen_urls=get_listen_urls
-    fn listen_urls(&self, name: &str) -> Vec<Url> {
+    fn get_listen_urls(&self, name: &str) -> Vec<Url> {
         let normalize_socket_url = |url: &Url| {
             let (scheme, _) = url.as_str().split_once(':')?;
             Url::parse(&format!("{scheme}://{}", url.socket_path()?)).ok()
         };
-        self.urls(name).into_iter().map(|url| normalize_socket_url(&url).unwrap_or(url)).collect()
+        self.get_urls(name)
+            .into_iter()
+            .map(|url| normalize_socket_url(&url).unwrap_or(url))
+            .collect()
     }
 
     fn get_u64(&self, name: &str) -> u64 {
         match self.value(name) {
-            Value::Uint(value) => value,
+            FlagValue::Uint(value) => value,
             other => unreachable!("expected an unsigned integer for {name}, got {other:?}"),
         }
     }
@@ -432,83 +433,82 @@ impl Source {
         u32::try_from(self.get_u64(name)).expect("the parser checked the range")
     }
 
-    // RENAME int=get_i64
-    pub(crate) fn int(&self, name: &str) -> i64 {
+    pub(crate) fn get_i64(&self, name: &str) -> i64 {
         match self.value(name) {
-            Value::Int(value) => value,
+            FlagValue::Int(value) => value,
             other => unreachable!("expected a signed integer for {name}, got {other:?}"),
         }
     }
 
-    // RENAME gates=get_feature_gates
-    fn gates(&self) -> Gates {
+    fn get_feature_gates(&self) -> Gates {
         match self.value("feature-gates") {
-            Value::Gates(gates) => gates,
+            FlagValue::Gates(gates) => gates,
             other => unreachable!("expected feature gates, got {other:?}"),
         }
     }
 
-    // RENAME path=get_path
-    fn path(&self, name: &str) -> Option<PathBuf> {
-        self.get_optional_string(name).map(|path| to_path(&path))
+    fn get_path(&self, name: &str) -> Option<PathBuf> {
+        self.get_optional_string(name).map(|path| unescape_path(&path))
     }
 
     /// Fails if the duration is negative, or if `--compact-hash-check-time` is zero.
-    fn get_duration(&self, name: &str) -> Result<Duration, Invalid> {
-        let Value::Duration(nanos) = self.value(name) else { unreachable!("{name} is a duration") };
+    fn get_duration(&self, name: &str) -> Result<Duration, InvalidConfig> {
+        let FlagValue::Duration(nanos) = self.value(name) else {
+            unreachable!("{name} is a duration")
+        };
         let allows_zero = name != "compact-hash-check-time";
         match u64::try_from(nanos) {
             Ok(nanos) if nanos > 0 || allows_zero => Ok(Duration::from_nanos(nanos)),
             _ => {
                 let bound = if allows_zero { ">=0" } else { ">0" };
                 let duration_text = number::format_duration(nanos);
-                Err(Invalid(format!("--{name} must be {bound} (set to {duration_text})")))
+                Err(InvalidConfig(format!("--{name} must be {bound} (set to {duration_text})")))
             }
         }
     }
 
     /// Returns a duration, or `default_ms` milliseconds if it is zero.
-    fn get_duration_or(&self, name: &str, default_ms: u64) -> Result<Duration, Invalid> {
+    fn get_duration_or(&self, name: &str, default_ms: u64) -> Result<Duration, InvalidConfig> {
         let duration = self.get_duration(name)?;
         Ok(if duration.is_zero() { Duration::from_millis(default_ms) } else { duration })
     }
 
     /// Returns a count, or `default` if it is zero. Fails if it is negative.
-    fn get_count_or(&self, name: &str, default: u64) -> Result<u64, Invalid> {
-        let value = self.int(name);
+    fn get_count_or(&self, name: &str, default: u64) -> Result<u64, InvalidConfig> {
+        let value = self.get_i64(name);
         let count = u64::try_from(value)
-            .map_err(|_| Invalid(format!("--{name} must be >=0 (set to {value})")))?;
+            .map_err(|_| InvalidConfig(format!("--{name} must be >=0 (set to {value})")))?;
         Ok(default_if_zero(count, default))
     }
 
-    fn read_initial_cluster_version(&self) -> Result<Version, Invalid> {
-        let text = self.text("initial-cluster-version");
-        text.parse().map_err(|error| Invalid(format!("--initial-cluster-version: {error}")))
+    fn read_initial_cluster_version(&self) -> Result<Version, InvalidConfig> {
+        let text = self.get_string("initial-cluster-version");
+        text.parse().map_err(|error| InvalidConfig(format!("--initial-cluster-version: {error}")))
     }
 
     /// Reads the TLS flags for clients (`prefix` is empty) or peers (`prefix` is `peer-`).
-    fn read_tls_files(&self, prefix: &str, notices: &mut Vec<Notice>) -> TlsFiles {
-        let get_prefixed_path = |name: &str| self.path(&format!("{prefix}{name}"));
+    fn read_tls_files(&self, prefix: &str, notices: &mut Vec<ConfigNotice>) -> TlsFiles {
+        let get_prefixed_path = |name: &str| self.get_path(&format!("{prefix}{name}"));
         let cert = get_prefixed_path("cert-file");
         let key = get_prefixed_path("key-file");
 
-        let wants_auto_tls = self.on(&format!("{prefix}auto-tls"));
+        let wants_auto_tls = self.get_bool(&format!("{prefix}auto-tls"));
         let has_cert_or_key = cert.is_some() || key.is_some();
         // The CRL and allowed-hostname flags have a `client-` prefix, unlike other client flags.
         let side = if prefix.is_empty() { "client" } else { "peer" };
         if wants_auto_tls && has_cert_or_key {
             let message = format!("ignoring {side} auto TLS since certs given");
-            notices.push(Notice::warn(message));
+            notices.push(ConfigNotice::warn(message));
         }
 
         let files = TlsFiles {
             cert,
             key,
-            crl: self.path(&format!("{side}-crl-file")),
+            crl: self.get_path(&format!("{side}-crl-file")),
             auto: wants_auto_tls && !has_cert_or_key,
             trusted_ca: get_prefixed_path("trusted-ca-file"),
-            cert_auth: self.on(&format!("{prefix}client-cert-auth")),
-            allowed_hostnames: self.words(&format!("{side}-cert-allowed-hostname")),
+            cert_auth: self.get_bool(&format!("{prefix}client-cert-auth")),
+            allowed_hostnames: self.get_list(&format!("{side}-cert-allowed-hostname")),
             ..TlsFiles::default()
         };
 
@@ -518,8 +518,8 @@ impl Source {
         TlsFiles {
             client_cert: get_prefixed_path("client-cert-file"),
             client_key: get_prefixed_path("client-key-file"),
-            allowed_cns: self.words("peer-cert-allowed-cn"),
-            skip_client_san_verification: self.on("peer-skip-client-san-verification"),
+            allowed_cns: self.get_list("peer-cert-allowed-cn"),
+            skip_client_san_verification: self.get_bool("peer-skip-client-san-verification"),
             ..files
         }
     }
@@ -530,13 +530,13 @@ impl Source {
 fn parse_auto_compaction(
     mode: &str,
     retention: &str,
-    notices: &mut Vec<Notice>,
-) -> Result<AutoCompaction, Invalid> {
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<AutoCompactionConfig, InvalidConfig> {
     let retention = if retention.is_empty() { "0" } else { retention };
     let bare_number = retention.parse::<i64>().ok().filter(|n| *n >= 0);
     let require_valid = |nanos: Option<i64>| {
         nanos.ok_or_else(|| {
-            Invalid(format!(
+            InvalidConfig(format!(
                 "error parsing CompactionRetention: time: invalid duration {retention:?}"
             ))
         })
@@ -549,27 +549,27 @@ fn parse_auto_compaction(
 
     match (mode, u64::try_from(amount)) {
         // etcd 3.5 starts without a mode as long as there is nothing to compact.
-        ("" | "periodic" | "revision", Err(_) | Ok(0)) => Ok(AutoCompaction::Off),
+        ("" | "periodic" | "revision", Err(_) | Ok(0)) => Ok(AutoCompactionConfig::Off),
         // Without a mode, etcd 3.5 ignores a bare number.
         ("", _) if bare_number.is_some() => {
-            notices.push(Notice::warn(format!(
+            notices.push(ConfigNotice::warn(format!(
                 "--auto-compaction-retention={retention} has no effect: set --auto-compaction-mode"
             )));
-            Ok(AutoCompaction::Off)
+            Ok(AutoCompactionConfig::Off)
         }
-        ("", _) => Err(Invalid("undefined auto-compaction-mode".to_owned())),
-        ("periodic", Ok(nanos)) => Ok(AutoCompaction::Periodic(Duration::from_nanos(nanos))),
-        ("revision", Ok(_)) => Ok(AutoCompaction::Revision(amount)),
-        _ => Err(Invalid(format!("unknown auto-compaction-mode {mode:?}"))),
+        ("", _) => Err(InvalidConfig("undefined auto-compaction-mode".to_owned())),
+        ("periodic", Ok(nanos)) => Ok(AutoCompactionConfig::Periodic(Duration::from_nanos(nanos))),
+        ("revision", Ok(_)) => Ok(AutoCompactionConfig::Revision(amount)),
+        _ => Err(InvalidConfig(format!("unknown auto-compaction-mode {mode:?}"))),
     }
 }
 
-fn parse_tls_version(text: &str) -> Result<Option<TlsVersion>, Invalid> {
+fn parse_tls_version(text: &str) -> Result<Option<TlsVersion>, InvalidConfig> {
     match text {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(TlsVersion::Tls12)),
         "TLS1.3" => Ok(Some(TlsVersion::Tls13)),
-        _ => Err(Invalid(format!(
+        _ => Err(InvalidConfig(format!(
             "unexpected TLS version {text:?} (must be one of: TLS1.2, TLS1.3)"
         ))),
     }
@@ -578,25 +578,25 @@ fn parse_tls_version(text: &str) -> Result<Option<TlsVersion>, Invalid> {
 /// Returns the suites for TLS 1.2, or `None` if none are configured. As in etcd, a conflict with
 /// the minimum TLS version is reported before any invalid name.
 fn read_cipher_suites(
-    source: &Source,
-    notices: &mut Vec<Notice>,
-) -> Result<Option<Vec<String>>, Invalid> {
-    let names = source.words("cipher-suites");
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<Option<Vec<String>>, InvalidConfig> {
+    let names = source.get_list("cipher-suites");
     if names.iter().all(String::is_empty) {
         return Ok(None);
     }
-    if source.text("tls-min-version") == "TLS1.3" {
+    if source.get_string("tls-min-version") == "TLS1.3" {
         let message = "cipher suites cannot be configured when only TLS1.3 is enabled";
-        return Err(Invalid(message.to_owned()));
+        return Err(InvalidConfig(message.to_owned()));
     }
-    ciphers::tls12_suites("cipher-suites", &names, notices).map(Some)
+    ciphers::select_tls12_suites("cipher-suites", &names, notices).map(Some)
 }
 
-fn normalize_bcrypt_cost(cost: u64, notices: &mut Vec<Notice>) -> u32 {
+fn normalize_bcrypt_cost(cost: u64, notices: &mut Vec<ConfigNotice>) -> u32 {
     match u32::try_from(cost) {
         Ok(cost @ 4..=31) => cost,
         _ => {
-            notices.push(Notice::warn(format!(
+            notices.push(ConfigNotice::warn(format!(
                 "use default bcrypt cost instead of the invalid given cost {cost}"
             )));
             10
@@ -604,15 +604,18 @@ fn normalize_bcrypt_cost(cost: u64, notices: &mut Vec<Notice>) -> u32 {
     }
 }
 
-fn read_log_config(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConfig, Invalid> {
-    let reject = |message: String| Err(Invalid(message));
-    match source.text("logger").as_str() {
+fn read_log_config(
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<LogConfig, InvalidConfig> {
+    let reject = |message: String| Err(InvalidConfig(message));
+    match source.get_string("logger").as_str() {
         "zap" => {}
         "capnslog" => return reject("--logger=capnslog is removed in v3.5".to_owned()),
         other => return reject(format!("unknown logger option {other:?}")),
     }
-    let level = parse_log_level(&source.text("log-level"))?;
-    let format = match source.text("log-format").as_str() {
+    let level = parse_log_level(&source.get_string("log-level"))?;
+    let format = match source.get_string("log-format").as_str() {
         "json" | "" => LogFormat::Json,
         "console" => LogFormat::Console,
         other => {
@@ -620,7 +623,7 @@ fn read_log_config(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConf
         }
     };
 
-    let mut output_names = source.words("log-outputs");
+    let mut output_names = source.get_list("log-outputs");
     if output_names.is_empty() {
         if !source.is_file {
             return reject("--log-outputs must name an output".to_owned());
@@ -643,11 +646,11 @@ fn read_log_config(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConf
             "default" | "stderr" => LogOutput::Stderr,
             "systemd/journal" => LogOutput::Journal,
             "stdout" => LogOutput::Stdout,
-            path => LogOutput::File(to_path(path.strip_prefix("file://").unwrap_or(path))),
+            path => LogOutput::File(unescape_path(path.strip_prefix("file://").unwrap_or(path))),
         })
         .collect();
 
-    let rotation = if source.on("enable-log-rotation") {
+    let rotation = if source.get_bool("enable-log-rotation") {
         let file_count =
             outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
         if file_count != 1 {
@@ -657,7 +660,7 @@ fn read_log_config(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConf
                     .to_owned(),
             );
         }
-        Some(parse_log_rotation(&source.text("log-rotation-config-json"), notices)?)
+        Some(parse_log_rotation(&source.get_string("log-rotation-config-json"), notices)?)
     } else {
         None
     };
@@ -665,21 +668,21 @@ fn read_log_config(source: &Source, notices: &mut Vec<Notice>) -> Result<LogConf
 }
 
 /// Parses `--log-level`. As in etcd, it is case-insensitive, and an empty value means `info`.
-fn parse_log_level(text: &str) -> Result<String, Invalid> {
+fn parse_log_level(text: &str) -> Result<String, InvalidConfig> {
     let level = text.to_ascii_lowercase();
     match level.as_str() {
         "" => Ok("info".to_owned()),
         "warning" => Ok("warn".to_owned()),
         "debug" | "info" | "warn" | "error" | "dpanic" | "panic" | "fatal" => Ok(level),
-        _ => Err(Invalid(format!("unrecognized level: {text:?} (--log-level)"))),
+        _ => Err(InvalidConfig(format!("unrecognized level: {text:?} (--log-level)"))),
     }
 }
 
-fn read_audit_config(source: &Source) -> Result<Option<AuditConfig>, Invalid> {
-    let Some(path) = source.path("audit-log-path") else {
-        let mut audit_flags = table::all().filter(|flag| flag.name.starts_with("audit-"));
+fn read_audit_config(source: &FlagSource) -> Result<Option<AuditConfig>, InvalidConfig> {
+    let Some(path) = source.get_path("audit-log-path") else {
+        let mut audit_flags = table::all_flags().filter(|flag| flag.name.starts_with("audit-"));
         if let Some(flag) = audit_flags.find(|flag| source.settings.is_set(flag.name)) {
-            return Err(Invalid(format!("--{} needs --audit-log-path", flag.name)));
+            return Err(InvalidConfig(format!("--{} needs --audit-log-path", flag.name)));
         }
         return Ok(None);
     };
@@ -693,16 +696,19 @@ fn read_audit_config(source: &Source) -> Result<Option<AuditConfig>, Invalid> {
         compress: false,
         local_time: false,
     });
-    let policy = source.path("audit-policy-file");
+    let policy = source.get_path("audit-policy-file");
     Ok(Some(AuditConfig { path, policy, rotation }))
 }
 
 /// Parses `--log-rotation-config-json`, which contains the fields of Go's lumberjack: `maxsize` in
 /// MiB (0 means 100), `maxage` in days, `maxbackups`, `localtime` and `compress`. As in Go, field
 /// names are case-insensitive, and unknown fields are ignored.
-fn parse_log_rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotation, Invalid> {
+fn parse_log_rotation(
+    text: &str,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<LogRotation, InvalidConfig> {
     let make_error =
-        |reason: String| Invalid(format!("invalid log rotation configuration: {reason}"));
+        |reason: String| InvalidConfig(format!("invalid log rotation configuration: {reason}"));
     let json: serde_json::Value =
         serde_json::from_str(text).map_err(|error| make_error(error.to_string()))?;
     let fields = json.as_object().ok_or_else(|| make_error("not an object".to_owned()))?;
@@ -729,7 +735,7 @@ fn parse_log_rotation(text: &str, notices: &mut Vec<Notice>) -> Result<LogRotati
     }
 
     if size_mib < 0 {
-        notices.push(Notice::warn(format!(
+        notices.push(ConfigNotice::warn(format!(
             "a maxsize of {size_mib} in --log-rotation-config-json is not a valid size: the log \
              file is never rotated (upstream etcd would log nothing at all)"
         )));

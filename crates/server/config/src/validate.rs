@@ -8,25 +8,24 @@ use std::time::Duration;
 use mainstay_types::TlsVersion;
 
 use crate::config::{Config, TlsFiles};
-use crate::settings::default_of;
-use crate::table::{self, Status};
-use crate::typed::{NAME_DEFAULT, Source};
-use crate::{Gate, Invalid, Notice, Url, number};
+use crate::settings::default_value;
+use crate::table::{self, FlagSupport};
+use crate::typed::{FlagSource, NAME_DEFAULT};
+use crate::{ConfigNotice, FeatureGate, InvalidConfig, Url, number};
 
 /// Checks the rules that involve more than one flag, and adds warnings to `notices`.
 ///
 /// # Errors
 ///
 /// Fails on the first rule that is violated.
-// RENAME check=validate_config
-pub(crate) fn check(
+pub(crate) fn validate_config(
     config: &Config,
-    source: &Source,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Invalid> {
-    for (name, warning) in table::DEPRECATED {
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<(), InvalidConfig> {
+    for (name, warning) in table::DEPRECATED_FLAGS {
         if source.settings.is_set(name) {
-            notices.push(Notice::warn(*warning));
+            notices.push(ConfigNotice::warn(*warning));
         }
     }
 
@@ -40,7 +39,7 @@ pub(crate) fn check(
     warn_about_unsupported_flags(source, notices);
     warn_about_risky_values(config, notices);
     if config.name == NAME_DEFAULT {
-        notices.push(Notice::warn(
+        notices.push(ConfigNotice::warn(
             "it isn't recommended to use default name, please set a value for --name. Note that \
              etcd might run into issue when multiple members have the same default name",
         ));
@@ -48,12 +47,12 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn reject(message: impl Into<String>) -> Result<(), Invalid> {
-    Err(Invalid(message.into()))
+fn reject(message: impl Into<String>) -> Result<(), InvalidConfig> {
+    Err(InvalidConfig(message.into()))
 }
 
 /// Checks that the listen URLs are present, do not conflict, and use no hostname but `localhost`.
-fn check_listen_urls(config: &Config) -> Result<(), Invalid> {
+fn check_listen_urls(config: &Config) -> Result<(), InvalidConfig> {
     let url_lists = [
         &config.listen_peer_urls,
         &config.listen_client_urls,
@@ -94,7 +93,7 @@ fn check_listen_urls(config: &Config) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn check_advertise_urls(config: &Config) -> Result<(), Invalid> {
+fn check_advertise_urls(config: &Config) -> Result<(), InvalidConfig> {
     let find_empty_host = |urls: &[Url]| {
         urls.iter().find(|url| url.socket_path().is_none() && url.host().is_empty()).cloned()
     };
@@ -117,7 +116,7 @@ fn check_advertise_urls(config: &Config) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn check_bootstrap_flags(config: &Config) -> Result<(), Invalid> {
+fn check_bootstrap_flags(config: &Config) -> Result<(), InvalidConfig> {
     let endpoints = &config.discovery.endpoints;
     let uses_v2_discovery = !config.discovery_url.is_empty();
     let bootstrap_methods = [
@@ -144,7 +143,7 @@ fn check_bootstrap_flags(config: &Config) -> Result<(), Invalid> {
     Ok(())
 }
 
-fn check_raft_timing(config: &Config) -> Result<(), Invalid> {
+fn check_raft_timing(config: &Config) -> Result<(), InvalidConfig> {
     let heartbeat_ms = config.heartbeat_interval.as_millis();
     let election_ms = config.election_timeout.as_millis();
 
@@ -178,25 +177,28 @@ fn check_raft_timing(config: &Config) -> Result<(), Invalid> {
 
 fn check_features(
     config: &Config,
-    source: &Source,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Invalid> {
-    let rate = source.int("distributed-tracing-sampling-rate");
-    if source.on("enable-distributed-tracing") && !(0..=1_000_000).contains(&rate) {
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<(), InvalidConfig> {
+    let rate = source.get_i64("distributed-tracing-sampling-rate");
+    if source.get_bool("enable-distributed-tracing") && !(0..=1_000_000).contains(&rate) {
         return reject(format!(
             "distributed tracing configurition is not valid: (sampling rate {rate} must be \
              between 0 and 1000000)"
         ));
     }
 
-    match (config.gates.on(Gate::LeaseCheckpoint), config.gates.on(Gate::LeaseCheckpointPersist)) {
+    match (
+        config.gates.is_enabled(FeatureGate::LeaseCheckpoint),
+        config.gates.is_enabled(FeatureGate::LeaseCheckpointPersist),
+    ) {
         (false, true) => {
             return reject(
                 "enabling feature gate LeaseCheckpointPersist requires enabling feature gate \
                  LeaseCheckpoint",
             );
         }
-        (true, false) => notices.push(Notice::warn(
+        (true, false) => notices.push(ConfigNotice::warn(
             "Detected that checkpointing is enabled without persistence. Consider enabling \
              feature gate LeaseCheckpointPersist (--experimental-enable-lease-checkpoint-persist \
              in etcd 3.5)",
@@ -218,10 +220,10 @@ fn check_features(
         ));
     }
 
-    for gate in Gate::all().filter(|gate| !gate.has_effect()) {
-        let is_enabled = config.gates.on(gate);
-        if is_enabled != gate.default_on() {
-            notices.push(Notice::warn(format!(
+    for gate in FeatureGate::all().filter(|gate| !gate.has_effect()) {
+        let is_enabled = config.gates.is_enabled(gate);
+        if is_enabled != gate.is_enabled_by_default() {
+            notices.push(ConfigNotice::warn(format!(
                 "feature gate {}={is_enabled} has no effect in this release",
                 gate.name()
             )));
@@ -230,14 +232,18 @@ fn check_features(
     Ok(())
 }
 
-fn check_tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Result<(), Invalid> {
+fn check_tls(
+    config: &Config,
+    source: &FlagSource,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<(), InvalidConfig> {
     if let Some(max_version) = config.tls_max_version
         && config.tls_min_version > max_version
     {
         return reject(format!(
             "min version ({}) is greater than max version ({})",
-            source.text("tls-min-version"),
-            source.text("tls-max-version")
+            source.get_string("tls-min-version"),
+            source.get_string("tls-max-version")
         ));
     }
 
@@ -295,9 +301,9 @@ fn check_tls(config: &Config, source: &Source, notices: &mut Vec<Notice>) -> Res
 
 /// Checks `--auto-tls` and `--peer-auto-tls`. Also checks that client certificates are required if
 /// there is an allow list for them.
-fn check_auto_tls_and_allowlist(config: &Config) -> Result<(), Invalid> {
+fn check_auto_tls_and_allowlist(config: &Config) -> Result<(), InvalidConfig> {
     for (prefix, files) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
-        let verifies_clients = files.requires_caller_cert()
+        let verifies_clients = files.requires_client_cert()
             || files.crl.is_some()
             || !files.allowed_cns.is_empty()
             || !files.allowed_hostnames.is_empty();
@@ -311,7 +317,7 @@ fn check_auto_tls_and_allowlist(config: &Config) -> Result<(), Invalid> {
     }
 
     let client_tls = &config.client_tls;
-    if !client_tls.allowed_hostnames.is_empty() && !client_tls.requires_caller_cert() {
+    if !client_tls.allowed_hostnames.is_empty() && !client_tls.requires_client_cert() {
         return reject(
             "--client-cert-allowed-hostname needs --trusted-ca-file: without it clients are not \
              asked for a certificate, and upstream etcd would accept every client",
@@ -329,7 +335,7 @@ fn check_auto_tls_and_allowlist(config: &Config) -> Result<(), Invalid> {
 }
 
 /// Checks that every listener with TLS has a certificate.
-fn check_tls_listeners_have_certificates(config: &Config) -> Result<(), Invalid> {
+fn check_tls_listeners_have_certificates(config: &Config) -> Result<(), InvalidConfig> {
     let find_url_without_cert = |urls: &[Url], files: &TlsFiles| {
         let lacks_cert = files.cert.is_none() && !files.auto;
         urls.iter().find(|url| lacks_cert && url.is_tls()).map(Url::to_string)
@@ -364,17 +370,17 @@ fn warn_about_plaintext_listeners(
     side: &str,
     urls: &[Url],
     files: &TlsFiles,
-    notices: &mut Vec<Notice>,
+    notices: &mut Vec<ConfigNotice>,
 ) {
     for url in urls.iter().filter(|url| !url.is_tls()) {
         if files.cert.is_some() {
-            notices.push(Notice::warn(format!(
+            notices.push(ConfigNotice::warn(format!(
                 "scheme is http or unix while key and cert files are present; ignoring key and \
                  cert files for {side} url {url}"
             )));
         }
         if files.cert_auth {
-            notices.push(Notice::warn(format!(
+            notices.push(ConfigNotice::warn(format!(
                 "scheme is http or unix while client cert auth is enabled; ignoring client cert \
                  auth for {side} url {url}"
             )));
@@ -383,11 +389,11 @@ fn warn_about_plaintext_listeners(
 }
 
 /// Warns about unsupported flags that are set to a non-default value.
-fn warn_about_unsupported_flags(source: &Source, notices: &mut Vec<Notice>) {
-    for flag in table::all().filter(|flag| flag.status == Status::Unsupported) {
+fn warn_about_unsupported_flags(source: &FlagSource, notices: &mut Vec<ConfigNotice>) {
+    for flag in table::all_flags().filter(|flag| flag.status == FlagSupport::Unsupported) {
         let value = source.settings.value(flag);
-        if value != default_of(flag) {
-            notices.push(Notice::warn(format!(
+        if value != default_value(flag) {
+            notices.push(ConfigNotice::warn(format!(
                 "--{}={value} has no effect in this release",
                 flag.name
             )));
@@ -396,23 +402,23 @@ fn warn_about_unsupported_flags(source: &Source, notices: &mut Vec<Notice>) {
 }
 
 /// Warns about values that are valid but inadvisable, such as a very large quota.
-fn warn_about_risky_values(config: &Config, notices: &mut Vec<Notice>) {
+fn warn_about_risky_values(config: &Config, notices: &mut Vec<ConfigNotice>) {
     if config.backend.quota_bytes.is_some_and(|bytes| bytes > QUOTA_BYTES_SUGGESTED_MAX) {
-        notices.push(Notice::warn("quota exceeds the suggested maximum of 8 GiB"));
+        notices.push(ConfigNotice::warn("quota exceeds the suggested maximum of 8 GiB"));
     }
     if config.max_request_bytes > REQUEST_BYTES_SUGGESTED_MAX {
-        notices.push(Notice::warn(format!(
+        notices.push(ConfigNotice::warn(format!(
             "exceeded recommended request limit: --max-request-bytes={} is more than 10 MiB",
             config.max_request_bytes
         )));
     }
     if config.system.no_fsync {
-        notices.push(Notice::warn(
+        notices.push(ConfigNotice::warn(
             "--unsafe-no-fsync is set: a crash of the machine will lose acknowledged writes",
         ));
     }
     if config.warning_apply_duration.is_zero() {
-        notices.push(Notice::warn(format!(
+        notices.push(ConfigNotice::warn(format!(
             "--warning-apply-duration={} logs every apply",
             number::format_std_duration(config.warning_apply_duration)
         )));

@@ -2,23 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use crate::args::Args;
-use crate::renamed_flags::{self, RENAMED};
-use crate::settings::{Settings, Value, kind_of_old};
-use crate::table::{self, Status};
-use crate::{Invalid, Notice};
+use crate::args::ParsedArgs;
+use crate::renamed_flags::{self, RENAMED_FLAGS};
+use crate::settings::{FlagValue, FlagValues, renamed_flag_type};
+use crate::table::{self, FlagSupport};
+use crate::{ConfigNotice, InvalidConfig};
 
 /// Adds the values of the variables in `env` to `args`.
 ///
 /// # Errors
 ///
 /// Fails if a variable has an invalid value, or if its flag is also set on the command line.
-// RENAME apply=apply_env_vars
-pub(crate) fn apply(
-    args: &mut Args,
+pub(crate) fn apply_env_vars(
+    args: &mut ParsedArgs,
     env: &[(String, String)],
-    notices: &mut Vec<Notice>,
-) -> Result<(), Invalid> {
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<(), InvalidConfig> {
     let mut remaining_vars: BTreeMap<&str, &str> = env
         .iter()
         .filter(|(name, value)| name.starts_with("ETCD_") && !value.is_empty())
@@ -27,7 +26,7 @@ pub(crate) fn apply(
 
     // The flag `--version` exists, but etcd ignores this variable with a warning.
     if let Some(value) = remaining_vars.remove("ETCD_VERSION") {
-        notices.push(Notice::warn(format!(
+        notices.push(ConfigNotice::warn(format!(
             "cannot set special environment variable ETCD_VERSION={value}"
         )));
     }
@@ -35,10 +34,10 @@ pub(crate) fn apply(
     remaining_vars.remove("ETCD_UNSUPPORTED_ARCH");
 
     // Search all of `env`: etcd ignores empty variables, but still reports them as conflicts.
-    for name in &args.given {
-        let variable = table::variable_of(name);
+    for name in &args.flag_names {
+        let variable = table::env_var_name(name);
         if env.iter().any(|(name, _)| *name == variable) {
-            return Err(Invalid(format!(
+            return Err(InvalidConfig(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag): {variable}"
             )));
@@ -51,12 +50,13 @@ pub(crate) fn apply(
     // The remaining variables belong to a removed flag or to none at all.
     for (name, value) in remaining_vars {
         let removed_flag =
-            renamed_flags::REMOVED.iter().find(|flag| table::variable_of(flag.name) == name);
+            renamed_flags::REMOVED_FLAGS.iter().find(|flag| table::env_var_name(flag.name) == name);
         if let Some(flag) = removed_flag {
-            flag.check(value).map_err(|error| Invalid(format!("{name}: {error}")))?;
+            flag.reject_v2_proxy(value)
+                .map_err(|error| InvalidConfig(format!("{name}: {error}")))?;
         }
         let advice = removed_flag.map(|flag| flag.advice);
-        notices.push(Notice::UnknownVariable { name: name.to_owned(), advice });
+        notices.push(ConfigNotice::UnknownVariable { name: name.to_owned(), advice });
     }
     Ok(())
 }
@@ -64,14 +64,14 @@ pub(crate) fn apply(
 /// Moves the variables that belong to a flag in the table from `remaining_vars` to `settings`.
 fn apply_current_flags(
     remaining_vars: &mut BTreeMap<&str, &str>,
-    settings: &mut Settings,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Invalid> {
-    for flag in table::all() {
-        let variable = flag.variable();
+    settings: &mut FlagValues,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<(), InvalidConfig> {
+    for flag in table::all_flags() {
+        let variable = flag.env_var();
         let Some(text) = remaining_vars.remove(variable.as_str()) else { continue };
-        if flag.status != Status::Ignored {
-            let value = Value::parse(flag.kind, text)
+        if flag.status != FlagSupport::Ignored {
+            let value = FlagValue::parse(flag.kind, text)
                 .map_err(|error| invalid_value_error(text, &variable, &error.to_string()))?;
             settings.set(flag, value);
         }
@@ -83,26 +83,26 @@ fn apply_current_flags(
 /// Moves the variables that belong to a renamed flag from `remaining_vars` to `settings`.
 fn apply_renamed_flags(
     remaining_vars: &mut BTreeMap<&str, &str>,
-    settings: &mut Settings,
-    notices: &mut Vec<Notice>,
-) -> Result<(), Invalid> {
-    for flag in RENAMED {
-        let variable = table::variable_of(flag.old);
+    settings: &mut FlagValues,
+    notices: &mut Vec<ConfigNotice>,
+) -> Result<(), InvalidConfig> {
+    for flag in RENAMED_FLAGS {
+        let variable = table::env_var_name(flag.old_name);
         let Some(text) = remaining_vars.remove(variable.as_str()) else { continue };
-        let value = Value::parse(kind_of_old(flag), text)
+        let value = FlagValue::parse(renamed_flag_type(flag), text)
             .map_err(|error| invalid_value_error(text, &variable, &error.to_string()))?;
-        settings.set_old(flag, value);
+        settings.set_renamed(flag, value);
         notices.push(used_variable_notice(variable, text));
     }
     Ok(())
 }
 
 /// Returns the notice that a variable was used. Redacts passwords, because notices are logged.
-fn used_variable_notice(name: String, text: &str) -> Notice {
+fn used_variable_notice(name: String, text: &str) -> ConfigNotice {
     let value = if name.ends_with("PASSWORD") { "..." } else { text };
-    Notice::UsedVariable { name, value: value.to_owned() }
+    ConfigNotice::UsedVariable { name, value: value.to_owned() }
 }
 
-fn invalid_value_error(text: &str, variable: &str, reason: &str) -> Invalid {
-    Invalid(format!("invalid value {text:?} for {variable}: {reason}"))
+fn invalid_value_error(text: &str, variable: &str, reason: &str) -> InvalidConfig {
+    InvalidConfig(format!("invalid value {text:?} for {variable}: {reason}"))
 }

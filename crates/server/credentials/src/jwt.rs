@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use mainstay_env_os::ReloadedFiles;
+use mainstay_env_os::FileReloader;
 use mainstay_types::base64;
 use mainstay_types::limits::JWTS_CACHED_MAX;
 use parking_lot::{Mutex, RwLock};
@@ -27,7 +27,7 @@ use serde_json::{Map, Value, json};
 use crate::options::{JwtOptions, TokenOptionError};
 use keys::JwtKey;
 
-pub use keys::Method;
+pub use keys::JwtSigningMethod;
 
 /// Name of the Mainstay-specific claim that holds the password fingerprint.
 const PASSWORD_CLAIM: &str = "mainstay_password";
@@ -42,23 +42,19 @@ pub enum JwtError {
     Malformed,
     /// The token's `alg` header differs from the configured `sign-method`.
     #[error("token is unverifiable: error while executing keyfunc: invalid signing method")]
-    // RENAME Method=WrongSigningMethod
-    Method,
+    WrongSigningMethod,
     /// The signature does not match the key or the signed content.
     #[error("token signature is invalid")]
-    // RENAME Signature=InvalidSignature
-    Signature,
+    InvalidSignature,
     /// The current time is at or after `exp`.
     #[error("token has invalid claims: token is expired")]
     Expired,
     /// The current time is before `nbf`.
     #[error("token has invalid claims: token is not valid yet")]
-    // RENAME NotYet=NotYetValid
-    NotYet,
+    NotYetValid,
     /// A claim has the wrong type.
     #[error("token has invalid claims: invalid type for claim")]
-    // RENAME ClaimType=InvalidClaimType
-    ClaimType,
+    InvalidClaimType,
     /// `username` is missing or not a string.
     #[error("failed to obtain user claims from jwt token")]
     NoUser,
@@ -87,8 +83,7 @@ pub struct JwtClaims {
     pub revision: u64,
     /// [`password_fingerprint`] of the user's password hash when the token was issued. `None` if
     /// the token was not issued by Mainstay.
-    // RENAME password=password_fingerprint
-    pub password: Option<String>,
+    pub password_fingerprint: Option<String>,
 }
 
 /// Returns a short string that identifies a stored password hash. It reveals nothing about the
@@ -106,16 +101,15 @@ pub fn wall_clock() -> Duration {
 }
 
 /// Signs and verifies JWTs. Callers pass the current time as a duration since the Unix epoch.
-// RENAME Jwt=JwtProvider
-pub struct Jwt {
+pub struct JwtProvider {
     options: JwtOptions,
     keys: ArcSwap<KeyRing>,
-    key_files: Mutex<ReloadedFiles>,
+    key_files: Mutex<FileReloader>,
     verified_tokens: RwLock<HashMap<Box<str>, Arc<VerifiedToken>>>,
 }
 
 /// Omits keys and tokens, which are secret.
-impl std::fmt::Debug for Jwt {
+impl std::fmt::Debug for JwtProvider {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Jwt").field("method", &self.options.method).finish_non_exhaustive()
     }
@@ -148,33 +142,31 @@ impl VerifiedToken {
         if self.expires_at_secs.is_some_and(|expiry| now_secs >= expiry) {
             return Err(JwtError::Expired);
         }
-        if now_secs < self.not_before_secs { Err(JwtError::NotYet) } else { Ok(()) }
+        if now_secs < self.not_before_secs { Err(JwtError::NotYetValid) } else { Ok(()) }
     }
 }
 
-impl Jwt {
+impl JwtProvider {
     /// Loads the keys from the files named in `options`.
     ///
     /// # Errors
     /// Fails if no key is configured, if a file is unreadable or contains no suitable key, or if
     /// the public and private keys do not match.
-    pub fn load(options: JwtOptions) -> Result<Jwt, TokenOptionError> {
+    pub fn load(options: JwtOptions) -> Result<JwtProvider, TokenOptionError> {
         let key_paths = options.public_key_path.iter().chain(&options.private_key_path);
-        let key_files = Mutex::new(ReloadedFiles::new(key_paths));
+        let key_files = Mutex::new(FileReloader::new(key_paths));
         let current = Arc::new(JwtKey::load(&options)?);
         let keys = ArcSwap::from_pointee(KeyRing { current, previous: None });
-        Ok(Jwt { options, keys, key_files, verified_tokens: RwLock::default() })
+        Ok(JwtProvider { options, keys, key_files, verified_tokens: RwLock::default() })
     }
 
     /// Returns whether a private key or HMAC secret is available for signing.
-    // RENAME signs=can_sign
-    pub fn signs(&self) -> bool {
+    pub fn can_sign(&self) -> bool {
         self.keys.load().current.can_sign()
     }
 
     /// Returns whether signing is too slow to run on a shard thread, as with RSA and ECDSA.
-    // RENAME is_slow=is_signing_slow
-    pub fn is_slow(&self) -> bool {
+    pub fn is_signing_slow(&self) -> bool {
         self.keys.load().current.is_signing_slow()
     }
 
@@ -255,7 +247,7 @@ impl Jwt {
         let (header, claims) = signing_input.split_once('.').ok_or(JwtError::Malformed)?;
         let header = decode_json_segment(header)?;
         if header.get("alg").and_then(Value::as_str) != Some(self.options.method.name()) {
-            return Err(JwtError::Method);
+            return Err(JwtError::WrongSigningMethod);
         }
 
         let signature = base64::decode_url(signature).ok_or(JwtError::Malformed)?;
@@ -264,9 +256,9 @@ impl Jwt {
             return parse_claims(&decode_json_segment(claims)?);
         }
 
-        let previous_key = keys.previous.as_ref().ok_or(JwtError::Signature)?;
+        let previous_key = keys.previous.as_ref().ok_or(JwtError::InvalidSignature)?;
         if now_secs >= previous_key.expires_at_secs || !is_signed_by(&previous_key.key) {
-            return Err(JwtError::Signature);
+            return Err(JwtError::InvalidSignature);
         }
         let verified_token = parse_claims(&decode_json_segment(claims)?)?;
 
@@ -274,7 +266,7 @@ impl Jwt {
         // later than any token that was legitimately issued with that key.
         let key_expiry = previous_key.expires_at_secs.cast_signed();
         let outlives_key = verified_token.expires_at_secs.is_none_or(|expiry| expiry > key_expiry);
-        if outlives_key { Err(JwtError::Signature) } else { Ok(verified_token) }
+        if outlives_key { Err(JwtError::InvalidSignature) } else { Ok(verified_token) }
     }
 
     /// Starts a thread that reloads changed keys until `self` is dropped. This cannot run on a
@@ -282,7 +274,7 @@ impl Jwt {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start_reloading(self: &Arc<Jwt>) -> std::io::Result<()> {
+    pub fn start_reloading(self: &Arc<JwtProvider>) -> std::io::Result<()> {
         let weak_jwt = Arc::downgrade(self);
         let reload_periodically = move || loop {
             std::thread::sleep(RELOAD_INTERVAL);
@@ -346,7 +338,7 @@ fn parse_claims(claims: &Map<String, Value>) -> Result<VerifiedToken, JwtError> 
 
     // The cast saturates, so a negative number becomes revision 0, which has no permissions.
     Ok(VerifiedToken {
-        claims: JwtClaims { user, revision: revision as u64, password: fingerprint },
+        claims: JwtClaims { user, revision: revision as u64, password_fingerprint: fingerprint },
         not_before_secs,
         expires_at_secs,
     })
@@ -355,7 +347,7 @@ fn parse_claims(claims: &Map<String, Value>) -> Result<VerifiedToken, JwtError> 
 /// Returns a claim as a Unix time in whole seconds. As in golang-jwt, zero counts as absent.
 fn parse_time_claim(claims: &Map<String, Value>, name: &str) -> Result<Option<i64>, JwtError> {
     let Some(value) = claims.get(name) else { return Ok(None) };
-    let seconds = value.as_f64().ok_or(JwtError::ClaimType)?;
+    let seconds = value.as_f64().ok_or(JwtError::InvalidClaimType)?;
     Ok(if seconds == 0.0 { None } else { Some(seconds.floor() as i64) })
 }
 

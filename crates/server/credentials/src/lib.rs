@@ -3,7 +3,7 @@
 //! Start with one of the three main types:
 //! - [`SimpleTokens`] holds random tokens. Each is created by a log entry, and is valid on every
 //!   member that has applied that entry.
-//! - [`Jwt`] signs and verifies JSON Web Tokens, which are valid on every member that has the key.
+//! - [`JwtProvider`] signs and verifies JSON Web Tokens, which are valid on every member that has the key.
 //! - [`PasswordHasher`] verifies and hashes passwords on dedicated threads, because one bcrypt run
 //!   costs as much as thousands of requests.
 //!
@@ -19,17 +19,19 @@ mod queue;
 mod random;
 mod simple;
 
-pub use jwt::{Jwt, JwtClaims, JwtError, JwtSignError, Method, password_fingerprint, wall_clock};
+pub use jwt::{
+    JwtClaims, JwtError, JwtProvider, JwtSignError, JwtSigningMethod, password_fingerprint,
+    wall_clock,
+};
 pub use options::{JwtOptions, TokenKind, TokenOptionError};
 pub use origin::ClientOrigin;
-pub use passwords::{Attempt, PasswordError, PasswordHasher, cost_of};
-pub use random::simple_token_letters;
+pub use passwords::{LoginAttempt, PasswordError, PasswordHasher, parse_bcrypt_cost};
+pub use random::generate_simple_token_prefix;
 pub use simple::{SimpleTokens, token_index};
 
 /// Returns a short hash that identifies a token in the log without revealing it. As in etcd, this
 /// is a prefix of the token's SHA-256 digest.
-// RENAME fingerprint=token_fingerprint
-pub fn fingerprint(token: &str) -> String {
+pub fn token_fingerprint(token: &str) -> String {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token.as_bytes());
     hex::encode(&digest.as_ref()[..6])
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use aws_lc_rs::{constant_time, hmac};
-use mainstay_types::limits::{LOGIN_CACHED_FOR, LOGIN_IDLE_MAX, LOGINS_CACHED_MAX};
+use mainstay_types::limits::{LOGIN_CACHE_TTL, LOGIN_IDLE_MAX, LOGINS_CACHED_MAX};
 
 /// Keyed hash of a user name, the stored password hash and the supplied password.
 pub(crate) type LoginHash = [u8; 32];
@@ -50,7 +50,7 @@ struct CachedLogin {
 
 impl CachedLogin {
     fn is_fresh(&self, now: Duration) -> bool {
-        now.saturating_sub(self.verified_at) < LOGIN_CACHED_FOR
+        now.saturating_sub(self.verified_at) < LOGIN_CACHE_TTL
             && now.saturating_sub(self.last_used_at) < LOGIN_IDLE_MAX
     }
 }
@@ -138,7 +138,7 @@ mod tests {
             now += LOGIN_IDLE_MAX / 2;
             hit_count += 1;
         }
-        assert!(hit_count > 1 && now >= LOGIN_CACHED_FOR, "{hit_count} hits until {now:?}");
+        assert!(hit_count > 1 && now >= LOGIN_CACHE_TTL, "{hit_count} hits until {now:?}");
     }
 
     #[test]

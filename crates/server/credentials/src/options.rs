@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::jwt::Method;
+use crate::jwt::JwtSigningMethod;
 
 /// The kind of token that clients receive when they log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum TokenKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JwtOptions {
     /// `sign-method`: the only algorithm that is used and accepted.
-    pub(crate) method: Method,
+    pub(crate) method: JwtSigningMethod,
     /// `pub-key`: path of a PEM file. HS methods do not use its content, but the file must exist.
     pub(crate) public_key_path: Option<PathBuf>,
     /// `priv-key`: path of a PEM file. For HS methods, the file contains the secret itself.
@@ -35,8 +35,7 @@ pub enum TokenOptionError {
     /// The token kind is unknown, or the options are invalid. Holds the details that etcd's message
     /// omits.
     #[error("auth: invalid auth options")]
-    // RENAME Options=InvalidOptions
-    Options(String),
+    InvalidOptions(String),
     /// `sign-method` is `none`, which would leave tokens unsigned.
     #[error("unsupported signing method: *jwt.signingMethodNone")]
     Unsigned,
@@ -60,7 +59,7 @@ impl TokenOptionError {
     /// Returns the details that the etcd-compatible message omits, so that they can be logged.
     pub fn detail(&self) -> Option<&str> {
         match self {
-            TokenOptionError::Options(detail) => Some(detail),
+            TokenOptionError::InvalidOptions(detail) => Some(detail),
             _ => None,
         }
     }
@@ -121,7 +120,7 @@ impl TokenKind {
 }
 
 fn invalid_options(detail: impl Into<String>) -> TokenOptionError {
-    TokenOptionError::Options(detail.into())
+    TokenOptionError::InvalidOptions(detail.into())
 }
 
 impl JwtOptions {
@@ -160,7 +159,7 @@ impl JwtOptions {
         if method_name == "none" {
             return Err(TokenOptionError::Unsigned);
         }
-        let method = Method::from_name(method_name).ok_or_else(|| {
+        let method = JwtSigningMethod::from_name(method_name).ok_or_else(|| {
             invalid_options(format!("auth: invalid auth signature method {method_name:?}"))
         })?;
 

@@ -17,8 +17,7 @@ pub enum ClientOrigin {
 impl ClientOrigin {
     /// Returns the origin of a remote address of the form `IP:PORT`. Anything else, such as an
     /// empty string, is treated as a Unix socket.
-    // RENAME of=from_address
-    pub fn of(address: &str) -> ClientOrigin {
+    pub fn from_address(address: &str) -> ClientOrigin {
         let Ok(address) = address.parse::<SocketAddr>() else { return ClientOrigin::Local };
         match address.ip().to_canonical() {
             IpAddr::V4(ip) => ClientOrigin::V4(ip.octets()),
@@ -36,11 +35,20 @@ mod tests {
 
     #[test]
     fn client_origin_ignores_port_and_ipv6_interface_id() {
-        assert_eq!(ClientOrigin::of("10.0.0.7:1234"), ClientOrigin::V4([10, 0, 0, 7]));
-        assert_eq!(ClientOrigin::of("[::ffff:10.0.0.7]:9"), ClientOrigin::V4([10, 0, 0, 7]));
-        assert_eq!(ClientOrigin::of("[2001:db8::1]:9"), ClientOrigin::of("[2001:db8::2]:10"));
-        assert_ne!(ClientOrigin::of("[2001:db8:0:1::1]:9"), ClientOrigin::of("[2001:db8::1]:9"));
-        assert_eq!(ClientOrigin::of(""), ClientOrigin::Local);
-        assert_eq!(ClientOrigin::of("@"), ClientOrigin::Local);
+        assert_eq!(ClientOrigin::from_address("10.0.0.7:1234"), ClientOrigin::V4([10, 0, 0, 7]));
+        assert_eq!(
+            ClientOrigin::from_address("[::ffff:10.0.0.7]:9"),
+            ClientOrigin::V4([10, 0, 0, 7])
+        );
+        assert_eq!(
+            ClientOrigin::from_address("[2001:db8::1]:9"),
+            ClientOrigin::from_address("[2001:db8::2]:10")
+        );
+        assert_ne!(
+            ClientOrigin::from_address("[2001:db8:0:1::1]:9"),
+            ClientOrigin::from_address("[2001:db8::1]:9")
+        );
+        assert_eq!(ClientOrigin::from_address(""), ClientOrigin::Local);
+        assert_eq!(ClientOrigin::from_address("@"), ClientOrigin::Local);
     }
 }

@@ -18,8 +18,7 @@ use crate::queue::{FairQueue, Job, JobOutcome};
 pub enum PasswordError {
     /// Too many requests are waiting.
     #[error("etcdserver: too many requests")]
-    // RENAME TooMany=TooManyRequests
-    TooMany,
+    TooManyRequests,
     /// The password is longer than 72 bytes, the limit of bcrypt.
     #[error("bcrypt: password length exceeds 72 bytes")]
     TooLong,
@@ -30,21 +29,18 @@ pub enum PasswordError {
 
 /// A login attempt whose password is to be verified.
 #[derive(Clone, Copy)]
-// RENAME Attempt=LoginAttempt
-pub struct Attempt<'a> {
+pub struct LoginAttempt<'a> {
     /// Name of the user.
     pub user: &'a str,
     /// The password that the client supplied.
     pub password: &'a str,
     /// The stored bcrypt hash. `None` if the user does not exist or has no password.
-    // RENAME stored=stored_hash
-    pub stored: Option<&'a [u8]>,
+    pub stored_hash: Option<&'a [u8]>,
     /// Highest bcrypt cost among all users' passwords. Failed logins are padded to this cost, so
     /// that their timing does not reveal whether the user exists.
     pub highest_cost: u32,
     /// Network address of the client.
-    // RENAME from=origin
-    pub from: ClientOrigin,
+    pub origin: ClientOrigin,
     /// Current time of a monotonic clock.
     pub now: Duration,
 }
@@ -100,9 +96,8 @@ impl PasswordHasher {
     /// # Errors
     /// Returns `TooManyRequests` if the queue is full, and `Unavailable` if the operating system
     /// cannot provide a thread or random bytes.
-    pub async fn check(&self, attempt: Attempt<'_>) -> Result<bool, PasswordError> {
-        let Attempt { user, password, stored: stored_hash, highest_cost, from: origin, now } =
-            attempt;
+    pub async fn check(&self, attempt: LoginAttempt<'_>) -> Result<bool, PasswordError> {
+        let LoginAttempt { user, password, stored_hash, highest_cost, origin, now } = attempt;
         self.ensure_workers_started()?;
         let login_hash = self.login_hasher()?.hash(user, stored_hash.unwrap_or_default(), password);
 
@@ -218,7 +213,7 @@ fn job_with_reply<T: Send + 'static>(
         if !sender.is_closed() {
             let _ = sender.send(match outcome {
                 JobOutcome::Run => Ok(work()),
-                JobOutcome::Rejected => Err(PasswordError::TooMany),
+                JobOutcome::Rejected => Err(PasswordError::TooManyRequests),
             });
         }
     };
@@ -237,7 +232,7 @@ impl WorkerState {
         let padded_cost = highest_cost.clamp(4, BCRYPT_PADDED_COST_MAX);
         let hash_and_cost = stored_hash
             .and_then(|hash| std::str::from_utf8(hash).ok())
-            .and_then(|hash| Some((hash, cost_of(hash.as_bytes())?)));
+            .and_then(|hash| Some((hash, parse_bcrypt_cost(hash.as_bytes())?)));
         let Some((stored_hash, cost)) = hash_and_cost else {
             self.hash_for_timing(password, padded_cost);
             return false;
@@ -274,8 +269,7 @@ impl WorkerState {
 }
 
 /// Returns the cost of a stored bcrypt hash, or `None` if the value is not a bcrypt hash.
-// RENAME cost_of=parse_bcrypt_cost
-pub fn cost_of(stored_hash: &[u8]) -> Option<u32> {
+pub fn parse_bcrypt_cost(stored_hash: &[u8]) -> Option<u32> {
     let fields = std::str::from_utf8(stored_hash).ok()?.strip_prefix("$2")?;
     let (minor_version, remaining_fields) = fields.split_once('$')?;
     let (cost, salt_and_digest) = remaining_fields.split_once('$')?;

@@ -74,7 +74,7 @@ impl QueueState {
 }
 
 fn reject_job(job: Job) {
-    Limit::WaitingLogins.refuse("");
+    Limit::WaitingLogins.record_refusal("");
     job(JobOutcome::Rejected);
 }
 
@@ -85,7 +85,7 @@ impl FairQueue {
         let mut state = self.state.lock();
         let list_len = state.jobs_by_origin.get(&origin).map_or(0, VecDeque::len);
         let mut evicted_job = None;
-        if state.login_count >= Limit::WaitingLogins.size() {
+        if state.login_count >= Limit::WaitingLogins.as_usize() {
             evicted_job = state.pop_from_longest(list_len + 1);
             if evicted_job.is_none() {
                 drop(state);
@@ -111,7 +111,7 @@ impl FairQueue {
     /// Queues a job from an authenticated caller ahead of all logins.
     pub(crate) fn push_priority(&self, job: Job) {
         let mut state = self.state.lock();
-        if state.priority_jobs.len() >= Limit::WaitingLogins.size() {
+        if state.priority_jobs.len() >= Limit::WaitingLogins.as_usize() {
             drop(state);
             reject_job(job);
             return;

@@ -12,8 +12,7 @@ const PREFIX_LEN: usize = 16;
 ///
 /// # Errors
 /// Fails if the operating system cannot provide random bytes.
-// RENAME simple_token_letters=generate_simple_token_prefix
-pub fn simple_token_letters() -> Result<String, aws_lc_rs::error::Unspecified> {
+pub fn generate_simple_token_prefix() -> Result<String, aws_lc_rs::error::Unspecified> {
     // Discard bytes at or above this limit, which would bias the result toward the first letters.
     let unbiased_limit =
         u8::try_from(256 / ALPHABET.len() * ALPHABET.len()).expect("208 fits in a u8");
@@ -39,7 +38,7 @@ mod tests {
     fn simple_token_prefix_has_16_uniformly_distributed_letters() {
         let mut counts = [0usize; 256];
         for _ in 0..2000 {
-            let letters = simple_token_letters().expect("random bytes");
+            let letters = generate_simple_token_prefix().expect("random bytes");
             assert_eq!(letters.len(), PREFIX_LEN);
             for letter in letters.bytes() {
                 counts[usize::from(letter)] += 1;

@@ -54,7 +54,7 @@ impl SimpleTokens {
     pub fn issue(&self, user: &str, token: &str, now: Duration) {
         let expires_at_ms = AtomicU64::new(saturating_millis(now.saturating_add(self.ttl)));
         let mut table = self.table.write();
-        if table.tokens.len() >= Limit::SimpleTokens.size() {
+        if table.tokens.len() >= Limit::SimpleTokens.as_usize() {
             table.evict(saturating_millis(now));
         }
 
@@ -72,8 +72,7 @@ impl SimpleTokens {
 
     /// Returns the user that a token belongs to, and extends the token's lifetime. Returns `None`
     /// if the token is unknown or has expired.
-    // RENAME user_of=authenticate
-    pub fn user_of(&self, token: &str, now: Duration) -> Option<Arc<str>> {
+    pub fn authenticate(&self, token: &str, now: Duration) -> Option<Arc<str>> {
         let table = self.table.read();
         let entry = table.tokens.get(token)?;
         let now_ms = saturating_millis(now);
@@ -151,16 +150,16 @@ impl TokenTable {
     /// - Otherwise removes the least recently used eighth of all tokens.
     fn evict(&mut self, now_ms: u64) {
         self.retain(|entry| entry.expires_at_ms.load(Ordering::Relaxed) >= now_ms);
-        if self.tokens.len() < Limit::SimpleTokens.size() {
+        if self.tokens.len() < Limit::SimpleTokens.as_usize() {
             return;
         }
-        Limit::SimpleTokens.refuse("");
+        Limit::SimpleTokens.record_refusal("");
 
         let dominant_user = self
             .counts_by_user
             .iter()
             .max_by_key(|(_, count)| **count)
-            .filter(|(_, count)| **count >= Limit::SimpleTokens.size() / 8)
+            .filter(|(_, count)| **count >= Limit::SimpleTokens.as_usize() / 8)
             .map(|(user, _)| Arc::clone(user));
         let is_candidate =
             |entry: &TokenEntry| dominant_user.as_ref().is_none_or(|user| entry.user == *user);
@@ -204,10 +203,14 @@ mod tests {
     fn simple_token_expires_only_after_ttl_without_use() {
         let tokens = SimpleTokens::new(secs(10));
         tokens.issue("alice", "a.1", secs(0));
-        assert_eq!(tokens.user_of("a.1", secs(10)).as_deref(), Some("alice"));
-        assert_eq!(tokens.user_of("a.1", secs(20)).as_deref(), Some("alice"), "use renews the TTL");
-        assert_eq!(tokens.user_of("a.1", secs(31)), None);
-        assert_eq!(tokens.user_of("a.2", secs(0)), None);
+        assert_eq!(tokens.authenticate("a.1", secs(10)).as_deref(), Some("alice"));
+        assert_eq!(
+            tokens.authenticate("a.1", secs(20)).as_deref(),
+            Some("alice"),
+            "use renews the TTL"
+        );
+        assert_eq!(tokens.authenticate("a.1", secs(31)), None);
+        assert_eq!(tokens.authenticate("a.2", secs(0)), None);
 
         tokens.remove_expired(secs(31));
         assert!(tokens.is_empty() && tokens.users().is_empty());
@@ -223,8 +226,8 @@ mod tests {
         tokens.revoke_user("even");
         tokens.revoke_user("nobody");
         assert_eq!(tokens.len(), 5);
-        assert_eq!(tokens.user_of("t.2", secs(1)), None);
-        assert_eq!(tokens.user_of("t.3", secs(1)).as_deref(), Some("odd"));
+        assert_eq!(tokens.authenticate("t.2", secs(1)), None);
+        assert_eq!(tokens.authenticate("t.3", secs(1)).as_deref(), Some("odd"));
 
         tokens.issue("even", "t.20", secs(1));
         assert_eq!(tokens.users().len(), 2);
@@ -240,8 +243,8 @@ mod tests {
         }
 
         assert!(tokens.len() <= SIMPLE_TOKENS_MAX);
-        assert_eq!(tokens.user_of("t.0", secs(1)), None, "oldest token is evicted");
-        assert!(tokens.user_of(&format!("t.{SIMPLE_TOKENS_MAX}"), secs(1)).is_some());
+        assert_eq!(tokens.authenticate("t.0", secs(1)), None, "oldest token is evicted");
+        assert!(tokens.authenticate(&format!("t.{SIMPLE_TOKENS_MAX}"), secs(1)).is_some());
 
         tokens.revoke_user("u");
         assert!(tokens.is_empty());
@@ -256,9 +259,9 @@ mod tests {
         }
 
         assert!(tokens.len() <= SIMPLE_TOKENS_MAX);
-        assert_eq!(tokens.user_of("q.1", secs(2)).as_deref(), Some("quiet"));
+        assert_eq!(tokens.authenticate("q.1", secs(2)).as_deref(), Some("quiet"));
         let last_token = format!("t.{}", 3 * SIMPLE_TOKENS_MAX - 1);
-        assert_eq!(tokens.user_of(&last_token, secs(2)).as_deref(), Some("busy"));
+        assert_eq!(tokens.authenticate(&last_token, secs(2)).as_deref(), Some("busy"));
 
         // The limit also holds when the tokens are spread evenly across users.
         for n in 0..2 * SIMPLE_TOKENS_MAX as u64 {

@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use mainstay_types::base64;
 use serde::Deserialize;
 
-use crate::kms::Plugin;
-use crate::stanzas::Key;
+use crate::kms::KmsPlugin;
+use crate::stanzas::WrappingKey;
 
 /// Reason why no key is available.
 #[derive(Debug, thiserror::Error)]
-// RENAME KeyError=EncryptionKeyError
-pub enum KeyError {
+pub enum EncryptionKeyError {
     /// The key file cannot be read.
     #[error("the key file {path} cannot be read: {1}", path = .0.display())]
     Read(PathBuf, io::Error),
@@ -22,30 +21,26 @@ pub enum KeyError {
          with `apiVersion: v2`, `name` and a `unix://` `endpoint`, and `identity`",
         .0.display()
     )]
-    // RENAME Form=Malformed
-    Form(PathBuf),
+    Malformed(PathBuf),
     /// A secret is not 32 bytes of base64-encoded data.
     #[error(
         "the secret of key {1:?} in {path} must be 32 bytes in base64: head -c 32 /dev/urandom | base64",
         path = .0.display()
     )]
-    // RENAME Secret=InvalidSecret
-    Secret(PathBuf, String),
+    InvalidSecret(PathBuf, String),
     /// A KMS plugin did not respond, or returned an error.
-    #[error("the KMS plugin {name:?} at {endpoint} failed: {why}")]
+    #[error("the KMS plugin {name:?} at {endpoint} failed: {cause}")]
     Plugin {
         /// The plugin's name in the key file.
         name: String,
         /// The URL of the plugin's socket.
         endpoint: String,
         /// The error from the plugin or the connection.
-        // RENAME why=cause
-        why: Box<dyn std::error::Error + Send + Sync>,
+        cause: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The file was encrypted with other keys, which have these names.
     #[error("no key in the key file can decrypt it; it needs {}", .0.join(" or "))]
-    // RENAME NoKey=NoMatchingKey
-    NoKey(Vec<String>),
+    NoMatchingKey(Vec<String>),
 }
 
 #[derive(Deserialize)]
@@ -87,8 +82,8 @@ struct KmsConfig {
 /// The content of a key file.
 #[derive(Default)]
 pub(crate) struct KeyProviders {
-    pub(crate) keys: Vec<(String, Key)>,
-    pub(crate) plugins: Vec<Plugin>,
+    pub(crate) keys: Vec<(String, WrappingKey)>,
+    pub(crate) plugins: Vec<KmsPlugin>,
     /// Whether unencrypted data is accepted, because `identity` is listed.
     pub(crate) reads_plaintext: bool,
     /// Whether data is written unencrypted, because `identity` is the first provider.
@@ -96,15 +91,14 @@ pub(crate) struct KeyProviders {
 }
 
 impl KeyProviders {
-    // RENAME plain=identity_only
-    pub(crate) fn plain() -> KeyProviders {
+    pub(crate) fn identity_only() -> KeyProviders {
         KeyProviders { reads_plaintext: true, writes_plaintext: true, ..KeyProviders::default() }
     }
 
-    pub(crate) fn read(path: &Path) -> Result<KeyProviders, KeyError> {
-        let bytes =
-            mainstay_env_os::read_file(path).map_err(|error| KeyError::Read(path.into(), error))?;
-        let malformed_error = || KeyError::Form(path.into());
+    pub(crate) fn read(path: &Path) -> Result<KeyProviders, EncryptionKeyError> {
+        let bytes = mainstay_env_os::read_file(path)
+            .map_err(|error| EncryptionKeyError::Read(path.into(), error))?;
+        let malformed_error = || EncryptionKeyError::Malformed(path.into());
         let file: KeyFile = serde_saphyr::from_str(&String::from_utf8_lossy(&bytes))
             .map_err(|_| malformed_error())?;
 
@@ -116,15 +110,17 @@ impl KeyProviders {
                 (Some(aes), None, None) if !aes.keys.is_empty() => {
                     for NamedSecret { name, secret } in aes.keys {
                         let key = base64::decode(secret.as_bytes())
-                            .and_then(|bytes| Key::new(&bytes))
-                            .ok_or_else(|| KeyError::Secret(path.into(), name.clone()))?;
+                            .and_then(|bytes| WrappingKey::new(&bytes))
+                            .ok_or_else(|| {
+                                EncryptionKeyError::InvalidSecret(path.into(), name.clone())
+                            })?;
                         providers.keys.push((name, key));
                     }
                 }
                 (None, Some(kms), None)
                     if kms.api_version == "v2" && kms.endpoint.starts_with("unix://") =>
                 {
-                    providers.plugins.push(Plugin::new(kms.name, kms.endpoint));
+                    providers.plugins.push(KmsPlugin::new(kms.name, kms.endpoint));
                 }
                 (None, None, Some(_)) => providers.reads_plaintext = true,
                 _ => return Err(malformed_error()),

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand;
 use http::uri::PathAndQuery;
-use mainstay_client::{Client, Options};
-use mainstay_env_os::contain;
+use mainstay_client::{Client, ClientOptions};
+use mainstay_env_os::contain_panic;
 use parking_lot::Mutex;
 use prost::Message;
 use tonic_prost::ProstCodec;
 
-use crate::key_file::KeyError;
-use crate::stanzas::Key;
+use crate::key_file::EncryptionKeyError;
+use crate::stanzas::WrappingKey;
 
 /// Timeout for connecting to the plugin and completing one call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,27 +71,26 @@ pub(crate) struct DecryptResponse {
 struct DataKey {
     /// The request that makes the plugin decrypt `key`. It is stored in each file's header.
     request: DecryptRequest,
-    key: Key,
+    key: WrappingKey,
     /// When the plugin was last polled for a key rotation.
     checked_at: Instant,
 }
 
-// RENAME Plugin=KmsPlugin
-pub(crate) struct Plugin {
+pub(crate) struct KmsPlugin {
     pub(crate) name: String,
     endpoint: String,
     active_key: Mutex<Option<DataKey>>,
     /// Decrypted data keys, indexed by their encoded `DecryptRequest`.
-    key_cache: Mutex<BTreeMap<Vec<u8>, Key>>,
+    key_cache: Mutex<BTreeMap<Vec<u8>, WrappingKey>>,
 }
 
-impl Plugin {
-    pub(crate) fn new(name: String, endpoint: String) -> Plugin {
-        Plugin { name, endpoint, active_key: Mutex::default(), key_cache: Mutex::default() }
+impl KmsPlugin {
+    pub(crate) fn new(name: String, endpoint: String) -> KmsPlugin {
+        KmsPlugin { name, endpoint, active_key: Mutex::default(), key_cache: Mutex::default() }
     }
 
     /// Returns the data key for a new file, with the encoded request that decrypts it.
-    pub(crate) fn data_key(&self) -> Result<(Vec<u8>, Key), KeyError> {
+    pub(crate) fn data_key(&self) -> Result<(Vec<u8>, WrappingKey), EncryptionKeyError> {
         let mut slot = self.active_key.lock();
         let active_key = match &mut *slot {
             Some(active_key) => active_key,
@@ -110,7 +109,7 @@ impl Plugin {
     }
 
     /// Generates a new data key if the plugin no longer uses the key `key_id`.
-    fn renew_if_rotated(&self, key_id: &str) -> Result<Option<DataKey>, KeyError> {
+    fn renew_if_rotated(&self, key_id: &str) -> Result<Option<DataKey>, EncryptionKeyError> {
         let status: StatusResponse = self.call("Status", ())?;
         if status.key_id == key_id {
             return Ok(None);
@@ -118,7 +117,7 @@ impl Plugin {
         self.generate_data_key().map(Some)
     }
 
-    fn generate_data_key(&self) -> Result<DataKey, KeyError> {
+    fn generate_data_key(&self) -> Result<DataKey, EncryptionKeyError> {
         let plaintext = random_bytes::<32>().to_vec();
         let uid = hex::encode(random_bytes::<16>());
         let encrypt_request = EncryptRequest { plaintext: plaintext.clone(), uid: uid.clone() };
@@ -129,21 +128,24 @@ impl Plugin {
         let request = DecryptRequest { ciphertext, uid, key_id, annotations };
         let response: DecryptResponse = self.call("Decrypt", request.clone())?;
         let key =
-            Key::new(&plaintext).filter(|_| response.plaintext == plaintext).ok_or_else(|| {
-                self.plugin_error("it returned different bytes when decrypting a key".into())
-            })?;
+            WrappingKey::new(&plaintext).filter(|_| response.plaintext == plaintext).ok_or_else(
+                || self.plugin_error("it returned different bytes when decrypting a key".into()),
+            )?;
         Ok(DataKey { request, key, checked_at: Instant::now() })
     }
 
     /// Returns the data key of a file, or `None` if the request in its header is damaged.
-    pub(crate) fn decrypt(&self, encoded_request: &[u8]) -> Result<Option<Key>, KeyError> {
+    pub(crate) fn decrypt(
+        &self,
+        encoded_request: &[u8],
+    ) -> Result<Option<WrappingKey>, EncryptionKeyError> {
         if let Some(key) = self.key_cache.lock().get(encoded_request) {
             return Ok(Some(key.clone()));
         }
 
         let Ok(request) = DecryptRequest::decode(encoded_request) else { return Ok(None) };
         let response: DecryptResponse = self.call("Decrypt", request)?;
-        let Some(key) = Key::new(&response.plaintext) else { return Ok(None) };
+        let Some(key) = WrappingKey::new(&response.plaintext) else { return Ok(None) };
 
         let mut key_cache = self.key_cache.lock();
         if key_cache.len() >= CACHED_KEYS_MAX {
@@ -157,9 +159,9 @@ impl Plugin {
         &self,
         method: &str,
         request: Request,
-    ) -> Result<Response, KeyError> {
+    ) -> Result<Response, EncryptionKeyError> {
         let rpc = async {
-            let client = Client::connect(&self.endpoint, &Options::default()).await?;
+            let client = Client::connect(&self.endpoint, &ClientOptions::default()).await?;
             let mut grpc = tonic::client::Grpc::new(client.transport());
             grpc.ready().await?;
             let path = PathAndQuery::try_from(format!("/v2.KeyManagementService/{method}"))?;
@@ -174,15 +176,19 @@ impl Plugin {
 
         // Use a separate thread, because `block_on` panics if the caller is inside another runtime.
         let result = std::thread::scope(|scope| {
-            let thread =
-                std::thread::Builder::new().spawn_scoped(scope, || contain("kms", block_on_rpc))?;
+            let thread = std::thread::Builder::new()
+                .spawn_scoped(scope, || contain_panic("kms", block_on_rpc))?;
             thread.join().expect("the panic is contained")?
         });
         result.map_err(|cause| self.plugin_error(cause))
     }
 
-    fn plugin_error(&self, cause: Box<dyn std::error::Error + Send + Sync>) -> KeyError {
-        KeyError::Plugin { name: self.name.clone(), endpoint: self.endpoint.clone(), why: cause }
+    fn plugin_error(&self, cause: Box<dyn std::error::Error + Send + Sync>) -> EncryptionKeyError {
+        EncryptionKeyError::Plugin {
+            name: self.name.clone(),
+            endpoint: self.endpoint.clone(),
+            cause,
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 //! someone who holds one can create a valid file.
 //!
 //! The crate works on byte streams, and knows neither what they contain nor where they are stored.
-//! Start reading at [`Keys`].
+//! Start reading at [`EncryptionKeys`].
 
 mod key_file;
 mod kms;
@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use age::stream::StreamWriter;
-use mainstay_archive::Cipher;
-use mainstay_env_os::ReloadedFiles;
+use mainstay_archive::ArchiveCipher;
+use mainstay_env_os::FileReloader;
 use parking_lot::Mutex;
 
-pub use key_file::KeyError;
+pub use key_file::EncryptionKeyError;
 use key_file::KeyProviders;
 use stanzas::{FileKeyUnwrapper, FileKeyWrapper};
 
@@ -40,43 +40,41 @@ pub fn is_encrypted(path: &Path) -> io::Result<bool> {
 }
 
 /// The encryption keys from a key file, which is reloaded when it changes.
-// RENAME Keys=EncryptionKeys
-pub struct Keys {
+pub struct EncryptionKeys {
     /// `None` is equivalent to a key file that lists only `identity`.
     path: Option<PathBuf>,
-    cache: Mutex<Option<(ReloadedFiles, Arc<KeyProviders>)>>,
+    cache: Mutex<Option<(FileReloader, Arc<KeyProviders>)>>,
 }
 
 /// A writer that encrypts its input, or passes it through if `identity` is the first provider.
-// RENAME Writer=EncryptingWriter
-pub struct Writer<W: Write>(WriterMode<W>);
+pub struct EncryptingWriter<W: Write>(WriterMode<W>);
 
 enum WriterMode<W: Write> {
     Encrypted(StreamWriter<W>),
     Plaintext(W),
 }
 
-impl Keys {
+impl EncryptionKeys {
     /// Creates keys that are loaded from `path` on first use. Without a path, nothing is encrypted.
-    pub fn new(path: Option<&Path>) -> Keys {
-        Keys { path: path.map(Path::to_owned), cache: Mutex::default() }
+    pub fn new(path: Option<&Path>) -> EncryptionKeys {
+        EncryptionKeys { path: path.map(Path::to_owned), cache: Mutex::default() }
     }
 
     /// Loads the key file now, so that errors are reported before the keys are needed.
     ///
     /// # Errors
     /// Fails if the file is unreadable or invalid, unless an earlier version is already loaded.
-    pub fn check(&self) -> Result<(), KeyError> {
+    pub fn check(&self) -> Result<(), EncryptionKeyError> {
         self.providers().map(drop)
     }
 
-    fn providers(&self) -> Result<Arc<KeyProviders>, KeyError> {
-        let Some(path) = &self.path else { return Ok(Arc::new(KeyProviders::plain())) };
+    fn providers(&self) -> Result<Arc<KeyProviders>, EncryptionKeyError> {
+        let Some(path) = &self.path else { return Ok(Arc::new(KeyProviders::identity_only())) };
 
         let mut cache = self.cache.lock();
         match &mut *cache {
             None => {
-                let file = ReloadedFiles::new([path]);
+                let file = FileReloader::new([path]);
                 let providers = Arc::new(KeyProviders::read(path)?);
                 *cache = Some((file, Arc::clone(&providers)));
                 Ok(providers)
@@ -92,24 +90,24 @@ impl Keys {
         }
     }
 
-    /// Returns a writer that encrypts to `output`. The caller must call [`Writer::finish`].
+    /// Returns a writer that encrypts to `output`. The caller must call [`EncryptingWriter::finish`].
     ///
     /// # Errors
     /// Fails if the key file or a KMS plugin provides no key, or if the header cannot be written.
-    pub fn writer<W: Write>(&self, output: W) -> io::Result<Writer<W>> {
+    pub fn writer<W: Write>(&self, output: W) -> io::Result<EncryptingWriter<W>> {
         let providers = self.providers().map_err(io::Error::other)?;
         if providers.writes_plaintext {
-            return Ok(Writer(WriterMode::Plaintext(output)));
+            return Ok(EncryptingWriter(WriterMode::Plaintext(output)));
         }
 
         let wrapper = FileKeyWrapper::new(&providers).map_err(io::Error::other)?;
         let encryptor = age::Encryptor::with_recipients(std::iter::once(&wrapper as _))
             .map_err(io::Error::other)?;
-        Ok(Writer(WriterMode::Encrypted(encryptor.wrap_output(output)?)))
+        Ok(EncryptingWriter(WriterMode::Encrypted(encryptor.wrap_output(output)?)))
     }
 }
 
-impl<W: Write> Writer<W> {
+impl<W: Write> EncryptingWriter<W> {
     /// Writes the final chunk, without which the file is considered truncated.
     ///
     /// # Errors
@@ -129,7 +127,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-impl<W: Write> Write for Writer<W> {
+impl<W: Write> Write for EncryptingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.inner().write(bytes)
     }
@@ -139,7 +137,7 @@ impl<W: Write> Write for Writer<W> {
     }
 }
 
-impl Cipher for Keys {
+impl ArchiveCipher for EncryptionKeys {
     fn encrypt(
         &self,
         output: &mut dyn Write,
@@ -186,7 +184,7 @@ impl Cipher for Keys {
             .and_then(|decryptor| decryptor.decrypt(std::iter::once(&unwrapper as _)));
         match (result, unwrapper.into_failure()) {
             (Ok(reader), _) => Ok(Box::new(reader)),
-            (Err(_), Some(failure @ KeyError::NoKey(_))) => {
+            (Err(_), Some(failure @ EncryptionKeyError::NoMatchingKey(_))) => {
                 Err(permission_denied(&failure.to_string()))
             }
             (Err(_), Some(failure)) => Err(io::Error::other(failure)),

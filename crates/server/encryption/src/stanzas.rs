@@ -17,7 +17,7 @@ use age_core::format::{FileKey, Stanza};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use prost::Message as _;
 
-use crate::key_file::{KeyError, KeyProviders};
+use crate::key_file::{EncryptionKeyError, KeyProviders};
 use crate::kms::DecryptRequest;
 
 const AES_GCM_TAG: &str = "mainstay-aesgcm";
@@ -27,12 +27,11 @@ const STANZAS_MAX: usize = 32;
 
 /// An AES-256-GCM key that wraps file keys.
 #[derive(Clone)]
-// RENAME Key=WrappingKey
-pub(crate) struct Key(Arc<RandomizedNonceKey>);
+pub(crate) struct WrappingKey(Arc<RandomizedNonceKey>);
 
-impl Key {
-    pub(crate) fn new(bytes: &[u8]) -> Option<Key> {
-        RandomizedNonceKey::new(&AES_256_GCM, bytes).ok().map(|key| Key(Arc::new(key)))
+impl WrappingKey {
+    pub(crate) fn new(bytes: &[u8]) -> Option<WrappingKey> {
+        RandomizedNonceKey::new(&AES_256_GCM, bytes).ok().map(|key| WrappingKey(Arc::new(key)))
     }
 
     fn wrap_file_key(&self, file_key: &FileKey) -> Vec<u8> {
@@ -95,7 +94,7 @@ pub(crate) fn key_names_in(prefix: &[u8]) -> Vec<String> {
 struct StanzaTemplate {
     tag: &'static str,
     args: Vec<String>,
-    key: Key,
+    key: WrappingKey,
 }
 
 /// An age recipient that writes one stanza for each configured key.
@@ -104,7 +103,7 @@ pub(crate) struct FileKeyWrapper {
 }
 
 impl FileKeyWrapper {
-    pub(crate) fn new(providers: &KeyProviders) -> Result<FileKeyWrapper, KeyError> {
+    pub(crate) fn new(providers: &KeyProviders) -> Result<FileKeyWrapper, EncryptionKeyError> {
         let mut templates = Vec::new();
         for (name, key) in &providers.keys {
             let args = vec![encode_argument(name)];
@@ -143,7 +142,7 @@ impl age::Recipient for FileKeyWrapper {
 /// An age identity that looks for a stanza that one of the configured keys can unwrap.
 pub(crate) struct FileKeyUnwrapper<'a> {
     providers: &'a KeyProviders,
-    failure: RefCell<Option<KeyError>>,
+    failure: RefCell<Option<EncryptionKeyError>>,
 }
 
 impl FileKeyUnwrapper<'_> {
@@ -152,7 +151,7 @@ impl FileKeyUnwrapper<'_> {
     }
 
     /// Returns the reason why no stanza could be unwrapped.
-    pub(crate) fn into_failure(self) -> Option<KeyError> {
+    pub(crate) fn into_failure(self) -> Option<EncryptionKeyError> {
         self.failure.into_inner()
     }
 }
@@ -193,7 +192,7 @@ impl age::Identity for FileKeyUnwrapper<'_> {
         }
 
         let names = supported_stanzas.filter_map(|stanza| key_name(&stanza.tag, &stanza.args));
-        self.failure.borrow_mut().get_or_insert(KeyError::NoKey(names.collect()));
+        self.failure.borrow_mut().get_or_insert(EncryptionKeyError::NoMatchingKey(names.collect()));
         None
     }
 }

@@ -13,19 +13,19 @@ const KEY_B: &str =
 const IDENTITY: &str = "- identity: {}\n";
 
 /// Writes a temporary key file, which is deleted when the returned path is dropped.
-fn create_key_file(providers: &[&str]) -> (Keys, tempfile::TempPath) {
+fn create_key_file(providers: &[&str]) -> (EncryptionKeys, tempfile::TempPath) {
     let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     std::fs::write(&path, format!("providers:\n{}", providers.concat())).unwrap();
-    (Keys::new(Some(&path)), path)
+    (EncryptionKeys::new(Some(&path)), path)
 }
 
-fn encrypt(keys: &Keys, plaintext: &[u8]) -> io::Result<Vec<u8>> {
+fn encrypt(keys: &EncryptionKeys, plaintext: &[u8]) -> io::Result<Vec<u8>> {
     let mut ciphertext = Vec::new();
     keys.encrypt(&mut ciphertext, &mut |writer| writer.write_all(plaintext))?;
     Ok(ciphertext)
 }
 
-fn decrypt(keys: &Keys, ciphertext: &[u8]) -> io::Result<Vec<u8>> {
+fn decrypt(keys: &EncryptionKeys, ciphertext: &[u8]) -> io::Result<Vec<u8>> {
     let mut plaintext = Vec::new();
     keys.decrypt(Box::new(ciphertext))?.read_to_end(&mut plaintext)?;
     Ok(plaintext)
@@ -51,7 +51,7 @@ fn decrypt_accepts_any_listed_key_and_rejects_others() {
 
     let error = decrypt_with(&[KEY_B], &encrypt_with(&[KEY_A], b"x").unwrap()).unwrap_err();
     assert_eq!(error.to_string(), r#"no key in the key file can decrypt it; it needs aesgcm "a""#);
-    assert!(decrypt(&Keys::new(None), &ciphertext).is_err());
+    assert!(decrypt(&EncryptionKeys::new(None), &ciphertext).is_err());
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn plaintext_requires_identity_provider() {
     assert_eq!(decrypt_with(&[KEY_A, IDENTITY], b"plain").unwrap(), b"plain");
     assert_ne!(encrypt_with(&[KEY_A, IDENTITY], b"plain").unwrap(), b"plain");
     assert_eq!(encrypt_with(&[IDENTITY, KEY_A], b"plain").unwrap(), b"plain");
-    assert!(encrypt(&Keys::new(Some(Path::new("/missing"))), b"plain").is_err());
+    assert!(encrypt(&EncryptionKeys::new(Some(Path::new("/missing"))), b"plain").is_err());
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn key_file_reload_applies_valid_change_and_ignores_invalid_one() {
     std::fs::write(&path, "providers: [{aesgcm: {keys: [{name: c, secret: hunter2}]}}]").unwrap();
     assert_eq!(decrypt_with(&[KEY_B], &encrypt(&rotated_keys, b"x").unwrap()).unwrap(), b"x");
 
-    let error = Keys::new(Some(&path)).check().unwrap_err().to_string();
+    let error = EncryptionKeys::new(Some(&path)).check().unwrap_err().to_string();
     assert!(error.contains("32 bytes") && !error.contains("hunter2"), "{error}");
 }
 

@@ -11,7 +11,7 @@ use mainstay_types::limits::{
     INSIGHT_TIERS, INSIGHT_WRITERS_MAX,
 };
 
-use crate::period::{encode_period, merge, trim_period};
+use crate::period::{encode_period, merge_periods, trim_period};
 use crate::traffic::{RevisionWriter, TrafficStripe, keep_slowest};
 
 /// Identical events within this many milliseconds are merged into one.
@@ -39,7 +39,7 @@ struct ResolutionTier {
 
 impl ResolutionTier {
     fn push(&mut self, period: pb::Period) {
-        let mut open_period = merge(self.open_period.take().into_iter().chain([period]));
+        let mut open_period = merge_periods(self.open_period.take().into_iter().chain([period]));
         let start = open_period.start;
         let end = open_period.end;
         let revision = open_period.revision;
@@ -76,8 +76,7 @@ fn push_bounded<T>(items: &mut VecDeque<T>, item: T, capacity: usize) {
 }
 
 /// The bounded history of a member's traffic, slow requests, delays and events.
-// RENAME Past=ActivityHistory
-pub struct Past {
+pub struct ActivityHistory {
     /// The same traffic at three resolutions, finest first.
     tiers: [ResolutionTier; 3],
     /// The requests since the last period closed, with the member's state at that time.
@@ -91,8 +90,8 @@ pub struct Past {
     has_incident: bool,
 }
 
-impl Past {
-    pub(crate) fn new(event_receiver: Receiver<pb::Event>, now_ms: i64) -> Past {
+impl ActivityHistory {
+    pub(crate) fn new(event_receiver: Receiver<pb::Event>, now_ms: i64) -> ActivityHistory {
         let new_tier = |(seconds, periods_max): (i64, usize)| ResolutionTier {
             // Allow for timer jitter, which can end a period slightly early.
             period_ms: seconds * 1000 - 500,
@@ -100,7 +99,7 @@ impl Past {
             closed_periods: VecDeque::new(),
             open_period: None,
         };
-        Past {
+        ActivityHistory {
             tiers: INSIGHT_TIERS.map(new_tier),
             current_period: pb::Period { start: now_ms, ..pb::Period::default() },
             current_slow_requests: Vec::new(),
@@ -125,8 +124,9 @@ impl Past {
         }
 
         keep_slowest(&mut self.current_slow_requests);
-        self.current_period =
-            merge(stripe_periods.into_iter().chain([std::mem::take(&mut self.current_period)]));
+        self.current_period = merge_periods(
+            stripe_periods.into_iter().chain([std::mem::take(&mut self.current_period)]),
+        );
         trim_period(&mut self.current_period, OPEN_PERIOD_SIZE_FACTOR * INSIGHT_PERIOD_BYTES_MAX);
 
         for event in Vec::from_iter(self.event_receiver.try_iter().take(INSIGHT_EVENTS_MAX)) {
@@ -273,7 +273,7 @@ impl Past {
         while let Some(index) = periods.peek().map(step_index) {
             let periods_in_step =
                 std::iter::from_fn(|| periods.next_if(|period| step_index(period) == index));
-            let mut period = merge(periods_in_step);
+            let mut period = merge_periods(periods_in_step);
             trim_period(&mut period, OPEN_PERIOD_SIZE_FACTOR * INSIGHT_PERIOD_BYTES_MAX);
             merged_periods.push(period);
         }
@@ -327,7 +327,7 @@ impl Past {
         activity.encode_to_vec()
     }
 
-    /// Loads the output of [`Past::save`]. Call this before closing the first period. Input that
+    /// Loads the output of [`ActivityHistory::save`]. Call this before closing the first period. Input that
     /// cannot be decoded is ignored.
     pub fn load(&mut self, bytes: &[u8]) {
         let Ok(activity) = pb::ActivityResponse::decode(bytes) else { return };

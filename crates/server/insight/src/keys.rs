@@ -8,7 +8,7 @@ use mainstay_mvcc::{KeyIndex, KeySummary};
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
 use mainstay_types::KeyRange;
 
-use crate::tally::{Tally, row_limit, row_name};
+use crate::tally::{PrefixUsageTally, row_limit, row_name};
 
 /// Maximum number of keys visited per row. Beyond that, the index's subtree sums are cheaper.
 const WALKED_KEYS_MAX: usize = 32;
@@ -28,13 +28,12 @@ pub fn prefix_range(prefix: &[u8]) -> (Bytes, Bytes) {
 /// through the index.
 pub fn live_bytes(index: &KeyIndex, prefix: &[u8]) -> u64 {
     let (start, end) = prefix_range(prefix);
-    crate::contained(|| index.sizes(&KeyRange::from_wire(start, end)).live_bytes).unwrap_or(0)
+    crate::contain_panic(|| index.sizes(&KeyRange::from_wire(start, end)).live_bytes).unwrap_or(0)
 }
 
 /// Reports the space used under a prefix, by subdirectory or by key group.
-// RENAME usage=report_usage
-pub fn usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageResponse {
-    let mut tally = Tally::new(request.clone());
+pub fn report_usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageResponse {
+    let mut tally = PrefixUsageTally::new(request.clone());
     let (start, end) = prefix_range(&request.prefix);
     let mut remaining_range = KeyRange::from_wire(start, end);
 
@@ -44,7 +43,7 @@ pub fn usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageResponse 
         let mut current_row = Vec::new();
         let mut visited_keys = 0;
         let mut first_unvisited_key = None;
-        index.summaries(&remaining_range, &mut |key, summary| {
+        index.walk_summaries(&remaining_range, &mut |key, summary| {
             let (name, covers_prefix) = tally.row_for_key(key);
             if name != current_row {
                 current_row.clear();
@@ -155,11 +154,10 @@ impl KeySelection {
 }
 
 /// Finds the keys under a prefix that match the request.
-// RENAME keys=find_keys
-pub fn keys(index: &KeyIndex, request: &pb::KeysRequest) -> pb::KeysResponse {
+pub fn find_keys(index: &KeyIndex, request: &pb::KeysRequest) -> pb::KeysResponse {
     let mut selection = KeySelection::new(request.clone());
     let (start, end) = prefix_range(&request.prefix);
-    index.summaries(&KeyRange::from_wire(start, end), &mut |key, summary| {
+    index.walk_summaries(&KeyRange::from_wire(start, end), &mut |key, summary| {
         selection.add(key, summary);
         Continue(())
     });
@@ -167,8 +165,7 @@ pub fn keys(index: &KeyIndex, request: &pb::KeysRequest) -> pb::KeysResponse {
 }
 
 /// Lists the revisions of a key that survive a compaction at `compact_revision`, newest first.
-// RENAME history=list_key_history
-pub fn history(
+pub fn list_key_history(
     index: &KeyIndex,
     compact_revision: i64,
     request: &pb::HistoryRequest,

@@ -8,7 +8,7 @@ use mainstay_lease::LeaseTable;
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::INSIGHT_ROWS_MAX;
 
-use crate::tally::{group_of, row_name};
+use crate::tally::{key_group, row_name};
 
 /// Builds the response to a [`pb::LeaseGroupsRequest`], one lease at a time.
 #[derive(Default)]
@@ -27,7 +27,7 @@ struct LeaseGroupCounts {
 impl LeaseTally {
     /// Counts a lease with its TTL in seconds and its attached keys.
     pub fn add<'k>(&mut self, ttl: i64, mut keys: impl Iterator<Item = &'k Bytes>) {
-        let group = keys.next().map(|key| row_name(group_of(key)));
+        let group = keys.next().map(|key| row_name(key_group(key)));
         let has_keys = group.is_some();
         let key_count = keys.count() as u64 + u64::from(has_keys);
         self.lease_count += 1;
@@ -61,8 +61,7 @@ impl LeaseTally {
 }
 
 /// Counts all leases of a member or a snapshot.
-// RENAME lease_groups=report_lease_groups
-pub fn lease_groups(table: &LeaseTable) -> pb::LeaseGroupsResponse {
+pub fn report_lease_groups(table: &LeaseTable) -> pb::LeaseGroupsResponse {
     let mut tally = LeaseTally::default();
     for lease in table.leases() {
         tally.add(lease.ttl, table.keys(lease.id));

@@ -1,13 +1,13 @@
 //! Statistics about a member's clients and keys (`docs/design/insight.md`).
 //!
-//! Request threads record their requests in [`Insight`] without ever blocking on it. Once per
-//! second, a background thread moves their counts into [`Past`]. The crate also builds reports from
+//! Request threads record their requests in [`InsightCollector`] without ever blocking on it. Once per
+//! second, a background thread moves their counts into [`ActivityHistory`]. The crate also builds reports from
 //! the key index, and holds the settings that can change at runtime.
 //!
 //! Nothing here is replicated, so neither Raft nor the applier may depend on it. The crate does not
 //! decode values and must not know Kubernetes types.
 //!
-//! Start reading at [`Insight::count`] for traffic, and at [`usage`] for key reports.
+//! Start reading at [`InsightCollector::count`] for traffic, and at [`usage`] for key reports.
 //!
 //! All timestamps are in milliseconds since the Unix epoch.
 
@@ -25,21 +25,23 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mainstay_events::{ClusterEvent, Events};
+use mainstay_events::{ClusterEvent, EventSink};
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::{
     INSIGHT_CLIENTS_MAX, INSIGHT_EVENTS_WAITING_MAX, INSIGHT_NAME_BYTES_MAX, INSIGHT_STRIPES,
 };
 use parking_lot::{Mutex, MutexGuard};
 
-pub use activity::Past;
-pub use keys::{KeySelection, history, keys, live_bytes, prefix_range, usage};
-pub use leases::{LeaseTally, lease_groups};
-pub use period::{LATENCY_BUCKETS, add_counts, bucket_of, merge, percentile, weight};
-pub use settings::{Settings, SettingsError};
-pub use tally::{Tally, group_of};
-pub use trace::{Attribute, Trace, TraceParent};
-pub use traffic::Request;
+pub use activity::ActivityHistory;
+pub use keys::{KeySelection, find_keys, list_key_history, live_bytes, prefix_range, report_usage};
+pub use leases::{LeaseTally, report_lease_groups};
+pub use period::{
+    LATENCY_BUCKETS, add_counts, latency_bucket_index, merge_periods, percentile, traffic_weight,
+};
+pub use settings::{DynamicSettings, SettingsError};
+pub use tally::{PrefixUsageTally, key_group};
+pub use trace::{CallTrace, SpanAttribute, TraceParent};
+pub use traffic::CompletedRequest;
 
 use traffic::TrafficStripe;
 
@@ -49,42 +51,41 @@ const OTHER_CLIENTS: &str = "(others)";
 const HISTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the request statistics and events of one member, and holds its runtime settings.
-// RENAME Insight=InsightCollector
-pub struct Insight {
+pub struct InsightCollector {
     /// Settings that can be changed without a restart.
-    pub settings: Settings,
+    pub settings: DynamicSettings,
     /// Receives the traces of sampled calls. The function must not block.
-    pub tracer: OnceLock<Box<dyn Fn(Trace) + Send + Sync>>,
+    pub tracer: OnceLock<Box<dyn Fn(CallTrace) + Send + Sync>>,
     /// Records the member's events.
-    pub events: Events,
+    pub events: EventSink,
     counts_requests: bool,
     stripes: [Mutex<TrafficStripe>; INSIGHT_STRIPES],
     clients: Mutex<BTreeSet<Arc<str>>>,
     other_clients: Arc<str>,
-    history: Mutex<Past>,
+    history: Mutex<ActivityHistory>,
 }
 
-impl Default for Insight {
-    fn default() -> Insight {
-        Insight::new(Settings::default(), true)
+impl Default for InsightCollector {
+    fn default() -> InsightCollector {
+        InsightCollector::new(DynamicSettings::default(), true)
     }
 }
 
-impl std::fmt::Debug for Insight {
+impl std::fmt::Debug for InsightCollector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Insight").finish_non_exhaustive()
     }
 }
 
-impl Insight {
+impl InsightCollector {
     /// Creates an empty collector. `counts_requests` is the value of the `--insight` flag.
-    pub fn new(mut settings: Settings, counts_requests: bool) -> Insight {
+    pub fn new(mut settings: DynamicSettings, counts_requests: bool) -> InsightCollector {
         let (sender, receiver) = sync_channel(INSIGHT_EVENTS_WAITING_MAX);
         // If the queue is full, the event is dropped here but still appears in the log.
-        let events = Events::new(move |event| drop(sender.try_send(event_to_proto(event))));
+        let events = EventSink::new(move |event| drop(sender.try_send(event_to_proto(event))));
         settings.events = events.clone();
 
-        Insight {
+        InsightCollector {
             settings,
             tracer: OnceLock::new(),
             counts_requests,
@@ -92,7 +93,7 @@ impl Insight {
             clients: Mutex::default(),
             other_clients: OTHER_CLIENTS.into(),
             events,
-            history: Mutex::new(Past::new(receiver, now())),
+            history: Mutex::new(ActivityHistory::new(receiver, unix_now_ms())),
         }
     }
 
@@ -103,8 +104,7 @@ impl Insight {
 
     /// Returns the interned name of a client, which consists of its user and host. Returns `None`
     /// instead of blocking if another thread holds the client list.
-    // RENAME client=intern_client
-    pub fn client(&self, user: &str, address: &str) -> Option<Arc<str>> {
+    pub fn intern_client(&self, user: &str, address: &str) -> Option<Arc<str>> {
         let host = address.rsplit_once(':').map_or("local", |(host, _)| host);
         let user = &user[..user.floor_char_boundary(INSIGHT_NAME_BYTES_MAX / 4)];
         let name = format!("{user} {host}");
@@ -116,23 +116,21 @@ impl Insight {
         Some(Arc::clone(clients.get(name.trim_start()).unwrap_or(&self.other_clients)))
     }
 
-    /// Returns the fallback name to use when [`Insight::client`] returns `None`.
+    /// Returns the fallback name to use when [`InsightCollector::client`] returns `None`.
     pub fn other_clients(&self) -> &Arc<str> {
         &self.other_clients
     }
 
     /// Counts a completed request, unless all tables are locked. `shard` selects the table to try
     /// first, which keeps threads from contending.
-    // RENAME count=record_request
-    pub fn count(&self, shard: usize, request: &Request<'_>) {
+    pub fn record_request(&self, shard: usize, request: &CompletedRequest<'_>) {
         if let Some(mut stripe) = self.try_lock_stripe(shard) {
             stripe.record_request(request);
         }
     }
 
     /// Records a slow request if it is among the slowest of the current second.
-    // RENAME add_slow=record_slow_request
-    pub fn add_slow(&self, shard: usize, request: pb::SlowRequest) {
+    pub fn record_slow_request(&self, shard: usize, request: pb::SlowRequest) {
         if let Some(mut stripe) = self.try_lock_stripe(shard) {
             stripe.record_slow_request(request);
         }
@@ -146,8 +144,7 @@ impl Insight {
 
     /// Locks the activity history and moves the pending counts into it. Returns `None` if the lock
     /// is not available within two seconds.
-    // RENAME past=lock_history
-    pub fn past(&self) -> Option<MutexGuard<'_, Past>> {
+    pub fn lock_history(&self) -> Option<MutexGuard<'_, ActivityHistory>> {
         let mut history = self.history.try_lock_for(HISTORY_LOCK_TIMEOUT)?;
 
         // A stripe that is locked right now is collected by a later call.
@@ -170,7 +167,7 @@ impl Insight {
 fn event_to_proto(event: ClusterEvent) -> pb::Event {
     let truncate = |text: &str| text[..text.floor_char_boundary(INSIGHT_NAME_BYTES_MAX)].to_owned();
     pb::Event {
-        time: now(),
+        time: unix_now_ms(),
         kind: event.kind.name().to_owned(),
         subject: event.subject.map_or(0, |member| member.0),
         text: truncate(&event.text),
@@ -180,21 +177,18 @@ fn event_to_proto(event: ClusterEvent) -> pb::Event {
 }
 
 /// Runs `work`, and returns `None` if it panics. A bug in the statistics must not crash the member.
-// RENAME contained=contain_panic
-pub fn contained<T>(work: impl FnOnce() -> T) -> Option<T> {
-    let result = mainstay_env_os::contain("insight", work);
+pub fn contain_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
+    let result = mainstay_env_os::contain_panic("insight", work);
     result.inspect_err(|error| tracing::warn!(%error, "insight has failed")).ok()
 }
 
 /// Returns the current time in milliseconds since the Unix epoch.
-// RENAME now=unix_now_ms
-pub fn now() -> i64 {
+pub fn unix_now_ms() -> i64 {
     std::time::UNIX_EPOCH.elapsed().map_or(0, |elapsed| elapsed.as_millis() as i64)
 }
 
 /// Truncates a key to the length stored in traffic rows and slow requests.
-// RENAME short_name=truncate_key
-pub fn short_name(key: &[u8]) -> &[u8] {
+pub fn truncate_key(key: &[u8]) -> &[u8] {
     &key[..key.len().min(INSIGHT_NAME_BYTES_MAX)]
 }
 

@@ -14,8 +14,7 @@ const FIRST_BUCKET_MICROS: u64 = 250;
 const BYTES_PER_REQUEST: u64 = 4096;
 
 /// Returns the index of the histogram bucket for a latency in microseconds.
-// RENAME bucket_of=latency_bucket_index
-pub fn bucket_of(micros: u64) -> usize {
+pub fn latency_bucket_index(micros: u64) -> usize {
     let doublings = u64::BITS - (micros.saturating_sub(1) / FIRST_BUCKET_MICROS).leading_zeros();
     (doublings as usize).min(LATENCY_BUCKETS - 1)
 }
@@ -40,8 +39,7 @@ pub fn percentile(buckets: &[u64], quantile: f64) -> Option<u64> {
 }
 
 /// Returns the weight of a traffic row. The lightest rows are dropped first when space runs out.
-// RENAME weight=traffic_weight
-pub fn weight(requests: u64, bytes: u64) -> u64 {
+pub fn traffic_weight(requests: u64, bytes: u64) -> u64 {
     requests + bytes / BYTES_PER_REQUEST
 }
 
@@ -65,8 +63,7 @@ pub fn add_counts(sum: &mut pb::Counts, addend: Option<&pb::Counts>) {
 }
 
 /// Merges consecutive periods into one. They must be ordered oldest first.
-// RENAME merge=merge_periods
-pub fn merge(periods: impl IntoIterator<Item = pb::Period>) -> pb::Period {
+pub fn merge_periods(periods: impl IntoIterator<Item = pb::Period>) -> pb::Period {
     let mut sum = pb::Period::default();
     for mut period in periods {
         add_counts(sum.reads.get_or_insert_default(), period.reads.as_ref());
@@ -104,7 +101,7 @@ fn combine_rows(rows: Vec<pb::TrafficRow>) -> Vec<pb::TrafficRow> {
 
     let mut sums = Vec::from_iter(sums);
     sums.sort_by_key(|(_, counts)| {
-        Reverse(weight(counts.requests, counts.request_bytes + counts.response_bytes))
+        Reverse(traffic_weight(counts.requests, counts.request_bytes + counts.response_bytes))
     });
     let to_row = |((name, operation, client), counts)| pb::TrafficRow {
         client,

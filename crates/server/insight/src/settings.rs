@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use mainstay_config::{Config, PrefixQuota, number};
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_proto::mainstaypb as pb;
 use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
@@ -23,11 +23,9 @@ pub enum SettingsError {
     #[error(
         "{0:?} cannot change without a restart; {LOG_LEVEL}, {SLOW_CALL}, {SAMPLING_RATE} and {PREFIX_QUOTA} can"
     )]
-    // RENAME Name=UnknownName
-    Name(String),
+    UnknownName(String),
     #[error("{name} must be {form}")]
-    // RENAME Value=InvalidValue
-    Value { name: &'static str, form: &'static str },
+    InvalidValue { name: &'static str, form: &'static str },
 }
 
 enum SettingValue {
@@ -38,9 +36,9 @@ enum SettingValue {
 }
 
 fn parse_setting(name: &str, text: &str) -> Result<SettingValue, SettingsError> {
-    let invalid_value = |name, form| SettingsError::Value { name, form };
+    let invalid_value = |name, form| SettingsError::InvalidValue { name, form };
     match name {
-        LOG_LEVEL => mainstay_logging::level_named(text)
+        LOG_LEVEL => mainstay_logging::parse_log_level(text)
             .map(SettingValue::LogLevel)
             .ok_or(invalid_value(LOG_LEVEL, "debug, info, warn, error, panic or fatal")),
         SLOW_CALL => number::parse_duration(text)
@@ -56,14 +54,13 @@ fn parse_setting(name: &str, text: &str) -> Result<SettingValue, SettingsError> 
             .ok_or(invalid_value(SAMPLING_RATE, "between 0 and 1000000")),
         PREFIX_QUOTA => PrefixQuota::parse_list(text)
             .map(SettingValue::PrefixQuotas)
-            .ok_or(invalid_value(PREFIX_QUOTA, PrefixQuota::FORM)),
-        _ => Err(SettingsError::Name(name.chars().take(100).collect())),
+            .ok_or(invalid_value(PREFIX_QUOTA, PrefixQuota::SYNTAX)),
+        _ => Err(SettingsError::UnknownName(name.chars().take(100).collect())),
     }
 }
 
 /// The settings that can change at runtime. Request threads read them without locking.
-// RENAME Settings=DynamicSettings
-pub struct Settings {
+pub struct DynamicSettings {
     slow_call_micros: AtomicU64,
     sampling_rate: AtomicU64,
     prefix_quotas: ArcSwap<Vec<PrefixQuota>>,
@@ -71,31 +68,36 @@ pub struct Settings {
     entries: ArcSwap<Vec<pb::Setting>>,
     /// Serializes updates, so that the parsed values and `entries` stay consistent.
     update_lock: Mutex<()>,
-    pub(crate) events: Events,
+    pub(crate) events: EventSink,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings::from_flag_values(["info", "300ms", "0", ""])
+impl Default for DynamicSettings {
+    fn default() -> DynamicSettings {
+        DynamicSettings::from_flag_values(["info", "300ms", "0", ""])
     }
 }
 
-impl Settings {
+impl DynamicSettings {
     /// Initializes the settings from the member's startup configuration.
-    pub fn new(config: &Config) -> Settings {
+    pub fn new(config: &Config) -> DynamicSettings {
         let slow_call = number::format_std_duration(config.warning_unary_request_duration);
         let rate = config.tracing.as_ref().map_or(0, |tracing| tracing.sampling_rate).to_string();
-        Settings::from_flag_values([&config.log.level, &slow_call, &rate, &config.prefix_quota])
+        DynamicSettings::from_flag_values([
+            &config.log.level,
+            &slow_call,
+            &rate,
+            &config.prefix_quota,
+        ])
     }
 
-    fn from_flag_values(values: [&str; 4]) -> Settings {
-        let settings = Settings {
+    fn from_flag_values(values: [&str; 4]) -> DynamicSettings {
+        let settings = DynamicSettings {
             slow_call_micros: AtomicU64::default(),
             sampling_rate: AtomicU64::default(),
             prefix_quotas: ArcSwap::default(),
             entries: ArcSwap::default(),
             update_lock: Mutex::default(),
-            events: Events::default(),
+            events: EventSink::default(),
         };
 
         let mut entries = Vec::new();
@@ -120,8 +122,7 @@ impl Settings {
     }
 
     /// Returns the duration above which a unary call is logged.
-    // RENAME slow_call=slow_call_threshold
-    pub fn slow_call(&self) -> Duration {
+    pub fn slow_call_threshold(&self) -> Duration {
         Duration::from_micros(self.slow_call_micros.load(Ordering::Relaxed))
     }
 

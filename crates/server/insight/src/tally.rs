@@ -4,15 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_mvcc::Sizes;
+use mainstay_mvcc::KeySizes;
 use mainstay_proto::mainstaypb as pb;
 use mainstay_types::limits::{INSIGHT_KEY_BYTES_MAX, INSIGHT_ROWS_MAX};
 
 /// Returns the group of a key, which is its first two directories. If the second contains a dot,
 /// like the API group of a custom resource, the third is included too. A key with fewer directories
 /// is grouped by all of them.
-// RENAME group_of=key_group
-pub fn group_of(key: &[u8]) -> &[u8] {
+pub fn key_group(key: &[u8]) -> &[u8] {
     split_group(key).0
 }
 
@@ -46,28 +45,27 @@ pub(crate) fn row_name(key: &[u8]) -> Bytes {
 }
 
 /// Builds the response to a [`pb::UsageRequest`] from keys that are added in ascending order.
-// RENAME Tally=PrefixUsageTally
-pub struct Tally {
+pub struct PrefixUsageTally {
     request: pb::UsageRequest,
-    total: Sizes,
-    rows: BTreeMap<Bytes, Sizes>,
+    total: KeySizes,
+    rows: BTreeMap<Bytes, KeySizes>,
     /// Name of the row to which the most recently added key belongs.
     current_row: Vec<u8>,
     /// Sizes accumulated for `current_row` that have not been moved to `rows` yet.
-    current_sizes: Sizes,
+    current_sizes: KeySizes,
     /// Size of the largest row that was dropped.
     dropped_bytes: u64,
 }
 
-impl Tally {
+impl PrefixUsageTally {
     /// Creates an empty tally for `request`.
-    pub fn new(request: pb::UsageRequest) -> Tally {
-        Tally {
+    pub fn new(request: pb::UsageRequest) -> PrefixUsageTally {
+        PrefixUsageTally {
             request,
-            total: Sizes::default(),
+            total: KeySizes::default(),
             rows: BTreeMap::new(),
             current_row: Vec::new(),
-            current_sizes: Sizes::default(),
+            current_sizes: KeySizes::default(),
             dropped_bytes: 0,
         }
     }
@@ -83,7 +81,7 @@ impl Tally {
     }
 
     /// Adds the sizes of `key`, or the combined sizes of several keys in the same row as `key`.
-    pub fn add(&mut self, key: &[u8], sizes: Sizes) {
+    pub fn add(&mut self, key: &[u8], sizes: KeySizes) {
         let (name, _) = self.row_for_key(key);
         if name != self.current_row {
             self.flush_current_row();
@@ -111,7 +109,7 @@ impl Tally {
         }
     }
 
-    fn take_rows_largest_first(&mut self) -> Vec<(Bytes, Sizes)> {
+    fn take_rows_largest_first(&mut self) -> Vec<(Bytes, KeySizes)> {
         let mut sorted_rows = Vec::from_iter(std::mem::take(&mut self.rows));
         sorted_rows.sort_by_key(|(_, sizes)| Reverse(sizes.stored_bytes));
         sorted_rows
@@ -121,7 +119,7 @@ impl Tally {
     pub fn finish(mut self) -> pb::UsageResponse {
         self.flush_current_row();
 
-        let to_row = |(prefix, sizes): (Bytes, Sizes)| pb::UsageRow {
+        let to_row = |(prefix, sizes): (Bytes, KeySizes)| pb::UsageRow {
             prefix,
             keys: sizes.keys,
             live_bytes: sizes.live_bytes,

@@ -7,17 +7,17 @@ use mainstay_types::limits::INSIGHT_PERIOD_BYTES_MAX;
 
 use super::*;
 
-fn put_request<'a>(client: &'a Arc<str>, key: &'a [u8], revision: i64) -> Request<'a> {
-    Request {
+fn put_request<'a>(client: &'a Arc<str>, key: &'a [u8], revision: i64) -> CompletedRequest<'a> {
+    CompletedRequest {
         client,
         operation: "put",
         key,
-        is_one_key: true,
+        is_single_key: true,
         is_write: true,
         is_error: false,
         is_conflict: false,
         bytes: (10, 10),
-        micros: 300,
+        duration_micros: 300,
         revision,
     }
 }
@@ -26,9 +26,13 @@ fn one_second_period(start: i64, revision: i64) -> pb::Period {
     pb::Period { start, end: start + 1000, revision, ..pb::Period::default() }
 }
 
-fn query_recent_activity(insight: &Insight, seconds: u32, now: i64) -> pb::ActivityResponse {
+fn query_recent_activity(
+    insight: &InsightCollector,
+    seconds: u32,
+    now: i64,
+) -> pb::ActivityResponse {
     let request = pb::ActivityRequest { until: 0, seconds, periods: 60, event_seconds: seconds };
-    insight.past().unwrap().activity(&request, now)
+    insight.lock_history().unwrap().activity(&request, now)
 }
 
 #[test]
@@ -41,29 +45,29 @@ fn key_group_matches_kubernetes_resource_prefix() {
         ("/a", "/"),
         ("plain", ""),
     ] {
-        assert_eq!(group_of(key.as_bytes()), group.as_bytes());
+        assert_eq!(key_group(key.as_bytes()), group.as_bytes());
     }
 }
 
 #[test]
 fn request_flood_preserves_hot_key_and_exact_totals() {
-    let insight = Insight::default();
-    let hot_client = insight.client("alice", "10.0.0.1:5").unwrap();
+    let insight = InsightCollector::default();
+    let hot_client = insight.intern_client("alice", "10.0.0.1:5").unwrap();
     for index in 1..=100_000 {
-        let client = insight.client("", &format!("10.{index}:1")).unwrap();
+        let client = insight.intern_client("", &format!("10.{index}:1")).unwrap();
         let key = format!("/{index:0>1000}/{index}/key");
         let request = if index % 50 == 0 {
             put_request(&hot_client, b"/a/b/hot", index as i64)
         } else {
             put_request(&client, &key.as_bytes()[900..], index as i64)
         };
-        insight.count(index, &request);
+        insight.record_request(index, &request);
     }
     assert!(insight.clients.lock().len() <= INSIGHT_CLIENTS_MAX);
 
-    let start = now();
-    insight.past().unwrap().close_period(one_second_period(start, 100_000), []);
-    let period = merge(query_recent_activity(&insight, 10, start + 1000).periods);
+    let start = unix_now_ms();
+    insight.lock_history().unwrap().close_period(one_second_period(start, 100_000), []);
+    let period = merge_periods(query_recent_activity(&insight, 10, start + 1000).periods);
 
     assert!(period.encoded_len() < INSIGHT_PERIOD_BYTES_MAX + 200);
     assert_eq!(period.writes.unwrap().requests, 100_000);
@@ -73,34 +77,34 @@ fn request_flood_preserves_hot_key_and_exact_totals() {
     assert!(period.keys[0].counts.as_ref().unwrap().requests > 1900);
 
     // When one second has too many writes, only the earliest writers are recorded.
-    let writers = insight.past().unwrap().writers(&[950, 99_950]);
+    let writers = insight.lock_history().unwrap().writers(&[950, 99_950]);
     assert_eq!([&writers[0].client, &writers[1].client], ["alice 10.0.0.1", ""]);
 }
 
 #[test]
 fn recording_requests_and_events_does_not_block_on_held_locks() {
-    let insight = Insight::default();
-    let client = insight.client("", "a:1").unwrap();
+    let insight = InsightCollector::default();
+    let client = insight.intern_client("", "a:1").unwrap();
     let _stripe_guards = insight.stripes.each_ref().map(Mutex::lock);
     let _clients_guard = insight.clients.lock();
     let _history_guard = insight.history.lock();
 
-    insight.count(0, &put_request(&client, b"key", 1));
+    insight.record_request(0, &put_request(&client, b"key", 1));
     for _ in 0..10_000 {
         mainstay_events::emit!(insight.events, Stall, warn, "slow fdatasync");
     }
-    assert_eq!(insight.client("", "b:1"), None);
+    assert_eq!(insight.intern_client("", "b:1"), None);
 }
 
 #[test]
 fn activity_history_counts_requests_once_and_reloads_last_five_minutes() {
-    let insight = Insight::default();
-    let start = now();
-    let client = insight.client("", "a:1").unwrap();
+    let insight = InsightCollector::default();
+    let start = unix_now_ms();
+    let client = insight.intern_client("", "a:1").unwrap();
     for index in 0..5000 {
-        insight.count(0, &put_request(&client, b"key", 0));
+        insight.record_request(0, &put_request(&client, b"key", 0));
         insight
-            .past()
+            .lock_history()
             .unwrap()
             .close_period(one_second_period(start + index * 1000, 2 * index), []);
     }
@@ -108,18 +112,18 @@ fn activity_history_counts_requests_once_and_reloads_last_five_minutes() {
     // Each time span is served by a different tier.
     let end = start + 5_000_000;
     let count_writes = |insight, seconds| {
-        merge(query_recent_activity(insight, seconds, end).periods).writes.unwrap().requests
+        merge_periods(query_recent_activity(insight, seconds, end).periods).writes.unwrap().requests
     };
     assert_eq!([60, 1800, 86_400].map(|seconds| count_writes(&insight, seconds)), [60, 1800, 5000]);
-    assert_eq!(insight.past().unwrap().writers(&[9995])[0].time, end - 1000);
+    assert_eq!(insight.lock_history().unwrap().writers(&[9995])[0].time, end - 1000);
 
     // A restart preserves the events and the last five minutes of traffic.
     for _ in 0..3 {
         mainstay_events::emit!(insight.events, Stall, warn, took = "2s", "slow fdatasync");
     }
-    let restarted_insight = Insight::default();
-    let saved_bytes = insight.past().unwrap().save(end);
-    restarted_insight.past().unwrap().load(&saved_bytes);
+    let restarted_insight = InsightCollector::default();
+    let saved_bytes = insight.lock_history().unwrap().save(end);
+    restarted_insight.lock_history().unwrap().load(&saved_bytes);
 
     assert_eq!(count_writes(&restarted_insight, 3600), 300);
     let events = query_recent_activity(&restarted_insight, 86_400, end).events;
@@ -130,7 +134,7 @@ fn activity_history_counts_requests_once_and_reloads_last_five_minutes() {
 
 #[test]
 fn latency_buckets_have_inclusive_upper_bounds() {
-    assert_eq!([0, 250, 251, 1000, 1001, u64::MAX].map(bucket_of), [0, 0, 1, 2, 3, 15]);
+    assert_eq!([0, 250, 251, 1000, 1001, u64::MAX].map(latency_bucket_index), [0, 0, 1, 2, 3, 15]);
 }
 
 #[test]
@@ -162,7 +166,7 @@ fn build_sample_index() -> KeyIndex {
 fn usage_report_is_exact_and_limited_to_requested_prefix() {
     let index = build_sample_index();
     let query_usage = |prefix: &'static str, by_group| {
-        usage(&index, &pb::UsageRequest { prefix: prefix.into(), by_group, limit: 2 })
+        report_usage(&index, &pb::UsageRequest { prefix: prefix.into(), by_group, limit: 2 })
     };
     let largest_row = pb::UsageRow {
         prefix: "/r/big/".into(),
@@ -190,12 +194,12 @@ fn key_search_by_version_returns_most_written_key_first() {
         contains: "000".into(),
         ..Default::default()
     };
-    assert_eq!(super::keys(&index, &request).rows[0].key, "/r/big/0000");
+    assert_eq!(super::find_keys(&index, &request).rows[0].key, "/r/big/0000");
 }
 
 #[test]
 fn settings_change_is_all_or_nothing_and_expires_at_deadline() {
-    let settings = Settings::default();
+    let settings = DynamicSettings::default();
     let change_settings = |pairs: &[(&str, &str)]| {
         let changes = pairs.iter().map(|(name, value)| pb::Setting {
             name: (*name).into(),
@@ -211,9 +215,9 @@ fn settings_change_is_all_or_nothing_and_expires_at_deadline() {
     let quota = ("prefix-quota", "/a/=1KiB");
     assert!(matches!(
         change_settings(&[quota, ("log-level", "loud")]),
-        Err(SettingsError::Value { .. })
+        Err(SettingsError::InvalidValue { .. })
     ));
-    assert!(matches!(change_settings(&[quota, ("name", "x")]), Err(SettingsError::Name(_))));
+    assert!(matches!(change_settings(&[quota, ("name", "x")]), Err(SettingsError::UnknownName(_))));
     assert!(settings.prefix_quotas().is_empty());
 
     change_settings(&[quota]).unwrap();
@@ -225,15 +229,15 @@ fn settings_change_is_all_or_nothing_and_expires_at_deadline() {
 
 #[test]
 fn events_are_recorded_per_member_and_merged_per_subject() {
-    let insight = Insight::default();
-    let other_member = Insight::default();
+    let insight = InsightCollector::default();
+    let other_member = InsightCollector::default();
 
     for peer in [1, 2, 1].map(mainstay_types::MemberId) {
         mainstay_events::emit!(insight.events, Peer(peer), warn, "lost a peer");
     }
 
-    let events = query_recent_activity(&insight, 3600, now()).events;
+    let events = query_recent_activity(&insight, 3600, unix_now_ms()).events;
     let repeats: Vec<_> = events.iter().map(|event| (event.subject, event.repeats)).collect();
     assert_eq!(repeats, [(1, 1), (2, 0)]);
-    assert_eq!(query_recent_activity(&other_member, 3600, now()).events, []);
+    assert_eq!(query_recent_activity(&other_member, 3600, unix_now_ms()).events, []);
 }

@@ -35,8 +35,7 @@ impl TraceParent {
 /// The value of an OpenTelemetry span attribute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variant names are self-explanatory")]
-// RENAME Attribute=SpanAttribute
-pub enum Attribute {
+pub enum SpanAttribute {
     Text(String),
     Number(i64),
     Flag(bool),
@@ -44,8 +43,7 @@ pub enum Attribute {
 
 /// The trace data of a completed gRPC call.
 #[derive(Clone, Debug)]
-// RENAME Trace=CallTrace
-pub struct Trace {
+pub struct CallTrace {
     /// The caller's trace context. If it is `None`, the call starts a new trace.
     pub parent: Option<TraceParent>,
     /// The gRPC method path, in the form `/package.Service/Method`.
@@ -53,12 +51,11 @@ pub struct Trace {
     /// When the call started.
     pub start: SystemTime,
     /// How long the call took.
-    // RENAME took=duration
-    pub took: Duration,
+    pub duration: Duration,
     /// The gRPC status code of the response.
     pub code: i64,
     /// Name and attributes of the span that upstream etcd creates for this request, if any.
-    pub request: Option<(&'static str, Vec<(&'static str, Attribute)>)>,
+    pub request: Option<(&'static str, Vec<(&'static str, SpanAttribute)>)>,
     /// The stages of the call, in chronological order.
     pub stages: Vec<Stage>,
 }

@@ -9,9 +9,9 @@ use mainstay_types::limits::{
     INSIGHT_SLOW_PER_SECOND_MAX, INSIGHT_TABLE_ROWS, INSIGHT_WRITERS_WAITING_MAX,
 };
 
-use crate::period::{LATENCY_BUCKETS, bucket_of, weight};
-use crate::short_name;
-use crate::tally::group_of;
+use crate::period::{LATENCY_BUCKETS, latency_bucket_index, traffic_weight};
+use crate::tally::key_group;
+use crate::truncate_key;
 
 /// Associativity of a table: the number of rows in which a given name can be stored.
 const ROWS_PER_SET: usize = 4;
@@ -21,8 +21,7 @@ static HASHER: LazyLock<foldhash::fast::RandomState> = LazyLock::new(Default::de
 
 /// The properties of a completed request that the traffic statistics record.
 #[derive(Clone, Copy, Debug)]
-// RENAME Request=CompletedRequest
-pub struct Request<'a> {
+pub struct CompletedRequest<'a> {
     /// The client's name, as returned by [`crate::Insight::client`].
     pub client: &'a Arc<str>,
     /// The name of the operation, such as `get` or `list all`.
@@ -30,8 +29,7 @@ pub struct Request<'a> {
     /// The key or the start of the range. Empty if the request has no key.
     pub key: &'a [u8],
     /// Whether `key` is the only key of the request.
-    // RENAME is_one_key=is_single_key
-    pub is_one_key: bool,
+    pub is_single_key: bool,
     /// Whether the request goes through the Raft log.
     pub is_write: bool,
     /// Whether the request failed or was canceled by its client.
@@ -41,8 +39,7 @@ pub struct Request<'a> {
     /// Sizes of the request and of the response, in bytes.
     pub bytes: (u64, u64),
     /// How long the request took, in microseconds.
-    // RENAME micros=duration_micros
-    pub micros: u64,
+    pub duration_micros: u64,
     /// The revision that the request created, or 0.
     pub revision: i64,
 }
@@ -59,7 +56,7 @@ struct RequestCounters {
 
 impl RequestCounters {
     /// The 32-bit counters wrap, because the thread that resets them may stall.
-    fn add(&mut self, request: &Request<'_>) {
+    fn add(&mut self, request: &CompletedRequest<'_>) {
         self.errors = self.errors.wrapping_add(request.is_error.into());
         self.conflicts = self.conflicts.wrapping_add(request.is_conflict.into());
 
@@ -67,8 +64,8 @@ impl RequestCounters {
         self.request_bytes += request_bytes;
         self.response_bytes += response_bytes;
 
-        self.micros += request.micros;
-        let bucket = &mut self.latency[bucket_of(request.micros)];
+        self.micros += request.duration_micros;
+        let bucket = &mut self.latency[latency_bucket_index(request.duration_micros)];
         *bucket = bucket.wrapping_add(1);
     }
 
@@ -115,7 +112,7 @@ struct HeavyHitterTable {
 }
 
 impl HeavyHitterTable {
-    fn add(&mut self, client: Option<&Arc<str>>, name: &[u8], request: &Request<'_>) {
+    fn add(&mut self, client: Option<&Arc<str>>, name: &[u8], request: &CompletedRequest<'_>) {
         if self.headers.is_empty() {
             self.headers.resize(INSIGHT_TABLE_ROWS, RowHeader::default());
             self.rows.resize_with(INSIGHT_TABLE_ROWS, TrafficEntry::default);
@@ -144,7 +141,7 @@ impl HeavyHitterTable {
 
         let (request_bytes, response_bytes) = request.bytes;
         self.headers[index].hash = hash;
-        self.headers[index].weight += weight(1, request_bytes + response_bytes);
+        self.headers[index].weight += traffic_weight(1, request_bytes + response_bytes);
         self.rows[index].counts.add(request);
     }
 
@@ -178,20 +175,20 @@ pub(crate) struct TrafficStripe {
 }
 
 impl TrafficStripe {
-    pub(crate) fn record_request(&mut self, request: &Request<'_>) {
+    pub(crate) fn record_request(&mut self, request: &CompletedRequest<'_>) {
         let totals = if request.is_write { &mut self.writes } else { &mut self.reads };
         totals.add(request);
 
-        let key = short_name(request.key);
-        self.groups.add(Some(request.client), group_of(key), request);
-        if request.is_one_key {
+        let key = truncate_key(request.key);
+        self.groups.add(Some(request.client), key_group(key), request);
+        if request.is_single_key {
             self.keys.add(None, key, request);
         }
 
         if request.revision > 0 && self.writers.len() < INSIGHT_WRITERS_WAITING_MAX {
             self.writers.push(RevisionWriter {
                 revision: request.revision,
-                time_ms: crate::now(),
+                time_ms: crate::unix_now_ms(),
                 client: Arc::clone(request.client),
             });
         }

@@ -16,18 +16,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_apply::{
-    Applied, ConfEffect, Effects, LeaseChange, Machine, MemberChange, Reply, StopError, loggable,
+    AppliedEntry, ApplyReply, ConfChangeEffect, EntryEffects, FatalApplyError, LeaseChange,
+    MemberChange, StateMachine, loggable,
 };
 use mainstay_failpoints::fail_point;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 use mainstay_raft::{Entry, EntryKind, Snapshot};
 use mainstay_types::{Index, Term};
-use mainstay_watch::{Event, EventBatch, EventKind};
+use mainstay_watch::{EventBatch, EventKind, WatchEvent};
 use parking_lot::Mutex;
 use prost::encoding::{decode_key, decode_varint};
 
 use crate::consensus::events::MemberEvent;
-use crate::hooks::Step;
+use crate::hooks::SafetyStep;
 use crate::replies::mailbox;
 use crate::request::{DiskState, ProposalResult, RequestError, RequestField};
 use crate::shared::Shared;
@@ -49,7 +50,7 @@ const COMMITTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Owns the state machine, applies entries to it and publishes the results.
 pub(crate) struct Applier {
     shared: Arc<Shared>,
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     applied_index: Index,
     applied_term: Term,
     /// When the next slice of a compaction is due.
@@ -83,7 +84,7 @@ pub(crate) struct ApplyPart {
 impl Part for ApplyPart {
     fn turn(&mut self) -> NextTurn {
         let ApplyPart { shared, applier, commands, entries } = self;
-        if waits_for_db(shared) {
+        if must_wait_for_committer(shared) {
             // A stale view would pin pages that the commit may need if the disk is full.
             applier.lock().publish_view();
             return NextTurn::At(shared.clock.now() + COMMITTER_POLL_INTERVAL);
@@ -125,7 +126,7 @@ impl Part for ApplyPart {
     }
 
     fn is_blocked(&self) -> bool {
-        waits_for_db(&self.shared)
+        must_wait_for_committer(&self.shared)
     }
 }
 
@@ -133,19 +134,18 @@ impl Part for ApplyPart {
 ///
 /// Raft's backlog then fills up, which slows down the writers. The limit is higher on a full disk,
 /// so that the alarm and deletions can still be applied.
-// RENAME waits_for_db=must_wait_for_committer
-pub(crate) fn waits_for_db(shared: &Shared) -> bool {
+pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
     let pending_bytes = shared.backend.pending_bytes();
     let limits = shared.options.limits;
     pending_bytes >= limits.overlay
         && (pending_bytes >= limits.overlay_on_full_disk() || !shared.space.is_db_full())
         && !shared.apply.is_stopping()
-        && !shared.hooks.skips(Step::WaitForDb)
+        && !shared.hooks.has_planted_bug(SafetyStep::WaitForDb)
 }
 
 impl Applier {
-    pub(crate) fn new(shared: Arc<Shared>, machine: Machine) -> Applier {
-        let (applied_index, applied_term) = machine.applied();
+    pub(crate) fn new(shared: Arc<Shared>, machine: StateMachine) -> Applier {
+        let (applied_index, applied_term) = machine.last_applied();
         let compact_revision = machine.view().compact_revision();
         let mut applier = Applier {
             compact_revision,
@@ -181,7 +181,7 @@ impl Applier {
     /// can be applied while the overlay is full.
     fn report_corrected_rows(&self) {
         let Shared { backend, committer, hooks, .. } = &*self.shared;
-        if backend.pending_ops() > 0 && !hooks.skips(Step::ReportCorrectedRows) {
+        if backend.pending_ops() > 0 && !hooks.has_planted_bug(SafetyStep::ReportCorrectedRows) {
             committer.report_pending(backend);
         }
     }
@@ -210,7 +210,7 @@ impl Applier {
             }
 
             applied_count += 1;
-            if self.shared.clock.now() >= deadline || waits_for_db(&self.shared) {
+            if self.shared.clock.now() >= deadline || must_wait_for_committer(&self.shared) {
                 break;
             }
         }
@@ -219,7 +219,11 @@ impl Applier {
         applied_count
     }
 
-    fn apply_entry(&mut self, entry: &Entry, results: &mut ApplyResults) -> Result<(), StopError> {
+    fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        results: &mut ApplyResults,
+    ) -> Result<(), FatalApplyError> {
         match entry.kind {
             EntryKind::Normal => fail_point!("beforeApplyOneEntryNormal"),
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
@@ -234,13 +238,22 @@ impl Applier {
         let applied = self.machine.apply(entry, is_local)?;
         self.applied_index = entry.index;
         self.applied_term = entry.term;
-        self.shared.hooks.before_rows(&self.machine, entry, &applied);
-        let Applied { request_id, batch, outcome, events, leases, op, counts, effects } = applied;
+        self.shared.hooks.before_append_rows(&self.machine, entry, &applied);
+        let AppliedEntry {
+            request_id,
+            batch,
+            outcome,
+            events,
+            lease_changes: leases,
+            op,
+            counts,
+            effects,
+        } = applied;
 
         let elapsed = self.shared.clock.now().saturating_sub(start);
         self.shared.stats.apply_delays.end(start, elapsed);
         self.shared.stats.record_applied(op, &outcome, counts, &leases, elapsed);
-        if elapsed > self.shared.options.warning_apply {
+        if elapsed > self.shared.options.warning_apply_duration {
             self.warn_of_slow_entry(entry, outcome.as_ref().ok(), elapsed);
         }
         if let Some(compaction) = &mut self.compaction {
@@ -257,7 +270,7 @@ impl Applier {
         if is_compaction {
             fail_point!("compactAfterCommitScheduledCompact");
         }
-        self.shared.hooks.after_rows(&self.machine);
+        self.shared.hooks.after_append_rows(&self.machine);
 
         self.shared.leases.apply(&leases);
         results.has_granted_lease |=
@@ -276,7 +289,7 @@ impl Applier {
     }
 
     /// Passes the effects of an entry on to the other parts of the member.
-    fn apply_effects(&mut self, effects: Effects) {
+    fn apply_effects(&mut self, effects: EntryEffects) {
         let shared = &*self.shared;
         if effects.first_of_term {
             // On a new leader, leases start counting down with the first entry of its term.
@@ -284,7 +297,7 @@ impl Applier {
             shared.leases.promote(self.applied_term, self.machine.leases().leases(), extension);
         }
 
-        if effects.snapshot_now {
+        if effects.needs_snapshot {
             if self.machine.membership().version() < shared.membership.load().version() {
                 self.snapshot_for_downgrade();
             } else {
@@ -314,26 +327,26 @@ impl Applier {
 
         // A member with a full disk cannot shrink its database as the others can, so it does not
         // raise the alarm while the cluster is continuing without it.
-        if effects.raise_nospace && shared.disk_state() != DiskState::NotNeeded {
+        if effects.raise_nospace && shared.disk_state() != DiskState::FullAndNotNeeded {
             tracing::warn!("message exceeded backend quota; raising alarm");
             shared.propose_alarm(AlarmAction::Activate, shared.quota_alarm());
         }
-        if let Some(change) = effects.tokens {
-            shared.change_tokens(&change);
+        if let Some(change) = effects.token_change {
+            shared.apply_token_change(&change);
         }
 
         if effects.auth_changed {
             // A new permission must not expose an older view, which may contain since-deleted keys.
-            if !shared.hooks.skips(Step::PublishViewBeforeUsers) {
+            if !shared.hooks.has_planted_bug(SafetyStep::PublishViewBeforeUsers) {
                 shared.view.store(self.machine.view());
             }
             shared.publish_auth(self.machine.auth());
         }
     }
 
-    fn on_conf_change_applied(&self, change: ConfEffect) {
+    fn on_conf_change_applied(&self, change: ConfChangeEffect) {
         let shared = &*self.shared;
-        shared.report_event(MemberEvent::ConfChanged(self.applied_index, change.raft));
+        shared.report_event(MemberEvent::ConfChanged(self.applied_index, change.raft_change));
 
         match change.outcome {
             Ok(MemberChange::Removed(id)) => {
@@ -384,14 +397,14 @@ impl Applier {
     }
 
     /// Logs a slow entry with the same message and fields as upstream.
-    fn warn_of_slow_entry(&self, entry: &Entry, reply: Option<&Reply>, elapsed: Duration) {
+    fn warn_of_slow_entry(&self, entry: &Entry, reply: Option<&ApplyReply>, elapsed: Duration) {
         self.shared.stats.slow_apply.inc();
         tracing::warn!(
             took = ?elapsed,
-            "expected-duration" = ?self.shared.options.warning_apply,
+            "expected-duration" = ?self.shared.options.warning_apply_duration,
             prefix = "",
-            request = loggable::entry(entry),
-            response = reply.map(loggable::reply).unwrap_or_default(),
+            request = loggable::format_entry(entry),
+            response = reply.map(loggable::format_reply).unwrap_or_default(),
             "apply request took too long"
         );
     }
@@ -402,7 +415,7 @@ impl Applier {
         let shared = &*self.shared;
         shared.view.store(self.machine.view());
         let leases = self.machine.leases();
-        if leases.changes() != shared.lease_table.load().changes() {
+        if leases.change_count() != shared.lease_table.load().change_count() {
             shared.lease_table.store(Arc::new(leases.clone()));
         }
         self.publish_archive_checkpoint();
@@ -411,7 +424,7 @@ impl Applier {
             shared.watch.publish(batch);
         }
         if let Some(revision) = results.compact_revision {
-            shared.watch.compacted(revision);
+            shared.watch.report_compaction(revision);
         }
 
         shared.status.applied.store(self.applied_index.0, Ordering::Release);
@@ -424,7 +437,7 @@ impl Applier {
     fn publish_archive_checkpoint(&self) {
         if let Some(archive) = &self.shared.options.archive {
             let revision = self.shared.view.load().revision();
-            archive.publish(self.machine.applied(), revision, self.shared.clock.wall());
+            archive.publish(self.machine.last_applied(), revision, self.shared.clock.wall());
         }
     }
 
@@ -451,7 +464,7 @@ impl Applier {
         let db_path = received_db_path(&shared.options.snap_path(), snapshot.index);
         fail_point!("applyBeforeOpenSnapshot");
         shared.stats.snapshots_applying.inc();
-        let install_result = self.machine.install(&db_path);
+        let install_result = self.machine.install_snapshot(&db_path);
         shared.stats.snapshots_applying.dec();
         fail_point!("applyAfterOpenSnapshot");
         if let Err(error) = install_result {
@@ -469,7 +482,7 @@ impl Applier {
             return;
         }
 
-        (self.applied_index, self.applied_term) = self.machine.applied();
+        (self.applied_index, self.applied_term) = self.machine.last_applied();
         if self.applied_index != snapshot.index {
             let reason = format!(
                 "the leader's snapshot has index {}, but its database has index {}",
@@ -516,14 +529,14 @@ impl Applier {
         let compact_revision = view.compact_revision();
         self.compact_revision = compact_revision;
         shared.hashes.clear();
-        shared.void_changed_tokens(self.machine.auth());
+        shared.revoke_stale_tokens(self.machine.auth());
         shared.publish_auth_with_view(self.machine.auth(), view);
         shared.lease_table.store(Arc::new(self.machine.leases().clone()));
         self.publish_archive_checkpoint();
 
         shared.watch.skip_to(revision);
         if compact_revision > 0 {
-            shared.watch.compacted(compact_revision);
+            shared.watch.report_compaction(compact_revision);
         }
 
         shared.status.applied.store(self.applied_index.0, Ordering::Release);
@@ -534,7 +547,7 @@ impl Applier {
     /// the writer will ask again.
     fn take_index_checkpoint(&self) {
         let must_postpone = self.machine.is_compacting()
-            && !self.shared.hooks.skips(Step::CheckpointAfterCompaction);
+            && !self.shared.hooks.has_planted_bug(SafetyStep::CheckpointAfterCompaction);
         if !must_postpone && !self.has_failed {
             *self.shared.index_checkpoint.lock() = Some(self.machine.index_checkpoint());
         }
@@ -549,7 +562,7 @@ impl Applier {
 
     /// Requests a `.snap` file that records the membership as of the applied index.
     fn take_snapshot(&self) {
-        self.shared.committer.snapshot(SnapshotRequest {
+        self.shared.committer.request_snapshot(SnapshotRequest {
             index: self.applied_index,
             term: self.applied_term,
             conf_state: self.machine.conf_state(),
@@ -571,13 +584,13 @@ fn may_be_slow(entry: &Entry) -> bool {
 }
 
 /// Converts the events of one entry for the watchers. Returns `None` when there are none.
-fn to_event_batch(events: Vec<mainstay_mvcc::Event>) -> Option<EventBatch> {
+fn to_event_batch(events: Vec<mainstay_mvcc::TxnEvent>) -> Option<EventBatch> {
     let revision = events.first()?.revision.main;
-    let events = events.into_iter().map(|event| Event {
+    let events = events.into_iter().map(|event| WatchEvent {
         kind: if event.deleted { EventKind::Delete } else { EventKind::Put },
         key: event.key,
         kv: event.kv,
-        prev: None,
+        prev_kv: None,
     });
     Some(EventBatch { revision, events: events.collect() })
 }

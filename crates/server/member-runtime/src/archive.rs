@@ -9,8 +9,8 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mainstay_archive::{Archiver, Checkpoint, Keeper};
-use mainstay_metrics::Table;
+use mainstay_archive::{ArchiveCheckpoint, ArchiveKeeper, Archiver};
+use mainstay_metrics::MetricsTable;
 use mainstay_types::limits::{ARCHIVE_CHECKPOINTS_MAX, WAL_SEGMENT_BYTES};
 use mainstay_types::{Index, Term};
 use parking_lot::Mutex;
@@ -43,16 +43,15 @@ pub struct ArchiveLink {
     /// `--archive-log-megabytes`, in segments.
     segments_max: usize,
     /// The applier's latest checkpoint, and the term of the entry at its index.
-    pub(crate) applied: ArcSwap<(Checkpoint, Term)>,
+    pub(crate) applied: ArcSwap<(ArchiveCheckpoint, Term)>,
     /// A queue of superseded checkpoints, which holds the last one from each millisecond.
-    // RENAME earlier=checkpoint_queue
-    pub(crate) earlier: (SyncSender<Checkpoint>, Mutex<Receiver<Checkpoint>>),
+    pub(crate) checkpoint_queue:
+        (SyncSender<ArchiveCheckpoint>, Mutex<Receiver<ArchiveCheckpoint>>),
     /// The first log index that the archiver still needs. Zero until the archiver has a
     /// position, so that the whole log is retained.
     first_needed_index: AtomicU64,
     /// This member has applied every write that was acknowledged before this Unix time.
-    // RENAME confirmed=confirmed_until_ms
-    pub(crate) confirmed: AtomicU64,
+    pub(crate) confirmed_until_ms: AtomicU64,
     /// The time up to which the timeline contains all writes.
     complete_until: Mutex<TimelinePoint>,
     /// The latest time to which a restore from the timeline is known to work.
@@ -75,9 +74,9 @@ impl ArchiveLink {
         ArchiveLink {
             segments_max: usize::try_from(log_bytes / WAL_SEGMENT_BYTES).unwrap_or(usize::MAX),
             applied: ArcSwap::default(),
-            earlier: (sender, Mutex::new(receiver)),
+            checkpoint_queue: (sender, Mutex::new(receiver)),
             first_needed_index: AtomicU64::new(0),
-            confirmed: AtomicU64::new(0),
+            confirmed_until_ms: AtomicU64::new(0),
             complete_until: Mutex::default(),
             restorable_max: Mutex::default(),
             stats: ArchiveStats::default(),
@@ -87,7 +86,8 @@ impl ArchiveLink {
     /// Publishes a checkpoint after a turn of the applier. Never blocks.
     pub(crate) fn publish(&self, (index, term): (Index, Term), revision: i64, wall_time: Duration) {
         let unix_ms = wall_time.as_millis() as u64;
-        let current = Checkpoint { index: index.0, revision, time: unix_ms, complete_until: 0 };
+        let current =
+            ArchiveCheckpoint { index: index.0, revision, time: unix_ms, complete_until: 0 };
         let (previous, _) = **self.applied.load();
         if current.index == previous.index {
             return;
@@ -96,10 +96,11 @@ impl ArchiveLink {
         if previous.index != 0 && previous.time != current.time {
             // No completed confirmation has waited for the new entries, so the previous
             // checkpoint already covers the confirmed time.
-            let complete_until = self.confirmed.load(Ordering::SeqCst);
+            let complete_until = self.confirmed_until_ms.load(Ordering::SeqCst);
             // If the archiver hangs and the queue is full, the checkpoint is dropped. Its
             // entries then get the timestamp of a later checkpoint.
-            let _ = self.earlier.0.try_send(Checkpoint { complete_until, ..previous });
+            let _ =
+                self.checkpoint_queue.0.try_send(ArchiveCheckpoint { complete_until, ..previous });
         }
 
         self.applied.store(Arc::new((current, term)));
@@ -107,22 +108,20 @@ impl ArchiveLink {
 
     /// Returns the first index that the WAL should retain, and the maximum number of segments
     /// to retain for that purpose.
-    // RENAME kept_log=log_retention
-    pub(crate) fn kept_log(&self) -> (Index, usize) {
+    pub(crate) fn log_retention(&self) -> (Index, usize) {
         (Index(self.first_needed_index.load(Ordering::Relaxed)), self.segments_max)
     }
 
     /// Records the success of a linearizable read that began at the Unix time `started_at`.
-    // RENAME confirm=record_linearizable_read
-    pub fn confirm(&self, started_at: Duration) {
-        self.confirmed.store(started_at.as_millis() as u64, Ordering::SeqCst);
+    pub fn record_linearizable_read(&self, started_at: Duration) {
+        self.confirmed_until_ms.store(started_at.as_millis() as u64, Ordering::SeqCst);
     }
 
     /// Updates the log retention and the metrics from the archiver's current state.
     pub fn update(&self, archiver: &Archiver) {
         let position = archiver.position();
         if let Some(position) = position {
-            self.first_needed_index.store(position.needed().0, Ordering::Relaxed);
+            self.first_needed_index.store(position.first_required_index().0, Ordering::Relaxed);
             *self.complete_until.lock() = TimelinePoint {
                 timeline_id: position.timeline_id,
                 unix_ms: position.complete_until,
@@ -135,7 +134,7 @@ impl ArchiveLink {
     }
 
     /// Updates the metrics from the most recent listing of the archive store.
-    pub fn update_bases(&self, keeper: &Keeper) {
+    pub fn update_bases(&self, keeper: &ArchiveKeeper) {
         let (timeline_id, unix_ms) = keeper.restorable_max();
         *self.restorable_max.lock() = TimelinePoint { timeline_id, unix_ms };
 
@@ -144,13 +143,13 @@ impl ArchiveLink {
             let health = listing.health();
             self.stats.base.set(to_seconds(health.newest_base));
             self.stats.oldest_base.set(to_seconds(health.oldest_base));
-            self.stats.verified.set(to_seconds(health.verified));
+            self.stats.verified.set(to_seconds(health.verified_at));
         }
     }
 
     /// Adds the metrics to a scrape. The restorable time advances only on success, so the
     /// reported lag also grows while an archive thread hangs.
-    pub fn report(&self, table: &mut Table, wall_time: Duration) {
+    pub fn report(&self, table: &mut MetricsTable, wall_time: Duration) {
         self.stats.report(table);
 
         let complete_until = *self.complete_until.lock();

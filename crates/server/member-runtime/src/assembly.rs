@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_apply::quota::Quota;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
-use mainstay_lease::TimerOptions;
-use mainstay_raft_node::MemberCore;
+use mainstay_lease::LeaseTimerOptions;
+use mainstay_raft_node::RaftNode;
 use mainstay_types::Index;
 use mainstay_types::limits::PROPOSALS_WAITING_MAX;
 use parking_lot::Mutex;
@@ -21,17 +21,17 @@ use crate::consensus::Consensus;
 use crate::consensus::combiner::{Combiner, ConsensusPart};
 use crate::consensus::command::Command;
 use crate::consensus::events::EventQueue;
-use crate::hooks::Hooks;
+use crate::hooks::RuntimeHooks;
 use crate::leader::background::BackgroundTasks;
 use crate::leader::leases::LeaseTimers;
-use crate::options::Options;
+use crate::options::RuntimeOptions;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
 use crate::shared::{AtomicStatus, RequestIds, Shared};
-use crate::startup::boot::Booted;
+use crate::startup::boot::BootedMember;
 use crate::stats::Stats;
-use crate::storage::committer::{Committer, OnlineDefrag, SmallCommits};
+use crate::storage::committer::{Committer, OnlineDefrag, SmallCommitLimiter};
 use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
 use crate::storage::index_writer::IndexWriter;
 use crate::storage::log_reader::LogReader;
@@ -46,8 +46,7 @@ use crate::watch::history::ViewHistory;
 use crate::watch::{self, WatchDeps};
 
 /// The external dependencies of a member, which the simulator replaces.
-// RENAME Environment=MemberEnvironment
-pub struct Environment {
+pub struct MemberEnvironment {
     /// The disk that holds the data directory.
     pub disk: Arc<dyn Disk>,
     /// The clock that all parts use.
@@ -55,7 +54,7 @@ pub struct Environment {
     /// The network to other members.
     pub transport: Arc<dyn Transport>,
     /// The simulator's hooks, or `()` in production.
-    pub hooks: Arc<dyn Hooks>,
+    pub hooks: Arc<dyn RuntimeHooks>,
     /// Seed for the jitter of progress notifications.
     pub seed: u64,
 }
@@ -94,14 +93,13 @@ impl PartName {
 }
 
 /// All parts of a member, with their names.
-// RENAME Parts=MemberParts
-pub type Parts = Vec<(PartName, Box<dyn Part>)>;
+pub type MemberParts = Vec<(PartName, Box<dyn Part>)>;
 
 /// A fully connected member whose parts have not run yet.
 pub(crate) struct Assembly {
     pub(crate) shared: Arc<Shared>,
     pub(crate) applier: Arc<Mutex<Applier>>,
-    pub(crate) parts: Parts,
+    pub(crate) parts: MemberParts,
     /// Becomes true when the member can serve.
     pub(crate) ready: tokio::sync::watch::Receiver<bool>,
     /// Never sends anything. Dropping it closes `shutdown`, which stops the background work.
@@ -112,13 +110,22 @@ pub(crate) struct Assembly {
 impl Assembly {
     #[expect(clippy::too_many_lines, reason = "initializes every field of `Shared`")]
     pub(crate) fn new(
-        options: Options,
-        env: Environment,
-        booted: Booted,
+        options: RuntimeOptions,
+        env: MemberEnvironment,
+        booted: BootedMember,
         read_pool: ReadPool,
     ) -> Assembly {
-        let Environment { disk, clock, transport, hooks, seed } = env;
-        let Booted { identity, wal, backend, machine, member, applied, is_new, .. } = booted;
+        let MemberEnvironment { disk, clock, transport, hooks, seed } = env;
+        let BootedMember {
+            identity,
+            wal,
+            backend,
+            machine,
+            raft_node: member,
+            applied_index: applied,
+            is_new,
+            ..
+        } = booted;
         let stats = Arc::new(new_stats(&options));
         let stop = StopSignal::default();
         let space = new_space_monitor(&options, &disk);
@@ -156,7 +163,7 @@ impl Assembly {
             membership: ArcSwap::new(Arc::clone(machine.membership())),
             alarms: ArcSwap::new(Arc::clone(machine.alarms())),
             auth: ArcSwap::new(Arc::clone(machine.auth())),
-            installing: Mutex::default(),
+            snapshot_install_lock: Mutex::default(),
             tokens: options.simple_token_ttl.map(SimpleTokens::new),
             auth_changes: tokio::sync::watch::channel(0).0,
             backend,
@@ -192,7 +199,7 @@ impl Assembly {
         });
         init_shared(&shared, applied, booted.needs_snapshot);
 
-        let parts: Parts = vec![
+        let parts: MemberParts = vec![
             (PartName::Log, Box::new(log_part)),
             (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), log_read_queue))),
             (PartName::Committer, Box::new(new_committer(&shared).into_part(commit_queue))),
@@ -206,10 +213,10 @@ impl Assembly {
     /// Completes the assembly with the apply, consensus, background and index parts.
     fn add_remaining_parts(
         shared: Arc<Shared>,
-        mut parts: Parts,
-        machine: Machine,
+        mut parts: MemberParts,
+        machine: StateMachine,
         apply_queue: Receiver<ApplyCommand>,
-        raft_node: MemberCore,
+        raft_node: RaftNode,
         commands: Receiver<Command>,
     ) -> Assembly {
         let applier = Arc::new(Mutex::new(Applier::new(shared.clone(), machine)));
@@ -253,7 +260,7 @@ fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
     (Arc::new(Combiner::new(sender)), commands)
 }
 
-fn new_stats(options: &Options) -> Stats {
+fn new_stats(options: &RuntimeOptions) -> Stats {
     Stats {
         archive: options.archive.clone(),
         cluster_events: options.events.clone(),
@@ -262,28 +269,28 @@ fn new_stats(options: &Options) -> Stats {
 }
 
 /// Opens the reserve file and creates the disk space monitor.
-fn new_space_monitor(options: &Options, disk: &Arc<dyn Disk>) -> SpaceMonitor {
+fn new_space_monitor(options: &RuntimeOptions, disk: &Arc<dyn Disk>) -> SpaceMonitor {
     let reserve_bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
     let reserve = reserve::Reserve::open(disk, &options.member_dir(), reserve_bytes);
     let directory = options.snap_path();
     let log_directory = options.wal_dir.is_some().then(|| options.wal_path());
     SpaceMonitor::new(
-        MemberDirs { disk: Arc::clone(disk), reserve, directory, log_directory },
+        MemberDirs { disk: Arc::clone(disk), reserve, db_directory: directory, log_directory },
         options.events.clone(),
     )
 }
 
-fn new_lease_timers(options: &Options, clock: &Arc<dyn Clock>) -> LeaseTimers {
-    let timer_options = TimerOptions {
-        retry: options.request_timeout(),
-        checkpoint_every: options.lease_checkpoint_every,
+fn new_lease_timers(options: &RuntimeOptions, clock: &Arc<dyn Clock>) -> LeaseTimers {
+    let timer_options = LeaseTimerOptions {
+        retry_interval: options.request_timeout(),
+        checkpoint_interval: options.lease_checkpoint_every,
     };
     LeaseTimers::new(Arc::clone(clock), timer_options)
 }
 
 /// Returns the batch size that triggers a commit. It is well below the overlay limit, so a commit
 /// starts long before the applier would have to wait for it.
-fn batch_limit(options: &Options) -> BatchLimit {
+fn batch_limit(options: &RuntimeOptions) -> BatchLimit {
     BatchLimit { ops: options.backend_batch_ops, bytes: options.limits.overlay / 4 }
 }
 
@@ -315,7 +322,7 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
         snap_dir: shared.options.snap_path(),
         max_snapshots: shared.options.max_snapshots,
         interval: shared.options.backend_batch_interval,
-        small_commits: SmallCommits::new(shared.options.backend_batch_interval_max),
+        small_commits: SmallCommitLimiter::new(shared.options.backend_batch_interval_max),
         limit: batch_limit(&shared.options),
     }
 }

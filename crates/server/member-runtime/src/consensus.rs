@@ -1,4 +1,4 @@
-//! Feeds input to the Raft node ([`MemberCore`]) and executes the resulting effects.
+//! Feeds input to the Raft node ([`RaftNode`]) and executes the resulting effects.
 //!
 //! A put passes through this file from top to bottom:
 //!
@@ -24,16 +24,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
-use mainstay_raft::{Entry, Mark, Role, Snapshot, StepError};
-use mainstay_raft_node::{Effect, Input, MemberCore};
+use mainstay_raft::{Entry, Role, Snapshot, StepError, WriteId};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId, Term};
 
-use crate::hooks::{Setting, Step};
+use crate::hooks::{SafetyStep, Tunable};
 use crate::peers::auth_barrier::AuthBarrier;
 use crate::peers::transport::DbCopy;
 use crate::request::RequestError;
 use crate::shared::Shared;
-use crate::storage::log_thread::{LogHandle, Persist};
+use crate::storage::log_thread::{LogHandle, PersistRequest};
 use crate::threads::part::NextTurn;
 use crate::threads::queue::Receiver;
 use crate::threads::stop::StopReason;
@@ -57,8 +57,7 @@ const DB_COMMIT_MARGIN: Duration = Duration::from_millis(100);
 /// The state protected by the combiner: the Raft node and everything waiting on its progress.
 pub(crate) struct Consensus {
     shared: Arc<Shared>,
-    // RENAME member=raft_node
-    pub(crate) member: MemberCore,
+    pub(crate) raft_node: RaftNode,
     log: LogHandle,
     commands: Receiver<Command>,
     effects: Vec<Effect>,
@@ -73,8 +72,7 @@ pub(crate) struct Consensus {
     /// Ids of proposals that still had a caller when the Raft node queued them internally.
     waiting_proposal_ids: Vec<u64>,
     /// Applied index last reported to the Raft node.
-    // RENAME applied=applied_index
-    applied: Index,
+    applied_index: Index,
     /// Highest index that was both committed and locally durable at the last tick.
     commit_at_last_tick: Index,
     /// When to sync that commit index, unless it advances or the database catches up first.
@@ -84,9 +82,9 @@ pub(crate) struct Consensus {
     /// Commit index at which this member was first seen to be the leader and only member.
     only_member_since: Option<Index>,
     /// The latest write sent to the log thread.
-    last_submitted_write: Mark,
+    last_submitted_write: WriteId,
     /// The latest write that the log thread has made durable.
-    last_persisted_write: Mark,
+    last_persisted_write: WriteId,
     /// Context of the most recent ReadIndex request.
     read_ctx: u64,
     /// Time since which reads have been waiting without a confirmation or a warning.
@@ -100,7 +98,7 @@ pub(crate) struct Consensus {
     /// Callers waiting for their entry to be committed.
     commit_waiters: Vec<CommitWaiter>,
     /// A snapshot from the leader, to be installed once the given write is durable.
-    pending_install: Option<(Mark, Box<Snapshot>)>,
+    pending_install: Option<(WriteId, Box<Snapshot>)>,
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
     /// Whether the next peer message fast-forwards the election ticks; see `advance_ticks`.
@@ -116,7 +114,7 @@ pub(crate) struct Consensus {
 impl Consensus {
     pub(crate) fn new(
         shared: Arc<Shared>,
-        raft_node: MemberCore,
+        raft_node: RaftNode,
         commands: Receiver<Command>,
     ) -> Consensus {
         let next_tick = shared.clock.now() + shared.options.tick;
@@ -128,20 +126,20 @@ impl Consensus {
             auth_barrier: AuthBarrier::default(),
             log: shared.log.clone(),
             shared,
-            member: raft_node,
+            raft_node,
             commands,
             effects: Vec::new(),
             next_tick,
             next_round: None,
             deferred_proposals: Vec::new(),
             waiting_proposal_ids: Vec::new(),
-            applied: applied_index,
+            applied_index,
             commit_at_last_tick: applied_index,
             commit_sync_due: None,
             last_heartbeat_warning: None,
             only_member_since: None,
-            last_submitted_write: Mark(0),
-            last_persisted_write: Mark(0),
+            last_submitted_write: WriteId(0),
+            last_persisted_write: WriteId(0),
             read_ctx: 0,
             reads_waiting_since: None,
             new_reads: Vec::new(),
@@ -162,7 +160,7 @@ impl Consensus {
     fn turn(&mut self) {
         let now = self.shared.clock.now();
         if now >= self.next_tick + self.shared.options.election_timeout {
-            self.feed(Input::Resumed);
+            self.feed(RaftInput::Resumed);
         }
         self.poll_applied();
 
@@ -204,7 +202,7 @@ impl Consensus {
     /// drain the queue afterwards, because proposals were queued without a wake-up until now.
     fn propose_deferred(&mut self) {
         self.next_round = None;
-        self.shared.status.awaits_round.store(false, Ordering::SeqCst);
+        self.shared.status.is_waiting_for_round.store(false, Ordering::SeqCst);
         for command in std::mem::take(&mut self.deferred_proposals) {
             self.execute_command(command);
         }
@@ -214,10 +212,10 @@ impl Consensus {
         self.shared.consensus.release_proposal_bytes(command.proposal_bytes());
 
         match command {
-            Command::Propose { id, data } => self.propose(id, Input::Propose { id, data }),
+            Command::Propose { id, data } => self.propose(id, RaftInput::Propose { id, data }),
             Command::ProposeAsLeader { id, term, data, on_commit } => {
-                let index = self.member.status().last.next();
-                self.feed(Input::ProposeAsLeader { id, term, data });
+                let index = self.raft_node.status().last.next();
+                self.feed(RaftInput::ProposeAsLeader { id, term, data });
                 if let Some(reply_sender) = on_commit {
                     self.register_commit_waiter(index, term, reply_sender);
                 }
@@ -226,26 +224,26 @@ impl Consensus {
                 // The previous change may have been acknowledged since this turn started. Raft
                 // drops a change unless it knows that the previous one has been applied.
                 self.poll_applied();
-                self.propose(id, Input::ProposeConfChange { id, change });
+                self.propose(id, RaftInput::ProposeConfChange { id, change });
             }
             Command::Read { reply_sender } => self.new_reads.push(reply_sender),
             Command::Peer { message, bytes } => self.receive_message(message, bytes),
-            Command::ReturnUnsent(message) => self.feed(Input::ReturnUnsent(message)),
-            Command::Unreachable(peer) => self.feed(Input::Unreachable(peer)),
-            Command::PeerExited(peer) => self.feed(Input::PeerExited(peer)),
-            Command::TransferLeader(to) => self.feed(Input::TransferLeader(to)),
+            Command::ReturnUnsent(message) => self.feed(RaftInput::ReturnUnsent(message)),
+            Command::Unreachable(peer) => self.feed(RaftInput::Unreachable(peer)),
+            Command::PeerExited(peer) => self.feed(RaftInput::PeerExited(peer)),
+            Command::TransferLeader(to) => self.feed(RaftInput::TransferLeader(to)),
             Command::Peers { reply_sender } => {
                 // Sending fails only if the caller was cancelled.
-                let _ = reply_sender.send(self.member.peers());
+                let _ = reply_sender.send(self.raft_node.peers());
             }
             Command::Wake => {}
             Command::Stop => self.is_stopping = true,
         }
     }
 
-    fn propose(&mut self, id: u64, proposal: Input) {
+    fn propose(&mut self, id: u64, proposal: RaftInput) {
         self.feed(proposal);
-        if self.member.has_waiting_proposals() && self.shared.pending_proposals.is_pending(id) {
+        if self.raft_node.has_waiting_proposals() && self.shared.pending_proposals.is_pending(id) {
             self.waiting_proposal_ids.push(id);
         }
     }
@@ -256,22 +254,24 @@ impl Consensus {
         let is_abandoned = |id: &mut u64| !self.shared.pending_proposals.is_pending(*id);
         let abandoned_ids: BTreeSet<u64> =
             self.waiting_proposal_ids.extract_if(.., is_abandoned).collect();
-        if !abandoned_ids.is_empty() && !self.shared.hooks.skips(Step::DropAbandonedProposals) {
-            self.member.drop_waiting_proposals(|id| abandoned_ids.contains(&id));
+        if !abandoned_ids.is_empty()
+            && !self.shared.hooks.has_planted_bug(SafetyStep::DropAbandonedProposals)
+        {
+            self.raft_node.drop_waiting_proposals(|id| abandoned_ids.contains(&id));
         }
     }
 
-    fn feed(&mut self, input: Input) {
-        if let Some(input) = self.shared.hooks.input(&mut self.member, input) {
-            self.member.feed(input);
+    fn feed(&mut self, input: RaftInput) {
+        if let Some(input) = self.shared.hooks.intercept_input(&mut self.raft_node, input) {
+            self.raft_node.feed(input);
         }
     }
 
     fn execute_effects(&mut self) {
         // An effect that fails immediately is reported to Raft, which may produce more effects.
         loop {
-            self.member.flush(&mut self.effects);
-            self.shared.hooks.effects(&mut self.member, &mut self.effects);
+            self.raft_node.flush(&mut self.effects);
+            self.shared.hooks.intercept_effects(&mut self.raft_node, &mut self.effects);
 
             // Publish first: the applier checks who leads when it applies a term's first entry.
             self.publish_status();
@@ -281,7 +281,7 @@ impl Consensus {
                 return;
             }
 
-            if self.shared.leads() {
+            if self.shared.is_leader() {
                 fail_point!("raftBeforeLeaderSend");
             }
             let mut effects = std::mem::take(&mut self.effects);
@@ -300,10 +300,17 @@ impl Consensus {
                     self.pending_install = Some((mark, snapshot.clone()));
                 }
                 let then_send = self.extract_and_send_snapshots(then_send);
-                self.persist(Persist { snapshot, hard_state, entries, must_sync, mark, then_send });
+                self.persist(PersistRequest {
+                    snapshot,
+                    hard_state,
+                    entries,
+                    must_sync,
+                    mark,
+                    then_send,
+                });
             }
             Effect::Send(messages) => self.send(messages),
-            Effect::SendSnapshot { to } => self.shared.committer.snapshot_for(to),
+            Effect::SendSnapshot { to } => self.shared.committer.request_follower_snapshot(to),
             Effect::Ignored { from, error: StepError::CommitBeyondLog { commit, last } } => {
                 let member = self.shared.identity.member;
                 self.stop_member(StopReason::LostEntries { member, leader: from, commit, last });
@@ -334,17 +341,18 @@ impl Consensus {
         }
     }
 
-    fn persist(&mut self, persist: Persist) {
+    fn persist(&mut self, persist: PersistRequest) {
         self.last_submitted_write = persist.mark;
         let next_round = self.schedule_next_round(&persist.entries);
-        let round_timer = next_round.filter(|_| !self.shared.hooks.skips(Step::HandOverRoundTimer));
+        let round_timer = next_round
+            .filter(|_| !self.shared.hooks.has_planted_bug(SafetyStep::HandOverRoundTimer));
         self.log.persist(persist, round_timer);
     }
 
     /// Records that a leader with followers starts a round with `entries`. Returns when the next
     /// round may start, if proposals must wait for it.
     fn schedule_next_round(&mut self, entries: &[Entry]) -> Option<Duration> {
-        let has_followers = self.shared.leads() && !self.member.is_lone_leader();
+        let has_followers = self.shared.is_leader() && !self.raft_node.is_lone_leader();
         if !has_followers || self.next_round.is_some() {
             return None;
         }
@@ -353,7 +361,7 @@ impl Consensus {
         let now = self.shared.clock.now();
         let interval = self.pacer.record_round(now, entries.len(), last_entry.index);
         let interval_micros =
-            self.shared.hooks.tune(Setting::RoundIntervalMicros, interval.as_micros() as u64);
+            self.shared.hooks.tune(Tunable::RoundIntervalMicros, interval.as_micros() as u64);
         let interval = Duration::from_micros(interval_micros);
         self.shared.stats.round_interval_micros.set(interval_micros as i64);
         if interval.is_zero() || self.is_stopping {
@@ -361,7 +369,7 @@ impl Consensus {
         }
 
         self.next_round = Some(now + interval);
-        self.shared.status.awaits_round.store(true, Ordering::SeqCst);
+        self.shared.status.is_waiting_for_round.store(true, Ordering::SeqCst);
         self.next_round
     }
 
@@ -376,7 +384,7 @@ impl Consensus {
         if let Some(write_id) = self.log.take_persisted() {
             self.last_persisted_write = write_id;
             self.install_when_durable(write_id);
-            self.feed(Input::Persisted(write_id));
+            self.feed(RaftInput::Persisted(write_id));
         }
         self.poll_applied();
     }
@@ -386,25 +394,25 @@ impl Consensus {
         // configuration change before it counts the entry as applied.
         let applied_index = Index(self.shared.status.applied.load(Ordering::Acquire));
         self.drain_events();
-        if applied_index > self.applied {
-            self.applied = applied_index;
-            self.feed(Input::Applied(applied_index));
+        if applied_index > self.applied_index {
+            self.applied_index = applied_index;
+            self.feed(RaftInput::Applied(applied_index));
             self.complete_reads();
         }
     }
 
     fn tick(&mut self, now: Duration) {
         self.count_late_heartbeats(now);
-        self.feed(Input::DiskFull(self.shared.space.is_full()));
-        self.feed(Input::Tick);
-        *self.shared.needs_full_disk.lock() = self.member.needs_full_disk();
-        self.log.keep_from(self.member.oldest_entry_for_followers());
+        self.feed(RaftInput::DiskFull(self.shared.space.is_full()));
+        self.feed(RaftInput::Tick);
+        *self.shared.needs_full_disk.lock() = self.raft_node.quorum_depends_on_full_disk();
+        self.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
 
         self.drop_cancelled_reads();
         self.drop_abandoned_proposals();
         self.sync_commit_after_pause(now);
         self.warn_of_slow_reads(now);
-        self.shared.stats.unapplied_bytes.set(self.member.memory().unapplied as i64);
+        self.shared.stats.unapplied_bytes.set(self.raft_node.memory().unapplied as i64);
 
         // Ticks missed during a pause (SIGSTOP, a stalled machine) are skipped, because replaying
         // them would only trigger elections.
@@ -419,7 +427,7 @@ impl Consensus {
     /// This decision cannot be left to the committer, which may itself be stalled.
     fn sync_commit_after_pause(&mut self, now: Duration) {
         // Only entries that are locally durable reach the applier.
-        let status = self.member.status();
+        let status = self.raft_node.status();
         let commit = status.commit.min(status.durable);
         if commit != self.commit_at_last_tick {
             self.commit_at_last_tick = commit;
@@ -430,8 +438,8 @@ impl Consensus {
 
         let expired_deadline = self.commit_sync_due.take_if(|deadline| *deadline <= now);
         if expired_deadline.is_some()
-            && (self.applied < commit || self.shared.backend.pending_bytes() > 0)
-            && !self.shared.hooks.skips(Step::SyncCommitAfterPause)
+            && (self.applied_index < commit || self.shared.backend.pending_bytes() > 0)
+            && !self.shared.hooks.has_planted_bug(SafetyStep::SyncCommitAfterPause)
         {
             self.log.sync_commit_index();
         }
@@ -444,7 +452,7 @@ impl Consensus {
     }
 
     fn publish_status(&mut self) {
-        let status = self.member.status();
+        let status = self.raft_node.status();
         self.log_role(status.role, status.term);
 
         let shared_status = &self.shared.status;
@@ -457,15 +465,15 @@ impl Consensus {
         // earlier: the log replayed at startup, and anything that a removed member may have
         // applied. This does not hold with a learner, which may apply entries first, even its own
         // promotion.
-        let is_lone_leader = self.member.is_lone_leader();
-        let is_only_member = self.member.is_only_member()
-            || (is_lone_leader && self.shared.hooks.skips(Step::CountLearners));
+        let is_lone_leader = self.raft_node.is_lone_leader();
+        let is_only_member = self.raft_node.is_only_member()
+            || (is_lone_leader && self.shared.hooks.has_planted_bug(SafetyStep::CountLearners));
         self.only_member_since =
             is_only_member.then(|| self.only_member_since.unwrap_or(status.commit));
         let is_view_linearizable =
-            self.only_member_since.is_some_and(|index| self.applied >= index);
-        shared_status.only_member.store(is_view_linearizable, Ordering::Release);
-        shared_status.lone_leader.store(is_lone_leader, Ordering::Release);
+            self.only_member_since.is_some_and(|index| self.applied_index >= index);
+        shared_status.is_only_member.store(is_view_linearizable, Ordering::Release);
+        shared_status.is_lone_leader.store(is_lone_leader, Ordering::Release);
 
         self.shared.consensus.restrict_to_consensus_thread(self.is_stopping);
     }
@@ -488,7 +496,7 @@ impl CombinerState for Consensus {
     }
 
     fn has_capacity(&self) -> bool {
-        self.log.queued() < QUEUED_WRITES_MAX && !self.is_log_queue_full()
+        self.log.queued_count() < QUEUED_WRITES_MAX && !self.is_log_queue_full()
     }
 
     /// Waits until the log has persisted everything sent to it, and executes the resulting effects.
@@ -498,7 +506,7 @@ impl CombinerState for Consensus {
         loop {
             self.poll_progress();
             self.execute_effects();
-            let has_failed = self.log.has_ended() || self.shared.stop.reason().is_some();
+            let has_failed = self.log.has_exited() || self.shared.stop.reason().is_some();
             if self.last_persisted_write >= self.last_submitted_write || has_failed {
                 break;
             }
@@ -506,7 +514,7 @@ impl CombinerState for Consensus {
             let _ = self.commands.recv_timeout(self.shared.options.tick);
         }
 
-        self.feed(Input::Tick);
+        self.feed(RaftInput::Tick);
         self.execute_effects();
     }
 

@@ -16,15 +16,14 @@ const DELAYS_MAX: usize = 1_024;
 
 /// The recent delays of one part, measured on the member's clock. None of the methods block.
 #[derive(Debug, Default)]
-// RENAME Delays=DelayHistory
-pub struct Delays {
+pub struct DelayHistory {
     /// Start time of the current operation in microseconds plus one, or 0 when idle.
     current_start: AtomicU64,
     /// Start and end times of past delays, newest first.
     past_delays: Mutex<VecDeque<(Duration, Duration)>>,
 }
 
-impl Delays {
+impl DelayHistory {
     pub(crate) fn begin(&self, now: Duration) {
         self.current_start.store(now.as_micros() as u64 + 1, Ordering::Relaxed);
     }
@@ -62,7 +61,7 @@ mod tests {
 
     #[test]
     fn total_delay_counts_only_overlap_with_slow_operations() {
-        let delays = Delays::default();
+        let delays = DelayHistory::default();
         let ms = Duration::from_millis;
         delays.end(ms(0), ms(100));
         delays.end(ms(100), ms(9));

@@ -1,6 +1,6 @@
 //! Requests to a running member.
 //!
-//! A [`Handle`] is a shared reference to the member. Reads of the current view run on the caller's
+//! A [`MemberHandle`] is a shared reference to the member. Reads of the current view run on the caller's
 //! thread. Other requests are queued for the part that owns the state, which replies through a
 //! channel.
 
@@ -14,11 +14,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_apply::{Alarms, AuthInfo, Reply};
+use mainstay_apply::{Alarms, ApplyReply, AuthInfo};
 use mainstay_backend::Backend;
 use mainstay_limits::Limit;
 use mainstay_membership::Membership;
-use mainstay_mvcc::{HashKv, MvccError, View};
+use mainstay_mvcc::{KvHash, MvccError, View};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use prost::Message;
@@ -28,13 +28,13 @@ use crate::consensus::command::{Command, ReadReplySender};
 use crate::replies::mailbox;
 use crate::replies::pending_proposals::PendingGuard;
 use crate::request::{
-    DiskState, Identity, ProposalResult, RequestError, RequestField, to_request_error,
+    DiskState, MemberIdentity, ProposalResult, RequestError, RequestField, to_request_error,
 };
 use crate::shared::Shared;
-use crate::threads::read_pool::with_reply;
+use crate::threads::read_pool::cancellable_job;
 use crate::threads::stop::StopReason;
 use crate::threads::watchdog::SAMPLE_INTERVAL;
-use crate::watch::{WatchClient, WatchStream, Watchers};
+use crate::watch::{WatchClient, WatchStream, WatcherPage};
 
 /// Field number of the `InternalRaftRequest` header, which identifies the user.
 const HEADER_FIELD: u32 = 100;
@@ -89,8 +89,7 @@ enum NewProposal {
 
 /// Raft status of a member, as `Status` reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME RaftStatus=PublishedRaftStatus
-pub struct RaftStatus {
+pub struct PublishedRaftStatus {
     /// Current term.
     pub term: Term,
     /// Known leader, or [`MemberId::NONE`].
@@ -103,14 +102,13 @@ pub struct RaftStatus {
 
 /// Reference to a running member; cheap to clone.
 #[derive(Clone)]
-// RENAME Handle=MemberHandle
-pub struct Handle {
+pub struct MemberHandle {
     pub(crate) shared: Arc<Shared>,
 }
 
-impl Handle {
+impl MemberHandle {
     /// Returns the ids of this member and its cluster.
-    pub fn identity(&self) -> Identity {
+    pub fn identity(&self) -> MemberIdentity {
         self.shared.identity
     }
 
@@ -121,9 +119,9 @@ impl Handle {
     }
 
     /// Returns the current term, leader, commit index and applied index.
-    pub fn raft_status(&self) -> RaftStatus {
+    pub fn raft_status(&self) -> PublishedRaftStatus {
         let status = &self.shared.status;
-        RaftStatus {
+        PublishedRaftStatus {
             term: Term(status.term.load(Ordering::Acquire)),
             leader: MemberId(status.leader.load(Ordering::Acquire)),
             committed: Index(status.committed.load(Ordering::Acquire)),
@@ -139,7 +137,7 @@ impl Handle {
     /// Returns the free disk space and the size of this member's reserve, both in bytes. The free
     /// space is at most half a second out of date.
     pub fn disk_space(&self) -> (u64, u64) {
-        (self.shared.space.free(), self.shared.space.reserved_bytes())
+        (self.shared.space.free_bytes(), self.shared.space.reserved_bytes())
     }
 
     /// Returns the database backend, for reading sizes, hashes and snapshots.
@@ -152,7 +150,7 @@ impl Handle {
         &self.shared.stats
     }
 
-    /// Returns once [`Handle::view`] reflects every write acknowledged anywhere in the cluster
+    /// Returns once [`MemberHandle::view`] reflects every write acknowledged anywhere in the cluster
     /// before this call.
     ///
     /// If the leader changes, the request is retried with the new one. (Upstream fails with "leader
@@ -161,14 +159,13 @@ impl Handle {
     /// # Errors
     /// Returns `TooManyRequests` if Raft's queue is full, a timeout error if the request timeout
     /// expires, or `Stopped` if the member is stopping.
-    // RENAME linearizable=read_barrier
-    pub async fn linearizable(&self) -> Result<(), RequestError> {
+    pub async fn read_barrier(&self) -> Result<(), RequestError> {
         // A cluster's only member cannot be deposed, and it publishes its view before replying, so
         // its current view is linearizable.
-        if self.shared.status.only_member.load(Ordering::Acquire) {
+        if self.shared.status.is_only_member.load(Ordering::Acquire) {
             // Clients and load balancers use such reads as health checks, and a member whose WAL is
             // stuck must not look healthy.
-            return if self.is_log_stuck() { self.log_synced().await } else { Ok(()) };
+            return if self.is_log_stuck() { self.wait_for_log_sync().await } else { Ok(()) };
         }
 
         let start = self.shared.clock.now();
@@ -212,9 +209,9 @@ impl Handle {
     ///
     /// # Errors
     /// Returns `Timeout` if the WAL takes longer than the request timeout.
-    // RENAME log_synced=wait_for_log_sync
-    pub async fn log_synced(&self) -> Result<(), RequestError> {
-        let sync_future = self.shared.log.progress().synced(|| self.shared.space.is_log_waiting());
+    pub async fn wait_for_log_sync(&self) -> Result<(), RequestError> {
+        let sync_future =
+            self.shared.log.progress().wait_until_synced(|| self.shared.space.is_log_waiting());
         tokio::time::timeout(self.request_timeout(), sync_future)
             .await
             .map_err(|_| RequestError::Timeout)
@@ -230,12 +227,12 @@ impl Handle {
     /// authentication is disabled.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Handle::propose_as`].
+    /// Fails in the same cases as [`MemberHandle::propose_as`].
     pub fn propose<M: Message>(
         &self,
         field: RequestField,
         message: &M,
-    ) -> impl Future<Output = Result<Reply, RequestError>> + use<M> {
+    ) -> impl Future<Output = Result<ApplyReply, RequestError>> + use<M> {
         self.propose_as(&AuthInfo::default(), field, message)
     }
 
@@ -252,7 +249,7 @@ impl Handle {
         auth_info: &AuthInfo,
         field: RequestField,
         message: &M,
-    ) -> impl Future<Output = Result<Reply, RequestError>> + use<M> {
+    ) -> impl Future<Output = Result<ApplyReply, RequestError>> + use<M> {
         let handle = self.clone();
         let proposal = self.start_proposal(auth_info, field, message);
         async move {
@@ -275,12 +272,12 @@ impl Handle {
     /// which may take longer than the request timeout.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Handle::propose_as`].
+    /// Fails in the same cases as [`MemberHandle::propose_as`].
     pub async fn compact(
         &self,
         auth_info: &AuthInfo,
         request: &pb::CompactionRequest,
-    ) -> Result<Reply, RequestError> {
+    ) -> Result<ApplyReply, RequestError> {
         let proposal = self.start_proposal(auth_info, RequestField::Compaction, request)?;
         let QueuedProposal { id, mut reply_receiver, _permit } =
             self.wait_until_queued(proposal).await?;
@@ -362,7 +359,7 @@ impl Handle {
         // The queue can outgrow the window: callers that give up while Raft is stalled release
         // their permits, but their proposals stay queued.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
-            Limit::Memory.refuse("");
+            Limit::Memory.record_refusal("");
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
             return Err(RequestError::TooManyRequests);
         }
@@ -387,7 +384,7 @@ impl Handle {
     ///
     /// Spawn it once on a single-threaded runtime. It never completes.
     pub async fn report_progress(&self) {
-        let activity = self.shared.watched_threads.add_current(Arc::default());
+        let activity = self.shared.watched_threads.register_current_thread(Arc::default());
         loop {
             activity.begin_turn(false);
             tokio::time::sleep(2 * SAMPLE_INTERVAL).await;
@@ -395,18 +392,17 @@ impl Handle {
     }
 
     /// Waits for the hash of the compaction at `revision`, if it is currently being computed.
-    // RENAME until_compaction_hashed=wait_for_compaction_hash
-    pub async fn until_compaction_hashed(&self, revision: i64) {
+    pub async fn wait_for_compaction_hash(&self, revision: i64) {
         self.shared.hashes.wait_until_computed(revision).await;
     }
 
     /// Returns the hash of the key space up to `revision`, where 0 means the newest. The hash of a
     /// compacted revision was stored before its rows were deleted (upstream's `HashByRev`). Reads
-    /// the whole history, so call it on the read pool, after [`Handle::until_compaction_hashed`].
+    /// the whole history, so call it on the read pool, after [`MemberHandle::until_compaction_hashed`].
     ///
     /// # Errors
     /// Fails if `revision` is compacted or in the future, or if reading from disk fails.
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, MvccError> {
+    pub fn hash_kv(&self, revision: i64) -> Result<KvHash, MvccError> {
         match self.shared.hashes.get(revision) {
             Some(hash) => Ok(hash),
             None => self.view().hash_kv(revision),
@@ -422,8 +418,7 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the watch thread is overloaded, does not respond in time, or has stopped.
-    // RENAME watchers=list_watchers
-    pub async fn watchers(&self, page: usize) -> Result<Option<Watchers>, RequestError> {
+    pub async fn list_watchers(&self, page: usize) -> Result<Option<WatcherPage>, RequestError> {
         let reply_receiver =
             self.shared.watch.list_watchers(page).ok_or(RequestError::TooManyRequests)?;
         self.recv_with_timeout(self.shared.clock.now(), reply_receiver).await
@@ -431,8 +426,7 @@ impl Handle {
 
     /// Returns how much of the last `period` was spent in slow WAL writes and in applying slow
     /// entries, in that order.
-    // RENAME delays=recent_delays
-    pub fn delays(&self, period: Duration) -> [Duration; 2] {
+    pub fn recent_delays(&self, period: Duration) -> [Duration; 2] {
         let stats = self.stats();
         let now = self.shared.clock.now();
         let period_start = now.saturating_sub(period);
@@ -446,12 +440,11 @@ impl Handle {
     ///
     /// # Errors
     /// Returns `Stopped` if the pool has shut down.
-    // RENAME on_read_pool=run_on_read_pool
-    pub async fn on_read_pool<T: Send + 'static>(
+    pub async fn run_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, reply_receiver) = with_reply(work);
+        let (job, reply_receiver) = cancellable_job(work);
         self.shared.read_pool.run(job).await?;
         reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
@@ -460,13 +453,12 @@ impl Handle {
     ///
     /// # Errors
     /// Returns `Stopped` if the pool has shut down.
-    // RENAME first_on_read_pool=run_first_on_read_pool
-    pub async fn first_on_read_pool<T: Send + 'static>(
+    pub async fn run_first_on_read_pool<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, reply_receiver) = with_reply(work);
-        self.shared.read_pool.run_first(job);
+        let (job, reply_receiver) = cancellable_job(work);
+        self.shared.read_pool.run_with_priority(job);
         reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
 
@@ -474,12 +466,11 @@ impl Handle {
     ///
     /// # Errors
     /// Returns `Stopped` if the pool has shut down.
-    // RENAME on_background_thread=run_on_background_thread
-    pub async fn on_background_thread<T: Send + 'static>(
+    pub async fn run_on_background_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (job, reply_receiver) = with_reply(work);
+        let (job, reply_receiver) = cancellable_job(work);
         self.shared.read_pool.run_in_background(job).await?;
         reply_receiver.await.map_err(|_| RequestError::Stopped)
     }
@@ -509,7 +500,7 @@ impl Handle {
         let timeout = self.request_timeout() / 2;
         let is_up_to_date = self.raft_status().leader != MemberId::NONE
             && !self.shared.space.is_log_waiting()
-            && matches!(tokio::time::timeout(timeout, self.linearizable()).await, Ok(Ok(())));
+            && matches!(tokio::time::timeout(timeout, self.read_barrier()).await, Ok(Ok(())));
         if !is_up_to_date {
             tracing::warn!("defragmenting without the newest entries: a compaction may be missing");
         }
@@ -526,7 +517,7 @@ impl Handle {
     }
 
     /// Returns the options that the member was started with.
-    pub fn options(&self) -> &crate::Options {
+    pub fn options(&self) -> &crate::RuntimeOptions {
         &self.shared.options
     }
 
@@ -587,7 +578,7 @@ impl Handle {
     ///
     /// 1. If it is a proposal and the leader is waiting for its next round, no thread is woken. The
     ///    log thread runs Raft when the round is due.
-    /// 2. Otherwise, if the calling thread has a mailbox, its [`Handle::run_mailbox`] task is
+    /// 2. Otherwise, if the calling thread has a mailbox, its [`MemberHandle::run_mailbox`] task is
     ///    scheduled. That task runs Raft on this thread, once for all commands queued by then.
     /// 3. Otherwise, the consensus thread is woken to run Raft.
     ///
@@ -598,13 +589,13 @@ impl Handle {
             self.shared.consensus.try_send_without_wakeup(command).map_err(to_request_error);
         // The queue fills up only if Raft stalls and commands of cancelled callers accumulate.
         if result == Err(RequestError::TooManyRequests) {
-            Limit::Memory.refuse("");
+            Limit::Memory.record_refusal("");
         }
         result?;
 
         // The flag is loaded after queuing, and a new round clears it before draining the queue. So
         // if the flag is still set, that round will see this proposal.
-        if is_proposal && self.shared.status.awaits_round.load(Ordering::SeqCst) {
+        if is_proposal && self.shared.status.is_waiting_for_round.load(Ordering::SeqCst) {
             return Ok(());
         }
 

@@ -2,76 +2,67 @@
 //!
 //! In production the hooks are `()`, which does nothing.
 //!
-//! A *planted bug* omits one [`Step`], to verify that the simulator detects the resulting failure.
+//! A *planted bug* omits one [`SafetyStep`], to verify that the simulator detects the resulting failure.
 //! When reading the rest of this crate, treat every `has_planted_bug(..)` call as `false`: without
 //! the `simulation` feature it is a constant.
 
-use mainstay_apply::{Applied, Machine};
+use mainstay_apply::{AppliedEntry, StateMachine};
 use mainstay_raft::Entry;
-use mainstay_raft_node::{Effect, Input, MemberCore};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_watch::{HistoryError, HistorySlice};
 
 /// Callbacks that a running member invokes, each during the turn of a part.
-// RENAME Hooks=RuntimeHooks
-pub trait Hooks: Send + Sync {
+pub trait RuntimeHooks: Send + Sync {
     /// Intercepts an input to Raft. Returns the input to deliver, or `None` to drop it.
-    // RENAME input=intercept_input
-    fn input(&self, _raft_node: &mut MemberCore, input: Input) -> Option<Input> {
+    fn intercept_input(&self, _raft_node: &mut RaftNode, input: RaftInput) -> Option<RaftInput> {
         Some(input)
     }
 
     /// Inspects or modifies Raft's effects before they are executed.
-    // RENAME effects=intercept_effects
-    fn effects(&self, _raft_node: &mut MemberCore, _effects: &mut Vec<Effect>) {}
+    fn intercept_effects(&self, _raft_node: &mut RaftNode, _effects: &mut Vec<Effect>) {}
 
     /// Called with the result of an entry, before its rows are appended to the backend.
-    // RENAME before_rows=before_append_rows
-    fn before_rows(&self, _machine: &Machine, _entry: &Entry, _applied: &Applied) {}
+    fn before_append_rows(&self, _machine: &StateMachine, _entry: &Entry, _applied: &AppliedEntry) {
+    }
 
     /// Called after the rows of an entry have been appended to the backend.
-    // RENAME after_rows=after_append_rows
-    fn after_rows(&self, _machine: &Machine) {}
+    fn after_append_rows(&self, _machine: &StateMachine) {}
 
     /// Inspects or modifies the result of a history read before the watch hub receives it.
-    // RENAME history=intercept_history
-    fn history(&self, _result: &mut Result<HistorySlice, HistoryError>) {}
+    fn intercept_history(&self, _result: &mut Result<HistorySlice, HistoryError>) {}
 
     /// Returns the value to use instead of `default`. Simulated members have little data and few
     /// clients, so they would never reach the default limits.
-    fn tune(&self, _setting: Setting, default: u64) -> u64 {
+    fn tune(&self, _setting: Tunable, default: u64) -> u64 {
         default
     }
 
     /// Returns whether to plant a bug by omitting the given step.
     #[cfg(feature = "simulation")]
-    // RENAME leaves_out=omits_step
-    fn leaves_out(&self, _step: Step) -> bool {
+    fn omits_step(&self, _step: SafetyStep) -> bool {
         false
     }
 }
 
-impl dyn Hooks + '_ {
+impl dyn RuntimeHooks + '_ {
     /// Returns whether the simulator has planted the bug that omits `step`.
     #[cfg(feature = "simulation")]
-    // RENAME skips=has_planted_bug
-    pub(crate) fn skips(&self, step: Step) -> bool {
-        self.leaves_out(step)
+    pub(crate) fn has_planted_bug(&self, step: SafetyStep) -> bool {
+        self.omits_step(step)
     }
 
     /// Always returns `false`, so that released binaries contain no planted bugs.
     #[cfg(not(feature = "simulation"))]
-    // RENAME skips=has_planted_bug
-    pub(crate) fn skips(&self, _step: Step) -> bool {
+    pub(crate) fn has_planted_bug(&self, _step: Step) -> bool {
         false
     }
 }
 
-impl Hooks for () {}
+impl RuntimeHooks for () {}
 
 /// A limit or interval that the simulator may override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Setting=Tunable
-pub enum Setting {
+pub enum Tunable {
     /// Microseconds between a leader's replication rounds.
     RoundIntervalMicros,
     /// Maximum number of responses queued for one watch stream.
@@ -100,8 +91,7 @@ pub enum Setting {
 
 /// A step that is required for correctness. The simulator plants a bug by omitting one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Step=SafetyStep
-pub enum Step {
+pub enum SafetyStep {
     /// Tell the log thread when the next round is due.
     HandOverRoundTimer,
     /// Commit a received snapshot before writing the entries that follow it.
@@ -127,8 +117,7 @@ pub enum Step {
     /// Wait for the applier before responding that a lease does not exist.
     CatchUpForUnknownLease,
     /// Check the permissions for a lease renewal without waiting for the applier.
-    // RENAME CheckRenewalAtOnce=CheckRenewalImmediately
-    CheckRenewalAtOnce,
+    CheckRenewalImmediately,
     /// Clear a checkpoint that is proposed but not applied, before renewing its lease.
     ClearProposedCheckpoint,
     /// Wait for the committer while the overlay is full.

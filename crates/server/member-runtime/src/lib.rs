@@ -2,13 +2,13 @@
 //! and shuts it down.
 //!
 //! This crate knows nothing about gRPC, sockets or flag parsing. Requests arrive through a
-//! [`Handle`], and messages to peers leave through a [`Transport`].
+//! [`MemberHandle`], and messages to peers leave through a [`Transport`].
 //!
 //! The member consists of *parts*: state machines that work in bounded *turns*, each on its own
 //! thread (ARCHITECTURE.md lists them). No thread ever blocks on another thread's full queue. The
 //! simulator runs the same parts without threads; see [`simulation`].
 //!
-//! Start reading at [`Driver::start`]. To follow a put, read [`Handle::propose_as`] and then
+//! Start reading at [`MemberRuntime::start`]. To follow a put, read [`MemberHandle::propose_as`] and then
 //! `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read `watch.rs`.
 
 mod apply;
@@ -39,33 +39,34 @@ use std::thread::JoinHandle;
 
 use mainstay_env::{Clock, Disk, Rng};
 
-use assembly::{Assembly, Environment, PartName};
+use assembly::{Assembly, MemberEnvironment, PartName};
 use leader::corruption::CorruptionChecker;
 use leader::version_monitor::VersionMonitor;
 use shared::Shared;
 use startup::divergence_marker;
-use storage::scrub::Scrub;
+use storage::scrub::Scrubber;
 use threads::part::{self, Part};
 use threads::queue::{Receiver, RecvError, Sender};
 use threads::read_pool::ReadPool;
-use threads::watchdog::{REPORTS_WAITING_MAX, Report, SAMPLE_INTERVAL, Watchdog};
+use threads::watchdog::{QUEUED_REPORTS_MAX, SAMPLE_INTERVAL, Watchdog, WatchdogReport};
 
 pub use archive::ArchiveLink;
-pub use handle::{Handle, RaftStatus};
-pub use options::{AutoCompaction, Bootstrap, ByteLimits, Options};
+pub use handle::{MemberHandle, PublishedRaftStatus};
+pub use options::{Bootstrap, ByteLimits, CompactionRetention, RuntimeOptions};
 pub use peers::transport::{
-    AUTHORIZED_HEADER, CallError, DbCopy, DbExport, DbRequest, FetchError, FetchedDb, NoPeers,
-    PeerAnswer, PeerCall, PeerFeatures, PeerHash, PendingAnswer, TermQuery, TermReport, Transport,
+    AUTHORIZED_HEADER, DbCopy, DbExport, DbRequest, FetchedDb, NoPeers, PeerCall, PeerCallError,
+    PeerCallResponse, PeerFeatures, PeerFetchError, PeerHash, PendingPeerResponse, TermQuery,
+    TermReport, Transport,
 };
-pub use request::{DiskState, Identity, LeaseTimes, RequestError, RequestField};
-pub use startup::boot::{BootHooks, Booted, boot, refuse_without_log};
+pub use request::{DiskState, LeaseTimes, MemberIdentity, RequestError, RequestField};
+pub use startup::boot::{BootHooks, BootedMember, boot, ensure_no_data_without_log};
 pub use startup::damage_marker;
 pub use startup::error::BootError;
 pub use startup::lost_log_marker::write_lost_log_marker;
 pub use startup::repair::{RepairCounts, boot_with_repair};
 pub use storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 pub use threads::stop::StopReason;
-pub use watch::{WatchClient, WatchCommand, WatchStream, Watchers};
+pub use watch::{WatchClient, WatchCommand, WatchStream, WatcherPage};
 
 /// Minimum size of the read pool, which normally has one thread per CPU.
 const READ_THREADS_MIN: usize = 2;
@@ -78,9 +79,8 @@ fn read_thread_count() -> usize {
 }
 
 /// A running member, which owns the member's threads.
-// RENAME Driver=MemberRuntime
-pub struct Driver {
-    handle: Handle,
+pub struct MemberRuntime {
+    handle: MemberHandle,
     ready: tokio::sync::watch::Receiver<bool>,
     /// Dropping this sender stops the background work.
     shutdown_sender: Option<Sender<()>>,
@@ -91,7 +91,7 @@ pub struct Driver {
     is_new: bool,
 }
 
-impl Driver {
+impl MemberRuntime {
     /// Boots the member in `options.data_dir` and starts its threads. Messages to other members go
     /// through `transport`, which may be called before this function returns.
     ///
@@ -99,22 +99,22 @@ impl Driver {
     /// Fails if the data directory is unusable or a thread cannot be spawned. The error describes
     /// the cause and the remedy.
     pub fn start(
-        options: Options,
+        options: RuntimeOptions,
         disk: Arc<dyn Disk>,
         clock: Arc<dyn Clock>,
         rng: &mut dyn Rng,
         transport: Arc<dyn Transport>,
-    ) -> Result<Driver, BootError> {
+    ) -> Result<MemberRuntime, BootError> {
         divergence_marker::check(&*disk, &options)?;
         let seed = rng.next_u64();
         let (booted, repairs) = boot_with_repair(&disk, &options, &*transport, seed, &mut ())?;
 
         let to_boot_error = |source| BootError::Disk {
-            doing: "start the threads of",
+            operation: "start the threads of",
             path: options.data_dir.clone(),
             source,
         };
-        let environment = Environment { disk, clock, transport, hooks: Arc::new(()), seed };
+        let environment = MemberEnvironment { disk, clock, transport, hooks: Arc::new(()), seed };
         let runtime = start_threads(options.clone(), environment, booted).map_err(to_boot_error)?;
 
         runtime.handle.stats().refetched_dbs.inc_by(repairs.dbs);
@@ -123,7 +123,7 @@ impl Driver {
     }
 
     /// Returns a handle for requests to the member.
-    pub fn handle(&self) -> Handle {
+    pub fn handle(&self) -> MemberHandle {
         self.handle.clone()
     }
 
@@ -133,7 +133,7 @@ impl Driver {
     }
 
     /// Waits until the member has published its attributes and can serve requests. Returns `false`
-    /// if startup failed; [`Handle::stopped`] then returns the reason.
+    /// if startup failed; [`MemberHandle::stopped`] then returns the reason.
     pub async fn ready(&mut self) -> bool {
         self.ready.wait_for(|ready| *ready).await.is_ok()
     }
@@ -186,7 +186,11 @@ fn join_thread(thread: JoinHandle<()>) {
     }
 }
 
-fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io::Result<Driver> {
+fn start_threads(
+    options: RuntimeOptions,
+    env: MemberEnvironment,
+    booted: BootedMember,
+) -> std::io::Result<MemberRuntime> {
     let is_new = booted.is_new;
     let (pool, workers) = ReadPool::new(read_thread_count());
     let mut helper_threads = workers.start()?;
@@ -206,8 +210,8 @@ fn start_threads(options: Options, env: Environment, booted: Booted) -> std::io:
     helper_threads.push(start_watchdog(&shared, &shutdown, &ready)?);
     start_monitors(&shared, &shutdown, &mut helper_threads)?;
 
-    Ok(Driver {
-        handle: Handle { shared },
+    Ok(MemberRuntime {
+        handle: MemberHandle { shared },
         ready,
         shutdown_sender: Some(shutdown_sender),
         part_threads,
@@ -229,7 +233,7 @@ fn spawn_part(
             // The watchdog ignores these parts: one turn reads the whole store or index, and no
             // request waits for it.
             PartName::CompactHash | PartName::Index => None,
-            _ => Some(watched_threads.add_current(part.inbox().wakeup_flag())),
+            _ => Some(watched_threads.register_current_thread(part.inbox().wakeup_flag())),
         };
         part::run(&mut *part, &*clock, activity.as_deref());
     })
@@ -246,7 +250,7 @@ fn start_watchdog(
     let ready = ready.clone();
 
     let (report_sender, report_receiver) =
-        std::sync::mpsc::sync_channel::<Report>(REPORTS_WAITING_MAX);
+        std::sync::mpsc::sync_channel::<WatchdogReport>(QUEUED_REPORTS_MAX);
     let events = shared.options.events.clone();
     // This thread is never joined, because the logger may hang.
     drop(spawn("watchdog-log", move || {
@@ -258,7 +262,7 @@ fn start_watchdog(
     spawn("watchdog", move || {
         let mut watchdog = Watchdog::default();
         while shutdown.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
-            let mut threads = shared.watched_threads.all();
+            let mut threads = shared.watched_threads.activities();
             // During startup, the background thread may be waiting for hashes from peers.
             let background_name = PartName::Background.thread_name();
             threads.retain(|thread| *ready.borrow() || thread.name != background_name);
@@ -286,7 +290,7 @@ fn start_monitors(
 
     let options = &shared.options;
     if !options.scrub_period.is_zero() && options.scrub_bytes_per_second > 0 {
-        let scrub = Scrub { shared: Arc::clone(shared) };
+        let scrub = Scrubber { shared: Arc::clone(shared) };
         let shutdown = shutdown.clone();
         helper_threads.push(spawn("scrub", move || scrub.run(&shutdown))?);
     }

@@ -9,8 +9,7 @@ use mainstay_types::{ClusterId, DataDir, MemberId, Version, limits};
 /// Controls how a member boots and runs. The binary fills this in from the command-line flags,
 /// after validating durations and sizes.
 #[derive(Clone, Debug)]
-// RENAME Options=RuntimeOptions
-pub struct Options {
+pub struct RuntimeOptions {
     /// `--name`.
     pub name: String,
     /// `--data-dir`.
@@ -66,7 +65,7 @@ pub struct Options {
     /// `--compaction-sleep-interval`.
     pub compaction_pause: Duration,
     /// `--auto-compaction-mode` and `--auto-compaction-retention`; `None` disables it.
-    pub auto_compaction: Option<AutoCompaction>,
+    pub auto_compaction: Option<CompactionRetention>,
     /// `--corrupt-check-time`: how often a leader compares the hashes of all members.
     pub corrupt_check_every: Option<Duration>,
     /// Feature gate `CompactHashCheck` and `--compact-hash-check-time`: how often a leader compares
@@ -101,13 +100,12 @@ pub struct Options {
     /// `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
     /// `--warning-apply-duration`.
-    // RENAME warning_apply=warning_apply_duration
-    pub warning_apply: Duration,
+    pub warning_apply_duration: Duration,
     /// `--repair-from-peers`: at startup, fetch a peer's database if the local one is damaged,
     /// missing or too old for the WAL. Also lets peers fetch this member's database.
     pub repair_from_peers: bool,
     /// Receives the member's events.
-    pub events: mainstay_events::Events,
+    pub events: mainstay_events::EventSink,
     /// The link to the archive, if `--archive-url` is set.
     pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     /// `--scrub-period`: how often every database page is verified; zero disables scrubbing.
@@ -191,8 +189,7 @@ pub enum Bootstrap {
     /// An initial member of a new cluster. All initial members must be given the same list.
     New {
         /// The id of this member.
-        // RENAME me=local_id
-        me: MemberId,
+        local_id: MemberId,
         /// All initial members, with their ids, names and peer URLs.
         members: Vec<Member>,
     },
@@ -201,8 +198,7 @@ pub enum Bootstrap {
         /// The id of the cluster to join.
         cluster: ClusterId,
         /// The id of this member.
-        // RENAME me=local_id
-        me: MemberId,
+        local_id: MemberId,
         /// The current members, as reported by the cluster.
         members: Vec<Member>,
     },
@@ -213,7 +209,7 @@ impl Bootstrap {
     pub fn single(name: &str, peer_urls: Vec<String>, token: &str) -> Bootstrap {
         let local_id = mainstay_membership::member_id(&peer_urls, token, None);
         let member = Member { id: local_id, name: name.to_owned(), peer_urls, ..Member::default() };
-        Bootstrap::New { me: local_id, members: vec![member] }
+        Bootstrap::New { local_id, members: vec![member] }
     }
 
     /// Returns the members known at bootstrap, including this one.
@@ -226,15 +222,14 @@ impl Bootstrap {
 
 /// Automatic compaction of old revisions (semantics 5.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME AutoCompaction=CompactionRetention
-pub enum AutoCompaction {
+pub enum CompactionRetention {
     /// Keep the revisions written within this period.
     Periodic(Duration),
     /// Keep this many revisions.
     Revision(i64),
 }
 
-impl Options {
+impl RuntimeOptions {
     /// Returns the timeout of a request: 5 s and two election timeouts (upstream's `ReqTimeout`).
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election_timeout
@@ -253,7 +248,7 @@ impl Options {
 
     /// Returns the paths in the data directory.
     pub fn layout(&self) -> DataDir {
-        DataDir::at(&self.data_dir, self.wal_dir.clone().unwrap_or_default())
+        DataDir::with_wal_dir(&self.data_dir, self.wal_dir.clone().unwrap_or_default())
     }
 
     /// Returns the path of `member/` in the data directory.
@@ -287,10 +282,10 @@ impl Options {
     }
 }
 
-impl Default for Options {
+impl Default for RuntimeOptions {
     /// Returns etcd's defaults, with `default.etcd` as the data directory.
-    fn default() -> Options {
-        Options {
+    fn default() -> RuntimeOptions {
+        RuntimeOptions {
             name: "default".into(),
             data_dir: "default.etcd".into(),
             wal_dir: None,
@@ -335,9 +330,9 @@ impl Default for Options {
             disk_reserve_mib: limits::DISK_RESERVE_MIB_DEFAULT,
             bootstrap_defrag_threshold_mib: 0,
             watch_progress_interval: Duration::from_secs(600),
-            warning_apply: Duration::from_millis(100),
+            warning_apply_duration: Duration::from_millis(100),
             repair_from_peers: true,
-            events: mainstay_events::Events::default(),
+            events: mainstay_events::EventSink::default(),
             archive: None,
             repair_timeout: Duration::from_secs(60),
             scrub_period: Duration::from_secs(24 * 3600),

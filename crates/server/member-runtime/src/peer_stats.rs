@@ -29,70 +29,64 @@ pub struct PeerStats {
     /// `etcd_network_peer_round_trip_time_seconds`.
     pub round_trip: Histogram,
     /// The `etcd_network_snapshot_send_*` metrics.
-    pub snapshots_sent: SnapshotStats,
+    pub snapshots_sent: SnapshotTransferStats,
     /// The `etcd_network_snapshot_receive_*` metrics.
-    pub snapshots_received: SnapshotStats,
+    pub snapshots_received: SnapshotTransferStats,
 }
 
 /// Metrics for snapshot transfers in one direction.
 #[derive(Debug)]
-// RENAME SnapshotStats=SnapshotTransferStats
-pub struct SnapshotStats {
+pub struct SnapshotTransferStats {
     /// Number of completed transfers (`*_success`).
-    // RENAME done=successes
-    pub done: Counter,
+    pub successes: Counter,
     /// Number of failed or cancelled transfers (`*_failures`).
-    // RENAME failed=failures
-    pub failed: Counter,
+    pub failures: Counter,
     /// Number of transfers in progress (`*_inflights_total`, a gauge despite its name).
     pub in_flight: Gauge,
     /// Duration of completed transfers (`*_total_duration_seconds`).
     pub duration: Histogram,
 }
 
-impl SnapshotStats {
+impl SnapshotTransferStats {
     /// Counts a transfer as in progress until the returned guard is dropped. The transfer
-    /// counts as failed unless [`TransferGuard::done`] is called.
-    // RENAME begin=begin_transfer
-    pub fn begin(&self) -> TransferGuard<'_> {
+    /// counts as failed unless [`SnapshotTransferGuard::done`] is called.
+    pub fn begin_transfer(&self) -> SnapshotTransferGuard<'_> {
         self.in_flight.inc();
-        TransferGuard { stats: self, has_succeeded: false }
+        SnapshotTransferGuard { stats: self, has_succeeded: false }
     }
 }
 
 /// Tracks a snapshot transfer. Dropping the guard before completion records a failure.
 #[derive(Debug)]
-// RENAME TransferGuard=SnapshotTransferGuard
-pub struct TransferGuard<'a> {
-    stats: &'a SnapshotStats,
+pub struct SnapshotTransferGuard<'a> {
+    stats: &'a SnapshotTransferStats,
     has_succeeded: bool,
 }
 
-impl TransferGuard<'_> {
+impl SnapshotTransferGuard<'_> {
     /// Records a successful transfer that took `elapsed`.
-    // RENAME done=record_success
-    pub fn done(mut self, elapsed: Duration) {
+    pub fn record_success(mut self, elapsed: Duration) {
         self.has_succeeded = true;
-        self.stats.done.inc();
+        self.stats.successes.inc();
         self.stats.duration.observe(elapsed);
     }
 }
 
-impl Drop for TransferGuard<'_> {
+impl Drop for SnapshotTransferGuard<'_> {
     fn drop(&mut self) {
         // Count the failure before lowering the gauge, so that a scrape never misses the transfer.
         if !self.has_succeeded {
-            self.stats.failed.inc();
+            self.stats.failures.inc();
         }
         self.stats.in_flight.dec();
     }
 }
 
-impl Default for SnapshotStats {
-    fn default() -> SnapshotStats {
-        SnapshotStats {
-            done: Counter::default(),
-            failed: Counter::default(),
+impl Default for SnapshotTransferStats {
+    fn default() -> SnapshotTransferStats {
+        SnapshotTransferStats {
+            successes: Counter::default(),
+            failures: Counter::default(),
             in_flight: Gauge::default(),
             duration: Histogram::exponential(0.1, 2.0, 10),
         }
@@ -109,8 +103,8 @@ impl Default for PeerStats {
             sent_failures: Counter::default(),
             received_failures: Counter::default(),
             round_trip: Histogram::exponential(0.0001, 2.0, 16),
-            snapshots_sent: SnapshotStats::default(),
-            snapshots_received: SnapshotStats::default(),
+            snapshots_sent: SnapshotTransferStats::default(),
+            snapshots_received: SnapshotTransferStats::default(),
         }
     }
 }
@@ -123,14 +117,12 @@ pub struct NetworkStats {
 
 impl NetworkStats {
     /// Returns the metrics for `member`, creating them on first use.
-    // RENAME of=for_peer
-    pub fn of(&self, member: MemberId) -> Arc<PeerStats> {
+    pub fn for_peer(&self, member: MemberId) -> Arc<PeerStats> {
         Arc::clone(self.peers.lock().entry(member).or_default())
     }
 
     /// Returns the metrics of every peer, ordered by member ID.
-    // RENAME all=all_peers
-    pub fn all(&self) -> Vec<(MemberId, Arc<PeerStats>)> {
+    pub fn all_peers(&self) -> Vec<(MemberId, Arc<PeerStats>)> {
         let peers = self.peers.lock();
         peers.iter().map(|(member, stats)| (*member, Arc::clone(stats))).collect()
     }

@@ -1,6 +1,6 @@
 //! Types used in requests to the member and in its responses.
 
-use mainstay_apply::{ApplyError, Reply};
+use mainstay_apply::{ApplyError, ApplyReply};
 use mainstay_types::{ClusterId, MemberId};
 use prost::encoding::{self, DecodeContext};
 
@@ -8,8 +8,7 @@ use crate::threads::queue::TrySendError;
 
 /// Ids of a member and of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Identity=MemberIdentity
-pub struct Identity {
+pub struct MemberIdentity {
     /// The id of the cluster that the member belongs to.
     pub cluster: ClusterId,
     /// The member's own id.
@@ -21,15 +20,12 @@ pub struct Identity {
 pub enum DiskState {
     /// The disk is not full.
     #[default]
-    // RENAME HasRoom=HasFreeSpace
-    HasRoom,
+    HasFreeSpace,
     /// The disk is full, but the cluster continues without this member, which reports not ready.
-    // RENAME NotNeeded=FullAndNotNeeded
-    NotNeeded,
+    FullAndNotNeeded,
     /// The disk is full, and the members with free space do not form a quorum. Writes that need
     /// space are rejected.
-    // RENAME Needed=FullAndNeeded
-    Needed,
+    FullAndNeeded,
 }
 
 /// Why a request failed. The messages match upstream; the server assigns the status codes.
@@ -71,7 +67,7 @@ pub enum RequestError {
 }
 
 /// The response to one proposal.
-pub(crate) type ProposalResult = Result<Reply, RequestError>;
+pub(crate) type ProposalResult = Result<ApplyReply, RequestError>;
 
 /// Converts a failure to queue a command into a request error.
 pub(crate) fn to_request_error(error: TrySendError) -> RequestError {
@@ -116,8 +112,7 @@ pub enum RequestField {
 }
 
 /// Returns the field numbers in an encoded request, without decoding the values.
-// RENAME fields_of=field_numbers
-pub(crate) fn fields_of(mut request: &[u8]) -> impl Iterator<Item = u32> {
+pub(crate) fn field_numbers(mut request: &[u8]) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let (field, wire_type) = encoding::decode_key(&mut request).ok()?;
         encoding::skip_field(wire_type, field, &mut request, DecodeContext::default()).ok()?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use mainstay_apply::{Alarms, Auth, IndexCheckpoint, TokenChange};
+use mainstay_apply::{Alarms, AuthStore, IndexCheckpoint, TokenChange};
 use mainstay_backend::Backend;
 use mainstay_credentials::SimpleTokens;
 use mainstay_env::{Clock, Disk};
@@ -22,19 +22,19 @@ use mainstay_types::{MemberId, Term};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::Options;
+use crate::RuntimeOptions;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::ApplyHandle;
 use crate::consensus::combiner::Combiner;
 use crate::consensus::command::{Command, PendingRead, ReadReplySender};
 use crate::consensus::events::{EventQueue, MemberEvent};
-use crate::hooks::Hooks;
+use crate::hooks::RuntimeHooks;
 use crate::incompatible_peer::IncompatiblePeer;
 use crate::leader::leases::LeaseTimers;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
-use crate::request::{DiskState, Identity, RequestError, to_request_error};
+use crate::request::{DiskState, MemberIdentity, RequestError, to_request_error};
 use crate::stats::Stats;
 use crate::storage::committer_handle::CommitterHandle;
 use crate::storage::log_thread::LogHandle;
@@ -47,8 +47,8 @@ use crate::watch::WatchHandle;
 
 /// The published state of a member, and the handles through which its threads reach each other.
 pub(crate) struct Shared {
-    pub(crate) identity: Identity,
-    pub(crate) options: Options,
+    pub(crate) identity: MemberIdentity,
+    pub(crate) options: RuntimeOptions,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) status: AtomicStatus,
     pub(crate) view: Arc<ArcSwap<View>>,
@@ -56,10 +56,9 @@ pub(crate) struct Shared {
     pub(crate) lease_table: ArcSwap<LeaseTable>,
     pub(crate) membership: ArcSwap<Membership>,
     pub(crate) alarms: ArcSwap<Alarms>,
-    pub(crate) auth: ArcSwap<Auth>,
+    pub(crate) auth: ArcSwap<AuthStore>,
     /// Held while the auth state and the view of an installed snapshot are being published.
-    // RENAME installing=snapshot_install_lock
-    pub(crate) installing: Mutex<()>,
+    pub(crate) snapshot_install_lock: Mutex<()>,
     /// The simple tokens issued by applied entries; `None` if simple tokens are not in use.
     pub(crate) tokens: Option<SimpleTokens>,
     /// Counts changes to [`Shared::auth`], so that streams know when to recheck permissions.
@@ -91,7 +90,7 @@ pub(crate) struct Shared {
     pub(crate) index_checkpoint: Mutex<Option<IndexCheckpoint>>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) hooks: Arc<dyn Hooks>,
+    pub(crate) hooks: Arc<dyn RuntimeHooks>,
     /// Members that this one refuses to talk to, with the reasons.
     pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, IncompatiblePeer>>,
     /// Peers that this member would refuse if authentication were on.
@@ -133,8 +132,7 @@ impl Shared {
     }
 
     /// Returns whether this member currently believes that it is the leader.
-    // RENAME leads=is_leader
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.status.leader.load(Ordering::Acquire) == self.identity.member.0
     }
 
@@ -168,7 +166,7 @@ impl Shared {
     /// Publishes users and roles. If authentication was switched on or off, the transport rechecks
     /// which members it may talk to. Must be called before publishing a view that contains data
     /// that the change is meant to hide.
-    pub(crate) fn publish_auth(&self, auth: &Arc<Auth>) {
+    pub(crate) fn publish_auth(&self, auth: &Arc<AuthStore>) {
         self.auth.store(Arc::clone(auth));
         let is_enabled = auth.is_enabled();
         let was_enabled = self.status.auth_enabled.swap(is_enabled, Ordering::AcqRel);
@@ -180,8 +178,8 @@ impl Shared {
 
     /// Publishes the users and the view of a snapshot in one step. New users must not read the old
     /// view, and old users must not read the new one. The caller updates the transport.
-    pub(crate) fn publish_auth_with_view(&self, auth: &Arc<Auth>, view: Arc<View>) {
-        let _guard = self.installing.lock();
+    pub(crate) fn publish_auth_with_view(&self, auth: &Arc<AuthStore>, view: Arc<View>) {
+        let _guard = self.snapshot_install_lock.lock();
         // Signal the change first, because an unsynced watcher may read the new view immediately.
         // Its stream then rechecks its permissions, which waits for the lock.
         self.auth_changes.send_modify(|changes| *changes += 1);
@@ -195,31 +193,29 @@ impl Shared {
     pub(crate) fn wait_for_installed_auth(&self) {
         // Orders the caller's load of the view before the load of the lock state.
         fence(Ordering::Acquire);
-        if self.installing.is_locked() {
-            drop(self.installing.lock());
+        if self.snapshot_install_lock.is_locked() {
+            drop(self.snapshot_install_lock.lock());
         }
         fence(Ordering::Acquire);
     }
 
     /// Applies a replicated change to this member's simple tokens.
-    // RENAME change_tokens=apply_token_change
-    pub(crate) fn change_tokens(&self, change: &TokenChange) {
+    pub(crate) fn apply_token_change(&self, change: &TokenChange) {
         let Some(tokens) = &self.tokens else { return };
         match change {
             TokenChange::Issued { user, token } => tokens.issue(user, &token.0, self.clock.now()),
-            TokenChange::Void(user) => tokens.revoke_user(user),
-            TokenChange::AllVoid => tokens.revoke_all(),
+            TokenChange::InvalidatedForUser(user) => tokens.revoke_user(user),
+            TokenChange::InvalidatedAll => tokens.revoke_all(),
         }
     }
 
     /// Revokes the tokens of users that were deleted or whose password differs in `auth`. This is
     /// needed after a snapshot, which skips the entries that would have revoked them.
-    // RENAME void_changed_tokens=revoke_stale_tokens
-    pub(crate) fn void_changed_tokens(&self, auth: &Auth) {
+    pub(crate) fn revoke_stale_tokens(&self, auth: &AuthStore) {
         let Some(tokens) = &self.tokens else { return };
         let old_auth = self.auth.load();
         for user in tokens.users() {
-            if old_auth.password_of(&user) != auth.password_of(&user) {
+            if old_auth.stored_password(&user) != auth.stored_password(&user) {
                 tokens.revoke_user(&user);
             }
         }
@@ -264,15 +260,15 @@ impl Shared {
 
     pub(crate) fn disk_state(&self) -> DiskState {
         if !self.space.is_full() {
-            return DiskState::HasRoom;
+            return DiskState::HasFreeSpace;
         }
 
         // A leader may not have enough space to log its own alarm, so check its local state too.
         let is_needed_as_leader = *self.needs_full_disk.lock() == Some(true);
         if is_needed_as_leader || self.alarms.load().has_full_disk() {
-            DiskState::Needed
+            DiskState::FullAndNeeded
         } else {
-            DiskState::NotNeeded
+            DiskState::FullAndNotNeeded
         }
     }
 }
@@ -287,23 +283,19 @@ pub(crate) struct AtomicStatus {
     pub(crate) applied: AtomicU64,
     /// Whether this member is the leader and has no peers, not even learners. Its view is then
     /// always linearizable. Cleared before the first message is sent to a new member.
-    // RENAME only_member=is_only_member
-    pub(crate) only_member: AtomicBool,
+    pub(crate) is_only_member: AtomicBool,
     /// Whether this member leads as the only voter, so that no other member can depose it.
-    // RENAME lone_leader=is_lone_leader
-    pub(crate) lone_leader: AtomicBool,
+    pub(crate) is_lone_leader: AtomicBool,
     pub(crate) leader_changes: AtomicU64,
     /// Whether this member leads and every other member supports lease checkpoints.
-    // RENAME checkpoints=can_checkpoint_leases
-    pub(crate) checkpoints: AtomicBool,
+    pub(crate) can_checkpoint_leases: AtomicBool,
     /// Whether authentication is on.
     pub(crate) auth_enabled: AtomicBool,
     /// When the leader was elected, in milliseconds of the member's clock.
     pub(crate) leader_since_ms: AtomicU64,
     /// Whether this leader is waiting for its next round. If so, proposals need no wake-up, because
     /// the round timer will process them.
-    // RENAME awaits_round=is_waiting_for_round
-    pub(crate) awaits_round: AtomicBool,
+    pub(crate) is_waiting_for_round: AtomicBool,
     /// Total size of the peer messages queued for Raft.
     pub(crate) inbox_bytes: AtomicUsize,
     /// Index that a snapshot must reach before an etcd of the lowered cluster version can start on

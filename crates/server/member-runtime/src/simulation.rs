@@ -5,18 +5,18 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_apply::Machine;
-use mainstay_raft_node::MemberCore;
+use mainstay_apply::StateMachine;
+use mainstay_raft_node::RaftNode;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::apply::Applier;
 use crate::assembly::Assembly;
-pub use crate::assembly::{Environment, PartName, Parts};
+pub use crate::assembly::{MemberEnvironment, MemberParts, PartName};
 use crate::consensus::Consensus;
-use crate::handle::Handle;
-pub use crate::hooks::{Hooks, Setting, Step};
-use crate::options::Options;
-use crate::startup::boot::Booted;
+use crate::handle::MemberHandle;
+pub use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
+use crate::options::RuntimeOptions;
+use crate::startup::boot::BootedMember;
 pub use crate::threads::part::{NextTurn, Part};
 pub use crate::threads::queue::Inbox;
 use crate::threads::read_pool::ReadPool;
@@ -25,30 +25,25 @@ use crate::threads::stop::StopReason;
 /// A member without threads. Dropping it and its parts simulates a process crash.
 pub struct SimulatedMember {
     /// Accepts requests as in production, except that the read pool rejects all jobs.
-    pub handle: Handle,
+    pub handle: MemberHandle,
     applier: Arc<Mutex<Applier>>,
     ready: tokio::sync::watch::Receiver<bool>,
 }
 
 /// Effects of a full disk on a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME SpaceStatus=DiskSpaceStatus
-pub struct SpaceStatus {
+pub struct DiskSpaceStatus {
     /// Whether WAL records are waiting for disk space.
-    // RENAME log_waits=is_log_waiting
-    pub log_waits: bool,
+    pub is_log_waiting: bool,
     /// Whether the database file failed to grow.
-    // RENAME db_full=is_db_full
-    pub db_full: bool,
+    pub is_db_full: bool,
     /// Whether the disk reserve has been released.
-    // RENAME reserve_used_up=is_reserve_used_up
-    pub reserve_used_up: bool,
+    pub is_reserve_used_up: bool,
 }
 
 /// The sizes of the member's queues outside Raft.
 #[derive(Clone, Copy, Debug)]
-// RENAME Queues=QueueSizes
-pub struct Queues {
+pub struct QueueSizes {
     /// Bytes of queued proposals that Raft has not seen yet.
     pub proposal_bytes: u64,
     /// Bytes queued for the log thread.
@@ -56,18 +51,21 @@ pub struct Queues {
     /// Bytes of events queued for the watch thread.
     pub watch_bytes: u64,
     /// Number of commands queued for the applier that carry neither entries nor a snapshot.
-    // RENAME other_apply_orders=apply_control_commands
-    pub other_apply_orders: usize,
+    pub apply_control_commands: usize,
 }
 
 impl SimulatedMember {
     /// Assembles a member as [`Driver::start`](crate::Driver::start) does, and returns
     /// its parts for the caller to run.
-    pub fn new(options: Options, env: Environment, booted: Booted) -> (SimulatedMember, Parts) {
+    pub fn new(
+        options: RuntimeOptions,
+        env: MemberEnvironment,
+        booted: BootedMember,
+    ) -> (SimulatedMember, MemberParts) {
         let (pool, _) = ReadPool::new(0);
         let Assembly { shared, applier, parts, ready, .. } =
             Assembly::new(options, env, booted, pool);
-        (SimulatedMember { handle: Handle { shared }, applier, ready }, parts)
+        (SimulatedMember { handle: MemberHandle { shared }, applier, ready }, parts)
     }
 
     /// Returns whether startup is complete, at which point a server would accept clients.
@@ -82,19 +80,17 @@ impl SimulatedMember {
 
     /// Prevents other threads from running Raft until the consensus thread's next turn, as if that
     /// thread were holding the Raft lock.
-    // RENAME hold_raft=hold_raft_lock
-    pub fn hold_raft(&self) {
+    pub fn hold_raft_lock(&self) {
         self.handle.shared.consensus.restrict_to_consensus_thread(true);
     }
 
     /// Locks the Raft node for inspection.
-    // RENAME core=raft_node
-    pub fn core(&self) -> impl Deref<Target = MemberCore> {
-        MappedMutexGuard::map(self.consensus(), |consensus| &mut consensus.member)
+    pub fn raft_node(&self) -> impl Deref<Target = RaftNode> {
+        MappedMutexGuard::map(self.consensus(), |consensus| &mut consensus.raft_node)
     }
 
     /// Locks the state machine for inspection.
-    pub fn machine(&self) -> impl Deref<Target = Machine> {
+    pub fn machine(&self) -> impl Deref<Target = StateMachine> {
         MutexGuard::map(self.applier.lock(), |applier| &mut applier.machine)
     }
 
@@ -106,13 +102,13 @@ impl SimulatedMember {
     }
 
     /// Returns the current sizes of the queues outside Raft.
-    pub fn queues(&self) -> Queues {
+    pub fn queues(&self) -> QueueSizes {
         let shared = &self.handle.shared;
-        Queues {
+        QueueSizes {
             proposal_bytes: shared.consensus.proposal_bytes(),
             log_bytes: shared.log.queued_bytes(),
             watch_bytes: shared.watch.queued_bytes() as u64,
-            other_apply_orders: shared.apply.control_command_count(),
+            apply_control_commands: shared.apply.control_command_count(),
         }
     }
 
@@ -132,12 +128,12 @@ impl SimulatedMember {
     }
 
     /// Returns how the member is currently affected by a full disk.
-    pub fn space(&self) -> SpaceStatus {
+    pub fn space(&self) -> DiskSpaceStatus {
         let space = &self.handle.shared.space;
-        SpaceStatus {
-            log_waits: space.is_log_waiting(),
-            db_full: space.is_db_full(),
-            reserve_used_up: space.is_reserve_used_up(),
+        DiskSpaceStatus {
+            is_log_waiting: space.is_log_waiting(),
+            is_db_full: space.is_db_full(),
+            is_reserve_used_up: space.is_reserve_used_up(),
         }
     }
 

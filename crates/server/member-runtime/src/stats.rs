@@ -8,18 +8,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mainstay_apply::{ApplyError, LeaseChange, Op, Reply};
+use mainstay_apply::{ApplyError, ApplyOp, ApplyReply, LeaseChange};
 use mainstay_metrics::{Gauge, Histogram};
-use mainstay_mvcc::Counts;
+use mainstay_mvcc::MvccOpCounts;
 use mainstay_types::limits::METRIC_REASONS_MAX;
 use parking_lot::Mutex;
 
 /// Counts of rare events, by reason.
 #[derive(Debug, Default)]
-// RENAME Reasons=ReasonCounts
-pub struct Reasons(Mutex<BTreeMap<String, u64>>);
+pub struct ReasonCounts(Mutex<BTreeMap<String, u64>>);
 
-impl Reasons {
+impl ReasonCounts {
     /// Increments the count for `reason`. Once there are [`METRIC_REASONS_MAX`] distinct
     /// reasons, new ones are counted as `other`.
     pub fn inc(&self, reason: &str) {
@@ -57,8 +56,7 @@ pub struct StuckThreads {
     /// The thread names, as listed in ARCHITECTURE.md.
     pub names: Vec<String>,
     /// Whether any thread has been stuck for a minute, which makes liveness probes fail.
-    // RENAME is_long=fails_liveness
-    pub is_long: bool,
+    pub fails_liveness: bool,
 }
 
 mainstay_metrics::declare! {
@@ -168,19 +166,19 @@ mainstay_metrics::declare! {
     }
     others {
         /// `etcd_server_learner_promote_failures`, by reason.
-        pub learners_not_promoted: Reasons,
-        /// `etcd_server_apply_duration_seconds`, indexed by [`Op`].
-        pub apply: [ApplyStats; Op::ALL.len()],
+        pub learners_not_promoted: ReasonCounts,
+        /// `etcd_server_apply_duration_seconds`, indexed by [`ApplyOp`].
+        pub apply: [ApplyStats; ApplyOp::ALL.len()],
         /// `mainstay_raft_round_interval_seconds`: interval after the last round, in microseconds.
         pub round_interval_micros: Gauge,
         /// The watchdog's latest result, for `mainstay_stuck_threads` and the health endpoints.
         pub stuck: ArcSwap<StuckThreads>,
         /// Delays caused by slow WAL writes.
-        pub log_delays: crate::delays::Delays,
+        pub log_delays: crate::delays::DelayHistory,
         /// Delays caused by entries that were slow to apply.
-        pub apply_delays: crate::delays::Delays,
+        pub apply_delays: crate::delays::DelayHistory,
         /// Receives the member's events.
-        pub cluster_events: mainstay_events::Events,
+        pub cluster_events: mainstay_events::EventSink,
         /// `mainstay_archive_*`, if the member has an archive.
         pub archive: Option<std::sync::Arc<crate::archive::ArchiveLink>>,
     }
@@ -190,9 +188,9 @@ impl Stats {
     /// Records the metrics for an entry that took `elapsed` to apply.
     pub(crate) fn record_applied(
         &self,
-        op: Option<Op>,
-        outcome: &Result<Reply, ApplyError>,
-        counts: Counts,
+        op: Option<ApplyOp>,
+        outcome: &Result<ApplyReply, ApplyError>,
+        counts: MvccOpCounts,
         lease_changes: &[LeaseChange],
         elapsed: Duration,
     ) {
@@ -220,8 +218,8 @@ impl Stats {
     }
 
     /// Records the key-value operations that a transaction performed.
-    fn record_counts(&self, counts: Counts) {
-        let Counts { ranges, puts, deletes, put_bytes, txns } = counts;
+    fn record_counts(&self, counts: MvccOpCounts) {
+        let MvccOpCounts { ranges, puts, deletes, put_bytes, txns } = counts;
         for (counter, count) in [
             (&self.ranges, ranges),
             (&self.puts, puts),

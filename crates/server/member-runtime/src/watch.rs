@@ -23,16 +23,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstay_env::Clock;
-use mainstay_limits::memory::{Account, Budget, Client, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget, Reservation};
 use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCHER_BYTES};
 use mainstay_watch::{
-    Body, Config, Create, EventBatch, HistoryError, HistoryRead, HistorySlice, Hub, Port,
-    PreviousError, ReadId, Response, StreamId, WatcherState,
+    CreateWatcher, EventBatch, HistoryError, HistoryRead, HistoryReadId, HistorySlice, PrevKvError,
+    WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseBody, WatchStreamId,
+    WatcherState,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::hooks::{Hooks, Setting, Step};
+use crate::hooks::{RuntimeHooks, SafetyStep, Tunable};
 use crate::options::ByteLimits;
 use crate::replies::mailbox;
 use crate::stats::Stats;
@@ -47,7 +48,7 @@ pub use response_memory::WatchClient;
 #[derive(Clone, Debug)]
 pub enum WatchCommand {
     /// Watch a range.
-    Create(Create),
+    Create(CreateWatcher),
     /// Reject a create request with the given reason.
     Refuse(Cow<'static, str>),
     /// Stop the watcher with this id.
@@ -66,7 +67,7 @@ pub enum WatchCommand {
 impl WatchCommand {
     /// Returns the length of the command's keys.
     fn key_bytes(&self) -> usize {
-        let WatchCommand::Create(Create { range, .. }) = self else { return 0 };
+        let WatchCommand::Create(CreateWatcher { range, .. }) = self else { return 0 };
         range.key_bytes()
     }
 }
@@ -83,7 +84,7 @@ pub(crate) struct WatchDeps {
     pub(crate) progress_interval: Duration,
     /// Seed for the jitter of progress notifications.
     pub(crate) seed: u64,
-    pub(crate) hooks: Arc<dyn Hooks>,
+    pub(crate) hooks: Arc<dyn RuntimeHooks>,
     pub(crate) limits: ByteLimits,
 }
 
@@ -91,21 +92,20 @@ enum WatchInput {
     Batch(Arc<EventBatch>),
     /// Check for a compaction, and for revisions that were not queued. Queued at most once.
     Check,
-    Open(StreamId, OutboxSender, Reservation),
-    Command(StreamId, WatchCommand, Reservation),
+    Open(WatchStreamId, OutboxSender, Reservation),
+    Command(WatchStreamId, WatchCommand, Reservation),
     /// A full outbox has free space again. Queued at most once per open stream.
-    Drained(StreamId),
+    Drained(WatchStreamId),
     /// Queued once for each `Open`.
-    Close(StreamId),
-    History(ReadId, Result<HistorySlice, HistoryError>),
+    Close(WatchStreamId),
+    History(HistoryReadId, Result<HistorySlice, HistoryError>),
     /// List the watchers in [`WATCHERS_PER_PAGE`] slots of the hub, starting at the given slot.
-    ListWatchers(usize, oneshot::Sender<Option<Watchers>>, Reservation),
+    ListWatchers(usize, oneshot::Sender<Option<WatcherPage>>, Reservation),
     Stop,
 }
 
 /// One page of the list of watchers, each with the name of its client.
-// RENAME Watchers=WatcherPage
-pub type Watchers = Vec<(Option<Arc<str>>, WatcherState)>;
+pub type WatcherPage = Vec<(Option<Arc<str>>, WatcherState)>;
 
 /// Maximum number of watchers listed per request, so that a long list does not delay events.
 const WATCHERS_PER_PAGE: usize = 2_048;
@@ -130,7 +130,7 @@ struct WatchHandleInner {
     /// Lets the simulator inspect the hub. The reference is weak so that the worker is dropped when
     /// the watch thread exits, which closes every stream.
     worker: Weak<Mutex<HubWorker>>,
-    hooks: Arc<dyn Hooks>,
+    hooks: Arc<dyn RuntimeHooks>,
 }
 
 /// Counters and flags shared by the applier, the streams and the watch thread.
@@ -160,16 +160,18 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
 
     let revision = history.revision();
     let compact_revision = history.compact_revision();
-    let internal_budget_bytes = hooks.tune(Setting::WatchResponseBytes, 1 << 30) as usize;
-    let memory =
-        Client::new(&Arc::new(Budget::sharing(internal_budget_bytes, internal_budget_bytes)), "");
+    let internal_budget_bytes = hooks.tune(Tunable::WatchResponseBytes, 1 << 30) as usize;
+    let memory = ClientBudget::new(
+        &Arc::new(MemoryBudget::with_shared_bytes(internal_budget_bytes, internal_budget_bytes)),
+        "",
+    );
     let internal_client = WatchClient { name: None, memory, needs_copies: false };
     let small_response_bytes =
-        hooks.tune(Setting::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
+        hooks.tune(Tunable::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
     let prev_value_limiter = PrevValueLimiter::new(limits.previous_values as usize);
 
     let worker = Arc::new(Mutex::new(HubWorker {
-        hub: Hub::new(Config { revision, compact_revision, progress_interval, seed }),
+        hub: WatchHub::new(WatchHubConfig { revision, compact_revision, progress_interval, seed }),
         port: HubPort {
             memory: ResponseMemory::new(small_response_bytes as usize),
             prev_value_limiter,
@@ -186,7 +188,7 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
 
     let next_stream_id = AtomicU64::new(0);
     let weak_worker = Arc::downgrade(&worker);
-    let batch_bytes_max = hooks.tune(Setting::WatchQueueBytes, limits.watch_queue) as usize;
+    let batch_bytes_max = hooks.tune(Tunable::WatchQueueBytes, limits.watch_queue) as usize;
     let inner = WatchHandleInner {
         inputs,
         next_stream_id,
@@ -220,7 +222,7 @@ impl WatchHandle {
         }
 
         // Only the applier publishes, so the queue cannot grow between the check and the addition.
-        let bytes = batch.bytes();
+        let bytes = batch.memory_bytes();
         if self.queued_bytes() + bytes > self.inner.batch_bytes_max {
             self.skip_to(batch.revision);
             return;
@@ -231,7 +233,7 @@ impl WatchHandle {
     }
 
     /// Returns the total size of the events queued for the watch thread, which never exceeds
-    /// [`Setting::WatchQueueBytes`].
+    /// [`Tunable::WatchQueueBytes`].
     pub(crate) fn queued_bytes(&self) -> usize {
         self.inner.state.batch_bytes.load(Ordering::Relaxed)
     }
@@ -256,9 +258,8 @@ impl WatchHandle {
     }
 
     /// Reports that the revisions below `revision` have been compacted in the published view.
-    // RENAME compacted=report_compaction
-    pub(crate) fn compacted(&self, revision: i64) {
-        if !self.inner.hooks.skips(Step::ReportCompaction) {
+    pub(crate) fn report_compaction(&self, revision: i64) {
+        if !self.inner.hooks.has_planted_bug(SafetyStep::ReportCompaction) {
             self.inner.state.pending_compaction.fetch_max(revision, Ordering::SeqCst);
             self.request_check();
         }
@@ -273,11 +274,11 @@ impl WatchHandle {
     /// Opens a stream, preferably on the thread that will read from it. Dropping the stream closes
     /// it.
     pub(crate) fn open_stream(&self, client: Option<WatchClient>) -> WatchStream {
-        let id = StreamId(self.inner.next_stream_id.fetch_add(1, Ordering::Relaxed));
+        let id = WatchStreamId(self.inner.next_stream_id.fetch_add(1, Ordering::Relaxed));
         let responses_max =
-            self.inner.hooks.tune(Setting::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
+            self.inner.hooks.tune(Tunable::OutboxResponses, WATCH_OUTBOX_RESPONSES_MAX as u64);
         let client = client.unwrap_or_else(|| self.inner.internal_client.clone());
-        let reservation = client.memory.count(Account::Calls, WATCHER_BYTES);
+        let reservation = client.memory.force_reserve(MemoryAccount::Calls, WATCHER_BYTES);
         let outbox = Arc::new(Outbox::new(
             Arc::clone(&self.inner.state.outbox_bytes),
             self.inner.outbox_bytes_max,
@@ -294,9 +295,13 @@ impl WatchHandle {
 
     /// Requests one page of the list of watchers. The reply is `None` if `page` is past the end.
     /// Returns `None` if too many such requests are already queued.
-    pub(crate) fn list_watchers(&self, page: usize) -> Option<oneshot::Receiver<Option<Watchers>>> {
+    pub(crate) fn list_watchers(
+        &self,
+        page: usize,
+    ) -> Option<oneshot::Receiver<Option<WatcherPage>>> {
         let memory = &self.inner.internal_client.memory;
-        let reservation = memory.try_reserve(Account::Calls, WATCHERS_PER_PAGE * WATCHER_BYTES)?;
+        let reservation =
+            memory.try_reserve(MemoryAccount::Calls, WATCHERS_PER_PAGE * WATCHER_BYTES)?;
         let (reply_sender, reply_receiver) = oneshot::channel();
         self.send(WatchInput::ListWatchers(page * WATCHERS_PER_PAGE, reply_sender, reservation));
         Some(reply_receiver)
@@ -315,11 +320,11 @@ impl WatchHandle {
 
 /// The client-facing end of a watch stream, owned by a single task.
 pub struct WatchStream {
-    id: StreamId,
+    id: WatchStreamId,
     handle: WatchHandle,
     outbox: Arc<Outbox>,
     /// Responses taken from the outbox but not yet returned to the caller.
-    buffered_responses: std::collections::VecDeque<Response>,
+    buffered_responses: std::collections::VecDeque<WatchReply>,
 }
 
 impl WatchStream {
@@ -328,8 +333,11 @@ impl WatchStream {
     pub fn send(&self, command: WatchCommand) {
         self.outbox.record_command_sent();
         // The command needs its own reservation, because it can outlive its stream in the queue.
-        let reservation =
-            self.outbox.client.memory.count(Account::Calls, WATCHER_BYTES + command.key_bytes());
+        let reservation = self
+            .outbox
+            .client
+            .memory
+            .force_reserve(MemoryAccount::Calls, WATCHER_BYTES + command.key_bytes());
         self.handle.send(WatchInput::Command(self.id, command, reservation));
     }
 
@@ -340,7 +348,7 @@ impl WatchStream {
 
     /// Returns the next response, or `None` once the member has stopped. This is cancel safe: no
     /// response is lost if the caller stops polling.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>> {
         if self.buffered_responses.is_empty() {
             let was_full = ready!(self.outbox.poll_take(cx, &mut self.buffered_responses));
             self.record_delivered_events();
@@ -372,13 +380,13 @@ impl Drop for WatchStream {
 
 /// Connects the watch hub to the outboxes, the store and the metrics.
 struct HubPort {
-    outboxes: BTreeMap<StreamId, OutboxSender>,
+    outboxes: BTreeMap<WatchStreamId, OutboxSender>,
     memory: ResponseMemory,
     prev_value_limiter: PrevValueLimiter,
     history: Arc<dyn HistorySource>,
     reads: Sender<HistoryRead>,
     stats: Arc<Stats>,
-    hooks: Arc<dyn Hooks>,
+    hooks: Arc<dyn RuntimeHooks>,
 }
 
 impl HubPort {
@@ -391,7 +399,7 @@ impl HubPort {
     }
 
     /// Closes a stream. Events that are left in the outbox no longer count as pending.
-    fn close(&mut self, stream: StreamId) {
+    fn close(&mut self, stream: WatchStreamId) {
         self.memory.remove(stream);
         if let Some(outbox) = self.outboxes.remove(&stream) {
             let dropped_events = outbox.drain().iter().map(event_count).sum();
@@ -400,14 +408,14 @@ impl HubPort {
     }
 }
 
-fn event_count(response: &Response) -> u64 {
+fn event_count(response: &WatchReply) -> u64 {
     response.events().len() as u64
 }
 
-impl Port for HubPort {
-    fn try_send(&mut self, stream: StreamId, mut response: Response) -> bool {
+impl WatchHost for HubPort {
+    fn try_send(&mut self, stream: WatchStreamId, mut response: WatchReply) -> bool {
         let Some(outbox) = self.outboxes.get(&stream) else { return true };
-        if let Body::Events(events) = &mut response.body
+        if let WatchResponseBody::Events(events) = &mut response.body
             && !self.memory.reserve(stream, response.watch_id, &outbox.client, events)
         {
             return false;
@@ -419,22 +427,22 @@ impl Port for HubPort {
         if !is_queued {
             self.adjust_pending_events(events, -1);
         }
-        is_queued || self.hooks.skips(Step::ReportFullOutbox)
+        is_queued || self.hooks.has_planted_bug(SafetyStep::ReportFullOutbox)
     }
 
-    fn push(&mut self, stream: StreamId, response: Response) {
+    fn force_send(&mut self, stream: WatchStreamId, response: WatchReply) {
         if let Some(outbox) = self.outboxes.get(&stream) {
             self.adjust_pending_events(event_count(&response), 1);
             outbox.push(response);
         }
     }
 
-    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError> {
+    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError> {
         let value = self.history.previous(key, revision)?;
         Ok(self.prev_value_limiter.add(revision, value)?)
     }
 
-    fn read(&mut self, read: HistoryRead) {
+    fn start_history_read(&mut self, read: HistoryRead) {
         // This cannot fail: the history thread exits only after this sender is dropped.
         let _ = self.reads.send(read);
     }
@@ -442,7 +450,7 @@ impl Port for HubPort {
 
 /// The hub, together with everything that the watch thread needs to run it.
 struct HubWorker {
-    hub: Hub,
+    hub: WatchHub,
     port: HubPort,
     clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
@@ -462,9 +470,9 @@ impl Part for HistoryPart {
         if let Some(mut read) = self.reads.try_recv() {
             let hooks = &self.watch_handle.inner.hooks;
             read.revisions_max =
-                hooks.tune(Setting::HistoryRevisions, read.revisions_max as u64) as usize;
+                hooks.tune(Tunable::HistoryRevisions, read.revisions_max as u64) as usize;
             let mut result = self.history.read(&read, self.prev_value_limiter);
-            hooks.history(&mut result);
+            hooks.intercept_history(&mut result);
             self.watch_handle.send(WatchInput::History(read.id, result));
         }
         NextTurn::OnInput(None)
@@ -487,7 +495,7 @@ const INPUTS_PER_TURN: u64 = 256;
 impl Part for WatchPart {
     fn turn(&mut self) -> NextTurn {
         let worker = &mut *self.worker.lock();
-        let inputs_max = worker.port.hooks.tune(Setting::WatchInputs, INPUTS_PER_TURN) as usize;
+        let inputs_max = worker.port.hooks.tune(Tunable::WatchInputs, INPUTS_PER_TURN) as usize;
         for input in std::iter::from_fn(|| self.inputs.try_recv()).take(inputs_max) {
             if !worker.handle_input(input) {
                 return NextTurn::Never;
@@ -504,13 +512,13 @@ impl Part for WatchPart {
         let now = clock.now();
         port.prev_value_limiter.reset();
         for stream in port.memory.poll_grants(now) {
-            if !port.hooks.skips(Step::ResumeWaitingStream) {
-                hub.outbox_drained(stream);
+            if !port.hooks.has_planted_bug(SafetyStep::ResumeWaitingStream) {
+                hub.on_outbox_drained(stream);
             }
         }
 
         hub.tick(now, port);
-        let has_more_work = hub.work(port);
+        let has_more_work = hub.run_catch_up_step(port);
         let next_turn = if has_more_work {
             NextTurn::Now
         } else {
@@ -532,7 +540,7 @@ impl HubWorker {
     fn handle_input(&mut self, input: WatchInput) -> bool {
         match input {
             WatchInput::Batch(batch) => {
-                self.shared.batch_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
+                self.shared.batch_bytes.fetch_sub(batch.memory_bytes(), Ordering::Relaxed);
                 self.hub.publish(batch, &mut self.port);
             }
             WatchInput::Check => {
@@ -540,7 +548,7 @@ impl HubWorker {
                 self.shared.is_check_queued.store(false, Ordering::SeqCst);
                 let compact_revision = self.shared.pending_compaction.swap(0, Ordering::SeqCst);
                 if compact_revision > 0 {
-                    self.hub.compacted(compact_revision, &mut self.port);
+                    self.hub.on_compaction(compact_revision, &mut self.port);
                 }
             }
             WatchInput::Open(stream, outbox, _reservation) => {
@@ -550,17 +558,20 @@ impl HubWorker {
             WatchInput::Command(stream, command, _reservation) => {
                 self.handle_command(stream, command)
             }
-            WatchInput::Drained(stream) => self.hub.outbox_drained(stream),
+            WatchInput::Drained(stream) => self.hub.on_outbox_drained(stream),
             WatchInput::Close(stream) => {
                 self.hub.close_stream(stream);
                 self.port.close(stream);
             }
-            WatchInput::History(id, result) => self.hub.history_done(id, result, &mut self.port),
+            WatchInput::History(id, result) => {
+                self.hub.complete_history_read(id, result, &mut self.port)
+            }
             WatchInput::ListWatchers(first_slot, reply_sender, _reservation) => {
                 let client_name = |stream| self.port.outboxes.get(&stream)?.client.name.clone();
                 let with_client_name =
                     |watcher: WatcherState| (client_name(watcher.stream), watcher);
-                let watchers = self.hub.watchers_in(first_slot..first_slot + WATCHERS_PER_PAGE);
+                let watchers =
+                    self.hub.watchers_in_slots(first_slot..first_slot + WATCHERS_PER_PAGE);
                 let page = watchers.map(|watchers| watchers.map(with_client_name).collect());
                 // Sending fails only if the caller was cancelled.
                 let _ = reply_sender.send(page);
@@ -570,7 +581,7 @@ impl HubWorker {
         true
     }
 
-    fn handle_command(&mut self, stream: StreamId, command: WatchCommand) {
+    fn handle_command(&mut self, stream: WatchStreamId, command: WatchCommand) {
         // Clients may already have read revisions whose batches are still queued, so the hub must
         // treat those revisions as past.
         self.hub.observe_store(self.port.history.revision());
@@ -583,10 +594,10 @@ impl HubWorker {
                 self.hub.revoke(stream, watch_id, ordinal, &mut self.port);
             }
             WatchCommand::Progress => {
-                if self.port.hooks.skips(Step::KeepOldestProgressRequest) {
+                if self.port.hooks.has_planted_bug(SafetyStep::KeepOldestProgressRequest) {
                     self.hub.drop_progress_requests(stream);
                 }
-                self.hub.progress_request(stream, &mut self.port);
+                self.hub.request_progress(stream, &mut self.port);
             }
         }
 

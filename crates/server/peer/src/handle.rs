@@ -1,16 +1,18 @@
-//! Implements [`LocalRaft`] for the runtime's [`Handle`], connecting the transport to its member.
+//! Implements [`LocalRaft`] for the runtime's [`MemberHandle`], connecting the transport to its member.
 
 use std::io;
 
-use mainstay_member_runtime::{Handle, PeerFeatures, RequestError, SnapshotReceiver, TermReport};
+use mainstay_member_runtime::{
+    MemberHandle, PeerFeatures, RequestError, SnapshotReceiver, TermReport,
+};
 use mainstay_raft::Message;
 use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 
 use crate::local_raft::{
-    DbExportFuture, IncomingSnapshot, LocalRaft, ReceiveError, TermReportFuture,
+    DbExportFuture, IncomingSnapshot, LocalRaft, PeerReceiveError, TermReportFuture,
 };
 
-impl LocalRaft for Handle {
+impl LocalRaft for MemberHandle {
     fn member(&self) -> MemberId {
         self.identity().member
     }
@@ -20,65 +22,65 @@ impl LocalRaft for Handle {
     }
 
     fn features(&self) -> PeerFeatures {
-        Handle::features(self)
+        MemberHandle::features(self)
     }
 
     fn leader_and_applied(&self) -> (MemberId, Index) {
-        let status = Handle::raft_status(self);
+        let status = MemberHandle::raft_status(self);
         (status.leader, status.applied)
     }
 
     fn export_db(&self) -> DbExportFuture {
         let handle = self.clone();
-        Box::pin(async move { Ok(Handle::export_db(&handle).await?) })
+        Box::pin(async move { Ok(MemberHandle::export_db(&handle).await?) })
     }
 
     fn term_report(&self) -> TermReportFuture {
         let handle = self.clone();
         Box::pin(async move {
-            handle.linearizable().await?;
+            handle.read_barrier().await?;
             let members = handle.membership().members().cloned().collect();
             Ok(TermReport { term: handle.raft_status().term, members })
         })
     }
 
     fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
-        Handle::version_refusal(self, member, version)
+        MemberHandle::version_refusal(self, member, version)
     }
 
-    fn receive(&self, message: Message) -> Result<(), ReceiveError> {
-        Handle::enqueue_message(self, message).map_err(|error| match error {
-            RequestError::Stopped => ReceiveError::Stopped,
-            _ => ReceiveError::Full,
+    fn receive(&self, message: Message) -> Result<(), PeerReceiveError> {
+        MemberHandle::enqueue_message(self, message).map_err(|error| match error {
+            RequestError::Stopped => PeerReceiveError::Stopped,
+            _ => PeerReceiveError::Full,
         })
     }
 
     fn process_enqueued(&self) {
-        Handle::process_enqueued(self);
+        MemberHandle::process_enqueued(self);
     }
 
     fn is_removed(&self, member: MemberId) -> bool {
-        Handle::is_removed(self, member)
+        MemberHandle::is_removed(self, member)
     }
 
     fn return_unsent(&self, message: Message) {
-        Handle::return_unsent(self, message);
+        MemberHandle::return_unsent(self, message);
     }
 
-    fn unreachable(&self, member: MemberId) {
-        Handle::unreachable(self, member);
+    fn report_unreachable(&self, member: MemberId) {
+        MemberHandle::unreachable(self, member);
     }
 
-    fn peer_exited(&self, member: MemberId) {
-        Handle::peer_exited(self, member);
+    fn report_peer_exited(&self, member: MemberId) {
+        MemberHandle::peer_exited(self, member);
     }
 
-    fn snapshot_sent(&self, member: MemberId, is_success: bool) {
-        Handle::snapshot_sent(self, member, is_success);
+    fn report_snapshot_sent(&self, member: MemberId, is_success: bool) {
+        MemberHandle::snapshot_sent(self, member, is_success);
     }
 
-    fn incoming_snapshot(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
-        Ok(Box::new(Handle::snapshot_receiver(self, message)?))
+    fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
+        Ok(Box::new(MemberHandle::snapshot_receiver(self, message)?))
     }
 
     fn report_removed(&self) {

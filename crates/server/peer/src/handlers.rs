@@ -26,20 +26,18 @@ use responses::{error_response, ok_response, with_cluster_id};
 
 /// Serves the `/raft` requests of other members.
 #[derive(Clone)]
-// RENAME PeerHttp=PeerHttpHandler
-pub struct PeerHttp(pub(crate) Arc<TransportState>);
+pub struct PeerHttpHandler(pub(crate) Arc<TransportState>);
 
-impl RaftHttpHandler for PeerHttp {
+impl RaftHttpHandler for PeerHttpHandler {
     fn handle(&self, request: Request<Incoming>, remote_addr: &str) -> RaftResponse {
         let shared = Arc::clone(&self.0);
         let remote_addr = remote_addr.to_owned();
-        Box::pin(async move { handle(&shared, request, &remote_addr).await })
+        Box::pin(async move { route_request(&shared, request, &remote_addr).await })
     }
 }
 
 /// Dispatches a request to the handler for its path.
-// RENAME handle=route_request
-pub(crate) async fn handle<B>(
+pub(crate) async fn route_request<B>(
     shared: &Arc<TransportState>,
     request: Request<B>,
     remote_addr: &str,

@@ -2,7 +2,7 @@
 
 use http::header::HOST;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use mainstay_member_runtime::Identity;
+use mainstay_member_runtime::MemberIdentity;
 use mainstay_types::{ETCD_VERSION, MemberId, Version};
 
 pub(crate) const SERVER_FROM: HeaderName = HeaderName::from_static("x-server-from");
@@ -32,8 +32,7 @@ pub(crate) const CLUSTER_ID_MISMATCH: &str = "cluster ID mismatch";
 pub(crate) const MEMBER_REMOVED: &str = "the member has been permanently removed from the cluster";
 
 /// Converts ASCII text into a header value.
-// RENAME value=header_value
-pub(crate) fn value(text: impl ToString) -> HeaderValue {
+pub(crate) fn header_value(text: impl ToString) -> HeaderValue {
     HeaderValue::from_str(&text.to_string()).expect("IDs, versions and validated URLs are ASCII")
 }
 
@@ -41,29 +40,27 @@ pub(crate) fn value(text: impl ToString) -> HeaderValue {
 pub(crate) fn insert_sender_headers(
     headers: &mut HeaderMap,
     host: &str,
-    identity: Identity,
+    identity: MemberIdentity,
     urls: &[String],
 ) {
-    let Identity { cluster, member } = identity;
-    headers.insert(HOST, value(host));
-    headers.insert(SERVER_FROM, value(member));
-    headers.insert(SERVER_VERSION, value(ETCD_VERSION));
-    headers.insert(MIN_CLUSTER_VERSION, value(OLDEST_CLUSTER_VERSION));
-    headers.insert(CLUSTER_ID, value(cluster));
+    let MemberIdentity { cluster, member } = identity;
+    headers.insert(HOST, header_value(host));
+    headers.insert(SERVER_FROM, header_value(member));
+    headers.insert(SERVER_VERSION, header_value(ETCD_VERSION));
+    headers.insert(MIN_CLUSTER_VERSION, header_value(OLDEST_CLUSTER_VERSION));
+    headers.insert(CLUSTER_ID, header_value(cluster));
     if !urls.is_empty() {
-        headers.insert(PEER_URLS, value(urls.join(",")));
+        headers.insert(PEER_URLS, header_value(urls.join(",")));
     }
 }
 
 /// Returns the value of a header, or an empty string if it is missing or not ASCII.
-// RENAME text=header_str
-pub(crate) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
+pub(crate) fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
 /// Parses a member ID from the hexadecimal form used in paths and headers.
-// RENAME member_id=parse_member_id
-pub(crate) fn member_id(text: &str) -> Option<MemberId> {
+pub(crate) fn parse_member_id(text: &str) -> Option<MemberId> {
     // Unlike Go's parser, `from_str_radix` accepts a leading sign.
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
@@ -74,14 +71,14 @@ pub(crate) fn member_id(text: &str) -> Option<MemberId> {
 /// Checks a request's versions and cluster ID. The error is the body for a 412 response.
 pub(crate) fn check_compatibility(
     headers: &HeaderMap,
-    identity: Identity,
+    identity: MemberIdentity,
 ) -> Result<(), &'static str> {
-    let Identity { cluster, member } = identity;
-    let parse_version = |name: &HeaderName| match text(headers, name) {
+    let MemberIdentity { cluster, member } = identity;
+    let parse_version = |name: &HeaderName| match header_str(headers, name) {
         "" => Some(ASSUMED_VERSION),
         version => version.parse().ok(),
     };
-    let sender_id = text(headers, &SERVER_FROM);
+    let sender_id = header_str(headers, &SERVER_FROM);
 
     let server_version = parse_version(&SERVER_VERSION);
     let min_cluster_version = parse_version(&MIN_CLUSTER_VERSION);
@@ -95,14 +92,14 @@ pub(crate) fn check_compatibility(
             "local-member-cluster-id" = %cluster,
             "local-member-server-version" = %ETCD_VERSION,
             "remote-peer-server-name" = sender_id,
-            "remote-peer-server-version" = text(headers, &SERVER_VERSION),
-            "remote-peer-server-minimum-cluster-version" = text(headers, &MIN_CLUSTER_VERSION),
+            "remote-peer-server-version" = header_str(headers, &SERVER_VERSION),
+            "remote-peer-server-minimum-cluster-version" = header_str(headers, &MIN_CLUSTER_VERSION),
             "failed version compatibility check"
         );
         return Err(INCOMPATIBLE_VERSION);
     }
 
-    let sender_cluster_id = text(headers, &CLUSTER_ID);
+    let sender_cluster_id = header_str(headers, &CLUSTER_ID);
     if sender_cluster_id != cluster.to_string() {
         tracing::warn!(
             "local-member-id" = %member,
@@ -119,8 +116,8 @@ pub(crate) fn check_compatibility(
 
 /// Returns the sender's ID and peer URLs, if all of them can be parsed.
 pub(crate) fn parse_sender(headers: &HeaderMap) -> Option<(MemberId, Vec<String>)> {
-    let sender_id = member_id(text(headers, &SERVER_FROM))?;
-    let urls: Vec<String> = text(headers, &PEER_URLS).split(',').map(str::to_owned).collect();
+    let sender_id = parse_member_id(header_str(headers, &SERVER_FROM))?;
+    let urls: Vec<String> = header_str(headers, &PEER_URLS).split(',').map(str::to_owned).collect();
     urls.iter().all(|url| crate::url::parse_peer_url(url).is_some()).then_some((sender_id, urls))
 }
 
@@ -130,7 +127,8 @@ mod tests {
 
     use super::*;
 
-    const LOCAL_IDENTITY: Identity = Identity { cluster: ClusterId(0xc), member: MemberId(1) };
+    const LOCAL_IDENTITY: MemberIdentity =
+        MemberIdentity { cluster: ClusterId(0xc), member: MemberId(1) };
 
     fn header_map(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let to_header = |(name, text): &(&'static str, &str)| {
@@ -180,10 +178,10 @@ mod tests {
 
     #[test]
     fn parse_member_id_accepts_only_hex_digits() {
-        assert_eq!(member_id("8e9e05c52164694d"), Some(MemberId(0x8e9e_05c5_2164_694d)));
-        assert_eq!(member_id("ABC"), Some(MemberId(0xabc)));
+        assert_eq!(parse_member_id("8e9e05c52164694d"), Some(MemberId(0x8e9e_05c5_2164_694d)));
+        assert_eq!(parse_member_id("ABC"), Some(MemberId(0xabc)));
         for invalid_id in ["", "+1", "-1", "0x1", "1ffffffffffffffff", "g"] {
-            assert_eq!(member_id(invalid_id), None, "{invalid_id}");
+            assert_eq!(parse_member_id(invalid_id), None, "{invalid_id}");
         }
     }
 
@@ -195,7 +193,7 @@ mod tests {
         assert_eq!(check_compatibility(&headers, LOCAL_IDENTITY), Ok(()));
         assert_eq!(parse_sender(&headers), Some((MemberId(1), urls.to_vec())));
 
-        headers.insert(PEER_URLS, value("http://10.0.0.1:2380,rubbish"));
+        headers.insert(PEER_URLS, header_value("http://10.0.0.1:2380,rubbish"));
         assert_eq!(parse_sender(&headers), None);
     }
 }

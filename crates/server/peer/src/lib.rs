@@ -3,7 +3,7 @@
 //!
 //! Each member requests two streams from every other member and receives that member's messages in
 //! the response bodies. Outgoing messages therefore leave through the local listener
-//! ([`PeerHttp`]), and incoming messages arrive on connections that this member has dialed
+//! ([`PeerHttpHandler`]), and incoming messages arrive on connections that this member has dialed
 //! ([`PeerTransport`]). Both run on the transport thread. Snapshots, and messages for which no
 //! stream is open, are sent as POST requests.
 //!
@@ -11,7 +11,7 @@
 //! through [`LocalRaft`]. In the other direction, the runtime calls this crate through
 //! [`Transport`](mainstay_member_runtime::Transport).
 //!
-//! Start reading at [`PeerTransport`], then see [`PeerHttp`] for the server side and [`codec`] for
+//! Start reading at [`PeerTransport`], then see [`PeerHttpHandler`] for the server side and [`codec`] for
 //! the wire format.
 
 pub mod codec;
@@ -35,9 +35,9 @@ mod tls;
 mod transport;
 mod url;
 
-pub use handlers::PeerHttp;
+pub use handlers::PeerHttpHandler;
 pub use local_raft::{
-    DbExportFuture, IncomingSnapshot, LocalRaft, ReceiveError, TermReportFuture, Unavailable,
+    DbExportFuture, DonorError, IncomingSnapshot, LocalRaft, PeerReceiveError, TermReportFuture,
 };
-pub use options::Options;
-pub use transport::{PeerTransport, StartError};
+pub use options::PeerTransportOptions;
+pub use transport::{PeerTransport, PeerTransportStartError};

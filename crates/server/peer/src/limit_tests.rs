@@ -16,7 +16,7 @@ use http::{Method, Request, Response};
 use http_body::Frame;
 use http_body_util::BodyExt as _;
 use mainstay_connections::RaftBody;
-use mainstay_member_runtime::Identity;
+use mainstay_member_runtime::MemberIdentity;
 use mainstay_raft::Message;
 use mainstay_types::limits::{
     PEER_MESSAGE_BYTES_MAX, PEER_REMOTES_MAX, PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOTS_RECEIVED_MAX,
@@ -24,13 +24,13 @@ use mainstay_types::limits::{
 use mainstay_types::{ClusterId, MemberId};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
-use crate::handlers::handle;
+use crate::handlers::route_request;
 use crate::headers::insert_sender_headers;
-use crate::local_raft::{IncomingSnapshot, LocalRaft, ReceiveError};
+use crate::local_raft::{IncomingSnapshot, LocalRaft, PeerReceiveError};
 use crate::peer_tasks::add_remote;
 use crate::requests::client::read_response;
 use crate::shared::TransportState;
-use crate::{Options, PeerTransport};
+use crate::{PeerTransport, PeerTransportOptions};
 
 pub(crate) const MEGABYTE: usize = 1 << 20;
 const CLUSTER: ClusterId = ClusterId(0xc1);
@@ -47,7 +47,7 @@ impl LocalRaft for IdleMember {
         CLUSTER
     }
 
-    fn receive(&self, _: Message) -> Result<(), ReceiveError> {
+    fn receive(&self, _: Message) -> Result<(), PeerReceiveError> {
         Ok(())
     }
 
@@ -55,13 +55,13 @@ impl LocalRaft for IdleMember {
         false
     }
 
-    fn unreachable(&self, _: MemberId) {}
+    fn report_unreachable(&self, _: MemberId) {}
 
-    fn peer_exited(&self, _: MemberId) {}
+    fn report_peer_exited(&self, _: MemberId) {}
 
-    fn snapshot_sent(&self, _: MemberId, _: bool) {}
+    fn report_snapshot_sent(&self, _: MemberId, _: bool) {}
 
-    fn incoming_snapshot(&self, _: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
+    fn create_snapshot_file(&self, _: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
@@ -70,8 +70,8 @@ impl LocalRaft for IdleMember {
 
 /// Starts a transport for an [`IdleMember`]. Keep the transport alive while using its state.
 pub(crate) fn start_idle_transport() -> (Arc<PeerTransport>, Arc<TransportState>) {
-    let transport =
-        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+    let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
+        .expect("start the transport");
     transport.attach(Arc::new(IdleMember));
     let shared = Arc::clone(&transport.handler().0);
     (transport, shared)
@@ -126,10 +126,10 @@ async fn send_post(shared: &Arc<TransportState>, path: &str, body: TestBody) -> 
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
     *request.uri_mut() = path.parse().expect("a valid path");
-    let sender = Identity { cluster: CLUSTER, member: MemberId(2) };
+    let sender = MemberIdentity { cluster: CLUSTER, member: MemberId(2) };
     insert_sender_headers(request.headers_mut(), "member", sender, &[]);
 
-    let response: Response<RaftBody> = handle(shared, request, "10.0.0.2:1").await;
+    let response: Response<RaftBody> = route_request(shared, request, "10.0.0.2:1").await;
     let status = response.status().as_u16();
     let body = response.into_body().collect().await.expect("the body is infallible").to_bytes();
     (status, String::from_utf8_lossy(&body).trim_end().to_owned())

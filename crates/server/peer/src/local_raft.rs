@@ -8,8 +8,7 @@ use mainstay_types::{ClusterId, Index, MemberId, ServerVersion};
 
 /// The reason why a member cannot provide its database or term to another member.
 #[derive(Debug, thiserror::Error)]
-// RENAME Unavailable=DonorError
-pub enum Unavailable {
+pub enum DonorError {
     /// The member has no database to export.
     #[error("the member has no database to give")]
     NoDb,
@@ -22,11 +21,10 @@ pub enum Unavailable {
 }
 
 /// The future returned by [`LocalRaft::export_db`].
-pub type DbExportFuture = std::pin::Pin<Box<dyn Future<Output = Result<DbExport, Unavailable>>>>;
+pub type DbExportFuture = std::pin::Pin<Box<dyn Future<Output = Result<DbExport, DonorError>>>>;
 
 /// The future returned by [`LocalRaft::term_report`].
-pub type TermReportFuture =
-    std::pin::Pin<Box<dyn Future<Output = Result<TermReport, Unavailable>>>>;
+pub type TermReportFuture = std::pin::Pin<Box<dyn Future<Output = Result<TermReport, DonorError>>>>;
 
 /// The local member, as seen by the transport.
 ///
@@ -50,12 +48,12 @@ pub trait LocalRaft: Send + Sync + 'static {
 
     /// Exports a copy of the database for another member that has lost its own.
     fn export_db(&self) -> DbExportFuture {
-        Box::pin(std::future::ready(Err(Unavailable::NoDb)))
+        Box::pin(std::future::ready(Err(DonorError::NoDb)))
     }
 
     /// Returns the current term and member list, after applying all entries committed so far.
     fn term_report(&self) -> TermReportFuture {
-        Box::pin(std::future::ready(Err(Unavailable::NoTerm)))
+        Box::pin(std::future::ready(Err(DonorError::NoTerm)))
     }
 
     /// Returns the reason for refusing a peer that runs `version`, or `None` if it is accepted.
@@ -70,7 +68,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails and drops the message if the receive queue is full or the member is stopping.
-    fn receive(&self, message: Message) -> Result<(), ReceiveError>;
+    fn receive(&self, message: Message) -> Result<(), PeerReceiveError>;
 
     /// Processes the messages queued by [`LocalRaft::receive`]. Runs on the transport thread.
     fn process_enqueued(&self) {}
@@ -85,25 +83,21 @@ pub trait LocalRaft: Send + Sync + 'static {
     }
 
     /// Reports that a message to `member` was lost.
-    // RENAME unreachable=report_unreachable
-    fn unreachable(&self, member: MemberId);
+    fn report_unreachable(&self, member: MemberId);
 
     /// Reports that the process of `member` has exited: its streams have closed, and its host
     /// refuses new connections.
-    // RENAME peer_exited=report_peer_exited
-    fn peer_exited(&self, member: MemberId);
+    fn report_peer_exited(&self, member: MemberId);
 
     /// Reports whether a snapshot has reached `member`.
-    // RENAME snapshot_sent=report_snapshot_sent
-    fn snapshot_sent(&self, member: MemberId, is_success: bool);
+    fn report_snapshot_sent(&self, member: MemberId, is_success: bool);
 
     /// Creates the file for the database that follows the `Snap` message `message`. Called on a
     /// blocking thread.
     ///
     /// # Errors
     /// Fails on a disk error, or if the member rejects the snapshot.
-    // RENAME incoming_snapshot=create_snapshot_file
-    fn incoming_snapshot(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>>;
+    fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>>;
 
     /// Stops the member because a peer has reported its permanent removal from the cluster.
     fn report_removed(&self);
@@ -128,8 +122,7 @@ pub trait IncomingSnapshot: Send {
 
 /// The reason why the local member dropped a message from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME ReceiveError=PeerReceiveError
-pub enum ReceiveError {
+pub enum PeerReceiveError {
     /// The receive queue is full.
     #[error("receiving buffer is full")]
     Full,

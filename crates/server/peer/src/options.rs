@@ -4,13 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_events::Events;
-use mainstay_limits::memory::Budget;
+use mainstay_events::EventSink;
+use mainstay_limits::memory::MemoryBudget;
 
 /// Addresses, timeouts and limits for the peer transport.
 #[derive(Clone, Debug)]
-// RENAME Options=PeerTransportOptions
-pub struct Options {
+pub struct PeerTransportOptions {
     /// The local peer URLs (`--initial-advertise-peer-urls`). They are sent to members that
     /// do not know this one yet.
     pub peer_urls: Vec<String>,
@@ -25,17 +24,17 @@ pub struct Options {
     /// Maximum number of connections per peer for queries, such as forwarded lease renewals.
     pub query_connections: usize,
     /// The memory budget that partially received messages are charged to.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<MemoryBudget>,
     /// Records events about peers, such as lost connections.
-    pub events: Events,
+    pub events: EventSink,
 }
 
-impl Options {
+impl PeerTransportOptions {
     /// Creates options with etcd's default timeouts.
-    pub fn new(peer_urls: Vec<String>) -> Options {
+    pub fn new(peer_urls: Vec<String>) -> PeerTransportOptions {
         let io_timeout = Duration::from_secs(5);
         let dial_timeout = Duration::from_secs(2);
-        Options {
+        PeerTransportOptions {
             peer_urls,
             dial_timeout,
             read_timeout: io_timeout,
@@ -43,7 +42,7 @@ impl Options {
             local_addr: None,
             query_connections: 8,
             budget: Arc::default(),
-            events: Events::default(),
+            events: EventSink::default(),
         }
     }
 }

@@ -6,11 +6,11 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use http::Request;
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::limits::PEER_PIPELINE_POSTS;
-use mainstay_types::url::Origin;
+use mainstay_types::url::UrlOrigin;
 use mainstay_types::{MemberId, ServerVersion};
 use parking_lot::Mutex;
 
@@ -63,7 +63,7 @@ impl Peer {
         stats: Arc<PeerStats>,
         post_queue: PostQueue,
         query_connections: usize,
-        events: Events,
+        events: EventSink,
     ) -> Peer {
         Peer {
             id,
@@ -213,7 +213,7 @@ impl Peer {
     /// Creates a request with the headers that identify this member.
     pub(crate) fn build_request(
         shared: &TransportState,
-        origin: &Origin,
+        origin: &UrlOrigin,
         method: http::Method,
         path: &str,
         body: RequestBody,

@@ -118,7 +118,7 @@ pub(crate) fn start_pipeline(
     id: MemberId,
     urls: &[String],
 ) -> Arc<Peer> {
-    let stats = shared.stats.of(id);
+    let stats = shared.stats.for_peer(id);
     let (post_queue, post_receiver) = PostQueue::new();
     let peer = Arc::new(Peer::new(
         id,

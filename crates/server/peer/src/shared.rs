@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use mainstay_limits::memory::{Account, Client, Reservation};
-use mainstay_member_runtime::Identity;
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
+use mainstay_member_runtime::MemberIdentity;
 use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_raft::{Message, MessageKind};
 use mainstay_types::{ClusterId, MemberId};
 use parking_lot::Mutex;
 
-use crate::local_raft::{LocalRaft, ReceiveError};
-use crate::options::Options;
+use crate::local_raft::{LocalRaft, PeerReceiveError};
+use crate::options::PeerTransportOptions;
 use crate::peer::Peer;
 use crate::requests::client::Dialer;
 use crate::thread::TransportThread;
@@ -35,7 +35,7 @@ impl PeerTable {
 
 /// State shared by the transport's tasks and HTTP handlers.
 pub(crate) struct TransportState {
-    pub(crate) options: Options,
+    pub(crate) options: PeerTransportOptions,
     pub(crate) dialer: Dialer,
     pub(crate) stats: Arc<NetworkStats>,
     pub(crate) table: ArcSwap<PeerTable>,
@@ -50,13 +50,13 @@ pub(crate) struct TransportState {
     /// Number of database copies that are being sent.
     pub(crate) db_exports: AtomicUsize,
     /// Accounts for the partially received messages of all peers.
-    pub(crate) memory: Client,
+    pub(crate) memory: ClientBudget,
 }
 
 impl TransportState {
     /// Returns an empty reservation for one connection's partially received message.
     pub(crate) fn new_reservation(&self) -> Reservation {
-        self.memory.count(Account::Replication, 0)
+        self.memory.force_reserve(MemoryAccount::Replication, 0)
     }
 
     /// Returns the local member. Peer tasks and handlers only run once it has been attached.
@@ -72,8 +72,8 @@ impl TransportState {
         self.local().cluster()
     }
 
-    pub(crate) fn identity(&self) -> Identity {
-        Identity { cluster: self.cluster_id(), member: self.member_id() }
+    pub(crate) fn identity(&self) -> MemberIdentity {
+        MemberIdentity { cluster: self.cluster_id(), member: self.member_id() }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -89,7 +89,7 @@ impl TransportState {
         if let Some(local) = self.local.get()
             && !self.is_stopping()
         {
-            local.unreachable(member);
+            local.report_unreachable(member);
         }
     }
 
@@ -144,5 +144,5 @@ pub(crate) enum DeliveryError {
     #[error("cannot process message to mismatch member")]
     WrongRecipient,
     #[error(transparent)]
-    Refused(ReceiveError),
+    Refused(PeerReceiveError),
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_member_runtime::peer_stats::PeerStats;
 use mainstay_types::MemberId;
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use crate::streams::REDIAL_INTERVAL;
 pub(crate) struct ConnectionStatus {
     peer: MemberId,
     stats: Arc<PeerStats>,
-    events: Events,
+    events: EventSink,
     state: Mutex<LinkState>,
 }
 
@@ -41,7 +41,11 @@ pub(crate) enum StreamDirection {
 }
 
 impl ConnectionStatus {
-    pub(crate) fn new(peer: MemberId, stats: Arc<PeerStats>, events: Events) -> ConnectionStatus {
+    pub(crate) fn new(
+        peer: MemberId,
+        stats: Arc<PeerStats>,
+        events: EventSink,
+    ) -> ConnectionStatus {
         ConnectionStatus { peer, stats, events, state: Mutex::default() }
     }
 
@@ -180,7 +184,7 @@ mod tests {
     #[test]
     fn peer_is_connected_only_with_streams_in_both_directions() {
         let stats = Arc::new(PeerStats::default());
-        let status = ConnectionStatus::new(MemberId(2), Arc::clone(&stats), Events::default());
+        let status = ConnectionStatus::new(MemberId(2), Arc::clone(&stats), EventSink::default());
 
         status.record_stream_opened(StreamDirection::Incoming);
         status.record_stream_opened(StreamDirection::Incoming);

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use mainstay_certificates::with_reason;
+use mainstay_certificates::with_handshake_reason;
 use mainstay_tls::{ClientTls, RevocationGuard};
-use mainstay_types::url::Origin;
+use mainstay_types::url::UrlOrigin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::client::TlsStream;
 
@@ -15,15 +15,15 @@ use tokio_rustls::client::TlsStream;
 /// Fails on a socket error, or if either side does not trust the other.
 pub(crate) async fn handshake<IO>(
     tls: &ClientTls,
-    origin: &Origin,
+    origin: &UrlOrigin,
     io: IO,
 ) -> io::Result<(TlsStream<IO>, Option<RevocationGuard>)>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let server_name = tls.server_name(origin.name())?;
+    let server_name = tls.server_name(origin.server_name())?;
     let connector = tokio_rustls::TlsConnector::from(tls.current());
-    let stream = connector.connect(server_name, io).await.map_err(with_reason)?;
+    let stream = connector.connect(server_name, io).await.map_err(with_handshake_reason)?;
 
     let (_, session) = stream.get_ref();
     let revocation_guard = tls.register_connection(session.peer_certificates())?;

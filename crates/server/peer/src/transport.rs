@@ -10,8 +10,8 @@ use arc_swap::ArcSwap;
 use mainstay_connections::LocalTask;
 use mainstay_member_runtime::peer_stats::NetworkStats;
 use mainstay_member_runtime::{
-    CallError, DbCopy, DbRequest, FetchError, FetchedDb, Identity, PeerCall, PendingAnswer,
-    TermQuery, Transport,
+    DbCopy, DbRequest, FetchedDb, MemberIdentity, PeerCall, PeerCallError, PeerFetchError,
+    PendingPeerResponse, TermQuery, Transport,
 };
 use mainstay_membership::Membership;
 use mainstay_raft::Message;
@@ -20,9 +20,9 @@ use mainstay_types::MemberId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::handlers::PeerHttp;
+use crate::handlers::PeerHttpHandler;
 use crate::local_raft::LocalRaft;
-use crate::options::Options;
+use crate::options::PeerTransportOptions;
 use crate::peer::SendOutcome;
 use crate::peer_tasks;
 use crate::requests::client::Dialer;
@@ -34,8 +34,7 @@ use crate::url::parse_peer_url;
 /// Why the transport could not be started.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-// RENAME StartError=PeerTransportStartError
-pub enum StartError {
+pub enum PeerTransportStartError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -61,14 +60,14 @@ impl PeerTransport {
     /// # Errors
     /// Fails if the thread or its async runtime cannot be created.
     pub fn start(
-        mut options: Options,
+        mut options: PeerTransportOptions,
         tls: Option<ClientTls>,
-    ) -> Result<Arc<PeerTransport>, StartError> {
+    ) -> Result<Arc<PeerTransport>, PeerTransportStartError> {
         options.peer_urls.retain(|url| parse_peer_url(url).is_some());
         let (thread, thread_handle) = TransportThread::start("peer")?;
         let shared = Arc::new(TransportState {
             dialer: Dialer::new(tls, &options),
-            memory: mainstay_limits::memory::Client::new(&options.budget, "peers"),
+            memory: mainstay_limits::memory::ClientBudget::new(&options.budget, "peers"),
             options,
             stats: Arc::default(),
             table: ArcSwap::from_pointee(PeerTable::default()),
@@ -104,8 +103,8 @@ impl PeerTransport {
     }
 
     /// Returns the handler for `/raft` paths on the peer listeners. See `Server::with_raft`.
-    pub fn handler(&self) -> Arc<PeerHttp> {
-        Arc::new(PeerHttp(Arc::clone(&self.shared)))
+    pub fn handler(&self) -> Arc<PeerHttpHandler> {
+        Arc::new(PeerHttpHandler(Arc::clone(&self.shared)))
     }
 
     /// Returns the peer metrics that are exported at `/metrics`. See `Server::with_network`.
@@ -204,11 +203,11 @@ impl Transport for PeerTransport {
         self.shared.table.load().peers.get(&member)?.status.connected_for()
     }
 
-    fn call(&self, member: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, member: MemberId, call: PeerCall) -> PendingPeerResponse {
         let (mut result_sender, result_receiver) = oneshot::channel();
         let Some(peer) = self.shared.peer(member) else {
             // This cannot fail, because the receiver is still held here.
-            let _ = result_sender.send(Err(CallError::Unknown(member)));
+            let _ = result_sender.send(Err(PeerCallError::Unknown(member)));
             return result_receiver;
         };
 
@@ -228,7 +227,7 @@ impl Transport for PeerTransport {
         &self,
         request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    ) -> Result<FetchedDb, FetchError> {
+    ) -> Result<FetchedDb, PeerFetchError> {
         let (event_sender, event_receiver) = db_fetch::download_channel();
         let shared = Arc::clone(&self.shared);
         let request = request.clone();
@@ -253,15 +252,15 @@ impl Transport for PeerTransport {
         };
         self.shared.thread.spawn_local(Box::new(|| Box::pin(query_task)));
 
-        let stopped_error = || FetchError::NotYet("the transport has stopped".to_owned());
+        let stopped_error = || PeerFetchError::Temporary("the transport has stopped".to_owned());
         receiver.blocking_recv().unwrap_or_else(|_| {
-            query.others.iter().map(|(id, _)| (*id, Err(stopped_error()))).collect()
+            query.peers.iter().map(|(id, _)| (*id, Err(stopped_error()))).collect()
         })
     }
 }
 
 /// Returns a client for queries that are sent before this member has started.
-fn query_client(shared: &TransportState, identity: Identity) -> db_fetch::QueryClient<'_> {
+fn query_client(shared: &TransportState, identity: MemberIdentity) -> db_fetch::QueryClient<'_> {
     db_fetch::QueryClient {
         dialer: &shared.dialer,
         local_urls: &shared.options.peer_urls,

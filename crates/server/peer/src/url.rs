@@ -1,10 +1,10 @@
 //! Parsing of peer URLs, and failover between the URLs of one peer.
 
-use mainstay_types::url::{Origin, Scheme};
+use mainstay_types::url::{Scheme, UrlOrigin};
 use parking_lot::Mutex;
 
 /// Parses a URL that can be dialed: `http://host:port`, `https://`, `unix://` or `unixs://`.
-pub(crate) fn parse_peer_url(url: &str) -> Option<Origin> {
+pub(crate) fn parse_peer_url(url: &str) -> Option<UrlOrigin> {
     let (scheme, location) = Scheme::split(url)?;
     let has_valid_chars = location.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',');
     if location.is_empty() || !has_valid_chars {
@@ -12,13 +12,13 @@ pub(crate) fn parse_peer_url(url: &str) -> Option<Origin> {
     }
 
     if scheme.is_socket() {
-        return Some(Origin::new(scheme, location));
+        return Some(UrlOrigin::new(scheme, location));
     }
 
     let address = location.strip_suffix('/').unwrap_or(location);
     let (host, port) = address.rsplit_once(':')?;
     port.parse::<u16>().ok()?;
-    (!host.is_empty()).then(|| Origin::new(scheme, address))
+    (!host.is_empty()).then(|| UrlOrigin::new(scheme, address))
 }
 
 /// Selects one of a peer's URLs, and moves on to the next when it fails.
@@ -27,7 +27,7 @@ pub(crate) struct UrlPicker(Mutex<UrlPickerState>);
 
 #[derive(Debug, Default)]
 struct UrlPickerState {
-    origins: Vec<Origin>,
+    origins: Vec<UrlOrigin>,
     current_index: usize,
 }
 
@@ -41,7 +41,7 @@ impl UrlPicker {
 
     /// Replaces the URLs. Returns whether they have changed.
     pub(crate) fn update(&self, urls: &[String]) -> bool {
-        let origins: Vec<Origin> = urls.iter().filter_map(|url| parse_peer_url(url)).collect();
+        let origins: Vec<UrlOrigin> = urls.iter().filter_map(|url| parse_peer_url(url)).collect();
         let mut state = self.0.lock();
         let has_changed = state.origins != origins;
         if has_changed {
@@ -51,7 +51,7 @@ impl UrlPicker {
     }
 
     /// Returns the current URL, or `None` if the peer has no valid URL.
-    pub(crate) fn pick(&self) -> Option<Origin> {
+    pub(crate) fn pick(&self) -> Option<UrlOrigin> {
         let state = self.0.lock();
         state.origins.get(state.current_index).cloned()
     }
@@ -62,7 +62,7 @@ impl UrlPicker {
     }
 
     /// Returns all URLs, starting with the current one.
-    pub(crate) fn origins(&self) -> Vec<Origin> {
+    pub(crate) fn origins(&self) -> Vec<UrlOrigin> {
         let state = self.0.lock();
         let mut origins = state.origins.clone();
         origins.rotate_left(state.current_index);
@@ -70,7 +70,7 @@ impl UrlPicker {
     }
 
     /// Switches to the next URL, if `origin` is still in use.
-    pub(crate) fn mark_unreachable(&self, origin: &Origin) {
+    pub(crate) fn mark_unreachable(&self, origin: &UrlOrigin) {
         let mut state = self.0.lock();
         if state.origins.get(state.current_index) == Some(origin) {
             state.current_index = (state.current_index + 1) % state.origins.len();
@@ -80,20 +80,21 @@ impl UrlPicker {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_types::url::Address;
+    use mainstay_types::url::SocketAddress;
 
     use super::*;
 
     #[test]
     fn parse_peer_url_accepts_only_valid_tcp_and_unix_urls() {
-        let tcp_origin =
-            |tls, host_port: &str| Some(Origin { tls, addr: Address::Tcp(host_port.to_owned()) });
+        let tcp_origin = |tls, host_port: &str| {
+            Some(UrlOrigin { tls, addr: SocketAddress::Tcp(host_port.to_owned()) })
+        };
         assert_eq!(parse_peer_url("http://10.0.0.1:2380"), tcp_origin(false, "10.0.0.1:2380"));
         assert_eq!(parse_peer_url("https://m1.example:2380/"), tcp_origin(true, "m1.example:2380"));
-        assert_eq!(parse_peer_url("https://[::1]:2380").expect("a valid URL").name(), "::1");
+        assert_eq!(parse_peer_url("https://[::1]:2380").expect("a valid URL").server_name(), "::1");
 
         let socket = parse_peer_url("unixs://run/m1.sock").expect("a valid URL");
-        assert_eq!(socket.addr, Address::Unix("run/m1.sock".to_owned()));
+        assert_eq!(socket.addr, SocketAddress::Unix("run/m1.sock".to_owned()));
         assert_eq!(socket.to_string(), "unixs://run/m1.sock");
 
         for invalid_url in

@@ -40,8 +40,7 @@ impl Alarms {
     }
 
     /// Returns whether an alarm of this type is active for any member.
-    // RENAME has=has_type
-    pub fn has(&self, kind: AlarmType) -> bool {
+    pub fn has_type(&self, kind: AlarmType) -> bool {
         let kind = kind as i32;
         self.active_alarms.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
     }
@@ -79,13 +78,13 @@ mod tests {
         assert!(alarms.raise(nospace_alarm));
         assert!(!alarms.raise(nospace_alarm));
         assert!(alarms.raise(corrupt_alarm));
-        assert!(alarms.has(AlarmType::Nospace) && alarms.has(AlarmType::Corrupt));
+        assert!(alarms.has_type(AlarmType::Nospace) && alarms.has_type(AlarmType::Corrupt));
         assert_eq!(alarms.list(0), [nospace_alarm, corrupt_alarm]);
         assert_eq!(alarms.list(2), [corrupt_alarm]);
 
         assert!(alarms.clear(nospace_alarm));
         assert!(!alarms.clear(nospace_alarm));
-        assert!(!alarms.has(AlarmType::Nospace));
+        assert!(!alarms.has_type(AlarmType::Nospace));
 
         let mut reloaded_alarms = Alarms::default();
         reloaded_alarms.load(corrupt_alarm.encode_to_vec().into()).unwrap();

@@ -13,8 +13,7 @@ use pb::request_op::Request as TxnOp;
 /// The reason a request is rejected before it is proposed. The messages match etcd's, and the
 /// gRPC code is always `InvalidArgument`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME CheckError=InvalidRequestError
-pub enum CheckError {
+pub enum InvalidRequestError {
     /// The key of an operation or a comparison is empty.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
@@ -42,31 +41,29 @@ pub enum CheckError {
 ///
 /// # Errors
 /// Fails if the key is empty or a sort option is unknown.
-// RENAME range=validate_range
-pub fn range(request: &pb::RangeRequest) -> Result<(), CheckError> {
+pub fn validate_range(request: &pb::RangeRequest) -> Result<(), InvalidRequestError> {
     if request.key.is_empty() {
-        return Err(CheckError::EmptyKey);
+        return Err(InvalidRequestError::EmptyKey);
     }
 
     let has_valid_sort_options = pb::range_request::SortOrder::try_from(request.sort_order).is_ok()
         && pb::range_request::SortTarget::try_from(request.sort_target).is_ok();
-    if has_valid_sort_options { Ok(()) } else { Err(CheckError::InvalidSortOption) }
+    if has_valid_sort_options { Ok(()) } else { Err(InvalidRequestError::InvalidSortOption) }
 }
 
 /// Validates a put request like etcd's `checkPutRequest`.
 ///
 /// # Errors
 /// Fails if the key is empty, or if the request both sets and ignores the value or the lease.
-// RENAME put=validate_put
-pub fn put(request: &pb::PutRequest) -> Result<(), CheckError> {
+pub fn validate_put(request: &pb::PutRequest) -> Result<(), InvalidRequestError> {
     if request.key.is_empty() {
-        return Err(CheckError::EmptyKey);
+        return Err(InvalidRequestError::EmptyKey);
     }
     if request.ignore_value && !request.value.is_empty() {
-        return Err(CheckError::ValueProvided);
+        return Err(InvalidRequestError::ValueProvided);
     }
     if request.ignore_lease && request.lease != 0 {
-        return Err(CheckError::LeaseProvided);
+        return Err(InvalidRequestError::LeaseProvided);
     }
     Ok(())
 }
@@ -75,23 +72,21 @@ pub fn put(request: &pb::PutRequest) -> Result<(), CheckError> {
 ///
 /// # Errors
 /// Fails if the key is empty.
-// RENAME delete_range=validate_delete_range
-pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), CheckError> {
-    if request.key.is_empty() { Err(CheckError::EmptyKey) } else { Ok(()) }
+pub fn validate_delete_range(request: &pb::DeleteRangeRequest) -> Result<(), InvalidRequestError> {
+    if request.key.is_empty() { Err(InvalidRequestError::EmptyKey) } else { Ok(()) }
 }
 
 /// Validates a transaction (semantics 4.1 to 4.4). `ops_max` is the value of `--max-txn-ops`.
 ///
 /// # Errors
 /// Fails if the transaction is too large or has an invalid operation in either branch. Otherwise,
-/// returns [`CheckError::DuplicateKey`] if a branch would change a key twice.
-// RENAME txn=validate_txn
-pub fn txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), CheckError> {
+/// returns [`InvalidRequestError::DuplicateKey`] if a branch would change a key twice.
+pub fn validate_txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), InvalidRequestError> {
     validate_txn_ops(request, ops_max, TXN_DEPTH_MAX)?;
     collect_write_set(&request.success)?;
     collect_write_set(&request.failure)?;
     if put_depends_on_deleted_key(request, &mut None) {
-        return Err(CheckError::DuplicateKey);
+        return Err(InvalidRequestError::DuplicateKey);
     }
     Ok(())
 }
@@ -150,26 +145,26 @@ fn validate_txn_ops(
     request: &pb::TxnRequest,
     remaining_ops: usize,
     remaining_depth: usize,
-) -> Result<(), CheckError> {
+) -> Result<(), InvalidRequestError> {
     let success = &request.success;
     let failure = &request.failure;
     let longest_list_len = request.compare.len().max(success.len()).max(failure.len());
     if longest_list_len > remaining_ops || remaining_depth == 0 {
-        return Err(CheckError::TooManyOps);
+        return Err(InvalidRequestError::TooManyOps);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(CheckError::EmptyKey);
+        return Err(InvalidRequestError::EmptyKey);
     }
 
     for op in success.iter().chain(failure) {
         match &op.request {
-            Some(TxnOp::RequestRange(request)) => range(request)?,
-            Some(TxnOp::RequestPut(request)) => put(request)?,
-            Some(TxnOp::RequestDeleteRange(request)) => delete_range(request)?,
+            Some(TxnOp::RequestRange(request)) => validate_range(request)?,
+            Some(TxnOp::RequestPut(request)) => validate_put(request)?,
+            Some(TxnOp::RequestDeleteRange(request)) => validate_delete_range(request)?,
             Some(TxnOp::RequestTxn(request)) => {
                 validate_txn_ops(request, remaining_ops - longest_list_len, remaining_depth - 1)?;
             }
-            None => return Err(CheckError::EmptyOperation),
+            None => return Err(InvalidRequestError::EmptyOperation),
         }
     }
     Ok(())
@@ -183,12 +178,12 @@ struct TxnWriteSet<'a> {
     deletes: IntervalSet<'a>,
 }
 
-/// Collects the writes of one branch, and fails with [`CheckError::DuplicateKey`] if they overlap.
+/// Collects the writes of one branch, and fails with [`InvalidRequestError::DuplicateKey`] if they overlap.
 ///
 /// The order matches etcd's `checkIntervals`: first the branch's own deletes, then each nested
 /// transaction, then the branch's own puts. A delete in a nested transaction therefore conflicts
 /// with the branch's own puts and with puts in later nested transactions, but not in earlier ones.
-fn collect_write_set(ops: &[pb::RequestOp]) -> Result<TxnWriteSet<'_>, CheckError> {
+fn collect_write_set(ops: &[pb::RequestOp]) -> Result<TxnWriteSet<'_>, InvalidRequestError> {
     let mut write_set = TxnWriteSet::default();
     for op in ops {
         if let Some(TxnOp::RequestDeleteRange(delete)) = &op.request {
@@ -226,11 +221,11 @@ impl<'a> TxnWriteSet<'a> {
         &mut self,
         key: &'a [u8],
         other_branch_puts: Option<&BTreeSet<&[u8]>>,
-    ) -> Result<(), CheckError> {
+    ) -> Result<(), InvalidRequestError> {
         let is_in_other_branch = other_branch_puts.is_some_and(|keys| keys.contains(key));
         let is_duplicate = !self.puts.insert(key);
         if (is_duplicate && !is_in_other_branch) || self.deletes.contains(key) {
-            return Err(CheckError::DuplicateKey);
+            return Err(InvalidRequestError::DuplicateKey);
         }
         Ok(())
     }

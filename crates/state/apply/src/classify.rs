@@ -14,8 +14,10 @@ use crate::{ApplyError, txn};
 ///
 /// # Panics
 /// Panics if the transaction is not read-only.
-// RENAME read_only_txn=execute_read_only_txn
-pub fn read_only_txn(view: &View, request: &pb::TxnRequest) -> Result<pb::TxnResponse, ApplyError> {
+pub fn execute_read_only_txn(
+    view: &View,
+    request: &pb::TxnRequest,
+) -> Result<pb::TxnResponse, ApplyError> {
     assert!(is_read_only(request), "a transaction that writes goes through the log");
     txn::execute_read_only_txn(view, request)
 }

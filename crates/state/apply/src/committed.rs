@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use mainstay_backend::Backend;
-use mainstay_backend::bolt::Reader;
+use mainstay_backend::bolt::BoltReader;
 use mainstay_membership::Membership;
 use mainstay_raft::{ConfState, Snapshot};
 
-use crate::LoadError;
+use crate::StateLoadError;
 use crate::load::load_membership;
 
 /// A Raft snapshot together with the version of the database file that it describes.
@@ -14,7 +14,7 @@ pub struct CommittedState {
     /// The index, the term, the configuration, and the v2 store from which etcd 3.5 boots.
     pub snapshot: Snapshot,
     /// A reader that pins this version of the database file.
-    pub reader: Reader,
+    pub reader: BoltReader,
 }
 
 /// Returns the last committed state of `backend`.
@@ -24,7 +24,7 @@ pub struct CommittedState {
 ///
 /// # Errors
 /// Fails if a row cannot be read or decoded.
-pub fn committed_state(backend: &Backend) -> Result<CommittedState, LoadError> {
+pub fn committed_state(backend: &Backend) -> Result<CommittedState, StateLoadError> {
     // Use a single view, because the applier may install another database file concurrently.
     let view = backend.snapshot();
     let reader = view.reader().clone();
@@ -32,7 +32,7 @@ pub fn committed_state(backend: &Backend) -> Result<CommittedState, LoadError> {
     let membership = load_membership(&view)?;
 
     let snapshot = Snapshot {
-        index: meta.applied,
+        index: meta.applied_index,
         term: meta.term,
         conf_state: derive_conf_state(&membership),
         data: Bytes::from(membership.to_v2_json()),

@@ -7,19 +7,20 @@
 
 use bytes::Bytes;
 use mainstay_auth::AuthInfo;
-use mainstay_membership::{Attributes, Change, ChangeError, parse_member_id};
+use mainstay_membership::{
+    MembershipChange, MembershipDecodeError, PublishedAttributes, parse_member_id,
+};
 use mainstay_proto::{Message as _, etcdserverpb as pb, lenient, membershippb, name, raftpb};
 use mainstay_raft::{ConfChangeKind, Entry, EntryKind};
 use mainstay_types::{ETCD_VERSION, Index, MemberId, Term, Version};
 use serde::Deserialize;
 
 pub use crate::auth::AuthRequest;
-use crate::{EntryFault, StopError, nested};
+use crate::{EntryFault, FatalApplyError, nested};
 
 /// A decoded log entry.
 #[derive(Debug)]
-// RENAME Decoded=DecodedEntry
-pub struct Decoded {
+pub struct DecodedEntry {
     /// The index of the entry.
     pub index: Index,
     /// The term of the entry.
@@ -29,13 +30,12 @@ pub struct Decoded {
     /// The user on whose behalf the request was proposed.
     pub auth_info: AuthInfo,
     /// The command to apply.
-    pub command: Command,
+    pub command: EntryCommand,
 }
 
 /// The command in a log entry.
 #[derive(Debug)]
-// RENAME Command=EntryCommand
-pub enum Command {
+pub enum EntryCommand {
     /// The first entry of a leader's term, which changes no data.
     FirstOfTerm,
     /// A membership change.
@@ -43,7 +43,7 @@ pub enum Command {
         /// The type of change to pass to Raft.
         kind: ConfChangeKind,
         /// The change to apply to the membership.
-        change: Change,
+        change: MembershipChange,
         /// The opaque context from the proposal, which is passed back to Raft.
         context: Bytes,
     },
@@ -66,7 +66,7 @@ pub enum Request {
     Alarm(pb::AlarmRequest),
     Auth(Box<AuthRequest>),
     ClusterVersionSet(Version),
-    MemberAttributesSet(MemberId, Attributes),
+    MemberAttributesSet(MemberId, PublishedAttributes),
     DowngradeInfoSet(membershippb::DowngradeInfoSetRequest),
     /// A no-op that only etcd's own tests propose.
     DowngradeVersionTest,
@@ -79,15 +79,15 @@ pub enum Request {
 /// # Errors
 /// Fails if the entry is malformed or unsupported. Every member that runs this version fails on
 /// the same entries.
-pub fn decode(entry: &Entry) -> Result<Decoded, StopError> {
-    let to_fatal_error = |reason| StopError { index: entry.index, why: reason };
+pub fn decode(entry: &Entry) -> Result<DecodedEntry, FatalApplyError> {
+    let to_fatal_error = |reason| FatalApplyError { index: entry.index, reason };
     let (origin, command) = match entry.kind {
         EntryKind::Normal if entry.data.is_empty() => {
-            (RequestOrigin::default(), Command::FirstOfTerm)
+            (RequestOrigin::default(), EntryCommand::FirstOfTerm)
         }
         EntryKind::Normal => {
             let (origin, request) = decode_request(&entry.data).map_err(to_fatal_error)?;
-            (origin, Command::Request(request))
+            (origin, EntryCommand::Request(request))
         }
         EntryKind::ConfChange => {
             let (id, change) = decode_conf_change(&entry.data).map_err(to_fatal_error)?;
@@ -97,7 +97,7 @@ pub fn decode(entry: &Entry) -> Result<Decoded, StopError> {
     };
 
     let RequestOrigin { id: request_id, auth_info } = origin;
-    Ok(Decoded { index: entry.index, term: entry.term, request_id, auth_info, command })
+    Ok(DecodedEntry { index: entry.index, term: entry.term, request_id, auth_info, command })
 }
 
 /// Removes the password and the token from an `Authenticate` entry, and returns other entries
@@ -121,10 +121,10 @@ pub fn without_credentials(entry: Entry) -> Entry {
 }
 
 /// Decodes a `ConfChange` entry into its request ID and command.
-fn decode_conf_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
+fn decode_conf_change(data: &Bytes) -> Result<(u64, EntryCommand), EntryFault> {
     let conf_change = raftpb::ConfChange::decode(data.clone())
         .map_err(|error| EntryFault::Undecodable(error.to_string()))?;
-    let change = Change::decode(&conf_change)?;
+    let change = MembershipChange::decode(&conf_change)?;
 
     let type_number = conf_change.r#type.unwrap_or(0);
     let kind = match raftpb::ConfChangeType::try_from(type_number) {
@@ -132,11 +132,11 @@ fn decode_conf_change(data: &Bytes) -> Result<(u64, Command), EntryFault> {
         Ok(raftpb::ConfChangeType::ConfChangeRemoveNode) => ConfChangeKind::RemoveNode,
         Ok(raftpb::ConfChangeType::ConfChangeUpdateNode) => ConfChangeKind::UpdateNode,
         Ok(raftpb::ConfChangeType::ConfChangeAddLearnerNode) => ConfChangeKind::AddLearnerNode,
-        Err(_) => return Err(ChangeError::UnknownType(type_number).into()),
+        Err(_) => return Err(MembershipDecodeError::UnknownType(type_number).into()),
     };
 
     let context = conf_change.context.unwrap_or_default();
-    Ok((conf_change.id.unwrap_or(0), Command::ConfChange { kind, change, context }))
+    Ok((conf_change.id.unwrap_or(0), EntryCommand::ConfChange { kind, change, context }))
 }
 
 // Field numbers of `InternalRaftRequest`.
@@ -259,7 +259,7 @@ fn convert_member_attributes_set(request: membershippb::ClusterMemberAttrSetRequ
     let attributes = request.member_attributes.unwrap_or_default();
     Request::MemberAttributesSet(
         MemberId(request.member_id),
-        Attributes { name: attributes.name, client_urls: attributes.client_urls },
+        PublishedAttributes { name: attributes.name, client_urls: attributes.client_urls },
     )
 }
 
@@ -303,7 +303,7 @@ fn convert_v2_request(request: pb::Request) -> Result<(RequestOrigin, Request), 
     match serde_json::from_str::<AttributesJson>(&value) {
         Ok(json) => {
             let client_urls = json.client_urls.unwrap_or_default();
-            let attributes = Attributes { name: json.name, client_urls };
+            let attributes = PublishedAttributes { name: json.name, client_urls };
             Ok((origin, Request::MemberAttributesSet(member_id, attributes)))
         }
         Err(_) => Err(EntryFault::V2Value { path, value }),

@@ -1,7 +1,7 @@
 //! Errors that reject a single request, and fatal errors that stop the member.
 
 use mainstay_auth::AuthError;
-use mainstay_membership::{ChangeError, UpdateAttributesError, ValidateError};
+use mainstay_membership::{MembershipChangeError, MembershipDecodeError, UpdateAttributesError};
 use mainstay_types::{Index, Version};
 
 /// The reason a request is rejected when it is applied. The messages match etcd's.
@@ -40,7 +40,7 @@ pub enum ApplyError {
     Corrupt,
     /// The configuration change is invalid for the current membership.
     #[error(transparent)]
-    Membership(#[from] ValidateError),
+    Membership(#[from] MembershipChangeError),
     /// The user lacks a permission, or an auth request is invalid.
     #[error(transparent)]
     Auth(#[from] AuthError),
@@ -53,18 +53,16 @@ pub enum ApplyError {
 ///
 /// If the member continued, its state would diverge from its peers, so it must stop.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot apply entry {index}: {why}")]
-// RENAME StopError=FatalApplyError
-pub struct StopError {
+#[error("cannot apply entry {index}: {reason}")]
+pub struct FatalApplyError {
     /// The index of the entry.
     pub index: Index,
     /// Why the entry cannot be applied.
     #[source]
-    // RENAME why=reason
-    pub why: EntryFault,
+    pub reason: EntryFault,
 }
 
-/// The cause of a [`StopError`].
+/// The cause of a [`FatalApplyError`].
 #[derive(Debug, thiserror::Error)]
 pub enum EntryFault {
     /// The entry data cannot be decoded as a request.
@@ -103,7 +101,7 @@ pub enum EntryFault {
     ConfChangeV2,
     /// The configuration change cannot be decoded.
     #[error(transparent)]
-    Change(#[from] ChangeError),
+    Change(#[from] MembershipDecodeError),
     /// The attributes belong to an unknown member.
     #[error(transparent)]
     Attributes(#[from] UpdateAttributesError),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mainstay_backend::Bucket;
 use mainstay_lease::{GrantError, Lease};
-use mainstay_membership::{Attributes, Downgrade};
+use mainstay_membership::{ClusterDowngrade, PublishedAttributes};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::membershippb::DowngradeInfoSetRequest;
 use mainstay_proto::{Message as _, leasepb};
@@ -13,31 +13,31 @@ use mainstay_types::{ETCD_VERSION, KeyRange, LeaseId, MemberId, Version};
 use crate::entry::Request;
 use crate::guard::ExecutionError;
 use crate::keys::{KeySpaceTxn, to_range_response};
-use crate::machine::{EntryContext, Machine};
-use crate::reply::{Compaction, LeaseChange, Reply};
+use crate::machine::{EntryContext, StateMachine};
+use crate::reply::{AppliedCompaction, ApplyReply, LeaseChange};
 use crate::txn::{self, KeySpaceWriter as _, response_header};
 use crate::{ApplyError, EntryFault};
 
 /// The cluster version from which lease checkpoints are always persisted.
 const CHECKPOINTS_PERSISTED_SINCE: Version = Version::major_minor(3, 6);
 
-impl Machine {
+impl StateMachine {
     /// Executes a request that has passed the alarm and permission checks.
     pub(crate) fn execute(
         &mut self,
         context: &mut EntryContext,
         request: Request,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         match request {
             Request::Range(range) => self.execute_range(context, &range),
             Request::Put(put) => self.run_write_txn(context, |key_space, is_local| {
-                txn::execute_put(key_space, put, is_local).map(Reply::Put)
+                txn::execute_put(key_space, put, is_local).map(ApplyReply::Put)
             }),
             Request::DeleteRange(delete) => self.run_write_txn(context, |key_space, is_local| {
-                txn::execute_delete_range(key_space, delete, is_local).map(Reply::DeleteRange)
+                txn::execute_delete_range(key_space, delete, is_local).map(ApplyReply::DeleteRange)
             }),
             Request::Txn(request) => self.run_write_txn(context, |key_space, is_local| {
-                txn::execute_txn(key_space, request, is_local).map(Reply::Txn)
+                txn::execute_txn(key_space, request, is_local).map(ApplyReply::Txn)
             }),
             Request::Compaction(request) => self.start_compaction(context, request),
             Request::LeaseGrant(request) => self.grant_lease(context, request),
@@ -50,7 +50,7 @@ impl Machine {
                 self.set_attributes(context, id, attributes)
             }
             Request::DowngradeInfoSet(request) => Ok(self.set_downgrade(context, request)),
-            Request::DowngradeVersionTest | Request::V2NoOp => Ok(Reply::Done),
+            Request::DowngradeVersionTest | Request::V2NoOp => Ok(ApplyReply::Done),
         }
     }
 
@@ -58,8 +58,8 @@ impl Machine {
     fn run_write_txn(
         &mut self,
         context: &mut EntryContext,
-        operation: impl FnOnce(&mut KeySpaceTxn<'_>, bool) -> Result<Reply, ApplyError>,
-    ) -> Result<Reply, ExecutionError> {
+        operation: impl FnOnce(&mut KeySpaceTxn<'_>, bool) -> Result<ApplyReply, ApplyError>,
+    ) -> Result<ApplyReply, ExecutionError> {
         let mut key_space = KeySpaceTxn::new(self.store.write(), &mut self.leases);
         // A request is rejected before its first change, so no rollback is necessary. A storage
         // error can occur later, and stops the member.
@@ -72,25 +72,25 @@ impl Machine {
         &mut self,
         context: &mut EntryContext,
         request: &pb::RangeRequest,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         if !context.is_local {
-            return Ok(Reply::Done);
+            return Ok(ApplyReply::Done);
         }
 
         context.counts.ranges += 1;
         let reply = self.store.write().range(request).map_err(ApplyError::from)?;
-        Ok(Reply::Range(to_range_response(reply)?))
+        Ok(ApplyReply::Range(to_range_response(reply)?))
     }
 
     fn start_compaction(
         &mut self,
         context: &mut EntryContext,
         request: pb::CompactionRequest,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         let pb::CompactionRequest { revision, physical } = request;
         self.store.compact(revision, &mut context.batch).map_err(ApplyError::from)?;
-        context.effects.compaction = Some(Compaction { revision, physical });
-        Ok(Reply::Compaction(pb::CompactionResponse {
+        context.effects.compaction = Some(AppliedCompaction { revision, physical });
+        Ok(ApplyReply::Compaction(pb::CompactionResponse {
             header: response_header(self.store.revision()),
         }))
     }
@@ -99,7 +99,7 @@ impl Machine {
         &mut self,
         context: &mut EntryContext,
         request: pb::LeaseGrantRequest,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         let lease =
             self.leases.grant(LeaseId(request.id), request.ttl).map_err(|error| match error {
                 GrantError::ZeroId => ApplyError::LeaseNotFound,
@@ -109,7 +109,7 @@ impl Machine {
 
         write_lease(context, lease);
         context.leases.push(LeaseChange::Granted(lease));
-        Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
+        Ok(ApplyReply::LeaseGrant(pb::LeaseGrantResponse {
             header: response_header(self.store.revision()),
             id: lease.id.0,
             ttl: lease.ttl,
@@ -122,7 +122,7 @@ impl Machine {
         &mut self,
         context: &mut EntryContext,
         id: LeaseId,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         let keys = self.leases.revoke(id).ok_or(ApplyError::LeaseNotFound)?;
         let mut key_space = KeySpaceTxn::new(self.store.write(), &mut self.leases);
         for key in keys {
@@ -132,7 +132,7 @@ impl Machine {
 
         context.batch.delete(Bucket::Lease, lease_key(id));
         context.leases.push(LeaseChange::Revoked(id));
-        Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse {
+        Ok(ApplyReply::LeaseRevoke(pb::LeaseRevokeResponse {
             header: response_header(self.store.revision()),
         }))
     }
@@ -141,7 +141,7 @@ impl Machine {
         &mut self,
         context: &mut EntryContext,
         request: &pb::LeaseCheckpointRequest,
-    ) -> Reply {
+    ) -> ApplyReply {
         let should_persist = self.options.persist_checkpoints
             || self
                 .membership
@@ -158,12 +158,16 @@ impl Machine {
             context.leases.push(LeaseChange::Checkpointed(id, remaining_ttl_secs));
         }
 
-        Reply::LeaseCheckpoint(pb::LeaseCheckpointResponse {
+        ApplyReply::LeaseCheckpoint(pb::LeaseCheckpointResponse {
             header: response_header(self.store.revision()),
         })
     }
 
-    fn execute_alarm(&mut self, context: &mut EntryContext, request: pb::AlarmRequest) -> Reply {
+    fn execute_alarm(
+        &mut self,
+        context: &mut EntryContext,
+        request: pb::AlarmRequest,
+    ) -> ApplyReply {
         use pb::alarm_request::AlarmAction as Action;
 
         let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
@@ -193,14 +197,17 @@ impl Machine {
             Err(_) => Vec::new(),
         };
 
-        Reply::Alarm(pb::AlarmResponse { header: response_header(self.store.revision()), alarms })
+        ApplyReply::Alarm(pb::AlarmResponse {
+            header: response_header(self.store.revision()),
+            alarms,
+        })
     }
 
     fn set_cluster_version(
         &mut self,
         context: &mut EntryContext,
         version: Version,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         if version.without_patch() > ETCD_VERSION.without_patch() {
             let fault = EntryFault::InvalidDowngrade {
                 cluster_version: version,
@@ -217,19 +224,19 @@ impl Machine {
 
         // Upgrades and downgrades require a snapshot. A new cluster starts at version 3.0, and
         // leaving that version does not count as an upgrade.
-        context.effects.snapshot_now = old_version.is_some_and(|old_version| {
+        context.effects.needs_snapshot = old_version.is_some_and(|old_version| {
             version < old_version
                 || (version > old_version && old_version > Version::major_minor(3, 0))
         });
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
     fn set_attributes(
         &mut self,
         context: &mut EntryContext,
         id: MemberId,
-        attributes: Attributes,
-    ) -> Result<Reply, ExecutionError> {
+        attributes: PublishedAttributes,
+    ) -> Result<ApplyReply, ExecutionError> {
         let membership = Arc::make_mut(&mut self.membership);
         let updated_member =
             membership.update_attributes(id, attributes).map_err(EntryFault::from)?;
@@ -237,25 +244,25 @@ impl Machine {
             self.write_member(&mut context.batch, id);
             context.effects.membership_changed = true;
         }
-        Ok(Reply::Done)
+        Ok(ApplyReply::Done)
     }
 
     fn set_downgrade(
         &mut self,
         context: &mut EntryContext,
         request: DowngradeInfoSetRequest,
-    ) -> Reply {
+    ) -> ApplyReply {
         let target = if request.enabled { request.ver } else { String::new() };
-        let downgrade = Downgrade { target, enabled: request.enabled };
+        let downgrade = ClusterDowngrade { target, enabled: request.enabled };
         context.batch.put(Bucket::Cluster, &b"downgrade"[..], downgrade.to_json());
         Arc::make_mut(&mut self.membership).set_downgrade(downgrade);
         context.effects.membership_changed = true;
-        Reply::Done
+        ApplyReply::Done
     }
 }
 
 fn write_lease(context: &mut EntryContext, lease: Lease) {
-    let row = leasepb::Lease { id: lease.id.0, ttl: lease.ttl, remaining_ttl: lease.remaining };
+    let row = leasepb::Lease { id: lease.id.0, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl };
     context.batch.put(Bucket::Lease, lease_key(lease.id), row.encode_to_vec());
 }
 

@@ -69,7 +69,7 @@ fn check_corrupt_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyEr
         | Request::V2NoOp => false,
     };
 
-    if touches_keys && alarms.has(AlarmType::Corrupt) {
+    if touches_keys && alarms.has_type(AlarmType::Corrupt) {
         return Err(ApplyError::Corrupt);
     }
     Ok(())
@@ -78,7 +78,7 @@ fn check_corrupt_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyEr
 /// Rejects requests that need space while the NOSPACE alarm of any member is active (semantics
 /// 9.5).
 fn check_nospace_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
-    if request_cost(request) > 0 && alarms.has(AlarmType::Nospace) {
+    if request_cost(request) > 0 && alarms.has_type(AlarmType::Nospace) {
         return Err(if alarms.has_full_disk() {
             ApplyError::DiskFull
         } else {

@@ -18,15 +18,15 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use mainstay_backend::bolt::Lineage;
-use mainstay_backend::{Backend, BackendError, Meta, OpenOptions};
+use mainstay_backend::{Backend, BackendError, BackendMeta, BackendOptions};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_lease::LeaseTable;
 use mainstay_mvcc::{IndexDecoder, KeyIndex, StoreLoader};
 use mainstay_types::limits::REVISION_MAX;
 use mainstay_types::{Index, LeaseId, Revision};
 
-use crate::load::LoadError;
-use crate::machine::{Machine, Options};
+use crate::load::StateLoadError;
+use crate::machine::{StateMachine, StateMachineOptions};
 
 const MAGIC: &[u8; 8] = b"msindex2";
 /// The target size of a block. A block may exceed it by one key.
@@ -42,8 +42,7 @@ const END_BLOCK: u8 = 4;
 
 /// The reason an index checkpoint cannot be used with a database.
 #[derive(Debug, thiserror::Error)]
-// RENAME CheckpointError=IndexCheckpointError
-pub enum CheckpointError {
+pub enum IndexCheckpointError {
     /// The file cannot be read.
     #[error("it cannot be read: {0}")]
     Disk(#[from] io::Error),
@@ -54,23 +53,21 @@ pub enum CheckpointError {
     #[error(
         "another etcd has written to the database, the database was replaced, or power was lost"
     )]
-    // RENAME OtherLineage=LineageMismatch
-    OtherLineage,
+    LineageMismatch,
     /// The checkpoint contains changes that are not committed to the database.
     #[error("it is newer than the database")]
-    // RENAME Ahead=NewerThanDatabase
-    Ahead,
+    NewerThanDatabase,
     /// A compaction may have deleted rows that are needed to bring the checkpoint up to date.
     #[error("its revision has been compacted")]
     Compacted,
     /// The database cannot be loaded.
     #[error(transparent)]
-    Load(#[from] LoadError),
+    Load(#[from] StateLoadError),
 }
 
-impl From<BackendError> for CheckpointError {
-    fn from(error: BackendError) -> CheckpointError {
-        CheckpointError::Load(error.into())
+impl From<BackendError> for IndexCheckpointError {
+    fn from(error: BackendError) -> IndexCheckpointError {
+        IndexCheckpointError::Load(error.into())
     }
 }
 
@@ -112,21 +109,21 @@ impl CheckpointHeader {
 
     /// Checks that replaying the committed rows above `revision` on top of the checkpoint yields
     /// the state of the database.
-    fn check_against(&self, backend: &Backend) -> Result<Meta, CheckpointError> {
+    fn check_against(&self, backend: &Backend) -> Result<BackendMeta, IndexCheckpointError> {
         let meta = backend.meta()?;
         if backend.lineage() != self.lineage {
-            return Err(CheckpointError::OtherLineage);
+            return Err(IndexCheckpointError::LineageMismatch);
         }
         if meta.scheduled_compaction.max(meta.finished_compaction) > Some(self.revision) {
-            return Err(CheckpointError::Compacted);
+            return Err(IndexCheckpointError::Compacted);
         }
-        if meta.applied < self.applied_index
+        if meta.applied_index < self.applied_index
             || meta.finished_compaction.unwrap_or(-1) < self.compact_revision
         {
-            return Err(CheckpointError::Ahead);
+            return Err(IndexCheckpointError::NewerThanDatabase);
         }
         if row_checksum(backend, self.revision)? != self.newest_row_checksum {
-            return Err(CheckpointError::OtherLineage);
+            return Err(IndexCheckpointError::LineageMismatch);
         }
         Ok(meta)
     }
@@ -160,9 +157,9 @@ impl IndexCheckpoint {
     /// Checks that a restart could use this checkpoint with the committed state of the database.
     ///
     /// # Errors
-    /// Fails if the checkpoint does not match the database. Only [`CheckpointError::Ahead`] is
+    /// Fails if the checkpoint does not match the database. Only [`IndexCheckpointError::Ahead`] is
     /// temporary: a later commit resolves it.
-    pub fn check(&self, backend: &Backend) -> Result<(), CheckpointError> {
+    pub fn check(&self, backend: &Backend) -> Result<(), IndexCheckpointError> {
         self.header.check_against(backend).map(drop)
     }
 
@@ -204,7 +201,7 @@ impl IndexCheckpoint {
     }
 }
 
-impl Machine {
+impl StateMachine {
     /// Takes a checkpoint of the current state in constant time.
     ///
     /// This must not be called during a compaction, when the index lacks rows that are still in
@@ -213,7 +210,7 @@ impl Machine {
         let view = self.store.view();
         let header = CheckpointHeader {
             lineage: self.backend.lineage(),
-            applied_index: self.applied().0,
+            applied_index: self.last_applied().0,
             revision: view.revision(),
             compact_revision: view.compact_revision(),
             // After a read error the checksum does not match, so the checkpoint is never written.
@@ -226,13 +223,13 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the checkpoint is unreadable or does not match the database. After any error the
-    /// caller can fall back to [`Machine::open`].
+    /// caller can fall back to [`StateMachine::open`].
     pub fn resume(
         disk: Arc<dyn Disk>,
         (db_path, checkpoint_path): (&Path, &Path),
-        open_options: OpenOptions,
-        options: Options,
-    ) -> Result<Machine, CheckpointError> {
+        open_options: BackendOptions,
+        options: StateMachineOptions,
+    ) -> Result<StateMachine, IndexCheckpointError> {
         let mut reader = BlockReader::open(&*disk, checkpoint_path)?;
         let header = match reader.read_block()? {
             (HEADER_BLOCK, content) => CheckpointHeader::decode(content),
@@ -241,7 +238,7 @@ impl Machine {
         let header = header.ok_or(reader.damage_error())?;
 
         let backend = Backend::resume(disk, db_path, open_options, header.lineage)?
-            .ok_or(CheckpointError::OtherLineage)?;
+            .ok_or(IndexCheckpointError::LineageMismatch)?;
         let meta = header.check_against(&backend)?;
         let later_compaction =
             meta.finished_compaction.filter(|revision| *revision > header.compact_revision);
@@ -250,9 +247,9 @@ impl Machine {
         let mut newer_rows =
             backend.snapshot().rows(Revision::new(header.revision + 1, 0), i64::MAX)?;
         while let Some(row) = newer_rows.next()? {
-            loader.row(row.revision, row.tombstone, &row.value);
+            loader.add_row(row.revision, row.tombstone, &row.value);
         }
-        Ok(Machine::load(backend, loader, options)?)
+        Ok(StateMachine::load(backend, loader, options)?)
     }
 }
 
@@ -272,12 +269,12 @@ impl BlockReader {
         Ok(BlockReader { file_len: file.len()?, file, offset: 0, checksum: 0, body: Vec::new() })
     }
 
-    fn damage_error(&self) -> CheckpointError {
-        CheckpointError::Damaged(self.offset)
+    fn damage_error(&self) -> IndexCheckpointError {
+        IndexCheckpointError::Damaged(self.offset)
     }
 
     /// Returns the kind and the content of the next block.
-    fn read_block(&mut self) -> Result<(u8, &[u8]), CheckpointError> {
+    fn read_block(&mut self) -> Result<(u8, &[u8]), IndexCheckpointError> {
         let mut prefix = [0; BLOCK_PREFIX_BYTES];
         self.file.read_exact_at(self.offset, &mut prefix)?;
         let mut prefix = &prefix[..];
@@ -304,7 +301,7 @@ impl BlockReader {
         mut self,
         revision: i64,
         compact_revision: Option<i64>,
-    ) -> Result<StoreLoader, CheckpointError> {
+    ) -> Result<StoreLoader, IndexCheckpointError> {
         let mut decoder = IndexDecoder::new(revision, compact_revision);
         let mut attached_keys = Vec::new();
 

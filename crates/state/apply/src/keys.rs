@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mainstay_lease::LeaseTable;
-use mainstay_mvcc::{MvccError, RangeReply, TxnEnd, View, WriteTxn};
+use mainstay_mvcc::{FinishedTxn, MvccError, RangeReply, View, WriteTxn};
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
@@ -34,7 +34,7 @@ impl<'a> KeySpaceTxn<'a> {
         KeySpaceTxn { txn, leases }
     }
 
-    pub(crate) fn finish(self) -> TxnEnd {
+    pub(crate) fn finish(self) -> FinishedTxn {
         self.txn.end()
     }
 }
@@ -69,7 +69,7 @@ impl KeySpaceReader for KeySpaceTxn<'_> {
         range: &KeyRange,
         predicate: &mut dyn FnMut(&KeyValue) -> bool,
     ) -> Result<Option<bool>, ApplyError> {
-        Ok(self.txn.all(range, predicate)?)
+        Ok(self.txn.all_match(range, predicate)?)
     }
 }
 
@@ -96,7 +96,7 @@ impl KeySpaceWriter for KeySpaceTxn<'_> {
         let mut prev_kvs = Vec::with_capacity(if needs_prev_kvs { deleted_keys.len() } else { 0 });
         for deleted_key in deleted_keys {
             self.leases.detach(&deleted_key.key);
-            prev_kvs.extend(deleted_key.prev);
+            prev_kvs.extend(deleted_key.prev_kv);
         }
         Ok((count, prev_kvs))
     }
@@ -137,7 +137,7 @@ impl KeySpaceReader for View {
         range: &KeyRange,
         predicate: &mut dyn FnMut(&KeyValue) -> bool,
     ) -> Result<Option<bool>, ApplyError> {
-        Ok(View::all(self, range, predicate)?)
+        Ok(View::all_match(self, range, predicate)?)
     }
 }
 

@@ -1,13 +1,13 @@
 //! The replicated state machine, which applies committed Raft log entries.
 //!
 //! Applying an entry produces database rows, a response for the client and events for watchers.
-//! They are returned as an [`Applied`], and the caller decides when to persist and deliver them.
+//! They are returned as an [`AppliedEntry`], and the caller decides when to persist and deliver them.
 //!
 //! Every member must write exactly the rows that etcd 3.7.1 writes for the same entry. This crate
 //! therefore must not depend on clocks, the network or the async runtime. Where Mainstay is
 //! stricter than etcd, the rule is enforced before the request is proposed, in [`check`].
 //!
-//! Start reading at [`Machine::apply`]. It decodes an entry ([`entry`]), checks alarms and
+//! Start reading at [`StateMachine::apply`]. It decodes an entry ([`entry`]), checks alarms and
 //! permissions, and executes the request.
 //!
 //! # Example
@@ -75,13 +75,14 @@ mod v2;
 pub use alarms::{Alarms, FULL_DISK_ALARM};
 pub use auth::{AuthRequest, permission};
 pub use committed::{CommittedState, committed_state};
-pub use error::{ApplyError, EntryFault, StopError};
-pub use index_checkpoint::{CheckpointError, IndexCheckpoint};
-pub use load::LoadError;
-pub use machine::{Machine, Options};
-pub use mainstay_auth::{Auth, AuthError, AuthInfo, Password};
-pub use op::Op;
+pub use error::{ApplyError, EntryFault, FatalApplyError};
+pub use index_checkpoint::{IndexCheckpoint, IndexCheckpointError};
+pub use load::StateLoadError;
+pub use machine::{StateMachine, StateMachineOptions};
+pub use mainstay_auth::{AuthError, AuthInfo, AuthStore, StoredPassword};
+pub use op::ApplyOp;
 pub use reply::{
-    Applied, Compaction, ConfEffect, Effects, LeaseChange, MemberChange, Reply, Token, TokenChange,
+    AppliedCompaction, AppliedEntry, ApplyReply, ConfChangeEffect, EntryEffects, LeaseChange,
+    MemberChange, SimpleToken, TokenChange,
 };
 pub use v2::parse_conf_state;

@@ -3,22 +3,21 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_auth::{self as auth, Auth};
-use mainstay_backend::{Backend, BackendError, BackendView, Bucket, Meta, OpenOptions};
+use mainstay_auth::{self as auth, AuthStore};
+use mainstay_backend::{Backend, BackendError, BackendMeta, BackendOptions, BackendView, Bucket};
 use mainstay_env::Disk;
 use mainstay_lease::{Lease, LeaseTable};
-use mainstay_membership::{Membership, RowError};
+use mainstay_membership::{Membership, MembershipRowError};
 use mainstay_mvcc::{LoadedStore, MvccError, StoreLoader};
 use mainstay_proto::{Message as _, leasepb};
 use mainstay_types::{ETCD_VERSION, LeaseId, Version};
 
 use crate::alarms::Alarms;
-use crate::machine::{LoadedState, Machine, Options};
+use crate::machine::{LoadedState, StateMachine, StateMachineOptions};
 
 /// The reason why the state cannot be loaded.
 #[derive(Debug, thiserror::Error)]
-// RENAME LoadError=StateLoadError
-pub enum LoadError {
+pub enum StateLoadError {
     /// The database file cannot be opened or read.
     #[error(transparent)]
     Backend(#[from] BackendError),
@@ -27,10 +26,10 @@ pub enum LoadError {
     Mvcc(#[from] MvccError),
     /// The membership cannot be loaded.
     #[error(transparent)]
-    Membership(#[from] RowError),
+    Membership(#[from] MembershipRowError),
     /// The users and roles cannot be loaded.
     #[error(transparent)]
-    Auth(#[from] auth::RowError),
+    Auth(#[from] auth::AuthRowError),
     /// A row of the `meta`, `alarm` or `lease` bucket cannot be decoded.
     #[error("row {key:02x?} of bucket {bucket} cannot be read: {reason}")]
     Row {
@@ -55,7 +54,7 @@ pub enum LoadError {
         supported_version: Version,
     },
     /// Authentication is enabled, but the caller does not authenticate clients, so the data would
-    /// be accessible to everyone ([`Options::allow_auth`]).
+    /// be accessible to everyone ([`StateMachineOptions::allow_auth`]).
     #[error(
         "authentication is enabled in this data directory, which this version of Mainstay does \
          not support yet; disable it with etcd first (etcdctl auth disable)"
@@ -63,47 +62,47 @@ pub enum LoadError {
     AuthEnabled,
 }
 
-impl Machine {
+impl StateMachine {
     /// Opens or creates the database file and loads all state from it. The key index is built
     /// from the scan that opening the file performs anyway, so the `key` bucket is read only once.
     ///
     /// # Errors
     /// Fails if the file cannot be opened, a row cannot be decoded, a newer etcd wrote the data, or
-    /// authentication is enabled without [`Options::allow_auth`].
+    /// authentication is enabled without [`StateMachineOptions::allow_auth`].
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
-        open_options: OpenOptions,
-        options: Options,
-    ) -> Result<Machine, LoadError> {
+        open_options: BackendOptions,
+        options: StateMachineOptions,
+    ) -> Result<StateMachine, StateLoadError> {
         let mut loader = StoreLoader::default();
         let backend =
             Backend::open(disk, path, open_options, &mut |revision, is_tombstone, value| {
-                loader.row(revision, is_tombstone, value);
+                loader.add_row(revision, is_tombstone, value);
             })?;
-        Machine::load(backend, loader, options)
+        StateMachine::load(backend, loader, options)
     }
 
     /// Loads all state from the rows of an open database file. The caller must have passed every
     /// row of the `key` bucket to `loader`.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`Machine::open`].
+    /// Fails for the same reasons as [`StateMachine::open`].
     pub fn load(
         backend: Backend,
         loader: StoreLoader,
-        options: Options,
-    ) -> Result<Machine, LoadError> {
+        options: StateMachineOptions,
+    ) -> Result<StateMachine, StateLoadError> {
         let meta = backend.meta()?;
         let storage_version = check_storage_version(&meta)?;
         let auth = load_auth(&backend)?;
         if auth.is_enabled() && !options.allow_auth {
-            return Err(LoadError::AuthEnabled);
+            return Err(StateLoadError::AuthEnabled);
         }
 
         let membership = load_membership(&backend.snapshot())?;
         let alarms = load_alarms(&backend)?;
-        let LoadedStore { store, attached: attached_keys } = loader.finish(&backend)?;
+        let LoadedStore { store, attached_keys } = loader.finish(&backend)?;
 
         let mut leases = load_leases(&backend, options.lease_ttl_min)?;
         for (key, lease) in attached_keys {
@@ -118,31 +117,30 @@ impl Machine {
             auth,
             membership,
             alarms,
-            applied_index: meta.applied,
+            applied_index: meta.applied_index,
             applied_term: meta.term,
             storage_version,
         };
-        Ok(Machine::from_loaded_state(options, state))
+        Ok(StateMachine::from_loaded_state(options, state))
     }
 
     /// Replaces the database file with a snapshot received from the leader and reloads all state.
     /// Existing clones of the backend also switch to the new file.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`Machine::open`]. After an error the member must stop.
-    // RENAME install=install_snapshot
-    pub fn install(&mut self, snapshot_path: &Path) -> Result<(), LoadError> {
+    /// Fails for the same reasons as [`StateMachine::open`]. After an error the member must stop.
+    pub fn install_snapshot(&mut self, snapshot_path: &Path) -> Result<(), StateLoadError> {
         let backend = self.backend.clone();
         let mut loader = StoreLoader::default();
         backend.replace_db(snapshot_path, &mut |revision, is_tombstone, value| {
-            loader.row(revision, is_tombstone, value);
+            loader.add_row(revision, is_tombstone, value);
         })?;
-        *self = Machine::load(backend, loader, self.options)?;
+        *self = StateMachine::load(backend, loader, self.options)?;
         Ok(())
     }
 }
 
-fn check_storage_version(meta: &Meta) -> Result<Option<Version>, LoadError> {
+fn check_storage_version(meta: &BackendMeta) -> Result<Option<Version>, StateLoadError> {
     let Some(version_bytes) = &meta.storage_version else { return Ok(None) };
     let version_string = String::from_utf8_lossy(version_bytes);
     let version: Version = version_string
@@ -152,9 +150,12 @@ fn check_storage_version(meta: &Meta) -> Result<Option<Version>, LoadError> {
     Ok(Some(version.without_patch()))
 }
 
-fn check_version(version_kind: &'static str, stored_version: Version) -> Result<(), LoadError> {
+fn check_version(
+    version_kind: &'static str,
+    stored_version: Version,
+) -> Result<(), StateLoadError> {
     if stored_version.without_patch() > ETCD_VERSION.without_patch() {
-        return Err(LoadError::TooNew {
+        return Err(StateLoadError::TooNew {
             version_kind,
             stored_version,
             supported_version: ETCD_VERSION,
@@ -163,23 +164,23 @@ fn check_version(version_kind: &'static str, stored_version: Version) -> Result<
     Ok(())
 }
 
-fn load_auth(backend: &Backend) -> Result<Auth, LoadError> {
-    Ok(Auth::load(auth::Rows {
-        auth: backend.rows_of(Bucket::Auth)?,
-        users: backend.rows_of(Bucket::AuthUsers)?,
-        roles: backend.rows_of(Bucket::AuthRoles)?,
+fn load_auth(backend: &Backend) -> Result<AuthStore, StateLoadError> {
+    Ok(AuthStore::load(auth::AuthRows {
+        auth: backend.read_bucket(Bucket::Auth)?,
+        users: backend.read_bucket(Bucket::AuthUsers)?,
+        roles: backend.read_bucket(Bucket::AuthRoles)?,
     })?)
 }
 
-pub(crate) fn load_membership(view: &BackendView) -> Result<Membership, LoadError> {
+pub(crate) fn load_membership(view: &BackendView) -> Result<Membership, StateLoadError> {
     let mut membership = Membership::default();
-    for (key, value) in view.rows_of(Bucket::Members)? {
+    for (key, value) in view.read_bucket(Bucket::Members)? {
         membership.load_member(&key, &value)?;
     }
-    for (key, _) in view.rows_of(Bucket::MembersRemoved)? {
+    for (key, _) in view.read_bucket(Bucket::MembersRemoved)? {
         membership.load_removed(&key)?;
     }
-    for (key, value) in view.rows_of(Bucket::Cluster)? {
+    for (key, value) in view.read_bucket(Bucket::Cluster)? {
         match key.as_ref() {
             b"clusterVersion" => membership.load_version(&value)?,
             b"downgrade" => membership.load_downgrade(&value)?,
@@ -193,24 +194,24 @@ pub(crate) fn load_membership(view: &BackendView) -> Result<Membership, LoadErro
     Ok(membership)
 }
 
-fn load_alarms(backend: &Backend) -> Result<Alarms, LoadError> {
+fn load_alarms(backend: &Backend) -> Result<Alarms, StateLoadError> {
     let mut alarms = Alarms::default();
-    for (key, _) in backend.rows_of(Bucket::Alarm)? {
+    for (key, _) in backend.read_bucket(Bucket::Alarm)? {
         alarms.load(key.clone()).map_err(|error| row_error("alarm", &key, error.to_string()))?;
     }
     Ok(alarms)
 }
 
-fn load_leases(backend: &Backend, min_ttl_secs: i64) -> Result<LeaseTable, LoadError> {
+fn load_leases(backend: &Backend, min_ttl_secs: i64) -> Result<LeaseTable, StateLoadError> {
     let mut leases = Vec::new();
-    for (key, value) in backend.rows_of(Bucket::Lease)? {
+    for (key, value) in backend.read_bucket(Bucket::Lease)? {
         let row = leasepb::Lease::decode(value)
             .map_err(|error| row_error("lease", &key, error.to_string()))?;
-        leases.push(Lease { id: LeaseId(row.id), ttl: row.ttl, remaining: row.remaining_ttl });
+        leases.push(Lease { id: LeaseId(row.id), ttl: row.ttl, remaining_ttl: row.remaining_ttl });
     }
     Ok(LeaseTable::load(min_ttl_secs, leases))
 }
 
-fn row_error(bucket: &'static str, key: &[u8], reason: String) -> LoadError {
-    LoadError::Row { bucket, key: key.to_vec(), reason }
+fn row_error(bucket: &'static str, key: &[u8], reason: String) -> StateLoadError {
+    StateLoadError::Row { bucket, key: key.to_vec(), reason }
 }

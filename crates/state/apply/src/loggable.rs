@@ -5,8 +5,8 @@ use mainstay_raft::Entry;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as TxnOp;
 
-use crate::Reply;
-use crate::entry::{Command, Request, decode};
+use crate::ApplyReply;
+use crate::entry::{EntryCommand, Request, decode};
 
 /// Keys longer than this many bytes are truncated.
 const KEY_BYTES_MAX: usize = 512;
@@ -31,8 +31,7 @@ fn format_field<T: Default + PartialEq + std::fmt::Display>(name: &str, value: T
 }
 
 /// Formats the keys, limit, revision and flags of a range request.
-// RENAME range=format_range
-pub fn range(request: &pb::RangeRequest) -> String {
+pub fn format_range(request: &pb::RangeRequest) -> String {
     let flags = [
         ("serializable", request.serializable),
         ("keys_only", request.keys_only),
@@ -47,8 +46,7 @@ pub fn range(request: &pb::RangeRequest) -> String {
 }
 
 /// Formats a put request, with the size of the value in place of the value.
-// RENAME put=format_put
-pub fn put(request: &pb::PutRequest) -> String {
+pub fn format_put(request: &pb::PutRequest) -> String {
     format!(
         "key:{} value_size:{}{} ",
         quote_key(&request.key),
@@ -58,14 +56,12 @@ pub fn put(request: &pb::PutRequest) -> String {
 }
 
 /// Formats the keys and the `prev_kv` flag of a delete request.
-// RENAME delete_range=format_delete_range
-pub fn delete_range(request: &pb::DeleteRangeRequest) -> String {
+pub fn format_delete_range(request: &pb::DeleteRangeRequest) -> String {
     format_key_range(&request.key, &request.range_end) + &format_field("prev_kv", request.prev_kv)
 }
 
 /// Formats a transaction, omitting the contents of nested transactions.
-// RENAME txn=format_txn
-pub fn txn(request: &pb::TxnRequest) -> String {
+pub fn format_txn(request: &pb::TxnRequest) -> String {
     let comparisons = format_list(&request.compare, format_compare);
     let success_ops = format_list(&request.success, format_operation);
     let failure_ops = format_list(&request.failure, format_operation);
@@ -103,10 +99,10 @@ fn format_compare(compare: &pb::Compare) -> String {
 
 fn format_operation(op: &pb::RequestOp) -> String {
     match &op.request {
-        Some(TxnOp::RequestRange(request)) => format!("request_range:<{}>", range(request)),
-        Some(TxnOp::RequestPut(request)) => format!("request_put:<{}>", put(request)),
+        Some(TxnOp::RequestRange(request)) => format!("request_range:<{}>", format_range(request)),
+        Some(TxnOp::RequestPut(request)) => format!("request_put:<{}>", format_put(request)),
         Some(TxnOp::RequestDeleteRange(request)) => {
-            format!("request_delete_range:<{}>", delete_range(request))
+            format!("request_delete_range:<{}>", format_delete_range(request))
         }
         Some(TxnOp::RequestTxn(_)) => "request_txn:<...>".to_owned(),
         None => String::new(),
@@ -114,25 +110,24 @@ fn format_operation(op: &pb::RequestOp) -> String {
 }
 
 /// Formats the request in a log entry. Returns an empty string if the entry cannot be decoded.
-// RENAME entry=format_entry
-pub fn entry(entry: &Entry) -> String {
+pub fn format_entry(entry: &Entry) -> String {
     let Ok(decoded_entry) = decode(entry) else { return String::new() };
     let description = match &decoded_entry.command {
-        Command::Request(Request::Put(request)) => format!("put:<{}>", put(request)),
-        Command::Request(Request::DeleteRange(request)) => {
-            format!("delete_range:<{}>", delete_range(request))
+        EntryCommand::Request(Request::Put(request)) => format!("put:<{}>", format_put(request)),
+        EntryCommand::Request(Request::DeleteRange(request)) => {
+            format!("delete_range:<{}>", format_delete_range(request))
         }
-        Command::Request(Request::Txn(request)) => format!("txn:<{}>", txn(request)),
-        Command::Request(Request::Compaction(request)) => {
+        EntryCommand::Request(Request::Txn(request)) => format!("txn:<{}>", format_txn(request)),
+        EntryCommand::Request(Request::Compaction(request)) => {
             format!("compaction:<revision:{}>", request.revision)
         }
-        Command::Request(Request::LeaseGrant(request)) => {
+        EntryCommand::Request(Request::LeaseGrant(request)) => {
             format!("lease_grant:<ttl:{}-second id:{:016x}>", request.ttl, request.id)
         }
-        Command::Request(Request::LeaseRevoke(request)) => {
+        EntryCommand::Request(Request::LeaseRevoke(request)) => {
             format!("lease_revoke:<id:{:016x}>", request.id)
         }
-        Command::Request(Request::Auth(request)) => format!("{}:<>", request.name()),
+        EntryCommand::Request(Request::Auth(request)) => format!("{}:<>", request.name()),
         _ => format!("index:{}", entry.index),
     };
 
@@ -140,12 +135,11 @@ pub fn entry(entry: &Entry) -> String {
 }
 
 /// Formats the size of a put, delete or transaction response. Other replies yield an empty string.
-// RENAME reply=format_reply
-pub fn reply(reply: &Reply) -> String {
+pub fn format_reply(reply: &ApplyReply) -> String {
     match reply {
-        Reply::Put(response) => format!("size:{}", response.encoded_len()),
-        Reply::DeleteRange(response) => format!("size:{}", response.encoded_len()),
-        Reply::Txn(response) => format!("size:{}", response.encoded_len()),
+        ApplyReply::Put(response) => format!("size:{}", response.encoded_len()),
+        ApplyReply::DeleteRange(response) => format!("size:{}", response.encoded_len()),
+        ApplyReply::Txn(response) => format!("size:{}", response.encoded_len()),
         _ => String::new(),
     }
 }

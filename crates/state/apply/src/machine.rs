@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mainstay_auth::{Auth, AuthInfo};
+use mainstay_auth::{AuthInfo, AuthStore};
 use mainstay_backend::{Backend, Batch, Bucket, meta};
 use mainstay_lease::LeaseTable;
-use mainstay_membership::{Change, Membership, ValidateError};
-use mainstay_mvcc::{Counts, Event, Slice, Store, TxnEnd, View};
+use mainstay_membership::{Membership, MembershipChange, MembershipChangeError};
+use mainstay_mvcc::{CompactionSlice, FinishedTxn, MvccOpCounts, MvccStore, TxnEvent, View};
 use mainstay_raft::{ConfChange, ConfState, Entry};
 use mainstay_types::gojson;
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -16,11 +16,13 @@ use serde::Serialize;
 use crate::alarms::Alarms;
 use crate::auth::permission;
 use crate::committed::derive_conf_state;
-use crate::entry::{Command, Request, decode};
+use crate::entry::{EntryCommand, Request, decode};
 use crate::guard::{self, ExecutionError};
 use crate::quota::Quota;
-use crate::reply::{Applied, ConfEffect, Effects, LeaseChange, MemberChange, Reply};
-use crate::{ApplyError, Op, StopError};
+use crate::reply::{
+    AppliedEntry, ApplyReply, ConfChangeEffect, EntryEffects, LeaseChange, MemberChange,
+};
+use crate::{ApplyError, ApplyOp, FatalApplyError};
 
 /// The first etcd version that records a storage version in the database.
 const STORAGE_VERSION_SINCE: Version = Version::major_minor(3, 6);
@@ -28,8 +30,7 @@ const STORAGE_VERSION_SINCE: Version = Version::major_minor(3, 6);
 /// The local configuration of a member. All options except `quota` must be equal on all members, as
 /// in etcd. Otherwise the states of the members diverge.
 #[derive(Clone, Copy, Debug)]
-// RENAME Options=StateMachineOptions
-pub struct Options {
+pub struct StateMachineOptions {
     /// The minimum time to live of a lease in seconds: `ceil(1.5 * election timeout)`.
     pub lease_ttl_min: i64,
     /// The maximum number of learners in the cluster (`--max-learners`).
@@ -45,17 +46,16 @@ pub struct Options {
 }
 
 /// All replicated state of a member. One thread owns the state and applies the entries in order.
-/// [`Machine::view`] returns an immutable view for readers.
+/// [`StateMachine::view`] returns an immutable view for readers.
 ///
-/// After each [`Machine::apply`] the caller must append the batch to [`Machine::backend`] before
+/// After each [`StateMachine::apply`] the caller must append the batch to [`StateMachine::backend`] before
 /// any other use of the machine. Later operations read the rows of the entry from there.
-// RENAME Machine=StateMachine
-pub struct Machine {
-    pub(crate) options: Options,
+pub struct StateMachine {
+    pub(crate) options: StateMachineOptions,
     pub(crate) backend: Backend,
-    pub(crate) store: Store,
+    pub(crate) store: MvccStore,
     pub(crate) leases: LeaseTable,
-    pub(crate) auth: Arc<Auth>,
+    pub(crate) auth: Arc<AuthStore>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) alarms: Arc<Alarms>,
     applied_index: Index,
@@ -66,12 +66,12 @@ pub struct Machine {
     pub(crate) members_to_repair: BTreeSet<MemberId>,
 }
 
-/// The state that [`Machine::load`] has loaded from the rows.
+/// The state that [`StateMachine::load`] has loaded from the rows.
 pub(crate) struct LoadedState {
     pub(crate) backend: Backend,
-    pub(crate) store: Store,
+    pub(crate) store: MvccStore,
     pub(crate) leases: LeaseTable,
-    pub(crate) auth: Auth,
+    pub(crate) auth: AuthStore,
     pub(crate) membership: Membership,
     pub(crate) alarms: Alarms,
     pub(crate) applied_index: Index,
@@ -82,18 +82,18 @@ pub(crate) struct LoadedState {
 /// Accumulates the results of the entry that is being applied.
 pub(crate) struct EntryContext {
     pub(crate) batch: Batch,
-    pub(crate) events: Vec<Event>,
+    pub(crate) events: Vec<TxnEvent>,
     pub(crate) leases: Vec<LeaseChange>,
-    pub(crate) effects: Effects,
-    pub(crate) op: Option<Op>,
-    pub(crate) counts: Counts,
+    pub(crate) effects: EntryEffects,
+    pub(crate) op: Option<ApplyOp>,
+    pub(crate) counts: MvccOpCounts,
     /// Whether a client of this member is waiting for the outcome.
     pub(crate) is_local: bool,
 }
 
 impl EntryContext {
     /// Adds the rows, events and counts of a finished transaction.
-    pub(crate) fn add_txn(&mut self, txn_result: TxnEnd) {
+    pub(crate) fn add_txn(&mut self, txn_result: FinishedTxn) {
         for row in txn_result.rows {
             self.batch.put_revision(row);
         }
@@ -102,9 +102,12 @@ impl EntryContext {
     }
 }
 
-impl Machine {
-    pub(crate) fn from_loaded_state(options: Options, state: LoadedState) -> Machine {
-        Machine {
+impl StateMachine {
+    pub(crate) fn from_loaded_state(
+        options: StateMachineOptions,
+        state: LoadedState,
+    ) -> StateMachine {
+        StateMachine {
             options,
             backend: state.backend,
             store: state.store,
@@ -135,11 +138,11 @@ impl Machine {
         &mut self,
         entry: &Entry,
         is_local: impl FnOnce(u64) -> bool,
-    ) -> Result<Applied, StopError> {
+    ) -> Result<AppliedEntry, FatalApplyError> {
         let decoded_entry = decode(entry)?;
         let request_id = decoded_entry.request_id;
         if decoded_entry.index <= self.applied_index {
-            return Ok(Applied::already_applied(request_id));
+            return Ok(AppliedEntry::already_applied(request_id));
         }
         assert!(decoded_entry.index == self.applied_index.next(), "entries are applied one by one");
 
@@ -147,35 +150,35 @@ impl Machine {
             batch: Batch::new((decoded_entry.index, decoded_entry.term)),
             events: Vec::new(),
             leases: Vec::new(),
-            effects: Effects::default(),
+            effects: EntryEffects::default(),
             op: None,
-            counts: Counts::default(),
+            counts: MvccOpCounts::default(),
             is_local: request_id != 0 && is_local(request_id),
         };
 
         self.repair_member_rows(&mut context);
-        if !self.auth.is_stored() {
+        if !self.auth.has_revision_row() {
             Arc::make_mut(&mut self.auth).store_first_revision(&mut context.batch);
         }
 
         let result = match decoded_entry.command {
-            Command::FirstOfTerm => {
+            EntryCommand::FirstOfTerm => {
                 context.effects.first_of_term = true;
                 self.update_storage_version(&mut context);
-                Ok(Reply::Done)
+                Ok(ApplyReply::Done)
             }
-            Command::ConfChange { kind, change, context: raft_context } => {
+            EntryCommand::ConfChange { kind, change, context: raft_context } => {
                 let raft_change = ConfChange {
                     id: request_id,
                     kind,
-                    node: change.member(),
+                    node: change.member_id(),
                     context: raft_context,
                 };
                 self.change_membership(&mut context, change, raft_change)
                     .map_err(ExecutionError::from)
             }
-            Command::Request(request) => {
-                context.op = Some(Op::from_request(&request));
+            EntryCommand::Request(request) => {
+                context.op = Some(ApplyOp::from_request(&request));
                 self.check_and_execute(&mut context, &decoded_entry.auth_info, request)
             }
         };
@@ -183,7 +186,7 @@ impl Machine {
             Ok(reply) => Ok(reply),
             Err(ExecutionError::Rejected(error)) => Err(error),
             Err(ExecutionError::Fatal(reason)) => {
-                return Err(StopError { index: decoded_entry.index, why: reason });
+                return Err(FatalApplyError { index: decoded_entry.index, reason });
             }
         };
 
@@ -191,7 +194,16 @@ impl Machine {
         self.applied_term = decoded_entry.term;
         let EntryContext { batch, events, leases, effects, op, counts, is_local: _ } = context;
         let batch = Some(batch);
-        Ok(Applied { request_id, batch, outcome, events, leases, op, counts, effects })
+        Ok(AppliedEntry {
+            request_id,
+            batch,
+            outcome,
+            events,
+            lease_changes: leases,
+            op,
+            counts,
+            effects,
+        })
     }
 
     /// Checks alarms and permissions, executes the request, and then reports an exceeded quota.
@@ -201,13 +213,13 @@ impl Machine {
         context: &mut EntryContext,
         auth_info: &AuthInfo,
         request: Request,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         let cost_bytes = guard::request_cost(&request);
         let is_within_quota =
             cost_bytes == 0 || self.options.quota.allows(self.backend.size(), cost_bytes);
 
         guard::check_alarms(&self.alarms, &request)?;
-        permission::check(&self.auth, &self.leases, auth_info, &request)
+        permission::check_request(&self.auth, &self.leases, auth_info, &request)
             .map_err(ApplyError::from)?;
 
         let reply = self.execute(context, request)?;
@@ -222,23 +234,23 @@ impl Machine {
     fn change_membership(
         &mut self,
         context: &mut EntryContext,
-        change: Change,
+        change: MembershipChange,
         raft_change: ConfChange,
-    ) -> Result<Reply, ApplyError> {
+    ) -> Result<ApplyReply, ApplyError> {
         if let Err(error) = self.membership.validate(&change, self.options.learners_max) {
             context.effects.conf_change =
                 Some(Box::new(rejected_change_effect(raft_change, error)));
             return Err(error.into());
         }
 
-        let id = change.member();
+        let id = change.member_id();
         let membership = Arc::make_mut(&mut self.membership);
         membership.apply(change.clone());
         let outcome = match change {
-            Change::Add(member) => MemberChange::Added(member),
-            Change::Promote(id) => MemberChange::Promoted(id),
-            Change::Remove(id) => MemberChange::Removed(id),
-            Change::UpdatePeerUrls(id, urls) => MemberChange::PeerUrls(id, urls),
+            MembershipChange::Add(member) => MemberChange::Added(member),
+            MembershipChange::Promote(id) => MemberChange::Promoted(id),
+            MembershipChange::Remove(id) => MemberChange::Removed(id),
+            MembershipChange::UpdatePeerUrls(id, urls) => MemberChange::PeerUrls(id, urls),
         };
 
         self.write_member(&mut context.batch, id);
@@ -246,12 +258,12 @@ impl Machine {
         context.batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&conf_state));
 
         context.effects.membership_changed = true;
-        context.effects.conf_change = Some(Box::new(ConfEffect {
-            raft: raft_change,
+        context.effects.conf_change = Some(Box::new(ConfChangeEffect {
+            raft_change,
             conf_state: Some(conf_state),
             outcome: Ok(outcome),
         }));
-        Ok(Reply::Members(self.membership.members().cloned().collect()))
+        Ok(ApplyReply::Members(self.membership.members().cloned().collect()))
     }
 
     /// Sets the storage version to the cluster version (etcd 3.6+, `UpdateStorageVersionIfNeeded`).
@@ -302,8 +314,7 @@ impl Machine {
     }
 
     /// Returns the index and the term of the last applied entry.
-    // RENAME applied=last_applied
-    pub fn applied(&self) -> (Index, Term) {
+    pub fn last_applied(&self) -> (Index, Term) {
         (self.applied_index, self.applied_term)
     }
 
@@ -314,7 +325,7 @@ impl Machine {
             return None;
         }
         self.applied_term = term;
-        Some(Batch::new(self.applied()))
+        Some(Batch::new(self.last_applied()))
     }
 
     /// Returns the Raft configuration for the current membership. Like etcd 3.7, a member uses this
@@ -324,19 +335,19 @@ impl Machine {
     }
 
     /// Returns the members, the removed members, the cluster version and the downgrade job. The
-    /// caller must publish them after [`Effects::membership_changed`].
+    /// caller must publish them after [`EntryEffects::membership_changed`].
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership
     }
 
-    /// Returns the active alarms. The caller must publish them after [`Effects::alarms_changed`].
+    /// Returns the active alarms. The caller must publish them after [`EntryEffects::alarms_changed`].
     pub fn alarms(&self) -> &Arc<Alarms> {
         &self.alarms
     }
 
     /// Returns the users, roles and permissions, and whether authentication is enabled. The caller
-    /// must publish them after [`Effects::auth_changed`].
-    pub fn auth(&self) -> &Arc<Auth> {
+    /// must publish them after [`EntryEffects::auth_changed`].
+    pub fn auth(&self) -> &Arc<AuthStore> {
         &self.auth
     }
 
@@ -351,7 +362,7 @@ impl Machine {
     }
 
     /// Replaces the options, to replay entries that were originally applied with different flags.
-    pub fn set_options(&mut self, options: Options) {
+    pub fn set_options(&mut self, options: StateMachineOptions) {
         self.options = options;
     }
 
@@ -368,18 +379,21 @@ impl Machine {
 
     /// Advances the running compaction by up to about `limit` rows, or returns `None` if there is
     /// no compaction. The caller must append the batch immediately.
-    pub fn compaction_slice(&mut self, limit: usize) -> Option<(Batch, Slice)> {
-        let mut batch = Batch::new(self.applied());
-        let slice = self.store.compaction_slice(limit, &mut batch)?;
+    pub fn compaction_slice(&mut self, limit: usize) -> Option<(Batch, CompactionSlice)> {
+        let mut batch = Batch::new(self.last_applied());
+        let slice = self.store.run_compaction_slice(limit, &mut batch)?;
         Some((batch, slice))
     }
 }
 
 /// Returns the effect of a rejected membership change. Raft receives it without a member ID, which
 /// leaves the configuration as it is but unblocks the next change.
-fn rejected_change_effect(raft_change: ConfChange, error: ValidateError) -> ConfEffect {
+fn rejected_change_effect(
+    raft_change: ConfChange,
+    error: MembershipChangeError,
+) -> ConfChangeEffect {
     let raft_change = ConfChange { node: MemberId::NONE, ..raft_change };
-    ConfEffect { raft: raft_change, conf_state: None, outcome: Err(error) }
+    ConfChangeEffect { raft_change, conf_state: None, outcome: Err(error) }
 }
 
 /// A `ConfState` in the JSON format that etcd writes (disk.md 5).

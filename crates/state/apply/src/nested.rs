@@ -24,8 +24,7 @@ pub fn decode_txn(bytes: Bytes) -> Result<pb::TxnRequest, DecodeError> {
 
 /// Estimates how many bytes of memory a transaction occupies once decoded. This can far exceed its
 /// encoded size, because an operation can be encoded in two bytes.
-// RENAME decoded_bytes=estimate_decoded_bytes
-pub fn decoded_bytes(bytes: &Bytes) -> usize {
+pub fn estimate_decoded_bytes(bytes: &Bytes) -> usize {
     // A growing `Vec` can have twice the capacity that it needs.
     2 * size_of::<pb::RequestOp>() * count_txn_items(bytes, TXN_DEPTH_MAX)
 }
@@ -143,8 +142,8 @@ mod tests {
 
     #[test]
     fn decoded_size_estimate_includes_nested_operations() {
-        let flat_size = decoded_bytes(&nested_txn(1).encode_to_vec().into());
-        let nested_size = decoded_bytes(&nested_txn(50).encode_to_vec().into());
+        let flat_size = estimate_decoded_bytes(&nested_txn(1).encode_to_vec().into());
+        let nested_size = estimate_decoded_bytes(&nested_txn(50).encode_to_vec().into());
 
         // The innermost transaction has 2 items, and each of the 49 outer levels adds one.
         assert_eq!(2 * nested_size, 51 * flat_size);

@@ -5,8 +5,7 @@ use crate::entry::{AuthRequest, Request};
 /// The type of a request, as reported in the `op` label of `etcd_server_apply_duration_seconds`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants are named after the etcd requests")]
-// RENAME Op=ApplyOp
-pub enum Op {
+pub enum ApplyOp {
     Range,
     Put,
     DeleteRange,
@@ -40,106 +39,106 @@ pub enum Op {
     Unknown,
 }
 
-impl Op {
+impl ApplyOp {
     /// All types, in the order of their discriminants.
-    pub const ALL: [Op; 30] = [
-        Op::Range,
-        Op::Put,
-        Op::DeleteRange,
-        Op::Txn,
-        Op::Compaction,
-        Op::LeaseGrant,
-        Op::LeaseRevoke,
-        Op::LeaseCheckpoint,
-        Op::Alarm,
-        Op::ClusterVersionSet,
-        Op::ClusterMemberAttrSet,
-        Op::DowngradeInfoSet,
-        Op::DowngradeVersionTest,
-        Op::Authenticate,
-        Op::AuthEnable,
-        Op::AuthDisable,
-        Op::AuthUserAdd,
-        Op::AuthUserDelete,
-        Op::AuthUserChangePassword,
-        Op::AuthUserGrantRole,
-        Op::AuthUserGet,
-        Op::AuthUserRevokeRole,
-        Op::AuthUserList,
-        Op::AuthRoleAdd,
-        Op::AuthRoleGrantPermission,
-        Op::AuthRoleGet,
-        Op::AuthRoleRevokePermission,
-        Op::AuthRoleDelete,
-        Op::AuthRoleList,
-        Op::Unknown,
+    pub const ALL: [ApplyOp; 30] = [
+        ApplyOp::Range,
+        ApplyOp::Put,
+        ApplyOp::DeleteRange,
+        ApplyOp::Txn,
+        ApplyOp::Compaction,
+        ApplyOp::LeaseGrant,
+        ApplyOp::LeaseRevoke,
+        ApplyOp::LeaseCheckpoint,
+        ApplyOp::Alarm,
+        ApplyOp::ClusterVersionSet,
+        ApplyOp::ClusterMemberAttrSet,
+        ApplyOp::DowngradeInfoSet,
+        ApplyOp::DowngradeVersionTest,
+        ApplyOp::Authenticate,
+        ApplyOp::AuthEnable,
+        ApplyOp::AuthDisable,
+        ApplyOp::AuthUserAdd,
+        ApplyOp::AuthUserDelete,
+        ApplyOp::AuthUserChangePassword,
+        ApplyOp::AuthUserGrantRole,
+        ApplyOp::AuthUserGet,
+        ApplyOp::AuthUserRevokeRole,
+        ApplyOp::AuthUserList,
+        ApplyOp::AuthRoleAdd,
+        ApplyOp::AuthRoleGrantPermission,
+        ApplyOp::AuthRoleGet,
+        ApplyOp::AuthRoleRevokePermission,
+        ApplyOp::AuthRoleDelete,
+        ApplyOp::AuthRoleList,
+        ApplyOp::Unknown,
     ];
 
     /// Returns the value of the `op` metric label.
     pub fn name(self) -> &'static str {
         match self {
-            Op::Range => "Range",
-            Op::Put => "Put",
-            Op::DeleteRange => "DeleteRange",
-            Op::Txn => "Txn",
-            Op::Compaction => "Compaction",
-            Op::LeaseGrant => "LeaseGrant",
-            Op::LeaseRevoke => "LeaseRevoke",
-            Op::LeaseCheckpoint => "LeaseCheckpoint",
-            Op::Alarm => "Alarm",
-            Op::ClusterVersionSet => "ClusterVersionSet",
-            Op::ClusterMemberAttrSet => "ClusterMemberAttrSet",
-            Op::DowngradeInfoSet => "DowngradeInfoSet",
-            Op::DowngradeVersionTest => "DowngradeVersionTest",
-            Op::Authenticate => "Authenticate",
-            Op::AuthEnable => "AuthEnable",
-            Op::AuthDisable => "AuthDisable",
-            Op::AuthUserAdd => "AuthUserAdd",
-            Op::AuthUserDelete => "AuthUserDelete",
-            Op::AuthUserChangePassword => "AuthUserChangePassword",
-            Op::AuthUserGrantRole => "AuthUserGrantRole",
-            Op::AuthUserGet => "AuthUserGet",
-            Op::AuthUserRevokeRole => "AuthUserRevokeRole",
-            Op::AuthUserList => "AuthUserList",
-            Op::AuthRoleAdd => "AuthRoleAdd",
-            Op::AuthRoleGrantPermission => "AuthRoleGrantPermission",
-            Op::AuthRoleGet => "AuthRoleGet",
-            Op::AuthRoleRevokePermission => "AuthRoleRevokePermission",
-            Op::AuthRoleDelete => "AuthRoleDelete",
-            Op::AuthRoleList => "AuthRoleList",
-            Op::Unknown => "unknown",
+            ApplyOp::Range => "Range",
+            ApplyOp::Put => "Put",
+            ApplyOp::DeleteRange => "DeleteRange",
+            ApplyOp::Txn => "Txn",
+            ApplyOp::Compaction => "Compaction",
+            ApplyOp::LeaseGrant => "LeaseGrant",
+            ApplyOp::LeaseRevoke => "LeaseRevoke",
+            ApplyOp::LeaseCheckpoint => "LeaseCheckpoint",
+            ApplyOp::Alarm => "Alarm",
+            ApplyOp::ClusterVersionSet => "ClusterVersionSet",
+            ApplyOp::ClusterMemberAttrSet => "ClusterMemberAttrSet",
+            ApplyOp::DowngradeInfoSet => "DowngradeInfoSet",
+            ApplyOp::DowngradeVersionTest => "DowngradeVersionTest",
+            ApplyOp::Authenticate => "Authenticate",
+            ApplyOp::AuthEnable => "AuthEnable",
+            ApplyOp::AuthDisable => "AuthDisable",
+            ApplyOp::AuthUserAdd => "AuthUserAdd",
+            ApplyOp::AuthUserDelete => "AuthUserDelete",
+            ApplyOp::AuthUserChangePassword => "AuthUserChangePassword",
+            ApplyOp::AuthUserGrantRole => "AuthUserGrantRole",
+            ApplyOp::AuthUserGet => "AuthUserGet",
+            ApplyOp::AuthUserRevokeRole => "AuthUserRevokeRole",
+            ApplyOp::AuthUserList => "AuthUserList",
+            ApplyOp::AuthRoleAdd => "AuthRoleAdd",
+            ApplyOp::AuthRoleGrantPermission => "AuthRoleGrantPermission",
+            ApplyOp::AuthRoleGet => "AuthRoleGet",
+            ApplyOp::AuthRoleRevokePermission => "AuthRoleRevokePermission",
+            ApplyOp::AuthRoleDelete => "AuthRoleDelete",
+            ApplyOp::AuthRoleList => "AuthRoleList",
+            ApplyOp::Unknown => "unknown",
         }
     }
 
-    pub(crate) fn from_request(request: &Request) -> Op {
+    pub(crate) fn from_request(request: &Request) -> ApplyOp {
         match request {
-            Request::Range(_) => Op::Range,
-            Request::Put(_) => Op::Put,
-            Request::DeleteRange(_) => Op::DeleteRange,
-            Request::Txn(_) => Op::Txn,
-            Request::Compaction(_) => Op::Compaction,
-            Request::LeaseGrant(_) => Op::LeaseGrant,
-            Request::LeaseRevoke(_) => Op::LeaseRevoke,
-            Request::LeaseCheckpoint(_) => Op::LeaseCheckpoint,
-            Request::Alarm(_) => Op::Alarm,
-            Request::Auth(request) => Op::from_auth_request(request),
-            Request::ClusterVersionSet(_) => Op::ClusterVersionSet,
-            Request::MemberAttributesSet(..) => Op::ClusterMemberAttrSet,
-            Request::DowngradeInfoSet(_) => Op::DowngradeInfoSet,
-            Request::DowngradeVersionTest => Op::DowngradeVersionTest,
-            Request::V2NoOp => Op::Unknown,
+            Request::Range(_) => ApplyOp::Range,
+            Request::Put(_) => ApplyOp::Put,
+            Request::DeleteRange(_) => ApplyOp::DeleteRange,
+            Request::Txn(_) => ApplyOp::Txn,
+            Request::Compaction(_) => ApplyOp::Compaction,
+            Request::LeaseGrant(_) => ApplyOp::LeaseGrant,
+            Request::LeaseRevoke(_) => ApplyOp::LeaseRevoke,
+            Request::LeaseCheckpoint(_) => ApplyOp::LeaseCheckpoint,
+            Request::Alarm(_) => ApplyOp::Alarm,
+            Request::Auth(request) => ApplyOp::from_auth_request(request),
+            Request::ClusterVersionSet(_) => ApplyOp::ClusterVersionSet,
+            Request::MemberAttributesSet(..) => ApplyOp::ClusterMemberAttrSet,
+            Request::DowngradeInfoSet(_) => ApplyOp::DowngradeInfoSet,
+            Request::DowngradeVersionTest => ApplyOp::DowngradeVersionTest,
+            Request::V2NoOp => ApplyOp::Unknown,
         }
     }
 
     /// Looks up an auth request by its protobuf field name, which differs from the metric label
     /// only in case and underscores.
-    fn from_auth_request(request: &AuthRequest) -> Op {
+    fn from_auth_request(request: &AuthRequest) -> ApplyOp {
         let field_name_letters = || request.name().chars().filter(|letter| *letter != '_');
-        let has_matching_name = |op: &Op| {
+        let has_matching_name = |op: &ApplyOp| {
             let lowercase_label = op.name().chars().map(|letter| letter.to_ascii_lowercase());
             lowercase_label.eq(field_name_letters())
         };
-        Op::ALL.into_iter().find(has_matching_name).unwrap_or(Op::Unknown)
+        ApplyOp::ALL.into_iter().find(has_matching_name).unwrap_or(ApplyOp::Unknown)
     }
 }
 
@@ -149,9 +148,9 @@ mod tests {
 
     #[test]
     fn op_list_is_in_discriminant_order_and_labels_match_variants() {
-        for (position, op) in Op::ALL.into_iter().enumerate() {
+        for (position, op) in ApplyOp::ALL.into_iter().enumerate() {
             assert_eq!(op as usize, position);
-            if op != Op::Unknown {
+            if op != ApplyOp::Unknown {
                 assert_eq!(op.name(), format!("{op:?}"));
             }
         }

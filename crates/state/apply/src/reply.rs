@@ -4,26 +4,25 @@ use std::fmt;
 
 use mainstay_backend::Batch;
 use mainstay_lease::Lease;
-use mainstay_membership::{Member, ValidateError};
-use mainstay_mvcc::Counts;
+use mainstay_membership::{Member, MembershipChangeError};
+use mainstay_mvcc::MvccOpCounts;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{ConfChange, ConfState};
 use mainstay_types::{LeaseId, MemberId};
 
-use crate::{ApplyError, Op};
+use crate::{ApplyError, ApplyOp};
 
 /// The response to an applied request. The header contains only the revision. The server adds the
 /// IDs of the cluster and the member, and the term.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "the variants are named after the etcd responses")]
-// RENAME Reply=ApplyReply
-pub enum Reply {
+pub enum ApplyReply {
     Range(pb::RangeResponse),
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
     Txn(pb::TxnResponse),
     /// The response to a compaction. If the client requested `physical`, the server sends the
-    /// response only after the compaction in [`Effects::compaction`] has finished.
+    /// response only after the compaction in [`EntryEffects::compaction`] has finished.
     Compaction(pb::CompactionResponse),
     LeaseGrant(pb::LeaseGrantResponse),
     LeaseRevoke(pb::LeaseRevokeResponse),
@@ -54,10 +53,9 @@ pub enum Reply {
 
 /// A token issued under `--auth-token simple`. It is secret, so `Debug` omits it.
 #[derive(Clone, PartialEq, Eq)]
-// RENAME Token=SimpleToken
-pub struct Token(pub String);
+pub struct SimpleToken(pub String);
 
-impl fmt::Debug for Token {
+impl fmt::Debug for SimpleToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token(..)")
     }
@@ -73,14 +71,12 @@ pub enum TokenChange {
         user: String,
         /// The new token, which every member accepts. If the cluster does not use simple tokens,
         /// the proposer responds with a token of its own.
-        token: Token,
+        token: SimpleToken,
     },
     /// All tokens of this user are invalid, because the password changed or the user was deleted.
-    // RENAME Void=InvalidatedForUser
-    Void(String),
+    InvalidatedForUser(String),
     /// All tokens are invalid, because authentication was disabled.
-    // RENAME AllVoid=InvalidatedAll
-    AllVoid,
+    InvalidatedAll,
 }
 
 /// A lease change that the leader's expiry timer must track.
@@ -96,8 +92,7 @@ pub enum LeaseChange {
 
 /// A compaction that has been applied, but whose rows are not yet deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Compaction=AppliedCompaction
-pub struct Compaction {
+pub struct AppliedCompaction {
     /// The compacted revision. Readers no longer see older revisions, and their rows can now be
     /// deleted.
     pub revision: i64,
@@ -107,16 +102,14 @@ pub struct Compaction {
 
 /// An applied configuration change.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME ConfEffect=ConfChangeEffect
-pub struct ConfEffect {
+pub struct ConfChangeEffect {
     /// The change to pass to Raft. A rejected change has no member ID and only unblocks the next
     /// configuration change.
-    // RENAME raft=raft_change
-    pub raft: ConfChange,
+    pub raft_change: ConfChange,
     /// The configuration after the change, or `None` when the change was rejected.
     pub conf_state: Option<ConfState>,
     /// How the membership changed. The runtime updates its peer connections accordingly.
-    pub outcome: Result<MemberChange, ValidateError>,
+    pub outcome: Result<MemberChange, MembershipChangeError>,
 }
 
 /// The effect of a configuration change.
@@ -134,37 +127,34 @@ pub enum MemberChange {
 
 /// Everything that applying one log entry produced.
 #[derive(Debug)]
-// RENAME Applied=AppliedEntry
-pub struct Applied {
+pub struct AppliedEntry {
     /// The ID by which the proposer finds the waiting client, or 0 if there is no client.
     pub request_id: u64,
     /// The rows to write, with the index and term of the entry. `None` if the entry had already
     /// been applied before startup.
     pub batch: Option<Batch>,
     /// The response for the proposer's client.
-    pub outcome: Result<Reply, ApplyError>,
+    pub outcome: Result<ApplyReply, ApplyError>,
     /// The watch events, which share one revision and are ordered by sub-revision.
-    pub events: Vec<mainstay_mvcc::Event>,
+    pub events: Vec<mainstay_mvcc::TxnEvent>,
     /// The changes for the leader's lease timer, in order.
-    // RENAME leases=lease_changes
-    pub leases: Vec<LeaseChange>,
+    pub lease_changes: Vec<LeaseChange>,
     /// The type of the request, for metrics. `None` for an entry without a request.
-    pub op: Option<Op>,
+    pub op: Option<ApplyOp>,
     /// Counts of key operations, for metrics.
-    pub counts: Counts,
+    pub counts: MvccOpCounts,
     /// Further effects, which most entries do not have.
-    pub effects: Effects,
+    pub effects: EntryEffects,
 }
 
 /// The less common effects of an entry, which the runtime must act on.
 #[derive(Clone, Debug, Default, PartialEq)]
-// RENAME Effects=EntryEffects
-pub struct Effects {
+pub struct EntryEffects {
     /// Whether the entry is the first of a leader's term. If this member is the leader, it starts
     /// its lease timer and retries pending reads.
     pub first_of_term: bool,
     /// The effect of a configuration change.
-    pub conf_change: Option<Box<ConfEffect>>,
+    pub conf_change: Option<Box<ConfChangeEffect>>,
     /// Whether the members, the cluster version or the downgrade job changed.
     pub membership_changed: bool,
     /// Whether the alarms changed.
@@ -179,30 +169,28 @@ pub struct Effects {
     /// can be opened by a member that does authenticate clients.
     pub auth_enabled: bool,
     /// The tokens that the entry issued or invalidated.
-    // RENAME tokens=token_change
-    pub tokens: Option<Box<TokenChange>>,
+    pub token_change: Option<Box<TokenChange>>,
     /// A compaction whose rows must be deleted.
-    pub compaction: Option<Compaction>,
+    pub compaction: Option<AppliedCompaction>,
     /// Whether this member has exceeded its quota. The member then proposes a NOSPACE alarm for
     /// itself.
     pub raise_nospace: bool,
     /// Whether the cluster version changed, which requires an immediate snapshot (disk.md 9).
-    // RENAME snapshot_now=needs_snapshot
-    pub snapshot_now: bool,
+    pub needs_snapshot: bool,
 }
 
-impl Applied {
+impl AppliedEntry {
     /// Returns the empty result for an entry that the database already contains.
-    pub(crate) fn already_applied(request_id: u64) -> Applied {
-        Applied {
+    pub(crate) fn already_applied(request_id: u64) -> AppliedEntry {
+        AppliedEntry {
             request_id,
             batch: None,
-            outcome: Ok(Reply::Done),
+            outcome: Ok(ApplyReply::Done),
             events: Vec::new(),
-            leases: Vec::new(),
+            lease_changes: Vec::new(),
             op: None,
-            counts: Counts::default(),
-            effects: Effects::default(),
+            counts: MvccOpCounts::default(),
+            effects: EntryEffects::default(),
         }
     }
 }

@@ -13,11 +13,11 @@ use mainstay_membership::Membership;
 use mainstay_raft::{ConfState, Entry, EntryKind};
 use mainstay_types::MemberId;
 
-use crate::entry::{Command, Request, decode};
-use crate::machine::{EntryContext, Machine, conf_state_json};
-use crate::{EntryFault, LoadError, StopError};
+use crate::entry::{EntryCommand, Request, decode};
+use crate::machine::{EntryContext, StateMachine, conf_state_json};
+use crate::{EntryFault, FatalApplyError, StateLoadError};
 
-impl Machine {
+impl StateMachine {
     /// Replaces the membership loaded from the database with the one in the v2 store, if etcd 3.5
     /// wrote the database. Does nothing for etcd 3.6 and later, whose rows are correct.
     ///
@@ -26,7 +26,7 @@ impl Machine {
     /// result has no members, the rows are kept. Call this right after opening the database or
     /// installing a snapshot, before any other use of the state machine.
     ///
-    /// Returns the members whose rows are stale, which [`Machine::take_repair_batch`] corrects.
+    /// Returns the members whose rows are stale, which [`StateMachine::take_repair_batch`] corrects.
     ///
     /// # Errors
     /// Fails if an entry cannot be decoded or refers to an unknown member.
@@ -34,12 +34,12 @@ impl Machine {
         &mut self,
         mut membership: Membership,
         entries: &[Entry],
-    ) -> Result<BTreeSet<MemberId>, StopError> {
+    ) -> Result<BTreeSet<MemberId>, FatalApplyError> {
         if self.storage_version().is_some() {
             return Ok(BTreeSet::new());
         }
 
-        let applied_index = self.applied().0;
+        let applied_index = self.last_applied().0;
         for entry in entries.iter().take_while(|entry| entry.index <= applied_index) {
             self.apply_to_membership(&mut membership, entry)?;
         }
@@ -80,23 +80,22 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    pub fn has_matching_conf_state(&self) -> Result<bool, LoadError> {
+    pub fn has_matching_conf_state(&self) -> Result<bool, StateLoadError> {
         let row = self.backend().snapshot().meta()?.conf_state;
         Ok(row.and_then(|json| parse_conf_state(&json)).unwrap_or_default() == self.conf_state())
     }
 
     /// Returns a batch that corrects the `confState` row, if it is wrong. The caller must have
-    /// called [`Machine::adopt_v2_membership`], and must append the batch.
+    /// called [`StateMachine::adopt_v2_membership`], and must append the batch.
     ///
     /// # Errors
     /// Fails if the database cannot be read.
-    // RENAME conf_state_repair=conf_state_repair_batch
-    pub fn conf_state_repair(&self) -> Result<Option<Batch>, LoadError> {
+    pub fn conf_state_repair_batch(&self) -> Result<Option<Batch>, StateLoadError> {
         if self.membership.members().len() == 0 || self.has_matching_conf_state()? {
             return Ok(None);
         }
 
-        let mut batch = Batch::new(self.applied());
+        let mut batch = Batch::new(self.last_applied());
         batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&self.conf_state()));
         Ok(Some(batch))
     }
@@ -106,9 +105,9 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if a configuration change cannot be decoded.
-    pub fn membership_after(&self, entries: &[Entry]) -> Result<Membership, StopError> {
+    pub fn membership_after(&self, entries: &[Entry]) -> Result<Membership, FatalApplyError> {
         let mut membership = Membership::clone(&self.membership);
-        let applied_index = self.applied().0;
+        let applied_index = self.last_applied().0;
         for entry in entries
             .iter()
             .filter(|entry| entry.index > applied_index && entry.kind != EntryKind::Normal)
@@ -123,23 +122,23 @@ impl Machine {
         &self,
         membership: &mut Membership,
         entry: &Entry,
-    ) -> Result<(), StopError> {
+    ) -> Result<(), FatalApplyError> {
         match decode(entry)?.command {
-            Command::ConfChange { change, .. } => {
-                let learners_max = self.learners_max_at(entry, change.member());
+            EntryCommand::ConfChange { change, .. } => {
+                let learners_max = self.learners_max_at(entry, change.member_id());
                 if membership.validate(&change, learners_max).is_ok() {
                     membership.apply(change);
                 }
             }
-            Command::Request(Request::MemberAttributesSet(id, attributes)) => {
+            EntryCommand::Request(Request::MemberAttributesSet(id, attributes)) => {
                 let to_fatal_error =
-                    |error| StopError { index: entry.index, why: EntryFault::from(error) };
+                    |error| FatalApplyError { index: entry.index, reason: EntryFault::from(error) };
                 membership.update_attributes(id, attributes).map_err(to_fatal_error)?;
             }
-            Command::Request(Request::ClusterVersionSet(version)) => {
+            EntryCommand::Request(Request::ClusterVersionSet(version)) => {
                 membership.set_version(version);
             }
-            Command::Request(_) | Command::FirstOfTerm => {}
+            EntryCommand::Request(_) | EntryCommand::FirstOfTerm => {}
         }
         Ok(())
     }
@@ -149,7 +148,7 @@ impl Machine {
     /// `--max-learners` may have changed since the entry was applied. If the database has a row
     /// for the member, the change was accepted, whatever the limit is now.
     fn learners_max_at(&self, entry: &Entry, id: MemberId) -> usize {
-        if entry.index > self.applied().0 {
+        if entry.index > self.last_applied().0 {
             self.options.learners_max
         } else if self.membership.member(id).is_some() || self.membership.is_removed(id) {
             usize::MAX
@@ -160,14 +159,14 @@ impl Machine {
         }
     }
 
-    /// Corrects the rows that [`Machine::adopt_v2_membership`] found to be wrong.
+    /// Corrects the rows that [`StateMachine::adopt_v2_membership`] found to be wrong.
     pub(crate) fn repair_member_rows(&mut self, context: &mut EntryContext) {
         for id in std::mem::take(&mut self.members_to_repair) {
             self.repair_member(&mut context.batch, id);
         }
     }
 
-    /// Returns a batch that corrects the rows that [`Machine::adopt_v2_membership`] found to be
+    /// Returns a batch that corrects the rows that [`StateMachine::adopt_v2_membership`] found to be
     /// wrong, if any. The caller must append the batch immediately, so that no snapshot of the
     /// database file contains the wrong rows.
     pub fn take_repair_batch(&mut self) -> Option<Batch> {
@@ -176,7 +175,7 @@ impl Machine {
             return None;
         }
 
-        let mut batch = Batch::new(self.applied());
+        let mut batch = Batch::new(self.last_applied());
         for id in stale_ids {
             self.repair_member(&mut batch, id);
         }

@@ -20,11 +20,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_apply::quota::Quota;
-use mainstay_apply::{ApplyError, AuthError, Machine, Options, Reply, check};
-use mainstay_backend::{Bucket, OpenOptions};
+use mainstay_apply::{ApplyError, ApplyReply, AuthError, StateMachine, StateMachineOptions, check};
+use mainstay_backend::{BackendOptions, Bucket};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
-use mainstay_membership::{Change, Member};
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{Entry, EntryKind};
@@ -221,7 +221,7 @@ impl RequestGenerator {
             }
             _ => {
                 let txn = self.random_txn(2);
-                if check::txn(&txn, 128).is_ok() {
+                if check::validate_txn(&txn, 128).is_ok() {
                     request.txn = Some(txn);
                 } else {
                     request.put = Some(self.random_put());
@@ -337,15 +337,15 @@ fn upstream_error_message(error: &ApplyError) -> String {
 }
 
 /// Returns the encoded response without its header.
-fn encode_without_header(reply: Reply) -> Option<Vec<u8>> {
+fn encode_without_header(reply: ApplyReply) -> Option<Vec<u8>> {
     macro_rules! encode_variants {
         ($($kind:ident)*) => {
             match reply {
-                $(Reply::$kind(mut reply) => {
+                $(ApplyReply::$kind(mut reply) => {
                     reply.header = None;
                     Some(reply.encode_to_vec())
                 })*
-                Reply::Members(_) | Reply::Done => None,
+                ApplyReply::Members(_) | ApplyReply::Done => None,
             }
         };
     }
@@ -363,7 +363,7 @@ fn to_hex(bytes: &[u8]) -> String {
 }
 
 /// Formats an outcome for the golden file, as an error message or a hash of the response.
-fn format_outcome(result: Result<Reply, ApplyError>) -> String {
+fn format_outcome(result: Result<ApplyReply, ApplyError>) -> String {
     match result.map(encode_without_header) {
         Err(error) => upstream_error_message(&error),
         Ok(None) => "done".to_owned(),
@@ -372,9 +372,9 @@ fn format_outcome(result: Result<Reply, ApplyError>) -> String {
 }
 
 /// Formats a bucket for the golden file, as its name, row count and hash.
-fn summarize_bucket(machine: &Machine, bucket: Bucket) -> String {
+fn summarize_bucket(machine: &StateMachine, bucket: Bucket) -> String {
     let mut hasher = Sha256::new();
-    let rows = machine.backend().rows_of(bucket).unwrap();
+    let rows = machine.backend().read_bucket(bucket).unwrap();
     for part in rows.iter().flat_map(|(key, value)| [key, value]) {
         hasher.update((part.len() as u64).to_be_bytes());
         hasher.update(part);
@@ -384,8 +384,8 @@ fn summarize_bucket(machine: &Machine, bucket: Bucket) -> String {
     format!("{name} {} {}", rows.len(), to_hex(&hasher.finalize()[..8]))
 }
 
-fn open_machine() -> Machine {
-    let options = Options {
+fn open_machine() -> StateMachine {
+    let options = StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(-1),
@@ -395,16 +395,17 @@ fn open_machine() -> Machine {
 
     let disk = SimDisk::new(1);
     disk.create_dir_all(Path::new("/snap")).unwrap();
-    Machine::open(Arc::new(disk), Path::new("/snap/db"), OpenOptions::default(), options).unwrap()
+    StateMachine::open(Arc::new(disk), Path::new("/snap/db"), BackendOptions::default(), options)
+        .unwrap()
 }
 
 /// Applies an entry, finishes any compaction that it starts, and returns its outcome.
 fn apply_entry(
-    machine: &mut Machine,
+    machine: &mut StateMachine,
     index: usize,
     kind: EntryKind,
     data: Vec<u8>,
-) -> Result<Reply, ApplyError> {
+) -> Result<ApplyReply, ApplyError> {
     let entry = Entry { term: Term(1), index: Index(index as u64), kind, data: data.into() };
     let result = machine.apply(&entry, |_| true).unwrap();
     machine.backend().append(result.batch.unwrap());
@@ -421,7 +422,7 @@ fn random_requests_match_etcd_3_7_1_responses_and_rows() {
     let mut machine = open_machine();
     let mut generator =
         RequestGenerator { rng: XorShift64Star(seed), auth_revision: 1, revision: 1 };
-    let add_member = Change::Add(Member { id: MEMBER_ID, ..Member::default() });
+    let add_member = MembershipChange::Add(Member { id: MEMBER_ID, ..Member::default() });
     apply_entry(&mut machine, 1, EntryKind::ConfChange, add_member.encode(1).encode_to_vec())
         .unwrap();
 

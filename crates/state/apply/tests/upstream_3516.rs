@@ -25,13 +25,15 @@ use std::sync::Arc;
 use gateway::{GatewayJson, post, strip_server_fields};
 use generate::RequestGenerator;
 use mainstay_apply::quota::Quota;
-use mainstay_apply::{Applied, ApplyError, Machine, Options, Reply, check};
-use mainstay_backend::OpenOptions;
+use mainstay_apply::{
+    AppliedEntry, ApplyError, ApplyReply, StateMachine, StateMachineOptions, check,
+};
+use mainstay_backend::BackendOptions;
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Entry, EntryKind};
-use mainstay_testing::{missing, until};
+use mainstay_testing::{report_missing, until};
 use mainstay_wal::SnapshotMark;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -111,7 +113,7 @@ fn send_and_record(
     expected_responses: &mut Vec<ExpectedResponse>,
     path: &str,
     body: &Value,
-    validation_error: Option<check::CheckError>,
+    validation_error: Option<check::InvalidRequestError>,
 ) -> Value {
     let response = strip_server_fields(post(etcd.port, path, body));
     match validation_error {
@@ -135,7 +137,7 @@ fn send_random_kv_requests(etcd: &UpstreamEtcd, seed: u64) -> Vec<ExpectedRespon
         let response = match rng.next_below(20) {
             0..6 => {
                 let put = rng.random_put(&leases);
-                let validation_error = check::put(&put).err();
+                let validation_error = check::validate_put(&put).err();
                 send_and_record(
                     etcd,
                     &mut expected_responses,
@@ -156,7 +158,7 @@ fn send_random_kv_requests(etcd: &UpstreamEtcd, seed: u64) -> Vec<ExpectedRespon
             }
             9..16 => {
                 let txn = rng.random_txn(&leases, revision, 3);
-                let validation_error = check::txn(&txn, 128).err();
+                let validation_error = check::validate_txn(&txn, 128).err();
                 if validation_error.is_none() && mainstay_apply::classify::is_read_only(&txn) {
                     continue;
                 }
@@ -196,7 +198,7 @@ fn send_random_kv_requests(etcd: &UpstreamEtcd, seed: u64) -> Vec<ExpectedRespon
 }
 
 /// Converts a Mainstay outcome to the gateway's JSON format.
-fn outcome_json(outcome: Result<Reply, ApplyError>) -> Value {
+fn outcome_json(outcome: Result<ApplyReply, ApplyError>) -> Value {
     let header_with_numbers = |header: Option<pb::ResponseHeader>, fields: &[(&str, i64)]| {
         let mut response = GatewayJson::with_header(header.as_ref());
         for (name, number) in fields {
@@ -206,12 +208,12 @@ fn outcome_json(outcome: Result<Reply, ApplyError>) -> Value {
     };
 
     match outcome {
-        Ok(Reply::Put(reply)) => gateway::put_response_json(&reply),
-        Ok(Reply::DeleteRange(reply)) => gateway::delete_response_json(&reply),
-        Ok(Reply::Txn(reply)) => gateway::txn_response_json(&reply),
-        Ok(Reply::Compaction(reply)) => header_with_numbers(reply.header, &[]),
-        Ok(Reply::LeaseRevoke(reply)) => header_with_numbers(reply.header, &[]),
-        Ok(Reply::LeaseGrant(reply)) => {
+        Ok(ApplyReply::Put(reply)) => gateway::put_response_json(&reply),
+        Ok(ApplyReply::DeleteRange(reply)) => gateway::delete_response_json(&reply),
+        Ok(ApplyReply::Txn(reply)) => gateway::txn_response_json(&reply),
+        Ok(ApplyReply::Compaction(reply)) => header_with_numbers(reply.header, &[]),
+        Ok(ApplyReply::LeaseRevoke(reply)) => header_with_numbers(reply.header, &[]),
+        Ok(ApplyReply::LeaseGrant(reply)) => {
             header_with_numbers(reply.header, &[("ID", reply.id), ("TTL", reply.ttl)])
         }
         Ok(other) => auth::reply_json(&other),
@@ -246,7 +248,10 @@ fn assert_response_matches(expected: &ExpectedResponse, mainstay_response: &Valu
 fn find_binary(env_var: &str) -> Option<String> {
     let binary = std::env::var(env_var).ok();
     if binary.is_none() {
-        missing(&format!("real etcd 3.5.16 ({env_var})"), "eval \"$(bash .ci/peers DIRECTORY)\"");
+        report_missing(
+            &format!("real etcd 3.5.16 ({env_var})"),
+            "eval \"$(bash .ci/peers DIRECTORY)\"",
+        );
     }
     binary
 }
@@ -264,7 +269,7 @@ fn seed_from_env() -> u64 {
 }
 
 /// Applies the WAL on `disk` to an empty state machine, and calls `on_applied` for each entry.
-fn replay_log(disk: &SimDisk, mut on_applied: impl FnMut(&Entry, Applied)) -> Machine {
+fn replay_log(disk: &SimDisk, mut on_applied: impl FnMut(&Entry, AppliedEntry)) -> StateMachine {
     let replay = mainstay_wal::read(disk, Path::new("/wal"), &SnapshotMark::default()).unwrap();
     let mut machine = open_machine(disk);
     for entry in &replay.entries {
@@ -307,12 +312,12 @@ fn copy_to_sim_disk(dir: &Path) -> SimDisk {
     disk
 }
 
-fn open_machine(disk: &SimDisk) -> Machine {
+fn open_machine(disk: &SimDisk) -> StateMachine {
     open_machine_at(disk, "/snap/db")
 }
 
-fn open_machine_at(disk: &SimDisk, path: &str) -> Machine {
-    let options = Options {
+fn open_machine_at(disk: &SimDisk, path: &str) -> StateMachine {
+    let options = StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
@@ -321,7 +326,7 @@ fn open_machine_at(disk: &SimDisk, path: &str) -> Machine {
     };
 
     let disk = Arc::new(disk.clone());
-    Machine::open(disk, Path::new(path), OpenOptions::default(), options).unwrap()
+    StateMachine::open(disk, Path::new(path), BackendOptions::default(), options).unwrap()
 }
 
 /// Returns the hash and the compacted revision from `etcdctl endpoint hashkv`.
@@ -364,11 +369,11 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
             machine.backend().append(batch);
         }
 
-        if entry.kind != EntryKind::Normal || matches!(result.outcome, Ok(Reply::Done)) {
+        if entry.kind != EntryKind::Normal || matches!(result.outcome, Ok(ApplyReply::Done)) {
             continue;
         }
         // The first put comes from the readiness check.
-        if is_warming_up && matches!(&result.outcome, Ok(Reply::Put(_))) {
+        if is_warming_up && matches!(&result.outcome, Ok(ApplyReply::Put(_))) {
             is_warming_up = false;
             continue;
         }
@@ -379,7 +384,7 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
     }
     assert!(remaining_responses.next().is_none(), "every request is in the log");
 
-    let assert_hash_matches = |machine: &Machine| {
+    let assert_hash_matches = |machine: &StateMachine| {
         let hash_result = machine.view().hash_kv(0).unwrap();
         assert_eq!(
             (u64::from(hash_result.hash), hash_result.compact_revision.max(0)),
@@ -391,12 +396,12 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
     assert_hash_matches(&machine);
 
     let voters = machine.conf_state().voters;
-    let last_applied = machine.applied();
+    let last_applied = machine.last_applied();
     drop(machine);
     let reopened_machine = open_machine(&disk);
     assert_hash_matches(&reopened_machine);
     assert_eq!(
-        (reopened_machine.conf_state().voters, reopened_machine.applied()),
+        (reopened_machine.conf_state().voters, reopened_machine.last_applied()),
         (voters, last_applied)
     );
     let json = String::from_utf8(reopened_machine.snapshot_v2_json()).unwrap();

@@ -4,7 +4,7 @@ use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_types::limits::{
     ARCHIVE_MEMBER_BYTES_MAX, ARCHIVE_NAMES_MAX, ARCHIVE_OBJECT_BYTES_MAX, RESTORE_CHUNK_BYTES,
 };
@@ -13,7 +13,7 @@ use prost::Message as _;
 use crate::error::ArchiveError;
 use crate::names::{self, BaseName};
 use crate::object::{FORMAT_VERSION, LogObject};
-use crate::store::{Cipher, Listed, Store, StoreError};
+use crate::store::{ArchiveCipher, ArchiveStore, ArchiveStoreError, ListedObject};
 
 /// The fastest zstd level. It compresses a Kubernetes cluster's log by a factor of about 12.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -24,26 +24,25 @@ const SKIPPABLE_FRAME_MAGIC: u32 = 0x184d_2a50;
 /// Length of a prefix of a base that is sure to include its encryption header and its name.
 const BASE_HEADER_BYTES_MAX: u64 = 512 << 10;
 /// Name of the empty object that tests whether the store rejects overwrites.
-// RENAME PROBE=PROBE_OBJECT
-pub const PROBE: &str = "probe";
+pub const PROBE_OBJECT: &str = "probe";
 
 /// A handle to an archive: its store, and the cipher that protects its objects.
 #[derive(Clone)]
 pub struct Archive {
-    pub(crate) store: Arc<dyn Store>,
-    pub(crate) cipher: Arc<dyn Cipher>,
-    pub(crate) events: Events,
+    pub(crate) store: Arc<dyn ArchiveStore>,
+    pub(crate) cipher: Arc<dyn ArchiveCipher>,
+    pub(crate) events: EventSink,
     /// Size limit for reading a log object, which applies before and after decompression.
     object_bytes_max: u64,
 }
 
 impl Archive {
     /// Creates a handle without contacting the store.
-    pub fn new(store: Arc<dyn Store>, cipher: Arc<dyn Cipher>) -> Archive {
+    pub fn new(store: Arc<dyn ArchiveStore>, cipher: Arc<dyn ArchiveCipher>) -> Archive {
         Archive {
             store,
             cipher,
-            events: Events::default(),
+            events: EventSink::default(),
             object_bytes_max: ARCHIVE_OBJECT_BYTES_MAX,
         }
     }
@@ -51,8 +50,7 @@ impl Archive {
     /// Limits the size of log objects to what a member with this request size limit can write, so
     /// that a malicious object cannot exhaust the member's memory.
     #[must_use]
-    // RENAME for_requests_up_to=with_request_size_limit
-    pub fn for_requests_up_to(self, request_bytes_max: u64) -> Archive {
+    pub fn with_request_size_limit(self, request_bytes_max: u64) -> Archive {
         Archive {
             object_bytes_max: ARCHIVE_MEMBER_BYTES_MAX.saturating_add(request_bytes_max),
             ..self
@@ -61,7 +59,7 @@ impl Archive {
 
     /// Sets the event log that receives notable events, such as the start of a timeline.
     #[must_use]
-    pub fn with_events(self, events: Events) -> Archive {
+    pub fn with_events(self, events: EventSink) -> Archive {
         Archive { events, ..self }
     }
 
@@ -85,12 +83,13 @@ impl Archive {
     ///
     /// # Errors
     /// Fails if the store cannot be listed, or a directory has too many objects.
-    pub fn objects(&self, timeline: u32) -> Result<Vec<Listed>, ArchiveError> {
+    pub fn objects(&self, timeline: u32) -> Result<Vec<ListedObject>, ArchiveError> {
         let mut objects = Vec::new();
         for kind in [names::BASE_DIR, names::VERIFIED_DIR, names::MERGED_DIR, names::LOG_DIR] {
             let directory = names::directory_name(timeline, kind);
             for object in self.list(timeline, kind, "")? {
-                objects.push(Listed { name: format!("{directory}/{}", object.name), ..object });
+                objects
+                    .push(ListedObject { name: format!("{directory}/{}", object.name), ..object });
             }
         }
         Ok(objects)
@@ -131,7 +130,7 @@ impl Archive {
         timeline: u32,
         kind: &str,
         start_after: &str,
-    ) -> Result<Vec<Listed>, ArchiveError> {
+    ) -> Result<Vec<ListedObject>, ArchiveError> {
         let directory = names::directory_name(timeline, kind);
         let objects = self
             .store
@@ -150,7 +149,7 @@ impl Archive {
     /// Checks that the store refuses to create the same name twice.
     pub(crate) fn check_conditional_writes(&self) -> Result<(), ArchiveError> {
         for _ in 0..2 {
-            match self.create(PROBE, Bytes::new()) {
+            match self.create(PROBE_OBJECT, Bytes::new()) {
                 Err(error) if error.is_name_taken() => return Ok(()),
                 result => result?,
             }
@@ -162,7 +161,7 @@ impl Archive {
     pub(crate) fn download(&self, name: &str) -> Result<Bytes, ArchiveError> {
         let reader = self.store.open(name).map_err(ArchiveError::store(name))?;
         let bytes = read_bounded(reader, self.object_bytes_max)
-            .map_err(StoreError::from)
+            .map_err(ArchiveStoreError::from)
             .map_err(ArchiveError::store(name))?;
         bytes.ok_or_else(|| ArchiveError::damaged(name, "it is too large"))
     }
@@ -181,8 +180,7 @@ impl Archive {
     ///
     /// # Errors
     /// Fails if the base cannot be downloaded.
-    // RENAME keys_of=base_key_names
-    pub fn keys_of(&self, base_name: &str) -> Result<Vec<String>, ArchiveError> {
+    pub fn base_key_names(&self, base_name: &str) -> Result<Vec<String>, ArchiveError> {
         Ok(self.cipher.key_names_in(&self.download_base_header(base_name)?))
     }
 
@@ -321,7 +319,7 @@ impl Read for ProgressReader<'_> {
 /// Returns `Damaged` if the bytes are corrupt, belong to another object, or decompress to
 /// `object_bytes_max` or more. Returns `Locked` or `Keys` if they cannot be decrypted.
 pub fn decode_log_object(
-    cipher: &dyn Cipher,
+    cipher: &dyn ArchiveCipher,
     name: &str,
     stored_bytes: &[u8],
     object_bytes_max: u64,
@@ -350,7 +348,7 @@ pub fn decode_log_object(
 }
 
 fn decrypt<'a>(
-    cipher: &dyn Cipher,
+    cipher: &dyn ArchiveCipher,
     name: &str,
     reader: Box<dyn Read + 'a>,
 ) -> Result<Box<dyn Read + 'a>, ArchiveError> {

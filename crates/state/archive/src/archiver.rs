@@ -18,17 +18,16 @@ use mainstay_wal::convert::entry_to_pb;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{Listing, LogEnd, LogReader, list_unmerged_after};
-use crate::member::{Checkpoint, Member, MemberError, Settings};
+use crate::listing::{LogEnd, LogReader, TimelineListing, list_unmerged_after};
+use crate::member::{ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError};
 use crate::names;
-use crate::object::{Cause, FORMAT_VERSION, HistoryMark, LogObject};
+use crate::object::{FORMAT_VERSION, HistoryMark, LogObject, TimelineCause};
 
 /// Interval at which an idle cluster writes an empty log object to advance its restorable time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum time, on top of `--archive-interval`, that a running cluster goes without writing a log
 /// object, even if it is idle and another member has to take over.
-// RENAME SILENCE=ARCHIVE_SILENCE_MAX
-pub const SILENCE: Duration = Duration::from_secs(20);
+pub const ARCHIVE_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Interval between scans of all timelines.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a timeline that this member cannot decrypt must stop growing before a new one is
@@ -51,8 +50,7 @@ const TIMELINES_MAX: usize = 16;
 
 /// The end of the timeline that contains this member's history.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME Position=TimelinePosition
-pub struct Position {
+pub struct TimelinePosition {
     /// The timeline's number, which is also the name of its directory.
     pub timeline: u32,
     /// Whether this member wrote the last object.
@@ -73,10 +71,9 @@ pub struct Position {
     pub complete_until: u64,
 }
 
-impl Position {
+impl TimelinePosition {
     /// Returns the first index that the WAL must retain to continue the timeline from here.
-    // RENAME needed=first_required_index
-    pub fn needed(&self) -> Index {
+    pub fn first_required_index(&self) -> Index {
         Index(if self.mark.witness > 0 { self.mark.witness } else { self.mark.index })
     }
 }
@@ -97,7 +94,7 @@ enum HistoryMatch {
 /// A checkpoint whose entries have not been archived yet.
 #[derive(Clone, Copy)]
 struct PendingCheckpoint {
-    checkpoint: Checkpoint,
+    checkpoint: ArchiveCheckpoint,
     /// Monotonic time at which the archiver collected the checkpoint.
     collected_at: Duration,
 }
@@ -113,14 +110,14 @@ struct LockedEnd {
 /// The state machine that writes log objects, driven by calls to [`Archiver::step`].
 pub struct Archiver {
     archive: Archive,
-    member: Arc<dyn Member>,
+    member: Arc<dyn ArchiveSource>,
     clock: Arc<dyn Clock>,
-    settings: Settings,
+    settings: ArchiveSettings,
     /// Random ID of this process. The IDs of the timelines that it starts are derived from it.
     writer_id: u64,
-    position: Option<Position>,
+    position: Option<TimelinePosition>,
     /// An object whose creation the store has not confirmed, and the position after it.
-    pending_object: Option<(Bytes, Position)>,
+    pending_object: Option<(Bytes, TimelinePosition)>,
     /// The checkpoints after `position`, oldest first.
     pending_checkpoints: VecDeque<PendingCheckpoint>,
     /// Monotonic time at which the archiver last tried to write or list its timeline.
@@ -132,7 +129,7 @@ pub struct Archiver {
     /// Monotonic and wall-clock time of the last scan of all timelines.
     last_scan: Option<(Duration, Duration)>,
     /// The newest checkpoint that has been archived.
-    archived_checkpoint: Checkpoint,
+    archived_checkpoint: ArchiveCheckpoint,
     /// Monotonic time before which no request is made.
     paused_until: Duration,
     /// How far the timelines that may contain this member's history have advanced, and the
@@ -155,9 +152,9 @@ impl Archiver {
     /// Creates an archiver. The member must have published its attributes since startup.
     pub fn new(
         archive: Archive,
-        member: Arc<dyn Member>,
+        member: Arc<dyn ArchiveSource>,
         clock: Arc<dyn Clock>,
-        settings: Settings,
+        settings: ArchiveSettings,
         rng: &mut dyn Rng,
     ) -> Archiver {
         let now = clock.now();
@@ -174,7 +171,7 @@ impl Archiver {
             last_progress: now,
             is_due_immediately: true,
             last_scan: None,
-            archived_checkpoint: Checkpoint::default(),
+            archived_checkpoint: ArchiveCheckpoint::default(),
             paused_until: Duration::ZERO,
             watched_progress: None,
             lost_index: 0,
@@ -188,7 +185,7 @@ impl Archiver {
     }
 
     /// Returns the end of this member's timeline, once it is known.
-    pub fn position(&self) -> Option<&Position> {
+    pub fn position(&self) -> Option<&TimelinePosition> {
         self.position.as_ref()
     }
 
@@ -284,7 +281,8 @@ impl Archiver {
     fn collect_checkpoints(&mut self) {
         let now = self.clock.now();
         let archived_index = self.position.as_ref().map_or(0, |position| position.mark.index);
-        let checkpoints = self.member.take_checkpoints().into_iter().chain([self.member.applied()]);
+        let checkpoints =
+            self.member.take_checkpoints().into_iter().chain([self.member.latest_checkpoint()]);
 
         for checkpoint in checkpoints {
             if checkpoint.index <= archived_index {
@@ -344,12 +342,13 @@ impl Archiver {
             timelines.pop();
         }
 
-        let mut cause = if timelines.is_empty() { Cause::First } else { Cause::OtherHistory };
+        let mut cause =
+            if timelines.is_empty() { TimelineCause::First } else { TimelineCause::OtherHistory };
         let mut progress = Vec::new();
         let mut locked_listing = None;
         let mut newer_timeline_start = None;
         for number in timelines.iter().rev().take(TIMELINES_MAX) {
-            let mut listing = Listing::read_log(&self.archive, *number)?;
+            let mut listing = TimelineListing::read_log(&self.archive, *number)?;
             let is_newest = Some(number) == timelines.last();
             let is_superseded = *number != self.last_timeline
                 && Some(listing.last_written()) < newer_timeline_start;
@@ -360,10 +359,10 @@ impl Archiver {
                 Ok(HistoryMatch::Unknown(index)) => {
                     // The WAL is not expected to reach back to older timelines.
                     if is_newest {
-                        cause = Cause::Gap;
+                        cause = TimelineCause::Gap;
                     }
                     // Empty objects count as progress only if the timeline lacks no entries.
-                    let is_current = index >= self.member.applied().index;
+                    let is_current = index >= self.member.latest_checkpoint().index;
                     let serial = listing.last_serial().filter(|_| is_current).unwrap_or(0);
                     progress.extend([index, serial]);
                 }
@@ -382,7 +381,7 @@ impl Archiver {
 
         // If another member keeps writing a timeline, its end will eventually be in the local WAL.
         let now = self.clock.now();
-        let silence_max = self.settings.interval + SILENCE;
+        let silence_max = self.settings.interval + ARCHIVE_SILENCE_MAX;
         if !progress.is_empty() && self.member_count() > 1 {
             self.watched_progress.take_if(|(previous_progress, _)| *previous_progress != progress);
             let (_, unchanged_since) = self.watched_progress.get_or_insert((progress, now));
@@ -401,14 +400,17 @@ impl Archiver {
     }
 
     /// Moves the position to the end of a timeline, if it contains this member's history.
-    fn try_adopt_timeline(&mut self, listing: &mut Listing) -> Result<HistoryMatch, ArchiveError> {
+    fn try_adopt_timeline(
+        &mut self,
+        listing: &mut TimelineListing,
+    ) -> Result<HistoryMatch, ArchiveError> {
         let result = listing.find_end(&self.archive).and_then(|end| match end {
             Some(LogEnd { damage: Some(error), .. }) => Err(error),
             end => Ok(end),
         });
         let end = match result {
             Err(ArchiveError::Locked { .. }) => return Ok(HistoryMatch::Locked),
-            Err(error) if error.is_lasting() => {
+            Err(error) if error.is_permanent() => {
                 mainstay_events::emit!(
                     self.archive.events,
                     Archive,
@@ -430,7 +432,7 @@ impl Archiver {
     }
 
     /// Fails while another member may still be writing this timeline with an unknown key.
-    fn wait_for_key(&mut self, listing: Listing) -> Result<(), ArchiveError> {
+    fn wait_for_key(&mut self, listing: TimelineListing) -> Result<(), ArchiveError> {
         let now = self.clock.now();
         let timeline = listing.number;
         let serial = listing.last_serial().unwrap_or(0);
@@ -456,9 +458,9 @@ impl Archiver {
         if end.index < self.lost_index {
             return Ok(HistoryMatch::Unknown(end.index));
         }
-        if end.index > self.member.applied().index {
+        if end.index > self.member.latest_checkpoint().index {
             self.member.catch_up()?;
-            if end.index > self.member.applied().index {
+            if end.index > self.member.latest_checkpoint().index {
                 return Ok(HistoryMatch::Different);
             }
         }
@@ -494,11 +496,11 @@ impl Archiver {
     }
 
     /// Creates the first object of a timeline, which has no entries.
-    fn start_timeline(&mut self, timeline: u32, cause: Cause) -> Result<(), ArchiveError> {
+    fn start_timeline(&mut self, timeline: u32, cause: TimelineCause) -> Result<(), ArchiveError> {
         let now_ms = self.clock.wall().as_millis() as u64;
         // A partitioned member must not present its stale state as the newest timeline.
         self.member.catch_up()?;
-        let checkpoint = self.member.applied();
+        let checkpoint = self.member.latest_checkpoint();
         let Some(mark) = self.compute_mark(checkpoint.index)? else { return Ok(()) };
 
         let timeline_id = self.writer_id ^ u64::from(timeline);
@@ -567,7 +569,7 @@ impl Archiver {
     fn scan_timelines(&mut self) -> Result<(), ArchiveError> {
         let Some(position) = self.position.clone() else { return Ok(()) };
         let scan_start = (self.clock.now(), self.clock.wall());
-        let listing = Listing::read_log(&self.archive, position.timeline)?;
+        let listing = TimelineListing::read_log(&self.archive, position.timeline)?;
         if listing.last_serial() != Some(position.serial) {
             self.continue_timeline(listing)?;
         }
@@ -580,7 +582,7 @@ impl Archiver {
                 continue;
             }
 
-            let mut listing = Listing::read_log(&self.archive, number)?;
+            let mut listing = TimelineListing::read_log(&self.archive, number)?;
             let Some(serial) = listing.last_serial() else { continue };
             let previous_serial = self.other_timeline_ends.get(&number).copied();
 
@@ -614,14 +616,14 @@ impl Archiver {
             return Ok(());
         }
 
-        self.continue_timeline(Listing {
+        self.continue_timeline(TimelineListing {
             number: position.timeline,
             unmerged: runs,
-            ..Listing::default()
+            ..TimelineListing::default()
         })
     }
 
-    fn continue_timeline(&mut self, mut listing: Listing) -> Result<(), ArchiveError> {
+    fn continue_timeline(&mut self, mut listing: TimelineListing) -> Result<(), ArchiveError> {
         match self.try_adopt_timeline(&mut listing)? {
             HistoryMatch::Same => {}
             HistoryMatch::AheadOfWal => {
@@ -678,7 +680,7 @@ impl Archiver {
     }
 
     /// Returns the encoded next object and the position after it, or `None` if none can be built.
-    fn build_next_object(&mut self) -> Result<Option<(Bytes, Position)>, ArchiveError> {
+    fn build_next_object(&mut self) -> Result<Option<(Bytes, TimelinePosition)>, ArchiveError> {
         let Some(position) = self.position.clone() else { return Ok(None) };
         let now_ms = self.clock.wall().as_millis() as u64;
         if self.pending_checkpoints.is_empty() {
@@ -688,10 +690,11 @@ impl Archiver {
         }
 
         let name = names::object_name(position.timeline, names::LOG_DIR, &[position.serial + 1]);
-        let bound = Checkpoint { time: now_ms, ..self.member.applied() };
+        let bound = ArchiveCheckpoint { time: now_ms, ..self.member.latest_checkpoint() };
         let mut object =
             self.new_empty_object(name, position.timeline_id, position.cause, position.mark, bound);
-        let Checkpoint { index: archived_index, complete_until, .. } = self.archived_checkpoint;
+        let ArchiveCheckpoint { index: archived_index, complete_until, .. } =
+            self.archived_checkpoint;
         object.start_complete_until = if self.pending_checkpoints.is_empty() {
             now_ms
         } else if archived_index <= object.start.index && complete_until > 0 {
@@ -747,7 +750,7 @@ impl Archiver {
         timeline_id: u64,
         cause: i32,
         mark: HistoryMark,
-        bound: Checkpoint,
+        bound: ArchiveCheckpoint,
     ) -> LogObject {
         LogObject {
             format: FORMAT_VERSION,
@@ -766,7 +769,7 @@ impl Archiver {
         }
     }
 
-    fn position_after(&self, object: &LogObject, timeline: u32, serial: u64) -> Position {
+    fn position_after(&self, object: &LogObject, timeline: u32, serial: u64) -> TimelinePosition {
         // A stopping member only flushes its remaining entries, and does not take over.
         let remains_active =
             object.is_stopping && self.position.as_ref().is_some_and(|position| position.is_active);
@@ -774,7 +777,7 @@ impl Archiver {
         let has_clock_stepped_back =
             (1..CLOCK_STEP_MS_MAX).contains(&previous_time.saturating_sub(object.bound.time));
 
-        Position {
+        TimelinePosition {
             timeline,
             is_active: object.writer == self.writer_id || remains_active,
             timeline_id: object.timeline_id,
@@ -788,7 +791,7 @@ impl Archiver {
         }
     }
 
-    fn set_position(&mut self, position: Position) {
+    fn set_position(&mut self, position: TimelinePosition) {
         self.last_timeline = position.timeline;
         let is_archived =
             |pending: &mut PendingCheckpoint| pending.checkpoint.index <= position.mark.index;
@@ -828,9 +831,12 @@ fn downsample_checkpoints(checkpoints: &mut VecDeque<PendingCheckpoint>) {
 }
 
 /// Returns whether the error means that the WAL will never provide the requested entries.
-fn are_entries_lost(error: &MemberError) -> bool {
-    use mainstay_wal::WalError::{BeginsLate, Corrupt, Missing};
-    matches!(error, MemberError::Log(BeginsLate { .. } | Missing { .. } | Corrupt { .. }))
+fn are_entries_lost(error: &ArchiveSourceError) -> bool {
+    use mainstay_wal::WalError::{Corrupt, Missing, StartsAfterSnapshot};
+    matches!(
+        error,
+        ArchiveSourceError::Log(StartsAfterSnapshot { .. } | Missing { .. } | Corrupt { .. })
+    )
 }
 
 #[cfg(test)]
@@ -841,7 +847,8 @@ mod tests {
     fn downsampling_keeps_one_checkpoint_per_second_of_two_hour_outage() {
         let mut checkpoints = VecDeque::new();
         for index in 0..720_000 {
-            let checkpoint = Checkpoint { index, time: index * 10, ..Checkpoint::default() };
+            let checkpoint =
+                ArchiveCheckpoint { index, time: index * 10, ..ArchiveCheckpoint::default() };
             checkpoints.push_back(PendingCheckpoint { checkpoint, collected_at: Duration::ZERO });
             if checkpoints.len() > ARCHIVE_CHECKPOINTS_MAX {
                 downsample_checkpoints(&mut checkpoints);

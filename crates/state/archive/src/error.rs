@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::member::MemberError;
-use crate::store::StoreError;
+use crate::member::ArchiveSourceError;
+use crate::store::ArchiveStoreError;
 
 /// An error while reading or writing an archive.
 #[derive(Debug, thiserror::Error)]
@@ -15,7 +15,7 @@ pub enum ArchiveError {
         /// The name of the object or directory.
         name: String,
         /// The error that the store returned.
-        error: StoreError,
+        error: ArchiveStoreError,
     },
     /// An object is corrupt, or is inconsistent with its name or with adjacent objects.
     #[error("{name} cannot be used: {reason}")]
@@ -60,14 +60,14 @@ pub enum ArchiveError {
     },
     /// The member cannot provide its entries or its database.
     #[error(transparent)]
-    Member(#[from] MemberError),
+    Member(#[from] ArchiveSourceError),
 }
 
 impl ArchiveError {
     /// Returns a `map_err` adapter that attaches an object name to a store error.
-    pub(crate) fn store(name: &str) -> impl FnOnce(StoreError) -> ArchiveError {
+    pub(crate) fn store(name: &str) -> impl FnOnce(ArchiveStoreError) -> ArchiveError {
         move |error| match error {
-            StoreError::Withheld(reason) => {
+            ArchiveStoreError::AccessDenied(reason) => {
                 ArchiveError::Locked { name: name.to_owned(), reason, is_access_denied: true }
             }
             error => ArchiveError::Store { name: name.to_owned(), error },
@@ -84,22 +84,21 @@ impl ArchiveError {
     }
 
     /// Returns whether an object is damaged, locked or missing, so that retrying cannot help.
-    // RENAME is_lasting=is_permanent
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         matches!(
             self,
             Self::Damaged { .. }
                 | Self::Locked { .. }
-                | Self::Store { error: StoreError::Missing, .. }
+                | Self::Store { error: ArchiveStoreError::Missing, .. }
         )
     }
 
     /// Returns whether an object is damaged or missing. A locked object may well be intact.
     pub fn is_damage(&self) -> bool {
-        self.is_lasting() && !matches!(self, Self::Locked { .. })
+        self.is_permanent() && !matches!(self, Self::Locked { .. })
     }
 
     pub(crate) fn is_name_taken(&self) -> bool {
-        matches!(self, Self::Store { error: StoreError::Exists, .. })
+        matches!(self, Self::Store { error: ArchiveStoreError::Exists, .. })
     }
 }

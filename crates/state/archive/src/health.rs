@@ -1,6 +1,6 @@
 //! The definition of a healthy backup, shared by `archive status` and `doctor`.
 //!
-//! `deploy/archive-alerts.yaml` has one alert for each [`Problem`]. A test compares the two.
+//! `deploy/archive-alerts.yaml` has one alert for each [`ArchiveProblem`]. A test compares the two.
 
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
@@ -16,8 +16,7 @@ const FIRST_VERIFICATION_AGE_MS_MAX: u64 = DAY_MS;
 ///
 /// Times are Unix milliseconds, or 0 if the event has not occurred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Health=ArchiveHealth
-pub struct Health {
+pub struct ArchiveHealth {
     /// The time up to which all acknowledged writes are known to be restorable.
     pub restorable_until: u64,
     /// When the oldest base was stored.
@@ -25,16 +24,14 @@ pub struct Health {
     /// When the newest base was stored.
     pub newest_base: u64,
     /// When the last verification succeeded, unless one has failed since.
-    // RENAME verified=verified_at
-    pub verified: u64,
+    pub verified_at: u64,
     /// Whether another cluster writes to the same archive.
     pub has_conflict: bool,
 }
 
 /// A reason why a backup is not healthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME Problem=ArchiveProblem
-pub enum Problem {
+pub enum ArchiveProblem {
     /// The restorable time is old or unknown.
     #[error("recent writes are not known to be restorable from the archive")]
     Behind,
@@ -49,51 +46,55 @@ pub enum Problem {
     NotVerified,
 }
 
-impl Problem {
+impl ArchiveProblem {
     /// Returns a sentence about the likely cause or the consequence.
     pub fn explanation(self) -> &'static str {
         match self {
-            Problem::Behind => {
+            ArchiveProblem::Behind => {
                 "The store is failing, an object is damaged, a verification has failed, or the \
                  cluster is stopped or has no quorum."
             }
-            Problem::Conflict => "Both clusters use the same --archive-url.",
-            Problem::BaseOld => "The archive keeps growing, and a restore takes longer every day.",
-            Problem::NotVerified => "Only a test restore shows that the bases match the log.",
+            ArchiveProblem::Conflict => "Both clusters use the same --archive-url.",
+            ArchiveProblem::BaseOld => {
+                "The archive keeps growing, and a restore takes longer every day."
+            }
+            ArchiveProblem::NotVerified => {
+                "Only a test restore shows that the bases match the log."
+            }
         }
     }
 
     /// Returns the command to run or the action to take next.
     pub fn remedy(self) -> &'static str {
         match self {
-            Problem::Behind | Problem::BaseOld => "etcdctl events",
-            Problem::Conflict => "Give each cluster its own URL.",
-            Problem::NotVerified => "etcdctl archive verify",
+            ArchiveProblem::Behind | ArchiveProblem::BaseOld => "etcdctl events",
+            ArchiveProblem::Conflict => "Give each cluster its own URL.",
+            ArchiveProblem::NotVerified => "etcdctl archive verify",
         }
     }
 }
 
-impl Health {
+impl ArchiveHealth {
     /// Checks whether the backup is healthy at `now_ms`, in Unix milliseconds.
     ///
     /// # Errors
     /// Returns the most serious problem, if there is one.
-    pub fn check(&self, now_ms: u64) -> Result<(), Problem> {
+    pub fn check(&self, now_ms: u64) -> Result<(), ArchiveProblem> {
         let age_ms = |time_ms| now_ms.saturating_sub(time_ms);
-        let is_verification_overdue = match self.verified {
+        let is_verification_overdue = match self.verified_at {
             // Members of release 0.1.0 do not report their oldest base.
             0 => self.oldest_base > 0 && age_ms(self.oldest_base) > FIRST_VERIFICATION_AGE_MS_MAX,
             verified_at => age_ms(verified_at) > VERIFICATION_AGE_MS_MAX,
         };
 
         if age_ms(self.restorable_until) > ARCHIVE_LAG_SECONDS_MAX * 1000 {
-            Err(Problem::Behind)
+            Err(ArchiveProblem::Behind)
         } else if self.has_conflict {
-            Err(Problem::Conflict)
+            Err(ArchiveProblem::Conflict)
         } else if age_ms(self.newest_base) > BASE_AGE_MS_MAX {
-            Err(Problem::BaseOld)
+            Err(ArchiveProblem::BaseOld)
         } else if is_verification_overdue {
-            Err(Problem::NotVerified)
+            Err(ArchiveProblem::NotVerified)
         } else {
             Ok(())
         }

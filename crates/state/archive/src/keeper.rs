@@ -17,14 +17,14 @@ use mainstay_env::{Clock, Disk};
 use mainstay_types::limits::{ARCHIVE_MERGED_BYTES, RESTORE_CHUNK_BYTES};
 
 use crate::archive::{Archive, merge_objects};
-use crate::archiver::Position;
+use crate::archiver::TimelinePosition;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
-use crate::listing::{Listing, LogReader};
-use crate::member::{Database, Member, Settings};
-use crate::names::{self, BaseName, Failure};
+use crate::listing::{LogReader, TimelineListing};
+use crate::member::{ArchiveSettings, ArchiveSource, DatabaseImage};
+use crate::names::{self, BaseName, FailedVerification};
 use crate::read_back::ReadBackChecker;
-use crate::store::Listed;
+use crate::store::ListedObject;
 
 /// Interval between maintenance rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
@@ -65,21 +65,20 @@ enum BaseKeyStatus {
     Outdated,
 }
 
-/// The state machine that maintains a timeline, driven by calls to [`Keeper::step`].
-// RENAME Keeper=ArchiveKeeper
-pub struct Keeper {
+/// The state machine that maintains a timeline, driven by calls to [`ArchiveKeeper::step`].
+pub struct ArchiveKeeper {
     archive: Archive,
-    member: Arc<dyn Member>,
+    member: Arc<dyn ArchiveSource>,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
-    settings: Settings,
+    settings: ArchiveSettings,
     /// The local file in which a base is staged. The database is pinned only while it is written.
     staging_path: PathBuf,
     staged_base: Option<StagedBase>,
     /// Timeline ID and monotonic time of the last round.
     last_round: Option<(u64, Duration)>,
     /// The objects of the timeline as of the last round.
-    listing: Option<Listing>,
+    listing: Option<TimelineListing>,
     /// Whether this member was the active one at the last round.
     was_active: bool,
     /// The ID of the timeline that was last listed successfully.
@@ -95,22 +94,22 @@ pub struct Keeper {
     /// before the next one. A store that damages every base must not be flooded with new ones.
     base_backoff: Option<(Duration, Duration)>,
     /// The base at the start of the retention period, and whether it is damaged.
-    retention_base: Option<(Listed, bool)>,
+    retention_base: Option<(ListedObject, bool)>,
 }
 
-impl Keeper {
+impl ArchiveKeeper {
     /// Creates a keeper that stages bases in the file `staging_path`, whose directory must exist.
     pub fn new(
         archive: Archive,
-        member: Arc<dyn Member>,
+        member: Arc<dyn ArchiveSource>,
         (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>),
-        settings: Settings,
+        settings: ArchiveSettings,
         staging_path: PathBuf,
-    ) -> Keeper {
+    ) -> ArchiveKeeper {
         // An earlier process may have left the file. Disk errors resurface with the next base.
         let _ = disk_file::remove_if_exists(&*disk, &staging_path);
 
-        Keeper {
+        ArchiveKeeper {
             archive,
             member,
             disk,
@@ -137,7 +136,7 @@ impl Keeper {
     }
 
     /// Returns the objects of the timeline as of the last maintenance round.
-    pub fn listing(&self) -> Option<&Listing> {
+    pub fn listing(&self) -> Option<&TimelineListing> {
         self.listing.as_ref()
     }
 
@@ -146,7 +145,7 @@ impl Keeper {
     /// # Errors
     /// Fails if the store, the disk, the encryption keys or the member are unavailable, or if the
     /// timeline is not restorable. A later step retries.
-    pub fn step(&mut self, position: &Position) -> Result<(), ArchiveError> {
+    pub fn step(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         if !position.is_settled {
             return Ok(());
         }
@@ -156,7 +155,7 @@ impl Keeper {
         self.run_round(position).and(upload_result)
     }
 
-    fn run_round(&mut self, position: &Position) -> Result<(), ArchiveError> {
+    fn run_round(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         let now = self.clock.now();
         let has_base = self.listing.as_ref().is_some_and(|listing| !listing.bases.is_empty());
         let interval = if !has_base {
@@ -178,7 +177,7 @@ impl Keeper {
         self.was_active = position.is_active;
 
         let listing = self.refresh_listing(position)?;
-        let location_result = self.archive.store.check_place();
+        let location_result = self.archive.store.check_location();
         self.listed_timeline_id = position.timeline_id;
         self.listed_until = if location_result.is_ok() { listing.restorable_max() } else { 0 };
         let health = match location_result {
@@ -220,13 +219,13 @@ impl Keeper {
     /// recorded as a failed verification, which all members and tools see, and triggers a new base.
     fn check_restorable(
         &mut self,
-        listing: &Listing,
-        position: &Position,
+        listing: &TimelineListing,
+        position: &TimelinePosition,
     ) -> Result<BaseKeyStatus, ArchiveError> {
         let Some((base, metadata)) = listing.bases.last() else {
             return Ok(BaseKeyStatus::Current);
         };
-        if listing.failure.is_some_and(|failure| failure.time >= metadata.created) {
+        if listing.failure.is_some_and(|failure| failure.time >= metadata.created_at) {
             self.failed_checks = 0;
             return Err(ArchiveError::Unverified);
         }
@@ -243,7 +242,7 @@ impl Keeper {
             return result;
         };
 
-        let restorable_limit = if error.is_lasting() { 0 } else { position.complete_until };
+        let restorable_limit = if error.is_permanent() { 0 } else { position.complete_until };
         self.readable_until = self.readable_until.min(restorable_limit);
         self.failed_checks = self.failed_checks.saturating_add(1);
         if error.is_damage() {
@@ -254,19 +253,25 @@ impl Keeper {
                 error = %error,
                 "the archive has a damaged object; a new base will be uploaded"
             );
-            let failure =
-                Failure { time: self.clock.wall().as_millis() as u64, trusted_serial: None };
-            self.archive.create(&failure.in_timeline(listing.number), Bytes::new())?;
+            let failure = FailedVerification {
+                time: self.clock.wall().as_millis() as u64,
+                trusted_serial: None,
+            };
+            self.archive.create(&failure.object_name(listing.number), Bytes::new())?;
         }
         result
     }
 
-    fn refresh_listing(&mut self, position: &Position) -> Result<Listing, ArchiveError> {
+    fn refresh_listing(
+        &mut self,
+        position: &TimelinePosition,
+    ) -> Result<TimelineListing, ArchiveError> {
         self.listing = None;
-        let result = Listing::read(&self.archive, position.timeline).and_then(|mut listing| {
-            listing.read_verifications(&self.archive)?;
-            Ok(listing)
-        });
+        let result =
+            TimelineListing::read(&self.archive, position.timeline).and_then(|mut listing| {
+                listing.read_verifications(&self.archive)?;
+                Ok(listing)
+            });
         if result.is_err() {
             // Without a listing, no later write is known to be restorable.
             self.listed_until = self.listed_until.min(position.complete_until);
@@ -282,8 +287,8 @@ impl Keeper {
 
     fn renew_base(
         &mut self,
-        listing: &Listing,
-        position: &Position,
+        listing: &TimelineListing,
+        position: &TimelinePosition,
         needs_other_key: bool,
     ) -> Result<(), ArchiveError> {
         let must_wait = self
@@ -306,9 +311,9 @@ impl Keeper {
     fn check_base_keys(
         &self,
         base: BaseName,
-        position: &Position,
+        position: &TimelinePosition,
     ) -> Result<BaseKeyStatus, ArchiveError> {
-        let name = base.in_timeline(position.timeline);
+        let name = base.object_name(position.timeline);
         // Decrypt the header in every round, because a key's secret may change under the same name.
         let header = self.archive.download_base_header(&name)?;
         self.archive.decode_base(position.timeline_id, &name, Box::new(&header[..]))?;
@@ -319,9 +324,9 @@ impl Keeper {
         Ok(if has_all_keys { BaseKeyStatus::Current } else { BaseKeyStatus::Outdated })
     }
 
-    fn stage_base(&mut self, position: &Position) -> Result<(), ArchiveError> {
+    fn stage_base(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         let mut database = self.member.database()?;
-        let checkpoint = self.member.applied();
+        let checkpoint = self.member.latest_checkpoint();
         if checkpoint.index < database.index.0 || database.index.0 < position.mark.index {
             // The checkpoint lags behind the database, or the database behind the archive.
             self.last_round = None;
@@ -334,7 +339,7 @@ impl Keeper {
         let time = checkpoint.time.max(position.time);
         let base = BaseName { index, serial, revision: checkpoint.revision, time };
 
-        let name = base.in_timeline(position.timeline);
+        let name = base.object_name(position.timeline);
         let write_result =
             DiskFile::replace(&*self.disk, &self.staging_path).and_then(|mut file| {
                 self.archive.encode_base(position.timeline_id, &name, &mut file, &mut |writer| {
@@ -358,7 +363,11 @@ impl Keeper {
     }
 
     /// Writes a snapshot file: the database followed by its SHA-256 checksum.
-    fn write_snapshot(&self, database: &mut Database, writer: &mut dyn Write) -> io::Result<()> {
+    fn write_snapshot(
+        &self,
+        database: &mut DatabaseImage,
+        writer: &mut dyn Write,
+    ) -> io::Result<()> {
         let mut hasher = Context::new(&SHA256);
         let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
         let mut remaining_bytes = database.len;
@@ -371,7 +380,7 @@ impl Keeper {
             }
 
             let chunk = &mut buffer[..remaining_bytes.min(RESTORE_CHUNK_BYTES as u64) as usize];
-            database.bytes.read_exact(chunk)?;
+            database.reader.read_exact(chunk)?;
             hasher.update(chunk);
             writer.write_all(chunk)?;
             remaining_bytes -= chunk.len() as u64;
@@ -382,7 +391,7 @@ impl Keeper {
 
     /// Uploads the staged base once its last entry is archived. Until then, the timeline could
     /// still be continued by another history, to which the base does not belong.
-    fn upload_base(&mut self, position: &Position) -> Result<(), ArchiveError> {
+    fn upload_base(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         let Some(StagedBase { timeline_id, base, next_attempt_at, backoff }) = self.staged_base
         else {
             return Ok(());
@@ -392,7 +401,7 @@ impl Keeper {
                 return Ok(());
             }
 
-            let name = base.in_timeline(position.timeline);
+            let name = base.object_name(position.timeline);
             let mut file = DiskFile::open(&*self.disk, &self.staging_path)
                 .map_err(ArchiveError::disk(&self.staging_path))?;
             match self.archive.upload(&name, &mut file) {
@@ -417,15 +426,15 @@ impl Keeper {
     }
 
     /// Copies consecutive log objects into merged objects, so that a restore needs fewer requests.
-    fn merge_log_objects(&self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn merge_log_objects(&self, listing: &TimelineListing) -> Result<(), ArchiveError> {
         let mut group_start = 0;
         let mut group_bytes = 0;
         for (index, next) in listing.unmerged.iter().enumerate() {
             let group = &listing.unmerged[group_start..index];
             if let (Some(oldest), Some(newest)) = (group.first(), group.last())
                 && (group_bytes >= ARCHIVE_MERGED_BYTES
-                    || next.metadata.created
-                        >= oldest.metadata.created.saturating_add(MERGED_SPAN_MS)
+                    || next.metadata.created_at
+                        >= oldest.metadata.created_at.saturating_add(MERGED_SPAN_MS)
                     || next.first != newest.last + 1)
             {
                 let mut parts = Vec::new();
@@ -456,7 +465,7 @@ impl Keeper {
     }
 
     /// Deletes log objects that were merged long enough ago, and whose merged copy is intact.
-    fn delete_merged_originals(&self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn delete_merged_originals(&self, listing: &TimelineListing) -> Result<(), ArchiveError> {
         let directory = names::directory_name(listing.number, names::LOG_DIR);
         let oldest_objects = self
             .archive
@@ -470,14 +479,14 @@ impl Keeper {
         for object in oldest_objects {
             let Some([serial]) = names::parse_numbers(&object.name) else { continue };
             let run = listing.merged.iter().find(|run| run.contains(serial));
-            let Some(run) = run.filter(|run| run.metadata.created < cutoff_ms) else { continue };
+            let Some(run) = run.filter(|run| run.metadata.created_at < cutoff_ms) else { continue };
             match reader.read_merged(run, serial) {
                 Ok(_) => self.archive.delete(&format!("{directory}/{}", object.name))?,
                 // If its key was retired, the object is compared in encrypted form.
                 Err(ArchiveError::Locked { .. }) if reader.has_copy(run, serial)? => {
                     self.archive.delete(&format!("{directory}/{}", object.name))?
                 }
-                Err(error) if error.is_lasting() => result = Err(error),
+                Err(error) if error.is_permanent() => result = Err(error),
                 Err(error) => return Err(error),
             }
         }
@@ -489,13 +498,13 @@ impl Keeper {
     /// and the verified base are always kept.
     fn delete_expired_objects(
         &mut self,
-        listing: &Listing,
-        position: &Position,
+        listing: &TimelineListing,
+        position: &TimelinePosition,
     ) -> Result<(), ArchiveError> {
         let Some(retention_start) = self.retention_start(listing) else { return Ok(()) };
         let candidates = &listing.bases[..listing.bases.len().saturating_sub(1)];
         let Some(oldest_retained_index) =
-            candidates.iter().rposition(|(_, metadata)| metadata.created <= retention_start)
+            candidates.iter().rposition(|(_, metadata)| metadata.created_at <= retention_start)
         else {
             return Ok(());
         };
@@ -508,8 +517,9 @@ impl Keeper {
             return Ok(());
         }
         for (base, _) in expired_bases {
-            if listing.verified.is_none_or(|verification| verification.base != base.index) {
-                self.archive.delete(&base.in_timeline(listing.number))?;
+            if listing.last_success.is_none_or(|verification| verification.base_index != base.index)
+            {
+                self.archive.delete(&base.object_name(listing.number))?;
             }
         }
 
@@ -541,8 +551,8 @@ impl Keeper {
     /// Checks the base that is about to become the oldest one, and caches the result.
     fn is_retention_base_damaged(
         &mut self,
-        (base, metadata): &(BaseName, Listed),
-        position: &Position,
+        (base, metadata): &(BaseName, ListedObject),
+        position: &TimelinePosition,
     ) -> Result<bool, ArchiveError> {
         if let Some((cached_metadata, is_damaged)) = &self.retention_base
             && cached_metadata == metadata
@@ -550,7 +560,7 @@ impl Keeper {
             return Ok(*is_damaged);
         }
 
-        let name = base.in_timeline(position.timeline);
+        let name = base.object_name(position.timeline);
         let is_damaged = match self.archive.check_base(position.timeline_id, &name, &|_| {}) {
             // A retired key must not block expiry, since the earlier bases are just as unreadable.
             Ok(()) | Err(ArchiveError::Locked { is_access_denied: false, .. }) => false,
@@ -574,10 +584,12 @@ impl Keeper {
     ///
     /// The current timeline must be restorable and cover that whole period, so that a cluster
     /// created by mistake does not delete the backup of a lost one.
-    fn delete_expired_timelines(&self, listing: &Listing) -> Result<(), ArchiveError> {
+    fn delete_expired_timelines(&self, listing: &TimelineListing) -> Result<(), ArchiveError> {
         let Some(retention_start) = self.retention_start(listing) else { return Ok(()) };
-        let covers_retention =
-            listing.bases.first().is_some_and(|(_, metadata)| metadata.created <= retention_start);
+        let covers_retention = listing
+            .bases
+            .first()
+            .is_some_and(|(_, metadata)| metadata.created_at <= retention_start);
         if !covers_retention || self.listed_until < u64::MAX {
             return Ok(());
         }
@@ -585,7 +597,7 @@ impl Keeper {
         for number in
             self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
         {
-            if Listing::read_log(&self.archive, number)?.last_written() > retention_start {
+            if TimelineListing::read_log(&self.archive, number)?.last_written() > retention_start {
                 continue;
             }
 
@@ -593,7 +605,9 @@ impl Keeper {
             // Verification results can be much newer than the data, so they do not count.
             let mut data_objects =
                 objects.iter().filter(|object| !object.name.contains(names::VERIFIED_DIR));
-            if !objects.is_empty() && data_objects.all(|object| object.created <= retention_start) {
+            if !objects.is_empty()
+                && data_objects.all(|object| object.created_at <= retention_start)
+            {
                 mainstay_events::emit!(
                     self.archive.events,
                     Archive,
@@ -611,21 +625,21 @@ impl Keeper {
 
     /// Returns the start of the retention period, or `None` while nothing may be deleted. If a base
     /// has diverged, an older base and its log may be the only copy of the correct state.
-    fn retention_start(&self, listing: &Listing) -> Option<u64> {
+    fn retention_start(&self, listing: &TimelineListing) -> Option<u64> {
         let retention_ms = u64::try_from(self.settings.retention.as_millis()).unwrap_or(u64::MAX);
-        let may_delete = retention_ms > 0 && listing.trusted().is_none();
+        let may_delete = retention_ms > 0 && listing.trusted_serial().is_none();
         may_delete.then(|| listing.last_written().saturating_sub(retention_ms))
     }
 }
 
-fn is_base_due(listing: &Listing) -> bool {
+fn is_base_due(listing: &TimelineListing) -> bool {
     let Some((base, metadata)) = listing.bases.last() else { return true };
-    let has_failed_verification = listing
-        .failure
-        .is_some_and(|failure| (metadata.created..=listing.last_written()).contains(&failure.time));
+    let has_failed_verification = listing.failure.is_some_and(|failure| {
+        (metadata.created_at..=listing.last_written()).contains(&failure.time)
+    });
 
     base.serial < listing.contiguous_from()
         || has_failed_verification
-        || listing.last_written().saturating_sub(metadata.created) >= BASE_INTERVAL_MS
+        || listing.last_written().saturating_sub(metadata.created_at) >= BASE_INTERVAL_MS
         || listing.bytes_from(base.serial) >= BASE_LOG_BYTES.max(metadata.bytes)
 }

@@ -5,11 +5,11 @@
 //! creates each name at most once.
 //!
 //! This crate starts no threads, and knows nothing about the runtime, the network or key files. It
-//! reaches the outside through the traits [`Store`], [`Cipher`] and [`Member`], and
+//! reaches the outside through the traits [`ArchiveStore`], [`ArchiveCipher`] and [`ArchiveSource`], and
 //! through `mainstay_env`, so that all of it can run in a simulation.
 //!
-//! Start reading at [`Archiver`], which writes the log objects. [`Keeper`] uploads bases,
-//! merges log objects and enforces the retention period. [`Replay`] applies archived entries
+//! Start reading at [`Archiver`], which writes the log objects. [`ArchiveKeeper`] uploads bases,
+//! merges log objects and enforces the retention period. [`ArchiveReplay`] applies archived entries
 //! to a base. See `docs/design/archive.md` for the rationale and `docs/formats/archive.md` for the
 //! format.
 
@@ -30,20 +30,24 @@ mod store;
 mod timeline;
 mod verify;
 
-pub use archive::{Archive, PROBE, decode_log_object};
-pub use archiver::{Archiver, Position, SILENCE};
+pub use archive::{Archive, PROBE_OBJECT, decode_log_object};
+pub use archiver::{ARCHIVE_SILENCE_MAX, Archiver, TimelinePosition};
 pub use error::ArchiveError;
-pub use health::{Health, Problem};
-pub use keeper::Keeper;
-pub use listing::Listing;
-pub use member::{Checkpoint, Database, Member, MemberError, Settings};
-pub use names::{BaseName, Failure, Verification};
-pub use object::{Cause, LogObject};
-pub use replay::{Progress, Replay, ReplayError, Target, free_revision};
+pub use health::{ArchiveHealth, ArchiveProblem};
+pub use keeper::ArchiveKeeper;
+pub use listing::TimelineListing;
+pub use member::{
+    ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError, DatabaseImage,
+};
+pub use names::{BaseName, FailedVerification, PassedVerification};
+pub use object::{LogObject, TimelineCause};
+pub use replay::{
+    ArchiveReplay, ReplayError, ReplayProgress, ReplayTarget, choose_unused_revision,
+};
 pub use standby::Standby;
-pub use store::{Cipher, Listed, Plain, Store, StoreError};
-pub use timeline::{Timeline, choose, choose_newest, is_superseded};
-pub use verify::{Scope, Verified, verify};
+pub use store::{ArchiveCipher, ArchiveStore, ArchiveStoreError, ListedObject, NoEncryption};
+pub use timeline::{Timeline, choose_newest_timeline, choose_timeline, is_superseded};
+pub use verify::{VerificationReport, VerificationScope, verify};
 
 /// Formats Unix milliseconds as an RFC 3339 timestamp, saturating at the latest supported date.
 pub fn format_time(unix_ms: u64) -> String {

@@ -4,17 +4,17 @@ use bytes::Bytes;
 
 use crate::archive::{Archive, extract_merged_part};
 use crate::error::ArchiveError;
-use crate::health::Health;
-use crate::names::{self, BaseName, Failure, Verification};
+use crate::health::ArchiveHealth;
+use crate::names::{self, BaseName, FailedVerification, PassedVerification};
 use crate::object::LogObject;
-use crate::store::Listed;
+use crate::store::ListedObject;
 
 /// A stored object that holds the log objects with serial numbers `first..=last`.
 #[derive(Clone, Debug)]
 pub(crate) struct LogRun {
     pub(crate) first: u64,
     pub(crate) last: u64,
-    pub(crate) metadata: Listed,
+    pub(crate) metadata: ListedObject,
 }
 
 impl LogRun {
@@ -35,54 +35,55 @@ pub(crate) struct LogEnd {
 
 /// The objects of a timeline, as far as their names, sizes and creation times describe them.
 #[derive(Clone, Debug, Default)]
-// RENAME Listing=TimelineListing
-pub struct Listing {
+pub struct TimelineListing {
     /// The timeline's number, which is also the name of its directory.
     pub number: u32,
     /// The bases, oldest first.
-    pub bases: Vec<(BaseName, Listed)>,
+    pub bases: Vec<(BaseName, ListedObject)>,
     /// The most recent successful verification.
-    // RENAME verified=last_success
-    pub verified: Option<Verification>,
+    pub last_success: Option<PassedVerification>,
     /// The most recent verification, if it failed.
-    pub failure: Option<Failure>,
+    pub failure: Option<FailedVerification>,
     pub(crate) merged: Vec<LogRun>,
     /// The log objects that have not been merged yet.
     pub(crate) unmerged: Vec<LogRun>,
 }
 
-impl Listing {
+impl TimelineListing {
     /// Lists the bases and the log of a timeline.
-    pub(crate) fn read(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
+    pub(crate) fn read(archive: &Archive, number: u32) -> Result<TimelineListing, ArchiveError> {
         // List the bases first, because each is uploaded after the log objects that lead up to it.
         let bases = archive
             .list(number, names::BASE_DIR, "")?
             .into_iter()
             .filter_map(|object| Some((BaseName::parse(&object.name)?, object)))
             .collect();
-        Ok(Listing { bases, ..Listing::read_log(archive, number)? })
+        Ok(TimelineListing { bases, ..TimelineListing::read_log(archive, number)? })
     }
 
     /// Adds the recorded verification results to the listing.
     pub(crate) fn read_verifications(&mut self, archive: &Archive) -> Result<(), ArchiveError> {
         let mut results = archive.list(self.number, names::VERIFIED_DIR, "")?;
-        results.sort_by_key(|result| result.created);
+        results.sort_by_key(|result| result.created_at);
 
         for result in results {
-            if let Some(verification) = Verification::parse(&result.name) {
-                self.verified = Some(verification);
+            if let Some(verification) = PassedVerification::parse(&result.name) {
+                self.last_success = Some(verification);
                 self.failure = None;
-            } else if let Some(failure) = Failure::parse(&result) {
-                let trusted_serial = self.trusted().or(failure.trusted_serial);
-                self.failure = Some(Failure { trusted_serial, ..failure });
+            } else if let Some(failure) = FailedVerification::parse(&result) {
+                let trusted_serial = self.trusted_serial().or(failure.trusted_serial);
+                self.failure = Some(FailedVerification { trusted_serial, ..failure });
             }
         }
         Ok(())
     }
 
     /// Lists only the log of a timeline.
-    pub(crate) fn read_log(archive: &Archive, number: u32) -> Result<Listing, ArchiveError> {
-        let parse_run = |metadata: Listed| {
+    pub(crate) fn read_log(
+        archive: &Archive,
+        number: u32,
+    ) -> Result<TimelineListing, ArchiveError> {
+        let parse_run = |metadata: ListedObject| {
             let [first, last] = names::parse_numbers(&metadata.name)?;
             (first <= last).then_some(LogRun { first, last, metadata })
         };
@@ -102,7 +103,12 @@ impl Listing {
         unmerged_runs
             .retain(|run| !detached_runs.iter().any(|merged_run| merged_run.contains(run.first)));
 
-        Ok(Listing { number, merged: merged_runs, unmerged: unmerged_runs, ..Listing::default() })
+        Ok(TimelineListing {
+            number,
+            merged: merged_runs,
+            unmerged: unmerged_runs,
+            ..TimelineListing::default()
+        })
     }
 
     /// Returns the merged and unmerged log objects in order of serial number.
@@ -128,7 +134,7 @@ impl Listing {
 
         let mut reader = LogReader::new(archive, self);
         let error = match reader.read(serial) {
-            Err(error) if error.is_lasting() => error,
+            Err(error) if error.is_permanent() => error,
             result => {
                 return Ok(Some(LogEnd { serial, object: result?, damage: None, stray: None }));
             }
@@ -147,7 +153,7 @@ impl Listing {
                 break;
             }
             match reader.read(serials[index]) {
-                Err(error) if error.is_lasting() => unreadable_index = index,
+                Err(error) if error.is_permanent() => unreadable_index = index,
                 result => readable_object = Some((index, result?)),
             }
         }
@@ -163,8 +169,7 @@ impl Listing {
     }
 
     /// Returns the serial number of the last trusted base, if later bases diverge from the log.
-    // RENAME trusted=trusted_serial
-    pub fn trusted(&self) -> Option<u64> {
+    pub fn trusted_serial(&self) -> Option<u64> {
         self.failure?.trusted_serial
     }
 
@@ -173,7 +178,7 @@ impl Listing {
         match self.bases.last() {
             None => 0,
             Some(_) if self.failure.is_some() => {
-                self.verified.map_or(0, |verification| verification.time)
+                self.last_success.map_or(0, |verification| verification.time)
             }
             Some((base, _)) if base.serial < self.contiguous_from() => base.time,
             Some(_) => u64::MAX,
@@ -181,13 +186,13 @@ impl Listing {
     }
 
     /// Returns the health facts that a listing provides: the times of bases and verifications.
-    pub fn health(&self) -> Health {
-        let verification = self.verified.filter(|_| self.failure.is_none());
-        Health {
-            oldest_base: self.bases.first().map_or(0, |(_, metadata)| metadata.created),
-            newest_base: self.bases.last().map_or(0, |(_, metadata)| metadata.created),
-            verified: verification.map_or(0, |verification| verification.time),
-            ..Health::default()
+    pub fn health(&self) -> ArchiveHealth {
+        let verification = self.last_success.filter(|_| self.failure.is_none());
+        ArchiveHealth {
+            oldest_base: self.bases.first().map_or(0, |(_, metadata)| metadata.created_at),
+            newest_base: self.bases.last().map_or(0, |(_, metadata)| metadata.created_at),
+            verified_at: verification.map_or(0, |verification| verification.time),
+            ..ArchiveHealth::default()
         }
     }
 
@@ -218,8 +223,7 @@ impl Listing {
     }
 
     /// Returns the name of the last missing log object after the first base, if there is one.
-    // RENAME missing=missing_log_object
-    pub fn missing(&self) -> Option<String> {
+    pub fn missing_log_object(&self) -> Option<String> {
         let serial = self.contiguous_from().checked_sub(1)?;
         (serial >= self.first_base()?.serial)
             .then(|| names::object_name(self.number, names::LOG_DIR, &[serial]))
@@ -227,13 +231,13 @@ impl Listing {
 
     /// Returns the time of the oldest log object, on the store's clock.
     pub(crate) fn first_written(&self) -> Option<u64> {
-        self.runs().next().map(|run| run.metadata.created)
+        self.runs().next().map(|run| run.metadata.created_at)
     }
 
     /// Returns when the newest log object was stored, in Unix milliseconds on the store's clock, or
     /// 0 if there is none.
     pub fn last_written(&self) -> u64 {
-        self.runs().next_back().map_or(0, |run| run.metadata.created)
+        self.runs().next_back().map_or(0, |run| run.metadata.created_at)
     }
 
     /// Returns the total stored size of the log objects starting at `serial`.
@@ -250,7 +254,7 @@ pub(crate) fn list_unmerged_after(
     serial: Option<u64>,
 ) -> Result<Vec<LogRun>, ArchiveError> {
     let start_after = serial.map(|serial| names::file_name(&[serial])).unwrap_or_default();
-    let parse_run = |metadata: Listed| {
+    let parse_run = |metadata: ListedObject| {
         names::parse_numbers(&metadata.name).map(|[serial]| LogRun {
             first: serial,
             last: serial,
@@ -276,7 +280,7 @@ pub(crate) struct LogReader {
 }
 
 impl LogReader {
-    pub(crate) fn new(archive: &Archive, listing: &Listing) -> LogReader {
+    pub(crate) fn new(archive: &Archive, listing: &TimelineListing) -> LogReader {
         LogReader {
             archive: archive.clone(),
             timeline: listing.number,
@@ -293,7 +297,7 @@ impl LogReader {
             return self.read_original(&name);
         };
         match self.read_merged(&run, serial) {
-            Err(error) if error.is_lasting() => self.read_original(&name).map_err(|_| error),
+            Err(error) if error.is_permanent() => self.read_original(&name).map_err(|_| error),
             result => result,
         }
     }

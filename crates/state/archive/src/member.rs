@@ -9,8 +9,7 @@ use mainstay_wal::WalError;
 
 /// Relates an applied entry to the resulting revision and to the time at which it was applied.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-// RENAME Checkpoint=ArchiveCheckpoint
-pub struct Checkpoint {
+pub struct ArchiveCheckpoint {
     /// The Raft index of the entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
@@ -27,12 +26,11 @@ pub struct Checkpoint {
 
 /// The parts of a member's configuration that affect its archive.
 #[derive(Clone, Copy, Debug)]
-// RENAME Settings=ArchiveSettings
-pub struct Settings {
+pub struct ArchiveSettings {
     /// The ID of the member's cluster.
     pub cluster: ClusterId,
     /// The state machine's options, which are archived because a replay must use the same ones.
-    pub machine: mainstay_apply::Options,
+    pub machine: mainstay_apply::StateMachineOptions,
     /// How often new entries are archived (`--archive-interval`).
     pub interval: Duration,
     /// How long history is kept (`--archive-retention`). Zero keeps everything.
@@ -40,21 +38,18 @@ pub struct Settings {
 }
 
 /// The contents of the database file as seen by one read transaction.
-// RENAME Database=DatabaseImage
-pub struct Database {
+pub struct DatabaseImage {
     /// The index of the last entry applied to the database.
     pub index: Index,
     /// Length in bytes.
     pub len: u64,
     /// A reader that yields the `len` bytes of the file.
-    // RENAME bytes=reader
-    pub bytes: Box<dyn io::Read>,
+    pub reader: Box<dyn io::Read>,
 }
 
 /// The reason why a member currently cannot provide data to its archive.
 #[derive(Debug, thiserror::Error)]
-// RENAME MemberError=ArchiveSourceError
-pub enum MemberError {
+pub enum ArchiveSourceError {
     /// The WAL cannot be read, or no longer contains the entries.
     #[error(transparent)]
     Log(#[from] WalError),
@@ -65,14 +60,12 @@ pub enum MemberError {
 
 /// The running member whose data is archived. Calls may block.
 #[expect(clippy::missing_errors_doc, reason = "the error type documents the errors of all methods")]
-// RENAME Member=ArchiveSource
-pub trait Member: Send + Sync {
+pub trait ArchiveSource: Send + Sync {
     /// Returns the checkpoint of the last applied entry.
-    // RENAME applied=latest_checkpoint
-    fn applied(&self) -> Checkpoint;
+    fn latest_checkpoint(&self) -> ArchiveCheckpoint;
 
     /// Drains the checkpoints that precede the latest one, oldest first.
-    fn take_checkpoints(&self) -> Vec<Checkpoint>;
+    fn take_checkpoints(&self) -> Vec<ArchiveCheckpoint>;
 
     /// Reads the applied entries in `first..=last`, stopping after about `max_bytes`. Returns fewer
     /// entries, or none, if they have not been written to the WAL yet.
@@ -81,13 +74,13 @@ pub trait Member: Send + Sync {
         first: Index,
         last: Index,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, MemberError>;
+    ) -> Result<Vec<Entry>, ArchiveSourceError>;
 
     /// Waits until all currently committed entries have been applied.
-    fn catch_up(&self) -> Result<(), MemberError>;
+    fn catch_up(&self) -> Result<(), ArchiveSourceError>;
 
     /// Returns an image of the database that includes all entries applied so far.
-    fn database(&self) -> Result<Database, MemberError>;
+    fn database(&self) -> Result<DatabaseImage, ArchiveSourceError>;
 
     /// Returns the number of members with a lower ID, and the total number of members.
     fn rank(&self) -> (u32, u32);

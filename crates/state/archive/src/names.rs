@@ -1,6 +1,6 @@
 //! Object names. Numbers are zero-padded decimals, so that names sort in numeric order.
 
-use crate::store::Listed;
+use crate::store::ListedObject;
 
 /// Directory of the log objects of a timeline.
 pub(crate) const LOG_DIR: &str = "log";
@@ -59,8 +59,7 @@ impl BaseName {
     }
 
     /// Returns the full name of this base in the given timeline.
-    // RENAME in_timeline=object_name
-    pub fn in_timeline(self, timeline: u32) -> String {
+    pub fn object_name(self, timeline: u32) -> String {
         let BaseName { index, serial, revision, time } = self;
         object_name(timeline, BASE_DIR, &[index, serial, revision.cast_unsigned(), time])
     }
@@ -68,37 +67,32 @@ impl BaseName {
 
 /// A successful verification. It is stored as an empty object whose name encodes these fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Verification=PassedVerification
-pub struct Verification {
+pub struct PassedVerification {
     /// When the verification finished, in Unix milliseconds.
     pub time: u64,
     /// Index of the base that was restored.
-    // RENAME base=base_index
-    pub base: u64,
+    pub base_index: u64,
     /// How long the restore took.
-    // RENAME took=duration_ms
-    pub took: u64,
+    pub duration_ms: u64,
 }
 
-impl Verification {
-    pub(crate) fn parse(name: &str) -> Option<Verification> {
-        parse_numbers(name).map(|[time, base_index, duration_ms]| Verification {
+impl PassedVerification {
+    pub(crate) fn parse(name: &str) -> Option<PassedVerification> {
+        parse_numbers(name).map(|[time, base_index, duration_ms]| PassedVerification {
             time,
-            base: base_index,
-            took: duration_ms,
+            base_index,
+            duration_ms,
         })
     }
 
-    // RENAME in_timeline=object_name
-    pub(crate) fn in_timeline(self, timeline: u32) -> String {
-        object_name(timeline, VERIFIED_DIR, &[self.time, self.base, self.took])
+    pub(crate) fn object_name(self, timeline: u32) -> String {
+        object_name(timeline, VERIFIED_DIR, &[self.time, self.base_index, self.duration_ms])
     }
 }
 
 /// A failed verification, which is stored as an empty object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Failure=FailedVerification
-pub struct Failure {
+pub struct FailedVerification {
     /// When the failure was recorded, in Unix milliseconds on the store's clock.
     pub time: u64,
     /// The serial number of the last trusted base, if a later base diverged from the log. `None`
@@ -106,19 +100,18 @@ pub struct Failure {
     pub trusted_serial: Option<u64>,
 }
 
-impl Failure {
-    pub(crate) fn parse(object: &Listed) -> Option<Failure> {
+impl FailedVerification {
+    pub(crate) fn parse(object: &ListedObject) -> Option<FailedVerification> {
         let trusted_serial = if let Some([_time, serial]) = parse_numbers(&object.name) {
             Some(serial)
         } else {
             let [_time] = parse_numbers(&object.name)?;
             None
         };
-        Some(Failure { time: object.created, trusted_serial })
+        Some(FailedVerification { time: object.created_at, trusted_serial })
     }
 
-    // RENAME in_timeline=object_name
-    pub(crate) fn in_timeline(self, timeline: u32) -> String {
+    pub(crate) fn object_name(self, timeline: u32) -> String {
         let numbers: Vec<u64> = [self.time].into_iter().chain(self.trusted_serial).collect();
         object_name(timeline, VERIFIED_DIR, &numbers)
     }

@@ -7,7 +7,7 @@ use mainstay_apply::quota::Quota;
 use mainstay_proto::raftpb;
 use mainstay_raft::Entry;
 
-use crate::member::Checkpoint;
+use crate::member::ArchiveCheckpoint;
 
 /// The only version of the log object format that this release reads and writes.
 pub(crate) const FORMAT_VERSION: u32 = 1;
@@ -54,8 +54,7 @@ impl HistoryMark {
 /// The reason why a timeline was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-// RENAME Cause=TimelineCause
-pub enum Cause {
+pub enum TimelineCause {
     /// The archive was empty.
     First = 0,
     /// The existing timelines contained different histories, for example after a restore.
@@ -76,7 +75,7 @@ pub struct LogObject {
     #[prost(uint64, tag = "3")]
     pub(crate) timeline_id: u64,
     /// Why the timeline was started.
-    #[prost(enumeration = "Cause", tag = "4")]
+    #[prost(enumeration = "TimelineCause", tag = "4")]
     pub cause: i32,
     /// The ID of the cluster that committed the entries.
     #[prost(uint64, tag = "5")]
@@ -94,10 +93,10 @@ pub struct LogObject {
     /// Upper bounds on the time and revision of all entries up to `end`. The index is greater than
     /// `end.index` if the object ends between two checkpoints.
     #[prost(message, required, tag = "10")]
-    pub bound: Checkpoint,
+    pub bound: ArchiveCheckpoint,
     /// Checkpoints for some of the entries in this object, in ascending order.
     #[prost(message, repeated, tag = "11")]
-    pub(crate) checkpoints: Vec<Checkpoint>,
+    pub(crate) checkpoints: Vec<ArchiveCheckpoint>,
     #[prost(message, repeated, tag = "12")]
     pub(crate) entries: Vec<raftpb::Entry>,
     /// Whether the writer is about to stop.
@@ -106,7 +105,7 @@ pub struct LogObject {
     /// Whether the timeline contains only restored data that no client has seen yet.
     #[prost(bool, tag = "14")]
     pub(crate) is_unserved: bool,
-    /// [`Checkpoint::complete_until`] of the state at `start`.
+    /// [`ArchiveCheckpoint::complete_until`] of the state at `start`.
     #[prost(uint64, tag = "15")]
     pub(crate) start_complete_until: u64,
 }
@@ -139,17 +138,18 @@ pub(crate) struct MachineOptions {
     persist_checkpoints: bool,
 }
 
-impl From<mainstay_apply::Options> for MachineOptions {
-    fn from(options: mainstay_apply::Options) -> MachineOptions {
-        let mainstay_apply::Options { lease_ttl_min, persist_checkpoints, .. } = options;
+impl From<mainstay_apply::StateMachineOptions> for MachineOptions {
+    fn from(options: mainstay_apply::StateMachineOptions) -> MachineOptions {
+        let mainstay_apply::StateMachineOptions { lease_ttl_min, persist_checkpoints, .. } =
+            options;
         let learners_max = options.learners_max as u64;
         MachineOptions { lease_ttl_min, learners_max, persist_checkpoints }
     }
 }
 
-impl From<MachineOptions> for mainstay_apply::Options {
-    fn from(options: MachineOptions) -> mainstay_apply::Options {
-        mainstay_apply::Options {
+impl From<MachineOptions> for mainstay_apply::StateMachineOptions {
+    fn from(options: MachineOptions) -> mainstay_apply::StateMachineOptions {
+        mainstay_apply::StateMachineOptions {
             lease_ttl_min: options.lease_ttl_min,
             learners_max: usize::try_from(options.learners_max).unwrap_or(usize::MAX),
             persist_checkpoints: options.persist_checkpoints,

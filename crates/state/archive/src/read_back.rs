@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{Listing, LogReader, LogRun};
+use crate::listing::{LogReader, LogRun, TimelineListing};
 use crate::object::HistoryMark;
-use crate::store::Listed;
+use crate::store::ListedObject;
 
 /// Average rate at which unchanged objects are read again. Object stores charge for downloads.
 const SCRUB_BYTES_PER_MINUTE: u64 = 2 << 20;
@@ -19,7 +19,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// An object that was found intact.
 struct IntactObject {
-    metadata: Listed,
+    metadata: ListedObject,
     /// Orders the objects by the time of their last read.
     read_number: u64,
     /// The start and end marks of a log object, or `None` for a base.
@@ -48,7 +48,7 @@ impl ReadBackChecker {
             && let Some(oldest_object) =
                 self.intact_objects.values().min_by_key(|object| object.read_number)
         {
-            let Listed { name, bytes, .. } = oldest_object.metadata.clone();
+            let ListedObject { name, bytes, .. } = oldest_object.metadata.clone();
             let minutes = bytes.max(SCRUB_OBJECT_BYTES_MIN) as f64 / SCRUB_BYTES_PER_MINUTE as f64;
             self.scrub_due += MINUTE.mul_f64(minutes);
             self.intact_objects.remove(&name);
@@ -56,16 +56,16 @@ impl ReadBackChecker {
     }
 
     /// Checks the newest base and the listed log objects after it. Missing objects are handled by
-    /// [`Listing::restorable_max`]. `progress` receives the bytes read and the expected total.
+    /// [`TimelineListing::restorable_max`]. `progress` receives the bytes read and the expected total.
     pub(crate) fn check(
         &mut self,
         archive: &Archive,
-        listing: &Listing,
+        listing: &TimelineListing,
         timeline_id: u64,
         progress: &dyn Fn(u64, u64),
     ) -> Result<(), ArchiveError> {
         let Some((base, metadata)) = listing.bases.last() else { return Ok(()) };
-        let name = base.in_timeline(listing.number);
+        let name = base.object_name(listing.number);
         let runs: Vec<&LogRun> = listing.runs().filter(|run| run.last >= base.serial).collect();
         let total_bytes = metadata.bytes.saturating_add(listing.bytes_from(base.serial));
 
@@ -116,7 +116,11 @@ impl ReadBackChecker {
         Ok(())
     }
 
-    fn record_intact(&mut self, metadata: &Listed, marks: Option<(HistoryMark, HistoryMark)>) {
+    fn record_intact(
+        &mut self,
+        metadata: &ListedObject,
+        marks: Option<(HistoryMark, HistoryMark)>,
+    ) {
         self.read_count += 1;
         let object =
             IntactObject { metadata: metadata.clone(), read_number: self.read_count, marks };

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_apply::{LoadError, Machine, StopError};
-use mainstay_backend::{BackendError, OpenOptions};
+use mainstay_apply::{FatalApplyError, StateLoadError, StateMachine};
+use mainstay_backend::{BackendError, BackendOptions};
 use mainstay_env::Disk;
-use mainstay_mvcc::Event;
+use mainstay_mvcc::TxnEvent;
 use mainstay_proto::raftpb;
-use mainstay_snapshot_file::BackupError;
+use mainstay_snapshot_file::SnapshotFileError;
 use mainstay_types::Index;
 use mainstay_types::limits::REVISION_MAX;
 use mainstay_wal::convert::entry_from_pb;
@@ -20,11 +20,11 @@ use crate::archive::Archive;
 use crate::disk_file::DiskFile;
 use crate::error::ArchiveError;
 use crate::format_time;
-use crate::listing::{Listing, LogReader, list_unmerged_after};
-use crate::member::Checkpoint;
+use crate::listing::{LogReader, TimelineListing, list_unmerged_after};
+use crate::member::ArchiveCheckpoint;
 use crate::names::BaseName;
 use crate::object::{LogObject, MachineOptions};
-use crate::store::Listed;
+use crate::store::ListedObject;
 use crate::timeline::Timeline;
 
 /// A replay commits once this many bytes of rows are pending in memory.
@@ -38,8 +38,7 @@ const REVISION_MARGIN: i64 = 1_000_000_000;
 
 /// The point at which a replay stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Target=ReplayTarget
-pub enum Target {
+pub enum ReplayTarget {
     /// Stop before the first change after this time, in Unix milliseconds.
     Time(u64),
     /// Stop after the entry that created this revision.
@@ -50,25 +49,25 @@ pub enum Target {
     Latest,
 }
 
-impl Target {
+impl ReplayTarget {
     /// Returns whether the target is at or after the state of `base`.
     pub(crate) fn is_reachable_from(self, base: &BaseName) -> bool {
         match self {
-            Target::Time(time) => base.time <= time,
-            Target::Revision(revision) => base.revision <= revision,
-            Target::Index(index) => base.index <= index,
-            Target::Latest => true,
+            ReplayTarget::Time(time) => base.time <= time,
+            ReplayTarget::Revision(revision) => base.revision <= revision,
+            ReplayTarget::Index(index) => base.index <= index,
+            ReplayTarget::Latest => true,
         }
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for ReplayTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Target::Time(time) => f.write_str(&format_time(time)),
-            Target::Revision(revision) => write!(f, "revision {revision}"),
-            Target::Index(index) => write!(f, "entry {index}"),
-            Target::Latest => f.write_str("the latest state"),
+            ReplayTarget::Time(time) => f.write_str(&format_time(time)),
+            ReplayTarget::Revision(revision) => write!(f, "revision {revision}"),
+            ReplayTarget::Index(index) => write!(f, "entry {index}"),
+            ReplayTarget::Latest => f.write_str("the latest state"),
         }
     }
 }
@@ -82,13 +81,13 @@ pub enum ReplayError {
         timelines = join_descriptions(.1),
         hint = not_covered_hint(*.0)
     )]
-    NotCovered(Target, Vec<String>),
+    NotCovered(ReplayTarget, Vec<String>),
     /// Several timelines contain the target. Includes their descriptions.
     #[error(
         "several timelines contain {0}; choose one with --timeline: {timelines}",
         timelines = join_descriptions(.1)
     )]
-    Ambiguous(Target, Vec<String>),
+    Ambiguous(ReplayTarget, Vec<String>),
     /// An older timeline was written more recently than the newest. Includes both descriptions.
     #[error("two histories were written at the same time: {}", join_descriptions(.0))]
     Forked(Vec<String>),
@@ -103,7 +102,7 @@ pub enum ReplayError {
         /// The error for the unusable object.
         error: Box<ArchiveError>,
         /// The last state that could be rebuilt.
-        reached: Checkpoint,
+        reached: ArchiveCheckpoint,
         /// The first base after the unusable object, from which restores work again.
         next_base: Option<BaseName>,
     },
@@ -135,10 +134,10 @@ pub enum ReplayError {
     Archive(#[from] ArchiveError),
     /// The database cannot be verified or converted to a snapshot file.
     #[error(transparent)]
-    SnapshotFile(#[from] BackupError),
+    SnapshotFile(#[from] SnapshotFileError),
     /// The database cannot be loaded.
     #[error(transparent)]
-    Load(#[from] LoadError),
+    Load(#[from] StateLoadError),
     /// The database cannot be written.
     #[error(transparent)]
     Backend(#[from] BackendError),
@@ -147,14 +146,14 @@ pub enum ReplayError {
     Keys(#[from] mainstay_mvcc::MvccError),
     /// An entry cannot be applied.
     #[error(transparent)]
-    Entry(#[from] StopError),
+    Entry(#[from] FatalApplyError),
 }
 
 impl ReplayError {
     /// Returns the underlying error if the replay failed on a damaged, locked or missing object.
     pub(crate) fn object_error(&self) -> Option<&ArchiveError> {
         match self {
-            ReplayError::Archive(error) => Some(error).filter(|error| error.is_lasting()),
+            ReplayError::Archive(error) => Some(error).filter(|error| error.is_permanent()),
             ReplayError::Broken { error, .. } | ReplayError::NoBase { error, .. } => Some(error),
             _ => None,
         }
@@ -165,9 +164,9 @@ fn join_descriptions(timelines: &[String]) -> String {
     if timelines.is_empty() { "it is empty".to_owned() } else { timelines.join("; ") }
 }
 
-fn not_covered_hint(target: Target) -> &'static str {
+fn not_covered_hint(target: ReplayTarget) -> &'static str {
     match target {
-        Target::Time(_) => {
+        ReplayTarget::Time(_) => {
             ". The end of an idle cluster lags by up to 10 s; --latest gives that end"
         }
         _ => "",
@@ -179,16 +178,14 @@ fn format_start(base: BaseName) -> String {
 }
 
 /// A callback that receives the number of bytes downloaded so far, and the estimated total.
-// RENAME Progress=ReplayProgress
-pub type Progress = Arc<dyn Fn(u64, u64) + Send + Sync>;
+pub type ReplayProgress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 
 /// Returns a revision higher than any that clients may have seen, including revisions that were
 /// never archived and those of an earlier restore, which were also derived from the clock.
 ///
 /// The clock advances by 10,000 revisions per second since 1970. The result therefore stays below
 /// 10^14, where the JSON libraries of Lua clients start to round.
-// RENAME free_revision=choose_unused_revision
-pub fn free_revision(highest_revision: i64, wall_time: Duration) -> i64 {
+pub fn choose_unused_revision(highest_revision: i64, wall_time: Duration) -> i64 {
     let clock_revision = i64::try_from(wall_time.as_micros() / 100).unwrap_or(i64::MAX);
     let is_clock_ahead = clock_revision > highest_revision.saturating_add(CLOCK_LEAD_MIN);
     let revision = if is_clock_ahead {
@@ -220,48 +217,46 @@ pub(crate) struct ReplayCursor {
 }
 
 /// Applies the entries of a timeline to a state machine backed by a scratch database.
-// RENAME Replay=ArchiveReplay
-pub struct Replay {
-    machine: Machine,
+pub struct ArchiveReplay {
+    machine: StateMachine,
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    listing: Listing,
+    listing: TimelineListing,
     reader: LogReader,
     cursor: ReplayCursor,
     /// The log object at the cursor, if it has already been read.
     object: Option<LogObject>,
     /// The current state of the replay. Its time is an upper bound.
-    reached: Checkpoint,
+    reached: ArchiveCheckpoint,
     /// The errors for newer bases that had to be skipped.
     pub warnings: Vec<ArchiveError>,
     progress: Box<dyn Fn(u64)>,
 }
 
-impl Replay {
+impl ArchiveReplay {
     /// Loads the newest intact base before `target` into the file at `path`, overwriting it.
     ///
     /// # Errors
     /// Fails if no base before the target is usable, or on a store or disk error.
-    // RENAME begin=start
-    pub fn begin(
+    pub fn start(
         archive: &Archive,
         timeline: &Timeline,
-        target: Target,
+        target: ReplayTarget,
         (disk, path): (&Arc<dyn Disk>, &Path),
-        progress: &Progress,
-    ) -> Result<Replay, ReplayError> {
+        progress: &ReplayProgress,
+    ) -> Result<ArchiveReplay, ReplayError> {
         let listing = &timeline.listing;
         let mut warnings = Vec::new();
         let is_trusted =
-            |base: &BaseName| listing.trusted().is_none_or(|serial| base.serial <= serial);
+            |base: &BaseName| listing.trusted_serial().is_none_or(|serial| base.serial <= serial);
         for listed_base in listing.bases.iter().rev() {
             let (base, _) = listed_base;
             if !target.is_reachable_from(base) || !is_trusted(base) {
                 continue;
             }
-            match Replay::from_base(archive, timeline, listed_base, disk, path, progress) {
-                Err(ReplayError::Archive(error)) if error.is_lasting() => warnings.push(error),
-                result => return Ok(Replay { warnings, ..result? }),
+            match ArchiveReplay::from_base(archive, timeline, listed_base, disk, path, progress) {
+                Err(ReplayError::Archive(error)) if error.is_permanent() => warnings.push(error),
+                result => return Ok(ArchiveReplay { warnings, ..result? }),
             }
         }
 
@@ -280,14 +275,14 @@ impl Replay {
     pub(crate) fn from_base(
         archive: &Archive,
         timeline: &Timeline,
-        (base, metadata): &(BaseName, Listed),
+        (base, metadata): &(BaseName, ListedObject),
         disk: &Arc<dyn Disk>,
         path: &Path,
-        progress: &Progress,
-    ) -> Result<Replay, ReplayError> {
+        progress: &ReplayProgress,
+    ) -> Result<ArchiveReplay, ReplayError> {
         let listing = &timeline.listing;
-        let last_object = &timeline.last;
-        let name = base.in_timeline(listing.number);
+        let last_object = &timeline.last_object;
+        let name = base.object_name(listing.number);
 
         let base_bytes = metadata.bytes;
         let progress = Arc::clone(progress);
@@ -297,7 +292,7 @@ impl Replay {
 
         let machine = open_base(&name, *base, disk, path, last_object.options)?;
         let revision = machine.view().revision();
-        let mut replay = Replay {
+        let mut replay = ArchiveReplay {
             machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
@@ -313,7 +308,12 @@ impl Replay {
                 complete_until: 0,
             },
             object: None,
-            reached: Checkpoint { index: base.index, revision, time: base.time, complete_until: 0 },
+            reached: ArchiveCheckpoint {
+                index: base.index,
+                revision,
+                time: base.time,
+                complete_until: 0,
+            },
             warnings: Vec::new(),
             progress: Box::new(move |bytes| {
                 progress(base_bytes.saturating_add(bytes), total_bytes)
@@ -329,16 +329,17 @@ impl Replay {
         cursor: ReplayCursor,
         disk: &Arc<dyn Disk>,
         path: &Path,
-    ) -> Result<Replay, ReplayError> {
+    ) -> Result<ArchiveReplay, ReplayError> {
         // Check that the file exists, because the state machine would create an empty database.
         DiskFile::open(&**disk, path).map_err(ArchiveError::disk(path))?;
-        let open_options = OpenOptions { no_sync: false, checksums: None };
-        let machine = Machine::open(Arc::clone(disk), path, open_options, cursor.options.into())?;
+        let open_options = BackendOptions { no_sync: false, checksums: None };
+        let machine =
+            StateMachine::open(Arc::clone(disk), path, open_options, cursor.options.into())?;
 
-        let (Index(index), _) = machine.applied();
+        let (Index(index), _) = machine.last_applied();
         let revision = machine.view().revision();
-        let listing = Listing { number: cursor.timeline, ..Listing::default() };
-        Ok(Replay {
+        let listing = TimelineListing { number: cursor.timeline, ..TimelineListing::default() };
+        Ok(ArchiveReplay {
             machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
@@ -346,7 +347,7 @@ impl Replay {
             listing,
             cursor,
             object: None,
-            reached: Checkpoint {
+            reached: ArchiveCheckpoint {
                 index,
                 revision,
                 time: cursor.time,
@@ -371,7 +372,7 @@ impl Replay {
     }
 
     /// Switches to a more recent listing of the same timeline.
-    pub(crate) fn set_listing(&mut self, archive: &Archive, listing: &Listing) {
+    pub(crate) fn set_listing(&mut self, archive: &Archive, listing: &TimelineListing) {
         self.reader = LogReader::new(archive, listing);
         self.listing = listing.clone();
     }
@@ -381,7 +382,7 @@ impl Replay {
         let last_applied_serial = self.cursor.serial.checked_sub(1);
         self.listing.unmerged =
             list_unmerged_after(archive, self.cursor.timeline, last_applied_serial)?;
-        self.run(Target::Latest, &mut |_, _| {})
+        self.run(ReplayTarget::Latest, &mut |_, _| {})
     }
 
     /// Stops reporting progress, and drops the callback.
@@ -390,13 +391,12 @@ impl Replay {
     }
 
     /// Returns the state machine that holds the replayed state.
-    pub fn machine(&self) -> &Machine {
+    pub fn machine(&self) -> &StateMachine {
         &self.machine
     }
 
     /// Returns the current index and revision, and a time at which the cluster was in this state.
-    // RENAME reached=checkpoint
-    pub fn reached(&self) -> Checkpoint {
+    pub fn checkpoint(&self) -> ArchiveCheckpoint {
         self.reached
     }
 
@@ -408,8 +408,8 @@ impl Replay {
     /// the timeline ends before the target. Also fails on a store or disk error.
     pub fn run(
         &mut self,
-        target: Target,
-        visit: &mut dyn FnMut(u64, &Event),
+        target: ReplayTarget,
+        visit: &mut dyn FnMut(u64, &TxnEvent),
     ) -> Result<(), ReplayError> {
         while !self.has_reached(target) {
             if self.object.is_none() {
@@ -434,18 +434,18 @@ impl Replay {
         Ok(())
     }
 
-    fn has_reached(&self, target: Target) -> bool {
+    fn has_reached(&self, target: ReplayTarget) -> bool {
         match target {
-            Target::Revision(revision) => self.reached.revision >= revision,
-            Target::Index(index) => self.reached.index >= index,
-            Target::Time(_) | Target::Latest => false,
+            ReplayTarget::Revision(revision) => self.reached.revision >= revision,
+            ReplayTarget::Index(index) => self.reached.index >= index,
+            ReplayTarget::Time(_) | ReplayTarget::Latest => false,
         }
     }
 
     /// Checks that the target is not later than the end of the timeline, which has been reached.
-    fn check_target_covered(&self, target: Target) -> Result<(), ReplayError> {
-        if target == Target::Latest
-            || matches!(target, Target::Time(target_time) if target_time <= self.reached.time)
+    fn check_target_covered(&self, target: ReplayTarget) -> Result<(), ReplayError> {
+        if target == ReplayTarget::Latest
+            || matches!(target, ReplayTarget::Time(target_time) if target_time <= self.reached.time)
         {
             return Ok(());
         }
@@ -482,7 +482,7 @@ impl Replay {
 
     /// Extends a permanent error with the parts of the timeline that can still be restored.
     fn to_replay_error(&self, error: ArchiveError) -> ReplayError {
-        if !error.is_lasting() {
+        if !error.is_permanent() {
             return error.into();
         }
 
@@ -495,12 +495,12 @@ impl Replay {
     fn apply_object(
         &mut self,
         object: &LogObject,
-        target: Target,
-        visit: &mut dyn FnMut(u64, &Event),
+        target: ReplayTarget,
+        visit: &mut dyn FnMut(u64, &TxnEvent),
     ) -> Result<bool, ReplayError> {
         self.machine.set_options(object.options.into());
         let is_after_target =
-            |time: u64| matches!(target, Target::Time(target_time) if time > target_time);
+            |time: u64| matches!(target, ReplayTarget::Time(target_time) if time > target_time);
         if object.start.index == self.reached.index {
             self.set_complete_until(object.start_complete_until);
         }
@@ -541,7 +541,7 @@ impl Replay {
                 return Err(self.to_replay_error(damage_error(reason)));
             }
             self.reached =
-                Checkpoint { index, revision, time: next_checkpoint.time, ..self.reached };
+                ArchiveCheckpoint { index, revision, time: next_checkpoint.time, ..self.reached };
         }
 
         self.set_complete_until(object.complete_until());
@@ -552,9 +552,13 @@ impl Replay {
         // An empty object proves that the state remained unchanged until the object's time.
         if object.entries.is_empty() && object.bound.time > self.reached.time {
             match target {
-                Target::Time(target_time) if target_time <= object.bound.time => return Ok(true),
-                Target::Time(_) | Target::Latest => self.reached.time = object.bound.time,
-                Target::Revision(_) | Target::Index(_) => {}
+                ReplayTarget::Time(target_time) if target_time <= object.bound.time => {
+                    return Ok(true);
+                }
+                ReplayTarget::Time(_) | ReplayTarget::Latest => {
+                    self.reached.time = object.bound.time
+                }
+                ReplayTarget::Revision(_) | ReplayTarget::Index(_) => {}
             }
         }
         Ok(self.has_reached(target))
@@ -566,7 +570,7 @@ impl Replay {
         }
     }
 
-    fn apply_entry(&mut self, entry: &raftpb::Entry) -> Result<Vec<Event>, ReplayError> {
+    fn apply_entry(&mut self, entry: &raftpb::Entry) -> Result<Vec<TxnEvent>, ReplayError> {
         let describe_entry = || format!("entry {}", entry.index.unwrap_or(0));
         let entry = entry_from_pb(entry.clone())
             .map_err(|error| ArchiveError::damaged(&describe_entry(), error))?;
@@ -636,15 +640,15 @@ fn open_base(
     disk: &Arc<dyn Disk>,
     path: &Path,
     options: MachineOptions,
-) -> Result<Machine, ArchiveError> {
+) -> Result<StateMachine, ArchiveError> {
     mainstay_snapshot_file::into_db(&**disk, path)
         .map_err(|error| ArchiveError::damaged(name, error))?;
 
-    let open_options = OpenOptions { no_sync: true, checksums: None };
-    let machine = Machine::open(Arc::clone(disk), path, open_options, options.into())
+    let open_options = BackendOptions { no_sync: true, checksums: None };
+    let machine = StateMachine::open(Arc::clone(disk), path, open_options, options.into())
         .map_err(|error| ArchiveError::damaged(name, error))?;
 
-    let (Index(applied_index), _) = machine.applied();
+    let (Index(applied_index), _) = machine.last_applied();
     if applied_index != base.index || machine.view().revision() > base.revision {
         return Err(ArchiveError::damaged(name, "its database has a different index or revision"));
     }

@@ -11,10 +11,10 @@ use prost::Message as _;
 use crate::archive::Archive;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
-use crate::listing::Listing;
-use crate::object::Cause;
-use crate::replay::{Progress, Replay, ReplayCursor, ReplayError, Target};
-use crate::timeline::{Timeline, choose_newest};
+use crate::listing::TimelineListing;
+use crate::object::TimelineCause;
+use crate::replay::{ArchiveReplay, ReplayCursor, ReplayError, ReplayProgress, ReplayTarget};
+use crate::timeline::{Timeline, choose_newest_timeline};
 
 /// Interval between scans of all timelines.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ pub struct Standby {
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     directory: PathBuf,
-    replay: Option<Replay>,
+    replay: Option<ArchiveReplay>,
     /// The name of a damaged log object, and the reason. Only a newer base can get past it.
     damage: Option<(String, String)>,
     /// Whether the next log object is damaged, locked or missing.
@@ -72,14 +72,14 @@ impl Standby {
     }
 
     /// Returns the replayed state, or `None` until a base has been loaded.
-    pub fn replay(&self) -> Option<&Replay> {
+    pub fn replay(&self) -> Option<&ArchiveReplay> {
         self.replay.as_ref()
     }
 
     /// Consumes the standby, and returns its state and the highest revision seen in any timeline.
-    pub fn into_replay(self) -> Option<(Replay, i64)> {
+    pub fn into_replay(self) -> Option<(ArchiveReplay, i64)> {
         let replay = self.replay?;
-        let highest_revision = self.highest_revision.max(replay.reached().revision);
+        let highest_revision = self.highest_revision.max(replay.checkpoint().revision);
         Some((replay, highest_revision))
     }
 
@@ -94,8 +94,7 @@ impl Standby {
     }
 
     /// Makes the next step scan all timelines.
-    // RENAME survey_soon=request_scan
-    pub fn survey_soon(&mut self) {
+    pub fn request_scan(&mut self) {
         self.last_scan = None;
     }
 
@@ -134,10 +133,10 @@ impl Standby {
 
     /// Chooses the timeline to follow, and loads its newest base if the log cannot be followed.
     fn scan_timelines(&mut self) -> Result<(), ReplayError> {
-        let cursor = self.replay.as_ref().map(Replay::cursor);
+        let cursor = self.replay.as_ref().map(ArchiveReplay::cursor);
         let timeline = match cursor {
             Some(cursor) => self.find_continuation(cursor)?,
-            None => match choose_newest(&self.archive)? {
+            None => match choose_newest_timeline(&self.archive)? {
                 Some((timeline, highest_revision)) => {
                     self.highest_revision = highest_revision;
                     Some(timeline)
@@ -145,14 +144,14 @@ impl Standby {
                 None => None,
             },
         };
-        let no_base_error = || ReplayError::NotCovered(Target::Latest, Vec::new());
+        let no_base_error = || ReplayError::NotCovered(ReplayTarget::Latest, Vec::new());
         let timeline = timeline.as_ref().ok_or_else(no_base_error)?;
         let base = timeline.newest_base().ok_or_else(no_base_error)?;
 
         let can_keep_database = |cursor: ReplayCursor| {
             let is_log_usable =
                 !self.is_stuck && cursor.serial >= timeline.listing.contiguous_from();
-            cursor.timeline_id == timeline.last.timeline_id
+            cursor.timeline_id == timeline.last_object.timeline_id
                 && (is_log_usable || base.serial <= cursor.serial)
         };
         if !cursor.is_some_and(can_keep_database) {
@@ -178,15 +177,16 @@ impl Standby {
             self.archive.timelines()?.into_iter().filter(|number| *number >= cursor.timeline)
         {
             let timeline = match Timeline::read(&self.archive, number) {
-                Err(error) if error.is_lasting() && number > cursor.timeline => None,
+                Err(error) if error.is_permanent() && number > cursor.timeline => None,
                 result => result?,
             };
             let Some(timeline) = timeline else { continue };
 
-            let last_object = &timeline.last;
+            let last_object = &timeline.last_object;
             self.highest_revision = self.highest_revision.max(last_object.bound.revision);
             is_same_history &= last_object.timeline_id == cursor.timeline_id
-                || (last_object.cause() == Cause::Gap && last_object.cluster == cursor.cluster);
+                || (last_object.cause() == TimelineCause::Gap
+                    && last_object.cluster == cursor.cluster);
             if is_same_history && timeline.newest_base().is_some() {
                 newest_timeline = Some(timeline);
             }
@@ -195,13 +195,13 @@ impl Standby {
     }
 
     /// Returns whether another timeline may contain later writes than the followed one.
-    fn detect_conflict(&self, listing: &Listing) -> Result<bool, ArchiveError> {
+    fn detect_conflict(&self, listing: &TimelineListing) -> Result<bool, ArchiveError> {
         let mut last_other_write = 0;
         for number in
             self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
         {
             let margin_ms = if number > listing.number { CONFLICT_MARGIN_MS } else { 0 };
-            let written_at = Listing::read_log(&self.archive, number)?.last_written();
+            let written_at = TimelineListing::read_log(&self.archive, number)?.last_written();
             if written_at > 0 {
                 last_other_write = last_other_write.max(written_at.saturating_add(margin_ms));
             }
@@ -209,7 +209,8 @@ impl Standby {
 
         // List the followed timeline last, so that slow requests cannot make it look stale.
         Ok(last_other_write > 0
-            && last_other_write > Listing::read_log(&self.archive, listing.number)?.last_written())
+            && last_other_write
+                > TimelineListing::read_log(&self.archive, listing.number)?.last_written())
     }
 
     /// Replaces the database with the newest base of a timeline.
@@ -219,11 +220,11 @@ impl Standby {
         let cursor_path = self.directory.join(CURSOR_FILE);
         let disk = Arc::clone(&self.disk);
 
-        let ignore_progress: Progress = Arc::new(|_, _| {});
-        let mut replay = Replay::begin(
+        let ignore_progress: ReplayProgress = Arc::new(|_, _| {});
+        let mut replay = ArchiveReplay::start(
             &self.archive,
             timeline,
-            Target::Latest,
+            ReplayTarget::Latest,
             (&disk, &new_db_path),
             &ignore_progress,
         )?;
@@ -276,7 +277,7 @@ impl Standby {
         let cursor = ReplayCursor::decode(&bytes[..])
             .map_err(|error| ArchiveError::disk(&path)(error.into()))?;
         let db_path = self.directory.join(DB_FILE);
-        self.replay = Some(Replay::resume(&self.archive, cursor, &self.disk, &db_path)?);
+        self.replay = Some(ArchiveReplay::resume(&self.archive, cursor, &self.disk, &db_path)?);
         Ok(())
     }
 }

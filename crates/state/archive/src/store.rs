@@ -6,21 +6,18 @@ use bytes::Bytes;
 
 /// The metadata that a store's listing reports for an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Listed=ListedObject
-pub struct Listed {
+pub struct ListedObject {
     /// The object's name, relative to its directory.
     pub name: String,
     /// The size in bytes, after compression and encryption.
     pub bytes: u64,
     /// The creation time on the store's clock, in Unix milliseconds.
-    // RENAME created=created_at
-    pub created: u64,
+    pub created_at: u64,
 }
 
 /// The reason why a request to a store failed.
 #[derive(Debug, thiserror::Error)]
-// RENAME StoreError=ArchiveStoreError
-pub enum StoreError {
+pub enum ArchiveStoreError {
     /// An object with this name already exists.
     #[error("the object already exists")]
     Exists,
@@ -29,8 +26,7 @@ pub enum StoreError {
     Missing,
     /// The store denies access to this object, for example because it is in cold storage.
     #[error(transparent)]
-    // RENAME Withheld=AccessDenied
-    Withheld(io::Error),
+    AccessDenied(io::Error),
     /// The store is unreachable or full, or rejected the request. It may still take effect.
     #[error(transparent)]
     Failed(#[from] io::Error),
@@ -41,16 +37,15 @@ pub enum StoreError {
 /// Names are slash-separated paths. Objects are created atomically, and are visible to reads and
 /// listings as soon as their creation returns.
 #[expect(clippy::missing_errors_doc, reason = "the error type documents the errors of all methods")]
-// RENAME Store=ArchiveStore
-pub trait Store: Send + Sync {
+pub trait ArchiveStore: Send + Sync {
     /// Creates an object unless it already exists. At most one of two concurrent calls succeeds.
-    fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError>;
+    fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveStoreError>;
 
     /// Streams a large object to the store. No other writer may use its name for different content.
-    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError>;
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError>;
 
     /// Opens an object for reading.
-    fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError>;
+    fn open(&self, name: &str) -> Result<Box<dyn Read>, ArchiveStoreError>;
 
     /// Lists up to `limit` objects of a directory whose names sort after `start_after`, in order.
     fn list(
@@ -58,24 +53,22 @@ pub trait Store: Send + Sync {
         directory: &str,
         start_after: &str,
         limit: usize,
-    ) -> Result<Vec<Listed>, StoreError>;
+    ) -> Result<Vec<ListedObject>, ArchiveStoreError>;
 
     /// Returns the names of the top-level directories.
-    fn directories(&self) -> Result<Vec<String>, StoreError>;
+    fn directories(&self) -> Result<Vec<String>, ArchiveStoreError>;
 
     /// Deletes an object. Succeeds if the object does not exist.
-    fn delete(&self, name: &str) -> Result<(), StoreError>;
+    fn delete(&self, name: &str) -> Result<(), ArchiveStoreError>;
 
     /// Fails if the objects would not survive the loss of the member.
-    // RENAME check_place=check_location
-    fn check_place(&self) -> io::Result<()> {
+    fn check_location(&self) -> io::Result<()> {
         Ok(())
     }
 }
 
 /// Encrypts and authenticates whole objects.
-// RENAME Cipher=ArchiveCipher
-pub trait Cipher: Send + Sync {
+pub trait ArchiveCipher: Send + Sync {
     /// Encrypts the output of `write_plaintext` into `writer`.
     ///
     /// # Errors
@@ -109,10 +102,9 @@ pub trait Cipher: Send + Sync {
 
 /// A cipher that leaves objects unencrypted.
 #[derive(Clone, Copy, Debug)]
-// RENAME Plain=NoEncryption
-pub struct Plain;
+pub struct NoEncryption;
 
-impl Cipher for Plain {
+impl ArchiveCipher for NoEncryption {
     fn encrypt(
         &self,
         writer: &mut dyn Write,

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::listing::{Listing, LogReader};
+use crate::listing::{LogReader, TimelineListing};
 use crate::names::{self, BaseName};
 use crate::object::LogObject;
 use crate::read_back::ReadBackChecker;
-use crate::replay::{ReplayError, Target};
-use crate::store::StoreError;
+use crate::replay::{ReplayError, ReplayTarget};
+use crate::store::ArchiveStoreError;
 
 /// A timeline is considered inactive after this long without a new log object.
 const INACTIVE_AFTER_MS: u64 = 60_000;
@@ -18,10 +18,9 @@ const INACTIVE_AFTER_MS: u64 = 60_000;
 #[derive(Clone, Debug)]
 pub struct Timeline {
     /// The bases, log objects and verification results.
-    pub listing: Listing,
+    pub listing: TimelineListing,
     /// The last log object that can be read, without its entries.
-    // RENAME last=last_object
-    pub last: LogObject,
+    pub last_object: LogObject,
     /// The errors for objects that had to be skipped.
     pub warnings: Vec<Arc<ArchiveError>>,
 }
@@ -32,7 +31,7 @@ impl Timeline {
     /// # Errors
     /// Fails if the store is unavailable, or if no log object is readable.
     pub fn read(archive: &Archive, number: u32) -> Result<Option<Timeline>, ArchiveError> {
-        let mut listing = Listing::read(archive, number)?;
+        let mut listing = TimelineListing::read(archive, number)?;
         let Some(end) = listing.find_end(archive)? else { return Ok(None) };
         let verifications_error = listing.read_verifications(archive).err();
         let warnings = [end.damage, end.stray, verifications_error]
@@ -41,13 +40,13 @@ impl Timeline {
             .map(Arc::new)
             .collect();
         let last_object = LogObject { entries: Vec::new(), ..end.object };
-        Ok(Some(Timeline { listing, last: last_object, warnings }))
+        Ok(Some(Timeline { listing, last_object, warnings }))
     }
 
     /// Returns the time up to which all acknowledged writes are known to be restorable, in Unix
     /// milliseconds, or 0 if there is none. Members report the same time in their metrics.
     pub fn restorable_until(&self) -> u64 {
-        self.last.complete_until().min(self.listing.restorable_max())
+        self.last_object.complete_until().min(self.listing.restorable_max())
     }
 
     /// Reads every object needed to restore the latest state, and verifies its checksum.
@@ -68,29 +67,29 @@ impl Timeline {
         }
 
         // A base beyond the end of the log is a stray object.
-        listing.bases.retain(|(base, _)| base.index <= self.last.end.index);
+        listing.bases.retain(|(base, _)| base.index <= self.last_object.end.index);
         if listing.restorable_max() < u64::MAX {
             let name = listing
-                .missing()
+                .missing_log_object()
                 .unwrap_or_else(|| names::directory_name(listing.number, names::BASE_DIR));
-            return Err(ArchiveError::store(&name)(StoreError::Missing));
+            return Err(ArchiveError::store(&name)(ArchiveStoreError::Missing));
         }
 
-        ReadBackChecker::default().check(archive, &listing, self.last.timeline_id, progress)
+        ReadBackChecker::default().check(archive, &listing, self.last_object.timeline_id, progress)
     }
 
     /// Returns whether the last log object was written by a member during a clean shutdown.
     pub fn has_stopped(&self) -> bool {
-        self.last.is_stopping
+        self.last_object.is_stopping
     }
 
     /// Returns whether this timeline stopped before `newer` started, or well before its last write.
     fn precedes(&self, newer: &Timeline) -> bool {
-        let cutoff_ms = newer.last.bound.time.saturating_sub(INACTIVE_AFTER_MS);
+        let cutoff_ms = newer.last_object.bound.time.saturating_sub(INACTIVE_AFTER_MS);
         newer
             .listing
             .first_base()
-            .is_some_and(|base| self.last.bound.time <= base.time.max(cutoff_ms))
+            .is_some_and(|base| self.last_object.bound.time <= base.time.max(cutoff_ms))
     }
 
     pub(crate) fn newest_base(&self) -> Option<BaseName> {
@@ -98,17 +97,17 @@ impl Timeline {
     }
 
     /// Returns whether the target is between the first base and the end of the log.
-    fn covers(&self, target: Target) -> bool {
-        let end = self.last.bound;
+    fn covers(&self, target: ReplayTarget) -> bool {
+        let end = self.last_object.bound;
         let is_before_end = match target {
-            Target::Time(time) => time <= end.time,
-            Target::Revision(revision) => revision <= end.revision,
-            Target::Index(index) => index <= end.index,
-            Target::Latest => true,
+            ReplayTarget::Time(time) => time <= end.time,
+            ReplayTarget::Revision(revision) => revision <= end.revision,
+            ReplayTarget::Index(index) => index <= end.index,
+            ReplayTarget::Latest => true,
         };
 
         // Count the timeline even without a base, or an older one would pass for the latest state.
-        let has_later_writes = target == Target::Latest && !self.last.is_unserved;
+        let has_later_writes = target == ReplayTarget::Latest && !self.last_object.is_unserved;
         has_later_writes
             || (is_before_end
                 && self.listing.bases.iter().any(|(base, _)| target.is_reachable_from(base)))
@@ -117,7 +116,7 @@ impl Timeline {
     /// Describes the range of times and revisions that can be restored from this timeline.
     pub fn describe(&self) -> String {
         let number = self.listing.number;
-        let end = self.last.bound;
+        let end = self.last_object.bound;
         let Some(base) = self.listing.first_base() else {
             return format!("timeline {number} has no base yet");
         };
@@ -139,10 +138,9 @@ impl Timeline {
 ///
 /// # Errors
 /// Returns `NotCovered` if no timeline contains the target, and `Ambiguous` if several do.
-// RENAME choose=choose_timeline
-pub fn choose(
+pub fn choose_timeline(
     timelines: &[Timeline],
-    target: Target,
+    target: ReplayTarget,
     requested_number: Option<u32>,
 ) -> Result<&Timeline, ReplayError> {
     let candidates: Vec<&Timeline> = timelines
@@ -156,7 +154,7 @@ pub fn choose(
     match candidates[..] {
         [timeline] => Ok(timeline),
         [ref older_timelines @ .., newest]
-            if target == Target::Latest
+            if target == ReplayTarget::Latest
                 && older_timelines.iter().all(|timeline| timeline.precedes(newest)) =>
         {
             Ok(newest)
@@ -175,8 +173,7 @@ pub fn choose(
 /// # Errors
 /// Fails if the store is unavailable, if the newest writes cannot be restored, or if two histories
 /// were written concurrently.
-// RENAME choose_newest=choose_newest_timeline
-pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, ReplayError> {
+pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64)>, ReplayError> {
     let mut newest_timeline = None::<Timeline>;
     let mut highest_revision = 0;
 
@@ -189,18 +186,21 @@ pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, Repla
                 // A timeline with bases but no log objects is damaged rather than empty.
                 None => {
                     let directory = names::directory_name(number, names::LOG_DIR);
-                    return Err(ArchiveError::store(&directory)(StoreError::Missing).into());
+                    return Err(ArchiveError::store(&directory)(ArchiveStoreError::Missing).into());
                 }
             };
 
             // Without the verification results, a diverged base would be trusted.
             timeline.listing.read_verifications(archive)?;
-            highest_revision = highest_revision.max(timeline.last.bound.revision);
+            highest_revision = highest_revision.max(timeline.last_object.bound.revision);
             match timeline.newest_base() {
                 Some(_) => newest_timeline = Some(timeline),
-                None if timeline.last.is_unserved => {}
+                None if timeline.last_object.is_unserved => {}
                 None => {
-                    return Err(ReplayError::NotCovered(Target::Latest, vec![timeline.describe()]));
+                    return Err(ReplayError::NotCovered(
+                        ReplayTarget::Latest,
+                        vec![timeline.describe()],
+                    ));
                 }
             }
             continue;
@@ -209,14 +209,16 @@ pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, Repla
         let newest_write_time = newest_timeline.listing.last_written();
         match read_result {
             // An old timeline may be in cold storage, or its key may have been retired.
-            Err(_) if Listing::read_log(archive, number)?.last_written() <= newest_write_time => {}
+            Err(_)
+                if TimelineListing::read_log(archive, number)?.last_written()
+                    <= newest_write_time => {}
             Err(error) => return Err(error.into()),
             Ok(None) => {}
             // Both clocks must agree: copying an archive changes the store's timestamps, and the
             // clocks of members may be skewed.
             Ok(Some(timeline))
                 if timeline.listing.last_written() > newest_write_time
-                    && timeline.last.bound.time > newest_timeline.last.bound.time =>
+                    && timeline.last_object.bound.time > newest_timeline.last_object.bound.time =>
             {
                 return Err(ReplayError::Forked(vec![
                     timeline.describe(),
@@ -224,7 +226,7 @@ pub fn choose_newest(archive: &Archive) -> Result<Option<(Timeline, i64)>, Repla
                 ]));
             }
             Ok(Some(timeline)) => {
-                highest_revision = highest_revision.max(timeline.last.bound.revision)
+                highest_revision = highest_revision.max(timeline.last_object.bound.revision)
             }
         }
     }
@@ -242,10 +244,10 @@ pub fn is_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveErro
         archive.timelines()?.into_iter().filter(|other_number| *other_number != number)
     {
         last_other_write =
-            last_other_write.max(Listing::read_log(archive, other_number)?.last_written());
+            last_other_write.max(TimelineListing::read_log(archive, other_number)?.last_written());
     }
 
-    let listing = Listing::read_log(archive, number)?;
+    let listing = TimelineListing::read_log(archive, number)?;
     let has_stopped = match listing.last_serial() {
         Some(serial) => {
             LogReader::new(archive, &listing).read(serial).is_ok_and(|object| object.is_stopping)

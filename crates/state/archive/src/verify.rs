@@ -4,22 +4,21 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_backend::Bucket;
 use mainstay_env::{Clock, Disk};
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::member::Checkpoint;
-use crate::names::{self, BaseName, Failure, Verification};
-use crate::replay::{Progress, Replay, ReplayError, Target};
-use crate::store::Listed;
+use crate::member::ArchiveCheckpoint;
+use crate::names::{self, BaseName, FailedVerification, PassedVerification};
+use crate::replay::{ArchiveReplay, ReplayError, ReplayProgress, ReplayTarget};
+use crate::store::ListedObject;
 use crate::timeline::Timeline;
 
 /// The bases that a verification compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Scope=VerificationScope
-pub enum Scope {
+pub enum VerificationScope {
     /// Compare the bases added since the last verification.
     New,
     /// Compare all retained bases.
@@ -30,20 +29,17 @@ pub enum Scope {
 
 /// The result of a successful verification.
 #[derive(Debug)]
-// RENAME Verified=VerificationReport
-pub struct Verified {
+pub struct VerificationReport {
     /// The end of the timeline.
-    pub end: Checkpoint,
+    pub end: ArchiveCheckpoint,
     /// Number of bases that matched the replay from the preceding base.
     pub bases_compared: usize,
     /// The time and duration of the test restore from the newest base.
-    pub verification: Verification,
+    pub verification: PassedVerification,
     /// The errors for bases that were skipped because their key is missing or access is denied.
-    // RENAME locked=locked_errors
-    pub locked: Vec<ReplayError>,
+    pub locked_errors: Vec<ReplayError>,
     /// Why the result could not be recorded in the archive, for example read-only credentials.
-    // RENAME not_recorded=record_error
-    pub not_recorded: Option<ArchiveError>,
+    pub record_error: Option<ArchiveError>,
 }
 
 /// Checks that replaying each base yields the next one, and then restores the latest state.
@@ -56,10 +52,10 @@ pub struct Verified {
 pub fn verify(
     archive: &Archive,
     timeline: &Timeline,
-    scope: Scope,
+    scope: VerificationScope,
     ((disk, scratch_path), clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
-    progress: &Progress,
-) -> Result<Verified, ReplayError> {
+    progress: &ReplayProgress,
+) -> Result<VerificationReport, ReplayError> {
     let listing = &timeline.listing;
     let bases = select_bases(timeline, scope);
     let mut verifier =
@@ -69,19 +65,19 @@ pub fn verify(
     if let Err(error) = &result {
         let has_diverged = matches!(error, ReplayError::Diverged(..));
         if has_diverged || error.object_error().is_some_and(ArchiveError::is_damage) {
-            let failure = Failure {
+            let failure = FailedVerification {
                 time: clock.wall().as_millis() as u64,
                 trusted_serial: verifier.trusted_serial.filter(|_| has_diverged),
             };
             // This fails with read-only credentials, but the caller still gets the original error.
-            let _ = archive.create(&failure.in_timeline(listing.number), Bytes::new());
+            let _ = archive.create(&failure.object_name(listing.number), Bytes::new());
         }
     }
     let mut report = result?;
 
-    let result_name = report.verification.in_timeline(listing.number);
+    let result_name = report.verification.object_name(listing.number);
     match archive.create(&result_name, Bytes::new()) {
-        Err(error) => report.not_recorded = Some(error),
+        Err(error) => report.record_error = Some(error),
         Ok(()) => {
             // Leftover results are harmless, because only the newest one counts.
             let _ = delete_obsolete_objects(archive, timeline, &bases, &result_name);
@@ -91,7 +87,7 @@ pub fn verify(
 }
 
 /// Returns the bases that a verification loads, oldest first.
-fn select_bases(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
+fn select_bases(timeline: &Timeline, scope: VerificationScope) -> Vec<&(BaseName, ListedObject)> {
     let listing = &timeline.listing;
     let first_base = listing.first_base();
     let mut bases: Vec<_> = listing
@@ -99,27 +95,28 @@ fn select_bases(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
         .iter()
         .skip_while(|(base, _)| Some(*base) != first_base)
         // A base past the end of the log is a stray object.
-        .filter(|(base, _)| base.index <= timeline.last.end.index)
+        .filter(|(base, _)| base.index <= timeline.last_object.end.index)
         .collect();
 
     let newest_index = bases.len().saturating_sub(1);
-    let trusted_index = bases.iter().position(|(base, _)| Some(base.serial) == listing.trusted());
-    let replacement_index = listing
-        .failure
-        .and_then(|failure| bases.iter().position(|(_, metadata)| metadata.created > failure.time));
-    let verified_index = listing.verified.and_then(|verification| {
-        bases.iter().position(|(base, _)| base.index == verification.base)
+    let trusted_index =
+        bases.iter().position(|(base, _)| Some(base.serial) == listing.trusted_serial());
+    let replacement_index = listing.failure.and_then(|failure| {
+        bases.iter().position(|(_, metadata)| metadata.created_at > failure.time)
+    });
+    let verified_index = listing.last_success.and_then(|verification| {
+        bases.iter().position(|(base, _)| base.index == verification.base_index)
     });
 
     let skipped_range = match (scope, trusted_index) {
-        (Scope::Accept, _) => 0..newest_index,
-        (Scope::All, _) => 0..0,
+        (VerificationScope::Accept, _) => 0..newest_index,
+        (VerificationScope::All, _) => 0..0,
         // After a divergence, only the newest base has to match the replay from the trusted one.
-        (Scope::New, Some(trusted_index)) => {
+        (VerificationScope::New, Some(trusted_index)) => {
             bases.drain(trusted_index + 1..newest_index.max(trusted_index + 1));
             0..trusted_index
         }
-        (Scope::New, None) => 0..replacement_index.or(verified_index).unwrap_or(0),
+        (VerificationScope::New, None) => 0..replacement_index.or(verified_index).unwrap_or(0),
     };
     bases.drain(skipped_range);
     bases
@@ -130,17 +127,17 @@ fn select_bases(timeline: &Timeline, scope: Scope) -> Vec<&(BaseName, Listed)> {
 fn delete_obsolete_objects(
     archive: &Archive,
     timeline: &Timeline,
-    verified_bases: &[&(BaseName, Listed)],
+    verified_bases: &[&(BaseName, ListedObject)],
     result_name: &str,
 ) -> Result<(), ArchiveError> {
     let number = timeline.listing.number;
     let listing = &timeline.listing;
     if let [(trusted_base, _), (newest_base, _)] = verified_bases
-        && Some(trusted_base.serial) == listing.trusted()
+        && Some(trusted_base.serial) == listing.trusted_serial()
     {
         for (base, _) in &listing.bases {
             if (trusted_base.serial + 1..newest_base.serial).contains(&base.serial) {
-                archive.delete(&base.in_timeline(number))?;
+                archive.delete(&base.object_name(number))?;
             }
         }
     }
@@ -162,7 +159,7 @@ struct Verifier<'a> {
     disk: &'a Arc<dyn Disk>,
     scratch_path: &'a Path,
     clock: &'a dyn Clock,
-    progress: &'a Progress,
+    progress: &'a ReplayProgress,
     /// Serial number of the base from which the last replay started.
     trusted_serial: Option<u64>,
 }
@@ -170,10 +167,13 @@ struct Verifier<'a> {
 impl Verifier<'_> {
     fn compare_and_restore(
         &mut self,
-        bases: &[&(BaseName, Listed)],
-    ) -> Result<Verified, ReplayError> {
+        bases: &[&(BaseName, ListedObject)],
+    ) -> Result<VerificationReport, ReplayError> {
         let Some(newest_base) = bases.last() else {
-            return Err(ReplayError::NotCovered(Target::Latest, vec![self.timeline.describe()]));
+            return Err(ReplayError::NotCovered(
+                ReplayTarget::Latest,
+                vec![self.timeline.describe()],
+            ));
         };
 
         let mut replayed_state = None;
@@ -183,14 +183,14 @@ impl Verifier<'_> {
             let (next_base, _) = pair[1];
             let result =
                 self.load_and_compare(pair[0], replayed_state.take()).and_then(|mut replay| {
-                    replay.run(Target::Index(next_base.index), &mut |_, _| {})?;
+                    replay.run(ReplayTarget::Index(next_base.index), &mut |_, _| {})?;
                     summarize_state(replay.machine())
                 });
             match result {
                 // A retired key is tolerated, unless skipping the base would hide a divergence.
                 Err(error)
                     if error.object_error().is_some_and(|error| !error.is_damage())
-                        && self.timeline.listing.trusted().is_none() =>
+                        && self.timeline.listing.trusted_serial().is_none() =>
                 {
                     locked_errors.push(error)
                 }
@@ -203,37 +203,38 @@ impl Verifier<'_> {
 
         let restore_start = self.clock.now();
         let mut replay = self.load_and_compare(newest_base, replayed_state)?;
-        replay.run(Target::Latest, &mut |_, _| {})?;
-        let end = replay.reached();
+        replay.run(ReplayTarget::Latest, &mut |_, _| {})?;
+        let end = replay.checkpoint();
         replay.into_snapshot(0)?;
 
         let (base_name, _) = newest_base;
-        let verification = Verification {
+        let verification = PassedVerification {
             time: self.clock.wall().as_millis() as u64,
-            base: base_name.index,
-            took: (self.clock.now() - restore_start).as_millis() as u64,
+            base_index: base_name.index,
+            duration_ms: (self.clock.now() - restore_start).as_millis() as u64,
         };
-        Ok(Verified {
+        Ok(VerificationReport {
             end,
             bases_compared,
             verification,
-            locked: locked_errors,
-            not_recorded: None,
+            locked_errors,
+            record_error: None,
         })
     }
 
     /// Loads a base, and compares it with the state replayed from the preceding base, if any.
     fn load_and_compare(
         &mut self,
-        base: &(BaseName, Listed),
+        base: &(BaseName, ListedObject),
         replayed_state: Option<StateSummary>,
-    ) -> Result<Replay, ReplayError> {
+    ) -> Result<ArchiveReplay, ReplayError> {
         let Verifier { archive, timeline, disk, scratch_path, progress, .. } = *self;
         let (base_name, _) = base;
 
-        let replay = Replay::from_base(archive, timeline, base, disk, scratch_path, progress)?;
+        let replay =
+            ArchiveReplay::from_base(archive, timeline, base, disk, scratch_path, progress)?;
         if let Some(replayed_state) = replayed_state {
-            let name = base_name.in_timeline(timeline.listing.number);
+            let name = base_name.object_name(timeline.listing.number);
             compare_states(&replayed_state, &summarize_state(replay.machine())?, name)?;
         }
 
@@ -245,7 +246,7 @@ impl Verifier<'_> {
 /// The parts of the state that must be identical on all members, as rows labeled by part.
 type StateSummary = Vec<(&'static str, Vec<(Bytes, Bytes)>)>;
 
-fn summarize_state(machine: &Machine) -> Result<StateSummary, ReplayError> {
+fn summarize_state(machine: &StateMachine) -> Result<StateSummary, ReplayError> {
     let backend = machine.backend();
     backend.commit()?;
 
@@ -253,12 +254,12 @@ fn summarize_state(machine: &Machine) -> Result<StateSummary, ReplayError> {
     let hash = machine.view().hash_kv(0)?.hash;
     let revision_and_hash = (view.revision().to_string().into(), hash.to_string().into());
     // Compare only the lease IDs, because the values depend on the options of each member.
-    let leases = backend.rows_of(Bucket::Lease)?.into_iter().map(|(id, _)| (id, Bytes::new()));
+    let leases = backend.read_bucket(Bucket::Lease)?.into_iter().map(|(id, _)| (id, Bytes::new()));
     Ok(vec![
         ("keys", vec![revision_and_hash]),
         ("leases", leases.collect()),
-        ("users", backend.rows_of(Bucket::AuthUsers)?),
-        ("roles", backend.rows_of(Bucket::AuthRoles)?),
+        ("users", backend.read_bucket(Bucket::AuthUsers)?),
+        ("roles", backend.read_bucket(Bucket::AuthRoles)?),
     ])
 }
 

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use mainstay_backend::{Batch, Bucket};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, Role, User};
-use mainstay_proto::name::{stored, text};
+use mainstay_proto::name::{escape_name, unescape_name};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 
 use crate::row::{
-    AUTH_ENABLED_KEY, AUTH_REVISION_KEY, Rows, decode_auth_bucket, decode_role, decode_user,
+    AUTH_ENABLED_KEY, AUTH_REVISION_KEY, AuthRows, decode_auth_bucket, decode_role, decode_user,
 };
-use crate::{AuthError, AuthInfo, Intervals, RowError, gosort, password};
+use crate::{AuthError, AuthInfo, AuthRowError, PermissionRanges, gosort, password};
 
 /// The name of the user and of the role that have all permissions.
 const ROOT: &str = "root";
@@ -27,8 +27,7 @@ const OVERHEAD_BYTES_PER_ITEM: usize = 128;
 /// Users, roles, the auth revision, and whether authentication is enabled. A clone costs one
 /// pointer per user and role, so readers can get an immutable copy.
 #[derive(Clone)]
-// RENAME Auth=AuthStore
-pub struct Auth {
+pub struct AuthStore {
     is_enabled: bool,
     revision: u64,
     /// Whether the `authRevision` row exists. etcd writes it on first startup.
@@ -40,7 +39,7 @@ pub struct Auth {
 }
 
 /// Omits the rows, because they contain password hashes.
-impl fmt::Debug for Auth {
+impl fmt::Debug for AuthStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Auth")
             .field("enabled", &self.is_enabled)
@@ -51,9 +50,9 @@ impl fmt::Debug for Auth {
     }
 }
 
-impl Default for Auth {
-    fn default() -> Auth {
-        Auth {
+impl Default for AuthStore {
+    fn default() -> AuthStore {
+        AuthStore {
             is_enabled: false,
             revision: FIRST_REVISION,
             has_revision_row: false,
@@ -77,7 +76,7 @@ impl Account {
     }
 
     fn has_role(&self, role: &str) -> bool {
-        self.user.roles.iter().any(|granted_role| *granted_role == *stored(role))
+        self.user.roles.iter().any(|granted_role| *granted_role == *unescape_name(role))
     }
 
     /// Returns whether the user has role `root`. The search requires sorted roles, as in etcd.
@@ -90,8 +89,8 @@ impl Account {
 /// The key ranges that a user may read and write.
 #[derive(Default)]
 struct GrantedRanges {
-    read: Intervals,
-    write: Intervals,
+    read: PermissionRanges,
+    write: PermissionRanges,
 }
 
 impl GrantedRanges {
@@ -135,14 +134,14 @@ fn find_first_index<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> usize {
 }
 
 /// Queries.
-impl Auth {
+impl AuthStore {
     /// Builds the state from its rows.
     ///
     /// # Errors
     /// Fails if a row cannot be decoded.
-    pub fn load(rows: Rows) -> Result<Auth, RowError> {
+    pub fn load(rows: AuthRows) -> Result<AuthStore, AuthRowError> {
         let (is_enabled, revision) = decode_auth_bucket(&rows.auth)?;
-        let mut auth = Auth { is_enabled, ..Auth::default() };
+        let mut auth = AuthStore { is_enabled, ..AuthStore::default() };
         if revision != 0 {
             auth.revision = revision;
             auth.has_revision_row = true;
@@ -173,28 +172,26 @@ impl Auth {
     }
 
     /// Returns the estimated memory use of all users and roles, in bytes.
-    // RENAME bytes=memory_bytes
-    pub fn bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
     /// Returns the names of all users, sorted.
     pub fn users(&self) -> Vec<String> {
-        self.users.values().map(|account| text(&account.user.name)).collect()
+        self.users.values().map(|account| escape_name(&account.user.name)).collect()
     }
 
     /// Returns the names of all roles, sorted.
     pub fn roles(&self) -> Vec<String> {
-        self.roles.values().map(|role| text(&role.name)).collect()
+        self.roles.values().map(|role| escape_name(&role.name)).collect()
     }
 
     /// Returns the names of the roles granted to a user.
     ///
     /// # Errors
     /// Returns `UserNotFound` if the user does not exist.
-    // RENAME roles_of=user_roles
-    pub fn roles_of(&self, user: &str) -> Result<Vec<String>, AuthError> {
-        Ok(self.account(user)?.user.roles.iter().map(|role| text(role)).collect())
+    pub fn user_roles(&self, user: &str) -> Result<Vec<String>, AuthError> {
+        Ok(self.account(user)?.user.roles.iter().map(|role| escape_name(role)).collect())
     }
 
     /// Returns the permissions of a role. Role `root` always has read and write permission for all
@@ -202,8 +199,7 @@ impl Auth {
     ///
     /// # Errors
     /// Returns `RoleNotFound` if the role does not exist.
-    // RENAME permissions_of=role_permissions
-    pub fn permissions_of(&self, role: &str) -> Result<Vec<Permission>, AuthError> {
+    pub fn role_permissions(&self, role: &str) -> Result<Vec<Permission>, AuthError> {
         let role = self.role(role)?;
         if *role.name == *ROOT.as_bytes() {
             let perm_type = Type::Readwrite as i32;
@@ -220,12 +216,11 @@ impl Auth {
 
     /// Returns a user's stored password hash, to verify a login against. The result is secret:
     /// callers must not log it, and must drop it once the comparison or the session is over.
-    // RENAME password_of=stored_password
-    pub fn password_of(&self, user: &str) -> Password {
+    pub fn stored_password(&self, user: &str) -> StoredPassword {
         match self.account(user) {
-            Err(_) => Password::NoUser,
-            Ok(account) if is_passwordless(&account.user) => Password::NoPassword,
-            Ok(account) => Password::Hash(account.user.password.clone()),
+            Err(_) => StoredPassword::NoUser,
+            Ok(account) if is_passwordless(&account.user) => StoredPassword::NoPassword,
+            Ok(account) => StoredPassword::Hash(account.user.password.clone()),
         }
     }
 
@@ -234,8 +229,7 @@ impl Auth {
     /// # Errors
     /// Returns `NotEnabled` if authentication is disabled, and `Failed` if the user no longer
     /// exists or has no password.
-    // RENAME may_have_token=check_token_allowed
-    pub fn may_have_token(&self, user: &str) -> Result<(), AuthError> {
+    pub fn check_token_allowed(&self, user: &str) -> Result<(), AuthError> {
         if !self.is_enabled {
             return Err(AuthError::NotEnabled);
         }
@@ -278,7 +272,7 @@ impl Auth {
     /// Checks that a user may put or delete a key, or delete a range.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Auth::check_read`].
+    /// Fails in the same cases as [`AuthStore::check_read`].
     pub fn check_write(
         &self,
         auth_info: &AuthInfo,
@@ -295,7 +289,7 @@ impl Auth {
     /// than one per key.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Auth::check_read`].
+    /// Fails in the same cases as [`AuthStore::check_read`].
     pub fn check_read_all<'a>(
         &self,
         auth_info: &AuthInfo,
@@ -304,11 +298,11 @@ impl Auth {
         self.check_key_set(auth_info, seek_key, |granted_ranges| &granted_ranges.read)
     }
 
-    /// Checks that a user may put or delete every key of a sorted set, as [`Auth::check_read_all`]
+    /// Checks that a user may put or delete every key of a sorted set, as [`AuthStore::check_read_all`]
     /// does for reads.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Auth::check_read`].
+    /// Fails in the same cases as [`AuthStore::check_read`].
     pub fn check_write_all<'a>(
         &self,
         auth_info: &AuthInfo,
@@ -321,7 +315,7 @@ impl Auth {
         &self,
         auth_info: &AuthInfo,
         seek_key: impl Fn(&Bytes) -> Option<&'a Bytes>,
-        select_ranges: impl Fn(&GrantedRanges) -> &Intervals,
+        select_ranges: impl Fn(&GrantedRanges) -> &PermissionRanges,
     ) -> Result<(), AuthError> {
         let mut start_key = Bytes::new();
         while let Some(key) = seek_key(&start_key) {
@@ -370,20 +364,19 @@ impl Auth {
     }
 
     fn account(&self, user: &str) -> Result<&Arc<Account>, AuthError> {
-        self.users.get(&*stored(user)).ok_or(AuthError::UserNotFound)
+        self.users.get(&*unescape_name(user)).ok_or(AuthError::UserNotFound)
     }
 
     fn role(&self, role: &str) -> Result<&Arc<Role>, AuthError> {
-        self.roles.get(&*stored(role)).ok_or(AuthError::RoleNotFound)
+        self.roles.get(&*unescape_name(role)).ok_or(AuthError::RoleNotFound)
     }
 }
 
 /// Mutations. Each writes its rows to the batch of the log entry that requested it. A failed
 /// mutation writes nothing.
-impl Auth {
-    /// Returns whether the auth revision has a row. See [`Auth::store_first_revision`].
-    // RENAME is_stored=has_revision_row
-    pub fn is_stored(&self) -> bool {
+impl AuthStore {
+    /// Returns whether the auth revision has a row. See [`AuthStore::store_first_revision`].
+    pub fn has_revision_row(&self) -> bool {
         self.has_revision_row
     }
 
@@ -440,10 +433,10 @@ impl Auth {
         if name.is_empty() {
             return Err(AuthError::UserEmpty);
         }
-        if stored(name).len() > BOLT_KEY_BYTES_MAX {
+        if unescape_name(name).len() > BOLT_KEY_BYTES_MAX {
             return Err(AuthError::NameTooLong);
         }
-        if self.users.contains_key(&*stored(name)) {
+        if self.users.contains_key(&*unescape_name(name)) {
             return Err(AuthError::UserExists);
         }
 
@@ -451,7 +444,7 @@ impl Auth {
         let mut user = User { name: encode_name(name), options: Some(options), ..User::default() };
         if !options.no_password {
             let password_hash =
-                password::to_stored_hash(password, hashed_password, batch.applied(), name)?;
+                password::to_stored_hash(password, hashed_password, batch.log_position(), name)?;
             user.password = password_hash.into();
         }
 
@@ -470,7 +463,7 @@ impl Auth {
         }
 
         self.memory_bytes -= user_memory_bytes(&self.account(name)?.user);
-        self.users.remove(&*stored(name));
+        self.users.remove(&*unescape_name(name));
         batch.delete(Bucket::AuthUsers, encode_name(name));
         self.increment_revision(batch);
         Ok(())
@@ -491,7 +484,7 @@ impl Auth {
         user.password = if is_passwordless(&user) {
             Bytes::new()
         } else {
-            password::to_stored_hash(password, hashed_password, batch.applied(), name)?.into()
+            password::to_stored_hash(password, hashed_password, batch.log_position(), name)?.into()
         };
         user.name = encode_name(name);
 
@@ -562,10 +555,10 @@ impl Auth {
         if name.is_empty() {
             return Err(AuthError::RoleEmpty);
         }
-        if stored(name).len() > BOLT_KEY_BYTES_MAX {
+        if unescape_name(name).len() > BOLT_KEY_BYTES_MAX {
             return Err(AuthError::NameTooLong);
         }
-        if self.roles.contains_key(&*stored(name)) {
+        if self.roles.contains_key(&*unescape_name(name)) {
             return Err(AuthError::RoleExists);
         }
 
@@ -584,7 +577,7 @@ impl Auth {
         }
 
         self.memory_bytes -= role_memory_bytes(self.role(name)?);
-        self.roles.remove(&*stored(name));
+        self.roles.remove(&*unescape_name(name));
         batch.delete(Bucket::AuthRoles, encode_name(name));
 
         let updated_users: Vec<User> =
@@ -670,7 +663,7 @@ impl Auth {
     fn put_role(&mut self, role: Role, batch: &mut Batch) {
         batch.put(Bucket::AuthRoles, role.name.clone(), role.encode_to_vec());
 
-        let name = text(&role.name);
+        let name = escape_name(&role.name);
         self.memory_bytes += role_memory_bytes(&role);
         if let Some(old_role) = self.roles.insert(role.name.clone(), Arc::new(role)) {
             self.memory_bytes -= role_memory_bytes(&old_role);
@@ -705,14 +698,13 @@ fn role_memory_bytes(role: &Role) -> usize {
 fn without_role(user: &User, role: &str) -> Option<User> {
     let mut user = user.clone();
     let len_before = user.roles.len();
-    user.roles.retain(|granted_role| *granted_role != *stored(role));
+    user.roles.retain(|granted_role| *granted_role != *unescape_name(role));
     (user.roles.len() < len_before).then_some(user)
 }
 
 /// The stored password of a user.
 #[derive(Clone, PartialEq, Eq)]
-// RENAME Password=StoredPassword
-pub enum Password {
+pub enum StoredPassword {
     /// The user does not exist.
     NoUser,
     /// The user was added without a password, so every password is wrong.
@@ -722,12 +714,12 @@ pub enum Password {
 }
 
 /// Omits the hash.
-impl fmt::Debug for Password {
+impl fmt::Debug for StoredPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Password::NoUser => "NoUser",
-            Password::NoPassword => "NonePossible",
-            Password::Hash(_) => "Hash(..)",
+            StoredPassword::NoUser => "NoUser",
+            StoredPassword::NoPassword => "NonePossible",
+            StoredPassword::Hash(_) => "Hash(..)",
         })
     }
 }
@@ -746,7 +738,7 @@ fn has_valid_range(permission: &Permission) -> bool {
 
 /// Returns a user or role name in the form in which it is stored.
 fn encode_name(name: &str) -> Bytes {
-    Bytes::copy_from_slice(&stored(name))
+    Bytes::copy_from_slice(&unescape_name(name))
 }
 
 #[cfg(test)]

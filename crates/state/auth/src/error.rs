@@ -65,14 +65,12 @@ pub enum AuthError {
 
 /// A row of an auth bucket that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-#[error("row {key:?} of bucket {bucket} cannot be read: {why}")]
-// RENAME RowError=AuthRowError
-pub struct RowError {
+#[error("row {key:?} of bucket {bucket} cannot be read: {reason}")]
+pub struct AuthRowError {
     /// The name of the bucket.
     pub bucket: &'static str,
     /// The row's key, as text.
     pub key: String,
     /// Why decoding failed. Omits the value, which may contain a password hash.
-    // RENAME why=reason
-    pub why: String,
+    pub reason: String,
 }

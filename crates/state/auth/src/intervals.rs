@@ -86,20 +86,19 @@ struct TreeNode {
 
 /// A set of key ranges, stored as a red-black interval tree.
 #[derive(Clone, Debug)]
-// RENAME Intervals=PermissionRanges
-pub struct Intervals {
+pub struct PermissionRanges {
     /// Arena of nodes, which refer to each other by index. Index 0 is the sentinel leaf.
     nodes: Vec<TreeNode>,
     root: usize,
 }
 
-impl Default for Intervals {
-    fn default() -> Intervals {
-        Intervals { nodes: vec![TreeNode::default()], root: NIL }
+impl Default for PermissionRanges {
+    fn default() -> PermissionRanges {
+        PermissionRanges { nodes: vec![TreeNode::default()], root: NIL }
     }
 }
 
-impl Intervals {
+impl PermissionRanges {
     /// Adds a range. An empty `range_end` means the single key `key`, and `\0` means all keys from
     /// `key` onward.
     pub fn insert(&mut self, key: &Bytes, range_end: &Bytes) {

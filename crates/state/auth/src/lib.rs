@@ -1,6 +1,6 @@
 //! Users, roles and permissions on key ranges, as replicated state.
 //!
-//! Start with [`Auth`], which holds the users, the roles, the auth revision, and whether
+//! Start with [`AuthStore`], which holds the users, the roles, the auth revision, and whether
 //! authentication is enabled. Log entries change this state, and each change adds rows to the
 //! entry's batch. The rows are byte-for-byte identical to what etcd 3.7.1 writes.
 //!
@@ -41,8 +41,8 @@ mod intervals;
 mod password;
 mod row;
 
-pub use auth::{Auth, Password};
+pub use auth::{AuthStore, StoredPassword};
 pub use auth_info::AuthInfo;
-pub use error::{AuthError, RowError};
-pub use intervals::Intervals;
-pub use row::Rows;
+pub use error::{AuthError, AuthRowError};
+pub use intervals::PermissionRanges;
+pub use row::AuthRows;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mainstay_proto::{authpb, lenient};
 
-use crate::RowError;
+use crate::AuthRowError;
 
 /// The key of the row that stores whether authentication is enabled, in one byte (1 or 0).
 pub(crate) const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
@@ -12,8 +12,7 @@ pub(crate) const AUTH_REVISION_KEY: &[u8] = b"authRevision";
 
 /// The raw key-value rows of the three auth buckets.
 #[derive(Default)]
-// RENAME Rows=AuthRows
-pub struct Rows {
+pub struct AuthRows {
     /// Rows of the `auth` bucket: the enabled flag and the auth revision.
     pub auth: Vec<(Bytes, Bytes)>,
     /// Rows of the `authUsers` bucket, keyed by user name.
@@ -24,7 +23,7 @@ pub struct Rows {
 
 /// Returns whether authentication is enabled, and the auth revision (0 if its row is missing).
 /// As in etcd, any value other than the single byte 1 means disabled.
-pub(crate) fn decode_auth_bucket(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), RowError> {
+pub(crate) fn decode_auth_bucket(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), AuthRowError> {
     let mut is_enabled = false;
     let mut revision = 0;
     for (key, value) in rows {
@@ -46,19 +45,19 @@ pub(crate) fn decode_auth_bucket(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64),
     Ok((is_enabled, revision))
 }
 
-pub(crate) fn decode_user(key: &Bytes, value: Bytes) -> Result<authpb::User, RowError> {
+pub(crate) fn decode_user(key: &Bytes, value: Bytes) -> Result<authpb::User, AuthRowError> {
     // Copy the value, which would otherwise keep its whole database page in memory.
     let value = Bytes::copy_from_slice(&value);
     lenient::decode(value).map_err(|error| row_error("authUsers", key, error.to_string()))
 }
 
-pub(crate) fn decode_role(key: &Bytes, value: Bytes) -> Result<authpb::Role, RowError> {
+pub(crate) fn decode_role(key: &Bytes, value: Bytes) -> Result<authpb::Role, AuthRowError> {
     let value = Bytes::copy_from_slice(&value);
     lenient::decode(value).map_err(|error| row_error("authRoles", key, error.to_string()))
 }
 
-fn row_error(bucket: &'static str, key: &Bytes, reason: String) -> RowError {
-    RowError { bucket, key: String::from_utf8_lossy(key).into_owned(), why: reason }
+fn row_error(bucket: &'static str, key: &Bytes, reason: String) -> AuthRowError {
+    AuthRowError { bucket, key: String::from_utf8_lossy(key).into_owned(), reason }
 }
 
 #[cfg(test)]

@@ -18,16 +18,14 @@ pub struct Lease {
     /// The granted time to live in seconds, at least the minimum.
     pub ttl: i64,
     /// The remaining time to live from the last checkpoint, in seconds; 0 without a checkpoint.
-    // RENAME remaining=remaining_ttl
-    pub remaining: i64,
+    pub remaining_ttl: i64,
 }
 
 impl Lease {
     /// Returns the seconds that a new leader counts down from: the checkpointed remaining
     /// TTL if there is one, otherwise the full TTL (etcd, `Lease.getRemainingTTL`).
-    // RENAME countdown=countdown_secs
-    pub fn countdown(&self) -> i64 {
-        if self.remaining > 0 { self.remaining } else { self.ttl }
+    pub fn countdown_secs(&self) -> i64 {
+        if self.remaining_ttl > 0 { self.remaining_ttl } else { self.ttl }
     }
 }
 
@@ -50,8 +48,7 @@ pub enum GrantError {
 #[derive(Clone, Copy, Debug)]
 struct LeaseTimes {
     ttl: i64,
-    // RENAME remaining=remaining_ttl
-    remaining: i64,
+    remaining_ttl: i64,
 }
 
 /// Replicated table of leases. A key is attached to at most one lease.
@@ -67,12 +64,10 @@ pub struct LeaseTable {
     // The pairs of `owners`, ordered by lease. One sorted set is smaller than a set per lease,
     // because most of a million leases have a single key. It is not a `Set` like the others,
     // because `Set::range` visits every node before the start of the range.
-    // RENAME attached=keys_by_lease
-    attached: RedBlackTreeSetSync<(LeaseId, Bytes)>,
+    keys_by_lease: RedBlackTreeSetSync<(LeaseId, Bytes)>,
     /// Leases with a checkpoint.
     checkpointed: Set<LeaseId, ITEMS_PER_NODE>,
-    // RENAME changes=change_count
-    changes: u64,
+    change_count: u64,
 }
 
 impl LeaseTable {
@@ -83,9 +78,9 @@ impl LeaseTable {
             ttl_min,
             leases: Map::new(),
             owners: Map::new(),
-            attached: RedBlackTreeSetSync::new_sync(),
+            keys_by_lease: RedBlackTreeSetSync::new_sync(),
             checkpointed: Set::new(),
-            changes: 0,
+            change_count: 0,
         }
     }
 
@@ -94,9 +89,9 @@ impl LeaseTable {
     pub fn load(ttl_min: i64, rows: impl IntoIterator<Item = Lease>) -> LeaseTable {
         let mut table = LeaseTable::new(ttl_min);
         for row in rows {
-            let times = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining: row.remaining };
+            let times = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining_ttl: row.remaining_ttl };
             table.leases.insert_cow(row.id, times);
-            table.update_checkpointed(row.id, row.remaining);
+            table.update_checkpointed(row.id, row.remaining_ttl);
         }
         table
     }
@@ -116,23 +111,23 @@ impl LeaseTable {
             return Err(GrantError::Exists);
         }
 
-        let times = LeaseTimes { ttl: ttl.max(self.ttl_min), remaining: 0 };
+        let times = LeaseTimes { ttl: ttl.max(self.ttl_min), remaining_ttl: 0 };
         self.leases.insert_cow(id, times);
-        self.changes += 1;
-        Ok(Lease { id, ttl: times.ttl, remaining: 0 })
+        self.change_count += 1;
+        Ok(Lease { id, ttl: times.ttl, remaining_ttl: 0 })
     }
 
     /// Removes a lease and returns its keys in byte order, in which the caller must delete them.
     /// Returns `None` when the lease does not exist.
     pub fn revoke(&mut self, id: LeaseId) -> Option<Vec<Bytes>> {
         self.leases.remove_cow(&id)?;
-        self.changes += 1;
+        self.change_count += 1;
         self.checkpointed.remove_cow(&id);
 
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
         for key in &keys {
             self.owners.remove_cow(key);
-            self.attached.remove_mut(&(id, key.clone()));
+            self.keys_by_lease.remove_mut(&(id, key.clone()));
         }
         Some(keys)
     }
@@ -141,11 +136,11 @@ impl LeaseTable {
     /// lease. As in etcd, a missing lease is not an error.
     pub fn checkpoint(&mut self, id: LeaseId, remaining_ttl: i64) -> Option<Lease> {
         let times = self.leases.get_mut_cow(&id)?;
-        times.remaining = remaining_ttl;
+        times.remaining_ttl = remaining_ttl;
         let ttl = times.ttl;
-        self.changes += 1;
+        self.change_count += 1;
         self.update_checkpointed(id, remaining_ttl);
-        Some(Lease { id, ttl, remaining: remaining_ttl })
+        Some(Lease { id, ttl, remaining_ttl })
     }
 
     fn update_checkpointed(&mut self, id: LeaseId, remaining_ttl: i64) {
@@ -174,8 +169,8 @@ impl LeaseTable {
         self.detach(key);
         let key = Bytes::copy_from_slice(key);
         self.owners.insert_cow(key.clone(), id);
-        self.attached.insert_mut((id, key));
-        self.changes += 1;
+        self.keys_by_lease.insert_mut((id, key));
+        self.change_count += 1;
         true
     }
 
@@ -185,8 +180,8 @@ impl LeaseTable {
         let (key, id) = self.owners.get_full(key).map(|(key, id)| (key.clone(), *id))?;
 
         self.owners.remove_cow(&key);
-        self.changes += 1;
-        self.attached.remove_mut(&(id, key));
+        self.change_count += 1;
+        self.keys_by_lease.remove_mut(&(id, key));
         Some(id)
     }
 
@@ -203,7 +198,7 @@ impl LeaseTable {
     /// Looks up a lease by its id.
     pub fn lease(&self, id: LeaseId) -> Option<Lease> {
         let times = self.leases.get(&id)?;
-        Some(Lease { id, ttl: times.ttl, remaining: times.remaining })
+        Some(Lease { id, ttl: times.ttl, remaining_ttl: times.remaining_ttl })
     }
 
     /// Whether the lease exists.
@@ -213,16 +208,15 @@ impl LeaseTable {
 
     /// Returns the keys of a lease in byte order; none for a missing lease.
     pub fn keys(&self, id: LeaseId) -> impl Iterator<Item = &Bytes> {
-        self.attached
+        self.keys_by_lease
             .range((id, Bytes::new())..)
             .take_while(move |(owner, _)| *owner == id)
             .map(|(_, key)| key)
     }
 
     /// Returns the first key of a lease that is greater than or equal to `start_key`.
-    // RENAME key_from=first_key_from
-    pub fn key_from(&self, id: LeaseId, start_key: &Bytes) -> Option<&Bytes> {
-        let (owner, key) = self.attached.range((id, start_key.clone())..).next()?;
+    pub fn first_key_from(&self, id: LeaseId, start_key: &Bytes) -> Option<&Bytes> {
+        let (owner, key) = self.keys_by_lease.range((id, start_key.clone())..).next()?;
         (*owner == id).then_some(key)
     }
 
@@ -231,14 +225,13 @@ impl LeaseTable {
         self.leases.into_iter().map(|(id, times)| Lease {
             id: *id,
             ttl: times.ttl,
-            remaining: times.remaining,
+            remaining_ttl: times.remaining_ttl,
         })
     }
 
     /// Returns a counter that every change increments, for detecting an outdated clone.
-    // RENAME changes=change_count
-    pub fn changes(&self) -> u64 {
-        self.changes
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Returns the number of leases.

@@ -2,7 +2,7 @@
 //!
 //! [`LeaseTable`] is replicated state: the leases, their TTLs, and the attached keys. The table
 //! uses no clock, so every member that applies the same log has the same table. Only the leader has
-//! a [`Timer`], which tracks when each lease expires. Start reading at [`LeaseTable`].
+//! a [`LeaseTimer`], which tracks when each lease expires. Start reading at [`LeaseTable`].
 //!
 //! The crate does not depend on Raft, storage or a clock. The caller passes in the current time,
 //! as the duration since a fixed point of its choice.
@@ -32,4 +32,4 @@ mod lease_table;
 mod timer;
 
 pub use lease_table::{GrantError, Lease, LeaseTable};
-pub use timer::{Checkpoint, Renewal, Timer, TimerOptions};
+pub use timer::{LeaseRenewal, LeaseTimer, LeaseTimerOptions, TtlCheckpoint};

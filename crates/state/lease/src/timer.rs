@@ -15,29 +15,25 @@ const REVOKES_PER_SECOND: usize = 1000;
 /// leases can be revoked as well (etcd, `3 * leaseRevokeRate / 4`).
 const EXPIRIES_PER_SECOND_MAX: usize = REVOKES_PER_SECOND * 3 / 4;
 
-/// Settings of a [`Timer`].
+/// Settings of a [`LeaseTimer`].
 #[derive(Clone, Copy, Debug)]
-// RENAME TimerOptions=LeaseTimerOptions
-pub struct TimerOptions {
+pub struct LeaseTimerOptions {
     /// Time after which an expired lease is reported again, if it was not revoked (etcd: the
     /// request timeout).
-    // RENAME retry=retry_interval
-    pub retry: Duration,
+    pub retry_interval: Duration,
     /// Interval between checkpoints of the remaining TTL; `None` disables them. etcd uses
     /// 5 minutes if the feature gate `LeaseCheckpoint` is enabled.
-    // RENAME checkpoint_every=checkpoint_interval
-    pub checkpoint_every: Option<Duration>,
+    pub checkpoint_interval: Option<Duration>,
 }
 
 /// The result of an attempt to renew a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Renewal=LeaseRenewal
-pub enum Renewal {
+pub enum LeaseRenewal {
     /// The lease was renewed for its full TTL, which is given in seconds.
     Renewed(i64),
     /// The lease has an applied or in-flight checkpoint, which must be cleared through the
     /// log before the renewal is acknowledged. Otherwise the next leader would count down
-    /// from the checkpoint. Pass the number to [`Timer::cleared`].
+    /// from the checkpoint. Pass the number to [`LeaseTimer::cleared`].
     ClearCheckpoint(u32),
     /// The lease has expired and will be revoked. The caller must wait for the revocation.
     Expired,
@@ -47,21 +43,18 @@ pub enum Renewal {
 
 /// The remaining time of a lease, to be replicated through the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Checkpoint=TtlCheckpoint
-pub struct Checkpoint {
+pub struct TtlCheckpoint {
     /// The id of the checkpointed lease.
     pub id: LeaseId,
     /// The remaining seconds, rounded up.
-    // RENAME remaining=remaining_ttl
-    pub remaining: i64,
+    pub remaining_ttl: i64,
 }
 
 /// A lease with the state that only the leader keeps.
 #[derive(Clone, Copy, Debug)]
 struct TimedLease {
     ttl: i64,
-    // RENAME remaining=remaining_ttl
-    remaining: i64,
+    remaining_ttl: i64,
     expiry: Duration,
     /// When the next checkpoint is due. Queue entries with a different time are stale.
     checkpoint_at: Option<Duration>,
@@ -70,26 +63,24 @@ struct TimedLease {
     /// Number of applied checkpoints. Stays below `proposed_count` if a proposal is lost.
     applied_count: u32,
     /// Number of proposed checkpoints that a committed entry has cleared, applied or not.
-    // RENAME cleared=cleared_count
-    cleared: u32,
+    cleared_count: u32,
 }
 
 impl TimedLease {
     fn new(lease: &Lease, expiry: Duration) -> TimedLease {
         TimedLease {
             ttl: lease.ttl,
-            remaining: lease.remaining,
+            remaining_ttl: lease.remaining_ttl,
             expiry,
             checkpoint_at: None,
             proposed_count: 0,
             applied_count: 0,
-            cleared: 0,
+            cleared_count: 0,
         }
     }
 
-    // RENAME countdown=countdown_secs
-    fn countdown(&self) -> i64 {
-        if self.remaining > 0 { self.remaining } else { self.ttl }
+    fn countdown_secs(&self) -> i64 {
+        if self.remaining_ttl > 0 { self.remaining_ttl } else { self.ttl }
     }
 }
 
@@ -101,9 +92,8 @@ impl TimedLease {
 /// updates the lease's expiry, which costs one map lookup. When a queue entry turns out to be
 /// early, it is queued again with the current expiry.
 #[derive(Debug)]
-// RENAME Timer=LeaseTimer
-pub struct Timer {
-    options: TimerOptions,
+pub struct LeaseTimer {
+    options: LeaseTimerOptions,
     leases: BTreeMap<LeaseId, TimedLease>,
     expiry_queue: BinaryHeap<Reverse<(Duration, LeaseId)>>,
     checkpoint_queue: BinaryHeap<Reverse<(Duration, LeaseId)>>,
@@ -111,19 +101,19 @@ pub struct Timer {
     checkpointed_leases: BTreeSet<LeaseId>,
 }
 
-impl Timer {
+impl LeaseTimer {
     /// Creates the timer of a new leader. Each lease gets its remaining TTL plus `extension`
     /// (etcd: one election timeout). With 1000 or more leases, the expiries are spread out
     /// to 750 per second.
     pub fn promote(
-        options: TimerOptions,
+        options: LeaseTimerOptions,
         now: Duration,
         extension: Duration,
         leases: impl IntoIterator<Item = Lease>,
-    ) -> Timer {
+    ) -> LeaseTimer {
         let mut timed_leases: BTreeMap<LeaseId, TimedLease> = BTreeMap::new();
         for lease in leases {
-            let expiry = now + extension + duration_from_secs(lease.countdown());
+            let expiry = now + extension + duration_from_secs(lease.countdown_secs());
             timed_leases.insert(lease.id, TimedLease::new(&lease, expiry));
         }
         if timed_leases.len() >= REVOKES_PER_SECOND {
@@ -134,10 +124,10 @@ impl Timer {
             timed_leases.iter().map(|(id, lease)| Reverse((lease.expiry, *id))).collect();
         let checkpointed_leases = timed_leases
             .iter()
-            .filter(|(_, lease)| lease.remaining > 0)
+            .filter(|(_, lease)| lease.remaining_ttl > 0)
             .map(|(id, _)| *id)
             .collect();
-        let mut timer = Timer {
+        let mut timer = LeaseTimer {
             options,
             leases: timed_leases,
             expiry_queue,
@@ -145,7 +135,7 @@ impl Timer {
             checkpointed_leases,
         };
 
-        if options.checkpoint_every.is_some() {
+        if options.checkpoint_interval.is_some() {
             let ids: Vec<LeaseId> = timer.leases.keys().copied().collect();
             for id in ids {
                 timer.schedule_checkpoint(now, id);
@@ -155,17 +145,15 @@ impl Timer {
     }
 
     /// Adds a lease that was just granted.
-    // RENAME granted=on_grant
-    pub fn granted(&mut self, now: Duration, lease: Lease) {
-        let expiry = now + duration_from_secs(lease.countdown());
+    pub fn on_grant(&mut self, now: Duration, lease: Lease) {
+        let expiry = now + duration_from_secs(lease.countdown_secs());
         self.leases.insert(lease.id, TimedLease::new(&lease, expiry));
         self.expiry_queue.push(Reverse((expiry, lease.id)));
         self.schedule_checkpoint(now, lease.id);
     }
 
     /// Removes a lease that was just revoked.
-    // RENAME revoked=on_revoke
-    pub fn revoked(&mut self, id: LeaseId) {
+    pub fn on_revoke(&mut self, id: LeaseId) {
         self.leases.remove(&id);
         self.checkpointed_leases.remove(&id);
 
@@ -185,10 +173,9 @@ impl Timer {
 
     /// Records an applied checkpoint. The expiry does not change, because only the next leader uses
     /// the checkpoint.
-    // RENAME checkpointed=on_checkpoint
-    pub fn checkpointed(&mut self, now: Duration, id: LeaseId, remaining_ttl: i64) {
+    pub fn on_checkpoint(&mut self, now: Duration, id: LeaseId, remaining_ttl: i64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
-        lease.remaining = remaining_ttl;
+        lease.remaining_ttl = remaining_ttl;
         if remaining_ttl > 0 {
             lease.applied_count = lease.proposed_count.min(lease.applied_count + 1);
             self.checkpointed_leases.insert(id);
@@ -198,13 +185,12 @@ impl Timer {
         self.schedule_checkpoint(now, id);
     }
 
-    /// Records the commit of the entry that was proposed for a [`Renewal::ClearCheckpoint`]
+    /// Records the commit of the entry that was proposed for a [`LeaseRenewal::ClearCheckpoint`]
     /// with `proposed_count`. Checkpoints proposed earlier cannot follow that entry in the
     /// log, so they no longer block renewals.
-    // RENAME cleared=on_checkpoint_cleared
-    pub fn cleared(&mut self, id: LeaseId, proposed_count: u32) {
+    pub fn on_checkpoint_cleared(&mut self, id: LeaseId, proposed_count: u32) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            lease.cleared = lease.cleared.max(proposed_count).min(lease.proposed_count);
+            lease.cleared_count = lease.cleared_count.max(proposed_count).min(lease.proposed_count);
         }
     }
 
@@ -216,23 +202,24 @@ impl Timer {
     }
 
     /// Renews a lease for its full TTL.
-    pub fn renew(&mut self, now: Duration, id: LeaseId) -> Renewal {
-        let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Missing };
+    pub fn renew(&mut self, now: Duration, id: LeaseId) -> LeaseRenewal {
+        let Some(lease) = self.leases.get_mut(&id) else { return LeaseRenewal::Missing };
         if lease.expiry <= now {
-            return Renewal::Expired;
+            return LeaseRenewal::Expired;
         }
 
         // Extend the lease even if a checkpoint must be cleared first, so that later
         // checkpoints include the extension.
         lease.expiry = lease.expiry.max(now + duration_from_secs(lease.ttl));
-        let has_inflight_checkpoint = lease.applied_count.max(lease.cleared) < lease.proposed_count;
-        if lease.remaining > 0 || has_inflight_checkpoint {
+        let has_inflight_checkpoint =
+            lease.applied_count.max(lease.cleared_count) < lease.proposed_count;
+        if lease.remaining_ttl > 0 || has_inflight_checkpoint {
             // This applies even if checkpoints are disabled. In that case etcd renews the
             // lease only for its remaining TTL, so the lease expires before a client that
             // relies on the reported TTL renews it again.
-            return Renewal::ClearCheckpoint(lease.proposed_count);
+            return LeaseRenewal::ClearCheckpoint(lease.proposed_count);
         }
-        Renewal::Renewed(lease.ttl)
+        LeaseRenewal::Renewed(lease.ttl)
     }
 
     /// Returns whether the lease exists and has expired.
@@ -253,8 +240,7 @@ impl Timer {
 
     /// Returns up to `limit` expired leases, the earliest first. Each is returned again after the
     /// retry time, until it is revoked.
-    // RENAME expired=poll_expired
-    pub fn expired(&mut self, now: Duration, limit: usize) -> Vec<LeaseId> {
+    pub fn poll_expired(&mut self, now: Duration, limit: usize) -> Vec<LeaseId> {
         let mut expired_ids = Vec::new();
         while expired_ids.len() < limit {
             match self.expiry_queue.peek() {
@@ -269,14 +255,14 @@ impl Timer {
             if lease.expiry > now {
                 self.expiry_queue.push(Reverse((lease.expiry, id)));
             } else {
-                self.expiry_queue.push(Reverse((now + self.options.retry, id)));
+                self.expiry_queue.push(Reverse((now + self.options.retry_interval, id)));
                 expired_ids.push(id);
             }
         }
         expired_ids
     }
 
-    /// Returns the next time at which [`Timer::expired`] may have results. The time may be too
+    /// Returns the next time at which [`LeaseTimer::expired`] may have results. The time may be too
     /// early.
     pub fn next_expiry(&self) -> Option<Duration> {
         self.expiry_queue.peek().map(|Reverse((due_time, _))| *due_time)
@@ -285,10 +271,9 @@ impl Timer {
     /// Returns up to `limit` due checkpoints (etcd batches 1000); none when checkpoints are
     /// disabled. A checkpoint that gets lost is due again after the interval.
     ///
-    /// The caller must propose the checkpoints before it calls [`Timer::renew`] again, so that an
+    /// The caller must propose the checkpoints before it calls [`LeaseTimer::renew`] again, so that an
     /// entry which clears them follows them in the log.
-    // RENAME due_checkpoints=poll_due_checkpoints
-    pub fn due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<Checkpoint> {
+    pub fn poll_due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<TtlCheckpoint> {
         let mut checkpoints = Vec::new();
         while checkpoints.len() < limit {
             match self.checkpoint_queue.peek() {
@@ -309,7 +294,7 @@ impl Timer {
             let remaining_ttl = whole_secs(time_left) + i64::from(time_left.subsec_nanos() > 0);
             if remaining_ttl < lease.ttl {
                 lease.proposed_count += 1;
-                checkpoints.push(Checkpoint { id, remaining: remaining_ttl });
+                checkpoints.push(TtlCheckpoint { id, remaining_ttl });
             }
             self.schedule_checkpoint(now, id);
         }
@@ -324,9 +309,9 @@ impl Timer {
     /// Schedules the next checkpoint, at most one per lease. etcd schedules another whenever
     /// one is set or cleared, so their number doubles in each interval with a renewal.
     fn schedule_checkpoint(&mut self, now: Duration, id: LeaseId) {
-        let Some(interval) = self.options.checkpoint_every else { return };
+        let Some(interval) = self.options.checkpoint_interval else { return };
         let Some(lease) = self.leases.get_mut(&id) else { return };
-        if lease.countdown() > whole_secs(interval) {
+        if lease.countdown_secs() > whole_secs(interval) {
             let due_time = now + interval;
             if lease.checkpoint_at.replace(due_time) != Some(due_time) {
                 self.checkpoint_queue.push(Reverse((due_time, id)));
@@ -371,7 +356,7 @@ fn spread_expiries(
         let delay = target_offset.saturating_sub(expiry.saturating_sub(window_start));
         window_end = window_start + delay;
         let lease = timed_leases.get_mut(&id).expect("the id was taken from this map");
-        lease.expiry = now + extension + delay + duration_from_secs(lease.countdown());
+        lease.expiry = now + extension + delay + duration_from_secs(lease.countdown_secs());
     }
 }
 

@@ -36,6 +36,9 @@ mod v2;
 pub mod versions;
 
 pub use id::{cluster_id, member_id, parse_member_id};
-pub use member::{Change, ChangeError, Downgrade, Member};
-pub use membership::{Attributes, Membership, RowError, UpdateAttributesError, ValidateError};
-pub use v2::{V2Error, V2Snapshot};
+pub use member::{ClusterDowngrade, Member, MembershipChange, MembershipDecodeError};
+pub use membership::{
+    Membership, MembershipChangeError, MembershipRowError, PublishedAttributes,
+    UpdateAttributesError,
+};
+pub use v2::{V2Snapshot, V2StoreError};

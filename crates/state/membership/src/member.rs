@@ -45,8 +45,7 @@ impl Member {
 /// The cluster's downgrade status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(expecting = "struct Downgrade")]
-// RENAME Downgrade=ClusterDowngrade
-pub struct Downgrade {
+pub struct ClusterDowngrade {
     /// The target version, such as "3.6.0". Empty if no downgrade is in progress.
     #[serde(rename = "target-version", default)]
     pub target: String,
@@ -55,7 +54,7 @@ pub struct Downgrade {
     pub enabled: bool,
 }
 
-impl Downgrade {
+impl ClusterDowngrade {
     /// Returns the value of the downgrade row in bucket `cluster`.
     pub fn to_json(&self) -> Vec<u8> {
         gojson::to_vec(self)
@@ -64,8 +63,7 @@ impl Downgrade {
 
 /// The effect of a Raft configuration change on the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Change=MembershipChange
-pub enum Change {
+pub enum MembershipChange {
     /// Adds a new member, as a learner or as a voter (`is_learner`).
     Add(Member),
     /// Promotes a learner to a voter.
@@ -79,12 +77,10 @@ pub enum Change {
 /// An undecodable configuration change, on which etcd would panic. It indicates a foreign or
 /// damaged log, so it stops the member.
 #[derive(Debug, thiserror::Error)]
-// RENAME ChangeError=MembershipDecodeError
-pub enum ChangeError {
+pub enum MembershipDecodeError {
     /// The entry's context is not a JSON-encoded member.
     #[error("the context of the configuration change of member {id} is not a member's JSON")]
-    // RENAME Context=InvalidContext
-    Context {
+    InvalidContext {
         /// The member ID in the entry.
         id: MemberId,
         /// The JSON error.
@@ -92,8 +88,7 @@ pub enum ChangeError {
     },
     /// The entry and its context name different members.
     #[error("the configuration change is about member {entry} but its context about {context}")]
-    // RENAME OtherMember=MemberIdMismatch
-    OtherMember {
+    MemberIdMismatch {
         /// The member ID in the entry.
         entry: MemberId,
         /// The member ID in the context.
@@ -104,34 +99,36 @@ pub enum ChangeError {
     UnknownType(i32),
 }
 
-impl Change {
+impl MembershipChange {
     /// Decodes the change in a log entry.
     ///
     /// # Errors
     /// Fails if the change type is unknown, or if the context is not valid JSON or describes a
     /// different member than the entry.
-    pub fn decode(entry: &ConfChange) -> Result<Change, ChangeError> {
+    pub fn decode(entry: &ConfChange) -> Result<MembershipChange, MembershipDecodeError> {
         let id = MemberId(entry.node_id.unwrap_or(0));
         let raw_kind = entry.r#type.unwrap_or(0);
-        let kind =
-            ConfChangeType::try_from(raw_kind).map_err(|_| ChangeError::UnknownType(raw_kind))?;
+        let kind = ConfChangeType::try_from(raw_kind)
+            .map_err(|_| MembershipDecodeError::UnknownType(raw_kind))?;
         if kind == ConfChangeType::ConfChangeRemoveNode {
-            return Ok(Change::Remove(id));
+            return Ok(MembershipChange::Remove(id));
         }
 
         let context_json = entry.context.as_deref().unwrap_or_default();
         let context: ContextJson = serde_json::from_slice(context_json)
-            .map_err(|source| ChangeError::Context { id, source })?;
+            .map_err(|source| MembershipDecodeError::InvalidContext { id, source })?;
         let is_promote = context.is_promote;
         let member = Member::from(context.member);
         if member.id != id {
-            return Err(ChangeError::OtherMember { entry: id, context: member.id });
+            return Err(MembershipDecodeError::MemberIdMismatch { entry: id, context: member.id });
         }
 
         Ok(match kind {
-            ConfChangeType::ConfChangeUpdateNode => Change::UpdatePeerUrls(id, member.peer_urls),
-            _ if is_promote => Change::Promote(id),
-            _ => Change::Add(member),
+            ConfChangeType::ConfChangeUpdateNode => {
+                MembershipChange::UpdatePeerUrls(id, member.peer_urls)
+            }
+            _ if is_promote => MembershipChange::Promote(id),
+            _ => MembershipChange::Add(member),
         })
     }
 
@@ -139,7 +136,7 @@ impl Change {
     /// present, as in the entries of older upstream members.
     pub fn encode(&self, request_id: u64) -> ConfChange {
         let (kind, context) = match self {
-            Change::Add(member) => {
+            MembershipChange::Add(member) => {
                 let kind = if member.is_learner {
                     ConfChangeType::ConfChangeAddLearnerNode
                 } else {
@@ -147,13 +144,13 @@ impl Change {
                 };
                 (kind, encode_context(member, Some(false)))
             }
-            Change::Promote(id) => {
+            MembershipChange::Promote(id) => {
                 // etcd passes a member that has only an ID.
                 let member = Member { id: *id, ..Member::default() };
                 (ConfChangeType::ConfChangeAddNode, encode_context(&member, Some(true)))
             }
-            Change::Remove(_) => (ConfChangeType::ConfChangeRemoveNode, Vec::new()),
-            Change::UpdatePeerUrls(id, peer_urls) => {
+            MembershipChange::Remove(_) => (ConfChangeType::ConfChangeRemoveNode, Vec::new()),
+            MembershipChange::UpdatePeerUrls(id, peer_urls) => {
                 let member = Member { id: *id, peer_urls: peer_urls.clone(), ..Member::default() };
                 (ConfChangeType::ConfChangeUpdateNode, encode_context(&member, None))
             }
@@ -161,7 +158,7 @@ impl Change {
 
         ConfChange {
             r#type: Some(kind as i32),
-            node_id: Some(self.member().0),
+            node_id: Some(self.member_id().0),
             // Go omits a nil context.
             context: (!context.is_empty()).then(|| context.into()),
             id: Some(request_id),
@@ -169,11 +166,12 @@ impl Change {
     }
 
     /// Returns the ID of the affected member.
-    // RENAME member=member_id
-    pub fn member(&self) -> MemberId {
+    pub fn member_id(&self) -> MemberId {
         match self {
-            Change::Add(member) => member.id,
-            Change::Promote(id) | Change::Remove(id) | Change::UpdatePeerUrls(id, _) => *id,
+            MembershipChange::Add(member) => member.id,
+            MembershipChange::Promote(id)
+            | MembershipChange::Remove(id)
+            | MembershipChange::UpdatePeerUrls(id, _) => *id,
         }
     }
 }

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstay_types::{MemberId, Version};
 
-use crate::{Change, Downgrade, Member, parse_member_id};
+use crate::{ClusterDowngrade, Member, MembershipChange, parse_member_id};
 
 /// The name and client URLs that a member publishes after startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Attributes=PublishedAttributes
-pub struct Attributes {
+pub struct PublishedAttributes {
     /// The member's name.
     pub name: String,
     /// The URLs at which clients reach the member.
@@ -19,8 +18,7 @@ pub struct Attributes {
 /// Why a configuration change was rejected at apply time. The entry stays in the log but has no
 /// effect. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME ValidateError=MembershipChangeError
-pub enum ValidateError {
+pub enum MembershipChangeError {
     /// The member ID was removed earlier and cannot be used again.
     #[error("membership: ID removed")]
     IdRemoved,
@@ -47,8 +45,7 @@ pub enum ValidateError {
 
 /// A row of the membership buckets that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-// RENAME RowError=MembershipRowError
-pub enum RowError {
+pub enum MembershipRowError {
     /// The key is not a hexadecimal member ID.
     #[error("row {key:?} of bucket {bucket}: the key is not a member id in hex")]
     Key {
@@ -83,7 +80,7 @@ pub struct Membership {
     pub(crate) members: BTreeMap<MemberId, Member>,
     pub(crate) removed: BTreeSet<MemberId>,
     pub(crate) version: Option<Version>,
-    downgrade: Downgrade,
+    downgrade: ClusterDowngrade,
 }
 
 impl Membership {
@@ -98,9 +95,9 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the key is not a hexadecimal member ID, or the value is not a JSON-encoded member.
-    pub fn load_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), RowError> {
+    pub fn load_member(&mut self, key: &[u8], value: &[u8]) -> Result<(), MembershipRowError> {
         let id = parse_row_key("members", key)?;
-        let member = Member::from_json(value).map_err(|source| RowError::Json {
+        let member = Member::from_json(value).map_err(|source| MembershipRowError::Json {
             bucket: "members",
             key: id.to_string(),
             source,
@@ -113,7 +110,7 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the key is not a hexadecimal member ID.
-    pub fn load_removed(&mut self, key: &[u8]) -> Result<(), RowError> {
+    pub fn load_removed(&mut self, key: &[u8]) -> Result<(), MembershipRowError> {
         self.removed.insert(parse_row_key("members_removed", key)?);
         Ok(())
     }
@@ -122,9 +119,9 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the value is not a version string.
-    pub fn load_version(&mut self, value: &[u8]) -> Result<(), RowError> {
+    pub fn load_version(&mut self, value: &[u8]) -> Result<(), MembershipRowError> {
         let text = String::from_utf8_lossy(value);
-        let version = text.parse().map_err(|_| RowError::Version(text.into_owned()))?;
+        let version = text.parse().map_err(|_| MembershipRowError::Version(text.into_owned()))?;
         self.version = Some(version);
         Ok(())
     }
@@ -133,11 +130,9 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the value is not a JSON-encoded downgrade status.
-    pub fn load_downgrade(&mut self, value: &[u8]) -> Result<(), RowError> {
-        self.downgrade = serde_json::from_slice(value).map_err(|source| RowError::Json {
-            bucket: "cluster",
-            key: "downgrade".to_owned(),
-            source,
+    pub fn load_downgrade(&mut self, value: &[u8]) -> Result<(), MembershipRowError> {
+        self.downgrade = serde_json::from_slice(value).map_err(|source| {
+            MembershipRowError::Json { bucket: "cluster", key: "downgrade".to_owned(), source }
         })?;
         Ok(())
     }
@@ -147,50 +142,58 @@ impl Membership {
     ///
     /// # Errors
     /// Returns the first rule that the change violates, in the order in which etcd checks them.
-    pub fn validate(&self, change: &Change, max_learners: usize) -> Result<(), ValidateError> {
-        let id = change.member();
+    pub fn validate(
+        &self,
+        change: &MembershipChange,
+        max_learners: usize,
+    ) -> Result<(), MembershipChangeError> {
+        let id = change.member_id();
         if self.removed.contains(&id) {
-            return Err(ValidateError::IdRemoved);
+            return Err(MembershipChangeError::IdRemoved);
         }
 
         match (change, self.members.get(&id)) {
-            (Change::Add(_), Some(_)) => Err(ValidateError::IdExists),
-            (Change::Add(member), None) => {
+            (MembershipChange::Add(_), Some(_)) => Err(MembershipChangeError::IdExists),
+            (MembershipChange::Add(member), None) => {
                 self.check_peer_urls_unused(id, &member.peer_urls)?;
                 let learner_count = self.members.values().filter(|other| other.is_learner).count();
                 if member.is_learner && learner_count + 1 > max_learners {
-                    return Err(ValidateError::TooManyLearners);
+                    return Err(MembershipChangeError::TooManyLearners);
                 }
                 Ok(())
             }
-            (_, None) => Err(ValidateError::IdNotFound),
-            (Change::Promote(_), Some(member)) if !member.is_learner => {
-                Err(ValidateError::NotLearner)
+            (_, None) => Err(MembershipChangeError::IdNotFound),
+            (MembershipChange::Promote(_), Some(member)) if !member.is_learner => {
+                Err(MembershipChangeError::NotLearner)
             }
-            (Change::UpdatePeerUrls(_, urls), Some(_)) => self.check_peer_urls_unused(id, urls),
-            (Change::Remove(_), Some(_)) if self.voters() == [id] => Err(ValidateError::LastVoter),
-            (Change::Promote(_) | Change::Remove(_), Some(_)) => Ok(()),
+            (MembershipChange::UpdatePeerUrls(_, urls), Some(_)) => {
+                self.check_peer_urls_unused(id, urls)
+            }
+            (MembershipChange::Remove(_), Some(_)) if self.voters() == [id] => {
+                Err(MembershipChangeError::LastVoter)
+            }
+            (MembershipChange::Promote(_) | MembershipChange::Remove(_), Some(_)) => Ok(()),
         }
     }
 
     /// Applies a change that [`Membership::validate`] accepted. Afterwards the caller must write
     /// [`Membership::member`] to its row, or delete the row of a removed member and record the
     /// removal.
-    pub fn apply(&mut self, change: Change) {
+    pub fn apply(&mut self, change: MembershipChange) {
         match change {
-            Change::Add(member) => {
+            MembershipChange::Add(member) => {
                 self.members.insert(member.id, member);
             }
-            Change::Promote(id) => {
+            MembershipChange::Promote(id) => {
                 if let Some(member) = self.members.get_mut(&id) {
                     member.is_learner = false;
                 }
             }
-            Change::Remove(id) => {
+            MembershipChange::Remove(id) => {
                 self.members.remove(&id);
                 self.removed.insert(id);
             }
-            Change::UpdatePeerUrls(id, peer_urls) => {
+            MembershipChange::UpdatePeerUrls(id, peer_urls) => {
                 if let Some(member) = self.members.get_mut(&id) {
                     member.peer_urls = peer_urls;
                 }
@@ -213,7 +216,7 @@ impl Membership {
     pub fn update_attributes(
         &mut self,
         id: MemberId,
-        attributes: Attributes,
+        attributes: PublishedAttributes,
     ) -> Result<Option<&Member>, UpdateAttributesError> {
         if self.removed.contains(&id) && !self.members.contains_key(&id) {
             return Ok(None);
@@ -231,7 +234,7 @@ impl Membership {
     }
 
     /// Replaces the downgrade status, which starts or cancels a downgrade.
-    pub fn set_downgrade(&mut self, downgrade: Downgrade) {
+    pub fn set_downgrade(&mut self, downgrade: ClusterDowngrade) {
         self.downgrade = downgrade;
     }
 
@@ -251,8 +254,7 @@ impl Membership {
     }
 
     /// Returns the IDs of removed members in ascending order.
-    // RENAME removed=removed_ids
-    pub fn removed(&self) -> impl ExactSizeIterator<Item = MemberId> {
+    pub fn removed_ids(&self) -> impl ExactSizeIterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
@@ -272,7 +274,7 @@ impl Membership {
     }
 
     /// Returns the downgrade status, which is disabled by default.
-    pub fn downgrade(&self) -> &Downgrade {
+    pub fn downgrade(&self) -> &ClusterDowngrade {
         &self.downgrade
     }
 
@@ -280,22 +282,26 @@ impl Membership {
         self.members.iter().filter(|(_, member)| predicate(member)).map(|(id, _)| *id).collect()
     }
 
-    fn check_peer_urls_unused(&self, id: MemberId, urls: &[String]) -> Result<(), ValidateError> {
+    fn check_peer_urls_unused(
+        &self,
+        id: MemberId,
+        urls: &[String],
+    ) -> Result<(), MembershipChangeError> {
         let is_in_use = self
             .members
             .values()
             .filter(|member| member.id != id)
             .flat_map(|member| &member.peer_urls)
             .any(|url| urls.contains(url));
-        if is_in_use { Err(ValidateError::PeerUrlExists) } else { Ok(()) }
+        if is_in_use { Err(MembershipChangeError::PeerUrlExists) } else { Ok(()) }
     }
 }
 
-fn parse_row_key(bucket: &'static str, key: &[u8]) -> Result<MemberId, RowError> {
-    std::str::from_utf8(key)
-        .ok()
-        .and_then(parse_member_id)
-        .ok_or_else(|| RowError::Key { bucket, key: String::from_utf8_lossy(key).into_owned() })
+fn parse_row_key(bucket: &'static str, key: &[u8]) -> Result<MemberId, MembershipRowError> {
+    std::str::from_utf8(key).ok().and_then(parse_member_id).ok_or_else(|| MembershipRowError::Key {
+        bucket,
+        key: String::from_utf8_lossy(key).into_owned(),
+    })
 }
 
 #[cfg(test)]

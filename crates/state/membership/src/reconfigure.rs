@@ -20,8 +20,7 @@ const LEARNER_READY_RATIO: f64 = 0.9;
 
 /// Why a membership change was rejected before being proposed. The messages match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME Refusal=ReconfigCheckError
-pub enum Refusal {
+pub enum ReconfigCheckError {
     /// After the change, too few voters would have started to form a quorum.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStarted,
@@ -38,37 +37,31 @@ pub enum Refusal {
 
 /// The state of the local member's connections to its peers.
 #[derive(Clone, Copy)]
-// RENAME Connections=PeerConnectivity
-pub struct Connections<'a> {
+pub struct PeerConnectivity<'a> {
     /// The member that performs the check.
-    // RENAME me=local_id
-    pub me: MemberId,
+    pub local_id: MemberId,
     /// Returns how long the connection to a peer has been up, or `None` if the peer is
     /// disconnected or unknown.
-    // RENAME connected_for=connection_age
-    pub connected_for: &'a dyn Fn(MemberId) -> Option<Duration>,
+    pub connection_age: &'a dyn Fn(MemberId) -> Option<Duration>,
 }
 
-impl Connections<'_> {
+impl PeerConnectivity<'_> {
     /// Returns the number of voters that have been connected long enough. The checking member
     /// counts as connected.
     fn count_healthy_voters(&self, cluster: &Membership) -> usize {
-        let is_healthy = |id| (self.connected_for)(id).is_some_and(|age| age > HEALTH_INTERVAL);
-        voters(cluster).filter(|voter| voter.id == self.me || is_healthy(voter.id)).count()
+        let is_healthy = |id| (self.connection_age)(id).is_some_and(|age| age > HEALTH_INTERVAL);
+        voters(cluster).filter(|voter| voter.id == self.local_id || is_healthy(voter.id)).count()
     }
 }
 
 /// The log positions of a learner and the leader, as known to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Progress=LearnerLogProgress
-pub struct Progress {
+pub struct LearnerLogProgress {
     /// Index of the last entry that the learner has acknowledged, or `None` if the leader does not
     /// replicate to it.
-    // RENAME member=learner_index
-    pub member: Option<Index>,
+    pub learner_index: Option<Index>,
     /// Index of the leader's last entry.
-    // RENAME leader=leader_index
-    pub leader: Index,
+    pub leader_index: Index,
 }
 
 /// Checks that `member` may be added, as a voter or as a learner.
@@ -76,21 +69,20 @@ pub struct Progress {
 /// # Errors
 /// Returns `NotEnoughStarted` or `Unhealthy` if too few voters have started or are connected to
 /// form a quorum after the addition.
-// RENAME may_add=check_can_add
-pub fn may_add(
+pub fn check_can_add(
     cluster: &Membership,
     member: &Member,
-    connections: Connections<'_>,
-) -> Result<(), Refusal> {
+    connections: PeerConnectivity<'_>,
+) -> Result<(), ReconfigCheckError> {
     if !member.is_learner && !has_started_quorum_after_add(cluster) {
-        return Err(Refusal::NotEnoughStarted);
+        return Err(ReconfigCheckError::NotEnoughStarted);
     }
 
     let voter_count = voters(cluster).count();
     // A single voter may always add another one. The new member counts as disconnected.
     if voter_count != 1 && connections.count_healthy_voters(cluster) < quorum_size(voter_count + 1)
     {
-        return Err(Refusal::Unhealthy);
+        return Err(ReconfigCheckError::Unhealthy);
     }
     Ok(())
 }
@@ -100,30 +92,29 @@ pub fn may_add(
 /// # Errors
 /// Returns `NotEnoughStarted` or `Unhealthy` if too few voters have started or are connected to
 /// form a quorum after the removal.
-// RENAME may_remove=check_can_remove
-pub fn may_remove(
+pub fn check_can_remove(
     cluster: &Membership,
     id: MemberId,
-    connections: Connections<'_>,
-) -> Result<(), Refusal> {
+    connections: PeerConnectivity<'_>,
+) -> Result<(), ReconfigCheckError> {
     if cluster.member(id).is_some_and(|member| member.is_learner) {
         return Ok(());
     }
 
     let remaining_voters = || voters(cluster).filter(|voter| voter.id != id);
     if count_started(remaining_voters()) < quorum_size(remaining_voters().count()) {
-        return Err(Refusal::NotEnoughStarted);
+        return Err(ReconfigCheckError::NotEnoughStarted);
     }
 
     // Removing a disconnected member cannot break the active quorum.
-    if id != connections.me && (connections.connected_for)(id).is_none() {
+    if id != connections.local_id && (connections.connection_age)(id).is_none() {
         return Ok(());
     }
 
     let voters_after_removal = voters(cluster).count().saturating_sub(1);
     let healthy_after_removal = connections.count_healthy_voters(cluster).saturating_sub(1);
     if healthy_after_removal < quorum_size(voters_after_removal) {
-        return Err(Refusal::Unhealthy);
+        return Err(ReconfigCheckError::Unhealthy);
     }
     Ok(())
 }
@@ -134,23 +125,29 @@ pub fn may_remove(
 /// # Errors
 /// Returns `IdNotFound` if the leader does not replicate to the learner, and `LearnerNotReady` if
 /// the learner has less than 90% of the log.
-// RENAME is_in_sync=check_learner_in_sync
-pub fn is_in_sync(progress: Progress) -> Result<(), Refusal> {
-    let learner_index = progress.member.ok_or(Refusal::IdNotFound)?;
+pub fn check_learner_in_sync(progress: LearnerLogProgress) -> Result<(), ReconfigCheckError> {
+    let learner_index = progress.learner_index.ok_or(ReconfigCheckError::IdNotFound)?;
     // Divide as floats, like etcd, so that rounding leads to the same decision.
-    let replicated_ratio = learner_index.0 as f64 / progress.leader.0 as f64;
-    if replicated_ratio < LEARNER_READY_RATIO { Err(Refusal::LearnerNotReady) } else { Ok(()) }
+    let replicated_ratio = learner_index.0 as f64 / progress.leader_index.0 as f64;
+    if replicated_ratio < LEARNER_READY_RATIO {
+        Err(ReconfigCheckError::LearnerNotReady)
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks that the voters keep a quorum after a learner's promotion. The learner counts as started.
 ///
 /// # Errors
 /// Returns `NotEnoughStarted` if too few voters have started to form the new quorum.
-// RENAME may_promote=check_can_promote
-pub fn may_promote(cluster: &Membership) -> Result<(), Refusal> {
+pub fn check_can_promote(cluster: &Membership) -> Result<(), ReconfigCheckError> {
     let started_count = count_started(voters(cluster)) + 1;
     let voter_count = voters(cluster).count() + 1;
-    if started_count < quorum_size(voter_count) { Err(Refusal::NotEnoughStarted) } else { Ok(()) }
+    if started_count < quorum_size(voter_count) {
+        Err(ReconfigCheckError::NotEnoughStarted)
+    } else {
+        Ok(())
+    }
 }
 
 fn has_started_quorum_after_add(cluster: &Membership) -> bool {

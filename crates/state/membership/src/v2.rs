@@ -29,8 +29,7 @@ pub struct V2Snapshot {
 
 /// A v2 store that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-// RENAME V2Error=V2StoreError
-pub enum V2Error {
+pub enum V2StoreError {
     /// The data is not JSON, or not the JSON of a v2 store.
     #[error("the snapshot's v2 store is not the expected JSON")]
     Json(#[from] serde_json::Error),
@@ -179,7 +178,7 @@ impl V2Snapshot {
     ///
     /// # Errors
     /// Fails if `json` is not a v2 store, or if a membership or version node is invalid.
-    pub fn parse(json: &[u8]) -> Result<V2Snapshot, V2Error> {
+    pub fn parse(json: &[u8]) -> Result<V2Snapshot, V2StoreError> {
         let store: StoreIn = serde_json::from_slice(json)?;
 
         let mut membership = Membership::default();
@@ -197,7 +196,7 @@ impl V2Snapshot {
     }
 }
 
-fn read_cluster(node: &NodeIn, membership: &mut Membership) -> Result<(), V2Error> {
+fn read_cluster(node: &NodeIn, membership: &mut Membership) -> Result<(), V2StoreError> {
     for (name, child) in node.children() {
         match name.as_str() {
             "members" => {
@@ -219,11 +218,11 @@ fn read_cluster(node: &NodeIn, membership: &mut Membership) -> Result<(), V2Erro
     Ok(())
 }
 
-fn read_version(text: &str) -> Result<Version, V2Error> {
+fn read_version(text: &str) -> Result<Version, V2StoreError> {
     text.parse().map_err(|_| node_error("/0/version", format!("{text:?} is not a version")))
 }
 
-fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2Error> {
+fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2StoreError> {
     let path = format!("/0/members/{name}");
     let id = parse_node_name(name, &path)?;
 
@@ -263,12 +262,12 @@ fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2Error> {
     Ok(member)
 }
 
-fn parse_node_name(name: &str, path: &str) -> Result<MemberId, V2Error> {
+fn parse_node_name(name: &str, path: &str) -> Result<MemberId, V2StoreError> {
     parse_member_id(name).ok_or_else(|| node_error(path, "the name is not a member id".to_owned()))
 }
 
-fn node_error(path: &str, reason: String) -> V2Error {
-    V2Error::Node { path: path.to_owned(), reason }
+fn node_error(path: &str, reason: String) -> V2StoreError {
+    V2StoreError::Node { path: path.to_owned(), reason }
 }
 
 #[cfg(test)]

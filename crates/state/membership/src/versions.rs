@@ -31,8 +31,7 @@ pub enum DowngradeError {
 ///
 /// # Errors
 /// Returns `WrongFormat` if `text` has neither form.
-// RENAME downgrade_target=parse_downgrade_target
-pub fn downgrade_target(text: &str) -> Result<Version, DowngradeError> {
+pub fn parse_downgrade_target(text: &str) -> Result<Version, DowngradeError> {
     // etcd's semver allows a suffix only after three numbers.
     let suffix_start = text.find(['-', '+']).unwrap_or(text.len());
     let parts: Option<Vec<u64>> = text[..suffix_start].split('.').map(parse_component).collect();
@@ -61,8 +60,7 @@ fn parse_component(text: &str) -> Option<u64> {
 /// # Errors
 /// Fails if the cluster version is unset, if `target` is not the previous minor version, or if a
 /// downgrade is already in progress. As in etcd, the conditions are checked in this order.
-// RENAME may_downgrade=check_can_downgrade
-pub fn may_downgrade(cluster: &Membership, target: Version) -> Result<(), DowngradeError> {
+pub fn check_can_downgrade(cluster: &Membership, target: Version) -> Result<(), DowngradeError> {
     let version = cluster.version().ok_or(DowngradeError::NoClusterVersion)?;
     if previous_minor(version) != Some(target.without_patch()) {
         return Err(DowngradeError::InvalidTarget);
@@ -74,14 +72,14 @@ pub fn may_downgrade(cluster: &Membership, target: Version) -> Result<(), Downgr
 ///
 /// # Errors
 /// Returns `NotInProgress` if no downgrade is in progress.
-// RENAME may_cancel_downgrade=check_can_cancel_downgrade
-pub fn may_cancel_downgrade(cluster: &Membership) -> Result<(), DowngradeError> {
+pub fn check_can_cancel_downgrade(cluster: &Membership) -> Result<(), DowngradeError> {
     if cluster.downgrade().enabled { Ok(()) } else { Err(DowngradeError::NotInProgress) }
 }
 
 /// Returns the lowest server version among the members, or `None` if any is unknown.
 fn min_server_version(members: &[MemberVersion]) -> Option<Version> {
-    let versions: Option<Vec<Version>> = members.iter().map(|member| member.server).collect();
+    let versions: Option<Vec<Version>> =
+        members.iter().map(|member| member.server_version).collect();
     versions?.into_iter().min()
 }
 
@@ -97,8 +95,7 @@ pub struct MemberVersion {
     /// The name, or an empty string until the member has started.
     pub name: String,
     /// The server version, or `None` if the member does not respond.
-    // RENAME server=server_version
-    pub server: Option<Version>,
+    pub server_version: Option<Version>,
 }
 
 /// A reason why the cluster version has not been raised.
@@ -112,8 +109,7 @@ pub enum UpgradeBlocker {
     Unreachable(MemberId, String),
     /// A member runs an older version than the others.
     #[error("member {} runs {}", format_member(.0, .1), .2)]
-    // RENAME Older=OutdatedMember
-    Older(MemberId, String, Version),
+    OutdatedMember(MemberId, String, Version),
     /// The version could be raised, but `etcdctl upgrade finalize` has not been run.
     #[error("the cluster version is held until `etcdctl upgrade finalize`")]
     NotFinalized,
@@ -131,20 +127,23 @@ pub fn upgrade_blockers(cluster: &Membership, members: &[MemberVersion]) -> Vec<
         blockers.push(UpgradeBlocker::Downgrade(cluster.downgrade().target.clone()));
     }
 
-    for member in members.iter().filter(|member| member.server.is_none()) {
+    for member in members.iter().filter(|member| member.server_version.is_none()) {
         blockers.push(UpgradeBlocker::Unreachable(member.id, member.name.clone()));
     }
 
-    let newest_version = members.iter().filter_map(|member| member.server).max();
+    let newest_version = members.iter().filter_map(|member| member.server_version).max();
     for member in members {
-        let Some((version, newest_version)) = member.server.zip(newest_version) else { continue };
+        let Some((version, newest_version)) = member.server_version.zip(newest_version) else {
+            continue;
+        };
         if version.without_patch() < newest_version.without_patch() {
-            blockers.push(UpgradeBlocker::Older(member.id, member.name.clone(), version));
+            blockers.push(UpgradeBlocker::OutdatedMember(member.id, member.name.clone(), version));
         }
     }
 
     // Outdated members do not prevent raising the cluster version as far as their own.
-    let can_finalize = blockers.iter().all(|blocker| matches!(blocker, UpgradeBlocker::Older(..)));
+    let can_finalize =
+        blockers.iter().all(|blocker| matches!(blocker, UpgradeBlocker::OutdatedMember(..)));
     let would_raise_version = min_server_version(members).is_some_and(|min_version| {
         cluster.version().is_none_or(|version| version < min_version.without_patch())
     });
@@ -166,7 +165,7 @@ pub fn finalized_version(
     if cluster.downgrade().enabled {
         return Err(UpgradeBlocker::Downgrade(cluster.downgrade().target.clone()));
     }
-    if let Some(member) = members.iter().find(|member| member.server.is_none()) {
+    if let Some(member) = members.iter().find(|member| member.server_version.is_none()) {
         return Err(UpgradeBlocker::Unreachable(member.id, member.name.clone()));
     }
 

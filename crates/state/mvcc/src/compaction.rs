@@ -10,7 +10,7 @@ use mainstay_types::Revision;
 
 use crate::index::CompactionLimits;
 use crate::rows_to_delete::RowsToDelete;
-use crate::store::Store;
+use crate::store::MvccStore;
 
 /// A compaction whose rows are being deleted.
 #[derive(Clone, Debug)]
@@ -47,30 +47,30 @@ const COLLECTED_WEIGHT_MAX: usize = 1 << 20;
 
 /// The result of one bounded step of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Slice=CompactionSlice
-pub struct Slice {
+pub struct CompactionSlice {
     /// The revision of the compaction.
     pub revision: i64,
     /// Number of deleted rows.
-    // RENAME deleted=deleted_rows
-    pub deleted: usize,
+    pub deleted_rows: usize,
     /// Whether the compaction is complete.
-    // RENAME finished=is_finished
-    pub finished: bool,
+    pub is_finished: bool,
 }
 
-impl Store {
+impl MvccStore {
     /// Whether a compaction still has rows to delete.
     pub fn is_compacting(&self) -> bool {
-        self.compacting.is_some()
+        self.compaction.is_some()
     }
 
     /// Examines some keys, or deletes up to `limit` rows, at most [`COMPACTION_SLICE_ROWS`].
     /// Returns `None` when nothing is left to do. The batch must carry the index and term of the
     /// last applied entry.
-    // RENAME compaction_slice=run_compaction_slice
-    pub fn compaction_slice(&mut self, limit: usize, batch: &mut Batch) -> Option<Slice> {
-        let mut compaction = self.compacting.take()?;
+    pub fn run_compaction_slice(
+        &mut self,
+        limit: usize,
+        batch: &mut Batch,
+    ) -> Option<CompactionSlice> {
+        let mut compaction = self.compaction.take()?;
         let limit = limit.max(1);
         if !compaction.is_deleting {
             self.collect_rows(&mut compaction, limit);
@@ -90,9 +90,9 @@ impl Store {
             let value = encode_revision(Revision::new(revision, 0), false);
             batch.put(Bucket::Meta, meta::FINISHED_COMPACT_REV, value);
         } else {
-            self.compacting = Some(compaction);
+            self.compaction = Some(compaction);
         }
-        Some(Slice { revision, deleted: deleted_rows, finished: is_finished })
+        Some(CompactionSlice { revision, deleted_rows, is_finished })
     }
 
     /// Compacts the next keys of the index and collects their obsolete rows. Switches to

@@ -21,16 +21,13 @@ const EXAMINED_KEYS_MAX: usize = 2_000;
 
 /// The estimated memory that a range request needs, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Estimate=RangeEstimate
-pub struct Estimate {
+pub struct RangeEstimate {
     /// Total size of the key-value pairs that are read.
     pub bytes: u64,
     /// Size of the temporary lists of the keys that are read or sorted.
-    // RENAME lists=list_bytes
-    pub lists: u64,
+    pub list_bytes: u64,
     /// Average size of one key-value pair.
-    // RENAME pair=pair_bytes
-    pub pair: u64,
+    pub pair_bytes: u64,
 }
 
 impl View {
@@ -39,14 +36,14 @@ impl View {
     /// For an unsorted request, the first keys are measured exactly, because they may be much
     /// larger than the rest. The remaining keys are assumed to have the average size. At a
     /// past revision, that average includes each key's whole history.
-    pub fn estimate(&self, request: &pb::RangeRequest) -> Estimate {
+    pub fn estimate(&self, request: &pb::RangeRequest) -> RangeEstimate {
         if request.count_only {
-            return Estimate::default();
+            return RangeEstimate::default();
         }
 
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let sizes = self.index.sizes(&range);
-        let plan = RangePlan::of(request);
+        let plan = RangePlan::from_request(request);
         let past_revision =
             Some(request.revision).filter(|revision| (1..self.revision).contains(revision));
         let kv_bytes = if past_revision.is_some() { sizes.stored_bytes } else { sizes.live_bytes };
@@ -54,23 +51,26 @@ impl View {
         let key_count = past_revision
             .map_or(sizes.keys, |revision| self.index.count_at(&range, revision) as u64);
 
-        let listed_keys = key_count.min(plan.fetch.min(plan.listed_max) as u64);
+        let listed_keys = key_count.min(plan.fetch_max.min(plan.buffered_max) as u64);
         let limit = plan.limit.filter(|_| request.sort_target() != SortTarget::Value);
         let range_bytes = kv_bytes + key_count * PAIR_OVERHEAD_BYTES;
         let keys_to_read = listed_keys.min(limit.map_or(listed_keys, |limit| limit as u64));
-        let list_bytes =
-            listed_keys * (LIST_ENTRY_BYTES + if plan.from_index { TYPICAL_KEY_BYTES } else { 0 });
-        let pair_bytes =
-            if plan.from_index { TYPICAL_KEY_BYTES } else { sizes.live_bytes / sizes.keys.max(1) };
+        let list_bytes = listed_keys
+            * (LIST_ENTRY_BYTES + if plan.is_index_only { TYPICAL_KEY_BYTES } else { 0 });
+        let pair_bytes = if plan.is_index_only {
+            TYPICAL_KEY_BYTES
+        } else {
+            sizes.live_bytes / sizes.keys.max(1)
+        };
 
-        if range_bytes <= SMALL_RANGE_BYTES && keys_to_read == key_count && !plan.from_index {
-            return Estimate { bytes: range_bytes, lists: list_bytes, pair: pair_bytes };
+        if range_bytes <= SMALL_RANGE_BYTES && keys_to_read == key_count && !plan.is_index_only {
+            return RangeEstimate { bytes: range_bytes, list_bytes, pair_bytes };
         }
-        if !plan.is_plain && keys_to_read < key_count && !plan.from_index {
-            return Estimate {
+        if !plan.is_plain && keys_to_read < key_count && !plan.is_index_only {
+            return RangeEstimate {
                 bytes: range_bytes / key_count * keys_to_read,
-                lists: list_bytes,
-                pair: pair_bytes,
+                list_bytes,
+                pair_bytes,
             };
         }
 
@@ -82,7 +82,8 @@ impl View {
                 .put_at(past_revision.unwrap_or(i64::MAX))
                 .filter(|_| measured_keys < keys_to_read)
             {
-                measured_bytes += if plan.from_index { key.len() as u64 } else { put.bytes.into() };
+                measured_bytes +=
+                    if plan.is_index_only { key.len() as u64 } else { put.bytes.into() };
                 measured_bytes += PAIR_OVERHEAD_BYTES;
                 measured_keys += 1;
             }
@@ -94,7 +95,7 @@ impl View {
             }
         });
 
-        let average_bytes = if plan.from_index {
+        let average_bytes = if plan.is_index_only {
             measured_bytes / measured_keys.max(1)
         } else {
             range_bytes / key_count.max(1)
@@ -102,6 +103,6 @@ impl View {
         let unmeasured_bytes = average_bytes
             .saturating_mul(keys_to_read - measured_keys)
             .min(range_bytes.saturating_sub(measured_bytes));
-        Estimate { bytes: measured_bytes + unmeasured_bytes, lists: list_bytes, pair: pair_bytes }
+        RangeEstimate { bytes: measured_bytes + unmeasured_bytes, list_bytes, pair_bytes }
     }
 }

@@ -8,8 +8,7 @@ use crate::view::View;
 
 /// Result of a HashKV request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME HashKv=KvHash
-pub struct HashKv {
+pub struct KvHash {
     /// The CRC-32C of the hashed rows.
     pub hash: u32,
     /// The compacted revision at the time of the hash, or -1.
@@ -25,8 +24,8 @@ impl View {
     ///
     /// # Errors
     /// Fails if the revision is compacted or in the future, or if the disk fails.
-    pub fn hash_kv(&self, revision: i64) -> Result<HashKv, MvccError> {
-        let compact_revision = self.compacted;
+    pub fn hash_kv(&self, revision: i64) -> Result<KvHash, MvccError> {
+        let compact_revision = self.compact_revision;
         if revision > 0 && revision < compact_revision {
             return Err(MvccError::Compacted);
         }
@@ -44,7 +43,7 @@ impl View {
         }
 
         let hash = self.hash_rows(compact_revision, last_revision, &kept_revisions)?;
-        Ok(HashKv { hash, compact_revision, revision: last_revision })
+        Ok(KvHash { hash, compact_revision, revision: last_revision })
     }
 
     /// Returns the hash that etcd stores for a compaction at `revision` (`scheduleCompaction`).
@@ -59,7 +58,7 @@ impl View {
         &self,
         prev_compaction: i64,
         revision: i64,
-    ) -> Result<HashKv, MvccError> {
+    ) -> Result<KvHash, MvccError> {
         let mut kept_revisions = self.revisions_kept_at(revision);
         if kept_revisions.is_empty() && !self.has_tombstone_at(revision)? {
             // The same special case as in `hash_kv`. It does not apply if there is a tombstone
@@ -68,7 +67,7 @@ impl View {
         }
 
         let hash = self.hash_rows(prev_compaction, revision, &kept_revisions)?;
-        Ok(HashKv { hash, compact_revision: prev_compaction, revision })
+        Ok(KvHash { hash, compact_revision: prev_compaction, revision })
     }
 
     fn has_tombstone_at(&self, revision: i64) -> Result<bool, MvccError> {

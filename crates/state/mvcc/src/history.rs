@@ -12,8 +12,7 @@ const SLICE_ROWS_MAX: usize = 50_000;
 
 /// An event from the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME PastEvent=HistoricalEvent
-pub struct PastEvent {
+pub struct HistoricalEvent {
     /// Whether the key was deleted.
     pub deleted: bool,
     /// The revision of the change.
@@ -26,13 +25,11 @@ pub struct PastEvent {
 
 /// A bounded sequence of past events, as returned by [`View::history`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME History=EventHistory
-pub struct History {
+pub struct EventHistory {
     /// Events of the range, in order. Each revision is complete.
-    pub events: Vec<PastEvent>,
+    pub events: Vec<HistoricalEvent>,
     /// The main revision to continue with. All events of the range before it are in `events`.
-    // RENAME next=next_revision
-    pub next: i64,
+    pub next_revision: i64,
 }
 
 impl View {
@@ -51,12 +48,12 @@ impl View {
         start_revision: i64,
         revisions_max: usize,
         bytes_max: usize,
-    ) -> Result<History, MvccError> {
-        if start_revision < self.compacted {
+    ) -> Result<EventHistory, MvccError> {
+        if start_revision < self.compact_revision {
             return Err(MvccError::Compacted);
         }
 
-        let mut history = History { events: Vec::new(), next: self.revision + 1 };
+        let mut history = EventHistory { events: Vec::new(), next_revision: self.revision + 1 };
         let mut revision_count = 0;
         let mut total_bytes = 0;
         let mut last_revision = 0;
@@ -70,7 +67,7 @@ impl View {
                 || revision_count >= revisions_max
                 || total_bytes >= bytes_max;
             if revision != last_revision && is_full {
-                history.next = revision;
+                history.next_revision = revision;
                 break;
             }
 
@@ -92,7 +89,7 @@ impl View {
     }
 }
 
-fn event_from_row(row: &mainstay_backend::KeyRow, kv: &KeyValueRef<'_>) -> PastEvent {
+fn event_from_row(row: &mainstay_backend::KeyRow, kv: &KeyValueRef<'_>) -> HistoricalEvent {
     let encoded_kv = if row.tombstone {
         encode_key_value(&KeyValueRef {
             key: kv.key,
@@ -102,7 +99,7 @@ fn event_from_row(row: &mainstay_backend::KeyRow, kv: &KeyValueRef<'_>) -> PastE
     } else {
         row.value.clone()
     };
-    PastEvent {
+    HistoricalEvent {
         deleted: row.tombstone,
         revision: row.revision,
         key: Bytes::copy_from_slice(kv.key),

@@ -14,8 +14,8 @@ use std::sync::Arc;
 
 use mainstay_types::{KeyRange, LeaseId, RangeEnd, Revision};
 
-use crate::item::{Item, KeyChange, KeyState};
-use crate::sizes::Sizes;
+use crate::item::{IndexItem, KeyChange, KeyState};
+use crate::sizes::KeySizes;
 use keys::PackedKeys;
 use leaf::Leaf;
 
@@ -43,7 +43,7 @@ pub(crate) struct Branch {
 /// A reference to a subtree, with a summary of its keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Child {
-    sizes: Sizes,
+    sizes: KeySizes,
     /// Upper bound on the main revisions at which the subtree's keys were created or deleted.
     existence_changed_at: i64,
     node: Arc<Node>,
@@ -70,7 +70,8 @@ impl KeyEdit {
         match self {
             KeyEdit::Insert(change) => change,
             KeyEdit::Put { revision, bytes, lease } => {
-                let create_revision = prev_state.map_or(revision.main, |state| state.created);
+                let create_revision =
+                    prev_state.map_or(revision.main, |state| state.create_revision);
                 let version = prev_state.map_or(1, |state| state.version + 1);
                 KeyChange::new(revision, create_revision, version, bytes).with_lease(lease)
             }
@@ -83,22 +84,22 @@ impl KeyEdit {
 pub(crate) struct EditResult {
     prev_state: Option<KeyState>,
     change: KeyChange,
-    old_sizes: Sizes,
-    new_sizes: Sizes,
+    old_sizes: KeySizes,
+    new_sizes: KeySizes,
     /// Whether the key was created or deleted.
     changes_existence: bool,
 }
 
 impl EditResult {
     /// Updates the totals of a subtree that contains the edited key.
-    fn apply_to(&self, sum: &mut Sizes) {
+    fn apply_to(&self, sum: &mut KeySizes) {
         *sum += self.new_sizes;
         *sum -= self.old_sizes;
     }
 }
 
 impl Node {
-    fn sizes(&self) -> Sizes {
+    fn sizes(&self) -> KeySizes {
         match self {
             Node::Leaf(leaf) => leaf.sizes_before(leaf.len()),
             Node::Branch(branch) => branch.children.iter().map(|child| child.sizes).sum(),
@@ -178,17 +179,16 @@ pub(crate) struct CompactionLimits {
 #[derive(Clone, Debug)]
 pub struct KeyIndex {
     root: Arc<Node>,
-    sizes: Sizes,
-    // RENAME changes=change_count
-    changes: u64,
+    sizes: KeySizes,
+    change_count: u64,
 }
 
 impl Default for KeyIndex {
     fn default() -> KeyIndex {
         KeyIndex {
             root: Arc::new(Node::Leaf(Leaf::default())),
-            sizes: Sizes::default(),
-            changes: 0,
+            sizes: KeySizes::default(),
+            change_count: 0,
         }
     }
 }
@@ -196,15 +196,15 @@ impl Default for KeyIndex {
 impl KeyIndex {
     /// Returns the current state of a key.
     pub fn get(&self, key: &[u8]) -> Option<KeyState> {
-        self.item(key)?.now()
+        self.item(key)?.current_state()
     }
 
     /// Returns the state of a key at main revision `revision`.
     pub fn get_at(&self, key: &[u8], revision: i64) -> Option<KeyState> {
-        self.item(key)?.at(revision)
+        self.item(key)?.state_at(revision)
     }
 
-    fn item(&self, key: &[u8]) -> Option<&Item> {
+    fn item(&self, key: &[u8]) -> Option<&IndexItem> {
         let mut node = &*self.root;
         loop {
             match node {
@@ -246,7 +246,7 @@ impl KeyIndex {
     fn edit(&mut self, key: &[u8], edit: KeyEdit) -> EditResult {
         let (result, split) = edit_subtree(&mut self.root, key, edit);
         result.apply_to(&mut self.sizes);
-        self.changes += 1;
+        self.change_count += 1;
 
         // If the root was split, the tree grows by one level.
         if let Some((separator, right_node)) = split {
@@ -265,11 +265,11 @@ impl KeyIndex {
     }
 
     /// Returns the number and the size of the keys in the range.
-    pub fn sizes(&self, range: &KeyRange) -> Sizes {
+    pub fn sizes(&self, range: &KeyRange) -> KeySizes {
         let mut sizes = match &range.end {
-            _ if range.is_empty() => return Sizes::default(),
+            _ if range.is_empty() => return KeySizes::default(),
             RangeEnd::Single => {
-                return self.item(&range.start).map(Item::sizes).unwrap_or_default();
+                return self.item(&range.start).map(IndexItem::sizes).unwrap_or_default();
             }
             RangeEnd::Before(end) => self.sizes_before(end),
             RangeEnd::Unbounded => self.sizes,
@@ -279,9 +279,9 @@ impl KeyIndex {
     }
 
     /// Returns the sizes of the keys smaller than `key`.
-    fn sizes_before(&self, key: &[u8]) -> Sizes {
+    fn sizes_before(&self, key: &[u8]) -> KeySizes {
         let mut node = &*self.root;
-        let mut sum = Sizes::default();
+        let mut sum = KeySizes::default();
         loop {
             match node {
                 Node::Leaf(leaf) => {
@@ -318,15 +318,14 @@ impl KeyIndex {
     }
 
     /// Returns the total number of changes in the index. Each has one row in the database.
-    // RENAME changes=change_count
-    pub fn changes(&self) -> u64 {
-        self.changes
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Returns the approximate memory used by the index. Visits every leaf.
     pub fn memory_bytes(&self) -> usize {
         const CHANGE_BYTES: usize = 64;
-        self.root.key_bytes() + self.changes as usize * CHANGE_BYTES
+        self.root.key_bytes() + self.change_count as usize * CHANGE_BYTES
     }
 
     /// Returns the total size of the keys and values of all revisions.
@@ -366,8 +365,8 @@ impl KeyIndex {
 
         for key in keys_to_compact {
             let mut report_removal = |change: KeyChange| {
-                self.changes -= 1;
-                on_remove(change.modified(), !change.is_live());
+                self.change_count -= 1;
+                on_remove(change.revision(), !change.is_live());
             };
             self.sizes.stored_bytes -=
                 compact_subtree(&mut self.root, &key, revision, &mut report_removal);
@@ -402,7 +401,7 @@ fn edit_subtree(
             result.apply_to(&mut child.sizes);
             if result.changes_existence {
                 child.existence_changed_at =
-                    child.existence_changed_at.max(result.change.modified().main);
+                    child.existence_changed_at.max(result.change.revision().main);
             }
 
             let Some((separator, sibling)) = split else { return (result, None) };

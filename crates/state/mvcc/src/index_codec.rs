@@ -14,7 +14,7 @@ use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
 use prost::encoding::{decode_varint, encode_varint};
 
 use crate::index::{IndexBuilder, KeyIndex, WalkStep, common_prefix_len};
-use crate::item::{Item, KeyChange};
+use crate::item::{IndexItem, KeyChange};
 
 impl KeyIndex {
     /// Encodes the index and passes it to `write` in blocks of whole records. A block ends as
@@ -63,8 +63,8 @@ impl KeyIndex {
 }
 
 fn encode_change(change: KeyChange, out: &mut Vec<u8>) {
-    let Revision { main, sub } = change.modified();
-    let age = if change.is_live() { main.wrapping_sub(change.created) } else { 0 };
+    let Revision { main, sub } = change.revision();
+    let age = if change.is_live() { main.wrapping_sub(change.create_revision) } else { 0 };
     for number in
         [main, sub, change.bytes.into(), change.version(), change.extra_bytes().into(), age]
     {
@@ -93,7 +93,7 @@ pub struct IndexDecoder {
     builder: IndexBuilder,
     /// The key of the last record, and its changes so far.
     key: Vec<u8>,
-    item: Option<Item>,
+    item: Option<IndexItem>,
     revision: i64,
     compact_at: Option<i64>,
 }
@@ -119,17 +119,17 @@ impl IndexDecoder {
             let suffix_len = usize::try_from(decode_varint(&mut block).ok()?).ok()?;
             let suffix = block.split_off(..suffix_len)?;
             let change = decode_change(&mut block)
-                .filter(|change| change.modified().main <= self.revision)?;
+                .filter(|change| change.revision().main <= self.revision)?;
 
             match (suffix.cmp(self.key.get(prefix_len..)?), &mut self.item) {
-                (Ordering::Equal, Some(item)) if change.modified() > item.newest.modified() => {
+                (Ordering::Equal, Some(item)) if change.revision() > item.newest.revision() => {
                     item.push(change)
                 }
                 (Ordering::Greater, _) | (Ordering::Equal, None) => {
                     self.finish_key();
                     self.key.truncate(prefix_len);
                     self.key.extend_from_slice(suffix);
-                    self.item = Some(Item::new(change));
+                    self.item = Some(IndexItem::new(change));
                 }
                 _ => return None,
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstay_types::{LeaseId, Revision};
 use prost::encoding::encoded_len_varint;
 
-use crate::sizes::{KeySummary, Sizes};
+use crate::sizes::{KeySizes, KeySummary};
 
 /// A put or deletion of a key, without the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,8 +16,7 @@ pub(crate) struct KeyChange {
     /// Combined length of the key and the value.
     pub(crate) bytes: u32,
     /// Main revision of the put that created the key; 0 for a deletion.
-    // RENAME created=create_revision
-    pub(crate) created: i64,
+    pub(crate) create_revision: i64,
     /// The version in the upper 56 bits, and [`KeyChange::extra_bytes`] in the lowest byte.
     version_and_extra: u64,
 }
@@ -49,7 +48,7 @@ impl KeyChange {
             main: revision.main,
             sub,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
-            created: create_revision,
+            create_revision,
             version_and_extra: (version as u64) << 8,
         }
     }
@@ -96,7 +95,7 @@ impl KeyChange {
     /// Returns the length of a `KeyValue` without value and lease.
     pub(crate) fn len_without_value(&self, key: &[u8]) -> usize {
         bytes_field_len(key.len())
-            + int_field_len(self.created)
+            + int_field_len(self.create_revision)
             + int_field_len(self.main)
             + int_field_len(self.version())
     }
@@ -106,16 +105,15 @@ impl KeyChange {
             + bytes_field_len((self.bytes as usize).saturating_sub(key.len()))
     }
 
-    // RENAME modified=revision
-    pub(crate) fn modified(&self) -> Revision {
+    pub(crate) fn revision(&self) -> Revision {
         Revision::new(self.main, self.sub.into())
     }
 
     /// Returns the sizes of a key that has only this change.
-    fn sizes(&self) -> Sizes {
+    fn sizes(&self) -> KeySizes {
         let keys = u64::from(self.is_live());
         let bytes = u64::from(self.bytes);
-        Sizes { keys, live_bytes: keys * bytes, stored_bytes: bytes }
+        KeySizes { keys, live_bytes: keys * bytes, stored_bytes: bytes }
     }
 
     pub(crate) fn summary(&self) -> KeySummary {
@@ -128,7 +126,11 @@ impl KeyChange {
 
     /// Returns the state of the key after a put.
     pub(crate) fn key_state(&self) -> KeyState {
-        KeyState { modified: self.modified(), created: self.created, version: self.version() }
+        KeyState {
+            mod_revision: self.revision(),
+            create_revision: self.create_revision,
+            version: self.version(),
+        }
     }
 }
 
@@ -136,19 +138,16 @@ impl KeyChange {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
     /// The revision of the last change.
-    // RENAME modified=mod_revision
-    pub modified: Revision,
+    pub mod_revision: Revision,
     /// The main revision at which the key was created.
-    // RENAME created=create_revision
-    pub created: i64,
+    pub create_revision: i64,
     /// Number of puts since the key was created, starting at 1.
     pub version: i64,
 }
 
 /// All changes of a key, the newest first.
 #[derive(Clone, Debug)]
-// RENAME Item=IndexItem
-pub(crate) struct Item {
+pub(crate) struct IndexItem {
     pub(crate) newest: KeyChange,
     older: Option<Arc<OlderChange>>,
 }
@@ -179,22 +178,21 @@ impl Drop for OlderChange {
     }
 }
 
-impl Item {
+impl IndexItem {
     /// Creates the item with the key's first known change.
-    pub(crate) fn new(change: KeyChange) -> Item {
-        Item { newest: change, older: None }
+    pub(crate) fn new(change: KeyChange) -> IndexItem {
+        IndexItem { newest: change, older: None }
     }
 
     /// Adds a newer change.
     pub(crate) fn push(&mut self, change: KeyChange) {
-        assert!(change.modified() > self.newest.modified(), "revisions must increase");
+        assert!(change.revision() > self.newest.revision(), "revisions must increase");
         self.older = Some(OlderChange::new(self.newest, self.older.take()));
         self.newest = change;
     }
 
     /// Returns the state of the key at main revision `revision`.
-    // RENAME at=state_at
-    pub(crate) fn at(&self, revision: i64) -> Option<KeyState> {
+    pub(crate) fn state_at(&self, revision: i64) -> Option<KeyState> {
         self.put_at(revision).map(|put| put.key_state())
     }
 
@@ -204,8 +202,7 @@ impl Item {
     }
 
     /// Returns the current state of the key.
-    // RENAME now=current_state
-    pub(crate) fn now(&self) -> Option<KeyState> {
+    pub(crate) fn current_state(&self) -> Option<KeyState> {
         self.newest.is_live().then(|| self.newest.key_state())
     }
 
@@ -217,7 +214,7 @@ impl Item {
     /// with the deletion. etcd's overlap check allows such a put only after a delete without
     /// an upper bound.
     pub(crate) fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
-        let put_revision = self.at(revision)?.modified;
+        let put_revision = self.state_at(revision)?.mod_revision;
         let was_deleted = self
             .changes()
             .skip_while(|change| change.main > revision)
@@ -228,7 +225,7 @@ impl Item {
 
     /// Returns the main revision of the last creation or deletion.
     pub(crate) fn existence_changed_at(&self) -> i64 {
-        if self.newest.is_live() { self.newest.created } else { self.newest.main }
+        if self.newest.is_live() { self.newest.create_revision } else { self.newest.main }
     }
 
     /// Whether a compaction may have something to remove.
@@ -237,9 +234,9 @@ impl Item {
     }
 
     /// Returns the sizes of all changes, in constant time.
-    pub(crate) fn sizes(&self) -> Sizes {
+    pub(crate) fn sizes(&self) -> KeySizes {
         let newest_sizes = self.newest.sizes();
-        Sizes {
+        KeySizes {
             stored_bytes: newest_sizes.stored_bytes
                 + self.older.as_ref().map_or(0, |node| node.bytes),
             ..newest_sizes
@@ -285,7 +282,7 @@ impl Item {
         for change in older_changes.iter().rev() {
             older_list = Some(OlderChange::new(*change, older_list));
         }
-        *self = Item { newest: *newest_change, older: older_list };
+        *self = IndexItem { newest: *newest_change, older: older_list };
         true
     }
 }
@@ -302,8 +299,8 @@ mod tests {
         put(main, 0, 0)
     }
 
-    fn recreated_key() -> Item {
-        let mut item = Item::new(put(2, 2, 1));
+    fn recreated_key() -> IndexItem {
+        let mut item = IndexItem::new(put(2, 2, 1));
         item.push(put(4, 2, 2));
         item.push(deletion(6));
         item.push(put(8, 8, 1));
@@ -314,8 +311,8 @@ mod tests {
     fn key_state_is_found_at_each_past_revision() {
         let state_at = |revision| {
             recreated_key()
-                .at(revision)
-                .map(|state| (state.modified.main, state.created, state.version))
+                .state_at(revision)
+                .map(|state| (state.mod_revision.main, state.create_revision, state.version))
         };
         assert_eq!(state_at(1), None);
         assert_eq!(state_at(3), Some((2, 2, 1)));
@@ -344,8 +341,8 @@ mod tests {
             assert_eq!(removals, expected_removals, "at {revision}");
             for read_revision in revision..10 {
                 assert_eq!(
-                    item.at(read_revision),
-                    recreated_key().at(read_revision),
+                    item.state_at(read_revision),
+                    recreated_key().state_at(read_revision),
                     "compacted at {revision}, read at {read_revision}"
                 );
             }
@@ -354,7 +351,7 @@ mod tests {
 
     #[test]
     fn compaction_keeps_tombstone_only_at_compact_revision() {
-        let mut item = Item::new(put(2, 2, 1));
+        let mut item = IndexItem::new(put(2, 2, 1));
         item.push(deletion(3));
         assert!(item.clone().compact(3, &mut |_| {}), "a deletion at the revision must be kept");
         assert!(!item.compact(4, &mut |_| {}), "an older deletion must be removed");
@@ -367,7 +364,7 @@ mod tests {
         let new_change = |main, sub, version| {
             KeyChange::new(Revision::new(main, sub), if version > 0 { main } else { 0 }, version, 0)
         };
-        let mut item = Item::new(put(2, 2, 1));
+        let mut item = IndexItem::new(put(2, 2, 1));
         item.push(new_change(5, 6, 0));
         item.push(new_change(5, 21, 1));
         item.push(put(7, 5, 2));
@@ -389,7 +386,7 @@ mod tests {
 
     #[test]
     fn dropping_long_key_history_does_not_overflow_stack() {
-        let mut item = Item::new(put(1, 1, 1));
+        let mut item = IndexItem::new(put(1, 1, 1));
         for revision in 2..200_000 {
             item.push(put(revision, 1, revision));
         }

@@ -1,8 +1,8 @@
 //! Multi-version key-value store: index, revisions, ranges, transactions, compaction and hashes.
 //!
-//! The apply thread owns the [`Store`]. Readers use a [`View`], an immutable snapshot of the key
+//! The apply thread owns the [`MvccStore`]. Readers use a [`View`], an immutable snapshot of the key
 //! space at a revision, which is created in constant time. The in-memory [`KeyIndex`] holds only
-//! keys, revisions and sizes; the values stay in the backend. Start reading at [`Store`] and
+//! keys, revisions and sizes; the values stay in the backend. Start reading at [`MvccStore`] and
 //! [`WriteTxn`].
 //!
 //! The crate does not depend on Raft, networking, authentication or watchers, and treats lease ids
@@ -56,18 +56,18 @@ mod store;
 mod txn;
 mod view;
 
-pub use compaction::{COMPACTION_SLICE_ROWS, Slice};
+pub use compaction::{COMPACTION_SLICE_ROWS, CompactionSlice};
 pub use error::MvccError;
-pub use estimate::Estimate;
-pub use hash::HashKv;
-pub use history::{History, PastEvent};
+pub use estimate::RangeEstimate;
+pub use hash::KvHash;
+pub use history::{EventHistory, HistoricalEvent};
 pub use index::KeyIndex;
 pub use index_codec::IndexDecoder;
 pub use item::KeyState;
 pub use loader::{LoadedStore, StoreLoader};
 pub use range::RangeReply;
-pub use range_chunks::RangePieces;
-pub use sizes::{KeySummary, Sizes};
-pub use store::Store;
-pub use txn::{Counts, Deleted, Event, TxnEnd, WriteTxn};
+pub use range_chunks::RangeChunks;
+pub use sizes::{KeySizes, KeySummary};
+pub use store::MvccStore;
+pub use txn::{DeletedKey, FinishedTxn, MvccOpCounts, TxnEvent, WriteTxn};
 pub use view::View;

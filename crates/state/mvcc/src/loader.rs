@@ -12,12 +12,12 @@ use crate::error::MvccError;
 use crate::index::KeyIndex;
 use crate::item::KeyChange;
 use crate::sort_buffer::SortBuffer;
-use crate::store::Store;
+use crate::store::MvccStore;
 
 const NOT_A_KEY_VALUE: &str = "not a key-value";
 const REVISION_TOO_LARGE: &str = "above the highest possible revision";
 
-/// Builds a [`Store`] from the rows that it receives, in order, while the database is opened.
+/// Builds a [`MvccStore`] from the rows that it receives, in order, while the database is opened.
 #[derive(Default)]
 pub struct StoreLoader {
     index: KeyIndex,
@@ -30,10 +30,9 @@ pub struct StoreLoader {
 /// The result of loading the key space from the database.
 pub struct LoadedStore {
     /// The store, at the last revision in the database.
-    pub store: Store,
+    pub store: MvccStore,
     /// The keys whose last put named a lease, each with that lease.
-    // RENAME attached=attached_keys
-    pub attached: Vec<(Bytes, LeaseId)>,
+    pub attached_keys: Vec<(Bytes, LeaseId)>,
 }
 
 impl StoreLoader {
@@ -50,8 +49,7 @@ impl StoreLoader {
 
     /// Adds the next row of the `key` bucket, as passed to the callback of `Backend::open`.
     /// Invalid rows are reported by [`StoreLoader::finish`].
-    // RENAME row=add_row
-    pub fn row(&mut self, revision: Revision, tombstone: bool, value: &[u8]) {
+    pub fn add_row(&mut self, revision: Revision, tombstone: bool, value: &[u8]) {
         if revision <= self.last_revision {
             // Only a damaged database has both a put and a deletion for the same revision.
             self.first_error.get_or_insert((revision, "there twice"));
@@ -112,14 +110,14 @@ impl StoreLoader {
         }
 
         let revision = self.last_revision.main.max(compact_revision).max(1);
-        let store = Store {
+        let store = MvccStore {
             backend: backend.clone(),
             index: self.index,
             revision,
-            compacted: compact_revision,
-            compacting: (scheduled_compaction > finished_compaction)
+            compact_revision,
+            compaction: (scheduled_compaction > finished_compaction)
                 .then(|| RunningCompaction::new(scheduled_compaction, None)),
         };
-        Ok(LoadedStore { store, attached: self.leases.into_iter().collect() })
+        Ok(LoadedStore { store, attached_keys: self.leases.into_iter().collect() })
     }
 }

@@ -27,8 +27,7 @@ pub struct RangeReply {
 pub(crate) trait RangeSource {
     fn index(&self) -> &KeyIndex;
     fn revision(&self) -> i64;
-    // RENAME compacted=compact_revision
-    fn compacted(&self) -> i64;
+    fn compact_revision(&self) -> i64;
 
     /// Returns the encoded `KeyValue` that was put at exactly this revision.
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError>;
@@ -54,7 +53,8 @@ pub(crate) fn execute_range(
     request: &pb::RangeRequest,
 ) -> Result<RangeReply, MvccError> {
     let revision = source.revision();
-    let read_revision = resolve_past_revision(request.revision, revision, source.compacted())?;
+    let read_revision =
+        resolve_past_revision(request.revision, revision, source.compact_revision())?;
     let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
     let count = match read_revision {
         None => source.index().count(&range),
@@ -65,13 +65,13 @@ pub(crate) fn execute_range(
         return Ok(reply);
     }
 
-    let plan = RangePlan::of(request);
-    let mut keys = Vec::with_capacity(plan.fetch.min(plan.listed_max).min(count));
+    let plan = RangePlan::from_request(request);
+    let mut keys = Vec::with_capacity(plan.fetch_max.min(plan.buffered_max).min(count));
     source.index().walk(&range, read_revision, &mut |key, state| {
         let key = if request.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
         keys.push((key, state));
         prune_to_limit(request, &plan, &mut keys);
-        if keys.len() >= plan.fetch { WalkStep::Stop } else { WalkStep::Continue }
+        if keys.len() >= plan.fetch_max { WalkStep::Stop } else { WalkStep::Continue }
     });
     if !plan.is_plain {
         filter_and_sort(request, &mut keys);
@@ -81,7 +81,7 @@ pub(crate) fn execute_range(
     reply.more = keys.len() > limit;
     reply.kvs = match request.sort_target() {
         SortTarget::Value => read_sorted_by_value(source, request, limit, &keys)?,
-        _ => read_key_values(source, plan.from_index, &keys[..limit.min(keys.len())])?,
+        _ => read_key_values(source, plan.is_index_only, &keys[..limit.min(keys.len())])?,
     };
     Ok(reply)
 }
@@ -107,24 +107,20 @@ pub(crate) fn resolve_past_revision(
 /// The execution strategy for a range request.
 pub(crate) struct RangePlan {
     /// Maximum number of keys to read from the index.
-    // RENAME fetch=fetch_max
-    pub(crate) fetch: usize,
+    pub(crate) fetch_max: usize,
     /// Maximum number of fetched keys that are held in memory at a time.
-    // RENAME listed_max=buffered_max
-    pub(crate) listed_max: usize,
+    pub(crate) buffered_max: usize,
     /// Maximum number of keys in the response, or `None` for no limit.
     pub(crate) limit: Option<usize>,
     /// Whether the result needs no filters and no sorting.
     pub(crate) is_plain: bool,
     /// Whether the index suffices because no values are requested. The lease is then reported
     /// as 0 (semantics 2.8).
-    // RENAME from_index=is_index_only
-    pub(crate) from_index: bool,
+    pub(crate) is_index_only: bool,
 }
 
 impl RangePlan {
-    // RENAME of=from_request
-    pub(crate) fn of(request: &pb::RangeRequest) -> RangePlan {
+    pub(crate) fn from_request(request: &pb::RangeRequest) -> RangePlan {
         let has_filters = request.min_mod_revision != 0
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
@@ -143,13 +139,13 @@ impl RangePlan {
         // Keys cannot be pruned during the walk if their order depends on the values.
         let prune_limit = limit.filter(|_| target != SortTarget::Value);
         RangePlan {
-            fetch: fetch_max,
-            listed_max: prune_limit
+            fetch_max,
+            buffered_max: prune_limit
                 .map_or(usize::MAX, |limit| limit.saturating_mul(2).saturating_add(1_024)),
             limit,
             // A sort target without an order sorts in ascending order (semantics 2.6).
             is_plain: !has_filters && can_limit_early && target == SortTarget::Key,
-            from_index: request.keys_only && target != SortTarget::Value,
+            is_index_only: request.keys_only && target != SortTarget::Value,
         }
     }
 }
@@ -164,9 +160,9 @@ pub(crate) fn read_key_values(
         return Ok(keys.iter().map(|(key, state)| encode_from_index(key, state)).collect());
     }
     if let [(_, state)] = keys {
-        return Ok(vec![source.value(state.modified)?]);
+        return Ok(vec![source.value(state.mod_revision)?]);
     }
-    let revisions: Vec<_> = keys.iter().map(|(_, state)| state.modified).collect();
+    let revisions: Vec<_> = keys.iter().map(|(_, state)| state.mod_revision).collect();
     source.values(&revisions)
 }
 
@@ -174,8 +170,8 @@ pub(crate) fn read_key_values(
 fn encode_from_index(key: &[u8], state: &KeyState) -> Bytes {
     encode_key_value(&KeyValueRef {
         key,
-        create_revision: state.created,
-        mod_revision: state.modified.main,
+        create_revision: state.create_revision,
+        mod_revision: state.mod_revision.main,
         version: state.version,
         ..KeyValueRef::default()
     })
@@ -187,8 +183,12 @@ pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, keys: &mut Vec<(T, 
     let is_within =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
     keys.retain(|(_, state)| {
-        is_within(state.modified.main, request.min_mod_revision, request.max_mod_revision)
-            && is_within(state.created, request.min_create_revision, request.max_create_revision)
+        is_within(state.mod_revision.main, request.min_mod_revision, request.max_mod_revision)
+            && is_within(
+                state.create_revision,
+                request.min_create_revision,
+                request.max_create_revision,
+            )
     });
 
     let sign = if request.sort_order() == SortOrder::Descend { -1 } else { 1 };
@@ -196,8 +196,8 @@ pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, keys: &mut Vec<(T, 
         SortTarget::Key if sign < 0 => keys.reverse(),
         SortTarget::Key | SortTarget::Value => {}
         SortTarget::Version => keys.sort_by_key(|(_, state)| sign * state.version),
-        SortTarget::Create => keys.sort_by_key(|(_, state)| sign * state.created),
-        SortTarget::Mod => keys.sort_by_key(|(_, state)| sign * state.modified.main),
+        SortTarget::Create => keys.sort_by_key(|(_, state)| sign * state.create_revision),
+        SortTarget::Mod => keys.sort_by_key(|(_, state)| sign * state.mod_revision.main),
     }
 }
 
@@ -207,7 +207,7 @@ pub(crate) fn prune_to_limit<T>(
     plan: &RangePlan,
     keys: &mut Vec<(T, KeyState)>,
 ) {
-    if let Some(limit) = plan.limit.filter(|_| keys.len() >= plan.listed_max) {
+    if let Some(limit) = plan.limit.filter(|_| keys.len() >= plan.buffered_max) {
         filter_and_sort(request, keys);
         // One extra key reveals whether `more` must be set.
         keys.truncate(limit + 1);
@@ -243,7 +243,7 @@ fn read_sorted_by_value(
     let encode_kv = |index: usize| {
         let (_, state) = &keys[index];
         if request.keys_only {
-            strip_value(state.modified, &kvs[index])
+            strip_value(state.mod_revision, &kvs[index])
         } else {
             Ok(kvs[index].clone())
         }
@@ -265,7 +265,8 @@ pub(crate) fn all_match(
 ) -> Result<Option<bool>, MvccError> {
     let mut result = Ok(None);
     source.index().walk(range, None, &mut |_, state| {
-        let pair = source.value(state.modified).and_then(|value| decode(state.modified, value));
+        let pair =
+            source.value(state.mod_revision).and_then(|value| decode(state.mod_revision, value));
         result = pair.map(|kv| Some(predicate(&kv)));
         if matches!(result, Ok(Some(true))) { WalkStep::Continue } else { WalkStep::Stop }
     });

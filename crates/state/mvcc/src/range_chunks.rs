@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::etcdserverpb::range_request::SortTarget;
 use mainstay_types::KeyRange;
-use mainstay_types::limits::RANGE_PIECE_KEYS_MAX;
+use mainstay_types::limits::RANGE_CHUNK_KEYS_MAX;
 use prost::encoding::encoded_len_varint;
 
 use crate::error::MvccError;
@@ -19,18 +19,15 @@ use crate::range::{
 use crate::view::View;
 
 /// A cursor that reads the key-value pairs of a range response in chunks.
-// RENAME RangePieces=RangeChunks
-pub struct RangePieces {
+pub struct RangeChunks {
     view: Arc<View>,
     /// The unread part of the range, which starts at the next key.
     range: KeyRange,
     /// The main revision that is read.
     read_revision: i64,
     keys_only: bool,
-    // RENAME keys_left=remaining_keys
-    keys_left: usize,
-    // RENAME bytes_left=remaining_bytes
-    bytes_left: usize,
+    remaining_keys: usize,
+    remaining_bytes: usize,
     /// The unread keys of a request that sorts or filters.
     sorted_keys: Option<std::vec::IntoIter<(SortedKey, KeyState)>>,
 }
@@ -43,7 +40,7 @@ struct SortedKey {
     field_len: usize,
 }
 
-impl RangePieces {
+impl RangeChunks {
     /// Returns the response without its `kvs`, and a cursor that reads them. Returns `None` if
     /// the request sorts by value or only counts, or if the length of a row is unknown.
     ///
@@ -52,10 +49,11 @@ impl RangePieces {
     pub fn plan(
         view: Arc<View>,
         request: &pb::RangeRequest,
-    ) -> Result<Option<(RangeReply, RangePieces)>, MvccError> {
-        let read_revision = resolve_past_revision(request.revision, view.revision, view.compacted)?
-            .unwrap_or(view.revision);
-        let plan = RangePlan::of(request);
+    ) -> Result<Option<(RangeReply, RangeChunks)>, MvccError> {
+        let read_revision =
+            resolve_past_revision(request.revision, view.revision, view.compact_revision)?
+                .unwrap_or(view.revision);
+        let plan = RangePlan::from_request(request);
         if request.sort_target() == SortTarget::Value || request.count_only {
             return Ok(None);
         }
@@ -63,10 +61,10 @@ impl RangePieces {
         let range = KeyRange::from_wire(request.key.clone(), request.range_end.clone());
         let count = view.index.count_at(&range, read_revision);
         let limit = plan.limit.unwrap_or(usize::MAX);
-        let keys_only = plan.from_index;
+        let keys_only = plan.is_index_only;
 
         let mut sorted_keys = (!plan.is_plain)
-            .then(|| Vec::with_capacity(count.min(plan.fetch).min(plan.listed_max)));
+            .then(|| Vec::with_capacity(count.min(plan.fetch_max).min(plan.buffered_max)));
         let mut key_count = 0;
         // Becomes `None` if the length of any row is unknown.
         let mut total_bytes = Some(0);
@@ -80,7 +78,7 @@ impl RangePieces {
             let key = if keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
             sorted_keys.push((SortedKey { key, field_len: len.unwrap_or(0) }, put.key_state()));
             prune_to_limit(request, &plan, sorted_keys);
-            if key_count < plan.fetch { WalkStep::Continue } else { WalkStep::Stop }
+            if key_count < plan.fetch_max { WalkStep::Continue } else { WalkStep::Stop }
         });
 
         let Some(mut remaining_bytes) = total_bytes else { return Ok(None) };
@@ -98,35 +96,32 @@ impl RangePieces {
             count: count as i64,
             revision: view.revision,
         };
-        let chunks = RangePieces {
+        let chunks = RangeChunks {
             view,
             range,
             read_revision,
             keys_only,
-            keys_left: matching_keys.min(limit),
-            bytes_left: remaining_bytes,
+            remaining_keys: matching_keys.min(limit),
+            remaining_bytes,
             sorted_keys: sorted_keys.map(Vec::into_iter),
         };
         Ok(Some((reply, chunks)))
     }
 
     /// Returns the number of unread keys.
-    // RENAME keys_left=remaining_keys
-    pub fn keys_left(&self) -> usize {
-        self.keys_left
+    pub fn remaining_keys(&self) -> usize {
+        self.remaining_keys
     }
 
     /// Returns the length of the unread `KeyValue`s, as fields of a `RangeResponse`.
-    // RENAME bytes_left=remaining_bytes
-    pub fn bytes_left(&self) -> usize {
-        self.bytes_left
+    pub fn remaining_bytes(&self) -> usize {
+        self.remaining_bytes
     }
 
     /// Switches to a newer view, so that the old one stops pinning database pages. Returns
     /// `false` and keeps the old view if the revision being read has been compacted.
-    // RENAME move_to=switch_view
-    pub fn move_to(&mut self, view: Arc<View>) -> bool {
-        let has_revision = (view.compacted..=view.revision).contains(&self.read_revision);
+    pub fn switch_view(&mut self, view: Arc<View>) -> bool {
+        let has_revision = (view.compact_revision..=view.revision).contains(&self.read_revision);
         if has_revision {
             self.view = view;
         }
@@ -139,7 +134,7 @@ impl RangePieces {
     /// # Errors
     /// Fails if a row is damaged or cannot be read.
     pub fn read(&mut self, bytes_max: usize) -> Result<Vec<Bytes>, MvccError> {
-        let keys_max = self.keys_left.min(RANGE_PIECE_KEYS_MAX);
+        let keys_max = self.remaining_keys.min(RANGE_CHUNK_KEYS_MAX);
         let mut chunk_keys = Vec::new();
         let mut chunk_bytes = 0;
 
@@ -151,8 +146,8 @@ impl RangePieces {
                     break;
                 }
             }
-            self.bytes_left -= chunk_bytes;
-            self.keys_left = sorted_keys.len();
+            self.remaining_bytes -= chunk_bytes;
+            self.remaining_keys = sorted_keys.len();
             return read_key_values(&*self.view, self.keys_only, &chunk_keys);
         }
 
@@ -168,11 +163,11 @@ impl RangePieces {
             WalkStep::Continue
         });
 
-        self.bytes_left = self.bytes_left.saturating_sub(chunk_bytes);
-        self.keys_left -= chunk_keys.len();
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk_bytes);
+        self.remaining_keys -= chunk_keys.len();
         match next_key {
             Some(next_key) => self.range.start = next_key,
-            None => self.keys_left = 0,
+            None => self.remaining_keys = 0,
         }
         read_key_values(&*self.view, self.keys_only, &chunk_keys)
     }

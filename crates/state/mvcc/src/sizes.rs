@@ -5,8 +5,7 @@ use std::ops::{AddAssign, SubAssign};
 
 /// The count and total sizes of a set of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Sizes=KeySizes
-pub struct Sizes {
+pub struct KeySizes {
     /// Number of live keys.
     pub keys: u64,
     /// Total size of the newest revisions of the live keys.
@@ -15,25 +14,25 @@ pub struct Sizes {
     pub stored_bytes: u64,
 }
 
-impl AddAssign for Sizes {
-    fn add_assign(&mut self, other: Sizes) {
+impl AddAssign for KeySizes {
+    fn add_assign(&mut self, other: KeySizes) {
         self.keys += other.keys;
         self.live_bytes += other.live_bytes;
         self.stored_bytes += other.stored_bytes;
     }
 }
 
-impl SubAssign for Sizes {
-    fn sub_assign(&mut self, other: Sizes) {
+impl SubAssign for KeySizes {
+    fn sub_assign(&mut self, other: KeySizes) {
         self.keys -= other.keys;
         self.live_bytes -= other.live_bytes;
         self.stored_bytes -= other.stored_bytes;
     }
 }
 
-impl std::iter::Sum for Sizes {
-    fn sum<I: Iterator<Item = Sizes>>(iter: I) -> Sizes {
-        let mut sum = Sizes::default();
+impl std::iter::Sum for KeySizes {
+    fn sum<I: Iterator<Item = KeySizes>>(iter: I) -> KeySizes {
+        let mut sum = KeySizes::default();
         for sizes in iter {
             sum += sizes;
         }
@@ -45,7 +44,7 @@ impl std::iter::Sum for Sizes {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeySummary {
     /// The live and stored size of the key or revision.
-    pub sizes: Sizes,
+    pub sizes: KeySizes,
     /// Number of puts since the key was created, or 0 after a deletion.
     pub version: i64,
     /// Main revision of the last change.

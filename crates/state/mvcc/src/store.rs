@@ -11,20 +11,17 @@ use crate::txn::WriteTxn;
 use crate::view::View;
 
 /// The writable key space, owned by one thread.
-// RENAME Store=MvccStore
-pub struct Store {
+pub struct MvccStore {
     pub(crate) backend: Backend,
     pub(crate) index: KeyIndex,
     pub(crate) revision: i64,
     /// The compacted revision, below which no read is possible; -1 before the first compaction.
-    // RENAME compacted=compact_revision
-    pub(crate) compacted: i64,
+    pub(crate) compact_revision: i64,
     /// The last compaction, while its rows are being deleted.
-    // RENAME compacting=compaction
-    pub(crate) compacting: Option<RunningCompaction>,
+    pub(crate) compaction: Option<RunningCompaction>,
 }
 
-impl Store {
+impl MvccStore {
     /// Returns the current revision, which is 1 in an empty store.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -32,7 +29,7 @@ impl Store {
 
     /// Returns the compacted revision, or -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
-        self.compacted
+        self.compact_revision
     }
 
     /// Returns a view of the current state. The rows of all transactions must already be appended
@@ -41,7 +38,7 @@ impl Store {
         View {
             index: self.index.clone(),
             revision: self.revision,
-            compacted: self.compacted,
+            compact_revision: self.compact_revision,
             rows: self.backend.snapshot(),
         }
     }
@@ -52,21 +49,21 @@ impl Store {
     }
 
     /// Compacts at `revision`, below which no read is possible from now on.
-    /// [`Store::compaction_slice`] deletes the obsolete rows later.
+    /// [`MvccStore::compaction_slice`] deletes the obsolete rows later.
     ///
     /// # Errors
     /// Returns `Compacted` if `revision` is at or below the last compaction, and
     /// `FutureRevision` if it is above the current revision.
     pub fn compact(&mut self, revision: i64, batch: &mut Batch) -> Result<(), MvccError> {
-        if revision <= self.compacted {
+        if revision <= self.compact_revision {
             return Err(MvccError::Compacted);
         }
         if revision > self.revision {
             return Err(MvccError::FutureRevision);
         }
 
-        self.compacted = revision;
-        self.compacting = Some(RunningCompaction::new(revision, self.compacting.take()));
+        self.compact_revision = revision;
+        self.compaction = Some(RunningCompaction::new(revision, self.compaction.take()));
         let value: Bytes = encode_revision(Revision::new(revision, 0), false);
         batch.put(Bucket::Meta, meta::SCHEDULED_COMPACT_REV, value);
         Ok(())

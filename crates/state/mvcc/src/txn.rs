@@ -12,12 +12,11 @@ use crate::error::MvccError;
 use crate::index::WalkStep;
 use crate::item::KeyState;
 use crate::range::{self, RangeReply, RangeSource, decode};
-use crate::store::Store;
+use crate::store::MvccStore;
 
 /// A change that a transaction made to one key, to be published to watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Event=TxnEvent
-pub struct Event {
+pub struct TxnEvent {
     /// Whether the key was deleted.
     pub deleted: bool,
     /// The revision of the change; `sub` counts the changes of the transaction.
@@ -27,26 +26,22 @@ pub struct Event {
     /// The encoded `KeyValue`. For a deletion it has only the key and the mod revision.
     pub kv: Bytes,
     /// The revision of the replaced value, or `None` when the key did not exist.
-    // RENAME prev=prev_revision
-    pub prev: Option<Revision>,
+    pub prev_revision: Option<Revision>,
 }
 
 /// A key that was removed by [`WriteTxn::delete_range`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Deleted=DeletedKey
-pub struct Deleted {
+pub struct DeletedKey {
     /// The key, copied from the index.
     pub key: Bytes,
     /// The deleted `KeyValue`, if requested.
-    // RENAME prev=prev_kv
-    pub prev: Option<mvccpb::KeyValue>,
+    pub prev_kv: Option<mvccpb::KeyValue>,
 }
 
 /// Number of operations of a transaction, as etcd counts them for its metrics (mvcc,
 /// `metricsTxnWrite`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Counts=MvccOpCounts
-pub struct Counts {
+pub struct MvccOpCounts {
     /// Reads of a key or a range, including those for comparisons and previous values.
     pub ranges: u64,
     /// Number of keys written.
@@ -61,53 +56,51 @@ pub struct Counts {
 
 /// The changes and statistics of a finished write transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME TxnEnd=FinishedTxn
-pub struct TxnEnd {
+pub struct FinishedTxn {
     /// The revision after the transaction, which is unchanged if nothing was written.
     pub revision: i64,
     /// Rows to append to the backend.
     pub rows: Vec<KeyRow>,
     /// Events, in the order of their sub revisions.
-    pub events: Vec<Event>,
+    pub events: Vec<TxnEvent>,
     /// Operation counts, for metrics.
-    pub counts: Counts,
+    pub counts: MvccOpCounts,
 }
 
 /// A write transaction, which sees its own changes.
 pub struct WriteTxn<'s> {
-    store: &'s mut Store,
+    store: &'s mut MvccStore,
     /// The main revision that this transaction's changes receive.
-    // RENAME main=main_revision
-    main: i64,
+    main_revision: i64,
     rows: Vec<KeyRow>,
-    events: Vec<Event>,
+    events: Vec<TxnEvent>,
     /// Number of reads since [`WriteTxn::end_comparisons`].
     ranges: Cell<u64>,
     /// All other operations, and the reads before [`WriteTxn::end_comparisons`].
-    counts: Counts,
+    counts: MvccOpCounts,
 }
 
 impl<'s> WriteTxn<'s> {
-    pub(crate) fn new(store: &'s mut Store) -> WriteTxn<'s> {
+    pub(crate) fn new(store: &'s mut MvccStore) -> WriteTxn<'s> {
         let main_revision = store.revision + 1;
         WriteTxn {
             store,
-            main: main_revision,
+            main_revision,
             rows: Vec::new(),
             events: Vec::new(),
             ranges: Cell::new(0),
-            counts: Counts::default(),
+            counts: MvccOpCounts::default(),
         }
     }
 
     /// Returns the revision that reads see. The first change increments it.
     pub fn revision(&self) -> i64 {
-        if self.rows.is_empty() { self.main - 1 } else { self.main }
+        if self.rows.is_empty() { self.main_revision - 1 } else { self.main_revision }
     }
 
     /// Returns the compacted revision, or -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
-        self.store.compacted
+        self.store.compact_revision
     }
 
     /// Marks the end of the comparisons. etcd counts their reads as a separate transaction.
@@ -128,7 +121,7 @@ impl<'s> WriteTxn<'s> {
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         self.count_read();
         let Some(state) = self.store.index.get(key) else { return Ok(None) };
-        decode(state.modified, self.value(state.modified)?).map(Some)
+        decode(state.mod_revision, self.value(state.mod_revision)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
@@ -143,8 +136,7 @@ impl<'s> WriteTxn<'s> {
     ///
     /// # Errors
     /// Fails if a row is damaged or cannot be read.
-    // RENAME all=all_match
-    pub fn all(
+    pub fn all_match(
         &self,
         range: &KeyRange,
         predicate: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
@@ -178,7 +170,7 @@ impl<'s> WriteTxn<'s> {
             self.store.index.put(key, revision, key.len() + value.len(), lease);
         let kv = encode_key_value(&KeyValueRef {
             key,
-            create_revision: state.created,
+            create_revision: state.create_revision,
             mod_revision: revision.main,
             version: state.version,
             value,
@@ -186,12 +178,12 @@ impl<'s> WriteTxn<'s> {
         });
 
         self.rows.push(KeyRow { revision, tombstone: false, value: kv.clone() });
-        self.events.push(Event {
+        self.events.push(TxnEvent {
             deleted: false,
             revision,
             key: slice_key(&kv, key),
             kv,
-            prev: prev_state.map(|state| state.modified),
+            prev_revision: prev_state.map(|state| state.mod_revision),
         });
         state
     }
@@ -204,7 +196,7 @@ impl<'s> WriteTxn<'s> {
         &mut self,
         range: &KeyRange,
         needs_prev_kv: bool,
-    ) -> Result<Vec<Deleted>, MvccError> {
+    ) -> Result<Vec<DeletedKey>, MvccError> {
         self.counts.deletes += 1;
         if needs_prev_kv {
             self.count_read();
@@ -219,13 +211,13 @@ impl<'s> WriteTxn<'s> {
         let mut deleted_keys = Vec::with_capacity(keys.len());
         for (key, state) in keys {
             let prev_kv = if needs_prev_kv {
-                let row = range::detach_from_page(self.value(state.modified)?);
-                Some(decode(state.modified, row)?)
+                let row = range::detach_from_page(self.value(state.mod_revision)?);
+                Some(decode(state.mod_revision, row)?)
             } else {
                 None
             };
             self.delete(&key, state);
-            deleted_keys.push(Deleted { key, prev: prev_kv });
+            deleted_keys.push(DeletedKey { key, prev_kv });
         }
         Ok(deleted_keys)
     }
@@ -238,18 +230,18 @@ impl<'s> WriteTxn<'s> {
         let row = encode_key_value(&KeyValueRef { key, ..Default::default() });
         let event_kv = KeyValueRef { key, mod_revision: revision.main, ..Default::default() };
         self.rows.push(KeyRow { revision, tombstone: true, value: row });
-        self.events.push(Event {
+        self.events.push(TxnEvent {
             deleted: true,
             revision,
             key: key.clone(),
             kv: encode_key_value(&event_kv),
-            prev: Some(state.modified),
+            prev_revision: Some(state.mod_revision),
         });
     }
 
     /// Ends the transaction. The index already contains the changes. The caller must append the
     /// rows to the backend before the next read.
-    pub fn end(self) -> TxnEnd {
+    pub fn end(self) -> FinishedTxn {
         let revision = self.revision();
         self.store.revision = revision;
 
@@ -257,11 +249,11 @@ impl<'s> WriteTxn<'s> {
         let ranges = self.ranges.get();
         counts.ranges += ranges;
         counts.txns += u64::from(ranges + counts.puts + counts.deletes > 1);
-        TxnEnd { revision, rows: self.rows, events: self.events, counts }
+        FinishedTxn { revision, rows: self.rows, events: self.events, counts }
     }
 
     fn next_revision(&self) -> Revision {
-        Revision::new(self.main, self.rows.len() as i64)
+        Revision::new(self.main_revision, self.rows.len() as i64)
     }
 }
 
@@ -274,13 +266,13 @@ impl RangeSource for WriteTxn<'_> {
         WriteTxn::revision(self)
     }
 
-    fn compacted(&self) -> i64 {
-        self.store.compacted
+    fn compact_revision(&self) -> i64 {
+        self.store.compact_revision
     }
 
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError> {
         let missing_row_error = MvccError::Row { revision, what: "missing" };
-        if revision.main == self.main {
+        if revision.main == self.main_revision {
             let row = self.rows.get(revision.sub as usize);
             return row.map(|row| row.value.clone()).ok_or(missing_row_error);
         }
@@ -289,13 +281,16 @@ impl RangeSource for WriteTxn<'_> {
 
     fn values(&self, revisions: &[Revision]) -> Result<Vec<Bytes>, MvccError> {
         // This transaction's own rows are not in the backend yet. Read the rest in one batch.
-        let stored_revisions: Vec<_> =
-            revisions.iter().copied().filter(|revision| revision.main != self.main).collect();
+        let stored_revisions: Vec<_> = revisions
+            .iter()
+            .copied()
+            .filter(|revision| revision.main != self.main_revision)
+            .collect();
         let rows = self.store.backend.snapshot().values(&stored_revisions)?;
         let mut stored_values = range::require_all(&stored_revisions, rows)?.into_iter();
 
         let take_value = |revision: &Revision| {
-            if revision.main == self.main {
+            if revision.main == self.main_revision {
                 self.value(*revision)
             } else {
                 Ok(stored_values.next().expect("one value was read per stored revision"))
@@ -320,8 +315,8 @@ fn slice_key(kv: &Bytes, key: &[u8]) -> Bytes {
 /// Returns a `KeyValue` with only the revisions and the version.
 pub(crate) fn key_value_from_state(state: KeyState) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
-        create_revision: state.created,
-        mod_revision: state.modified.main,
+        create_revision: state.create_revision,
+        mod_revision: state.mod_revision.main,
         version: state.version,
         ..Default::default()
     }

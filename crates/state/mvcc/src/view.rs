@@ -15,8 +15,7 @@ use crate::range::{self, RangeReply, RangeSource};
 pub struct View {
     pub(crate) index: KeyIndex,
     pub(crate) revision: i64,
-    // RENAME compacted=compact_revision
-    pub(crate) compacted: i64,
+    pub(crate) compact_revision: i64,
     pub(crate) rows: BackendView,
 }
 
@@ -28,7 +27,7 @@ impl View {
 
     /// Returns the compacted revision, or -1 before the first compaction.
     pub fn compact_revision(&self) -> i64 {
-        self.compacted
+        self.compact_revision
     }
 
     /// Returns the number of live keys.
@@ -60,7 +59,7 @@ impl View {
     /// Fails if the row is damaged or cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         let Some(state) = self.index.get(key) else { return Ok(None) };
-        range::decode(state.modified, self.value(state.modified)?).map(Some)
+        range::decode(state.mod_revision, self.value(state.mod_revision)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
@@ -74,8 +73,7 @@ impl View {
     ///
     /// # Errors
     /// Fails if a row is damaged or cannot be read.
-    // RENAME all=all_match
-    pub fn all(
+    pub fn all_match(
         &self,
         range: &KeyRange,
         predicate: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
@@ -88,13 +86,12 @@ impl View {
     ///
     /// # Errors
     /// Fails if the row is damaged or cannot be read.
-    // RENAME previous=get_encoded_at
-    pub fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
-        if revision < self.compacted {
+    pub fn get_encoded_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+        if revision < self.compact_revision {
             return Ok(None);
         }
         let Some(state) = self.index.get_at(key, revision) else { return Ok(None) };
-        self.value(state.modified).map(range::detach_from_page).map(Some)
+        self.value(state.mod_revision).map(range::detach_from_page).map(Some)
     }
 
     /// Returns the key index. Unlike a view, a clone of the index pins no database pages.
@@ -129,8 +126,8 @@ impl RangeSource for View {
         self.revision
     }
 
-    fn compacted(&self) -> i64 {
-        self.compacted
+    fn compact_revision(&self) -> i64 {
+        self.compact_revision
     }
 
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError> {

@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use mainstay_bolt::{Bolt, Options, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, WriteBatch};
 use mainstay_env::{Disk, OpenMode};
 
 use crate::copy::{CHECKSUM_BYTES, compute_checksum};
 use crate::db::{bump_revision, drop_alarms, required_bump, verify};
-use crate::error::{BackupError, IoContext};
+use crate::error::{IoContext, SnapshotFileError};
 
 /// Verifies and removes the trailing checksum, if there is one, and then verifies the database.
 ///
 /// # Errors
 /// Fails if the file is damaged or is not an etcd database, or on a disk error.
-pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
+pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), SnapshotFileError> {
     let file = disk.open(path, OpenMode::ReadWrite).context("open", path)?;
     let len = file.len().context("stat", path)?;
 
@@ -23,7 +23,10 @@ pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
         file.read_exact_at(len - CHECKSUM_BYTES, &mut expected_hash).context("read", path)?;
         actual_hash.copy_from_slice(&compute_checksum(disk, path)?);
         if expected_hash != actual_hash {
-            return Err(BackupError::HashMismatch { expected: expected_hash, actual: actual_hash });
+            return Err(SnapshotFileError::HashMismatch {
+                expected: expected_hash,
+                actual: actual_hash,
+            });
         }
         file.set_len(len - CHECKSUM_BYTES).context("truncate", path)?;
     }
@@ -36,10 +39,14 @@ pub fn into_db(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
 ///
 /// # Errors
 /// Fails if the database is damaged or `revision_min` is too large, or on a disk error.
-pub fn into_snapshot(disk: &dyn Disk, path: &Path, revision_min: i64) -> Result<(), BackupError> {
-    let latest_revision = verify(disk, path)?.latest;
+pub fn into_snapshot(
+    disk: &dyn Disk,
+    path: &Path,
+    revision_min: i64,
+) -> Result<(), SnapshotFileError> {
+    let latest_revision = verify(disk, path)?.latest_revision;
 
-    let mut bolt = Bolt::open(disk, path, Options::default())?;
+    let mut bolt = Bolt::open(disk, path, BoltOptions::default())?;
     let mut batch = WriteBatch::new();
     drop_alarms(&bolt.reader(), &mut batch)?;
     bump_revision(latest_revision, required_bump(latest_revision, revision_min), &mut batch)?;

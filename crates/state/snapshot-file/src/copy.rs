@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_types::limits::RESTORE_CHUNK_BYTES;
 
-use crate::error::{BackupError, IoContext};
+use crate::error::{IoContext, SnapshotFileError};
 
 /// Length of the SHA-256 checksum that follows the database.
 pub(crate) const CHECKSUM_BYTES: u64 = 32;
@@ -20,10 +20,10 @@ pub(crate) fn copy_db(
     source_path: &Path,
     target_path: &Path,
     skip_hash_check: bool,
-) -> Result<u64, BackupError> {
+) -> Result<u64, SnapshotFileError> {
     let source = SnapshotFile::open(disk, source_path)?;
     if !source.has_hash && !skip_hash_check {
-        return Err(BackupError::HashMissing);
+        return Err(SnapshotFileError::HashMissing);
     }
 
     let target = disk.open(target_path, OpenMode::CreateNew).context("open", target_path)?;
@@ -48,8 +48,7 @@ pub(crate) fn copy_db(
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-// RENAME checksum_fits=checksum_matches
-pub fn checksum_fits(disk: &dyn Disk, path: &Path) -> Result<Option<bool>, BackupError> {
+pub fn checksum_matches(disk: &dyn Disk, path: &Path) -> Result<Option<bool>, SnapshotFileError> {
     let source = SnapshotFile::open(disk, path)?;
     if !source.has_hash {
         return Ok(None);
@@ -63,13 +62,13 @@ pub fn checksum_fits(disk: &dyn Disk, path: &Path) -> Result<Option<bool>, Backu
 
     match source.check_hash(hasher) {
         Ok(()) => Ok(Some(true)),
-        Err(BackupError::HashMismatch { .. }) => Ok(Some(false)),
+        Err(SnapshotFileError::HashMismatch { .. }) => Ok(Some(false)),
         Err(error) => Err(error),
     }
 }
 
 /// Returns the SHA-256 of the database in a file, excluding any trailing checksum.
-pub(crate) fn compute_checksum(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, BackupError> {
+pub(crate) fn compute_checksum(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, SnapshotFileError> {
     let mut hasher = Context::new(&SHA256);
     SnapshotFile::open(disk, path)?.for_each_chunk(&mut |_, bytes| {
         hasher.update(bytes);
@@ -79,7 +78,7 @@ pub(crate) fn compute_checksum(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, 
 }
 
 /// A callback that receives the offset and contents of a chunk.
-type ChunkVisitor<'t> = dyn FnMut(u64, &[u8]) -> Result<(), BackupError> + 't;
+type ChunkVisitor<'t> = dyn FnMut(u64, &[u8]) -> Result<(), SnapshotFileError> + 't;
 
 /// An open snapshot file, or a plain copy of a database.
 struct SnapshotFile<'a> {
@@ -91,7 +90,7 @@ struct SnapshotFile<'a> {
 }
 
 impl SnapshotFile<'_> {
-    fn open<'a>(disk: &dyn Disk, path: &'a Path) -> Result<SnapshotFile<'a>, BackupError> {
+    fn open<'a>(disk: &dyn Disk, path: &'a Path) -> Result<SnapshotFile<'a>, SnapshotFileError> {
         let file = disk.open(path, OpenMode::Read).context("open", path)?;
         let len = file.len().context("stat", path)?;
         let has_hash = len % SECTOR_BYTES == CHECKSUM_BYTES;
@@ -100,7 +99,7 @@ impl SnapshotFile<'_> {
     }
 
     /// Passes each chunk of the database to `visit`, in order.
-    fn for_each_chunk(&self, visit: &mut ChunkVisitor<'_>) -> Result<(), BackupError> {
+    fn for_each_chunk(&self, visit: &mut ChunkVisitor<'_>) -> Result<(), SnapshotFileError> {
         let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
         let mut offset = 0;
         while offset < self.db_bytes {
@@ -114,14 +113,17 @@ impl SnapshotFile<'_> {
     }
 
     /// Compares the stored checksum with the one that `hasher` has computed.
-    fn check_hash(&self, hasher: Context) -> Result<(), BackupError> {
+    fn check_hash(&self, hasher: Context) -> Result<(), SnapshotFileError> {
         let mut actual_hash = [0; CHECKSUM_BYTES as usize];
         let mut expected_hash = [0; CHECKSUM_BYTES as usize];
         actual_hash.copy_from_slice(hasher.finish().as_ref());
         self.file.read_exact_at(self.db_bytes, &mut expected_hash).context("read", self.path)?;
 
         if expected_hash != actual_hash {
-            return Err(BackupError::HashMismatch { expected: expected_hash, actual: actual_hash });
+            return Err(SnapshotFileError::HashMismatch {
+                expected: expected_hash,
+                actual: actual_hash,
+            });
         }
         Ok(())
     }

@@ -4,15 +4,15 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_backend::{Bucket, encode_revision, meta};
-use mainstay_bolt::{Bolt, Options, Reader, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, BoltReader, WriteBatch};
 use mainstay_env::Disk;
-use mainstay_membership::{Downgrade, Member};
+use mainstay_membership::{ClusterDowngrade, Member};
 use mainstay_types::limits::REVISION_MAX;
 use mainstay_types::{Revision, Version};
 
-use crate::error::BackupError;
+use crate::error::SnapshotFileError;
 use crate::migrate::{OLDEST_SCHEMA, VersionRowChange, plan_migration};
-use crate::restore::Restored;
+use crate::restore::RestoreSummary;
 use crate::validate_rows::{
     BucketSummary, KeyRowValidator, check_buckets, check_other_buckets, read_rows,
 };
@@ -36,8 +36,8 @@ pub(crate) fn rewrite_db(
     disk: &dyn Disk,
     path: &Path,
     options: &RewriteOptions<'_>,
-) -> Result<Restored, BackupError> {
-    let (mut bolt, Verified { latest: latest_revision, rows: row_count }) =
+) -> Result<RestoreSummary, SnapshotFileError> {
+    let (mut bolt, VerifiedDatabase { latest_revision, rows: row_count }) =
         open_verified(disk, path)?;
     let reader = bolt.reader();
     check_buckets(&reader)?;
@@ -57,10 +57,10 @@ pub(crate) fn rewrite_db(
     drop(bolt);
     check_pages(disk, path)?;
 
-    Ok(Restored {
-        latest: latest_revision,
+    Ok(RestoreSummary {
+        latest_revision,
         rows: row_count,
-        bumped: bumped_revision,
+        bumped_revision,
         schema_before,
         schema,
         alarm: summary.alarm.filter(|_| !options.drop_alarms),
@@ -73,7 +73,10 @@ pub(crate) fn required_bump(revision: Revision, revision_min: i64) -> u64 {
 }
 
 /// Removes the alarms, which would make the new cluster reject writes.
-pub(crate) fn drop_alarms(reader: &Reader, batch: &mut WriteBatch) -> Result<(), BackupError> {
+pub(crate) fn drop_alarms(
+    reader: &BoltReader,
+    batch: &mut WriteBatch,
+) -> Result<(), SnapshotFileError> {
     for (key, _) in read_rows(reader, Bucket::Alarm)? {
         batch.delete(Bucket::Alarm.name(), key);
     }
@@ -82,11 +85,9 @@ pub(crate) fn drop_alarms(reader: &Reader, batch: &mut WriteBatch) -> Result<(),
 
 /// A summary of a database that passed verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Verified=VerifiedDatabase
-pub struct Verified {
+pub struct VerifiedDatabase {
     /// The revision of the last row in the `key` bucket.
-    // RENAME latest=latest_revision
-    pub latest: Revision,
+    pub latest_revision: Revision,
     /// Number of rows in the `key` bucket.
     pub rows: u64,
 }
@@ -95,7 +96,7 @@ pub struct Verified {
 ///
 /// # Errors
 /// Fails if the file is damaged or is not an etcd database, or on a disk error.
-pub fn verify(disk: &dyn Disk, path: &Path) -> Result<Verified, BackupError> {
+pub fn verify(disk: &dyn Disk, path: &Path) -> Result<VerifiedDatabase, SnapshotFileError> {
     let (bolt, summary) = open_verified(disk, path)?;
     let reader = bolt.reader();
     check_buckets(&reader)?;
@@ -104,16 +105,19 @@ pub fn verify(disk: &dyn Disk, path: &Path) -> Result<Verified, BackupError> {
 }
 
 /// Opens a database, checking every page and the rows of the `key` bucket in a single pass.
-fn open_verified(disk: &dyn Disk, path: &Path) -> Result<(Bolt, Verified), BackupError> {
+fn open_verified(
+    disk: &dyn Disk,
+    path: &Path,
+) -> Result<(Bolt, VerifiedDatabase), SnapshotFileError> {
     // Opening ignores a stored free list, so it has to be checked separately.
-    if Reader::open(disk, path)?.has_stored_freelist() {
+    if BoltReader::open(disk, path)?.has_stored_freelist() {
         check_pages(disk, path)?;
     }
 
     let mut validator = KeyRowValidator::default();
     let visit = &mut |key: &[u8], value: &[u8]| validator.add_row(key, value);
     let open_result =
-        Bolt::open_visiting(disk, path, Options::default(), Bucket::Key.name(), visit);
+        Bolt::open_visiting(disk, path, BoltOptions::default(), Bucket::Key.name(), visit);
     if open_result.is_err() {
         // Opening reports only the first damaged page. This reports all, with bbolt's messages.
         check_pages(disk, path)?;
@@ -121,26 +125,27 @@ fn open_verified(disk: &dyn Disk, path: &Path) -> Result<(Bolt, Verified), Backu
     let bolt = open_result?;
 
     let (latest_revision, row_count) = validator.finish()?;
-    Ok((bolt, Verified { latest: latest_revision, rows: row_count }))
+    Ok((bolt, VerifiedDatabase { latest_revision, rows: row_count }))
 }
 
-fn check_pages(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
-    let problems = Reader::open(disk, path)?.check()?;
+fn check_pages(disk: &dyn Disk, path: &Path) -> Result<(), SnapshotFileError> {
+    let problems = BoltReader::open(disk, path)?.check()?;
     if problems.is_empty() {
         return Ok(());
     }
-    let messages =
-        problems.into_iter().map(|problem| format!("page {}: {}", problem.page, problem.what));
-    Err(BackupError::Check(messages.collect()))
+    let messages = problems
+        .into_iter()
+        .map(|problem| format!("page {}: {}", problem.page, problem.description));
+    Err(SnapshotFileError::Check(messages.collect()))
 }
 
 /// Replaces the old members with the new ones. Also sets the consistent index and term to match the
 /// new WAL, which has one entry of term 1 for each member.
 fn replace_members(
-    reader: &Reader,
+    reader: &BoltReader,
     members: &[Member],
     batch: &mut WriteBatch,
-) -> Result<(), BackupError> {
+) -> Result<(), SnapshotFileError> {
     for bucket in [Bucket::Members, Bucket::MembersRemoved] {
         batch.create_bucket(bucket.name());
         for (key, _) in read_rows(reader, bucket)? {
@@ -167,7 +172,7 @@ pub(crate) fn bump_revision(
     latest_revision: Revision,
     increment: u64,
     batch: &mut WriteBatch,
-) -> Result<Option<i64>, BackupError> {
+) -> Result<Option<i64>, SnapshotFileError> {
     if increment == 0 {
         return Ok(None);
     }
@@ -176,7 +181,7 @@ pub(crate) fn bump_revision(
         .ok()
         .and_then(|increment| latest_revision.main.checked_add(increment))
         .filter(|revision| *revision <= REVISION_MAX)
-        .ok_or(BackupError::Bump { latest: latest_revision.main, increment })?;
+        .ok_or(SnapshotFileError::Bump { latest: latest_revision.main, increment })?;
 
     let key = encode_revision(Revision::new(new_revision, 0), false);
     batch.put(Bucket::Key.name(), key.clone(), Bytes::new());
@@ -192,7 +197,7 @@ fn set_versions(
     summary: &BucketSummary,
     target: Option<Version>,
     batch: &mut WriteBatch,
-) -> Result<(Version, Version), BackupError> {
+) -> Result<(Version, Version), SnapshotFileError> {
     // A restore always writes the `term` row, which upgrades a 3.4 schema to 3.5.
     let current_schema = summary.storage_version.unwrap_or(OLDEST_SCHEMA);
     let mut set_cluster_version = |version: Version| {
@@ -216,7 +221,7 @@ fn set_versions(
     if summary.is_downgrading {
         // The downgrade is complete, or has to be started again after the restore.
         let name = Bytes::from_static(b"downgrade");
-        batch.put(Bucket::Cluster.name(), name, Downgrade::default().to_json().into());
+        batch.put(Bucket::Cluster.name(), name, ClusterDowngrade::default().to_json().into());
     }
 
     let name = Bytes::from_static(meta::STORAGE_VERSION);

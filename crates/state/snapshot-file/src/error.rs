@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use mainstay_bolt::{self as bolt, MetaFault};
 use mainstay_wal::WalError;
 
-use crate::migrate::TargetError;
+use crate::migrate::TargetVersionError;
 
 /// The reason why a snapshot file cannot be read or restored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-// RENAME BackupError=SnapshotFileError
-pub enum BackupError {
+pub enum SnapshotFileError {
     /// An I/O error, formatted as Go formats it.
     #[error("{context} {}: {}", path.display(), format_go_error(source))]
     Disk {
@@ -79,29 +78,29 @@ pub enum BackupError {
     },
     /// The schema cannot be migrated to the target version.
     #[error(transparent)]
-    Target(#[from] TargetError),
+    Target(#[from] TargetVersionError),
     /// The WAL or the `.snap` file cannot be accessed.
     #[error(transparent)]
     Wal(#[from] WalError),
 }
 
-impl From<bolt::Error> for BackupError {
-    fn from(error: bolt::Error) -> BackupError {
+impl From<bolt::Error> for SnapshotFileError {
+    fn from(error: bolt::Error) -> SnapshotFileError {
         match error {
-            bolt::Error::NotBolt { reason, .. } => BackupError::NotBolt(reason),
-            other => BackupError::Bolt(other),
+            bolt::Error::NotBolt { reason, .. } => SnapshotFileError::NotBolt(reason),
+            other => SnapshotFileError::Bolt(other),
         }
     }
 }
 
 /// Attaches the failed operation and its path to an I/O error.
 pub(crate) trait IoContext<T> {
-    fn context(self, context: &'static str, path: &Path) -> Result<T, BackupError>;
+    fn context(self, context: &'static str, path: &Path) -> Result<T, SnapshotFileError>;
 }
 
 impl<T> IoContext<T> for io::Result<T> {
-    fn context(self, context: &'static str, path: &Path) -> Result<T, BackupError> {
-        self.map_err(|source| BackupError::Disk { context, path: path.to_owned(), source })
+    fn context(self, context: &'static str, path: &Path) -> Result<T, SnapshotFileError> {
+        self.map_err(|source| SnapshotFileError::Disk { context, path: path.to_owned(), source })
     }
 }
 
@@ -150,16 +149,16 @@ mod tests {
     #[test]
     fn snapshot_error_messages_match_upstream() {
         let source = io::Error::from_raw_os_error(2);
-        let error = BackupError::Disk { context: "open", path: "a/b".into(), source };
+        let error = SnapshotFileError::Disk { context: "open", path: "a/b".into(), source };
         assert_eq!(error.to_string(), "open a/b: no such file or directory");
 
-        let error = BackupError::DataDirNotEmpty("m.etcd".into());
+        let error = SnapshotFileError::DataDirNotEmpty("m.etcd".into());
         assert_eq!(error.to_string(), "data-dir \"m.etcd\" not empty or could not be read");
 
-        let error = BackupError::HashMismatch { expected: [1; 32], actual: [2; 32] };
+        let error = SnapshotFileError::HashMismatch { expected: [1; 32], actual: [2; 32] };
         assert!(error.to_string().starts_with("expected sha256 [1 1 1"), "{error}");
 
-        let error = BackupError::Check(vec!["page 3: a".into(), "page 4: b".into()]);
+        let error = SnapshotFileError::Check(vec!["page 3: a".into(), "page 4: b".into()]);
         let expected_message =
             "snapshot file integrity check failed. 2 errors found.\npage 3: a\npage 4: b";
         assert_eq!(error.to_string(), expected_message);

@@ -82,8 +82,7 @@ impl InitialMembers {
     }
 
     /// Returns the ID of the member being restored.
-    // RENAME me=local_id
-    pub fn me(&self) -> MemberId {
+    pub fn local_id(&self) -> MemberId {
         self.local_id
     }
 
@@ -121,7 +120,7 @@ mod tests {
         let urls_by_name = group_urls_by_name(&[("n1", "http://127.0.0.1:23800")]);
         let initial_members = InitialMembers::new(&urls_by_name, "etcd-cluster", "n1")
             .expect("the members are valid");
-        assert_eq!(initial_members.me().to_string(), "2e1259d415f2a040");
+        assert_eq!(initial_members.local_id().to_string(), "2e1259d415f2a040");
         assert_eq!(initial_members.cluster(), ClusterId(324_952_591_200_643_719));
     }
 
@@ -132,7 +131,7 @@ mod tests {
             InitialMembers::new(&urls_by_name, "t", "b").expect("the members are valid");
         assert!(initial_members.members().is_sorted_by_key(|member| member.id));
         let local_member =
-            initial_members.members().iter().find(|member| member.id == initial_members.me());
+            initial_members.members().iter().find(|member| member.id == initial_members.local_id());
         assert_eq!(local_member.expect("the local member is listed").name, "b");
     }
 

@@ -27,11 +27,11 @@ mod status;
 mod validate_rows;
 
 pub use convert::{into_db, into_snapshot};
-pub use copy::checksum_fits;
-pub use db::{Verified, verify};
-pub use error::BackupError;
+pub use copy::checksum_matches;
+pub use db::{VerifiedDatabase, verify};
+pub use error::SnapshotFileError;
 pub use initial_members::{InitialMembers, InitialMembersError};
-pub use migrate::{TargetError, target_version};
-pub use restore::{Event, Restore, Restored, restore};
+pub use migrate::{TargetVersionError, parse_target_version};
+pub use restore::{RestoreEvent, RestoreOptions, RestoreSummary, restore};
 pub use staging::{STAGING_DIR, STAGING_SUFFIX};
-pub use status::{SnapshotStatus, revision, status};
+pub use status::{SnapshotStatus, read_latest_revision, read_status};

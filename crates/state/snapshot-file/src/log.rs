@@ -7,9 +7,9 @@ use mainstay_env::Disk;
 use mainstay_membership::Membership;
 use mainstay_raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{Index, Term};
-use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
+use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
 
-use crate::error::BackupError;
+use crate::error::SnapshotFileError;
 use crate::initial_members::InitialMembers;
 
 /// The term of all entries in a restored WAL.
@@ -23,8 +23,9 @@ pub(crate) fn create_wal_and_snap(
     snap_dir: &Path,
     initial_members: &InitialMembers,
     options: WalOptions,
-) -> Result<(), BackupError> {
-    let metadata = Metadata { member: initial_members.me(), cluster: initial_members.cluster() };
+) -> Result<(), SnapshotFileError> {
+    let metadata =
+        WalMetadata { member: initial_members.local_id(), cluster: initial_members.cluster() };
     let mut wal = Wal::create_with(Arc::clone(disk), wal_dir, metadata, options)?;
 
     let members = initial_members.members();
@@ -71,8 +72,8 @@ pub(crate) fn create_wal_and_snap(
 pub(crate) fn is_freshly_restored(
     disk: &dyn Disk,
     wal_dir: &Path,
-    metadata: Metadata,
-) -> Result<bool, BackupError> {
+    metadata: WalMetadata,
+) -> Result<bool, SnapshotFileError> {
     let Ok(replay) = mainstay_wal::read(disk, wal_dir, &SnapshotMark::default()) else {
         return Ok(false);
     };

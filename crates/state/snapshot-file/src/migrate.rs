@@ -9,8 +9,7 @@ const FIRST_VERSIONED_SCHEMA: Version = Version::major_minor(3, 6);
 
 /// The reason why the schema cannot be migrated to a version. The messages match upstream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME TargetError=TargetVersionError
-pub enum TargetError {
+pub enum TargetVersionError {
     /// The version does not have the form `X.Y`.
     #[error("wrong target version format, expected \"X.Y\", got {0:?}")]
     Format(String),
@@ -32,22 +31,21 @@ pub enum TargetError {
 ///
 /// # Errors
 /// Fails if the version does not have the form `X.Y`, or is below 3.5.
-// RENAME target_version=parse_target_version
-pub fn target_version(text: &str) -> Result<Version, TargetError> {
+pub fn parse_target_version(text: &str) -> Result<Version, TargetVersionError> {
     let Some((major, minor)) = text.split_once('.').filter(|(_, minor)| !minor.contains('.'))
     else {
-        return Err(TargetError::Format(text.to_owned()));
+        return Err(TargetVersionError::Format(text.to_owned()));
     };
     let parse_number = |text: &str| {
         let has_only_digits = text.bytes().all(|byte| byte.is_ascii_digit());
         match text.parse::<i64>() {
             Ok(number) if has_only_digits => Ok(number.unsigned_abs()),
-            _ => Err(TargetError::Number(format!("{text:?}"))),
+            _ => Err(TargetVersionError::Number(format!("{text:?}"))),
         }
     };
 
     let version = Version::major_minor(parse_number(major)?, parse_number(minor)?);
-    if version < OLDEST_SCHEMA { Err(TargetError::TooOld(version)) } else { Ok(version) }
+    if version < OLDEST_SCHEMA { Err(TargetVersionError::TooOld(version)) } else { Ok(version) }
 }
 
 /// The change that a migration makes to the `storageVersion` row.
@@ -66,11 +64,11 @@ pub(crate) enum VersionRowChange {
 pub(crate) fn plan_migration(
     current: Version,
     target: Version,
-) -> Result<VersionRowChange, TargetError> {
+) -> Result<VersionRowChange, TargetVersionError> {
     let mut version = current.without_patch();
     let target = target.without_patch();
     if version.major != target.major {
-        return Err(TargetError::Major);
+        return Err(TargetVersionError::Major);
     }
 
     let mut row_change = VersionRowChange::Keep;
@@ -81,7 +79,7 @@ pub(crate) fn plan_migration(
             version.minor.max(target.minor).min(version.minor + 1),
         );
         if step_version > ETCD_VERSION.without_patch() {
-            return Err(TargetError::Unknown(step_version));
+            return Err(TargetVersionError::Unknown(step_version));
         }
 
         version.minor =
@@ -105,7 +103,7 @@ mod tests {
 
     #[test]
     fn target_version_parsing_matches_etcdutl_migrate() {
-        assert_eq!(target_version("3.6"), Ok(V36));
+        assert_eq!(parse_target_version("3.6"), Ok(V36));
 
         for (text, expected_message) in [
             ("3", "wrong target version format, expected \"X.Y\", got \"3\""),
@@ -113,11 +111,14 @@ mod tests {
             ("3.4", "target version \"3.4\" not supported. Minimal \"3.5\""),
             ("2.9", "target version \"2.9\" not supported. Minimal \"3.5\""),
         ] {
-            assert_eq!(target_version(text).expect_err(text).to_string(), expected_message);
+            assert_eq!(parse_target_version(text).expect_err(text).to_string(), expected_message);
         }
 
         for text in ["3.x", "3.", ".6", "3.-1", "3.99999999999999999999"] {
-            assert!(matches!(target_version(text), Err(TargetError::Number(_))), "{text}");
+            assert!(
+                matches!(parse_target_version(text), Err(TargetVersionError::Number(_))),
+                "{text}"
+            );
         }
     }
 
@@ -134,8 +135,8 @@ mod tests {
     fn migration_rejects_unknown_version_and_major_change() {
         let v38 = Version::major_minor(3, 8);
         let v40 = Version::major_minor(4, 0);
-        assert_eq!(plan_migration(v38, V37), Err(TargetError::Unknown(v38)));
-        assert_eq!(plan_migration(V37, v38), Err(TargetError::Unknown(v38)));
-        assert_eq!(plan_migration(V37, v40), Err(TargetError::Major));
+        assert_eq!(plan_migration(v38, V37), Err(TargetVersionError::Unknown(v38)));
+        assert_eq!(plan_migration(V37, v38), Err(TargetVersionError::Unknown(v38)));
+        assert_eq!(plan_migration(V37, v40), Err(TargetVersionError::Major));
     }
 }

@@ -6,19 +6,18 @@ use std::sync::Arc;
 use mainstay_env::Disk;
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::{DataDir, Revision, Version};
-use mainstay_wal::{Metadata, WalOptions};
+use mainstay_wal::{WalMetadata, WalOptions};
 
 use crate::copy::copy_db;
 use crate::db::{RewriteOptions, rewrite_db};
-use crate::error::BackupError;
+use crate::error::SnapshotFileError;
 use crate::initial_members::InitialMembers;
 use crate::log;
 use crate::staging::StagingDir;
 
 /// The source, destination and settings of a restore.
 #[derive(Clone, Copy, Debug)]
-// RENAME Restore=RestoreOptions
-pub struct Restore<'a> {
+pub struct RestoreOptions<'a> {
     /// The snapshot file, or a plain copy of a database.
     pub snapshot: &'a Path,
     /// The data directory to create. If it exists, it must not contain a member. Other files are
@@ -45,33 +44,27 @@ pub struct Restore<'a> {
 
 /// A progress notification from a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Event=RestoreEvent
-pub enum Event {
+pub enum RestoreEvent {
     /// The destination is usable, and the database is being copied.
-    // RENAME Begun=Started
-    Begun,
+    Started,
     /// The database has been copied. Next, every page and row is verified, and the rows of the old
     /// cluster are replaced.
     Rewriting,
     /// The database has been verified, and the rows of the old cluster have been replaced.
-    Rewritten(Restored),
+    Rewritten(RestoreSummary),
     /// The WAL and the `.snap` file have been written.
-    // RENAME Logged=WalWritten
-    Logged,
+    WalWritten,
 }
 
 /// What a restore found in the snapshot, and what it changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Restored=RestoreSummary
-pub struct Restored {
+pub struct RestoreSummary {
     /// The newest revision of the snapshot.
-    // RENAME latest=latest_revision
-    pub latest: Revision,
+    pub latest_revision: Revision,
     /// Number of rows in the snapshot's `key` bucket.
     pub rows: u64,
     /// The new revision, if the restore bumped it.
-    // RENAME bumped=bumped_revision
-    pub bumped: Option<i64>,
+    pub bumped_revision: Option<i64>,
     /// The schema version of the snapshot.
     pub schema_before: Version,
     /// The schema version of the restored database.
@@ -90,11 +83,11 @@ pub struct Restored {
 /// or on a disk error. Partial results are then removed, as far as the disk allows.
 pub fn restore(
     disk: &Arc<dyn Disk>,
-    options: &Restore<'_>,
-    on_event: &mut dyn FnMut(Event),
-) -> Result<Restored, BackupError> {
-    let metadata = Metadata {
-        member: options.initial_members.me(),
+    options: &RestoreOptions<'_>,
+    on_event: &mut dyn FnMut(RestoreEvent),
+) -> Result<RestoreSummary, SnapshotFileError> {
+    let metadata = WalMetadata {
+        member: options.initial_members.local_id(),
         cluster: options.initial_members.cluster(),
     };
     let mut staging_dir =
@@ -114,17 +107,17 @@ pub fn restore(
 
 fn build_data_dir(
     disk: &Arc<dyn Disk>,
-    options: &Restore<'_>,
+    options: &RestoreOptions<'_>,
     staging_dir: &mut StagingDir<'_>,
-    on_event: &mut dyn FnMut(Event),
-) -> Result<Restored, BackupError> {
+    on_event: &mut dyn FnMut(RestoreEvent),
+) -> Result<RestoreSummary, SnapshotFileError> {
     let snap_dir = staging_dir.snap_dir();
     let db_path = DataDir::from_snap_dir(&snap_dir).db;
 
-    on_event(Event::Begun);
+    on_event(RestoreEvent::Started);
     copy_db(&**disk, options.snapshot, &db_path, options.skip_hash_check)?;
 
-    on_event(Event::Rewriting);
+    on_event(RestoreEvent::Rewriting);
     let changes = RewriteOptions {
         members: options.initial_members.members(),
         bump_revision: options.bump_revision,
@@ -133,7 +126,7 @@ fn build_data_dir(
         target: options.target_version,
     };
     let summary = rewrite_db(&**disk, &db_path, &changes)?;
-    on_event(Event::Rewritten(summary));
+    on_event(RestoreEvent::Rewritten(summary));
 
     log::create_wal_and_snap(
         disk,
@@ -142,7 +135,7 @@ fn build_data_dir(
         options.initial_members,
         options.wal,
     )?;
-    on_event(Event::Logged);
+    on_event(RestoreEvent::WalWritten);
 
     staging_dir.rename_into_place()?;
     Ok(summary)

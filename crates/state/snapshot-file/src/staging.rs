@@ -22,9 +22,9 @@ use std::path::{Path, PathBuf};
 
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_types::DataDir;
-use mainstay_wal::Metadata;
+use mainstay_wal::WalMetadata;
 
-use crate::error::{BackupError, IoContext};
+use crate::error::{IoContext, SnapshotFileError};
 use crate::log;
 
 /// Suffix of a staging directory that is created next to its destination.
@@ -61,10 +61,10 @@ struct ExternalWal {
 }
 
 impl ExternalWal {
-    fn find(disk: &dyn Disk, wal_dir: PathBuf) -> Result<ExternalWal, BackupError> {
+    fn find(disk: &dyn Disk, wal_dir: PathBuf) -> Result<ExternalWal, SnapshotFileError> {
         let file_info = disk.metadata(&wal_dir).context("stat", &wal_dir)?;
         if file_info.is_some_and(|file_info| !file_info.is_dir) {
-            return Err(BackupError::WalDirExists(wal_dir));
+            return Err(SnapshotFileError::WalDirExists(wal_dir));
         }
 
         let dir_exists = file_info.is_some();
@@ -83,7 +83,7 @@ impl ExternalWal {
     }
 
     /// Moves the WAL to its final location. The caller must make the rename durable.
-    fn rename_into_place(&self, disk: &dyn Disk) -> Result<(), BackupError> {
+    fn rename_into_place(&self, disk: &dyn Disk) -> Result<(), SnapshotFileError> {
         let staged_wal = self.staged_wal_dir();
         if !self.exists {
             return disk.rename(&staged_wal, &self.wal_dir).context("rename", &staged_wal);
@@ -101,7 +101,7 @@ impl ExternalWal {
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 
 /// Removes a restored WAL, leaving any other files in its directory.
-fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), BackupError> {
+fn remove_wal(disk: &dyn Disk, wal_dir: &Path) -> Result<(), SnapshotFileError> {
     let path = wal_dir.join(FIRST_SEGMENT);
     if disk.metadata(&path).context("stat", &path)?.is_some() {
         disk.remove_file(&path).context("remove", &path)?;
@@ -116,17 +116,17 @@ impl<'a> StagingDir<'a> {
         disk: &'a dyn Disk,
         data_dir: &Path,
         wal_dir: Option<&Path>,
-        metadata: Metadata,
-    ) -> Result<StagingDir<'a>, BackupError> {
+        metadata: WalMetadata,
+    ) -> Result<StagingDir<'a>, SnapshotFileError> {
         let file_info = disk.metadata(data_dir).context("stat", data_dir)?;
         if file_info.is_some_and(|file_info| !file_info.is_dir) {
-            return Err(BackupError::DataDirNotEmpty(data_dir.to_owned()));
+            return Err(SnapshotFileError::DataDirNotEmpty(data_dir.to_owned()));
         }
         let data_dir_exists = file_info.is_some();
 
         let wal_dir = wal_dir.map_or_else(|| DataDir::new(data_dir).wal, Path::to_owned);
         if data_dir.starts_with(&wal_dir) {
-            return Err(BackupError::WalDirContainsDataDir(wal_dir));
+            return Err(SnapshotFileError::WalDirContainsDataDir(wal_dir));
         }
         // If the data directory exists, the final rename only moves its `member` subdirectory.
         let relative_wal_dir = wal_dir
@@ -157,7 +157,7 @@ impl<'a> StagingDir<'a> {
             && leftovers.wal_dir.is_none()
             && mainstay_wal::exists(disk, wal_dir)?
         {
-            return Err(BackupError::WalDirExists(wal_dir.clone()));
+            return Err(SnapshotFileError::WalDirExists(wal_dir.clone()));
         }
         leftovers.remove(disk)?;
 
@@ -166,7 +166,7 @@ impl<'a> StagingDir<'a> {
         let path = staging_path.join(OWNER_FILE);
         let owner_file = disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
         if !owner_file.try_lock(LockKind::Flock).context("lock", &path)? {
-            return Err(BackupError::Busy(staging_path));
+            return Err(SnapshotFileError::Busy(staging_path));
         }
 
         let staging_dir = StagingDir {
@@ -189,7 +189,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Writes the owner file and creates the `snap` directory.
-    fn initialize(&self, metadata: Metadata) -> Result<(), BackupError> {
+    fn initialize(&self, metadata: WalMetadata) -> Result<(), SnapshotFileError> {
         let path = self.staging_path.join(OWNER_FILE);
         let wal_dir = self.external_wal.as_ref().map(|external_wal| external_wal.wal_dir.as_path());
         self.owner_file
@@ -210,7 +210,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Returns the path at which to stage the WAL, after creating its parent directory.
-    pub(crate) fn prepare_wal_dir(&self) -> Result<PathBuf, BackupError> {
+    pub(crate) fn prepare_wal_dir(&self) -> Result<PathBuf, SnapshotFileError> {
         let path = match &self.external_wal {
             Some(external_wal) => external_wal.staged_wal_dir(),
             None => self.staged_data_dir().join(&self.relative_wal_dir),
@@ -223,7 +223,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Syncs the staged files, moves them to their final location, and makes the renames durable.
-    pub(crate) fn rename_into_place(&mut self) -> Result<(), BackupError> {
+    pub(crate) fn rename_into_place(&mut self) -> Result<(), SnapshotFileError> {
         sync_tree(self.disk, &self.staged_data_dir())?;
 
         if let Some(external_wal) = &self.external_wal {
@@ -317,8 +317,8 @@ impl RestoreLeftovers {
         disk: &dyn Disk,
         staging_paths: impl Iterator<Item = &'p PathBuf>,
         external_wal: Option<&ExternalWal>,
-        metadata: Metadata,
-    ) -> Result<RestoreLeftovers, BackupError> {
+        metadata: WalMetadata,
+    ) -> Result<RestoreLeftovers, SnapshotFileError> {
         let mut leftovers = RestoreLeftovers { staging_dirs: Vec::new(), wal_dir: None };
         for staging_path in staging_paths {
             if disk.metadata(staging_path).context("stat", staging_path)?.is_none() {
@@ -345,7 +345,7 @@ impl RestoreLeftovers {
 
     /// Removes the leftovers, starting with the WAL, which only the owner file proves to be
     /// removable.
-    fn remove(&self, disk: &dyn Disk) -> Result<(), BackupError> {
+    fn remove(&self, disk: &dyn Disk) -> Result<(), SnapshotFileError> {
         if let Some(wal_dir) = &self.wal_dir {
             remove_wal(disk, wal_dir)?;
         }
@@ -358,8 +358,8 @@ impl RestoreLeftovers {
 }
 
 /// Rejects a data directory that contains member data, or v2 proxy data, which prevents startup.
-fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> {
-    let not_empty_error = || BackupError::DataDirNotEmpty(data_dir.to_owned());
+fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), SnapshotFileError> {
+    let not_empty_error = || SnapshotFileError::DataDirNotEmpty(data_dir.to_owned());
     let member_dir = data_dir.join(DataDir::MEMBER);
     let proxy_dir = data_dir.join(DataDir::PROXY);
     let stat = |path: &Path| disk.metadata(path).map_err(|_| not_empty_error());
@@ -375,7 +375,7 @@ fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), BackupError> 
 
 /// Reads the owner file of a staging directory, or returns an empty string if there is none.
 /// Fails with `Busy` if a running restore holds its lock.
-fn read_owner_file(disk: &dyn Disk, staging_path: &Path) -> Result<String, BackupError> {
+fn read_owner_file(disk: &dyn Disk, staging_path: &Path) -> Result<String, SnapshotFileError> {
     /// Large enough for an owner file with the longest possible path.
     const OWNER_BYTES_MAX: usize = 16 << 10;
 
@@ -386,25 +386,25 @@ fn read_owner_file(disk: &dyn Disk, staging_path: &Path) -> Result<String, Backu
 
     let owner_file = disk.open(&path, OpenMode::ReadWrite).context("open", &path)?;
     if !owner_file.try_lock(LockKind::Flock).context("lock", &path)? {
-        return Err(BackupError::Busy(staging_path.to_owned()));
+        return Err(SnapshotFileError::Busy(staging_path.to_owned()));
     }
     let mut bytes = vec![0; OWNER_BYTES_MAX];
     let len = owner_file.read_at(0, &mut bytes).context("read", &path)?;
     Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
 }
 
-fn format_owner_file(metadata: Metadata, wal_dir: Option<&Path>) -> String {
+fn format_owner_file(metadata: WalMetadata, wal_dir: Option<&Path>) -> String {
     let wal_dir_line =
         wal_dir.map(|path| format!("wal-dir {}\n", path.display())).unwrap_or_default();
-    let Metadata { member, cluster } = metadata;
+    let WalMetadata { member, cluster } = metadata;
     format!("a restore builds here\nmember {member}\ncluster {cluster}\n{wal_dir_line}end\n")
 }
 
 /// Appends [`STAGING_SUFFIX`] to the last component of a path.
-fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
+fn with_staging_suffix(path: &Path) -> Result<PathBuf, SnapshotFileError> {
     let Some(name) = path.file_name() else {
         // The path is `/` or ends in `..`, so it has no sibling and cannot be empty.
-        return Err(BackupError::DataDirNotEmpty(path.to_owned()));
+        return Err(SnapshotFileError::DataDirNotEmpty(path.to_owned()));
     };
     let mut name = name.to_owned();
     name.push(STAGING_SUFFIX);
@@ -412,7 +412,7 @@ fn with_staging_suffix(path: &Path) -> Result<PathBuf, BackupError> {
 }
 
 /// Creates a directory and any missing parents, and syncs their directory entries.
-fn create_dir_durably(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
+fn create_dir_durably(disk: &dyn Disk, path: &Path) -> Result<(), SnapshotFileError> {
     let mut missing_dirs = Vec::new();
     for dir in path.ancestors().filter(|dir| !dir.as_os_str().is_empty()) {
         if disk.metadata(dir).context("stat", dir)?.is_some() {
@@ -429,14 +429,14 @@ fn create_dir_durably(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
 }
 
 /// Makes the creation, rename or removal of `path` durable.
-fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), BackupError> {
+fn sync_parent(disk: &dyn Disk, path: &Path) -> Result<(), SnapshotFileError> {
     let parent = path.parent().unwrap_or(Path::new("/"));
     let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
     disk.sync_dir(parent).context("sync", parent)
 }
 
 /// Syncs a directory and all its subdirectories, but not the files in them.
-fn sync_tree(disk: &dyn Disk, dir: &Path) -> Result<(), BackupError> {
+fn sync_tree(disk: &dyn Disk, dir: &Path) -> Result<(), SnapshotFileError> {
     for name in disk.list(dir).context("list", dir)? {
         let path = dir.join(name);
         if disk.metadata(&path).context("stat", &path)?.is_some_and(|file_info| file_info.is_dir) {

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
-use mainstay_bolt::Reader;
+use mainstay_bolt::BoltReader;
 use mainstay_env::Disk;
 
-use crate::error::{BackupError, IoContext};
+use crate::error::{IoContext, SnapshotFileError};
 
 /// The summary that `etcdutl snapshot status` prints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,19 +29,19 @@ pub struct SnapshotStatus {
 ///
 /// # Errors
 /// Fails if the file is missing, damaged or not an etcd database.
-// RENAME status=read_status
-pub fn status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, BackupError> {
+pub fn read_status(disk: &dyn Disk, path: &Path) -> Result<SnapshotStatus, SnapshotFileError> {
     if disk.metadata(path).context("stat", path)?.is_none() {
         let source = std::io::Error::from(std::io::ErrorKind::NotFound);
-        return Err(BackupError::Disk { context: "stat", path: path.to_owned(), source });
+        return Err(SnapshotFileError::Disk { context: "stat", path: path.to_owned(), source });
     }
 
-    let reader = Reader::open(disk, path)?;
+    let reader = BoltReader::open(disk, path)?;
     let problems = reader.check()?;
     if !problems.is_empty() {
-        let messages =
-            problems.into_iter().map(|problem| format!("page {}: {}", problem.page, problem.what));
-        return Err(BackupError::Check(messages.collect()));
+        let messages = problems
+            .into_iter()
+            .map(|problem| format!("page {}: {}", problem.page, problem.description));
+        return Err(SnapshotFileError::Check(messages.collect()));
     }
 
     let mut counter = RowCounter::default();
@@ -77,9 +77,12 @@ struct RowCounter {
 }
 
 impl RowCounter {
-    fn add_key_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), BackupError> {
-        let row_error =
-            |reason: String| BackupError::Row { bucket: "key".into(), key: key.to_vec(), reason };
+    fn add_key_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), SnapshotFileError> {
+        let row_error = |reason: String| SnapshotFileError::Row {
+            bucket: "key".into(),
+            key: key.to_vec(),
+            reason,
+        };
         let (revision, is_tombstone) = decode_revision(key)
             .map_err(|error| row_error(format!("cannot parse revision key: {error}")))?;
         self.revision = revision.main;
@@ -115,13 +118,12 @@ fn format_version(text: &[u8]) -> String {
 ///
 /// # Errors
 /// Fails if the file is missing or not an etcd database, or if one of those pages is damaged.
-// RENAME revision=read_latest_revision
-pub fn revision(disk: &dyn Disk, path: &Path) -> Result<i64, BackupError> {
-    let last_row = Reader::open(disk, path)?.cursor(Bucket::Key.name())?.last()?;
+pub fn read_latest_revision(disk: &dyn Disk, path: &Path) -> Result<i64, SnapshotFileError> {
+    let last_row = BoltReader::open(disk, path)?.cursor(Bucket::Key.name())?.last()?;
     let Some((key, _)) = last_row else { return Ok(0) };
 
     let row_error =
-        |reason: String| BackupError::Row { bucket: "key".into(), key: key.to_vec(), reason };
+        |reason: String| SnapshotFileError::Row { bucket: "key".into(), key: key.to_vec(), reason };
     decode_revision(&key)
         .map(|(revision, _)| revision.main)
         .map_err(|error| row_error(error.to_string()))

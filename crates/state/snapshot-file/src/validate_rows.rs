@@ -2,15 +2,15 @@
 //! no checksum at all.
 
 use bytes::Bytes;
-use mainstay_auth::{Auth, Rows};
+use mainstay_auth::{AuthRows, AuthStore};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
-use mainstay_bolt::Reader;
+use mainstay_bolt::BoltReader;
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
 use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
 use mainstay_types::{Revision, Version};
 
-use crate::error::BackupError;
+use crate::error::SnapshotFileError;
 
 /// The reason why a row is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ enum RowError {
     #[error("the lease has id {0:x}")]
     LeaseId(i64),
     #[error(transparent)]
-    Revision(#[from] mainstay_backend::BadRevision),
+    Revision(#[from] mainstay_backend::InvalidRevisionKey),
     #[error(transparent)]
     Protobuf(#[from] mainstay_proto::prost::DecodeError),
     #[error(transparent)]
@@ -46,7 +46,7 @@ enum RowError {
     #[error(transparent)]
     Version(#[from] mainstay_types::ParseVersionError),
     #[error(transparent)]
-    Cluster(#[from] mainstay_membership::RowError),
+    Cluster(#[from] mainstay_membership::MembershipRowError),
 }
 
 /// Checks the rows of the `key` bucket in order, and remembers the first invalid one.
@@ -104,12 +104,14 @@ impl KeyRowValidator {
     }
 
     /// Returns the latest revision, which is 0 for an empty bucket, and the number of rows.
-    pub(crate) fn finish(self) -> Result<(Revision, u64), BackupError> {
+    pub(crate) fn finish(self) -> Result<(Revision, u64), SnapshotFileError> {
         match self.first_error {
             None => Ok((self.latest_revision, self.rows)),
-            Some((key, reason)) => {
-                Err(BackupError::Row { bucket: "key".into(), key, reason: reason.to_string() })
-            }
+            Some((key, reason)) => Err(SnapshotFileError::Row {
+                bucket: "key".into(),
+                key,
+                reason: reason.to_string(),
+            }),
         }
     }
 }
@@ -129,7 +131,7 @@ pub(crate) struct BucketSummary {
 
 /// Checks that the required etcd buckets exist. Unknown buckets may come from a newer version, but
 /// if a known bucket is missing as well, its name has probably been corrupted.
-pub(crate) fn check_buckets(reader: &Reader) -> Result<(), BackupError> {
+pub(crate) fn check_buckets(reader: &BoltReader) -> Result<(), SnapshotFileError> {
     let bucket_names = reader.buckets()?;
     let is_known = |name: &Bytes| Bucket::ALL.iter().any(|bucket| bucket.name() == name);
     let has_unknown = !bucket_names.iter().all(is_known);
@@ -138,14 +140,14 @@ pub(crate) fn check_buckets(reader: &Reader) -> Result<(), BackupError> {
         let is_required = has_unknown || matches!(bucket, Bucket::Key | Bucket::Meta);
         if is_required && !bucket_names.iter().any(|name| name == bucket.name()) {
             let name = String::from_utf8_lossy(bucket.name()).into_owned();
-            return Err(BackupError::NotEtcd(name));
+            return Err(SnapshotFileError::NotEtcd(name));
         }
     }
     Ok(())
 }
 
 /// Checks the rows of all buckets except `key` and the member buckets, which a restore replaces.
-pub(crate) fn check_other_buckets(reader: &Reader) -> Result<BucketSummary, BackupError> {
+pub(crate) fn check_other_buckets(reader: &BoltReader) -> Result<BucketSummary, SnapshotFileError> {
     let mut summary = BucketSummary::default();
     for_each_row(reader, Bucket::Meta, |key, value| check_meta(key, &value, &mut summary))?;
 
@@ -207,25 +209,25 @@ fn check_meta(key: &[u8], value: &Bytes, summary: &mut BucketSummary) -> Result<
     }
 }
 
-fn check_auth(reader: &Reader) -> Result<(), BackupError> {
-    let rows = Rows {
+fn check_auth(reader: &BoltReader) -> Result<(), SnapshotFileError> {
+    let rows = AuthRows {
         auth: read_rows(reader, Bucket::Auth)?,
         users: read_rows(reader, Bucket::AuthUsers)?,
         roles: read_rows(reader, Bucket::AuthRoles)?,
     };
-    let to_row_error = |error: mainstay_auth::RowError| BackupError::Row {
+    let to_row_error = |error: mainstay_auth::AuthRowError| SnapshotFileError::Row {
         bucket: error.bucket.to_owned(),
         key: error.key.into_bytes(),
-        reason: error.why,
+        reason: error.reason,
     };
-    Auth::load(rows).map(drop).map_err(to_row_error)
+    AuthStore::load(rows).map(drop).map_err(to_row_error)
 }
 
 /// Returns all rows of a small bucket, or none when the bucket is missing.
 pub(crate) fn read_rows(
-    reader: &Reader,
+    reader: &BoltReader,
     bucket: Bucket,
-) -> Result<Vec<(Bytes, Bytes)>, BackupError> {
+) -> Result<Vec<(Bytes, Bytes)>, SnapshotFileError> {
     let mut rows = Vec::new();
     for_each_row(reader, bucket, |key, value| {
         rows.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(&value)));
@@ -236,14 +238,14 @@ pub(crate) fn read_rows(
 
 /// Passes every row of a bucket to `visit`, and adds the bucket and key to any error.
 fn for_each_row(
-    reader: &Reader,
+    reader: &BoltReader,
     bucket: Bucket,
     mut visit: impl FnMut(&[u8], Bytes) -> Result<(), RowError>,
-) -> Result<(), BackupError> {
+) -> Result<(), SnapshotFileError> {
     let mut cursor = reader.cursor(bucket.name())?;
     let mut next_row = cursor.first()?;
     while let Some((key, value)) = next_row {
-        visit(&key, value).map_err(|reason| BackupError::Row {
+        visit(&key, value).map_err(|reason| SnapshotFileError::Row {
             bucket: String::from_utf8_lossy(bucket.name()).into_owned(),
             key: key.to_vec(),
             reason: reason.to_string(),
@@ -270,7 +272,9 @@ mod tests {
         }
     }
 
-    fn validate_key_rows(rows: &[(Revision, bool, &[u8])]) -> Result<(Revision, u64), BackupError> {
+    fn validate_key_rows(
+        rows: &[(Revision, bool, &[u8])],
+    ) -> Result<(Revision, u64), SnapshotFileError> {
         let mut validator = KeyRowValidator::default();
         for (revision, is_tombstone, value) in rows {
             validator.add_row(&encode_revision(*revision, *is_tombstone), value);

@@ -14,8 +14,7 @@ pub enum EventKind {
 
 /// A put or deletion of one key, as delivered to watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Event=WatchEvent
-pub struct Event {
+pub struct WatchEvent {
     /// Whether the key was put or deleted.
     pub kind: EventKind,
     /// The changed key, which is matched against the watchers' ranges.
@@ -24,8 +23,7 @@ pub struct Event {
     pub kv: Bytes,
     /// The encoded `mvccpb.KeyValue` before the change, if the publisher had it. Otherwise it is
     /// read when a watcher needs it.
-    // RENAME prev=prev_kv
-    pub prev: Option<Bytes>,
+    pub prev_kv: Option<Bytes>,
 }
 
 /// All events of one revision, in order.
@@ -34,22 +32,20 @@ pub struct EventBatch {
     /// The revision, which is the mod revision of every event.
     pub revision: i64,
     /// The events in sub revision order. Never empty.
-    pub events: Vec<Event>,
+    pub events: Vec<WatchEvent>,
 }
 
 impl EventBatch {
     /// Returns the memory used by the batch and its events, in bytes.
-    // RENAME bytes=memory_bytes
-    pub fn bytes(&self) -> usize {
-        size_of::<EventBatch>() + self.events.iter().map(Event::bytes).sum::<usize>()
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<EventBatch>() + self.events.iter().map(WatchEvent::memory_bytes).sum::<usize>()
     }
 }
 
-impl Event {
+impl WatchEvent {
     /// Returns the memory used by the event and its encoded `KeyValue`s, in bytes.
-    // RENAME bytes=memory_bytes
-    pub fn bytes(&self) -> usize {
-        size_of::<Event>() + self.kv.len() + self.prev.as_ref().map_or(0, Bytes::len)
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<WatchEvent>() + self.kv.len() + self.prev_kv.as_ref().map_or(0, Bytes::len)
     }
 
     /// Whether the event created the key: a put whose create and mod revision are equal.
@@ -121,17 +117,15 @@ pub(crate) struct SharedBatch {
 }
 
 /// A failure to read a key's previous value. The hub only forwards the message to the watcher.
-// RENAME PreviousError=PrevKvError
-pub type PreviousError = Box<dyn std::error::Error + Send + Sync>;
+pub type PrevKvError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A callback that reads the encoded `KeyValue` of a key at a revision.
-pub(crate) type PrevKvReader<'p> =
-    dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PreviousError> + 'p;
+pub(crate) type PrevKvReader<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PrevKvError> + 'p;
 
 impl SharedBatch {
     /// Wraps a newly published batch, whose previous values are read on demand.
     pub(crate) fn from_published(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
-        let bytes = batch.bytes();
+        let bytes = batch.memory_bytes();
         SharedBatch {
             batch,
             has_all_prev_kvs: false,
@@ -142,25 +136,22 @@ impl SharedBatch {
     }
 
     /// Returns the memory used, in bytes, which grows with each previous value that is read.
-    // RENAME bytes=memory_bytes
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
     /// Wraps a batch that was read from history, including its previous values.
-    // RENAME read=from_history
-    pub(crate) fn read(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
+    pub(crate) fn from_history(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
         SharedBatch { has_all_prev_kvs: true, ..SharedBatch::from_published(batch) }
     }
 
     /// Returns the encoding of an event, which is computed on first use.
-    // RENAME event=encode_event
-    pub(crate) fn event(
+    pub(crate) fn encode_event(
         &mut self,
         event_index: usize,
         with_prev: bool,
         read_prev_kv: &mut PrevKvReader<'_>,
-    ) -> Result<Bytes, PreviousError> {
+    ) -> Result<Bytes, PrevKvError> {
         let cache =
             if with_prev { &mut self.encoded_with_prev } else { &mut self.encoded_without_prev };
         if cache.is_empty() {
@@ -173,8 +164,8 @@ impl SharedBatch {
         let event = &self.batch.events[event_index];
         let prev_kv = if !with_prev || event.is_create() {
             None
-        } else if event.prev.is_some() || self.has_all_prev_kvs {
-            event.prev.clone()
+        } else if event.prev_kv.is_some() || self.has_all_prev_kvs {
+            event.prev_kv.clone()
         } else {
             let prev_kv = read_prev_kv(&event.key, self.batch.revision - 1)?;
             self.bytes += prev_kv.as_ref().map_or(0, Bytes::len);

@@ -11,28 +11,25 @@ use mainstay_types::limits::{
 use mainstay_types::{KeyRange, RangeEnd};
 
 use crate::event::{EventBatch, SharedBatch};
-use crate::hub::{Hub, Port, SelectionCache, WatcherPhase};
+use crate::hub::{SelectionCache, WatchHost, WatchHub, WatcherPhase};
 use crate::index::WatcherIndex;
-use crate::response::Body;
+use crate::response::WatchResponseBody;
 
 /// Identifies a pending history read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-// RENAME ReadId=HistoryReadId
-pub struct ReadId(pub(crate) u64);
+pub struct HistoryReadId(pub(crate) u64);
 
 /// A request for a slice of history, to be read from the newest view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryRead {
-    /// The id to pass to [`Hub::history_done`].
-    pub id: ReadId,
+    /// The id to pass to [`WatchHub::history_done`].
+    pub id: HistoryReadId,
     /// The keys to read.
     pub range: KeyRange,
     /// The keys whose events need the previous value.
-    // RENAME prev=prev_kv_range
-    pub prev: Option<KeyRange>,
+    pub prev_kv_range: Option<KeyRange>,
     /// The first revision to read.
-    // RENAME from=start_revision
-    pub from: i64,
+    pub start_revision: i64,
     /// Maximum number of distinct revisions.
     pub revisions_max: usize,
     /// The slice ends with the revision at which its `KeyValue`s, including previous values,
@@ -50,8 +47,7 @@ pub struct HistorySlice {
     /// events in the range are in `batches`.
     pub next_revision: i64,
     /// The current revision of the view that was read.
-    // RENAME at_revision=view_revision
-    pub at_revision: i64,
+    pub view_revision: i64,
 }
 
 /// The reason why a history read failed.
@@ -67,16 +63,15 @@ pub enum HistoryError {
 #[derive(Default)]
 pub(crate) struct CatchUpState {
     /// The watchers (slot and serial) for which each read was started.
-    pending_reads: BTreeMap<ReadId, Vec<(u32, u64)>>,
+    pending_reads: BTreeMap<HistoryReadId, Vec<(u32, u64)>>,
     /// The revision at which the search for lagging watchers resumes, so that they are served
     /// round-robin.
     cursor: i64,
 }
 
-impl Hub {
+impl WatchHub {
     /// Does a bounded amount of work for lagging watchers. Returns whether more may remain.
-    // RENAME work=run_catch_up_step
-    pub fn work(&mut self, host: &mut dyn Port) -> bool {
+    pub fn run_catch_up_step(&mut self, host: &mut dyn WatchHost) -> bool {
         self.process_ready_progress_requests(host);
 
         let Some(start_revision) = self.choose_start_revision() else { return false };
@@ -85,7 +80,11 @@ impl Hub {
             return true;
         }
 
-        if self.recent.oldest().is_some_and(|oldest_revision| oldest_revision <= start_revision) {
+        if self
+            .recent
+            .oldest_revision()
+            .is_some_and(|oldest_revision| oldest_revision <= start_revision)
+        {
             self.deliver_recent_slice(start_revision, &slots, host);
         } else {
             self.start_read(start_revision, &slots, host);
@@ -97,12 +96,11 @@ impl Hub {
     ///
     /// # Panics
     /// Panics if `id` does not identify a pending read.
-    // RENAME history_done=complete_history_read
-    pub fn history_done(
+    pub fn complete_history_read(
         &mut self,
-        id: ReadId,
+        id: HistoryReadId,
         result: Result<HistorySlice, HistoryError>,
-        host: &mut dyn Port,
+        host: &mut dyn WatchHost,
     ) {
         let waiters =
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
@@ -114,13 +112,13 @@ impl Hub {
 
         match result {
             Ok(slice) => {
-                let HistorySlice { batches, next_revision, at_revision } = slice;
+                let HistorySlice { batches, next_revision, view_revision: at_revision } = slice;
                 let mut batches: Vec<SharedBatch> =
-                    batches.into_iter().map(SharedBatch::read).collect();
+                    batches.into_iter().map(SharedBatch::from_history).collect();
                 self.deliver_slice(&slots, &mut batches, next_revision, at_revision, host);
             }
             Err(HistoryError::Compacted(revision)) => {
-                self.compacted(revision, host);
+                self.on_compaction(revision, host);
                 for slot in slots {
                     if self.watcher(slot).phase == WatcherPhase::CatchingUp {
                         self.assign_phase(slot, host);
@@ -129,7 +127,7 @@ impl Hub {
             }
             Err(HistoryError::Failed(reason)) => {
                 for slot in slots {
-                    let body = Body::Failed(reason.clone().into());
+                    let body = WatchResponseBody::Failed(reason.clone().into());
                     self.cancel_watcher(slot, self.store_revision, body, host);
                 }
             }
@@ -147,7 +145,7 @@ impl Hub {
         let min_revision = if self.catch_up.pending_reads.len() < WATCH_HISTORY_READS_MAX {
             i64::MIN
         } else {
-            self.recent.oldest()?
+            self.recent.oldest_revision()?
         };
         let find_watcher_from = |revision: i64| self.unsynced.range((revision, 0)..).next();
         find_watcher_from(min_revision.max(self.catch_up.cursor))
@@ -180,7 +178,12 @@ impl Hub {
     }
 
     /// Serves watchers with one slice of the recent batches.
-    fn deliver_recent_slice(&mut self, start_revision: i64, slots: &[u32], host: &mut dyn Port) {
+    fn deliver_recent_slice(
+        &mut self,
+        start_revision: i64,
+        slots: &[u32],
+        host: &mut dyn WatchHost,
+    ) {
         let mut prev_kv_watchers = WatcherIndex::default();
         for &slot in slots.iter().filter(|&&slot| self.watcher(slot).prev_kv) {
             prev_kv_watchers.add(&self.watcher(slot).range, slot);
@@ -201,7 +204,7 @@ impl Hub {
     }
 
     /// Starts one history read that covers the ranges of all watchers in `slots`.
-    fn start_read(&mut self, start_revision: i64, slots: &[u32], host: &mut dyn Port) {
+    fn start_read(&mut self, start_revision: i64, slots: &[u32], host: &mut dyn WatchHost) {
         let id = self.new_read_id();
         let watchers = slots.iter().map(|&slot| self.watcher(slot));
         let range = covering_range(watchers.clone().map(|watcher| &watcher.range))
@@ -212,11 +215,11 @@ impl Hub {
 
         let waiters = slots.iter().map(|&slot| (slot, self.watcher(slot).serial)).collect();
         self.catch_up.pending_reads.insert(id, waiters);
-        host.read(HistoryRead {
+        host.start_history_read(HistoryRead {
             id,
             range,
-            prev: prev_kv_range,
-            from: start_revision,
+            prev_kv_range,
+            start_revision,
             revisions_max: WATCH_CATCHUP_REVISIONS_MAX,
             bytes_max: WATCH_CATCHUP_BYTES_MAX,
         });
@@ -230,11 +233,14 @@ impl Hub {
         batches: &mut [SharedBatch],
         next_revision: i64,
         header_revision: i64,
-        host: &mut dyn Port,
+        host: &mut dyn WatchHost,
     ) {
         let mut index = WatcherIndex::default();
         for &slot in slots {
-            assert!(self.watcher(slot).next >= 0 && next_revision > 0, "revisions are positive");
+            assert!(
+                self.watcher(slot).next_revision >= 0 && next_revision > 0,
+                "revisions are positive"
+            );
             index.add(&self.watcher(slot).range, slot);
         }
 
@@ -251,23 +257,24 @@ impl Hub {
         }
 
         for group_id in matched_groups {
-            let group = index.group(group_id);
+            let group = index.group_mut(group_id);
             let mut selection_cache = SelectionCache::default();
             for &slot in &group.slots {
-                let selection = self.watcher(slot).selection(self.watcher(slot).next);
-                let events = match selection_cache.get(selection, &group.hits, batches, host) {
-                    Ok(Some(events)) => events,
-                    Ok(None) => continue,
-                    Err(error) => {
-                        self.cancel_watcher(
-                            slot,
-                            self.store_revision,
-                            Body::Failed(error.to_string().into()),
-                            host,
-                        );
-                        continue;
-                    }
-                };
+                let selection = self.watcher(slot).selection(self.watcher(slot).next_revision);
+                let events =
+                    match selection_cache.get_or_encode(selection, &group.hits, batches, host) {
+                        Ok(Some(events)) => events,
+                        Ok(None) => continue,
+                        Err(error) => {
+                            self.cancel_watcher(
+                                slot,
+                                self.store_revision,
+                                WatchResponseBody::Failed(error.to_string().into()),
+                                host,
+                            );
+                            continue;
+                        }
+                    };
                 if !self.send_events(slot, header_revision, events, host) {
                     self.block_watcher(slot);
                 }
@@ -278,7 +285,7 @@ impl Hub {
         for &slot in slots {
             if self.watcher(slot).phase == WatcherPhase::CatchingUp {
                 let watcher = self.watcher_mut(slot);
-                watcher.next = watcher.next.max(next_revision);
+                watcher.next_revision = watcher.next_revision.max(next_revision);
                 self.assign_phase(slot, host);
             }
         }
@@ -286,7 +293,11 @@ impl Hub {
 }
 
 /// Reads the previous values of the events that concern `watchers`.
-fn read_prev_kvs(shared_batch: &mut SharedBatch, watchers: &mut WatcherIndex, host: &mut dyn Port) {
+fn read_prev_kvs(
+    shared_batch: &mut SharedBatch,
+    watchers: &mut WatcherIndex,
+    host: &mut dyn WatchHost,
+) {
     for event_index in 0..shared_batch.batch.events.len() {
         let mut is_watched = false;
         watchers.for_each_matching_group(&shared_batch.batch.events[event_index].key, |_, _| {
@@ -296,8 +307,8 @@ fn read_prev_kvs(shared_batch: &mut SharedBatch, watchers: &mut WatcherIndex, ho
             continue;
         }
 
-        let mut read_prev_kv = |key: &[u8], revision| host.previous(key, revision);
-        if shared_batch.event(event_index, true, &mut read_prev_kv).is_err() {
+        let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
+        if shared_batch.encode_event(event_index, true, &mut read_prev_kv).is_err() {
             // `deliver_slice` hits the same error and cancels the watchers.
             return;
         }

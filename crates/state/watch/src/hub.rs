@@ -8,29 +8,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::KeyRange;
 
-use crate::event::{EventBatch, EventKind, PreviousError, SharedBatch};
-use crate::history::{CatchUpState, HistoryRead, ReadId};
+use crate::event::{EventBatch, EventKind, PrevKvError, SharedBatch};
+use crate::history::{CatchUpState, HistoryRead, HistoryReadId};
 use crate::index::{EventPositions, WatcherIndex};
 use crate::recent::RecentBatches;
-use crate::response::{Body, Events, Response};
+use crate::response::{EncodedEvents, WatchReply, WatchResponseBody};
 
 /// Identifies a watch stream. The caller chooses the number and never reuses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-// RENAME StreamId=WatchStreamId
-pub struct StreamId(pub u64);
+pub struct WatchStreamId(pub u64);
 
 /// The hub's interface to the streams' outboxes and to the store.
-// RENAME Port=WatchHost
-pub trait Port {
+pub trait WatchHost {
     /// Queues a response, or returns `false` when the stream's outbox is full. After `false`, the
-    /// caller must call [`Hub::outbox_drained`] once there is space.
-    fn try_send(&mut self, stream: StreamId, response: Response) -> bool;
+    /// caller must call [`WatchHub::outbox_drained`] once there is space.
+    fn try_send(&mut self, stream: WatchStreamId, response: WatchReply) -> bool;
 
     /// Queues a response even if the outbox is full. Each such response acknowledges a request
     /// or cancels a watcher. To bound their number, the server must stop reading a client's
     /// requests while its outbox is full.
-    // RENAME push=force_send
-    fn push(&mut self, stream: StreamId, response: Response);
+    fn force_send(&mut self, stream: WatchStreamId, response: WatchReply);
 
     /// Returns the encoded `mvccpb.KeyValue` of `key` at `revision`, or `None` when the key did not
     /// exist or the revision is compacted. Only called when a watcher needs the value.
@@ -38,18 +35,15 @@ pub trait Port {
     /// # Errors
     /// Fails if the value cannot be read. The watchers that need it are canceled with the error
     /// message, because an event without its previous value would look like a creation.
-    // RENAME previous=read_prev_kv
-    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError>;
+    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError>;
 
-    /// Starts a history read. The caller passes its result to [`Hub::history_done`].
-    // RENAME read=start_history_read
-    fn read(&mut self, read: HistoryRead);
+    /// Starts a history read. The caller passes its result to [`WatchHub::history_done`].
+    fn start_history_read(&mut self, read: HistoryRead);
 }
 
 /// Settings of a new hub.
 #[derive(Clone, Copy, Debug)]
-// RENAME Config=WatchHubConfig
-pub struct Config {
+pub struct WatchHubConfig {
     /// The store's current revision.
     pub revision: i64,
     /// The store's compacted revision; 0 or less if it was never compacted.
@@ -62,8 +56,7 @@ pub struct Config {
 
 /// Kinds of events that a watcher excludes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Filters=WatchFilters
-pub struct Filters {
+pub struct WatchFilters {
     /// Excludes put events (`NOPUT`).
     pub no_put: bool,
     /// Excludes delete events (`NODELETE`).
@@ -72,14 +65,13 @@ pub struct Filters {
 
 /// A request to create a watcher (`WatchCreateRequest`).
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Create=CreateWatcher
-pub struct Create {
+pub struct CreateWatcher {
     /// The keys to watch, from [`KeyRange::from_wire`]. An empty range is rejected.
     pub range: KeyRange,
     /// The first revision to send; 0 means the next one. A negative revision is rejected.
     pub start_revision: i64,
     /// The kinds of events to exclude.
-    pub filters: Filters,
+    pub filters: WatchFilters,
     /// Whether events carry the previous value.
     pub prev_kv: bool,
     /// Whether progress notifications are sent while there are no events.
@@ -105,7 +97,7 @@ pub struct WatchCounts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatcherState {
     /// The stream that the watcher belongs to.
-    pub stream: StreamId,
+    pub stream: WatchStreamId,
     /// The watched key, or the start of the watched range.
     pub key: Bytes,
     /// Number of revisions that the watcher has yet to read from history.
@@ -130,11 +122,11 @@ pub(crate) enum WatcherPhase {
 }
 
 pub(crate) struct Watcher {
-    pub(crate) stream: StreamId,
+    pub(crate) stream: WatchStreamId,
     pub(crate) id: i64,
     pub(crate) range: KeyRange,
     pub(crate) start_revision: i64,
-    pub(crate) filters: Filters,
+    pub(crate) filters: WatchFilters,
     pub(crate) prev_kv: bool,
     pub(crate) progress_notify: bool,
     pub(crate) fragment: bool,
@@ -142,8 +134,7 @@ pub(crate) struct Watcher {
     pub(crate) is_idle: bool,
     /// The next revision to send. It is not advanced while the watcher is synced, so the hub's
     /// next revision applies if that is later.
-    // RENAME next=next_revision
-    pub(crate) next: i64,
+    pub(crate) next_revision: i64,
     pub(crate) phase: WatcherPhase,
     /// Distinguishes the watcher from a later one in the same slot.
     pub(crate) serial: u64,
@@ -186,22 +177,20 @@ pub(crate) struct PendingProgress {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventSelection {
     start_revision: i64,
-    filters: Filters,
+    filters: WatchFilters,
     prev_kv: bool,
 }
 
 /// Dispatches events to watchers. The crate's documentation lists the guarantees.
 ///
-/// After any other call, the caller must call [`Hub::work`] until it returns `false`.
-// RENAME Hub=WatchHub
-pub struct Hub {
+/// After any other call, the caller must call [`WatchHub::work`] until it returns `false`.
+pub struct WatchHub {
     /// The last revision that was published or skipped.
     pub(crate) revision: i64,
     /// The newest revision that is visible to readers of the store, at least `revision`.
     pub(crate) store_revision: i64,
-    // RENAME compacted=compact_revision
-    compacted: i64,
-    pub(crate) streams: BTreeMap<StreamId, StreamState>,
+    compact_revision: i64,
+    pub(crate) streams: BTreeMap<WatchStreamId, StreamState>,
     /// All watchers. Other structures refer to a watcher by its index here, called its slot.
     watchers: Vec<Option<Watcher>>,
     free_slots: Vec<u32>,
@@ -215,8 +204,8 @@ pub struct Hub {
     pub(crate) recent: RecentBatches,
     pub(crate) catch_up: CatchUpState,
     /// Streams with progress requests, ordered by [`PendingProgress::oldest_revision`].
-    pub(crate) progress_queue: BTreeSet<(i64, StreamId)>,
-    pub(crate) deadlines: BTreeSet<(Duration, StreamId)>,
+    pub(crate) progress_queue: BTreeSet<(i64, WatchStreamId)>,
+    pub(crate) deadlines: BTreeSet<(Duration, WatchStreamId)>,
     pub(crate) progress_interval: Duration,
     pub(crate) seed: u64,
     /// Number of random values drawn so far for the jitter of progress intervals.
@@ -225,13 +214,13 @@ pub struct Hub {
     matched_groups: Vec<u32>,
 }
 
-impl Hub {
+impl WatchHub {
     /// Creates a hub without streams.
-    pub fn new(config: Config) -> Hub {
-        Hub {
+    pub fn new(config: WatchHubConfig) -> WatchHub {
+        WatchHub {
             revision: config.revision,
             store_revision: config.revision,
-            compacted: config.compact_revision,
+            compact_revision: config.compact_revision,
             streams: BTreeMap::new(),
             watchers: Vec::new(),
             free_slots: Vec::new(),
@@ -265,8 +254,7 @@ impl Hub {
     }
 
     /// Returns the watchers in a range of slots, or `None` if it starts after the last slot.
-    // RENAME watchers_in=watchers_in_slots
-    pub fn watchers_in(
+    pub fn watchers_in_slots(
         &self,
         slots: std::ops::Range<usize>,
     ) -> Option<impl Iterator<Item = WatcherState>> {
@@ -280,7 +268,7 @@ impl Hub {
             let lag = if has_no_lag {
                 0
             } else {
-                (self.revision - watcher.next).saturating_add(1).max(0)
+                (self.revision - watcher.next_revision).saturating_add(1).max(0)
             };
             let is_blocked = watcher.phase == WatcherPhase::Blocked;
             WatcherState {
@@ -299,11 +287,11 @@ impl Hub {
         self.store_revision = self.store_revision.max(revision);
     }
 
-    /// Opens a stream. `now` is monotonic time, as in [`Hub::tick`].
+    /// Opens a stream. `now` is monotonic time, as in [`WatchHub::tick`].
     ///
     /// # Panics
     /// Panics if a stream with this id is already open.
-    pub fn open_stream(&mut self, stream: StreamId, now: Duration) {
+    pub fn open_stream(&mut self, stream: WatchStreamId, now: Duration) {
         let interval = self.jittered_progress_interval();
         let stream_state = StreamState {
             watchers: BTreeMap::new(),
@@ -324,7 +312,7 @@ impl Hub {
     }
 
     /// Closes a stream and removes its watchers. An unknown stream is ignored.
-    pub fn close_stream(&mut self, stream: StreamId) {
+    pub fn close_stream(&mut self, stream: WatchStreamId) {
         let Some(stream_state) = self.streams.get(&stream) else { return };
         let slots: Vec<u32> = stream_state.watchers.values().copied().collect();
         self.deadlines.remove(&(stream_state.deadline, stream));
@@ -338,12 +326,17 @@ impl Hub {
     }
 
     /// Creates or rejects a watcher, and sends the response (semantics 6.1 to 6.4).
-    pub fn create(&mut self, stream: StreamId, request: Create, host: &mut dyn Port) {
+    pub fn create(
+        &mut self,
+        stream: WatchStreamId,
+        request: CreateWatcher,
+        host: &mut dyn WatchHost,
+    ) {
         let revision = self.store_revision;
         let Some(stream_state) = self.streams.get_mut(&stream) else { return };
         let id = match stream_state.choose_id(&request) {
             Ok(id) => id,
-            Err(reason) => return host.push(stream, Response::refused(revision, reason)),
+            Err(reason) => return host.force_send(stream, WatchReply::refused(revision, reason)),
         };
 
         let start_revision = request.start_revision;
@@ -357,7 +350,7 @@ impl Hub {
             progress_notify: request.progress_notify,
             fragment: request.fragment,
             is_idle: true,
-            next: if start_revision == 0 { revision + 1 } else { start_revision },
+            next_revision: if start_revision == 0 { revision + 1 } else { start_revision },
             phase: WatcherPhase::CatchingUp,
             serial: self.serial,
             ordinal: stream_state.created_count,
@@ -377,23 +370,33 @@ impl Hub {
         stream_state.unsynced_watchers += 1;
         self.lagging_count += 1;
 
-        host.push(
+        host.force_send(
             stream,
-            Response { watch_id: id, revision, fragment: false, body: Body::Created },
+            WatchReply {
+                watch_id: id,
+                revision,
+                fragment: false,
+                body: WatchResponseBody::Created,
+            },
         );
         self.assign_phase(slot, host);
     }
 
     /// Rejects a create request that failed one of the caller's checks. Sending the response
     /// through the hub keeps it in order with the responses to earlier requests.
-    pub fn refuse(&mut self, stream: StreamId, reason: Cow<'static, str>, host: &mut dyn Port) {
+    pub fn refuse(
+        &mut self,
+        stream: WatchStreamId,
+        reason: Cow<'static, str>,
+        host: &mut dyn WatchHost,
+    ) {
         if self.streams.contains_key(&stream) {
-            host.push(stream, Response::refused(self.store_revision, reason));
+            host.force_send(stream, WatchReply::refused(self.store_revision, reason));
         }
     }
 
     /// Cancels a watcher at the client's request. An unknown id gets no response (semantics 6.15).
-    pub fn cancel(&mut self, stream: StreamId, watch_id: i64, host: &mut dyn Port) {
+    pub fn cancel(&mut self, stream: WatchStreamId, watch_id: i64, host: &mut dyn WatchHost) {
         let Some(stream_state) = self.streams.get(&stream) else { return };
         let Some(&slot) = stream_state.watchers.get(&watch_id) else { return };
         self.remove_watcher(slot);
@@ -401,12 +404,21 @@ impl Hub {
         self.resume_progress(stream);
 
         let revision = self.store_revision;
-        host.push(stream, Response { watch_id, revision, fragment: false, body: Body::Canceled });
+        host.force_send(
+            stream,
+            WatchReply { watch_id, revision, fragment: false, body: WatchResponseBody::Canceled },
+        );
     }
 
-    /// Cancels a watcher like [`Hub::cancel`], but only if its stream had created `ordinal`
+    /// Cancels a watcher like [`WatchHub::cancel`], but only if its stream had created `ordinal`
     /// watchers before it. A later watcher that reuses the id is not affected.
-    pub fn revoke(&mut self, stream: StreamId, watch_id: i64, ordinal: u64, host: &mut dyn Port) {
+    pub fn revoke(
+        &mut self,
+        stream: WatchStreamId,
+        watch_id: i64,
+        ordinal: u64,
+        host: &mut dyn WatchHost,
+    ) {
         let slot =
             self.streams.get(&stream).and_then(|stream_state| stream_state.watchers.get(&watch_id));
         if slot.is_some_and(|&slot| self.watcher(slot).ordinal == ordinal) {
@@ -415,8 +427,8 @@ impl Hub {
     }
 
     /// Publishes the events of the next revision. A batch that was published before is ignored.
-    /// Missing revisions before the batch are treated as a gap ([`Hub::skip_to`]).
-    pub fn publish(&mut self, batch: Arc<EventBatch>, host: &mut dyn Port) {
+    /// Missing revisions before the batch are treated as a gap ([`WatchHub::skip_to`]).
+    pub fn publish(&mut self, batch: Arc<EventBatch>, host: &mut dyn WatchHost) {
         if batch.revision <= self.revision {
             return;
         }
@@ -450,7 +462,7 @@ impl Hub {
     /// Skips revisions whose batches will not arrive, because a snapshot was installed or the queue
     /// to the hub was full. Synced watchers continue from history, except those that start
     /// after `revision` (semantics 6.19).
-    pub fn skip_to(&mut self, revision: i64, host: &mut dyn Port) {
+    pub fn skip_to(&mut self, revision: i64, host: &mut dyn WatchHost) {
         if revision <= self.revision {
             return;
         }
@@ -462,11 +474,11 @@ impl Hub {
 
         for slot in self.occupied_slots() {
             if let WatcherPhase::Synced { .. } = self.watcher(slot).phase
-                && self.watcher(slot).next <= revision
+                && self.watcher(slot).next_revision <= revision
             {
                 self.detach(slot);
                 let watcher = self.watcher_mut(slot);
-                watcher.next = watcher.next.max(next_revision);
+                watcher.next_revision = watcher.next_revision.max(next_revision);
                 self.assign_phase(slot, host);
             }
         }
@@ -475,16 +487,15 @@ impl Hub {
 
     /// Reports a compaction. Watchers that still need a revision below `revision` are canceled
     /// (semantics 6.5).
-    // RENAME compacted=on_compaction
-    pub fn compacted(&mut self, revision: i64, host: &mut dyn Port) {
-        self.compacted = self.compacted.max(revision);
+    pub fn on_compaction(&mut self, revision: i64, host: &mut dyn WatchHost) {
+        self.compact_revision = self.compact_revision.max(revision);
         for slot in self.occupied_slots() {
             let watcher = self.watcher(slot);
             let is_lagging = matches!(
                 watcher.phase,
                 WatcherPhase::Unsynced | WatcherPhase::Blocked | WatcherPhase::CatchingUp
             );
-            if is_lagging && watcher.next < self.compacted {
+            if is_lagging && watcher.next_revision < self.compact_revision {
                 self.cancel_compacted(slot, host);
             }
         }
@@ -492,52 +503,51 @@ impl Hub {
     }
 
     /// Reports that a stream's outbox has space again after it refused a response.
-    // RENAME outbox_drained=on_outbox_drained
-    pub fn outbox_drained(&mut self, stream: StreamId) {
+    pub fn on_outbox_drained(&mut self, stream: WatchStreamId) {
         let Some(stream_state) = self.streams.get_mut(&stream) else { return };
         stream_state.is_paused = false;
         for slot in std::mem::take(&mut stream_state.blocked_slots) {
             let watcher = self.watcher_mut(slot);
             watcher.phase = WatcherPhase::Unsynced;
-            let next_revision = watcher.next;
+            let next_revision = watcher.next_revision;
             self.unsynced.insert((next_revision, slot));
         }
         self.resume_progress(stream);
     }
 
     /// Sends the batch to a group's watchers. A watcher whose outbox is full starts to lag.
-    fn fan_out(&mut self, group_id: u32, shared_batch: &mut SharedBatch, host: &mut dyn Port) {
+    fn fan_out(&mut self, group_id: u32, shared_batch: &mut SharedBatch, host: &mut dyn WatchHost) {
         let revision = shared_batch.batch.revision;
-        let mut hits = std::mem::take(&mut self.synced.group(group_id).hits);
+        let mut hits = std::mem::take(&mut self.synced.group_mut(group_id).hits);
         let mut selection_cache = SelectionCache::default();
 
         // Iterate backwards: removing a watcher moves the group's last one into its
         // position, and that one must already have been served.
-        for position in (0..self.synced.group(group_id).slots.len()).rev() {
-            let slot = self.synced.group(group_id).slots[position];
-            if self.watcher(slot).next > revision {
+        for position in (0..self.synced.group_mut(group_id).slots.len()).rev() {
+            let slot = self.synced.group_mut(group_id).slots[position];
+            if self.watcher(slot).next_revision > revision {
                 continue;
             }
             let selection = self.watcher(slot).selection(0);
             let batches = std::slice::from_mut(shared_batch);
-            let events = match selection_cache.get(selection, &hits, batches, host) {
+            let events = match selection_cache.get_or_encode(selection, &hits, batches, host) {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
                 Err(error) => {
-                    let body = Body::Failed(error.to_string().into());
+                    let body = WatchResponseBody::Failed(error.to_string().into());
                     self.cancel_watcher(slot, self.revision, body, host);
                     continue;
                 }
             };
             if !self.send_events(slot, revision, events, host) {
                 self.detach(slot);
-                self.watcher_mut(slot).next = revision;
+                self.watcher_mut(slot).next_revision = revision;
                 self.assign_phase(slot, host);
             }
         }
 
         hits.clear();
-        self.synced.group(group_id).hits = hits;
+        self.synced.group_mut(group_id).hits = hits;
     }
 
     /// Queues events for a watcher. Returns `false` if the stream's outbox is full.
@@ -545,8 +555,8 @@ impl Hub {
         &mut self,
         slot: u32,
         revision: i64,
-        events: Events,
-        host: &mut dyn Port,
+        events: EncodedEvents,
+        host: &mut dyn WatchHost,
     ) -> bool {
         let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
         let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
@@ -556,9 +566,9 @@ impl Hub {
 
         let watch_id = watcher.id;
         let fragment = watcher.fragment;
-        let body = Body::Events(events);
+        let body = WatchResponseBody::Events(events);
         let was_queued =
-            host.try_send(watcher.stream, Response { watch_id, revision, fragment, body });
+            host.try_send(watcher.stream, WatchReply { watch_id, revision, fragment, body });
         stream_state.is_paused = !was_queued;
         watcher.is_idle &= !was_queued;
         was_queued
@@ -566,11 +576,11 @@ impl Hub {
 
     /// Moves a watcher from [`WatcherPhase::CatchingUp`] to the phase that its next revision
     /// calls for.
-    pub(crate) fn assign_phase(&mut self, slot: u32, host: &mut dyn Port) {
+    pub(crate) fn assign_phase(&mut self, slot: u32, host: &mut dyn WatchHost) {
         let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
         debug_assert_eq!(watcher.phase, WatcherPhase::CatchingUp);
         let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
-        if watcher.next > self.revision {
+        if watcher.next_revision > self.revision {
             let (group, position) = self.synced.add(&watcher.range, slot);
             watcher.phase = WatcherPhase::Synced { group, position };
             stream_state.unsynced_watchers -= 1;
@@ -579,13 +589,13 @@ impl Hub {
                 let stream = watcher.stream;
                 self.resume_progress(stream);
             }
-        } else if watcher.next < self.compacted {
+        } else if watcher.next_revision < self.compact_revision {
             self.cancel_compacted(slot, host);
         } else if stream_state.is_paused {
             self.block_watcher(slot);
         } else {
             watcher.phase = WatcherPhase::Unsynced;
-            self.unsynced.insert((watcher.next, slot));
+            self.unsynced.insert((watcher.next_revision, slot));
         }
     }
 
@@ -610,7 +620,7 @@ impl Hub {
                 }
             }
             WatcherPhase::Unsynced => {
-                self.unsynced.remove(&(watcher.next, slot));
+                self.unsynced.remove(&(watcher.next_revision, slot));
             }
             WatcherPhase::Blocked => {
                 stream_state.blocked_slots.remove(&slot);
@@ -620,8 +630,8 @@ impl Hub {
         }
     }
 
-    fn cancel_compacted(&mut self, slot: u32, host: &mut dyn Port) {
-        self.cancel_watcher(slot, 0, Body::Compacted(self.compacted), host);
+    fn cancel_compacted(&mut self, slot: u32, host: &mut dyn WatchHost) {
+        self.cancel_watcher(slot, 0, WatchResponseBody::Compacted(self.compact_revision), host);
     }
 
     /// Cancels a watcher on the hub's initiative.
@@ -629,8 +639,8 @@ impl Hub {
         &mut self,
         slot: u32,
         revision: i64,
-        body: Body,
-        host: &mut dyn Port,
+        body: WatchResponseBody,
+        host: &mut dyn WatchHost,
     ) {
         self.detach(slot);
         self.lagging_count -= 1;
@@ -641,7 +651,7 @@ impl Hub {
         let watch_id = watcher.id;
         self.streams.get_mut(&stream).expect(STREAM_IS_OPEN).canceled_watchers += 1;
         self.drop_progress_requests(stream);
-        host.push(stream, Response { watch_id, revision, fragment: false, body });
+        host.force_send(stream, WatchReply { watch_id, revision, fragment: false, body });
     }
 
     /// Removes a watcher and frees its id.
@@ -689,9 +699,9 @@ impl Hub {
     }
 
     /// Returns an unused read id.
-    pub(crate) fn new_read_id(&mut self) -> ReadId {
+    pub(crate) fn new_read_id(&mut self) -> HistoryReadId {
         self.serial += 1;
-        ReadId(self.serial)
+        HistoryReadId(self.serial)
     }
 }
 
@@ -700,7 +710,7 @@ const STREAM_IS_OPEN: &str = "closing a stream forgets its watchers";
 
 impl StreamState {
     /// Chooses the id of a new watcher, or returns etcd's message for rejecting the request.
-    fn choose_id(&mut self, request: &Create) -> Result<i64, &'static str> {
+    fn choose_id(&mut self, request: &CreateWatcher) -> Result<i64, &'static str> {
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
         }
@@ -731,19 +741,18 @@ impl Watcher {
 /// The encoded events of one group for each distinct selection.
 #[derive(Default)]
 pub(crate) struct SelectionCache {
-    entries: Vec<(EventSelection, Option<Events>)>,
+    entries: Vec<(EventSelection, Option<EncodedEvents>)>,
 }
 
 impl SelectionCache {
     /// Returns the encoded events among `hits` that match `selection`, or `None` if none do.
-    // RENAME get=get_or_encode
-    pub(crate) fn get(
+    pub(crate) fn get_or_encode(
         &mut self,
         selection: EventSelection,
         hits: &EventPositions,
         batches: &mut [SharedBatch],
-        host: &mut dyn Port,
-    ) -> Result<Option<Events>, PreviousError> {
+        host: &mut dyn WatchHost,
+    ) -> Result<Option<EncodedEvents>, PrevKvError> {
         if let Some((_, events)) = self.entries.iter().rev().find(|(key, _)| *key == selection) {
             return Ok(events.clone());
         }
@@ -759,8 +768,8 @@ impl SelectionCache {
                 EventKind::Delete => selection.filters.no_delete,
             };
             if shared_batch.batch.revision >= selection.start_revision && !is_filtered_out {
-                let mut read_prev_kv = |key: &[u8], revision| host.previous(key, revision);
-                encoded_events.push(shared_batch.event(
+                let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
+                encoded_events.push(shared_batch.encode_event(
                     event_index as usize,
                     selection.prev_kv,
                     &mut read_prev_kv,
@@ -768,7 +777,7 @@ impl SelectionCache {
             }
         }
 
-        let events = Events::from_list(encoded_events);
+        let events = EncodedEvents::from_list(encoded_events);
         self.entries.push((selection, events.clone()));
         Ok(events)
     }

@@ -104,8 +104,7 @@ impl WatcherIndex {
         });
     }
 
-    // RENAME group=group_mut
-    pub(crate) fn group(&mut self, group_id: u32) -> &mut WatcherGroup {
+    pub(crate) fn group_mut(&mut self, group_id: u32) -> &mut WatcherGroup {
         &mut self.groups[group_id as usize]
     }
 

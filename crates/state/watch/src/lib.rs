@@ -1,6 +1,6 @@
 //! Watches: tracks the progress of every watcher, and decides what to send next.
 //!
-//! The [`Hub`] tracks all watch streams and their watchers. A *synced* watcher receives each batch
+//! The [`WatchHub`] tracks all watch streams and their watchers. A *synced* watcher receives each batch
 //! of events as it is published. A lagging watcher receives bounded slices of *history*, read from
 //! a view, until it has caught up. When a stream's outbox is full, its watchers start to lag.
 //! Publishing never waits for them.
@@ -10,8 +10,8 @@
 //! up to R was queued before it.
 //!
 //! The crate does not depend on the store, threads, a clock or generated protobuf types. The caller
-//! passes in the current time, and performs all I/O by implementing [`Port`]. Start reading at
-//! [`Hub::create`] and [`Hub::publish`].
+//! passes in the current time, and performs all I/O by implementing [`WatchHost`]. Start reading at
+//! [`WatchHub::create`] and [`WatchHub::publish`].
 //!
 //! # Examples
 //!
@@ -72,8 +72,14 @@ mod recent;
 mod response;
 mod tail;
 
-pub use event::{Event, EventBatch, EventKind, PreviousError};
-pub use history::{HistoryError, HistoryRead, HistorySlice, ReadId};
-pub use hub::{Config, Create, Filters, Hub, Port, StreamId, WatchCounts, WatcherState};
-pub use response::{Body, Events, Header, Message, NO_WATCHER, ReservedEvents, Response};
-pub use tail::Tail;
+pub use event::{EventBatch, EventKind, PrevKvError, WatchEvent};
+pub use history::{HistoryError, HistoryRead, HistoryReadId, HistorySlice};
+pub use hub::{
+    CreateWatcher, WatchCounts, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchStreamId,
+    WatcherState,
+};
+pub use response::{
+    EncodedEvents, NO_WATCHER, ReservedEvents, WatchMessage, WatchReply, WatchResponseBody,
+    WatchResponseHeader,
+};
+pub use tail::MessageTail;

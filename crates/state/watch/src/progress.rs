@@ -3,22 +3,21 @@
 
 use std::time::Duration;
 
-use crate::hub::{Hub, PendingProgress, Port, StreamId, WatcherPhase};
+use crate::hub::{PendingProgress, WatchHost, WatchHub, WatchStreamId, WatcherPhase};
 use crate::interval::splitmix64;
-use crate::response::{Body, NO_WATCHER, Response};
+use crate::response::{NO_WATCHER, WatchReply, WatchResponseBody};
 
 const STREAM_IS_OPEN: &str = "closing a stream drops its progress requests";
 const HAS_PENDING_REQUESTS: &str = "only streams with requests are queued";
 
-impl Hub {
+impl WatchHub {
     /// Handles a client's progress request. The response, which has watch id -1, is delayed
     /// until every watcher of the stream is synced and has reached the store's current
     /// revision. If several requests are pending, only the oldest and newest get a response.
     ///
     /// No response is sent if the stream has no watchers, a watcher that starts in the future,
     /// or a watcher that the hub has canceled.
-    // RENAME progress_request=request_progress
-    pub fn progress_request(&mut self, stream: StreamId, host: &mut dyn Port) {
+    pub fn request_progress(&mut self, stream: WatchStreamId, host: &mut dyn WatchHost) {
         let Some(stream_state) = self.streams.get(&stream) else { return };
         let newest_revision = self.store_revision;
         let oldest_revision =
@@ -28,21 +27,21 @@ impl Hub {
     }
 
     /// Discards the pending progress requests of a stream without responding.
-    pub fn drop_progress_requests(&mut self, stream: StreamId) {
+    pub fn drop_progress_requests(&mut self, stream: WatchStreamId) {
         let Some(stream_state) = self.streams.get_mut(&stream) else { return };
         if let Some(requests) = stream_state.progress.take() {
             self.progress_queue.remove(&(requests.oldest_revision, stream));
         }
     }
 
-    fn queue_progress(&mut self, stream: StreamId, requests: PendingProgress) {
+    fn queue_progress(&mut self, stream: WatchStreamId, requests: PendingProgress) {
         self.streams.get_mut(&stream).expect(STREAM_IS_OPEN).progress = Some(requests);
         self.progress_queue.insert((requests.oldest_revision, stream));
     }
 
     /// Checks the progress requests of a stream again, after a watcher has caught up or the outbox
     /// has drained.
-    pub(crate) fn resume_progress(&mut self, stream: StreamId) {
+    pub(crate) fn resume_progress(&mut self, stream: WatchStreamId) {
         if let Some(requests) =
             self.streams.get(&stream).and_then(|stream_state| stream_state.progress)
         {
@@ -51,7 +50,7 @@ impl Hub {
     }
 
     /// Processes the progress requests whose revision the hub has reached.
-    pub(crate) fn process_ready_progress_requests(&mut self, host: &mut dyn Port) {
+    pub(crate) fn process_ready_progress_requests(&mut self, host: &mut dyn WatchHost) {
         while let Some(&(oldest_revision, stream)) = self.progress_queue.first()
             && oldest_revision <= self.revision
         {
@@ -61,8 +60,8 @@ impl Hub {
     }
 
     /// Responds to the progress requests of a stream, drops them, or defers them. Deferred
-    /// requests are either queued for a later revision or wait for [`Hub::resume_progress`].
-    fn process_progress_requests(&mut self, stream: StreamId, host: &mut dyn Port) {
+    /// requests are either queued for a later revision or wait for [`WatchHub::resume_progress`].
+    fn process_progress_requests(&mut self, stream: WatchStreamId, host: &mut dyn WatchHost) {
         let stream_state = self.streams.get(&stream).expect(STREAM_IS_OPEN);
         let PendingProgress { newest_revision, .. } =
             stream_state.progress.expect(HAS_PENDING_REQUESTS);
@@ -80,7 +79,7 @@ impl Hub {
 
         // A watcher is ahead of the hub if it was created, or read history, while the hub lagged.
         let watcher_revisions =
-            watchers.map(|watcher| watcher.start_revision.max(watcher.next - 1));
+            watchers.map(|watcher| watcher.start_revision.max(watcher.next_revision - 1));
         let oldest_revision = watcher_revisions.fold(self.revision, i64::max);
         if oldest_revision > self.revision {
             return self
@@ -98,8 +97,8 @@ impl Hub {
         }
     }
 
-    /// Sends the scheduled notifications that are due. Call it at [`Hub::next_deadline`] or later.
-    pub fn tick(&mut self, now: Duration, host: &mut dyn Port) {
+    /// Sends the scheduled notifications that are due. Call it at [`WatchHub::next_deadline`] or later.
+    pub fn tick(&mut self, now: Duration, host: &mut dyn WatchHost) {
         while let Some(&(deadline, stream)) = self.deadlines.first() {
             if deadline > now {
                 break;
@@ -146,15 +145,25 @@ impl Hub {
         let watcher = self.watcher(slot);
         matches!(watcher.phase, WatcherPhase::Synced { .. })
             && watcher.start_revision <= self.revision
-            && watcher.next <= self.revision + 1
+            && watcher.next_revision <= self.revision + 1
     }
 
     /// Queues a notification. Returns `false` if the stream's outbox is full.
-    fn send_progress(&mut self, stream: StreamId, watch_id: i64, host: &mut dyn Port) -> bool {
+    fn send_progress(
+        &mut self,
+        stream: WatchStreamId,
+        watch_id: i64,
+        host: &mut dyn WatchHost,
+    ) -> bool {
         let stream_state = self.streams.get_mut(&stream).expect(STREAM_IS_OPEN);
         if !stream_state.is_paused {
             let revision = self.revision;
-            let response = Response { watch_id, revision, fragment: false, body: Body::Progress };
+            let response = WatchReply {
+                watch_id,
+                revision,
+                fragment: false,
+                body: WatchResponseBody::Progress,
+            };
             stream_state.is_paused = !host.try_send(stream, response);
         }
         !stream_state.is_paused

@@ -21,8 +21,7 @@ pub(crate) struct RecentBatches {
 
 impl RecentBatches {
     /// Returns the first available revision.
-    // RENAME oldest=oldest_revision
-    pub(crate) fn oldest(&self) -> Option<i64> {
+    pub(crate) fn oldest_revision(&self) -> Option<i64> {
         self.batches.front().map(|shared_batch| shared_batch.batch.revision)
     }
 
@@ -35,7 +34,7 @@ impl RecentBatches {
                 "revisions are consecutive"
             );
         }
-        self.bytes += shared_batch.bytes();
+        self.bytes += shared_batch.memory_bytes();
         self.batches.push_back(shared_batch);
         self.trim();
     }
@@ -45,7 +44,7 @@ impl RecentBatches {
         while self.batches.len() > WATCH_RECENT_REVISIONS_MAX || self.bytes > WATCH_RECENT_BYTES_MAX
         {
             let Some(oldest_batch) = self.batches.pop_front() else { break };
-            self.bytes -= oldest_batch.bytes();
+            self.bytes -= oldest_batch.memory_bytes();
         }
     }
 
@@ -65,7 +64,7 @@ impl RecentBatches {
         mut prepare: impl FnMut(&mut SharedBatch, &mut P),
         serve: impl FnOnce(&mut [SharedBatch], &mut P),
     ) {
-        let oldest_revision = self.oldest().expect("the start revision is available");
+        let oldest_revision = self.oldest_revision().expect("the start revision is available");
         let first_index = usize::try_from(start_revision - oldest_revision)
             .expect("the start revision is available");
         let batches = &mut self.batches.make_contiguous()[first_index..];
@@ -74,17 +73,17 @@ impl RecentBatches {
         let mut slice_bytes = 0;
         for shared_batch in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
             // The callbacks may grow the batch. Its new size is added back below.
-            self.bytes -= shared_batch.bytes();
+            self.bytes -= shared_batch.memory_bytes();
             prepare(shared_batch, host);
             count += 1;
-            slice_bytes += shared_batch.bytes();
+            slice_bytes += shared_batch.memory_bytes();
             if slice_bytes >= WATCH_CATCHUP_BYTES_MAX {
                 break;
             }
         }
 
         serve(&mut batches[..count], host);
-        self.bytes += batches[..count].iter().map(SharedBatch::bytes).sum::<usize>();
+        self.bytes += batches[..count].iter().map(SharedBatch::memory_bytes).sum::<usize>();
         self.trim();
     }
 }

@@ -7,18 +7,17 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use crate::tail::Tail;
+use crate::tail::MessageTail;
 
 /// Encoded events, shared by all watchers with the same selection. Each one is a complete `events`
 /// field: tag, length, `mvccpb.Event`.
 #[derive(Clone, Debug)]
-// RENAME Events=EncodedEvents
-pub enum Events {
+pub enum EncodedEvents {
     /// A single event, the most frequent case, without an allocated list.
     One(Bytes),
     /// Several events, in order.
     Many(Arc<[Bytes]>),
-    /// Events whose memory is reserved until the last clone and the last [`Tail`] are dropped.
+    /// Events whose memory is reserved until the last clone and the last [`MessageTail`] are dropped.
     Reserved(Arc<dyn ReservedEvents>),
 }
 
@@ -28,44 +27,42 @@ pub trait ReservedEvents: Debug + Send + Sync {
     fn as_slice(&self) -> &[Bytes];
 }
 
-impl PartialEq for Events {
-    fn eq(&self, other: &Events) -> bool {
+impl PartialEq for EncodedEvents {
+    fn eq(&self, other: &EncodedEvents) -> bool {
         self.as_slice() == other.as_slice()
     }
 }
 
-impl Eq for Events {}
+impl Eq for EncodedEvents {}
 
-impl Events {
+impl EncodedEvents {
     /// Returns the encoded events in order.
     pub fn as_slice(&self) -> &[Bytes] {
         match self {
-            Events::One(event) => std::slice::from_ref(event),
-            Events::Many(events) => events,
-            Events::Reserved(events) => events.as_slice(),
+            EncodedEvents::One(event) => std::slice::from_ref(event),
+            EncodedEvents::Many(events) => events,
+            EncodedEvents::Reserved(events) => events.as_slice(),
         }
     }
 
     /// Creates the events from a list. Returns `None` for an empty one.
-    pub(crate) fn from_list(mut list: Vec<Bytes>) -> Option<Events> {
+    pub(crate) fn from_list(mut list: Vec<Bytes>) -> Option<EncodedEvents> {
         match list.len() {
             0 => None,
-            1 => list.pop().map(Events::One),
-            _ => Some(Events::Many(list.into())),
+            1 => list.pop().map(EncodedEvents::One),
+            _ => Some(EncodedEvents::Many(list.into())),
         }
     }
 
     /// Returns the encoded size in bytes.
-    // RENAME bytes=encoded_len
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         self.as_slice().iter().map(Bytes::len).sum()
     }
 }
 
 /// The content of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Body=WatchResponseBody
-pub enum Body {
+pub enum WatchResponseBody {
     /// The watcher was created.
     Created,
     /// The watcher was refused with this reason. The watch id is -1.
@@ -80,13 +77,12 @@ pub enum Body {
     /// Every event up to the response's revision was sent.
     Progress,
     /// The events of one or more complete revisions.
-    Events(Events),
+    Events(EncodedEvents),
 }
 
 /// A response for one watcher, or with watch id -1 for the whole stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Response=WatchReply
-pub struct Response {
+pub struct WatchReply {
     /// The watcher's id on its stream.
     pub watch_id: i64,
     /// The revision to report in the response header.
@@ -94,13 +90,12 @@ pub struct Response {
     /// Whether the client accepts the events in several messages.
     pub fragment: bool,
     /// The events or the status change that the response reports.
-    pub body: Body,
+    pub body: WatchResponseBody,
 }
 
 /// The fields of a response header that the hub does not know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Header=WatchResponseHeader
-pub struct Header {
+pub struct WatchResponseHeader {
     /// The id of the cluster.
     pub cluster_id: u64,
     /// The id of the responding member.
@@ -112,41 +107,44 @@ pub struct Header {
 /// The watch id of a response that belongs to no single watcher (etcd, `InvalidWatchID`).
 pub const NO_WATCHER: i64 = -1;
 
-impl Response {
+impl WatchReply {
     /// Creates the response for a refused watcher. Callers also use it for reasons that the hub
     /// does not check, such as permissions. `revision` is the store's current one.
-    pub fn refused(revision: i64, reason: impl Into<Cow<'static, str>>) -> Response {
-        let body = Body::Refused(reason.into());
-        Response { watch_id: NO_WATCHER, revision, fragment: false, body }
+    pub fn refused(revision: i64, reason: impl Into<Cow<'static, str>>) -> WatchReply {
+        let body = WatchResponseBody::Refused(reason.into());
+        WatchReply { watch_id: NO_WATCHER, revision, fragment: false, body }
     }
 
     /// Returns the encoded events, if there are any.
     pub fn events(&self) -> &[Bytes] {
         match &self.body {
-            Body::Events(events) => events.as_slice(),
+            WatchResponseBody::Events(events) => events.as_slice(),
             _ => &[],
         }
     }
 
     /// Returns the number of bytes that the response occupies in an outbox.
-    // RENAME cost=outbox_bytes
-    pub fn cost(&self) -> usize {
-        size_of::<Response>() + self.events().iter().map(Bytes::len).sum::<usize>()
+    pub fn outbox_bytes(&self) -> usize {
+        size_of::<WatchReply>() + self.events().iter().map(Bytes::len).sum::<usize>()
     }
 
     /// Calls `on_message` for every message of the response. The response is split only if the
     /// client accepts fragments, a single message would have `fragment_bytes` or more, and
     /// there are at least two events (semantics 6.7).
-    // RENAME messages=for_each_message
-    pub fn messages(
+    pub fn for_each_message(
         &self,
-        header: Header,
+        header: WatchResponseHeader,
         fragment_bytes: usize,
-        mut on_message: impl FnMut(Message<'_>),
+        mut on_message: impl FnMut(WatchMessage<'_>),
     ) {
         let events = self.events();
-        let full_message =
-            Message { response: self, header, has_more_fragments: false, from: 0, events };
+        let full_message = WatchMessage {
+            response: self,
+            header,
+            has_more_fragments: false,
+            first_event_index: 0,
+            events,
+        };
         if !self.fragment || events.len() < 2 || full_message.encoded_len() < fragment_bytes {
             return on_message(full_message);
         }
@@ -154,8 +152,8 @@ impl Response {
         let mut remaining_events = events;
         while !remaining_events.is_empty() {
             let first_event_index = events.len() - remaining_events.len();
-            let head_len =
-                Message { has_more_fragments: true, events: &[], ..full_message }.encoded_len();
+            let head_len = WatchMessage { has_more_fragments: true, events: &[], ..full_message }
+                .encoded_len();
             let mut message_len = head_len + remaining_events[0].len();
             let mut event_count = 1;
             while event_count < remaining_events.len()
@@ -167,9 +165,9 @@ impl Response {
 
             let (events, later_events) = remaining_events.split_at(event_count);
             remaining_events = later_events;
-            on_message(Message {
+            on_message(WatchMessage {
                 has_more_fragments: !remaining_events.is_empty(),
-                from: first_event_index,
+                first_event_index,
                 events,
                 ..full_message
             });
@@ -179,18 +177,16 @@ impl Response {
 
 /// A `WatchResponse` message: a small head and shared event bytes.
 #[derive(Clone, Copy, Debug)]
-// RENAME Message=WatchMessage
-pub struct Message<'a> {
-    response: &'a Response,
-    header: Header,
+pub struct WatchMessage<'a> {
+    response: &'a WatchReply,
+    header: WatchResponseHeader,
     has_more_fragments: bool,
     /// Index of the message's first event within the response.
-    // RENAME from=first_event_index
-    from: usize,
+    first_event_index: usize,
     events: &'a [Bytes],
 }
 
-impl<'a> Message<'a> {
+impl<'a> WatchMessage<'a> {
     /// Returns the size of the encoded message.
     pub fn encoded_len(&self) -> usize {
         self.head_len() + self.events.iter().map(Bytes::len).sum::<usize>()
@@ -204,7 +200,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Encodes everything but the events. Their bytes ([`Message::tail`]) follow the head on the
+    /// Encodes everything but the events. Their bytes ([`WatchMessage::tail`]) follow the head on the
     /// wire, and can be sent without a copy.
     pub fn encode_head(&self, out: &mut impl BufMut) {
         // Encode into a stack buffer first, because `out` checks its capacity for every byte.
@@ -216,7 +212,7 @@ impl<'a> Message<'a> {
             put_varint_field(&mut cursor, tag, value);
         }
 
-        let fields = self.fields();
+        let fields = self.status_fields();
         put_varint_field(&mut cursor, 0x10, self.response.watch_id as u64);
         put_varint_field(&mut cursor, 0x18, u64::from(fields.created));
         put_varint_field(&mut cursor, 0x20, u64::from(fields.canceled));
@@ -233,17 +229,19 @@ impl<'a> Message<'a> {
     }
 
     /// Returns the encoded events of this message.
-    pub fn tail(&self) -> Tail {
+    pub fn tail(&self) -> MessageTail {
         match &self.response.body {
-            Body::Events(Events::One(event)) => event.clone().into(),
-            Body::Events(events) => Tail::run(events, self.from, self.events.len()),
-            _ => Tail::default(),
+            WatchResponseBody::Events(EncodedEvents::One(event)) => event.clone().into(),
+            WatchResponseBody::Events(events) => {
+                MessageTail::from_events(events, self.first_event_index, self.events.len())
+            }
+            _ => MessageTail::default(),
         }
     }
 
     fn head_len(&self) -> usize {
         let header_len = self.header_len();
-        let fields = self.fields();
+        let fields = self.status_fields();
         let reason_len = fields.reason.len();
         1 + encoded_len_varint(header_len as u64)
             + header_len
@@ -265,7 +263,7 @@ impl<'a> Message<'a> {
 
     /// Returns the tag and value of each `ResponseHeader` field.
     fn header_fields(&self) -> [(u8, u64); 4] {
-        let Header { cluster_id, member_id, raft_term } = self.header;
+        let WatchResponseHeader { cluster_id, member_id, raft_term } = self.header;
         [
             (0x08, cluster_id),
             (0x10, member_id),
@@ -274,21 +272,22 @@ impl<'a> Message<'a> {
         ]
     }
 
-    // RENAME fields=status_fields
-    fn fields(&self) -> StatusFields<'a> {
+    fn status_fields(&self) -> StatusFields<'a> {
         let defaults =
             StatusFields { created: false, canceled: false, compact_revision: 0, reason: "" };
         match &self.response.body {
-            Body::Created => StatusFields { created: true, ..defaults },
-            Body::Refused(reason) => {
+            WatchResponseBody::Created => StatusFields { created: true, ..defaults },
+            WatchResponseBody::Refused(reason) => {
                 StatusFields { created: true, canceled: true, reason, ..defaults }
             }
-            Body::Canceled => StatusFields { canceled: true, ..defaults },
-            Body::Compacted(revision) => {
+            WatchResponseBody::Canceled => StatusFields { canceled: true, ..defaults },
+            WatchResponseBody::Compacted(revision) => {
                 StatusFields { canceled: true, compact_revision: *revision, ..defaults }
             }
-            Body::Failed(reason) => StatusFields { canceled: true, reason, ..defaults },
-            Body::Progress | Body::Events(_) => defaults,
+            WatchResponseBody::Failed(reason) => {
+                StatusFields { canceled: true, reason, ..defaults }
+            }
+            WatchResponseBody::Progress | WatchResponseBody::Events(_) => defaults,
         }
     }
 }

@@ -4,26 +4,25 @@ use std::io::IoSlice;
 
 use bytes::{Buf, Bytes};
 
-use crate::response::Events;
+use crate::response::EncodedEvents;
 
 /// The encoded events that follow the head of a message. Their memory is shared with other
 /// messages. Each tail has its own read position, and reading copies nothing. A fully consumed tail
 /// still holds the memory reservation of its events.
 #[derive(Clone, Debug)]
-// RENAME Tail=MessageTail
-pub struct Tail(TailEvents);
+pub struct MessageTail(TailEvents);
 
 #[derive(Clone, Debug)]
 enum TailEvents {
     One(Bytes),
-    /// Boxed to keep `Tail` small: most messages have one event, and thousands may be queued.
+    /// Boxed to keep `MessageTail` small: most messages have one event, and thousands may be queued.
     Many(Box<EventRun>),
 }
 
 /// A read cursor over consecutive events of a list.
 #[derive(Clone, Debug)]
 struct EventRun {
-    events: Events,
+    events: EncodedEvents,
     /// Position of the current event in the list.
     event_index: usize,
     /// Number of bytes already read from the current event.
@@ -32,13 +31,16 @@ struct EventRun {
     remaining_bytes: usize,
 }
 
-impl Tail {
+impl MessageTail {
     /// Creates a tail of `count` events, starting at `first_index`.
-    // RENAME run=from_events
-    pub(crate) fn run(events: &Events, first_index: usize, count: usize) -> Tail {
+    pub(crate) fn from_events(
+        events: &EncodedEvents,
+        first_index: usize,
+        count: usize,
+    ) -> MessageTail {
         let remaining_bytes =
             events.as_slice()[first_index..first_index + count].iter().map(Bytes::len).sum();
-        Tail(TailEvents::Many(Box::new(EventRun {
+        MessageTail(TailEvents::Many(Box::new(EventRun {
             events: events.clone(),
             event_index: first_index,
             event_offset: 0,
@@ -47,20 +49,20 @@ impl Tail {
     }
 }
 
-impl Default for Tail {
+impl Default for MessageTail {
     /// Creates an empty tail.
-    fn default() -> Tail {
+    fn default() -> MessageTail {
         Bytes::new().into()
     }
 }
 
-impl From<Bytes> for Tail {
-    fn from(bytes: Bytes) -> Tail {
-        Tail(TailEvents::One(bytes))
+impl From<Bytes> for MessageTail {
+    fn from(bytes: Bytes) -> MessageTail {
+        MessageTail(TailEvents::One(bytes))
     }
 }
 
-impl Buf for Tail {
+impl Buf for MessageTail {
     fn remaining(&self) -> usize {
         match &self.0 {
             TailEvents::One(bytes) => bytes.len(),
@@ -127,12 +129,12 @@ mod tests {
 
     #[test]
     fn message_tail_yields_same_bytes_for_any_read_size() {
-        let events = Events::Many(
+        let events = EncodedEvents::Many(
             ["left out", "one", "three", "4", "not this"]
                 .map(|event| Bytes::from_static(event.as_bytes()))
                 .into(),
         );
-        let new_tail = || Tail::run(&events, 1, 3);
+        let new_tail = || MessageTail::from_events(&events, 1, 3);
 
         for read_size in 1..12 {
             let mut tail = new_tail();

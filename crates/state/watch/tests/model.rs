@@ -17,8 +17,9 @@ use mainstay_testing::gate_or_soak;
 use mainstay_types::KeyRange;
 use mainstay_types::SplitMix64;
 use mainstay_watch::{
-    Config, Create, Event, EventBatch, EventKind, Filters, Header, HistoryError, HistoryRead,
-    HistorySlice, Hub, Port, PreviousError, Response, StreamId,
+    CreateWatcher, EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice, PrevKvError,
+    WatchEvent, WatchFilters, WatchHost, WatchHub, WatchHubConfig, WatchReply, WatchResponseHeader,
+    WatchStreamId,
 };
 
 const KEYS: [&str; 6] = ["a", "a/1", "a/2", "b", "b/1", "c"];
@@ -36,15 +37,13 @@ const RANGES: [(&str, &str); 8] = [
 /// Every event so far, and the values of every key over time.
 struct ModelStore {
     revision: i64,
-    // RENAME compacted=compact_revision
-    compacted: i64,
+    compact_revision: i64,
     batches: Vec<Arc<EventBatch>>,
     values: BTreeMap<Bytes, Vec<(i64, Option<mvccpb::KeyValue>)>>,
 }
 
 impl ModelStore {
-    // RENAME value=value_at
-    fn value(&self, key: &[u8], read_revision: i64) -> Option<mvccpb::KeyValue> {
+    fn value_at(&self, key: &[u8], read_revision: i64) -> Option<mvccpb::KeyValue> {
         let history = self.values.get(key)?;
         let (_, kv) = history.iter().rev().find(|(revision, _)| *revision <= read_revision)?;
         kv.clone()
@@ -56,7 +55,7 @@ impl ModelStore {
         let first_key_index = rng.below(KEYS.len() as u64) as usize;
         for n in 0..1 + rng.below(3) as usize {
             let key = Bytes::from_static(KEYS[(first_key_index + n) % KEYS.len()].as_bytes());
-            let old_kv = self.value(&key, self.revision);
+            let old_kv = self.value_at(&key, self.revision);
             let is_delete = old_kv.is_some() && rng.below(3) == 0;
             let kv = mvccpb::KeyValue {
                 key: key.clone(),
@@ -81,11 +80,11 @@ impl ModelStore {
                 Some(old_kv) if rng.below(4) == 0 => Some(old_kv.encode_to_vec().into()),
                 _ => None,
             };
-            events.push(Event {
+            events.push(WatchEvent {
                 kind,
                 key: key.clone(),
                 kv: kv.encode_to_vec().into(),
-                prev: prev_kv,
+                prev_kv,
             });
             self.values.entry(key).or_default().push((revision, (!is_delete).then_some(kv)));
         }
@@ -96,20 +95,24 @@ impl ModelStore {
         batch
     }
 
-    // RENAME read=read_history
-    fn read(&self, read: &HistoryRead, rng: &mut SplitMix64) -> Result<HistorySlice, HistoryError> {
-        if read.from < self.compacted {
-            return Err(HistoryError::Compacted(self.compacted));
+    fn read_history(
+        &self,
+        read: &HistoryRead,
+        rng: &mut SplitMix64,
+    ) -> Result<HistorySlice, HistoryError> {
+        if read.start_revision < self.compact_revision {
+            return Err(HistoryError::Compacted(self.compact_revision));
         }
-        assert!(read.from <= self.revision, "the hub must not read future revisions");
+        assert!(read.start_revision <= self.revision, "the hub must not read future revisions");
 
         let batches_max = 1 + rng.below(4) as usize;
         let mut batches = Vec::new();
         let mut next_revision = self.revision + 1;
         for batch in &self.batches {
-            let is_in_range = |event: &&Event| read.range.contains(&event.key);
-            let mut events: Vec<Event> = batch.events.iter().filter(is_in_range).cloned().collect();
-            if batch.revision < read.from || events.is_empty() {
+            let is_in_range = |event: &&WatchEvent| read.range.contains(&event.key);
+            let mut events: Vec<WatchEvent> =
+                batch.events.iter().filter(is_in_range).cloned().collect();
+            if batch.revision < read.start_revision || events.is_empty() {
                 continue;
             }
             if batches.len() == batches_max {
@@ -118,41 +121,39 @@ impl ModelStore {
             }
 
             for event in &mut events {
-                event.prev = None;
-                if read.prev.as_ref().is_some_and(|range| range.contains(&event.key))
-                    && batch.revision > self.compacted
+                event.prev_kv = None;
+                if read.prev_kv_range.as_ref().is_some_and(|range| range.contains(&event.key))
+                    && batch.revision > self.compact_revision
                 {
-                    let prev_kv = self.value(&event.key, batch.revision - 1);
-                    event.prev = prev_kv.map(|prev_kv| prev_kv.encode_to_vec().into());
+                    let prev_kv = self.value_at(&event.key, batch.revision - 1);
+                    event.prev_kv = prev_kv.map(|prev_kv| prev_kv.encode_to_vec().into());
                 }
             }
             batches.push(Arc::new(EventBatch { revision: batch.revision, events }));
         }
-        Ok(HistorySlice { batches, next_revision, at_revision: self.revision })
+        Ok(HistorySlice { batches, next_revision, view_revision: self.revision })
     }
 }
 
 #[derive(Default)]
 struct Outbox {
-    queue: VecDeque<Response>,
+    queue: VecDeque<WatchReply>,
     is_full: bool,
     watchers: BTreeMap<i64, ClientWatcher>,
 }
 
 /// A watcher from its client's point of view.
 struct ClientWatcher {
-    // RENAME create=request
-    create: Create,
+    request: CreateWatcher,
     /// The next expected revision; `None` until the created message arrives.
     next_revision: Option<i64>,
-    // RENAME canceled=is_canceled
-    canceled: bool,
+    is_canceled: bool,
 }
 
 /// The hub's environment: the store, the clients, and counters of what the clients received.
 struct ModelHost {
     store: ModelStore,
-    outboxes: BTreeMap<StreamId, Outbox>,
+    outboxes: BTreeMap<WatchStreamId, Outbox>,
     reads: Vec<HistoryRead>,
     capacity: usize,
     event_count: usize,
@@ -160,8 +161,8 @@ struct ModelHost {
     compaction_count: usize,
 }
 
-impl Port for ModelHost {
-    fn try_send(&mut self, stream: StreamId, response: Response) -> bool {
+impl WatchHost for ModelHost {
+    fn try_send(&mut self, stream: WatchStreamId, response: WatchReply) -> bool {
         let capacity = self.capacity;
         let outbox = self.outboxes.get_mut(&stream).unwrap();
         assert!(!outbox.is_full, "the hub must not send before the outbox has drained");
@@ -172,18 +173,18 @@ impl Port for ModelHost {
         !outbox.is_full
     }
 
-    fn push(&mut self, stream: StreamId, response: Response) {
+    fn force_send(&mut self, stream: WatchStreamId, response: WatchReply) {
         self.outboxes.get_mut(&stream).unwrap().queue.push_back(response);
     }
 
-    fn previous(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PreviousError> {
-        if revision < self.store.compacted {
+    fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError> {
+        if revision < self.store.compact_revision {
             return Ok(None);
         }
-        Ok(self.store.value(key, revision).map(|kv| kv.encode_to_vec().into()))
+        Ok(self.store.value_at(key, revision).map(|kv| kv.encode_to_vec().into()))
     }
 
-    fn read(&mut self, read: HistoryRead) {
+    fn start_history_read(&mut self, read: HistoryRead) {
         self.reads.push(read);
     }
 }
@@ -197,12 +198,11 @@ enum StoreMessage {
 /// A hub and its environment, driven by random operations.
 struct RandomRun {
     rng: SplitMix64,
-    hub: Hub,
+    hub: WatchHub,
     host: ModelHost,
     in_flight: VecDeque<StoreMessage>,
     now: Duration,
-    // RENAME streams=next_stream_id
-    streams: u64,
+    next_stream_id: u64,
 }
 
 impl RandomRun {
@@ -211,7 +211,7 @@ impl RandomRun {
         let host = ModelHost {
             store: ModelStore {
                 revision: 1,
-                compacted: 0,
+                compact_revision: 0,
                 batches: Vec::new(),
                 values: BTreeMap::new(),
             },
@@ -224,14 +224,14 @@ impl RandomRun {
         };
 
         let progress_interval = Duration::from_secs(600);
-        let config = Config { revision: 1, compact_revision: 0, progress_interval, seed };
+        let config = WatchHubConfig { revision: 1, compact_revision: 0, progress_interval, seed };
         RandomRun {
             rng,
-            hub: Hub::new(config),
+            hub: WatchHub::new(config),
             host,
             in_flight: VecDeque::new(),
             now: Duration::ZERO,
-            streams: 0,
+            next_stream_id: 0,
         }
     }
 
@@ -245,18 +245,18 @@ impl RandomRun {
                 }
             }
             6..=10 => self.deliver_store_message(),
-            11..=12 => self.create(),
-            13 => self.cancel(),
+            11..=12 => self.create_random_watcher(),
+            13 => self.cancel_random_watcher(),
             14 => {
                 if let Some(stream) = self.pick_stream() {
                     self.hub.observe_store(self.host.store.revision);
-                    self.hub.progress_request(stream, &mut self.host);
+                    self.hub.request_progress(stream, &mut self.host);
                 }
             }
             15..=17 => self.consume_responses(),
             18..=19 => self.complete_random_read(),
             20..=21 => {
-                self.hub.work(&mut self.host);
+                self.hub.run_catch_up_step(&mut self.host);
             }
             22 => {
                 self.now += Duration::from_secs(self.rng.below(700));
@@ -269,11 +269,12 @@ impl RandomRun {
     fn run_rare_step(&mut self) {
         match self.rng.below(4) {
             0 => {
-                let history_len = (self.host.store.revision - self.host.store.compacted) as u64;
+                let history_len =
+                    (self.host.store.revision - self.host.store.compact_revision) as u64;
                 let compact_revision =
-                    self.host.store.compacted + self.rng.below(history_len + 1) as i64;
-                if compact_revision > self.host.store.compacted {
-                    self.host.store.compacted = compact_revision;
+                    self.host.store.compact_revision + self.rng.below(history_len + 1) as i64;
+                if compact_revision > self.host.store.compact_revision {
+                    self.host.store.compact_revision = compact_revision;
                     self.in_flight.push_back(StoreMessage::Compacted(compact_revision));
                 }
             }
@@ -282,9 +283,9 @@ impl RandomRun {
                 self.in_flight.clear();
                 self.skip_to_store();
             }
-            2 if self.streams < 6 => {
-                let stream = StreamId(self.streams);
-                self.streams += 1;
+            2 if self.next_stream_id < 6 => {
+                let stream = WatchStreamId(self.next_stream_id);
+                self.next_stream_id += 1;
                 self.host.outboxes.insert(stream, Outbox::default());
                 self.hub.open_stream(stream, self.now);
             }
@@ -299,11 +300,11 @@ impl RandomRun {
     }
 
     fn skip_to_store(&mut self) {
-        self.hub.compacted(self.host.store.compacted, &mut self.host);
+        self.hub.on_compaction(self.host.store.compact_revision, &mut self.host);
         self.hub.skip_to(self.host.store.revision, &mut self.host);
     }
 
-    fn pick_stream(&mut self) -> Option<StreamId> {
+    fn pick_stream(&mut self) -> Option<WatchStreamId> {
         if self.host.outboxes.is_empty() {
             return None;
         }
@@ -314,13 +315,14 @@ impl RandomRun {
     fn deliver_store_message(&mut self) {
         match self.in_flight.pop_front() {
             Some(StoreMessage::Batch(batch)) => self.hub.publish(batch, &mut self.host),
-            Some(StoreMessage::Compacted(revision)) => self.hub.compacted(revision, &mut self.host),
+            Some(StoreMessage::Compacted(revision)) => {
+                self.hub.on_compaction(revision, &mut self.host)
+            }
             None => {}
         }
     }
 
-    // RENAME create=create_random_watcher
-    fn create(&mut self) {
+    fn create_random_watcher(&mut self) {
         let Some(stream) = self.pick_stream() else { return };
         let (key, end) = RANGES[self.rng.below(RANGES.len() as u64) as usize];
         let revision = self.host.store.revision;
@@ -330,10 +332,10 @@ impl RandomRun {
             _ => 1 + self.rng.below(revision as u64) as i64,
         };
         let mut one_in = |n| self.rng.below(n) == 0;
-        let request = Create {
+        let request = CreateWatcher {
             range: KeyRange::from_wire(key.into(), end.into()),
             start_revision,
-            filters: Filters { no_put: one_in(5), no_delete: one_in(5) },
+            filters: WatchFilters { no_put: one_in(5), no_delete: one_in(5) },
             prev_kv: one_in(2),
             progress_notify: one_in(2),
             fragment: one_in(3),
@@ -355,7 +357,7 @@ impl RandomRun {
         }
         watchers.insert(
             id,
-            ClientWatcher { create: request.clone(), next_revision: None, canceled: false },
+            ClientWatcher { request: request.clone(), next_revision: None, is_canceled: false },
         );
 
         self.hub.observe_store(revision);
@@ -371,8 +373,7 @@ impl RandomRun {
         self.notify_if_drained(stream);
     }
 
-    // RENAME cancel=cancel_random_watcher
-    fn cancel(&mut self) {
+    fn cancel_random_watcher(&mut self) {
         let Some(stream) = self.pick_stream() else { return };
         let ids: Vec<i64> = self.host.outboxes[&stream].watchers.keys().copied().collect();
         let Some(&id) = ids.get(self.rng.below(ids.len() as u64 + 1) as usize) else { return };
@@ -395,11 +396,11 @@ impl RandomRun {
         self.notify_if_drained(stream);
     }
 
-    fn notify_if_drained(&mut self, stream: StreamId) {
+    fn notify_if_drained(&mut self, stream: WatchStreamId) {
         let outbox = self.host.outboxes.get_mut(&stream).unwrap();
         if outbox.is_full && outbox.queue.len() <= self.host.capacity / 2 {
             outbox.is_full = false;
-            self.hub.outbox_drained(stream);
+            self.hub.on_outbox_drained(stream);
         }
     }
 
@@ -410,12 +411,12 @@ impl RandomRun {
 
         let index = self.rng.below(self.host.reads.len() as u64) as usize;
         let read = self.host.reads.swap_remove(index);
-        let result = self.host.store.read(&read, &mut self.rng);
-        self.hub.history_done(read.id, result, &mut self.host);
+        let result = self.host.store.read_history(&read, &mut self.rng);
+        self.hub.complete_history_read(read.id, result, &mut self.host);
     }
 
     /// Receives one response as the client would, and checks it against the model.
-    fn consume_response(&mut self, stream: StreamId) {
+    fn consume_response(&mut self, stream: WatchStreamId) {
         let ModelHost { store, outboxes, event_count, progress_count, compaction_count, .. } =
             &mut self.host;
         let outbox = outboxes.get_mut(&stream).unwrap();
@@ -436,8 +437,8 @@ impl RandomRun {
                 .find(|(_, watcher)| watcher.next_revision.is_none())
                 .unwrap();
             let mut watcher = outbox.watchers.remove(&provisional_id).unwrap();
-            let start_revision = watcher.create.start_revision;
-            assert!(watcher.create.watch_id == 0 || watcher.create.watch_id == id);
+            let start_revision = watcher.request.start_revision;
+            assert!(watcher.request.watch_id == 0 || watcher.request.watch_id == id);
             assert_eq!(revision, store.revision, "created at the store's revision");
             watcher.next_revision =
                 Some(if start_revision == 0 { revision + 1 } else { start_revision });
@@ -445,10 +446,10 @@ impl RandomRun {
         } else if last_fragment.canceled && last_fragment.compact_revision != 0 {
             *compaction_count += 1;
             let watcher = outbox.watchers.get_mut(&id).unwrap();
-            assert!(!watcher.canceled);
-            watcher.canceled = true;
+            assert!(!watcher.is_canceled);
+            watcher.is_canceled = true;
             assert_eq!(revision, 0);
-            assert!(last_fragment.compact_revision <= store.compacted);
+            assert!(last_fragment.compact_revision <= store.compact_revision);
             assert!(watcher.next_revision.unwrap() < last_fragment.compact_revision);
         } else if last_fragment.canceled {
             outbox.watchers.remove(&id).unwrap();
@@ -459,10 +460,10 @@ impl RandomRun {
                     continue;
                 }
                 assert!(
-                    !watcher.canceled && (id == -1 || watcher.create.progress_notify),
+                    !watcher.is_canceled && (id == -1 || watcher.request.progress_notify),
                     "{watch_id}"
                 );
-                assert!(watcher.create.start_revision <= revision, "the watcher has not started");
+                assert!(watcher.request.start_revision <= revision, "the watcher has not started");
                 let missed_events = undelivered_events(store, watcher, revision);
                 assert!(missed_events.is_empty(), "progress at {revision} is early for {watch_id}");
                 assert!(watcher.next_revision.unwrap() <= revision + 1, "progress went backwards");
@@ -471,11 +472,11 @@ impl RandomRun {
         } else {
             *event_count += events.len();
             let watcher = outbox.watchers.get_mut(&id).unwrap();
-            assert!(!watcher.canceled && watcher.next_revision.is_some(), "inactive watcher");
+            assert!(!watcher.is_canceled && watcher.next_revision.is_some(), "inactive watcher");
             let last_revision = events.last().unwrap().kv.as_ref().unwrap().mod_revision;
             assert!(revision >= last_revision);
             let expected_events = undelivered_events(store, watcher, last_revision);
-            check_events(&events, &expected_events, watcher.create.prev_kv, store);
+            check_events(&events, &expected_events, watcher.request.prev_kv, store);
             watcher.next_revision = Some(last_revision + 1);
         }
     }
@@ -488,11 +489,11 @@ impl RandomRun {
         self.skip_to_store();
 
         for _ in 0..10_000 {
-            let mut is_busy = self.hub.work(&mut self.host);
+            let mut is_busy = self.hub.run_catch_up_step(&mut self.host);
             is_busy |= !self.host.reads.is_empty();
             self.complete_random_read();
 
-            let streams: Vec<StreamId> = self.host.outboxes.keys().copied().collect();
+            let streams: Vec<WatchStreamId> = self.host.outboxes.keys().copied().collect();
             for stream in streams {
                 while !self.host.outboxes[&stream].queue.is_empty() {
                     is_busy = true;
@@ -513,20 +514,21 @@ impl RandomRun {
         assert_eq!(self.hub.revision(), revision);
         assert_eq!(self.hub.counts().slow_watchers, 0);
 
-        let streams: Vec<StreamId> = self.host.outboxes.keys().copied().collect();
+        let streams: Vec<WatchStreamId> = self.host.outboxes.keys().copied().collect();
         for stream in streams {
             let outbox = &self.host.outboxes[&stream];
-            for (id, watcher) in outbox.watchers.iter().filter(|(_, watcher)| !watcher.canceled) {
+            for (id, watcher) in outbox.watchers.iter().filter(|(_, watcher)| !watcher.is_canceled)
+            {
                 let missed_events = undelivered_events(&self.host.store, watcher, revision);
                 assert!(missed_events.is_empty(), "watcher {id} misses {missed_events:?}");
             }
 
             let is_active = |watcher: &ClientWatcher| {
-                !watcher.canceled && watcher.create.start_revision <= revision
+                !watcher.is_canceled && watcher.request.start_revision <= revision
             };
             let expects_response =
                 !outbox.watchers.is_empty() && outbox.watchers.values().all(is_active);
-            self.hub.progress_request(stream, &mut self.host);
+            self.hub.request_progress(stream, &mut self.host);
             assert_eq!(self.host.outboxes[&stream].queue.len(), usize::from(expects_response));
             if expects_response {
                 self.consume_response(stream);
@@ -536,9 +538,9 @@ impl RandomRun {
 }
 
 /// Encodes a response in small fragments and decodes them, checking their `fragment` flags.
-fn decode_fragments(response: &Response) -> Vec<pb::WatchResponse> {
+fn decode_fragments(response: &WatchReply) -> Vec<pb::WatchResponse> {
     let mut fragments = Vec::new();
-    response.messages(Header::default(), 60, |message| {
+    response.for_each_message(WatchResponseHeader::default(), 60, |message| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         fragments.push(pb::WatchResponse::decode(bytes.as_slice()).unwrap());
@@ -554,10 +556,10 @@ fn undelivered_events(
     store: &ModelStore,
     watcher: &ClientWatcher,
     last_revision: i64,
-) -> Vec<(i64, Event)> {
-    let Create { range, filters, .. } = &watcher.create;
+) -> Vec<(i64, WatchEvent)> {
+    let CreateWatcher { range, filters, .. } = &watcher.request;
     let next_revision = watcher.next_revision.expect("the watcher was created");
-    let is_selected = |event: &&Event| {
+    let is_selected = |event: &&WatchEvent| {
         let is_filtered_out = match event.kind {
             EventKind::Put => filters.no_put,
             EventKind::Delete => filters.no_delete,
@@ -578,7 +580,7 @@ fn undelivered_events(
 
 fn check_events(
     events: &[mvccpb::Event],
-    expected_events: &[(i64, Event)],
+    expected_events: &[(i64, WatchEvent)],
     needs_prev_kv: bool,
     store: &ModelStore,
 ) {
@@ -588,8 +590,8 @@ fn check_events(
         assert_eq!(kv.encode_to_vec(), expected_event.kv);
         assert_eq!(event.r#type == 1, expected_event.kind == EventKind::Delete);
 
-        let expected_prev_kv = store.value(&expected_event.key, revision - 1);
-        let may_be_compacted = *revision <= store.compacted && event.prev_kv.is_none();
+        let expected_prev_kv = store.value_at(&expected_event.key, revision - 1);
+        let may_be_compacted = *revision <= store.compact_revision && event.prev_kv.is_none();
         if !needs_prev_kv {
             assert_eq!(event.prev_kv, None);
         } else if !may_be_compacted {

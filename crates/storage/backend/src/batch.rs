@@ -42,8 +42,7 @@ impl Batch {
     }
 
     /// Returns the entry's index and term.
-    // RENAME applied=log_position
-    pub fn applied(&self) -> (Index, Term) {
+    pub fn log_position(&self) -> (Index, Term) {
         self.log_position
     }
 

@@ -10,8 +10,7 @@ const REVISION_BYTES: usize = 17;
 /// A key in the `key` bucket that is not an encoded revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a key of bucket \"key\" is {key_len} bytes {key_prefix:02x?}, not a revision")]
-// RENAME BadRevision=InvalidRevisionKey
-pub struct BadRevision {
+pub struct InvalidRevisionKey {
     key_len: usize,
     key_prefix: Vec<u8>,
 }
@@ -41,8 +40,8 @@ pub fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
 ///
 /// # Errors
 /// Fails if `bytes` is not a validly encoded, non-negative revision.
-pub fn decode_revision(bytes: &[u8]) -> Result<(Revision, bool), BadRevision> {
-    let invalid_key_error = || BadRevision {
+pub fn decode_revision(bytes: &[u8]) -> Result<(Revision, bool), InvalidRevisionKey> {
+    let invalid_key_error = || InvalidRevisionKey {
         key_len: bytes.len(),
         key_prefix: bytes.iter().copied().take(32).collect(),
     };

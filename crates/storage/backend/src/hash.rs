@@ -1,6 +1,6 @@
 //! The hash of a whole backend (`Maintenance.Hash`, disk.md 7.1).
 
-use mainstay_bolt::Reader;
+use mainstay_bolt::BoltReader;
 
 use crate::bucket::{Bucket, meta};
 use crate::store::BackendError;
@@ -12,8 +12,7 @@ const EXCLUDED_META_KEYS: [&[u8]; 3] = [meta::CONSISTENT_INDEX, meta::TERM, meta
 ///
 /// # Errors
 /// Fails on an I/O error or a damaged page.
-// RENAME hash=hash_buckets
-pub fn hash(reader: &Reader) -> Result<u32, BackendError> {
+pub fn hash_buckets(reader: &BoltReader) -> Result<u32, BackendError> {
     let mut crc = 0;
     for bucket in reader.buckets()? {
         crc = crc32c::crc32c_append(crc, &bucket);

@@ -48,9 +48,10 @@ mod view;
 pub use batch::{Batch, KeyRow};
 pub use bucket::{Bucket, meta};
 pub use codec::{
-    BadRevision, KeyValueRef, decode_revision, encode_key_value, encode_revision, revision_key,
+    InvalidRevisionKey, KeyValueRef, decode_revision, encode_key_value, encode_revision,
+    revision_key,
 };
-pub use hash::hash;
+pub use hash::hash_buckets;
 pub use mainstay_bolt as bolt;
-pub use store::{Backend, BackendError, ChecksumConfig, CommitStats, Meta, OpenOptions};
-pub use view::{BackendView, Rows};
+pub use store::{Backend, BackendError, BackendMeta, BackendOptions, ChecksumConfig, CommitStats};
+pub use view::{BackendView, KeyRowIter};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Lineage, OnDamage, Options, Reader, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, BoltReader, DamageCallback, Lineage, WriteBatch};
 use mainstay_env::Disk;
 use mainstay_failpoints::fail_point;
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term};
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::batch::{Batch, RowMutation};
 use crate::bucket::{Bucket, meta};
-use crate::codec::{BadRevision, decode_revision, encode_revision};
+use crate::codec::{InvalidRevisionKey, decode_revision, encode_revision};
 use crate::overlay::{Chunk, Overlay};
 use crate::view::BackendView;
 
@@ -28,17 +28,16 @@ pub enum BackendError {
     Bolt(#[from] mainstay_bolt::Error),
     /// A key of the `key` bucket is not a revision.
     #[error("{0}: the file was damaged or written by something else")]
-    Revision(#[from] BadRevision),
+    Revision(#[from] InvalidRevisionKey),
     /// A row has an invalid value.
-    #[error("row {key:?} of bucket {bucket:?} cannot be read: {why}")]
+    #[error("row {key:?} of bucket {bucket:?} cannot be read: {reason}")]
     Row {
         /// The name of the bucket.
         bucket: String,
         /// The key as text.
         key: String,
         /// What is wrong with the row.
-        // RENAME why=reason
-        why: String,
+        reason: String,
     },
     /// The database was replaced by another file, which then could not be opened.
     #[error("{}: a defragmented file replaced it and could not be opened", path.display())]
@@ -47,11 +46,10 @@ pub enum BackendError {
         path: PathBuf,
     },
     /// A file system operation failed while replacing the database or removing temporary files.
-    #[error("failed to {doing} {path}: {source}")]
+    #[error("failed to {operation} {path}: {source}")]
     Disk {
         /// The failed operation as a verb, such as "rename".
-        // RENAME doing=operation
-        doing: &'static str,
+        operation: &'static str,
         /// The file or directory that was operated on.
         path: PathBuf,
         /// The underlying I/O error.
@@ -61,8 +59,7 @@ pub enum BackendError {
 
 /// Options for opening a backend.
 #[derive(Clone, Debug, Default)]
-// RENAME OpenOptions=BackendOptions
-pub struct OpenOptions {
+pub struct BackendOptions {
     /// Disables syncs (`--unsafe-no-fsync`).
     pub no_sync: bool,
     /// Location of the page checksums. Without it, damage is detected only if it happens after the
@@ -85,11 +82,9 @@ pub struct ChecksumConfig {
 
 /// The decoded contents of the `meta` bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Meta=BackendMeta
-pub struct Meta {
+pub struct BackendMeta {
     /// Index of the last entry whose rows are in the file, or 0 if there is none.
-    // RENAME applied=applied_index
-    pub applied: Index,
+    pub applied_index: Index,
     /// Term of the last applied entry, or 0 if it was never written, as before etcd 3.5.
     pub term: Term,
     /// The Raft configuration, as a JSON-encoded `ConfState`.
@@ -118,10 +113,10 @@ pub struct Backend {
 struct BackendInner {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    options: OpenOptions,
+    options: BackendOptions,
     shared: Mutex<SharedState>,
     /// Callback for damaged pages, which is registered again whenever the file is replaced.
-    on_damage: OnceLock<OnDamage>,
+    on_damage: OnceLock<DamageCallback>,
     /// Kept outside the `shared` lock, because every write request reads the sizes.
     sizes: FileSizes,
     /// See [`Backend::pending_bytes`]. Appends and commits update this while holding `shared`.
@@ -140,33 +135,33 @@ struct FileSizes {
 }
 
 impl FileSizes {
-    fn new(reader: &Reader) -> FileSizes {
+    fn new(reader: &BoltReader) -> FileSizes {
         FileSizes {
             total_bytes: AtomicU64::new(reader.size()),
-            in_use_bytes: AtomicU64::new(reader.in_use()),
+            in_use_bytes: AtomicU64::new(reader.bytes_in_use()),
         }
     }
 
-    fn update(&self, reader: &Reader) {
+    fn update(&self, reader: &BoltReader) {
         self.total_bytes.store(reader.size(), Ordering::Relaxed);
-        self.in_use_bytes.store(reader.in_use(), Ordering::Relaxed);
+        self.in_use_bytes.store(reader.bytes_in_use(), Ordering::Relaxed);
     }
 }
 
-fn open_key_bucket(reader: &Reader) -> Result<mainstay_bolt::Bucket, BackendError> {
+fn open_key_bucket(reader: &BoltReader) -> Result<mainstay_bolt::BucketReader, BackendError> {
     reader.bucket(Bucket::Key.name())?.ok_or_else(|| BackendError::Row {
         bucket: "key".into(),
         key: String::new(),
-        why: "the bucket is gone".into(),
+        reason: "the bucket is gone".into(),
     })
 }
 
 /// State shared by readers, the apply thread and the committer. The lock is only held briefly.
 struct SharedState {
     lineage: Lineage,
-    reader: Reader,
+    reader: BoltReader,
     /// The `key` bucket of `reader`, looked up once per commit instead of once per read.
-    key_bucket: mainstay_bolt::Bucket,
+    key_bucket: mainstay_bolt::BucketReader,
     overlay: Overlay,
     /// Whether the overlay's last chunk may still grow. A commit closes it when it starts.
     is_last_chunk_open: bool,
@@ -198,7 +193,7 @@ impl Backend {
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
-        options: OpenOptions,
+        options: BackendOptions,
         visit: &mut dyn FnMut(Revision, bool, &[u8]),
     ) -> Result<Backend, BackendError> {
         remove_temporary_files(&*disk, path)?;
@@ -214,7 +209,7 @@ impl Backend {
     pub fn resume(
         disk: Arc<dyn Disk>,
         path: &Path,
-        options: OpenOptions,
+        options: BackendOptions,
         lineage: Lineage,
     ) -> Result<Option<Backend>, BackendError> {
         remove_temporary_files(&*disk, path)?;
@@ -232,7 +227,7 @@ impl Backend {
     fn new(
         disk: Arc<dyn Disk>,
         path: &Path,
-        options: OpenOptions,
+        options: BackendOptions,
         bolt: Bolt,
         state: SharedState,
     ) -> Backend {
@@ -323,14 +318,12 @@ impl Backend {
     }
 
     /// Returns the index and term of the last appended entry.
-    // RENAME applied=applied_position
-    pub fn applied(&self) -> (Index, Term) {
+    pub fn applied_position(&self) -> (Index, Term) {
         self.inner.shared.lock().applied_position
     }
 
     /// Returns the index of the last entry that has been committed to the file.
-    // RENAME committed=committed_index
-    pub fn committed(&self) -> Index {
+    pub fn committed_index(&self) -> Index {
         self.inner.shared.lock().committed_index
     }
 
@@ -342,7 +335,7 @@ impl Backend {
     /// the next commit. After any other error, no further commit is possible and the member must
     /// stop. No data is lost, because the log still contains all entries.
     pub fn commit(&self) -> Result<CommitStats, BackendError> {
-        self.commit_moving(0)
+        self.commit_and_shrink(0)
     }
 
     fn require_writer<'w>(
@@ -388,7 +381,7 @@ impl Backend {
         fail_point!("commitAfterPreCommitHook");
 
         fail_point!("beforeCommit");
-        let commit_result = bolt.commit_moving(batch, relocation_bytes).map_err(Into::into);
+        let commit_result = bolt.commit_and_shrink(batch, relocation_bytes).map_err(Into::into);
         fail_point!("afterCommit");
 
         let reader = bolt.reader();
@@ -483,7 +476,7 @@ impl Backend {
     ///
     /// # Errors
     /// Fails on an I/O error or a malformed row.
-    pub fn meta(&self) -> Result<Meta, BackendError> {
+    pub fn meta(&self) -> Result<BackendMeta, BackendError> {
         self.snapshot().meta()
     }
 
@@ -491,9 +484,8 @@ impl Backend {
     ///
     /// # Errors
     /// Fails on an I/O error or a damaged page.
-    // RENAME rows_of=read_bucket
-    pub fn rows_of(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
-        self.snapshot().rows_of(bucket)
+    pub fn read_bucket(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
+        self.snapshot().read_bucket(bucket)
     }
 }
 
@@ -501,7 +493,7 @@ impl Backend {
 fn open_file(
     disk: &Arc<dyn Disk>,
     path: &Path,
-    options: &OpenOptions,
+    options: &BackendOptions,
     visit: &mut dyn FnMut(Revision, bool, &[u8]),
 ) -> Result<(Bolt, SharedState), BackendError> {
     let mut decode_error = None;
@@ -541,8 +533,8 @@ impl SharedState {
             overlay: Overlay::default(),
             is_last_chunk_open: false,
             mutations: Vec::new(),
-            applied_position: (meta.applied, meta.term),
-            committed_index: meta.applied,
+            applied_position: (meta.applied_index, meta.term),
+            committed_index: meta.applied_index,
             pending_ops: 0,
         })
     }
@@ -552,7 +544,7 @@ impl SharedState {
 const TEMP_FILE_PREFIX: &str = "db.tmp.";
 
 fn disk_error(operation: &'static str, path: &Path, source: std::io::Error) -> BackendError {
-    BackendError::Disk { doing: operation, path: path.to_owned(), source }
+    BackendError::Disk { operation, path: path.to_owned(), source }
 }
 
 fn parent_directory(path: &Path) -> &Path {
@@ -570,8 +562,8 @@ fn remove_temporary_files(disk: &dyn Disk, path: &Path) -> Result<(), BackendErr
     Ok(())
 }
 
-fn bolt_options(options: &OpenOptions) -> Options {
-    Options { no_sync: options.no_sync, ..Options::default() }
+fn bolt_options(options: &BackendOptions) -> BoltOptions {
+    BoltOptions { no_sync: options.no_sync, ..BoltOptions::default() }
 }
 
 fn create_missing_buckets(bolt: &mut Bolt) -> Result<(), BackendError> {
@@ -617,12 +609,12 @@ fn build_write_batch(writes: &PendingWrites) -> WriteBatch {
     batch
 }
 
-pub(crate) fn read_meta(reader: &Reader) -> Result<Meta, BackendError> {
+pub(crate) fn read_meta(reader: &BoltReader) -> Result<BackendMeta, BackendError> {
     let read_row = |key: &[u8]| reader.get(Bucket::Meta.name(), key);
     let row_error = |key: &[u8], reason: String| BackendError::Row {
         bucket: "meta".into(),
         key: String::from_utf8_lossy(key).into_owned(),
-        why: reason,
+        reason,
     };
 
     let read_u64 = |key: &[u8]| -> Result<u64, BackendError> {
@@ -640,8 +632,8 @@ pub(crate) fn read_meta(reader: &Reader) -> Result<Meta, BackendError> {
         Ok(Some(revision.main))
     };
 
-    Ok(Meta {
-        applied: Index(read_u64(meta::CONSISTENT_INDEX)?),
+    Ok(BackendMeta {
+        applied_index: Index(read_u64(meta::CONSISTENT_INDEX)?),
         term: Term(read_u64(meta::TERM)?),
         conf_state: read_row(meta::CONF_STATE)?,
         storage_version: read_row(meta::STORAGE_VERSION)?,

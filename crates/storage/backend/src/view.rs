@@ -3,22 +3,22 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use mainstay_bolt::{Cursor, Reader};
+use mainstay_bolt::{BoltReader, BucketCursor};
 use mainstay_types::Revision;
 
 use crate::batch::KeyRow;
 use crate::bucket::Bucket;
 use crate::codec::{decode_revision, encode_revision, revision_key};
 use crate::overlay::Overlay;
-use crate::store::{BackendError, Meta, read_meta};
+use crate::store::{BackendError, BackendMeta, read_meta};
 
 /// A read view of the `key` bucket. Every row appended before the view was created is either in its
 /// file snapshot or in its overlay. Later rows may also appear in the overlay, so callers must
 /// limit their reads to a known revision.
 #[derive(Clone)]
 pub struct BackendView {
-    pub(crate) reader: Reader,
-    pub(crate) key_bucket: mainstay_bolt::Bucket,
+    pub(crate) reader: BoltReader,
+    pub(crate) key_bucket: mainstay_bolt::BucketReader,
     pub(crate) overlay: Overlay,
 }
 
@@ -64,10 +64,10 @@ impl BackendView {
     ///
     /// # Errors
     /// Fails on an I/O error or a damaged page.
-    pub fn rows(&self, start: Revision, max_revision: i64) -> Result<Rows, BackendError> {
+    pub fn rows(&self, start: Revision, max_revision: i64) -> Result<KeyRowIter, BackendError> {
         let mut cursor = self.key_bucket.cursor();
         let next_file_row = cursor.seek(&encode_revision(start, false))?;
-        Ok(Rows {
+        Ok(KeyRowIter {
             view: self.clone(),
             cursor,
             next_file_row,
@@ -113,7 +113,7 @@ impl BackendView {
     ///
     /// # Errors
     /// Fails on an I/O error or a malformed row.
-    pub fn meta(&self) -> Result<Meta, BackendError> {
+    pub fn meta(&self) -> Result<BackendMeta, BackendError> {
         read_meta(&self.reader)
     }
 
@@ -121,8 +121,7 @@ impl BackendView {
     ///
     /// # Errors
     /// Fails on an I/O error or a damaged page.
-    // RENAME rows_of=read_bucket
-    pub fn rows_of(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
+    pub fn read_bucket(&self, bucket: Bucket) -> Result<Vec<(Bytes, Bytes)>, BackendError> {
         if self.reader.bucket(bucket.name())?.is_none() {
             return Ok(Vec::new());
         }
@@ -138,16 +137,15 @@ impl BackendView {
     }
 
     /// Returns a reader of the committed state, to access other buckets or hash or copy the file.
-    pub fn reader(&self) -> &Reader {
+    pub fn reader(&self) -> &BoltReader {
         &self.reader
     }
 }
 
 /// A fallible iterator over the `key` bucket in revision order. See [`BackendView::rows`].
-// RENAME Rows=KeyRowIter
-pub struct Rows {
+pub struct KeyRowIter {
     view: BackendView,
-    cursor: Cursor,
+    cursor: BucketCursor,
     /// The cursor's current row. Once this is `None`, iteration continues in the overlay.
     next_file_row: Option<(Bytes, Bytes)>,
     max_revision: i64,
@@ -161,7 +159,7 @@ pub struct Rows {
 /// Maximum number of overlay rows to buffer. Copying them avoids holding a lock between calls.
 const OVERLAY_READ_ROWS_MAX: usize = 256;
 
-impl Rows {
+impl KeyRowIter {
     /// Returns the next row, or `None` at the end of the range.
     ///
     /// # Errors

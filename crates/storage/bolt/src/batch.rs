@@ -28,10 +28,8 @@ pub(crate) struct KeyOp {
 /// Changes to one top-level bucket. It is first deleted, then created, and then `ops` are applied.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BucketOps {
-    // RENAME delete=should_delete
-    pub(crate) delete: bool,
-    // RENAME create=should_create
-    pub(crate) create: bool,
+    pub(crate) should_delete: bool,
+    pub(crate) should_create: bool,
     pub(crate) ops: Vec<KeyOp>,
     needs_sort: bool,
 }
@@ -39,7 +37,7 @@ pub(crate) struct BucketOps {
 impl BucketOps {
     /// Merges a [`KeyChange::Touch`] for each key into the sorted changes. `keys` must be sorted.
     pub(crate) fn add_touches(&mut self, keys: Vec<Bytes>) {
-        if self.delete {
+        if self.should_delete {
             return;
         }
 
@@ -85,7 +83,7 @@ impl WriteBatch {
 
     /// Creates a top-level bucket, if it does not exist.
     pub fn create_bucket(&mut self, bucket: &[u8]) {
-        self.bucket_ops_mut(bucket).create = true;
+        self.bucket_ops_mut(bucket).should_create = true;
     }
 
     /// Deletes a top-level bucket with all its rows, and discards the batch's earlier changes to
@@ -93,7 +91,7 @@ impl WriteBatch {
     pub fn delete_bucket(&mut self, bucket: &[u8]) {
         let bucket_ops = self.bucket_ops_mut(bucket);
         let discarded_count = bucket_ops.ops.len();
-        *bucket_ops = BucketOps { delete: true, ..BucketOps::default() };
+        *bucket_ops = BucketOps { should_delete: true, ..BucketOps::default() };
         self.len -= discarded_count;
     }
 

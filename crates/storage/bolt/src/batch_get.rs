@@ -5,9 +5,9 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::page::{DEPTH_MAX, Header, NodeKind, PAGE_HEADER_BYTES, Page, PageView};
+use crate::page::{DEPTH_MAX, NodeKind, PAGE_HEADER_BYTES, Page, PageHeader, PageView};
 use crate::pager::Pager;
-use crate::reader::Bucket;
+use crate::reader::BucketReader;
 
 /// Maximum number of pages per read.
 const READ_PAGES_MAX: u64 = 16;
@@ -15,8 +15,8 @@ const READ_PAGES_MAX: u64 = 16;
 /// is cheaper than a second system call.
 const GAP_PAGES_MAX: u64 = 2;
 
-impl Bucket {
-    /// Returns the value of each key, or `None` where [`Bucket::get`] would return `None`.
+impl BucketReader {
+    /// Returns the value of each key, or `None` where [`BucketReader::get`] would return `None`.
     ///
     /// # Errors
     /// Fails if a page cannot be read or is damaged.
@@ -70,7 +70,7 @@ impl BatchGet<'_> {
         let groups = group_keys_by_child(&page.view(), keys);
         let mut remaining_groups = &groups[..];
         while let [group, ..] = remaining_groups {
-            if let Some(child) = self.pager.cached(group.id) {
+            if let Some(child) = self.pager.cached_branch(group.id) {
                 let range = group.keys.clone();
                 self.search_subtree(&child, &keys[range.clone()], &mut values[range], depth + 1)?;
                 remaining_groups = &remaining_groups[1..];
@@ -135,13 +135,13 @@ impl BatchGet<'_> {
         let overflow_start = start + self.pager.page_size;
         self.pager.verify(group.id, &bytes[start..overflow_start])?;
 
-        let header =
-            Header::read(&bytes[start..start + PAGE_HEADER_BYTES]).expect("a page has a header");
+        let header = PageHeader::read(&bytes[start..start + PAGE_HEADER_BYTES])
+            .expect("a page has a header");
         let end = start + (header.overflow as usize + 1) * self.pager.page_size;
         // Branches are cached and must not keep the neighbouring pages in memory, so they get their
         // own buffer.
         if end > bytes.len() || header.flags == NodeKind::Branch.flag() {
-            return self.pager.child(parent, group.child_index, self.high_water);
+            return self.pager.load_child(parent, group.child_index, self.high_water);
         }
 
         self.pager.verify(group.id + 1, &bytes[overflow_start..end])?;

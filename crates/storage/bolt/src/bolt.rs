@@ -16,20 +16,19 @@ use crate::checksum_file::{
 use crate::checksums::NO_CHECKSUM;
 use crate::error::{Error, Result, lossy_string};
 use crate::freelist::FreeList;
-use crate::meta::{self, Meta, NO_FREELIST};
-use crate::page::{FLAG_BUCKET, FREELIST, Header, NodeKind, Page, encode_node};
+use crate::meta::{self, BoltMeta, NO_FREELIST};
+use crate::page::{FLAG_BUCKET, FREELIST, NodeKind, Page, PageHeader, encode_node};
 use crate::page_writer::PageWriter;
-use crate::pager::{OnDamage, Pager};
+use crate::pager::{DamageCallback, Pager};
 use crate::reader::find_element;
 use crate::shrink::{PREALLOCATED_BYTES_MAX, ShrinkPass};
 use crate::tx::{BucketChange, WriteTx};
 use crate::walk::{TreeWalk, read_freelist_page_count};
-use crate::{Reader, WriteBatch};
+use crate::{BoltReader, WriteBatch};
 
 /// Options for opening a file.
 #[derive(Clone, Copy, Debug)]
-// RENAME Options=BoltOptions
-pub struct Options {
+pub struct BoltOptions {
     /// Page size for a new file, in bytes: a power of two from 1024 to 65,536. An existing file
     /// keeps its page size.
     pub page_size: usize,
@@ -37,19 +36,19 @@ pub struct Options {
     pub no_sync: bool,
 }
 
-impl Default for Options {
+impl Default for BoltOptions {
     fn default() -> Self {
         Self { page_size: 4096, no_sync: false }
     }
 }
 
-/// An open db file with its single writer, and the source of its [`Reader`]s. The file stays open
+/// An open db file with its single writer, and the source of its [`BoltReader`]s. The file stays open
 /// and locked until the `Bolt` and the last of its readers are dropped.
 pub struct Bolt {
     pub(crate) pager: Arc<Pager>,
     pub(crate) free_list: FreeList,
     /// Snapshot of the last committed state, which keeps that state's pages from being reused.
-    pub(crate) current_snapshot: Reader,
+    pub(crate) current_snapshot: BoltReader,
     /// Length of the file in bytes.
     pub(crate) file_len: u64,
     /// First page and page count of a free list that upstream bbolt stored. The meta page refers
@@ -85,7 +84,7 @@ impl Bolt {
     ///
     /// # Panics
     /// Panics if the file must be created and `options.page_size` is invalid.
-    pub fn open(disk: &dyn Disk, path: &Path, options: Options) -> Result<Self> {
+    pub fn open(disk: &dyn Disk, path: &Path, options: BoltOptions) -> Result<Self> {
         Self::open_visiting(disk, path, options, b"", &mut |_, _| {})
     }
 
@@ -98,7 +97,7 @@ impl Bolt {
     pub fn open_visiting(
         disk: &dyn Disk,
         path: &Path,
-        options: Options,
+        options: BoltOptions,
         bucket: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]),
     ) -> Result<Self> {
@@ -117,7 +116,7 @@ impl Bolt {
     pub fn open_with_checksums(
         disk: &dyn Disk,
         path: &Path,
-        options: Options,
+        options: BoltOptions,
         checksum_location: Option<ChecksumLocation>,
         bucket: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]),
@@ -148,7 +147,7 @@ impl Bolt {
     pub fn resume(
         disk: &dyn Disk,
         path: &Path,
-        options: Options,
+        options: BoltOptions,
         checksum_location: ChecksumLocation,
         lineage: Lineage,
     ) -> Result<Option<Self>> {
@@ -178,7 +177,7 @@ impl Bolt {
     fn with_free_list(
         opened_file: OpenedFile,
         free_list: FreeList,
-        options: Options,
+        options: BoltOptions,
     ) -> Result<Self> {
         let OpenedFile { pager, meta, file_len, identity, checksum_file, stored_checksums, seed } =
             opened_file;
@@ -187,7 +186,7 @@ impl Bolt {
             id => Some((id, read_freelist_page_count(&pager, &meta)?)),
         };
         let current_snapshot =
-            Reader::new(pager.clone(), meta, meta.high_water - free_list.page_count());
+            BoltReader::new(pager.clone(), meta, meta.high_water - free_list.page_count());
 
         let mut bolt = Self {
             lineage: stored_checksums
@@ -245,7 +244,7 @@ impl Bolt {
     }
 
     /// Sets the callback for damaged pages. Only the first call has an effect.
-    pub fn on_damage(&self, callback: OnDamage) {
+    pub fn on_damage(&self, callback: DamageCallback) {
         // An error means that a callback is already set.
         let _ = self.pager.on_damage.set(callback);
     }
@@ -271,7 +270,7 @@ impl Bolt {
     /// Returns a snapshot of the last committed state. The snapshot's pages are not reused until
     /// its last clone is dropped.
     #[must_use]
-    pub fn reader(&self) -> Reader {
+    pub fn reader(&self) -> BoltReader {
         self.current_snapshot.clone()
     }
 
@@ -290,7 +289,7 @@ impl Bolt {
     /// transaction, and every later commit returns [`Error::Stopped`]. After any other error the
     /// committed state is unchanged. Readers never see changes that are not durable.
     pub fn commit(&mut self, batch: WriteBatch) -> Result<()> {
-        self.commit_moving(batch, 0)
+        self.commit_and_shrink(batch, 0)
     }
 
     /// Commits like [`Bolt::commit`]. While the file is being shrunk, also moves about `move_bytes`
@@ -299,8 +298,7 @@ impl Bolt {
     /// # Errors
     /// Fails like [`Bolt::commit`].
     #[expect(clippy::too_many_lines, reason = "the order of the commit steps belongs in one place")]
-    // RENAME commit_moving=commit_and_shrink
-    pub fn commit_moving(&mut self, batch: WriteBatch, move_bytes: u64) -> Result<()> {
+    pub fn commit_and_shrink(&mut self, batch: WriteBatch, move_bytes: u64) -> Result<()> {
         if self.is_stopped {
             return Err(Error::Stopped { path: self.pager.path.clone() });
         }
@@ -362,7 +360,7 @@ impl Bolt {
         let new_high_water = self.lowered_high_water(high_water);
         let txid = base_meta.txid + 1;
         let sequence = chain_checksums(base_meta.sequence, &checksums);
-        let new_meta = Meta {
+        let new_meta = BoltMeta {
             root,
             sequence,
             freelist: NO_FREELIST,
@@ -384,7 +382,7 @@ impl Bolt {
             pager.cache_new_branch(page);
         }
         self.current_snapshot =
-            Reader::new(pager, new_meta, new_high_water - self.free_list.page_count());
+            BoltReader::new(pager, new_meta, new_high_water - self.free_list.page_count());
         self.truncate()?;
         Ok(())
     }
@@ -414,7 +412,7 @@ impl Bolt {
     /// the data are stored first.
     pub(crate) fn make_durable(
         &mut self,
-        meta: &Meta,
+        meta: &BoltMeta,
         checksums: &[(u64, Vec<u32>)],
         freed_runs: &[(u64, u64)],
     ) -> Result<()> {
@@ -440,7 +438,7 @@ impl Bolt {
         }
 
         let offset = self.pager.offset(meta.slot());
-        if let Err(source) = self.pager.file.write_at(offset, &meta.page(meta.slot())) {
+        if let Err(source) = self.pager.file.write_at(offset, &meta.encode_page(meta.slot())) {
             self.is_stopped = true;
             return Err(self
                 .pager
@@ -457,7 +455,7 @@ impl Bolt {
 /// A locked file whose free pages are not known yet.
 struct OpenedFile {
     pager: Arc<Pager>,
-    meta: Meta,
+    meta: BoltMeta,
     file_len: u64,
     identity: DbIdentity,
     checksum_file: Option<ChecksumFile>,
@@ -471,12 +469,12 @@ impl OpenedFile {
     fn open(
         disk: &dyn Disk,
         path: &Path,
-        options: Options,
+        options: BoltOptions,
         checksum_location: Option<ChecksumLocation>,
     ) -> Result<Self> {
         let to_disk_error = |operation: &str, source| Error::Disk {
             path: path.to_owned(),
-            doing: operation.to_owned(),
+            operation: operation.to_owned(),
             source,
         };
 
@@ -523,12 +521,12 @@ impl OpenedFile {
 /// changed.
 fn write_changes(
     tx: &mut WriteTx<'_>,
-    current_snapshot: &Reader,
+    current_snapshot: &BoltReader,
     changes: &BTreeMap<Bytes, BucketOps>,
     top_level_touches: Vec<Bytes>,
 ) -> Result<Option<u64>> {
     let mut top_level = BucketOps::default();
-    let root = tx.pager.page(tx.base_meta.root, tx.base_meta.high_water)?;
+    let root = tx.pager.load_page(tx.base_meta.root, tx.base_meta.high_water)?;
     for (name, ops) in changes {
         let value =
             match find_element(current_snapshot.pager(), tx.base_meta.high_water, &root, name)? {
@@ -560,7 +558,7 @@ fn write_changes(
 
 /// Folds the checksums of a transaction's pages into the running hash of all earlier transactions.
 ///
-/// The result is stored in [`Meta::sequence`], so that two dbs with different rows have different
+/// The result is stored in [`BoltMeta::sequence`], so that two dbs with different rows have different
 /// meta pages even if their trees have the same shape. It is never 0.
 fn chain_checksums(previous_hash: u64, runs: &[(u64, Vec<u32>)]) -> u64 {
     let tx_crc = runs
@@ -590,13 +588,13 @@ fn lock_file(file: &dyn File, path: &Path) -> Result<()> {
     match file.try_lock(LockKind::Flock) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Error::Locked { path: path.to_owned() }),
-        Err(source) => Err(Error::Disk { path: path.to_owned(), doing: "lock".into(), source }),
+        Err(source) => Err(Error::Disk { path: path.to_owned(), operation: "lock".into(), source }),
     }
 }
 
 /// Creates a file with bbolt's four initial pages (disk.md 4.2). The file has a temporary name
 /// until it is durable, so that a power cut leaves a complete file or none.
-fn create_file(disk: &dyn Disk, path: &Path, options: Options) -> Result<Box<dyn File>> {
+fn create_file(disk: &dyn Disk, path: &Path, options: BoltOptions) -> Result<Box<dyn File>> {
     let page_size = options.page_size;
     assert!(
         page_size.is_power_of_two() && (1024..=1 << 16).contains(&page_size),
@@ -619,7 +617,7 @@ fn create_file(disk: &dyn Disk, path: &Path, options: Options) -> Result<Box<dyn
     };
 
     let to_disk_error =
-        |source| Error::Disk { path: path.to_owned(), doing: "create".into(), source };
+        |source| Error::Disk { path: path.to_owned(), operation: "create".into(), source };
     let file = write_temp_file().map_err(|source| {
         // Best effort: the file is also removed at the next startup.
         let _ = disk.remove_file(&temp_path);
@@ -635,7 +633,7 @@ fn create_file(disk: &dyn Disk, path: &Path, options: Options) -> Result<Box<dyn
 
 /// Encodes an empty db: two meta pages, an empty free list and an empty root leaf.
 fn initial_pages(page_size: usize) -> Vec<u8> {
-    let meta = Meta {
+    let meta = BoltMeta {
         page_size: page_size as u32,
         root: 3,
         sequence: 0,
@@ -644,9 +642,9 @@ fn initial_pages(page_size: usize) -> Vec<u8> {
         txid: 0,
     };
 
-    let mut bytes = meta.page(0);
-    bytes.extend(Meta { txid: 1, ..meta }.page(1));
-    Header { id: 2, flags: FREELIST, count: 0, overflow: 0 }.write(&mut bytes);
+    let mut bytes = meta.encode_page(0);
+    bytes.extend(BoltMeta { txid: 1, ..meta }.encode_page(1));
+    PageHeader { id: 2, flags: FREELIST, count: 0, overflow: 0 }.write(&mut bytes);
     bytes.resize(3 * page_size, 0);
     encode_node(NodeKind::Leaf, 3, 0, &[], &mut bytes);
     bytes.resize(4 * page_size, 0);
@@ -655,7 +653,7 @@ fn initial_pages(page_size: usize) -> Vec<u8> {
 
 const _: () = {
     const fn assert_send_sync<T: Send + Sync>() {}
-    assert_send_sync::<Reader>();
+    assert_send_sync::<BoltReader>();
     assert_send_sync::<Bolt>();
     assert_send_sync::<Page>();
 };

@@ -1,21 +1,21 @@
 //! Consistency checks: bbolt's checks of the tree, plus a check of the in-memory free list.
 
-use crate::error::{Problem, Result};
+use crate::error::{ConsistencyProblem, Result};
 use crate::meta::NO_FREELIST;
-use crate::page::{Header, read_freelist};
+use crate::page::{PageHeader, read_freelist};
 use crate::walk::{TreeWalk, read_freelist_page_count};
-use crate::{Bolt, Reader};
+use crate::{Bolt, BoltReader};
 
-impl Reader {
+impl BoltReader {
     /// Checks the whole file: references, key order, page types, and that used and free pages
     /// together make up the file.
     ///
     /// If the file has a stored free list, every free page is checked. Otherwise only the number of
-    /// free pages is compared, which is skipped for a reader from [`Reader::open`].
+    /// free pages is compared, which is skipped for a reader from [`BoltReader::open`].
     ///
     /// # Errors
     /// Fails only on an I/O error. Damage is reported in the returned list.
-    pub fn check(&self) -> Result<Vec<Problem>> {
+    pub fn check(&self) -> Result<Vec<ConsistencyProblem>> {
         let meta = *self.meta();
         let mut walk = TreeWalk::new(self.pager(), meta, true);
         walk.run(b"", &mut |_, _| {})?;
@@ -28,7 +28,7 @@ impl Reader {
         let reachable_pages = walk.page_count;
         let counted_pages = self.pages_used();
         let mut problems = walk.into_problems();
-        // `Reader::open` does not count free pages, so a file opened by it may have any number.
+        // `BoltReader::open` does not count free pages, so a file opened by it may have any number.
         if problems.is_empty()
             && reachable_pages != counted_pages
             && counted_pages != meta.high_water
@@ -36,7 +36,7 @@ impl Reader {
             let description = format!(
                 "{counted_pages} pages in use were counted, {reachable_pages} are reachable"
             );
-            problems.push(Problem { page: meta.root, what: description });
+            problems.push(ConsistencyProblem { page: meta.root, description });
         }
         problems.extend(freelist_problems);
         Ok(problems)
@@ -46,7 +46,7 @@ impl Reader {
     fn check_stored_freelist(
         &self,
         walk: &TreeWalk<'_>,
-        problems: &mut Vec<Problem>,
+        problems: &mut Vec<ConsistencyProblem>,
     ) -> Result<()> {
         let pager = self.pager();
         let meta = self.meta();
@@ -54,11 +54,12 @@ impl Reader {
         let Ok(page_count) = read_freelist_page_count(pager, meta) else { return Ok(()) };
         let mut buf = vec![0; page_count as usize * pager.page_size];
         pager.read_raw(meta.freelist, &mut buf)?;
-        let header = Header::read(&buf).expect("a page is longer than its header");
+        let header = PageHeader::read(&buf).expect("a page is longer than its header");
         let (declared_count, ids) = read_freelist(header, &buf);
 
-        let mut report_problem =
-            |page, description: &str| problems.push(Problem { page, what: description.to_owned() });
+        let mut report_problem = |page, description: &str| {
+            problems.push(ConsistencyProblem { page, description: description.to_owned() })
+        };
         if declared_count > ids.len() as u64 {
             report_problem(meta.freelist, "more free pages than the free list has room for");
             return Ok(());
@@ -86,12 +87,12 @@ impl Reader {
 }
 
 impl Bolt {
-    /// Runs [`Reader::check`] on the current state, and compares every page with the writer's free
+    /// Runs [`BoltReader::check`] on the current state, and compares every page with the writer's free
     /// list.
     ///
     /// # Errors
     /// Fails only on an I/O error. Damage is reported in the returned list.
-    pub fn check(&self) -> Result<Vec<Problem>> {
+    pub fn check(&self) -> Result<Vec<ConsistencyProblem>> {
         let reader = self.reader();
         let mut problems = reader.check()?;
         let mut walk = TreeWalk::new(reader.pager(), *reader.meta(), true);
@@ -102,7 +103,8 @@ impl Bolt {
         let mut previous_run_end = 2;
         for (first_page, page_count) in free_runs {
             let mut report_problem = |description: &str| {
-                problems.push(Problem { page: first_page, what: description.into() })
+                problems
+                    .push(ConsistencyProblem { page: first_page, description: description.into() })
             };
             if first_page < previous_run_end {
                 report_problem("already freed");

@@ -31,7 +31,7 @@ use mainstay_env::{Disk, File, OpenMode};
 
 use crate::checksums::{NO_CHECKSUM, PageChecksums};
 use crate::error::{Error, Result};
-use crate::meta::Meta;
+use crate::meta::BoltMeta;
 
 const MAGIC: &[u8; 8] = b"mspages\0";
 const VERSION: u32 = 2;
@@ -54,11 +54,9 @@ pub struct ChecksumLocation {
     /// The path of the file. A missing directory is created.
     pub path: PathBuf,
     /// The id of the cluster that owns the db. A file with a different id is discarded.
-    // RENAME cluster=cluster_id
-    pub cluster: u64,
+    pub cluster_id: u64,
     /// The id of the member that owns the db. A file with a different id is discarded.
-    // RENAME member=member_id
-    pub member: u64,
+    pub member_id: u64,
     /// A random number, which makes a new [`Lineage`] unique.
     pub seed: u64,
 }
@@ -80,13 +78,7 @@ impl ChecksumLocation {
         let mut id_bytes = &fields[HEADER_BYTES - 20..];
         let cluster_id = id_bytes.get_u64_le();
         let member_id = id_bytes.get_u64_le();
-        Some(ChecksumLocation {
-            disk,
-            path: path.to_owned(),
-            cluster: cluster_id,
-            member: member_id,
-            seed: 0,
-        })
+        Some(ChecksumLocation { disk, path: path.to_owned(), cluster_id, member_id, seed: 0 })
     }
 }
 
@@ -103,11 +95,9 @@ pub enum ChecksumState {
     /// The checksums do not match the db or cannot be read, so pages were accepted unverified.
     Discarded {
         /// Why the checksums were discarded.
-        // RENAME why=reason
-        why: String,
+        reason: String,
         /// Number of pages that do not match the discarded checksums.
-        // RENAME differ=mismatched_pages
-        differ: u64,
+        mismatched_pages: u64,
     },
 }
 
@@ -115,8 +105,8 @@ impl ChecksumState {
     /// Records how many pages do not match the discarded checksums. Other states are unchanged.
     pub(crate) fn with_mismatch_count(self, mismatch_count: u64) -> Self {
         match self {
-            Self::Discarded { why: reason, .. } => {
-                Self::Discarded { why: reason, differ: mismatch_count }
+            Self::Discarded { reason, .. } => {
+                Self::Discarded { reason, mismatched_pages: mismatch_count }
             }
             other => other,
         }
@@ -131,7 +121,7 @@ pub struct Lineage(pub u64);
 impl Lineage {
     /// Derives a new lineage from a hash of the db's content. `seed` is mixed in because all empty
     /// dbs have the same content.
-    pub(crate) fn from_db_state(meta: &Meta, checksums: &PageChecksums, seed: u64) -> Lineage {
+    pub(crate) fn from_db_state(meta: &BoltMeta, checksums: &PageChecksums, seed: u64) -> Lineage {
         let append_page = |crc, id| crc32c::crc32c_append(crc, &checksums.get(id).to_le_bytes());
         let content_crc = (0..meta.high_water).fold(0, append_page);
         Lineage(seed ^ meta.checksum() ^ u64::from(content_crc))
@@ -148,11 +138,11 @@ pub(crate) struct DbIdentity {
 }
 
 impl DbIdentity {
-    pub(crate) fn new(meta: &Meta, previous_meta: Option<&Meta>) -> Self {
+    pub(crate) fn new(meta: &BoltMeta, previous_meta: Option<&BoltMeta>) -> Self {
         Self {
             txid: meta.txid,
             meta_checksum: meta.checksum(),
-            previous_meta_checksum: previous_meta.map_or(0, Meta::checksum),
+            previous_meta_checksum: previous_meta.map_or(0, BoltMeta::checksum),
         }
     }
 
@@ -254,7 +244,7 @@ struct MismatchedFile {
 /// Returns [`Error::Damaged`] if the checksums show that the db's newest meta page is lost.
 pub(crate) fn load_checksums(
     location: Option<&ChecksumLocation>,
-    meta: &Meta,
+    meta: &BoltMeta,
     identity: DbIdentity,
     path: &Path,
 ) -> Result<LoadedChecksums> {
@@ -265,7 +255,7 @@ pub(crate) fn load_checksums(
         None => LoadedChecksums { state: ChecksumState::Missing, ..LoadedChecksums::default() },
         Some(Ok(MatchingFile { checksums, .. })) if meta.sequence == 0 => {
             let reason = "another program created the database".to_owned();
-            let state = ChecksumState::Discarded { why: reason, differ: 0 };
+            let state = ChecksumState::Discarded { reason, mismatched_pages: 0 };
             LoadedChecksums {
                 discarded_checksums: Some(checksums),
                 state,
@@ -287,12 +277,12 @@ pub(crate) fn load_checksums(
                 path: path.to_owned(),
                 page,
                 offset: page * u64::from(meta.page_size),
-                expected: format!("the meta of a later transaction than {txid} expected: {reason}"),
+                reason: format!("the meta of a later transaction than {txid} expected: {reason}"),
             });
         }
         Some(Err(mismatch)) => {
             let MismatchedFile { reason, checksums, .. } = *mismatch;
-            let state = ChecksumState::Discarded { why: reason, differ: 0 };
+            let state = ChecksumState::Discarded { reason, mismatched_pages: 0 };
             LoadedChecksums {
                 discarded_checksums: Some(checksums),
                 state,
@@ -352,8 +342,8 @@ fn encode_header(location: &ChecksumLocation, page_size: usize) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     bytes.put_u32_le(VERSION);
     bytes.put_u32_le(page_size as u32);
-    bytes.put_u64_le(location.cluster);
-    bytes.put_u64_le(location.member);
+    bytes.put_u64_le(location.cluster_id);
+    bytes.put_u64_le(location.member_id);
     let checksum = crc32c::crc32c(&bytes);
     bytes.put_u32_le(checksum);
     bytes

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::Reader;
+use crate::BoltReader;
 use crate::error::Result;
 use crate::page::{DEPTH_MAX, FLAG_BUCKET, NodeKind, Page};
 
@@ -26,17 +26,16 @@ enum CursorState {
 
 /// Cursor over the rows of a bucket. Nested buckets are skipped. Returned keys and values are
 /// slices of the page's buffer, and keep the page in memory while they live.
-// RENAME Cursor=BucketCursor
-pub struct Cursor {
-    reader: Reader,
+pub struct BucketCursor {
+    reader: BoltReader,
     root: Option<Page>,
     /// The path from the root to the leaf: each page with the index of the child or element.
     stack: Vec<(Page, usize)>,
     state: CursorState,
 }
 
-impl Cursor {
-    pub(crate) fn new(reader: Reader, root: Option<Page>) -> Self {
+impl BucketCursor {
+    pub(crate) fn new(reader: BoltReader, root: Option<Page>) -> Self {
         Self { reader, root, stack: Vec::new(), state: CursorState::Start }
     }
 
@@ -197,7 +196,7 @@ impl Cursor {
                 return Err(self.reader.pager().damage_error(page.id, reason));
             }
 
-            let child = self.reader.pager().child(page, *i, high_water)?;
+            let child = self.reader.pager().load_child(page, *i, high_water)?;
             let i = choose_index(&child);
             self.stack.push((child, i));
         }

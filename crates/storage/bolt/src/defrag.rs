@@ -6,11 +6,11 @@ use std::path::Path;
 use bytes::Bytes;
 use mainstay_env::Disk;
 
-use crate::cursor::{Cursor, LeafElement};
+use crate::cursor::{BucketCursor, LeafElement};
 use crate::error::{Error, Result, lossy_string};
-use crate::meta::Meta;
+use crate::meta::BoltMeta;
 use crate::page::FLAG_BUCKET;
-use crate::{Bolt, Options, Reader, WriteBatch};
+use crate::{Bolt, BoltOptions, BoltReader, WriteBatch};
 
 /// Maximum number of rows in one commit of the copy (etcd, `defragLimit`).
 const COMMIT_ROWS_MAX: usize = 10_000;
@@ -25,19 +25,19 @@ const COMMIT_BYTES_MAX: usize = 16 << 20;
 /// Returns [`Error::Nested`] if the source has nested buckets. Also fails if `destination` already
 /// exists, a source page is damaged, or I/O fails.
 pub fn write_compacted(
-    reader: &Reader,
+    reader: &BoltReader,
     disk: &dyn Disk,
     destination: &Path,
-    options: Options,
+    options: BoltOptions,
 ) -> Result<()> {
     let to_disk_error =
-        |source| Error::Disk { path: destination.to_owned(), doing: "create".into(), source };
+        |source| Error::Disk { path: destination.to_owned(), operation: "create".into(), source };
     if disk.metadata(destination).map_err(to_disk_error)?.is_some() {
         return Err(to_disk_error(io::ErrorKind::AlreadyExists.into()));
     }
 
     // The file is not used before it is renamed, so one sync at the end is enough.
-    let mut bolt = Bolt::open(disk, destination, Options { no_sync: true, ..options })?;
+    let mut bolt = Bolt::open(disk, destination, BoltOptions { no_sync: true, ..options })?;
     for name in reader.buckets()? {
         copy_bucket(reader, &mut bolt, &name)?;
     }
@@ -45,15 +45,15 @@ pub fn write_compacted(
     // Opening a file falls back to the older meta page if the newer one is damaged. Write the
     // final state to both, so that neither describes a partial copy.
     let last_meta = *bolt.current_snapshot.meta();
-    bolt.make_durable(&Meta { txid: last_meta.txid + 1, ..last_meta }, &[], &[])?;
+    bolt.make_durable(&BoltMeta { txid: last_meta.txid + 1, ..last_meta }, &[], &[])?;
     if !options.no_sync {
         bolt.sync()?;
     }
     Ok(())
 }
 
-fn copy_bucket(reader: &Reader, bolt: &mut Bolt, name: &Bytes) -> Result<()> {
-    let mut cursor: Cursor = reader.cursor(name)?;
+fn copy_bucket(reader: &BoltReader, bolt: &mut Bolt, name: &Bytes) -> Result<()> {
+    let mut cursor: BucketCursor = reader.cursor(name)?;
     let mut batch = WriteBatch::new();
     batch.create_bucket(name);
 
@@ -61,7 +61,7 @@ fn copy_bucket(reader: &Reader, bolt: &mut Bolt, name: &Bytes) -> Result<()> {
     let mut element = cursor.first_element()?;
     while let Some(LeafElement { flags, key, value }) = element {
         if flags == FLAG_BUCKET {
-            return Err(Error::Nested { bucket: lossy_string(name) });
+            return Err(Error::NestedBuckets { bucket: lossy_string(name) });
         }
 
         batch_bytes += key.len() + value.len();

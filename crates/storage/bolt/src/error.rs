@@ -7,13 +7,12 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An I/O operation failed.
-    #[error("{}: {doing}: {source}", path.display())]
+    #[error("{}: {operation}: {source}", path.display())]
     Disk {
         /// Path of the db file.
         path: PathBuf,
         /// The failed operation, such as "write of 8192 bytes at offset 4096".
-        // RENAME doing=operation
-        doing: String,
+        operation: String,
         /// The underlying I/O error.
         source: io::Error,
     },
@@ -28,7 +27,7 @@ pub enum Error {
         source: io::Error,
     },
     /// A page has a wrong checksum or violates the format. None of its content is returned.
-    #[error("{}: page {page} at offset {offset}: {expected}", path.display())]
+    #[error("{}: page {page} at offset {offset}: {reason}", path.display())]
     Damaged {
         /// Path of the db file.
         path: PathBuf,
@@ -37,8 +36,7 @@ pub enum Error {
         /// Byte offset of the page in the file.
         offset: u64,
         /// What is wrong with the page, often as the expected and the actual content.
-        // RENAME expected=reason
-        expected: String,
+        reason: String,
     },
     /// Neither meta page is valid. Like bbolt, the error describes the first one.
     #[error("{}: no usable meta page: {reason}", path.display())]
@@ -96,8 +94,7 @@ pub enum Error {
     },
     /// A file with nested buckets cannot be compacted. etcd never creates them.
     #[error("bucket {bucket:?} holds nested buckets, which are not copied")]
-    // RENAME Nested=NestedBuckets
-    Nested {
+    NestedBuckets {
         /// The bucket's name, with invalid UTF-8 replaced.
         bucket: String,
     },
@@ -130,13 +127,11 @@ pub(crate) fn lossy_string(name: &[u8]) -> String {
 
 /// An inconsistency that a check found in a db file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Problem=ConsistencyProblem
-pub struct Problem {
+pub struct ConsistencyProblem {
     /// The page with the problem.
     pub page: u64,
     /// Description of the problem.
-    // RENAME what=description
-    pub what: String,
+    pub description: String,
 }
 
 /// The `errno` value that the operating system returns for a bad sector.

@@ -1,13 +1,13 @@
 //! Storage engine with bbolt's file format: a copy-on-write B+ tree with one writer and snapshot
 //! readers.
 //!
-//! A [`Bolt`] writes, and any number of [`Reader`]s read. Files are interchangeable with upstream
+//! A [`Bolt`] writes, and any number of [`BoltReader`]s read. Files are interchangeable with upstream
 //! bbolt and etcd. The format is described in disk.md 4. This crate knows nothing about etcd's
 //! buckets or the meaning of their rows, and does all I/O through [`mainstay_env::Disk`].
 //!
 //! - A [`WriteBatch`] is merged into copy-on-write pages from the leaves up. Only changed subtrees
 //!   are read, so the cost of an append depends only on the new rows and the depth of the tree.
-//! - A [`Reader`] is an immutable snapshot, whose pages are not reused until it is dropped.
+//! - A [`BoltReader`] is an immutable snapshot, whose pages are not reused until it is dropped.
 //! - The file is not mapped into memory. Pages are read with positioned reads and validated before
 //!   use, and only branch pages are cached.
 //! - The data of a commit is synced before the meta page that refers to it is written. After a
@@ -67,12 +67,12 @@ mod tx;
 mod walk;
 
 pub use batch::WriteBatch;
-pub use bolt::{Bolt, Options};
+pub use bolt::{Bolt, BoltOptions};
 pub use checksum_file::{ChecksumLocation, ChecksumState, Lineage};
-pub use cursor::Cursor;
+pub use cursor::BucketCursor;
 pub use defrag::write_compacted;
-pub use error::{Error, MetaFault, Problem, Result};
-pub use pager::OnDamage;
-pub use reader::{Bucket, FileImage, Reader};
-pub use scrub::Scrubbed;
-pub use shrink::{Goal, ShrinkProgress};
+pub use error::{ConsistencyProblem, Error, MetaFault, Result};
+pub use pager::DamageCallback;
+pub use reader::{BoltReader, BucketReader, FileImage};
+pub use scrub::ScrubProgress;
+pub use shrink::{ShrinkGoal, ShrinkProgress};

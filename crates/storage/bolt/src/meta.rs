@@ -7,7 +7,7 @@ use bytes::BufMut;
 use mainstay_env::File;
 
 use crate::error::{Error, MetaFault, Result};
-use crate::page::{Header, META, PAGE_HEADER_BYTES, u32_at, u64_at};
+use crate::page::{META, PAGE_HEADER_BYTES, PageHeader, u32_at, u64_at};
 
 /// The first four bytes of a meta (bbolt, `Magic`).
 const MAGIC: u32 = 0xED0C_DAED;
@@ -25,8 +25,7 @@ fn page_sizes() -> impl Iterator<Item = u32> {
 
 /// The content of a meta page, which describes one state of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Meta=BoltMeta
-pub struct Meta {
+pub struct BoltMeta {
     /// Size of a page in bytes.
     pub page_size: u32,
     /// Root page of the top-level tree, which maps names to buckets.
@@ -51,7 +50,7 @@ pub struct StoredMeta {
     /// Flags, which bbolt does not use.
     pub flags: u32,
     /// The state that the page describes.
-    pub meta: Meta,
+    pub meta: BoltMeta,
     /// The stored checksum of the other fields.
     pub checksum: u64,
 }
@@ -64,7 +63,7 @@ impl StoredMeta {
             magic: u32_at(bytes, 0),
             version: u32_at(bytes, 4),
             flags: u32_at(bytes, 12),
-            meta: Meta {
+            meta: BoltMeta {
                 page_size: u32_at(bytes, 8),
                 root: u64_at(bytes, 16),
                 sequence: u64_at(bytes, 24),
@@ -78,9 +77,9 @@ impl StoredMeta {
 }
 
 /// A valid meta, or the reason why a meta page cannot be used.
-pub type MetaSlot = std::result::Result<Meta, MetaFault>;
+pub type MetaSlot = std::result::Result<BoltMeta, MetaFault>;
 
-impl Meta {
+impl BoltMeta {
     /// Reads and validates the meta after the page header.
     fn read(page: &[u8]) -> MetaSlot {
         let stored_meta = StoredMeta::read(page).ok_or(MetaFault::Invalid)?;
@@ -100,10 +99,9 @@ impl Meta {
     }
 
     /// Encodes this meta as a complete page with the given id.
-    // RENAME page=encode_page
-    pub(crate) fn page(&self, id: u64) -> Vec<u8> {
+    pub(crate) fn encode_page(&self, id: u64) -> Vec<u8> {
         let mut page = Vec::with_capacity(self.page_size as usize);
-        Header { id, flags: META, count: 0, overflow: 0 }.write(&mut page);
+        PageHeader { id, flags: META, count: 0, overflow: 0 }.write(&mut page);
         page.put_u32_le(MAGIC);
         page.put_u32_le(VERSION);
         page.put_u32_le(self.page_size);
@@ -122,7 +120,7 @@ impl Meta {
 
     /// Returns the checksum that is stored in the meta's page.
     pub(crate) fn checksum(&self) -> u64 {
-        u64_at(&self.page(self.slot()), PAGE_HEADER_BYTES + META_BYTES - 8)
+        u64_at(&self.encode_page(self.slot()), PAGE_HEADER_BYTES + META_BYTES - 8)
     }
 
     /// Returns the id of the page to which this meta is written.
@@ -136,7 +134,7 @@ impl Meta {
             path: path.to_owned(),
             page: self.slot(),
             offset: self.slot() * u64::from(self.page_size),
-            expected: reason,
+            reason,
         };
 
         let page_size = u64::from(self.page_size);
@@ -178,7 +176,7 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 
 /// Writes a meta back unchanged to mark it dirty. After a failed sync the page cache still holds
 /// the meta, but no later sync would write it.
-pub(crate) fn rewrite(file: &dyn File, meta: &Meta) -> io::Result<()> {
+pub(crate) fn rewrite(file: &dyn File, meta: &BoltMeta) -> io::Result<()> {
     let mut buf = [0; PAGE_HEADER_BYTES + META_BYTES];
     let offset = meta.slot() * u64::from(meta.page_size);
     let len = file.read_at(offset, &mut buf)?;
@@ -193,18 +191,18 @@ pub(crate) fn rewrite(file: &dyn File, meta: &Meta) -> io::Result<()> {
 }
 
 /// Reads the meta in the other slot, if it is valid.
-pub(crate) fn read_other_slot(file: &dyn File, meta: &Meta) -> Option<Meta> {
+pub(crate) fn read_other_slot(file: &dyn File, meta: &BoltMeta) -> Option<BoltMeta> {
     let mut buf = [0; PAGE_HEADER_BYTES + META_BYTES];
     let offset = (1 - meta.slot()) * u64::from(meta.page_size);
     let len = file.read_at(offset, &mut buf).ok()?;
     // Reject a different page size, which would otherwise control the size of an allocation.
-    Meta::read(&buf[..len]).ok().filter(|other| other.page_size == meta.page_size)
+    BoltMeta::read(&buf[..len]).ok().filter(|other| other.page_size == meta.page_size)
 }
 
 /// Returns the older meta, or `None` unless both are valid.
-pub(crate) fn read_previous(file: &dyn File, path: &Path) -> Result<Option<Meta>> {
+pub(crate) fn read_previous(file: &dyn File, path: &Path) -> Result<Option<BoltMeta>> {
     let to_disk_error =
-        |source| Error::Disk { path: path.to_owned(), doing: "read metas".into(), source };
+        |source| Error::Disk { path: path.to_owned(), operation: "read metas".into(), source };
     let [Ok(meta0), Ok(meta1)] = read_both_slots(file).map_err(to_disk_error)? else {
         return Ok(None);
     };
@@ -219,7 +217,7 @@ pub(crate) fn read_both_slots(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
     let read_slot_at = |offset: u32| -> io::Result<MetaSlot> {
         let mut buf = [0; PAGE_HEADER_BYTES + META_BYTES];
         let len = file.read_at(offset.into(), &mut buf)?;
-        Ok(Meta::read(&buf[..len]))
+        Ok(BoltMeta::read(&buf[..len]))
     };
     let meta0 = read_slot_at(0)?;
 
@@ -240,9 +238,9 @@ pub(crate) fn read_both_slots(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
 }
 
 /// Reads both metas and returns the valid one with the larger transaction id (disk.md 4.2).
-pub(crate) fn read_current(file: &dyn File, path: &Path) -> Result<Meta> {
+pub(crate) fn read_current(file: &dyn File, path: &Path) -> Result<BoltMeta> {
     let to_disk_error =
-        |source| Error::Disk { path: path.to_owned(), doing: "read metas".into(), source };
+        |source| Error::Disk { path: path.to_owned(), operation: "read metas".into(), source };
     let file_len = file.len().map_err(to_disk_error)?;
     let [meta0, meta1] = read_both_slots(file).map_err(to_disk_error)?;
 

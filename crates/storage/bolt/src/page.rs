@@ -62,8 +62,7 @@ impl NodeKind {
 
 /// The header of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Header=PageHeader
-pub struct Header {
+pub struct PageHeader {
     /// The id that the page claims to have.
     pub id: u64,
     /// The type of the page.
@@ -74,7 +73,7 @@ pub struct Header {
     pub overflow: u32,
 }
 
-impl Header {
+impl PageHeader {
     /// Reads a header. Returns `None` for fewer than 16 bytes.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..PAGE_HEADER_BYTES)?;
@@ -96,7 +95,7 @@ impl Header {
 }
 
 /// Parses a free list page. Returns the declared number of ids and the ids actually present.
-pub(crate) fn read_freelist(header: Header, bytes: &[u8]) -> (u64, Vec<u64>) {
+pub(crate) fn read_freelist(header: PageHeader, bytes: &[u8]) -> (u64, Vec<u64>) {
     let mut ids = bytes[PAGE_HEADER_BYTES..].chunks_exact(8).map(|id| u64_at(id, 0));
     let count = match header.count {
         // A count that does not fit into the header is stored before the ids (bbolt).
@@ -127,8 +126,7 @@ pub enum PageError {
     #[error("shorter than a page header")]
     TooShort,
     #[error("page id {expected} expected, {found} found")]
-    // RENAME Id=IdMismatch
-    Id { expected: u64, found: u64 },
+    IdMismatch { expected: u64, found: u64 },
     #[error("a branch or leaf page expected, flags {0:#06x}")]
     UnexpectedFlags(u16),
     #[error("a branch page without children")]
@@ -176,9 +174,9 @@ pub(crate) struct PageView<'a> {
 impl<'a> PageView<'a> {
     /// Validates a whole node, including its overflow pages.
     pub(crate) fn check(bytes: &'a [u8], id: u64) -> Result<Self, PageError> {
-        let header = Header::read(bytes).ok_or(PageError::TooShort)?;
+        let header = PageHeader::read(bytes).ok_or(PageError::TooShort)?;
         if header.id != id {
-            return Err(PageError::Id { expected: id, found: header.id });
+            return Err(PageError::IdMismatch { expected: id, found: header.id });
         }
 
         let view = Self::check_layout(bytes, header)?;
@@ -189,7 +187,7 @@ impl<'a> PageView<'a> {
     }
 
     /// Validates what is needed to read the elements: the page type, their bounds and their order.
-    pub(crate) fn check_layout(bytes: &'a [u8], header: Header) -> Result<Self, PageError> {
+    pub(crate) fn check_layout(bytes: &'a [u8], header: PageHeader) -> Result<Self, PageError> {
         let kind = match header.flags {
             BRANCH => NodeKind::Branch,
             LEAF => NodeKind::Leaf,
@@ -469,7 +467,7 @@ pub(crate) fn encode_node(
 ) {
     assert!(elements.len() <= ELEMENTS_MAX, "a node is split before it is written");
     let count = elements.len() as u16;
-    Header { id, flags: kind.flag(), count, overflow }.write(out);
+    PageHeader { id, flags: kind.flag(), count, overflow }.write(out);
 
     let mut key_offset = ELEMENT_BYTES * elements.len();
     for element in elements {

@@ -10,8 +10,8 @@ use mainstay_env::{Disk, File, OpenMode};
 
 use crate::error::{Error, Result};
 use crate::meta;
-pub use crate::meta::{Meta, MetaSlot, NO_FREELIST, StoredMeta};
-pub use crate::page::{BRANCH, DEPTH_MAX, FREELIST, Header, LEAF, META, PageError};
+pub use crate::meta::{BoltMeta, MetaSlot, NO_FREELIST, StoredMeta};
+pub use crate::page::{BRANCH, DEPTH_MAX, FREELIST, LEAF, META, PageError, PageHeader};
 use crate::page::{
     BUCKET_HEADER_BYTES, BucketHeader, ELEMENT_BYTES, FLAG_BUCKET, NodeKind, PAGE_HEADER_BYTES,
     PageView, read_freelist,
@@ -37,18 +37,16 @@ pub struct PageFile {
 
 /// A page with its overflow pages. Its elements have not been validated.
 #[non_exhaustive]
-// RENAME Node=RawPage
-pub struct Node {
+pub struct RawPage {
     /// The decoded header.
-    pub header: Header,
+    pub header: PageHeader,
     /// All bytes, including the header.
     pub bytes: Vec<u8>,
 }
 
 /// An element of a leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Row=RawRow
-pub struct Row<'a> {
+pub struct RawRow<'a> {
     /// Whether the value describes a bucket.
     pub is_bucket: bool,
     /// The key, or the name of the bucket.
@@ -68,14 +66,14 @@ pub enum BucketValue<'a> {
     },
     /// The bucket is a single page within the value.
     Inline {
-        /// The encoded leaf, which [`Node::inline`] parses.
+        /// The encoded leaf, which [`RawPage::inline`] parses.
         page: &'a [u8],
         /// The bucket's sequence number.
         sequence: u64,
     },
 }
 
-impl Header {
+impl PageHeader {
     /// Returns bbolt's name for the type of the page.
     pub fn kind(&self) -> String {
         match self.flags {
@@ -89,7 +87,7 @@ impl Header {
 }
 
 fn disk_error(path: &Path, operation: &str, source: io::Error) -> Error {
-    Error::Disk { path: path.to_owned(), doing: operation.to_owned(), source }
+    Error::Disk { path: path.to_owned(), operation: operation.to_owned(), source }
 }
 
 impl PageFile {
@@ -107,8 +105,8 @@ impl PageFile {
     }
 
     /// Returns the valid metas, the current one first.
-    pub fn valid_metas(&self) -> Vec<Meta> {
-        let mut metas: Vec<Meta> = self.metas.into_iter().flatten().collect();
+    pub fn valid_metas(&self) -> Vec<BoltMeta> {
+        let mut metas: Vec<BoltMeta> = self.metas.into_iter().flatten().collect();
         metas.sort_by_key(|meta| std::cmp::Reverse(meta.txid));
         metas
     }
@@ -132,21 +130,19 @@ impl PageFile {
     ///
     /// # Errors
     /// Fails only on an I/O error.
-    // RENAME header=read_header
-    pub fn header(&self, id: u64) -> Result<Option<Header>> {
+    pub fn read_header(&self, id: u64) -> Result<Option<PageHeader>> {
         let offset = id.saturating_mul(self.page_size).min(self.len);
-        Ok(Header::read(&self.read(offset, PAGE_HEADER_BYTES as u64)?))
+        Ok(PageHeader::read(&self.read(offset, PAGE_HEADER_BYTES as u64)?))
     }
 
     /// Reads a page with its overflow pages.
     ///
     /// # Errors
     /// The outer error is an I/O failure. The inner error means that the header is unusable.
-    // RENAME node=read_page
-    pub fn node(&self, id: u64) -> Result<std::result::Result<Node, PageError>> {
-        let Some(header) = self.header(id)? else { return Ok(Err(PageError::BeyondFile)) };
+    pub fn read_page(&self, id: u64) -> Result<std::result::Result<RawPage, PageError>> {
+        let Some(header) = self.read_header(id)? else { return Ok(Err(PageError::BeyondFile)) };
         if header.id != id {
-            return Ok(Err(PageError::Id { expected: id, found: header.id }));
+            return Ok(Err(PageError::IdMismatch { expected: id, found: header.id }));
         }
 
         let offset = id * self.page_size;
@@ -154,15 +150,15 @@ impl PageFile {
         if offset + len > self.len || len > NODE_BYTES_MAX {
             return Ok(Err(PageError::Overflow(header.overflow)));
         }
-        Ok(Ok(Node { header, bytes: self.read(offset, len)? }))
+        Ok(Ok(RawPage { header, bytes: self.read(offset, len)? }))
     }
 }
 
-impl Node {
+impl RawPage {
     /// Parses the inline page in a bucket's value. Returns `None` unless it is a leaf.
-    pub fn inline(bytes: &[u8]) -> Option<Node> {
-        let header = Header::read(bytes).filter(|header| header.flags == LEAF)?;
-        Some(Node { header, bytes: bytes.to_vec() })
+    pub fn inline(bytes: &[u8]) -> Option<RawPage> {
+        let header = PageHeader::read(bytes).filter(|header| header.flags == LEAF)?;
+        Some(RawPage { header, bytes: bytes.to_vec() })
     }
 
     fn element(&self, i: usize) -> Option<PageView<'_>> {
@@ -171,10 +167,10 @@ impl Node {
     }
 
     /// Returns element `i` of a leaf, or `None` if it is out of bounds.
-    pub fn row(&self, i: usize) -> Option<Row<'_>> {
+    pub fn row(&self, i: usize) -> Option<RawRow<'_>> {
         let view = self.element(i)?;
         let is_bucket = view.flags(i) & FLAG_BUCKET != 0;
-        Some(Row { is_bucket, key: view.key(i), value: view.value(i) })
+        Some(RawRow { is_bucket, key: view.key(i), value: view.value(i) })
     }
 
     /// Returns element `i` of a branch: the smallest key of a child, and its page.
@@ -183,8 +179,7 @@ impl Node {
     }
 
     /// Returns whether the last element ends on the last page, which confirms the overflow count.
-    // RENAME fills_its_pages=ends_on_last_page
-    pub fn fills_its_pages(&self, page_size: usize) -> bool {
+    pub fn ends_on_last_page(&self, page_size: usize) -> bool {
         let Some(last_index) = usize::from(self.header.count).checked_sub(1) else { return false };
         self.element(last_index).is_some_and(|view| {
             view.value_range(last_index).end.next_multiple_of(page_size) == self.bytes.len()
@@ -202,8 +197,7 @@ impl Node {
 
     /// Describes why the elements cannot be read as a branch or leaf. A reader also rejects
     /// unknown element flags, but those do not prevent rows from being recovered.
-    // RENAME fault=layout_error
-    pub fn fault(&self) -> Option<String> {
+    pub fn layout_error(&self) -> Option<String> {
         PageView::check_layout(&self.bytes, self.header).err().map(|error| error.to_string())
     }
 
@@ -214,7 +208,7 @@ impl Node {
     }
 }
 
-impl Row<'_> {
+impl RawRow<'_> {
     /// Parses the value of a bucket element. Returns `None` if it is too short.
     pub fn bucket(&self) -> Option<BucketValue<'_>> {
         let (header, inline_page) = self.value.split_at_checked(BUCKET_HEADER_BYTES)?;

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::checksums::{NO_CHECKSUM, PageChecksums, describe_mismatch, page_checksum};
 use crate::error::{Error, Result};
-use crate::page::{Header, NodeKind, PAGE_HEADER_BYTES, Page, PageView};
+use crate::page::{NodeKind, PAGE_HEADER_BYTES, Page, PageHeader, PageView};
 
 /// Number of shards of the branch cache, so that reader threads do not contend for one lock.
 const CACHE_SHARDS: usize = 16;
@@ -22,8 +22,7 @@ type ReadAt = fn(&(dyn File + 'static), u64, &mut [u8]) -> io::Result<()>;
 
 /// Callback for damaged pages and bad sectors. Called on the thread that read the page, with the
 /// error that the reader gets.
-// RENAME OnDamage=DamageCallback
-pub type OnDamage = Arc<dyn Fn(&Error) + Send + Sync>;
+pub type DamageCallback = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// The file, and the state that its writer and all readers share.
 pub(crate) struct Pager {
@@ -36,7 +35,7 @@ pub(crate) struct Pager {
     pub(crate) readers: Mutex<LiveSnapshots>,
     /// Checksums of all pages that any snapshot uses.
     pub(crate) checksums: PageChecksums,
-    pub(crate) on_damage: OnceLock<OnDamage>,
+    pub(crate) on_damage: OnceLock<DamageCallback>,
 }
 
 /// Live snapshots by transaction id.
@@ -100,7 +99,7 @@ impl Pager {
             path: self.path.clone(),
             page,
             offset: self.offset(page),
-            expected: reason.to_string(),
+            reason: reason.to_string(),
         };
         if let Some(callback) = self.on_damage.get() {
             callback(&error);
@@ -110,7 +109,7 @@ impl Pager {
 
     /// Wraps an I/O error with the path and the failed operation.
     pub(crate) fn disk_error(&self, operation: impl Into<String>, source: io::Error) -> Error {
-        Error::Disk { path: self.path.clone(), doing: operation.into(), source }
+        Error::Disk { path: self.path.clone(), operation: operation.into(), source }
     }
 
     /// Reads exactly `buf.len()` bytes from the start of page `id`.
@@ -236,15 +235,13 @@ impl Pager {
     }
 
     /// Returns a branch page from the cache.
-    // RENAME cached=cached_branch
-    pub(crate) fn cached(&self, id: u64) -> Option<Page> {
+    pub(crate) fn cached_branch(&self, id: u64) -> Option<Page> {
         self.shard(id).read().get(&id).cloned()
     }
 
     /// Returns the validated node `id`, from the cache if possible.
-    // RENAME page=load_page
-    pub(crate) fn page(&self, id: u64, high_water: u64) -> Result<Page> {
-        if let Some(page) = self.cached(id) {
+    pub(crate) fn load_page(&self, id: u64, high_water: u64) -> Result<Page> {
+        if let Some(page) = self.cached_branch(id) {
             return Ok(page);
         }
 
@@ -272,7 +269,7 @@ impl Pager {
     /// Reads the overflow pages of the node whose first page is in `buf`.
     pub(crate) fn read_overflow(&self, id: u64, high_water: u64, buf: &mut Vec<u8>) -> Result<()> {
         let header =
-            Header::read(&buf[..PAGE_HEADER_BYTES]).expect("a page is longer than its header");
+            PageHeader::read(&buf[..PAGE_HEADER_BYTES]).expect("a page is longer than its header");
         if header.overflow == 0 {
             return Ok(());
         }
@@ -291,11 +288,10 @@ impl Pager {
     }
 
     /// Returns child `i` of a branch, checked against the branch's keys.
-    // RENAME child=load_child
-    pub(crate) fn child(&self, parent: &Page, i: usize, high_water: u64) -> Result<Page> {
+    pub(crate) fn load_child(&self, parent: &Page, i: usize, high_water: u64) -> Result<Page> {
         let id = parent.view().child(i);
         // A cached branch was checked when it was read, or was written by this process.
-        if let Some(page) = self.cached(id) {
+        if let Some(page) = self.cached_branch(id) {
             return Ok(page);
         }
 

@@ -6,18 +6,18 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use mainstay_env::{Disk, File, OpenMode};
 
-use crate::Cursor;
+use crate::BucketCursor;
 use crate::checksums::PageChecksums;
 use crate::cursor::LeafElement;
 use crate::error::{Error, Result};
-use crate::meta::{self, Meta, NO_FREELIST};
+use crate::meta::{self, BoltMeta, NO_FREELIST};
 use crate::page::{BucketHeader, DEPTH_MAX, FLAG_BUCKET, NodeKind, Page};
 use crate::pager::{Pager, SnapshotPins};
 
-/// The shared state of all clones of a [`Reader`]. Dropping it unregisters the snapshot.
+/// The shared state of all clones of a [`BoltReader`]. Dropping it unregisters the snapshot.
 struct SnapshotState {
     pager: Arc<Pager>,
-    meta: Meta,
+    meta: BoltMeta,
     /// Number of pages in use, metas included.
     pages_used: u64,
     /// The root page of the top-level tree, where every lookup starts.
@@ -39,12 +39,11 @@ impl Drop for SnapshotState {
 /// An immutable snapshot of the file. Clones are cheap. When the last one is dropped, the pages
 /// that only this snapshot uses may be overwritten.
 #[derive(Clone)]
-// RENAME Reader=BoltReader
-pub struct Reader(Arc<SnapshotState>);
+pub struct BoltReader(Arc<SnapshotState>);
 
-impl Reader {
+impl BoltReader {
     /// Creates a snapshot of `meta` and registers it, so that its pages are not reused.
-    pub(crate) fn new(pager: Arc<Pager>, meta: Meta, pages_used: u64) -> Self {
+    pub(crate) fn new(pager: Arc<Pager>, meta: BoltMeta, pages_used: u64) -> Self {
         let initial_pins = SnapshotPins { count: 0, high_water: meta.high_water };
         pager.readers.lock().entry(meta.txid).or_insert(initial_pins).count += 1;
         Self(Arc::new(SnapshotState { pager, meta, pages_used, root: OnceLock::new() }))
@@ -57,7 +56,7 @@ impl Reader {
 
     /// Opens a file for reading without locking it, so it must not have a writer (as in `etcdutl`).
     /// Bytes after the last page (the SHA-256 of a snapshot file) are ignored. Free pages are not
-    /// counted, so [`Reader::in_use`] returns the whole size.
+    /// counted, so [`BoltReader::in_use`] returns the whole size.
     ///
     /// # Errors
     /// Returns [`Error::NotBolt`] if neither meta page is valid, [`Error::Damaged`] if the current
@@ -65,7 +64,7 @@ impl Reader {
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Self> {
         let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
             path: path.to_owned(),
-            doing: "open".into(),
+            operation: "open".into(),
             source,
         })?;
         let meta = meta::read_current(&*file, path)?;
@@ -76,7 +75,7 @@ impl Reader {
     pub(crate) fn from_file(
         path: &Path,
         file: Box<dyn File>,
-        meta: Meta,
+        meta: BoltMeta,
         checksums: PageChecksums,
     ) -> Self {
         let pager = Pager::new(path.to_owned(), file, meta.page_size as usize, checksums);
@@ -87,7 +86,7 @@ impl Reader {
         &self.0.pager
     }
 
-    pub(crate) fn meta(&self) -> &Meta {
+    pub(crate) fn meta(&self) -> &BoltMeta {
         &self.0.meta
     }
 
@@ -121,8 +120,7 @@ impl Reader {
 
     /// Returns the size in bytes of the pages that this snapshot uses, both metas included.
     #[must_use]
-    // RENAME in_use=bytes_in_use
-    pub fn in_use(&self) -> u64 {
+    pub fn bytes_in_use(&self) -> u64 {
         self.pager().offset(self.0.pages_used)
     }
 
@@ -138,7 +136,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if a page cannot be read or is damaged.
-    pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
+    pub fn bucket(&self, name: &[u8]) -> Result<Option<BucketReader>> {
         self.root_bucket()?.bucket(name)
     }
 
@@ -158,10 +156,10 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if a page cannot be read or is damaged.
-    pub fn cursor(&self, bucket: &[u8]) -> Result<Cursor> {
+    pub fn cursor(&self, bucket: &[u8]) -> Result<BucketCursor> {
         Ok(match self.bucket(bucket)? {
             Some(bucket) => bucket.cursor(),
-            None => Cursor::new(self.clone(), None),
+            None => BucketCursor::new(self.clone(), None),
         })
     }
 
@@ -169,38 +167,40 @@ impl Reader {
     #[must_use]
     pub fn file_image(&self) -> FileImage {
         let meta = *self.meta();
-        let previous_meta = Meta { txid: meta.txid.wrapping_sub(1), ..meta };
-        FileImage { reader: self.clone(), metas: [meta.page(0), previous_meta.page(1)].concat() }
+        let previous_meta = BoltMeta { txid: meta.txid.wrapping_sub(1), ..meta };
+        FileImage {
+            reader: self.clone(),
+            metas: [meta.encode_page(0), previous_meta.encode_page(1)].concat(),
+        }
     }
 
     /// Returns the top-level tree as a bucket.
-    pub(crate) fn root_bucket(&self) -> Result<Bucket> {
+    pub(crate) fn root_bucket(&self) -> Result<BucketReader> {
         let page = match self.0.root.get() {
             Some(page) => page.clone(),
             None => {
-                let page = self.pager().page(self.0.meta.root, self.0.meta.high_water)?;
+                let page = self.pager().load_page(self.0.meta.root, self.0.meta.high_water)?;
                 self.0.root.get_or_init(|| page).clone()
             }
         };
-        Ok(Bucket { reader: self.clone(), root: page, sequence: self.0.meta.sequence })
+        Ok(BucketReader { reader: self.clone(), root: page, sequence: self.0.meta.sequence })
     }
 }
 
 /// Read access to one bucket of a snapshot. Keeps the snapshot alive.
 #[derive(Clone)]
-// RENAME Bucket=BucketReader
-pub struct Bucket {
-    reader: Reader,
+pub struct BucketReader {
+    reader: BoltReader,
     root: Page,
     sequence: u64,
 }
 
-impl Bucket {
+impl BucketReader {
     pub(crate) fn pager(&self) -> &Pager {
         self.reader.pager()
     }
 
-    pub(crate) fn reader(&self) -> &Reader {
+    pub(crate) fn reader(&self) -> &BoltReader {
         &self.reader
     }
 
@@ -231,21 +231,21 @@ impl Bucket {
 
     /// Returns a cursor over the bucket's rows.
     #[must_use]
-    pub fn cursor(&self) -> Cursor {
-        Cursor::new(self.reader.clone(), Some(self.root.clone()))
+    pub fn cursor(&self) -> BucketCursor {
+        BucketCursor::new(self.reader.clone(), Some(self.root.clone()))
     }
 
     /// Returns the nested bucket `name`.
     ///
     /// # Errors
     /// Fails if a page cannot be read or is damaged.
-    pub fn bucket(&self, name: &[u8]) -> Result<Option<Bucket>> {
+    pub fn bucket(&self, name: &[u8]) -> Result<Option<BucketReader>> {
         let Some((FLAG_BUCKET, value)) = self.find_element(name)? else { return Ok(None) };
         let header = BucketHeader::read(&value);
         let root = match header.root {
             0 => Page::parse_inline(&value)
                 .map_err(|reason| self.reader.pager().damage_error(self.root.id, reason))?,
-            id => self.reader.pager().page(id, self.reader.meta().high_water)?,
+            id => self.reader.pager().load_page(id, self.reader.meta().high_water)?,
         };
         Ok(Some(Self { reader: self.reader.clone(), root, sequence: header.sequence }))
     }
@@ -284,7 +284,7 @@ pub(crate) fn find_element(
     for _ in 0..DEPTH_MAX {
         let view = page.view();
         match view.kind {
-            NodeKind::Branch => page = pager.child(&page, view.child_for(key), high_water)?,
+            NodeKind::Branch => page = pager.load_child(&page, view.child_for(key), high_water)?,
             NodeKind::Leaf => {
                 return Ok(view.search(key).ok().map(|i| (view.flags(i), page.value(i))));
             }
@@ -293,14 +293,14 @@ pub(crate) fn find_element(
     Err(pager.damage_error(root.id, format!("a tree at most {DEPTH_MAX} pages deep")))
 }
 
-/// A snapshot as a file image: see [`Reader::file_image`].
+/// A snapshot as a file image: see [`BoltReader::file_image`].
 pub struct FileImage {
-    reader: Reader,
+    reader: BoltReader,
     metas: Vec<u8>,
 }
 
 impl FileImage {
-    /// Returns the length in bytes, which equals [`Reader::size`].
+    /// Returns the length in bytes, which equals [`BoltReader::size`].
     #[must_use]
     pub fn len(&self) -> u64 {
         self.reader.size()

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use mainstay_env::{Disk, OpenMode};
 
-use crate::Reader;
+use crate::BoltReader;
 use crate::checksum_file::{self, ChecksumLocation, ChecksumState, DbIdentity};
 use crate::checksums::NO_CHECKSUM;
 use crate::error::{Error, Result};
@@ -14,26 +14,23 @@ use crate::meta;
 /// Maximum number of pages per read.
 const READ_PAGES_MAX: u64 = 64;
 
-/// Result of [`Reader::scrub`].
+/// Result of [`BoltReader::scrub`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Scrubbed=ScrubProgress
-pub struct Scrubbed {
+pub struct ScrubProgress {
     /// Number of verified pages.
-    // RENAME pages=verified_pages
-    pub pages: u64,
+    pub verified_pages: u64,
     /// The page to continue with; `None` at the end of the file.
-    // RENAME next=next_page
-    pub next: Option<u64>,
+    pub next_page: Option<u64>,
 }
 
-impl Reader {
+impl BoltReader {
     /// Reads up to `max_pages` pages from disk, starting at `start_page`, and verifies their
     /// checksums. Covers the pages that any snapshot uses, except those overwritten concurrently.
     ///
     /// # Errors
     /// Returns [`Error::Damaged`] for the first damaged page, after which the caller may continue,
     /// and [`Error::Disk`] if a read fails.
-    pub fn scrub(&self, start_page: u64, max_pages: u64) -> Result<Scrubbed> {
+    pub fn scrub(&self, start_page: u64, max_pages: u64) -> Result<ScrubProgress> {
         let pager = self.pager();
         let high_water = self.meta().high_water;
         let has_checksum = |id: &u64| pager.checksums.get(*id) != NO_CHECKSUM;
@@ -43,7 +40,7 @@ impl Reader {
         let mut buf = Vec::new();
         while verified_pages < max_pages {
             let Some(first_page) = (next_page..high_water).find(has_checksum) else {
-                return Ok(Scrubbed { pages: verified_pages, next: None });
+                return Ok(ScrubProgress { verified_pages, next_page: None });
             };
             let run_limit =
                 high_water.min(first_page + READ_PAGES_MAX.min(max_pages - verified_pages));
@@ -59,7 +56,7 @@ impl Reader {
             verified_pages += run_len as u64;
             next_page = first_page + run_len as u64;
         }
-        Ok(Scrubbed { pages: verified_pages, next: Some(next_page) })
+        Ok(ScrubProgress { verified_pages, next_page: Some(next_page) })
     }
 
     /// Returns whether a page has a checksum. In a file that was opened with valid checksums, these
@@ -74,18 +71,16 @@ impl Reader {
     #[must_use]
     pub fn check_pages(&self, first_page: u64, bytes: &[u8]) -> Option<String> {
         match self.pager().verify(first_page, bytes) {
-            Err(Error::Damaged { page, expected: reason, .. }) => {
-                Some(format!("page {page}: {reason}"))
-            }
+            Err(Error::Damaged { page, reason, .. }) => Some(format!("page {page}: {reason}")),
             _ => None,
         }
     }
 
-    /// Opens a file like [`Reader::open`], with the page checksums that a member stores for it, if
+    /// Opens a file like [`BoltReader::open`], with the page checksums that a member stores for it, if
     /// they match.
     ///
     /// # Errors
-    /// Fails like [`Reader::open`], and also if the newest meta page is lost.
+    /// Fails like [`BoltReader::open`], and also if the newest meta page is lost.
     pub fn open_with_checksums(
         disk: &dyn Disk,
         path: &Path,
@@ -93,7 +88,7 @@ impl Reader {
     ) -> Result<(Self, ChecksumState)> {
         let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
             path: path.to_owned(),
-            doing: "open".into(),
+            operation: "open".into(),
             source,
         })?;
         let meta = meta::read_current(&*file, path)?;
@@ -108,7 +103,7 @@ impl Reader {
     /// unfinished later commit may have reused its pages, so the caller must check them.
     ///
     /// # Errors
-    /// Fails like [`Reader::open`], and also if the checksum file shows that an unfinished later
+    /// Fails like [`BoltReader::open`], and also if the checksum file shows that an unfinished later
     /// commit has already written its pages.
     pub fn open_previous(
         disk: &dyn Disk,
@@ -117,7 +112,7 @@ impl Reader {
     ) -> Result<Option<(Self, ChecksumState)>> {
         let file = disk.open(path, OpenMode::Read).map_err(|source| Error::Disk {
             path: path.to_owned(),
-            doing: "open".into(),
+            operation: "open".into(),
             source,
         })?;
         let Some(meta) = meta::read_previous(&*file, path)? else { return Ok(None) };

@@ -17,7 +17,7 @@ use crate::batch::BucketOps;
 use crate::error::{Error, Result};
 use crate::freelist::FreeList;
 use crate::page::{NodeKind, Page};
-use crate::{Bolt, Reader};
+use crate::{Bolt, BoltReader};
 
 /// Maximum number of branches examined per slice, which bounds a slice that finds nothing to move.
 const SLICE_BRANCHES_MAX: usize = 2048;
@@ -39,14 +39,12 @@ pub(crate) const PREALLOCATED_BYTES_MAX: u64 = 32 << 20;
 
 /// The target of a pass that shrinks the db file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Goal=ShrinkGoal
-pub struct Goal {
+pub struct ShrinkGoal {
     /// The intended length of the file in bytes.
     pub bytes: u64,
     /// Whether to also merge leaves that are less than half full, anywhere in the file. This
     /// requires reading every leaf.
-    // RENAME pack=pack_leaves
-    pub pack: bool,
+    pub pack_leaves: bool,
 }
 
 /// The state of a pass that shrinks the db file.
@@ -85,10 +83,8 @@ enum SnapshotWait {
 /// An active pass over the tree.
 pub(crate) struct ShrinkPass {
     /// Nodes at or after this page are moved.
-    // RENAME goal=goal_page
-    pub(crate) goal: u64,
-    // RENAME pack=pack_leaves
-    pack: bool,
+    pub(crate) goal_page: u64,
+    pack_leaves: bool,
     /// The bucket in which the next slice starts.
     resume_bucket: Bytes,
     /// The key at which the next slice starts.
@@ -103,8 +99,8 @@ pub(crate) struct ShrinkPass {
 impl ShrinkPass {
     pub(crate) fn new(goal_page: u64, pack_leaves: bool) -> Self {
         Self {
-            goal: goal_page,
-            pack: pack_leaves,
+            goal_page,
+            pack_leaves,
             resume_bucket: Bytes::new(),
             resume_key: Bytes::new(),
             is_finished: false,
@@ -117,7 +113,7 @@ impl ShrinkPass {
     /// aborts the pass with an error, but the moves planned for earlier buckets remain valid.
     fn plan_slice(
         &mut self,
-        reader: &Reader,
+        reader: &BoltReader,
         free_list: &mut FreeList,
         page_budget: u64,
         moves: &mut PlannedMoves,
@@ -135,8 +131,8 @@ impl ShrinkPass {
             reserved_branch: 0,
             may_wait: blocking_txid.is_some(),
             must_wait: false,
-            goal: self.goal,
-            pack: self.pack,
+            goal_page: self.goal_page,
+            pack_leaves: self.pack_leaves,
             page_budget,
             branch_budget: SLICE_BRANCHES_MAX,
             leaf_budget: SLICE_LEAVES_MAX,
@@ -193,7 +189,7 @@ impl ShrinkPass {
         }
 
         // All buckets are done. Walk the whole top-level tree in this slice, without limits.
-        slice.pack = false;
+        slice.pack_leaves = false;
         slice.may_wait = false;
         slice.start_key = Bytes::new();
         slice.page_budget = u64::MAX;
@@ -215,7 +211,7 @@ struct MergeCandidate {
 
 /// The bounded part of a shrink pass that plans the moves of one commit.
 struct ShrinkSlice<'a> {
-    reader: &'a Reader,
+    reader: &'a BoltReader,
     free_list: &'a mut FreeList,
     /// Runs allocated temporarily, as the commit will do, so that no two leaves rely on one run.
     reserved_runs: Vec<(u64, u64)>,
@@ -225,10 +221,8 @@ struct ShrinkSlice<'a> {
     may_wait: bool,
     /// Whether the slice has stopped at such a leaf, to wait for pending pages.
     must_wait: bool,
-    // RENAME goal=goal_page
-    goal: u64,
-    // RENAME pack=pack_leaves
-    pack: bool,
+    goal_page: u64,
+    pack_leaves: bool,
     /// Number of pages that may still be selected.
     page_budget: u64,
     /// Number of branches that may still be examined.
@@ -248,7 +242,7 @@ impl ShrinkSlice<'_> {
     fn walk_bucket(&mut self, root: &Page) -> Result<Option<Bytes>> {
         if root.kind == NodeKind::Leaf {
             // The page of an inline bucket has id 0.
-            if root.id >= self.goal {
+            if root.id >= self.goal_page {
                 let key = if root.count > 0 { root.key(0) } else { Bytes::from_static(b"\0") };
                 self.selected_keys.push(key);
             }
@@ -260,7 +254,7 @@ impl ShrinkSlice<'_> {
         let mut page = root.clone();
         while page.kind == NodeKind::Branch {
             levels += 1;
-            page = self.reader.pager().child(&page, 0, high_water)?;
+            page = self.reader.pager().load_child(&page, 0, high_water)?;
         }
         self.walk_branch(root, levels)
     }
@@ -285,7 +279,7 @@ impl ShrinkSlice<'_> {
                 continue;
             }
 
-            let child = self.reader.pager().child(page, i, self.reader.meta().high_water)?;
+            let child = self.reader.pager().load_child(page, i, self.reader.meta().high_water)?;
             if child.kind == NodeKind::Branch
                 && let Some(key) = self.walk_branch(&child, levels - 1)?
             {
@@ -294,7 +288,7 @@ impl ShrinkSlice<'_> {
         }
 
         // A branch moves only when a leaf below it is rewritten, so select at least one.
-        if page.id >= self.goal && self.selected_keys.len() == initial_selected_count {
+        if page.id >= self.goal_page && self.selected_keys.len() == initial_selected_count {
             self.selected_keys.push(page.key(view.count - 1));
         }
         Ok(None)
@@ -303,21 +297,21 @@ impl ShrinkSlice<'_> {
     /// Selects child `i` of `parent` if it should be moved, or merged with the previous leaf.
     fn visit_leaf(&mut self, parent: &Page, i: usize) -> Result<()> {
         let id = parent.view().child(i);
-        let is_past_goal = id >= self.goal;
-        if !is_past_goal && !self.pack {
+        let is_past_goal = id >= self.goal_page;
+        if !is_past_goal && !self.pack_leaves {
             return Ok(());
         }
 
         self.leaf_budget -= 1;
         let pager = self.reader.pager();
         // Reading the leaf now validates it before a commit depends on it.
-        let leaf = pager.child(parent, i, self.reader.meta().high_water)?;
+        let leaf = pager.load_child(parent, i, self.reader.meta().high_water)?;
         let page_count = leaf.page_count(pager.page_size);
 
         let will_move =
             if is_past_goal { self.reserve_destination(parent, id, page_count) } else { false };
         self.must_wait = is_past_goal && !will_move && self.may_wait;
-        if self.must_wait || !self.pack {
+        if self.must_wait || !self.pack_leaves {
             if will_move {
                 self.select_leaf(parent.key(i), page_count);
             }
@@ -355,7 +349,7 @@ impl ShrinkSlice<'_> {
     /// Reserves lower pages for the leaf at page `id` and for its parent. Returns `false` if there
     /// are none, in which case a commit could write the leaf to the end of the file.
     fn reserve_destination(&mut self, parent: &Page, id: u64, page_count: u64) -> bool {
-        let limit = if self.may_wait { self.goal } else { id };
+        let limit = if self.may_wait { self.goal_page } else { id };
         if self.reserved_branch != parent.id {
             let parent_pages = parent.page_count(self.reader.pager().page_size);
             let is_parent_reserved = self.reserve(parent_pages, limit);
@@ -408,15 +402,15 @@ impl Bolt {
     pub fn rewritten_size(&self) -> Option<u64> {
         self.pass
             .as_ref()
-            .filter(|pass| pass.pack && pass.is_finished)
+            .filter(|pass| pass.pack_leaves && pass.is_finished)
             .map(|pass| pass.rewritten_bytes)
     }
 
     /// Starts a pass that shrinks the file, replacing any active pass. Every
     /// [`Bolt::commit_moving`] continues the pass.
-    pub fn shrink(&mut self, goal: Goal) {
+    pub fn shrink(&mut self, goal: ShrinkGoal) {
         let goal_page = goal.bytes.div_ceil(self.pager.page_size as u64);
-        self.pass = Some(ShrinkPass::new(goal_page, goal.pack));
+        self.pass = Some(ShrinkPass::new(goal_page, goal.pack_leaves));
         self.shrink_error = None;
     }
 
@@ -452,7 +446,7 @@ impl Bolt {
             return Ok(ShrinkProgress::Finishing);
         }
 
-        let goal_page = self.pass.as_ref().map_or(high_water, |pass| pass.goal);
+        let goal_page = self.pass.as_ref().map_or(high_water, |pass| pass.goal_page);
         if self.has_unused_tail
             || self.free_list.tail_start_after_release(high_water).max(goal_page) < high_water
         {
@@ -506,7 +500,7 @@ impl Bolt {
         let tail_start = self.free_list.tail_start(high_water);
         let page_size = self.pager.page_size as u64;
         match &self.pass {
-            Some(pass) => tail_start.max(pass.goal.min(high_water)),
+            Some(pass) => tail_start.max(pass.goal_page.min(high_water)),
             None if (high_water - tail_start) * page_size < TAIL_BYTES_MIN => high_water,
             None if (high_water - tail_start) * TAIL_DIVISOR < high_water => high_water,
             None => tail_start,

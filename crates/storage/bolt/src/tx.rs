@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::batch::{BucketOps, KeyChange, KeyOp};
 use crate::error::{Error, Result, lossy_string};
 use crate::freelist::FreeList;
-use crate::meta::Meta;
+use crate::meta::BoltMeta;
 use crate::page::{
     BUCKET_HEADER_BYTES, BucketHeader, DEPTH_MAX, FLAG_BUCKET, NodeElement, NodeKind,
     PAGE_HEADER_BYTES, Page, encode_node, node_size,
@@ -87,7 +87,7 @@ enum BucketRoot {
 pub(crate) struct WriteTx<'a> {
     pub(crate) pager: &'a Pager,
     /// The state before the transaction.
-    pub(crate) base_meta: Meta,
+    pub(crate) base_meta: BoltMeta,
     pub(crate) free_list: &'a mut FreeList,
     pub(crate) writer: PageWriter<'a>,
     /// The first unused page id.
@@ -115,14 +115,14 @@ impl WriteTx<'_> {
     ) -> Result<BucketChange> {
         self.bucket = name.clone();
         let did_exist = stored_value.is_some();
-        if changes.delete
+        if changes.should_delete
             && let Some(value) = stored_value.take()
         {
             self.free_bucket(&value, 0)?;
         }
 
         let Some(value) = stored_value else {
-            if !changes.create {
+            if !changes.should_create {
                 if !changes.ops.is_empty() {
                     return Err(Error::NoBucket { bucket: lossy_string(name) });
                 }
@@ -149,7 +149,7 @@ impl WriteTx<'_> {
     /// Applies the changed elements of the top-level tree. Returns the new root page.
     pub(crate) fn apply_top_level_ops(&mut self, ops: &[KeyOp]) -> Result<u64> {
         self.bucket = Bytes::new();
-        let page = self.pager.page(self.base_meta.root, self.base_meta.high_water)?;
+        let page = self.pager.load_page(self.base_meta.root, self.base_meta.high_water)?;
         let Some(node) = self.apply(&page, ops, FLAG_BUCKET, false, 0)? else {
             return Ok(self.base_meta.root);
         };
@@ -165,7 +165,7 @@ impl WriteTx<'_> {
         match header.root {
             0 => Page::parse_inline(value)
                 .map_err(|reason| self.pager.damage_error(self.base_meta.root, reason)),
-            id => self.pager.page(id, self.base_meta.high_water),
+            id => self.pager.load_page(id, self.base_meta.high_water),
         }
     }
 
@@ -284,7 +284,7 @@ impl WriteTx<'_> {
             remaining_ops = later_ops;
 
             if !child_ops.is_empty() {
-                let child = self.pager.child(page, i, self.base_meta.high_water)?;
+                let child = self.pager.load_child(page, i, self.base_meta.high_water)?;
                 if let Some(node) =
                     self.apply(&child, child_ops, flags, is_rightmost && is_last_child, depth + 1)?
                 {
@@ -416,7 +416,7 @@ impl WriteTx<'_> {
         // The neighbour of an only child may be a branch that this transaction has just written.
         let page = match self.branches.iter().rposition(|page| page.id == element.child) {
             Some(index) => self.branches.swap_remove(index),
-            None => self.pager.page(element.child, self.base_meta.high_water)?,
+            None => self.pager.load_page(element.child, self.base_meta.high_water)?,
         };
         if page.kind != kind {
             let reason = "a page as deep as its neighbour, so of the same kind";
@@ -514,7 +514,7 @@ impl WriteTx<'_> {
         match BucketHeader::read(value).root {
             0 => Ok(()),
             id => {
-                let page = self.pager.page(id, self.base_meta.high_water)?;
+                let page = self.pager.load_page(id, self.base_meta.high_water)?;
                 self.free_subtree(&page, depth)
             }
         }
@@ -529,7 +529,7 @@ impl WriteTx<'_> {
         let view = page.view();
         for i in 0..view.count {
             if view.kind == NodeKind::Branch {
-                let child = self.pager.child(page, i, self.base_meta.high_water)?;
+                let child = self.pager.load_child(page, i, self.base_meta.high_water)?;
                 self.free_subtree(&child, depth + 1)?;
             } else if view.flags(i) == FLAG_BUCKET {
                 self.free_bucket(view.value(i), depth + 1)?;

@@ -2,11 +2,11 @@
 //! and passes the rows of one bucket to the caller. During a check, it collects all problems.
 
 use crate::checksums::{NO_CHECKSUM, PageChecksums, page_checksum};
-use crate::error::{Error, Problem, Result};
-use crate::meta::{Meta, NO_FREELIST};
+use crate::error::{ConsistencyProblem, Error, Result};
+use crate::meta::{BoltMeta, NO_FREELIST};
 use crate::page::{
-    BRANCH, BUCKET_HEADER_BYTES, BucketHeader, DEPTH_MAX, FLAG_BUCKET, FREELIST, Header, NodeKind,
-    PAGE_HEADER_BYTES, Page, PageError, PageView,
+    BRANCH, BUCKET_HEADER_BYTES, BucketHeader, DEPTH_MAX, FLAG_BUCKET, FREELIST, NodeKind,
+    PAGE_HEADER_BYTES, Page, PageError, PageHeader, PageView,
 };
 use crate::pager::Pager;
 
@@ -93,13 +93,13 @@ impl AlignedBuffer {
 /// A traversal that validates every reachable page and records which pages it has reached.
 pub(crate) struct TreeWalk<'a> {
     pager: &'a Pager,
-    meta: Meta,
+    meta: BoltMeta,
     /// One bit for each page below the high water mark, set when the page is reached.
     reached_bitmap: Vec<u64>,
     /// Number of reached pages.
     pub(crate) page_count: u64,
     /// Collected problems; `None` if the walk stops at the first one.
-    problems: Option<Vec<Problem>>,
+    problems: Option<Vec<ConsistencyProblem>>,
     /// The read-ahead buffer, which starts at `window_first_page`.
     window: AlignedBuffer,
     window_first_page: u64,
@@ -117,7 +117,7 @@ pub(crate) struct ChecksumBackfill {
 
 impl<'a> TreeWalk<'a> {
     /// Creates a walk that stops at the first problem, unless `collect_problems` is set.
-    pub(crate) fn new(pager: &'a Pager, meta: Meta, collect_problems: bool) -> Self {
+    pub(crate) fn new(pager: &'a Pager, meta: BoltMeta, collect_problems: bool) -> Self {
         let word_count = meta.high_water.div_ceil(64);
         Self {
             pager,
@@ -190,7 +190,7 @@ impl<'a> TreeWalk<'a> {
     }
 
     /// Returns the collected problems; empty for a walk that stops at the first one.
-    pub(crate) fn into_problems(self) -> Vec<Problem> {
+    pub(crate) fn into_problems(self) -> Vec<ConsistencyProblem> {
         self.problems.unwrap_or_default()
     }
 
@@ -230,8 +230,8 @@ impl<'a> TreeWalk<'a> {
     /// Records damage if the walk collects problems, and otherwise returns the error.
     fn report_problem(&mut self, error: Error) -> Result<()> {
         match (&mut self.problems, error) {
-            (Some(problems), Error::Damaged { page, expected: reason, .. }) => {
-                problems.push(Problem { page, what: reason });
+            (Some(problems), Error::Damaged { page, reason, .. }) => {
+                problems.push(ConsistencyProblem { page, description: reason });
                 Ok(())
             }
             (_, error) => Err(error),
@@ -298,7 +298,7 @@ impl<'a> TreeWalk<'a> {
             let reason = format!("buckets at most {DEPTH_MAX} deep");
             return self.report_problem(self.pager.damage_error(root, reason));
         }
-        match self.pager.page(root, self.meta.high_water) {
+        match self.pager.load_page(root, self.meta.high_water) {
             Ok(page) => self.walk_node(&page, None, depth, sink),
             Err(error) => self.report_problem(error),
         }
@@ -351,7 +351,7 @@ impl<'a> TreeWalk<'a> {
         let id = parent.view().child(i);
         let header = self.load_child_into_window(parent, i)?;
         if header.flags == BRANCH {
-            let page = self.pager.child(parent, i, self.meta.high_water)?;
+            let page = self.pager.load_child(parent, i, self.meta.high_water)?;
             // A cached page may have been checked below another parent.
             self.pager.check_keys_in_parent(&page.view(), id, &parent.view(), i)?;
             self.check_upper_bound(&page.view(), id, upper_bound)?;
@@ -396,7 +396,7 @@ impl<'a> TreeWalk<'a> {
     }
 
     /// Makes sure that the window contains the whole node of child `i`. Returns the node's header.
-    fn load_child_into_window(&mut self, parent: &Page, i: usize) -> Result<Header> {
+    fn load_child_into_window(&mut self, parent: &Page, i: usize) -> Result<PageHeader> {
         let id = parent.view().child(i);
         self.pager.check_span(id, 0, self.meta.high_water)?;
 
@@ -414,7 +414,7 @@ impl<'a> TreeWalk<'a> {
         let start = (id - self.window_first_page) as usize * page_size;
         let page = &self.window.bytes()[start..start + page_size];
         self.pager.verify(id, page)?;
-        let header = Header::read(page).expect("a page is longer than its header");
+        let header = PageHeader::read(page).expect("a page is longer than its header");
         if header.id != id {
             let reason = format!("page id {id} expected, {} found", header.id);
             return Err(self.pager.damage_error(id, reason));
@@ -459,7 +459,7 @@ impl<'a> TreeWalk<'a> {
     }
 }
 
-impl crate::Bucket {
+impl crate::BucketReader {
     /// Calls `visit(key, value)` for every row, in key order. Adjacent leaves are read together, so
     /// this is faster than a cursor.
     ///
@@ -471,15 +471,15 @@ impl crate::Bucket {
 }
 
 /// Returns the number of pages of the stored free list, after checking its header.
-pub(crate) fn read_freelist_page_count(pager: &Pager, meta: &Meta) -> Result<u64> {
+pub(crate) fn read_freelist_page_count(pager: &Pager, meta: &BoltMeta) -> Result<u64> {
     let id = meta.freelist;
     pager.check_span(id, 0, meta.high_water)?;
     let mut buf = vec![0; PAGE_HEADER_BYTES];
     pager.read_raw(id, &mut buf)?;
 
-    let header = Header::read(&buf).expect("the buffer has the size of a header");
+    let header = PageHeader::read(&buf).expect("the buffer has the size of a header");
     if header.id != id || header.flags != FREELIST {
-        let Header { id: actual_id, flags, .. } = header;
+        let PageHeader { id: actual_id, flags, .. } = header;
         let reason = format!("free list page {id}, found page {actual_id} with flags {flags:#06x}");
         return Err(pager.damage_error(id, reason));
     }

@@ -19,10 +19,10 @@ use mainstay_raft::{ConfChangeV2, ConfState, Entry, HardState};
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::error::{IoContext, WalError};
-use crate::name::segments;
-use crate::record::{BOOTSTRAP_TERM, Content, Kind, Metadata, SnapshotMark};
+use crate::name::list_segments;
+use crate::record::{BOOTSTRAP_TERM, SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
 use crate::replay::open_segments;
-use crate::restart::{NewLog, remove_old_broken_segments, set_segments_aside};
+use crate::restart::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
 use crate::resync::{RecordGap, ResyncPoint};
 use crate::segment::{RecordPosition, RecordVisitor, Segment, read_head, read_segment};
 use crate::snap;
@@ -40,22 +40,19 @@ pub struct DbPosition {
 
 /// Entries that are in neither the database nor the usable part of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Loss=LostEntries
-pub struct Loss {
+pub struct LostEntries {
     /// The first entry that is not recovered.
-    // RENAME first=first_index
-    pub first: Index,
+    pub first_index: Index,
     /// The last entry that is known to have existed, if it is not recovered.
-    // RENAME last_known=last_known_index
-    pub last_known: Option<Index>,
+    pub last_known_index: Option<Index>,
     /// Whether the log has lost its end, so that further entries and a vote may have existed.
     pub is_end_unknown: bool,
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for LostEntries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first_index = self.first;
-        match self.last_known {
+        let first_index = self.first_index;
+        match self.last_known_index {
             Some(last_index) if self.is_end_unknown => {
                 write!(f, "entries {first_index} to {last_index} of the log, and any later ones")
             }
@@ -71,8 +68,7 @@ impl fmt::Display for Loss {
 
 /// The reason why a database and a log cannot be combined into a new log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME Mismatch=LogDbMismatch
-pub enum Mismatch {
+pub enum LogDbMismatch {
     /// The head of every segment is damaged.
     #[error("the log no longer identifies its member")]
     UnknownOwner,
@@ -81,16 +77,14 @@ pub enum Mismatch {
     IncompleteHistory,
     /// The two files record different terms for the same committed entry.
     #[error("the database and the log disagree about entry {0}, so they have different histories")]
-    // RENAME OtherHistory=DivergedHistory
-    OtherHistory(Index),
+    DivergedHistory(Index),
 }
 
 /// The part of a log that follows a database's applied index. Earlier entries are not kept.
 #[derive(Debug)]
-// RENAME Continuation=LogContinuation
-pub struct Continuation {
+pub struct LogContinuation {
     db: DbPosition,
-    metadata: Option<Metadata>,
+    metadata: Option<WalMetadata>,
     hard_state: HardState,
     /// The entries after `db.index`, without a gap.
     entries: Vec<Entry>,
@@ -116,7 +110,7 @@ pub struct Continuation {
     is_resumed_recovery: bool,
 }
 
-impl Continuation {
+impl LogContinuation {
     /// Reads the log in `wal_dir` and the `.snap` files in `snap_dir` without modifying them.
     /// The caller must ensure that no other process is writing to the log.
     ///
@@ -127,13 +121,14 @@ impl Continuation {
         wal_dir: &Path,
         snap_dir: &Path,
         db: DbPosition,
-    ) -> Result<Continuation, WalError> {
-        let segments = open_segments(disk, wal_dir, &segments(disk, wal_dir)?, OpenMode::Read)?;
+    ) -> Result<LogContinuation, WalError> {
+        let segments =
+            open_segments(disk, wal_dir, &list_segments(disk, wal_dir)?, OpenMode::Read)?;
         let head_crcs = segments.iter().map(read_head_crc).collect::<Result<Vec<_>, _>>()?;
         // Only the first segment of a log starts with checksum 0.
         let first_segment = head_crcs.iter().rposition(|crc| *crc == Some(0)).unwrap_or(0);
 
-        let mut log = Continuation {
+        let mut log = LogContinuation {
             db,
             metadata: None,
             hard_state: HardState::default(),
@@ -171,14 +166,14 @@ impl Continuation {
     /// # Errors
     /// Fails if the owner is unknown, the log cannot rebuild an empty database, or the two have
     /// different histories.
-    pub fn check(&self) -> Result<Metadata, Mismatch> {
-        let metadata = self.metadata.ok_or(Mismatch::UnknownOwner)?;
+    pub fn check(&self) -> Result<WalMetadata, LogDbMismatch> {
+        let metadata = self.metadata.ok_or(LogDbMismatch::UnknownOwner)?;
         if self.db.index == Index(0) && (self.may_be_restored || self.last_term() <= BOOTSTRAP_TERM)
         {
-            return Err(Mismatch::IncompleteHistory);
+            return Err(LogDbMismatch::IncompleteHistory);
         }
         if self.db.term != Term(0) && self.applied_term.is_some_and(|term| term != self.db.term) {
-            return Err(Mismatch::OtherHistory(self.db.index));
+            return Err(LogDbMismatch::DivergedHistory(self.db.index));
         }
 
         Ok(metadata)
@@ -190,16 +185,16 @@ impl Continuation {
     }
 
     /// Returns what is or may be lost, or `None` if the log is complete after the database.
-    pub fn loss(&self) -> Option<Loss> {
+    pub fn loss(&self) -> Option<LostEntries> {
         let first_lost_index = self.last_index().next();
         let last_lost_index =
             Some(self.last_known_index).filter(|index| *index >= first_lost_index);
         // In a cluster with a single voter, no other member depends on its vote.
         let may_lack_vote = self.may_lack_hard_state && !self.db.is_only_voter;
         let is_end_unknown = self.may_lack_entries || may_lack_vote;
-        (last_lost_index.is_some() || is_end_unknown).then_some(Loss {
-            first: first_lost_index,
-            last_known: last_lost_index,
+        (last_lost_index.is_some() || is_end_unknown).then_some(LostEntries {
+            first_index: first_lost_index,
+            last_known_index: last_lost_index,
             is_end_unknown,
         })
     }
@@ -217,8 +212,7 @@ impl Continuation {
 
     /// Returns whether a snapshot or configuration change that is newer than the database
     /// mentions a member other than the log's owner.
-    // RENAME names_other_members=mentions_other_members
-    pub fn names_other_members(&self) -> bool {
+    pub fn mentions_other_members(&self) -> bool {
         let owner = self.metadata.map(|metadata| metadata.member);
         self.later_members.iter().any(|member| Some(*member) != owner)
     }
@@ -232,8 +226,8 @@ impl Continuation {
     /// configuration at that index.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Continuation::check`].
-    pub fn new_log(&self, conf_state: ConfState) -> Result<NewLog, Mismatch> {
+    /// Fails under the same conditions as [`LogContinuation::check`].
+    pub fn new_log(&self, conf_state: ConfState) -> Result<ReplacementLog, LogDbMismatch> {
         let metadata = self.check()?;
         let mark = if self.db.index == Index(0) {
             SnapshotMark::default()
@@ -249,7 +243,7 @@ impl Continuation {
             hard_state.term = last_term;
             hard_state.vote = MemberId::NONE;
         }
-        Ok(NewLog { metadata, mark, hard_state, entries: self.entries.clone() })
+        Ok(ReplacementLog { metadata, mark, hard_state, entries: self.entries.clone() })
     }
 
     /// Replaces the log that was read with `new_log`, and keeps its segments as `NAME.wal.broken`.
@@ -258,7 +252,12 @@ impl Continuation {
     ///
     /// # Errors
     /// Fails on an I/O error. The recovery can then be repeated.
-    pub fn replace(self, disk: &dyn Disk, dir: &Path, new_log: &NewLog) -> Result<(), WalError> {
+    pub fn replace(
+        self,
+        disk: &dyn Disk,
+        dir: &Path,
+        new_log: &ReplacementLog,
+    ) -> Result<(), WalError> {
         if !self.is_resumed_recovery {
             remove_old_broken_segments(disk, dir)?;
         }
@@ -303,7 +302,7 @@ impl Continuation {
             return;
         }
 
-        if let Ok(Some(change)) = ConfChangeV2::of_entry(&entry) {
+        if let Ok(Some(change)) = ConfChangeV2::from_entry(&entry) {
             self.later_members.extend(change.changes.iter().map(|change| change.node));
         }
         if entry.index == self.last_index().next() && entry.term >= self.last_term() {
@@ -339,7 +338,7 @@ impl Continuation {
     /// Records that one or more records are unreadable.
     fn add_gap(&mut self, gap: RecordGap, looks_like_lost_write: bool) {
         self.may_lack_hard_state = true;
-        if gap == RecordGap::One(Some(Kind::State)) {
+        if gap == RecordGap::One(Some(WalRecordKind::State)) {
             return;
         }
 
@@ -405,9 +404,9 @@ fn read_head_crc(segment: &Segment) -> Result<Option<u32>, WalError> {
     }
 }
 
-/// Adds the records of one segment to a [`Continuation`].
+/// Adds the records of one segment to a [`LogContinuation`].
 struct SegmentVisitor<'a> {
-    log: &'a mut Continuation,
+    log: &'a mut LogContinuation,
     is_last: bool,
     next_head_crc: Option<u32>,
     /// Whether lost writes explain the damage at the current position.
@@ -418,7 +417,7 @@ impl SegmentVisitor<'_> {
     /// Reads a segment, given the running checksum `crc` at the end of the previous one. Returns
     /// the checksum at the end of this segment, if known.
     fn read(&mut self, segment: &Segment, crc: Option<u32>) -> Result<Option<u32>, WalError> {
-        let previous_index = Index(segment.name.first.0.saturating_sub(1));
+        let previous_index = Index(segment.name.first_index.0.saturating_sub(1));
         self.log.last_known_index = self.log.last_known_index.max(previous_index);
 
         match read_segment(segment, crc, self.is_last, self) {
@@ -447,25 +446,25 @@ impl RecordVisitor for SegmentVisitor<'_> {
     fn on_content(
         &mut self,
         position: &RecordPosition<'_>,
-        content: Content,
+        content: WalRecordContent,
     ) -> Result<(), WalError> {
         let log = &mut *self.log;
         match content {
-            Content::Crc => {}
-            Content::Metadata(metadata) => {
+            WalRecordContent::Crc => {}
+            WalRecordContent::Metadata(metadata) => {
                 if *log.metadata.get_or_insert(metadata) != metadata {
                     return Err(
                         position.corruption_error("the log of one member", "that of another")
                     );
                 }
             }
-            Content::State(hard_state) => {
+            WalRecordContent::State(hard_state) => {
                 log.hard_state = hard_state;
                 log.may_lack_hard_state = false;
                 log.last_known_index = log.last_known_index.max(hard_state.commit);
             }
-            Content::Snapshot(mark) => log.add_snapshot(&mark),
-            Content::Entry(entry) => log.add_entry(entry),
+            WalRecordContent::Snapshot(mark) => log.add_snapshot(&mark),
+            WalRecordContent::Entry(entry) => log.add_entry(entry),
         }
         Ok(())
     }

@@ -9,12 +9,10 @@ use mainstay_types::{Index, MemberId, Term};
 
 /// The error for an entry or message of a kind that this version does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{} kind {number} is not known; a newer version wrote it", self.of)]
-// RENAME UnknownKind=UnknownRaftKind
-pub struct UnknownKind {
+#[error("{} kind {number} is not known; a newer version wrote it", self.type_name)]
+pub struct UnknownRaftKind {
     /// The type of the value: `entry` or `message`.
-    // RENAME of=type_name
-    pub of: &'static str,
+    pub type_name: &'static str,
     /// The unrecognized protobuf enum value.
     pub number: i32,
 }
@@ -33,12 +31,13 @@ pub fn entry_to_pb(entry: &Entry) -> raftpb::Entry {
 ///
 /// # Errors
 /// Fails if the entry's kind is unknown.
-pub fn entry_from_pb(entry: raftpb::Entry) -> Result<Entry, UnknownKind> {
+pub fn entry_from_pb(entry: raftpb::Entry) -> Result<Entry, UnknownRaftKind> {
     let number = entry.r#type.unwrap_or_default();
     Ok(Entry {
         term: Term(entry.term.unwrap_or_default()),
         index: Index(entry.index.unwrap_or_default()),
-        kind: entry_kind_from_number(number as u64).ok_or(UnknownKind { of: "entry", number })?,
+        kind: entry_kind_from_number(number as u64)
+            .ok_or(UnknownRaftKind { type_name: "entry", number })?,
         data: entry.data.unwrap_or_default(),
     })
 }

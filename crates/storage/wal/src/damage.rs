@@ -35,7 +35,7 @@
 use std::ops::Range;
 
 use crate::record::{
-    Content, FRAMING_BYTES_MAX, Kind, LENGTH_BYTES, LengthField, Record, TAG_KIND,
+    FRAMING_BYTES_MAX, LENGTH_BYTES, LengthField, Record, TAG_KIND, WalRecordContent, WalRecordKind,
 };
 use crate::zeros::used_len;
 use mainstay_raft::HardState;
@@ -336,7 +336,8 @@ impl SuspectPosition<'_> {
     /// Returns the range spanning all bytes of `record` that may have been lost in a power cut.
     /// Returns `None` unless the record is an entry in the last segment.
     fn lost_entry_range(&self, record: Option<Record<'_>>) -> Option<Range<usize>> {
-        let entry = record.filter(|record| self.is_last_segment && record.kind == Kind::Entry)?;
+        let entry =
+            record.filter(|record| self.is_last_segment && record.kind == WalRecordKind::Entry)?;
         self.zeroed_ranges(self.offset + LENGTH_BYTES + entry.len)
             .reduce(|span, range| span.start..range.end)
     }
@@ -359,7 +360,7 @@ impl SuspectPosition<'_> {
         let kind_offset = self.offset + LENGTH_BYTES;
         if let Some([tag, kind]) = self.bytes.get(kind_offset..kind_offset + 2)
             && *tag == TAG_KIND
-            && let Some(kind) = Kind::from_number(u64::from(*kind))
+            && let Some(kind) = WalRecordKind::from_number(u64::from(*kind))
         {
             later_records.add_record(kind, &[], self.offset);
             later_records.count = 0;
@@ -425,10 +426,11 @@ impl SuspectPosition<'_> {
         // Check the tag and kind first, to avoid copying the record if they are invalid.
         let mut bytes =
             record_prefix[..record_prefix.len().min(length.record_len as usize)].to_vec();
-        let Some(kind) = bytes.get(1).and_then(|kind| Kind::from_number(u64::from(*kind))) else {
+        let Some(kind) = bytes.get(1).and_then(|kind| WalRecordKind::from_number(u64::from(*kind)))
+        else {
             return false;
         };
-        if bytes.first() != Some(&TAG_KIND) || (kind == Kind::Crc) != (self.offset == 0) {
+        if bytes.first() != Some(&TAG_KIND) || (kind == WalRecordKind::Crc) != (self.offset == 0) {
             return false;
         }
 
@@ -436,7 +438,7 @@ impl SuspectPosition<'_> {
         Record::parse(&bytes).is_some_and(|record| {
             record.len == bytes.len()
                 && record.has_valid_crc(self.crc)
-                && Content::decode(record.kind, record.data).is_ok()
+                && WalRecordContent::decode(record.kind, record.data).is_ok()
         })
     }
 
@@ -470,18 +472,18 @@ struct FollowingRecords {
 }
 
 impl FollowingRecords {
-    fn add_record(&mut self, kind: Kind, data: &[u8], offset: usize) {
+    fn add_record(&mut self, kind: WalRecordKind, data: &[u8], offset: usize) {
         self.count += 1;
-        if self.is_save_complete || (self.has_entry && kind == Kind::Snapshot) {
+        if self.is_save_complete || (self.has_entry && kind == WalRecordKind::Snapshot) {
             self.sync_proof_offset.get_or_insert(offset);
         }
 
         match kind {
-            Kind::Entry => self.has_entry = true,
-            Kind::Snapshot => self.is_save_complete = true,
-            Kind::State => {
+            WalRecordKind::Entry => self.has_entry = true,
+            WalRecordKind::Snapshot => self.is_save_complete = true,
+            WalRecordKind::State => {
                 self.is_save_complete |= self.has_entry;
-                if let Ok(Content::State(state)) = Content::decode(kind, data) {
+                if let Ok(WalRecordContent::State(state)) = WalRecordContent::decode(kind, data) {
                     // A new term or vote is synced immediately.
                     let previous_state = self.hard_state.replace(state);
                     self.is_save_complete |= previous_state.is_some_and(|previous| {
@@ -489,7 +491,7 @@ impl FollowingRecords {
                     });
                 }
             }
-            Kind::Metadata | Kind::Crc => {}
+            WalRecordKind::Metadata | WalRecordKind::Crc => {}
         }
     }
 }
@@ -503,8 +505,8 @@ pub(crate) fn parse_frame(bytes: &[u8], offset: usize) -> Option<(Record<'_>, us
     let frame = bytes.get(offset..end)?;
     let record = Record::parse(&frame[LENGTH_BYTES..])?;
     let is_well_formed = record.len as u64 == length.record_len
-        && !matches!(record.kind, Kind::Crc | Kind::Metadata)
-        && Content::decode(record.kind, record.data).is_ok();
+        && !matches!(record.kind, WalRecordKind::Crc | WalRecordKind::Metadata)
+        && WalRecordContent::decode(record.kind, record.data).is_ok();
     is_well_formed.then_some((record, end))
 }
 

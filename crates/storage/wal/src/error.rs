@@ -45,8 +45,7 @@ pub enum WalError {
          files of the log, or this is the wrong directory",
         dir.display()
     )]
-    // RENAME BeginsLate=StartsAfterSnapshot
-    BeginsLate {
+    StartsAfterSnapshot {
         /// The log's directory.
         dir: PathBuf,
         /// The index of the snapshot to start from.
@@ -75,8 +74,7 @@ pub enum WalError {
          see what can be recovered",
         dir.display()
     )]
-    // RENAME Replaced=ReplacedBySnapshot
-    Replaced {
+    ReplacedBySnapshot {
         /// The log's directory.
         dir: PathBuf,
         /// The snapshot's index.
@@ -90,8 +88,7 @@ pub enum WalError {
          version wrote it: run that version",
         file.display()
     )]
-    // RENAME Newer=NewerFormat
-    Newer {
+    NewerFormat {
         /// The segment that contains the record.
         file: PathBuf,
         /// The offset of the record.
@@ -137,8 +134,7 @@ pub enum WalError {
 
 impl WalError {
     /// Whether the disk is full or the disk quota is exceeded.
-    // RENAME is_full=is_disk_full
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         let is_out_of_space =
             |kind| matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
         matches!(self, WalError::Disk { source, .. } if is_out_of_space(source.kind()))
@@ -146,7 +142,7 @@ impl WalError {
 
     /// Whether the call may be retried once the disk has space. A failed sync is never retried.
     pub fn may_retry(&self) -> bool {
-        self.is_full() && !matches!(self, WalError::Disk { operation: "sync", .. })
+        self.is_disk_full() && !matches!(self, WalError::Disk { operation: "sync", .. })
     }
 
     /// Whether synced bytes have changed.

@@ -81,16 +81,17 @@ mod wal;
 mod zeros;
 
 pub use error::WalError;
-pub use name::{SegmentName, segments};
+pub use name::{SegmentName, list_segments};
 pub use raw::{RawRecord, read_raw};
-pub use record::{Content, Kind, Metadata, SnapshotMark};
+pub use record::{SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
 pub use replay::{
-    Replay, exists, has_replaced_entry, lock_segments, owner, read, scan_live, valid_snapshots,
+    WalReplay, exists, has_replaced_entry, lock_segments, read, read_owner, scan_live,
+    valid_snapshots,
 };
-pub use restart::NewLog;
+pub use restart::ReplacementLog;
 pub use segment::TornTail;
 pub use tail::TailReader;
-pub use wal::{Observer, Step, Wal, WalOptions, WhenFull};
+pub use wal::{DiskFullHandler, Wal, WalOptions, WritePhase, WritePhaseObserver};
 pub use zeros::used_len;
 
 #[cfg(test)]

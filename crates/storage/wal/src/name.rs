@@ -13,8 +13,7 @@ pub struct SegmentName {
     /// The sequence number of the segment, starting at 0.
     pub seq: u64,
     /// The index that the first entry was expected to have when the segment was created.
-    // RENAME first=first_index
-    pub first: Index,
+    pub first_index: Index,
 }
 
 impl SegmentName {
@@ -23,7 +22,7 @@ impl SegmentName {
         let (seq, first_index) = name.strip_suffix(".wal")?.split_once('-')?;
         Some(SegmentName {
             seq: parse_padded_hex(seq)?,
-            first: Index(parse_padded_hex(first_index)?),
+            first_index: Index(parse_padded_hex(first_index)?),
         })
     }
 }
@@ -38,7 +37,7 @@ pub(crate) fn parse_padded_hex(digits: &str) -> Option<u64> {
 
 impl std::fmt::Display for SegmentName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016x}-{:016x}.wal", self.seq, self.first.0)
+        write!(f, "{:016x}-{:016x}.wal", self.seq, self.first_index.0)
     }
 }
 
@@ -46,8 +45,7 @@ impl std::fmt::Display for SegmentName {
 ///
 /// # Errors
 /// Fails if the directory cannot be listed.
-// RENAME segments=list_segments
-pub fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
+pub fn list_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentName>, WalError> {
     let names = disk.list(dir).context("list", dir)?;
     let mut segments: Vec<SegmentName> =
         names.iter().filter_map(|name| SegmentName::parse(name)).collect();
@@ -62,16 +60,16 @@ pub(crate) fn list_segments_from(
     dir: &Path,
     index: Index,
 ) -> Result<Vec<SegmentName>, WalError> {
-    let mut names = segments(disk, dir)?;
+    let mut names = list_segments(disk, dir)?;
     if names.is_empty() {
         let detail = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
         return Err(WalError::Missing { dir: dir.to_owned(), detail });
     }
 
-    let Some(start) = names.iter().rposition(|segment| segment.first <= index) else {
+    let Some(start) = names.iter().rposition(|segment| segment.first_index <= index) else {
         let dir = dir.to_owned();
         let oldest = names[0].to_string();
-        return Err(WalError::BeginsLate { dir, from: index, oldest });
+        return Err(WalError::StartsAfterSnapshot { dir, from: index, oldest });
     };
 
     names.drain(..start);
@@ -96,7 +94,7 @@ mod tests {
 
     #[test]
     fn segment_name_matches_upstream_format() {
-        let name = SegmentName { seq: 10, first: Index(0xabc) };
+        let name = SegmentName { seq: 10, first_index: Index(0xabc) };
         assert_eq!(name.to_string(), "000000000000000a-0000000000000abc.wal");
         assert_eq!(SegmentName::parse(&name.to_string()), Some(name));
         for invalid_name in ["0.tmp", "a-b.wal", "000000000000000a-0000000000000abc.wal.broken"] {

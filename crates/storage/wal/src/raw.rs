@@ -6,7 +6,7 @@ use mainstay_env::{Disk, OpenMode};
 
 use crate::error::WalError;
 use crate::name::SegmentName;
-use crate::record::{Content, Kind};
+use crate::record::{WalRecordContent, WalRecordKind};
 use crate::segment::{RecordPosition, Segment, SegmentReader};
 
 /// A well-formed record, whose checksum may be wrong.
@@ -15,7 +15,7 @@ pub struct RawRecord<'a> {
     /// The position in the segment, in bytes.
     pub offset: u64,
     /// The kind as stored, which the checksum does not cover.
-    pub kind: Kind,
+    pub kind: WalRecordKind,
     /// The checksum in the record.
     pub stored_crc: u32,
     /// The checksum computed from `data` and the previous record's stored checksum.
@@ -26,8 +26,8 @@ pub struct RawRecord<'a> {
 
 impl RawRecord<'_> {
     /// Decodes the data. Returns `None` if it is invalid for the record's kind.
-    pub fn content(&self) -> Option<Content> {
-        Content::decode(self.kind, self.data).ok()
+    pub fn content(&self) -> Option<WalRecordContent> {
+        WalRecordContent::decode(self.kind, self.data).ok()
     }
 }
 

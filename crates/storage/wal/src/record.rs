@@ -8,7 +8,7 @@
 //! tag. The reader checks their form instead, because etcd writes each record in exactly one way:
 //! kind, crc, data, with the shortest varints. A record therefore implies its own length, and the
 //! length field, the tags and the kind must agree with it. Each of the five kinds has either a
-//! fixed position, or data that no other kind can have (see [`Content::decode`]).
+//! fixed position, or data that no other kind can have (see [`WalRecordContent::decode`]).
 
 use bytes::Bytes;
 use mainstay_proto::{Message, etcdserverpb, walpb};
@@ -51,8 +51,7 @@ const TAG_STATE_COMMIT: u8 = 0x18;
 
 /// Identifies the owner of a log. It is repeated at the start of every segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Metadata=WalMetadata
-pub struct Metadata {
+pub struct WalMetadata {
     /// The member that writes the log.
     pub member: MemberId,
     /// The member's cluster.
@@ -84,28 +83,27 @@ impl SnapshotMark {
 
 /// The kind of a log record, which determines how its data is decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Kind=WalRecordKind
-pub enum Kind {
-    /// See [`Content::Metadata`].
+pub enum WalRecordKind {
+    /// See [`WalRecordContent::Metadata`].
     Metadata,
-    /// See [`Content::Entry`].
+    /// See [`WalRecordContent::Entry`].
     Entry,
-    /// See [`Content::State`].
+    /// See [`WalRecordContent::State`].
     State,
-    /// See [`Content::Crc`].
+    /// See [`WalRecordContent::Crc`].
     Crc,
-    /// See [`Content::Snapshot`].
+    /// See [`WalRecordContent::Snapshot`].
     Snapshot,
 }
 
-impl Kind {
-    pub(crate) fn from_number(number: u64) -> Option<Kind> {
+impl WalRecordKind {
+    pub(crate) fn from_number(number: u64) -> Option<WalRecordKind> {
         match number {
-            KIND_METADATA => Some(Kind::Metadata),
-            KIND_ENTRY => Some(Kind::Entry),
-            KIND_STATE => Some(Kind::State),
-            KIND_CRC => Some(Kind::Crc),
-            KIND_SNAPSHOT => Some(Kind::Snapshot),
+            KIND_METADATA => Some(WalRecordKind::Metadata),
+            KIND_ENTRY => Some(WalRecordKind::Entry),
+            KIND_STATE => Some(WalRecordKind::State),
+            KIND_CRC => Some(WalRecordKind::Crc),
+            KIND_SNAPSHOT => Some(WalRecordKind::Snapshot),
             _ => None,
         }
     }
@@ -149,10 +147,10 @@ impl LengthField {
 /// A well-formed record whose checksum has not been verified yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record<'a> {
-    pub(crate) kind: Kind,
+    pub(crate) kind: WalRecordKind,
     /// The stored checksum.
     pub(crate) crc: u32,
-    /// The payload; empty only for [`Kind::Crc`].
+    /// The payload; empty only for [`WalRecordKind::Crc`].
     pub(crate) data: &'a [u8],
     /// Length of the encoded record in bytes, determined without the frame's length field.
     pub(crate) len: usize,
@@ -178,9 +176,9 @@ impl<'a> Record<'a> {
     /// Decodes the record at the start of `bytes`. More bytes may follow.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Record<'a>> {
         let mut decoder = StrictDecoder { bytes, offset: 0 };
-        let kind = Kind::from_number(decoder.read_field(TAG_KIND)?)?;
+        let kind = WalRecordKind::from_number(decoder.read_field(TAG_KIND)?)?;
         let crc = u32::try_from(decoder.read_field(TAG_CRC)?).ok()?;
-        let data = if kind == Kind::Crc {
+        let data = if kind == WalRecordKind::Crc {
             &[]
         } else {
             let data_len = usize::try_from(decoder.read_field(TAG_DATA)?).ok()?;
@@ -189,7 +187,7 @@ impl<'a> Record<'a> {
         Some(Record { kind, crc, data, len: decoder.offset })
     }
 
-    /// Whether the stored checksum is correct, given the previous record's. A [`Kind::Crc`] record
+    /// Whether the stored checksum is correct, given the previous record's. A [`WalRecordKind::Crc`] record
     /// is always valid, because it sets the running checksum.
     pub(crate) fn has_valid_crc(&self, previous_crc: u32) -> bool {
         self.computed_crc(previous_crc) == self.crc
@@ -197,7 +195,7 @@ impl<'a> Record<'a> {
 
     /// Computes the checksum that this record should have, given the previous record's.
     pub(crate) fn computed_crc(&self, previous_crc: u32) -> u32 {
-        if self.kind == Kind::Crc {
+        if self.kind == WalRecordKind::Crc {
             self.crc
         } else {
             crc32c::crc32c_append(previous_crc, self.data)
@@ -267,10 +265,9 @@ pub(crate) enum ContentError {
 
 /// The decoded data of a record.
 #[derive(Debug)]
-// RENAME Content=WalRecordContent
-pub enum Content {
+pub enum WalRecordContent {
     /// The owner of the log, in the second record of each segment.
-    Metadata(Metadata),
+    Metadata(WalMetadata),
     /// A Raft entry, which replaces earlier records from its index on.
     Entry(Entry),
     /// The term, vote and commit index.
@@ -281,7 +278,7 @@ pub enum Content {
     Crc,
 }
 
-impl Content {
+impl WalRecordContent {
     /// Decodes the data of a record.
     ///
     /// The checksum does not cover the kind, so a flipped bit can turn one kind into another. An
@@ -289,31 +286,36 @@ impl Content {
     /// them: a hard state has a nonzero term, and only an entry of kind 0 may lack data. If a hard
     /// state is decoded as an entry, its term becomes the kind. Kinds 1 and 2 require data, and
     /// larger kinds do not exist.
-    pub(crate) fn decode(kind: Kind, data: &[u8]) -> Result<Content, ContentError> {
+    pub(crate) fn decode(
+        kind: WalRecordKind,
+        data: &[u8],
+    ) -> Result<WalRecordContent, ContentError> {
         match kind {
-            Kind::Metadata => decode_metadata(data).map(Content::Metadata),
-            Kind::Entry => decode_entry(data).map(Content::Entry),
-            Kind::State => decode_hard_state(data).map(Content::State),
-            Kind::Snapshot => decode_snapshot(data).map(Content::Snapshot),
-            Kind::Crc => Ok(Content::Crc),
+            WalRecordKind::Metadata => decode_metadata(data).map(WalRecordContent::Metadata),
+            WalRecordKind::Entry => decode_entry(data).map(WalRecordContent::Entry),
+            WalRecordKind::State => decode_hard_state(data).map(WalRecordContent::State),
+            WalRecordKind::Snapshot => decode_snapshot(data).map(WalRecordContent::Snapshot),
+            WalRecordKind::Crc => Ok(WalRecordContent::Crc),
         }
     }
 
     /// Decodes verified data whose stored kind is damaged, if it is an entry or a hard state. No
     /// data is valid as both, or as one of them and as another kind.
-    pub(crate) fn decode_without_kind(data: &[u8]) -> Option<Content> {
-        Content::decode(Kind::Entry, data).or_else(|_| Content::decode(Kind::State, data)).ok()
+    pub(crate) fn decode_without_kind(data: &[u8]) -> Option<WalRecordContent> {
+        WalRecordContent::decode(WalRecordKind::Entry, data)
+            .or_else(|_| WalRecordContent::decode(WalRecordKind::State, data))
+            .ok()
     }
 }
 
-fn decode_metadata(data: &[u8]) -> Result<Metadata, ContentError> {
+fn decode_metadata(data: &[u8]) -> Result<WalMetadata, ContentError> {
     let invalid_data_error =
         |found: String| ContentError::Invalid { expected: "a member and a cluster", found };
     let message = etcdserverpb::Metadata::decode(data)
         .map_err(|error| invalid_data_error(error.to_string()))?;
     match (message.node_id, message.cluster_id) {
         (Some(member), Some(cluster)) => {
-            Ok(Metadata { member: MemberId(member), cluster: ClusterId(cluster) })
+            Ok(WalMetadata { member: MemberId(member), cluster: ClusterId(cluster) })
         }
         _ => Err(invalid_data_error("one without the other".into())),
     }
@@ -436,7 +438,7 @@ impl RecordEncoder {
         self.encode_frame(KIND_CRC, &[], &[]);
     }
 
-    pub(crate) fn encode_metadata(&mut self, metadata: Metadata) {
+    pub(crate) fn encode_metadata(&mut self, metadata: WalMetadata) {
         let mut data = FieldBuffer::new();
         data.push_field(TAG_MEMBER_ID, metadata.member.0);
         data.push_field(TAG_CLUSTER_ID, metadata.cluster.0);

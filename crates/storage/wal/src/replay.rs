@@ -10,8 +10,8 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::{Index, Term};
 
 use crate::error::{IoContext, WalError};
-use crate::name::{SegmentName, check_sequence, list_segments_from, segments};
-use crate::record::{Content, Metadata, SnapshotMark};
+use crate::name::{SegmentName, check_sequence, list_segments, list_segments_from};
+use crate::record::{SnapshotMark, WalMetadata, WalRecordContent};
 use crate::segment::{
     ReadCursor, RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_head,
     read_live_segment, read_segment,
@@ -19,10 +19,9 @@ use crate::segment::{
 
 /// The content of a log after a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Replay=WalReplay
-pub struct Replay {
+pub struct WalReplay {
     /// The owner of the log.
-    pub metadata: Metadata,
+    pub metadata: WalMetadata,
     /// The last hard state; empty if there is none.
     pub hard_state: HardState,
     /// The entries after the snapshot, without gaps. Entries above `hard_state.commit` may still be
@@ -40,7 +39,7 @@ pub struct Replay {
 ///
 /// # Errors
 /// Fails if the log is damaged or incomplete, or has no record of the snapshot `start`.
-pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotMark) -> Result<Replay, WalError> {
+pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotMark) -> Result<WalReplay, WalError> {
     let names = list_segments_from(disk, dir, start.index)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
     let mut builder = ReplayBuilder::new(start);
@@ -71,7 +70,7 @@ pub fn scan_live(
 ) -> Result<Vec<SnapshotMark>, WalError> {
     collect_snapshots(disk, dir, |segments, visitor| {
         let result = read_segments(segments, &mut |position: &RecordPosition<'_>, content| {
-            if let Content::Entry(entry) = &content {
+            if let WalRecordContent::Entry(entry) = &content {
                 on_entry(entry);
             }
             visitor.on_content(position, content)
@@ -99,7 +98,7 @@ fn collect_snapshots(
     scan_segments: impl FnOnce(&[Segment], &mut dyn RecordVisitor) -> Result<(), WalError>,
 ) -> Result<Vec<SnapshotMark>, WalError> {
     // Reading starts at the oldest segment, whatever its first index is.
-    let names = segments(disk, dir)?;
+    let names = list_segments(disk, dir)?;
     if names.is_empty() {
         // This returns the error for a directory without segments.
         return list_segments_from(disk, dir, Index(0)).map(|_| Vec::new());
@@ -113,17 +112,17 @@ fn collect_snapshots(
     let mut later_terms = BTreeMap::new();
     scan_segments(&segments, &mut |position: &RecordPosition<'_>, content| {
         match content {
-            Content::Snapshot(mark) => {
+            WalRecordContent::Snapshot(mark) => {
                 later_terms.insert(mark.index, mark.term);
                 let segment_position =
                     segments.iter().position(|segment| segment.path == position.file);
                 marks.push((mark, segment_position));
             }
-            Content::State(state) => commit = state.commit,
-            Content::Entry(entry) => {
+            WalRecordContent::State(state) => commit = state.commit,
+            WalRecordContent::Entry(entry) => {
                 later_terms.entry(entry.index).and_modify(|term| *term = entry.term);
             }
-            Content::Metadata(_) | Content::Crc => {}
+            WalRecordContent::Metadata(_) | WalRecordContent::Crc => {}
         }
         Ok(())
     })?;
@@ -144,7 +143,7 @@ pub(crate) fn select_valid_marks(
     // does, the snapshot never took effect, and the log later reached its index through ordinary
     // appends (sim seed 201794).
     marks.retain(|(mark, record_segment)| {
-        let start_segment = names.iter().rposition(|name| name.first <= mark.index);
+        let start_segment = names.iter().rposition(|name| name.first_index <= mark.index);
         mark.index <= commit && (start_segment.is_none() || start_segment <= *record_segment)
     });
 
@@ -159,7 +158,7 @@ pub(crate) fn select_valid_marks(
 /// Fails on an I/O error.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     match disk.metadata(dir).context("look at", dir)? {
-        Some(metadata) if metadata.is_dir => Ok(!segments(disk, dir)?.is_empty()),
+        Some(metadata) if metadata.is_dir => Ok(!list_segments(disk, dir)?.is_empty()),
         _ => Ok(false),
     }
 }
@@ -168,9 +167,8 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
 ///
 /// # Errors
 /// Fails if there is no log, or the head of that segment is damaged.
-// RENAME owner=read_owner
-pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Metadata, WalError> {
-    let Some(newest_name) = segments(disk, dir)?.pop() else {
+pub fn read_owner(disk: &dyn Disk, dir: &Path) -> Result<WalMetadata, WalError> {
+    let Some(newest_name) = list_segments(disk, dir)?.pop() else {
         let detail = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
         return Err(WalError::Missing { dir: dir.to_owned(), detail });
     };
@@ -183,7 +181,8 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Result<Metadata, WalError> {
 /// # Errors
 /// Returns [`WalError::Locked`] if another process is using the log. Also fails on an I/O error.
 pub fn lock_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<Box<dyn File>>, WalError> {
-    let locked_segments = open_segments(disk, dir, &segments(disk, dir)?, OpenMode::ReadWrite)?;
+    let locked_segments =
+        open_segments(disk, dir, &list_segments(disk, dir)?, OpenMode::ReadWrite)?;
     Ok(locked_segments.into_iter().map(|segment| segment.file).collect())
 }
 
@@ -244,7 +243,7 @@ struct LeaderSnapshot {
     is_committed: bool,
 }
 
-/// Builds a [`Replay`] from the records of a log.
+/// Builds a [`WalReplay`] from the records of a log.
 pub(crate) struct ReplayBuilder {
     /// The snapshot from which the replay starts.
     start: SnapshotMark,
@@ -256,7 +255,7 @@ pub(crate) struct ReplayBuilder {
     /// A leader's snapshot after `start`. Once committed, it has replaced the entries collected
     /// here. (Upstream uses them anyway.)
     leader_snapshot: Option<LeaderSnapshot>,
-    metadata: Option<Metadata>,
+    metadata: Option<WalMetadata>,
     hard_state: HardState,
     entries: Vec<Entry>,
     /// The index of the last entry, or of a later snapshot.
@@ -285,11 +284,11 @@ impl ReplayBuilder {
     pub(crate) fn add_content(
         &mut self,
         position: &RecordPosition<'_>,
-        content: Content,
+        content: WalRecordContent,
     ) -> Result<(), WalError> {
         match content {
-            Content::Crc => {}
-            Content::Metadata(metadata) => {
+            WalRecordContent::Crc => {}
+            WalRecordContent::Metadata(metadata) => {
                 let owner = *self.metadata.get_or_insert(metadata);
                 if owner != metadata {
                     let expected = describe_owner(owner);
@@ -297,9 +296,9 @@ impl ReplayBuilder {
                     return Err(position.corruption_error(&expected, &actual));
                 }
             }
-            Content::State(state) => self.add_hard_state(state),
-            Content::Snapshot(mark) => self.add_snapshot(position, &mark),
-            Content::Entry(entry) => self.add_entry(position, entry)?,
+            WalRecordContent::State(state) => self.add_hard_state(state),
+            WalRecordContent::Snapshot(mark) => self.add_snapshot(position, &mark),
+            WalRecordContent::Entry(entry) => self.add_entry(position, entry)?,
         }
         Ok(())
     }
@@ -395,21 +394,21 @@ impl ReplayBuilder {
         Ok(())
     }
 
-    pub(crate) fn finish(self, dir: &Path, end: &SegmentEnd) -> Result<Replay, WalError> {
+    pub(crate) fn finish(self, dir: &Path, end: &SegmentEnd) -> Result<WalReplay, WalError> {
         if !self.has_start_record {
             let SnapshotMark { index, term, .. } = self.start;
             let missing_error = WalError::SnapshotMissing { dir: dir.to_owned(), index, term };
             return Err(self.term_mismatch_error.unwrap_or(missing_error));
         }
         if let Some(LeaderSnapshot { index, term, is_committed: true }) = self.leader_snapshot {
-            return Err(WalError::Replaced { dir: dir.to_owned(), index, term });
+            return Err(WalError::ReplacedBySnapshot { dir: dir.to_owned(), index, term });
         }
         let Some(metadata) = self.metadata else {
             let detail = "the log does not identify its member".to_owned();
             return Err(WalError::Missing { dir: dir.to_owned(), detail });
         };
 
-        Ok(Replay {
+        Ok(WalReplay {
             metadata,
             hard_state: self.hard_state,
             entries: self.entries,
@@ -419,14 +418,14 @@ impl ReplayBuilder {
     }
 }
 
-fn describe_owner(metadata: Metadata) -> String {
+fn describe_owner(metadata: WalMetadata) -> String {
     format!("the log of member {} in cluster {}", metadata.member, metadata.cluster)
 }
 
 /// An opened log, for [`crate::Wal`] to append to.
 pub(crate) struct OpenedLog {
     pub(crate) segments: Vec<Segment>,
-    pub(crate) replay: Replay,
+    pub(crate) replay: WalReplay,
     pub(crate) end: SegmentEnd,
     pub(crate) last_index: Index,
 }
@@ -443,7 +442,7 @@ pub(crate) fn open(
 
     let mut builder = ReplayBuilder::new(start);
     let end = read_segments(&segments, &mut |position: &RecordPosition<'_>, mut content| {
-        if let Content::Entry(entry) = &mut content
+        if let WalRecordContent::Entry(entry) = &mut content
             && entry.index > start.index
         {
             trim(entry);

@@ -9,8 +9,8 @@ use mainstay_env::{Disk, File, OpenMode};
 use mainstay_raft::{Entry, HardState};
 
 use crate::error::{IoContext, WalError};
-use crate::name::{SegmentName, segments};
-use crate::record::{Metadata, RecordEncoder, SnapshotMark};
+use crate::name::{SegmentName, list_segments};
+use crate::record::{RecordEncoder, SnapshotMark, WalMetadata};
 use crate::wal::lock_file;
 
 /// Bytes allocated after the last record. They show that no later segment is missing
@@ -21,10 +21,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// The content of a log that replaces a damaged one.
 #[derive(Debug)]
-// RENAME NewLog=ReplacementLog
-pub struct NewLog {
+pub struct ReplacementLog {
     /// The owner of the log.
-    pub metadata: Metadata,
+    pub metadata: WalMetadata,
     /// The snapshot after which the log starts. Its `.snap` file and database must be durable.
     pub mark: SnapshotMark,
     /// The hard state, whose commit index is between the snapshot and the last entry.
@@ -33,7 +32,7 @@ pub struct NewLog {
     pub entries: Vec<Entry>,
 }
 
-impl NewLog {
+impl ReplacementLog {
     /// Adds the log to `dir` as its newest segment, and returns the old segments. No member accepts
     /// the log until the caller has removed those, because the checksum chain is broken.
     ///
@@ -43,16 +42,16 @@ impl NewLog {
         self.write_with_initial_crc(disk, dir, 0)
     }
 
-    /// Like [`NewLog::write`], but starts with the running checksum `crc`.
+    /// Like [`ReplacementLog::write`], but starts with the running checksum `crc`.
     pub(crate) fn write_with_initial_crc(
         &self,
         disk: &dyn Disk,
         dir: &Path,
         crc: u32,
     ) -> Result<Vec<SegmentName>, WalError> {
-        let old_segments = segments(disk, dir)?;
+        let old_segments = list_segments(disk, dir)?;
         let seq = old_segments.last().map_or(0, |newest| newest.seq.saturating_add(1));
-        let name = SegmentName { seq, first: self.mark.index };
+        let name = SegmentName { seq, first_index: self.mark.index };
 
         let temp_path = dir.join("anew.tmp");
         if disk.metadata(&temp_path).context("look at", &temp_path)?.is_some() {
@@ -63,7 +62,7 @@ impl NewLog {
 
         let records_len = self.write_records(&*file, crc).context("write", &temp_path)?;
         match file.allocate(records_len + SPARE_BYTES).context("reserve space for", &temp_path) {
-            Err(error) if error.is_full() => {}
+            Err(error) if error.is_disk_full() => {}
             result => result?,
         }
         file.sync().context("sync", &temp_path)?;
@@ -102,7 +101,7 @@ impl NewLog {
 
 /// Removes the segments that earlier recoveries have set aside, so that they do not fill the disk.
 pub(crate) fn remove_old_broken_segments(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
-    let Some(oldest_segment) = segments(disk, dir)?.first().copied() else { return Ok(()) };
+    let Some(oldest_segment) = list_segments(disk, dir)?.first().copied() else { return Ok(()) };
     for file_name in disk.list(dir).context("list", dir)? {
         let segment = SegmentName::parse(file_name.trim_end_matches(".broken"));
         if segment.is_some_and(|segment| segment < oldest_segment) {

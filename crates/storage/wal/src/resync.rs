@@ -13,14 +13,14 @@
 use mainstay_types::Index;
 
 use crate::damage::{SuspectPosition, parse_frame};
-use crate::record::{Content, Kind, LENGTH_BYTES, LengthField, Record};
+use crate::record::{LENGTH_BYTES, LengthField, Record, WalRecordContent, WalRecordKind};
 use crate::zeros::used_len;
 
 /// The number of records that a damaged region hides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordGap {
     /// One record, with its kind if that is certain.
-    One(Option<Kind>),
+    One(Option<WalRecordKind>),
     /// An unknown number of records.
     Many,
 }
@@ -72,7 +72,7 @@ fn resync_after_one_record(bytes: &[u8], offset: usize, previous_crc: u32) -> Op
             [stored_crc, computed_crc].into_iter().flatten().find(verifies_next_record)
         {
             let is_hard_state = |record: &Record<'_>| {
-                record.kind == Kind::State && record.data.len() <= STATE_BYTES_MAX
+                record.kind == WalRecordKind::State && record.data.len() <= STATE_BYTES_MAX
             };
             // If the checksum matches, the damaged part may be the kind itself.
             let state_record =
@@ -152,8 +152,9 @@ struct RecordChain {
 
 /// Follows the checksum chain from `first_record`, whose frame ends at offset `end`.
 fn follow_chain(bytes: &[u8], first_record: &Record<'_>, end: usize) -> RecordChain {
-    let entry_index = |record: &Record<'_>| match Content::decode(record.kind, record.data) {
-        Ok(Content::Entry(entry)) => Some(entry.index),
+    let entry_index = |record: &Record<'_>| match WalRecordContent::decode(record.kind, record.data)
+    {
+        Ok(WalRecordContent::Entry(entry)) => Some(entry.index),
         _ => None,
     };
 

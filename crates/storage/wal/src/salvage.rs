@@ -15,7 +15,7 @@
 //! if the database proves that the hole was synced. Otherwise the end of the log is unknown.
 //!
 //! If the end of a log cannot be read, its last hard state is unknown
-//! ([`Salvage::open_without_end`]). Such a log can also be restarted, but the member must first
+//! ([`SalvagedLog::open_without_end`]). Such a log can also be restarted, but the member must first
 //! learn from its peers what it may have promised.
 
 use std::path::{Path, PathBuf};
@@ -26,17 +26,16 @@ use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, Term};
 
 use crate::error::WalError;
-use crate::name::{SegmentName, check_sequence, segments};
-use crate::record::{Content, Kind, Metadata, SnapshotMark};
+use crate::name::{SegmentName, check_sequence, list_segments};
+use crate::record::{SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
 use crate::replay::{open_segments, read_segments, select_valid_marks};
-use crate::restart::{NewLog, remove_old_broken_segments, set_segments_aside};
+use crate::restart::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
 use crate::resync::{RecordGap, ResyncPoint};
 use crate::segment::{RecordPosition, RecordVisitor, Segment, read_head};
 use crate::wal::clean_tail;
 
 /// A damaged log, opened and locked.
-// RENAME Salvage=SalvagedLog
-pub struct Salvage {
+pub struct SalvagedLog {
     dir: PathBuf,
     /// The segments, which stay locked while they are open.
     _segments: Vec<Segment>,
@@ -48,7 +47,7 @@ pub struct Salvage {
 /// The intact content of a damaged log.
 #[derive(Default)]
 struct IntactLog {
-    metadata: Option<Metadata>,
+    metadata: Option<WalMetadata>,
     hard_state: HardState,
     /// Snapshot records, with the path of their segment.
     marks: Vec<(SnapshotMark, PathBuf)>,
@@ -68,7 +67,7 @@ struct IntactLog {
     applied_index: Index,
 }
 
-impl Salvage {
+impl SalvagedLog {
     /// Opens and locks the log in `dir`, and reads its intact records. Like [`crate::Wal::open`],
     /// it truncates a torn tail but changes nothing else. `applied_index` comes from the database,
     /// and is 0 if unknown.
@@ -80,7 +79,7 @@ impl Salvage {
         disk: &Arc<dyn Disk>,
         dir: &Path,
         applied_index: Index,
-    ) -> Result<Salvage, WalError> {
+    ) -> Result<SalvagedLog, WalError> {
         let (segments, mut intact_log) = open_all_segments(disk, dir)?;
         intact_log.applied_index = applied_index;
         let end = read_segments(&segments, &mut intact_log)?;
@@ -89,15 +88,15 @@ impl Salvage {
         let last_segment = segments.last().expect("a log has at least one segment");
         clean_tail(&**disk, dir, last_segment, &end)?;
         intact_log.keep_valid_marks(&segments);
-        Ok(Salvage { dir: dir.to_owned(), _segments: segments, crc: end.crc, intact_log })
+        Ok(SalvagedLog { dir: dir.to_owned(), _segments: segments, crc: end.crc, intact_log })
     }
 
-    /// Opens a log that [`Salvage::open`] rejects, without modifying it. The log may have lost
+    /// Opens a log that [`SalvagedLog::open`] rejects, without modifying it. The log may have lost
     /// entries, votes and terms after the last readable record.
     ///
     /// # Errors
     /// Fails if the head of every segment is damaged, if the log is locked, or on an I/O error.
-    pub fn open_without_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<Salvage, WalError> {
+    pub fn open_without_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<SalvagedLog, WalError> {
         let (segments, mut intact_log) = open_all_segments(disk, dir)?;
         // Read up to the damage, or up to the end of the newest remaining segment.
         let damage = match read_segments(&segments, &mut intact_log) {
@@ -117,11 +116,11 @@ impl Salvage {
         // The new segment must not continue the checksum chain of the old ones, so that it cannot
         // be mistaken for their lost end while they still exist.
         let crc = 0;
-        Ok(Salvage { dir: dir.to_owned(), _segments: segments, crc, intact_log })
+        Ok(SalvagedLog { dir: dir.to_owned(), _segments: segments, crc, intact_log })
     }
 
     /// Returns the owner of the log.
-    pub fn metadata(&self) -> Metadata {
+    pub fn metadata(&self) -> WalMetadata {
         self.intact_log.metadata.expect("opening the log fails without metadata")
     }
 
@@ -131,8 +130,7 @@ impl Salvage {
     }
 
     /// Returns the committed snapshots that the log records, oldest first.
-    // RENAME marks=snapshot_marks
-    pub fn marks(&self) -> Vec<SnapshotMark> {
+    pub fn snapshot_marks(&self) -> Vec<SnapshotMark> {
         self.intact_log.marks.iter().map(|(mark, _)| mark.clone()).collect()
     }
 
@@ -146,12 +144,11 @@ impl Salvage {
     /// whether they continue the state. Otherwise the state must reach the end of the log, which
     /// may be the record of a leader's snapshot.
     pub fn min_index(&self) -> Index {
-        self.intact_log.entries.first().map_or(self.last(), |entry| entry.index)
+        self.intact_log.entries.first().map_or(self.last_index(), |entry| entry.index)
     }
 
     /// Returns the index of the last entry.
-    // RENAME last=last_index
-    pub fn last(&self) -> Index {
+    pub fn last_index(&self) -> Index {
         self.intact_log.last_index.unwrap_or_default()
     }
 
@@ -167,7 +164,7 @@ impl Salvage {
     }
 
     /// Starts a new log after the snapshot `mark`, whose `.snap` file and database are on disk.
-    /// `entries` is the part of [`Salvage::entries`] that follows the snapshot. `hard_state` must
+    /// `entries` is the part of [`SalvagedLog::entries`] that follows the snapshot. `hard_state` must
     /// not be older than the damaged log's hard state.
     ///
     /// # Errors
@@ -181,7 +178,7 @@ impl Salvage {
     ) -> Result<(), WalError> {
         let metadata = self.metadata();
         let new_log =
-            NewLog { metadata, mark: mark.clone(), hard_state, entries: entries.to_vec() };
+            ReplacementLog { metadata, mark: mark.clone(), hard_state, entries: entries.to_vec() };
 
         remove_old_broken_segments(&**disk, &self.dir)?;
         let old_segments = new_log.write_with_initial_crc(&**disk, &self.dir, self.crc)?;
@@ -194,7 +191,7 @@ fn open_all_segments(
     disk: &Arc<dyn Disk>,
     dir: &Path,
 ) -> Result<(Vec<Segment>, IntactLog), WalError> {
-    let names = segments(&**disk, dir)?;
+    let names = list_segments(&**disk, dir)?;
     let Some(oldest_name) = names.first() else {
         let detail = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
         return Err(WalError::Missing { dir: dir.to_owned(), detail });
@@ -213,11 +210,11 @@ impl RecordVisitor for IntactLog {
     fn on_content(
         &mut self,
         position: &RecordPosition<'_>,
-        content: Content,
+        content: WalRecordContent,
     ) -> Result<(), WalError> {
         match content {
-            Content::Crc => {}
-            Content::Metadata(metadata) => {
+            WalRecordContent::Crc => {}
+            WalRecordContent::Metadata(metadata) => {
                 let owner = *self.metadata.get_or_insert(metadata);
                 if owner != metadata {
                     return Err(
@@ -225,11 +222,11 @@ impl RecordVisitor for IntactLog {
                     );
                 }
             }
-            Content::State(state) => {
+            WalRecordContent::State(state) => {
                 self.hard_state = state;
                 self.has_state_after_damage = true;
             }
-            Content::Snapshot(mark) => {
+            WalRecordContent::Snapshot(mark) => {
                 let term = self.term_at(mark.index);
                 if let Some(term) = term.filter(|term| *term != mark.term) {
                     // A leader's snapshot may have replaced the log here. Salvage does not handle
@@ -249,7 +246,7 @@ impl RecordVisitor for IntactLog {
                 }
                 self.marks.push((mark, position.file.to_owned()));
             }
-            Content::Entry(entry) => self.add_entry(position, entry)?,
+            WalRecordContent::Entry(entry) => self.add_entry(position, entry)?,
         }
         Ok(())
     }
@@ -278,7 +275,7 @@ impl RecordVisitor for IntactLog {
         self.has_state_after_damage = false;
         match (gap, self.pending_gap) {
             // A later hard state replaces the damaged one.
-            (RecordGap::One(Some(Kind::State)), _) => {}
+            (RecordGap::One(Some(WalRecordKind::State)), _) => {}
             (RecordGap::One(_), None) => self.pending_gap = Some(gap),
             (RecordGap::Many, _) | (RecordGap::One(_), Some(_)) => {
                 self.pending_gap = Some(RecordGap::Many)
@@ -292,7 +289,10 @@ impl IntactLog {
     /// Creates the state before the first record of the oldest segment. Earlier segments were
     /// released, and the segment may contain a record of an older snapshot.
     fn before_segment(name: SegmentName) -> IntactLog {
-        IntactLog { last_index: name.first.0.checked_sub(1).map(Index), ..IntactLog::default() }
+        IntactLog {
+            last_index: name.first_index.0.checked_sub(1).map(Index),
+            ..IntactLog::default()
+        }
     }
 
     /// Removes the records of snapshots that never took effect.

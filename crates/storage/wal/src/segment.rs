@@ -9,7 +9,9 @@ use mainstay_types::limits::WAL_RECORD_BYTES_MAX;
 use crate::damage::{RecordDiagnosis, SECTOR_BYTES, SuspectPosition};
 use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
-use crate::record::{Content, ContentError, Kind, LENGTH_BYTES, LengthField, Metadata, Record};
+use crate::record::{
+    ContentError, LENGTH_BYTES, LengthField, Record, WalMetadata, WalRecordContent, WalRecordKind,
+};
 use crate::resync::{RecordGap, ResyncPoint, resync};
 use crate::zeros::used_len;
 
@@ -26,12 +28,10 @@ pub struct TornTail {
     /// Number of bytes from `offset` through the last nonzero byte.
     pub bytes: u64,
     /// Number of valid records after the incomplete one, which are discarded with it.
-    // RENAME following=following_records
-    pub following: u64,
+    pub following_records: u64,
     /// The path of a backup made before the segment was truncated. `None` if the log was opened
     /// read-only or the disk was too full.
-    // RENAME copy=backup_path
-    pub copy: Option<PathBuf>,
+    pub backup_path: Option<PathBuf>,
 }
 
 impl TornTail {
@@ -90,7 +90,7 @@ pub(crate) trait RecordVisitor {
     fn on_content(
         &mut self,
         position: &RecordPosition<'_>,
-        content: Content,
+        content: WalRecordContent,
     ) -> Result<(), WalError>;
 
     /// Whether reading may continue after damage. The head is the first two records of a segment.
@@ -120,11 +120,11 @@ pub(crate) trait RecordVisitor {
     }
 }
 
-impl<F: FnMut(&RecordPosition<'_>, Content) -> Result<(), WalError>> RecordVisitor for F {
+impl<F: FnMut(&RecordPosition<'_>, WalRecordContent) -> Result<(), WalError>> RecordVisitor for F {
     fn on_content(
         &mut self,
         position: &RecordPosition<'_>,
-        content: Content,
+        content: WalRecordContent,
     ) -> Result<(), WalError> {
         self(position, content)
     }
@@ -148,7 +148,7 @@ pub(crate) fn read_segment(
         crc: 0,
         record_count: 0,
         last_save_offset: 0,
-        last_kinds: [Kind::Crc; 2],
+        last_kinds: [WalRecordKind::Crc; 2],
     };
 
     loop {
@@ -179,7 +179,7 @@ struct SegmentScan<'a> {
     /// The offset from which records may not have been synced.
     last_save_offset: u64,
     /// The kinds of the last two records, oldest first.
-    last_kinds: [Kind; 2],
+    last_kinds: [WalRecordKind; 2],
 }
 
 impl SegmentScan<'_> {
@@ -197,23 +197,26 @@ impl SegmentScan<'_> {
         };
 
         // A hard state ends a save of entries, which is synced before the next record is written.
-        if self.last_kinds == [Kind::Entry, Kind::State] {
+        if self.last_kinds == [WalRecordKind::Entry, WalRecordKind::State] {
             self.last_save_offset = position.offset;
         }
         self.last_kinds = [self.last_kinds[1], record.kind];
         self.crc = record.crc;
 
         let content = check_record_order(position, self.record_count, record.kind).and_then(|()| {
-            Content::decode(record.kind, record.data).map_err(|error| position.decode_error(error))
+            WalRecordContent::decode(record.kind, record.data)
+                .map_err(|error| position.decode_error(error))
         });
         match content {
-            Ok(Content::Crc) => self.check_first_crc(end, visitor)?,
+            Ok(WalRecordContent::Crc) => self.check_first_crc(end, visitor)?,
             Ok(content) => visitor.on_content(position, content)?,
             // A checksum record is valid with any value, so nothing after a misplaced one verifies.
-            Err(error) if error.is_corrupt() && may_continue && record.kind != Kind::Crc => {
+            Err(error)
+                if error.is_corrupt() && may_continue && record.kind != WalRecordKind::Crc =>
+            {
                 let corrected_content = match self.record_count {
-                    1 => Content::decode(Kind::Metadata, record.data).ok(),
-                    _ => Content::decode_without_kind(record.data),
+                    1 => WalRecordContent::decode(WalRecordKind::Metadata, record.data).ok(),
+                    _ => WalRecordContent::decode_without_kind(record.data),
                 };
                 if let Some(content) = corrected_content {
                     visitor.on_corrected_record(error);
@@ -341,7 +344,7 @@ pub(crate) struct ReadCursor {
 pub(crate) fn read_live_segment(
     segment: &Segment,
     cursor: &mut ReadCursor,
-    visit: &mut dyn FnMut(Content) -> Result<bool, WalError>,
+    visit: &mut dyn FnMut(WalRecordContent) -> Result<bool, WalError>,
 ) -> Result<bool, WalError> {
     let mut reader = SegmentReader::new(segment)?;
     let start_offset = cursor.offset;
@@ -353,7 +356,7 @@ pub(crate) fn read_live_segment(
             break;
         }
         let Record { kind, crc, .. } = record;
-        if kind == Kind::Crc {
+        if kind == WalRecordKind::Crc {
             check_crc_chain(&position, segment.name, cursor.crc, crc)?;
         }
 
@@ -373,7 +376,7 @@ pub(crate) fn read_live_segment(
 pub(crate) struct SegmentHead {
     /// The running checksum with which the segment starts.
     pub(crate) crc: u32,
-    pub(crate) owner: Metadata,
+    pub(crate) owner: WalMetadata,
 }
 
 /// Reads and verifies the head of a segment.
@@ -381,7 +384,7 @@ pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
     let mut reader = SegmentReader::new(segment)?;
     let mut offset = 0;
     let mut crc = 0;
-    for kind in [Kind::Crc, Kind::Metadata] {
+    for kind in [WalRecordKind::Crc, WalRecordKind::Metadata] {
         let position = RecordPosition { file: &segment.path, offset };
         let Some((record, end)) = reader
             .read_frame(offset)?
@@ -393,7 +396,7 @@ pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
         let next_crc = record.crc;
         let content =
             reader.decode_content(kind, offset).map_err(|error| position.decode_error(error))?;
-        if let Content::Metadata(owner) = content {
+        if let WalRecordContent::Metadata(owner) = content {
             return Ok(SegmentHead { crc, owner });
         }
         crc = next_crc;
@@ -408,13 +411,13 @@ pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
 fn check_record_order(
     position: &RecordPosition<'_>,
     record_count: u64,
-    kind: Kind,
+    kind: WalRecordKind,
 ) -> Result<(), WalError> {
     let expected = match (record_count, kind) {
-        (0, Kind::Crc) | (1, Kind::Metadata) => return Ok(()),
+        (0, WalRecordKind::Crc) | (1, WalRecordKind::Metadata) => return Ok(()),
         (0, _) => "a crc record",
         (1, _) => "a metadata record",
-        (_, Kind::Crc | Kind::Metadata) => "an entry, state or snapshot record",
+        (_, WalRecordKind::Crc | WalRecordKind::Metadata) => "an entry, state or snapshot record",
         _ => return Ok(()),
     };
     Err(position.corruption_error(expected, &format!("a {kind:?} record")))
@@ -458,7 +461,7 @@ impl RecordPosition<'_> {
                 &format!("{found}: the record's kind is damaged"),
             ),
             ContentError::NewerFormat(detail) => {
-                WalError::Newer { file: self.file.to_owned(), offset: self.offset, detail }
+                WalError::NewerFormat { file: self.file.to_owned(), offset: self.offset, detail }
             }
         }
     }
@@ -505,8 +508,8 @@ impl SegmentTail {
                 file: position.file.to_owned(),
                 offset,
                 bytes: end - offset,
-                following: following_records,
-                copy: None,
+                following_records,
+                backup_path: None,
             }),
             SegmentTail::Zeros | SegmentTail::StrayBytes => None,
         };
@@ -604,11 +607,15 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Decodes the record that [`Self::read_frame`] has just read at `offset`.
-    fn decode_content(&self, kind: Kind, offset: u64) -> Result<Content, ContentError> {
+    fn decode_content(
+        &self,
+        kind: WalRecordKind,
+        offset: u64,
+    ) -> Result<WalRecordContent, ContentError> {
         let record_start = (offset - self.window_start) as usize + LENGTH_BYTES;
         let record =
             Record::parse(&self.window[record_start..]).expect("the frame was parsed just now");
-        Content::decode(kind, record.data)
+        WalRecordContent::decode(kind, record.data)
     }
 
     /// Diagnoses a position without a valid record, and patches the record if possible. Damage is

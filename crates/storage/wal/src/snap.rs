@@ -44,13 +44,11 @@ impl std::fmt::Display for SnapName {
 
 /// A `.snap` file that could not be read and was renamed.
 #[derive(Debug)]
-// RENAME Broken=BrokenSnapFile
-pub struct Broken {
+pub struct BrokenSnapFile {
     /// The new path, which ends in `.broken`.
     pub path: PathBuf,
     /// The reason why the file could not be read.
-    // RENAME why=error
-    pub why: WalError,
+    pub error: WalError,
 }
 
 /// Saves a snapshot and returns its path. The file is then durable, but valid only after
@@ -174,7 +172,7 @@ pub fn load_newest(
     disk: &dyn Disk,
     dir: &Path,
     marks: &[SnapshotMark],
-) -> Result<(Option<Snapshot>, Vec<Broken>), WalError> {
+) -> Result<(Option<Snapshot>, Vec<BrokenSnapFile>), WalError> {
     let mut broken_files = Vec::new();
     let mut newest_snapshot = None;
     for name in list(disk, dir)?.into_iter().rev() {
@@ -191,7 +189,7 @@ pub fn load_newest(
                 let path = dir.join(format!("{name}.broken"));
                 let old_path = dir.join(name.to_string());
                 disk.rename(&old_path, &path).context("rename", &old_path)?;
-                broken_files.push(Broken { path, why: error });
+                broken_files.push(BrokenSnapFile { path, error });
             }
             Err(error) => return Err(error),
         }
@@ -252,8 +250,7 @@ pub fn purge(
 ///
 /// # Errors
 /// Fails on an I/O error.
-// RENAME purge_received=purge_received_dbs
-pub fn purge_received(disk: &dyn Disk, dir: &Path, index: Index) -> Result<usize, WalError> {
+pub fn purge_received_dbs(disk: &dyn Disk, dir: &Path, index: Index) -> Result<usize, WalError> {
     remove_received_dbs(disk, dir, |db_index| db_index < index)
 }
 

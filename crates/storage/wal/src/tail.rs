@@ -12,8 +12,8 @@ use mainstay_raft::Entry;
 use mainstay_types::{Index, Term};
 
 use crate::error::WalError;
-use crate::name::{SegmentName, list_segments_from, segments};
-use crate::record::Content;
+use crate::name::{SegmentName, list_segments, list_segments_from};
+use crate::record::WalRecordContent;
 use crate::segment::{ReadCursor, Segment, read_live_segment};
 
 /// A reader for a live log that takes no lock and keeps no file open. A sequential read resumes
@@ -110,7 +110,7 @@ impl TailReader {
             // List the directory before reading: if the next segment exists now, the current one
             // is complete, and no record can be missed by moving on.
             let next_segment =
-                segments(disk, &self.dir)?.into_iter().find(|name| *name > cursor.segment);
+                list_segments(disk, &self.dir)?.into_iter().find(|name| *name > cursor.segment);
 
             let segment = self.open_segment(disk, cursor.segment)?;
             let log = &mut cursor.log;
@@ -147,9 +147,9 @@ impl LogSuffix {
     }
 
     /// Processes the next record. Returns `false` if a snapshot has replaced requested entries.
-    fn add_record(&mut self, record: Content) -> bool {
+    fn add_record(&mut self, record: WalRecordContent) -> bool {
         match record {
-            Content::Entry(entry) => {
+            WalRecordContent::Entry(entry) => {
                 let position = self.position(entry.index);
                 let is_after_snapshot =
                     self.leader_snapshot.is_some_and(|(index, _)| entry.index > index);
@@ -167,18 +167,18 @@ impl LogSuffix {
                     }
                 }
             }
-            Content::State(state) => {
+            WalRecordContent::State(state) => {
                 if self.leader_snapshot.is_some_and(|(index, _)| state.commit >= index) {
                     return false;
                 }
                 self.commit(state.commit);
             }
-            Content::Snapshot(mark) => {
+            WalRecordContent::Snapshot(mark) => {
                 if mark.index >= self.next_index && !self.contains((mark.index, mark.term)) {
                     self.leader_snapshot = Some((mark.index, mark.term));
                 }
             }
-            Content::Metadata(_) | Content::Crc => {}
+            WalRecordContent::Metadata(_) | WalRecordContent::Crc => {}
         }
         true
     }

@@ -13,8 +13,8 @@ use mainstay_types::limits::{DISK_HEADROOM_BYTES, WAL_SEGMENT_BYTES};
 
 use crate::error::{IoContext, WalError};
 use crate::name::{self, SegmentName};
-use crate::record::{Metadata, RecordEncoder, SnapshotMark};
-use crate::replay::{self, OpenedLog, Replay};
+use crate::record::{RecordEncoder, SnapshotMark, WalMetadata};
+use crate::replay::{self, OpenedLog, WalReplay};
 use crate::segment::{Segment, SegmentEnd};
 
 /// The increment, in bytes, by which a segment grows beyond its preallocated size.
@@ -46,7 +46,7 @@ pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     options: WalOptions,
-    metadata: Metadata,
+    metadata: WalMetadata,
     /// The newest hard state from the caller.
     hard_state: HardState,
     /// The newest hard state in the log. Only its commit index may lag.
@@ -68,16 +68,15 @@ pub struct Wal {
     /// Number of temporary files created so far. Their names alternate between two values.
     temp_file_count: u64,
     has_failed: bool,
-    observer: Option<Observer>,
-    disk_full_handler: Option<WhenFull>,
+    observer: Option<WritePhaseObserver>,
+    disk_full_handler: Option<DiskFullHandler>,
     /// Whether the last segment grows instead of being cut.
     is_grow_only: bool,
 }
 
 /// The phases of a save, reported for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Step=WritePhase
-pub enum Step {
+pub enum WritePhase {
     /// The write begins.
     Write,
     /// The write of this many bytes is complete, and the sync begins, if enabled.
@@ -87,12 +86,10 @@ pub enum Step {
 }
 
 /// A callback that is invoked at each phase of a save.
-// RENAME Observer=WritePhaseObserver
-pub type Observer = Box<dyn FnMut(Step) + Send>;
+pub type WritePhaseObserver = Box<dyn FnMut(WritePhase) + Send>;
 
 /// Callback for a full disk. Returns whether to retry the write.
-// RENAME WhenFull=DiskFullHandler
-pub type WhenFull = Box<dyn FnMut(&WalError) -> bool + Send>;
+pub type DiskFullHandler = Box<dyn FnMut(&WalError) -> bool + Send>;
 
 /// The next segment under its temporary name, filled with zeros.
 struct PreparedSegment {
@@ -107,7 +104,7 @@ impl Wal {
     ///
     /// # Errors
     /// Fails if the directory already contains a log, or on an I/O error.
-    pub fn create(disk: Arc<dyn Disk>, dir: &Path, metadata: Metadata) -> Result<Wal, WalError> {
+    pub fn create(disk: Arc<dyn Disk>, dir: &Path, metadata: WalMetadata) -> Result<Wal, WalError> {
         Wal::create_with(disk, dir, metadata, WalOptions::default())
     }
 
@@ -118,7 +115,7 @@ impl Wal {
     pub fn create_with(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        metadata: Metadata,
+        metadata: WalMetadata,
         options: WalOptions,
     ) -> Result<Wal, WalError> {
         if replay::exists(&*disk, dir)? {
@@ -148,11 +145,11 @@ impl Wal {
         };
 
         wal.check_not_being_created()?;
-        wal.prepare_next()?;
+        wal.prepare_next_segment()?;
         wal.encoder.encode_crc();
         wal.encoder.encode_metadata(metadata);
         wal.encoder.encode_snapshot(&SnapshotMark::default());
-        wal.begin_segment(SegmentName { seq: 0, first: Index(0) })?;
+        wal.begin_segment(SegmentName { seq: 0, first_index: Index(0) })?;
 
         // Reuse `0.tmp` for the next segment. That is also the first name used after a restart, so
         // a file left by a crash gets replaced.
@@ -171,7 +168,7 @@ impl Wal {
         disk: Arc<dyn Disk>,
         dir: &Path,
         start: &SnapshotMark,
-    ) -> Result<(Wal, Replay), WalError> {
+    ) -> Result<(Wal, WalReplay), WalError> {
         Wal::open_with(disk, dir, start, WalOptions::default())
     }
 
@@ -184,7 +181,7 @@ impl Wal {
         dir: &Path,
         start: &SnapshotMark,
         options: WalOptions,
-    ) -> Result<(Wal, Replay), WalError> {
+    ) -> Result<(Wal, WalReplay), WalError> {
         Wal::open_trimming(disk, dir, start, options, &mut |_| {})
     }
 
@@ -199,13 +196,13 @@ impl Wal {
         start: &SnapshotMark,
         options: WalOptions,
         trim: &mut dyn FnMut(&mut Entry),
-    ) -> Result<(Wal, Replay), WalError> {
+    ) -> Result<(Wal, WalReplay), WalError> {
         let OpenedLog { segments, mut replay, end, last_index } =
             replay::open(&disk, dir, start, trim)?;
         let last_segment = segments.last().expect("a log has at least one segment");
         let backup_path = clean_tail(&*disk, dir, last_segment, &end)?;
         if let Some(torn_tail) = &mut replay.torn_tail {
-            torn_tail.copy = backup_path;
+            torn_tail.backup_path = backup_path;
         }
 
         let allocated_bytes = last_segment.file.len().context("measure", &last_segment.path)?;
@@ -233,8 +230,7 @@ impl Wal {
     }
 
     /// Sets the callback that is invoked at each phase of a save.
-    // RENAME observe=set_observer
-    pub fn observe(&mut self, observer: Observer) {
+    pub fn set_observer(&mut self, observer: WritePhaseObserver) {
         self.observer = Some(observer);
     }
 
@@ -244,19 +240,17 @@ impl Wal {
     /// If it returns `false`, or no callback is set, the save fails with an error for which
     /// [`WalError::is_full`] is true. The records stay queued, and the next call writes them
     /// first. A retry is safe because no sync has failed.
-    // RENAME when_full=set_disk_full_handler
-    pub fn when_full(&mut self, handler: WhenFull) {
+    pub fn set_disk_full_handler(&mut self, handler: DiskFullHandler) {
         self.disk_full_handler = Some(handler);
     }
 
     /// While enabled, the last segment grows in small increments and no new segment is created.
     /// This is meant for a nearly full disk, which has no space for a whole segment.
-    // RENAME grow_only=set_grow_only
-    pub fn grow_only(&mut self, is_enabled: bool) {
+    pub fn set_grow_only(&mut self, is_enabled: bool) {
         self.is_grow_only = is_enabled;
     }
 
-    fn notify_observer(&mut self, phase: Step) {
+    fn notify_observer(&mut self, phase: WritePhase) {
         if let Some(observer) = &mut self.observer {
             observer(phase);
         }
@@ -268,7 +262,7 @@ impl Wal {
     }
 
     /// Returns the owner of the log.
-    pub fn metadata(&self) -> Metadata {
+    pub fn metadata(&self) -> WalMetadata {
         self.metadata
     }
 
@@ -364,8 +358,7 @@ impl Wal {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Wal::save_snapshot`].
-    // RENAME save_received=save_received_snapshot
-    pub fn save_received(
+    pub fn save_received_snapshot(
         &mut self,
         mark: &SnapshotMark,
         state: Option<HardState>,
@@ -386,7 +379,7 @@ impl Wal {
     /// # Errors
     /// Currently never fails.
     pub fn release_to(&mut self, index: Index) -> Result<(), WalError> {
-        while self.segments.get(1).is_some_and(|next| next.name.first < index) {
+        while self.segments.get(1).is_some_and(|next| next.name.first_index < index) {
             self.segments.pop_front();
         }
         Ok(())
@@ -396,10 +389,9 @@ impl Wal {
     ///
     /// # Errors
     /// Fails on an I/O error. The log remains usable.
-    // RENAME segments_from=count_segments_from
-    pub fn segments_from(&self, index: Index) -> Result<usize, WalError> {
-        let names = name::segments(&*self.disk, &self.dir)?;
-        Ok(names.len() - names.iter().rposition(|name| name.first <= index).unwrap_or(0))
+    pub fn count_segments_from(&self, index: Index) -> Result<usize, WalError> {
+        let names = name::list_segments(&*self.disk, &self.dir)?;
+        Ok(names.len() - names.iter().rposition(|name| name.first_index <= index).unwrap_or(0))
     }
 
     /// Removes the oldest segments until `keep_count` remain, but stops at the first locked one.
@@ -408,7 +400,7 @@ impl Wal {
     /// # Errors
     /// Fails on an I/O error. The log remains usable.
     pub fn purge(&mut self, keep_count: usize) -> Result<usize, WalError> {
-        let names = name::segments(&*self.disk, &self.dir)?;
+        let names = name::list_segments(&*self.disk, &self.dir)?;
         let excess_count = names.len().saturating_sub(keep_count);
 
         let mut removed_count = 0;
@@ -433,8 +425,7 @@ impl Wal {
     ///
     /// # Errors
     /// Fails on an I/O error, including a full disk. The log remains usable.
-    // RENAME prepare_next=prepare_next_segment
-    pub fn prepare_next(&mut self) -> Result<(), WalError> {
+    pub fn prepare_next_segment(&mut self) -> Result<(), WalError> {
         if self.has_prepared_segment() {
             return Ok(());
         }
@@ -553,27 +544,27 @@ impl Wal {
             return Ok(());
         }
 
-        self.notify_observer(Step::Write);
+        self.notify_observer(WritePhase::Write);
         while let Err(error) = self.allocate_and_write(write_len) {
             let should_retry = match &mut self.disk_full_handler {
-                Some(handler) if error.is_full() => handler(&error),
+                Some(handler) if error.is_disk_full() => handler(&error),
                 _ => false,
             };
             if !should_retry {
                 // On a full disk, the records stay queued and the log remains usable. In contrast,
                 // a failed sync below always stops the log.
-                self.has_failed = !error.is_full();
+                self.has_failed = !error.is_disk_full();
                 return Err(error);
             }
         }
 
-        self.notify_observer(Step::Sync(write_len));
+        self.notify_observer(WritePhase::Sync(write_len));
         if self.options.sync {
             let Segment { file, path, .. } =
                 self.segments.back().expect("a log has at least one segment");
             file.sync().context("sync", path)?;
         }
-        self.notify_observer(Step::Done);
+        self.notify_observer(WritePhase::Done);
 
         self.offset += write_len as u64;
         self.encoder.buffer.drain(..write_len);
@@ -593,7 +584,7 @@ impl Wal {
                 match file.allocate(rounded_end).context("reserve space for", path) {
                     Ok(()) => rounded_end,
                     // The records alone may still fit.
-                    Err(error) if error.is_full() => {
+                    Err(error) if error.is_disk_full() => {
                         file.allocate(end).context("reserve space for", path)?;
                         end
                     }
@@ -610,9 +601,9 @@ impl Wal {
         if self.is_grow_only && self.prepared_segment.is_none() {
             return Ok(());
         }
-        match self.prepare_next() {
+        match self.prepare_next_segment() {
             // The disk is full: the segment grows instead, and the next save tries again.
-            Err(error) if error.is_full() => return Ok(()),
+            Err(error) if error.is_disk_full() => return Ok(()),
             result => result?,
         }
 
@@ -623,7 +614,7 @@ impl Wal {
         // back the trailing zeros, which is harmless and not worth a sync.
         file.set_len(self.offset).context("cut", path)?;
 
-        let next_name = SegmentName { seq: name.seq + 1, first: self.last_index.next() };
+        let next_name = SegmentName { seq: name.seq + 1, first_index: self.last_index.next() };
         self.encoder.encode_crc();
         self.encoder.encode_metadata(self.metadata);
         self.encode_state();
@@ -731,7 +722,7 @@ pub(crate) fn clean_tail(
         if free_bytes >= backup_len + DISK_HEADROOM_BYTES {
             match back_up_torn_segment(disk, dir, last_segment, &broken_path, backup_len) {
                 Ok(()) => backup_path = Some(broken_path),
-                Err(error) if error.is_full() => {
+                Err(error) if error.is_disk_full() => {
                     let _ = disk.remove_file(&broken_path);
                 }
                 Err(error) => return Err(error),
@@ -744,7 +735,7 @@ pub(crate) fn clean_tail(
     }
     match rewrite_range(last_segment, end.last_save_offset..end.offset) {
         // A copy-on-write file system may have no free space, but the member must still start.
-        Err(error) if error.is_full() => {}
+        Err(error) if error.is_disk_full() => {}
         result => result?,
     }
 
@@ -752,7 +743,7 @@ pub(crate) fn clean_tail(
         let len = file.len().context("measure", path)?;
         file.set_len(end.offset).context("cut", path)?;
         match file.allocate(len).context("reserve space for", path) {
-            Err(error) if error.is_full() => {}
+            Err(error) if error.is_disk_full() => {}
             result => result?,
         }
     }

@@ -8,36 +8,35 @@ use clap::{Args, Subcommand};
 
 /// The subcommands of `etcdctl archive`.
 #[derive(Debug, Subcommand)]
-// RENAME Archive=ArchiveCommand
-pub enum Archive {
+pub enum ArchiveCommand {
     /// List the time range that each timeline can restore, and check the newest one.
-    Status(Source),
+    Status(ArchiveSourceArgs),
     /// Export the state at a point in time as a snapshot file.
-    Export(Export),
+    Export(ArchiveExportArgs),
     /// List changes to keys, including those that the cluster has compacted.
-    Changes(Changes),
+    Changes(ArchiveChangesArgs),
     /// Read keys as they were at a point in time.
-    Get(Get),
+    Get(ArchiveGetArgs),
     /// Run a test restore, compare the bases, and report how long a restore takes.
-    Verify(Verify),
+    Verify(ArchiveVerifyArgs),
     /// Show the size of a timeline; with --apply, delete it.
-    Prune(Prune),
+    Prune(ArchivePruneArgs),
     /// Turn the running standby of this host into a member. Stop the old cluster first.
-    Promote(Promote),
+    Promote(ArchivePromoteArgs),
     /// Show which keys would be reverted to an earlier state; with --apply, revert them.
-    Undo(Undo),
+    Undo(ArchiveUndoArgs),
 }
 
-impl Archive {
+impl ArchiveCommand {
     /// Treats a lone positional argument of `export` or `get` as the file or key.
     ///
     /// clap assigns it to the optional URL, because that comes first.
     pub fn allow_missing_url(&mut self) {
         match self {
-            Archive::Export(Export { source, file: file @ None, .. }) => {
+            ArchiveCommand::Export(ArchiveExportArgs { source, file: file @ None, .. }) => {
                 *file = source.url.take().map(Into::into)
             }
-            Archive::Get(Get { source, key: key @ None, .. }) => {
+            ArchiveCommand::Get(ArchiveGetArgs { source, key: key @ None, .. }) => {
                 *key = source.url.take().map(Into::into)
             }
             _ => {}
@@ -45,24 +44,23 @@ impl Archive {
     }
 
     /// Returns the arguments that select the archive, or `None` for `promote`, which has none.
-    pub fn source_mut(&mut self) -> Option<&mut Source> {
+    pub fn source_mut(&mut self) -> Option<&mut ArchiveSourceArgs> {
         match self {
-            Archive::Status(source)
-            | Archive::Export(Export { source, .. })
-            | Archive::Changes(Changes { source, .. })
-            | Archive::Get(Get { source, .. })
-            | Archive::Verify(Verify { source, .. })
-            | Archive::Prune(Prune { source, .. })
-            | Archive::Undo(Undo { source, .. }) => Some(source),
-            Archive::Promote(_) => None,
+            ArchiveCommand::Status(source)
+            | ArchiveCommand::Export(ArchiveExportArgs { source, .. })
+            | ArchiveCommand::Changes(ArchiveChangesArgs { source, .. })
+            | ArchiveCommand::Get(ArchiveGetArgs { source, .. })
+            | ArchiveCommand::Verify(ArchiveVerifyArgs { source, .. })
+            | ArchiveCommand::Prune(ArchivePruneArgs { source, .. })
+            | ArchiveCommand::Undo(ArchiveUndoArgs { source, .. }) => Some(source),
+            ArchiveCommand::Promote(_) => None,
         }
     }
 }
 
 /// Arguments that locate an archive and supply the settings and keys needed to open it.
 #[derive(Args, Clone, Debug)]
-// RENAME Source=ArchiveSourceArgs
-pub struct Source {
+pub struct ArchiveSourceArgs {
     /// The archive: file:///DIR, s3://, gs:// or az://. get and undo also accept a snapshot file
     /// (default: ETCD_ARCHIVE_URL, or with --kubeadm that of this host's member).
     pub url: Option<String>,
@@ -80,12 +78,11 @@ pub struct Source {
 /// Mutually exclusive flags that select a point in the history of an archive.
 #[derive(Args, Clone, Copy, Debug)]
 #[group(multiple = false)]
-// RENAME Moment=PointInTimeArgs
-pub struct Moment {
+pub struct PointInTimeArgs {
     /// Just before the first change after this time: 2026-12-22T10:14:59Z, or -15m for 15 minutes
     /// ago.
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
-    pub to_time: Option<Time>,
+    pub to_time: Option<TimestampArg>,
     /// At this revision.
     #[arg(long, value_name = "N")]
     pub to_revision: Option<i64>,
@@ -96,8 +93,7 @@ pub struct Moment {
 
 /// The flag that sets where the temporary database is built while an archive is replayed.
 #[derive(Args, Clone, Debug)]
-// RENAME Scratch=ScratchDirArgs
-pub struct Scratch {
+pub struct ScratchDirArgs {
     /// Directory with space for an unencrypted copy of the database (default: TMPDIR).
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
@@ -105,8 +101,7 @@ pub struct Scratch {
 
 /// Flags that select keys by prefix, pattern or Kubernetes namespace.
 #[derive(Args, Clone, Debug)]
-// RENAME Selection=KeySelectionArgs
-pub struct Selection {
+pub struct KeySelectionArgs {
     /// Keys with this prefix; may be repeated.
     #[arg(long, value_name = "KEY")]
     pub prefix: Vec<OsString>,
@@ -122,17 +117,15 @@ pub struct Selection {
 /// Arguments of `archive export`.
 #[derive(Args, Debug)]
 #[command(override_usage = "etcdctl archive export [OPTIONS] [URL] <FILE>")]
-// RENAME Export=ArchiveExportArgs
-pub struct Export {
+pub struct ArchiveExportArgs {
     /// The archive to export from.
     #[command(flatten)]
-    pub source: Source,
+    pub source: ArchiveSourceArgs,
     /// The snapshot file to write, which must not exist.
     pub file: Option<PathBuf>,
     /// The point in time to export.
     #[command(flatten)]
-    // RENAME moment=point_in_time
-    pub moment: Moment,
+    pub point_in_time: PointInTimeArgs,
     /// Increase the revision by N; 0 keeps the history (default: above every revision that was
     /// issued).
     #[arg(long, value_name = "N")]
@@ -141,43 +134,40 @@ pub struct Export {
 
 /// Arguments of `archive changes`.
 #[derive(Args, Debug)]
-// RENAME Changes=ArchiveChangesArgs
-pub struct Changes {
+pub struct ArchiveChangesArgs {
     /// The archive to read the changes from.
     #[command(flatten)]
-    pub source: Source,
+    pub source: ArchiveSourceArgs,
     /// Changes after this time (default: since the first base).
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
-    pub since: Option<Time>,
+    pub since: Option<TimestampArg>,
     /// Changes up to this time (default: to the end).
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true)]
-    pub until: Option<Time>,
+    pub until: Option<TimestampArg>,
     /// The keys whose changes are listed (default: all).
     #[command(flatten)]
-    pub selection: Selection,
+    pub selection: KeySelectionArgs,
     /// Count the changes by minute and directory.
     #[arg(long)]
     pub summary: bool,
     /// Where to build the temporary database.
     #[command(flatten)]
-    pub scratch: Scratch,
+    pub scratch: ScratchDirArgs,
 }
 
 /// Arguments of `archive get`.
 #[derive(Args, Debug)]
 #[command(override_usage = "etcdctl archive get [OPTIONS] [URL] <KEY>")]
-// RENAME Get=ArchiveGetArgs
-pub struct Get {
+pub struct ArchiveGetArgs {
     /// The archive to read the keys from.
     #[command(flatten)]
-    pub source: Source,
+    pub source: ArchiveSourceArgs,
     /// The key.
     #[arg(id = "stored_key", value_name = "KEY")]
     pub key: Option<OsString>,
     /// The point in time at which the keys are read.
     #[command(flatten)]
-    // RENAME moment=point_in_time
-    pub moment: Moment,
+    pub point_in_time: PointInTimeArgs,
     /// All keys with this prefix.
     #[arg(long)]
     pub prefix: bool,
@@ -189,16 +179,15 @@ pub struct Get {
     pub print_value_only: bool,
     /// Where to build the temporary database.
     #[command(flatten)]
-    pub scratch: Scratch,
+    pub scratch: ScratchDirArgs,
 }
 
 /// Arguments of `archive verify`.
 #[derive(Args, Debug)]
-// RENAME Verify=ArchiveVerifyArgs
-pub struct Verify {
+pub struct ArchiveVerifyArgs {
     /// The archive to verify.
     #[command(flatten)]
-    pub source: Source,
+    pub source: ArchiveSourceArgs,
     /// Replay from every base, not only from the most recently verified one.
     #[arg(long)]
     pub all: bool,
@@ -208,20 +197,19 @@ pub struct Verify {
     pub accept: bool,
     /// Fail if the latest restorable time is older than this; 0 accepts any age (default: 1m, or 0
     /// with --timeline).
-    #[arg(long, value_name = "DURATION", value_parser = crate::args::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::args::parse_duration_flag)]
     pub max_age: Option<Duration>,
     /// Where to build the temporary database.
     #[command(flatten)]
-    pub scratch: Scratch,
+    pub scratch: ScratchDirArgs,
 }
 
 /// Arguments of `archive prune`.
 #[derive(Args, Debug)]
-// RENAME Prune=ArchivePruneArgs
-pub struct Prune {
+pub struct ArchivePruneArgs {
     /// The archive, and the timeline to delete.
     #[command(flatten)]
-    pub source: Source,
+    pub source: ArchiveSourceArgs,
     /// Delete the objects.
     #[arg(long)]
     pub apply: bool,
@@ -232,8 +220,7 @@ pub struct Prune {
 
 /// Arguments of `archive promote`.
 #[derive(Args, Debug)]
-// RENAME Promote=ArchivePromoteArgs
-pub struct Promote {
+pub struct ArchivePromoteArgs {
     /// The data directory of the standby.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -244,18 +231,16 @@ pub struct Promote {
 
 /// Arguments of `archive undo`.
 #[derive(Args, Clone, Debug)]
-// RENAME Undo=ArchiveUndoArgs
-pub struct Undo {
+pub struct ArchiveUndoArgs {
     /// The archive that contains the earlier state.
     #[command(flatten)]
-    pub source: Source,
+    pub source: ArchiveSourceArgs,
     /// The point in time to revert to (default: just before --namespace was last deleted).
     #[command(flatten)]
-    // RENAME moment=point_in_time
-    pub moment: Moment,
+    pub point_in_time: PointInTimeArgs,
     /// The keys to revert.
     #[command(flatten)]
-    pub selection: Selection,
+    pub selection: KeySelectionArgs,
     /// Also overwrite keys whose value has changed since then.
     #[arg(long)]
     pub changed: bool,
@@ -271,7 +256,7 @@ pub struct Undo {
     pub force: bool,
     /// Where to build the temporary database.
     #[command(flatten)]
-    pub scratch: Scratch,
+    pub scratch: ScratchDirArgs,
 }
 
 /// The error returned when a flag value is not a valid absolute or relative time.
@@ -279,26 +264,24 @@ pub struct Undo {
 #[error(
     "expected a time with a time zone, such as 2026-12-22T10:14:59Z, or -15m for 15 minutes ago"
 )]
-// RENAME TimeError=ParseTimeError
-pub struct TimeError;
+pub struct ParseTimeError;
 
 /// A time given on the command line, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
-// RENAME Time=TimestampArg
-pub struct Time(pub u64);
+pub struct TimestampArg(pub u64);
 
 /// Parses an RFC 3339 timestamp, or a time relative to now such as `-15m` or `-2d`.
-pub(crate) fn parse_time(text: &str) -> Result<Time, TimeError> {
+pub(crate) fn parse_time(text: &str) -> Result<TimestampArg, ParseTimeError> {
     // Go durations have no unit for days.
     let parse_age = |text: &str| match text.strip_suffix('d') {
         Some(days) => crate::duration::parse(&format!("{days}h"))?.checked_mul(24),
         None => crate::duration::parse(text),
     };
     let timestamp = match text.strip_prefix('-').map(parse_age) {
-        Some(age) => jiff::Timestamp::now().checked_sub(age.ok_or(TimeError)?),
+        Some(age) => jiff::Timestamp::now().checked_sub(age.ok_or(ParseTimeError)?),
         None => text.parse(),
     };
 
-    let unix_ms = timestamp.map_err(|_| TimeError)?.as_millisecond();
-    u64::try_from(unix_ms).map(Time).map_err(|_| TimeError)
+    let unix_ms = timestamp.map_err(|_| ParseTimeError)?.as_millisecond();
+    u64::try_from(unix_ms).map(TimestampArg).map_err(|_| ParseTimeError)
 }

@@ -24,18 +24,15 @@ use crate::quote::quote;
 mod tests;
 
 /// A top-level command-line definition that [`parse`] can parse.
-// RENAME Program=CliDefinition
-pub trait Program: Parser {
+pub trait CliDefinition: Parser {
     /// Commands that the upstream tool lacks, such as `snapshot status`. An abbreviation selects
     /// one of them only if it matches no upstream command.
-    // RENAME ADDITIONS=MAINSTAY_ONLY_COMMANDS
-    const ADDITIONS: &[&str] = &[];
+    const MAINSTAY_ONLY_COMMANDS: &[&str] = &[];
 }
 
 /// The reason why parsing the arguments did not produce a command to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME NoCommand=ParseArgsError
-pub enum NoCommand {
+pub enum ParseArgsError {
     /// Help was requested. The caller prints this text to standard output and exits with code 0.
     Help(String),
     /// The arguments are invalid.
@@ -54,8 +51,7 @@ pub struct UsageError {
 
 /// Collects unexpected positional arguments, so that a command can choose its own exit code.
 #[derive(Args, Debug)]
-// RENAME NoArguments=ExtraArgs
-pub struct NoArguments {
+pub struct ExtraArgs {
     /// The arguments that were given all the same.
     #[arg(hide = true)]
     pub args: Vec<OsString>,
@@ -63,8 +59,7 @@ pub struct NoArguments {
 
 /// The shells for which `completion` can generate a script.
 #[derive(Clone, Copy, Debug, Subcommand)]
-// RENAME Shell=CompletionCommand
-pub enum Shell {
+pub enum CompletionCommand {
     /// Print the script for bash.
     Bash,
     /// Print the script for zsh.
@@ -75,20 +70,19 @@ pub enum Shell {
     Powershell,
 }
 
-impl Shell {
+impl CompletionCommand {
     /// Generates this shell's completion script for `root_command`.
-    // RENAME script=completion_script
-    pub fn script(self, root_command: Command) -> String {
+    pub fn completion_script(self, root_command: Command) -> String {
         let shell = match self {
-            Shell::Bash => clap_complete::Shell::Bash,
-            Shell::Zsh => clap_complete::Shell::Zsh,
-            Shell::Fish => clap_complete::Shell::Fish,
-            Shell::Powershell => clap_complete::Shell::PowerShell,
+            CompletionCommand::Bash => clap_complete::Shell::Bash,
+            CompletionCommand::Zsh => clap_complete::Shell::Zsh,
+            CompletionCommand::Fish => clap_complete::Shell::Fish,
+            CompletionCommand::Powershell => clap_complete::Shell::PowerShell,
         };
 
         let name = root_command.get_name().to_owned();
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut for_readers(root_command), name, &mut script);
+        clap_complete::generate(shell, &mut prepare_for_help(root_command), name, &mut script);
         String::from_utf8_lossy(&script).into_owned()
     }
 }
@@ -96,9 +90,9 @@ impl Shell {
 /// Parses command-line arguments, not including the binary name.
 ///
 /// # Errors
-/// Returns [`NoCommand::Help`] if the arguments request help or name only a command group, and
-/// [`NoCommand::Usage`] if they are invalid.
-pub fn parse<P: Program>(args: &[OsString]) -> Result<P, NoCommand> {
+/// Returns [`ParseArgsError::Help`] if the arguments request help or name only a command group, and
+/// [`ParseArgsError::Usage`] if they are invalid.
+pub fn parse<P: CliDefinition>(args: &[OsString]) -> Result<P, ParseArgsError> {
     parse_with_matches(args).map(|(cli, _)| cli)
 }
 
@@ -106,17 +100,19 @@ pub fn parse<P: Program>(args: &[OsString]) -> Result<P, NoCommand> {
 ///
 /// # Errors
 /// Fails in the same cases as [`parse`].
-pub fn parse_with_matches<P: Program>(args: &[OsString]) -> Result<(P, ArgMatches), NoCommand> {
+pub fn parse_with_matches<P: CliDefinition>(
+    args: &[OsString],
+) -> Result<(P, ArgMatches), ParseArgsError> {
     let help_command = Command::new("help").about("Print the help of a command");
     let mut root_command = P::command();
     if root_command.has_subcommands() {
         root_command = root_command.subcommand(help_command);
     }
 
-    let (path, mut remaining_args) = split_command(&root_command, P::ADDITIONS, args);
+    let (path, mut remaining_args) = split_command(&root_command, P::MAINSTAY_ONLY_COMMANDS, args);
     if path == ["help"] {
-        let (path, _) = split_command(&root_command, P::ADDITIONS, &remaining_args);
-        return Err(NoCommand::Help(render_help(root_command, &path)));
+        let (path, _) = split_command(&root_command, P::MAINSTAY_ONLY_COMMANDS, &remaining_args);
+        return Err(ParseArgsError::Help(render_help(root_command, &path)));
     }
 
     // clap discards a trailing `--`, so append an empty argument to let the command detect it.
@@ -139,15 +135,17 @@ pub fn parse_with_matches<P: Program>(args: &[OsString]) -> Result<(P, ArgMatche
     result.map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
-        | ErrorKind::MissingSubcommand => NoCommand::Help(render_help(root_command, &path)),
+        | ErrorKind::MissingSubcommand => ParseArgsError::Help(render_help(root_command, &path)),
         // For an unknown subcommand of a group, cobra prints help and exits with code 0. Only
         // upstream's groups keep that behavior, because it hides typos in scheduled jobs.
         ErrorKind::InvalidSubcommand
-            if path.first().is_some_and(|group| !P::ADDITIONS.contains(&group.as_str())) =>
+            if path
+                .first()
+                .is_some_and(|group| !P::MAINSTAY_ONLY_COMMANDS.contains(&group.as_str())) =>
         {
-            NoCommand::Help(render_help(root_command, &path))
+            ParseArgsError::Help(render_help(root_command, &path))
         }
-        _ => NoCommand::Usage(to_usage_error(&error, root_command.get_name(), &path)),
+        _ => ParseArgsError::Usage(to_usage_error(&error, root_command.get_name(), &path)),
     })
 }
 
@@ -271,8 +269,7 @@ fn apply_pflag_syntax_to_flag(flag: Arg) -> Arg {
 
 /// The error for an invalid flag value. The messages match Go's parsers.
 #[derive(Debug, thiserror::Error)]
-// RENAME ValueError=FlagValueError
-pub enum ValueError {
+pub enum FlagValueError {
     /// The value is not a valid boolean.
     #[error("strconv.ParseBool: parsing {}: invalid syntax", quote(.0.as_bytes()))]
     Bool(String),
@@ -281,22 +278,20 @@ pub enum ValueError {
     Duration(String),
 }
 
-fn parse_bool(text: &str) -> Result<bool, ValueError> {
-    mainstay_types::number::parse_bool(text).map_err(|_| ValueError::Bool(text.to_owned()))
+fn parse_bool(text: &str) -> Result<bool, FlagValueError> {
+    mainstay_types::number::parse_bool(text).map_err(|_| FlagValueError::Bool(text.to_owned()))
 }
 
 /// Parses the value of a duration flag, such as `1m30s`.
 ///
 /// # Errors
 /// Fails if `text` is not a valid Go duration, or is negative.
-// RENAME duration=parse_duration_flag
-pub fn duration(text: &str) -> Result<Duration, ValueError> {
-    crate::duration::parse(text).ok_or_else(|| ValueError::Duration(text.to_owned()))
+pub fn parse_duration_flag(text: &str) -> Result<Duration, FlagValueError> {
+    crate::duration::parse(text).ok_or_else(|| FlagValueError::Duration(text.to_owned()))
 }
 
 /// Prepares `command` for help, completions and man pages by hiding empty and zero defaults.
-// RENAME for_readers=prepare_for_help
-pub fn for_readers(command: Command) -> Command {
+pub fn prepare_for_help(command: Command) -> Command {
     let is_zero_value = |default: &OsStr| default.is_empty() || default == "0";
     let command = command.disable_help_subcommand(true).max_term_width(100).mut_args(|arg| {
         let has_zero_default =
@@ -304,11 +299,11 @@ pub fn for_readers(command: Command) -> Command {
         let takes_values = arg.get_action().takes_values();
         arg.hide_default_value(has_zero_default && takes_values)
     });
-    command.mut_subcommands(for_readers)
+    command.mut_subcommands(prepare_for_help)
 }
 
 fn render_help(root_command: Command, path: &[String]) -> String {
-    let mut command = for_readers(root_command);
+    let mut command = prepare_for_help(root_command);
     command.build();
     for name in path {
         command = command.find_subcommand(name).cloned().unwrap_or(command);
@@ -317,10 +312,9 @@ fn render_help(root_command: Command, path: &[String]) -> String {
 }
 
 /// Renders the list of global flags that the `options` command prints.
-// RENAME global_options=render_global_options
-pub fn global_options<P: Program>() -> String {
+pub fn render_global_options<P: CliDefinition>() -> String {
     let template = "The following options can be passed to any command:\n\n{options}";
-    for_readers(P::command()).help_template(template).render_help().to_string()
+    prepare_for_help(P::command()).help_template(template).render_help().to_string()
 }
 
 /// Converts a clap error to the message and usage hint that cobra would print.

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::args::{Program, duration};
+use crate::args::{CliDefinition, parse_duration_flag};
 
 /// A replicated key-value store.
 #[derive(Debug, Parser)]
 #[command(name = "etcd")]
-// RENAME Etcd=EtcdCommand
-pub enum Etcd {
+pub enum EtcdCommand {
     /// Forward TCP connections to the members of a cluster.
     #[command(subcommand)]
     Gateway(GatewayCommand),
@@ -20,26 +19,25 @@ pub enum Etcd {
     GrpcProxy(GrpcProxyCommand),
 }
 
-impl Program for Etcd {}
+impl CliDefinition for EtcdCommand {}
 
 /// The subcommands of `gateway`.
 #[derive(Debug, Subcommand)]
 pub enum GatewayCommand {
     /// Start the gateway.
-    Start(Box<Gateway>),
+    Start(Box<GatewayArgs>),
 }
 
 /// The subcommands of `grpc-proxy`.
 #[derive(Debug, Subcommand)]
 pub enum GrpcProxyCommand {
     /// Start the gRPC proxy.
-    Start(Box<GrpcProxy>),
+    Start(Box<GrpcProxyArgs>),
 }
 
 /// Flags that control how the gateway or the gRPC proxy discovers the cluster members.
 #[derive(Args, Debug)]
-// RENAME Cluster=ClusterDiscoveryArgs
-pub struct Cluster {
+pub struct ClusterDiscoveryArgs {
     /// Comma-separated endpoints of the cluster.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
@@ -56,14 +54,13 @@ pub struct Cluster {
 
 /// Flags of `gateway start`.
 #[derive(Args, Debug)]
-// RENAME Gateway=GatewayArgs
-pub struct Gateway {
+pub struct GatewayArgs {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
     /// How to discover the cluster members.
     #[command(flatten)]
-    pub cluster: Cluster,
+    pub cluster: ClusterDiscoveryArgs,
     /// CA file for verifying the certificates of members discovered through DNS.
     #[arg(long, value_name = "FILE", default_value = "")]
     pub trusted_ca_file: PathBuf,
@@ -72,15 +69,14 @@ pub struct Gateway {
         long,
         value_name = "DURATION",
         default_value = "1m0s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub retry_delay: Duration,
 }
 
 /// Flags of `grpc-proxy start`.
 #[derive(Args, Debug)]
-// RENAME GrpcProxy=GrpcProxyArgs
-pub struct GrpcProxy {
+pub struct GrpcProxyArgs {
     /// Address to listen on.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:23790")]
     pub listen_addr: String,
@@ -93,9 +89,9 @@ pub struct GrpcProxy {
     pub advertise_client_url: String,
     /// How to discover the cluster members.
     #[command(flatten)]
-    pub cluster: Cluster,
+    pub cluster: ClusterDiscoveryArgs,
     /// Interval at which the member list is refreshed from the cluster.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration_flag)]
     pub endpoints_auto_sync_interval: Duration,
     /// CA file for verifying the members' certificates.
     #[arg(long, value_name = "FILE", default_value = "")]
@@ -110,10 +106,10 @@ pub struct GrpcProxy {
     #[arg(long)]
     pub insecure_skip_tls_verify: bool,
     /// Interval between keepalive pings to members; 0 disables them.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration_flag)]
     pub dial_keepalive_time: Duration,
     /// Timeout for a keepalive ping to a member.
-    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration_flag)]
     pub dial_keepalive_timeout: Duration,
     /// Ping members even when there are no active calls.
     #[arg(long)]
@@ -164,18 +160,18 @@ pub struct GrpcProxy {
     #[arg(long, value_name = "VERSION", default_value = "")]
     pub tls_max_version: String,
     /// Ignored; clients may ping as often as they like.
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration_flag)]
     pub grpc_keepalive_min_time: Duration,
     /// Interval between keepalive pings to clients; 0 disables them.
     #[arg(
         long,
         value_name = "DURATION",
         default_value = "2h0m0s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub grpc_keepalive_interval: Duration,
     /// Timeout for a keepalive ping to a client.
-    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration_flag)]
     pub grpc_keepalive_timeout: Duration,
     /// Maximum number of concurrent calls per connection.
     #[arg(long, value_name = "N", default_value = "4294967295")]

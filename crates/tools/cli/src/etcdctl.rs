@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::args::{NoArguments, Program, Shell, duration};
-use crate::etcdutl::{Restore, SnapshotFile};
+use crate::args::{CliDefinition, CompletionCommand, ExtraArgs, parse_duration_flag};
+use crate::etcdutl::{SnapshotFileArgs, SnapshotRestoreArgs};
 
 /// A command-line client for etcd.
 #[derive(Debug, Parser)]
@@ -18,18 +18,17 @@ use crate::etcdutl::{Restore, SnapshotFile};
 #[command(
     after_help = "Every global option --x-y can also be set with the environment variable ETCDCTL_X_Y."
 )]
-// RENAME Etcdctl=EtcdctlArgs
-pub struct Etcdctl {
+pub struct EtcdctlArgs {
     /// The selected command.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: EtcdctlCommand,
     /// Flags that every command accepts.
     #[command(flatten, next_help_heading = "Global options")]
-    pub global: Global,
+    pub global: GlobalArgs,
 }
 
-impl Program for Etcdctl {
-    const ADDITIONS: &[&str] = &[
+impl CliDefinition for EtcdctlArgs {
+    const MAINSTAY_ONLY_COMMANDS: &[&str] = &[
         "upgrade",
         "archive",
         "snapshot status",
@@ -49,8 +48,7 @@ impl Program for Etcdctl {
 
 /// Flags that every `etcdctl` command accepts.
 #[derive(Args, Clone, Debug)]
-// RENAME Global=GlobalArgs
-pub struct Global {
+pub struct GlobalArgs {
     /// Comma-separated etcd endpoints.
     #[arg(
         long,
@@ -78,7 +76,7 @@ pub struct Global {
         global = true,
         value_name = "DURATION",
         default_value = "2s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub dial_timeout: Duration,
     /// Timeout for short-running commands.
@@ -87,7 +85,7 @@ pub struct Global {
         global = true,
         value_name = "DURATION",
         default_value = "5s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub command_timeout: Duration,
     /// Idle time before a keepalive probe is sent.
@@ -96,7 +94,7 @@ pub struct Global {
         global = true,
         value_name = "DURATION",
         default_value = "2s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub keepalive_time: Duration,
     /// Timeout for a keepalive probe.
@@ -105,7 +103,7 @@ pub struct Global {
         global = true,
         value_name = "DURATION",
         default_value = "6s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub keepalive_timeout: Duration,
     /// Maximum request size in bytes (0: 2 MiB).
@@ -151,74 +149,73 @@ pub struct Global {
 
 /// The subcommands of `etcdctl`.
 #[derive(Debug, Subcommand)]
-// RENAME Command=EtcdctlCommand
-pub enum Command {
+pub enum EtcdctlCommand {
     /// Read keys.
-    Get(Get),
+    Get(GetArgs),
     /// Write a key.
-    Put(Put),
+    Put(PutArgs),
     /// Delete keys.
-    Del(Del),
+    Del(DelArgs),
     /// Run one transaction from standard input.
-    Txn(Txn),
+    Txn(TxnArgs),
     /// Discard the history before a revision.
-    Compaction(Compaction),
+    Compaction(CompactionArgs),
     /// Watch keys for changes.
-    Watch(Watch),
+    Watch(WatchArgs),
     /// Grant, renew and revoke leases.
     #[command(subcommand)]
-    Lease(Lease),
+    Lease(LeaseCommand),
     /// Hold a lock until stopped, or while a command runs.
-    Lock(Lock),
+    Lock(LockArgs),
     /// Campaign in a leader election and lead until stopped, or observe the election.
-    Elect(Elect),
+    Elect(ElectArgs),
     /// Add, remove and list members.
     #[command(subcommand)]
-    Member(Member),
+    Member(MemberCommand),
     /// Transfer leadership to another member.
-    MoveLeader(MemberId),
+    MoveLeader(MemberIdArgs),
     /// Downgrade the cluster version.
     #[command(subcommand)]
-    Downgrade(Downgrade),
+    Downgrade(DowngradeCommand),
     /// Upgrade the cluster version.
     #[command(subcommand)]
-    Upgrade(Upgrade),
+    Upgrade(UpgradeCommand),
     /// Query the state of each endpoint.
     #[command(subcommand)]
-    Endpoint(Endpoint),
+    Endpoint(EndpointCommand),
     /// List and disarm alarms.
     #[command(subcommand)]
-    Alarm(Alarm),
+    Alarm(AlarmCommand),
     /// Enable and disable authentication.
     #[command(subcommand)]
-    Auth(Auth),
+    Auth(AuthCommand),
     /// Manage users.
     #[command(subcommand)]
-    User(User),
+    User(UserCommand),
     /// Manage roles and their permissions.
     #[command(subcommand)]
-    Role(Role),
+    Role(RoleCommand),
     /// Defragment the members' databases to release unused space.
-    Defrag(Defrag),
+    Defrag(DefragArgs),
     /// Save a snapshot.
     #[command(subcommand)]
-    Snapshot(Snapshot),
+    Snapshot(SnapshotCommand),
     /// Read, verify and restore a continuous backup, and recover keys from it.
     #[command(subcommand)]
-    Archive(crate::archive::Archive),
+    Archive(crate::archive::ArchiveCommand),
     /// Commands for inspecting the cluster's contents and activity.
     #[command(flatten)]
-    Insight(crate::insight::Insight),
+    Insight(crate::insight::InsightCommand),
     /// Test Mainstay on a private copy of a running cluster, without writing to the cluster.
-    Trial(Trial),
+    Trial(TrialArgs),
     /// Mirror keys to another cluster.
-    MakeMirror(MakeMirror),
+    MakeMirror(MakeMirrorArgs),
     /// Measure the cluster under load.
     #[command(subcommand)]
-    Check(Check),
+    Check(CheckCommand),
     /// Print a script for shell completion.
     #[command(subcommand)]
-    Completion(Shell),
+    Completion(CompletionCommand),
     /// Print the etcdctl and API versions.
     Version,
     /// Print the flags that every command accepts.
@@ -227,17 +224,16 @@ pub enum Command {
 
 /// Arguments of `trial`.
 #[derive(Args, Debug)]
-// RENAME Trial=TrialArgs
-pub struct Trial {
+pub struct TrialArgs {
     /// The member's pod manifest, systemd unit, environment file or configuration file (default
     /// with --kubeadm: etcd.yaml).
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// How long to follow the cluster; 0 means until interrupted.
-    #[arg(long, default_value = "2m", value_parser = duration)]
+    #[arg(long, default_value = "2m", value_parser = parse_duration_flag)]
     pub duration: Duration,
     /// Interval between comparisons, each of which reads all keys once.
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_flag)]
     pub compare_every: Duration,
     /// Also compare the history with HashKV. This pauses etcd's writes, so it is refused for a
     /// database above 64 MiB.
@@ -259,11 +255,10 @@ pub struct Trial {
 
 /// Arguments of `get`.
 #[derive(Args, Debug)]
-// RENAME Get=GetArgs
-pub struct Get {
+pub struct GetArgs {
     /// The keys to read.
     #[command(flatten)]
-    pub range: KeyRange,
+    pub range: KeyRangeArgs,
     /// Linearizable (l) or serializable (s).
     #[arg(long, value_name = "l|s", default_value = "l")]
     pub consistency: String,
@@ -307,8 +302,7 @@ pub struct Get {
 
 /// Arguments that select a key or a range of keys.
 #[derive(Args, Debug)]
-// RENAME KeyRange=KeyRangeArgs
-pub struct KeyRange {
+pub struct KeyRangeArgs {
     /// A key, or the start and the exclusive end of a range.
     #[arg(value_names = ["KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
@@ -322,8 +316,7 @@ pub struct KeyRange {
 
 /// Arguments of `put`.
 #[derive(Args, Debug)]
-// RENAME Put=PutArgs
-pub struct Put {
+pub struct PutArgs {
     /// Key and value. If the value is omitted, it is read from standard input.
     #[arg(value_names = ["KEY", "VALUE"])]
     pub args: Vec<OsString>,
@@ -343,11 +336,10 @@ pub struct Put {
 
 /// Arguments of `del`.
 #[derive(Args, Debug)]
-// RENAME Del=DelArgs
-pub struct Del {
+pub struct DelArgs {
     /// The keys to delete.
     #[command(flatten)]
-    pub keys: KeyRange,
+    pub keys: KeyRangeArgs,
     /// Also print the deleted key-value pairs.
     #[arg(long)]
     pub prev_kv: bool,
@@ -358,12 +350,10 @@ pub struct Del {
 
 /// Arguments of `txn`.
 #[derive(Args, Debug)]
-// RENAME Txn=TxnArgs
-pub struct Txn {
+pub struct TxnArgs {
     /// This command accepts no arguments.
     #[command(flatten)]
-    // RENAME surplus=extra
-    pub surplus: NoArguments,
+    pub extra: ExtraArgs,
     /// Prompt for each part.
     #[arg(short = 'i', long)]
     pub interactive: bool,
@@ -371,8 +361,7 @@ pub struct Txn {
 
 /// Arguments of `compaction`.
 #[derive(Args, Debug)]
-// RENAME Compaction=CompactionArgs
-pub struct Compaction {
+pub struct CompactionArgs {
     /// The oldest revision to keep.
     #[arg(value_name = "REVISION")]
     pub args: Vec<OsString>,
@@ -383,8 +372,7 @@ pub struct Compaction {
 
 /// Arguments of `watch`, also in a line of `watch -i`.
 #[derive(Parser, Debug)]
-// RENAME Watch=WatchArgs
-pub struct Watch {
+pub struct WatchArgs {
     /// A key, or the start and the exclusive end of a range.
     #[arg(value_names = ["KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
@@ -408,28 +396,26 @@ pub struct Watch {
     pub progress_notify: bool,
 }
 
-impl Program for Watch {}
+impl CliDefinition for WatchArgs {}
 
 /// The subcommands of `lease`.
 #[derive(Debug, Subcommand)]
-// RENAME Lease=LeaseCommand
-pub enum Lease {
+pub enum LeaseCommand {
     /// Grant a lease.
-    Grant(LeaseGrant),
+    Grant(LeaseGrantArgs),
     /// Revoke a lease and delete its keys.
-    Revoke(LeaseId),
+    Revoke(LeaseIdArgs),
     /// Print the remaining TTL of a lease.
-    Timetolive(LeaseTimeToLive),
+    Timetolive(LeaseTimeToLiveArgs),
     /// List all leases.
     List,
     /// Renew a lease until stopped.
-    KeepAlive(LeaseKeepAlive),
+    KeepAlive(LeaseKeepAliveArgs),
 }
 
 /// Arguments of `lease grant`.
 #[derive(Args, Debug)]
-// RENAME LeaseGrant=LeaseGrantArgs
-pub struct LeaseGrant {
+pub struct LeaseGrantArgs {
     /// Time to live, in seconds.
     #[arg(value_name = "TTL")]
     pub args: Vec<OsString>,
@@ -437,8 +423,7 @@ pub struct LeaseGrant {
 
 /// The positional lease ID argument.
 #[derive(Args, Debug)]
-// RENAME LeaseId=LeaseIdArgs
-pub struct LeaseId {
+pub struct LeaseIdArgs {
     /// ID of the lease, in hexadecimal.
     #[arg(value_name = "LEASE")]
     pub args: Vec<OsString>,
@@ -446,11 +431,10 @@ pub struct LeaseId {
 
 /// Arguments of `lease timetolive`.
 #[derive(Args, Debug)]
-// RENAME LeaseTimeToLive=LeaseTimeToLiveArgs
-pub struct LeaseTimeToLive {
+pub struct LeaseTimeToLiveArgs {
     /// The lease to query.
     #[command(flatten)]
-    pub lease: LeaseId,
+    pub lease: LeaseIdArgs,
     /// Also print the keys of the lease.
     #[arg(long)]
     pub keys: bool,
@@ -458,11 +442,10 @@ pub struct LeaseTimeToLive {
 
 /// Arguments of `lease keep-alive`.
 #[derive(Args, Debug)]
-// RENAME LeaseKeepAlive=LeaseKeepAliveArgs
-pub struct LeaseKeepAlive {
+pub struct LeaseKeepAliveArgs {
     /// The lease to renew.
     #[command(flatten)]
-    pub lease: LeaseId,
+    pub lease: LeaseIdArgs,
     /// Renew the lease once.
     #[arg(long)]
     pub once: bool,
@@ -470,8 +453,7 @@ pub struct LeaseKeepAlive {
 
 /// Arguments of `lock`.
 #[derive(Args, Debug)]
-// RENAME Lock=LockArgs
-pub struct Lock {
+pub struct LockArgs {
     /// Name of the lock, and optionally a command with its arguments.
     #[arg(value_names = ["NAME", "COMMAND"])]
     pub args: Vec<OsString>,
@@ -482,8 +464,7 @@ pub struct Lock {
 
 /// Arguments of `elect`.
 #[derive(Args, Debug)]
-// RENAME Elect=ElectArgs
-pub struct Elect {
+pub struct ElectArgs {
     /// Name of the election, and the value to announce as its leader.
     #[arg(value_names = ["NAME", "PROPOSAL"])]
     pub args: Vec<OsString>,
@@ -494,24 +475,22 @@ pub struct Elect {
 
 /// The subcommands of `member`.
 #[derive(Debug, Subcommand)]
-// RENAME Member=MemberCommand
-pub enum Member {
+pub enum MemberCommand {
     /// Add a member to the cluster.
-    Add(MemberAdd),
+    Add(MemberAddArgs),
     /// Permanently remove a member from the cluster.
-    Remove(MemberId),
+    Remove(MemberIdArgs),
     /// Update the peer URLs of a member.
-    Update(MemberUpdate),
+    Update(MemberUpdateArgs),
     /// Promote a learner to a voting member.
-    Promote(MemberId),
+    Promote(MemberIdArgs),
     /// List the members of the cluster.
-    List(MemberList),
+    List(MemberListArgs),
 }
 
 /// Arguments of `member add`.
 #[derive(Args, Debug)]
-// RENAME MemberAdd=MemberAddArgs
-pub struct MemberAdd {
+pub struct MemberAddArgs {
     /// Name of the new member.
     #[arg(value_name = "NAME")]
     pub args: Vec<OsString>,
@@ -528,8 +507,7 @@ pub struct MemberAdd {
 
 /// The positional member ID argument.
 #[derive(Args, Debug)]
-// RENAME MemberId=MemberIdArgs
-pub struct MemberId {
+pub struct MemberIdArgs {
     /// ID of the member, in hexadecimal.
     #[arg(value_name = "MEMBER")]
     pub args: Vec<OsString>,
@@ -537,11 +515,10 @@ pub struct MemberId {
 
 /// Arguments of `member update`.
 #[derive(Args, Debug)]
-// RENAME MemberUpdate=MemberUpdateArgs
-pub struct MemberUpdate {
+pub struct MemberUpdateArgs {
     /// The member to update.
     #[command(flatten)]
-    pub member: MemberId,
+    pub member: MemberIdArgs,
     /// Peer URLs of the member, separated by commas.
     #[arg(long, value_name = "URLS", default_value = "")]
     pub peer_urls: String,
@@ -549,8 +526,7 @@ pub struct MemberUpdate {
 
 /// Arguments of `member list`.
 #[derive(Args, Debug)]
-// RENAME MemberList=MemberListArgs
-pub struct MemberList {
+pub struct MemberListArgs {
     /// Linearizable (l) or serializable (s).
     #[arg(long, value_name = "l|s", default_value = "l")]
     pub consistency: String,
@@ -558,20 +534,18 @@ pub struct MemberList {
 
 /// The subcommands of `downgrade`.
 #[derive(Debug, Subcommand)]
-// RENAME Downgrade=DowngradeCommand
-pub enum Downgrade {
+pub enum DowngradeCommand {
     /// Check whether the cluster could be downgraded.
-    Validate(TargetVersion),
+    Validate(TargetVersionArgs),
     /// Start a downgrade of the cluster.
-    Enable(TargetVersion),
+    Enable(TargetVersionArgs),
     /// Cancel the downgrade in progress.
     Cancel,
 }
 
 /// Arguments of `downgrade validate` and `downgrade enable`.
 #[derive(Args, Debug)]
-// RENAME TargetVersion=TargetVersionArgs
-pub struct TargetVersion {
+pub struct TargetVersionArgs {
     /// The target version, as X.Y.
     #[arg(value_name = "VERSION")]
     pub args: Vec<OsString>,
@@ -579,8 +553,7 @@ pub struct TargetVersion {
 
 /// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
-// RENAME Upgrade=UpgradeCommand
-pub enum Upgrade {
+pub enum UpgradeCommand {
     /// Print the members' versions and anything that blocks an upgrade.
     Status,
     /// Raise the cluster version to the version that the members run.
@@ -589,20 +562,18 @@ pub enum Upgrade {
 
 /// The subcommands of `endpoint`.
 #[derive(Debug, Subcommand)]
-// RENAME Endpoint=EndpointCommand
-pub enum Endpoint {
+pub enum EndpointCommand {
     /// Check whether the endpoints are healthy.
-    Health(Endpoints),
+    Health(EndpointSelectionArgs),
     /// Print the status of each endpoint.
-    Status(Endpoints),
+    Status(EndpointSelectionArgs),
     /// Print the hash of the key-value history at each endpoint.
-    Hashkv(EndpointHashKv),
+    Hashkv(EndpointHashKvArgs),
 }
 
 /// The flag that selects which members a per-endpoint command contacts.
 #[derive(Args, Debug)]
-// RENAME Endpoints=EndpointSelectionArgs
-pub struct Endpoints {
+pub struct EndpointSelectionArgs {
     /// Use all members of the cluster as endpoints.
     #[arg(long)]
     pub cluster: bool,
@@ -610,11 +581,10 @@ pub struct Endpoints {
 
 /// Arguments of `endpoint hashkv`.
 #[derive(Args, Debug)]
-// RENAME EndpointHashKv=EndpointHashKvArgs
-pub struct EndpointHashKv {
+pub struct EndpointHashKvArgs {
     /// The members to query.
     #[command(flatten)]
-    pub endpoints: Endpoints,
+    pub endpoints: EndpointSelectionArgs,
     /// Up to this revision (0: the latest).
     #[arg(long, value_name = "N", default_value = "0")]
     pub rev: i64,
@@ -622,8 +592,7 @@ pub struct EndpointHashKv {
 
 /// The subcommands of `alarm`.
 #[derive(Debug, Subcommand)]
-// RENAME Alarm=AlarmCommand
-pub enum Alarm {
+pub enum AlarmCommand {
     /// List the active alarms.
     List,
     /// Disarm all alarms.
@@ -632,40 +601,37 @@ pub enum Alarm {
 
 /// The subcommands of `auth`.
 #[derive(Debug, Subcommand)]
-// RENAME Auth=AuthCommand
-pub enum Auth {
+pub enum AuthCommand {
     /// Enable authentication.
-    Enable(NoArguments),
+    Enable(ExtraArgs),
     /// Disable authentication.
-    Disable(NoArguments),
+    Disable(ExtraArgs),
     /// Print whether authentication is enabled.
-    Status(NoArguments),
+    Status(ExtraArgs),
 }
 
 /// The subcommands of `user`.
 #[derive(Debug, Subcommand)]
-// RENAME User=UserCommand
-pub enum User {
+pub enum UserCommand {
     /// Add a user.
-    Add(UserAdd),
+    Add(UserAddArgs),
     /// Delete a user.
-    Delete(Name),
+    Delete(UserOrRoleNameArgs),
     /// Print the roles of a user.
-    Get(UserGet),
+    Get(UserGetArgs),
     /// List all users.
-    List(NoArguments),
+    List(ExtraArgs),
     /// Change a user's password.
-    Passwd(UserPasswd),
+    Passwd(UserPasswdArgs),
     /// Grant a role to a user.
-    GrantRole(UserAndRole),
+    GrantRole(UserAndRoleArgs),
     /// Revoke a role from a user.
-    RevokeRole(UserAndRole),
+    RevokeRole(UserAndRoleArgs),
 }
 
 /// The positional argument with a user or role name.
 #[derive(Args, Debug)]
-// RENAME Name=UserOrRoleNameArgs
-pub struct Name {
+pub struct UserOrRoleNameArgs {
     /// Name of the user or role.
     #[arg(value_name = "NAME")]
     pub args: Vec<OsString>,
@@ -673,8 +639,7 @@ pub struct Name {
 
 /// Arguments of `user add`.
 #[derive(Args, Debug)]
-// RENAME UserAdd=UserAddArgs
-pub struct UserAdd {
+pub struct UserAddArgs {
     /// Name of the user, or name:password.
     #[arg(value_name = "NAME")]
     pub args: Vec<OsString>,
@@ -691,11 +656,10 @@ pub struct UserAdd {
 
 /// Arguments of `user get`.
 #[derive(Args, Debug)]
-// RENAME UserGet=UserGetArgs
-pub struct UserGet {
+pub struct UserGetArgs {
     /// The user to look up.
     #[command(flatten)]
-    pub user: Name,
+    pub user: UserOrRoleNameArgs,
     /// Also print the permissions of the roles.
     #[arg(long)]
     pub detail: bool,
@@ -703,11 +667,10 @@ pub struct UserGet {
 
 /// Arguments of `user passwd`.
 #[derive(Args, Debug)]
-// RENAME UserPasswd=UserPasswdArgs
-pub struct UserPasswd {
+pub struct UserPasswdArgs {
     /// The user whose password is changed.
     #[command(flatten)]
-    pub user: Name,
+    pub user: UserOrRoleNameArgs,
     /// Prompt for the password (default true); if false, read it from standard input.
     #[arg(long, default_value = "true")]
     pub interactive: bool,
@@ -715,8 +678,7 @@ pub struct UserPasswd {
 
 /// Arguments of `user grant-role` and `user revoke-role`.
 #[derive(Args, Debug)]
-// RENAME UserAndRole=UserAndRoleArgs
-pub struct UserAndRole {
+pub struct UserAndRoleArgs {
     /// Names of the user and of the role.
     #[arg(value_names = ["USER", "ROLE"])]
     pub args: Vec<OsString>,
@@ -724,52 +686,46 @@ pub struct UserAndRole {
 
 /// The subcommands of `role`.
 #[derive(Debug, Subcommand)]
-// RENAME Role=RoleCommand
-pub enum Role {
+pub enum RoleCommand {
     /// Add a role.
-    Add(Name),
+    Add(UserOrRoleNameArgs),
     /// Delete a role and revoke it from all users.
-    Delete(Name),
+    Delete(UserOrRoleNameArgs),
     /// Print the permissions of a role.
-    Get(Name),
+    Get(UserOrRoleNameArgs),
     /// List all roles.
-    List(NoArguments),
+    List(ExtraArgs),
     /// Grant a role permission on a key or a range.
-    GrantPermission(RoleGrant),
+    GrantPermission(RoleGrantArgs),
     /// Revoke a permission from a role.
-    RevokePermission(RoleRevoke),
+    RevokePermission(RoleRevokeArgs),
 }
 
 /// Arguments of `role grant-permission`.
 #[derive(Args, Debug)]
-// RENAME RoleGrant=RoleGrantArgs
-pub struct RoleGrant {
+pub struct RoleGrantArgs {
     /// The role; read, write or readwrite; a key or a range.
     #[arg(value_names = ["ROLE", "TYPE", "KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
     /// Flags that extend the key to a range.
     #[command(flatten)]
-    // RENAME extent=range_flags
-    pub extent: Extent,
+    pub range_flags: PermissionRangeArgs,
 }
 
 /// Arguments of `role revoke-permission`.
 #[derive(Args, Debug)]
-// RENAME RoleRevoke=RoleRevokeArgs
-pub struct RoleRevoke {
+pub struct RoleRevokeArgs {
     /// The role, and a key or a range.
     #[arg(value_names = ["ROLE", "KEY", "RANGE_END"])]
     pub args: Vec<OsString>,
     /// Flags that extend the key to a range.
     #[command(flatten)]
-    // RENAME extent=range_flags
-    pub extent: Extent,
+    pub range_flags: PermissionRangeArgs,
 }
 
 /// Flags that extend a permission from a single key to a key range.
 #[derive(Args, Debug)]
-// RENAME Extent=PermissionRangeArgs
-pub struct Extent {
+pub struct PermissionRangeArgs {
     /// All keys with this prefix.
     #[arg(long)]
     pub prefix: bool,
@@ -780,11 +736,10 @@ pub struct Extent {
 
 /// Arguments of `defrag`.
 #[derive(Args, Debug)]
-// RENAME Defrag=DefragArgs
-pub struct Defrag {
+pub struct DefragArgs {
     /// The members to defragment.
     #[command(flatten)]
-    pub endpoints: Endpoints,
+    pub endpoints: EndpointSelectionArgs,
     /// Deprecated: etcdutl defrag --data-dir.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
@@ -792,20 +747,18 @@ pub struct Defrag {
 
 /// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
-// RENAME Snapshot=SnapshotCommand
-pub enum Snapshot {
+pub enum SnapshotCommand {
     /// Write a snapshot of one endpoint to a file.
-    Save(SnapshotFile),
+    Save(SnapshotFileArgs),
     /// Deprecated: etcdutl snapshot status.
-    Status(SnapshotFile),
+    Status(SnapshotFileArgs),
     /// Deprecated: etcdutl snapshot restore.
-    Restore(Restore),
+    Restore(SnapshotRestoreArgs),
 }
 
 /// Arguments of `make-mirror`.
 #[derive(Args, Debug)]
-// RENAME MakeMirror=MakeMirrorArgs
-pub struct MakeMirror {
+pub struct MakeMirrorArgs {
     /// Endpoints of the destination cluster.
     #[arg(value_name = "DESTINATION")]
     pub args: Vec<OsString>,
@@ -846,18 +799,16 @@ pub struct MakeMirror {
 
 /// The subcommands of `check`.
 #[derive(Debug, Subcommand)]
-// RENAME Check=CheckCommand
-pub enum Check {
+pub enum CheckCommand {
     /// Check whether the cluster is fast enough for a load.
-    Perf(CheckLoad),
+    Perf(CheckLoadArgs),
     /// Measure the memory usage for a given number of keys.
-    Datascale(CheckLoad),
+    Datascale(CheckLoadArgs),
 }
 
 /// Arguments of `check perf` and `check datascale`.
 #[derive(Args, Debug)]
-// RENAME CheckLoad=CheckLoadArgs
-pub struct CheckLoad {
+pub struct CheckLoadArgs {
     /// Size of the load: s(mall), m(edium), l(arge) or xl (xLarge).
     #[arg(long, value_name = "SIZE", default_value = "s")]
     pub load: String,

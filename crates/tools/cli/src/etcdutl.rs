@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::args::{NoArguments, Program, Shell, duration};
+use crate::args::{CliDefinition, CompletionCommand, ExtraArgs, parse_duration_flag};
 
 /// Operate on an etcd data directory or database file without a server.
 #[derive(Parser, Debug)]
 #[command(name = "etcdutl", next_help_heading = "Global options")]
-// RENAME Etcdutl=EtcdutlArgs
-pub struct Etcdutl {
+pub struct EtcdutlArgs {
     /// The selected command.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: EtcdutlCommand,
     /// Output format: fields, json, protobuf, simple or table.
     #[arg(short = 'w', long, global = true, value_name = "FORM", default_value = "simple")]
     pub write_out: String,
@@ -28,13 +27,13 @@ pub struct Etcdutl {
         global = true,
         value_name = "DURATION",
         default_value = "10s",
-        value_parser = duration
+        value_parser = parse_duration_flag
     )]
     pub timeout: Duration,
 }
 
-impl Program for Etcdutl {
-    const ADDITIONS: &[&str] = &[
+impl CliDefinition for EtcdutlArgs {
+    const MAINSTAY_ONLY_COMMANDS: &[&str] = &[
         "verify",
         "check",
         "repair",
@@ -50,65 +49,62 @@ impl Program for Etcdutl {
 
 /// The subcommands of `etcdutl`.
 #[derive(Debug, Subcommand)]
-// RENAME Command=EtcdutlCommand
-pub enum Command {
+pub enum EtcdutlCommand {
     /// Check and restore snapshot files.
     #[command(subcommand)]
-    Snapshot(Snapshot),
+    Snapshot(OfflineSnapshotCommand),
     /// The etcdctl archive commands that do not need a cluster.
     #[command(subcommand, hide = true)]
-    Archive(crate::archive::Archive),
+    Archive(crate::archive::ArchiveCommand),
     /// Work with encrypted snapshot files.
     #[command(subcommand)]
-    Encryption(Encryption),
+    Encryption(EncryptionCommand),
     /// Defragment a database file to release unused space.
-    Defrag(Defrag),
+    Defrag(OfflineDefragArgs),
     /// Print the hash of the key-value history of a database file.
-    Hashkv(HashKv),
+    Hashkv(HashKvArgs),
     /// Change the storage version of a data directory.
-    Migrate(Migrate),
+    Migrate(MigrateArgs),
     /// Check the log, the snapshots and the database file, and that they are consistent with each
     /// other.
-    Verify(Directories),
+    Verify(DataDirArgs),
     /// Look for data that newer versions reject.
     #[command(subcommand)]
-    Check(Check),
+    Check(OfflineCheckCommand),
     /// Report damage and what a repair would lose; with --apply, repair it.
-    Repair(Repair),
+    Repair(RepairArgs),
     /// Recover from quorum loss: compare the surviving members; with --apply, create a
     /// single-member cluster.
-    Recover(Recover),
+    Recover(RecoverArgs),
     /// Print the entries of a write-ahead log.
-    DumpLogs(DumpLogs),
+    DumpLogs(DumpLogsArgs),
     /// Print the rows of a database file.
     #[command(subcommand)]
-    DumpDb(DumpDb),
+    DumpDb(DumpDbCommand),
     /// Inspect the pages of a database file.
     #[command(subcommand)]
-    Bbolt(Bbolt),
+    Bbolt(BboltCommand),
     /// Print the etcdutl and API versions.
     Version,
     /// Print a script for shell completion.
     #[command(subcommand)]
-    Completion(Shell),
+    Completion(CompletionCommand),
     /// Print the flags that every command accepts.
     Options,
 }
 
 /// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
-// RENAME Snapshot=OfflineSnapshotCommand
-pub enum Snapshot {
+pub enum OfflineSnapshotCommand {
     /// Print the hash, revision, key count and size of a snapshot file.
-    Status(SnapshotFile),
+    Status(SnapshotFileArgs),
     /// Create a data directory from a snapshot file.
-    Restore(Restore),
+    Restore(SnapshotRestoreArgs),
 }
 
 /// Arguments that specify a snapshot file and its encryption keys.
 #[derive(Args, Debug)]
-// RENAME SnapshotFile=SnapshotFileArgs
-pub struct SnapshotFile {
+pub struct SnapshotFileArgs {
     /// The snapshot file.
     #[arg(value_name = "FILE")]
     pub args: Vec<OsString>,
@@ -119,8 +115,7 @@ pub struct SnapshotFile {
 
 /// The subcommands of `encryption`.
 #[derive(Debug, Subcommand)]
-// RENAME Encryption=EncryptionCommand
-pub enum Encryption {
+pub enum EncryptionCommand {
     /// Decrypt a snapshot file, so that upstream etcdutl can restore it too.
     Decrypt {
         /// The encrypted file.
@@ -135,11 +130,10 @@ pub enum Encryption {
 
 /// Arguments of `snapshot restore`.
 #[derive(Args, Debug)]
-// RENAME Restore=SnapshotRestoreArgs
-pub struct Restore {
+pub struct SnapshotRestoreArgs {
     /// The file to restore.
     #[command(flatten)]
-    pub file: SnapshotFile,
+    pub file: SnapshotFileArgs,
     /// Directory to create (default NAME.etcd).
     #[arg(long, value_name = "DIR", default_value = "")]
     pub data_dir: PathBuf,
@@ -177,21 +171,18 @@ pub struct Restore {
 
 /// Arguments of `defrag`.
 #[derive(Args, Debug)]
-// RENAME Defrag=OfflineDefragArgs
-pub struct Defrag {
+pub struct OfflineDefragArgs {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// This command accepts no arguments.
     #[command(flatten)]
-    // RENAME surplus=extra
-    pub surplus: NoArguments,
+    pub extra: ExtraArgs,
 }
 
 /// Arguments of `hashkv`.
 #[derive(Args, Debug)]
-// RENAME HashKv=HashKvArgs
-pub struct HashKv {
+pub struct HashKvArgs {
     /// The database file.
     #[arg(value_name = "FILE")]
     pub args: Vec<OsString>,
@@ -202,8 +193,7 @@ pub struct HashKv {
 
 /// Arguments of `migrate`.
 #[derive(Args, Debug)]
-// RENAME Migrate=MigrateArgs
-pub struct Migrate {
+pub struct MigrateArgs {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -215,14 +205,12 @@ pub struct Migrate {
     pub force: bool,
     /// This command accepts no arguments.
     #[command(flatten)]
-    // RENAME surplus=extra
-    pub surplus: NoArguments,
+    pub extra: ExtraArgs,
 }
 
 /// Flags that specify a member's data and WAL directories.
 #[derive(Args, Debug)]
-// RENAME Directories=DataDirArgs
-pub struct Directories {
+pub struct DataDirArgs {
     /// Data directory, which must not be in use by a server.
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -231,25 +219,22 @@ pub struct Directories {
     pub wal_dir: PathBuf,
     /// This command accepts no arguments.
     #[command(flatten)]
-    // RENAME surplus=extra
-    pub surplus: NoArguments,
+    pub extra: ExtraArgs,
 }
 
 /// The subcommands of `check`.
 #[derive(Debug, Subcommand)]
-// RENAME Check=OfflineCheckCommand
-pub enum Check {
+pub enum OfflineCheckCommand {
     /// Check for v2 data that newer versions reject.
-    V2store(Directories),
+    V2store(DataDirArgs),
 }
 
 /// Arguments of `repair`.
 #[derive(Args, Debug)]
-// RENAME Repair=RepairArgs
-pub struct Repair {
+pub struct RepairArgs {
     /// The member to repair.
     #[command(flatten)]
-    pub directories: Directories,
+    pub directories: DataDirArgs,
     /// Perform the repair; the damaged originals are kept.
     #[arg(long)]
     pub apply: bool,
@@ -257,8 +242,7 @@ pub struct Repair {
 
 /// Arguments of `recover`.
 #[derive(Args, Debug)]
-// RENAME Recover=RecoverArgs
-pub struct Recover {
+pub struct RecoverArgs {
     /// The data directories of the surviving members.
     #[arg(value_name = "DATA_DIR")]
     pub args: Vec<OsString>,
@@ -272,8 +256,7 @@ pub struct Recover {
 
 /// Arguments of `dump-logs`. Flags may have a single dash, as with Go's flag package.
 #[derive(Args, Debug)]
-// RENAME DumpLogs=DumpLogsArgs
-pub struct DumpLogs {
+pub struct DumpLogsArgs {
     /// The data directory.
     #[arg(value_name = "DATA_DIR")]
     pub args: Vec<OsString>,
@@ -302,22 +285,20 @@ pub struct DumpLogs {
 
 /// The subcommands of `dump-db`.
 #[derive(Debug, Subcommand)]
-// RENAME DumpDb=DumpDbCommand
-pub enum DumpDb {
+pub enum DumpDbCommand {
     /// List the buckets.
-    ListBucket(Db),
+    ListBucket(DbPathArgs),
     /// Print the rows of a bucket in reverse order.
-    IterateBucket(IterateBucket),
+    IterateBucket(IterateBucketArgs),
     /// Print the revisions that are found on any page.
-    ScanKeys(ScanKeys),
+    ScanKeys(ScanKeysArgs),
     /// Print the hash of all buckets.
-    Hash(Db),
+    Hash(DbPathArgs),
 }
 
 /// The positional argument with the path of a data directory or database file.
 #[derive(Args, Debug)]
-// RENAME Db=DbPathArgs
-pub struct Db {
+pub struct DbPathArgs {
     /// A data directory or a database file.
     #[arg(value_name = "DB")]
     pub args: Vec<OsString>,
@@ -325,8 +306,7 @@ pub struct Db {
 
 /// Arguments of `dump-db iterate-bucket`.
 #[derive(Args, Debug)]
-// RENAME IterateBucket=IterateBucketArgs
-pub struct IterateBucket {
+pub struct IterateBucketArgs {
     /// A data directory or a database file, and the bucket.
     #[arg(value_names = ["DB", "BUCKET"])]
     pub args: Vec<OsString>,
@@ -340,8 +320,7 @@ pub struct IterateBucket {
 
 /// Arguments of `dump-db scan-keys`.
 #[derive(Args, Debug)]
-// RENAME ScanKeys=ScanKeysArgs
-pub struct ScanKeys {
+pub struct ScanKeysArgs {
     /// A data directory or a database file, and the first revision.
     #[arg(value_names = ["DB", "REVISION"])]
     pub args: Vec<OsString>,
@@ -349,30 +328,28 @@ pub struct ScanKeys {
 
 /// The subcommands of `bbolt`.
 #[derive(Debug, Subcommand)]
-// RENAME Bbolt=BboltCommand
-pub enum Bbolt {
+pub enum BboltCommand {
     /// Check whether the pages are intact.
-    Check(DbFile),
+    Check(DbFileArgs),
     /// Print the page size and the meta pages.
-    Info(DbFile),
+    Info(DbFileArgs),
     /// List the buckets.
-    Buckets(DbFile),
+    Buckets(DbFileArgs),
     /// List the keys of a bucket.
-    Keys(BboltKeys),
+    Keys(BboltKeysArgs),
     /// Print the value of a key.
-    Get(BboltGet),
+    Get(BboltGetArgs),
     /// List every page with its type.
-    Pages(DbFile),
+    Pages(DbFileArgs),
     /// Print the contents of pages.
-    Page(BboltPage),
+    Page(BboltPageArgs),
     /// Print how full the pages are.
-    Stats(DbFile),
+    Stats(DbFileArgs),
 }
 
 /// The positional argument with the path of a database file.
 #[derive(Args, Debug)]
-// RENAME DbFile=DbFileArgs
-pub struct DbFile {
+pub struct DbFileArgs {
     /// The database file.
     #[arg(value_name = "FILE")]
     pub args: Vec<OsString>,
@@ -380,8 +357,7 @@ pub struct DbFile {
 
 /// Arguments of `bbolt keys`.
 #[derive(Args, Debug)]
-// RENAME BboltKeys=BboltKeysArgs
-pub struct BboltKeys {
+pub struct BboltKeysArgs {
     /// The database file and the bucket.
     #[arg(value_names = ["FILE", "BUCKET"])]
     pub args: Vec<OsString>,
@@ -392,8 +368,7 @@ pub struct BboltKeys {
 
 /// Arguments of `bbolt get`.
 #[derive(Args, Debug)]
-// RENAME BboltGet=BboltGetArgs
-pub struct BboltGet {
+pub struct BboltGetArgs {
     /// The database file, the bucket and the key.
     #[arg(value_names = ["FILE", "BUCKET", "KEY"])]
     pub args: Vec<OsString>,
@@ -407,8 +382,7 @@ pub struct BboltGet {
 
 /// Arguments of `bbolt page`.
 #[derive(Args, Debug)]
-// RENAME BboltPage=BboltPageArgs
-pub struct BboltPage {
+pub struct BboltPageArgs {
     /// The database file and the page IDs.
     #[arg(value_names = ["FILE", "PAGE"])]
     pub args: Vec<OsString>,

@@ -6,38 +6,36 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::archive::Time;
-use crate::args::duration;
+use crate::archive::TimestampArg;
+use crate::args::parse_duration_flag;
 
 /// The inspection commands, none of which exist in upstream `etcdctl`.
 #[derive(Debug, Subcommand)]
-// RENAME Insight=InsightCommand
-pub enum Insight {
+pub enum InsightCommand {
     /// Print a value in readable form, such as a Kubernetes object as YAML.
-    Show(Show),
+    Show(ShowArgs),
     /// List the revisions of a key, or the latest changes under a prefix.
-    History(History),
+    History(HistoryArgs),
     /// Show what uses space in the database.
-    Du(Du),
+    Du(DiskUsageArgs),
     /// Monitor members, requests, watchers and leases. If the output is piped, print them once.
-    Top(Top),
+    Top(TopArgs),
     /// List slow requests with their causes.
-    Slow(Events),
+    Slow(EventsArgs),
     /// List elections, stalls, compactions and other events.
-    Events(Events),
+    Events(EventsArgs),
     /// Check for problems. Exit code 0: none, 1: warning, 2: critical, 3: could not check.
-    Doctor(Doctor),
+    Doctor(DoctorArgs),
     /// Serve a read-only web console for a browser on this machine.
-    Console(Console),
+    Console(ConsoleArgs),
     /// List and change settings of running members.
     #[command(subcommand)]
-    Settings(Settings),
+    Settings(SettingsCommand),
 }
 
 /// Flags for inspecting a snapshot file instead of a running cluster.
 #[derive(Args, Debug, Default)]
-// RENAME Offline=OfflineSnapshotArgs
-pub struct Offline {
+pub struct OfflineSnapshotArgs {
     /// Read this snapshot file instead of a cluster. Requires space for a copy in TMPDIR.
     #[arg(long, value_name = "FILE")]
     pub snapshot: Option<PathBuf>,
@@ -48,8 +46,7 @@ pub struct Offline {
 
 /// Arguments of `show`.
 #[derive(Args, Debug)]
-// RENAME Show=ShowArgs
-pub struct Show {
+pub struct ShowArgs {
     /// The key.
     #[arg(id = "stored_key", value_name = "KEY")]
     pub key: OsString,
@@ -67,13 +64,12 @@ pub struct Show {
     pub show_managed_fields: bool,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
-    pub offline: Offline,
+    pub offline: OfflineSnapshotArgs,
 }
 
 /// Arguments of `history`.
 #[derive(Args, Debug)]
-// RENAME History=HistoryArgs
-pub struct History {
+pub struct HistoryArgs {
     /// The key, or a key prefix with --prefix.
     #[arg(id = "stored_key", value_name = "KEY")]
     pub key: OsString,
@@ -99,13 +95,12 @@ pub struct History {
     pub limit: u32,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
-    pub offline: Offline,
+    pub offline: OfflineSnapshotArgs,
 }
 
 /// Arguments of `du`.
 #[derive(Args, Debug)]
-// RENAME Du=DiskUsageArgs
-pub struct Du {
+pub struct DiskUsageArgs {
     /// Show only keys under this prefix.
     pub prefix: Option<OsString>,
     /// List the largest keys.
@@ -116,13 +111,12 @@ pub struct Du {
     pub limit: u32,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
-    pub offline: Offline,
+    pub offline: OfflineSnapshotArgs,
 }
 
 /// Arguments of `top`.
 #[derive(Args, Debug)]
-// RENAME Top=TopArgs
-pub struct Top {
+pub struct TopArgs {
     /// The initial view; if the output is piped, the only one.
     #[arg(
         long,
@@ -137,24 +131,23 @@ pub struct Top {
         value_parser = parse_time_or_time_of_day,
         allow_hyphen_values = true
     )]
-    pub at: Option<Time>,
+    pub at: Option<TimestampArg>,
     /// The interval over which rates are calculated (default: 10s, or 1m with --at).
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_flag)]
     pub window: Option<Duration>,
     /// If the output is piped, print at most this many rows per list (0: all).
     #[arg(long, value_name = "N", default_value = "10")]
     pub limit: u32,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
-    pub offline: Offline,
+    pub offline: OfflineSnapshotArgs,
 }
 
 /// Arguments of `slow` and `events`.
 #[derive(Args, Debug)]
-// RENAME Events=EventsArgs
-pub struct Events {
+pub struct EventsArgs {
     /// How far to look back.
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration_flag)]
     pub since: Duration,
     /// End at this time: 03:10, 2026-12-22T03:10:00Z, or -15m.
     #[arg(
@@ -163,7 +156,7 @@ pub struct Events {
         value_parser = parse_time_or_time_of_day,
         allow_hyphen_values = true
     )]
-    pub at: Option<Time>,
+    pub at: Option<TimestampArg>,
     /// Print at most this many rows (0: all).
     #[arg(long, value_name = "N", default_value = "20")]
     pub limit: u32,
@@ -171,32 +164,29 @@ pub struct Events {
 
 /// Arguments of `doctor`.
 #[derive(Args, Debug)]
-// RENAME Doctor=DoctorArgs
-pub struct Doctor {
+pub struct DoctorArgs {
     /// Also read every value, to find undecodable objects and old encryption keys.
     #[arg(long)]
     pub values: bool,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
-    pub offline: Offline,
+    pub offline: OfflineSnapshotArgs,
 }
 
 /// Arguments of `console`.
 #[derive(Args, Debug)]
-// RENAME Console=ConsoleArgs
-pub struct Console {
+pub struct ConsoleArgs {
     /// The port on 127.0.0.1 (0: any free port).
     #[arg(long, value_name = "N", default_value = "2390")]
     pub port: u16,
     /// An optional snapshot file to read instead of the cluster.
     #[command(flatten)]
-    pub offline: Offline,
+    pub offline: OfflineSnapshotArgs,
 }
 
 /// The subcommands of `settings`, each of which is sent to all members.
 #[derive(Debug, Subcommand)]
-// RENAME Settings=SettingsCommand
-pub enum Settings {
+pub enum SettingsCommand {
     /// List the settings that can be changed at runtime.
     List,
     /// Change settings until the members restart.
@@ -205,7 +195,7 @@ pub enum Settings {
         #[arg(value_name = "NAME=VALUE", required = true)]
         pairs: Vec<String>,
         /// Revert to the startup values after this duration.
-        #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+        #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration_flag)]
         duration: Option<Duration>,
     },
     /// Revert to the startup values.
@@ -217,12 +207,12 @@ pub enum Settings {
 }
 
 /// Parses an absolute time, a relative time, or a local time of day such as `03:10`.
-fn parse_time_or_time_of_day(text: &str) -> Result<Time, crate::archive::TimeError> {
+fn parse_time_or_time_of_day(text: &str) -> Result<TimestampArg, crate::archive::ParseTimeError> {
     crate::archive::parse_time(text).or_else(|error| parse_time_of_day(text).ok_or(error))
 }
 
 /// Parses a local time of day and returns its most recent occurrence, today or yesterday.
-fn parse_time_of_day(text: &str) -> Option<Time> {
+fn parse_time_of_day(text: &str) -> Option<TimestampArg> {
     // jiff would also accept a full date and time, and ignore the date.
     if text.len() > "03:10:00".len() {
         return None;
@@ -231,5 +221,5 @@ fn parse_time_of_day(text: &str) -> Option<Time> {
     let now = jiff::ZonedDateTime::now();
     let time_today = now.with().time(text.parse().ok()?).build().ok()?;
     let last_occurrence = if time_today > now { time_today.yesterday().ok()? } else { time_today };
-    last_occurrence.timestamp().as_millisecond().try_into().ok().map(Time)
+    last_occurrence.timestamp().as_millisecond().try_into().ok().map(TimestampArg)
 }

@@ -29,20 +29,17 @@ pub enum Json {
 
 impl Json {
     /// Encodes bytes as a base64 JSON string.
-    // RENAME bytes=from_bytes
-    pub fn bytes(bytes: &[u8]) -> Json {
+    pub fn from_bytes(bytes: &[u8]) -> Json {
         Json::Text(base64::encode(bytes))
     }
 
     /// Formats the value on one line, without spaces.
-    // RENAME line=to_compact_string
-    pub fn line(&self) -> String {
+    pub fn to_compact_string(&self) -> String {
         gojson::to_string(self)
     }
 
     /// Formats the value on one line with spaces after separators, like the fields of a log line.
-    // RENAME spaced=to_spaced_string
-    pub fn spaced(&self) -> String {
+    pub fn to_spaced_string(&self) -> String {
         gojson::to_spaced_string(self)
     }
 }
@@ -56,51 +53,48 @@ fn serialize_in_order<S: Serializer>(
 
 /// Builds a JSON object. The `opt_` methods omit zero values, like Go's `omitempty`.
 #[derive(Default)]
-// RENAME Object=JsonObjectBuilder
-pub struct Object(Vec<(String, Json)>);
+pub struct JsonObjectBuilder(Vec<(String, Json)>);
 
-impl Object {
+impl JsonObjectBuilder {
     /// Appends a field with any JSON value.
-    pub fn with(mut self, name: &str, value: Json) -> Object {
+    pub fn with(mut self, name: &str, value: Json) -> JsonObjectBuilder {
         self.0.push((name.to_owned(), value));
         self
     }
 
     /// Appends an integer field, even if it is 0.
-    pub fn number(self, name: &str, value: impl Into<i128>) -> Object {
+    pub fn number(self, name: &str, value: impl Into<i128>) -> JsonObjectBuilder {
         self.with(name, Json::Number(value.into()))
     }
 
     /// Appends an integer field unless it is 0.
-    pub fn opt_number(self, name: &str, value: impl Into<i128>) -> Object {
+    pub fn opt_number(self, name: &str, value: impl Into<i128>) -> JsonObjectBuilder {
         let value = value.into();
         if value == 0 { self } else { self.with(name, Json::Number(value)) }
     }
 
     /// Appends a string field, even if it is empty.
-    pub fn text(self, name: &str, value: &str) -> Object {
+    pub fn text(self, name: &str, value: &str) -> JsonObjectBuilder {
         self.with(name, Json::Text(value.to_owned()))
     }
 
     /// Appends a string field unless it is empty.
-    pub fn opt_text(self, name: &str, value: &str) -> Object {
+    pub fn opt_text(self, name: &str, value: &str) -> JsonObjectBuilder {
         if value.is_empty() { self } else { self.text(name, value) }
     }
 
     /// Appends a boolean field unless it is `false`.
-    // RENAME opt_true=opt_bool
-    pub fn opt_true(self, name: &str, value: bool) -> Object {
+    pub fn opt_bool(self, name: &str, value: bool) -> JsonObjectBuilder {
         if value { self.with(name, Json::Bool(true)) } else { self }
     }
 
     /// Appends an array field unless it is empty.
-    pub fn opt_list(self, name: &str, items: Vec<Json>) -> Object {
+    pub fn opt_list(self, name: &str, items: Vec<Json>) -> JsonObjectBuilder {
         if items.is_empty() { self } else { self.with(name, Json::List(items)) }
     }
 
     /// Appends a field unless `value` is `None`.
-    // RENAME opt=opt_value
-    pub fn opt(self, name: &str, value: Option<Json>) -> Object {
+    pub fn opt_value(self, name: &str, value: Option<Json>) -> JsonObjectBuilder {
         match value {
             Some(value) => self.with(name, value),
             None => self,
@@ -108,8 +102,7 @@ impl Object {
     }
 
     /// Returns the finished object, with its fields in insertion order.
-    // RENAME end=build
-    pub fn end(self) -> Json {
+    pub fn build(self) -> Json {
         Json::Object(self.0)
     }
 }
@@ -120,8 +113,14 @@ mod tests {
 
     #[test]
     fn json_object_omits_zero_fields_and_escapes_html_characters() {
-        let json =
-            Object::default().opt_number("a", 0).number("b", u64::MAX).text("c", "<\"&\n").end();
-        assert_eq!(json.line(), r#"{"b":18446744073709551615,"c":"\u003c\"\u0026\n"}"#);
+        let json = JsonObjectBuilder::default()
+            .opt_number("a", 0)
+            .number("b", u64::MAX)
+            .text("c", "<\"&\n")
+            .build();
+        assert_eq!(
+            json.to_compact_string(),
+            r#"{"b":18446744073709551615,"c":"\u003c\"\u0026\n"}"#
+        );
     }
 }

@@ -9,32 +9,31 @@ use crate::quote::quote;
 /// The error for an invalid or out-of-range integer, formatted like Go's `strconv.NumError`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("strconv.{function}: parsing {}: {reason}", quote(.text.as_bytes()))]
-// RENAME NumberError=StrconvError
-pub struct NumberError {
+pub struct StrconvError {
     function: &'static str,
     text: String,
     reason: &'static str,
 }
 
-impl NumberError {
-    fn new(function: &'static str, text: &str, kind: &IntErrorKind) -> NumberError {
+impl StrconvError {
+    fn new(function: &'static str, text: &str, kind: &IntErrorKind) -> StrconvError {
         let reason = match kind {
             IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
             _ => "invalid syntax",
         };
-        NumberError { function, text: text.to_owned(), reason }
+        StrconvError { function, text: text.to_owned(), reason }
     }
 
     fn from_flag_error(
         function: &'static str,
         text: &str,
-        error: number::NumberError,
-    ) -> NumberError {
+        error: number::ParseNumberError,
+    ) -> StrconvError {
         let kind = match error {
-            number::NumberError::Syntax => IntErrorKind::InvalidDigit,
-            number::NumberError::Range => IntErrorKind::PosOverflow,
+            number::ParseNumberError::Syntax => IntErrorKind::InvalidDigit,
+            number::ParseNumberError::Range => IntErrorKind::PosOverflow,
         };
-        NumberError::new(function, text, &kind)
+        StrconvError::new(function, text, &kind)
     }
 }
 
@@ -42,38 +41,39 @@ impl NumberError {
 ///
 /// # Errors
 /// Fails if `text` is not an integer in base `radix`, or does not fit in an `i64`.
-pub fn parse_int(text: &str, radix: u32) -> Result<i64, NumberError> {
+pub fn parse_int(text: &str, radix: u32) -> Result<i64, StrconvError> {
     i64::from_str_radix(text, radix)
-        .map_err(|error| NumberError::new("ParseInt", text, error.kind()))
+        .map_err(|error| StrconvError::new("ParseInt", text, error.kind()))
 }
 
 /// Parses an unsigned integer like Go's `strconv.ParseUint`.
 ///
 /// # Errors
 /// Fails if `text` has a sign, is not an integer in base `radix`, or does not fit in a `u64`.
-pub fn parse_uint(text: &str, radix: u32) -> Result<u64, NumberError> {
+pub fn parse_uint(text: &str, radix: u32) -> Result<u64, StrconvError> {
     // Rust accepts a leading plus sign, but Go does not.
     if text.starts_with('+') {
-        return Err(NumberError::new("ParseUint", text, &IntErrorKind::InvalidDigit));
+        return Err(StrconvError::new("ParseUint", text, &IntErrorKind::InvalidDigit));
     }
     u64::from_str_radix(text, radix)
-        .map_err(|error| NumberError::new("ParseUint", text, error.kind()))
+        .map_err(|error| StrconvError::new("ParseUint", text, error.kind()))
 }
 
 /// Parses the value of an integer flag, which may have one of Go's base prefixes.
 ///
 /// # Errors
 /// Fails if `text` is not an integer, or does not fit in an `i64`.
-pub fn parse_flag_int(text: &str) -> Result<i64, NumberError> {
-    number::parse_int(text).map_err(|error| NumberError::from_flag_error("ParseInt", text, error))
+pub fn parse_flag_int(text: &str) -> Result<i64, StrconvError> {
+    number::parse_int(text).map_err(|error| StrconvError::from_flag_error("ParseInt", text, error))
 }
 
 /// Parses the value of an unsigned flag, which may have one of Go's base prefixes.
 ///
 /// # Errors
 /// Fails if `text` is not an unsigned integer, or does not fit in a `u64`.
-pub fn parse_flag_uint(text: &str) -> Result<u64, NumberError> {
-    number::parse_uint(text).map_err(|error| NumberError::from_flag_error("ParseUint", text, error))
+pub fn parse_flag_uint(text: &str) -> Result<u64, StrconvError> {
+    number::parse_uint(text)
+        .map_err(|error| StrconvError::from_flag_error("ParseUint", text, error))
 }
 
 #[cfg(test)]

@@ -6,8 +6,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 
 /// Creates a progress bar that counts bytes. Dropping it clears the line.
-// RENAME bytes=new_bytes_bar
-pub fn bytes(
+pub fn new_bytes_bar(
     message: &'static str,
     total_bytes: u64,
     draw_target: ProgressDrawTarget,
@@ -18,14 +17,12 @@ pub fn bytes(
 }
 
 /// Creates a progress bar whose position is a percentage. Dropping it clears the line.
-// RENAME percent=new_percent_bar
-pub fn percent() -> ProgressBar {
+pub fn new_percent_bar() -> ProgressBar {
     apply_template(ProgressBar::new(100), "{wide_bar} {percent:>3}%")
 }
 
 /// Starts a spinner for an operation of unknown duration. Dropping it clears the line.
-// RENAME wait=start_spinner
-pub fn wait(message: impl Into<Cow<'static, str>>) -> ProgressBar {
+pub fn start_spinner(message: impl Into<Cow<'static, str>>) -> ProgressBar {
     let spinner = apply_template(ProgressBar::new_spinner(), "{spinner} {msg} ({elapsed})")
         .with_message(message);
     spinner.enable_steady_tick(Duration::from_millis(200));

@@ -3,8 +3,7 @@
 use std::fmt::Write as _;
 
 /// Returns whether `character` is a control character, is invisible, or changes text direction.
-// RENAME is_harmful=is_unsafe_to_display
-pub fn is_harmful(character: char) -> bool {
+pub fn is_unsafe_to_display(character: char) -> bool {
     character.is_control()
         || matches!(
             character,
@@ -32,7 +31,7 @@ pub fn quote(bytes: &[u8]) -> String {
                     // Writing to a String cannot fail.
                     let _ = write!(output, "\\x{:02x}", u32::from(character));
                 }
-                character if is_harmful(character) => {
+                character if is_unsafe_to_display(character) => {
                     let _ = write!(output, "\\u{:04x}", u32::from(character));
                 }
                 character => output.push(character),

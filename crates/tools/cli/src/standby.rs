@@ -7,25 +7,19 @@ use std::fs::File;
 use std::os::fd::AsRawFd as _;
 
 /// The subdirectory of the data directory used by `--archive-follow` and `--archive-restore`.
-// RENAME DIRECTORY=STANDBY_DIR_NAME
-pub const DIRECTORY: &str = "mainstay-archive";
-/// The file name of the socket in [`DIRECTORY`].
-// RENAME SOCKET=SOCKET_FILE_NAME
-pub const SOCKET: &str = "socket";
+pub const STANDBY_DIR_NAME: &str = "mainstay-archive";
+/// The file name of the socket in [`STANDBY_DIR_NAME`].
+pub const SOCKET_FILE_NAME: &str = "socket";
 /// The request byte that promotes the standby.
-// RENAME PROMOTE=PROMOTE_REQUEST
-pub const PROMOTE: u8 = b'p';
+pub const PROMOTE_REQUEST: u8 = b'p';
 /// The request byte that promotes the standby without the safety checks.
-// RENAME FORCE=FORCE_PROMOTE_REQUEST
-pub const FORCE: u8 = b'f';
+pub const FORCE_PROMOTE_REQUEST: u8 = b'f';
 /// The prefix of the response to a successful promotion. Any other response is an error message.
-// RENAME DONE=SUCCESS_PREFIX
-pub const DONE: &str = "done: ";
+pub const SUCCESS_PREFIX: &str = "done: ";
 
 /// Returns a short path to the socket, which is valid while `directory` stays open.
 ///
 /// The regular path could exceed the 107-byte limit on Unix socket addresses.
-// RENAME socket_in=short_socket_path
-pub fn socket_in(directory: &File) -> String {
-    format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd())
+pub fn short_socket_path(directory: &File) -> String {
+    format!("/proc/self/fd/{}/{SOCKET_FILE_NAME}", directory.as_raw_fd())
 }

@@ -4,8 +4,7 @@
 ///
 /// # Panics
 /// Panics if a row has fewer cells than `headers`.
-// RENAME table=format_table
-pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
+pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
     let measure_column = |column: usize| {
         let cell_widths = rows.iter().map(|row| row[column].chars().count());
         cell_widths.chain([headers[column].chars().count()]).max().unwrap_or(0)
@@ -32,11 +31,11 @@ pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::table;
+    use super::format_table;
 
     #[test]
     fn table_centers_headers_and_right_aligns_cells() {
-        let output = table(&["ID", "NAME"], &[vec!["8e9e05c5".into(), "a".into()]]);
+        let output = format_table(&["ID", "NAME"], &[vec!["8e9e05c5".into(), "a".into()]]);
         let expected_output = "┌──────────┬──────┐\n│    ID    │ NAME │\n├──────────┼──────┤\n│ 8e9e05c5 │    a │\n└──────────┴──────┘";
         assert_eq!(output, expected_output);
     }

@@ -3,8 +3,10 @@
 
 use std::fmt::Write as _;
 
-use mainstay_diagnostics::events::Entry;
-use mainstay_diagnostics::{Cell, State, one_line, slow, time, traffic};
+use mainstay_diagnostics::events::ReportedEvent;
+use mainstay_diagnostics::{
+    InspectedCluster, ReportCell, format_local_time, sanitize_line, slow, traffic,
+};
 use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb as pb;
 use maud::{Markup, html};
@@ -25,7 +27,7 @@ pub(crate) struct ChartMetric {
     /// Computes the value from a period and its length in seconds.
     pub(crate) value: fn(&pb::Period, f64) -> Option<f64>,
     /// Attaches the unit to a value for display.
-    pub(crate) unit: fn(f64) -> Cell,
+    pub(crate) unit: fn(f64) -> ReportCell,
 }
 
 /// The time range shared by all charts of a page, in milliseconds since the Unix epoch.
@@ -40,7 +42,7 @@ fn format_percent(fraction: f64) -> String {
 
 impl TimeAxis {
     /// Starts the axis at the first recorded period, so that a new cluster fills its charts.
-    pub(crate) fn from_state(state: &State) -> TimeAxis {
+    pub(crate) fn from_state(state: &InspectedCluster) -> TimeAxis {
         let activities = || state.members.iter().map(|member| &member.activity);
         let end_ms = activities().map(|activity| activity.until).max().unwrap_or_default();
         let first_period_ms = activities()
@@ -62,9 +64,9 @@ impl TimeAxis {
     fn render_labels(&self) -> Markup {
         html! {
             div.times {
-                span { (time(self.start_ms)) }
-                span { (time(self.start_ms.midpoint(self.end_ms))) }
-                span { (time(self.end_ms)) }
+                span { (format_local_time(self.start_ms)) }
+                span { (format_local_time(self.start_ms.midpoint(self.end_ms))) }
+                span { (format_local_time(self.end_ms)) }
             }
         }
     }
@@ -85,9 +87,9 @@ impl TimeAxis {
     /// Renders a chart with one line per member and a vertical marker for each of `events`.
     pub(crate) fn render_line_chart(
         &self,
-        state: &State,
+        state: &InspectedCluster,
         metric: &ChartMetric,
-        events: &[Entry],
+        events: &[ReportedEvent],
     ) -> Markup {
         let series: Vec<_> = state
             .members
@@ -100,7 +102,7 @@ impl TimeAxis {
             .filter_map(|point| point.value)
             .reduce(f64::max);
         let axis_max = round_up_axis_max(max_value.unwrap_or_default());
-        let format_value = |value: Option<f64>| Cell::from(value.map(metric.unit)).text();
+        let format_value = |value: Option<f64>| ReportCell::from(value.map(metric.unit)).to_text();
 
         html! {
             figure.card.chart {
@@ -140,7 +142,7 @@ impl TimeAxis {
                                 .collect::<Vec<_>>()
                                 .join("|");
                             li class={ "s" (index % COLOR_COUNT) } {
-                                (one_line(&member.name)) " "
+                                (sanitize_line(&member.name)) " "
                                 b data-last=(label) data-values=(cursor_labels) { (label) }
                             }
                         }
@@ -150,19 +152,19 @@ impl TimeAxis {
         }
     }
 
-    fn render_event_markers(&self, events: &[Entry]) -> Markup {
+    fn render_event_markers(&self, events: &[ReportedEvent]) -> Markup {
         html! {
             @for event in events.iter().filter(|event| event.time > self.start_ms) {
                 path.event d={ "M" (self.position(event.time) * 1000.0) " 0V100" } {
-                    title { (time(event.time)) " " (one_line(&event.text)) }
+                    title { (format_local_time(event.time)) " " (sanitize_line(&event.text)) }
                 }
             }
         }
     }
 
     /// Renders one row for each of the busiest prefixes. Darker cells mean more requests.
-    pub(crate) fn render_heatmap(&self, query: &PageQuery, state: &State) -> Markup {
-        let mut rows = traffic::heat(state, (self.start_ms, self.end_ms), TIME_STEPS);
+    pub(crate) fn render_heatmap(&self, query: &PageQuery, state: &InspectedCluster) -> Markup {
+        let mut rows = traffic::request_heat_map(state, (self.start_ms, self.end_ms), TIME_STEPS);
         rows.truncate(10);
         let max_rate = rows.iter().flat_map(|(_, rates)| rates).copied().fold(1.0, f64::max);
 
@@ -172,10 +174,10 @@ impl TimeAxis {
             } @else {
                 div.lanes {
                     @for (prefix, rates) in rows {
-                        @let name = Cell::Prefix(prefix);
+                        @let name = ReportCell::Prefix(prefix);
                         @let busy_steps = rates.iter().enumerate().filter(|(_, rate)| **rate > 0.0);
                         @let mean_rate = rates.iter().sum::<f64>() / TIME_STEPS as f64;
-                        a.name href=[cell_link(query, &name)] { (name.text()) }
+                        a.name href=[cell_link(query, &name)] { (name.to_text()) }
                         svg.s0 data-start=(self.start_ms) data-end=(self.end_ms)
                             viewBox="0 0 1000 10" preserveAspectRatio="none"
                         {
@@ -184,12 +186,12 @@ impl TimeAxis {
                                 rect x=(step * 10) width="10" height="10"
                                     opacity=(format!("{opacity:.2}"))
                                 {
-                                    title { (Cell::Rate(*rate).text()) " per second" }
+                                    title { (ReportCell::Rate(*rate).to_text()) " per second" }
                                 }
                             }
                             rect.cursor y="0" height="10" width="0" {}
                         }
-                        span.number { (Cell::Rate(mean_rate).text()) "/s" }
+                        span.number { (ReportCell::Rate(mean_rate).to_text()) "/s" }
                     }
                     span {}
                     (self.render_labels())
@@ -199,7 +201,11 @@ impl TimeAxis {
     }
 
     /// Renders one timeline per member, showing its events and when it was the leader.
-    pub(crate) fn render_member_timelines(&self, state: &State, events: &[Entry]) -> Markup {
+    pub(crate) fn render_member_timelines(
+        &self,
+        state: &InspectedCluster,
+        events: &[ReportedEvent],
+    ) -> Markup {
         let elections: Vec<_> =
             events.iter().filter(|event| event.kind == EventKind::Election).collect();
 
@@ -210,14 +216,14 @@ impl TimeAxis {
                         period.is_leader
                             && elections.first().is_none_or(|election| election.time > period.end)
                     });
-                    b { (one_line(&member.name)) }
+                    b { (sanitize_line(&member.name)) }
                     svg {
                         (self.render_leader_terms(&member.name, is_initial_leader, &elections))
                         @for event in events.iter().filter(|event| event.member == member.name) {
                             circle class=(event_color(event.kind))
                                 cx=(format_percent(self.position(event.time))) cy="50%" r="5"
                             {
-                                title { (time(event.time)) " " (one_line(&event.text)) }
+                                title { (format_local_time(event.time)) " " (sanitize_line(&event.text)) }
                             }
                         }
                     }
@@ -239,7 +245,7 @@ impl TimeAxis {
         &self,
         member_name: &str,
         is_initial_leader: bool,
-        elections: &[&Entry],
+        elections: &[&ReportedEvent],
     ) -> Markup {
         let term_starts = [(self.start_ms, is_initial_leader)].into_iter().chain(
             elections.iter().map(|election| (election.time, election.member == member_name)),
@@ -376,7 +382,7 @@ pub(crate) const STAGE_COLORS: [(&str, &str); 6] = [
 pub(crate) struct TreemapTile {
     pub(crate) link: Option<String>,
     pub(crate) name: String,
-    pub(crate) size: Cell,
+    pub(crate) size: ReportCell,
     /// The fraction of `size` taken up by old revisions.
     pub(crate) history_fraction: f64,
 }
@@ -384,7 +390,7 @@ pub(crate) struct TreemapTile {
 /// Renders tiles with areas proportional to their sizes. `tiles` must be sorted largest first.
 pub(crate) fn render_treemap(tiles: &[TreemapTile]) -> Markup {
     let sizes: Vec<f64> =
-        tiles.iter().map_while(|tile| tile.size.number().filter(|size| *size > 0.0)).collect();
+        tiles.iter().map_while(|tile| tile.size.as_number().filter(|size| *size > 0.0)).collect();
 
     html! {
         svg.treemap role="img" aria-label="Sizes as areas" {
@@ -395,7 +401,7 @@ pub(crate) fn render_treemap(tiles: &[TreemapTile]) -> Markup {
                         width=(format_percent(bounds.width / TREEMAP_ASPECT_RATIO))
                         height=(format_percent(bounds.height))
                     {
-                        title { (tile.name) ": " (tile.size.text()) }
+                        title { (tile.name) ": " (tile.size.to_text()) }
                         rect class={ "tile s" (index % (COLOR_COUNT - 1)) }
                             width="100%" height="100%" {}
                         rect.past y=(format_percent(1.0 - tile.history_fraction))
@@ -403,7 +409,7 @@ pub(crate) fn render_treemap(tiles: &[TreemapTile]) -> Markup {
                         rect.edge width="100%" height="100%" {}
                         @if bounds.width > 0.2 && bounds.height > 0.14 {
                             text x="10" y="22" { (tile.name) }
-                            text.size x="10" y="40" { (tile.size.text()) }
+                            text.size x="10" y="40" { (tile.size.to_text()) }
                         }
                     }
                 }

@@ -1,6 +1,6 @@
 //! HTML components shared by the pages: cards, tabs, tables and copyable commands.
 
-use mainstay_diagnostics::{Cell, Report, one_line};
+use mainstay_diagnostics::{DiagnosticReport, ReportCell, sanitize_line};
 use maud::{Markup, html};
 
 use crate::charts;
@@ -24,7 +24,7 @@ pub(crate) fn render_tab(link: &str, name: &str, is_current: bool) -> Markup {
 
 /// Renders a shell command with a copy button.
 pub(crate) fn render_command(text: &str) -> Markup {
-    html! { span.command { code { (one_line(text)) } button.copy type="button" { "Copy" } } }
+    html! { span.command { code { (sanitize_line(text)) } button.copy type="button" { "Copy" } } }
 }
 
 /// Renders a box with a heading, and with `controls` to the right of the heading.
@@ -41,10 +41,10 @@ pub(crate) fn render_card(heading: &str, controls: Option<Markup>, body: &Markup
 }
 
 /// Renders the table of a report, followed by its notes.
-pub(crate) fn render_table(query: &PageQuery, report: Report) -> Markup {
-    let Report { table, notes, .. } = report.limit(TABLE_ROWS_MAX);
+pub(crate) fn render_table(query: &PageQuery, report: DiagnosticReport) -> Markup {
+    let DiagnosticReport { table, notes, .. } = report.limit(TABLE_ROWS_MAX);
     let columns: Vec<_> = table
-        .known_columns()
+        .populated_columns()
         .into_iter()
         .map(|column| (column, table.is_numeric(column)))
         .collect();
@@ -74,33 +74,35 @@ pub(crate) fn render_table(query: &PageQuery, report: Report) -> Markup {
                 }
             }
         }
-        @for note in &notes { p.note { (one_line(note)) } }
+        @for note in &notes { p.note { (sanitize_line(note)) } }
     }
 }
 
 /// Returns the URL of the page for a key or prefix cell, or `None` for any other cell.
-pub(crate) fn cell_link(query: &PageQuery, cell: &Cell) -> Option<String> {
+pub(crate) fn cell_link(query: &PageQuery, cell: &ReportCell) -> Option<String> {
     match cell {
-        Cell::Key(key) => Some(query.link_to("key", &[("key", key)])),
-        Cell::Prefix(prefix) if prefix.is_empty() => Some(query.link_to("keys", &[])),
-        Cell::Prefix(prefix) => Some(query.link_to("storage", &[("prefix", prefix)])),
+        ReportCell::Key(key) => Some(query.link_to("key", &[("key", key)])),
+        ReportCell::Prefix(prefix) if prefix.is_empty() => Some(query.link_to("keys", &[])),
+        ReportCell::Prefix(prefix) => Some(query.link_to("storage", &[("prefix", prefix)])),
         _ => None,
     }
 }
 
-fn render_cell(query: &PageQuery, cell: &Cell) -> Markup {
-    let text = cell.text();
+fn render_cell(query: &PageQuery, cell: &ReportCell) -> Markup {
+    let text = cell.to_text();
     match cell {
-        Cell::Key(_) | Cell::Prefix(_) => html! { a.name href=[cell_link(query, cell)] { (text) } },
-        Cell::Share(fraction) => html! {
+        ReportCell::Key(_) | ReportCell::Prefix(_) => {
+            html! { a.name href=[cell_link(query, cell)] { (text) } }
+        }
+        ReportCell::Share(fraction) => html! {
             span.share {
                 (charts::render_stacked_bar(&[("s0", *fraction)]))
-                (Cell::Percent(*fraction).text())
+                (ReportCell::Percent(*fraction).to_text())
             }
         },
-        Cell::Stages(stages) => charts::render_stage_bar(stages, &text),
-        Cell::Unknown => html! { span.faint { "–" } },
-        Cell::Text(_) if text.len() > 48 => html! { span.long { (text) } },
+        ReportCell::Stages(stages) => charts::render_stage_bar(stages, &text),
+        ReportCell::Unknown => html! { span.faint { "–" } },
+        ReportCell::Text(_) if text.len() > 48 => html! { span.long { (text) } },
         _ => html! { (text) },
     }
 }

@@ -1,9 +1,11 @@
 //! The keyspace pages: storage usage, key lists and the history of a key.
 
-use mainstay_diagnostics::history::{History, Revision};
-use mainstay_diagnostics::storage::{self, Storage, stored_bytes};
-use mainstay_diagnostics::{Cell, Error, Source, one_line, shell_word, time};
-use mainstay_kube_objects::{LineKind, Object, printable};
+use mainstay_diagnostics::history::{DecodedKeyHistory, DecodedRevision};
+use mainstay_diagnostics::storage::{self, StorageUsage, stored_bytes};
+use mainstay_diagnostics::{
+    Error, ReportCell, ReportSource, format_local_time, sanitize_line, shell_quote,
+};
+use mainstay_kube_objects::{DecodedValue, DiffLineKind, printable};
 use mainstay_proto::mainstaypb::{KeysRequest, UsageRow, keys_request::Order};
 use maud::{Markup, html};
 
@@ -57,13 +59,13 @@ fn render_breadcrumbs(query: &PageQuery, key: &[u8]) -> Markup {
     }
 }
 
-pub(crate) async fn storage_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
+pub(crate) async fn storage_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
     let prefix = query.get("prefix");
     let size_metric = query.get("by");
-    let storage = Storage::fetch(source, prefix.clone()).await?;
+    let storage = StorageUsage::fetch(source, prefix.clone()).await?;
     let mut report = storage.report();
     // The database card already shows this note.
-    report.notes.retain(|note| Some(note) != storage.db_line().as_ref());
+    report.notes.retain(|note| Some(note) != storage.describe_db().as_ref());
 
     let metric_tabs = html! {
         @for (name, title) in [("", "bytes"), ("keys", "keys"), ("history", "history")] {
@@ -96,13 +98,13 @@ pub(crate) async fn storage_page(source: &Source, query: &PageQuery) -> Result<P
     let command = if prefix.is_empty() {
         "etcdctl du".into()
     } else {
-        format!("etcdctl du {}", shell_word(&prefix))
+        format!("etcdctl du {}", shell_quote(&prefix))
     };
-    Ok(Page { headline: report.sentence, command, body })
+    Ok(Page { headline: report.summary, command, body })
 }
 
-fn render_database_card(storage: &Storage) -> Markup {
-    let Some((db, parts)) = storage.parts() else { return html! {} };
+fn render_database_card(storage: &StorageUsage) -> Markup {
+    let Some((db, parts)) = storage.db_breakdown() else { return html! {} };
     let colors =
         ["s0", "s2", "s1", "s5"].into_iter().filter(|color| storage.has_history || *color != "s2");
     let colored_parts: Vec<_> = colors.zip(parts).collect();
@@ -120,22 +122,22 @@ fn render_database_card(storage: &Storage) -> Markup {
         div.wide { (charts::render_stacked_bar(&segments)) }
         ul.legend {
             @for (color, (name, bytes)) in &colored_parts {
-                li class=(color) { (name) " " b { (Cell::Bytes(*bytes).text()) } }
+                li class=(color) { (name) " " b { (ReportCell::Bytes(*bytes).to_text()) } }
             }
         }
-        p.note { (storage.db_line().unwrap_or_default()) }
+        p.note { (storage.describe_db().unwrap_or_default()) }
     };
     render_card("The database", None, &body)
 }
 
 /// Returns the treemap tiles, largest first. `size_metric` is the `by` URL parameter.
-fn build_tiles(query: &PageQuery, storage: &Storage, size_metric: &[u8]) -> Vec<TreemapTile> {
+fn build_tiles(query: &PageQuery, storage: &StorageUsage, size_metric: &[u8]) -> Vec<TreemapTile> {
     let row_size = |row: &UsageRow| match size_metric {
         b"keys" => row.keys,
         b"history" => row.history_bytes,
         _ => stored_bytes(row),
     };
-    let to_cell = if size_metric == b"keys" { Cell::Count } else { Cell::Bytes };
+    let to_cell = if size_metric == b"keys" { ReportCell::Count } else { ReportCell::Bytes };
 
     let mut rows: Vec<_> = storage.rows.iter().filter(|row| row_size(row) > 0).collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row_size(row)));
@@ -148,13 +150,13 @@ fn build_tiles(query: &PageQuery, storage: &Storage, size_metric: &[u8]) -> Vec<
             .prefix
             .strip_prefix(common_prefix)
             .filter(|suffix| !suffix.is_empty())
-            .map_or_else(|| storage.name_of(row).text(), printable);
+            .map_or_else(|| storage.name_cell(row).to_text(), printable);
         let history_fraction = if size_metric.is_empty() {
             row.history_bytes as f64 / stored_bytes(row) as f64
         } else {
             0.0
         };
-        let link = cell_link(query, &storage.name_of(row));
+        let link = cell_link(query, &storage.name_cell(row));
         TreemapTile { link, name, size: to_cell(row_size(row)), history_fraction }
     };
     let mut tiles: Vec<_> = rows.iter().map(build_tile).collect();
@@ -167,11 +169,11 @@ fn build_tiles(query: &PageQuery, storage: &Storage, size_metric: &[u8]) -> Vec<
         size: to_cell(remaining_size),
         history_fraction: 0.0,
     });
-    tiles.sort_by_key(|tile| std::cmp::Reverse(tile.size.number().map(|size| size as u64)));
+    tiles.sort_by_key(|tile| std::cmp::Reverse(tile.size.as_number().map(|size| size as u64)));
     tiles
 }
 
-pub(crate) async fn key_list_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
+pub(crate) async fn key_list_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
     let prefix = query.get("prefix");
     let order = SORT_TABS
         .iter()
@@ -183,7 +185,7 @@ pub(crate) async fn key_list_page(source: &Source, query: &PageQuery) -> Result<
         contains: query.get("contains"),
         limit: TABLE_ROWS_MAX as u32,
     };
-    let report = storage::keys(source, request).await?;
+    let report = storage::keys_report(source, request).await?;
 
     let sort_tabs = html! {
         @for tab in SORT_TABS {
@@ -208,15 +210,19 @@ pub(crate) async fn key_list_page(source: &Source, query: &PageQuery) -> Result<
     };
 
     Ok(Page {
-        headline: report.sentence,
-        command: format!("etcdctl {command} {}", shell_word(&prefix)),
+        headline: report.summary,
+        command: format!("etcdctl {command} {}", shell_quote(&prefix)),
         body,
     })
 }
 
-pub(crate) async fn key_history_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
+pub(crate) async fn key_history_page(
+    source: &ReportSource,
+    query: &PageQuery,
+) -> Result<Page, Error> {
     let key = query.get("key");
-    let history = History::fetch(source, key.clone(), REVISIONS_MAX, query.reveals_secret).await?;
+    let history =
+        DecodedKeyHistory::fetch(source, key.clone(), REVISIONS_MAX, query.reveals_secret).await?;
     let report = history.report();
 
     // Default to the newest revision with a value, so that a deleted key shows its last value.
@@ -234,12 +240,12 @@ pub(crate) async fn key_history_page(source: &Source, query: &PageQuery) -> Resu
                 li { (render_revision_link(query, entry, is_selected)) }
             }
         }
-        @for note in &report.notes { p.note { (one_line(note)) } }
+        @for note in &report.notes { p.note { (sanitize_line(note)) } }
     };
     let render_placeholder =
         |message: &str| render_card("Value", None, &html! { p.empty { (message) } });
     let value_card = match selection {
-        Some((Revision { object: Some(object), revision, .. }, previous_object)) => {
+        Some((DecodedRevision { object: Some(object), revision, .. }, previous_object)) => {
             render_value_card(query, *revision, object, previous_object)
         }
         Some(_) => render_placeholder("This revision deleted the key."),
@@ -256,30 +262,34 @@ pub(crate) async fn key_history_page(source: &Source, query: &PageQuery) -> Resu
     };
 
     Ok(Page {
-        headline: report.sentence,
-        command: format!("etcdctl history --diff {}", shell_word(&key)),
+        headline: report.summary,
+        command: format!("etcdctl history --diff {}", shell_quote(&key)),
         body,
     })
 }
 
-fn render_revision_link(query: &PageQuery, entry: &Revision, is_selected: bool) -> Markup {
+fn render_revision_link(query: &PageQuery, entry: &DecodedRevision, is_selected: bool) -> Markup {
     let client = entry
         .writer
         .as_ref()
-        .map(|writer| one_line(&writer.client))
+        .map(|writer| sanitize_line(&writer.client))
         .filter(|client| !client.is_empty());
-    let size =
-        if entry.object.is_some() { Cell::Bytes(entry.bytes).text() } else { "deleted".to_owned() };
-    let details: Vec<_> = [Some(size), entry.object.as_ref().and_then(Object::manager), client]
-        .into_iter()
-        .flatten()
-        .collect();
+    let size = if entry.object.is_some() {
+        ReportCell::Bytes(entry.bytes).to_text()
+    } else {
+        "deleted".to_owned()
+    };
+    let details: Vec<_> =
+        [Some(size), entry.object.as_ref().and_then(DecodedValue::last_field_manager), client]
+            .into_iter()
+            .flatten()
+            .collect();
     let link = query.link_with(&[("rev", entry.revision.to_string().as_bytes())]);
 
     html! {
         a href=(link) aria-current=[is_selected.then_some("true")] {
             b { (entry.revision) }
-            span { @if let Some(writer) = &entry.writer { (time(writer.time)) } }
+            span { @if let Some(writer) = &entry.writer { (format_local_time(writer.time)) } }
             small { (details.join(" · ")) }
         }
     }
@@ -289,8 +299,8 @@ fn render_revision_link(query: &PageQuery, entry: &Revision, is_selected: bool) 
 fn render_value_card(
     query: &PageQuery,
     revision: i64,
-    object: &Object,
-    previous_object: Option<&Object>,
+    object: &DecodedValue,
+    previous_object: Option<&DecodedValue>,
 ) -> Markup {
     let diff_base = previous_object.filter(|_| query.get("view") == "changes");
     let view_tabs = html! {
@@ -313,7 +323,7 @@ fn render_value_card(
         } @else {
             div.value {
                 pre {
-                    @for line in object.clone().without_managed_fields().text().lines() {
+                    @for line in object.clone().without_managed_fields().to_text().lines() {
                         (highlight_field_name(line)) "\n"
                     }
                 }
@@ -324,18 +334,18 @@ fn render_value_card(
     render_card(&format!("Revision {revision}"), Some(view_tabs), &body)
 }
 
-fn render_diff(object: &Object, previous_object: &Object) -> Markup {
+fn render_diff(object: &DecodedValue, previous_object: &DecodedValue) -> Markup {
     let changes = object.changes(previous_object);
     html! {
         ul.changes {
             @for change in changes.iter().take(TABLE_ROWS_MAX) {
-                li { code { (one_line(&change.path)) } " " (one_line(&change.what)) }
+                li { code { (sanitize_line(&change.path)) } " " (sanitize_line(&change.description)) }
             }
         }
         @if changes.is_empty() { p.empty { "No field has changed." } }
         pre.diff {
             @for line in object.changed_lines(previous_object) {
-                span.added[line.kind == LineKind::Added].removed[line.kind == LineKind::Removed] {
+                span.added[line.kind == DiffLineKind::Added].removed[line.kind == DiffLineKind::Removed] {
                     (line) "\n"
                 }
             }

@@ -1,7 +1,7 @@
 //! Page routing, and the layout shared by all pages: sidebar, header and footer.
 
 use axum::http::StatusCode;
-use mainstay_diagnostics::{one_line, time};
+use mainstay_diagnostics::{format_local_time, sanitize_line};
 use maud::{DOCTYPE, Markup, html};
 
 use crate::components::{Page, render_command, render_tab};
@@ -91,7 +91,7 @@ fn render_layout(
                     small {
                         @if console.source.is_snapshot() { "Snapshot" } @else { "Cluster" }
                         br;
-                        (one_line(&console.source_name))
+                        (sanitize_line(&console.source_name))
                     }
                 }
                 header {
@@ -111,13 +111,13 @@ fn render_layout(
                             }
                         }
                         span #state.live[is_live] {
-                            @if is_live { "live" } @else { "until " (time(span.until)) }
+                            @if is_live { "live" } @else { "until " (format_local_time(span.until)) }
                         }
                     }
                 }
                 main {
                     p.title { (title) }
-                    h1 { (one_line(&page.headline)) }
+                    h1 { (sanitize_line(&page.headline)) }
                     (page.body)
                     footer { "In a terminal: " (render_command(&page.command)) }
                 }

@@ -3,7 +3,7 @@
 //! Every page is rendered on the server, with SVG charts. A single script refreshes the page and
 //! moves the chart cursor. No request modifies the cluster.
 //!
-//! All data comes from a [`Source`], so this crate knows nothing about command-line flags or how
+//! All data comes from a [`ReportSource`], so this crate knows nothing about command-line flags or how
 //! to connect to a cluster. Start reading at [`serve`]; `layout::render_page` routes the requests.
 
 mod access;
@@ -22,7 +22,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use mainstay_diagnostics::Source;
+use mainstay_diagnostics::ReportSource;
 use tokio::net::TcpListener;
 
 use access::{AccessControl, Admission};
@@ -71,7 +71,7 @@ const STATIC_FILES: [StaticFile; 3] = [
 pub type LoginLinkCallback = Box<dyn Fn(&str) + Send + Sync>;
 
 struct ConsoleState {
-    source: Source,
+    source: ReportSource,
     /// The cluster's endpoints or the snapshot's path, shown in the sidebar.
     source_name: String,
     access: AccessControl,
@@ -93,7 +93,7 @@ pub async fn listen(port: u16) -> io::Result<TcpListener> {
 /// Fails if the listener reports an I/O error.
 pub async fn serve(
     listener: TcpListener,
-    source: Source,
+    source: ReportSource,
     source_name: String,
     announce_link: LoginLinkCallback,
 ) -> io::Result<()> {

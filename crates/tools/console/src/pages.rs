@@ -2,7 +2,8 @@
 
 use mainstay_diagnostics::doctor::{self, Diagnosis, Finding};
 use mainstay_diagnostics::{
-    Cell, Error, Report, Source, State, View, all_requests, events, one_line,
+    DiagnosticReport, Error, InspectedCluster, ReportCell, ReportSource, TopView, events,
+    sanitize_line, total_request_counts,
 };
 use mainstay_events::EventKind::{Alarm, Compaction, Defragmentation, Election};
 use mainstay_insight::percentile;
@@ -12,12 +13,12 @@ use crate::charts::{ChartMetric, STAGE_COLORS, TimeAxis};
 use crate::components::{Page, render_card, render_command, render_tab, render_table};
 use crate::query::PageQuery;
 
-fn bytes_cell(value: f64) -> Cell {
-    Cell::Bytes(value as u64)
+fn bytes_cell(value: f64) -> ReportCell {
+    ReportCell::Bytes(value as u64)
 }
 
-fn micros_cell(value: f64) -> Cell {
-    Cell::Micros(value as u64)
+fn micros_cell(value: f64) -> ReportCell {
+    ReportCell::Micros(value as u64)
 }
 
 fn p99_micros(buckets: &[u64]) -> Option<f64> {
@@ -26,22 +27,22 @@ fn p99_micros(buckets: &[u64]) -> Option<f64> {
 
 const REQUEST_RATE: ChartMetric = ChartMetric {
     title: "Requests per second",
-    value: |period, seconds| Some(all_requests(period).requests as f64 / seconds),
-    unit: Cell::Rate,
+    value: |period, seconds| Some(total_request_counts(period).requests as f64 / seconds),
+    unit: ReportCell::Rate,
 };
 const WRITE_RATE: ChartMetric = ChartMetric {
     title: "Writes per second",
     value: |period, seconds| Some(period.writes.as_ref()?.requests as f64 / seconds),
-    unit: Cell::Rate,
+    unit: ReportCell::Rate,
 };
 const RESPONSE_BYTE_RATE: ChartMetric = ChartMetric {
     title: "Responses, bytes per second",
-    value: |period, seconds| Some(all_requests(period).response_bytes as f64 / seconds),
+    value: |period, seconds| Some(total_request_counts(period).response_bytes as f64 / seconds),
     unit: bytes_cell,
 };
 const REQUEST_LATENCY: ChartMetric = ChartMetric {
     title: "Latency, p99",
-    value: |period, _| p99_micros(&all_requests(period).latency),
+    value: |period, _| p99_micros(&total_request_counts(period).latency),
     unit: micros_cell,
 };
 const WAL_SYNC_LATENCY: ChartMetric = ChartMetric {
@@ -62,17 +63,17 @@ const RESIDENT_MEMORY: ChartMetric = ChartMetric {
 const CPU_USAGE: ChartMetric = ChartMetric {
     title: "CPU",
     value: |period, seconds| Some(period.cpu_micros as f64 / 1e6 / seconds),
-    unit: Cell::Percent,
+    unit: ReportCell::Percent,
 };
 const WATCHER_COUNT: ChartMetric = ChartMetric {
     title: "Watchers",
     value: |period, _| Some(period.watchers as f64),
-    unit: |count| Cell::Count(count as u64),
+    unit: |count| ReportCell::Count(count as u64),
 };
 
-fn render_charts(state: &State, metrics: &[ChartMetric]) -> Markup {
+fn render_charts(state: &InspectedCluster, metrics: &[ChartMetric]) -> Markup {
     let axis = TimeAxis::from_state(state);
-    let mut events = events::entries(state);
+    let mut events = events::collect_events(state);
     events.retain(|event| matches!(event.kind, Election | Compaction | Defragmentation | Alarm));
 
     html! {
@@ -84,8 +85,8 @@ fn render_charts(state: &State, metrics: &[ChartMetric]) -> Markup {
     }
 }
 
-pub(crate) async fn overview_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
-    let state = source.state(query.span()).await?;
+pub(crate) async fn overview_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
+    let state = source.fetch_state(query.span()).await?;
     let diagnosis = doctor::examine(source, false).await;
     let verdict = match diagnosis.as_ref().map(|diagnosis| diagnosis.findings.len()) {
         Ok(0) if diagnosis.as_ref().is_ok_and(|diagnosis| !diagnosis.unknown.is_empty()) => {
@@ -99,7 +100,7 @@ pub(crate) async fn overview_page(source: &Source, query: &PageQuery) -> Result<
     let diagnosis = diagnosis.unwrap_or_default();
 
     let end_ms = state.members.iter().map(|member| member.activity.until).max().unwrap_or_default();
-    let render_preview = |mut report: Report, max_columns: usize| {
+    let render_preview = |mut report: DiagnosticReport, max_columns: usize| {
         report.table.rows.truncate(5);
         report.table.columns = &report.table.columns[..max_columns.min(report.table.columns.len())];
         render_table(query, report)
@@ -117,7 +118,7 @@ pub(crate) async fn overview_page(source: &Source, query: &PageQuery) -> Result<
                 (render_card(
                     "Busiest prefixes",
                     Some(render_tab(&query.link_to("traffic", &[]), "Traffic", false)),
-                    &render_preview(View::Prefixes.report(source, &state).await, 3),
+                    &render_preview(TopView::Prefixes.report(source, &state).await, 3),
                 ))
                 (render_card(
                     "Latest events",
@@ -152,13 +153,13 @@ fn render_finding(query: &PageQuery, finding: &Finding) -> Markup {
         section class={ "finding " (finding.severity.name()) } {
             span.severity { (finding.severity.name()) }
             div {
-                h2 { (one_line(&finding.problem)) }
-                p { (one_line(&finding.why)) }
+                h2 { (sanitize_line(&finding.problem)) }
+                p { (sanitize_line(&finding.cause)) }
                 p {
-                    @if finding.next.starts_with("etcdctl") {
-                        (render_command(&finding.next))
+                    @if finding.next_step.starts_with("etcdctl") {
+                        (render_command(&finding.next_step))
                     } @else {
-                        (one_line(&finding.next))
+                        (sanitize_line(&finding.next_step))
                     }
                 }
             }
@@ -179,37 +180,37 @@ fn render_checks_card(diagnosis: &Diagnosis) -> Markup {
 }
 
 /// Builds a page that shows one view of `etcdctl top` below the related charts.
-pub(crate) async fn activity_page(source: &Source, query: &PageQuery) -> Result<Page, Error> {
-    let state = source.state(query.span()).await?;
+pub(crate) async fn activity_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
+    let state = source.fetch_state(query.span()).await?;
     let (view, heading) = match (query.page.as_str(), &query.get("by")[..]) {
-        ("traffic", b"keys") => (View::Keys, "Busiest keys"),
-        ("traffic", b"clients") => (View::Clients, "Clients"),
-        ("traffic", _) => (View::Prefixes, "Prefixes"),
-        ("latency", _) => (View::Slow, "Slow requests"),
-        ("watches", _) => (View::Watches, "Watchers by client"),
-        ("leases", _) => (View::Leases, "Leases by TTL and prefix"),
-        _ => (View::Events, "Events"),
+        ("traffic", b"keys") => (TopView::Keys, "Busiest keys"),
+        ("traffic", b"clients") => (TopView::Clients, "Clients"),
+        ("traffic", _) => (TopView::Prefixes, "Prefixes"),
+        ("latency", _) => (TopView::Slow, "Slow requests"),
+        ("watches", _) => (TopView::Watches, "Watchers by client"),
+        ("leases", _) => (TopView::Leases, "Leases by TTL and prefix"),
+        _ => (TopView::Events, "Events"),
     };
 
     let report = view.report(source, &state).await;
     let axis = TimeAxis::from_state(&state);
     let traffic_tabs = html! {
-        @for (tab_view, name) in &View::ALL[..3] {
+        @for (tab_view, name) in &TopView::ALL[..3] {
             (render_tab(&query.link_with(&[("by", name.as_bytes())]), name, *tab_view == view))
         }
     };
     let (charts, controls) = match view {
         _ if state.snapshot.is_some() => (html! {}, None),
-        View::Slow => {
+        TopView::Slow => {
             let legend = html! {
                 ul.legend { @for (color, name) in STAGE_COLORS { li class=(color) { (name) } } }
             };
             (render_charts(&state, &[REQUEST_LATENCY, WAL_SYNC_LATENCY, CPU_USAGE]), Some(legend))
         }
-        View::Watches => (render_charts(&state, &[WATCHER_COUNT]), None),
-        View::Leases => (html! {}, None),
-        View::Events => {
-            let timelines = axis.render_member_timelines(&state, &events::entries(&state));
+        TopView::Watches => (render_charts(&state, &[WATCHER_COUNT]), None),
+        TopView::Leases => (html! {}, None),
+        TopView::Events => {
+            let timelines = axis.render_member_timelines(&state, &events::collect_events(&state));
             (render_card("Members", None, &timelines), None)
         }
         _ => {
@@ -221,13 +222,13 @@ pub(crate) async fn activity_page(source: &Source, query: &PageQuery) -> Result<
         }
     };
 
-    let (_, view_name) = View::ALL[view as usize];
+    let (_, view_name) = TopView::ALL[view as usize];
     let command = match view {
-        View::Slow | View::Events => format!("etcdctl {view_name}"),
+        TopView::Slow | TopView::Events => format!("etcdctl {view_name}"),
         _ => format!("etcdctl top --view {view_name}"),
     };
     Ok(Page {
-        headline: report.sentence.clone(),
+        headline: report.summary.clone(),
         command,
         body: html! { (charts) (render_card(heading, controls, &render_table(query, report))) },
     })

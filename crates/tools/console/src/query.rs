@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_diagnostics::Span;
+use mainstay_diagnostics::ReportSpan;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 const ESCAPED_CHARS: &AsciiSet =
@@ -47,12 +47,12 @@ impl PageQuery {
             .filter(|number| (1..1 << 53).contains(number))
     }
 
-    pub(crate) fn span(&self) -> Span {
+    pub(crate) fn span(&self) -> ReportSpan {
         let default_seconds = if self.page == "events" { RANGE_SECONDS_MAX } else { 300 };
         let seconds = self.get_number("range").unwrap_or(default_seconds);
-        Span {
+        ReportSpan {
             until: self.get_number("until").unwrap_or_default(),
-            ..Span::last(seconds.clamp(10, RANGE_SECONDS_MAX) as u32, 100)
+            ..ReportSpan::ending_now(seconds.clamp(10, RANGE_SECONDS_MAX) as u32, 100)
         }
     }
 

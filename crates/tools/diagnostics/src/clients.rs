@@ -2,13 +2,15 @@
 
 use mainstay_proto::mainstaypb as pb;
 
-use crate::State;
-use crate::report::{Cell, Report, count, plural};
-use crate::traffic::{Traffic, client_of, sums};
+use crate::InspectedCluster;
+use crate::report::{DiagnosticReport, ReportCell, format_count, pluralize};
+use crate::traffic::{Traffic, client_name, sum_traffic_by};
 
-/// Lists the watchers that [`State::watchers`] has counted.
-// RENAME watches=watches_report
-pub fn watches(state: &State, groups: &[(String, pb::WatcherGroup)]) -> Report {
+/// Lists the watchers that [`InspectedCluster::watchers`] has counted.
+pub fn watches_report(
+    state: &InspectedCluster,
+    groups: &[(String, pb::WatcherGroup)],
+) -> DiagnosticReport {
     let count_watchers_from_metrics = || {
         state
             .members
@@ -23,35 +25,37 @@ pub fn watches(state: &State, groups: &[(String, pb::WatcherGroup)]) -> Report {
         Some((_, group)) if group.blocked > 0 => format!(
             "{} is not reading events and is {} behind.",
             group.client,
-            plural(group.lag.unsigned_abs(), "revision", "revisions")
+            pluralize(group.lag.unsigned_abs(), "revision", "revisions")
         ),
         Some((_, group)) => format!(
             "{} has {} of {}, on {}.",
             group.client,
-            count(group.watchers),
-            plural(total_watchers, "watcher", "watchers"),
-            Cell::Prefix(group.prefix.clone()).text()
+            format_count(group.watchers),
+            pluralize(total_watchers, "watcher", "watchers"),
+            ReportCell::Prefix(group.prefix.clone()).to_text()
         ),
         None => format!(
             "The members have {}.",
-            plural(count_watchers_from_metrics(), "watcher", "watchers")
+            pluralize(count_watchers_from_metrics(), "watcher", "watchers")
         ),
     };
 
     let build_row = |(member, group): &(String, pb::WatcherGroup)| {
         let status = match group {
-            pb::WatcherGroup { blocked: 1.., .. } => format!("{} blocked", count(group.blocked)),
+            pb::WatcherGroup { blocked: 1.., .. } => {
+                format!("{} blocked", format_count(group.blocked))
+            }
             pb::WatcherGroup { lagging: 1.., .. } => {
-                format!("{} catching up", count(group.lagging))
+                format!("{} catching up", format_count(group.lagging))
             }
             _ => "live".to_owned(),
         };
-        let prefix = Cell::Prefix(group.prefix.clone());
-        let lag = Cell::Count(group.lag.unsigned_abs());
+        let prefix = ReportCell::Prefix(group.prefix.clone());
+        let lag = ReportCell::Count(group.lag.unsigned_abs());
         vec![
             group.client.as_str().into(),
             prefix,
-            Cell::Count(group.watchers),
+            ReportCell::Count(group.watchers),
             lag,
             status.into(),
             member.as_str().into(),
@@ -59,60 +63,65 @@ pub fn watches(state: &State, groups: &[(String, pb::WatcherGroup)]) -> Report {
     };
 
     let columns = &["client", "prefix", "watchers", "lag", "state", "member"];
-    Report::new(summary)
+    DiagnosticReport::new(summary)
         .with_rows(columns, groups.iter().map(build_row))
-        .with_notes(state.lacks("watchers"))
+        .with_notes(state.missing_data_notes("watchers"))
 }
 
 /// Returns the number of leases without a key.
-// RENAME empty_leases=count_empty_leases
-pub(crate) fn empty_leases(leases: &pb::LeaseGroupsResponse) -> u64 {
+pub(crate) fn count_empty_leases(leases: &pb::LeaseGroupsResponse) -> u64 {
     leases.groups.iter().filter(|group| group.keys == 0).map(|group| group.leases).sum()
 }
 
 /// Returns a sentence about the client that has granted the most leases.
-// RENAME top_granter=describe_top_lease_granter
-pub(crate) fn top_granter(state: &State) -> Option<String> {
+pub(crate) fn describe_top_lease_granter(state: &InspectedCluster) -> Option<String> {
     let traffic = Traffic::since(state, 0);
     let grants_by_client =
-        sums(traffic.groups.iter().filter(|row| row.operation == "lease grant"), |row| &row.client);
+        sum_traffic_by(traffic.groups.iter().filter(|row| row.operation == "lease grant"), |row| {
+            &row.client
+        });
     grants_by_client.first().map(|sum| {
         format!(
             "{} has granted the most leases recently: {}.",
-            client_of(sum.top),
-            count(sum.counts.requests)
+            client_name(sum.heaviest_row),
+            format_count(sum.counts.requests)
         )
     })
 }
 
 /// Lists the leases by TTL and prefix.
-// RENAME leases=leases_report
-pub fn leases(state: &State, leases: &pb::LeaseGroupsResponse) -> Report {
-    let summary = match (empty_leases(leases), leases.leases) {
+pub fn leases_report(
+    state: &InspectedCluster,
+    leases: &pb::LeaseGroupsResponse,
+) -> DiagnosticReport {
+    let summary = match (count_empty_leases(leases), leases.leases) {
         (_, 0) => "There are no leases.".to_owned(),
         (0, total_count) => {
             format!(
                 "{}, and none is without keys.",
-                plural(total_count, "lease exists", "leases exist")
+                pluralize(total_count, "lease exists", "leases exist")
             )
         }
         (empty_count, total_count) => format!(
             "{} of {} {} no keys.",
-            count(empty_count),
-            plural(total_count, "lease", "leases"),
+            format_count(empty_count),
+            pluralize(total_count, "lease", "leases"),
             if empty_count == 1 { "has" } else { "have" }
         ),
     };
 
     let build_row = |group: &pb::LeaseGroup| {
-        let prefix =
-            if group.keys == 0 { "(no keys)".into() } else { Cell::Prefix(group.prefix.clone()) };
+        let prefix = if group.keys == 0 {
+            "(no keys)".into()
+        } else {
+            ReportCell::Prefix(group.prefix.clone())
+        };
         let ttl = (group.ttl > 0)
-            .then(|| Cell::Micros(group.ttl.unsigned_abs().saturating_mul(1_000_000)));
-        vec![prefix, ttl.into(), Cell::Count(group.leases), Cell::Count(group.keys)]
+            .then(|| ReportCell::Micros(group.ttl.unsigned_abs().saturating_mul(1_000_000)));
+        vec![prefix, ttl.into(), ReportCell::Count(group.leases), ReportCell::Count(group.keys)]
     };
 
-    Report::new(summary)
+    DiagnosticReport::new(summary)
         .with_rows(&["prefix", "ttl", "leases", "keys"], leases.groups.iter().map(build_row))
-        .with_notes(top_granter(state))
+        .with_notes(describe_top_lease_granter(state))
 }

@@ -8,14 +8,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_insight::{group_of, now};
-use mainstay_kube_objects::{DecodeError, Object};
+use mainstay_insight::{key_group, unix_now_ms};
+use mainstay_kube_objects::{DecodedValue, KubeDecodeError};
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
 use serde_json::{Value, json};
 
-use crate::report::{Cell, count, one_line, plural};
-use crate::storage::Storage;
-use crate::{Error, Member, Source, Span, State};
+use crate::report::{ReportCell, format_count, pluralize, sanitize_line};
+use crate::storage::StorageUsage;
+use crate::{Error, InspectedCluster, InspectedMember, ReportSource, ReportSpan};
 use rules::RULES;
 
 /// Maximum number of undecodable keys that are reported by name.
@@ -50,11 +50,9 @@ pub struct Finding {
     /// A sentence that describes the problem.
     pub problem: String,
     /// An explanation of the likely cause.
-    // RENAME why=cause
-    pub why: String,
+    pub cause: String,
     /// The command to run or the action to take next.
-    // RENAME next=next_step
-    pub next: String,
+    pub next_step: String,
 }
 
 /// The kind of data that a rule needs from the source.
@@ -94,8 +92,8 @@ struct EncryptionUsage {
 struct ClusterFacts {
     /// The current time in milliseconds since the Unix epoch.
     now_ms: i64,
-    state: State,
-    storage: Storage,
+    state: InspectedCluster,
+    storage: StorageUsage,
     largest_keys: Vec<pb::KeyRow>,
     /// Each group of watchers, with the name of the member that serves it.
     watchers: Vec<(String, pb::WatcherGroup)>,
@@ -123,14 +121,15 @@ pub struct Diagnosis {
 ///
 /// # Errors
 /// Fails if the source does not respond or denies access.
-pub async fn examine(source: &Source, should_scan_values: bool) -> Result<Diagnosis, Error> {
-    let state = source.state(Span::last(3600, 30)).await?;
-    let has_leader = state.snapshot.is_some() || state.members.iter().any(Member::leads);
-    let (watchers, has_all_watchers) = state.watchers().await;
+pub async fn examine(source: &ReportSource, should_scan_values: bool) -> Result<Diagnosis, Error> {
+    let state = source.fetch_state(ReportSpan::ending_now(3600, 30)).await?;
+    let has_leader =
+        state.snapshot.is_some() || state.members.iter().any(InspectedMember::is_leader);
+    let (watchers, has_all_watchers) = state.fetch_watchers().await;
 
     let facts = ClusterFacts {
-        now_ms: now(),
-        storage: Storage::fetch(source, Bytes::new()).await?,
+        now_ms: unix_now_ms(),
+        storage: StorageUsage::fetch(source, Bytes::new()).await?,
         largest_keys: source
             .keys(pb::KeysRequest { order: Order::Size.into(), limit: 1, ..Default::default() })
             .await?
@@ -145,7 +144,7 @@ pub async fn examine(source: &Source, should_scan_values: bool) -> Result<Diagno
     Ok(facts.diagnose())
 }
 
-async fn scan_values(source: &Source) -> Result<ValueScan, Error> {
+async fn scan_values(source: &ReportSource) -> Result<ValueScan, Error> {
     let mut values = ValueScan::default();
     source.scan(b"", &mut |kv| values.add(&kv.key, &kv.value)).await?;
     values.encryption.retain(|_, usages| usages.keys().any(Option::is_some));
@@ -154,16 +153,16 @@ async fn scan_values(source: &Source) -> Result<ValueScan, Error> {
 
 impl ValueScan {
     fn add(&mut self, key: &[u8], value: &[u8]) {
-        let object = Object::decode(key, value, 0);
+        let object = DecodedValue::decode(key, value, 0);
         // kube-apiserver accepts deeper nesting than Mainstay's decoders, so `TooDeep` does
         // not mean that the value is damaged.
-        if let Some(error) = object.error().filter(|error| *error != DecodeError::TooDeep) {
+        if let Some(error) = object.error().filter(|error| *error != KubeDecodeError::TooDeep) {
             self.undecodable_count += 1;
             if self.undecodable.len() < UNDECODABLE_KEYS_MAX {
                 self.undecodable.push((Bytes::copy_from_slice(key), error.to_string()));
             }
         } else if key.starts_with(b"/registry/") || object.encryption().is_some() {
-            let usages = self.encryption.entry(Bytes::copy_from_slice(group_of(key))).or_default();
+            let usages = self.encryption.entry(Bytes::copy_from_slice(key_group(key))).or_default();
             let usage = usages.entry(object.encryption()).or_insert_with(|| EncryptionUsage {
                 value_count: 0,
                 example_key: Bytes::copy_from_slice(key),
@@ -177,11 +176,11 @@ impl ValueScan {
         self.encryption.iter().map(|(group, usages)| {
             let describe_usage = |(name, usage): (&Option<String>, &EncryptionUsage)| {
                 let encryption = name.as_deref().unwrap_or("no encryption");
-                format!("{} with {encryption}", count(usage.value_count))
+                format!("{} with {encryption}", format_count(usage.value_count))
             };
             format!(
                 "{} has {}.",
-                Cell::Prefix(group.clone()).text(),
+                ReportCell::Prefix(group.clone()).to_text(),
                 usages.iter().map(describe_usage).collect::<Vec<_>>().join("; ")
             )
         })
@@ -193,7 +192,7 @@ impl ClusterFacts {
     fn missing_prerequisite(&self, input: RuleInput) -> Option<&'static str> {
         let members = &self.state.members;
         // A member that did not respond might have the feature enabled, so it prevents a skip.
-        let is_disabled_everywhere = |is_enabled: fn(&Member) -> bool| {
+        let is_disabled_everywhere = |is_enabled: fn(&InspectedMember) -> bool| {
             members
                 .iter()
                 .all(|member| member.is_upstream || member.is_mainstay && !is_enabled(member))
@@ -219,9 +218,9 @@ impl ClusterFacts {
 
     /// Returns why `input` is incomplete, if it is. A rule cannot pass on incomplete data.
     fn missing_data_reason(&self, input: RuleInput) -> Option<String> {
-        let describe_missing_member = |has_reported: fn(&Member) -> bool| {
+        let describe_missing_member = |has_reported: fn(&InspectedMember) -> bool| {
             let member = self.state.members.iter().find(|member| !has_reported(member))?;
-            let reason = member.lack.as_deref().unwrap_or("no response");
+            let reason = member.missing_data_reason.as_deref().unwrap_or("no response");
             Some(format!("data of {} is missing ({reason})", member.name))
         };
 
@@ -272,7 +271,7 @@ impl ClusterFacts {
             // The finding itself names the first key.
             let remaining_keys = values.undecodable.iter().skip(1);
             diagnosis.notes.extend(remaining_keys.map(|(key, error)| {
-                format!("Also undecodable: {} ({error}).", Cell::Key(key.clone()).text())
+                format!("Also undecodable: {} ({error}).", ReportCell::Key(key.clone()).to_text())
             }));
         }
         diagnosis
@@ -293,7 +292,7 @@ impl Diagnosis {
     /// Returns the notes, followed by a summary of the passed, unknown and skipped rules.
     pub fn footer(&self) -> Vec<String> {
         let passed_line =
-            format!("{} passed.", plural(self.passed.len() as u64, "check", "checks"));
+            format!("{} passed.", pluralize(self.passed.len() as u64, "check", "checks"));
         let skipped_lines = self.skipped.iter().map(|(prerequisite, rules)| {
             format!("Not checked without {prerequisite}: {}.", rules.join(", "))
         });
@@ -308,17 +307,16 @@ impl Diagnosis {
             .chain([passed_line])
             .chain(unknown_lines)
             .chain(skipped_lines)
-            .map(|line| one_line(&line))
+            .map(|line| sanitize_line(&line))
             .collect()
     }
 
     /// Formats the diagnosis for a terminal, with control characters escaped and no final newline.
-    // RENAME text=to_text
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let format_finding = |finding: &Finding| {
-            let problem = one_line(&finding.problem);
-            let cause = one_line(&finding.why);
-            let next_step = one_line(&finding.next);
+            let problem = sanitize_line(&finding.problem);
+            let cause = sanitize_line(&finding.cause);
+            let next_step = sanitize_line(&finding.next_step);
             format!(
                 "{:<9} {problem} [{}]\n          Why:  {cause}\n          Next: {next_step}",
                 finding.severity.name().to_uppercase(),
@@ -343,15 +341,14 @@ impl Diagnosis {
     }
 
     /// Returns a JSON object with `findings`, `passed`, `unknown`, `skipped` and `notes`.
-    // RENAME json=to_json
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let finding_to_json = |finding: &Finding| {
             json!({
                 "rule": finding.rule,
                 "severity": finding.severity.name(),
                 "problem": finding.problem,
-                "why": finding.why,
-                "next": finding.next,
+                "why": finding.cause,
+                "next": finding.next_step,
             })
         };
         let findings: Vec<_> = self.findings.iter().map(finding_to_json).collect();

@@ -3,9 +3,9 @@
 use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind as Delay};
 
-use crate::report::{Cell, Report, duration, plural};
-use crate::slow::blame;
-use crate::{Member, State};
+use crate::report::{DiagnosticReport, ReportCell, format_micros, pluralize};
+use crate::slow::describe_delay;
+use crate::{InspectedCluster, InspectedMember};
 
 /// How long before an election an event may still count as its cause.
 const ELECTION_CAUSE_WINDOW_MILLIS: i64 = 15_000;
@@ -14,8 +14,7 @@ const STALL_THRESHOLD_MICROS: u64 = 500_000;
 
 /// An event prepared for display, with member IDs replaced by names.
 #[derive(Clone, Debug)]
-// RENAME Entry=ReportedEvent
-pub struct Entry {
+pub struct ReportedEvent {
     /// The time of the event, in milliseconds since the Unix epoch.
     pub time: i64,
     /// The name of the member that recorded the event or, for an election, of the winner.
@@ -35,8 +34,7 @@ pub struct Entry {
 }
 
 /// Returns the events, oldest first.
-// RENAME entries=collect_events
-pub fn entries(state: &State) -> Vec<Entry> {
+pub fn collect_events(state: &InspectedCluster) -> Vec<ReportedEvent> {
     let replace_ids_with_names = |text: &str| {
         state.members.iter().fold(text.to_owned(), |text, member| {
             text.replace(&format!("{:x}", member.id), &member.name)
@@ -51,7 +49,7 @@ pub fn entries(state: &State) -> Vec<Entry> {
             } else {
                 String::new()
             };
-            Entry {
+            ReportedEvent {
                 time: event.time,
                 member: member.name.clone(),
                 member_id: member.id,
@@ -89,7 +87,7 @@ pub fn entries(state: &State) -> Vec<Entry> {
     events
 }
 
-fn leader_name(state: &State, id: u64) -> String {
+fn leader_name(state: &InspectedCluster, id: u64) -> String {
     match state.members.iter().find(|member| member.id == id) {
         Some(member) => member.name.clone(),
         // The events of release 0.1.0 have no subject.
@@ -99,7 +97,7 @@ fn leader_name(state: &State, id: u64) -> String {
 }
 
 /// Merges each run of consecutive long delays of the same kind into one event.
-fn collect_stall_events(member: &Member) -> Vec<Entry> {
+fn collect_stall_events(member: &InspectedMember) -> Vec<ReportedEvent> {
     let is_stall = |delay: &&pb::Delay| {
         delay.micros >= STALL_THRESHOLD_MICROS && delay.kind() != Delay::CpuWait
     };
@@ -109,10 +107,10 @@ fn collect_stall_events(member: &Member) -> Vec<Entry> {
     let merge_delays = |run: &[&pb::Delay]| {
         let text = format!(
             "{} lost to {}",
-            duration(run.iter().map(|delay| delay.micros).sum()),
-            blame(run[0].kind(), member)
+            format_micros(run.iter().map(|delay| delay.micros).sum()),
+            describe_delay(run[0].kind(), member)
         );
-        Entry {
+        ReportedEvent {
             time: run[0].start,
             member: member.name.clone(),
             member_id: member.id,
@@ -137,7 +135,7 @@ enum ElectionCause {
 }
 
 /// Infers the cause of the election at `events[index]` from the events around it.
-fn find_election_cause(events: &[Entry], index: usize) -> ElectionCause {
+fn find_election_cause(events: &[ReportedEvent], index: usize) -> ElectionCause {
     let previous_election = events[..index].iter().rfind(|entry| entry.kind == EventKind::Election);
     let window_start = (events[index].time - ELECTION_CAUSE_WINDOW_MILLIS)
         .max(previous_election.map_or(0, |entry| entry.time - 1000));
@@ -185,24 +183,24 @@ fn find_election_cause(events: &[Entry], index: usize) -> ElectionCause {
 }
 
 /// Lists the events, newest first.
-pub fn report(state: &State) -> Report {
-    let events = entries(state);
-    let span_text = state.span.event_words();
+pub fn report(state: &InspectedCluster) -> DiagnosticReport {
+    let events = collect_events(state);
+    let span_text = state.span.describe_event_span();
     let elections: Vec<_> =
         events.iter().filter(|event| event.kind == EventKind::Election).collect();
     let summary = match elections.last() {
         Some(last_election) => format!(
             "{} {span_text}. {} won the last one {}.",
-            plural(elections.len() as u64, "election", "elections"),
+            pluralize(elections.len() as u64, "election", "elections"),
             last_election.member,
             last_election.detail
         ),
         None => format!("The leader has not changed {span_text}."),
     };
 
-    let build_row = |event: &Entry| {
+    let build_row = |event: &ReportedEvent| {
         vec![
-            Cell::Time(event.time),
+            ReportCell::Time(event.time),
             event.member.as_str().into(),
             event.kind.name().into(),
             event.text.as_str().into(),
@@ -210,14 +208,14 @@ pub fn report(state: &State) -> Report {
         ]
     };
 
-    let report = Report::new(summary).with_rows(
+    let report = DiagnosticReport::new(summary).with_rows(
         &["time", "member", "kind", "event", "detail"],
         events.iter().rev().map(build_row),
     );
     if state.members.iter().any(|member| member.is_mainstay) {
-        return report.with_notes(state.lacks("events"));
+        return report.with_notes(state.missing_data_notes("events"));
     }
-    state.without_answer("events").unwrap_or(report)
+    state.no_data_report("events").unwrap_or(report)
 }
 
 #[cfg(test)]
@@ -233,10 +231,10 @@ mod tests {
             text: format!("event at {seconds}"),
             ..pb::Event::default()
         };
-        let mut members = [(0xa1, "old"), (0xb2, "new")].map(|(id, name)| Member {
+        let mut members = [(0xa1, "old"), (0xb2, "new")].map(|(id, name)| InspectedMember {
             id,
             name: name.to_owned(),
-            ..Member::default()
+            ..InspectedMember::default()
         });
         members[1].activity.events = vec![
             build_event(100, EventKind::Election, 0xa1),
@@ -244,7 +242,10 @@ mod tests {
             build_event(201, EventKind::Election, 0xb2),
         ];
 
-        let entries = entries(&State { members: members.into(), ..State::default() });
+        let entries = collect_events(&InspectedCluster {
+            members: members.into(),
+            ..InspectedCluster::default()
+        });
 
         assert_eq!(entries[0].member, "old");
         assert_eq!(entries[2].member, "new");

@@ -1,24 +1,23 @@
 //! The revisions of one key, and what has changed between them.
 
 use bytes::Bytes;
-use mainstay_kube_objects::{Change, Object};
+use mainstay_kube_objects::{DecodedValue, FieldChange};
 use mainstay_proto::mainstaypb as pb;
 use tonic::Code;
 
-use crate::report::{Cell, Report, plural};
-use crate::{Error, Source};
+use crate::report::{DiagnosticReport, ReportCell, pluralize};
+use crate::{Error, ReportSource};
 
 /// Maximum number of changed fields listed in one row.
 const LISTED_CHANGES_MAX: usize = 3;
 
 /// One revision of a key.
 #[derive(Clone)]
-// RENAME Revision=DecodedRevision
-pub struct Revision {
+pub struct DecodedRevision {
     /// The revision at which the key was written or deleted.
     pub revision: i64,
     /// The value, or `None` for a deletion.
-    pub object: Option<Object>,
+    pub object: Option<DecodedValue>,
     /// Size of the value in bytes.
     pub bytes: u64,
     /// Number of writes since the key was created; 0 for a deletion.
@@ -29,21 +28,19 @@ pub struct Revision {
 
 /// The newest revisions of a key.
 #[derive(Clone)]
-// RENAME History=DecodedKeyHistory
-pub struct History {
+pub struct DecodedKeyHistory {
     /// The key that the revisions belong to.
     pub key: Bytes,
     /// Newest first. May hold one entry beyond `limit`, so that the oldest revision shown has a
     /// predecessor to be compared with.
-    revisions: Vec<Revision>,
+    revisions: Vec<DecodedRevision>,
     limit: usize,
     notes: Vec<String>,
 }
 
 /// Returns a note that explains why some revisions have no known client, if that is the case.
-// RENAME lack_of_writers=missing_writers_note
-pub(crate) fn lack_of_writers(
-    source: &Source,
+pub(crate) fn missing_writers_note(
+    source: &ReportSource,
     revision_count: usize,
     writers: &[pb::Writer],
 ) -> Option<String> {
@@ -55,7 +52,7 @@ pub(crate) fn lack_of_writers(
 
     let note = if source.is_snapshot() {
         "A snapshot does not record times or clients."
-    } else if source.is_etcd() {
+    } else if source.is_upstream() {
         "Upstream etcd does not report times or clients."
     } else {
         "Members report the clients of recent writes only to root. Deletions by an \
@@ -68,22 +65,22 @@ fn is_compacted(error: &Error) -> bool {
     matches!(error, Error::Call(status) if status.code() == Code::OutOfRange)
 }
 
-impl History {
+impl DecodedKeyHistory {
     /// Fetches at most `limit` revisions. Secrets are masked unless `should_reveal` is set.
     ///
     /// # Errors
     /// Fails if the source cannot be read or denies access to the key.
     pub async fn fetch(
-        source: &Source,
+        source: &ReportSource,
         key: Bytes,
         limit: usize,
         should_reveal: bool,
-    ) -> Result<History, Error> {
+    ) -> Result<DecodedKeyHistory, Error> {
         let listing = source
             .revisions(pb::HistoryRequest { key: key.clone(), limit: limit as u32 + 1 })
             .await?;
 
-        let mut revisions = Vec::<Revision>::new();
+        let mut revisions = Vec::<DecodedRevision>::new();
         let mut read_revision = 0;
         while revisions.len() <= limit {
             // Upstream etcd provides no listing. There, each value is found by reading just
@@ -91,7 +88,7 @@ impl History {
             if let Some(listing) = &listing {
                 let Some(entry) = listing.revisions.get(revisions.len()) else { break };
                 if entry.is_deletion {
-                    revisions.push(Revision {
+                    revisions.push(DecodedRevision {
                         revision: entry.revision,
                         object: None,
                         bytes: 0,
@@ -111,8 +108,8 @@ impl History {
                 Err(error) => return Err(error),
             };
             let object =
-                Some(Object::decode(&key, &kv.value, kv.mod_revision).reveal(should_reveal));
-            revisions.push(Revision {
+                Some(DecodedValue::decode(&key, &kv.value, kv.mod_revision).reveal(should_reveal));
+            revisions.push(DecodedRevision {
                 revision: kv.mod_revision,
                 object,
                 bytes: kv.value.len() as u64,
@@ -140,14 +137,19 @@ impl History {
         };
         let notes = [
             truncation_note.map(str::to_owned),
-            lack_of_writers(source, revisions.len(), &writers),
-            source.staleness(),
+            missing_writers_note(source, revisions.len(), &writers),
+            source.staleness_warning(),
         ];
-        Ok(History { key, revisions, limit, notes: notes.into_iter().flatten().collect() })
+        Ok(DecodedKeyHistory {
+            key,
+            revisions,
+            limit,
+            notes: notes.into_iter().flatten().collect(),
+        })
     }
 
     /// Returns the revisions, newest first, each paired with the previous value.
-    pub fn revisions(&self) -> impl Iterator<Item = (&Revision, Option<&Object>)> {
+    pub fn revisions(&self) -> impl Iterator<Item = (&DecodedRevision, Option<&DecodedValue>)> {
         let previous_value =
             |index: usize| self.revisions.get(index + 1).and_then(|entry| entry.object.as_ref());
         self.revisions
@@ -158,17 +160,17 @@ impl History {
     }
 
     /// Returns the changed fields of each revision, or `None` if the old or new value is missing.
-    pub fn changes(&self) -> Vec<Option<Vec<Change>>> {
+    pub fn changes(&self) -> Vec<Option<Vec<FieldChange>>> {
         self.revisions()
             .map(|(entry, previous_value)| Some(entry.object.as_ref()?.changes(previous_value?)))
             .collect()
     }
 
-    fn summarize(&self, changes: &[Option<Vec<Change>>]) -> String {
+    fn summarize(&self, changes: &[Option<Vec<FieldChange>>]) -> String {
         let Some(newest_revision) = self.revisions.first() else {
             return format!(
                 "{} does not exist and has no history.",
-                Cell::Key(self.key.clone()).text()
+                ReportCell::Key(self.key.clone()).to_text()
             );
         };
         let Some(object) = &newest_revision.object else {
@@ -178,7 +180,7 @@ impl History {
         let summary = format!(
             "{}, written {}.",
             object.describe(),
-            plural(newest_revision.version.unsigned_abs(), "time", "times")
+            pluralize(newest_revision.version.unsigned_abs(), "time", "times")
         );
 
         // Count the latest writes that all changed the same fields.
@@ -203,45 +205,46 @@ impl History {
     }
 
     /// Lists the revisions with their changes.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> DiagnosticReport {
         let changes = self.changes();
-        let build_row = |((entry, _), changes): ((&Revision, _), &Option<Vec<Change>>)| {
-            let change = match changes {
-                Some(changes) => describe_changes(changes),
-                None => match entry.version {
-                    0 => "deleted",
-                    1 => "created",
-                    _ => "",
-                }
-                .to_owned(),
+        let build_row =
+            |((entry, _), changes): ((&DecodedRevision, _), &Option<Vec<FieldChange>>)| {
+                let change = match changes {
+                    Some(changes) => describe_changes(changes),
+                    None => match entry.version {
+                        0 => "deleted",
+                        1 => "created",
+                        _ => "",
+                    }
+                    .to_owned(),
+                };
+
+                let time = entry.writer.as_ref().map(|writer| ReportCell::Time(writer.time));
+                let client = entry.writer.as_ref().map(|writer| writer.client.as_str());
+                let size = entry.object.as_ref().map(|_| ReportCell::Bytes(entry.bytes));
+                let manager = entry.object.as_ref().and_then(DecodedValue::last_field_manager);
+                vec![
+                    ReportCell::Revision(entry.revision),
+                    time.into(),
+                    size.into(),
+                    client.into(),
+                    manager.into(),
+                    change.into(),
+                ]
             };
 
-            let time = entry.writer.as_ref().map(|writer| Cell::Time(writer.time));
-            let client = entry.writer.as_ref().map(|writer| writer.client.as_str());
-            let size = entry.object.as_ref().map(|_| Cell::Bytes(entry.bytes));
-            let manager = entry.object.as_ref().and_then(Object::manager);
-            vec![
-                Cell::Revision(entry.revision),
-                time.into(),
-                size.into(),
-                client.into(),
-                manager.into(),
-                change.into(),
-            ]
-        };
-
         let columns = &["revision", "time", "size", "client", "manager", "change"];
-        Report::new(self.summarize(&changes))
+        DiagnosticReport::new(self.summarize(&changes))
             .with_rows(columns, self.revisions().zip(&changes).map(build_row))
             .with_notes(self.notes.clone())
     }
 }
 
-fn describe_changes(changes: &[Change]) -> String {
+fn describe_changes(changes: &[FieldChange]) -> String {
     let descriptions = changes
         .iter()
         .take(LISTED_CHANGES_MAX)
-        .map(|change| format!("{} {}", change.path, change.what).trim_start().to_owned());
+        .map(|change| format!("{} {}", change.path, change.description).trim_start().to_owned());
     let overflow_note = (changes.len() > LISTED_CHANGES_MAX)
         .then(|| format!("and {} more", changes.len() - LISTED_CHANGES_MAX));
     if changes.is_empty() {

@@ -1,11 +1,11 @@
 //! Reports about a cluster or a snapshot, for the terminal and the console (docs/insight.md).
 //!
-//! A [`Source`] fetches data from Mainstay, from upstream etcd or from a snapshot file. The other
-//! modules turn that data into a [`Report`], whose notes say what the source could not provide.
+//! A [`ReportSource`] fetches data from Mainstay, from upstream etcd or from a snapshot file. The other
+//! modules turn that data into a [`DiagnosticReport`], whose notes say what the source could not provide.
 //! [`doctor`] checks the same data for known problems.
 //!
 //! The crate does not print anything, and knows nothing about command-line parsing or HTML.
-//! Start reading at [`Source`], then follow [`View::report`] to the individual reports.
+//! Start reading at [`ReportSource`], then follow [`TopView::report`] to the individual reports.
 
 pub mod clients;
 pub mod doctor;
@@ -19,16 +19,20 @@ mod state;
 pub mod storage;
 pub mod traffic;
 
-pub use metrics::Metrics;
-pub use report::{Cell, Report, Table, count, duration, one_line, shell_word, time};
-pub use source::{Error, Source};
-pub use state::{Db, Member, Span, State, all_requests};
+pub use metrics::ScrapedMetrics;
+pub use report::{
+    DiagnosticReport, ReportCell, ReportTable, format_count, format_local_time, format_micros,
+    sanitize_line, shell_quote,
+};
+pub use source::{Error, ReportSource};
+pub use state::{
+    DatabaseOverview, InspectedCluster, InspectedMember, ReportSpan, total_request_counts,
+};
 
 /// One of the tables that `etcdctl top` can show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant is named after what its table lists")]
-// RENAME View=TopView
-pub enum View {
+pub enum TopView {
     Prefixes,
     Keys,
     Clients,
@@ -39,38 +43,38 @@ pub enum View {
     Memory,
 }
 
-impl View {
+impl TopView {
     /// All views, with the names by which users select them.
-    pub const ALL: [(View, &str); 8] = [
-        (View::Prefixes, "prefixes"),
-        (View::Keys, "keys"),
-        (View::Clients, "clients"),
-        (View::Slow, "slow"),
-        (View::Watches, "watches"),
-        (View::Leases, "leases"),
-        (View::Events, "events"),
-        (View::Memory, "memory"),
+    pub const ALL: [(TopView, &str); 8] = [
+        (TopView::Prefixes, "prefixes"),
+        (TopView::Keys, "keys"),
+        (TopView::Clients, "clients"),
+        (TopView::Slow, "slow"),
+        (TopView::Watches, "watches"),
+        (TopView::Leases, "leases"),
+        (TopView::Events, "events"),
+        (TopView::Memory, "memory"),
     ];
 
     /// Builds the report for this view. If data cannot be fetched, the report explains why.
-    pub async fn report(self, source: &Source, state: &State) -> Report {
+    pub async fn report(self, source: &ReportSource, state: &InspectedCluster) -> DiagnosticReport {
         match self {
-            View::Prefixes => traffic::prefixes(state),
-            View::Keys => traffic::keys(state),
-            View::Clients => traffic::clients(state),
-            View::Slow => slow::report(state),
-            View::Watches => {
-                let (watchers, is_complete) = state.watchers().await;
+            TopView::Prefixes => traffic::prefixes_report(state),
+            TopView::Keys => traffic::hot_keys_report(state),
+            TopView::Clients => traffic::clients_report(state),
+            TopView::Slow => slow::report(state),
+            TopView::Watches => {
+                let (watchers, is_complete) = state.fetch_watchers().await;
                 let note =
                     (!is_complete).then(|| "A member did not report its watchers.".to_owned());
-                clients::watches(state, &watchers).with_notes(note)
+                clients::watches_report(state, &watchers).with_notes(note)
             }
-            View::Leases => match source.leases().await {
-                Ok(leases) => clients::leases(state, &leases),
-                Err(error) => Report::new(format!("The leases cannot be read: {error}.")),
+            TopView::Leases => match source.leases().await {
+                Ok(leases) => clients::leases_report(state, &leases),
+                Err(error) => DiagnosticReport::new(format!("The leases cannot be read: {error}.")),
             },
-            View::Events => events::report(state),
-            View::Memory => state.memory_report(),
+            TopView::Events => events::report(state),
+            TopView::Memory => state.memory_report(),
         }
     }
 }

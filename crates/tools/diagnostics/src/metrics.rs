@@ -1,12 +1,11 @@
 //! Parses `/metrics`, the only source of information about the load on an upstream member.
 
-use mainstay_insight::{LATENCY_BUCKETS, bucket_of};
+use mainstay_insight::{LATENCY_BUCKETS, latency_bucket_index};
 use mainstay_proto::mainstaypb as pb;
 
 /// The samples from one scrape of a member's `/metrics` endpoint.
 #[derive(Clone, Debug, Default)]
-// RENAME Metrics=ScrapedMetrics
-pub struct Metrics {
+pub struct ScrapedMetrics {
     samples: Vec<MetricSample>,
 }
 
@@ -18,9 +17,9 @@ struct MetricSample {
     value: f64,
 }
 
-impl Metrics {
+impl ScrapedMetrics {
     /// Parses the Prometheus text format, skipping comments and malformed lines.
-    pub fn parse(text: &str) -> Metrics {
+    pub fn parse(text: &str) -> ScrapedMetrics {
         let parse_sample = |line: &str| {
             let (series, value) = line.rsplit_once(' ')?;
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
@@ -33,7 +32,7 @@ impl Metrics {
 
         let samples =
             text.lines().filter(|line| !line.starts_with('#')).filter_map(parse_sample).collect();
-        Metrics { samples }
+        ScrapedMetrics { samples }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -54,15 +53,18 @@ impl Metrics {
     }
 
     /// Converts a cumulative histogram of seconds to the buckets of [`pb::Counts::latency`].
-    // RENAME buckets=latency_buckets
-    pub(crate) fn buckets(&self, name: &str, matches_labels: impl Fn(&str) -> bool) -> Vec<u64> {
+    pub(crate) fn latency_buckets(
+        &self,
+        name: &str,
+        matches_labels: impl Fn(&str) -> bool,
+    ) -> Vec<u64> {
         let mut buckets = vec![0u64; LATENCY_BUCKETS];
         let mut previous_count = 0.0;
         for (labels, cumulative_count) in
             self.samples(&format!("{name}_bucket")).filter(|(labels, _)| matches_labels(labels))
         {
-            let upper_bound: f64 = label(labels, "le").parse().unwrap_or(f64::INFINITY);
-            let bucket = &mut buckets[bucket_of((upper_bound * 1e6) as u64)];
+            let upper_bound: f64 = label_value(labels, "le").parse().unwrap_or(f64::INFINITY);
+            let bucket = &mut buckets[latency_bucket_index((upper_bound * 1e6) as u64)];
             *bucket = bucket.saturating_add((cumulative_count - previous_count) as u64);
             // `+Inf` is the last bucket of a series, so the next sample counts from zero again.
             previous_count = if upper_bound.is_finite() { cumulative_count } else { 0.0 };
@@ -71,21 +73,20 @@ impl Metrics {
     }
 
     /// Returns the latency histogram of all WAL syncs since the member's startup.
-    // RENAME syncs=wal_sync_buckets
-    pub(crate) fn syncs(&self) -> Vec<u64> {
-        self.buckets("etcd_disk_wal_fsync_duration_seconds", |_| true)
+    pub(crate) fn wal_sync_buckets(&self) -> Vec<u64> {
+        self.latency_buckets("etcd_disk_wal_fsync_duration_seconds", |_| true)
     }
 
     /// Returns the activity since `previous_scrape`. The caller sets the start and end times.
-    pub(crate) fn period_since(&self, previous_scrape: &Metrics) -> pb::Period {
+    pub(crate) fn period_since(&self, previous_scrape: &ScrapedMetrics) -> pb::Period {
         let read_gauge = |name| self.get(name).unwrap_or_default();
         let counter_increase =
             |name| read_gauge(name) - previous_scrape.get(name).unwrap_or_default();
         let count_calls = |methods: &[&str]| {
-            let sum_calls = |metrics: &Metrics| -> f64 {
+            let sum_calls = |metrics: &ScrapedMetrics| -> f64 {
                 metrics
                     .samples("grpc_server_started_total")
-                    .filter(|(labels, _)| methods.contains(&label(labels, "grpc_method")))
+                    .filter(|(labels, _)| methods.contains(&label_value(labels, "grpc_method")))
                     .map(|(_, value)| value)
                     .sum()
             };
@@ -104,9 +105,9 @@ impl Metrics {
             is_leader: read_gauge("etcd_server_is_leader") > 0.0,
             cpu_micros: (counter_increase("process_cpu_seconds_total") * 1e6) as u64,
             syncs: self
-                .syncs()
+                .wal_sync_buckets()
                 .iter()
-                .zip(previous_scrape.syncs())
+                .zip(previous_scrape.wal_sync_buckets())
                 .map(|(new_count, old_count)| new_count.saturating_sub(old_count))
                 .collect(),
             reads: count_calls(&["Range", "RangeStream"]),
@@ -124,8 +125,7 @@ impl Metrics {
 }
 
 /// Returns the value of a label without unescaping it, or an empty string if it is absent.
-// RENAME label=label_value
-pub(crate) fn label<'a>(labels: &'a str, name: &str) -> &'a str {
+pub(crate) fn label_value<'a>(labels: &'a str, name: &str) -> &'a str {
     let strip_name = |pair: &'a str| pair.strip_prefix(name)?.strip_prefix("=\"");
     labels.trim_end_matches("\"}").split("\",").find_map(strip_name).unwrap_or_default()
 }
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn period_since_computes_deltas_between_metric_scrapes() {
         let scrape = |calls: u32, syncs: u32| {
-            Metrics::parse(&format!(
+            ScrapedMetrics::parse(&format!(
                 "# HELP x\n\
                  grpc_server_started_total{{grpc_method=\"Txn\",grpc_type=\"unary\"}} {calls}\n\
                  etcd_disk_wal_fsync_duration_seconds_bucket{{le=\"0.001\"}} 5\n\

@@ -7,38 +7,34 @@ use mainstay_types::format_bytes;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
-/// Width of the bar drawn for a [`Cell::Share`], in characters.
+/// Width of the bar drawn for a [`ReportCell::Share`], in characters.
 const BAR_WIDTH: usize = 16;
 /// Maximum width of a column. Longer cells overflow instead of widening it.
 const COLUMN_WIDTH_MAX: usize = 100;
 
 /// A one-line summary, a table of details, and notes.
 #[derive(Clone, Debug, Default)]
-// RENAME Report=DiagnosticReport
-pub struct Report {
-    /// The main result. Like the notes, it must be escaped with [`one_line`] before display.
-    // RENAME sentence=summary
-    pub sentence: String,
+pub struct DiagnosticReport {
+    /// The main result. Like the notes, it must be escaped with [`sanitize_line`] before display.
+    pub summary: String,
     /// The details, with the most important row first.
-    pub table: Table,
+    pub table: ReportTable,
     /// Remarks about missing data, and suggested next steps.
     pub notes: Vec<String>,
 }
 
 /// The column headings and rows of a report.
 #[derive(Clone, Debug, Default)]
-// RENAME Table=ReportTable
-pub struct Table {
+pub struct ReportTable {
     /// Headings in lower case.
     pub columns: &'static [&'static str],
     /// Each row has one cell for each column.
-    pub rows: Vec<Vec<Cell>>,
+    pub rows: Vec<Vec<ReportCell>>,
 }
 
 /// A value in a table. The variant determines its unit and formatting.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME Cell=ReportCell
-pub enum Cell {
+pub enum ReportCell {
     /// The source does not know the value.
     Unknown,
     /// Free-form text.
@@ -69,47 +65,48 @@ pub enum Cell {
     Stages(Vec<pb::Stage>),
 }
 
-impl<T: Into<Cell>> From<Option<T>> for Cell {
-    fn from(value: Option<T>) -> Cell {
-        value.map_or(Cell::Unknown, Into::into)
+impl<T: Into<ReportCell>> From<Option<T>> for ReportCell {
+    fn from(value: Option<T>) -> ReportCell {
+        value.map_or(ReportCell::Unknown, Into::into)
     }
 }
 
-impl From<String> for Cell {
-    fn from(text: String) -> Cell {
-        if text.is_empty() { Cell::Unknown } else { Cell::Text(text) }
+impl From<String> for ReportCell {
+    fn from(text: String) -> ReportCell {
+        if text.is_empty() { ReportCell::Unknown } else { ReportCell::Text(text) }
     }
 }
 
-impl From<&str> for Cell {
-    fn from(text: &str) -> Cell {
+impl From<&str> for ReportCell {
+    fn from(text: &str) -> ReportCell {
         text.to_owned().into()
     }
 }
 
-impl Cell {
+impl ReportCell {
     /// Formats the value as a single line with control characters escaped.
-    // RENAME text=to_text
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         match self {
-            Cell::Unknown => "-".to_owned(),
-            Cell::Text(text) => one_line(text),
-            Cell::Prefix(prefix) if prefix.is_empty() => "(no prefix)".to_owned(),
-            Cell::Key(key) | Cell::Prefix(key) => printable(key),
-            Cell::Count(number) => count(*number),
-            Cell::Revision(revision) => revision.to_string(),
-            Cell::Bytes(bytes) => format_bytes(*bytes),
-            Cell::Growth(bytes) => format!(
+            ReportCell::Unknown => "-".to_owned(),
+            ReportCell::Text(text) => sanitize_line(text),
+            ReportCell::Prefix(prefix) if prefix.is_empty() => "(no prefix)".to_owned(),
+            ReportCell::Key(key) | ReportCell::Prefix(key) => printable(key),
+            ReportCell::Count(number) => format_count(*number),
+            ReportCell::Revision(revision) => revision.to_string(),
+            ReportCell::Bytes(bytes) => format_bytes(*bytes),
+            ReportCell::Growth(bytes) => format!(
                 "{}{}",
                 if *bytes < 0 { '-' } else { '+' },
                 format_bytes(bytes.unsigned_abs())
             ),
-            Cell::Rate(rate) if *rate > 0.0 && *rate < 0.095 => format!("{:.2}", rate.max(0.01)),
-            Cell::Rate(rate) if *rate > 0.0 && *rate < 9.95 => format!("{rate:.1}"),
-            Cell::Rate(rate) => count(rate.round() as u64),
-            Cell::Micros(micros) => duration(*micros),
-            Cell::Percent(fraction) => format!("{:.0} %", fraction * 100.0),
-            Cell::Share(fraction) => {
+            ReportCell::Rate(rate) if *rate > 0.0 && *rate < 0.095 => {
+                format!("{:.2}", rate.max(0.01))
+            }
+            ReportCell::Rate(rate) if *rate > 0.0 && *rate < 9.95 => format!("{rate:.1}"),
+            ReportCell::Rate(rate) => format_count(rate.round() as u64),
+            ReportCell::Micros(micros) => format_micros(*micros),
+            ReportCell::Percent(fraction) => format!("{:.0} %", fraction * 100.0),
+            ReportCell::Share(fraction) => {
                 let filled_width = ((fraction * BAR_WIDTH as f64).round() as usize).min(BAR_WIDTH);
                 format!(
                     "{}{} {:>3.0} %",
@@ -118,13 +115,17 @@ impl Cell {
                     fraction * 100.0
                 )
             }
-            Cell::Time(millis) => time(*millis),
-            Cell::Stages(stages) => {
+            ReportCell::Time(millis) => format_local_time(*millis),
+            ReportCell::Stages(stages) => {
                 let total_micros: u64 = stages.iter().map(|stage| stage.micros).sum();
                 let major_stages = stages.iter().filter(|stage| stage.micros >= total_micros / 10);
                 major_stages
                     .map(|stage| {
-                        format!("{} {}", crate::slow::stage_name(stage), duration(stage.micros))
+                        format!(
+                            "{} {}",
+                            crate::slow::stage_name(stage),
+                            format_micros(stage.micros)
+                        )
                     })
                     .collect::<Vec<_>>()
                     .join(", ")
@@ -133,34 +134,36 @@ impl Cell {
     }
 
     /// Returns the value by which a numeric column is sorted, or `None` for other cells.
-    // RENAME number=as_number
-    pub fn number(&self) -> Option<f64> {
+    pub fn as_number(&self) -> Option<f64> {
         match self {
-            Cell::Count(value) | Cell::Bytes(value) | Cell::Micros(value) => Some(*value as f64),
-            Cell::Revision(value) | Cell::Growth(value) => Some(*value as f64),
-            Cell::Rate(value) | Cell::Percent(value) => Some(*value),
+            ReportCell::Count(value) | ReportCell::Bytes(value) | ReportCell::Micros(value) => {
+                Some(*value as f64)
+            }
+            ReportCell::Revision(value) | ReportCell::Growth(value) => Some(*value as f64),
+            ReportCell::Rate(value) | ReportCell::Percent(value) => Some(*value),
             _ => None,
         }
     }
 
-    // RENAME json=to_json
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         match self {
-            Cell::Unknown => Value::Null,
-            Cell::Text(text) => json!(text),
-            Cell::Key(key) | Cell::Prefix(key) => json!(printable(key)),
-            Cell::Count(value) | Cell::Bytes(value) => json!(value),
-            Cell::Revision(value) | Cell::Growth(value) => json!(value),
-            Cell::Rate(value) | Cell::Percent(value) | Cell::Share(value) => json!(value),
-            Cell::Micros(micros) => json!(*micros as f64 / 1e6),
-            Cell::Time(millis) => {
+            ReportCell::Unknown => Value::Null,
+            ReportCell::Text(text) => json!(text),
+            ReportCell::Key(key) | ReportCell::Prefix(key) => json!(printable(key)),
+            ReportCell::Count(value) | ReportCell::Bytes(value) => json!(value),
+            ReportCell::Revision(value) | ReportCell::Growth(value) => json!(value),
+            ReportCell::Rate(value) | ReportCell::Percent(value) | ReportCell::Share(value) => {
+                json!(value)
+            }
+            ReportCell::Micros(micros) => json!(*micros as f64 / 1e6),
+            ReportCell::Time(millis) => {
                 json!(
                     jiff::Timestamp::from_millisecond(*millis)
                         .ok()
                         .map(|timestamp| timestamp.to_string())
                 )
             }
-            Cell::Stages(stages) => stages
+            ReportCell::Stages(stages) => stages
                 .iter()
                 .map(|stage| (crate::slow::stage_name(stage), stage.micros as f64 / 1e6))
                 .collect(),
@@ -168,30 +171,29 @@ impl Cell {
     }
 }
 
-impl Table {
+impl ReportTable {
     /// Returns whether a column contains numbers, and is therefore right-aligned.
     pub fn is_numeric(&self, column: usize) -> bool {
-        self.rows.iter().any(|row| row[column].number().is_some())
+        self.rows.iter().any(|row| row[column].as_number().is_some())
     }
 
     /// Returns the indexes of the columns in which at least one row has a value.
-    // RENAME known_columns=populated_columns
-    pub fn known_columns(&self) -> Vec<usize> {
+    pub fn populated_columns(&self) -> Vec<usize> {
         (0..self.columns.len())
-            .filter(|column| self.rows.iter().any(|row| row[*column] != Cell::Unknown))
+            .filter(|column| self.rows.iter().any(|row| row[*column] != ReportCell::Unknown))
             .collect()
     }
 
     /// Returns the width that a column needs on a terminal.
     pub fn width(&self, column: usize) -> usize {
-        let widths = self.rows.iter().map(|row| row[column].text().width());
+        let widths = self.rows.iter().map(|row| row[column].to_text().width());
         widths.fold(self.columns[column].len(), usize::max).min(COLUMN_WIDTH_MAX)
     }
 
     /// Formats the headings and rows as aligned lines. An empty table yields no lines.
     pub fn lines(&self) -> Vec<String> {
         let layout: Vec<_> = self
-            .known_columns()
+            .populated_columns()
             .into_iter()
             .map(|column| (column, self.width(column), self.is_numeric(column)))
             .collect();
@@ -208,7 +210,7 @@ impl Table {
         let headings = (!layout.is_empty()).then(|| format_line(&|column| self.heading(column)));
         headings
             .into_iter()
-            .chain(self.rows.iter().map(|row| format_line(&|column| row[column].text())))
+            .chain(self.rows.iter().map(|row| format_line(&|column| row[column].to_text())))
             .collect()
     }
 
@@ -218,28 +220,34 @@ impl Table {
     }
 }
 
-impl Report {
+impl DiagnosticReport {
     /// Returns a report without rows.
-    pub fn new(sentence: impl Into<String>) -> Report {
-        Report { sentence: sentence.into(), ..Report::default() }
+    pub fn new(sentence: impl Into<String>) -> DiagnosticReport {
+        DiagnosticReport { summary: sentence.into(), ..DiagnosticReport::default() }
     }
 
     pub(crate) fn with_rows(
         self,
         columns: &'static [&'static str],
-        rows: impl IntoIterator<Item = Vec<Cell>>,
-    ) -> Report {
-        Report { table: Table { columns, rows: rows.into_iter().collect() }, ..self }
+        rows: impl IntoIterator<Item = Vec<ReportCell>>,
+    ) -> DiagnosticReport {
+        DiagnosticReport {
+            table: ReportTable { columns, rows: rows.into_iter().collect() },
+            ..self
+        }
     }
 
-    pub(crate) fn with_notes(mut self, notes: impl IntoIterator<Item = String>) -> Report {
+    pub(crate) fn with_notes(
+        mut self,
+        notes: impl IntoIterator<Item = String>,
+    ) -> DiagnosticReport {
         self.notes.extend(notes);
         self
     }
 
     /// Truncates the table to `max_rows` and notes how many rows were removed. 0 means no limit.
     #[must_use]
-    pub fn limit(mut self, max_rows: usize) -> Report {
+    pub fn limit(mut self, max_rows: usize) -> DiagnosticReport {
         let hidden_rows = self.table.rows.len().saturating_sub(max_rows);
         if max_rows > 0 && hidden_rows > 0 {
             self.table.rows.truncate(max_rows);
@@ -247,7 +255,7 @@ impl Report {
                 0,
                 format!(
                     "{} not shown.",
-                    plural(hidden_rows as u64, "more row is", "more rows are")
+                    pluralize(hidden_rows as u64, "more row is", "more rows are")
                 ),
             );
         }
@@ -255,17 +263,16 @@ impl Report {
     }
 
     /// Formats the report for a terminal, with control characters escaped and no final newline.
-    // RENAME text=to_text
-    pub fn text(&self) -> String {
-        let notes: Vec<_> = self.notes.iter().map(|note| one_line(note)).collect();
-        let sections = [one_line(&self.sentence), self.table.lines().join("\n"), notes.join("\n")];
+    pub fn to_text(&self) -> String {
+        let notes: Vec<_> = self.notes.iter().map(|note| sanitize_line(note)).collect();
+        let sections =
+            [sanitize_line(&self.summary), self.table.lines().join("\n"), notes.join("\n")];
         sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n\n")
     }
 
     /// Returns a JSON object with `summary`, `rows` and `notes`. Sizes are in bytes and durations
     /// in seconds.
-    // RENAME json=to_json
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let field_names = || {
             self.table
                 .columns
@@ -276,44 +283,39 @@ impl Report {
             .table
             .rows
             .iter()
-            .map(|row| field_names().zip(row.iter().map(Cell::json)).collect())
+            .map(|row| field_names().zip(row.iter().map(ReportCell::to_json)).collect())
             .collect();
 
-        json!({ "summary": self.sentence, "rows": rows, "notes": self.notes })
+        json!({ "summary": self.summary, "rows": rows, "notes": self.notes })
     }
 }
 
 /// Replaces newlines and tabs with spaces, and escapes other control characters.
-// RENAME one_line=sanitize_line
-pub fn one_line(text: &str) -> String {
+pub fn sanitize_line(text: &str) -> String {
     printable_text(text).replace(['\n', '\t'], " ")
 }
 
 /// Formats a number with commas as thousands separators.
-// RENAME count=format_count
-pub fn count(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     if number < 1000 {
         number.to_string()
     } else {
-        format!("{},{:03}", count(number / 1000), number % 1000)
+        format!("{},{:03}", format_count(number / 1000), number % 1000)
     }
 }
 
 /// Formats `number` followed by the matching form of a phrase, such as `1 key` or `2 keys`.
-// RENAME plural=pluralize
-pub(crate) fn plural(number: u64, singular_form: &str, plural_form: &str) -> String {
-    format!("{} {}", count(number), if number == 1 { singular_form } else { plural_form })
+pub(crate) fn pluralize(number: u64, singular_form: &str, plural_form: &str) -> String {
+    format!("{} {}", format_count(number), if number == 1 { singular_form } else { plural_form })
 }
 
 /// Returns `part / total`. A total of 0 is treated as 1 to avoid dividing by zero.
-// RENAME share=fraction_of
-pub(crate) fn share(part: u64, total: u64) -> f64 {
+pub(crate) fn fraction_of(part: u64, total: u64) -> f64 {
     part as f64 / total.max(1) as f64
 }
 
 /// Formats a duration in a unit that needs at most about three digits, such as `1.5 s`.
-// RENAME duration=format_micros
-pub fn duration(micros: u64) -> String {
+pub fn format_micros(micros: u64) -> String {
     let seconds = micros as f64 / 1e6;
     match micros / 1000 {
         0..10 => format!("{:.1} ms", seconds * 1e3),
@@ -327,8 +329,7 @@ pub fn duration(micros: u64) -> String {
 }
 
 /// Formats Unix milliseconds as local time. The date is omitted if it is today.
-// RENAME time=format_local_time
-pub fn time(millis: i64) -> String {
+pub fn format_local_time(millis: i64) -> String {
     let Ok(timestamp) = jiff::Timestamp::from_millisecond(millis) else { return "-".to_owned() };
     let local_time = timestamp.to_zoned_datetime(jiff::tz::TimeZone::system());
     let is_today = local_time.date() == jiff::ZonedDateTime::now().date();
@@ -336,8 +337,7 @@ pub fn time(millis: i64) -> String {
 }
 
 /// Quotes a key as a shell argument, so that a suggested command is safe to paste.
-// RENAME shell_word=shell_quote
-pub fn shell_word(key: &[u8]) -> String {
+pub fn shell_quote(key: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:+@".contains(byte);
     let escape_byte = |byte: &u8| {
         if is_plain(byte) { char::from(*byte).to_string() } else { format!("\\x{byte:02x}") }
@@ -357,25 +357,36 @@ mod tests {
     #[test]
     fn report_aligns_columns_and_escapes_control_characters() {
         let rows = [
-            vec![Cell::Key("\x1b[2J".into()), Cell::Count(1_601_408), Cell::Unknown, "a\nb".into()],
-            vec![Cell::Key("日本".into()), Cell::Count(7), Cell::Unknown, Cell::Unknown],
+            vec![
+                ReportCell::Key("\x1b[2J".into()),
+                ReportCell::Count(1_601_408),
+                ReportCell::Unknown,
+                "a\nb".into(),
+            ],
+            vec![
+                ReportCell::Key("日本".into()),
+                ReportCell::Count(7),
+                ReportCell::Unknown,
+                ReportCell::Unknown,
+            ],
         ];
-        let report = Report::new("\x07").with_rows(&["key", "writes/s", "unknown", "client"], rows);
+        let report = DiagnosticReport::new("\x07")
+            .with_rows(&["key", "writes/s", "unknown", "client"], rows);
 
         assert_eq!(
-            report.text(),
+            report.to_text(),
             "\\x07\n\nKEY       WRITES/s  CLIENT\n\\x1b[2J  1,601,408  a b\n日本             7  -"
         );
         assert_eq!(
-            report.json()["rows"][1],
+            report.to_json()["rows"][1],
             json!({"key": "日本", "writes_per_second": 7, "unknown": null, "client": null})
         );
     }
 
     #[test]
     fn shell_quote_escapes_metacharacters_and_leading_dash() {
-        assert_eq!(shell_word(b"/registry/pods/"), "/registry/pods/");
-        assert_eq!(shell_word(b"a';$(b)\n"), r"$'a\x27\x3b\x24\x28b\x29\x0a'");
-        assert_eq!(shell_word(b"--reveal"), "-- --reveal");
+        assert_eq!(shell_quote(b"/registry/pods/"), "/registry/pods/");
+        assert_eq!(shell_quote(b"a';$(b)\n"), r"$'a\x27\x3b\x24\x28b\x29\x0a'");
+        assert_eq!(shell_quote(b"--reveal"), "-- --reveal");
     }
 }

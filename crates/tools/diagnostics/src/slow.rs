@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use mainstay_events::EventKind;
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind as Delay, stage::Kind as Stage};
 
-use crate::report::{Cell, Report, plural, share};
-use crate::{Member, State};
+use crate::report::{DiagnosticReport, ReportCell, fraction_of, pluralize};
+use crate::{InspectedCluster, InspectedMember};
 
 /// A response of at least this size is enough to explain why a read was slow.
 const LARGE_RESPONSE_BYTES: u64 = 1 << 20;
@@ -28,8 +28,7 @@ pub fn stage_name(stage: &pb::Stage) -> &'static str {
 }
 
 /// Describes the cause of a member's delay, such as `the disk of m1`.
-// RENAME blame=describe_delay
-pub(crate) fn blame(kind: Delay, member: &Member) -> String {
+pub(crate) fn describe_delay(kind: Delay, member: &InspectedMember) -> String {
     let name = &member.name;
     match kind {
         Delay::Disk => format!("the disk of {name}"),
@@ -47,7 +46,7 @@ fn end_time_ms(request: &pb::SlowRequest) -> i64 {
 /// Describes the first of `kinds` whose delays on `member` add up to at least half of the
 /// request's duration.
 fn find_dominant_delay(
-    member: &Member,
+    member: &InspectedMember,
     request: &pb::SlowRequest,
     kinds: &[Delay],
 ) -> Option<String> {
@@ -69,11 +68,15 @@ fn find_dominant_delay(
         overlapping_delays().filter(is_relevant).map(|delay| delay.micros).sum::<u64>()
             >= request.micros / 2
     };
-    kinds.iter().find(is_dominant).map(|kind| blame(*kind, member))
+    kinds.iter().find(is_dominant).map(|kind| describe_delay(*kind, member))
 }
 
 /// Describes the most likely reason why `request` was slow on `member`.
-fn explain_slow_request(state: &State, member: &Member, request: &pb::SlowRequest) -> String {
+fn explain_slow_request(
+    state: &InspectedCluster,
+    member: &InspectedMember,
+    request: &pb::SlowRequest,
+) -> String {
     let is_large = |request: &pb::SlowRequest| request.response_bytes >= LARGE_RESPONSE_BYTES;
     let describe_large_list =
         |request: &pb::SlowRequest| format!("large lists of {}", request.client);
@@ -90,8 +93,8 @@ fn explain_slow_request(state: &State, member: &Member, request: &pb::SlowReques
     let cause =
         find_dominant_delay(member, request, &[Delay::Throttled, Delay::Paused]).or_else(|| {
             match longest_stage {
-                Stage::Disk => Some(blame(Delay::Disk, member)),
-                Stage::Apply => Some(blame(Delay::Apply, member)),
+                Stage::Disk => Some(describe_delay(Delay::Disk, member)),
+                Stage::Apply => Some(describe_delay(Delay::Apply, member)),
                 Stage::Quorum => Some(explain_quorum_wait(state, member, request)),
                 Stage::Queue | Stage::Read | Stage::Other => {
                     let mut concurrent_requests =
@@ -110,11 +113,15 @@ fn explain_slow_request(state: &State, member: &Member, request: &pb::SlowReques
 }
 
 /// Describes why `request` waited for a quorum. The network is blamed if nothing else explains it.
-fn explain_quorum_wait(state: &State, member: &Member, request: &pb::SlowRequest) -> String {
-    let mut peers: Vec<&Member> =
+fn explain_quorum_wait(
+    state: &InspectedCluster,
+    member: &InspectedMember,
+    request: &pb::SlowRequest,
+) -> String {
+    let mut peers: Vec<&InspectedMember> =
         state.members.iter().filter(|peer| peer.id != member.id && !peer.is_learner).collect();
     // Check the leader first.
-    peers.sort_by_key(|peer| !peer.leads());
+    peers.sort_by_key(|peer| !peer.is_leader());
 
     let is_election = |event: &pb::Event| {
         event.kind == EventKind::Election.name()
@@ -143,7 +150,7 @@ fn explain_quorum_wait(state: &State, member: &Member, request: &pb::SlowRequest
 }
 
 /// Lists the slow requests, newest first.
-pub fn report(state: &State) -> Report {
+pub fn report(state: &InspectedCluster) -> DiagnosticReport {
     let mut slow_requests: Vec<_> =
         state
             .members
@@ -160,32 +167,32 @@ pub fn report(state: &State) -> Report {
     for (_, request, cause) in &slow_requests {
         *micros_by_cause.entry(cause).or_default() += request.micros;
     }
-    let span_text = state.span.event_words();
+    let span_text = state.span.describe_event_span();
     let summary = match micros_by_cause.iter().max_by_key(|(_, micros)| **micros) {
         Some((cause, micros)) => {
-            let percent = Cell::Percent(share(*micros, micros_by_cause.values().sum()));
-            let count_text = plural(slow_requests.len() as u64, "slow request", "slow requests");
+            let percent = ReportCell::Percent(fraction_of(*micros, micros_by_cause.values().sum()));
+            let count_text = pluralize(slow_requests.len() as u64, "slow request", "slow requests");
             format!(
                 "{} of the time of {count_text} {span_text} was caused by {cause}.",
-                percent.text()
+                percent.to_text()
             )
         }
         None => format!("No request took 100 ms or more {span_text}."),
     };
 
-    let build_row = |(member, request, cause): &(&Member, &pb::SlowRequest, String)| {
+    let build_row = |(member, request, cause): &(&InspectedMember, &pb::SlowRequest, String)| {
         vec![
-            Cell::Time(request.start),
-            Cell::Micros(request.micros),
+            ReportCell::Time(request.start),
+            ReportCell::Micros(request.micros),
             cause.as_str().into(),
             request.operation.as_str().into(),
             if request.operation.starts_with("list") || request.operation == "count" {
-                Cell::Prefix(request.key.clone())
+                ReportCell::Prefix(request.key.clone())
             } else {
-                (!request.key.is_empty()).then(|| Cell::Key(request.key.clone())).into()
+                (!request.key.is_empty()).then(|| ReportCell::Key(request.key.clone())).into()
             },
-            Cell::Stages(request.stages.clone()),
-            Cell::Bytes(request.request_bytes.max(request.response_bytes)),
+            ReportCell::Stages(request.stages.clone()),
+            ReportCell::Bytes(request.request_bytes.max(request.response_bytes)),
             member.name.as_str().into(),
             request.client.as_str().into(),
             request.error.as_str().into(),
@@ -207,11 +214,11 @@ pub fn report(state: &State) -> Report {
     ];
 
     let build_report = || {
-        Report::new(summary)
+        DiagnosticReport::new(summary)
             .with_rows(columns, slow_requests.iter().map(build_row))
-            .with_notes(state.lacks("slow requests"))
+            .with_notes(state.missing_data_notes("slow requests"))
     };
-    state.without_answer("slow requests").unwrap_or_else(build_report)
+    state.no_data_report("slow requests").unwrap_or_else(build_report)
 }
 
 #[cfg(test)]
@@ -236,9 +243,18 @@ mod tests {
                 delays: delays[id as usize].map(build_delay).into_iter().collect(),
                 ..Default::default()
             };
-            Member { id, name: format!("m{id}"), activity, is_mainstay: true, ..Member::default() }
+            InspectedMember {
+                id,
+                name: format!("m{id}"),
+                activity,
+                is_mainstay: true,
+                ..InspectedMember::default()
+            }
         };
-        let state = State { members: (0..2).map(build_member).collect(), ..State::default() };
+        let state = InspectedCluster {
+            members: (0..2).map(build_member).collect(),
+            ..InspectedCluster::default()
+        };
 
         let stages = vec![pb::Stage { kind: stage.into(), micros: 200_000 }];
         let request = pb::SlowRequest {

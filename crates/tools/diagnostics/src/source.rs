@@ -11,17 +11,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstay_apply::Machine;
-use mainstay_client::{Client, Options};
-use mainstay_insight::{KeySelection, LeaseTally, Tally, prefix_range};
-use mainstay_mvcc::{KeySummary, Sizes, View};
+use mainstay_apply::StateMachine;
+use mainstay_client::{Client, ClientOptions};
+use mainstay_insight::{KeySelection, LeaseTally, PrefixUsageTally, prefix_range};
+use mainstay_mvcc::{KeySizes, KeySummary, View};
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as api, mainstaypb as pb};
 use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-use crate::{Db, Span, State};
-pub(crate) use members::within;
+use crate::{DatabaseOverview, InspectedCluster, ReportSpan};
+pub(crate) use members::call_with_timeout;
 
 /// The response size that a scan aims for when it chooses the limit of the next page.
 const TARGET_PAGE_BYTES: usize = 4 << 20;
@@ -32,7 +32,7 @@ const SCAN_CACHE_TTL: Duration = Duration::from_secs(120);
 /// How long a read waits for a quorum before it falls back to the member's local state.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An error from fetching data from a [`Source`].
+/// An error from fetching data from a [`ReportSource`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A member rejected the call or did not respond.
@@ -43,17 +43,14 @@ pub enum Error {
     Snapshot(#[from] mainstay_mvcc::MvccError),
     /// A row of the snapshot is not a valid `KeyValue` message.
     #[error("a key of the snapshot cannot be decoded")]
-    // RENAME Row=InvalidRow
-    Row,
+    InvalidRow,
 }
 
 /// The running cluster or snapshot file from which reports get their data.
-// RENAME Source=ReportSource
-pub struct Source {
+pub struct ReportSource {
     kind: SourceKind,
     /// Whether the last `Insight` call showed that the member runs upstream etcd.
-    // RENAME is_etcd=is_upstream
-    is_etcd: AtomicBool,
+    is_upstream: AtomicBool,
     /// Whether the last read at the current revision was not confirmed by a quorum.
     is_stale: AtomicBool,
     /// The last key scan of upstream etcd. The lock is held during a scan, so only one runs.
@@ -64,10 +61,10 @@ pub struct Source {
 }
 
 enum SourceKind {
-    Cluster(Box<members::Cluster>),
+    Cluster(Box<members::ClusterConnections>),
     Snapshot {
         view: Arc<View>,
-        db: Db,
+        db: DatabaseOverview,
         leases: pb::LeaseGroupsResponse,
         alarms: Vec<api::AlarmMember>,
     },
@@ -80,27 +77,25 @@ struct CachedKeyScan {
     keys: Vec<(Box<[u8]>, KeySummary)>,
 }
 
-impl Source {
+impl ReportSource {
     /// Creates a source for the cluster at `endpoints`, to which `client` is already connected.
     /// `timeout` applies to each call.
-    // RENAME cluster=from_cluster
-    pub fn cluster(
+    pub fn from_cluster(
         client: Client,
         endpoints: Vec<String>,
-        options: Options,
+        options: ClientOptions,
         timeout: Duration,
-    ) -> Source {
-        Source::new(SourceKind::Cluster(Box::new(members::Cluster::new(
+    ) -> ReportSource {
+        ReportSource::new(SourceKind::Cluster(Box::new(members::ClusterConnections::new(
             client, endpoints, options, timeout,
         ))))
     }
 
     /// Creates a source for the snapshot that `machine` has opened.
-    // RENAME snapshot=from_snapshot
-    pub fn snapshot(machine: &Machine) -> Source {
+    pub fn from_snapshot(machine: &StateMachine) -> ReportSource {
         let view = machine.view();
         let backend = machine.backend();
-        let db = Db {
+        let db = DatabaseOverview {
             bytes: backend.size(),
             bytes_in_use: backend.size_in_use(),
             quota: None,
@@ -108,15 +103,15 @@ impl Source {
             compact_revision: Some(view.compact_revision()),
         };
 
-        let leases = mainstay_insight::lease_groups(machine.leases());
+        let leases = mainstay_insight::report_lease_groups(machine.leases());
         let alarms = machine.alarms().list(0);
-        Source::new(SourceKind::Snapshot { view, db, leases, alarms })
+        ReportSource::new(SourceKind::Snapshot { view, db, leases, alarms })
     }
 
-    fn new(kind: SourceKind) -> Source {
-        Source {
+    fn new(kind: SourceKind) -> ReportSource {
+        ReportSource {
             kind,
-            is_etcd: AtomicBool::new(false),
+            is_upstream: AtomicBool::new(false),
             is_stale: AtomicBool::new(false),
             cached_keys: None.into(),
             cached_leases: None.into(),
@@ -126,8 +121,11 @@ impl Source {
 
     /// Sets a callback that receives the number of keys or leases scanned so far, and the total.
     #[must_use]
-    pub fn with_progress(self, on_progress: impl Fn(u64, u64) + Send + Sync + 'static) -> Source {
-        Source { on_progress: Box::new(on_progress), ..self }
+    pub fn with_progress(
+        self,
+        on_progress: impl Fn(u64, u64) + Send + Sync + 'static,
+    ) -> ReportSource {
+        ReportSource { on_progress: Box::new(on_progress), ..self }
     }
 
     /// Returns whether the source is a snapshot.
@@ -137,9 +135,8 @@ impl Source {
 
     /// Returns whether the last response about keys came from upstream etcd, which does not
     /// report history or deleted keys.
-    // RENAME is_etcd=is_upstream
-    pub fn is_etcd(&self) -> bool {
-        self.is_etcd.load(Ordering::Relaxed)
+    pub fn is_upstream(&self) -> bool {
+        self.is_upstream.load(Ordering::Relaxed)
     }
 
     /// Waits until the member has applied all acknowledged writes, by making a linearizable read
@@ -148,13 +145,13 @@ impl Source {
         let SourceKind::Cluster(cluster) = &self.kind else { return };
         let request =
             api::RangeRequest { key: prefix_range(key).0, count_only: true, ..Default::default() };
-        let quorum_result = within(QUORUM_TIMEOUT, cluster.client.kv().range(request)).await;
+        let quorum_result =
+            call_with_timeout(QUORUM_TIMEOUT, cluster.client.kv().range(request)).await;
         self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
     }
 
     /// Returns a warning if the last read was not confirmed by a quorum.
-    // RENAME staleness=staleness_warning
-    pub fn staleness(&self) -> Option<String> {
+    pub fn staleness_warning(&self) -> Option<String> {
         let warning =
             "This read was not confirmed by a quorum. The member may be missing newer writes.";
         self.is_stale.load(Ordering::Relaxed).then(|| warning.to_owned())
@@ -164,24 +161,27 @@ impl Source {
     ///
     /// # Errors
     /// Fails if the member list cannot be read or a member denies access.
-    // RENAME state=fetch_state
-    pub async fn state(&self, span: Span) -> Result<State, Error> {
+    pub async fn fetch_state(&self, span: ReportSpan) -> Result<InspectedCluster, Error> {
         match &self.kind {
-            SourceKind::Cluster(cluster) => Ok(cluster.state(span).await?),
-            SourceKind::Snapshot { db, alarms, .. } => {
-                Ok(State { span, snapshot: Some(*db), alarms: alarms.clone(), ..State::default() })
-            }
+            SourceKind::Cluster(cluster) => Ok(cluster.fetch_state(span).await?),
+            SourceKind::Snapshot { db, alarms, .. } => Ok(InspectedCluster {
+                span,
+                snapshot: Some(*db),
+                alarms: alarms.clone(),
+                ..InspectedCluster::default()
+            }),
         }
     }
 
-    /// Like [`Source::state`], but queries only one member and omits whatever cannot be fetched.
-    // RENAME state_of_one=fetch_single_member_state
-    pub async fn state_of_one(&self, span: Span) -> State {
+    /// Like [`ReportSource::state`], but queries only one member and omits whatever cannot be fetched.
+    pub async fn fetch_single_member_state(&self, span: ReportSpan) -> InspectedCluster {
         match &self.kind {
-            SourceKind::Cluster(cluster) => {
-                State { span, members: vec![cluster.any_member(span).await], ..State::default() }
-            }
-            SourceKind::Snapshot { .. } => self.state(span).await.unwrap_or_default(),
+            SourceKind::Cluster(cluster) => InspectedCluster {
+                span,
+                members: vec![cluster.fetch_any_member(span).await],
+                ..InspectedCluster::default()
+            },
+            SourceKind::Snapshot { .. } => self.fetch_state(span).await.unwrap_or_default(),
         }
     }
 
@@ -207,7 +207,7 @@ impl Source {
                     .into_iter()
                     .map(KeyValue::decode)
                     .collect::<Result<_, _>>()
-                    .map_err(|_| Error::Row)?;
+                    .map_err(|_| Error::InvalidRow)?;
                 return Ok(api::RangeResponse {
                     header: None,
                     kvs,
@@ -219,7 +219,7 @@ impl Source {
 
         let mut kv = cluster.client.kv();
         if request.revision == 0 {
-            let quorum_result = within(QUORUM_TIMEOUT, kv.range(request.clone())).await;
+            let quorum_result = call_with_timeout(QUORUM_TIMEOUT, kv.range(request.clone())).await;
             self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
             if let Ok(response) = quorum_result {
                 return Ok(response);
@@ -227,7 +227,7 @@ impl Source {
         }
 
         let local_request = api::RangeRequest { serializable: true, ..request };
-        Ok(within(cluster.timeout, kv.range(local_request)).await?)
+        Ok(call_with_timeout(cluster.timeout, kv.range(local_request)).await?)
     }
 
     /// Visits all keys under `prefix`, page by page. Each page is read at the current revision,
@@ -251,7 +251,8 @@ impl Source {
             let started_at = Instant::now();
             let page = match &self.kind {
                 SourceKind::Cluster(cluster) => {
-                    within(cluster.timeout, cluster.client.kv().range(request.clone())).await?
+                    call_with_timeout(cluster.timeout, cluster.client.kv().range(request.clone()))
+                        .await?
                 }
                 SourceKind::Snapshot { .. } => self.range(request.clone()).await?,
             };
@@ -300,7 +301,7 @@ impl Source {
             let mut keys = Vec::new();
             let mut add_key = |kv: KeyValue| {
                 let bytes = (kv.key.len() + kv.value.len()) as u64;
-                let sizes = Sizes { keys: 1, live_bytes: bytes, stored_bytes: bytes };
+                let sizes = KeySizes { keys: 1, live_bytes: bytes, stored_bytes: bytes };
                 keys.push((
                     kv.key[..].into(),
                     KeySummary { sizes, version: kv.version, revision: kv.mod_revision },
@@ -324,7 +325,7 @@ impl Source {
     fn detect_upstream<T>(&self, response: Result<T, Status>) -> Result<Option<T>, Error> {
         let is_upstream =
             response.as_ref().is_err_and(|status| status.code() == Code::Unimplemented);
-        self.is_etcd.store(is_upstream, Ordering::Relaxed);
+        self.is_upstream.store(is_upstream, Ordering::Relaxed);
         if is_upstream { Ok(None) } else { Ok(Some(response?)) }
     }
 
@@ -336,17 +337,18 @@ impl Source {
         self.wait_until_up_to_date(&request.prefix).await;
         let response = match &self.kind {
             SourceKind::Snapshot { view, .. } => {
-                return Ok(mainstay_insight::usage(view.key_index(), &request));
+                return Ok(mainstay_insight::report_usage(view.key_index(), &request));
             }
             SourceKind::Cluster(cluster) => {
-                within(cluster.timeout, cluster.client.insight().usage(request.clone())).await
+                call_with_timeout(cluster.timeout, cluster.client.insight().usage(request.clone()))
+                    .await
             }
         };
         if let Some(response) = self.detect_upstream(response)? {
             return Ok(response);
         }
 
-        let mut tally = Tally::new(request.clone());
+        let mut tally = PrefixUsageTally::new(request.clone());
         self.visit_live_keys(&request.prefix, &mut |key, summary| tally.add(key, summary.sizes))
             .await?;
         Ok(tally.finish())
@@ -360,10 +362,11 @@ impl Source {
         self.wait_until_up_to_date(&request.prefix).await;
         let response = match &self.kind {
             SourceKind::Snapshot { view, .. } => {
-                return Ok(mainstay_insight::keys(view.key_index(), &request));
+                return Ok(mainstay_insight::find_keys(view.key_index(), &request));
             }
             SourceKind::Cluster(cluster) => {
-                within(cluster.timeout, cluster.client.insight().keys(request.clone())).await
+                call_with_timeout(cluster.timeout, cluster.client.insight().keys(request.clone()))
+                    .await
             }
         };
         if let Some(response) = self.detect_upstream(response)? {
@@ -385,13 +388,13 @@ impl Source {
     ) -> Result<Option<pb::HistoryResponse>, Error> {
         self.wait_until_up_to_date(&request.key).await;
         match &self.kind {
-            SourceKind::Snapshot { view, .. } => Ok(Some(mainstay_insight::history(
+            SourceKind::Snapshot { view, .. } => Ok(Some(mainstay_insight::list_key_history(
                 view.key_index(),
                 view.compact_revision(),
                 &request,
             ))),
             SourceKind::Cluster(cluster) => self.detect_upstream(
-                within(cluster.timeout, cluster.client.insight().history(request)).await,
+                call_with_timeout(cluster.timeout, cluster.client.insight().history(request)).await,
             ),
         }
     }
@@ -400,7 +403,7 @@ impl Source {
     pub(crate) async fn writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
         match &self.kind {
             SourceKind::Cluster(cluster) if !revisions.is_empty() => {
-                cluster.writers(revisions).await
+                cluster.fetch_writers(revisions).await
             }
             _ => Vec::new(),
         }
@@ -416,7 +419,7 @@ impl Source {
             SourceKind::Cluster(cluster) => cluster,
         };
 
-        let response = within(
+        let response = call_with_timeout(
             cluster.timeout,
             cluster.client.insight().lease_groups(pb::LeaseGroupsRequest {}),
         )
@@ -436,10 +439,13 @@ impl Source {
         let mut client = cluster.client.lease();
         let mut tally = LeaseTally::default();
         let leases =
-            within(cluster.timeout, client.lease_leases(api::LeaseLeasesRequest {})).await?.leases;
+            call_with_timeout(cluster.timeout, client.lease_leases(api::LeaseLeasesRequest {}))
+                .await?
+                .leases;
         for (scanned_leases, lease) in (1..).zip(&leases) {
             let request = api::LeaseTimeToLiveRequest { id: lease.id, keys: true };
-            let ttl_response = within(cluster.timeout, client.lease_time_to_live(request)).await?;
+            let ttl_response =
+                call_with_timeout(cluster.timeout, client.lease_time_to_live(request)).await?;
             // A lease that has expired or been revoked since it was listed has no TTL.
             if ttl_response.granted_ttl > 0 {
                 tally.add(ttl_response.granted_ttl, ttl_response.keys.iter());

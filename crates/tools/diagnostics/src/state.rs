@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mainstay_client::Client;
-use mainstay_insight::{add_counts, merge, percentile};
+use mainstay_insight::{add_counts, merge_periods, percentile};
 use mainstay_proto::{etcdserverpb as api, mainstaypb as pb};
 use tonic::Status;
 
-use crate::Metrics;
-use crate::report::{Cell, Report, count, duration, plural, time};
-use crate::source::within;
+use crate::ScrapedMetrics;
+use crate::report::{
+    DiagnosticReport, ReportCell, format_count, format_local_time, format_micros, pluralize,
+};
+use crate::source::call_with_timeout;
 
 /// The time span that a report covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Span=ReportSpan
-pub struct Span {
+pub struct ReportSpan {
     /// The end of the span in milliseconds since the Unix epoch, or 0 for the current time.
     pub until: i64,
     /// The length of the span over which rates are computed.
@@ -26,29 +27,26 @@ pub struct Span {
     pub event_seconds: u32,
 }
 
-impl Span {
+impl ReportSpan {
     /// Returns a span of `seconds` that ends at the current time.
-    // RENAME last=ending_now
-    pub fn last(seconds: u32, periods: u32) -> Span {
-        Span { until: 0, seconds, periods, event_seconds: seconds }
+    pub fn ending_now(seconds: u32, periods: u32) -> ReportSpan {
+        ReportSpan { until: 0, seconds, periods, event_seconds: seconds }
     }
 
     /// Describes the span of slow requests and events, for example `in the last 10 s`.
-    // RENAME event_words=describe_event_span
-    pub(crate) fn event_words(self) -> String {
-        let length = duration(u64::from(self.event_seconds) * 1_000_000);
+    pub(crate) fn describe_event_span(self) -> String {
+        let length = format_micros(u64::from(self.event_seconds) * 1_000_000);
         if self.until == 0 {
             format!("in the last {length}")
         } else {
-            format!("in the {length} before {}", time(self.until))
+            format!("in the {length} before {}", format_local_time(self.until))
         }
     }
 }
 
 /// The size, quota and revision range of a database.
 #[derive(Clone, Copy, Debug, Default)]
-// RENAME Db=DatabaseOverview
-pub struct Db {
+pub struct DatabaseOverview {
     /// Size of the database file.
     pub bytes: u64,
     /// Size of the file excluding free pages.
@@ -63,8 +61,7 @@ pub struct Db {
 
 /// The status, activity and metrics collected from one member.
 #[derive(Clone, Debug, Default)]
-// RENAME Member=InspectedMember
-pub struct Member {
+pub struct InspectedMember {
     /// The ID from the member list.
     pub id: u64,
     /// The member's name, or its ID in hexadecimal if it has never started.
@@ -83,18 +80,16 @@ pub struct Member {
     /// `is_mainstay` are false.
     pub is_upstream: bool,
     /// Why the member is down or provides no data about its requests.
-    // RENAME lack=missing_data_reason
-    pub lack: Option<String>,
+    pub missing_data_reason: Option<String>,
     /// The member's metrics, which are empty if they could not be fetched.
-    pub metrics: Metrics,
+    pub metrics: ScrapedMetrics,
     /// The connection, and the timeout of a call.
     pub(crate) client: Option<(Client, Duration)>,
 }
 
-impl Member {
+impl InspectedMember {
     /// Returns whether the member reports itself as the leader.
-    // RENAME leads=is_leader
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.leader == self.id)
     }
 
@@ -102,7 +97,7 @@ impl Member {
     pub fn role(&self) -> &'static str {
         match &self.status {
             None => "down",
-            Some(_) if self.leads() => "leader",
+            Some(_) if self.is_leader() => "leader",
             Some(status) if status.leader == 0 => "no leader",
             Some(_) if self.is_learner => "learner",
             Some(_) => "follower",
@@ -110,29 +105,27 @@ impl Member {
     }
 
     /// Returns the bytes charged to one account of the memory budget.
-    // RENAME memory=memory_account_bytes
-    pub(crate) fn memory(&self, account: &str) -> u64 {
+    pub(crate) fn memory_account_bytes(&self, account: &str) -> u64 {
         self.metrics
             .samples("mainstay_memory_bytes")
-            .find(|(labels, _)| crate::metrics::label(labels, "account") == account)
+            .find(|(labels, _)| crate::metrics::label_value(labels, "account") == account)
             .map_or(0, |(_, bytes)| bytes as u64)
     }
 
     /// Merges all periods that end at or after `since_ms` (Unix time) into one.
-    // RENAME since=activity_since
-    pub fn since(&self, since_ms: i64) -> pb::Period {
-        merge(self.activity.periods.iter().filter(|period| period.end >= since_ms).cloned())
+    pub fn activity_since(&self, since_ms: i64) -> pb::Period {
+        merge_periods(self.activity.periods.iter().filter(|period| period.end >= since_ms).cloned())
     }
 
     /// Returns an overview of the member's database, or `None` if the member is down.
-    pub fn db(&self) -> Option<Db> {
+    pub fn db(&self) -> Option<DatabaseOverview> {
         let status = self.status.as_ref()?;
         let quota = self
             .metrics
             .get("etcd_server_quota_backend_bytes")
             .map_or(status.db_size_quota, |bytes| bytes as i64);
 
-        Some(Db {
+        Some(DatabaseOverview {
             bytes: status.db_size.unsigned_abs(),
             bytes_in_use: status.db_size_in_use.unsigned_abs(),
             quota: (quota > 0).then_some(quota.unsigned_abs()),
@@ -152,62 +145,58 @@ impl Member {
         &self,
         request: pb::ChangeSettingsRequest,
     ) -> Result<Vec<pb::Setting>, Status> {
-        let (client, timeout) = self
-            .client
-            .as_ref()
-            .filter(|_| self.is_mainstay)
-            .ok_or_else(|| Status::unavailable(self.lack.clone().unwrap_or_default()))?;
-        Ok(within(*timeout, client.insight().change_settings(request)).await?.settings)
+        let (client, timeout) =
+            self.client.as_ref().filter(|_| self.is_mainstay).ok_or_else(|| {
+                Status::unavailable(self.missing_data_reason.clone().unwrap_or_default())
+            })?;
+        Ok(call_with_timeout(*timeout, client.insight().change_settings(request)).await?.settings)
     }
 }
 
 /// Returns the length of a period in seconds. The result is at least 1, so it is a safe divisor.
-// RENAME seconds_of=period_seconds
-pub(crate) fn seconds_of(period: &pb::Period) -> f64 {
+pub(crate) fn period_seconds(period: &pb::Period) -> f64 {
     period.end.saturating_sub(period.start).max(1000) as f64 / 1000.0
 }
 
 /// The state of a cluster or a snapshot at one point in time.
 #[derive(Clone, Debug, Default)]
-// RENAME State=InspectedCluster
-pub struct State {
+pub struct InspectedCluster {
     /// The time span that was requested.
-    pub span: Span,
+    pub span: ReportSpan,
     /// The members, sorted by name. Empty for a snapshot.
-    pub members: Vec<Member>,
+    pub members: Vec<InspectedMember>,
     /// The alarms that are currently active.
     pub alarms: Vec<api::AlarmMember>,
     /// An overview of the database, if the source is a snapshot.
-    pub snapshot: Option<Db>,
+    pub snapshot: Option<DatabaseOverview>,
 }
 
-impl State {
+impl InspectedCluster {
     /// Returns the member with the largest database.
-    // RENAME fullest=member_with_largest_db
-    pub fn fullest(&self) -> Option<&Member> {
+    pub fn member_with_largest_db(&self) -> Option<&InspectedMember> {
         self.members.iter().max_by_key(|member| member.db().map(|db| db.bytes))
     }
 
     /// Returns the snapshot's database, or the largest database of any member.
-    pub fn db(&self) -> Option<Db> {
-        self.snapshot.or_else(|| self.fullest()?.db())
+    pub fn db(&self) -> Option<DatabaseOverview> {
+        self.snapshot.or_else(|| self.member_with_largest_db()?.db())
     }
 
     /// Returns how many entries `member` lags behind the highest applied index in the cluster.
-    pub fn lag(&self, member: &Member) -> Option<u64> {
-        let applied_index =
-            |member: &Member| member.status.as_ref().map(|status| status.raft_applied_index);
+    pub fn lag(&self, member: &InspectedMember) -> Option<u64> {
+        let applied_index = |member: &InspectedMember| {
+            member.status.as_ref().map(|status| status.raft_applied_index)
+        };
         Some(self.members.iter().filter_map(applied_index).max()? - applied_index(member)?)
     }
 
     /// Returns a note for each member that provides no data on `subject`, such as `"events"`.
-    // RENAME lacks=missing_data_notes
-    pub fn lacks(&self, subject: &str) -> Vec<String> {
-        let build_note = |member: &Member| {
+    pub fn missing_data_notes(&self, subject: &str) -> Vec<String> {
+        let build_note = |member: &InspectedMember| {
             Some(format!(
                 "The {subject} of {} are missing: {}.",
                 member.name,
-                member.lack.as_ref()?
+                member.missing_data_reason.as_ref()?
             ))
         };
         let snapshot_note = self.snapshot.map(|_| format!("A snapshot has no {subject}."));
@@ -215,26 +204,25 @@ impl State {
     }
 
     /// Returns a placeholder report if no member provides data on `subject`.
-    // RENAME without_answer=no_data_report
-    pub(crate) fn without_answer(&self, subject: &str) -> Option<Report> {
+    pub(crate) fn no_data_report(&self, subject: &str) -> Option<DiagnosticReport> {
         let summary =
             format!("Only members that run Mainstay report their {subject}, and only to root.");
         self.members
             .iter()
-            .all(|member| member.lack.is_some())
-            .then(|| Report::new(summary).with_notes(self.lacks(subject)))
+            .all(|member| member.missing_data_reason.is_some())
+            .then(|| DiagnosticReport::new(summary).with_notes(self.missing_data_notes(subject)))
     }
 
     /// Fetches the watcher groups of all Mainstay members, each with the member's name. Blocked
     /// groups come first, then the largest. Also returns whether all those members responded.
-    // RENAME watchers=fetch_watchers
-    pub async fn watchers(&self) -> (Vec<(String, pb::WatcherGroup)>, bool) {
+    pub async fn fetch_watchers(&self) -> (Vec<(String, pb::WatcherGroup)>, bool) {
         let responses = join_all(self.members.iter().filter(|member| member.is_mainstay).map(
             |member| async move {
                 let (client, timeout) = member.client.as_ref()?;
-                let response = within(*timeout, client.insight().watchers(pb::WatchersRequest {}))
-                    .await
-                    .ok()?;
+                let response =
+                    call_with_timeout(*timeout, client.insight().watchers(pb::WatchersRequest {}))
+                        .await
+                        .ok()?;
                 Some(
                     response
                         .groups
@@ -253,32 +241,34 @@ impl State {
     }
 
     /// Lists the members with their load since `since_ms` (Unix time).
-    pub fn members_report(&self, since_ms: i64) -> Report {
-        let build_row = |member: &Member| {
-            let period = Some(member.since(since_ms)).filter(|period| period.end > 0);
-            let period_cell = |build_cell: &dyn Fn(&pb::Period) -> Option<Cell>| {
-                Cell::from(period.as_ref().and_then(build_cell))
+    pub fn members_report(&self, since_ms: i64) -> DiagnosticReport {
+        let build_row = |member: &InspectedMember| {
+            let period = Some(member.activity_since(since_ms)).filter(|period| period.end > 0);
+            let period_cell = |build_cell: &dyn Fn(&pb::Period) -> Option<ReportCell>| {
+                ReportCell::from(period.as_ref().and_then(build_cell))
             };
             let rate_cell = |period: &pb::Period, counts: &Option<pb::Counts>| {
-                Some(Cell::Rate(counts.as_ref()?.requests as f64 / seconds_of(period)))
+                Some(ReportCell::Rate(counts.as_ref()?.requests as f64 / period_seconds(period)))
             };
             let product_name = if member.is_mainstay { "Mainstay" } else { "etcd" };
 
             vec![
                 member.name.as_str().into(),
                 member.role().into(),
-                self.lag(member).map(Cell::Count).into(),
+                self.lag(member).map(ReportCell::Count).into(),
                 period_cell(&|period| rate_cell(period, &period.reads)),
                 period_cell(&|period| rate_cell(period, &period.writes)),
                 period_cell(&|period| {
-                    percentile(&all_requests(period).latency, 0.99).map(Cell::Micros)
+                    percentile(&total_request_counts(period).latency, 0.99).map(ReportCell::Micros)
                 }),
-                period_cell(&|period| percentile(&period.syncs, 0.99).map(Cell::Micros)),
+                period_cell(&|period| percentile(&period.syncs, 0.99).map(ReportCell::Micros)),
                 period_cell(&|period| {
-                    Some(Cell::Percent(period.cpu_micros as f64 / 1e6 / seconds_of(period)))
+                    Some(ReportCell::Percent(
+                        period.cpu_micros as f64 / 1e6 / period_seconds(period),
+                    ))
                 }),
-                period_cell(&|period| Some(Cell::Bytes(period.resident_bytes))),
-                member.db().map(|db| Cell::Bytes(db.bytes)).into(),
+                period_cell(&|period| Some(ReportCell::Bytes(period.resident_bytes))),
+                member.db().map(|db| ReportCell::Bytes(db.bytes)).into(),
                 member
                     .status
                     .as_ref()
@@ -291,11 +281,11 @@ impl State {
             "member", "role", "lag", "reads/s", "writes/s", "p99", "sync p99", "cpu", "memory",
             "db", "version",
         ];
-        Report::new(self.summary()).with_rows(columns, self.members.iter().map(build_row))
+        DiagnosticReport::new(self.summary()).with_rows(columns, self.members.iter().map(build_row))
     }
 
     /// Lists the memory usage by account, for each member that has a memory budget.
-    pub fn memory_report(&self) -> Report {
+    pub fn memory_report(&self) -> DiagnosticReport {
         const COLUMNS: &[&str] = &[
             "member",
             "budget",
@@ -308,14 +298,14 @@ impl State {
             "replication",
             "waiting",
         ];
-        let build_row = |member: &Member| {
+        let build_row = |member: &InspectedMember| {
             let metrics = &member.metrics;
-            let budget = Cell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
+            let budget = ReportCell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
             // The columns between `budget` and `waiting` are named after their accounts.
             let accounts = COLUMNS[2..COLUMNS.len() - 1]
                 .iter()
-                .map(|account| Cell::Bytes(member.memory(account)));
-            let waiting_calls = Cell::Count(metrics.get("mainstay_memory_waiting")? as u64);
+                .map(|account| ReportCell::Bytes(member.memory_account_bytes(account)));
+            let waiting_calls = ReportCell::Count(metrics.get("mainstay_memory_waiting")? as u64);
             Some(
                 [member.name.as_str().into(), budget]
                     .into_iter()
@@ -335,25 +325,25 @@ impl State {
             waiting_calls => {
                 format!(
                     "{} for memory.",
-                    plural(waiting_calls, "call is waiting", "calls are waiting")
+                    pluralize(waiting_calls, "call is waiting", "calls are waiting")
                 )
             }
         };
-        Report::new(summary).with_rows(COLUMNS, self.members.iter().filter_map(build_row))
+        DiagnosticReport::new(summary).with_rows(COLUMNS, self.members.iter().filter_map(build_row))
     }
 
     /// Returns one sentence about the members and the leader.
     pub fn summary(&self) -> String {
-        let revision = count(self.db().map_or(0, |db| db.revision.unsigned_abs()));
+        let revision = format_count(self.db().map_or(0, |db| db.revision.unsigned_abs()));
         let member_count = self.members.len();
         let responding_count = self.members.iter().filter(|member| member.status.is_some()).count();
         let members_text = if responding_count == member_count {
-            plural(member_count as u64, "member is", "members are")
+            pluralize(member_count as u64, "member is", "members are")
         } else {
             format!("{responding_count} of {member_count} members are")
         };
 
-        match self.members.iter().find(|member| member.leads()) {
+        match self.members.iter().find(|member| member.is_leader()) {
             _ if self.snapshot.is_some() => format!("The snapshot is at revision {revision}."),
             Some(leader) => {
                 format!(
@@ -369,8 +359,7 @@ impl State {
 }
 
 /// Returns the combined counts of the reads and writes in a period.
-// RENAME all_requests=total_request_counts
-pub fn all_requests(period: &pb::Period) -> pb::Counts {
+pub fn total_request_counts(period: &pb::Period) -> pb::Counts {
     let mut counts = period.reads.clone().unwrap_or_default();
     add_counts(&mut counts, period.writes.as_ref());
     counts

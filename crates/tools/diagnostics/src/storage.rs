@@ -4,8 +4,10 @@ use bytes::Bytes;
 use mainstay_proto::mainstaypb::{self as pb, keys_request::Order};
 use mainstay_types::format_bytes;
 
-use crate::report::{Cell, Report, duration, plural, share, shell_word};
-use crate::{Db, Error, Source, Span, State};
+use crate::report::{
+    DiagnosticReport, ReportCell, format_micros, fraction_of, pluralize, shell_quote,
+};
+use crate::{DatabaseOverview, Error, InspectedCluster, ReportSource, ReportSpan};
 
 /// Minimum observation time for a growth rate, because a database grows in a burst at startup.
 const GROWTH_WINDOW_MILLIS_MIN: i64 = 600_000;
@@ -14,8 +16,7 @@ const NO_HISTORY_NOTE: &str = "Upstream etcd does not report the size of the his
 
 /// The storage used by the keys under a prefix.
 #[derive(Clone, Debug, Default)]
-// RENAME Storage=StorageUsage
-pub struct Storage {
+pub struct StorageUsage {
     /// The total usage. Its `prefix` is the requested prefix.
     pub total: pb::UsageRow,
     /// The usage of each nested prefix or key, largest first.
@@ -23,10 +24,9 @@ pub struct Storage {
     /// Whether history sizes are known. Upstream etcd does not report them.
     pub has_history: bool,
     /// A warning if no quorum has confirmed the sizes.
-    // RENAME staleness=staleness_warning
-    pub staleness: Option<String>,
+    pub staleness_warning: Option<String>,
     /// One member's activity in the last hour, from which growth is computed.
-    pub state: State,
+    pub state: InspectedCluster,
 }
 
 /// Returns the combined size of a row's live data and history, in bytes.
@@ -35,8 +35,8 @@ pub fn stored_bytes(row: &pb::UsageRow) -> u64 {
 }
 
 /// Returns the growth rate of the largest database in bytes per hour, if it is growing.
-pub(crate) fn hourly_growth(state: &State) -> Option<u64> {
-    let periods = &state.fullest()?.activity.periods;
+pub(crate) fn hourly_growth(state: &InspectedCluster) -> Option<u64> {
+    let periods = &state.member_with_largest_db()?.activity.periods;
     let first_period = periods.first()?;
     let last_period = periods.last()?;
     let window_ms = last_period.end.saturating_sub(first_period.end);
@@ -53,37 +53,35 @@ pub(crate) fn hourly_growth(state: &State) -> Option<u64> {
 }
 
 /// Returns the hours until the database reaches its quota, if it is growing.
-// RENAME hours_left=hours_until_full
-pub(crate) fn hours_left(state: &State) -> Option<f64> {
+pub(crate) fn hours_until_full(state: &InspectedCluster) -> Option<f64> {
     let db = state.db()?;
     Some(db.quota?.saturating_sub(db.bytes_in_use) as f64 / hourly_growth(state)? as f64)
 }
 
-impl Storage {
+impl StorageUsage {
     /// Fetches the usage under `prefix`. For an empty prefix, the rows are key groups such as
     /// `/registry/pods/`.
     ///
     /// # Errors
     /// Fails if the member does not respond or denies access to any part of the prefix.
-    pub async fn fetch(source: &Source, prefix: Bytes) -> Result<Storage, Error> {
+    pub async fn fetch(source: &ReportSource, prefix: Bytes) -> Result<StorageUsage, Error> {
         let usage = source
             .usage(pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit: 0 })
             .await?;
-        let has_history = !source.is_etcd();
-        let span = Span { event_seconds: 0, ..Span::last(3600, 12) };
-        Ok(Storage {
+        let has_history = !source.is_upstream();
+        let span = ReportSpan { event_seconds: 0, ..ReportSpan::ending_now(3600, 12) };
+        Ok(StorageUsage {
             total: usage.total.unwrap_or_default(),
             rows: usage.rows,
             has_history,
-            staleness: source.staleness(),
-            state: source.state_of_one(span).await,
+            staleness_warning: source.staleness_warning(),
+            state: source.fetch_single_member_state(span).await,
         })
     }
 
     /// Breaks the database size down into live, history, overhead and free bytes. Returns `None`
     /// if the usage was fetched for a prefix, or the database size is unknown.
-    // RENAME parts=db_breakdown
-    pub fn parts(&self) -> Option<(Db, Vec<(&'static str, u64)>)> {
+    pub fn db_breakdown(&self) -> Option<(DatabaseOverview, Vec<(&'static str, u64)>)> {
         let db = self.state.db().filter(|_| self.total.prefix.is_empty())?;
 
         let mut parts = vec![("live", self.total.live_bytes)];
@@ -99,21 +97,24 @@ impl Storage {
     }
 
     /// Describes the size, quota usage and growth of the whole database in one line.
-    // RENAME db_line=describe_db
-    pub fn db_line(&self) -> Option<String> {
-        let (db, parts) = self.parts()?;
+    pub fn describe_db(&self) -> Option<String> {
+        let (db, parts) = self.db_breakdown()?;
         let quota_text = db.quota.map(|quota_bytes| {
             format!(
                 " of {} ({})",
                 format_bytes(quota_bytes),
-                Cell::Percent(share(db.bytes, quota_bytes)).text()
+                ReportCell::Percent(fraction_of(db.bytes, quota_bytes)).to_text()
             )
         });
         let parts: Vec<_> =
             parts.iter().map(|(name, bytes)| format!("{name} {}", format_bytes(*bytes))).collect();
-        let forecast = hours_left(&self.state).filter(|hours| *hours < 24.0 * 30.0).map(|hours| {
-            format!(" At this rate it will be full in {}.", duration((hours * 3.6e9) as u64))
-        });
+        let forecast =
+            hours_until_full(&self.state).filter(|hours| *hours < 24.0 * 30.0).map(|hours| {
+                format!(
+                    " At this rate it will be full in {}.",
+                    format_micros((hours * 3.6e9) as u64)
+                )
+            });
 
         Some(format!(
             "The database uses {}{}: {}.{}",
@@ -126,7 +127,7 @@ impl Storage {
 
     /// Returns the change in a row's size since the oldest period that recorded sizes.
     fn growth_bytes(&self, row: &pb::UsageRow) -> Option<i64> {
-        let periods = &self.state.fullest()?.activity.periods;
+        let periods = &self.state.member_with_largest_db()?.activity.periods;
         let now_ms = periods.last()?.end;
         let oldest_period = periods
             .iter()
@@ -138,40 +139,46 @@ impl Storage {
     }
 
     /// Returns the cell that names a row: a prefix that can be broken down further, or a key.
-    // RENAME name_of=name_cell
-    pub fn name_of(&self, row: &pb::UsageRow) -> Cell {
+    pub fn name_cell(&self, row: &pb::UsageRow) -> ReportCell {
         let is_prefix =
             row.prefix.is_empty() || row.prefix.ends_with(b"/") && row.prefix != self.total.prefix;
-        if is_prefix { Cell::Prefix(row.prefix.clone()) } else { Cell::Key(row.prefix.clone()) }
+        if is_prefix {
+            ReportCell::Prefix(row.prefix.clone())
+        } else {
+            ReportCell::Key(row.prefix.clone())
+        }
     }
 
     /// Lists the usage of each prefix, with notes about the database as a whole.
-    pub fn report(&self) -> Report {
+    pub fn report(&self) -> DiagnosticReport {
         let total_bytes = stored_bytes(&self.total);
-        let key_count_text = plural(self.total.keys, "key", "keys");
+        let key_count_text = pluralize(self.total.keys, "key", "keys");
         let summary = match self.rows.first() {
             Some(usage) => format!(
                 "{} holds {} of {} in {key_count_text}.",
-                self.name_of(usage).text(),
-                Cell::Percent(share(stored_bytes(usage), total_bytes)).text(),
+                self.name_cell(usage).to_text(),
+                ReportCell::Percent(fraction_of(stored_bytes(usage), total_bytes)).to_text(),
                 format_bytes(total_bytes)
             ),
             None if self.total.prefix.is_empty() => "There are no keys.".to_owned(),
             None => {
-                format!("No key starts with {}.", Cell::Prefix(self.total.prefix.clone()).text())
+                format!(
+                    "No key starts with {}.",
+                    ReportCell::Prefix(self.total.prefix.clone()).to_text()
+                )
             }
         };
 
         let build_row = |usage: &pb::UsageRow| {
-            let history = self.has_history.then_some(Cell::Bytes(usage.history_bytes));
-            let growth = self.growth_bytes(usage).map(Cell::Growth);
+            let history = self.has_history.then_some(ReportCell::Bytes(usage.history_bytes));
+            let growth = self.growth_bytes(usage).map(ReportCell::Growth);
             vec![
-                self.name_of(usage),
-                Cell::Count(usage.keys),
-                Cell::Bytes(usage.live_bytes),
+                self.name_cell(usage),
+                ReportCell::Count(usage.keys),
+                ReportCell::Bytes(usage.live_bytes),
                 history.into(),
                 growth.into(),
-                Cell::Share(share(stored_bytes(usage), total_bytes)),
+                ReportCell::Share(fraction_of(stored_bytes(usage), total_bytes)),
             ]
         };
 
@@ -183,13 +190,13 @@ impl Storage {
             (!self.has_history).then_some(NO_HISTORY_NOTE),
         ];
 
-        Report::new(summary)
+        DiagnosticReport::new(summary)
             .with_rows(
                 &["prefix", "keys", "live", "history", "last hour", "share"],
                 self.rows.iter().map(build_row),
             )
-            .with_notes(self.staleness.clone())
-            .with_notes(self.db_line())
+            .with_notes(self.staleness_warning.clone())
+            .with_notes(self.describe_db())
             .with_notes(notes.into_iter().flatten().map(str::to_owned))
     }
 }
@@ -198,15 +205,19 @@ impl Storage {
 ///
 /// # Errors
 /// Fails if the member does not respond or denies access to any part of the prefix.
-// RENAME keys=keys_report
-pub async fn keys(source: &Source, request: pb::KeysRequest) -> Result<Report, Error> {
+pub async fn keys_report(
+    source: &ReportSource,
+    request: pb::KeysRequest,
+) -> Result<DiagnosticReport, Error> {
     let order = request.order();
     let response = source.keys(request).await?;
     if matches!(order, Order::Deletion | Order::Change) {
-        return Ok(changes_report(source, order, &response).await.with_notes(source.staleness()));
+        return Ok(changes_report(source, order, &response)
+            .await
+            .with_notes(source.staleness_warning()));
     }
 
-    let key_count_text = plural(response.count, "key", "keys");
+    let key_count_text = pluralize(response.count, "key", "keys");
     let summary = match (order, response.rows.first()) {
         (_, None) => "No key matches.".to_owned(),
         (Order::Size, Some(row)) => {
@@ -214,32 +225,36 @@ pub async fn keys(source: &Source, request: pb::KeysRequest) -> Result<Report, E
         }
         (Order::Version, Some(row)) => format!(
             "The most rewritten of {key_count_text} was written {}.",
-            plural(row.version.unsigned_abs(), "time", "times")
+            pluralize(row.version.unsigned_abs(), "time", "times")
         ),
-        _ => format!("{}.", plural(response.count, "key matches", "keys match")),
+        _ => format!("{}.", pluralize(response.count, "key matches", "keys match")),
     };
 
     let build_row = |row: &pb::KeyRow| {
-        let history = (!source.is_etcd()).then_some(Cell::Bytes(row.history_bytes));
+        let history = (!source.is_upstream()).then_some(ReportCell::Bytes(row.history_bytes));
         vec![
-            Cell::Key(row.key.clone()),
-            Cell::Bytes(row.live_bytes),
+            ReportCell::Key(row.key.clone()),
+            ReportCell::Bytes(row.live_bytes),
             history.into(),
-            Cell::Count(row.version.unsigned_abs()),
-            Cell::Revision(row.mod_revision),
+            ReportCell::Count(row.version.unsigned_abs()),
+            ReportCell::Revision(row.mod_revision),
         ]
     };
 
-    Ok(Report::new(summary)
+    Ok(DiagnosticReport::new(summary)
         .with_rows(
             &["key", "live", "history", "writes", "revision"],
             response.rows.iter().map(build_row),
         )
-        .with_notes(source.staleness()))
+        .with_notes(source.staleness_warning()))
 }
 
 /// Lists recently changed or deleted keys, with the time and client of each change.
-async fn changes_report(source: &Source, order: Order, response: &pb::KeysResponse) -> Report {
+async fn changes_report(
+    source: &ReportSource,
+    order: Order,
+    response: &pb::KeysResponse,
+) -> DiagnosticReport {
     let writers = source.writers(response.rows.iter().map(|row| row.mod_revision).collect()).await;
     let build_row = |row: &pb::KeyRow| {
         let writer = writers.iter().find(|writer| writer.revision == row.mod_revision);
@@ -248,28 +263,28 @@ async fn changes_report(source: &Source, order: Order, response: &pb::KeysRespon
             1 => "created",
             _ => "updated",
         };
-        let time = writer.map(|writer| Cell::Time(writer.time));
+        let time = writer.map(|writer| ReportCell::Time(writer.time));
         let client = writer.map(|writer| writer.client.as_str());
         vec![
-            Cell::Key(row.key.clone()),
+            ReportCell::Key(row.key.clone()),
             change.into(),
-            Cell::Revision(row.mod_revision),
+            ReportCell::Revision(row.mod_revision),
             time.into(),
             client.into(),
         ]
     };
 
     let summary = match order {
-        Order::Deletion if source.is_etcd() => {
+        Order::Deletion if source.is_upstream() => {
             "Upstream etcd cannot list deleted keys. To list them from a snapshot of it, pass \
              --snapshot FILE."
                 .to_owned()
         }
         Order::Deletion => format!(
             "{} deleted since the last compaction.",
-            plural(response.count, "key was", "keys were")
+            pluralize(response.count, "key was", "keys were")
         ),
-        _ => format!("The latest changes to {}.", plural(response.count, "key", "keys")),
+        _ => format!("The latest changes to {}.", pluralize(response.count, "key", "keys")),
     };
 
     let mut deleted_row = response.rows.iter().find(|row| row.version == 0);
@@ -284,15 +299,15 @@ async fn changes_report(source: &Source, order: Order, response: &pb::KeysRespon
         format!(
             "To see a deleted value: etcdctl show --rev {} {}",
             row.mod_revision - 1,
-            shell_word(&row.key)
+            shell_quote(&row.key)
         )
     });
 
-    Report::new(summary)
+    DiagnosticReport::new(summary)
         .with_rows(
             &["key", "change", "revision", "time", "client"],
             response.rows.iter().map(build_row),
         )
         .with_notes(hint)
-        .with_notes(crate::history::lack_of_writers(source, response.rows.len(), &writers))
+        .with_notes(crate::history::missing_writers_note(source, response.rows.len(), &writers))
 }

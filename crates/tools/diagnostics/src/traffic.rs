@@ -4,12 +4,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_insight::{add_counts, percentile, weight};
+use mainstay_insight::{add_counts, percentile, traffic_weight};
 use mainstay_proto::mainstaypb as pb;
 
-use crate::report::{Cell, Report, duration, share, time};
-use crate::state::seconds_of;
-use crate::{State, all_requests};
+use crate::report::{DiagnosticReport, ReportCell, format_local_time, format_micros, fraction_of};
+use crate::state::period_seconds;
+use crate::{InspectedCluster, total_request_counts};
 
 /// The request counts of all Mainstay members over one time span.
 pub(crate) struct Traffic {
@@ -24,17 +24,15 @@ pub(crate) struct Traffic {
 pub(crate) struct TrafficSum<'a> {
     pub(crate) counts: pb::Counts,
     /// The row that contributes the most load.
-    // RENAME top=heaviest_row
-    pub(crate) top: &'a pb::TrafficRow,
+    pub(crate) heaviest_row: &'a pb::TrafficRow,
 }
 
 fn load_weight(counts: &pb::Counts) -> u64 {
-    weight(counts.requests, counts.request_bytes.saturating_add(counts.response_bytes))
+    traffic_weight(counts.requests, counts.request_bytes.saturating_add(counts.response_bytes))
 }
 
 /// Groups the rows by `group_key` and adds up each group. The highest load comes first.
-// RENAME sums=sum_traffic_by
-pub(crate) fn sums<'a, K: Ord>(
+pub(crate) fn sum_traffic_by<'a, K: Ord>(
     rows: impl IntoIterator<Item = &'a pb::TrafficRow>,
     group_key: impl Fn(&'a pb::TrafficRow) -> K,
 ) -> Vec<TrafficSum<'a>> {
@@ -42,9 +40,10 @@ pub(crate) fn sums<'a, K: Ord>(
     for row in rows {
         let sum = sums_by_key
             .entry(group_key(row))
-            .or_insert_with(|| TrafficSum { counts: pb::Counts::default(), top: row });
+            .or_insert_with(|| TrafficSum { counts: pb::Counts::default(), heaviest_row: row });
         add_counts(&mut sum.counts, row.counts.as_ref());
-        sum.top = std::cmp::max_by_key(row, sum.top, |row| row.counts.as_ref().map(load_weight));
+        sum.heaviest_row =
+            std::cmp::max_by_key(row, sum.heaviest_row, |row| row.counts.as_ref().map(load_weight));
     }
 
     let mut sums = Vec::from_iter(sums_by_key.into_values());
@@ -52,14 +51,13 @@ pub(crate) fn sums<'a, K: Ord>(
     sums
 }
 
-// RENAME client_of=client_name
-pub(crate) fn client_of(row: &pb::TrafficRow) -> &str {
+pub(crate) fn client_name(row: &pb::TrafficRow) -> &str {
     if row.client.is_empty() { "(several)" } else { &row.client }
 }
 
 impl Traffic {
     /// Combines the periods that end at or after `since_ms` (Unix time).
-    pub(crate) fn since(state: &State, since_ms: i64) -> Traffic {
+    pub(crate) fn since(state: &InspectedCluster, since_ms: i64) -> Traffic {
         let mut traffic = Traffic {
             groups: Vec::new(),
             keys: Vec::new(),
@@ -72,10 +70,10 @@ impl Traffic {
             .members
             .iter()
             .filter(|member| member.is_mainstay)
-            .map(|member| member.since(since_ms))
+            .map(|member| member.activity_since(since_ms))
         {
-            add_counts(&mut traffic.total, Some(&all_requests(&period)));
-            traffic.seconds = traffic.seconds.max(seconds_of(&period));
+            add_counts(&mut traffic.total, Some(&total_request_counts(&period)));
+            traffic.seconds = traffic.seconds.max(period_seconds(&period));
             traffic.end = traffic.end.max(period.end);
             traffic.groups.extend(period.groups);
             traffic.keys.extend(period.keys);
@@ -84,14 +82,15 @@ impl Traffic {
     }
 
     /// Returns the cells for the columns `requests/s` through `errors`.
-    // RENAME cells=load_cells
-    fn cells(&self, counts: &pb::Counts) -> Vec<Cell> {
-        let throughput_cell = |bytes: u64| Cell::Bytes((bytes as f64 / self.seconds) as u64);
+    fn load_cells(&self, counts: &pb::Counts) -> Vec<ReportCell> {
+        let throughput_cell = |bytes: u64| ReportCell::Bytes((bytes as f64 / self.seconds) as u64);
         let percent_cell = |requests: u64| {
-            (requests > 0).then(|| Cell::Percent(share(requests, counts.requests))).into()
+            (requests > 0)
+                .then(|| ReportCell::Percent(fraction_of(requests, counts.requests)))
+                .into()
         };
-        let p99 = percentile(&counts.latency, 0.99).map(Cell::Micros).into();
-        let rate = Cell::Rate(counts.requests as f64 / self.seconds);
+        let p99 = percentile(&counts.latency, 0.99).map(ReportCell::Micros).into();
+        let rate = ReportCell::Rate(counts.requests as f64 / self.seconds);
 
         vec![
             rate,
@@ -104,21 +103,25 @@ impl Traffic {
     }
 
     /// Builds a report without rows, whose summary names the largest contributor to the load.
-    // RENAME report=summary_report
-    fn report(&self, state: &State, top_contributor: Option<(String, &pb::Counts)>) -> Report {
-        let length = duration((self.seconds * 1e6) as u64);
+    fn summary_report(
+        &self,
+        state: &InspectedCluster,
+        top_contributor: Option<(String, &pb::Counts)>,
+    ) -> DiagnosticReport {
+        let length = format_micros((self.seconds * 1e6) as u64);
         let span_text = if state.span.until == 0 {
             format!("the last {length}")
         } else {
-            format!("the {length} before {}", time(self.end))
+            format!("the {length} before {}", format_local_time(self.end))
         };
 
-        let rate = Cell::Rate(self.total.requests as f64 / self.seconds).text();
+        let rate = ReportCell::Rate(self.total.requests as f64 / self.seconds).to_text();
         let summary = match top_contributor {
             Some((name, counts)) => {
-                let percent =
-                    Cell::Percent(share(load_weight(counts), load_weight(&self.total)).min(1.0))
-                        .text();
+                let percent = ReportCell::Percent(
+                    fraction_of(load_weight(counts), load_weight(&self.total)).min(1.0),
+                )
+                .to_text();
                 format!(
                     "{name} accounted for {percent} of the load in {span_text}, out of {rate} \
                  requests per second."
@@ -128,28 +131,30 @@ impl Traffic {
             None => format!("No requests were recorded in {span_text}."),
         };
 
-        state
-            .without_answer("requests")
-            .unwrap_or_else(|| Report::new(summary).with_notes(state.lacks("requests")))
+        state.no_data_report("requests").unwrap_or_else(|| {
+            DiagnosticReport::new(summary).with_notes(state.missing_data_notes("requests"))
+        })
     }
 }
 
 /// Lists the load by key group and operation.
-// RENAME prefixes=prefixes_report
-pub fn prefixes(state: &State) -> Report {
+pub fn prefixes_report(state: &InspectedCluster) -> DiagnosticReport {
     let traffic = Traffic::since(state, 0);
-    let sums = sums(&traffic.groups, |row| (&row.name, &row.operation));
+    let sums = sum_traffic_by(&traffic.groups, |row| (&row.name, &row.operation));
 
-    let build_row = |TrafficSum { counts, top: heaviest_row }: &TrafficSum<'_>| {
+    let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
-            vec![Cell::Prefix(heaviest_row.name.clone()), heaviest_row.operation.as_str().into()],
-            traffic.cells(counts),
-            vec![client_of(heaviest_row).into()],
+            vec![
+                ReportCell::Prefix(heaviest_row.name.clone()),
+                heaviest_row.operation.as_str().into(),
+            ],
+            traffic.load_cells(counts),
+            vec![client_name(heaviest_row).into()],
         ]
         .concat()
     };
     let describe_row = |row: &pb::TrafficRow| {
-        format!("\"{}\" on {}", row.operation, Cell::Prefix(row.name.clone()).text())
+        format!("\"{}\" on {}", row.operation, ReportCell::Prefix(row.name.clone()).to_text())
     };
     let columns = &[
         "prefix",
@@ -164,47 +169,54 @@ pub fn prefixes(state: &State) -> Report {
     ];
 
     traffic
-        .report(state, sums.first().map(|sum| (describe_row(sum.top), &sum.counts)))
+        .summary_report(
+            state,
+            sums.first().map(|sum| (describe_row(sum.heaviest_row), &sum.counts)),
+        )
         .with_rows(columns, sums.iter().map(build_row))
 }
 
 /// Lists the load on the busiest individual keys.
-// RENAME keys=hot_keys_report
-pub fn keys(state: &State) -> Report {
+pub fn hot_keys_report(state: &InspectedCluster) -> DiagnosticReport {
     let traffic = Traffic::since(state, 0);
-    let sums = sums(&traffic.keys, |row| (&row.name, &row.operation));
+    let sums = sum_traffic_by(&traffic.keys, |row| (&row.name, &row.operation));
 
-    let build_row = |TrafficSum { counts, top: heaviest_row }: &TrafficSum<'_>| {
+    let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
-            vec![Cell::Key(heaviest_row.name.clone()), heaviest_row.operation.as_str().into()],
-            traffic.cells(counts),
+            vec![
+                ReportCell::Key(heaviest_row.name.clone()),
+                heaviest_row.operation.as_str().into(),
+            ],
+            traffic.load_cells(counts),
         ]
         .concat()
     };
     let columns =
         &["key", "operation", "requests/s", "in/s", "out/s", "p99", "conflicts", "errors"];
 
-    let top_contributor =
-        sums.first().map(|sum| (Cell::Key(sum.top.name.clone()).text(), &sum.counts));
-    traffic.report(state, top_contributor).with_rows(columns, sums.iter().map(build_row))
+    let top_contributor = sums
+        .first()
+        .map(|sum| (ReportCell::Key(sum.heaviest_row.name.clone()).to_text(), &sum.counts));
+    traffic.summary_report(state, top_contributor).with_rows(columns, sums.iter().map(build_row))
 }
 
 /// Lists the load by client, operation and key group.
-// RENAME clients=clients_report
-pub fn clients(state: &State) -> Report {
+pub fn clients_report(state: &InspectedCluster) -> DiagnosticReport {
     let traffic = Traffic::since(state, 0);
     let client_sums =
-        sums(traffic.groups.iter().filter(|row| !row.client.is_empty()), |row| &row.client);
-    let sums = sums(&traffic.groups, |row| (&row.client, &row.operation, &row.name));
+        sum_traffic_by(traffic.groups.iter().filter(|row| !row.client.is_empty()), |row| {
+            &row.client
+        });
+    let sums = sum_traffic_by(&traffic.groups, |row| (&row.client, &row.operation, &row.name));
 
-    let build_row = |TrafficSum { counts, top: heaviest_row }: &TrafficSum<'_>| {
+    let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
             vec![
-                client_of(heaviest_row).into(),
+                client_name(heaviest_row).into(),
                 heaviest_row.operation.as_str().into(),
-                Cell::Prefix(heaviest_row.name.clone()),
+                ReportCell::Prefix(heaviest_row.name.clone()),
             ],
-            traffic.cells(counts),
+            traffic.load_cells(counts),
         ]
         .concat()
     };
@@ -221,7 +233,10 @@ pub fn clients(state: &State) -> Report {
     ];
 
     traffic
-        .report(state, client_sums.first().map(|sum| (sum.top.client.clone(), &sum.counts)))
+        .summary_report(
+            state,
+            client_sums.first().map(|sum| (sum.heaviest_row.client.clone(), &sum.counts)),
+        )
         .with_rows(columns, sums.iter().map(build_row))
 }
 
@@ -229,8 +244,11 @@ pub fn clients(state: &State) -> Report {
 ///
 /// The time from `start_ms` to `end_ms` is divided into `steps` equal intervals, and each group has
 /// one rate per interval, in requests per second.
-// RENAME heat=request_heat_map
-pub fn heat(state: &State, (start_ms, end_ms): (i64, i64), steps: usize) -> Vec<(Bytes, Vec<f64>)> {
+pub fn request_heat_map(
+    state: &InspectedCluster,
+    (start_ms, end_ms): (i64, i64),
+    steps: usize,
+) -> Vec<(Bytes, Vec<f64>)> {
     let mut rates_by_group = BTreeMap::<&Bytes, Vec<f64>>::new();
     let step_ms = (end_ms - start_ms).max(1) as f64 / steps as f64;
 

@@ -15,10 +15,10 @@ use anyhow::Context as _;
 use mainstay_archive::Archive;
 use mainstay_archive_store::MemberFiles;
 use mainstay_config::{ArchiveConfig, Config};
-use mainstay_encryption::Keys;
+use mainstay_encryption::EncryptionKeys;
 use mainstay_env::{Clock, Disk};
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::{Handle, Options};
+use mainstay_member_runtime::{MemberHandle, RuntimeOptions};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tokio::runtime::Runtime;
 
@@ -43,18 +43,19 @@ impl ArchiveService {
     /// serves even while the store or the encryption keys are unavailable.
     pub(crate) fn open(
         config: &Config,
-        options: &Options,
+        options: &RuntimeOptions,
         clock: Arc<dyn Clock>,
     ) -> anyhow::Result<Option<ArchiveService>> {
         let location_file = options.layout().archive_location();
-        let files = Some(MemberFiles { data_dir: config.data_dir.clone(), note: location_file });
+        let files =
+            Some(MemberFiles { data_dir: config.data_dir.clone(), marker_file: location_file });
         let Some(config) = config.archive.clone() else { return Ok(None) };
 
-        let keys = Arc::new(Keys::new(config.keys.as_deref()));
+        let keys = Arc::new(EncryptionKeys::new(config.keys.as_deref()));
         let archive =
             mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, files)
                 .map_err(|error| anyhow::anyhow!("--archive-url: {error}"))?
-                .for_requests_up_to(options.max_request_bytes)
+                .with_request_size_limit(options.max_request_bytes)
                 .with_events(options.events.clone());
 
         if config.keys.is_none() && !config.url.starts_with("file:") {
@@ -65,7 +66,11 @@ impl ArchiveService {
 
     /// Returns whether the member must be restored from the archive. If the member already
     /// exists, removes any files left over from an earlier restore.
-    pub(crate) fn needs_restore(&self, config: &Config, options: &Options) -> anyhow::Result<bool> {
+    pub(crate) fn needs_restore(
+        &self,
+        config: &Config,
+        options: &RuntimeOptions,
+    ) -> anyhow::Result<bool> {
         if !self.config.follow && self.config.restore.is_none() {
             return Ok(false);
         }
@@ -81,7 +86,7 @@ impl ArchiveService {
 
         // A database without a WAL may hold newer data than the archive, so do not replace it.
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        mainstay_member_runtime::refuse_without_log(&disk, options)?;
+        mainstay_member_runtime::ensure_no_data_without_log(&disk, options)?;
         restore::check_flags(config)?;
         Ok(true)
     }
@@ -125,7 +130,11 @@ impl ArchiveService {
 
     /// Starts archiving, and returns once clients may be served. The member must already have
     /// published its attributes to the cluster.
-    pub(crate) async fn start(&mut self, handle: &Handle, is_new: bool) -> anyhow::Result<()> {
+    pub(crate) async fn start(
+        &mut self,
+        handle: &MemberHandle,
+        is_new: bool,
+    ) -> anyhow::Result<()> {
         let threads = ArchiveThreads::start(&self.archive, &self.config, handle, self.is_restored)
             .context("failed to start the archive threads")?;
         let threads = self.threads.insert(threads);

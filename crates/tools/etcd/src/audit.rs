@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use mainstay_audit::{AuditLog, Policy, Settings};
+use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
 use mainstay_config::AuditConfig;
 
 use crate::startup_log;
@@ -17,11 +17,11 @@ pub(crate) fn start(config: Option<&AuditConfig>) -> anyhow::Result<Option<Audit
     let Some(config) = config else { return Ok(None) };
 
     let policy = match &config.policy {
-        None => Policy::default(),
+        None => AuditPolicy::default(),
         Some(path) => mainstay_etcd::load_audit_policy(path)?,
     };
     let rotation = config.rotation.map(startup_log::rotation_settings);
-    let settings = Settings { path: config.path.clone(), rotation, policy };
+    let settings = AuditLogSettings { path: config.path.clone(), rotation, policy };
 
     let audit_log =
         AuditLog::start(settings).map_err(|error| anyhow!("--audit-log-path: {error}"))?;

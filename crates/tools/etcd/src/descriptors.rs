@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use mainstay_env_os::{descriptor_limit, open_descriptors};
+use mainstay_env_os::{count_open_descriptors, descriptor_limit};
 use mainstay_types::limits::RESERVED_FDS;
 
 /// Minimum time between two counts. Upstream counts every ten minutes and misses short peaks.
@@ -45,7 +45,7 @@ pub(crate) fn start_monitor() -> io::Result<()> {
             let start = Instant::now();
             let limit = descriptor_limit();
             // Counting requires `/proc`. Without it, the listeners still warn at the limit.
-            let open_count = open_descriptors().unwrap_or(0);
+            let open_count = count_open_descriptors().unwrap_or(0);
 
             if open_count >= limit / 5 * 4 {
                 tracing::warn!(used = open_count, limit, "80% of file descriptors are used");

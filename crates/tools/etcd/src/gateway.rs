@@ -15,10 +15,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use mainstay_cli::etcd::{Cluster, Gateway};
+use mainstay_cli::etcd::{ClusterDiscoveryArgs, GatewayArgs};
 use mainstay_connections::bind_tcp;
-use mainstay_dial::dns::{Dns, SrvRecord};
-use mainstay_dial::{host_and_port, resolve};
+use mainstay_dial::dns::{DnsClient, SrvRecord};
+use mainstay_dial::{parse_host_and_port, resolve};
 use mainstay_env_os::StopSignals;
 use mainstay_logging::json_strings;
 use tokio::net::TcpListener;
@@ -38,8 +38,8 @@ pub(crate) fn args_to_strings(args: &[OsString]) -> Vec<String> {
 }
 
 /// Runs the gateway until it receives a stop signal.
-pub(crate) fn run(args: &Gateway, raw_args: &[OsString]) -> ExitCode {
-    if let Err(error) = mainstay_logging::init(&mainstay_logging::Settings::default()) {
+pub(crate) fn run(args: &GatewayArgs, raw_args: &[OsString]) -> ExitCode {
+    if let Err(error) = mainstay_logging::init(&mainstay_logging::LoggerSettings::default()) {
         return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
     }
     startup_log::log_arguments(&args_to_strings(raw_args));
@@ -54,7 +54,7 @@ pub(crate) fn run(args: &Gateway, raw_args: &[OsString]) -> ExitCode {
 }
 
 /// Serves until a signal arrives, and returns the signal's number.
-async fn serve_until_signal(args: &Gateway) -> anyhow::Result<i32> {
+async fn serve_until_signal(args: &GatewayArgs) -> anyhow::Result<i32> {
     let targets = find_targets(args).await?;
     let address = args.listen_addr.as_str();
     check_no_loop(address, &targets).await?;
@@ -89,7 +89,7 @@ pub(crate) fn listen(address: &str) -> std::io::Result<TcpListener> {
 
 /// Returns the members discovered through `--discovery-srv`. Falls back to `--endpoints` if that
 /// flag is not set or yields no trusted member.
-async fn find_targets(args: &Gateway) -> anyhow::Result<Vec<Target>> {
+async fn find_targets(args: &GatewayArgs) -> anyhow::Result<Vec<Target>> {
     if !args.cluster.discovery_srv.is_empty() {
         let srv_endpoints =
             discover_endpoints(&args.cluster, args.trusted_ca_file.as_os_str()).await?;
@@ -121,10 +121,10 @@ fn to_host_port(endpoint: &str) -> String {
 /// Returns the endpoints in the domain's SRV records. Unless `--insecure-discovery` is set, those
 /// that fail [`check_secure_endpoint`] are dropped. An empty `ca_file` means that none was given.
 pub(crate) async fn discover_endpoints(
-    args: &Cluster,
+    args: &ClusterDiscoveryArgs,
     ca_file: &OsStr,
 ) -> anyhow::Result<Vec<(String, SrvRecord)>> {
-    let dns = Dns::from_machine();
+    let dns = DnsClient::from_system();
     let domain = args.discovery_srv.as_str();
     let mut endpoints = dns.lookup_client_srv(domain, args.discovery_srv_name.as_str()).await?;
 
@@ -178,7 +178,7 @@ async fn check_secure_endpoint(endpoint: &str, ca_file: Option<&OsStr>) -> anyho
         None => proxy::dial(address).await.map(drop),
         Some(path) => {
             let ca_file = Some(PathBuf::from(path));
-            let options = mainstay_client::Options { ca_file, ..Default::default() };
+            let options = mainstay_client::ClientOptions { ca_file, ..Default::default() };
             mainstay_client::probe(endpoint, &options).await
         }
     };
@@ -216,7 +216,7 @@ async fn check_no_loop(listen_addr: &str, targets: &[Target]) -> anyhow::Result<
 }
 
 async fn resolve_ips(host_port: &str) -> std::io::Result<BTreeSet<IpAddr>> {
-    let (host, port) = host_and_port(host_port)?;
+    let (host, port) = parse_host_and_port(host_port)?;
     Ok(resolve(host, port).await?.iter().map(|address| address.ip()).collect())
 }
 

@@ -9,14 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use mainstay_cli::etcd::GrpcProxy;
-use mainstay_client::Options;
-use mainstay_config::{Invalid, tls12_suites};
-use mainstay_connections::Keepalive;
+use mainstay_cli::etcd::GrpcProxyArgs;
+use mainstay_client::ClientOptions;
+use mainstay_config::{InvalidConfig, select_tls12_suites};
+use mainstay_connections::KeepaliveConfig;
 use mainstay_env_os::StopSignals;
-use mainstay_grpc_proxy::{ConnectionSettings, Listener, Proxy, Resolver, Settings};
-use mainstay_logging::{json_strings, level_named};
-use mainstay_tls::{ReloadThread, ServerTls, TlsSettings, TlsVersion};
+use mainstay_grpc_proxy::{
+    GrpcProxy, GrpcProxyListener, GrpcProxySettings, ProxyConnectionSettings, ProxyRegistrySettings,
+};
+use mainstay_logging::{json_strings, parse_log_level};
+use mainstay_tls::{ServerTls, TlsReloadThread, TlsSettings, TlsVersion};
 use signal_hook::consts::SIGTERM;
 use tokio::task::LocalSet;
 
@@ -26,14 +28,14 @@ use crate::run::exit_with_signal;
 use crate::{descriptors, print_output, startup_log};
 
 /// Runs the proxy until it receives a stop signal.
-pub(crate) fn run(args: &GrpcProxy, raw_args: &[OsString]) -> ExitCode {
+pub(crate) fn run(args: &GrpcProxyArgs, raw_args: &[OsString]) -> ExitCode {
     if let Err(error) = check_flags(args) {
         return print_output(1, "", &format!("{error}\n"));
     }
 
-    let mut log_settings = mainstay_logging::Settings::default();
+    let mut log_settings = mainstay_logging::LoggerSettings::default();
     if args.debug {
-        log_settings.level = level_named("debug").unwrap_or(log_settings.level);
+        log_settings.level = parse_log_level("debug").unwrap_or(log_settings.level);
     }
     if let Err(error) = mainstay_logging::init(&log_settings) {
         return print_output(1, "", &format!("etcd: opening the log: {error}\n"));
@@ -56,7 +58,7 @@ pub(crate) fn run(args: &GrpcProxy, raw_args: &[OsString]) -> ExitCode {
 }
 
 /// Rejects invalid flags with upstream's messages, as well as flags that are not supported.
-fn check_flags(args: &GrpcProxy) -> anyhow::Result<()> {
+fn check_flags(args: &GrpcProxyArgs) -> anyhow::Result<()> {
     let prefix = args.resolver_prefix.as_str();
     let ttl = args.resolver_ttl;
     if !prefix.is_empty() && ttl < 1 {
@@ -104,10 +106,10 @@ fn parse_tls_version(flag: &str, name: &str) -> anyhow::Result<Option<TlsVersion
 }
 
 /// Serves until a signal arrives, and returns its number.
-async fn serve_until_signal(args: &GrpcProxy) -> anyhow::Result<i32> {
+async fn serve_until_signal(args: &GrpcProxyArgs) -> anyhow::Result<i32> {
     let limits = args
         .limits
-        .parse::<mainstay_limits::Overrides>()
+        .parse::<mainstay_limits::LimitOverrides>()
         .map_err(|error| anyhow!("--limits: {error}"))?;
     limits.apply();
 
@@ -118,14 +120,14 @@ async fn serve_until_signal(args: &GrpcProxy) -> anyhow::Result<i32> {
         listen(listen_addr).map_err(|error| anyhow!("--listen-addr: {listen_addr}: {error}"))?;
     let address = socket.local_addr()?;
     tracing::info!(%address, "listening for gRPC proxy client requests");
-    let mut listeners = vec![Listener { socket, tls: tls.clone(), metrics_only: false }];
+    let mut listeners = vec![GrpcProxyListener { socket, tls: tls.clone(), metrics_only: false }];
     listeners.extend(bind_metrics_listener(args, tls)?);
 
     let settings = build_proxy_settings(args, tls_settings.as_ref()).await?;
     let endpoints_json = json_strings(&settings.endpoints);
-    let proxy = Proxy::start(settings, Arc::clone(&crate::memory::BUDGET))?;
+    let proxy = GrpcProxy::start(settings, Arc::clone(&crate::memory::BUDGET))?;
 
-    let keepalive = Keepalive {
+    let keepalive = KeepaliveConfig {
         interval: Some(args.grpc_keepalive_interval).filter(|interval| !interval.is_zero()),
         timeout: keepalive_timeout(args.grpc_keepalive_timeout),
         min_time: args.grpc_keepalive_min_time,
@@ -134,14 +136,14 @@ async fn serve_until_signal(args: &GrpcProxy) -> anyhow::Result<i32> {
         .ok()
         .filter(|limit| *limit > 0)
         .unwrap_or(u32::MAX);
-    let connection_settings = ConnectionSettings { keepalive, max_concurrent_streams };
+    let connection_settings = ProxyConnectionSettings { keepalive, max_concurrent_streams };
     if args.enable_pprof {
         tracing::warn!("--enable-pprof has no effect: there are no profiles");
     }
 
     descriptors::start_monitor()?;
     let _reload_thread =
-        ReloadThread::start(listeners.iter().filter_map(|listener| listener.tls.as_ref()))?;
+        TlsReloadThread::start(listeners.iter().filter_map(|listener| listener.tls.as_ref()))?;
     let mut signals = StopSignals::listen()?;
     let received_signal = std::cell::Cell::new(SIGTERM);
     let shutdown = async { received_signal.set(signals.recv().await) };
@@ -153,11 +155,11 @@ async fn serve_until_signal(args: &GrpcProxy) -> anyhow::Result<i32> {
 }
 
 /// Parses `--listen-cipher-suites` by the same rules as a member's `--cipher-suites`.
-fn parse_cipher_suites(args: &GrpcProxy) -> Result<Option<Vec<String>>, Invalid> {
+fn parse_cipher_suites(args: &GrpcProxyArgs) -> Result<Option<Vec<String>>, InvalidConfig> {
     let flag = "listen-cipher-suites";
     let names = non_empty_items(&args.listen_cipher_suites);
     let mut notices = Vec::new();
-    let suites = tls12_suites(flag, &names, &mut notices)?;
+    let suites = select_tls12_suites(flag, &names, &mut notices)?;
     startup_log::log_notices(&notices);
     Ok((!names.is_empty()).then_some(suites))
 }
@@ -177,7 +179,7 @@ fn non_empty_items(flag_values: &[String]) -> Vec<String> {
 }
 
 /// Returns the client listener's TLS settings, or `None` if it serves plaintext.
-fn listener_tls_settings(args: &GrpcProxy) -> anyhow::Result<Option<TlsSettings>> {
+fn listener_tls_settings(args: &GrpcProxyArgs) -> anyhow::Result<Option<TlsSettings>> {
     let (cert, key) = match (non_empty_path(&args.cert_file), non_empty_path(&args.key_file)) {
         (Some(cert), Some(key)) => (cert, key),
         (None, None) if non_empty_path(&args.trusted_ca_file).is_some() => {
@@ -210,9 +212,9 @@ fn listener_tls_settings(args: &GrpcProxy) -> anyhow::Result<Option<TlsSettings>
 }
 
 fn bind_metrics_listener(
-    args: &GrpcProxy,
+    args: &GrpcProxyArgs,
     tls: Option<Arc<ServerTls>>,
-) -> anyhow::Result<Option<Listener>> {
+) -> anyhow::Result<Option<GrpcProxyListener>> {
     let url = args.metrics_addr.as_str();
     if url.is_empty() {
         return Ok(None);
@@ -231,13 +233,13 @@ fn bind_metrics_listener(
     let socket = listen(address.trim_end_matches('/'))
         .map_err(|error| anyhow!("--metrics-addr: {url}: {error}"))?;
     tracing::info!(address = %socket.local_addr()?, "gRPC proxy listening for metrics");
-    Ok(Some(Listener { socket, tls, metrics_only: true }))
+    Ok(Some(GrpcProxyListener { socket, tls, metrics_only: true }))
 }
 
 async fn build_proxy_settings(
-    args: &GrpcProxy,
+    args: &GrpcProxyArgs,
     listener_tls: Option<&TlsSettings>,
-) -> anyhow::Result<Settings> {
+) -> anyhow::Result<GrpcProxySettings> {
     let identity = match (non_empty_path(&args.cert), non_empty_path(&args.key)) {
         (Some(cert), Some(key)) => {
             check_no_common_name(&cert)?;
@@ -260,8 +262,8 @@ async fn build_proxy_settings(
 
     let to_byte_limit = |value: i64| usize::try_from(value).ok().filter(|limit| *limit > 0);
     let keepalive_time = args.dial_keepalive_time;
-    let defaults = Options::default();
-    let member_dial_options = Options {
+    let defaults = ClientOptions::default();
+    let member_dial_options = ClientOptions {
         keepalive_time: keepalive_time.max(Duration::from_secs(10)),
         keepalive_timeout: keepalive_timeout(args.dial_keepalive_timeout),
         send_bytes_max: to_byte_limit(args.max_send_bytes).unwrap_or(defaults.send_bytes_max),
@@ -273,7 +275,7 @@ async fn build_proxy_settings(
         ..defaults.clone()
     };
 
-    let self_dial_options = Options {
+    let self_dial_options = ClientOptions {
         wants_tls: listener_tls.is_some(),
         ca_file: listener_tls.and_then(|tls| tls.trusted_ca_file.clone()),
         identity: listener_tls.map(|tls| (tls.cert_file.clone(), tls.key_file.clone())),
@@ -283,18 +285,19 @@ async fn build_proxy_settings(
     };
 
     let prefix = args.resolver_prefix.as_str();
-    let resolver = Resolver { prefix: prefix.to_owned(), ttl_seconds: args.resolver_ttl };
+    let resolver =
+        ProxyRegistrySettings { prefix: prefix.to_owned(), ttl_seconds: args.resolver_ttl };
     let sync_interval = args.endpoints_auto_sync_interval;
-    Ok(Settings {
+    Ok(GrpcProxySettings {
         endpoints,
         upstream: member_dial_options,
-        pings: (!keepalive_time.is_zero()).then_some(args.permit_without_stream),
+        keepalive_pings: (!keepalive_time.is_zero()).then_some(args.permit_without_stream),
         sync_interval: Some(sync_interval).filter(|interval| !interval.is_zero()),
         advertise_client_url: args.advertise_client_url.to_owned(),
-        own: self_dial_options,
+        health_check_options: self_dial_options,
         resolver: (!prefix.is_empty()).then_some(resolver),
         namespace: args.namespace.to_owned(),
-        in_order: args.experimental_serializable_ordering,
+        enforces_read_order: args.experimental_serializable_ordering,
         logs_calls: args.experimental_enable_grpc_logging,
     })
 }

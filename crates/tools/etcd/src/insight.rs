@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use mainstay_config::Config;
 use mainstay_env_os::{ProcessTimes, RunQueueWaits};
 use mainstay_events::{ClusterEvent, EventKind};
-use mainstay_insight::{Insight, Settings, bucket_of, contained, now};
-use mainstay_member_runtime::{DiskState, Handle};
+use mainstay_insight::{
+    DynamicSettings, InsightCollector, contain_panic, latency_bucket_index, unix_now_ms,
+};
+use mainstay_member_runtime::{DiskState, MemberHandle};
 use mainstay_proto::mainstaypb::{self as pb, delay::Kind};
 use mainstay_types::{MemberId, Term};
 
@@ -27,36 +29,39 @@ const FINISH_TIMEOUT: Duration = Duration::from_millis(500);
 const HISTORY_FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// Creates the shared state that holds the member's request counts, events and runtime settings.
-pub(crate) fn new(config: &Config) -> Arc<Insight> {
-    Arc::new(Insight::new(Settings::new(config), config.insight))
+pub(crate) fn new(config: &Config) -> Arc<InsightCollector> {
+    Arc::new(InsightCollector::new(DynamicSettings::new(config), config.insight))
 }
 
 /// A handle to the `insight` thread.
-pub(crate) struct InsightCollector {
+pub(crate) struct InsightThread {
     /// Dropping this sender stops the thread.
     stop_tx: Sender<()>,
     /// Disconnects when the thread exits.
     exit_rx: Receiver<()>,
 }
 
-impl InsightCollector {
-    pub(crate) fn start(insight: Arc<Insight>, handle: Handle) -> io::Result<InsightCollector> {
+impl InsightThread {
+    pub(crate) fn start(
+        insight: Arc<InsightCollector>,
+        handle: MemberHandle,
+    ) -> io::Result<InsightThread> {
         let (stop_tx, stop_rx) = mpsc::channel();
         let (exit_tx, exit_rx) = mpsc::channel::<()>();
         std::thread::Builder::new().name("insight".into()).spawn(move || {
-            contained(|| load_history(&insight, &history_path(&handle)));
+            contain_panic(|| load_history(&insight, &history_path(&handle)));
 
             let run_sampler =
                 || PeriodSampler::new(Arc::clone(&insight), handle.clone()).run(&stop_rx);
             // After a panic, wait for one period and restart, unless the member is stopping.
-            while contained(run_sampler).is_none() {
+            while contain_panic(run_sampler).is_none() {
                 if stop_rx.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout) {
                     break;
                 }
             }
             drop(exit_tx);
         })?;
-        Ok(InsightCollector { stop_tx, exit_rx })
+        Ok(InsightThread { stop_tx, exit_rx })
     }
 
     /// Stops the thread, and waits briefly for it to save the history for the next startup.
@@ -66,14 +71,14 @@ impl InsightCollector {
     }
 }
 
-fn history_path(handle: &Handle) -> PathBuf {
+fn history_path(handle: &MemberHandle) -> PathBuf {
     handle.options().layout().insight()
 }
 
 /// Loads the history saved by the previous process.
-fn load_history(insight: &Insight, path: &Path) {
+fn load_history(insight: &InsightCollector, path: &Path) {
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.len() < HISTORY_FILE_BYTES_MAX)
-        && let Some((bytes, mut history)) = std::fs::read(path).ok().zip(insight.past())
+        && let Some((bytes, mut history)) = std::fs::read(path).ok().zip(insight.lock_history())
     {
         history.load(&bytes);
     }
@@ -81,8 +86,8 @@ fn load_history(insight: &Insight, path: &Path) {
 
 /// The state of the `insight` thread: the cumulative totals at the end of the previous period.
 struct PeriodSampler {
-    insight: Arc<Insight>,
-    handle: Handle,
+    insight: Arc<InsightCollector>,
+    handle: MemberHandle,
     path: PathBuf,
     period_start: Instant,
     process_times: ProcessTimes,
@@ -94,7 +99,7 @@ struct PeriodSampler {
 }
 
 impl PeriodSampler {
-    fn new(insight: Arc<Insight>, handle: Handle) -> PeriodSampler {
+    fn new(insight: Arc<InsightCollector>, handle: MemberHandle) -> PeriodSampler {
         let path = history_path(&handle);
         let period_start = Instant::now();
         let process_times = ProcessTimes::read();
@@ -118,18 +123,18 @@ impl PeriodSampler {
             let sleep_start = Instant::now();
             let is_stopping = stop_rx.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout);
 
-            self.insight.settings.expire(now());
+            self.insight.settings.expire(unix_now_ms());
             self.record_leader_change();
             let wakeup_delay = sleep_start.elapsed().saturating_sub(PERIOD);
             let (period, delays) = self.measure_period(wakeup_delay);
 
             // If a report has the history locked, the requests count toward the next period.
             let mut encoded_history = None;
-            if let Some(mut history) = self.insight.past() {
+            if let Some(mut history) = self.insight.lock_history() {
                 history.close_period(period, delays);
                 let may_save = saved_at.is_none_or(|time| time.elapsed() >= SAVE_INTERVAL);
                 if is_stopping || (may_save && history.take_incident()) {
-                    encoded_history = Some(history.save(now()));
+                    encoded_history = Some(history.save(unix_now_ms()));
                 }
             }
 
@@ -172,13 +177,13 @@ impl PeriodSampler {
         // Skip this on an idle member, where reading every thread's statistics would be a
         // large share of its CPU usage.
         let cpu_wait = if cpu_time >= period_length / 100 {
-            self.run_queue_waits.longest()
+            self.run_queue_waits.sample_longest_wait()
         } else {
             Duration::ZERO
         };
-        let [disk_delay, apply_delay] = self.handle.delays(period_length);
+        let [disk_delay, apply_delay] = self.handle.recent_delays(period_length);
 
-        let end_ms = now();
+        let end_ms = unix_now_ms();
         let backend = self.handle.backend();
         let start_ms = end_ms - period_length.as_millis() as i64;
         let delays = [
@@ -203,7 +208,7 @@ impl PeriodSampler {
             db_bytes_in_use: backend.size_in_use(),
             resident_bytes: self.process_times.resident_bytes,
             watchers: self.handle.stats().watchers.get().cast_unsigned(),
-            is_leader: self.handle.leads(),
+            is_leader: self.handle.is_leader(),
             cpu_micros: cpu_time.as_micros() as u64,
             throttled_micros: throttled_time.as_micros() as u64,
             syncs: self.take_fsync_histogram(),
@@ -224,7 +229,7 @@ impl PeriodSampler {
             std::mem::replace(&mut self.fsync_counts, self.handle.stats().wal_fsync.counts());
 
         // Bucket bounds double in both histograms, but the metric's first bound is 1 ms.
-        let mut buckets = vec![0; bucket_of(1000)];
+        let mut buckets = vec![0; latency_bucket_index(1000)];
         for (count, previous_count) in self.fsync_counts.iter().zip(previous_counts) {
             buckets.push(count - previous_count);
         }
@@ -247,11 +252,11 @@ impl PeriodSampler {
         self.last_size_measurement = Some((Instant::now(), applied_index));
         let key_index = self.handle.view().key_index().clone();
         let request = pb::UsageRequest { by_group: true, limit: 32, ..Default::default() };
-        mainstay_insight::usage(&key_index, &request).rows
+        mainstay_insight::report_usage(&key_index, &request).rows
     }
 
     fn save_history(&self, bytes: &[u8]) -> io::Result<()> {
-        let has_free_space = self.handle.disk_state() == DiskState::HasRoom
+        let has_free_space = self.handle.disk_state() == DiskState::HasFreeSpace
             && self.handle.disk_space().0 >= HISTORY_FILE_BYTES_MAX;
         if !has_free_space || !self.insight.counts_requests() {
             return Ok(());

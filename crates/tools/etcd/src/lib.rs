@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use mainstay_audit::Policy;
-use mainstay_bootstrap::{dialing_tls, tls_settings};
-use mainstay_client_api::HANDSHAKES;
+use mainstay_audit::AuditPolicy;
+use mainstay_bootstrap::{load_peer_client_tls, tls_settings};
+use mainstay_client_api::HANDSHAKE_CALL_NAMES;
 use mainstay_config::{Config, TlsFiles, Url, number};
-use mainstay_credentials::{Jwt, TokenKind, TokenOptionError};
-use mainstay_encryption::Keys;
+use mainstay_credentials::{JwtProvider, TokenKind, TokenOptionError};
+use mainstay_encryption::EncryptionKeys;
 use mainstay_grpc::method::METHODS;
 use mainstay_tls::ServerTls;
 
@@ -32,12 +32,12 @@ pub fn auto_tls_paths(dir: &Path) -> (PathBuf, PathBuf) {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is not a valid policy.
-pub fn load_audit_policy(path: &Path) -> anyhow::Result<Policy> {
+pub fn load_audit_policy(path: &Path) -> anyhow::Result<AuditPolicy> {
     let flag_error = |reason: String| anyhow!("--audit-policy-file {}: {reason}", path.display());
     let yaml = std::fs::read_to_string(path).map_err(|error| flag_error(error.to_string()))?;
     let calls: Vec<&str> =
-        METHODS.iter().map(|method| &method.path[1..]).chain(HANDSHAKES).collect();
-    Policy::read(&yaml, &calls).map_err(|error| flag_error(error.to_string()))
+        METHODS.iter().map(|method| &method.path[1..]).chain(HANDSHAKE_CALL_NAMES).collect();
+    AuditPolicy::parse(&yaml, &calls).map_err(|error| flag_error(error.to_string()))
 }
 
 /// Parses `--auth-token`, and also returns the names of its unknown options.
@@ -52,8 +52,7 @@ pub fn parse_auth_token_flag(
 
 /// The reason why one of the checks in [`check_files`] did not pass.
 #[derive(Debug)]
-// RENAME CheckError=StartupCheckError
-pub enum CheckError {
+pub enum StartupCheckError {
     /// The caller cannot access a file, so the result is unknown.
     Inaccessible(anyhow::Error),
     /// The member would not start.
@@ -68,7 +67,7 @@ pub type PathResolver<'a> = &'a dyn Fn(&Path) -> anyhow::Result<PathBuf>;
 pub fn check_files(
     config: &Config,
     resolve_path: PathResolver<'_>,
-) -> [(&'static str, Result<(), CheckError>); 5] {
+) -> [(&'static str, Result<(), StartupCheckError>); 5] {
     [
         ("certificates", check_client_tls(config, resolve_path)),
         ("peer-certificates", check_peer_tls(config, resolve_path)),
@@ -78,16 +77,16 @@ pub fn check_files(
     ]
 }
 
-fn invalid_config(error: impl Into<anyhow::Error>) -> CheckError {
-    CheckError::Invalid(error.into())
+fn invalid_config(error: impl Into<anyhow::Error>) -> StartupCheckError {
+    StartupCheckError::Invalid(error.into())
 }
 
 fn resolve_paths<'a>(
     paths: impl IntoIterator<Item = &'a mut PathBuf>,
     resolve_path: PathResolver<'_>,
-) -> Result<(), CheckError> {
+) -> Result<(), StartupCheckError> {
     for path in paths {
-        *path = resolve_path(path).map_err(CheckError::Inaccessible)?;
+        *path = resolve_path(path).map_err(StartupCheckError::Inaccessible)?;
     }
     Ok(())
 }
@@ -98,7 +97,7 @@ fn resolve_tls_paths(
     mut files: TlsFiles,
     side: &str,
     resolve_path: PathResolver<'_>,
-) -> Result<TlsFiles, CheckError> {
+) -> Result<TlsFiles, StartupCheckError> {
     if files.auto {
         let (cert, key) = auto_tls_paths(&auto_tls_dir(config, side));
         files.cert = Some(cert);
@@ -113,7 +112,10 @@ fn resolve_tls_paths(
     Ok(files)
 }
 
-fn check_client_tls(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
+fn check_client_tls(
+    config: &Config,
+    resolve_path: PathResolver<'_>,
+) -> Result<(), StartupCheckError> {
     let urls =
         [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
     if urls.into_iter().flatten().any(Url::is_tls) {
@@ -125,7 +127,10 @@ fn check_client_tls(config: &Config, resolve_path: PathResolver<'_>) -> Result<(
     Ok(())
 }
 
-fn check_peer_tls(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
+fn check_peer_tls(
+    config: &Config,
+    resolve_path: PathResolver<'_>,
+) -> Result<(), StartupCheckError> {
     let peer_tls = resolve_tls_paths(config, config.peer_tls.clone(), "peer", resolve_path)?;
     let config = Config { peer_tls, ..config.clone() };
     if config.listen_peer_urls.iter().any(Url::is_tls)
@@ -134,10 +139,10 @@ fn check_peer_tls(config: &Config, resolve_path: PathResolver<'_>) -> Result<(),
         ServerTls::load(settings).map_err(invalid_config)?;
     }
 
-    dialing_tls(&config, &Arc::default()).map(drop).map_err(invalid_config)
+    load_peer_client_tls(&config, &Arc::default()).map(drop).map_err(invalid_config)
 }
 
-fn check_tokens(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
+fn check_tokens(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), StartupCheckError> {
     let to_check_error = |error: TokenOptionError| match error.detail() {
         Some(detail) => invalid_config(anyhow!("{error}: {detail}")),
         None => invalid_config(error),
@@ -147,23 +152,26 @@ fn check_tokens(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), C
         parse_auth_token_flag(config).map_err(to_check_error)?
     {
         resolve_paths(options.paths_mut(), resolve_path)?;
-        Jwt::load(options).map_err(to_check_error)?;
+        JwtProvider::load(options).map_err(to_check_error)?;
     }
     Ok(())
 }
 
-fn check_audit_policy(config: &Config, resolve_path: PathResolver<'_>) -> Result<(), CheckError> {
+fn check_audit_policy(
+    config: &Config,
+    resolve_path: PathResolver<'_>,
+) -> Result<(), StartupCheckError> {
     if let Some(path) = config.audit.as_ref().and_then(|audit| audit.policy.as_ref()) {
-        let path = resolve_path(path).map_err(CheckError::Inaccessible)?;
+        let path = resolve_path(path).map_err(StartupCheckError::Inaccessible)?;
         load_audit_policy(&path).map_err(invalid_config)?;
     }
     Ok(())
 }
 
 /// Checks only the URL, because a member starts even if the store or encryption keys are missing.
-fn check_archive_url(config: &Config) -> Result<(), CheckError> {
+fn check_archive_url(config: &Config) -> Result<(), StartupCheckError> {
     if let Some(archive) = &config.archive {
-        mainstay_archive_store::open(&archive.url, None, Arc::new(Keys::new(None)), None)
+        mainstay_archive_store::open(&archive.url, None, Arc::new(EncryptionKeys::new(None)), None)
             .map_err(invalid_config)?;
     }
     Ok(())

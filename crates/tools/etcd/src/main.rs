@@ -27,9 +27,11 @@ use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, UdpSocket};
 use std::process::ExitCode;
 
-use mainstay_cli::args::{self, NoCommand};
-use mainstay_cli::etcd::{Etcd, GatewayCommand, GrpcProxyCommand};
-use mainstay_config::{Config, Input, Loaded, LogFormat, greeting, load, to_path, to_text};
+use mainstay_cli::args::{self, ParseArgsError};
+use mainstay_cli::etcd::{EtcdCommand, GatewayCommand, GrpcProxyCommand};
+use mainstay_config::{
+    Config, ConfigOutcome, ConfigSources, LogFormat, escape_os_str, greeting, load, unescape_path,
+};
 
 #[global_allocator]
 static ALLOCATOR: mainstay_allocator::MiMalloc = mainstay_allocator::MiMalloc;
@@ -44,21 +46,23 @@ fn main() -> ExitCode {
         return run_subcommand(&args);
     }
 
-    let args: Vec<String> = args.iter().map(|arg| to_text(arg)).collect();
-    let env: Vec<(String, String)> =
-        std::env::vars_os().map(|(name, value)| (to_text(&name), to_text(&value))).collect();
-    let load_result = load(&Input {
+    let args: Vec<String> = args.iter().map(|arg| escape_os_str(arg)).collect();
+    let env: Vec<(String, String)> = std::env::vars_os()
+        .map(|(name, value)| (escape_os_str(&name), escape_os_str(&value)))
+        .collect();
+    let load_result = load(&ConfigSources {
         args: &args,
         env: &env,
-        read_file: &|path| std::fs::read_to_string(to_path(path)),
+        read_file: &|path| std::fs::read_to_string(unescape_path(path)),
         default_host: &default_host,
     });
 
     match load_result {
-        Loaded::Print { code, stdout, stderr } => print_output(code, &stdout, &stderr),
-        Loaded::Refused { invalid: error, notices } => {
+        ConfigOutcome::Print { code, stdout, stderr } => print_output(code, &stdout, &stderr),
+        ConfigOutcome::Refused { error, notices } => {
             // Without a valid configuration there are no log settings, so log JSON to stderr.
-            if let Err(error) = mainstay_logging::init(&mainstay_logging::Settings::default()) {
+            if let Err(error) = mainstay_logging::init(&mainstay_logging::LoggerSettings::default())
+            {
                 return print_output(1, "", &format!("etcd: {error}\n"));
             }
             startup_log::log_notices(&notices);
@@ -66,17 +70,19 @@ fn main() -> ExitCode {
             tracing::warn!(error = %error, "failed to verify flags");
             ExitCode::FAILURE
         }
-        Loaded::Run { config, notices } => run_member(*config, &args, &notices),
+        ConfigOutcome::Run { config, notices } => run_member(*config, &args, &notices),
     }
 }
 
 /// Runs a gateway or a gRPC proxy.
 fn run_subcommand(raw_args: &[OsString]) -> ExitCode {
     match args::parse(raw_args) {
-        Ok(Etcd::Gateway(GatewayCommand::Start(args))) => gateway::run(&args, raw_args),
-        Ok(Etcd::GrpcProxy(GrpcProxyCommand::Start(args))) => grpc_proxy::run(&args, raw_args),
-        Err(NoCommand::Help(help)) => print_output(0, &help, ""),
-        Err(NoCommand::Usage(error)) => {
+        Ok(EtcdCommand::Gateway(GatewayCommand::Start(args))) => gateway::run(&args, raw_args),
+        Ok(EtcdCommand::GrpcProxy(GrpcProxyCommand::Start(args))) => {
+            grpc_proxy::run(&args, raw_args)
+        }
+        Err(ParseArgsError::Help(help)) => print_output(0, &help, ""),
+        Err(ParseArgsError::Usage(error)) => {
             print_output(1, "", &format!("Error: {error}\n{}", error.usage))
         }
     }
@@ -94,7 +100,7 @@ fn disable_huge_pages() {
 fn run_member(
     mut config: Config,
     args: &[String],
-    notices: &[mainstay_config::Notice],
+    notices: &[mainstay_config::ConfigNotice],
 ) -> ExitCode {
     // The thread is optional: without it, some requests wait while the allocator releases memory.
     let _ = mainstay_allocator::start_purge_thread();

@@ -4,8 +4,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use mainstay_limits::Limit;
-use mainstay_limits::memory::{Account, Budget, Client};
-use mainstay_member_runtime::Handle;
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, MemoryBudget};
+use mainstay_member_runtime::MemberHandle;
 
 /// How often the memory usage of the key index is updated.
 const INDEX_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,43 +16,44 @@ const GOMEMLIMIT_UNITS: [(&str, u32); 6] =
 
 /// The memory budget of this process. It must not be accessed before `--limits` is applied.
 /// `GOMEMLIMIT` is honored as well, because existing etcd manifests set it.
-pub(crate) static BUDGET: LazyLock<Arc<Budget>> = LazyLock::new(|| {
+pub(crate) static BUDGET: LazyLock<Arc<MemoryBudget>> = LazyLock::new(|| {
     if Limit::Memory.get() == 0 {
         let go_limit =
             std::env::var("GOMEMLIMIT").ok().and_then(|value| limit_from_gomemlimit(&value));
         let lowest_limit = mainstay_env_os::memory_limit().into_iter().chain(go_limit).min();
-        Limit::Memory.set(lowest_limit.unwrap_or(Budget::default().limit() as u64));
+        Limit::Memory.set(lowest_limit.unwrap_or(MemoryBudget::default().limit() as u64));
     }
 
     tracing::info!("memory-limit-bytes" = Limit::Memory.get(), "set the memory budget");
-    mainstay_allocator::fit_to_limit(Limit::Memory.get());
-    Arc::new(Budget::new(Limit::Memory.size()))
+    mainstay_allocator::scale_purge_interval(Limit::Memory.get());
+    Arc::new(MemoryBudget::new(Limit::Memory.as_usize()))
 });
 
 /// Charges the key index, leases and auth data to the budget, and warns as they grow beyond half
 /// of it. Never returns.
-pub(crate) async fn track_index_memory(member: Handle) {
-    let mut reservation = Client::new(&BUDGET, "").count(Account::Index, 0);
+pub(crate) async fn track_index_memory(member: MemberHandle) {
+    let mut reservation = ClientBudget::new(&BUDGET, "").force_reserve(MemoryAccount::Index, 0);
     let mut measured_rows = 0;
     let mut index_bytes = 0;
-    let mut warning_threshold = BUDGET.shared() / 2;
+    let mut warning_threshold = BUDGET.shared_bytes() / 2;
 
     loop {
         let index = member.view().key_index().clone();
         // Measure again only when the number of rows has changed by more than 1/64.
-        if index.changes().abs_diff(measured_rows) > measured_rows / 64 {
-            measured_rows = index.changes();
+        if index.change_count().abs_diff(measured_rows) > measured_rows / 64 {
+            measured_rows = index.change_count();
             index_bytes = index.memory_bytes();
         }
         drop(index);
 
-        let total_bytes = index_bytes + member.lease_table().memory_bytes() + member.auth().bytes();
+        let total_bytes =
+            index_bytes + member.lease_table().memory_bytes() + member.auth().memory_bytes();
         reservation.resize(total_bytes);
         if total_bytes > warning_threshold {
-            warning_threshold = total_bytes + BUDGET.shared() / 8;
+            warning_threshold = total_bytes + BUDGET.shared_bytes() / 8;
             tracing::warn!(
                 "index-bytes" = total_bytes,
-                "budget-bytes" = BUDGET.shared(),
+                "budget-bytes" = BUDGET.shared_bytes(),
                 "the key index and the leases use more than half of the memory budget; compact, \
                  delete keys, or raise the memory limit"
             );

@@ -4,15 +4,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_bootstrap::{MemberList, tls_settings};
-use mainstay_client_api::{Access, Feature, ServerConfig};
-use mainstay_config::{AutoCompaction, Config, Gate, Url};
-use mainstay_connections::Keepalive;
-use mainstay_events::Events;
+use mainstay_bootstrap::{InitialCluster, tls_settings};
+use mainstay_client_api::{FeatureGateStatus, HttpAccessPolicy, ServerConfig};
+use mainstay_config::{AutoCompactionConfig, Config, FeatureGate, Url};
+use mainstay_connections::KeepaliveConfig;
+use mainstay_events::EventSink;
 use mainstay_logging::json_strings;
-use mainstay_member_runtime::{Bootstrap, Options};
+use mainstay_member_runtime::{Bootstrap, RuntimeOptions};
 use mainstay_membership::Member;
-use mainstay_tls::Expiry;
+use mainstay_tls::TlsExpiryTracker;
 
 use crate::memory::BUDGET;
 
@@ -28,7 +28,7 @@ pub(crate) fn url_strings(urls: &[Url]) -> Vec<String> {
 
 /// Returns the other members in `--initial-cluster`. Their IDs must not be relied on.
 fn other_initial_members(config: &Config) -> Vec<Member> {
-    let members = MemberList::parse(&config.initial_cluster)
+    let members = InitialCluster::parse(&config.initial_cluster)
         .and_then(|list| list.initial_members(&config.initial_cluster_token))
         .unwrap_or_default();
     members.into_iter().filter(|member| member.name != config.name).collect()
@@ -39,9 +39,9 @@ fn saturating_usize(number: u64) -> usize {
 }
 
 #[expect(clippy::too_many_lines, reason = "a flat mapping from flags to options")]
-pub(crate) fn runtime_options(config: &Config, events: Events) -> Options {
+pub(crate) fn runtime_options(config: &Config, events: EventSink) -> RuntimeOptions {
     let peer_urls = url_strings(&config.initial_advertise_peer_urls);
-    Options {
+    RuntimeOptions {
         events,
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
@@ -72,35 +72,35 @@ pub(crate) fn runtime_options(config: &Config, events: Events) -> Options {
         compaction_batch: saturating_usize(config.compaction.batch_limit),
         compaction_pause: config.compaction.sleep_interval,
         auto_compaction: match config.compaction.auto {
-            AutoCompaction::Off => None,
-            AutoCompaction::Periodic(retention) => {
-                Some(mainstay_member_runtime::AutoCompaction::Periodic(retention))
+            AutoCompactionConfig::Off => None,
+            AutoCompactionConfig::Periodic(retention) => {
+                Some(mainstay_member_runtime::CompactionRetention::Periodic(retention))
             }
-            AutoCompaction::Revision(revisions) => {
-                Some(mainstay_member_runtime::AutoCompaction::Revision(revisions))
+            AutoCompactionConfig::Revision(revisions) => {
+                Some(mainstay_member_runtime::CompactionRetention::Revision(revisions))
             }
         },
         corrupt_check_every: Some(config.corrupt_check_time).filter(|interval| !interval.is_zero()),
         compact_hash_check_every: config
             .gates
-            .on(Gate::CompactHashCheck)
+            .is_enabled(FeatureGate::CompactHashCheck)
             .then_some(config.compact_hash_check_time),
         downgrade_check_every: Some(config.downgrade_check_time)
             .filter(|interval| !interval.is_zero()),
         lease_checkpoint_every: config
             .gates
-            .on(Gate::LeaseCheckpoint)
+            .is_enabled(FeatureGate::LeaseCheckpoint)
             .then_some(config.lease_checkpoint_interval),
         old_members_with_auth: config.old_members_with_auth,
         simple_token_ttl: None,
-        persist_lease_checkpoints: config.gates.on(Gate::LeaseCheckpointPersist),
-        initial_corrupt_check: config.gates.on(Gate::InitialCorruptCheck),
+        persist_lease_checkpoints: config.gates.is_enabled(FeatureGate::LeaseCheckpointPersist),
+        initial_corrupt_check: config.gates.is_enabled(FeatureGate::InitialCorruptCheck),
         defers_lease_countdown: true,
         quota_auto_disarm_percent: config.backend.quota_auto_disarm_percent,
         disk_reserve_mib: config.backend.disk_reserve_megabytes,
         bootstrap_defrag_threshold_mib: config.backend.bootstrap_defrag_threshold_megabytes,
         watch_progress_interval: config.watch_progress_notify_interval,
-        warning_apply: config.warning_apply_duration,
+        warning_apply_duration: config.warning_apply_duration,
         repair_from_peers: config.repair_from_peers,
         archive: config
             .archive
@@ -116,7 +116,7 @@ pub(crate) fn runtime_options(config: &Config, events: Events) -> Options {
     }
 }
 
-pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
+pub(crate) fn server_config(config: &Config, expiry: &Arc<TlsExpiryTracker>) -> ServerConfig {
     let mainstay_config::KeepaliveConfig { interval, timeout, min_time } = config.keepalive;
     let interval = Some(interval).filter(|interval| !interval.is_zero());
     ServerConfig {
@@ -127,11 +127,14 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConf
         expiry: Arc::clone(expiry),
         max_concurrent_streams: config.max_concurrent_streams,
         reuse_port: config.system.reuse_port,
-        keepalive: Keepalive { interval, timeout, min_time },
-        pprof: config.enable_pprof,
-        access: Access { hosts: config.host_whitelist.clone(), origins: config.cors.clone() },
-        gateway: config.enable_grpc_gateway,
-        v2: config.enable_v2,
+        keepalive: KeepaliveConfig { interval, timeout, min_time },
+        enable_pprof: config.enable_pprof,
+        access: HttpAccessPolicy {
+            hosts: config.host_whitelist.clone(),
+            origins: config.cors.clone(),
+        },
+        enable_gateway: config.enable_grpc_gateway,
+        enable_v2: config.enable_v2,
         extensive_metrics: config.metrics_extensive,
         features: features(config),
         budget: Arc::clone(&BUDGET),
@@ -139,14 +142,14 @@ pub(crate) fn server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConf
     }
 }
 
-fn features(config: &Config) -> Vec<Feature> {
+fn features(config: &Config) -> Vec<FeatureGateStatus> {
     let gates = config.gates.states();
-    gates.map(|(name, stage, is_enabled)| Feature { name, stage, on: is_enabled }).collect()
+    gates.map(|(name, stage, is_enabled)| FeatureGateStatus { name, stage, is_enabled }).collect()
 }
 
 /// Returns the configuration of the peer listeners. They use a separate server, because peers
 /// connect long before clients are served.
-pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> ServerConfig {
+pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<TlsExpiryTracker>) -> ServerConfig {
     ServerConfig {
         peer_urls: url_strings(&config.listen_peer_urls),
         peer_tls: tls_settings(config, &config.peer_tls, "peer-", expiry),
@@ -155,18 +158,24 @@ pub(crate) fn peer_server_config(config: &Config, expiry: &Arc<Expiry>) -> Serve
         shards: 1,
         header_timeout: PEER_IDLE_TIMEOUT,
         // A separate budget ensures that peers never wait for memory that clients hold.
-        budget: Arc::new(mainstay_limits::memory::Budget::new(BUDGET.limit())),
+        budget: Arc::new(mainstay_limits::memory::MemoryBudget::new(BUDGET.limit())),
         ..ServerConfig::default()
     }
 }
 
-pub(crate) fn peer_options(config: &Config, events: Events) -> mainstay_peer::Options {
+pub(crate) fn peer_options(
+    config: &Config,
+    events: EventSink,
+) -> mainstay_peer::PeerTransportOptions {
     let query_connections =
-        mainstay_types::limits::query_connections(mainstay_env_os::descriptor_limit());
-    let local_addr =
-        if config.gates.on(Gate::SetMemberLocalAddr) { select_local_addr(config) } else { None };
+        mainstay_types::limits::max_query_connections(mainstay_env_os::descriptor_limit());
+    let local_addr = if config.gates.is_enabled(FeatureGate::SetMemberLocalAddr) {
+        select_local_addr(config)
+    } else {
+        None
+    };
 
-    mainstay_peer::Options {
+    mainstay_peer::PeerTransportOptions {
         events,
         query_connections: query_connections as usize,
         budget: Arc::clone(&BUDGET),

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
-use mainstay_bootstrap::Bootstrapped;
+use mainstay_bootstrap::BootstrapOutcome;
 use mainstay_config::Config;
 use mainstay_env::{Disk, File, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_types::DataDir;
 use mainstay_wal::WalError;
 use tracing::{info, warn};
@@ -83,7 +83,7 @@ pub(crate) fn check_data_dir(dir: &Path) -> anyhow::Result<()> {
         match name.to_str() {
             Some(DataDir::MEMBER) => has_member_dir = true,
             Some(DataDir::PROXY) => has_proxy_dir = true,
-            Some(mainstay_cli::standby::DIRECTORY) => {}
+            Some(mainstay_cli::standby::STANDBY_DIR_NAME) => {}
             _ => warn!(
                 filename = %name.to_string_lossy(),
                 "data-dir" = %display_path,
@@ -108,7 +108,7 @@ pub(crate) fn check_data_dir(dir: &Path) -> anyhow::Result<()> {
 ///
 /// As in upstream etcd, the member starts anyway, because a parent directory often blocks
 /// access. The data directory itself is checked when it is opened.
-pub(crate) fn check_permissions(options: &Options) {
+pub(crate) fn check_permissions(options: &RuntimeOptions) {
     let mut dirs = vec![options.member_dir()];
     dirs.extend(options.wal_dir.clone().filter(|dir| !dir.starts_with(options.member_dir())));
 
@@ -183,7 +183,7 @@ impl DataDirLock {
     /// # Errors
     ///
     /// Returns `Locked` if another process has locked the directory, the WAL or the database.
-    pub(crate) fn acquire(options: &Options) -> Result<DataDirLock, WalError> {
+    pub(crate) fn acquire(options: &RuntimeOptions) -> Result<DataDirLock, WalError> {
         let directory = try_lock(options.snap_path(), LockKind::Flock)?;
 
         // Upstream etcd and etcdutl lock only files, so probe those locks too. The runtime
@@ -229,8 +229,8 @@ fn try_lock(path: PathBuf, kind: LockKind) -> Result<Option<Box<dyn File>>, WalE
 /// Fails if the member has a database but has lost its WAL, or if the cluster rejects it.
 pub(crate) fn bootstrap(
     config: &Config,
-    options: &Options,
-) -> anyhow::Result<Option<Bootstrapped>> {
+    options: &RuntimeOptions,
+) -> anyhow::Result<Option<BootstrapOutcome>> {
     if mainstay_wal::exists(&OsDisk, &options.wal_path())? {
         if !config.discovery.endpoints.is_empty() || !config.discovery_url.is_empty() {
             warn!(
@@ -244,6 +244,6 @@ pub(crate) fn bootstrap(
     // Check the local disk before contacting other members: a member that has lost its WAL must
     // never be treated as new.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    mainstay_member_runtime::refuse_without_log(&disk, options)?;
+    mainstay_member_runtime::ensure_no_data_without_log(&disk, options)?;
     Ok(Some(mainstay_bootstrap::bootstrap(config)?))
 }

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use mainstay_cli::etcd::{EXIT_DIVERGED, EXIT_REPLACE};
 use mainstay_client_api::{
-    BoundListeners, LocalMember, Login, RunningServer, Server, ServerConfig,
+    ApiServer, BoundListeners, LocalMember, LoginAuthenticator, RunningServer, ServerConfig,
 };
 use mainstay_config::{Config, PEER_URL_DEFAULT, Url};
 use mainstay_env_os::{OsClock, OsDisk, OsRng, StopSignals};
 use mainstay_logging::json_strings;
-use mainstay_member_runtime::{BootError, Driver, Handle, Options, StopReason};
+use mainstay_member_runtime::{BootError, MemberHandle, MemberRuntime, RuntimeOptions, StopReason};
 use mainstay_peer::PeerTransport;
-use mainstay_tls::{ClientTls, Expiry};
+use mainstay_tls::{ClientTls, TlsExpiryTracker};
 use signal_hook::consts::SIGINT;
 use tokio::sync::watch;
 
@@ -68,7 +68,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut archive = open_archive(config, &options, clock.clone(), &tokio_runtime)?;
 
     // Bind first, so that no member is created if an address is already in use.
-    let cert_expiry = Arc::new(Expiry::new(insight.events.clone()));
+    let cert_expiry = Arc::new(TlsExpiryTracker::new(insight.events.clone()));
     let client_listeners = BoundListeners::bind(ServerConfig {
         insight: insight.clone(),
         ..server_config(config, &cert_expiry)
@@ -80,8 +80,13 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let mut data_dir_lock = preflight::DataDirLock::acquire(&options)?;
     let peer_options = peer_options(config, insight.events.clone());
     let transport = PeerTransport::start(peer_options, peer_tls)?;
-    let mut member_runtime =
-        Driver::start(options, Arc::new(OsDisk), clock, &mut OsRng::new(), transport.clone())?;
+    let mut member_runtime = MemberRuntime::start(
+        options,
+        Arc::new(OsDisk),
+        clock,
+        &mut OsRng::new(),
+        transport.clone(),
+    )?;
     data_dir_lock.lock_new_directory();
 
     // Until now, a signal kills the process immediately, so a long boot can be interrupted.
@@ -90,17 +95,17 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     transport.attach(Arc::new(handle.clone()));
     tokio_runtime.spawn(crate::memory::track_index_memory(handle.clone()));
     traces::start(config, &insight)?;
-    let collector = insight::InsightCollector::start(insight, handle.clone())?;
+    let collector = insight::InsightThread::start(insight, handle.clone())?;
 
     let member = local_member(config, &handle, login_setup.login);
     // Serve peers first, because serving clients requires a quorum.
-    let peer_server = Server::new(peer_listeners, member.clone()).with_audit(audit_log.clone());
+    let peer_server = ApiServer::new(peer_listeners, member.clone()).with_audit(audit_log.clone());
     let peer_urls = peer_server.peer_urls();
     let peer_server =
         peer_server.with_raft(transport.handler()).serve_on(|task| transport.spawn_local(task))?;
 
     let (ready_tx, ready_rx) = watch::channel(false);
-    let server = Server::new(client_listeners, member)
+    let server = ApiServer::new(client_listeners, member)
         .with_network(transport.stats())
         .with_audit(audit_log.clone())
         .accept_clients_when(ready_rx);
@@ -119,7 +124,7 @@ pub(crate) fn run(config: &Config, greet: impl FnOnce(&Config, bool)) -> anyhow:
     let stop_cause = tokio_runtime.block_on(wait_for_stop(&mut signals, &handle, serve_future));
 
     start_shutdown_watchdog(&stop_cause);
-    let was_leader_with_peers = handle.leads() && handle.membership().voters().len() > 1;
+    let was_leader_with_peers = handle.is_leader() && handle.membership().voters().len() > 1;
     tokio_runtime.block_on(prepare_shutdown(config, &stop_cause, &handle));
     let has_transferred_leadership =
         was_leader_with_peers && matches!(stop_cause, StopCause::Signal(_));
@@ -158,10 +163,10 @@ fn exit_code_for_stop(reason: &StopReason) -> u8 {
 /// Determines the cluster of a member that has no WAL. Returns the TLS settings for dialing peers.
 fn bootstrap_cluster(
     config: &Config,
-    options: &mut Options,
-    expiry: &Arc<Expiry>,
+    options: &mut RuntimeOptions,
+    expiry: &Arc<TlsExpiryTracker>,
 ) -> anyhow::Result<Option<ClientTls>> {
-    let tls = mainstay_bootstrap::dialing_tls(config, expiry)?;
+    let tls = mainstay_bootstrap::load_peer_client_tls(config, expiry)?;
     let Some(result) = preflight::bootstrap(config, options)? else { return Ok(tls) };
 
     options.bootstrap = result.bootstrap;
@@ -171,7 +176,7 @@ fn bootstrap_cluster(
 /// Opens the archive, and restores the member from it if the flags request that.
 fn open_archive(
     config: &Config,
-    options: &Options,
+    options: &RuntimeOptions,
     clock: Arc<OsClock>,
     tokio_runtime: &tokio::runtime::Runtime,
 ) -> anyhow::Result<Option<ArchiveService>> {
@@ -187,9 +192,9 @@ fn open_archive(
 
 /// Calls `on_ready` once clients may be served. Returns only if the archive cannot start.
 async fn serve_clients(
-    member_runtime: &mut Driver,
+    member_runtime: &mut MemberRuntime,
     archive: Option<&mut ArchiveService>,
-    on_ready: impl FnOnce(&Driver),
+    on_ready: impl FnOnce(&MemberRuntime),
 ) -> anyhow::Error {
     if !member_runtime.ready().await {
         // The initial corruption check may have failed, so clients must not be served.
@@ -209,7 +214,7 @@ async fn serve_clients(
 /// Runs `serve` until a signal arrives or the member stops on its own.
 async fn wait_for_stop(
     signals: &mut StopSignals,
-    handle: &Handle,
+    handle: &MemberHandle,
     serve: impl Future<Output = anyhow::Error>,
 ) -> StopCause {
     tokio::select! {
@@ -262,7 +267,7 @@ fn close_listeners(
 }
 
 /// Wraps the runtime handle in the interface that the client API uses.
-fn local_member(config: &Config, handle: &Handle, login: Login) -> LocalMember {
+fn local_member(config: &Config, handle: &MemberHandle, login: LoginAuthenticator) -> LocalMember {
     LocalMember::new(handle.clone())
         .with_strict_reconfig(config.strict_reconfig_check)
         .with_login(login)
@@ -286,7 +291,7 @@ fn exit_process(config: &Config, stop_cause: StopCause) -> anyhow::Result<()> {
 }
 
 /// Logs the reason for the shutdown, and does the work that must precede closing the listeners.
-async fn prepare_shutdown(config: &Config, stop_cause: &StopCause, handle: &Handle) {
+async fn prepare_shutdown(config: &Config, stop_cause: &StopCause, handle: &MemberHandle) {
     match stop_cause {
         StopCause::Signal(signal) => {
             mainstay_events::emit!(
@@ -332,7 +337,7 @@ struct BoundUrls {
 }
 
 impl BoundUrls {
-    fn from_server(server: &Server<LocalMember>, peers: Vec<String>) -> BoundUrls {
+    fn from_server(server: &ApiServer<LocalMember>, peers: Vec<String>) -> BoundUrls {
         BoundUrls {
             clients: server.client_urls(),
             http: server.http_only_urls(),
@@ -343,7 +348,7 @@ impl BoundUrls {
 }
 
 /// Logs the member's identity and listen addresses. Clients are not yet accepted at this point.
-fn log_listeners(config: &Config, member_runtime: &Driver, bound_urls: &BoundUrls) {
+fn log_listeners(config: &Config, member_runtime: &MemberRuntime, bound_urls: &BoundUrls) {
     let identity = member_runtime.handle().identity();
     tracing::info!(
         "cluster-id" = %identity.cluster,
@@ -368,7 +373,7 @@ fn log_listeners(config: &Config, member_runtime: &Driver, bound_urls: &BoundUrl
 
 /// Warns if other members would dial none of the configured peer URLs, as happens after a restore
 /// without cluster flags. Call this once the member has caught up with membership changes.
-fn warn_about_peer_urls(config: &Config, member_runtime: &Driver) {
+fn warn_about_peer_urls(config: &Config, member_runtime: &MemberRuntime) {
     let configured_urls = &config.initial_advertise_peer_urls;
     // A new member's URLs were validated during bootstrap, and an existing one may omit the flag.
     if member_runtime.is_new() || configured_urls.iter().all(|url| url.as_str() == PEER_URL_DEFAULT)
@@ -397,7 +402,7 @@ fn warn_about_peer_urls(config: &Config, member_runtime: &Driver) {
 }
 
 /// Logs the readiness messages that external tools wait for, and notifies systemd.
-fn announce_ready(member_runtime: &Driver, bound_urls: &BoundUrls) {
+fn announce_ready(member_runtime: &MemberRuntime, bound_urls: &BoundUrls) {
     let identity = member_runtime.handle().identity();
     tracing::info!(
         "local-member-id" = %identity.member,

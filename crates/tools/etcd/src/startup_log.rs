@@ -3,28 +3,31 @@
 use std::time::Duration;
 
 use mainstay_config::{
-    AutoCompaction, Config, LogConfig, LogFormat, LogOutput, LogRotation, Notice, Url, number,
+    AutoCompactionConfig, Config, ConfigNotice, LogConfig, LogFormat, LogOutput, LogRotation, Url,
+    number,
 };
-use mainstay_logging::{Format, Output, Rotation, Settings, json_strings, level_named};
+use mainstay_logging::{
+    LogDestination, LogLineFormat, LoggerSettings, RotationPolicy, json_strings, parse_log_level,
+};
 use mainstay_types::{DataDir, ETCD_VERSION};
 use tracing::{info, warn};
 
 /// Converts the logging configuration to `mainstay-logging` settings.
-pub(crate) fn log_settings(log: &LogConfig) -> Settings {
-    Settings {
-        level: level_named(&log.level).expect("the configuration was checked"),
+pub(crate) fn log_settings(log: &LogConfig) -> LoggerSettings {
+    LoggerSettings {
+        level: parse_log_level(&log.level).expect("the configuration was checked"),
         format: match log.format {
-            LogFormat::Json => Format::Json,
-            LogFormat::Console => Format::Console,
+            LogFormat::Json => LogLineFormat::Json,
+            LogFormat::Console => LogLineFormat::Console,
         },
         outputs: log
             .outputs
             .iter()
             .map(|output| match output {
-                LogOutput::Stderr => Output::Stderr,
-                LogOutput::Journal => Output::Journal,
-                LogOutput::Stdout => Output::Stdout,
-                LogOutput::File(path) => Output::File(path.clone()),
+                LogOutput::Stderr => LogDestination::Stderr,
+                LogOutput::Journal => LogDestination::Journal,
+                LogOutput::Stdout => LogDestination::Stdout,
+                LogOutput::File(path) => LogDestination::File(path.clone()),
             })
             .collect(),
         rotation: log.rotation.map(rotation_settings),
@@ -32,8 +35,8 @@ pub(crate) fn log_settings(log: &LogConfig) -> Settings {
 }
 
 /// Converts the log rotation configuration to `mainstay-logging` settings.
-pub(crate) fn rotation_settings(rotation: LogRotation) -> Rotation {
-    Rotation {
+pub(crate) fn rotation_settings(rotation: LogRotation) -> RotationPolicy {
+    RotationPolicy {
         bytes_max: rotation.bytes_max,
         backups_max: rotation.backups_max as usize,
         days_max: rotation.days_max,
@@ -43,29 +46,29 @@ pub(crate) fn rotation_settings(rotation: LogRotation) -> Rotation {
 }
 
 /// Logs the notices produced while loading the configuration.
-pub(crate) fn log_notices(notices: &[Notice]) {
+pub(crate) fn log_notices(notices: &[ConfigNotice]) {
     for notice in notices {
         match notice {
-            Notice::Info(message) => info!("{message}"),
-            Notice::Warn(message) => warn!("{message}"),
-            Notice::Renamed { old, replacement } => warn!(
+            ConfigNotice::Info(message) => info!("{message}"),
+            ConfigNotice::Warn(message) => warn!("{message}"),
+            ConfigNotice::Renamed { old, replacement } => warn!(
                 "--{old} is deprecated in v3.6 and decommissioned in v3.7. Use '{replacement}' \
                  instead, but only after `etcdctl upgrade finalize`: etcd 3.5 needs the old name."
             ),
-            Notice::UsedVariable { name, value } => info!(
+            ConfigNotice::UsedVariable { name, value } => info!(
                 "variable-name" = %name,
                 "variable-value" = %value,
                 "recognized and used environment variable"
             ),
-            Notice::UnknownVariable { name, advice: None } => {
+            ConfigNotice::UnknownVariable { name, advice: None } => {
                 warn!("environment-variable" = %name, "unrecognized environment variable");
             }
-            Notice::UnknownVariable { name, advice: Some(advice) } => warn!(
+            ConfigNotice::UnknownVariable { name, advice: Some(advice) } => warn!(
                 "environment-variable" = %name,
                 advice,
                 "unrecognized environment variable"
             ),
-            Notice::UsedFile { path } => info!(
+            ConfigNotice::UsedFile { path } => info!(
                 path = %path,
                 "loaded server configuration, other configuration command line flags and \
                  environment variables will be ignored if provided"
@@ -75,7 +78,7 @@ pub(crate) fn log_notices(notices: &[Notice]) {
 }
 
 /// Logs the notices, the command-line arguments and the full configuration.
-pub(crate) fn log_startup(config: &Config, args: &[String], notices: &[Notice]) {
+pub(crate) fn log_startup(config: &Config, args: &[String], notices: &[ConfigNotice]) {
     log_notices(notices);
     log_arguments(args);
     log_config(config);
@@ -117,9 +120,9 @@ fn redact_passwords(args: &[String]) -> Vec<String> {
 /// Logs the full configuration, split over two lines.
 fn log_config(config: &Config) {
     let (retention, mode) = match config.compaction.auto {
-        AutoCompaction::Off => ("0s".to_owned(), "periodic"),
-        AutoCompaction::Periodic(age) => (number::format_std_duration(age), "periodic"),
-        AutoCompaction::Revision(revisions) => (revisions.to_string(), "revision"),
+        AutoCompactionConfig::Off => ("0s".to_owned(), "periodic"),
+        AutoCompactionConfig::Periodic(age) => (number::format_std_duration(age), "periodic"),
+        AutoCompactionConfig::Revision(revisions) => (revisions.to_string(), "revision"),
     };
     // Upstream prints -1 if the quota is disabled.
     let quota_bytes =
@@ -176,8 +179,8 @@ fn log_tuning(config: &Config) {
         "grpc-keepalive-min-time" = %format_duration(config.keepalive.min_time),
         "grpc-keepalive-interval" = %format_duration(config.keepalive.interval),
         "grpc-keepalive-timeout" = %format_duration(config.keepalive.timeout),
-        "client-cert-auth" = config.client_tls.requires_caller_cert(),
-        "peer-client-cert-auth" = config.peer_tls.requires_caller_cert(),
+        "client-cert-auth" = config.client_tls.requires_client_cert(),
+        "peer-client-cert-auth" = config.peer_tls.requires_client_cert(),
         "cors.json" = %json_strings(&config.cors),
         "host-whitelist.json" = %json_strings(&config.host_whitelist),
         "unsafe-no-fsync" = config.system.no_fsync,

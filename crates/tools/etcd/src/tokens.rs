@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_client_api::Login;
+use mainstay_client_api::LoginAuthenticator;
 use mainstay_config::Config;
-use mainstay_credentials::{Jwt, JwtOptions, TokenKind, TokenOptionError};
+use mainstay_credentials::{JwtOptions, JwtProvider, TokenKind, TokenOptionError};
 
 /// The member's authentication settings.
 pub(crate) struct LoginSetup {
     /// Checks passwords and tokens.
-    pub(crate) login: Login,
+    pub(crate) login: LoginAuthenticator,
     /// Lifetime of a simple token; `None` when tokens are JWTs.
     pub(crate) simple_ttl: Option<Duration>,
 }
@@ -30,7 +30,7 @@ pub(crate) fn set_up_login(config: &Config) -> Result<LoginSetup, TokenOptionErr
 
 fn build_login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
     let (kind, unknown_options) = mainstay_etcd::parse_auth_token_flag(config)?;
-    let login = Login::new(config.auth.bcrypt_cost);
+    let login = LoginAuthenticator::new(config.auth.bcrypt_cost);
 
     Ok(match kind {
         TokenKind::Simple => {
@@ -48,13 +48,13 @@ fn build_login_setup(config: &Config) -> Result<LoginSetup, TokenOptionError> {
     })
 }
 
-fn load_jwt_keys(options: JwtOptions) -> Result<Arc<Jwt>, TokenOptionError> {
-    let jwt = Arc::new(Jwt::load(options)?);
+fn load_jwt_keys(options: JwtOptions) -> Result<Arc<JwtProvider>, TokenOptionError> {
+    let jwt = Arc::new(JwtProvider::load(options)?);
     if let Err(error) = jwt.start_reloading() {
         tracing::error!(%error, "changes to the token keys take effect only after a restart");
     }
 
-    if !jwt.signs() {
+    if !jwt.can_sign() {
         tracing::info!(
             "without a private key this member cannot issue tokens and only accepts tokens from \
              other members"

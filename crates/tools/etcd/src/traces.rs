@@ -3,11 +3,11 @@
 use std::io;
 use std::time::{Duration, UNIX_EPOCH};
 
-use mainstay_client::{Client, Options};
+use mainstay_client::{Client, ClientOptions};
 use mainstay_config::{Config, TracingConfig};
 use mainstay_env::Rng as _;
-use mainstay_env_os::{OsRng, contain, contain_thread};
-use mainstay_insight::{Attribute, Insight, Trace};
+use mainstay_env_os::{OsRng, contain_panic, contain_panics_on_thread};
+use mainstay_insight::{CallTrace, InsightCollector, SpanAttribute};
 use mainstay_types::limits::TRACES_WAITING_MAX;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
@@ -26,7 +26,7 @@ const EXPORT_PAUSE: Duration = Duration::from_secs(1);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts the exporter thread if tracing is enabled.
-pub(crate) fn start(config: &Config, insight: &Insight) -> io::Result<()> {
+pub(crate) fn start(config: &Config, insight: &InsightCollector) -> io::Result<()> {
     let Some(config) = config.tracing.clone() else { return Ok(()) };
 
     let (sender, mut traces) = mpsc::channel(TRACES_WAITING_MAX);
@@ -38,12 +38,12 @@ pub(crate) fn start(config: &Config, insight: &Insight) -> io::Result<()> {
     });
 
     let runtime = tokio::runtime::Builder::new_current_thread()
-        .on_thread_start(contain_thread)
+        .on_thread_start(contain_panics_on_thread)
         .enable_all()
         .build()?;
     let run_exporter = move || {
         while let Err(error) =
-            contain("traces", || runtime.block_on(export_traces(&config, &mut traces)))
+            contain_panic("traces", || runtime.block_on(export_traces(&config, &mut traces)))
         {
             tracing::warn!(address = config.address, %error, "failed to export traces");
             std::thread::sleep(EXPORT_PAUSE);
@@ -52,12 +52,12 @@ pub(crate) fn start(config: &Config, insight: &Insight) -> io::Result<()> {
     std::thread::Builder::new().name("traces".into()).spawn(run_exporter).map(drop)
 }
 
-async fn export_traces(config: &TracingConfig, traces: &mut Receiver<Trace>) {
+async fn export_traces(config: &TracingConfig, traces: &mut Receiver<CallTrace>) {
     let attributes =
         [("service.name", &config.service_name), ("service.instance.id", &config.instance_id)]
             .into_iter()
             .filter(|(_, value)| !value.is_empty())
-            .map(|(name, value)| to_key_value(name, Attribute::Text(value.clone())))
+            .map(|(name, value)| to_key_value(name, SpanAttribute::Text(value.clone())))
             .collect();
     let resource = Some(Resource { attributes, ..Resource::default() });
 
@@ -77,7 +77,7 @@ async fn export_traces(config: &TracingConfig, traces: &mut Receiver<Trace>) {
         let export = async {
             let client = match cached_client.take() {
                 Some(client) => client,
-                None => Client::connect(&config.address, &Options::default()).await?,
+                None => Client::connect(&config.address, &ClientOptions::default()).await?,
             };
             TraceServiceClient::new(client.transport())
                 .export(ExportTraceServiceRequest { resource_spans })
@@ -105,16 +105,16 @@ async fn export_traces(config: &TracingConfig, traces: &mut Receiver<Trace>) {
 
 /// Converts a trace to spans. The call is the root, the request is its child, and the stages are
 /// children of the request.
-fn build_spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
+fn build_spans(trace: CallTrace, rng: &mut OsRng) -> Vec<Span> {
     // Setting the lowest bit avoids the all-zero ID, which is invalid.
     let mut generate_id = || (rng.next_u64() | 1).to_be_bytes().to_vec();
     let start_nanos = trace.start.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
     let (service, method) = trace.path[1..].split_once('/').unwrap_or_default();
     let rpc_attributes = vec![
-        to_key_value("rpc.system", Attribute::Text("grpc".to_owned())),
-        to_key_value("rpc.service", Attribute::Text(service.to_owned())),
-        to_key_value("rpc.method", Attribute::Text(method.to_owned())),
-        to_key_value("rpc.grpc.status_code", Attribute::Number(trace.code)),
+        to_key_value("rpc.system", SpanAttribute::Text("grpc".to_owned())),
+        to_key_value("rpc.service", SpanAttribute::Text(service.to_owned())),
+        to_key_value("rpc.method", SpanAttribute::Text(method.to_owned())),
+        to_key_value("rpc.grpc.status_code", SpanAttribute::Number(trace.code)),
     ];
 
     let call_span = Span {
@@ -130,7 +130,7 @@ fn build_spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
         name: trace.path[1..].to_owned(),
         kind: SpanKind::Server.into(),
         start_time_unix_nano: start_nanos,
-        end_time_unix_nano: start_nanos + trace.took.as_nanos() as u64,
+        end_time_unix_nano: start_nanos + trace.duration.as_nanos() as u64,
         attributes: rpc_attributes,
         status: (trace.code != 0)
             .then(|| Status { code: StatusCode::Error.into(), ..Status::default() }),
@@ -164,11 +164,11 @@ fn build_spans(trace: Trace, rng: &mut OsRng) -> Vec<Span> {
     [call_span, request_span].into_iter().chain(stage_spans).collect()
 }
 
-fn to_key_value(name: &str, value: Attribute) -> KeyValue {
+fn to_key_value(name: &str, value: SpanAttribute) -> KeyValue {
     let value = match value {
-        Attribute::Text(text) => Value::StringValue(text),
-        Attribute::Number(number) => Value::IntValue(number),
-        Attribute::Flag(flag) => Value::BoolValue(flag),
+        SpanAttribute::Text(text) => Value::StringValue(text),
+        SpanAttribute::Number(number) => Value::IntValue(number),
+        SpanAttribute::Flag(flag) => Value::BoolValue(flag),
     };
     KeyValue {
         key: name.to_owned(),

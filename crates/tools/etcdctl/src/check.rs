@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_cli::etcdctl::CheckLoad;
+use mainstay_cli::etcdctl::CheckLoadArgs;
 use mainstay_cli::quote::quote;
 use mainstay_client::{Client, http_get};
 use mainstay_env_os::StopSignals;
@@ -16,7 +16,7 @@ use mainstay_types::prefix_end;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::error::{BAD_FEATURE, Failure, INVALID_INPUT, status_text};
+use crate::error::{EXIT_BAD_FEATURE, EXIT_INVALID_INPUT, EtcdctlError, format_grpc_status};
 use crate::output::print_line;
 use crate::session::Session;
 
@@ -71,7 +71,10 @@ struct CriterionResult {
     fail_message: String,
 }
 
-pub(crate) async fn run_check_perf(session: &Session, args: &CheckLoad) -> Result<(), Failure> {
+pub(crate) async fn run_check_perf(
+    session: &Session,
+    args: &CheckLoadArgs,
+) -> Result<(), EtcdctlError> {
     let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-perf/".as_ref());
     let (workload, clients) = prepare_check(session, args, prefix, "'").await?;
 
@@ -99,7 +102,7 @@ pub(crate) async fn run_check_perf(session: &Session, args: &CheckLoad) -> Resul
 }
 
 /// Prints the results of `check perf`, and fails if any put failed or any criterion was missed.
-fn report_perf(workload: &Workload, stats: &PutStats) -> Result<(), Failure> {
+fn report_perf(workload: &Workload, stats: &PutStats) -> Result<(), EtcdctlError> {
     let target_rate = f64::from(workload.puts_per_second);
     let actual_rate = stats.latencies_secs.len() as f64 / stats.duration.as_secs_f64();
     let max_latency_secs = stats.max_latency_secs();
@@ -135,13 +138,13 @@ fn report_perf(workload: &Workload, stats: &PutStats) -> Result<(), Failure> {
 
     let has_passed = !stats.has_errors() && results.iter().all(|result| result.has_passed);
     print_line(if has_passed { "PASS" } else { "FAIL" });
-    if has_passed { Ok(()) } else { Err(Failure::error("")) }
+    if has_passed { Ok(()) } else { Err(EtcdctlError::general("")) }
 }
 
 pub(crate) async fn run_check_data_scale(
     session: &Session,
-    args: &CheckLoad,
-) -> Result<(), Failure> {
+    args: &CheckLoadArgs,
+) -> Result<(), EtcdctlError> {
     let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-datascale/".as_ref());
     let (workload, clients) = prepare_check(session, args, prefix, "").await?;
     let memory_before = fetch_resident_bytes(session, "before").await?;
@@ -171,7 +174,7 @@ pub(crate) async fn run_check_data_scale(
     let used_mib = (memory_after? - memory_before) / f64::from(1 << 20);
     if stats.has_errors() {
         stats.print_errors();
-        return Err(Failure::error(""));
+        return Err(EtcdctlError::general(""));
     }
     print_line(&format!("PASS: Approximate system memory used : {used_mib:.2} MB."));
     Ok(())
@@ -183,10 +186,10 @@ pub(crate) async fn run_check_data_scale(
 /// `check perf` but not for `check datascale`.
 async fn prepare_check(
     session: &Session,
-    args: &CheckLoad,
+    args: &CheckLoadArgs,
     prefix: &OsStr,
     quote_mark: &str,
-) -> Result<(&'static Workload, Vec<Client>), Failure> {
+) -> Result<(&'static Workload, Vec<Client>), EtcdctlError> {
     let workload = find_workload(&args.load)?;
     let clients = connect_clients(session, workload).await?;
 
@@ -197,25 +200,29 @@ async fn prepare_check(
             "Warning: unless an earlier check left these keys, keep them and pass another --prefix",
         );
         let message = format!("prefix {quoted_prefix} has keys. Delete with {command} first");
-        return Err(Failure::new(INVALID_INPUT, message));
+        return Err(EtcdctlError::new(EXIT_INVALID_INPUT, message));
     }
     Ok((workload, clients))
 }
 
-fn find_workload(name: &str) -> Result<&'static Workload, Failure> {
+fn find_workload(name: &str) -> Result<&'static Workload, EtcdctlError> {
     let workload = WORKLOADS.iter().find(|workload| workload.names.contains(&name));
-    workload.ok_or_else(|| Failure::new(BAD_FEATURE, format!("unknown load option {name}")))
+    workload
+        .ok_or_else(|| EtcdctlError::new(EXIT_BAD_FEATURE, format!("unknown load option {name}")))
 }
 
-async fn connect_clients(session: &Session, workload: &Workload) -> Result<Vec<Client>, Failure> {
+async fn connect_clients(
+    session: &Session,
+    workload: &Workload,
+) -> Result<Vec<Client>, EtcdctlError> {
     let mut clients = Vec::new();
     while clients.len() < workload.client_count {
-        clients.push(session.client().await?);
+        clients.push(session.connect_to_cluster().await?);
     }
     Ok(clients)
 }
 
-async fn has_keys(client: &Client, prefix: &OsStr) -> Result<bool, Failure> {
+async fn has_keys(client: &Client, prefix: &OsStr) -> Result<bool, EtcdctlError> {
     let (key, range_end) = prefix_range(prefix);
     let request = pb::RangeRequest { key, range_end, limit: 1, ..Default::default() };
     Ok(!client.kv().range(request).await?.into_inner().kvs.is_empty())
@@ -302,9 +309,9 @@ async fn run_put_load(
     prefix: &OsStr,
     PutSize { key_len, value_len }: PutSize,
     schedule: PutSchedule,
-) -> Result<PutStats, Failure> {
+) -> Result<PutStats, EtcdctlError> {
     let mut stop_signals =
-        StopSignals::listen().map_err(|error| Failure::error(error.to_string()))?;
+        StopSignals::listen().map_err(|error| EtcdctlError::general(error.to_string()))?;
     let start_time = schedule.start_time;
     let schedule = Arc::new(Mutex::new(schedule));
     let value = Bytes::from(vec![0; value_len]);
@@ -321,14 +328,14 @@ async fn run_put_load(
     }
 
     let mut total_stats = PutStats::default();
-    let progress = mainstay_cli::progress::percent();
+    let progress = mainstay_cli::progress::new_percent_bar();
     let mut progress_ticks = tokio::time::interval(Duration::from_secs(1));
     let lock_schedule = || schedule.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         tokio::select! {
             join_result = workers.join_next() => {
                 let Some(join_result) = join_result else { break };
-                let stats = join_result.map_err(|error| Failure::error(error.to_string()))?;
+                let stats = join_result.map_err(|error| EtcdctlError::general(error.to_string()))?;
                 total_stats.latencies_secs.extend(stats.latencies_secs);
                 for (error, count) in stats.error_counts {
                     *total_stats.error_counts.entry(error).or_default() += count;
@@ -372,7 +379,7 @@ async fn run_put_worker(
         let start_time = Instant::now();
         match client.kv().put(request).await {
             Ok(_) => stats.latencies_secs.push(start_time.elapsed().as_secs_f64()),
-            Err(status) => *stats.error_counts.entry(status_text(&status)).or_default() += 1,
+            Err(status) => *stats.error_counts.entry(format_grpc_status(&status)).or_default() += 1,
         }
     }
 }
@@ -380,10 +387,10 @@ async fn run_put_worker(
 /// Deletes the keys that the check wrote, then compacts and defragments if requested.
 async fn clean_up(
     session: &Session,
-    args: &CheckLoad,
+    args: &CheckLoadArgs,
     prefix: &OsStr,
     client: &Client,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let (key, range_end) = prefix_range(prefix);
     let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
     let response = with_cleanup_timeout(client.kv().delete_range(request)).await?;
@@ -400,7 +407,7 @@ async fn clean_up(
         for endpoint in &session.endpoints() {
             let quoted_endpoint = quote(endpoint.as_bytes());
             print_line(&format!("Defragmenting {quoted_endpoint}"));
-            let client = session.connect(endpoint).await?;
+            let client = session.connect_to_endpoint(endpoint).await?;
             with_cleanup_timeout(client.maintenance().defragment(pb::DefragmentRequest {})).await?;
             print_line(&format!("Defragmented {quoted_endpoint}"));
         }
@@ -410,20 +417,20 @@ async fn clean_up(
 
 async fn with_cleanup_timeout<T>(
     call: impl Future<Output = Result<T, tonic::Status>>,
-) -> Result<T, Failure> {
+) -> Result<T, EtcdctlError> {
     match tokio::time::timeout(CLEANUP_TIMEOUT, call).await {
         Ok(result) => Ok(result?),
-        Err(_) => Err(Failure::error("context deadline exceeded")),
+        Err(_) => Err(EtcdctlError::general("context deadline exceeded")),
     }
 }
 
 /// Returns the resident memory of the member at the first endpoint, in bytes. `phase` is
 /// "before" or "after", and appears in the failure message.
-async fn fetch_resident_bytes(session: &Session, phase: &str) -> Result<f64, Failure> {
+async fn fetch_resident_bytes(session: &Session, phase: &str) -> Result<f64, EtcdctlError> {
     const METRIC_PREFIX: &str = "process_resident_memory_bytes ";
 
     let endpoints = session.endpoints();
-    let metrics = match http_get(&endpoints[0], &session.options(), "/metrics").await {
+    let metrics = match http_get(&endpoints[0], &session.client_options(), "/metrics").await {
         Ok(metrics) => metrics,
         Err(error) => {
             print_line(&format!("fetch error: {error}"));
@@ -435,6 +442,6 @@ async fn fetch_resident_bytes(session: &Session, phase: &str) -> Result<f64, Fai
         metrics.lines().find_map(|line| line.strip_prefix(METRIC_PREFIX)?.parse().ok());
     resident_bytes.ok_or_else(|| {
         print_line(&format!("FAIL: Could not read {METRIC_PREFIX}{phase} the put operations."));
-        Failure::error("")
+        EtcdctlError::general("")
     })
 }

@@ -4,32 +4,41 @@ use std::future::{Future, poll_fn};
 use std::task::Poll;
 use std::time::Instant;
 
-use mainstay_cli::etcdctl::{EndpointHashKv, Endpoints, MemberList};
+use mainstay_cli::etcdctl::{EndpointHashKvArgs, EndpointSelectionArgs, MemberListArgs};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::format_duration;
 
-use crate::error::{BAD_FEATURE, Failure, status_text};
+use crate::error::{EXIT_BAD_FEATURE, EtcdctlError, format_grpc_status};
 use crate::output::{EndpointHealth, print_error, print_line};
 use crate::session::Session;
 
-pub(crate) async fn run_member_list(session: &Session, args: &MemberList) -> Result<(), Failure> {
+pub(crate) async fn run_member_list(
+    session: &Session,
+    args: &MemberListArgs,
+) -> Result<(), EtcdctlError> {
     let is_linearizable = match args.consistency.as_str() {
         "l" => true,
         "s" => false,
         other => {
-            return Err(Failure::new(BAD_FEATURE, format!("unknown consistency flag {other:?}")));
+            return Err(EtcdctlError::new(
+                EXIT_BAD_FEATURE,
+                format!("unknown consistency flag {other:?}"),
+            ));
         }
     };
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::MemberListRequest { linearizable: is_linearizable };
     let response = session.with_command_timeout(client.cluster().member_list(request)).await?;
     session.printer.print_member_list(&response.into_inner())
 }
 
 /// Returns the configured endpoints or, with `--cluster`, the client URLs of all members.
-async fn select_endpoints(session: &Session, args: &Endpoints) -> Result<Vec<String>, Failure> {
+async fn select_endpoints(
+    session: &Session,
+    args: &EndpointSelectionArgs,
+) -> Result<Vec<String>, EtcdctlError> {
     if !args.cluster {
         return Ok(session.endpoints());
     }
@@ -37,17 +46,19 @@ async fn select_endpoints(session: &Session, args: &Endpoints) -> Result<Vec<Str
 }
 
 /// Fetches the member list from which `--cluster` takes its endpoints.
-async fn fetch_members(session: &Session) -> Result<Vec<pb::Member>, Failure> {
+async fn fetch_members(session: &Session) -> Result<Vec<pb::Member>, EtcdctlError> {
     let list_future = async {
-        let client = session.client().await?;
+        let client = session.connect_to_cluster().await?;
         let request = pb::MemberListRequest { linearizable: true };
         session.with_command_timeout(client.cluster().member_list(request)).await
     };
 
-    let response = list_future.await.map_err(|Failure { code, message, usage }| {
-        let message = format!("failed to fetch endpoints from etcd cluster member list: {message}");
-        Failure { code, message, usage }
-    })?;
+    let response =
+        list_future.await.map_err(|EtcdctlError { exit_code: code, message, usage }| {
+            let message =
+                format!("failed to fetch endpoints from etcd cluster member list: {message}");
+            EtcdctlError { exit_code: code, message, usage }
+        })?;
     Ok(response.into_inner().members)
 }
 
@@ -55,8 +66,8 @@ async fn fetch_members(session: &Session) -> Result<Vec<pb::Member>, Failure> {
 /// leader's clients are disrupted only once, after the other members have finished.
 async fn select_endpoints_leader_last(
     session: &Session,
-    args: &Endpoints,
-) -> Result<Vec<String>, Failure> {
+    args: &EndpointSelectionArgs,
+) -> Result<Vec<String>, EtcdctlError> {
     if !args.cluster {
         return Ok(session.endpoints());
     }
@@ -65,7 +76,7 @@ async fn select_endpoints_leader_last(
     let mut leader_id = None;
     for endpoint in members.iter().flat_map(|member| &member.client_ur_ls) {
         // Skip unreachable endpoints here. The caller reports them when it connects.
-        let Ok(client) = session.connect(endpoint).await else { continue };
+        let Ok(client) = session.connect_to_endpoint(endpoint).await else { continue };
         let status_result =
             session.with_command_timeout(client.maintenance().status(pb::StatusRequest {})).await;
         if let Ok(status) = status_result
@@ -84,8 +95,8 @@ async fn select_endpoints_leader_last(
 /// Checks all endpoints concurrently, and prints the results in order of completion.
 pub(crate) async fn run_endpoint_health(
     session: &Session,
-    args: &Endpoints,
-) -> Result<(), Failure> {
+    args: &EndpointSelectionArgs,
+) -> Result<(), EtcdctlError> {
     let endpoints = select_endpoints(session, args).await?;
     let health_checks =
         endpoints.into_iter().map(|endpoint| check_endpoint_health(session, endpoint));
@@ -93,7 +104,7 @@ pub(crate) async fn run_endpoint_health(
 
     session.printer.print_health(&results)?;
     if results.iter().any(|health| health.error.is_some()) {
-        return Err(Failure::error("unhealthy cluster"));
+        return Err(EtcdctlError::general("unhealthy cluster"));
     }
     Ok(())
 }
@@ -119,7 +130,7 @@ async fn collect_as_completed<T>(futures: impl Iterator<Item = impl Future<Outpu
 
 async fn check_endpoint_health(session: &Session, endpoint: String) -> EndpointHealth {
     let start_time = Instant::now();
-    let error = match session.connect(&endpoint).await {
+    let error = match session.connect_to_endpoint(&endpoint).await {
         Err(failure) => Some(failure.message),
         Ok(client) => match session.with_command_timeout(probe_health(&client)).await {
             Ok(alarms) if alarms.is_empty() => None,
@@ -150,12 +161,12 @@ async fn probe_health(client: &Client) -> Result<String, tonic::Status> {
 
 pub(crate) async fn run_endpoint_status(
     session: &Session,
-    args: &Endpoints,
-) -> Result<(), Failure> {
+    args: &EndpointSelectionArgs,
+) -> Result<(), EtcdctlError> {
     let mut responses = Vec::new();
     let mut has_failed = false;
     for endpoint in select_endpoints(session, args).await? {
-        let result = match session.connect(&endpoint).await {
+        let result = match session.connect_to_endpoint(&endpoint).await {
             Err(failure) => Err(failure),
             Ok(client) => {
                 session
@@ -175,17 +186,17 @@ pub(crate) async fn run_endpoint_status(
     }
 
     session.printer.print_endpoint_status(&responses)?;
-    if has_failed { Err(Failure::error("")) } else { Ok(()) }
+    if has_failed { Err(EtcdctlError::general("")) } else { Ok(()) }
 }
 
 pub(crate) async fn run_endpoint_hash_kv(
     session: &Session,
-    args: &EndpointHashKv,
-) -> Result<(), Failure> {
+    args: &EndpointHashKvArgs,
+) -> Result<(), EtcdctlError> {
     let mut responses = Vec::new();
     let mut last_failure = None;
     for endpoint in select_endpoints(session, &args.endpoints).await? {
-        let result = match session.connect(&endpoint).await {
+        let result = match session.connect_to_endpoint(&endpoint).await {
             Err(failure) => Err(failure),
             Ok(client) => {
                 let request = pb::HashKvRequest { revision: args.rev };
@@ -209,16 +220,16 @@ pub(crate) async fn run_endpoint_hash_kv(
     last_failure.map_or(Ok(()), Err)
 }
 
-pub(crate) async fn run_alarm_list(session: &Session) -> Result<(), Failure> {
-    let client = session.client().await?;
+pub(crate) async fn run_alarm_list(session: &Session) -> Result<(), EtcdctlError> {
+    let client = session.connect_to_cluster().await?;
     let response = session
         .with_command_timeout(client.maintenance().alarm(pb::AlarmRequest::default()))
         .await?;
     session.printer.print_alarms(&response.into_inner())
 }
 
-pub(crate) async fn run_alarm_disarm(session: &Session) -> Result<(), Failure> {
-    let client = session.client().await?;
+pub(crate) async fn run_alarm_disarm(session: &Session) -> Result<(), EtcdctlError> {
+    let client = session.connect_to_cluster().await?;
     let mut maintenance = client.maintenance();
     let response = session
         .with_command_timeout(async {
@@ -242,13 +253,16 @@ pub(crate) async fn run_alarm_disarm(session: &Session) -> Result<(), Failure> {
     session.printer.print_alarms(&response)
 }
 
-pub(crate) async fn run_defrag(session: &Session, args: &Endpoints) -> Result<(), Failure> {
+pub(crate) async fn run_defrag(
+    session: &Session,
+    args: &EndpointSelectionArgs,
+) -> Result<(), EtcdctlError> {
     let mut has_failed = false;
     for endpoint in select_endpoints_leader_last(session, args).await? {
         let start_time = Instant::now();
         // Defragmenting a large database takes longer than the default timeout, so the timeout
         // applies only if it was set explicitly.
-        let result = match session.connect(&endpoint).await {
+        let result = match session.connect_to_endpoint(&endpoint).await {
             Err(failure) => Err(failure.message),
             Ok(client) => {
                 let mut maintenance = client.maintenance();
@@ -260,7 +274,7 @@ pub(crate) async fn run_defrag(session: &Session, args: &Endpoints) -> Result<()
                         .map(drop)
                         .map_err(|failure| failure.message)
                 } else {
-                    defrag_call.await.map(drop).map_err(|status| status_text(&status))
+                    defrag_call.await.map(drop).map_err(|status| format_grpc_status(&status))
                 }
             }
         };
@@ -279,5 +293,5 @@ pub(crate) async fn run_defrag(session: &Session, args: &Endpoints) -> Result<()
         }
     }
 
-    if has_failed { Err(Failure::error("")) } else { Ok(()) }
+    if has_failed { Err(EtcdctlError::general("")) } else { Ok(()) }
 }

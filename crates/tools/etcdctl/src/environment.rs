@@ -5,10 +5,10 @@ use std::ffi::{OsStr, OsString};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args as _, CommandFactory as _};
 use mainstay_cli::args::{parse, parse_with_matches};
-use mainstay_cli::etcdctl::{Command, Endpoints, Etcdctl};
+use mainstay_cli::etcdctl::{EndpointSelectionArgs, EtcdctlArgs, EtcdctlCommand};
 use serde_json::json;
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::kubeadm;
 use crate::output::print_error;
 
@@ -19,16 +19,15 @@ const CONFLICT_MESSAGE: &str = "conflicting environment variable is shadowed by 
 /// returns whether `--command-timeout` was set, either as a flag or as a variable.
 ///
 /// Fails if both a variable and its flag are set. Unknown or invalid variables cause a warning.
-// RENAME apply=reparse_with_env_flags
-pub(crate) fn apply(
+pub(crate) fn reparse_with_env_flags(
     args: &[OsString],
-    command: &Command,
+    command: &EtcdctlCommand,
     matches: &ArgMatches,
-) -> Result<(Etcdctl, bool), Failure> {
-    let root_command = Etcdctl::command();
+) -> Result<(EtcdctlArgs, bool), EtcdctlError> {
+    let root_command = EtcdctlArgs::command();
     let mut flags: Vec<_> = root_command.get_arguments().map(|flag| (flag, matches)).collect();
     // Upstream defines `--cluster` on the `endpoint` group. No other group has its own flags.
-    let endpoint_group = Endpoints::augment_args(clap::Command::new("endpoint"));
+    let endpoint_group = EndpointSelectionArgs::augment_args(clap::Command::new("endpoint"));
     if let Some((_, sub_matches)) =
         matches.subcommand_matches("endpoint").and_then(ArgMatches::subcommand)
     {
@@ -43,7 +42,7 @@ pub(crate) fn apply(
         };
         let Some((flag, matches)) = flags.iter().find(|(flag, _)| env_var_name(flag) == name)
         else {
-            let is_watch_variable = matches!(command, Command::Watch(_))
+            let is_watch_variable = matches!(command, EtcdctlCommand::Watch(_))
                 && matches!(name, "ETCDCTL_WATCH_KEY" | "ETCDCTL_WATCH_RANGE_END");
             // Most scripts set `ETCDCTL_API=3`, which upstream requires or silently accepts in
             // versions up to 3.5.
@@ -58,7 +57,7 @@ pub(crate) fn apply(
         if is_set_explicitly(matches, flag.get_id().as_str()) {
             // Upstream prints this as a log line, not as an error.
             log_variable_problem("fatal", CONFLICT_MESSAGE, name);
-            return Err(Failure::error(""));
+            return Err(EtcdctlError::general(""));
         }
         if !value.is_empty() {
             combined_args.extend(build_flag_arg(flag, &value));
@@ -66,16 +65,19 @@ pub(crate) fn apply(
     }
 
     combined_args.extend_from_slice(args);
-    let (mut cli, matches) = parse_with_matches::<Etcdctl>(&combined_args)?;
+    let (mut cli, matches) = parse_with_matches::<EtcdctlArgs>(&combined_args)?;
     if cli.global.kubeadm {
-        kubeadm::use_member(&mut cli.global, is_set_explicitly(&matches, "endpoints"));
+        kubeadm::apply_connection_defaults(
+            &mut cli.global,
+            is_set_explicitly(&matches, "endpoints"),
+        );
     }
-    if let Command::Archive(command) = &mut cli.command {
+    if let EtcdctlCommand::Archive(command) = &mut cli.command {
         command.allow_missing_url();
         if cli.global.kubeadm
             && let Some(source) = command.source_mut()
         {
-            kubeadm::use_archive(source)?;
+            kubeadm::apply_archive_defaults(source)?;
         }
     }
 
@@ -93,7 +95,7 @@ fn build_flag_arg(flag: &Arg, value: &OsStr) -> Option<OsString> {
     let flag_prefix = format!("--{}=", flag.get_long().unwrap_or_default());
     let arg = OsString::from_iter([flag_prefix.as_ref(), value]);
     // Validate the value with `endpoint health`, which accepts the global flags and `--cluster`.
-    if parse::<Etcdctl>(&["endpoint".into(), "health".into(), arg.clone()]).is_ok() {
+    if parse::<EtcdctlArgs>(&["endpoint".into(), "health".into(), arg.clone()]).is_ok() {
         return Some(arg);
     }
 

@@ -9,82 +9,91 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_cli::archive::Time;
-use mainstay_cli::insight::{Console, Doctor, Du, Events, History, Insight, Offline, Show};
-use mainstay_diagnostics::storage::{self, Storage};
+use mainstay_cli::archive::TimestampArg;
+use mainstay_cli::insight::{
+    ConsoleArgs, DiskUsageArgs, DoctorArgs, EventsArgs, HistoryArgs, InsightCommand,
+    OfflineSnapshotArgs, ShowArgs,
+};
+use mainstay_diagnostics::storage::{self, StorageUsage};
 use mainstay_diagnostics::{
-    Report, Source, Span, State, doctor, events, history, one_line, shell_word, slow,
+    DiagnosticReport, InspectedCluster, ReportSource, ReportSpan, doctor, events, history,
+    sanitize_line, shell_quote, slow,
 };
 use mainstay_etcdutl::archive::SnapshotCopy;
-use mainstay_kube_objects::{LineKind, Object, printable, printable_json};
+use mainstay_kube_objects::{DecodedValue, DiffLineKind, printable, printable_json};
 use mainstay_proto::mainstaypb::{KeysRequest, keys_request::Order};
 use ratatui::crossterm::style::Stylize as _;
 use serde_json::{Value, json};
 
-use crate::error::{BAD_FEATURE, Failure, status_text};
+use crate::error::{EXIT_BAD_FEATURE, EtcdctlError, format_grpc_status};
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
 
-impl From<mainstay_diagnostics::Error> for Failure {
-    fn from(error: mainstay_diagnostics::Error) -> Failure {
+impl From<mainstay_diagnostics::Error> for EtcdctlError {
+    fn from(error: mainstay_diagnostics::Error) -> EtcdctlError {
         let message = match error {
-            mainstay_diagnostics::Error::Call(status) => status_text(&status),
+            mainstay_diagnostics::Error::Call(status) => format_grpc_status(&status),
             error => error.to_string(),
         };
-        Failure::error(one_line(&message))
+        EtcdctlError::general(sanitize_line(&message))
     }
 }
 
-pub(crate) async fn run(session: &Session, command: &Insight) -> Result<(), Failure> {
+pub(crate) async fn run(session: &Session, command: &InsightCommand) -> Result<(), EtcdctlError> {
     if matches!(session.printer.format, OutputFormat::Fields | OutputFormat::Protobuf) {
-        return Err(Failure::new(
-            BAD_FEATURE,
+        return Err(EtcdctlError::new(
+            EXIT_BAD_FEATURE,
             "this command supports only the simple and json output formats",
         ));
     }
 
     match command {
-        Insight::Show(args) => run_show(session, args).await,
-        Insight::History(args) => run_history(session, args).await,
-        Insight::Du(args) => run_du(session, args).await,
-        Insight::Top(args) => top::run(session, args).await,
-        Insight::Slow(args) => print_recent_events(session, args, slow::report).await,
-        Insight::Events(args) => print_recent_events(session, args, events::report).await,
-        Insight::Doctor(args) => match run_doctor(session, args).await {
+        InsightCommand::Show(args) => run_show(session, args).await,
+        InsightCommand::History(args) => run_history(session, args).await,
+        InsightCommand::Du(args) => run_du(session, args).await,
+        InsightCommand::Top(args) => top::run(session, args).await,
+        InsightCommand::Slow(args) => print_recent_events(session, args, slow::report).await,
+        InsightCommand::Events(args) => print_recent_events(session, args, events::report).await,
+        InsightCommand::Doctor(args) => match run_doctor(session, args).await {
             Ok(0) => Ok(()),
-            Ok(code) => Err(Failure::new(code, "")),
-            Err(failure) => Err(Failure { code: doctor::UNKNOWN_EXIT_CODE, ..failure }),
+            Ok(code) => Err(EtcdctlError::new(code, "")),
+            Err(failure) => Err(EtcdctlError { exit_code: doctor::UNKNOWN_EXIT_CODE, ..failure }),
         },
-        Insight::Console(args) => run_console(session, args).await,
-        Insight::Settings(args) => settings::run(session, args).await,
+        InsightCommand::Console(args) => run_console(session, args).await,
+        InsightCommand::Settings(args) => settings::run(session, args).await,
     }
 }
 
 /// Connects to the cluster or opens a snapshot. A returned snapshot copy must outlive the source.
 async fn open_source_quietly(
     session: &Session,
-    offline: &Offline,
-) -> Result<(Source, Option<SnapshotCopy>), Failure> {
+    offline: &OfflineSnapshotArgs,
+) -> Result<(ReportSource, Option<SnapshotCopy>), EtcdctlError> {
     let Some(path) = &offline.snapshot else {
-        let client = session.client().await?;
+        let client = session.connect_to_cluster().await?;
         let timeout = session.flags.command_timeout;
         return Ok((
-            Source::cluster(client, session.endpoints(), session.options(), timeout),
+            ReportSource::from_cluster(
+                client,
+                session.endpoints(),
+                session.client_options(),
+                timeout,
+            ),
             None,
         ));
     };
 
-    let _spinner = mainstay_cli::progress::wait("opening the snapshot");
+    let _spinner = mainstay_cli::progress::start_spinner("opening the snapshot");
     let snapshot_copy = SnapshotCopy::open(path, offline.archive_keys.as_ref())
-        .map_err(|error| Failure::error(format!("{error:#}")))?;
-    Ok((Source::snapshot(&snapshot_copy.machine), Some(snapshot_copy)))
+        .map_err(|error| EtcdctlError::general(format!("{error:#}")))?;
+    Ok((ReportSource::from_snapshot(&snapshot_copy.machine), Some(snapshot_copy)))
 }
 
 /// Like [`open_source_quietly`], but scans show a progress bar on a terminal.
 async fn open_source(
     session: &Session,
-    offline: &Offline,
-) -> Result<(Source, Option<SnapshotCopy>), Failure> {
+    offline: &OfflineSnapshotArgs,
+) -> Result<(ReportSource, Option<SnapshotCopy>), EtcdctlError> {
     let (source, snapshot_copy) = open_source_quietly(session, offline).await?;
 
     let progress_bar = std::sync::Mutex::new(None);
@@ -92,7 +101,7 @@ async fn open_source(
         let Ok(mut progress_bar) = progress_bar.lock() else { return };
         if scanned_count < total_count {
             progress_bar
-                .get_or_insert_with(mainstay_cli::progress::percent)
+                .get_or_insert_with(mainstay_cli::progress::new_percent_bar)
                 .set_position(scanned_count * 100 / total_count);
         } else {
             *progress_bar = None;
@@ -105,9 +114,9 @@ fn is_json_output(session: &Session) -> bool {
     session.printer.format == OutputFormat::Json
 }
 
-fn print_report(session: &Session, report: &Report) {
+fn print_report(session: &Session, report: &DiagnosticReport) {
     let output =
-        if is_json_output(session) { printable_json(&report.json()) } else { report.text() };
+        if is_json_output(session) { printable_json(&report.to_json()) } else { report.to_text() };
     print_line(&output);
 }
 
@@ -120,53 +129,53 @@ fn saturating_seconds(duration: Duration) -> u32 {
 }
 
 /// Converts `--at` to the end of a span in Unix milliseconds, where 0 means now.
-fn span_end_ms(end_time: Option<Time>) -> i64 {
+fn span_end_ms(end_time: Option<TimestampArg>) -> i64 {
     end_time.map_or(0, |time| time.0.cast_signed())
 }
 
-async fn run_show(session: &Session, args: &Show) -> Result<(), Failure> {
+async fn run_show(session: &Session, args: &ShowArgs) -> Result<(), EtcdctlError> {
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
     let key = args.key.as_bytes();
     let Some(kv) = source.get(key, args.rev).await? else {
-        let hint = format!("for a deleted key try: etcdctl history {}", shell_word(key));
-        return Err(Failure::error(format!("{} does not exist; {hint}", printable(key))));
+        let hint = format!("for a deleted key try: etcdctl history {}", shell_quote(key));
+        return Err(EtcdctlError::general(format!("{} does not exist; {hint}", printable(key))));
     };
 
-    let object = match Object::decode(key, &kv.value, kv.mod_revision).reveal(args.reveal) {
+    let object = match DecodedValue::decode(key, &kv.value, kv.mod_revision).reveal(args.reveal) {
         // Applying a masked Secret would overwrite its data with the placeholders.
         object if args.for_apply && object.is_masked() => {
-            return Err(Failure::bad_args("--for-apply requires --reveal for a Secret"));
+            return Err(EtcdctlError::bad_args("--for-apply requires --reveal for a Secret"));
         }
-        object if args.for_apply => object.for_apply(),
+        object if args.for_apply => object.without_server_fields(),
         object if args.show_managed_fields => object,
         object => object.without_managed_fields(),
     };
 
     if is_json_output(session) {
         let document = if args.for_apply {
-            object.json()
+            object.to_json()
         } else {
             json!({
                 "key": printable(key),
                 "revision": kv.mod_revision,
                 "type": object.describe(),
                 "masked": object.is_masked(),
-                "value": object.json(),
+                "value": object.to_json(),
             })
         };
         print_line(&printable_json(&document));
     } else if args.for_apply {
-        let Some(manifest) = object.json_text() else {
+        let Some(manifest) = object.to_pretty_json() else {
             let message =
                 format!("{} is not a Kubernetes object: {}", printable(key), object.describe());
-            return Err(Failure::error(message));
+            return Err(EtcdctlError::general(message));
         };
         print_line(manifest.trim_end());
     } else {
-        print_line(object.text().trim_end_matches('\n'));
+        print_line(object.to_text().trim_end_matches('\n'));
     }
 
-    if let Some(warning) = source.staleness() {
+    if let Some(warning) = source.staleness_warning() {
         print_error(&warning);
     }
     if object.is_masked() {
@@ -175,9 +184,9 @@ async fn run_show(session: &Session, args: &Show) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn run_history(session: &Session, args: &History) -> Result<(), Failure> {
+async fn run_history(session: &Session, args: &HistoryArgs) -> Result<(), EtcdctlError> {
     if args.deleted && !args.prefix {
-        return Err(Failure::bad_args("--deleted requires --prefix"));
+        return Err(EtcdctlError::bad_args("--deleted requires --prefix"));
     }
 
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
@@ -185,11 +194,12 @@ async fn run_history(session: &Session, args: &History) -> Result<(), Failure> {
     if args.prefix {
         let order = if args.deleted { Order::Deletion } else { Order::Change }.into();
         let request = KeysRequest { prefix: key, order, limit: args.limit, ..Default::default() };
-        print_report(session, &storage::keys(&source, request).await?);
+        print_report(session, &storage::keys_report(&source, request).await?);
         return Ok(());
     }
 
-    let history = history::History::fetch(&source, key, args.limit as usize, args.reveal).await?;
+    let history =
+        history::DecodedKeyHistory::fetch(&source, key, args.limit as usize, args.reveal).await?;
     let max_diffs = if args.diff { usize::MAX } else { 0 };
     let diffs = history.revisions().take(max_diffs).map(|(entry, previous_object)| {
         let versions = entry.object.as_ref().zip(previous_object);
@@ -197,7 +207,7 @@ async fn run_history(session: &Session, args: &History) -> Result<(), Failure> {
     });
 
     if is_json_output(session) {
-        let mut report = history.report().json();
+        let mut report = history.report().to_json();
         for (index, (_, lines)) in diffs.enumerate() {
             report["rows"][index]["diff"] =
                 lines.map_or(Value::Null, |lines| lines.iter().map(ToString::to_string).collect());
@@ -212,8 +222,8 @@ async fn run_history(session: &Session, args: &History) -> Result<(), Failure> {
         print_line(&format!("\nrevision {revision}"));
         for line in lines {
             let styled_line = match line.kind {
-                LineKind::Removed if should_use_color() => line.to_string().red().to_string(),
-                LineKind::Added if should_use_color() => line.to_string().green().to_string(),
+                DiffLineKind::Removed if should_use_color() => line.to_string().red().to_string(),
+                DiffLineKind::Added if should_use_color() => line.to_string().green().to_string(),
                 _ => line.to_string(),
             };
             print_line(&styled_line);
@@ -227,7 +237,7 @@ fn should_use_color() -> bool {
         && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-async fn run_du(session: &Session, args: &Du) -> Result<(), Failure> {
+async fn run_du(session: &Session, args: &DiskUsageArgs) -> Result<(), EtcdctlError> {
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
     let prefix = args.prefix.as_deref().map(argument_to_bytes).unwrap_or_default();
     if args.keys {
@@ -237,19 +247,19 @@ async fn run_du(session: &Session, args: &Du) -> Result<(), Failure> {
             limit: args.limit,
             ..Default::default()
         };
-        print_report(session, &storage::keys(&source, request).await?);
+        print_report(session, &storage::keys_report(&source, request).await?);
         return Ok(());
     }
 
-    let storage = Storage::fetch(&source, prefix).await?;
+    let storage = StorageUsage::fetch(&source, prefix).await?;
     let report = storage.report().limit(args.limit as usize);
     if !is_json_output(session) {
-        print_line(&report.text());
+        print_line(&report.to_text());
         return Ok(());
     }
 
-    let mut document = report.json();
-    if let Some((db, parts)) = storage.parts() {
+    let mut document = report.to_json();
+    if let Some((db, parts)) = storage.db_breakdown() {
         document["db"] =
             parts.into_iter().map(|(name, bytes)| (name.replace(' ', "_"), bytes)).collect();
         document["db"]["size"] = db.bytes.into();
@@ -261,31 +271,34 @@ async fn run_du(session: &Session, args: &Du) -> Result<(), Failure> {
 
 async fn print_recent_events(
     session: &Session,
-    args: &Events,
-    build_report: fn(&State) -> Report,
-) -> Result<(), Failure> {
-    let (source, _) = open_source(session, &Offline::default()).await?;
-    let span = Span {
+    args: &EventsArgs,
+    build_report: fn(&InspectedCluster) -> DiagnosticReport,
+) -> Result<(), EtcdctlError> {
+    let (source, _) = open_source(session, &OfflineSnapshotArgs::default()).await?;
+    let span = ReportSpan {
         until: span_end_ms(args.at),
         event_seconds: saturating_seconds(args.since),
-        ..Span::last(1, 1)
+        ..ReportSpan::ending_now(1, 1)
     };
-    let state = source.state(span).await?;
+    let state = source.fetch_state(span).await?;
     print_report(session, &build_report(&state).limit(args.limit as usize));
     Ok(())
 }
 
 /// Prints the diagnosis and returns the exit code for it.
-async fn run_doctor(session: &Session, args: &Doctor) -> Result<u8, Failure> {
+async fn run_doctor(session: &Session, args: &DoctorArgs) -> Result<u8, EtcdctlError> {
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
     let diagnosis = doctor::examine(&source, args.values).await?;
-    let output =
-        if is_json_output(session) { printable_json(&diagnosis.json()) } else { diagnosis.text() };
+    let output = if is_json_output(session) {
+        printable_json(&diagnosis.to_json())
+    } else {
+        diagnosis.to_text()
+    };
     print_line(&output);
     Ok(diagnosis.exit_code())
 }
 
-async fn run_console(session: &Session, args: &Console) -> Result<(), Failure> {
+async fn run_console(session: &Session, args: &ConsoleArgs) -> Result<(), EtcdctlError> {
     let (source, _snapshot_copy) = open_source_quietly(session, &args.offline).await?;
     let source_name = args
         .offline
@@ -294,7 +307,10 @@ async fn run_console(session: &Session, args: &Console) -> Result<(), Failure> {
         .map_or_else(|| session.endpoints().join(", "), |path| path.display().to_string());
 
     let to_failure = |error| {
-        Failure::error(format!("the console cannot listen on port {} (--port): {error}", args.port))
+        EtcdctlError::general(format!(
+            "the console cannot listen on port {} (--port): {error}",
+            args.port
+        ))
     };
     let listener = mainstay_console::listen(args.port).await.map_err(to_failure)?;
     let port = listener.local_addr().map_err(to_failure)?.port();

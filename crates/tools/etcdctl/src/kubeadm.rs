@@ -2,19 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use mainstay_cli::archive::Source;
-use mainstay_cli::etcdctl::Global;
+use mainstay_cli::archive::ArchiveSourceArgs;
+use mainstay_cli::etcdctl::GlobalArgs;
 use serde_json::Value;
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 
-// RENAME MANIFEST=MANIFEST_PATH
-pub(crate) const MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
+pub(crate) const MANIFEST_PATH: &str = "/etc/kubernetes/manifests/etcd.yaml";
 const PKI_DIR: &str = "/etc/kubernetes/pki/etcd";
 
 /// Fills in the endpoint and the certificates of this host's member.
-// RENAME use_member=apply_connection_defaults
-pub(crate) fn use_member(flags: &mut Global, has_endpoints: bool) {
+pub(crate) fn apply_connection_defaults(flags: &mut GlobalArgs, has_endpoints: bool) {
     if !has_endpoints {
         flags.endpoints = vec!["https://127.0.0.1:2379".to_owned()];
     }
@@ -28,14 +26,13 @@ pub(crate) fn use_member(flags: &mut Global, has_endpoints: bool) {
 }
 
 /// Fills in the archive URL, configuration file and key file from the static pod manifest.
-// RENAME use_archive=apply_archive_defaults
-pub(crate) fn use_archive(source: &mut Source) -> Result<(), Failure> {
+pub(crate) fn apply_archive_defaults(source: &mut ArchiveSourceArgs) -> Result<(), EtcdctlError> {
     // The archive's encryption keys do not apply to a snapshot file.
     if source.url.as_ref().is_some_and(|url| Path::new(url).is_file()) {
         return Ok(());
     }
 
-    let manifest = std::fs::read_to_string(MANIFEST).unwrap_or_default();
+    let manifest = std::fs::read_to_string(MANIFEST_PATH).unwrap_or_default();
     let pod: Value = serde_saphyr::from_str(&manifest).unwrap_or_default();
     apply_pod_archive_flags(source, &pod["spec"]);
     if pod.is_null() {
@@ -48,17 +45,17 @@ pub(crate) fn use_archive(source: &mut Source) -> Result<(), Failure> {
     }
 
     if source.url.is_none() {
-        return Err(Failure::bad_args(format!(
-            "{MANIFEST} cannot be read or does not contain --archive-url: specify the URL"
+        return Err(EtcdctlError::bad_args(format!(
+            "{MANIFEST_PATH} cannot be read or does not contain --archive-url: specify the URL"
         )));
     }
     Ok(())
 }
 
-fn apply_pod_archive_flags(source: &mut Source, pod_spec: &Value) {
+fn apply_pod_archive_flags(source: &mut ArchiveSourceArgs, pod_spec: &Value) {
     let container = &pod_spec["containers"][0];
     let find_flag_value = |name: &str| {
-        let args = items(&container["command"]).chain(items(&container["args"]));
+        let args = array_items(&container["command"]).chain(array_items(&container["args"]));
         args.filter_map(|arg| arg.as_str()?.strip_prefix(name)?.strip_prefix('=')).next_back()
     };
     let to_host_path = |path: &str| path_on_host(pod_spec, Path::new(path));
@@ -79,19 +76,19 @@ fn apply_pod_archive_flags(source: &mut Source, pod_spec: &Value) {
 pub(crate) fn path_on_host(pod_spec: &Value, path: &Path) -> PathBuf {
     let resolve_in_mount = |mount: &Value| {
         let relative_path = path.strip_prefix(mount["mountPath"].as_str()?).ok()?;
-        let volume = items(&pod_spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
+        let volume =
+            array_items(&pod_spec["volumes"]).find(|volume| volume["name"] == mount["name"])?;
         let host_dir = Path::new(volume["hostPath"]["path"].as_str()?);
         Some((relative_path.iter().count(), host_dir.iter().chain(relative_path).collect()))
     };
 
     let best_match =
-        items(&pod_spec["containers"][0]["volumeMounts"]).filter_map(resolve_in_mount).min();
+        array_items(&pod_spec["containers"][0]["volumeMounts"]).filter_map(resolve_in_mount).min();
     best_match.map_or_else(|| path.into(), |(_, path)| path)
 }
 
 /// Iterates over the elements of a JSON array. Any other value is treated as empty.
-// RENAME items=array_items
-pub(crate) fn items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
+pub(crate) fn array_items(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
@@ -108,8 +105,12 @@ mod tests {
             }],
             "volumes": [{"name": "archive", "hostPath": {"path": "/mnt/nfs"}}],
         });
-        let mut source =
-            Source { url: None, archive_config: None, archive_keys: None, timeline: None };
+        let mut source = ArchiveSourceArgs {
+            url: None,
+            archive_config: None,
+            archive_keys: None,
+            timeline: None,
+        };
 
         apply_pod_archive_flags(&mut source, &pod_spec);
         assert_eq!(source.url.unwrap(), "file:///mnt/nfs/a");

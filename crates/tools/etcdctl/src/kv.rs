@@ -4,27 +4,27 @@ use std::io::Read as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 use bytes::Bytes;
-use mainstay_cli::etcdctl::{Compaction, Del, Get, KeyRange, Put};
+use mainstay_cli::etcdctl::{CompactionArgs, DelArgs, GetArgs, KeyRangeArgs, PutArgs};
 use mainstay_cli::quote::quote;
-use mainstay_env_os::Blocking;
+use mainstay_env_os::BlockingStream;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::prefix_end;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::error::{BAD_FEATURE, Failure, parse_int, text};
+use crate::error::{EXIT_BAD_FEATURE, EtcdctlError, parse_int, require_utf8};
 use crate::output::{OutputFormat, Printer, print_error, print_line};
 use crate::session::Session;
 
-pub(crate) async fn run_get(session: &Session, args: &Get) -> Result<(), Failure> {
+pub(crate) async fn run_get(session: &Session, args: &GetArgs) -> Result<(), EtcdctlError> {
     let request = build_range_request(args)?;
     if args.print_value_only && session.printer.format != OutputFormat::Simple {
-        return Err(Failure::bad_args("print-value-only is only for `--write-out=simple`"));
+        return Err(EtcdctlError::bad_args("print-value-only is only for `--write-out=simple`"));
     }
     if args.count_only && session.printer.format != OutputFormat::Fields {
-        return Err(Failure::bad_args("--count-only is only for `--write-out=fields`"));
+        return Err(EtcdctlError::bad_args("--count-only is only for `--write-out=fields`"));
     }
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let response = if args.stream {
         fetch_range_stream(session, &client, request).await?
     } else {
@@ -39,7 +39,7 @@ async fn fetch_range_stream(
     session: &Session,
     client: &mainstay_client::Client,
     request: pb::RangeRequest,
-) -> Result<pb::RangeResponse, Failure> {
+) -> Result<pb::RangeResponse, EtcdctlError> {
     session
         .with_command_timeout(async {
             let mut kv_client = client.kv();
@@ -58,10 +58,10 @@ async fn fetch_range_stream(
 }
 
 /// Builds the request for a `get` command, either standalone or inside a transaction.
-pub(crate) fn build_range_request(args: &Get) -> Result<pb::RangeRequest, Failure> {
+pub(crate) fn build_range_request(args: &GetArgs) -> Result<pb::RangeRequest, EtcdctlError> {
     let (key, range_end) = parse_key_range("get", &args.range)?;
     if args.keys_only && args.count_only {
-        return Err(Failure::bad_args(
+        return Err(EtcdctlError::bad_args(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
     }
@@ -69,7 +69,10 @@ pub(crate) fn build_range_request(args: &Get) -> Result<pb::RangeRequest, Failur
         "l" => false,
         "s" => true,
         other => {
-            return Err(Failure::new(BAD_FEATURE, format!("unknown consistency flag {other:?}")));
+            return Err(EtcdctlError::new(
+                EXIT_BAD_FEATURE,
+                format!("unknown consistency flag {other:?}"),
+            ));
         }
     };
 
@@ -92,20 +95,26 @@ pub(crate) fn build_range_request(args: &Get) -> Result<pb::RangeRequest, Failur
     let check_revision_bounds = |revision_kind: &str, min: i64, max: i64| {
         let message =
             format!("getMin{revision_kind}Rev(={min}) > getMax{revision_kind}Rev(={max})");
-        if max > 0 && min > max { Err(Failure::new(BAD_FEATURE, message)) } else { Ok(()) }
+        if max > 0 && min > max {
+            Err(EtcdctlError::new(EXIT_BAD_FEATURE, message))
+        } else {
+            Ok(())
+        }
     };
     check_revision_bounds("Create", request.min_create_revision, request.max_create_revision)?;
     check_revision_bounds("Mod", request.min_mod_revision, request.max_mod_revision)?;
     Ok(request)
 }
 
-fn apply_sort_flags(args: &Get, request: &mut pb::RangeRequest) -> Result<(), Failure> {
+fn apply_sort_flags(args: &GetArgs, request: &mut pb::RangeRequest) -> Result<(), EtcdctlError> {
     let order_name = args.order.as_str();
     let order = match order_name.to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
-        _ => return Err(Failure::new(BAD_FEATURE, format!("bad sort order {order_name}"))),
+        _ => {
+            return Err(EtcdctlError::new(EXIT_BAD_FEATURE, format!("bad sort order {order_name}")));
+        }
     };
 
     let target_name = args.sort_by.as_str();
@@ -115,7 +124,12 @@ fn apply_sort_flags(args: &Get, request: &mut pb::RangeRequest) -> Result<(), Fa
         "MODIFY" => SortTarget::Mod,
         "VALUE" => SortTarget::Value,
         "VERSION" => SortTarget::Version,
-        _ => return Err(Failure::new(BAD_FEATURE, format!("bad sort target {target_name}"))),
+        _ => {
+            return Err(EtcdctlError::new(
+                EXIT_BAD_FEATURE,
+                format!("bad sort target {target_name}"),
+            ));
+        }
     };
 
     // Ascending key order is the default, so the Go client does not request a sort for it.
@@ -129,12 +143,12 @@ fn apply_sort_flags(args: &Get, request: &mut pb::RangeRequest) -> Result<(), Fa
 }
 
 /// Returns the key and the range end that the arguments and `--prefix` or `--from-key` describe.
-fn parse_key_range(command: &str, args: &KeyRange) -> Result<(Bytes, Bytes), Failure> {
+fn parse_key_range(command: &str, args: &KeyRangeArgs) -> Result<(Bytes, Bytes), EtcdctlError> {
     let range_end = args.args.get(1);
     // `get` ignores extra arguments. `del` rejects them, because they may be a mistake.
     let max_args = if command == "del" { 2 } else { usize::MAX };
     let Some(key) = args.args.first().filter(|_| args.args.len() <= max_args) else {
-        return Err(Failure::bad_args(format!(
+        return Err(EtcdctlError::bad_args(format!(
             "{command} command needs one argument as key and an optional argument as range_end"
         )));
     };
@@ -142,12 +156,12 @@ fn parse_key_range(command: &str, args: &KeyRange) -> Result<(Bytes, Bytes), Fai
     let is_prefix = args.prefix;
     let is_from_key = args.from_key;
     if is_prefix && is_from_key {
-        return Err(Failure::bad_args(
+        return Err(EtcdctlError::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
         ));
     }
     if range_end.is_some() && (is_prefix || is_from_key) {
-        return Err(Failure::bad_args(
+        return Err(EtcdctlError::bad_args(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
         ));
     }
@@ -166,36 +180,37 @@ fn parse_key_range(command: &str, args: &KeyRange) -> Result<(Bytes, Bytes), Fai
     })
 }
 
-pub(crate) async fn run_put(session: &Session, args: &Put) -> Result<(), Failure> {
+pub(crate) async fn run_put(session: &Session, args: &PutArgs) -> Result<(), EtcdctlError> {
     let mut read_stdin = || {
         let mut value = Vec::new();
-        Blocking(std::io::stdin())
+        BlockingStream(std::io::stdin())
             .read_to_end(&mut value)
-            .map_err(|error| Failure::error(error.to_string()))?;
+            .map_err(|error| EtcdctlError::general(error.to_string()))?;
         Ok(value)
     };
     let request = build_put_request(args, &mut read_stdin)?;
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let response = session.with_command_timeout(client.kv().put(request)).await?.into_inner();
     session.printer.print_put(&response)
 }
 
 /// Builds the request for a `put` command. Calls `read_value` if there is no value argument.
 pub(crate) fn build_put_request(
-    args: &Put,
-    read_value: &mut dyn FnMut() -> Result<Vec<u8>, Failure>,
-) -> Result<pb::PutRequest, Failure> {
+    args: &PutArgs,
+    read_value: &mut dyn FnMut() -> Result<Vec<u8>, EtcdctlError>,
+) -> Result<pb::PutRequest, EtcdctlError> {
     let mut positional_args = args.args.iter();
-    let usage_error =
-        || Failure::bad_args("put command needs 1 argument and input from stdin or 2 arguments");
+    let usage_error = || {
+        EtcdctlError::bad_args("put command needs 1 argument and input from stdin or 2 arguments")
+    };
     let Some(key) = positional_args.next() else { return Err(usage_error()) };
     let ignore_value = args.ignore_value;
 
     // Extra arguments are ignored, as they are upstream.
     let value = match (positional_args.next(), ignore_value) {
         (Some(_), true) => {
-            return Err(Failure::bad_args(
+            return Err(EtcdctlError::bad_args(
                 "put command needs only 1 argument when 'ignore-value' is set",
             ));
         }
@@ -217,12 +232,13 @@ pub(crate) fn build_put_request(
 }
 
 /// Parses a hexadecimal lease ID.
-pub(crate) fn parse_lease_id(text: &str) -> Result<i64, Failure> {
-    parse_int(text, 16)
-        .map_err(|error| Failure::bad_args(format!("bad lease ID ({error}), expecting ID in Hex")))
+pub(crate) fn parse_lease_id(text: &str) -> Result<i64, EtcdctlError> {
+    parse_int(text, 16).map_err(|error| {
+        EtcdctlError::bad_args(format!("bad lease ID ({error}), expecting ID in Hex"))
+    })
 }
 
-pub(crate) async fn run_del(session: &Session, args: &Del) -> Result<(), Failure> {
+pub(crate) async fn run_del(session: &Session, args: &DelArgs) -> Result<(), EtcdctlError> {
     let request = build_delete_request(args)?;
     if let [key, end] = args.keys.args.as_slice()
         && !args.range
@@ -235,26 +251,29 @@ pub(crate) async fn run_del(session: &Session, args: &Del) -> Result<(), Failure
         tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     }
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let response =
         session.with_command_timeout(client.kv().delete_range(request)).await?.into_inner();
     session.printer.print_del(&response)
 }
 
 /// Builds the request for a `del` command, either standalone or inside a transaction.
-pub(crate) fn build_delete_request(args: &Del) -> Result<pb::DeleteRangeRequest, Failure> {
+pub(crate) fn build_delete_request(args: &DelArgs) -> Result<pb::DeleteRangeRequest, EtcdctlError> {
     let (key, range_end) = parse_key_range("del", &args.keys)?;
     Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: args.prev_kv })
 }
 
-pub(crate) async fn run_compaction(session: &Session, args: &Compaction) -> Result<(), Failure> {
+pub(crate) async fn run_compaction(
+    session: &Session,
+    args: &CompactionArgs,
+) -> Result<(), EtcdctlError> {
     let [revision] = args.args.as_slice() else {
-        return Err(Failure::bad_args("compaction command needs 1 argument"));
+        return Err(EtcdctlError::bad_args("compaction command needs 1 argument"));
     };
-    let revision = parse_int(text(revision)?, 10)?;
+    let revision = parse_int(require_utf8(revision)?, 10)?;
 
     let request = pb::CompactionRequest { revision, physical: args.physical };
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     session.with_command_timeout(client.kv().compact(request)).await?;
 
     // Upstream prints this line regardless of the output format.
@@ -264,22 +283,26 @@ pub(crate) async fn run_compaction(session: &Session, args: &Compaction) -> Resu
 
 #[cfg(test)]
 mod tests {
-    use mainstay_cli::etcdctl::{Command, Etcdctl};
+    use mainstay_cli::etcdctl::{EtcdctlArgs, EtcdctlCommand};
 
     use super::*;
 
-    fn parse_command(command_line: &str) -> Command {
+    fn parse_command(command_line: &str) -> EtcdctlCommand {
         let args: Vec<_> = command_line.split(' ').map(Into::into).collect();
-        mainstay_cli::args::parse::<Etcdctl>(&args).expect(command_line).command
+        mainstay_cli::args::parse::<EtcdctlArgs>(&args).expect(command_line).command
     }
 
-    fn parse_get(command_line: &str) -> Result<pb::RangeRequest, Failure> {
-        let Command::Get(args) = parse_command(command_line) else { panic!("{command_line}") };
+    fn parse_get(command_line: &str) -> Result<pb::RangeRequest, EtcdctlError> {
+        let EtcdctlCommand::Get(args) = parse_command(command_line) else {
+            panic!("{command_line}")
+        };
         build_range_request(&args)
     }
 
-    fn parse_put_value(command_line: &str) -> Result<Bytes, Failure> {
-        let Command::Put(args) = parse_command(command_line) else { panic!("{command_line}") };
+    fn parse_put_value(command_line: &str) -> Result<Bytes, EtcdctlError> {
+        let EtcdctlCommand::Put(args) = parse_command(command_line) else {
+            panic!("{command_line}")
+        };
         let mut read_stdin = || Ok(b"from input".to_vec());
         build_put_request(&args, &mut read_stdin).map(|request| request.value)
     }

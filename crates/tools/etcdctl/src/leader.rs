@@ -1,25 +1,28 @@
 //! The `move-leader`, `downgrade` and `upgrade` commands.
 
-use mainstay_cli::etcdctl::{Downgrade, MemberId, TargetVersion};
+use mainstay_cli::etcdctl::{DowngradeCommand, MemberIdArgs, TargetVersionArgs};
 use mainstay_cli::number::parse_uint;
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use pb::downgrade_request::DowngradeAction;
 
-use crate::error::{Failure, text};
+use crate::error::{EtcdctlError, require_utf8};
 use crate::session::Session;
 
 /// Transfers leadership. One of the endpoints must be the leader's.
-pub(crate) async fn run_move_leader(session: &Session, args: &MemberId) -> Result<(), Failure> {
+pub(crate) async fn run_move_leader(
+    session: &Session,
+    args: &MemberIdArgs,
+) -> Result<(), EtcdctlError> {
     let [target_id] = args.args.as_slice() else {
-        return Err(Failure::bad_args("move-leader command needs 1 argument"));
+        return Err(EtcdctlError::bad_args("move-leader command needs 1 argument"));
     };
-    let target_id =
-        parse_uint(text(target_id)?, 16).map_err(|error| Failure::bad_args(error.to_string()))?;
+    let target_id = parse_uint(require_utf8(target_id)?, 16)
+        .map_err(|error| EtcdctlError::bad_args(error.to_string()))?;
 
     let endpoints = session.endpoints();
     let mut last_failure = None;
     for endpoint in &endpoints {
-        let client = match session.connect(endpoint).await {
+        let client = match session.connect_to_endpoint(endpoint).await {
             Ok(client) => client,
             Err(failure) => {
                 last_failure = Some(failure);
@@ -49,54 +52,61 @@ pub(crate) async fn run_move_leader(session: &Session, args: &MemberId) -> Resul
     // An endpoint that did not respond may be the leader, so its error takes precedence.
     let endpoint_list = endpoints.join(" ");
     let no_leader_error =
-        Failure::bad_args(format!("no leader endpoint given at [{endpoint_list}]"));
+        EtcdctlError::bad_args(format!("no leader endpoint given at [{endpoint_list}]"));
     Err(last_failure.unwrap_or(no_leader_error))
 }
 
-pub(crate) async fn run_downgrade(session: &Session, command: &Downgrade) -> Result<(), Failure> {
+pub(crate) async fn run_downgrade(
+    session: &Session,
+    command: &DowngradeCommand,
+) -> Result<(), EtcdctlError> {
     let (action_name, action) = match command {
-        Downgrade::Validate(_) => ("validate", DowngradeAction::Validate),
-        Downgrade::Enable(_) => ("enable", DowngradeAction::Enable),
-        Downgrade::Cancel => ("cancel", DowngradeAction::Cancel),
+        DowngradeCommand::Validate(_) => ("validate", DowngradeAction::Validate),
+        DowngradeCommand::Enable(_) => ("enable", DowngradeAction::Enable),
+        DowngradeCommand::Cancel => ("cancel", DowngradeAction::Cancel),
     };
     let version = match command {
-        Downgrade::Validate(args) | Downgrade::Enable(args) => require_target_version(args)?,
-        Downgrade::Cancel => "",
+        DowngradeCommand::Validate(args) | DowngradeCommand::Enable(args) => {
+            require_target_version(args)?
+        }
+        DowngradeCommand::Cancel => "",
     };
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::DowngradeRequest { action: action as i32, version: version.to_owned() };
     let response = session.with_command_timeout(client.maintenance().downgrade(request)).await?;
     session.printer.print_downgrade(action_name, &response.into_inner())
 }
 
-fn require_target_version(args: &TargetVersion) -> Result<&str, Failure> {
+fn require_target_version(args: &TargetVersionArgs) -> Result<&str, EtcdctlError> {
     match args.args.as_slice() {
-        [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
-        [target] if target.is_empty() => Err(Failure::bad_args("target version not provided")),
-        [target] => text(target),
-        _ => Err(Failure::bad_args("too many arguments")),
+        [] => Err(EtcdctlError::bad_args("TARGET_VERSION not provided")),
+        [target] if target.is_empty() => Err(EtcdctlError::bad_args("target version not provided")),
+        [target] => require_utf8(target),
+        _ => Err(EtcdctlError::bad_args("too many arguments")),
     }
 }
 
 /// Prints the member and cluster versions, and anything that blocks an upgrade.
-pub(crate) async fn run_upgrade_status(session: &Session) -> Result<(), Failure> {
-    let client = session.client().await?;
-    let result = session.call(client.upgrade().status(mainstaypb::StatusRequest {})).await;
+pub(crate) async fn run_upgrade_status(session: &Session) -> Result<(), EtcdctlError> {
+    let client = session.connect_to_cluster().await?;
+    let result =
+        session.call_with_timeout(client.upgrade().status(mainstaypb::StatusRequest {})).await;
     session.printer.print_upgrade_status(&result.map_err(explain_upgrade_error)?.into_inner())
 }
 
 /// Raises the cluster version to the lowest version that any member runs.
-pub(crate) async fn run_upgrade_finalize(session: &Session) -> Result<(), Failure> {
-    let client = session.client().await?;
-    let result = session.call(client.upgrade().finalize(mainstaypb::FinalizeRequest {})).await;
+pub(crate) async fn run_upgrade_finalize(session: &Session) -> Result<(), EtcdctlError> {
+    let client = session.connect_to_cluster().await?;
+    let result =
+        session.call_with_timeout(client.upgrade().finalize(mainstaypb::FinalizeRequest {})).await;
     session.printer.print_upgrade_finalize(&result.map_err(explain_upgrade_error)?.into_inner())
 }
 
 /// Replaces `Unimplemented` with a hint, because upstream members lack the upgrade service.
-fn explain_upgrade_error(status: tonic::Status) -> Failure {
+fn explain_upgrade_error(status: tonic::Status) -> EtcdctlError {
     if status.code() == tonic::Code::Unimplemented {
-        return Failure::error(
+        return EtcdctlError::general(
             "the member at this endpoint does not run Mainstay: use the endpoint of one that does",
         );
     }

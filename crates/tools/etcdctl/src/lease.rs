@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::pin::pin;
 use std::time::Duration;
 
-use mainstay_cli::etcdctl::{LeaseGrant, LeaseId, LeaseKeepAlive, LeaseTimeToLive};
+use mainstay_cli::etcdctl::{LeaseGrantArgs, LeaseIdArgs, LeaseKeepAliveArgs, LeaseTimeToLiveArgs};
 use mainstay_client::Client;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::error::{BAD_CONNECTION, Failure, parse_int, text};
+use crate::error::{EXIT_BAD_CONNECTION, EtcdctlError, parse_int, require_utf8};
 use crate::output::{OutputFormat, print_line};
 use crate::session::Session;
 
@@ -19,19 +19,22 @@ fn require_one_arg<'a>(
     args: &'a [OsString],
     command: &str,
     description: &str,
-) -> Result<&'a str, Failure> {
+) -> Result<&'a str, EtcdctlError> {
     match args {
-        [arg] => text(arg),
-        _ => Err(Failure::bad_args(format!("lease {command} command needs {description}"))),
+        [arg] => require_utf8(arg),
+        _ => Err(EtcdctlError::bad_args(format!("lease {command} command needs {description}"))),
     }
 }
 
-pub(crate) async fn run_lease_grant(session: &Session, args: &LeaseGrant) -> Result<(), Failure> {
+pub(crate) async fn run_lease_grant(
+    session: &Session,
+    args: &LeaseGrantArgs,
+) -> Result<(), EtcdctlError> {
     let ttl = require_one_arg(&args.args, "grant", "TTL argument")?;
     let ttl =
-        parse_int(ttl, 10).map_err(|error| Failure::bad_args(format!("bad TTL ({error})")))?;
+        parse_int(ttl, 10).map_err(|error| EtcdctlError::bad_args(format!("bad TTL ({error})")))?;
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::LeaseGrantRequest { ttl, id: 0 };
     let response = session
         .with_command_timeout(client.lease().lease_grant(request))
@@ -40,9 +43,12 @@ pub(crate) async fn run_lease_grant(session: &Session, args: &LeaseGrant) -> Res
     session.printer.print_lease_grant(&response.into_inner())
 }
 
-pub(crate) async fn run_lease_revoke(session: &Session, args: &LeaseId) -> Result<(), Failure> {
+pub(crate) async fn run_lease_revoke(
+    session: &Session,
+    args: &LeaseIdArgs,
+) -> Result<(), EtcdctlError> {
     let id = parse_lease_id(require_one_arg(&args.args, "revoke", "1 argument")?)?;
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::LeaseRevokeRequest { id };
     let response = session
         .with_command_timeout(client.lease().lease_revoke(request))
@@ -51,39 +57,39 @@ pub(crate) async fn run_lease_revoke(session: &Session, args: &LeaseId) -> Resul
     session.printer.print_lease_revoke(id, &response.into_inner())
 }
 
-fn add_error_context(action: &str, failure: Failure) -> Failure {
+fn add_error_context(action: &str, failure: EtcdctlError) -> EtcdctlError {
     let message = format!("failed to {action} lease ({})", failure.message);
-    Failure { message, ..failure }
+    EtcdctlError { message, ..failure }
 }
 
 /// Parses a hexadecimal lease ID.
-fn parse_lease_id(text: &str) -> Result<i64, Failure> {
+fn parse_lease_id(text: &str) -> Result<i64, EtcdctlError> {
     parse_int(text, 16).map_err(|error| {
-        Failure::bad_args(format!("bad lease ID arg ({error}), expecting ID in Hex"))
+        EtcdctlError::bad_args(format!("bad lease ID arg ({error}), expecting ID in Hex"))
     })
 }
 
 /// Gives a server error the exit code for a bad connection, which `lease timetolive`, `list` and
 /// `keep-alive` use for all failed calls.
-fn to_connection_error(status: tonic::Status) -> Failure {
-    Failure { code: BAD_CONNECTION, ..status.into() }
+fn to_connection_error(status: tonic::Status) -> EtcdctlError {
+    EtcdctlError { exit_code: EXIT_BAD_CONNECTION, ..status.into() }
 }
 
 pub(crate) async fn run_lease_time_to_live(
     session: &Session,
-    args: &LeaseTimeToLive,
-) -> Result<(), Failure> {
+    args: &LeaseTimeToLiveArgs,
+) -> Result<(), EtcdctlError> {
     let id =
         parse_lease_id(require_one_arg(&args.lease.args, "timetolive", "lease ID as argument")?)?;
     let include_keys = args.keys;
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::LeaseTimeToLiveRequest { id, keys: include_keys };
     let response = client.lease().lease_time_to_live(request).await.map_err(to_connection_error)?;
     session.printer.print_time_to_live(&response.into_inner(), include_keys)
 }
 
-pub(crate) async fn run_lease_list(session: &Session) -> Result<(), Failure> {
-    let client = session.client().await?;
+pub(crate) async fn run_lease_list(session: &Session) -> Result<(), EtcdctlError> {
+    let client = session.connect_to_cluster().await?;
     let response = client
         .lease()
         .lease_leases(pb::LeaseLeasesRequest {})
@@ -94,11 +100,11 @@ pub(crate) async fn run_lease_list(session: &Session) -> Result<(), Failure> {
 
 pub(crate) async fn run_lease_keep_alive(
     session: &Session,
-    args: &LeaseKeepAlive,
-) -> Result<(), Failure> {
+    args: &LeaseKeepAliveArgs,
+) -> Result<(), EtcdctlError> {
     let id =
         parse_lease_id(require_one_arg(&args.lease.args, "keep-alive", "lease ID as argument")?)?;
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
 
     let on_renewal = |response: &_| session.printer.print_keep_alive(response);
     let renewal = LeaseRenewal { id, is_one_shot: args.once, on_renewal: &on_renewal };
@@ -123,7 +129,7 @@ pub(crate) async fn renew_until_expired(
     client: &Client,
     renewal: &LeaseRenewal<'_>,
     mut expiry: Option<Instant>,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let first_renewal_deadline = Instant::now() + session.flags.command_timeout;
     while let Some(stream_error) = renew_on_stream(session, client, renewal, &mut expiry).await? {
         let Some(deadline) = expiry else {
@@ -155,7 +161,7 @@ pub(crate) struct LeaseRenewal<'a> {
     /// Whether to stop after the first successful renewal (`--once`).
     pub(crate) is_one_shot: bool,
     /// Called after each successful renewal.
-    pub(crate) on_renewal: &'a dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), Failure>,
+    pub(crate) on_renewal: &'a dyn Fn(&pb::LeaseKeepAliveResponse) -> Result<(), EtcdctlError>,
 }
 
 /// Renews a lease on a single keep-alive stream, updating `expiry` after each renewal.
@@ -167,7 +173,7 @@ async fn renew_on_stream(
     client: &Client,
     &LeaseRenewal { id, is_one_shot, on_renewal }: &LeaseRenewal<'_>,
     expiry: &mut Option<Instant>,
-) -> Result<Option<tonic::Status>, Failure> {
+) -> Result<Option<tonic::Status>, EtcdctlError> {
     let (request_tx, request_rx) = mpsc::channel(1);
     let request = pb::LeaseKeepAliveRequest { id };
     // This cannot fail, because the channel is empty and has a capacity of one.
@@ -201,7 +207,10 @@ async fn renew_on_stream(
 
         if response.ttl <= 0 {
             if is_one_shot {
-                return Err(Failure::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
+                return Err(EtcdctlError::new(
+                    EXIT_BAD_CONNECTION,
+                    "etcdserver: requested lease not found",
+                ));
             }
             return Ok(None);
         }

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_cli::etcdctl::{Elect, Lock};
+use mainstay_cli::etcdctl::{ElectArgs, LockArgs};
 use mainstay_cli::quote::quote;
 use mainstay_client::Client;
 use mainstay_env_os::{StopSignals, spawn_child};
@@ -25,24 +25,24 @@ use pb::response_op::Response;
 use tokio::time::Instant;
 use tokio_stream::StreamExt as _;
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::lease;
 use crate::output::print_error;
 use crate::session::Session;
-use crate::watch::{cancel_reason, stale_token};
+use crate::watch::{cancel_reason, detect_stale_token};
 
 /// The default lease TTL, as in the Go client.
 const DEFAULT_TTL_SECS: i64 = 60;
 
-pub(crate) async fn run_lock(session: &Session, args: &Lock) -> Result<(), Failure> {
+pub(crate) async fn run_lock(session: &Session, args: &LockArgs) -> Result<(), EtcdctlError> {
     let Some((name, command)) = args.args.split_first() else {
-        return Err(Failure::bad_args(
+        return Err(EtcdctlError::bad_args(
             "lock takes a lock name argument and an optional command to execute",
         ));
     };
 
     let mut stop_signals =
-        StopSignals::listen().map_err(|error| Failure::error(error.to_string()))?;
+        StopSignals::listen().map_err(|error| EtcdctlError::general(error.to_string()))?;
     let ttl_secs = if args.ttl > 0 { args.ttl } else { DEFAULT_TTL_SECS };
     let queue = ContenderQueue::new(session, name).await?;
     let is_command_running = Cell::new(false);
@@ -50,7 +50,7 @@ pub(crate) async fn run_lock(session: &Session, args: &Lock) -> Result<(), Failu
     with_lease(&queue, ttl_secs, "session expired", &is_command_running, async |lease_id| {
         let lock_response = tokio::select! {
             result = queue.acquire(lease_id, Bytes::new()) => result?,
-            _ = stop_signals.recv() => return Err(Failure::error("context canceled")),
+            _ = stop_signals.recv() => return Err(EtcdctlError::general("context canceled")),
         };
 
         if let Some((program, program_args)) = command.split_first() {
@@ -65,21 +65,21 @@ pub(crate) async fn run_lock(session: &Session, args: &Lock) -> Result<(), Failu
     .await
 }
 
-pub(crate) async fn run_elect(session: &Session, args: &Elect) -> Result<(), Failure> {
+pub(crate) async fn run_elect(session: &Session, args: &ElectArgs) -> Result<(), EtcdctlError> {
     let (name, proposal) = match (args.args.as_slice(), args.listen) {
         ([name], true) => (name, None),
         ([name, proposal], false) => (name, Some(Bytes::copy_from_slice(proposal.as_bytes()))),
-        ([_], _) => return Err(Failure::bad_args("no proposal argument but -l not set")),
-        ([_, _], _) => return Err(Failure::bad_args("proposal given but -l is set")),
+        ([_], _) => return Err(EtcdctlError::bad_args("no proposal argument but -l not set")),
+        ([_, _], _) => return Err(EtcdctlError::bad_args("proposal given but -l is set")),
         _ => {
-            return Err(Failure::bad_args(
+            return Err(EtcdctlError::bad_args(
                 "elect takes one election name argument and an optional proposal argument",
             ));
         }
     };
 
     let mut stop_signals =
-        StopSignals::listen().map_err(|error| Failure::error(error.to_string()))?;
+        StopSignals::listen().map_err(|error| EtcdctlError::general(error.to_string()))?;
     let queue = ContenderQueue::new(session, name).await?;
     let Some(proposal) = proposal else {
         return tokio::select! {
@@ -96,7 +96,7 @@ pub(crate) async fn run_elect(session: &Session, args: &Elect) -> Result<(), Fai
         async |lease_id| {
             let leader_response = tokio::select! {
                 result = queue.acquire(lease_id, proposal) => result?,
-                _ = stop_signals.recv() => return Err(Failure::error("context canceled")),
+                _ = stop_signals.recv() => return Err(EtcdctlError::general("context canceled")),
             };
 
             session.printer.print_get(&leader_response)?;
@@ -116,7 +116,7 @@ struct ContenderQueue<'a> {
 }
 
 impl<'a> ContenderQueue<'a> {
-    async fn new(session: &'a Session, name: &OsStr) -> Result<ContenderQueue<'a>, Failure> {
+    async fn new(session: &'a Session, name: &OsStr) -> Result<ContenderQueue<'a>, EtcdctlError> {
         let prefix = Bytes::from([name.as_bytes(), b"/"].concat());
         let oldest_key_request = pb::RangeRequest {
             range_end: prefix_end(&prefix),
@@ -126,12 +126,20 @@ impl<'a> ContenderQueue<'a> {
             sort_order: SortOrder::Ascend.into(),
             ..Default::default()
         };
-        Ok(ContenderQueue { session, client: session.client().await?, oldest_key_request })
+        Ok(ContenderQueue {
+            session,
+            client: session.connect_to_cluster().await?,
+            oldest_key_request,
+        })
     }
 
     /// Creates this contender's key, waits until all older keys are deleted, and returns a range
     /// response that contains the key.
-    async fn acquire(&self, lease_id: i64, value: Bytes) -> Result<pb::RangeResponse, Failure> {
+    async fn acquire(
+        &self,
+        lease_id: i64,
+        value: Bytes,
+    ) -> Result<pb::RangeResponse, EtcdctlError> {
         let prefix = &self.oldest_key_request.key;
         let key = Bytes::from([prefix, format!("{lease_id:x}").as_bytes()].concat());
         let own_key_request =
@@ -148,7 +156,7 @@ impl<'a> ContenderQueue<'a> {
             lease: lease_id,
             ..Default::default()
         });
-        let expired_error = || Failure::error("mutex: session is expired");
+        let expired_error = || EtcdctlError::general("mutex: session is expired");
         let [create_response] =
             self.run_txn(vec![key_absent_compare], &[put_request, own_key_request.clone()]).await?;
         let create_revision =
@@ -185,7 +193,7 @@ impl<'a> ContenderQueue<'a> {
         &self,
         compare: Vec<pb::Compare>,
         requests: &[Request],
-    ) -> Result<[pb::RangeResponse; N], Failure> {
+    ) -> Result<[pb::RangeResponse; N], EtcdctlError> {
         let to_request_op = |request: &Request| pb::RequestOp { request: Some(request.clone()) };
         let read_requests =
             requests.iter().filter(|request| matches!(request, Request::RequestRange(_)));
@@ -206,11 +214,11 @@ impl<'a> ContenderQueue<'a> {
             .collect();
         ranges
             .try_into()
-            .map_err(|_| Failure::error("the transaction response is missing a read result"))
+            .map_err(|_| EtcdctlError::general("the transaction response is missing a read result"))
     }
 
     /// Prints the current leader, and then every change of the leader or its value.
-    async fn observe(&self) -> Result<(), Failure> {
+    async fn observe(&self) -> Result<(), EtcdctlError> {
         let mut last_printed_revision = None;
         let mut print_leader = |kv: &mvccpb::KeyValue, header| {
             if last_printed_revision == Some(kv.mod_revision) {
@@ -258,8 +266,8 @@ impl<'a> ContenderQueue<'a> {
         &self,
         range: &pb::RangeRequest,
         last_read: &pb::RangeResponse,
-        mut should_stop: impl FnMut(&mvccpb::Event) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
+        mut should_stop: impl FnMut(&mvccpb::Event) -> Result<bool, EtcdctlError>,
+    ) -> Result<(), EtcdctlError> {
         let create_request =
             pb::watch_request::RequestUnion::CreateRequest(pb::WatchCreateRequest {
                 key: range.key.clone(),
@@ -286,12 +294,12 @@ impl<'a> ContenderQueue<'a> {
                     }
                 }
 
-                let is_token_stale = stale_token(&self.client, &response).await.is_some();
+                let is_token_stale = detect_stale_token(&self.client, &response).await.is_some();
                 if is_token_stale || response.compact_revision > 0 {
                     return Ok(());
                 }
                 if response.canceled {
-                    return Err(Failure::error(cancel_reason(&response)));
+                    return Err(EtcdctlError::general(cancel_reason(&response)));
                 }
             },
         };
@@ -313,8 +321,8 @@ async fn with_lease(
     ttl_secs: i64,
     expired_message: &str,
     is_command_running: &Cell<bool>,
-    operation: impl AsyncFnOnce(i64) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    operation: impl AsyncFnOnce(i64) -> Result<(), EtcdctlError>,
+) -> Result<(), EtcdctlError> {
     let grant_response =
         client.lease().lease_grant(pb::LeaseGrantRequest { ttl: ttl_secs, id: 0 }).await?;
     let pb::LeaseGrantResponse { id, ttl: ttl_secs, .. } = grant_response.into_inner();
@@ -325,7 +333,7 @@ async fn with_lease(
         let renewal_result =
             lease::renew_until_expired(session, client, &renewal, Some(expiry)).await;
         if !is_command_running.get() {
-            return Failure::error(expired_message);
+            return EtcdctlError::general(expired_message);
         }
 
         let reason = renewal_result
@@ -366,7 +374,7 @@ async fn run_command_under_lock(
     program: &OsStr,
     args: &[OsString],
     lock_response: &pb::RangeResponse,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let key = lock_response.kvs.first().map_or(&[][..], |kv| &kv.key);
     let mut command = Command::new(program);
     command
@@ -377,7 +385,7 @@ async fn run_command_under_lock(
 
     let join_result = tokio::task::spawn_blocking(move || spawn_child(&mut command)?.wait()).await;
     let status = join_result.map_err(io::Error::other).flatten().map_err(|error| {
-        Failure::error(match error.kind() {
+        EtcdctlError::general(match error.kind() {
             io::ErrorKind::NotFound if !program.as_bytes().contains(&b'/') => {
                 format!("exec: {}: executable file not found in $PATH", quote(program.as_bytes()))
             }
@@ -387,7 +395,7 @@ async fn run_command_under_lock(
 
     match status.code() {
         Some(0) => Ok(()),
-        Some(code) => Err(Failure::new(code as u8, format!("exit status {code}"))),
-        None => Err(Failure::new(u8::MAX, status.to_string())),
+        Some(code) => Err(EtcdctlError::new(code as u8, format!("exit status {code}"))),
+        None => Err(EtcdctlError::new(u8::MAX, status.to_string())),
     }
 }

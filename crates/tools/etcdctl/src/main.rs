@@ -36,11 +36,12 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
-use error::Failure;
-use mainstay_cli::archive::Archive;
+use error::EtcdctlError;
+use mainstay_cli::archive::ArchiveCommand;
 use mainstay_cli::args;
 use mainstay_cli::etcdctl::{
-    Alarm, Auth, Check, Command, Endpoint, Etcdctl, Lease, Member, Role, Snapshot, Upgrade, User,
+    AlarmCommand, AuthCommand, CheckCommand, EndpointCommand, EtcdctlArgs, EtcdctlCommand,
+    LeaseCommand, MemberCommand, RoleCommand, SnapshotCommand, UpgradeCommand, UserCommand,
 };
 use mainstay_types::ETCD_VERSION;
 use output::print_line;
@@ -60,16 +61,16 @@ fn main() -> ExitCode {
             };
             // The exit code also reports the failure, so a closed standard error is ignored.
             let _ = write!(std::io::stderr(), "{message}{}", failure.usage);
-            ExitCode::from(failure.code)
+            ExitCode::from(failure.exit_code)
         }
     }
 }
 
-fn run(args: &[OsString]) -> Result<(), Failure> {
-    let (cli, matches) = match args::parse_with_matches::<Etcdctl>(args) {
+fn run(args: &[OsString]) -> Result<(), EtcdctlError> {
+    let (cli, matches) = match args::parse_with_matches::<EtcdctlArgs>(args) {
         Ok(cli_and_matches) => cli_and_matches,
-        Err(args::NoCommand::Usage(error)) => return Err(error.into()),
-        Err(args::NoCommand::Help(help)) => {
+        Err(args::ParseArgsError::Usage(error)) => return Err(error.into()),
+        Err(args::ParseArgsError::Help(help)) => {
             print_line(help.trim_end());
             return Ok(());
         }
@@ -79,9 +80,10 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let (cli, has_command_timeout) = environment::apply(args, &cli.command, &matches)?;
-    if let Command::Archive(command) = &cli.command
-        && !matches!(command, Archive::Undo(_))
+    let (cli, has_command_timeout) =
+        environment::reparse_with_env_flags(args, &cli.command, &matches)?;
+    if let EtcdctlCommand::Archive(command) = &cli.command
+        && !matches!(command, ArchiveCommand::Undo(_))
     {
         return snapshot::run_etcdutl(|context| {
             context.set_format(&cli.global.write_out)?;
@@ -92,7 +94,7 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::error(error.to_string()))?;
+        .map_err(|error| EtcdctlError::general(error.to_string()))?;
     let result = runtime.block_on(async {
         let session = Session::new(cli.global, has_command_timeout).await?;
         dispatch(&session, &cli.command).await
@@ -104,13 +106,13 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
 }
 
 /// Returns the output of a command that reads neither global flags nor the environment.
-fn render_static_output(command: &Command) -> Option<String> {
+fn render_static_output(command: &EtcdctlCommand) -> Option<String> {
     let major = ETCD_VERSION.major;
     let minor = ETCD_VERSION.minor;
     Some(match command {
-        Command::Options => args::global_options::<Etcdctl>(),
-        Command::Completion(shell) => shell.script(Etcdctl::command()),
-        Command::Version => {
+        EtcdctlCommand::Options => args::render_global_options::<EtcdctlArgs>(),
+        EtcdctlCommand::Completion(shell) => shell.completion_script(EtcdctlArgs::command()),
+        EtcdctlCommand::Version => {
             format!("etcdctl version: {ETCD_VERSION}\nAPI version: {major}.{minor}")
         }
         _ => return None,
@@ -118,75 +120,126 @@ fn render_static_output(command: &Command) -> Option<String> {
 }
 
 #[expect(clippy::too_many_lines, reason = "one match arm per command")]
-async fn dispatch(session: &Session, command: &Command) -> Result<(), Failure> {
+async fn dispatch(session: &Session, command: &EtcdctlCommand) -> Result<(), EtcdctlError> {
     match command {
-        Command::Get(args) => kv::run_get(session, args).await,
-        Command::Put(args) => kv::run_put(session, args).await,
-        Command::Del(args) => kv::run_del(session, args).await,
-        Command::Compaction(args) => kv::run_compaction(session, args).await,
-        Command::Txn(args) => txn::run(session, args).await,
-        Command::Watch(args) => watch::run(session, args).await,
-        Command::Lease(Lease::Grant(args)) => lease::run_lease_grant(session, args).await,
-        Command::Lease(Lease::Revoke(args)) => lease::run_lease_revoke(session, args).await,
-        Command::Lease(Lease::Timetolive(args)) => {
+        EtcdctlCommand::Get(args) => kv::run_get(session, args).await,
+        EtcdctlCommand::Put(args) => kv::run_put(session, args).await,
+        EtcdctlCommand::Del(args) => kv::run_del(session, args).await,
+        EtcdctlCommand::Compaction(args) => kv::run_compaction(session, args).await,
+        EtcdctlCommand::Txn(args) => txn::run(session, args).await,
+        EtcdctlCommand::Watch(args) => watch::run(session, args).await,
+        EtcdctlCommand::Lease(LeaseCommand::Grant(args)) => {
+            lease::run_lease_grant(session, args).await
+        }
+        EtcdctlCommand::Lease(LeaseCommand::Revoke(args)) => {
+            lease::run_lease_revoke(session, args).await
+        }
+        EtcdctlCommand::Lease(LeaseCommand::Timetolive(args)) => {
             lease::run_lease_time_to_live(session, args).await
         }
-        Command::Lease(Lease::List) => lease::run_lease_list(session).await,
-        Command::Lease(Lease::KeepAlive(args)) => lease::run_lease_keep_alive(session, args).await,
-        Command::Lock(args) => lock::run_lock(session, args).await,
-        Command::Elect(args) => lock::run_elect(session, args).await,
-        Command::Archive(Archive::Undo(args)) => undo::run(session, args).await,
-        Command::Insight(command) => insight::run(session, command).await,
-        Command::Trial(args) => trial::run(session, args).await,
-        Command::MakeMirror(args) => mirror::run_make_mirror(session, args).await,
-        Command::Check(Check::Perf(args)) => check::run_check_perf(session, args).await,
-        Command::Check(Check::Datascale(args)) => check::run_check_data_scale(session, args).await,
-        Command::Member(Member::Add(args)) => member::run_member_add(session, args).await,
-        Command::Member(Member::Remove(args)) => member::run_member_remove(session, args).await,
-        Command::Member(Member::Update(args)) => member::run_member_update(session, args).await,
-        Command::Member(Member::Promote(args)) => member::run_member_promote(session, args).await,
-        Command::Member(Member::List(args)) => cluster::run_member_list(session, args).await,
-        Command::MoveLeader(args) => leader::run_move_leader(session, args).await,
-        Command::Downgrade(command) => leader::run_downgrade(session, command).await,
-        Command::Upgrade(Upgrade::Status) => leader::run_upgrade_status(session).await,
-        Command::Upgrade(Upgrade::Finalize) => leader::run_upgrade_finalize(session).await,
-        Command::Endpoint(Endpoint::Health(args)) => {
+        EtcdctlCommand::Lease(LeaseCommand::List) => lease::run_lease_list(session).await,
+        EtcdctlCommand::Lease(LeaseCommand::KeepAlive(args)) => {
+            lease::run_lease_keep_alive(session, args).await
+        }
+        EtcdctlCommand::Lock(args) => lock::run_lock(session, args).await,
+        EtcdctlCommand::Elect(args) => lock::run_elect(session, args).await,
+        EtcdctlCommand::Archive(ArchiveCommand::Undo(args)) => undo::run(session, args).await,
+        EtcdctlCommand::Insight(command) => insight::run(session, command).await,
+        EtcdctlCommand::Trial(args) => trial::run(session, args).await,
+        EtcdctlCommand::MakeMirror(args) => mirror::run_make_mirror(session, args).await,
+        EtcdctlCommand::Check(CheckCommand::Perf(args)) => {
+            check::run_check_perf(session, args).await
+        }
+        EtcdctlCommand::Check(CheckCommand::Datascale(args)) => {
+            check::run_check_data_scale(session, args).await
+        }
+        EtcdctlCommand::Member(MemberCommand::Add(args)) => {
+            member::run_member_add(session, args).await
+        }
+        EtcdctlCommand::Member(MemberCommand::Remove(args)) => {
+            member::run_member_remove(session, args).await
+        }
+        EtcdctlCommand::Member(MemberCommand::Update(args)) => {
+            member::run_member_update(session, args).await
+        }
+        EtcdctlCommand::Member(MemberCommand::Promote(args)) => {
+            member::run_member_promote(session, args).await
+        }
+        EtcdctlCommand::Member(MemberCommand::List(args)) => {
+            cluster::run_member_list(session, args).await
+        }
+        EtcdctlCommand::MoveLeader(args) => leader::run_move_leader(session, args).await,
+        EtcdctlCommand::Downgrade(command) => leader::run_downgrade(session, command).await,
+        EtcdctlCommand::Upgrade(UpgradeCommand::Status) => {
+            leader::run_upgrade_status(session).await
+        }
+        EtcdctlCommand::Upgrade(UpgradeCommand::Finalize) => {
+            leader::run_upgrade_finalize(session).await
+        }
+        EtcdctlCommand::Endpoint(EndpointCommand::Health(args)) => {
             cluster::run_endpoint_health(session, args).await
         }
-        Command::Endpoint(Endpoint::Status(args)) => {
+        EtcdctlCommand::Endpoint(EndpointCommand::Status(args)) => {
             cluster::run_endpoint_status(session, args).await
         }
-        Command::Endpoint(Endpoint::Hashkv(args)) => {
+        EtcdctlCommand::Endpoint(EndpointCommand::Hashkv(args)) => {
             cluster::run_endpoint_hash_kv(session, args).await
         }
-        Command::Alarm(Alarm::List) => cluster::run_alarm_list(session).await,
-        Command::Alarm(Alarm::Disarm) => cluster::run_alarm_disarm(session).await,
-        Command::Auth(Auth::Enable(args)) => auth::run_auth_enable(session, args).await,
-        Command::Auth(Auth::Disable(args)) => auth::run_auth_disable(session, args).await,
-        Command::Auth(Auth::Status(args)) => auth::run_auth_status(session, args).await,
-        Command::User(User::Add(args)) => auth::run_user_add(session, args).await,
-        Command::User(User::Delete(args)) => auth::run_user_delete(session, args).await,
-        Command::User(User::Get(args)) => auth::run_user_get(session, args).await,
-        Command::User(User::List(args)) => auth::run_user_list(session, args).await,
-        Command::User(User::Passwd(args)) => auth::run_user_passwd(session, args).await,
-        Command::User(User::GrantRole(args)) => auth::run_user_grant_role(session, args).await,
-        Command::User(User::RevokeRole(args)) => auth::run_user_revoke_role(session, args).await,
-        Command::Role(Role::Add(args)) => auth::run_role_add(session, args).await,
-        Command::Role(Role::Delete(args)) => auth::run_role_delete(session, args).await,
-        Command::Role(Role::Get(args)) => auth::run_role_get(session, args).await,
-        Command::Role(Role::List(args)) => auth::run_role_list(session, args).await,
-        Command::Role(Role::GrantPermission(args)) => auth::run_role_grant(session, args).await,
-        Command::Role(Role::RevokePermission(args)) => auth::run_role_revoke(session, args).await,
-        Command::Defrag(args) => match &args.data_dir {
+        EtcdctlCommand::Alarm(AlarmCommand::List) => cluster::run_alarm_list(session).await,
+        EtcdctlCommand::Alarm(AlarmCommand::Disarm) => cluster::run_alarm_disarm(session).await,
+        EtcdctlCommand::Auth(AuthCommand::Enable(args)) => {
+            auth::run_auth_enable(session, args).await
+        }
+        EtcdctlCommand::Auth(AuthCommand::Disable(args)) => {
+            auth::run_auth_disable(session, args).await
+        }
+        EtcdctlCommand::Auth(AuthCommand::Status(args)) => {
+            auth::run_auth_status(session, args).await
+        }
+        EtcdctlCommand::User(UserCommand::Add(args)) => auth::run_user_add(session, args).await,
+        EtcdctlCommand::User(UserCommand::Delete(args)) => {
+            auth::run_user_delete(session, args).await
+        }
+        EtcdctlCommand::User(UserCommand::Get(args)) => auth::run_user_get(session, args).await,
+        EtcdctlCommand::User(UserCommand::List(args)) => auth::run_user_list(session, args).await,
+        EtcdctlCommand::User(UserCommand::Passwd(args)) => {
+            auth::run_user_passwd(session, args).await
+        }
+        EtcdctlCommand::User(UserCommand::GrantRole(args)) => {
+            auth::run_user_grant_role(session, args).await
+        }
+        EtcdctlCommand::User(UserCommand::RevokeRole(args)) => {
+            auth::run_user_revoke_role(session, args).await
+        }
+        EtcdctlCommand::Role(RoleCommand::Add(args)) => auth::run_role_add(session, args).await,
+        EtcdctlCommand::Role(RoleCommand::Delete(args)) => {
+            auth::run_role_delete(session, args).await
+        }
+        EtcdctlCommand::Role(RoleCommand::Get(args)) => auth::run_role_get(session, args).await,
+        EtcdctlCommand::Role(RoleCommand::List(args)) => auth::run_role_list(session, args).await,
+        EtcdctlCommand::Role(RoleCommand::GrantPermission(args)) => {
+            auth::run_role_grant(session, args).await
+        }
+        EtcdctlCommand::Role(RoleCommand::RevokePermission(args)) => {
+            auth::run_role_revoke(session, args).await
+        }
+        EtcdctlCommand::Defrag(args) => match &args.data_dir {
             Some(data_dir) => snapshot::run_offline_defrag(data_dir),
             None => cluster::run_defrag(session, &args.endpoints).await,
         },
-        Command::Snapshot(Snapshot::Save(args)) => snapshot::run_snapshot_save(session, args).await,
-        Command::Snapshot(Snapshot::Status(args)) => snapshot::run_snapshot_status(session, args),
-        Command::Snapshot(Snapshot::Restore(args)) => snapshot::run_snapshot_restore(args),
-        // These commands need no session, so `run` has already handled them.
-        Command::Archive(_) | Command::Options | Command::Completion(_) | Command::Version => {
-            Ok(())
+        EtcdctlCommand::Snapshot(SnapshotCommand::Save(args)) => {
+            snapshot::run_snapshot_save(session, args).await
         }
+        EtcdctlCommand::Snapshot(SnapshotCommand::Status(args)) => {
+            snapshot::run_snapshot_status(session, args)
+        }
+        EtcdctlCommand::Snapshot(SnapshotCommand::Restore(args)) => {
+            snapshot::run_snapshot_restore(args)
+        }
+        // These commands need no session, so `run` has already handled them.
+        EtcdctlCommand::Archive(_)
+        | EtcdctlCommand::Options
+        | EtcdctlCommand::Completion(_)
+        | EtcdctlCommand::Version => Ok(()),
     }
 }

@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
-use mainstay_cli::etcdctl::{MemberAdd, MemberId, MemberUpdate};
+use mainstay_cli::etcdctl::{MemberAddArgs, MemberIdArgs, MemberUpdateArgs};
 use mainstay_cli::number::parse_uint;
 use mainstay_client::Client;
 use mainstay_grpc::errors::{LEARNER_NOT_READY, UNHEALTHY};
 use mainstay_proto::etcdserverpb as pb;
 use tonic::{Code, Status};
 
-use crate::error::{Failure, status_text, text};
+use crate::error::{EtcdctlError, format_grpc_status, require_utf8};
 use crate::output::print_error;
 use crate::session::Session;
 use crate::urls;
@@ -23,23 +23,27 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// consecutive additions is always rejected at first.
 const HEALTHY_CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) async fn run_member_add(session: &Session, args: &MemberAdd) -> Result<(), Failure> {
+pub(crate) async fn run_member_add(
+    session: &Session,
+    args: &MemberAddArgs,
+) -> Result<(), EtcdctlError> {
     let [name] = args.args.as_slice() else {
-        return Err(Failure::bad_args(match args.args.as_slice() {
+        return Err(EtcdctlError::bad_args(match args.args.as_slice() {
             [] => "member name not provided".to_owned(),
             extra_args => format_too_many_args(extra_args),
         }));
     };
-    let name = text(name)?;
+    let name = require_utf8(name)?;
     let peer_urls = require_peer_urls(&args.peer_urls)?;
     let should_promote = args.promote_when_ready;
     let request = pb::MemberAddRequest {
         peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
         is_learner: should_promote || args.learner,
     };
-    urls::validate_peer_urls(peer_urls).map_err(|error| Failure::error(error.to_string()))?;
+    urls::validate_peer_urls(peer_urls)
+        .map_err(|error| EtcdctlError::general(error.to_string()))?;
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let timeout = if should_promote { HEALTHY_CLUSTER_TIMEOUT } else { Duration::ZERO };
     let response = add_when_healthy(session, &client, request, timeout).await?;
     session.printer.print_member_add(&response)?;
@@ -62,26 +66,29 @@ fn format_too_many_args(args: &[OsString]) -> String {
     message
 }
 
-fn require_peer_urls(flag_value: &str) -> Result<&str, Failure> {
+fn require_peer_urls(flag_value: &str) -> Result<&str, EtcdctlError> {
     match flag_value {
-        "" => Err(Failure::bad_args("member peer urls not provided")),
+        "" => Err(EtcdctlError::bad_args("member peer urls not provided")),
         urls => Ok(urls),
     }
 }
 
 /// Parses the hexadecimal member ID, which must be the only positional argument.
-fn parse_member_id(args: &MemberId) -> Result<u64, Failure> {
+fn parse_member_id(args: &MemberIdArgs) -> Result<u64, EtcdctlError> {
     let [id] = args.args.as_slice() else {
-        return Err(Failure::bad_args("member ID is not provided"));
+        return Err(EtcdctlError::bad_args("member ID is not provided"));
     };
-    parse_uint(text(id)?, 16).map_err(|error| {
-        Failure::bad_args(format!("bad member ID arg ({error}), expecting ID in Hex"))
+    parse_uint(require_utf8(id)?, 16).map_err(|error| {
+        EtcdctlError::bad_args(format!("bad member ID arg ({error}), expecting ID in Hex"))
     })
 }
 
-pub(crate) async fn run_member_remove(session: &Session, args: &MemberId) -> Result<(), Failure> {
+pub(crate) async fn run_member_remove(
+    session: &Session,
+    args: &MemberIdArgs,
+) -> Result<(), EtcdctlError> {
     let id = parse_member_id(args)?;
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::MemberRemoveRequest { id };
     let response = session.with_command_timeout(client.cluster().member_remove(request)).await?;
     session.printer.print_member_remove(id, &response.into_inner())
@@ -89,13 +96,14 @@ pub(crate) async fn run_member_remove(session: &Session, args: &MemberId) -> Res
 
 pub(crate) async fn run_member_update(
     session: &Session,
-    args: &MemberUpdate,
-) -> Result<(), Failure> {
+    args: &MemberUpdateArgs,
+) -> Result<(), EtcdctlError> {
     let id = parse_member_id(&args.member)?;
     let peer_urls = require_peer_urls(&args.peer_urls)?;
-    urls::validate_peer_urls(peer_urls).map_err(|error| Failure::error(error.to_string()))?;
+    urls::validate_peer_urls(peer_urls)
+        .map_err(|error| EtcdctlError::general(error.to_string()))?;
 
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::MemberUpdateRequest {
         id,
         peer_ur_ls: peer_urls.split(',').map(str::to_owned).collect(),
@@ -104,9 +112,12 @@ pub(crate) async fn run_member_update(
     session.printer.print_member_update(id, &response.into_inner())
 }
 
-pub(crate) async fn run_member_promote(session: &Session, args: &MemberId) -> Result<(), Failure> {
+pub(crate) async fn run_member_promote(
+    session: &Session,
+    args: &MemberIdArgs,
+) -> Result<(), EtcdctlError> {
     let id = parse_member_id(args)?;
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let request = pb::MemberPromoteRequest { id };
     let response = session.with_command_timeout(client.cluster().member_promote(request)).await?;
     session.printer.print_member_promote(id, &response.into_inner())
@@ -118,13 +129,13 @@ async fn add_when_healthy(
     client: &Client,
     request: pb::MemberAddRequest,
     timeout: Duration,
-) -> Result<pb::MemberAddResponse, Failure> {
+) -> Result<pb::MemberAddResponse, EtcdctlError> {
     let mut progress = WaitProgress::new("the cluster".to_owned());
     loop {
-        match session.call(client.cluster().member_add(request.clone())).await {
+        match session.call_with_timeout(client.cluster().member_add(request.clone())).await {
             // This error guarantees that no member was added, so it is safe to retry.
             Err(status)
-                if status.message() == UNHEALTHY.text
+                if status.message() == UNHEALTHY.message
                     && progress.start_time.elapsed() < timeout => {}
             result => return Ok(result?.into_inner()),
         }
@@ -136,20 +147,24 @@ async fn add_when_healthy(
 
 /// Promotes a learner as soon as it is in sync, without a time limit. If the command is
 /// interrupted, the member stays a learner.
-async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Result<(), Failure> {
+async fn promote_when_ready(
+    session: &Session,
+    client: &Client,
+    id: u64,
+) -> Result<(), EtcdctlError> {
     let mut progress = WaitProgress::new(format!("member {id:x}"));
     loop {
         let request = pb::MemberPromoteRequest { id };
-        match session.call(client.cluster().member_promote(request)).await {
+        match session.call_with_timeout(client.cluster().member_promote(request)).await {
             Ok(response) => {
                 // Clear the spinner before printing the result.
                 drop(progress);
                 return session.printer.print_member_promote(id, &response.into_inner());
             }
-            Err(status) if status.message() == LEARNER_NOT_READY.text => {
+            Err(status) if status.message() == LEARNER_NOT_READY.message => {
                 progress.update(&describe_learner_progress(session, client, id).await);
             }
-            Err(status) if is_transient(&status) => progress.update(&status_text(&status)),
+            Err(status) if is_transient(&status) => progress.update(&format_grpc_status(&status)),
             Err(status) => return Err(status.into()),
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -159,7 +174,7 @@ async fn promote_when_ready(session: &Session, client: &Client, id: u64) -> Resu
 /// Returns whether the same request may succeed later.
 fn is_transient(status: &Status) -> bool {
     // An error that a follower relays from the leader may have lost its code.
-    if let Some(error) = mainstay_grpc::errors::by_text(status.message()) {
+    if let Some(error) = mainstay_grpc::errors::find_by_message(status.message()) {
         return error.code == mainstay_grpc::Code::Unavailable;
     }
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
@@ -218,7 +233,7 @@ impl WaitProgress {
 
     fn update(&mut self, state: &str) {
         let message = format!("Waiting for {}: {state}", self.subject);
-        let spinner = self.spinner.get_or_insert_with(|| mainstay_cli::progress::wait(""));
+        let spinner = self.spinner.get_or_insert_with(|| mainstay_cli::progress::start_spinner(""));
         if spinner.is_hidden() && spinner.message() != message {
             print_error(&message);
         }

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_cli::etcdctl::MakeMirror;
+use mainstay_cli::etcdctl::MakeMirrorArgs;
 use mainstay_client::Client;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::prefix_end;
@@ -13,25 +13,28 @@ use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
 use tokio_stream::StreamExt as _;
 
-use crate::error::{Failure, text};
+use crate::error::{EtcdctlError, require_utf8};
 use crate::output::print_line;
 use crate::session::Session;
-use crate::watch::{cancel_reason, stale_token};
+use crate::watch::{cancel_reason, detect_stale_token};
 
 /// The number of keys per range request during the initial copy, as in the Go client.
 const PAGE_SIZE: i64 = 1_000;
 /// How often the number of mirrored changes is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(crate) async fn run_make_mirror(session: &Session, args: &MakeMirror) -> Result<(), Failure> {
+pub(crate) async fn run_make_mirror(
+    session: &Session,
+    args: &MakeMirrorArgs,
+) -> Result<(), EtcdctlError> {
     let [destination_endpoints] = args.args.as_slice() else {
-        return Err(Failure::bad_args("make-mirror takes one destination argument"));
+        return Err(EtcdctlError::bad_args("make-mirror takes one destination argument"));
     };
     let prefix = args.prefix.as_bytes();
     let destination_prefix = match (args.dest_prefix.as_bytes(), args.no_dest_prefix) {
         (b"", true) => b"",
         (_, true) => {
-            return Err(Failure::bad_args(
+            return Err(EtcdctlError::bad_args(
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
@@ -39,9 +42,10 @@ pub(crate) async fn run_make_mirror(session: &Session, args: &MakeMirror) -> Res
         (destination_prefix, false) => destination_prefix,
     };
 
-    let destination_session = session.destination(text(destination_endpoints)?, args).await?;
-    let source = session.client().await?;
-    let destination = destination_session.client().await?;
+    let destination_session =
+        session.for_mirror_destination(require_utf8(destination_endpoints)?, args).await?;
+    let source = session.connect_to_cluster().await?;
+    let destination = destination_session.connect_to_cluster().await?;
     let mirror = Mirror {
         args,
         source_session: session,
@@ -59,7 +63,7 @@ pub(crate) async fn run_make_mirror(session: &Session, args: &MakeMirror) -> Res
 
 /// The state of a running `make-mirror` command.
 struct Mirror<'a> {
-    args: &'a MakeMirror,
+    args: &'a MakeMirrorArgs,
     source_session: &'a Session,
     destination_session: Session,
     /// Prefix of the keys to copy.
@@ -71,7 +75,7 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
-    async fn run(&self, source: &Client, destination: &Client) -> Result<(), Failure> {
+    async fn run(&self, source: &Client, destination: &Client) -> Result<(), EtcdctlError> {
         let mut next_revision = self.args.rev;
         if next_revision <= 1 {
             next_revision = self.copy_existing_keys(source, destination).await? + 1;
@@ -105,7 +109,7 @@ impl Mirror<'_> {
         &self,
         source: &Client,
         destination: &Client,
-    ) -> Result<i64, Failure> {
+    ) -> Result<i64, EtcdctlError> {
         let (key, range_end) = self.source_range();
         let mut request =
             pb::RangeRequest { key, range_end, limit: PAGE_SIZE, ..Default::default() };
@@ -137,7 +141,7 @@ impl Mirror<'_> {
         source: &Client,
         destination: &Client,
         next_revision: &mut i64,
-    ) -> Result<tonic::Status, Failure> {
+    ) -> Result<tonic::Status, EtcdctlError> {
         let (key, range_end) = self.source_range();
         let create_request = pb::WatchCreateRequest {
             key,
@@ -161,11 +165,11 @@ impl Mirror<'_> {
                 Ok(None) => return Ok(tonic::Status::unavailable("the member closed the stream")),
                 Err(status) => return Ok(status),
             };
-            if let Some(status) = stale_token(source, &response).await {
+            if let Some(status) = detect_stale_token(source, &response).await {
                 return Ok(status);
             }
             if response.canceled {
-                return Err(Failure::error(cancel_reason(&response)));
+                return Err(EtcdctlError::general(cancel_reason(&response)));
             }
 
             // Each source revision becomes one transaction, unless it exceeds `--max-txn-ops`.
@@ -210,7 +214,7 @@ impl Mirror<'_> {
         &self,
         destination: &Client,
         changes: Vec<pb::RequestOp>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), EtcdctlError> {
         let count = changes.len();
         let txn = pb::TxnRequest { success: changes, ..Default::default() };
         self.destination_session

@@ -6,15 +6,15 @@ mod members;
 use std::io::Write as _;
 use std::time::Duration;
 
-use mainstay_cli::json::{Json, Object};
+use mainstay_cli::json::{Json, JsonObjectBuilder};
 use mainstay_cli::quote::{display_bytes, quote};
-use mainstay_cli::table::table;
-use mainstay_env_os::Blocking;
+use mainstay_cli::table::format_table;
+use mainstay_env_os::BlockingStream;
 use mainstay_proto::prost::Message;
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::{format_bytes, format_duration};
 
-use crate::error::{BAD_FEATURE, Failure};
+use crate::error::{EXIT_BAD_FEATURE, EtcdctlError};
 use crate::json;
 
 /// The output formats that `--write-out` accepts.
@@ -43,17 +43,17 @@ pub(crate) struct EndpointHealth {
     pub(crate) error: Option<String>,
 }
 
-type PrintResult = Result<(), Failure>;
+type PrintResult = Result<(), EtcdctlError>;
 
 impl Printer {
-    pub(crate) fn new(format_name: &str, use_hex: bool) -> Result<Printer, Failure> {
+    pub(crate) fn new(format_name: &str, use_hex: bool) -> Result<Printer, EtcdctlError> {
         let format = match format_name {
             "fields" => OutputFormat::Fields,
             "json" => OutputFormat::Json,
             "protobuf" => OutputFormat::Protobuf,
             "simple" => OutputFormat::Simple,
             "table" => OutputFormat::Table,
-            _ => return Err(Failure::new(BAD_FEATURE, "unsupported output format")),
+            _ => return Err(EtcdctlError::new(EXIT_BAD_FEATURE, "unsupported output format")),
         };
         Ok(Printer { format, use_hex, value_only: false })
     }
@@ -72,7 +72,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -91,7 +91,7 @@ impl Printer {
                 print_line(&format!("\"Count\" : {}", response.count));
                 Ok(())
             }
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -110,7 +110,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -125,7 +125,7 @@ impl Printer {
                 self.print_header_fields(response.header.as_ref());
                 print_line(&format!("\"Succeeded\" : {}", response.succeeded));
             }
-            _ => return self.print_encoded(response, json::message),
+            _ => return self.print_encoded(response, json::from_message),
         }
 
         for op in &response.responses {
@@ -168,7 +168,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(response, json::watch),
+            _ => self.print_encoded(response, json::from_watch_response),
         }
     }
 
@@ -177,7 +177,7 @@ impl Printer {
             format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl);
         let fields = [("ID", self.format_lease_id(response.id)), ("TTL", response.ttl.to_string())];
         self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
-            json::grant(response)
+            json::from_lease_grant_response(response)
         })
     }
 
@@ -188,9 +188,9 @@ impl Printer {
     ) -> PrintResult {
         let simple_output = format!("lease {id:016x} revoked");
         match self.format {
-            OutputFormat::Protobuf => self.print_encoded(response, json::message),
+            OutputFormat::Protobuf => self.print_encoded(response, json::from_message),
             _ => self.print_lease_response(&simple_output, response.header.as_ref(), &[], || {
-                json::message(response)
+                json::from_message(response)
             }),
         }
     }
@@ -200,7 +200,7 @@ impl Printer {
             format!("lease {:016x} keepalived with TTL({})", response.id, response.ttl);
         let fields = [("ID", self.format_lease_id(response.id)), ("TTL", response.ttl.to_string())];
         self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
-            json::keep_alive(response)
+            json::from_keep_alive_response(response)
         })
     }
 
@@ -230,7 +230,7 @@ impl Printer {
         ];
         fields.extend(response.keys.iter().map(|key| ("Key", quote(key))));
         self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
-            json::time_to_live(response)
+            json::from_time_to_live_response(response)
         })
     }
 
@@ -243,7 +243,7 @@ impl Printer {
         let fields: Vec<_> =
             response.leases.iter().map(|lease| ("ID", self.format_lease_id(lease.id))).collect();
         self.print_lease_response(&simple_output, response.header.as_ref(), &fields, || {
-            json::leases(response)
+            json::from_lease_list_response(response)
         })
     }
 
@@ -258,7 +258,7 @@ impl Printer {
     ) -> PrintResult {
         match self.format {
             OutputFormat::Simple => print_line(simple_output),
-            OutputFormat::Json => print_line(&to_json().line()),
+            OutputFormat::Json => print_line(&to_json().to_compact_string()),
             OutputFormat::Protobuf => {
                 write_stdout(&header.map(Message::encode_to_vec).unwrap_or_default())
             }
@@ -275,7 +275,9 @@ impl Printer {
 
     pub(crate) fn print_member_list(&self, response: &pb::MemberListResponse) -> PrintResult {
         match self.format {
-            OutputFormat::Json => print_line(&json::members(response, self.use_hex).line()),
+            OutputFormat::Json => {
+                print_line(&json::from_member_response(response, self.use_hex).to_compact_string())
+            }
             OutputFormat::Protobuf => write_stdout(&response.encode_to_vec()),
             OutputFormat::Fields => {
                 self.print_header_fields(response.header.as_ref());
@@ -330,14 +332,14 @@ impl Printer {
             }
             OutputFormat::Json => {
                 let entries = results.iter().map(|health| {
-                    Object::default()
+                    JsonObjectBuilder::default()
                         .text("endpoint", &health.endpoint)
                         .with("health", Json::Bool(health.error.is_none()))
                         .text("took", &format_duration(health.elapsed))
                         .opt_text("error", health.error.as_deref().unwrap_or_default())
-                        .end()
+                        .build()
                 });
-                print_line(&Json::List(entries.collect()).line());
+                print_line(&Json::List(entries.collect()).to_compact_string());
             }
             OutputFormat::Fields => {
                 for health in results {
@@ -377,9 +379,11 @@ impl Printer {
             OutputFormat::Json => {
                 let entries = responses
                     .iter()
-                    .map(|(endpoint, response)| json::of_endpoint(endpoint, "Status", response))
+                    .map(|(endpoint, response)| {
+                        json::from_endpoint_response(endpoint, "Status", response)
+                    })
                     .collect();
-                print_line(&Json::List(entries).line());
+                print_line(&Json::List(entries).to_compact_string());
             }
             OutputFormat::Fields => {
                 for (endpoint, response) in responses {
@@ -428,9 +432,11 @@ impl Printer {
             OutputFormat::Json => {
                 let entries = responses
                     .iter()
-                    .map(|(endpoint, response)| json::of_endpoint(endpoint, "HashKV", response))
+                    .map(|(endpoint, response)| {
+                        json::from_endpoint_response(endpoint, "HashKV", response)
+                    })
                     .collect();
-                print_line(&Json::List(entries).line());
+                print_line(&Json::List(entries).to_compact_string());
             }
             OutputFormat::Fields => {
                 for (endpoint, response) in responses {
@@ -482,14 +488,14 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
     /// Prints `message` as JSON or protobuf, and fails for the table format.
     fn print_encoded<M: Message>(&self, message: &M, to_json: impl Fn(&M) -> Json) -> PrintResult {
         match self.format {
-            OutputFormat::Json => print_line(&to_json(message).line()),
+            OutputFormat::Json => print_line(&to_json(message).to_compact_string()),
             OutputFormat::Protobuf => write_stdout(&message.encode_to_vec()),
             OutputFormat::Table => return Err(unsupported_format_error("table")),
             OutputFormat::Simple | OutputFormat::Fields => {
@@ -502,7 +508,7 @@ impl Printer {
     /// Prints rows as a table, or as comma-separated lines in the simple format.
     fn print_rows(&self, headers: &[&str], rows: Vec<Vec<String>>) {
         if self.format == OutputFormat::Table {
-            print_line(&table(headers, &rows));
+            print_line(&format_table(headers, &rows));
         } else {
             for row in &rows {
                 print_line(&row.join(", "));
@@ -596,8 +602,8 @@ fn format_status_row(endpoint: &str, response: &pb::StatusResponse) -> Vec<Strin
     ]
 }
 
-fn unsupported_format_error(format_name: &str) -> Failure {
-    Failure::new(BAD_FEATURE, format!("{format_name} not supported as output format"))
+fn unsupported_format_error(format_name: &str) -> EtcdctlError {
+    EtcdctlError::new(EXIT_BAD_FEATURE, format!("{format_name} not supported as output format"))
 }
 
 /// Prints a line on standard output.
@@ -611,7 +617,7 @@ const EXIT_BROKEN_PIPE: i32 = 128 + 13;
 /// Writes bytes to standard output. Like upstream, this exits the process if the reader has closed
 /// the pipe, and ignores all other errors, such as a full disk.
 pub(crate) fn write_stdout(bytes: &[u8]) {
-    let mut stdout = Blocking(std::io::stdout().lock());
+    let mut stdout = BlockingStream(std::io::stdout().lock());
     let result = stdout.write_all(bytes).and_then(|()| stdout.flush());
     if result.is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
         std::process::exit(EXIT_BROKEN_PIPE);

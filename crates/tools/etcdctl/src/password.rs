@@ -3,10 +3,10 @@
 use std::io::{BufRead as _, Read as _, Write as _};
 use std::os::fd::AsFd;
 
-use mainstay_env_os::Blocking;
+use mainstay_env_os::BlockingStream;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 
 /// Keeps terminal echo disabled until it is dropped.
 struct NoEchoGuard<'a, F: AsFd> {
@@ -58,30 +58,29 @@ pub(crate) fn read_password(prompt: &str) -> std::io::Result<String> {
 }
 
 /// Prompts for a new password and its confirmation.
-pub(crate) fn read_new_password(user: &str) -> Result<String, Failure> {
+pub(crate) fn read_new_password(user: &str) -> Result<String, EtcdctlError> {
     let prompt_for_password = |prompt: &str| {
         read_password(prompt)
-            .map_err(|error| Failure::bad_args(format!("failed to ask password: {error}")))
+            .map_err(|error| EtcdctlError::bad_args(format!("failed to ask password: {error}")))
     };
 
     let password = prompt_for_password(&format!("Password of {user}: "))?;
     if password.is_empty() {
-        return Err(Failure::bad_args("empty password"));
+        return Err(EtcdctlError::bad_args("empty password"));
     }
 
     let confirmation =
         prompt_for_password(&format!("Type password of {user} again for confirmation: "))?;
     if password != confirmation {
-        return Err(Failure::bad_args("given passwords are different"));
+        return Err(EtcdctlError::bad_args("given passwords are different"));
     }
     Ok(password)
 }
 
 /// Reads the first word of standard input, which is the password with `--interactive=false`.
-// RENAME first_word=read_first_word
-pub(crate) fn first_word() -> String {
+pub(crate) fn read_first_word() -> String {
     let mut word = Vec::new();
-    for byte in Blocking(std::io::stdin().lock()).bytes() {
+    for byte in BlockingStream(std::io::stdin().lock()).bytes() {
         match byte {
             Ok(b' ' | b'\t' | b'\r') if word.is_empty() => {}
             Ok(byte) if !byte.is_ascii_whitespace() => word.push(byte),

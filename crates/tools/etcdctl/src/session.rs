@@ -4,11 +4,11 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mainstay_cli::etcdctl::{Global, MakeMirror};
-use mainstay_client::{Client, ConnectError, Login, Options};
-use mainstay_dial::dns::Dns;
+use mainstay_cli::etcdctl::{GlobalArgs, MakeMirrorArgs};
+use mainstay_client::{Client, ClientCredentials, ClientOptions, ConnectError};
+use mainstay_dial::dns::DnsClient;
 
-use crate::error::{BAD_ARGS, BAD_CONNECTION, Failure};
+use crate::error::{EXIT_BAD_ARGS, EXIT_BAD_CONNECTION, EtcdctlError};
 use crate::output::{Printer, print_error};
 use crate::password;
 
@@ -19,28 +19,31 @@ const DEFAULT_GRPC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The state of one etcdctl invocation: global flags, output format, endpoints and credentials.
 pub(crate) struct Session {
-    pub(crate) flags: Global,
+    pub(crate) flags: GlobalArgs,
     /// Whether `--command-timeout` was set explicitly. Long-running commands ignore its default.
     pub(crate) has_command_timeout: bool,
     pub(crate) printer: Printer,
     endpoints: Vec<String>,
-    login: Option<Login>,
+    login: Option<ClientCredentials>,
 }
 
 impl Session {
     /// Validates the global flags, and resolves the endpoints and credentials.
-    pub(crate) async fn new(flags: Global, has_command_timeout: bool) -> Result<Session, Failure> {
+    pub(crate) async fn new(
+        flags: GlobalArgs,
+        has_command_timeout: bool,
+    ) -> Result<Session, EtcdctlError> {
         let printer = Printer::new(&flags.write_out, flags.hex)?;
 
         for (name, path) in [("cert", &flags.cert), ("key", &flags.key), ("cacert", &flags.cacert)]
         {
             if path.as_deref() == Some(Path::new("")) {
                 let message = format!("empty string is passed to --{name} option");
-                return Err(Failure::new(BAD_ARGS, message));
+                return Err(EtcdctlError::new(EXIT_BAD_ARGS, message));
             }
         }
         if flags.cert.is_some() != flags.key.is_some() {
-            return Err(Failure::bad_args(format!(
+            return Err(EtcdctlError::bad_args(format!(
                 "KeyFile and CertFile must both be present[key: {}, cert: {}]",
                 flags.key.unwrap_or_default().display(),
                 flags.cert.unwrap_or_default().display()
@@ -53,15 +56,14 @@ impl Session {
     }
 
     /// Returns a session for the destination of `make-mirror`.
-    // RENAME destination=for_mirror_destination
-    pub(crate) async fn destination(
+    pub(crate) async fn for_mirror_destination(
         &self,
         endpoints: &str,
-        args: &MakeMirror,
-    ) -> Result<Session, Failure> {
+        args: &MakeMirrorArgs,
+    ) -> Result<Session, EtcdctlError> {
         let non_empty_path =
             |path: &PathBuf| Some(path.clone()).filter(|path| path != Path::new(""));
-        let flags = Global {
+        let flags = GlobalArgs {
             endpoints: endpoints.split(',').map(str::to_owned).collect(),
             cert: non_empty_path(&args.dest_cert),
             key: non_empty_path(&args.dest_key),
@@ -82,26 +84,24 @@ impl Session {
     }
 
     /// Connects to the cluster. The client sends its calls to any endpoint that responds.
-    // RENAME client=connect_to_cluster
-    pub(crate) async fn client(&self) -> Result<Client, Failure> {
+    pub(crate) async fn connect_to_cluster(&self) -> Result<Client, EtcdctlError> {
         self.connect_any(&self.endpoints).await.map_err(map_connect_error)
     }
 
     /// Connects to a single endpoint, retrying until the command timeout expires.
-    // RENAME connect=connect_to_endpoint
-    pub(crate) async fn connect(&self, endpoint: &str) -> Result<Client, Failure> {
+    pub(crate) async fn connect_to_endpoint(&self, endpoint: &str) -> Result<Client, EtcdctlError> {
         self.connect_any(&[endpoint.to_owned()]).await.map_err(map_connect_error)
     }
 
     /// Makes a single attempt to connect to `endpoint`.
     pub(crate) async fn try_connect(&self, endpoint: &str) -> Result<Client, ConnectError> {
-        Client::connect(endpoint, &self.options()).await
+        Client::connect(endpoint, &self.client_options()).await
     }
 
     /// Like the Go client, tries all endpoints until one responds or the command timeout expires.
     async fn connect_any(&self, endpoints: &[String]) -> Result<Client, ConnectError> {
         let timeout = self.flags.command_timeout;
-        let result = Client::connect_to_any(endpoints, &self.options(), timeout).await;
+        let result = Client::connect_to_any(endpoints, &self.client_options(), timeout).await;
         if let Err(ConnectError::Unreachable(endpoint_errors)) = &result {
             init_logging();
             for (endpoint, error) in endpoint_errors {
@@ -134,7 +134,7 @@ impl Session {
         &self,
         client: &Client,
         send_request: impl AsyncFn() -> Result<T, tonic::Status>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, EtcdctlError> {
         loop {
             match send_request().await {
                 Err(status) if self.can_resume(client, &status).await => {}
@@ -144,19 +144,18 @@ impl Session {
     }
 
     /// Builds the client options from the global flags.
-    // RENAME options=client_options
-    pub(crate) fn options(&self) -> Options {
+    pub(crate) fn client_options(&self) -> ClientOptions {
         let flags = &self.flags;
         let limit_or_default =
             |limit: i64, default_limit| if limit > 0 { limit as usize } else { default_limit };
-        let defaults = Options::default();
+        let defaults = ClientOptions::default();
         // The Go client treats a timeout of 0 as unset.
         let timeout_or_default = |duration| match duration {
             Duration::ZERO => DEFAULT_GRPC_TIMEOUT,
             duration => duration,
         };
 
-        let options = Options {
+        let options = ClientOptions {
             dial_timeout: timeout_or_default(flags.dial_timeout),
             keepalive_time: flags.keepalive_time,
             keepalive_timeout: timeout_or_default(flags.keepalive_timeout),
@@ -176,21 +175,20 @@ impl Session {
             ..Default::default()
         };
 
-        let requires_tls = self.login.is_some() && options.have_tls(&self.endpoints);
-        Options { requires_tls, ..options }
+        let requires_tls = self.login.is_some() && options.uses_tls_for_all(&self.endpoints);
+        ClientOptions { requires_tls, ..options }
     }
 
     /// Awaits `call`, failing if it takes longer than `--command-timeout`.
     pub(crate) async fn with_command_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, tonic::Status>>,
-    ) -> Result<T, Failure> {
-        Ok(self.call(call).await?)
+    ) -> Result<T, EtcdctlError> {
+        Ok(self.call_with_timeout(call).await?)
     }
 
     /// Like [`Session::with_command_timeout`], but returns the gRPC status for callers to inspect.
-    // RENAME call=call_with_timeout
-    pub(crate) async fn call<T>(
+    pub(crate) async fn call_with_timeout<T>(
         &self,
         call: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, tonic::Status> {
@@ -202,31 +200,34 @@ impl Session {
 /// Enables logging to standard error, which is where the Go client logs too.
 fn init_logging() {
     // Logging may already be initialized. Any other error only means that nothing is logged.
-    let _ = mainstay_logging::init(&mainstay_logging::Settings::default());
+    let _ = mainstay_logging::init(&mainstay_logging::LoggerSettings::default());
 }
 
-fn map_connect_error(error: ConnectError) -> Failure {
+fn map_connect_error(error: ConnectError) -> EtcdctlError {
     match error {
-        ConnectError::Refused(status) => Failure { code: BAD_CONNECTION, ..status.into() },
+        ConnectError::LoginRejected(status) => {
+            EtcdctlError { exit_code: EXIT_BAD_CONNECTION, ..status.into() }
+        }
         ConnectError::Transport(_)
-        | ConnectError::Lost(_)
-        | ConnectError::NoReply
-        | ConnectError::Unreachable(_) => Failure::error("context deadline exceeded"),
-        ConnectError::File { .. } => Failure::bad_args(error.to_string()),
-        ConnectError::Endpoint(_) | ConnectError::Plain(_) => {
-            Failure::new(BAD_CONNECTION, error.to_string())
+        | ConnectError::Io(_)
+        | ConnectError::TimedOut
+        | ConnectError::Unreachable(_) => EtcdctlError::general("context deadline exceeded"),
+        ConnectError::File { .. } => EtcdctlError::bad_args(error.to_string()),
+        ConnectError::InvalidEndpoint(_) | ConnectError::TlsRequired(_) => {
+            EtcdctlError::new(EXIT_BAD_CONNECTION, error.to_string())
         }
     }
 }
 
 /// Returns the endpoints discovered through `--discovery-srv`, or else those in `--endpoints`.
-async fn resolve_endpoints(flags: &Global) -> Result<Vec<String>, Failure> {
+async fn resolve_endpoints(flags: &GlobalArgs) -> Result<Vec<String>, EtcdctlError> {
     let domain = flags.discovery_srv.as_str();
     let mut endpoints = Vec::new();
     if !domain.is_empty() {
-        let lookup_result =
-            Dns::from_machine().endpoints(domain, flags.discovery_srv_name.as_str()).await;
-        endpoints = lookup_result.map_err(|error| Failure::error(error.to_string()))?;
+        let lookup_result = DnsClient::from_system()
+            .lookup_client_endpoints(domain, flags.discovery_srv_name.as_str())
+            .await;
+        endpoints = lookup_result.map_err(|error| EtcdctlError::general(error.to_string()))?;
     }
 
     if !flags.insecure_discovery {
@@ -252,10 +253,10 @@ async fn resolve_endpoints(flags: &Global) -> Result<Vec<String>, Failure> {
 
 /// Returns the credentials from the flags. A token takes precedence over a password. Prompts for
 /// the password if only a user name is given.
-fn resolve_login(flags: &Global) -> Result<Option<Login>, Failure> {
+fn resolve_login(flags: &GlobalArgs) -> Result<Option<ClientCredentials>, EtcdctlError> {
     let token = flags.auth_jwt_token.as_str();
     if !token.is_empty() {
-        return Ok(Some(Login::Token(token.to_owned())));
+        return Ok(Some(ClientCredentials::Token(token.to_owned())));
     }
 
     let user = flags.user.as_str();
@@ -267,8 +268,8 @@ fn resolve_login(flags: &Global) -> Result<Option<Login>, Failure> {
         None => (
             user,
             password::read_password("Password: ")
-                .map_err(|error| Failure::error(error.to_string()))?,
+                .map_err(|error| EtcdctlError::general(error.to_string()))?,
         ),
     };
-    Ok(Some(Login::Password { user: user.to_owned(), password }))
+    Ok(Some(ClientCredentials::Password { user: user.to_owned(), password }))
 }

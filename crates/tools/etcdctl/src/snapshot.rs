@@ -13,20 +13,20 @@ use std::time::Instant;
 
 use aws_lc_rs::digest::{self, SHA256};
 use indicatif::ProgressDrawTarget;
-use mainstay_cli::etcdutl::{Restore, SnapshotFile};
+use mainstay_cli::etcdutl::{SnapshotFileArgs, SnapshotRestoreArgs};
 use mainstay_cli::progress;
-use mainstay_encryption::Keys;
+use mainstay_encryption::EncryptionKeys;
 use mainstay_env_os::OsDisk;
-use mainstay_etcdutl::{self as etcdutl, Context};
-use mainstay_logging::Settings;
+use mainstay_etcdutl::{self as etcdutl, EtcdutlContext};
+use mainstay_logging::LoggerSettings;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{format_bytes, format_duration};
 use tracing::info;
 
-use crate::error::{Failure, INTERRUPTED, status_text};
+use crate::error::{EXIT_INTERRUPTED, EtcdctlError, format_grpc_status};
 use crate::output::{print_error, print_line};
 use crate::session::Session;
-pub(crate) use uncached::Uncached;
+pub(crate) use uncached::UncachedWriter;
 
 /// The length in bytes of the SHA-256 checksum that follows the database in a snapshot.
 const CHECKSUM_LEN: usize = 32;
@@ -34,10 +34,10 @@ const CHECKSUM_LEN: usize = 32;
 /// Writes a snapshot of one endpoint to a file.
 pub(crate) async fn run_snapshot_save(
     session: &Session,
-    args: &SnapshotFile,
-) -> Result<(), Failure> {
+    args: &SnapshotFileArgs,
+) -> Result<(), EtcdctlError> {
     let [path] = args.args.as_slice() else {
-        return Err(Failure::bad_args("snapshot save expects one argument <filename>"));
+        return Err(EtcdctlError::bad_args("snapshot save expects one argument <filename>"));
     };
     let endpoints = session.endpoints();
     let [endpoint] = endpoints.as_slice() else {
@@ -48,14 +48,14 @@ pub(crate) async fn run_snapshot_save(
     };
 
     // Emit the same log lines as upstream. If this fails, the snapshot is saved without logging.
-    let _ = mainstay_logging::init(&Settings::default());
+    let _ = mainstay_logging::init(&LoggerSettings::default());
 
     let path = PathBuf::from(path);
     let mut temp_path = path.clone().into_os_string();
     temp_path.push(".part");
     let temp_path = PathBuf::from(temp_path);
-    let keys = Keys::new(args.encryption_provider_config.as_deref());
-    keys.check().map_err(|error| Failure::error(error.to_string()))?;
+    let keys = EncryptionKeys::new(args.encryption_provider_config.as_deref());
+    keys.check().map_err(|error| EtcdctlError::general(error.to_string()))?;
 
     let download = download_snapshot(session, endpoint, &temp_path, &keys);
     let download_result = if session.has_command_timeout {
@@ -83,8 +83,8 @@ pub(crate) async fn run_snapshot_save(
     Ok(())
 }
 
-fn snapshot_error(reason: impl Into<String>) -> Failure {
-    Failure::new(INTERRUPTED, reason)
+fn snapshot_error(reason: impl Into<String>) -> EtcdctlError {
+    EtcdctlError::new(EXIT_INTERRUPTED, reason)
 }
 
 /// Downloads a snapshot to `temp_path`, verifies its checksum, and returns the storage version.
@@ -92,9 +92,9 @@ async fn download_snapshot(
     session: &Session,
     endpoint: &str,
     temp_path: &Path,
-    keys: &Keys,
-) -> Result<String, Failure> {
-    let file = Uncached::create(temp_path).map_err(|error| {
+    keys: &EncryptionKeys,
+) -> Result<String, EtcdctlError> {
+    let file = UncachedWriter::create(temp_path).map_err(|error| {
         let temp_path = temp_path.display();
         snapshot_error(format!(
             "could not open {temp_path} (open {temp_path}: {})",
@@ -104,9 +104,11 @@ async fn download_snapshot(
     info!(path = %temp_path.display(), "created temporary db file");
 
     let start_time = Instant::now();
-    let client =
-        session.client().await.map_err(|failure| Failure { code: INTERRUPTED, ..failure })?;
-    let to_rpc_error = |status: tonic::Status| snapshot_error(status_text(&status));
+    let client = session
+        .connect_to_cluster()
+        .await
+        .map_err(|failure| EtcdctlError { exit_code: EXIT_INTERRUPTED, ..failure })?;
+    let to_rpc_error = |status: tonic::Status| snapshot_error(format_grpc_status(&status));
     let mut stream = client
         .maintenance()
         .snapshot(pb::SnapshotRequest {})
@@ -131,7 +133,7 @@ async fn download_snapshot(
     file.reserve(db_size.saturating_add(CHECKSUM_LEN as u64)).map_err(to_write_error)?;
     let mut writer = keys.writer(file).map_err(to_write_error)?;
 
-    let progress = progress::bytes("receiving", 0, ProgressDrawTarget::stderr());
+    let progress = progress::new_bytes_bar("receiving", 0, ProgressDrawTarget::stderr());
     while let Some(chunk) = next_chunk {
         writer.write_all(&chunk.blob).map_err(to_write_error)?;
         verifier.update(&chunk.blob);
@@ -155,7 +157,7 @@ async fn download_snapshot(
         return Err(snapshot_error("the snapshot does not match its checksum; try again"));
     }
 
-    let file = writer.finish().and_then(Uncached::end).map_err(to_write_error)?;
+    let file = writer.finish().and_then(UncachedWriter::finish).map_err(to_write_error)?;
     file.sync_all().map_err(|error| {
         snapshot_error(format!("could not fsync snapshot: {}", format_os_error(&error)))
     })?;
@@ -164,7 +166,7 @@ async fn download_snapshot(
         size = format_bytes(received_bytes),
         took = format_duration(start_time.elapsed()),
         "etcd-version" = version,
-        revision = mainstay_snapshot_file::revision(&OsDisk::new(), temp_path).ok(),
+        revision = mainstay_snapshot_file::read_latest_revision(&OsDisk::new(), temp_path).ok(),
         "fetched snapshot"
     );
     Ok(version)
@@ -182,7 +184,7 @@ fn format_os_error(error: &io::Error) -> String {
 }
 
 /// Renames the temporary file to its final path, and syncs the directory.
-fn rename_durably(temp_path: &Path, path: &Path) -> Result<(), Failure> {
+fn rename_durably(temp_path: &Path, path: &Path) -> Result<(), EtcdctlError> {
     fs::rename(temp_path, path).map_err(|error| {
         let temp_path = temp_path.display();
         let path = path.display();
@@ -202,7 +204,10 @@ fn rename_durably(temp_path: &Path, path: &Path) -> Result<(), Failure> {
 }
 
 /// Runs `snapshot status`, which is kept for compatibility with etcdctl 3.5.
-pub(crate) fn run_snapshot_status(session: &Session, args: &SnapshotFile) -> Result<(), Failure> {
+pub(crate) fn run_snapshot_status(
+    session: &Session,
+    args: &SnapshotFileArgs,
+) -> Result<(), EtcdctlError> {
     print_error("Deprecated: Use `etcdutl snapshot status` instead.\n");
     run_etcdutl(|context| {
         context.set_format(&session.flags.write_out)?;
@@ -211,27 +216,27 @@ pub(crate) fn run_snapshot_status(session: &Session, args: &SnapshotFile) -> Res
 }
 
 /// Runs `snapshot restore`, which is kept for compatibility with etcdctl 3.5.
-pub(crate) fn run_snapshot_restore(args: &Restore) -> Result<(), Failure> {
+pub(crate) fn run_snapshot_restore(args: &SnapshotRestoreArgs) -> Result<(), EtcdctlError> {
     print_error("Deprecated: Use `etcdutl snapshot restore` instead.\n");
     run_etcdutl(|context| etcdutl::snapshot::restore(args, context))
 }
 
 /// Runs `defrag --data-dir`, which is kept for compatibility with etcdctl 3.5.
-pub(crate) fn run_offline_defrag(data_dir: &Path) -> Result<(), Failure> {
+pub(crate) fn run_offline_defrag(data_dir: &Path) -> Result<(), EtcdctlError> {
     print_error("Deprecated: Use `etcdutl defrag` instead.\n");
     run_etcdutl(|context| etcdutl::defrag::run(data_dir, context))
 }
 
 /// Runs an etcdutl command in this process, and converts its error.
 pub(crate) fn run_etcdutl(
-    command: impl FnOnce(&mut Context<'_>) -> Result<(), etcdutl::Failure>,
-) -> Result<(), Failure> {
+    command: impl FnOnce(&mut EtcdutlContext<'_>) -> Result<(), etcdutl::EtcdutlFailure>,
+) -> Result<(), EtcdctlError> {
     let mut stdout = io::stdout();
     let mut stderr = io::stderr();
-    let mut context = Context::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
+    let mut context = EtcdutlContext::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
     command(&mut context).map_err(|failure| {
-        let etcdutl::Failure { code, message, usage } = failure;
-        Failure { code, message, usage }
+        let etcdutl::EtcdutlFailure { code, message, usage } = failure;
+        EtcdctlError { exit_code: code, message, usage }
     })
 }
 

@@ -20,15 +20,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use mainstay_cli::etcdctl::Trial;
+use mainstay_cli::etcdctl::TrialArgs;
 use mainstay_cli::progress;
-use mainstay_client::{Client, Options, http_get};
-use mainstay_diagnostics::Metrics;
+use mainstay_client::{Client, ClientOptions, http_get};
+use mainstay_diagnostics::ScrapedMetrics;
 use mainstay_env_os::StopSignals;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::error::{BAD_FEATURE, Failure};
+use crate::error::{EXIT_BAD_FEATURE, EtcdctlError};
 use crate::kubeadm;
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
@@ -48,22 +48,25 @@ const SNAPSHOTS_PER_HOUR_MAX: u32 = 4;
 /// Maximum number of consecutive attempts at a comparison that compactions keep interrupting.
 const COMPARISON_ATTEMPTS_MAX: u32 = 5;
 
-pub(crate) async fn run(session: &Session, args: &Trial) -> Result<(), Failure> {
+pub(crate) async fn run(session: &Session, args: &TrialArgs) -> Result<(), EtcdctlError> {
     if matches!(session.printer.format, OutputFormat::Fields | OutputFormat::Protobuf) {
-        return Err(Failure::new(
-            BAD_FEATURE,
+        return Err(EtcdctlError::new(
+            EXIT_BAD_FEATURE,
             "this command supports only the simple and json output formats",
         ));
     }
 
-    let mut signals = StopSignals::listen().map_err(|error| Failure::error(error.to_string()))?;
-    let config_path =
-        args.config.clone().or(session.flags.kubeadm.then(|| PathBuf::from(kubeadm::MANIFEST)));
-    let memory_limit =
-        MemoryLimit::parse(&args.memory).map_err(|error| Failure::bad_args(error.to_string()))?;
+    let mut signals =
+        StopSignals::listen().map_err(|error| EtcdctlError::general(error.to_string()))?;
+    let config_path = args
+        .config
+        .clone()
+        .or(session.flags.kubeadm.then(|| PathBuf::from(kubeadm::MANIFEST_PATH)));
+    let memory_limit = MemoryLimit::parse(&args.memory)
+        .map_err(|error| EtcdctlError::bad_args(error.to_string()))?;
     let read_config = |path: &Path| {
         MemberConfig::read(path)
-            .map_err(|error| Failure::bad_args(format!("{}: {error:#}", path.display())))
+            .map_err(|error| EtcdctlError::bad_args(format!("{}: {error:#}", path.display())))
     };
     let member_config = config_path.as_deref().map(read_config).transpose()?;
 
@@ -72,7 +75,7 @@ pub(crate) async fn run(session: &Session, args: &Trial) -> Result<(), Failure> 
         session,
         args,
         memory_limit,
-        source: session.client().await?,
+        source: session.connect_to_cluster().await?,
         outcome: RefCell::new(TrialOutcome::new(config_path.as_deref())),
         snapshot_times: RefCell::default(),
         is_finishing: Cell::new(false),
@@ -108,13 +111,13 @@ pub(crate) async fn run(session: &Session, args: &Trial) -> Result<(), Failure> 
         OutputFormat::Json => print_line(&outcome.to_json().to_string()),
         _ => print_line(&outcome.to_text()),
     }
-    if outcome.is_success() { Ok(()) } else { Err(Failure::error("")) }
+    if outcome.is_success() { Ok(()) } else { Err(EtcdctlError::general("")) }
 }
 
 /// The state of a trial. Its futures share one thread, and none borrows `outcome` across an await.
 struct TrialRun<'a> {
     session: &'a Session,
-    args: &'a Trial,
+    args: &'a TrialArgs,
     source: Client,
     memory_limit: MemoryLimit,
     outcome: RefCell<TrialOutcome>,
@@ -136,7 +139,7 @@ impl TrialRun<'_> {
     /// Checks the member's settings and files, and records its memory use before the trial.
     async fn check_startup(&self, config: Option<MemberConfig>) -> Result<(), TrialError> {
         let (endpoint, status) = self.find_reachable_member().await?;
-        let baseline_metrics = fetch_metrics(&endpoint, &self.session.options()).await;
+        let baseline_metrics = fetch_metrics(&endpoint, &self.session.client_options()).await;
         self.outcome.borrow_mut().baseline_metrics = baseline_metrics;
 
         if let Some(config) = config {
@@ -192,7 +195,8 @@ impl TrialRun<'_> {
             let snapshot_path = root.join(copy::SNAPSHOT_FILE_NAME);
             self.snapshot_times.borrow_mut().push(Instant::now());
             let (mut feed, changes) =
-                ChangeFeed::start(self.session.client().await?, self.memory_limit).await?;
+                ChangeFeed::start(self.session.connect_to_cluster().await?, self.memory_limit)
+                    .await?;
             let download =
                 download::download_snapshot(self.session, &endpoint, quota_bytes, &snapshot_path);
             tokio::select! {
@@ -201,7 +205,8 @@ impl TrialRun<'_> {
             }
 
             // To keep list timings comparable, the copy uses TLS only if the cluster does.
-            let has_tls = self.session.options().have_tls(std::slice::from_ref(&endpoint));
+            let has_tls =
+                self.session.client_options().uses_tls_for_all(std::slice::from_ref(&endpoint));
             let upstream_binary = self.args.upstream.as_deref();
             let copy = TrialCopy::start(
                 &mainstay_binary,
@@ -303,8 +308,8 @@ impl TrialRun<'_> {
         })
     }
 
-    async fn fetch_status(&self, endpoint: &str) -> Result<pb::StatusResponse, Failure> {
-        let mut maintenance = self.session.connect(endpoint).await?.maintenance();
+    async fn fetch_status(&self, endpoint: &str) -> Result<pb::StatusResponse, EtcdctlError> {
+        let mut maintenance = self.session.connect_to_endpoint(endpoint).await?.maintenance();
         let call = maintenance.status(pb::StatusRequest {});
         Ok(self.session.with_command_timeout(call).await?.into_inner())
     }
@@ -385,8 +390,11 @@ impl TrialRun<'_> {
     ) -> Result<(), TrialError> {
         let comparator =
             Comparator { session: self.session, source: &self.source, copy: &copy.client };
-        let live_view =
-            if std::io::stderr().is_terminal() { Some(progress::wait("following")) } else { None };
+        let live_view = if std::io::stderr().is_terminal() {
+            Some(progress::start_spinner("following"))
+        } else {
+            None
+        };
 
         loop {
             copy.check_health()?;
@@ -419,16 +427,20 @@ impl TrialRun<'_> {
         live_view.set_message(format!("{table}\n\n{lag} revisions behind; {hint}"));
     }
 
-    async fn fetch_both_metrics(&self, copy: &TrialCopy, endpoint: &str) -> SideBySide<Metrics> {
+    async fn fetch_both_metrics(
+        &self,
+        copy: &TrialCopy,
+        endpoint: &str,
+    ) -> SideBySide<ScrapedMetrics> {
         SideBySide {
-            upstream: fetch_metrics(endpoint, &self.session.options()).await,
+            upstream: fetch_metrics(endpoint, &self.session.client_options()).await,
             mainstay: fetch_metrics(&copy.url, &copy.options).await,
         }
     }
 }
 
 /// Scrapes `/metrics`. Returns empty metrics if the request fails or times out.
-async fn fetch_metrics(endpoint: &str, options: &Options) -> Metrics {
+async fn fetch_metrics(endpoint: &str, options: &ClientOptions) -> ScrapedMetrics {
     let response = timeout(POLL_INTERVAL * 5, http_get(endpoint, options, "/metrics")).await;
-    Metrics::parse(&response.ok().and_then(Result::ok).unwrap_or_default())
+    ScrapedMetrics::parse(&response.ok().and_then(Result::ok).unwrap_or_default())
 }

@@ -9,30 +9,30 @@ use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt as _;
 
 use mainstay_cli::args;
-use mainstay_cli::etcdctl::{Command, Etcdctl, Txn};
+use mainstay_cli::etcdctl::{EtcdctlArgs, EtcdctlCommand, TxnArgs};
 use mainstay_cli::quote::{quote, unquote};
-use mainstay_env_os::Blocking;
+use mainstay_env_os::BlockingStream;
 use mainstay_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 
-use crate::error::{Failure, INVALID_INPUT, parse_int};
+use crate::error::{EXIT_INVALID_INPUT, EtcdctlError, parse_int};
 use crate::kv::{build_delete_request, build_put_request, build_range_request, parse_lease_id};
 use crate::output::print_line;
 use crate::session::Session;
 
-pub(crate) async fn run(session: &Session, args: &Txn) -> Result<(), Failure> {
-    if !args.surplus.args.is_empty() {
-        return Err(Failure::bad_args("txn command does not accept argument"));
+pub(crate) async fn run(session: &Session, args: &TxnArgs) -> Result<(), EtcdctlError> {
+    if !args.extra.args.is_empty() {
+        return Err(EtcdctlError::bad_args("txn command does not accept argument"));
     }
 
-    let request = read_txn(&mut Blocking(std::io::stdin().lock()), args.interactive)?;
-    let client = session.client().await?;
+    let request = read_txn(&mut BlockingStream(std::io::stdin().lock()), args.interactive)?;
+    let client = session.connect_to_cluster().await?;
     let response = client.kv().txn(request).await?.into_inner();
     session.printer.print_txn(&response)
 }
 
-fn read_txn(input: &mut dyn BufRead, is_interactive: bool) -> Result<pb::TxnRequest, Failure> {
+fn read_txn(input: &mut dyn BufRead, is_interactive: bool) -> Result<pb::TxnRequest, EtcdctlError> {
     let print_prompt = |text: &str| {
         if is_interactive {
             print_line(text);
@@ -51,16 +51,16 @@ fn read_txn(input: &mut dyn BufRead, is_interactive: bool) -> Result<pb::TxnRequ
 /// Parses each line up to the next blank line. Fails if the input ends before that.
 fn read_section<T>(
     input: &mut dyn BufRead,
-    parse_line: impl Fn(&[u8]) -> Result<T, Failure>,
-) -> Result<Vec<T>, Failure> {
+    parse_line: impl Fn(&[u8]) -> Result<T, EtcdctlError>,
+) -> Result<Vec<T>, EtcdctlError> {
     let mut items = Vec::new();
     loop {
         let mut line = Vec::new();
         let bytes_read = input
             .read_until(b'\n', &mut line)
-            .map_err(|error| Failure::new(INVALID_INPUT, error.to_string()))?;
+            .map_err(|error| EtcdctlError::new(EXIT_INVALID_INPUT, error.to_string()))?;
         if bytes_read == 0 {
-            return Err(Failure::new(INVALID_INPUT, "EOF"));
+            return Err(EtcdctlError::new(EXIT_INVALID_INPUT, "EOF"));
         }
 
         let line = line.trim_ascii();
@@ -72,9 +72,9 @@ fn read_section<T>(
 }
 
 /// Parses `TARGET("KEY") OP "VALUE"`.
-fn parse_compare(bytes: &[u8]) -> Result<pb::Compare, Failure> {
+fn parse_compare(bytes: &[u8]) -> Result<pb::Compare, EtcdctlError> {
     let line = String::from_utf8_lossy(bytes);
-    let invalid_input_error = |message: String| Failure::new(INVALID_INPUT, message);
+    let invalid_input_error = |message: String| EtcdctlError::new(EXIT_INVALID_INPUT, message);
     let Some(paren_index) = bytes.iter().position(|byte| *byte == b'(') else {
         return Err(invalid_input_error(format!("malformed comparison: {line}")));
     };
@@ -189,21 +189,23 @@ fn quoted_string_len(text: &[u8]) -> Option<usize> {
     None
 }
 
-fn parse_op(line: &[u8]) -> Result<pb::RequestOp, Failure> {
+fn parse_op(line: &[u8]) -> Result<pb::RequestOp, EtcdctlError> {
     let text = String::from_utf8_lossy(line);
     let invalid_request_error =
-        || Failure::new(INVALID_INPUT, format!("invalid txn request: {text}"));
+        || EtcdctlError::new(EXIT_INVALID_INPUT, format!("invalid txn request: {text}"));
     let words = split_words(line).filter(|words| words.len() >= 2).ok_or_else(|| {
-        Failure::new(INVALID_INPUT, format!("invalid txn compare request: {text}"))
+        EtcdctlError::new(EXIT_INVALID_INPUT, format!("invalid txn compare request: {text}"))
     })?;
-    let cli = args::parse::<Etcdctl>(&words).map_err(|_| invalid_request_error())?;
+    let cli = args::parse::<EtcdctlArgs>(&words).map_err(|_| invalid_request_error())?;
 
     // Standard input holds the transaction itself, so values cannot come from it.
     let read_empty_value = &mut || Ok(Vec::new());
     let request = match cli.command {
-        Command::Get(args) => Request::RequestRange(build_range_request(&args)?),
-        Command::Put(args) => Request::RequestPut(build_put_request(&args, read_empty_value)?),
-        Command::Del(args) => Request::RequestDeleteRange(build_delete_request(&args)?),
+        EtcdctlCommand::Get(args) => Request::RequestRange(build_range_request(&args)?),
+        EtcdctlCommand::Put(args) => {
+            Request::RequestPut(build_put_request(&args, read_empty_value)?)
+        }
+        EtcdctlCommand::Del(args) => Request::RequestDeleteRange(build_delete_request(&args)?),
         _ => return Err(invalid_request_error()),
     };
     Ok(pb::RequestOp { request: Some(request) })

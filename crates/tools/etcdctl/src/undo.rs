@@ -18,14 +18,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mainstay_cli::archive::Undo;
-use mainstay_cli::json::{Json, Object};
-use mainstay_etcdutl::archive::{Past, Selector, show_key};
+use mainstay_cli::archive::ArchiveUndoArgs;
+use mainstay_cli::json::{Json, JsonObjectBuilder};
+use mainstay_etcdutl::archive::{HistoricalKeyspace, KeySelector, format_key};
 use mainstay_kube_objects::printable_text;
 use mainstay_proto::mvccpb::KeyValue;
 use tonic::Code;
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
 use cluster::LiveCluster;
@@ -39,13 +39,13 @@ const STAGE_PAUSE: Duration = Duration::from_secs(2);
 /// How long to wait before checking whether Kubernetes has deleted restored objects again.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-pub(crate) async fn run(session: &Session, args: &Undo) -> Result<(), Failure> {
-    let selector = Selector::new(&args.selection)
-        .map_err(to_failure)?
-        .ok_or_else(|| Failure::bad_args("select keys with --namespace, --prefix or --match"))?;
+pub(crate) async fn run(session: &Session, args: &ArchiveUndoArgs) -> Result<(), EtcdctlError> {
+    let selector = KeySelector::new(&args.selection).map_err(to_failure)?.ok_or_else(|| {
+        EtcdctlError::bad_args("select keys with --namespace, --prefix or --match")
+    })?;
 
     // Connect first, so that an error is reported before the replay, which may take minutes.
-    let cluster = LiveCluster { session, client: session.client().await? };
+    let cluster = LiveCluster { session, client: session.connect_to_cluster().await? };
     let past_state = replay_archive(&cluster, args, &selector).await?;
 
     let mut live_kvs = BTreeMap::new();
@@ -55,9 +55,9 @@ pub(crate) async fn run(session: &Session, args: &Undo) -> Result<(), Failure> {
     };
     let header = cluster.scan(&selector, collect_kv).await?;
     if let Some(archive_cluster_id) =
-        past_state.cluster.filter(|id| *id != header.cluster_id && !args.force)
+        past_state.cluster_id.filter(|id| *id != header.cluster_id && !args.force)
     {
-        return Err(Failure::error(format!(
+        return Err(EtcdctlError::general(format!(
             "the archive belongs to cluster {archive_cluster_id:x}, but the endpoint belongs \
              to cluster {:x}: check both, or pass --force",
             header.cluster_id
@@ -76,14 +76,14 @@ pub(crate) async fn run(session: &Session, args: &Undo) -> Result<(), Failure> {
             apply_steps(&cluster, &mut steps, &live_objects).await?;
             mark_deleted_again(&cluster, &selector, &mut steps).await
         };
-        apply_and_verify.await.map_err(|error| Failure {
+        apply_and_verify.await.map_err(|error| EtcdctlError {
             message: format!("{}; run the command again to continue", error.message),
             ..error
         })?;
     }
 
     print_steps(session, &steps, past_state.revision(), args.apply);
-    if !args.apply && args.moment.to_time.is_some() {
+    if !args.apply && args.point_in_time.to_time.is_some() {
         print_error(&format!(
             "to apply this plan, pass --to-revision {} --apply",
             past_state.revision()
@@ -92,13 +92,13 @@ pub(crate) async fn run(session: &Session, args: &Undo) -> Result<(), Failure> {
     check_outcome(&steps)
 }
 
-fn to_failure(error: impl std::fmt::Display) -> Failure {
-    Failure::error(printable_text(&format!("{error:#}")))
+fn to_failure(error: impl std::fmt::Display) -> EtcdctlError {
+    EtcdctlError::general(printable_text(&format!("{error:#}")))
 }
 
 async fn run_blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, Failure> {
+) -> Result<T, EtcdctlError> {
     tokio::task::spawn_blocking(work).await.map_err(to_failure)?.map_err(to_failure)
 }
 
@@ -106,10 +106,11 @@ async fn run_blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
 /// before the namespace was deleted.
 async fn replay_archive(
     cluster: &LiveCluster<'_>,
-    args: &Undo,
-    selector: &Selector,
-) -> Result<Past, Failure> {
-    let Undo { source, mut moment, selection, scratch, .. } = args.clone();
+    args: &ArchiveUndoArgs,
+    selector: &KeySelector,
+) -> Result<HistoricalKeyspace, EtcdctlError> {
+    let ArchiveUndoArgs { source, point_in_time: mut moment, selection, scratch, .. } =
+        args.clone();
     let has_explicit_target =
         moment.to_time.is_some() || moment.to_revision.is_some() || moment.latest;
 
@@ -133,7 +134,7 @@ async fn replay_archive(
             // The user may want to undo a later mistake, but would get the objects of an
             // earlier namespace with the same name.
             Some(target_revision) if namespace_exists => {
-                return Err(Failure::error(format!(
+                return Err(EtcdctlError::general(format!(
                     "namespace {name} exists: pass --to-revision {target_revision} for the state \
                      before its last deletion, or choose another point in time"
                 )));
@@ -146,15 +147,16 @@ async fn replay_archive(
         }
     }
 
-    let past_state = run_blocking(move || Past::open(&source, moment, &scratch)).await?;
+    let past_state =
+        run_blocking(move || HistoricalKeyspace::open(&source, moment, &scratch)).await?;
     let ambiguity = match deletions {
         Some(deletions) => {
             deletions.describe_ambiguity(&past_state.read(selector).map_err(to_failure)?)
         }
-        None => past_state.doubt.clone(),
+        None => past_state.staleness_warning.clone(),
     };
     match ambiguity {
-        Some(message) => Err(Failure::error(message)),
+        Some(message) => Err(EtcdctlError::general(message)),
         None => Ok(past_state),
     }
 }
@@ -164,10 +166,10 @@ async fn apply_steps(
     cluster: &LiveCluster<'_>,
     steps: &mut [UndoStep],
     live_objects: &LiveObjects,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     services::reserve_node_ports(cluster, steps).await?;
 
-    let progress = mainstay_cli::progress::percent();
+    let progress = mainstay_cli::progress::new_percent_bar();
     let mut current_stage = None;
     for index in 0..steps.len() {
         progress.set_position((index * 100 / steps.len()) as u64);
@@ -204,15 +206,16 @@ async fn apply_steps(
 /// Reads the restored keys back, and marks those that have been deleted since they were written.
 async fn mark_deleted_again(
     cluster: &LiveCluster<'_>,
-    selector: &Selector,
+    selector: &KeySelector,
     steps: &mut [UndoStep],
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let was_put =
         |step: &&mut UndoStep| step.write_revision.is_some() && step.action != UndoAction::Delete;
     let put_steps: BTreeMap<_, _> =
         steps.iter_mut().filter(was_put).map(|step| (step.kv.key.clone(), step)).collect();
     if put_steps.values().any(|step| step.old_object.is_some()) {
-        let _spinner = mainstay_cli::progress::wait("checking that Kubernetes keeps the objects");
+        let _spinner =
+            mainstay_cli::progress::start_spinner("checking that Kubernetes keeps the objects");
         tokio::time::sleep(SETTLE_TIME).await;
     }
 
@@ -241,7 +244,7 @@ async fn mark_deleted_again(
 }
 
 /// Fails if a step did not succeed, or was skipped for a reason that the user must resolve.
-fn check_outcome(steps: &[UndoStep]) -> Result<(), Failure> {
+fn check_outcome(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
     let has_action = |action| steps.iter().any(|step| step.action == action);
     let first_rejection =
         steps.iter().find_map(|step| Some((&step.kv.key, step.rejection.as_ref()?)));
@@ -249,29 +252,29 @@ fn check_outcome(steps: &[UndoStep]) -> Result<(), Failure> {
     Err(match first_rejection {
         Some((key, status)) => to_failure(format!(
             "some keys were rejected, such as {}: {}",
-            show_key(key),
+            format_key(key),
             status.message()
         )),
-        None if has_action(UndoAction::DeletedAgain) => Failure::error(
+        None if has_action(UndoAction::DeletedAgain) => EtcdctlError::general(
             "some keys were deleted again. Find out which client or controller deleted them \
              before you repeat this command. If it was the garbage collector of Kubernetes, \
              restart kube-controller-manager first",
         ),
-        None if has_action(UndoAction::Conflict) => Failure::error(
+        None if has_action(UndoAction::Conflict) => EtcdctlError::general(
             "some keys have changed in the meantime or were recreated by a controller; run \
              the command again to make a new plan for them",
         ),
-        None if has_action(UndoAction::SkipUnknown) => Failure::error(
+        None if has_action(UndoAction::SkipUnknown) => EtcdctlError::general(
             "some Kubernetes objects are skipped, because they or related objects are encrypted, \
              cannot be decoded, or are not stored under /registry/: restore them with kubectl \
              (docs/archive.md)",
         ),
-        None if has_action(UndoAction::SkipOwnerMissing) => Failure::error(
+        None if has_action(UndoAction::SkipOwnerMissing) => EtcdctlError::general(
             "some objects are skipped, because Kubernetes deletes an object without an owner: \
              select their owners too, or restore the owners first. An encrypted owner cannot be \
              identified",
         ),
-        None if has_action(UndoAction::SkipClaims) => Failure::error(
+        None if has_action(UndoAction::SkipClaims) => EtcdctlError::general(
             "some objects are skipped, because stopping pods could delete a claim that is \
              terminating, encrypted, or subject to whenScaled: Delete. Set the volumes' reclaim \
              policy to Retain before you change these objects with kubectl",
@@ -283,25 +286,29 @@ fn check_outcome(steps: &[UndoStep]) -> Result<(), Failure> {
 fn print_steps(session: &Session, steps: &[UndoStep], revision: i64, is_applied: bool) {
     if session.printer.format == OutputFormat::Json {
         let step_to_json = |step: &UndoStep| {
-            Object::default()
+            JsonObjectBuilder::default()
                 .text("action", step.action.label())
-                .with("key", Json::bytes(&step.kv.key))
+                .with("key", Json::from_bytes(&step.kv.key))
                 .text("effect", step.effect().unwrap_or_default())
-                .end()
+                .build()
         };
-        let document = Object::default()
+        let document = JsonObjectBuilder::default()
             .number("revision", revision)
             .with("applied", Json::Bool(is_applied))
             .with("keys", Json::List(steps.iter().map(step_to_json).collect()))
-            .end();
-        print_line(&document.line());
+            .build();
+        print_line(&document.to_compact_string());
         return;
     }
 
     let width = steps.iter().map(|step| step.action.label().len()).max().unwrap_or(0);
     for step in steps {
         let effect = step.effect().map(|effect| format!("  ({effect})")).unwrap_or_default();
-        print_line(&format!("{:width$}  {}{effect}", step.action.label(), show_key(&step.kv.key)));
+        print_line(&format!(
+            "{:width$}  {}{effect}",
+            step.action.label(),
+            format_key(&step.kv.key)
+        ));
     }
 
     let count_steps = |action| steps.iter().filter(|step| step.action == action).count();

@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_cli::quote::quote;
-use mainstay_types::url::{Scheme, UrlError, split_authority, split_host_port};
+use mainstay_types::url::{ParseUrlError, Scheme, split_authority, split_host_port};
 
 /// Validates a comma-separated list of peer URLs.
 ///
@@ -20,10 +20,10 @@ fn validate_peer_url(url: &str) -> anyhow::Result<()> {
     let parts =
         parse_url(url).map_err(|reason| anyhow!("parse {}: {reason}", quote(url.as_bytes())))?;
     let make_error = match Scheme::from_name(&parts.scheme) {
-        None => UrlError::Scheme,
+        None => ParseUrlError::Scheme,
         Some(scheme) if scheme.is_socket() => return Ok(()),
-        Some(_) if split_host_port(parts.host).is_none() => UrlError::HostPort,
-        Some(_) if !parts.path.is_empty() => UrlError::Path,
+        Some(_) if split_host_port(parts.host).is_none() => ParseUrlError::HostPort,
+        Some(_) if !parts.path.is_empty() => ParseUrlError::Path,
         Some(_) => return Ok(()),
     };
     Err(make_error(url.to_owned()).into())

@@ -10,7 +10,7 @@ use anyhow::anyhow;
 use mainstay_cli::quote::quote;
 use mainstay_cli::{args, etcdctl};
 use mainstay_client::Client;
-use mainstay_env_os::{Blocking, spawn_child};
+use mainstay_env_os::{BlockingStream, spawn_child};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_types::prefix_end;
 use pb::watch_request::RequestUnion;
@@ -18,7 +18,9 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::error::{BAD_ARGS, Failure, INTERRUPTED, INVALID_INPUT, status_text};
+use crate::error::{
+    EXIT_BAD_ARGS, EXIT_INTERRUPTED, EXIT_INVALID_INPUT, EtcdctlError, format_grpc_status,
+};
 use crate::output::{print_error, print_line};
 use crate::session::Session;
 use crate::txn::split_words;
@@ -49,24 +51,24 @@ struct WatchSet {
     active: BTreeMap<i64, Watcher>,
 }
 
-pub(crate) async fn run(session: &Session, args: &etcdctl::Watch) -> Result<(), Failure> {
+pub(crate) async fn run(session: &Session, args: &etcdctl::WatchArgs) -> Result<(), EtcdctlError> {
     // This function holds on to the sender, so that the channel stays open even without `-i`.
     let (command_tx, mut command_rx) = mpsc::channel(16);
     let env = read_watch_env();
     if env.key.is_none()
         && let Some(range_end) = &env.range_end
     {
-        return Err(Failure::bad_args(format!(
+        return Err(EtcdctlError::bad_args(format!(
             "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
             quote(range_end.as_bytes())
         )));
     }
 
     let initial_watcher = if args.interactive { None } else { Some(build_watcher(args, &env)?) };
-    let client = session.client().await?;
+    let client = session.connect_to_cluster().await?;
     let mut watches = WatchSet { is_interactive: args.interactive, ..WatchSet::default() };
     if let Some(result) = initial_watcher {
-        let watcher = result.map_err(|error| Failure::bad_args(error.to_string()))?;
+        let watcher = result.map_err(|error| EtcdctlError::bad_args(error.to_string()))?;
         watches.unconfirmed.push_back(watcher);
     } else {
         let command_tx = command_tx.clone();
@@ -80,11 +82,11 @@ pub(crate) async fn run(session: &Session, args: &etcdctl::Watch) -> Result<(), 
         if stream_error.message() == NO_LEADER_MESSAGE
             || !session.can_resume(&client, &stream_error).await
         {
-            print_error(&format!("watch was canceled ({})", status_text(&stream_error)));
+            print_error(&format!("watch was canceled ({})", format_grpc_status(&stream_error)));
             break;
         }
     }
-    Err(Failure::new(INTERRUPTED, "watch is canceled by the server"))
+    Err(EtcdctlError::new(EXIT_INTERRUPTED, "watch is canceled by the server"))
 }
 
 /// Runs all watches on a single stream, and returns the error that broke it. Returns `None` if the
@@ -94,7 +96,7 @@ async fn run_stream(
     client: &Client,
     command_rx: &mut mpsc::Receiver<InteractiveCommand>,
     watches: &mut WatchSet,
-) -> Result<Option<tonic::Status>, Failure> {
+) -> Result<Option<tonic::Status>, EtcdctlError> {
     // Watches from the previous stream must be created again.
     watches.unconfirmed.extend(std::mem::take(&mut watches.active).into_values());
     let to_create_request = |watcher: &Watcher| {
@@ -145,7 +147,7 @@ async fn run_stream(
         };
 
         match result {
-            Ok(Some(response)) => match stale_token(client, &response).await {
+            Ok(Some(response)) => match detect_stale_token(client, &response).await {
                 Some(status) => return Ok(Some(status)),
                 None => handle_response(session, watches, &response).await?,
             },
@@ -163,7 +165,7 @@ async fn handle_response(
     session: &Session,
     watches: &mut WatchSet,
     response: &pb::WatchResponse,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     if response.created
         && let Some(watcher) = watches.unconfirmed.pop_front()
     {
@@ -204,12 +206,11 @@ impl Watcher {
 }
 
 /// The error that a member without a leader returns. As in the Go client, it is not retried.
-const NO_LEADER_MESSAGE: &str = mainstay_grpc::errors::NO_LEADER.text;
+const NO_LEADER_MESSAGE: &str = mainstay_grpc::errors::NO_LEADER.message;
 
 /// Returns the error if the server rejected a new watch and logging in again would help. A stream
 /// keeps the auth token it was opened with, so the caller must then open a new one.
-// RENAME stale_token=detect_stale_token
-pub(crate) async fn stale_token(
+pub(crate) async fn detect_stale_token(
     client: &Client,
     response: &pb::WatchResponse,
 ) -> Option<tonic::Status> {
@@ -233,7 +234,7 @@ async fn print_and_exec(
     session: &Session,
     response: &pb::WatchResponse,
     exec_command: Option<&ExecCommand>,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     if response.events.is_empty() && !response.canceled {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         print_line(&format!("progress notify: {revision}"));
@@ -264,24 +265,24 @@ fn read_watch_env() -> WatchEnv {
 /// Builds a watcher from the arguments of `watch`. In interactive mode, the outer error is fatal,
 /// while the inner error only rejects the current line.
 fn build_watcher(
-    args: &etcdctl::Watch,
+    args: &etcdctl::WatchArgs,
     env: &WatchEnv,
-) -> Result<anyhow::Result<Watcher>, Failure> {
+) -> Result<anyhow::Result<Watcher>, EtcdctlError> {
     let exec_command = match args.command.as_slice() {
         // The parser represents a trailing `--` as a single empty argument.
         [placeholder] if placeholder.is_empty() => {
             let message = "bad number of arguments (found separator --, but no commands)";
-            return Err(Failure::bad_args(message));
+            return Err(EtcdctlError::bad_args(message));
         }
         command => command.to_vec(),
     };
 
     let (key, end_arg) = match (args.args.as_slice(), &env.key) {
         ([], Some(key)) => (key.clone(), env.range_end.clone()),
-        ([], None) => return Err(Failure::bad_args("bad number of arguments")),
+        ([], None) => return Err(EtcdctlError::bad_args("bad number of arguments")),
         (_, Some(_)) => {
             let message = "bad number of arguments (found conflicting environment key)";
-            return Err(Failure::bad_args(message));
+            return Err(EtcdctlError::bad_args(message));
         }
         ([key, range_end], None) => (key.clone(), Some(range_end.clone())),
         // With three or more arguments, upstream uses only the first.
@@ -314,7 +315,7 @@ fn build_watcher(
 /// Reads `watch -i` commands from standard input, and exits the process when the input ends. Each
 /// line is either `watch [flags] key [end] [-- command]` or `progress`.
 fn read_interactive_commands(command_tx: &mpsc::Sender<InteractiveCommand>, env: &WatchEnv) {
-    for line in Blocking(std::io::stdin().lock()).split(b'\n') {
+    for line in BlockingStream(std::io::stdin().lock()).split(b'\n') {
         let Ok(line) = line else { break };
         match parse_interactive_command(&line, env) {
             Ok(Ok(command)) => {
@@ -325,20 +326,20 @@ fn read_interactive_commands(command_tx: &mpsc::Sender<InteractiveCommand>, env:
             Ok(Err(error)) => print_error(&error.to_string()),
             Err(failure) => {
                 print_error(&format!("Error: {}", failure.message));
-                std::process::exit(i32::from(BAD_ARGS));
+                std::process::exit(i32::from(EXIT_BAD_ARGS));
             }
         }
     }
 
     print_error("Error: error reading watch request line: EOF");
-    std::process::exit(i32::from(INVALID_INPUT));
+    std::process::exit(i32::from(EXIT_INVALID_INPUT));
 }
 
 /// Parses one line of `watch -i`. The outer error is fatal; the inner one only rejects the line.
 fn parse_interactive_command(
     line: &[u8],
     env: &WatchEnv,
-) -> Result<anyhow::Result<InteractiveCommand>, Failure> {
+) -> Result<anyhow::Result<InteractiveCommand>, EtcdctlError> {
     let text = String::from_utf8_lossy(line.strip_suffix(b"\r").unwrap_or(line));
     let Some(words) = split_words(line).filter(|words| !words.is_empty()) else {
         return Ok(Err(anyhow!("Invalid command: {text} (watch and progress supported)")));
@@ -367,7 +368,7 @@ async fn exec_for_event(
     command: &[OsString],
     response: &pb::WatchResponse,
     event: &mvccpb::Event,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let Some((program, args)) = command.split_first() else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
     let revision = response.header.as_ref().map_or(0, |header| header.revision);
@@ -385,7 +386,7 @@ async fn exec_for_event(
     let quoted_words: Vec<String> = command.iter().map(|word| quote(word.as_bytes())).collect();
     let report_failure = |reason: String| {
         print_error(&format!("command [{}] error ({reason})", quoted_words.join(" ")));
-        Failure::error("")
+        EtcdctlError::general("")
     };
     let status = spawn_child(&mut child_command)
         .and_then(|mut child| child.wait())

@@ -12,9 +12,14 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use mainstay_archive::{Scope, Timeline, format_time, free_revision, is_superseded};
-use mainstay_cli::archive::{Archive, Export, Get, Promote, Prune, Verify};
-use mainstay_cli::json::{Object, message_fields};
+use mainstay_archive::{
+    Timeline, VerificationScope, choose_unused_revision, format_time, is_superseded,
+};
+use mainstay_cli::archive::{
+    ArchiveCommand, ArchiveExportArgs, ArchiveGetArgs, ArchivePromoteArgs, ArchivePruneArgs,
+    ArchiveVerifyArgs,
+};
+use mainstay_cli::json::{JsonObjectBuilder, message_fields};
 use mainstay_cli::standby;
 use mainstay_env::Clock as _;
 use mainstay_kube_objects::printable_text;
@@ -25,43 +30,51 @@ use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use crate::context::OutputFormat;
 use crate::scratch::ScratchFile;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 use reader::{ArchiveReader, create_scratch_file, warn};
 
-pub use reader::{History, KeyChange, Past, SnapshotCopy};
-pub use selection::{Selector, show_key};
+pub use reader::{ArchiveHistory, HistoricalKeyspace, KeyChange, SnapshotCopy};
+pub use selection::{KeySelector, format_key};
 
 /// Runs an `archive` subcommand that does not need a running cluster.
 ///
 /// # Errors
 /// Fails if the archive cannot be read or does not contain the requested state.
-pub fn run(command: &Archive, context: &mut Context<'_>) -> Result<(), Failure> {
+pub fn run(
+    command: &ArchiveCommand,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     context.reject_protobuf_format()?;
 
     let result = match command {
-        Archive::Status(source) => status::run(source, context),
-        Archive::Export(args) => export_snapshot(args, context),
-        Archive::Changes(args) => changes::run(args, context),
-        Archive::Get(args) => get_keys(args, context),
-        Archive::Verify(args) => verify_timeline(args, context),
-        Archive::Prune(args) => prune_timeline(args, context),
-        Archive::Promote(args) => promote_standby(args, context),
-        Archive::Undo(_) => Err(anyhow!("undo writes to a cluster: run etcdctl archive undo")),
+        ArchiveCommand::Status(source) => status::run(source, context),
+        ArchiveCommand::Export(args) => export_snapshot(args, context),
+        ArchiveCommand::Changes(args) => changes::run(args, context),
+        ArchiveCommand::Get(args) => get_keys(args, context),
+        ArchiveCommand::Verify(args) => verify_timeline(args, context),
+        ArchiveCommand::Prune(args) => prune_timeline(args, context),
+        ArchiveCommand::Promote(args) => promote_standby(args, context),
+        ArchiveCommand::Undo(_) => {
+            Err(anyhow!("undo writes to a cluster: run etcdctl archive undo"))
+        }
     };
 
     // The error may quote a response from the archive store, so escape unprintable characters.
-    result.map_err(|error| Failure::error(printable_text(&format!("{error:#}"))))
+    result.map_err(|error| EtcdutlFailure::error(printable_text(&format!("{error:#}"))))
 }
 
 /// Prints `json` if the output format is JSON, and `text` otherwise.
-fn print_result(context: &mut Context<'_>, json: Object, text: &str) {
-    let json = json.end().line();
+fn print_result(context: &mut EtcdutlContext<'_>, json: JsonObjectBuilder, text: &str) {
+    let json = json.build().to_compact_string();
     context.print_line(if context.format == OutputFormat::Json { &json } else { text });
 }
 
-fn export_snapshot(args: &Export, context: &mut Context<'_>) -> anyhow::Result<()> {
+fn export_snapshot(
+    args: &ArchiveExportArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> anyhow::Result<()> {
     let file = args.file.as_deref().context("specify the name of the file to write")?;
-    let target = reader::replay_target(args.moment)?;
+    let target = reader::replay_target(args.point_in_time)?;
     let reader = ArchiveReader::new(&args.source)?;
 
     let scratch = ScratchFile::for_destination(file)?;
@@ -70,13 +83,17 @@ fn export_snapshot(args: &Export, context: &mut Context<'_>) -> anyhow::Result<(
         warn(warning);
     }
 
-    let position = replay.reached();
+    let position = replay.checkpoint();
     let has_alarms = !replay.machine().alarms().list(0).is_empty();
-    let max_revision =
-        reader.timelines.iter().map(|timeline| timeline.last.bound.revision).max().unwrap_or(0);
+    let max_revision = reader
+        .timelines
+        .iter()
+        .map(|timeline| timeline.last_object.bound.revision)
+        .max()
+        .unwrap_or(0);
     let new_revision = match args.bump_revision {
         Some(increment) => position.revision.saturating_add_unsigned(increment),
-        None => free_revision(max_revision, context.clock.wall()),
+        None => choose_unused_revision(max_revision, context.clock.wall()),
     };
     replay.into_snapshot(new_revision)?;
     scratch.persist(file)?;
@@ -93,19 +110,20 @@ fn export_snapshot(args: &Export, context: &mut Context<'_>) -> anyhow::Result<(
              every watcher must list again"
         );
     }
-    let json = Object::default().number("revision", position.revision).text("time", &time);
+    let json =
+        JsonObjectBuilder::default().number("revision", position.revision).text("time", &time);
     print_result(context, json.number("newRevision", new_revision), &text);
     Ok(())
 }
 
-fn get_keys(args: &Get, context: &mut Context<'_>) -> anyhow::Result<()> {
+fn get_keys(args: &ArchiveGetArgs, context: &mut EtcdutlContext<'_>) -> anyhow::Result<()> {
     let key = args.key.as_deref().context("specify a key")?;
-    let keyspace = Past::open(&args.source, args.moment, &args.scratch)?;
-    if let Some(warning) = &keyspace.doubt {
+    let keyspace = HistoricalKeyspace::open(&args.source, args.point_in_time, &args.scratch)?;
+    if let Some(warning) = &keyspace.staleness_warning {
         warn(warning);
     }
 
-    let mut kvs = keyspace.read(&Selector::of_key(key.as_bytes(), args.prefix))?;
+    let mut kvs = keyspace.read(&KeySelector::from_key(key.as_bytes(), args.prefix))?;
     if args.keys_only {
         for kv in &mut kvs {
             kv.value.clear();
@@ -116,7 +134,7 @@ fn get_keys(args: &Get, context: &mut Context<'_>) -> anyhow::Result<()> {
         let header =
             Some(pb::ResponseHeader { revision: keyspace.revision(), ..Default::default() });
         let response = pb::RangeResponse { header, count: kvs.len() as i64, kvs, more: false };
-        context.print_line(&message_fields(&response, false).end().line());
+        context.print_line(&message_fields(&response, false).build().to_compact_string());
         return Ok(());
     }
 
@@ -129,7 +147,10 @@ fn get_keys(args: &Get, context: &mut Context<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<()> {
+fn verify_timeline(
+    args: &ArchiveVerifyArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> anyhow::Result<()> {
     let reader = ArchiveReader::new(&args.source)?;
     let scratch = create_scratch_file(&args.scratch)?;
     let timeline = reader.selected_timeline()?;
@@ -142,11 +163,11 @@ fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<(
     );
 
     let scope = if args.all {
-        Scope::All
+        VerificationScope::All
     } else if args.accept {
-        Scope::Accept
+        VerificationScope::Accept
     } else {
-        Scope::New
+        VerificationScope::New
     };
     let scratch_db = (&reader.disk, &*scratch.path);
     let environment = (scratch_db, &context.clock as _);
@@ -157,16 +178,16 @@ fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<(
         environment,
         &reader::replay_progress(),
     )?;
-    for error in &report.locked {
+    for error in &report.locked_errors {
         warn(format_args!("a base was skipped: {error}"));
     }
-    if let Some(error) = &report.not_recorded {
+    if let Some(error) = &report.record_error {
         warn(format_args!("the result could not be recorded in the archive: {error}"));
     }
 
     let number = timeline.listing.number;
     let end = report.end;
-    let restore_time_ms = report.verification.took;
+    let restore_time_ms = report.verification.duration_ms;
     let time = format_time(end.time);
     let bases_compared = report.bases_compared;
     let text = format!(
@@ -175,7 +196,7 @@ fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<(
         end.revision,
         format_duration(Duration::from_millis(restore_time_ms)),
     );
-    let json = Object::default()
+    let json = JsonObjectBuilder::default()
         .number("timeline", number)
         .number("revision", end.revision)
         .text("time", &time)
@@ -185,7 +206,7 @@ fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<(
 
     let default_max_age_secs = args.source.timeline.map_or(ARCHIVE_LAG_SECONDS_MAX, |_| 0);
     let max_age = args.max_age.unwrap_or(Duration::from_secs(default_max_age_secs));
-    let complete_until = timeline.last.complete_until();
+    let complete_until = timeline.last_object.complete_until();
     let age = start_time.saturating_sub(Duration::from_millis(complete_until));
     ensure!(
         max_age.is_zero() || age <= max_age,
@@ -194,14 +215,14 @@ fn verify_timeline(args: &Verify, context: &mut Context<'_>) -> anyhow::Result<(
         format_time(complete_until)
     );
     ensure!(
-        report.locked.is_empty(),
+        report.locked_errors.is_empty(),
         "the latest state can be restored, but some earlier bases could not be read and were not \
          checked: provide the keys or the access that the warnings name"
     );
     Ok(())
 }
 
-fn prune_timeline(args: &Prune, context: &mut Context<'_>) -> anyhow::Result<()> {
+fn prune_timeline(args: &ArchivePruneArgs, context: &mut EtcdutlContext<'_>) -> anyhow::Result<()> {
     let number =
         args.source.timeline.context("pass --timeline with a number from archive status")?;
     let archive = reader::open_archive(&args.source)?;
@@ -234,8 +255,9 @@ fn prune_timeline(args: &Prune, context: &mut Context<'_>) -> anyhow::Result<()>
              (pass --apply)"
         )
     };
-    let json = Object::default().number("objects", count as u64).number("bytes", total_bytes);
-    print_result(context, json.opt_true("deleted", args.apply), &text);
+    let json =
+        JsonObjectBuilder::default().number("objects", count as u64).number("bytes", total_bytes);
+    print_result(context, json.opt_bool("deleted", args.apply), &text);
     Ok(())
 }
 
@@ -246,23 +268,30 @@ fn check_successor(archive: &mainstay_archive::Archive, pruned_number: u32) -> a
         .into_iter()
         .filter(|number| *number != pruned_number)
         .filter_map(|number| Timeline::read(archive, number).ok().flatten())
-        .max_by_key(|timeline| timeline.last.bound.time)
+        .max_by_key(|timeline| timeline.last_object.bound.time)
         .context("no other timeline can be read")?;
 
     if let Ok(Some(timeline)) = Timeline::read(archive, pruned_number) {
         ensure!(
-            timeline.last.bound.time <= successor.last.bound.time,
+            timeline.last_object.bound.time <= successor.last_object.bound.time,
             "no later timeline can be read"
         );
     }
     Ok(successor.read_back(archive, &*reader::replay_progress())?)
 }
 
-fn promote_standby(args: &Promote, context: &mut Context<'_>) -> anyhow::Result<()> {
+fn promote_standby(
+    args: &ArchivePromoteArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> anyhow::Result<()> {
     let send_request = || {
-        let directory = File::open(args.data_dir.join(standby::DIRECTORY))?;
-        let mut socket = UnixStream::connect(standby::socket_in(&directory))?;
-        socket.write_all(&[if args.force { standby::FORCE } else { standby::PROMOTE }])?;
+        let directory = File::open(args.data_dir.join(standby::STANDBY_DIR_NAME))?;
+        let mut socket = UnixStream::connect(standby::short_socket_path(&directory))?;
+        socket.write_all(&[if args.force {
+            standby::FORCE_PROMOTE_REQUEST
+        } else {
+            standby::PROMOTE_REQUEST
+        }])?;
         std::io::Result::Ok(socket)
     };
     let mut socket = send_request()
@@ -270,8 +299,10 @@ fn promote_standby(args: &Promote, context: &mut Context<'_>) -> anyhow::Result<
 
     let mut response = String::new();
     socket.read_to_string(&mut response)?;
-    match response.strip_prefix(standby::DONE) {
-        Some(text) => print_result(context, Object::default().text("result", text), text),
+    match response.strip_prefix(standby::SUCCESS_PREFIX) {
+        Some(text) => {
+            print_result(context, JsonObjectBuilder::default().text("result", text), text)
+        }
         None if response.is_empty() => {
             bail!("the standby has exited: check its log and start it again")
         }

@@ -7,35 +7,44 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use mainstay_backend::bolt::page_file::{NO_FREELIST, PageFile};
-use mainstay_backend::bolt::{Bucket, Reader};
-use mainstay_cli::etcdutl::{BboltGet, BboltKeys, DbFile};
+use mainstay_backend::bolt::{BoltReader, BucketReader};
+use mainstay_cli::etcdutl::{BboltGetArgs, BboltKeysArgs, DbFileArgs};
 use mainstay_cli::quote::quote;
 
 use crate::data_dir::{argument_count_error, require_file_or, require_one_argument, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 pub(crate) use inspect::{list_pages, print_pages, print_stats};
 
 /// Returns the path in the first argument, which must exist.
-fn existing_db_path<'a>(args: &'a [OsString], context: &Context<'_>) -> Result<&'a Path, Failure> {
+fn existing_db_path<'a>(
+    args: &'a [OsString],
+    context: &EtcdutlContext<'_>,
+) -> Result<&'a Path, EtcdutlFailure> {
     let path = Path::new(args.first().map_or("".as_ref(), OsString::as_os_str));
     require_file_or(context, path, || {
         let quoted_path = quote(path.to_string_lossy().as_bytes());
-        Failure::error(format!("source database file {quoted_path} doesn't exist"))
+        EtcdutlFailure::error(format!("source database file {quoted_path} doesn't exist"))
     })?;
     Ok(path)
 }
 
-fn open_reader(args: &[OsString], context: &Context<'_>) -> Result<Reader, Failure> {
-    Reader::open(&*context.disk, existing_db_path(args, context)?).map_err(to_failure)
+fn open_reader(
+    args: &[OsString],
+    context: &EtcdutlContext<'_>,
+) -> Result<BoltReader, EtcdutlFailure> {
+    BoltReader::open(&*context.disk, existing_db_path(args, context)?).map_err(to_failure)
 }
 
 /// Runs `bbolt check`, which verifies the consistency of the whole B+tree.
-pub(crate) fn check(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn check(
+    args: &DbFileArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     require_one_argument(&args.args)?;
     let problems = open_reader(&args.args, context)?.check().map_err(to_failure)?;
     for problem in &problems {
-        context.print_line(&format!("page {}: {}", problem.page, problem.what));
+        context.print_line(&format!("page {}: {}", problem.page, problem.description));
     }
 
     if problems.is_empty() {
@@ -43,11 +52,14 @@ pub(crate) fn check(args: &DbFile, context: &mut Context<'_>) -> Result<(), Fail
         return Ok(());
     }
     context.print_line(&format!("{} errors found", problems.len()));
-    Err(Failure::error("invalid value"))
+    Err(EtcdutlFailure::error("invalid value"))
 }
 
 /// Runs `bbolt info`, which prints the page size and both meta pages.
-pub(crate) fn print_info(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn print_info(
+    args: &DbFileArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     require_one_argument(&args.args)?;
     let pages = PageFile::open(&*context.disk, existing_db_path(&args.args, context)?)?;
 
@@ -70,14 +82,17 @@ pub(crate) fn print_info(args: &DbFile, context: &mut Context<'_>) -> Result<(),
     }
 
     if pages.valid_metas().is_empty() {
-        Err(Failure::error("neither meta page can be used"))
+        Err(EtcdutlFailure::error("neither meta page can be used"))
     } else {
         Ok(())
     }
 }
 
 /// Runs `bbolt buckets`, which prints the names of the top-level buckets.
-pub(crate) fn list_buckets(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn list_buckets(
+    args: &DbFileArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     require_one_argument(&args.args)?;
     for name in open_reader(&args.args, context)?.buckets().map_err(to_failure)? {
         context.print_line(&String::from_utf8_lossy(&name));
@@ -86,8 +101,8 @@ pub(crate) fn list_buckets(args: &DbFile, context: &mut Context<'_>) -> Result<(
 }
 
 /// Follows a path of nested bucket names and returns the innermost bucket.
-fn find_bucket(reader: &Reader, names: &[OsString]) -> Result<Bucket, Failure> {
-    let not_found_error = || Failure::error("bucket not found");
+fn find_bucket(reader: &BoltReader, names: &[OsString]) -> Result<BucketReader, EtcdutlFailure> {
+    let not_found_error = || EtcdutlFailure::error("bucket not found");
     let (top_level_name, nested_names) = names.split_first().ok_or_else(not_found_error)?;
     let mut bucket = reader
         .bucket(top_level_name.as_bytes())
@@ -100,9 +115,12 @@ fn find_bucket(reader: &Reader, names: &[OsString]) -> Result<Bucket, Failure> {
 }
 
 /// Runs `bbolt keys`, which prints the keys in a bucket.
-pub(crate) fn list_keys(args: &BboltKeys, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn list_keys(
+    args: &BboltKeysArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     if args.args.len() < 2 {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "requires at least 2 arg(s), only received {}",
             args.args.len()
         )));
@@ -121,12 +139,15 @@ pub(crate) fn list_keys(args: &BboltKeys, context: &mut Context<'_>) -> Result<(
 }
 
 /// Runs `bbolt get`, which prints the value of one key.
-pub(crate) fn print_value(args: &BboltGet, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn print_value(
+    args: &BboltGetArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let [_, buckets @ .., key] = args.args.as_slice() else {
         return Err(argument_count_error(3, args.args.len()));
     };
     if buckets.is_empty() {
-        return Err(Failure::error("bucket is required: bucket required"));
+        return Err(EtcdutlFailure::error("bucket is required: bucket required"));
     }
 
     let format = KeyFormat::parse(args.format.as_str())?;
@@ -136,7 +157,7 @@ pub(crate) fn print_value(args: &BboltGet, context: &mut Context<'_>) -> Result<
         other => return Err(to_failure(format!("parseBytes: unsupported format: {other}"))),
     };
     if key_bytes.is_empty() {
-        return Err(Failure::error("key is required: key required"));
+        return Err(EtcdutlFailure::error("key is required: key required"));
     }
 
     let reader = open_reader(&args.args, context)?;
@@ -163,7 +184,7 @@ pub(crate) enum KeyFormat {
 }
 
 impl KeyFormat {
-    fn parse(text: &str) -> Result<KeyFormat, Failure> {
+    fn parse(text: &str) -> Result<KeyFormat, EtcdutlFailure> {
         Ok(match text {
             "auto" => KeyFormat::Auto,
             "ascii-encoded" => KeyFormat::Quoted,
@@ -199,7 +220,7 @@ fn is_printable(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(char::is_control))
 }
 
-fn decode_hex(text: &OsStr) -> Result<Vec<u8>, Failure> {
+fn decode_hex(text: &OsStr) -> Result<Vec<u8>, EtcdutlFailure> {
     let invalid_hex_error =
         |_| to_failure(format!("{} is not hexadecimal", quote(text.as_bytes())));
     hex::decode(text.as_bytes()).map_err(invalid_hex_error)

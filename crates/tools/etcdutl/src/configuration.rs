@@ -8,7 +8,7 @@ use mainstay_wal::{SnapshotMark, snap};
 
 use crate::data_dir::{DataDir, to_failure};
 use crate::repair::DbState;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// The Raft configuration at a specific log index.
 pub(crate) struct RaftConfiguration {
@@ -23,12 +23,12 @@ impl RaftConfiguration {
     /// The `confState` row cannot be used, because after a restore it still describes the old
     /// cluster. The member rows are reliable only since etcd 3.6.
     pub(crate) fn read(
-        context: &Context<'_>,
+        context: &EtcdutlContext<'_>,
         dir: &DataDir,
         db: &DbState,
         mark: &SnapshotMark,
         entries: &[Entry],
-    ) -> Result<RaftConfiguration, Failure> {
+    ) -> Result<RaftConfiguration, EtcdutlFailure> {
         let index = db.applied_index.max(mark.index.0);
         let (voters, learners) = if db.storage_version.is_some() && db.applied_index == index {
             (db.membership.voters(), db.membership.learners())
@@ -53,10 +53,10 @@ impl RaftConfiguration {
     }
 
     fn at_mark(
-        context: &Context<'_>,
+        context: &EtcdutlContext<'_>,
         dir: &DataDir,
         mark: &SnapshotMark,
-    ) -> Result<RaftConfiguration, Failure> {
+    ) -> Result<RaftConfiguration, EtcdutlFailure> {
         let conf_state = match &mark.conf_state {
             Some(conf_state) => conf_state.clone(),
             None if mark.index.0 == 0 => ConfState::default(),
@@ -74,7 +74,7 @@ impl RaftConfiguration {
         &self,
         entries: &[Entry],
         last_index: u64,
-    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
+    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), EtcdutlFailure> {
         let state = &self.conf_state;
         let mut voters: BTreeSet<MemberId> =
             state.voters.iter().chain(&state.voters_outgoing).copied().collect();
@@ -82,7 +82,7 @@ impl RaftConfiguration {
 
         let pending_indexes = self.index.saturating_add(1)..=last_index;
         for entry in entries.iter().filter(|entry| pending_indexes.contains(&entry.index.0)) {
-            let conf_change = ConfChangeV2::of_entry(entry).map_err(|_| {
+            let conf_change = ConfChangeV2::from_entry(entry).map_err(|_| {
                 to_failure(format!("log entry {} is not a membership change", entry.index))
             })?;
             for change in conf_change.into_iter().flat_map(|conf_change| conf_change.changes) {

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::ProgressDrawTarget;
-use mainstay_cli::json::Object;
+use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, Disk};
 use mainstay_env_os::OsClock;
 
-use crate::error::{EXIT_BAD_FEATURE, Failure};
+use crate::error::{EXIT_BAD_FEATURE, EtcdutlFailure};
 use crate::progress::{CountingDisk, ProgressTracker, SHOW_DELAY, TerminalFactory};
 
 /// The output format selected with `--write-out`.
@@ -26,8 +26,7 @@ pub(crate) enum OutputFormat {
 }
 
 /// The disk, clock and output streams that an `etcdutl` command uses.
-// RENAME Context=EtcdutlContext
-pub struct Context<'a> {
+pub struct EtcdutlContext<'a> {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) clock: OsClock,
     pub(crate) format: OutputFormat,
@@ -38,15 +37,15 @@ pub struct Context<'a> {
     stderr: &'a mut dyn Write,
 }
 
-impl<'a> Context<'a> {
+impl<'a> EtcdutlContext<'a> {
     /// Creates a context that prints results to `stdout` and diagnostics to `stderr`. If the
     /// process's standard error is a terminal, slow operations show a progress bar.
     pub fn new(
         disk: Arc<dyn Disk>,
         stdout: &'a mut dyn Write,
         stderr: &'a mut dyn Write,
-    ) -> Context<'a> {
-        let mut context = Context {
+    ) -> EtcdutlContext<'a> {
+        let mut context = EtcdutlContext {
             disk,
             clock: OsClock::new(),
             format: OutputFormat::Simple,
@@ -100,14 +99,14 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// Fails with exit code 4 if the format is unknown.
-    pub fn set_format(&mut self, name: &str) -> Result<(), Failure> {
+    pub fn set_format(&mut self, name: &str) -> Result<(), EtcdutlFailure> {
         self.format = match name {
             "fields" => OutputFormat::Fields,
             "json" => OutputFormat::Json,
             "protobuf" => OutputFormat::Protobuf,
             "simple" => OutputFormat::Simple,
             "table" => OutputFormat::Table,
-            _ => return Err(Failure::new(EXIT_BAD_FEATURE, "unsupported output format")),
+            _ => return Err(EtcdutlFailure::new(EXIT_BAD_FEATURE, "unsupported output format")),
         };
         Ok(())
     }
@@ -133,11 +132,12 @@ impl<'a> Context<'a> {
     }
 
     /// Fails if the output format is `protobuf`, for commands that have no protobuf output.
-    pub(crate) fn reject_protobuf_format(&self) -> Result<(), Failure> {
+    pub(crate) fn reject_protobuf_format(&self) -> Result<(), EtcdutlFailure> {
         match self.format {
-            OutputFormat::Protobuf => {
-                Err(Failure::new(EXIT_BAD_FEATURE, "protobuf not supported as output format"))
-            }
+            OutputFormat::Protobuf => Err(EtcdutlFailure::new(
+                EXIT_BAD_FEATURE,
+                "protobuf not supported as output format",
+            )),
             _ => Ok(()),
         }
     }
@@ -157,27 +157,33 @@ impl<'a> Context<'a> {
 
     /// Logs a line to standard error, in the format of zap's console encoder.
     #[track_caller]
-    pub(crate) fn info(&mut self, message: &str, fields: Object) {
+    pub(crate) fn info(&mut self, message: &str, fields: JsonObjectBuilder) {
         self.log_line("info", Location::caller(), message, fields);
     }
 
     /// Logs a warning.
     #[track_caller]
-    pub(crate) fn warn(&mut self, message: &str, fields: Object) {
+    pub(crate) fn warn(&mut self, message: &str, fields: JsonObjectBuilder) {
         self.log_line("warn", Location::caller(), message, fields);
     }
 
     /// Logs a fatal error. The caller is responsible for failing the command.
     #[track_caller]
-    pub(crate) fn error(&mut self, message: &str, fields: Object) {
+    pub(crate) fn error(&mut self, message: &str, fields: JsonObjectBuilder) {
         self.log_line("error", Location::caller(), message, fields);
     }
 
-    fn log_line(&mut self, level: &str, location: &Location<'_>, message: &str, fields: Object) {
+    fn log_line(
+        &mut self,
+        level: &str,
+        location: &Location<'_>,
+        message: &str,
+        fields: JsonObjectBuilder,
+    ) {
         self.clear_progress_bar();
 
         let time = format_rfc3339(self.clock.wall().as_secs());
-        let fields = match fields.end().spaced() {
+        let fields = match fields.build().to_spaced_string() {
             json if json == "{}" => String::new(),
             fields => format!("\t{fields}"),
         };

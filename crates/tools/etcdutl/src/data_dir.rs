@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backend::bolt::{Bolt, ChecksumLocation, ChecksumState, Options, Reader};
-use mainstay_cli::args::NoArguments;
-use mainstay_cli::json::Object;
+use mainstay_backend::bolt::{Bolt, BoltOptions, BoltReader, ChecksumLocation, ChecksumState};
+use mainstay_cli::args::ExtraArgs;
+use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_cli::quote::quote;
 use mainstay_env::{Clock as _, File, LockKind, OpenMode};
 pub(crate) use mainstay_types::DataDir;
 use mainstay_wal::{SnapshotMark, valid_snapshots};
 
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Interval between attempts to acquire a lock (bbolt, `flockRetryTimeout`).
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,7 +28,7 @@ const LOCK_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 /// It is not too old if the database from a leader's snapshot is waiting next to it, because the
 /// member installs that one at startup.
 pub(crate) fn is_db_older_than_log(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     applied_index: u64,
     mark: &SnapshotMark,
@@ -39,66 +39,82 @@ pub(crate) fn is_db_older_than_log(
 
 /// Returns the newest valid snapshot record, or the beginning of the log.
 pub(crate) fn read_newest_mark(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
-) -> Result<SnapshotMark, Failure> {
+) -> Result<SnapshotMark, EtcdutlFailure> {
     let marks = valid_snapshots(&*context.disk, &dir.wal).map_err(to_failure)?;
     Ok(marks.into_iter().max_by_key(|mark| mark.index).unwrap_or_default())
 }
 
 /// Wraps an error or a message in a failure with exit code 1.
-pub(crate) fn to_failure(error: impl std::fmt::Display) -> Failure {
-    Failure::error(error.to_string())
+pub(crate) fn to_failure(error: impl std::fmt::Display) -> EtcdutlFailure {
+    EtcdutlFailure::error(error.to_string())
 }
 
 /// Formats an I/O error like Go's `PathError`: `operation path: reason`.
-pub(crate) fn path_error(operation: &str, path: &Path, error: &io::Error) -> Failure {
+pub(crate) fn path_error(operation: &str, path: &Path, error: &io::Error) -> EtcdutlFailure {
     let reason = match error.kind() {
         io::ErrorKind::NotFound => "no such file or directory".to_owned(),
         io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
         _ => error.to_string(),
     };
-    Failure::error(format!("{operation} {}: {reason}", path.display()))
+    EtcdutlFailure::error(format!("{operation} {}: {reason}", path.display()))
 }
 
-pub(crate) fn path_exists(context: &Context<'_>, path: &Path) -> Result<bool, Failure> {
+pub(crate) fn path_exists(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<bool, EtcdutlFailure> {
     let metadata = context.disk.metadata(path).map_err(|error| path_error("stat", path, &error))?;
     Ok(metadata.is_some())
 }
 
-pub(crate) fn remove_file_if_exists(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+pub(crate) fn remove_file_if_exists(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<(), EtcdutlFailure> {
     if path_exists(context, path)? {
         context.disk.remove_file(path).map_err(|error| path_error("remove", path, &error))?;
     }
     Ok(())
 }
 
-pub(crate) fn create_dir_all(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+pub(crate) fn create_dir_all(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<(), EtcdutlFailure> {
     context.disk.create_dir_all(path).map_err(|error| path_error("mkdir", path, &error))
 }
 
-pub(crate) fn sync_dir(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+pub(crate) fn sync_dir(context: &EtcdutlContext<'_>, path: &Path) -> Result<(), EtcdutlFailure> {
     context.disk.sync_dir(path).map_err(|error| path_error("sync", path, &error))
 }
 
-pub(crate) fn rename(context: &Context<'_>, from: &Path, to: &Path) -> Result<(), Failure> {
+pub(crate) fn rename(
+    context: &EtcdutlContext<'_>,
+    from: &Path,
+    to: &Path,
+) -> Result<(), EtcdutlFailure> {
     context.disk.rename(from, to).map_err(|error| path_error("rename", from, &error))
 }
 
 /// Returns an error if there is no file at `path`.
-pub(crate) fn require_file(context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+pub(crate) fn require_file(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<(), EtcdutlFailure> {
     require_file_or(context, path, || path_error("stat", path, &io::ErrorKind::NotFound.into()))
 }
 
 /// Like [`require_file`], but with a custom error for a missing file.
 pub(crate) fn require_file_or(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     path: &Path,
-    not_found_error: impl FnOnce() -> Failure,
-) -> Result<(), Failure> {
+    not_found_error: impl FnOnce() -> EtcdutlFailure,
+) -> Result<(), EtcdutlFailure> {
     match context.disk.metadata(path) {
         Ok(Some(metadata)) if !metadata.is_dir => Ok(()),
-        Ok(Some(_)) => Err(Failure::error(format!("{}: is a directory", path.display()))),
+        Ok(Some(_)) => Err(EtcdutlFailure::error(format!("{}: is a directory", path.display()))),
         Ok(None) => Err(not_found_error()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(not_found_error()),
         Err(error) => Err(path_error("stat", path, &error)),
@@ -108,9 +124,9 @@ pub(crate) fn require_file_or(
 /// Acquires bbolt's lock on a database file, waiting for up to `--timeout`. The lock is held until
 /// the returned files are dropped.
 pub(crate) fn lock_db(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     path: &Path,
-) -> Result<Vec<Box<dyn File>>, Failure> {
+) -> Result<Vec<Box<dyn File>>, EtcdutlFailure> {
     require_file(context, path)?;
 
     let timeout = context.lock_timeout;
@@ -127,7 +143,7 @@ pub(crate) fn lock_db(
         }
         if !has_warned && elapsed >= LOCK_MESSAGE_DELAY {
             has_warned = true;
-            let fields = Object::default().text("path", &path.display().to_string());
+            let fields = JsonObjectBuilder::default().text("path", &path.display().to_string());
             context.info(
                 "waiting for another process to release the lock on the database file",
                 fields,
@@ -139,7 +155,10 @@ pub(crate) fn lock_db(
 
 /// Tries once to lock a database. A running member sometimes replaces the file, so every attempt
 /// reopens it: the lock on a replaced file can be acquired, but protects nothing.
-fn try_lock_db(context: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn File>>>, Failure> {
+fn try_lock_db(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<Option<Vec<Box<dyn File>>>, EtcdutlFailure> {
     let mut locks = Vec::new();
     // Mainstay members also lock the directory if the file system supports it.
     if let Some(directory) = path.parent().filter(|_| DataDir::is_member_db(path))
@@ -164,7 +183,10 @@ fn try_lock_db(context: &Context<'_>, path: &Path) -> Result<Option<Vec<Box<dyn 
 }
 
 /// Locks all segments of a log, so that no member can open it.
-pub(crate) fn lock_wal(context: &Context<'_>, wal: &Path) -> Result<Vec<Box<dyn File>>, Failure> {
+pub(crate) fn lock_wal(
+    context: &EtcdutlContext<'_>,
+    wal: &Path,
+) -> Result<Vec<Box<dyn File>>, EtcdutlFailure> {
     let mut locks = Vec::new();
     let names = context.disk.list(wal).map_err(|error| path_error("open", wal, &error))?;
     for name in names.iter().filter(|name| name.ends_with(".wal")) {
@@ -184,27 +206,33 @@ pub(crate) fn lock_wal(context: &Context<'_>, wal: &Path) -> Result<Vec<Box<dyn 
     Ok(locks)
 }
 
-fn file_locked_error(path: &Path) -> Failure {
-    Failure::error(format!(
+fn file_locked_error(path: &Path) -> EtcdutlFailure {
+    EtcdutlFailure::error(format!(
         "timeout: {} is locked by another process, perhaps a running etcd; stop it first",
         path.display()
     ))
 }
 
 /// Opens a database for reading. If a server may be using it, the caller must lock it first.
-pub(crate) fn open_db(context: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
-    Reader::open(&*context.disk, path).map_err(to_failure)
+pub(crate) fn open_db(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<BoltReader, EtcdutlFailure> {
+    BoltReader::open(&*context.disk, path).map_err(to_failure)
 }
 
 /// Like [`open_db`], but verifies pages against the member's checksums, provided that they belong
 /// to this file.
-pub(crate) fn open_member_db(context: &Context<'_>, path: &Path) -> Result<Reader, Failure> {
+pub(crate) fn open_member_db(
+    context: &EtcdutlContext<'_>,
+    path: &Path,
+) -> Result<BoltReader, EtcdutlFailure> {
     check_damage_marker(context, path)?;
     let checksums = checksum_path(path);
     match ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksums) {
         Some(location) => {
-            let (reader, _) =
-                Reader::open_with_checksums(&*context.disk, path, &location).map_err(to_failure)?;
+            let (reader, _) = BoltReader::open_with_checksums(&*context.disk, path, &location)
+                .map_err(to_failure)?;
             Ok(reader)
         }
         None => open_db(context, path),
@@ -214,16 +242,16 @@ pub(crate) fn open_member_db(context: &Context<'_>, path: &Path) -> Result<Reade
 /// Like [`open_member_db`], but for writing. Every page is verified first, and the checksums are
 /// kept up to date so that later readers can still detect damaged pages.
 pub(crate) fn open_member_db_for_changes(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     path: &Path,
-) -> Result<Bolt, Failure> {
+) -> Result<Bolt, EtcdutlFailure> {
     check_damage_marker(context, path)?;
     let checksums =
         ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksum_path(path));
     Bolt::open_with_checksums(
         &*context.disk,
         path,
-        Options::default(),
+        BoltOptions::default(),
         checksums,
         b"",
         &mut |_, _| {},
@@ -233,7 +261,7 @@ pub(crate) fn open_member_db_for_changes(
 
 /// Verifies the pages of a database against the checksums in its data directory, if there are any.
 pub(crate) fn verify_page_checksums(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     db: &Path,
 ) -> Result<(), mainstay_backend::bolt::Error> {
     let Some(location) =
@@ -243,14 +271,17 @@ pub(crate) fn verify_page_checksums(
     };
 
     context.start_progress("comparing the pages with their checksums", db, 1);
-    let (reader, _) = Reader::open_with_checksums(&*context.disk, db, &location)?;
+    let (reader, _) = BoltReader::open_with_checksums(&*context.disk, db, &location)?;
     reader.scrub(0, u64::MAX)?;
     Ok(())
 }
 
 /// Rejects a database that has a damage marker, unless valid checksums can locate the damage. The
 /// checksums may be outdated after a full disk or a power failure.
-pub(crate) fn check_damage_marker(context: &Context<'_>, db: &Path) -> Result<(), Failure> {
+pub(crate) fn check_damage_marker(
+    context: &EtcdutlContext<'_>,
+    db: &Path,
+) -> Result<(), EtcdutlFailure> {
     let checksums = checksum_path(db);
     let marker = DataDir::from_db(db).damage_marker();
     if !db.ends_with("db") || !matches!(context.disk.metadata(&marker), Ok(Some(_))) {
@@ -259,12 +290,12 @@ pub(crate) fn check_damage_marker(context: &Context<'_>, db: &Path) -> Result<()
 
     if let Some(location) = ChecksumLocation::open_existing(Arc::clone(&context.disk), &checksums)
         && let (_, ChecksumState::Valid) =
-            Reader::open_with_checksums(&*context.disk, db, &location).map_err(to_failure)?
+            BoltReader::open_with_checksums(&*context.disk, db, &location).map_err(to_failure)?
     {
         return Ok(());
     }
 
-    Err(Failure::error(format!(
+    Err(EtcdutlFailure::error(format!(
         "{}: its member detected damage, and no checksums remain to locate it. Use another \
          member or a backup. To accept values that may be wrong, copy the data directory and \
          then remove {}",
@@ -280,7 +311,10 @@ fn checksum_path(db: &Path) -> PathBuf {
 
 /// Removes the page checksums before a database is replaced. Transaction IDs start over in a
 /// rewritten file, so the old checksums could appear to belong to it.
-pub(crate) fn remove_checksums(context: &Context<'_>, db: &Path) -> Result<(), Failure> {
+pub(crate) fn remove_checksums(
+    context: &EtcdutlContext<'_>,
+    db: &Path,
+) -> Result<(), EtcdutlFailure> {
     let checksums = checksum_path(db);
     if !path_exists(context, &checksums)? {
         return Ok(());
@@ -294,7 +328,7 @@ pub(crate) fn remove_checksums(context: &Context<'_>, db: &Path) -> Result<(), F
 }
 
 /// Returns the only argument of a command.
-pub(crate) fn require_one_argument(args: &[OsString]) -> Result<&OsStr, Failure> {
+pub(crate) fn require_one_argument(args: &[OsString]) -> Result<&OsStr, EtcdutlFailure> {
     match args {
         [argument] => Ok(argument),
         _ => Err(argument_count_error(1, args.len())),
@@ -302,17 +336,19 @@ pub(crate) fn require_one_argument(args: &[OsString]) -> Result<&OsStr, Failure>
 }
 
 /// Returns the error that cobra reports for a wrong number of arguments.
-pub(crate) fn argument_count_error(expected_count: usize, actual_count: usize) -> Failure {
-    Failure::error(format!("accepts {expected_count} arg(s), received {actual_count}"))
+pub(crate) fn argument_count_error(expected_count: usize, actual_count: usize) -> EtcdutlFailure {
+    EtcdutlFailure::error(format!("accepts {expected_count} arg(s), received {actual_count}"))
 }
 
 /// Fails if positional arguments were passed to a command that accepts none.
-pub(crate) fn reject_arguments(command: &str, args: &NoArguments) -> Result<(), Failure> {
+pub(crate) fn reject_arguments(command: &str, args: &ExtraArgs) -> Result<(), EtcdutlFailure> {
     match args.args.first() {
         None => Ok(()),
         Some(argument) => {
             let argument = quote(argument.as_bytes());
-            Err(Failure::error(format!("unknown command {argument} for \"etcdutl {command}\"")))
+            Err(EtcdutlFailure::error(format!(
+                "unknown command {argument} for \"etcdutl {command}\""
+            )))
         }
     }
 }

@@ -4,19 +4,22 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use mainstay_backend::bolt::page_file::{BucketValue, LEAF, Node, PageFile};
-use mainstay_backend::{Bucket, decode_revision, hash, meta};
-use mainstay_cli::etcdutl::{Db, IterateBucket, ScanKeys};
+use mainstay_backend::bolt::page_file::{BucketValue, LEAF, PageFile, RawPage};
+use mainstay_backend::{Bucket, decode_revision, hash_buckets, meta};
+use mainstay_cli::etcdutl::{DbPathArgs, IterateBucketArgs, ScanKeysArgs};
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, authpb, leasepb, mvccpb};
 use mainstay_types::DataDir;
 
 use crate::data_dir::{lock_db, open_db, require_file_or, to_failure};
-use crate::{Context, Failure, protobuf_text};
+use crate::{EtcdutlContext, EtcdutlFailure, protobuf_text};
 
 /// Returns `argument` itself if it ends in `db`. Otherwise treats it as a data directory and
 /// returns the path of the database in it.
-fn resolve_db_path(context: &Context<'_>, argument: &OsStr) -> Result<PathBuf, Failure> {
+fn resolve_db_path(
+    context: &EtcdutlContext<'_>,
+    argument: &OsStr,
+) -> Result<PathBuf, EtcdutlFailure> {
     let path = if argument.as_bytes().ends_with(b"db") {
         PathBuf::from(argument)
     } else {
@@ -24,12 +27,15 @@ fn resolve_db_path(context: &Context<'_>, argument: &OsStr) -> Result<PathBuf, F
     };
     require_file_or(context, &path, || {
         let quoted_path = quote(path.to_string_lossy().as_bytes());
-        Failure::error(format!("{quoted_path} does not exist"))
+        EtcdutlFailure::error(format!("{quoted_path} does not exist"))
     })?;
     Ok(path)
 }
 
-fn require_arguments(args: &[OsString], expected_count: usize) -> Result<&[OsString], Failure> {
+fn require_arguments(
+    args: &[OsString],
+    expected_count: usize,
+) -> Result<&[OsString], EtcdutlFailure> {
     if args.len() == expected_count {
         return Ok(args);
     }
@@ -37,11 +43,14 @@ fn require_arguments(args: &[OsString], expected_count: usize) -> Result<&[OsStr
     let actual_args = args.join(" ".as_ref());
     let actual_args = actual_args.display();
     let requirement = if expected_count == 1 { "at least 1 argument" } else { "2 arguments" };
-    Err(Failure::error(format!("Must provide {requirement} (got [{actual_args}])")))
+    Err(EtcdutlFailure::error(format!("Must provide {requirement} (got [{actual_args}])")))
 }
 
 /// Runs `dump-db list-bucket`, which prints the bucket names.
-pub(crate) fn list_bucket(args: &Db, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn list_bucket(
+    args: &DbPathArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let path = resolve_db_path(context, &require_arguments(&args.args, 1)?[0])?;
     let _lock = lock_db(context, &path)?;
     for name in open_db(context, &path)?.buckets().map_err(to_failure)? {
@@ -51,22 +60,25 @@ pub(crate) fn list_bucket(args: &Db, context: &mut Context<'_>) -> Result<(), Fa
 }
 
 /// Runs `dump-db hash`, which prints the hash of all rows.
-pub(crate) fn print_hash(args: &Db, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn print_hash(
+    args: &DbPathArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let path = resolve_db_path(context, &require_arguments(&args.args, 1)?[0])?;
     let _lock = lock_db(context, &path)?;
     context.start_progress("reading every row", &path, 1);
-    let hash = hash(&open_db(context, &path)?).map_err(to_failure)?;
+    let hash = hash_buckets(&open_db(context, &path)?).map_err(to_failure)?;
     context.print_line(&format!("db path: {}\nHash: {hash}", path.display()));
     Ok(())
 }
 
 /// Runs `dump-db iterate-bucket`, which prints the rows of a bucket in reverse order.
 pub(crate) fn iterate_bucket(
-    args: &IterateBucket,
-    context: &mut Context<'_>,
-) -> Result<(), Failure> {
+    args: &IterateBucketArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let [argument, bucket_name] = require_arguments(&args.args, 2)? else {
-        return Err(Failure::error(""));
+        return Err(EtcdutlFailure::error(""));
     };
     let path = resolve_db_path(context, argument)?;
     let _lock = lock_db(context, &path)?;
@@ -101,7 +113,7 @@ fn format_raw_row(key: &[u8], value: &[u8]) -> String {
 }
 
 /// Formats a row according to its bucket. Rows with an unknown encoding are printed raw.
-fn format_decoded_row(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, Failure> {
+fn format_decoded_row(bucket: &str, key: &[u8], value: &[u8]) -> Result<String, EtcdutlFailure> {
     let decode_error =
         || to_failure(format!("row {} of bucket {bucket} cannot be decoded", quote(key)));
     let decode_u64 = || value.try_into().map(u64::from_be_bytes).map_err(|_| decode_error());
@@ -173,9 +185,12 @@ fn format_key_row(key: &[u8], value: &[u8]) -> Option<String> {
 }
 
 /// Runs `dump-db scan-keys`, which reads every leaf page, including unreachable ones.
-pub(crate) fn scan_keys(args: &ScanKeys, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn scan_keys(
+    args: &ScanKeysArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let [argument, start_revision] = require_arguments(&args.args, 2)? else {
-        return Err(Failure::error(""));
+        return Err(EtcdutlFailure::error(""));
     };
     let path = resolve_db_path(context, argument)?;
     let start_revision = mainstay_cli::number::parse_int(&start_revision.to_string_lossy(), 10)
@@ -190,7 +205,7 @@ pub(crate) fn scan_keys(args: &ScanKeys, context: &mut Context<'_>) -> Result<()
     // Skip the two meta pages.
     let mut page_id = 2;
     while page_id < pages.high_water() {
-        let node = match pages.node(page_id)? {
+        let node = match pages.read_page(page_id)? {
             Ok(node) => node,
             Err(reason) => {
                 context.print_error(&format!(
@@ -212,7 +227,7 @@ pub(crate) fn scan_keys(args: &ScanKeys, context: &mut Context<'_>) -> Result<()
 }
 
 /// Prints the revisions on a leaf page.
-fn scan_leaf(context: &mut Context<'_>, page_id: u64, node: &Node, start_revision: i64) {
+fn scan_leaf(context: &mut EtcdutlContext<'_>, page_id: u64, node: &RawPage, start_revision: i64) {
     let last_index = usize::from(node.header.count).saturating_sub(1);
     for i in 0..usize::from(node.header.count) {
         let Some(row) = node.row(i) else {
@@ -227,7 +242,7 @@ fn scan_leaf(context: &mut Context<'_>, page_id: u64, node: &Node, start_revisio
             if let Some(BucketValue::Inline { page, .. }) = row.bucket()
                 && row.key == Bucket::Key.name()
                 && let Some(inline_node) =
-                    Node::inline(page).filter(|inline_node| inline_node.fault().is_none())
+                    RawPage::inline(page).filter(|inline_node| inline_node.layout_error().is_none())
             {
                 scan_leaf(context, page_id, &inline_node, start_revision);
             }

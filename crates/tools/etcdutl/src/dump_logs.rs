@@ -7,8 +7,8 @@ mod raw;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use mainstay_cli::etcdutl::DumpLogs;
-use mainstay_cli::json::{Json, Object};
+use mainstay_cli::etcdutl::DumpLogsArgs;
+use mainstay_cli::json::{Json, JsonObjectBuilder};
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, etcdserverpb as pb, raftpb};
 use mainstay_raft::{ConfState, Snapshot};
@@ -17,7 +17,7 @@ use mainstay_wal::{WalError, snap};
 
 use crate::data_dir::{DataDir, path_error, path_exists, to_failure};
 use crate::protobuf_text;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 use content::LogContent;
 use decoder::StreamDecoder;
 
@@ -36,23 +36,28 @@ const REQUEST_KINDS: &[(&str, u64)] = &[
 const CHANGE_PASSWORD_PREFIX: &str = "auth_user_change_password:<";
 
 /// Prints the entries of a log.
-pub(crate) fn run(args: &DumpLogs, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn run(
+    args: &DumpLogsArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let [data_dir] = args.args.as_slice() else {
         let actual_args = args.args.join(" ".as_ref());
         let actual_args = actual_args.display();
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "Must provide data-dir argument (got [{actual_args}])"
         )));
     };
-    let dir = DataDir::at(Path::new(data_dir), &args.wal_dir);
+    let dir = DataDir::with_wal_dir(Path::new(data_dir), &args.wal_dir);
     let has_start_index = args.start_index.is_some();
     if args.start_snap.as_ref().is_some_and(|name| !name.is_empty()) && args.start_index > Some(0) {
-        return Err(Failure::error("start-snap and start-index flags cannot be used together."));
+        return Err(EtcdutlFailure::error(
+            "start-snap and start-index flags cannot be used together.",
+        ));
     }
 
     if args.raw {
         if args.start_snap.is_some() || args.entry_type.is_some() || args.stream_decoder.is_some() {
-            return Err(Failure::error(
+            return Err(EtcdutlFailure::error(
                 "Flags --entry-type, --stream-decoder, --start-snap not supported in the RAW mode.",
             ));
         }
@@ -86,20 +91,20 @@ fn check_complete(
     preceding_index: u64,
     has_start_index: bool,
     end_index: u64,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     if let Some(damage) = &content.damage {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "Failed reading WAL: {damage}; the output ends before the damage"
         )));
     }
 
     if !has_start_index && preceding_index > 0 && !content.snapshots.contains(&preceding_index) {
-        return Err(Failure::error("Failed reading WAL: wal: snapshot not found"));
+        return Err(EtcdutlFailure::error("Failed reading WAL: wal: snapshot not found"));
     }
 
     match content.gap {
         Some((previous_index, next_index)) if end_index == u64::MAX => {
-            Err(Failure::error(format!(
+            Err(EtcdutlFailure::error(format!(
                 "Failed reading WAL: entries between index {previous_index} and {next_index} are missing"
             )))
         }
@@ -109,10 +114,10 @@ fn check_complete(
 
 /// Prints the snapshot that precedes the entries, and returns its index.
 fn print_start_snapshot(
-    args: &DumpLogs,
-    context: &mut Context<'_>,
+    args: &DumpLogsArgs,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
-) -> Result<u64, Failure> {
+) -> Result<u64, EtcdutlFailure> {
     let requested_name = args.start_snap.as_deref().unwrap_or_default();
     let snapshot = if requested_name.is_empty() {
         load_newest_snapshot(context, dir)?
@@ -131,7 +136,7 @@ fn print_start_snapshot(
             context.print_line(&format!(
                 "term={term} index={index} nodes=[{}] confstate={}",
                 nodes.join(" "),
-                conf_state_to_json(conf_state).line()
+                conf_state_to_json(conf_state).to_compact_string()
             ));
             index.0
         }
@@ -141,10 +146,10 @@ fn print_start_snapshot(
 }
 
 fn load_named_snapshot(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     file_name: &str,
-) -> Result<Snapshot, Failure> {
+) -> Result<Snapshot, EtcdutlFailure> {
     let names = snap::list(&*context.disk, &dir.snap).map_err(to_failure)?;
     let Some(name) = names.into_iter().find(|name| name.to_string() == file_name) else {
         return Err(path_error(
@@ -160,9 +165,9 @@ fn load_named_snapshot(
 
 /// Loads the newest valid `.snap` file. Damaged files are skipped but not renamed.
 fn load_newest_snapshot(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
-) -> Result<Option<Snapshot>, Failure> {
+) -> Result<Option<Snapshot>, EtcdutlFailure> {
     if !path_exists(context, &dir.snap)? {
         return Ok(None);
     }
@@ -171,7 +176,7 @@ fn load_newest_snapshot(
         match snap::load(&*context.disk, &dir.snap, name) {
             Ok(snapshot) => return Ok(Some(snapshot)),
             Err(error @ WalError::Corrupt { .. }) => {
-                let fields = Object::default().text("error", &error.to_string());
+                let fields = JsonObjectBuilder::default().text("error", &error.to_string());
                 context.warn("a snapshot file is damaged; using an older one", fields);
             }
             Err(error) => return Err(to_failure(error)),
@@ -184,16 +189,16 @@ fn load_newest_snapshot(
 fn conf_state_to_json(state: &ConfState) -> Json {
     let ids_to_json =
         |ids: &[MemberId]| ids.iter().map(|id| Json::Number(i128::from(id.0))).collect();
-    Object::default()
+    JsonObjectBuilder::default()
         .opt_list("voters", ids_to_json(&state.voters))
         .opt_list("learners", ids_to_json(&state.learners))
         .opt_list("voters_outgoing", ids_to_json(&state.voters_outgoing))
         .opt_list("learners_next", ids_to_json(&state.learners_next))
         .with("auto_leave", Json::Bool(state.auto_leave))
-        .end()
+        .build()
 }
 
-fn print_wal_metadata(context: &mut Context<'_>, content: &LogContent) {
+fn print_wal_metadata(context: &mut EtcdutlContext<'_>, content: &LogContent) {
     let LogContent { metadata, hard_state, .. } = content;
     context.print_line("WAL metadata:");
     context.print_line(&format!(
@@ -207,10 +212,10 @@ fn print_wal_metadata(context: &mut Context<'_>, content: &LogContent) {
 }
 
 fn print_entries(
-    args: &DumpLogs,
-    context: &mut Context<'_>,
+    args: &DumpLogsArgs,
+    context: &mut EtcdutlContext<'_>,
     entries: &[&raftpb::Entry],
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let types = args.entry_type.as_deref().unwrap_or("Normal,ConfigChange");
     let filter = EntryFilter::parse(types, context);
     let command =
@@ -288,7 +293,7 @@ struct EntryFilter {
 }
 
 impl EntryFilter {
-    fn parse(types: &str, context: &mut Context<'_>) -> EntryFilter {
+    fn parse(types: &str, context: &mut EtcdutlContext<'_>) -> EntryFilter {
         let mut filter = EntryFilter::default();
         for name in types.split(',').filter(|name| !name.is_empty()) {
             match name {

@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use mainstay_archive::Cipher as _;
-use mainstay_encryption::Keys;
+use mainstay_archive::ArchiveCipher as _;
+use mainstay_encryption::EncryptionKeys;
 
 use crate::scratch::ScratchFile;
 
@@ -39,7 +39,7 @@ impl PlaintextSnapshot {
 /// Decrypts `file` and writes the plaintext to `destination`.
 pub(crate) fn decrypt(file: &Path, keys_file: &Path, destination: &mut File) -> anyhow::Result<()> {
     let mut copy_plaintext = || -> io::Result<()> {
-        let keys = Keys::new(Some(keys_file));
+        let keys = EncryptionKeys::new(Some(keys_file));
         let mut plaintext = keys.decrypt(Box::new(File::open(file)?))?;
         io::copy(&mut plaintext, destination)?;
         Ok(())

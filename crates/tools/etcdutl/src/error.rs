@@ -11,8 +11,7 @@ pub(crate) const EXIT_BAD_ARGS: u8 = 128;
 
 /// An error that makes `etcdutl` exit with a non-zero code.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Failure=EtcdutlFailure
-pub struct Failure {
+pub struct EtcdutlFailure {
     /// The exit code: 1, 4 or 128.
     pub code: u8,
     /// The message to print after `Error: `. Nothing is printed if it is empty.
@@ -21,37 +20,37 @@ pub struct Failure {
     pub usage: String,
 }
 
-impl Failure {
+impl EtcdutlFailure {
     /// Returns an error with an exit code and a message.
-    pub fn new(code: u8, message: impl Into<String>) -> Failure {
-        Failure { code, message: message.into(), usage: String::new() }
+    pub fn new(code: u8, message: impl Into<String>) -> EtcdutlFailure {
+        EtcdutlFailure { code, message: message.into(), usage: String::new() }
     }
 
     /// Returns a general error, with exit code 1.
-    pub fn error(message: impl Into<String>) -> Failure {
-        Failure::new(EXIT_ERROR, message)
+    pub fn error(message: impl Into<String>) -> EtcdutlFailure {
+        EtcdutlFailure::new(EXIT_ERROR, message)
     }
 
     /// Returns an error for invalid arguments, with exit code 128.
-    pub fn bad_args(message: impl Into<String>) -> Failure {
-        Failure::new(EXIT_BAD_ARGS, message)
+    pub fn bad_args(message: impl Into<String>) -> EtcdutlFailure {
+        EtcdutlFailure::new(EXIT_BAD_ARGS, message)
     }
 }
 
-impl From<UsageError> for Failure {
-    fn from(error: UsageError) -> Failure {
-        Failure { code: EXIT_ERROR, message: error.message, usage: error.usage }
+impl From<UsageError> for EtcdutlFailure {
+    fn from(error: UsageError) -> EtcdutlFailure {
+        EtcdutlFailure { code: EXIT_ERROR, message: error.message, usage: error.usage }
     }
 }
 
-impl From<anyhow::Error> for Failure {
-    fn from(error: anyhow::Error) -> Failure {
-        Failure::error(format!("{error:#}"))
+impl From<anyhow::Error> for EtcdutlFailure {
+    fn from(error: anyhow::Error) -> EtcdutlFailure {
+        EtcdutlFailure::error(format!("{error:#}"))
     }
 }
 
-impl From<mainstay_backend::bolt::Error> for Failure {
-    fn from(error: mainstay_backend::bolt::Error) -> Failure {
-        Failure::error(error.to_string())
+impl From<mainstay_backend::bolt::Error> for EtcdutlFailure {
+    fn from(error: mainstay_backend::bolt::Error) -> EtcdutlFailure {
+        EtcdutlFailure::error(error.to_string())
     }
 }

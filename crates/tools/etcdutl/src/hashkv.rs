@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_backend::bolt::Reader;
+use mainstay_backend::bolt::BoltReader;
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_cli::etcdutl;
-use mainstay_cli::json::Object;
-use mainstay_cli::table::table;
+use mainstay_cli::json::JsonObjectBuilder;
+use mainstay_cli::table::format_table;
 use mainstay_types::Revision;
 
 use crate::context::OutputFormat;
 use crate::data_dir::{lock_db, open_member_db, require_one_argument, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// The hash of the key-value history, and the range of revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,10 @@ pub(crate) struct KvHash {
 }
 
 /// Prints the hash of the key-value history in a database file.
-pub(crate) fn run(args: &etcdutl::HashKv, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn run(
+    args: &etcdutl::HashKvArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let path = Path::new(require_one_argument(&args.args)?);
     context.reject_protobuf_format()?;
 
@@ -38,11 +41,11 @@ pub(crate) fn run(args: &etcdutl::HashKv, context: &mut Context<'_>) -> Result<(
     match context.format {
         OutputFormat::Simple | OutputFormat::Protobuf => context.print_line(&cells.join(", ")),
         OutputFormat::Json => {
-            let object = Object::default()
+            let object = JsonObjectBuilder::default()
                 .number("hash", result.hash)
                 .number("hashRevision", result.revision)
                 .number("compactRevision", result.compact_revision);
-            context.print_line(&object.end().line());
+            context.print_line(&object.build().to_compact_string());
         }
         OutputFormat::Fields => {
             for (name, cell) in ["Hash", "Hash revision", "Compact revision"].iter().zip(&cells) {
@@ -51,21 +54,24 @@ pub(crate) fn run(args: &etcdutl::HashKv, context: &mut Context<'_>) -> Result<(
         }
         OutputFormat::Table => {
             let header = ["HASH", "HASH REVISION", "COMPACT REVISION"];
-            context.print_line(&table(&header, &[cells.to_vec()]));
+            context.print_line(&format_table(&header, &[cells.to_vec()]));
         }
     }
     Ok(())
 }
 
 /// Computes the hash up to `requested_revision`, where 0 means the current revision.
-pub(crate) fn compute_hash(reader: &Reader, requested_revision: i64) -> Result<KvHash, Failure> {
+pub(crate) fn compute_hash(
+    reader: &BoltReader,
+    requested_revision: i64,
+) -> Result<KvHash, EtcdutlFailure> {
     let index = RevisionIndex::read(reader)?;
     let compact_revision = index.compact_revision;
     if requested_revision > 0 && requested_revision < compact_revision {
-        return Err(Failure::error("mvcc: required revision has been compacted"));
+        return Err(EtcdutlFailure::error("mvcc: required revision has been compacted"));
     }
     if requested_revision > index.current_revision {
-        return Err(Failure::error("mvcc: required revision is a future revision"));
+        return Err(EtcdutlFailure::error("mvcc: required revision is a future revision"));
     }
 
     let hash_revision =
@@ -98,7 +104,7 @@ struct RevisionIndex {
 }
 
 impl RevisionIndex {
-    fn read(reader: &Reader) -> Result<RevisionIndex, Failure> {
+    fn read(reader: &BoltReader) -> Result<RevisionIndex, EtcdutlFailure> {
         let mut keys: BTreeMap<Bytes, Vec<(Revision, bool)>> = BTreeMap::new();
         let mut newest_revision = 0;
         visit_key_rows(reader, |revision, is_tombstone, _, value| {
@@ -139,7 +145,10 @@ impl RevisionIndex {
 }
 
 /// Reads a compaction revision from the `meta` bucket. Returns -1 if the row does not exist.
-pub(crate) fn read_compact_revision(reader: &Reader, key: &[u8]) -> Result<i64, Failure> {
+pub(crate) fn read_compact_revision(
+    reader: &BoltReader,
+    key: &[u8],
+) -> Result<i64, EtcdutlFailure> {
     let Some(value) = reader.get(Bucket::Meta.name(), key).map_err(to_failure)? else {
         return Ok(-1);
     };
@@ -150,9 +159,9 @@ pub(crate) fn read_compact_revision(reader: &Reader, key: &[u8]) -> Result<i64, 
 /// Calls `visit` with the revision, tombstone flag, raw key and raw value of every row in the `key`
 /// bucket.
 pub(crate) fn visit_key_rows(
-    reader: &Reader,
-    mut visit: impl FnMut(Revision, bool, &[u8], &[u8]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    reader: &BoltReader,
+    mut visit: impl FnMut(Revision, bool, &[u8], &[u8]) -> Result<(), EtcdutlFailure>,
+) -> Result<(), EtcdutlFailure> {
     let mut cursor = reader.cursor(Bucket::Key.name()).map_err(to_failure)?;
     let mut row = cursor.first().map_err(to_failure)?;
     while let Some((key, value)) = row {

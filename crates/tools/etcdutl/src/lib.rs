@@ -6,7 +6,7 @@
 //! cannot run while a member has the directory open.
 //!
 //! Start reading at [`run`], which dispatches to one module per command. The flags are defined
-//! in `mainstay-cli`, and [`Context`] provides the disk and the output streams.
+//! in `mainstay-cli`, and [`EtcdutlContext`] provides the disk and the output streams.
 
 pub mod archive;
 mod bbolt;
@@ -34,13 +34,14 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-pub use context::Context;
-pub use error::Failure;
+pub use context::EtcdutlContext;
+pub use error::EtcdutlFailure;
 
 use clap::{Args as _, CommandFactory as _};
-use mainstay_cli::args::{self, NoCommand};
+use mainstay_cli::args::{self, ParseArgsError};
 use mainstay_cli::etcdutl::{
-    Bbolt, Check, Command, DumpDb, DumpLogs, Encryption, Etcdutl, Snapshot,
+    BboltCommand, DumpDbCommand, DumpLogsArgs, EncryptionCommand, EtcdutlArgs, EtcdutlCommand,
+    OfflineCheckCommand, OfflineSnapshotCommand,
 };
 
 /// Parses a command line and runs the command. `binary_name` is the name under which the binary was
@@ -51,58 +52,72 @@ use mainstay_cli::etcdutl::{
 pub fn run(
     binary_name: &OsStr,
     raw_args: &[OsString],
-    context: &mut Context<'_>,
-) -> Result<(), Failure> {
-    let mut cli: Etcdutl = match args::parse(&normalize_args(binary_name, raw_args)) {
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
+    let mut cli: EtcdutlArgs = match args::parse(&normalize_args(binary_name, raw_args)) {
         Ok(cli) => cli,
-        Err(NoCommand::Usage(error)) => return Err(error.into()),
-        Err(NoCommand::Help(help)) => {
+        Err(ParseArgsError::Usage(error)) => return Err(error.into()),
+        Err(ParseArgsError::Help(help)) => {
             context.print_line(help.trim_end());
             return Ok(());
         }
     };
 
-    if let Command::Archive(command) = &mut cli.command {
+    if let EtcdutlCommand::Archive(command) = &mut cli.command {
         command.allow_missing_url();
     }
     context.set_format(&cli.write_out)?;
     context.lock_timeout = cli.timeout;
 
     match &cli.command {
-        Command::Options => context.print_line(args::global_options::<Etcdutl>().trim_end()),
-        Command::Completion(shell) => {
-            context.print_line(shell.script(Etcdutl::command()).trim_end())
+        EtcdutlCommand::Options => {
+            context.print_line(args::render_global_options::<EtcdutlArgs>().trim_end())
         }
-        Command::Version => version::print_version(context),
-        Command::Defrag(args) => {
-            data_dir::reject_arguments("defrag", &args.surplus)?;
+        EtcdutlCommand::Completion(shell) => {
+            context.print_line(shell.completion_script(EtcdutlArgs::command()).trim_end())
+        }
+        EtcdutlCommand::Version => version::print_version(context),
+        EtcdutlCommand::Defrag(args) => {
+            data_dir::reject_arguments("defrag", &args.extra)?;
             defrag::run(&args.data_dir, context)?;
         }
-        Command::Archive(command) => archive::run(command, context)?,
-        Command::Encryption(Encryption::Decrypt { from, to, encryption_provider_config }) => {
+        EtcdutlCommand::Archive(command) => archive::run(command, context)?,
+        EtcdutlCommand::Encryption(EncryptionCommand::Decrypt {
+            from,
+            to,
+            encryption_provider_config,
+        }) => {
             encryption::decrypt_file(from, to, encryption_provider_config)?;
         }
-        Command::Hashkv(args) => hashkv::run(args, context)?,
-        Command::Migrate(args) => migrate::run(args, context)?,
-        Command::Verify(args) => verify::run(args, context)?,
-        Command::Check(Check::V2store(args)) => v2store::run(args, context)?,
-        Command::Recover(args) => recover::run(args, context)?,
-        Command::Repair(args) => repair::run(args, context)?,
-        Command::DumpDb(DumpDb::ListBucket(args)) => dump_db::list_bucket(args, context)?,
-        Command::DumpDb(DumpDb::IterateBucket(args)) => dump_db::iterate_bucket(args, context)?,
-        Command::DumpDb(DumpDb::ScanKeys(args)) => dump_db::scan_keys(args, context)?,
-        Command::DumpDb(DumpDb::Hash(args)) => dump_db::print_hash(args, context)?,
-        Command::Bbolt(Bbolt::Check(args)) => bbolt::check(args, context)?,
-        Command::Bbolt(Bbolt::Info(args)) => bbolt::print_info(args, context)?,
-        Command::Bbolt(Bbolt::Buckets(args)) => bbolt::list_buckets(args, context)?,
-        Command::Bbolt(Bbolt::Keys(args)) => bbolt::list_keys(args, context)?,
-        Command::Bbolt(Bbolt::Get(args)) => bbolt::print_value(args, context)?,
-        Command::Bbolt(Bbolt::Pages(args)) => bbolt::list_pages(args, context)?,
-        Command::Bbolt(Bbolt::Page(args)) => bbolt::print_pages(args, context)?,
-        Command::Bbolt(Bbolt::Stats(args)) => bbolt::print_stats(args, context)?,
-        Command::DumpLogs(args) => dump_logs::run(args, context)?,
-        Command::Snapshot(Snapshot::Status(args)) => snapshot::status(args, context)?,
-        Command::Snapshot(Snapshot::Restore(args)) => snapshot::restore(args, context)?,
+        EtcdutlCommand::Hashkv(args) => hashkv::run(args, context)?,
+        EtcdutlCommand::Migrate(args) => migrate::run(args, context)?,
+        EtcdutlCommand::Verify(args) => verify::run(args, context)?,
+        EtcdutlCommand::Check(OfflineCheckCommand::V2store(args)) => v2store::run(args, context)?,
+        EtcdutlCommand::Recover(args) => recover::run(args, context)?,
+        EtcdutlCommand::Repair(args) => repair::run(args, context)?,
+        EtcdutlCommand::DumpDb(DumpDbCommand::ListBucket(args)) => {
+            dump_db::list_bucket(args, context)?
+        }
+        EtcdutlCommand::DumpDb(DumpDbCommand::IterateBucket(args)) => {
+            dump_db::iterate_bucket(args, context)?
+        }
+        EtcdutlCommand::DumpDb(DumpDbCommand::ScanKeys(args)) => dump_db::scan_keys(args, context)?,
+        EtcdutlCommand::DumpDb(DumpDbCommand::Hash(args)) => dump_db::print_hash(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Check(args)) => bbolt::check(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Info(args)) => bbolt::print_info(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Buckets(args)) => bbolt::list_buckets(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Keys(args)) => bbolt::list_keys(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Get(args)) => bbolt::print_value(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Pages(args)) => bbolt::list_pages(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Page(args)) => bbolt::print_pages(args, context)?,
+        EtcdutlCommand::Bbolt(BboltCommand::Stats(args)) => bbolt::print_stats(args, context)?,
+        EtcdutlCommand::DumpLogs(args) => dump_logs::run(args, context)?,
+        EtcdutlCommand::Snapshot(OfflineSnapshotCommand::Status(args)) => {
+            snapshot::status(args, context)?
+        }
+        EtcdutlCommand::Snapshot(OfflineSnapshotCommand::Restore(args)) => {
+            snapshot::restore(args, context)?
+        }
     }
     Ok(())
 }
@@ -119,7 +134,7 @@ fn normalize_args(binary_name: &OsStr, args: &[OsString]) -> Vec<OsString> {
     normalized_args.extend_from_slice(args);
 
     if normalized_args.first().is_some_and(|first| first == "dump-logs") {
-        let command = DumpLogs::augment_args(clap::Command::new("dump-logs"));
+        let command = DumpLogsArgs::augment_args(clap::Command::new("dump-logs"));
         for arg in &mut normalized_args[1..] {
             let flag = arg.as_bytes().strip_prefix(b"-").filter(|flag| !flag.starts_with(b"-"));
             let flag_name = flag.and_then(|flag| flag.split(|byte| *byte == b'=').next());

@@ -9,8 +9,8 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use mainstay_env_os::{Blocking, OsDisk};
-use mainstay_etcdutl::Context;
+use mainstay_env_os::{BlockingStream, OsDisk};
+use mainstay_etcdutl::EtcdutlContext;
 
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
@@ -18,9 +18,10 @@ fn main() -> ExitCode {
     let binary_name = args.next().unwrap_or_default();
     let args: Vec<OsString> = args.collect();
 
-    let mut stdout = std::io::BufWriter::with_capacity(1 << 16, Blocking(std::io::stdout().lock()));
-    let mut stderr = Blocking(std::io::stderr());
-    let mut context = Context::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
+    let mut stdout =
+        std::io::BufWriter::with_capacity(1 << 16, BlockingStream(std::io::stdout().lock()));
+    let mut stderr = BlockingStream(std::io::stderr());
+    let mut context = EtcdutlContext::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
     let result = mainstay_etcdutl::run(&binary_name, &args, &mut context);
     // A closed standard output does not turn a success into an error.
     let _ = stdout.flush();

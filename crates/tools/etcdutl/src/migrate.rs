@@ -1,10 +1,10 @@
 //! The `migrate` command, which changes the storage version of a data directory (disk.md 9).
 
 use bytes::Bytes;
-use mainstay_backend::bolt::{Reader, WriteBatch};
+use mainstay_backend::bolt::{BoltReader, WriteBatch};
 use mainstay_backend::{Bucket, meta};
-use mainstay_cli::etcdutl::Migrate;
-use mainstay_cli::json::Object;
+use mainstay_cli::etcdutl::MigrateArgs;
+use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_cli::quote::quote;
 use mainstay_proto::{Message as _, etcdserverpb};
 use mainstay_raft::EntryKind;
@@ -15,15 +15,18 @@ use crate::data_dir::{
     DataDir, lock_db, open_db, open_member_db_for_changes, read_newest_mark, reject_arguments,
     to_failure,
 };
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 const V3_5: Version = Version::major_minor(3, 5);
 /// The first schema that records its storage version in the database.
 const V3_6: Version = Version::major_minor(3, 6);
 
 /// Changes the storage version to `--target-version`.
-pub(crate) fn run(args: &Migrate, context: &mut Context<'_>) -> Result<(), Failure> {
-    reject_arguments("migrate", &args.surplus)?;
+pub(crate) fn run(
+    args: &MigrateArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
+    reject_arguments("migrate", &args.extra)?;
     let target = parse_target_version(args.target_version.as_str())?;
     let dir = DataDir::new(&args.data_dir);
     let lock = lock_db(context, &dir.db)?;
@@ -32,18 +35,18 @@ pub(crate) fn run(args: &Migrate, context: &mut Context<'_>) -> Result<(), Failu
     let current_version = detect_storage_version(&reader).inspect_err(|_| {
         context.error(
             "failed to detect storage version. Please make sure you are using data dir from etcd v3.5 and older",
-            Object::default(),
+            JsonObjectBuilder::default(),
         );
     })?;
     if current_version == target {
         let version = format!("{}.{}", current_version.major, current_version.minor);
-        let fields = Object::default().text("storage-version", &version);
+        let fields = JsonObjectBuilder::default().text("storage-version", &version);
         context.info("storage version up-to-date", fields);
         return Ok(());
     }
 
     let required_version = min_version_for_log(context, &dir).inspect_err(|failure| {
-        let fields = Object::default().text("error", &failure.message);
+        let fields = JsonObjectBuilder::default().text("error", &failure.message);
         context.error("Failed to finalize config", fields);
     })?;
 
@@ -56,7 +59,7 @@ pub(crate) fn run(args: &Migrate, context: &mut Context<'_>) -> Result<(), Failu
     let steps = match migration {
         Ok(steps) => steps,
         Err(failure) if args.force => {
-            let fields = Object::default().text("error", &failure.message);
+            let fields = JsonObjectBuilder::default().text("error", &failure.message);
             context.info("normal migrate failed, trying with force", fields);
             vec![target]
         }
@@ -67,34 +70,34 @@ pub(crate) fn run(args: &Migrate, context: &mut Context<'_>) -> Result<(), Failu
     drop(lock);
     write_version(context, &dir, target)?;
     for step in steps {
-        let fields = Object::default().text("new-storage-version", &step.to_string());
+        let fields = JsonObjectBuilder::default().text("new-storage-version", &step.to_string());
         context.info("updated storage version", fields);
     }
     Ok(())
 }
 
 /// Parses a version of the form `X.Y`, which must be at least 3.5.
-fn parse_target_version(text: &str) -> Result<Version, Failure> {
+fn parse_target_version(text: &str) -> Result<Version, EtcdutlFailure> {
     if text.matches('.').count() != 1 {
         let text = quote(text.as_bytes());
         let message = format!("wrong target version format, expected \"X.Y\", got {text}");
-        return Err(Failure::bad_args(message));
+        return Err(EtcdutlFailure::bad_args(message));
     }
 
-    let version: Version = text
-        .parse()
-        .map_err(|error| Failure::bad_args(format!("failed to parse target version: {error}")))?;
+    let version: Version = text.parse().map_err(|error| {
+        EtcdutlFailure::bad_args(format!("failed to parse target version: {error}"))
+    })?;
     if version < V3_5 {
         let major = version.major;
         let minor = version.minor;
         let message = format!("target version \"{major}.{minor}\" not supported. Minimal \"3.5\"");
-        return Err(Failure::bad_args(message));
+        return Err(EtcdutlFailure::bad_args(message));
     }
     Ok(version)
 }
 
 /// Returns the storage version of a database. etcd 3.5 records none, but does record a term.
-pub(crate) fn detect_storage_version(reader: &Reader) -> Result<Version, Failure> {
+pub(crate) fn detect_storage_version(reader: &BoltReader) -> Result<Version, EtcdutlFailure> {
     let read_meta_row = |key| reader.get(Bucket::Meta.name(), key).map_err(to_failure);
     if let Some(text) = read_meta_row(meta::STORAGE_VERSION)?
         && let Some(version) = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok())
@@ -104,14 +107,17 @@ pub(crate) fn detect_storage_version(reader: &Reader) -> Result<Version, Failure
 
     match read_meta_row(meta::TERM)? {
         Some(term) if term.iter().any(|byte| *byte != 0) => Ok(V3_5),
-        _ => Err(Failure::error("missing term information")),
+        _ => Err(EtcdutlFailure::error("missing term information")),
     }
 }
 
 /// Returns each minor version after `current_version` on the way to `target`, including `target`.
-fn plan_migration(current_version: Version, target: Version) -> Result<Vec<Version>, Failure> {
+fn plan_migration(
+    current_version: Version,
+    target: Version,
+) -> Result<Vec<Version>, EtcdutlFailure> {
     if current_version.major != target.major {
-        return Err(Failure::error(
+        return Err(EtcdutlFailure::error(
             "cannot create migration plan: changing major storage version is not supported",
         ));
     }
@@ -125,7 +131,7 @@ fn plan_migration(current_version: Version, target: Version) -> Result<Vec<Versi
             current_version.minor.max(ETCD_VERSION.minor) + 1
         };
         let version = Version::major_minor(current_version.major, unsupported_minor);
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "cannot create migration plan: version \"{version}\" is not supported"
         )));
     }
@@ -140,10 +146,10 @@ fn plan_migration(current_version: Version, target: Version) -> Result<Vec<Versi
 
 /// Rejects a 3.5 database with outdated member rows, because later versions trust those rows.
 fn check_upgrade(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     current_version: Version,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     if current_version != V3_5 {
         return Ok(());
     }
@@ -156,7 +162,7 @@ fn check_upgrade(
     if conf_state.voters != db.membership.voters()
         || conf_state.learners != db.membership.learners()
     {
-        return Err(Failure::error(
+        return Err(EtcdutlFailure::error(
             "cannot upgrade storage: etcd 3.5 left outdated membership data; start this \
              member once with Mainstay, which corrects it",
         ));
@@ -168,10 +174,10 @@ fn check_downgrade(
     current_version: Version,
     target: Version,
     required_version: Option<Version>,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     match required_version {
         Some(required_version) if target < current_version && target < required_version => {
-            Err(Failure::error(format!(
+            Err(EtcdutlFailure::error(format!(
                 "cannot downgrade storage, WAL contains newer entries, as the target version \
              ({target}) is lower than the version ({required_version}) detected from WAL logs"
             )))
@@ -182,7 +188,10 @@ fn check_downgrade(
 
 /// Returns the oldest etcd version that can read the entries after the newest snapshot, or `None`
 /// if even 3.5, the oldest supported target, can read them.
-fn min_version_for_log(context: &Context<'_>, dir: &DataDir) -> Result<Option<Version>, Failure> {
+fn min_version_for_log(
+    context: &EtcdutlContext<'_>,
+    dir: &DataDir,
+) -> Result<Option<Version>, EtcdutlFailure> {
     let mark = read_newest_mark(context, dir).map_err(|error| {
         to_failure(format!("failed to get the lastest snapshot: {}", error.message))
     })?;
@@ -204,7 +213,11 @@ fn min_version_for_log(context: &Context<'_>, dir: &DataDir) -> Result<Option<Ve
     Ok(required_version)
 }
 
-fn write_version(context: &mut Context<'_>, dir: &DataDir, target: Version) -> Result<(), Failure> {
+fn write_version(
+    context: &mut EtcdutlContext<'_>,
+    dir: &DataDir,
+    target: Version,
+) -> Result<(), EtcdutlFailure> {
     context.start_progress("checking every page of the database", &dir.db, 1);
     let mut bolt = open_member_db_for_changes(context, &dir.db)?;
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
-use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
 
 /// Operations that finish within this time show no progress bar.
 pub(crate) const SHOW_DELAY: Duration = Duration::from_millis(500);
@@ -67,8 +67,13 @@ impl ProgressTracker {
         let task = &mut *self.task();
         task.bytes_read = task.bytes_read.saturating_add(bytes as u64).min(task.total_bytes);
         if task.total_bytes > 0 && task.silent_since.elapsed() >= self.show_delay {
-            let create_bar =
-                || mainstay_cli::progress::bytes(task.label, task.total_bytes, (self.terminal)());
+            let create_bar = || {
+                mainstay_cli::progress::new_bytes_bar(
+                    task.label,
+                    task.total_bytes,
+                    (self.terminal)(),
+                )
+            };
             task.bar.get_or_insert_with(create_bar).set_position(task.bytes_read);
         }
     }
@@ -111,7 +116,7 @@ impl Disk for CountingDisk {
         self.inner.list(path)
     }
 
-    fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
+    fn metadata(&self, path: &Path) -> io::Result<Option<FileMetadata>> {
         self.inner.metadata(path)
     }
 

@@ -75,7 +75,7 @@ pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// Returns `None` if the bytes are not a message of this type.
 pub(crate) fn format_message<M: Name>(bytes: &[u8]) -> Option<String> {
     let mut out = String::new();
-    write_message(&descriptors::of::<M>(), bytes, &mut out, 0)?;
+    write_message(&descriptors::message_descriptor::<M>(), bytes, &mut out, 0)?;
     Some(out)
 }
 
@@ -107,7 +107,7 @@ fn known_fields(message: &MessageDescriptor) -> Vec<KnownField<'_>> {
     let v2_field = (message.name() == pb::InternalRaftRequest::NAME).then(|| KnownField {
         number: 2,
         name: "v2",
-        kind: Kind::Message(descriptors::of::<pb::Request>()),
+        kind: Kind::Message(descriptors::message_descriptor::<pb::Request>()),
     });
     declared_fields.chain(v2_field).collect()
 }

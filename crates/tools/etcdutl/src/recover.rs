@@ -16,7 +16,7 @@ mod report;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use mainstay_cli::etcdutl::Recover;
+use mainstay_cli::etcdutl::RecoverArgs;
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, MemberId};
 use mainstay_wal::SnapshotMark;
@@ -26,7 +26,7 @@ use crate::data_dir::{
     DataDir, is_db_older_than_log, lock_db, lock_wal, open_member_db, read_newest_mark, to_failure,
 };
 use crate::repair::read_db_state;
-use crate::{Context, Failure, hashkv};
+use crate::{EtcdutlContext, EtcdutlFailure, hashkv};
 
 /// The state of a surviving member, read from its data directory.
 struct Survivor {
@@ -69,22 +69,25 @@ impl Survivor {
     fn members_at(
         &self,
         last_index: u64,
-    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), Failure> {
+    ) -> Result<(BTreeSet<MemberId>, BTreeSet<MemberId>), EtcdutlFailure> {
         self.configuration.members_after(&self.entries, last_index)
     }
 }
 
 /// Compares the survivors' data directories and, with `--apply`, creates the new one.
-pub(crate) fn run(args: &Recover, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn run(
+    args: &RecoverArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     if args.args.is_empty() {
-        return Err(Failure::bad_args(
+        return Err(EtcdutlFailure::bad_args(
             "recover requires the data directories of the surviving members",
         ));
     }
     context.reject_protobuf_format()?;
     let target_dir = args.to.as_os_str();
     if args.apply && target_dir.is_empty() {
-        return Err(Failure::bad_args("--apply requires --to, the directory to create"));
+        return Err(EtcdutlFailure::bad_args("--apply requires --to, the directory to create"));
     }
 
     let mut locks = Vec::new();
@@ -101,7 +104,7 @@ pub(crate) fn run(args: &Recover, context: &mut Context<'_>) -> Result<(), Failu
     let best_survivor = survivors
         .iter()
         .max_by_key(|survivor| (survivor.last_term(), survivor.last_index()))
-        .ok_or_else(|| Failure::bad_args("no directory"))?;
+        .ok_or_else(|| EtcdutlFailure::bad_args("no directory"))?;
     let (voters, learners) = best_survivor.members_at(u64::MAX)?;
     if !voters.contains(&best_survivor.member) {
         return Err(to_failure(format!(
@@ -134,7 +137,9 @@ pub(crate) fn run(args: &Recover, context: &mut Context<'_>) -> Result<(), Failu
             Path::new(target_dir),
         )
     } else {
-        Err(Failure::error("nothing was changed (pass --to DIR --apply to create the new cluster)"))
+        Err(EtcdutlFailure::error(
+            "nothing was changed (pass --to DIR --apply to create the new cluster)",
+        ))
     };
 
     if result.is_ok() {
@@ -145,10 +150,10 @@ pub(crate) fn run(args: &Recover, context: &mut Context<'_>) -> Result<(), Failu
 }
 
 fn read_survivor(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     root: &Path,
     dir: &DataDir,
-) -> Result<Survivor, Failure> {
+) -> Result<Survivor, EtcdutlFailure> {
     let damage_error = |reason: String| {
         to_failure(format!(
             "{reason}; run etcdutl repair --data-dir {} to see what can be done",
@@ -165,7 +170,7 @@ fn read_survivor(
     let reader = open_member_db(context, &dir.db)?;
     if let Some(problem) = reader.check().map_err(to_failure)?.first() {
         let page = problem.page;
-        let description = &problem.what;
+        let description = &problem.description;
         return Err(damage_error(format!("{}: page {page}: {description}", dir.db.display())));
     }
 
@@ -209,7 +214,7 @@ fn read_survivor(
 }
 
 /// Checks that the directories belong to different members of one cluster.
-fn check_distinct_members(survivors: &[Survivor]) -> Result<(), Failure> {
+fn check_distinct_members(survivors: &[Survivor]) -> Result<(), EtcdutlFailure> {
     for (position, survivor) in survivors.iter().enumerate() {
         for other in &survivors[..position] {
             let first_dir = other.root.display();

@@ -29,7 +29,7 @@ use mainstay_wal::{SnapshotMark, WalError, snap, valid_snapshots};
 use crate::data_dir::{
     DataDir, is_db_older_than_log, lock_db, lock_wal, reject_arguments, to_failure,
 };
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 use replay::EarlierDbState;
 use wal::LogRestart;
 
@@ -122,16 +122,19 @@ impl RepairStep {
 }
 
 /// Checks a data directory and, with `--apply`, repairs it.
-pub(crate) fn run(args: &etcdutl::Repair, context: &mut Context<'_>) -> Result<(), Failure> {
-    reject_arguments("repair", &args.directories.surplus)?;
+pub(crate) fn run(
+    args: &etcdutl::RepairArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
+    reject_arguments("repair", &args.directories.extra)?;
     context.reject_protobuf_format()?;
-    let dir = DataDir::at(&args.directories.data_dir, &args.directories.wal_dir);
+    let dir = DataDir::with_wal_dir(&args.directories.data_dir, &args.directories.wal_dir);
 
     let disk = context.disk.clone();
     let exists = |path: &PathBuf| disk.metadata(path).map(|metadata| metadata.is_some());
     if !exists(&dir.snap).map_err(to_failure)? && !exists(&dir.wal).map_err(to_failure)? {
         let root = args.directories.data_dir.display();
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "{root}: not a data directory (no member/snap, no log)"
         )));
     }
@@ -153,19 +156,21 @@ pub(crate) fn run(args: &etcdutl::Repair, context: &mut Context<'_>) -> Result<(
 }
 
 fn check_and_execute(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     plan: &mut RepairPlan,
     should_apply: bool,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     if plan.is_undamaged() {
         return Ok(());
     }
     if !plan.refusals.is_empty() {
-        return Err(Failure::error("this directory cannot be repaired; nothing was changed"));
+        return Err(EtcdutlFailure::error(
+            "this directory cannot be repaired; nothing was changed",
+        ));
     }
     if !should_apply {
-        return Err(Failure::error(
+        return Err(EtcdutlFailure::error(
             "damage was found; nothing was changed (pass --apply to repair it)",
         ));
     }
@@ -174,11 +179,11 @@ fn check_and_execute(
 }
 
 fn build_plan(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     is_log_missing: bool,
     plan: &mut RepairPlan,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     if is_log_missing {
         plan.refusals.push(format!(
             "{}: there is no log, so the ID and the vote of this member are unknown. Pass \
@@ -220,10 +225,10 @@ fn restore_advice(dir: &DataDir) -> String {
 /// Checks the database, and returns the state that it will have after the repair, if any. This must
 /// run before the other checks, because it may reset `plan`.
 fn choose_db(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     plan: &mut RepairPlan,
-) -> Result<Option<DbState>, Failure> {
+) -> Result<Option<DbState>, EtcdutlFailure> {
     let salvaged_db = db::check_db(context, dir, plan)?.filter(|_| plan.refusals.is_empty());
     if salvaged_db.is_some() && plan.losses.is_empty() {
         return Ok(salvaged_db);
@@ -247,10 +252,10 @@ fn choose_db(
 
 /// Checks all `.snap` files, and returns the damaged ones.
 fn check_snap_files(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     plan: &mut RepairPlan,
-) -> Result<Vec<SnapName>, Failure> {
+) -> Result<Vec<SnapName>, EtcdutlFailure> {
     let mut damaged_snaps = Vec::new();
     for name in snap::list(&*context.disk, &dir.snap).map_err(to_failure)? {
         match snap::load(&*context.disk, &dir.snap, name) {
@@ -269,12 +274,12 @@ fn check_snap_files(
 
 /// Checks that the log is intact and consistent with the database and the undamaged snapshots.
 fn check_log(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     db: Option<&DbState>,
     damaged_snaps: &[SnapName],
     plan: &mut RepairPlan,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     context.start_progress("reading the log", &dir.wal, 2);
     let applied_index = db.map_or(0, |db| db.applied_index);
     let marks = match valid_snapshots(&*context.disk, &dir.wal) {
@@ -342,12 +347,12 @@ fn check_log(
 /// Returns whether a log without damaged records must still be restarted at the database's applied
 /// index, and adds the reason to the plan. `marks` are the log's snapshot records.
 fn needs_log_restart(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
     marks: &[SnapshotMark],
     plan: &mut RepairPlan,
-) -> Result<bool, Failure> {
+) -> Result<bool, EtcdutlFailure> {
     let applied_index = db.applied_index;
     let is_rolled_back = plan.steps.iter().any(|step| matches!(step, RepairStep::RollBackDb(_)));
 
@@ -381,18 +386,19 @@ fn needs_log_restart(
 
 /// Records the damage to the log, and plans a new log that starts at the database's applied index.
 fn plan_damaged_log_restart(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     db: Option<&DbState>,
     log_error: Option<WalError>,
     plan: &mut RepairPlan,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     match log_error {
         Some(WalError::Corrupt { file, offset, expected, found }) => {
             plan.add_damage(file, Some(offset), format!("expected {expected}, found {found}"));
         }
         Some(
-            error @ (WalError::Locked { .. } | WalError::Disk { .. } | WalError::Newer { .. }),
+            error
+            @ (WalError::Locked { .. } | WalError::Disk { .. } | WalError::NewerFormat { .. }),
         ) => {
             return Err(to_failure(error));
         }

@@ -5,11 +5,12 @@ mod peers;
 
 use std::path::{Path, PathBuf};
 
-use mainstay_cli::etcdutl::{self, SnapshotFile};
-use mainstay_cli::json::{Json, Object};
-use mainstay_cli::table::table;
+use mainstay_cli::etcdutl::{self, SnapshotFileArgs};
+use mainstay_cli::json::{Json, JsonObjectBuilder};
+use mainstay_cli::table::format_table;
 use mainstay_snapshot_file::{
-    BackupError, Event, InitialMembers, Restore, Restored, SnapshotStatus, target_version,
+    InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError,
+    SnapshotStatus, parse_target_version,
 };
 use mainstay_types::{DataDir, Version, format_bytes};
 use mainstay_wal::WalOptions;
@@ -17,15 +18,18 @@ use mainstay_wal::WalOptions;
 use crate::context::OutputFormat;
 use crate::data_dir::{check_damage_marker, to_failure, verify_page_checksums};
 use crate::encryption::PlaintextSnapshot;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Prints the hash, revision, key count and size of a snapshot file.
 ///
 /// # Errors
 /// Fails if the file is unreadable or damaged, or if the output format is not supported.
-pub fn status(args: &SnapshotFile, context: &mut Context<'_>) -> Result<(), Failure> {
+pub fn status(
+    args: &SnapshotFileArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let [file] = args.args.as_slice() else {
-        return Err(Failure::bad_args("snapshot status requires exactly one argument"));
+        return Err(EtcdutlFailure::bad_args("snapshot status requires exactly one argument"));
     };
     let path = Path::new(file);
 
@@ -33,14 +37,14 @@ pub fn status(args: &SnapshotFile, context: &mut Context<'_>) -> Result<(), Fail
     match context.disk.metadata(path) {
         Ok(Some(_)) => {}
         Ok(None) => {
-            return Err(Failure::error(format!(
+            return Err(EtcdutlFailure::error(format!(
                 "stat {}: no such file or directory",
                 path.display()
             )));
         }
         Err(source) => {
-            let error = BackupError::Disk { context: "stat", path: path.to_owned(), source };
-            return Err(Failure::error(error.to_string()));
+            let error = SnapshotFileError::Disk { context: "stat", path: path.to_owned(), source };
+            return Err(EtcdutlFailure::error(error.to_string()));
         }
     }
     context.reject_protobuf_format()?;
@@ -48,11 +52,11 @@ pub fn status(args: &SnapshotFile, context: &mut Context<'_>) -> Result<(), Fail
     let plaintext = PlaintextSnapshot::prepare(path, args.encryption_provider_config.as_deref())?;
     let path = &*plaintext.path;
     context.start_progress("checking every page and counting every key", path, 2);
-    let status = mainstay_snapshot_file::status(&*context.disk, path).map_err(to_failure)?;
+    let status = mainstay_snapshot_file::read_status(&*context.disk, path).map_err(to_failure)?;
     print_status(&status, context);
 
     context.start_progress("comparing the checksum", path, 1);
-    if mainstay_snapshot_file::checksum_fits(&*context.disk, path).map_err(to_failure)?
+    if mainstay_snapshot_file::checksum_matches(&*context.disk, path).map_err(to_failure)?
         == Some(false)
     {
         // Upstream does not verify the checksum here. The warning lets users find out about a
@@ -66,7 +70,7 @@ pub fn status(args: &SnapshotFile, context: &mut Context<'_>) -> Result<(), Fail
     Ok(())
 }
 
-fn print_status(status: &SnapshotStatus, context: &mut Context<'_>) {
+fn print_status(status: &SnapshotStatus, context: &mut EtcdutlContext<'_>) {
     let cells = [
         format!("{:x}", status.hash),
         status.revision.to_string(),
@@ -78,16 +82,16 @@ fn print_status(status: &SnapshotStatus, context: &mut Context<'_>) {
         OutputFormat::Simple | OutputFormat::Protobuf => context.print_line(&cells.join(", ")),
         OutputFormat::Table => {
             let header = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-            context.print_line(&table(&header, &[cells.to_vec()]));
+            context.print_line(&format_table(&header, &[cells.to_vec()]));
         }
         OutputFormat::Json => {
-            let object = Object::default()
+            let object = JsonObjectBuilder::default()
                 .number("hash", status.hash)
                 .number("revision", status.revision)
                 .number("totalKey", status.total_keys)
                 .number("totalSize", status.total_size)
                 .text("version", &status.version);
-            context.print_line(&object.end().line());
+            context.print_line(&object.build().to_compact_string());
         }
         OutputFormat::Fields => {
             context.print_line(&format!("\"Hash\" : {}", status.hash));
@@ -103,7 +107,10 @@ fn print_status(status: &SnapshotStatus, context: &mut Context<'_>) {
 ///
 /// # Errors
 /// Fails if the flags are inconsistent, a target directory already exists, or the file is damaged.
-pub fn restore(args: &etcdutl::Restore, context: &mut Context<'_>) -> Result<(), Failure> {
+pub fn restore(
+    args: &etcdutl::SnapshotRestoreArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let flags = RestoreFlags::from_args(args)?;
     let initial_members = peers::parse_initial_members(
         args.name.as_str(),
@@ -119,7 +126,7 @@ pub fn restore(args: &etcdutl::Restore, context: &mut Context<'_>) -> Result<(),
         // Without these checks, the restored member would serve data from damaged pages.
         check_damage_marker(context, &plaintext.path)?;
         verify_page_checksums(context, &plaintext.path).map_err(|error| {
-            Failure::error(format!(
+            EtcdutlFailure::error(format!(
                 "{error}; keep this file, and restore a backup instead, or stop the member and \
                  run `etcdutl repair`"
             ))
@@ -135,7 +142,7 @@ pub fn restore(args: &etcdutl::Restore, context: &mut Context<'_>) -> Result<(),
         Err(_) => flags.wal_dir.components().collect(),
     };
 
-    let options = Restore {
+    let options = RestoreOptions {
         snapshot: &plaintext.path,
         data_dir: &data_dir,
         wal_dir: Some(&wal_dir),
@@ -181,20 +188,23 @@ struct RestoreFlags {
 }
 
 impl RestoreFlags {
-    fn from_args(args: &etcdutl::Restore) -> Result<RestoreFlags, Failure> {
+    fn from_args(args: &etcdutl::SnapshotRestoreArgs) -> Result<RestoreFlags, EtcdutlFailure> {
         let [file] = args.file.args.as_slice() else {
-            return Err(Failure::bad_args("snapshot restore requires exactly one argument"));
+            return Err(EtcdutlFailure::bad_args("snapshot restore requires exactly one argument"));
         };
         let bump_revision = args.bump_revision;
         if (bump_revision > 0) != args.mark_compacted {
-            return Err(Failure::bad_args("--mark-compacted required if --revision-bump > 0"));
+            return Err(EtcdutlFailure::bad_args(
+                "--mark-compacted required if --revision-bump > 0",
+            ));
         }
 
         let target = match args.target_version.as_str() {
             "" => None,
-            text => {
-                Some(target_version(text).map_err(|error| Failure::bad_args(error.to_string()))?)
-            }
+            text => Some(
+                parse_target_version(text)
+                    .map_err(|error| EtcdutlFailure::bad_args(error.to_string()))?,
+            ),
         };
 
         let non_empty_path =
@@ -208,9 +218,9 @@ impl RestoreFlags {
     }
 
     /// Returns the fields that upstream logs at the start and end of a restore.
-    fn log_fields(&self) -> Object {
+    fn log_fields(&self) -> JsonObjectBuilder {
         let format_path = |path: &Path| path.display().to_string();
-        Object::default()
+        JsonObjectBuilder::default()
             .text("path", &format_path(&self.file))
             .text("wal-dir", &format_path(&self.wal_dir))
             .text("data-dir", &format_path(&self.data_dir))
@@ -221,25 +231,28 @@ impl RestoreFlags {
 
 /// Logs the same messages as upstream for each phase of a restore.
 fn log_restore_event(
-    context: &mut Context<'_>,
-    event: Event,
+    context: &mut EtcdutlContext<'_>,
+    event: RestoreEvent,
     initial_members: &InitialMembers,
     flags: &RestoreFlags,
 ) {
     match event {
-        Event::Begun => {
+        RestoreEvent::Started => {
             context.info("restoring snapshot", flags.log_fields());
             context.start_progress("copying the snapshot", &flags.file, 1);
         }
-        Event::Rewriting => {
-            context.info("Trimming membership information from the backend...", Object::default());
+        RestoreEvent::Rewriting => {
+            context.info(
+                "Trimming membership information from the backend...",
+                JsonObjectBuilder::default(),
+            );
             context.start_progress("checking every page and every revision", &flags.file, 3);
         }
-        Event::Rewritten(summary) => log_rewrite(context, &summary, flags.bump_revision),
-        Event::Logged => {
+        RestoreEvent::Rewritten(summary) => log_rewrite(context, &summary, flags.bump_revision),
+        RestoreEvent::WalWritten => {
             for member in initial_members.members() {
                 let urls = member.peer_urls.iter().cloned().map(Json::Text).collect();
-                let fields = Object::default()
+                let fields = JsonObjectBuilder::default()
                     .text("cluster-id", &initial_members.cluster().to_string())
                     .text("local-member-id", "0")
                     .text("added-peer-id", &member.id.to_string())
@@ -251,22 +264,24 @@ fn log_restore_event(
     }
 }
 
-fn log_rewrite(context: &mut Context<'_>, summary: &Restored, bump_amount: u64) {
-    if let Some(new_revision) = summary.bumped {
-        let fields = Object::default()
-            .number("latest-revision", summary.latest.main)
+fn log_rewrite(context: &mut EtcdutlContext<'_>, summary: &RestoreSummary, bump_amount: u64) {
+    if let Some(new_revision) = summary.bumped_revision {
+        let fields = JsonObjectBuilder::default()
+            .number("latest-revision", summary.latest_revision.main)
             .number("bump-amount", bump_amount)
             .number("new-latest-revision", new_revision);
         context.info("bumping latest revision", fields);
-        context
-            .info("marking revision compacted", Object::default().number("revision", new_revision));
+        context.info(
+            "marking revision compacted",
+            JsonObjectBuilder::default().number("revision", new_revision),
+        );
     }
 
     let mut version = summary.schema_before;
     while version != summary.schema {
         version.minor =
             if version < summary.schema { version.minor + 1 } else { version.minor - 1 };
-        let fields = Object::default().text("new-storage-version", &version.to_string());
+        let fields = JsonObjectBuilder::default().text("new-storage-version", &version.to_string());
         context.info("updated storage version", fields);
     }
 }

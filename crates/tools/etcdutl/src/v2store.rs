@@ -4,15 +4,15 @@
 use std::fmt;
 use std::path::Path;
 
-use mainstay_apply::{EntryFault, StopError};
-use mainstay_cli::etcdutl::Directories;
+use mainstay_apply::{EntryFault, FatalApplyError};
+use mainstay_cli::etcdutl::DataDirArgs;
 use mainstay_env::Disk;
 use mainstay_membership::V2Snapshot;
 use mainstay_types::Index;
 use mainstay_wal::snap;
 
 use crate::data_dir::{DataDir, reject_arguments, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 const NO_V2_CONTENT_MESSAGE: &str = "No custom content found in v2store.";
 
@@ -35,9 +35,12 @@ impl fmt::Display for V2Content {
 }
 
 /// Reports whether the newest snapshot, or the log after it, contains v2 keys.
-pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), Failure> {
-    reject_arguments("check v2store", &args.surplus)?;
-    let dir = DataDir::at(&args.data_dir, &args.wal_dir);
+pub(crate) fn run(
+    args: &DataDirArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
+    reject_arguments("check v2store", &args.extra)?;
+    let dir = DataDir::with_wal_dir(&args.data_dir, &args.wal_dir);
 
     // Report missing files first, as etcd does.
     context
@@ -45,9 +48,9 @@ pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), F
         .list(&dir.wal)
         .map_err(|error| crate::data_dir::path_error("open", &dir.wal, &error))?;
     if mainstay_wal::exists(&*context.disk, &dir.wal).map_err(to_failure)?
-        && let Some(content) = find(&*context.disk, &dir.wal, &dir.snap)?
+        && let Some(content) = find_v2_content(&*context.disk, &dir.wal, &dir.snap)?
     {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "detected custom content in v2store ({content}); etcd 3.6 and later will not start \
              with it"
         )));
@@ -61,19 +64,18 @@ pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), F
 ///
 /// # Errors
 /// Fails if a file is missing, damaged or unreadable.
-// RENAME find=find_v2_content
-pub fn find(
+pub fn find_v2_content(
     disk: &dyn Disk,
     wal_dir: &Path,
     snap_dir: &Path,
-) -> Result<Option<V2Content>, Failure> {
+) -> Result<Option<V2Content>, EtcdutlFailure> {
     let mut first_index = None;
     let mut v2_writes: Vec<Index> = Vec::new();
     let marks = mainstay_wal::scan_live(disk, wal_dir, &mut |entry| {
         first_index.get_or_insert(entry.index);
         // An entry overwrites all earlier entries with the same or a higher index.
         v2_writes.truncate(v2_writes.partition_point(|index| *index < entry.index));
-        if let Err(StopError { why: EntryFault::V2Request { .. }, .. }) =
+        if let Err(FatalApplyError { reason: EntryFault::V2Request { .. }, .. }) =
             mainstay_apply::entry::decode(entry)
         {
             v2_writes.push(entry.index);
@@ -100,7 +102,7 @@ pub fn find(
         .into_iter()
         .find(|start| first_index.is_none_or(|first| first.0.saturating_sub(1) <= start.0))
         .ok_or_else(|| {
-            Failure::error(format!(
+            EtcdutlFailure::error(format!(
                 "{}: the entries after the last snapshot are missing",
                 wal_dir.display()
             ))

@@ -1,9 +1,9 @@
 //! The `verify` command, which checks that log, snapshots and database are intact and consistent.
 
-use mainstay_backend::bolt::Reader;
+use mainstay_backend::bolt::BoltReader;
 use mainstay_backend::{Bucket, meta};
-use mainstay_cli::etcdutl::Directories;
-use mainstay_cli::json::Object;
+use mainstay_cli::etcdutl::DataDirArgs;
+use mainstay_cli::json::JsonObjectBuilder;
 use mainstay_raft::HardState;
 use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, snap};
@@ -11,15 +11,19 @@ use mainstay_wal::{SnapshotMark, snap};
 use crate::data_dir::{
     DataDir, lock_db, open_member_db, read_newest_mark, reject_arguments, to_failure,
 };
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Checks a data directory that no server has open.
-pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), Failure> {
-    reject_arguments("verify", &args.surplus)?;
-    let dir = DataDir::at(&args.data_dir, &args.wal_dir);
-    let log_fields = || Object::default().text("data-dir", &args.data_dir.to_string_lossy());
+pub(crate) fn run(
+    args: &DataDirArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
+    reject_arguments("verify", &args.extra)?;
+    let dir = DataDir::with_wal_dir(&args.data_dir, &args.wal_dir);
+    let log_fields =
+        || JsonObjectBuilder::default().text("data-dir", &args.data_dir.to_string_lossy());
     if context.disk.metadata(&dir.db).map_err(to_failure)?.is_none() {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "{} does not exist, so nothing was verified: check --data-dir",
             dir.db.display()
         )));
@@ -42,17 +46,17 @@ pub(crate) fn run(args: &Directories, context: &mut Context<'_>) -> Result<(), F
     }
 }
 
-fn check_data_dir(context: &mut Context<'_>, dir: &DataDir) -> Result<(), Failure> {
+fn check_data_dir(context: &mut EtcdutlContext<'_>, dir: &DataDir) -> Result<(), EtcdutlFailure> {
     context.start_progress("checking every page of the database", &dir.db, 1);
     let reader = open_member_db(context, &dir.db)?;
     let problems = reader.check().map_err(to_failure)?;
     if let Some(first_problem) = problems.first() {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "{}: {} pages are damaged; the first is page {}: {}",
             dir.db.display(),
             problems.len(),
             first_problem.page,
-            first_problem.what
+            first_problem.description
         )));
     }
 
@@ -60,7 +64,7 @@ fn check_data_dir(context: &mut Context<'_>, dir: &DataDir) -> Result<(), Failur
     let mark = read_newest_mark(context, dir)?;
     let replay = mainstay_wal::read(&*context.disk, &dir.wal, &mark).map_err(to_failure)?;
     if let Some(torn_tail) = &replay.torn_tail {
-        let fields = Object::default()
+        let fields = JsonObjectBuilder::default()
             .text("path", &torn_tail.file.display().to_string())
             .number("offset", i128::from(torn_tail.offset));
         context.warn(
@@ -80,12 +84,12 @@ fn check_data_dir(context: &mut Context<'_>, dir: &DataDir) -> Result<(), Failur
 
 /// Checks that the database is neither ahead of the log nor older than the newest snapshot.
 fn check_db_against_log(
-    context: &mut Context<'_>,
-    reader: &Reader,
+    context: &mut EtcdutlContext<'_>,
+    reader: &BoltReader,
     hard_state: &HardState,
     mark: &SnapshotMark,
     last_index: Index,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let (index, term) = read_applied_position(reader)?;
     let commit_index = hard_state.commit.max(mark.index).0;
     let max_term = hard_state.term.0.max(mark.term.0);
@@ -93,24 +97,24 @@ fn check_db_against_log(
     // The commit index is written only with the next record that needs a sync. The database may
     // therefore be ahead of the logged commit index (disk.md 6.2), but not of the last entry.
     if index > last_index.0 {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "backend.ConsistentIndex ({index}) must be <= the last index of the log ({last_index}); \
              WAL.HardState.commit is {commit_index}"
         )));
     }
     if term > max_term {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "backend.Term ({term}) must be <= WAL.HardState.term, ({max_term})"
         )));
     }
     if Index(index) < mark.index {
-        return Err(Failure::error(format!(
+        return Err(EtcdutlFailure::error(format!(
             "backend.ConsistentIndex ({index}) must be >= last snapshot index ({})",
             mark.index
         )));
     }
 
-    let fields = Object::default()
+    let fields = JsonObjectBuilder::default()
         .number("backend-consistent-index", index)
         .number("hardstate-commit", commit_index);
     context.info("verification: consistentIndex OK", fields);
@@ -118,8 +122,8 @@ fn check_db_against_log(
 }
 
 /// Returns the applied index and term of a database. A missing row is read as 0.
-pub(crate) fn read_applied_position(reader: &Reader) -> Result<(u64, u64), Failure> {
-    let read_u64 = |key: &[u8]| -> Result<u64, Failure> {
+pub(crate) fn read_applied_position(reader: &BoltReader) -> Result<(u64, u64), EtcdutlFailure> {
+    let read_u64 = |key: &[u8]| -> Result<u64, EtcdutlFailure> {
         let value = reader.get(Bucket::Meta.name(), key).map_err(to_failure)?;
         let Some(value) = value else { return Ok(0) };
         let bytes = value.as_ref().try_into().map_err(|_| {

@@ -62,8 +62,7 @@ struct PendingRead {
 
 /// An LRU cache of range responses, indexed by key so that writes can invalidate them.
 #[derive(Default)]
-// RENAME Cache=RangeCache
-pub(crate) struct Cache {
+pub(crate) struct RangeCache {
     entries: BTreeMap<CacheKey, CacheEntry>,
     /// All entries, least recently used first.
     by_last_use: BTreeMap<u64, CacheKey>,
@@ -77,7 +76,7 @@ pub(crate) struct Cache {
     clock: u64,
 }
 
-impl Cache {
+impl RangeCache {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -106,7 +105,7 @@ impl Cache {
         Some(response)
     }
 
-    /// Registers a read in progress, and returns the ID to pass to [`Cache::end_read`].
+    /// Registers a read in progress, and returns the ID to pass to [`RangeCache::end_read`].
     pub(crate) fn begin_read(&mut self, range: KeyRange) -> u64 {
         self.clock += 1;
         self.pending_reads.insert(self.clock, PendingRead { range, is_stale: false });
@@ -171,7 +170,7 @@ impl Cache {
         }
     }
 
-    /// Adds an entry to the index that [`Cache::invalidate`] searches.
+    /// Adds an entry to the index that [`RangeCache::invalidate`] searches.
     fn add_to_key_index(&mut self, range: KeyRange, last_use: u64) {
         if range.end == RangeEnd::Single {
             self.by_key.entry(range.start).or_default().insert(last_use);
@@ -217,8 +216,7 @@ impl Cache {
     }
 
     /// Removes the responses that a compaction at `revision` has made unreadable.
-    // RENAME compacted=remove_compacted
-    pub(crate) fn compacted(&mut self, revision: i64) {
+    pub(crate) fn remove_compacted(&mut self, revision: i64) {
         let compacted_keys: Vec<CacheKey> = self
             .entries
             .iter()
@@ -261,7 +259,13 @@ mod tests {
         CacheKey { request: Bytes::from(name.into()), token: None }
     }
 
-    fn store_response(cache: &mut Cache, name: &str, range: KeyRange, revision: i64, now: Instant) {
+    fn store_response(
+        cache: &mut RangeCache,
+        name: &str,
+        range: KeyRange,
+        revision: i64,
+        now: Instant,
+    ) {
         let read_id = cache.begin_read(range);
         let response = Bytes::copy_from_slice(name.as_bytes());
         cache.end_read(read_id, cache_key(name), revision, Some(&response), now);
@@ -283,7 +287,7 @@ mod tests {
             ("0", "\0", vec![]),
             ("z", "", vec!["b", "a-c", "a-b", "c"]),
         ] {
-            let mut cache = Cache::default();
+            let mut cache = RangeCache::default();
             for (name, key, end) in cached_reads {
                 store_response(&mut cache, name, range(key.as_bytes(), end.as_bytes()), 0, now);
             }
@@ -298,14 +302,14 @@ mod tests {
             assert_eq!(remaining_names, expected_names, "{key}-{end}");
             assert!(cache.get(&cache_key("pinned"), now).is_some());
 
-            cache.compacted(8);
+            cache.remove_compacted(8);
             assert!(cache.get(&cache_key("pinned"), now).is_none());
         }
     }
 
     #[test]
     fn cache_does_not_store_read_concurrent_with_write_to_same_key() {
-        let mut cache = Cache::default();
+        let mut cache = RangeCache::default();
         let now = Instant::now();
         let stale_read = cache.begin_read(range(b"a", b""));
         let unaffected_read = cache.begin_read(range(b"b", b""));
@@ -326,7 +330,7 @@ mod tests {
 
     #[test]
     fn cache_evicts_least_recently_used_entries_at_count_and_byte_limits() {
-        let mut cache = Cache::default();
+        let mut cache = RangeCache::default();
         let now = Instant::now();
         for i in 0..ENTRIES_MAX as u32 + 10 {
             store_response(&mut cache, &i.to_string(), range(&i.to_be_bytes(), b""), 0, now);

@@ -6,17 +6,18 @@ use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
-use mainstay_connections::{Admission, MessageReservation};
-use mainstay_grpc::method::{Kind, Method, Rpc, route};
-use mainstay_grpc::{Encoding, Status};
-use mainstay_limits::memory::Client;
+use mainstay_connections::{ConnectionAdmission, MessageReservation};
+use mainstay_grpc::method::{Method, Rpc, RpcKind, route};
+use mainstay_grpc::{MessageEncoding, Status};
+use mainstay_limits::memory::ClientBudget;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use tokio::task::spawn_local;
 
-use crate::Proxy;
+use crate::GrpcProxy;
 use crate::grpc::{
-    Body, ErrorTrailers, Messages, frame_message, messages, read, refuse, respond, stream,
+    ErrorTrailers, Messages, ProxyBody, decode_message, error_response, frame_message,
+    message_reader, streaming_response, unary_response,
 };
 use crate::lease::forward_renewals;
 use crate::metrics::CallMetrics;
@@ -29,27 +30,26 @@ const RENEWAL_BYTES_MAX: usize = 1 << 10;
 /// limit, a client could hold its memory reservation forever.
 const REQUEST_END_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 
-impl Proxy {
+impl GrpcProxy {
     /// Dispatches a gRPC call according to its method.
-    // RENAME call=handle_grpc_call
-    pub(crate) async fn call(
+    pub(crate) async fn handle_grpc_call(
         &self,
         request: Request<Incoming>,
-        admission: &Rc<Admission>,
-    ) -> Response<Body> {
+        admission: &Rc<ConnectionAdmission>,
+    ) -> Response<ProxyBody> {
         let (parts, body) = request.into_parts();
         let method = match route(parts.uri.path()) {
             Ok(method) => method,
             Err(error) => {
-                return refuse(&Status::unimplemented(error.to_string()).into(), None);
+                return error_response(&Status::unimplemented(error.to_string()).into(), None);
             }
         };
 
-        let call_metrics = self.metrics.begin(method);
+        let call_metrics = self.metrics.start_call(method);
         let mut headers = parts.headers;
-        let encoding = match Encoding::of(&headers) {
+        let encoding = match MessageEncoding::from_headers(&headers) {
             Ok(encoding) => encoding,
-            Err(status) => return refuse(&status.into(), Some(call_metrics)),
+            Err(status) => return error_response(&status.into(), Some(call_metrics)),
         };
 
         // The proxy decompresses the messages and frames them again, so these headers no longer
@@ -60,22 +60,23 @@ impl Proxy {
             headers.remove(name);
         }
 
-        let request_reader =
-            |bytes_max| messages(body, encoding, bytes_max, MessageReservation::new(admission));
+        let request_reader = |bytes_max| {
+            message_reader(body, encoding, bytes_max, MessageReservation::new(admission))
+        };
         if method.rpc == Rpc::Watch {
-            return stream(
+            return streaming_response(
                 &self.watches.serve(&headers, request_reader(crate::watch::REQUEST_BYTES_MAX)),
                 call_metrics,
             );
         }
 
         // `LeaseKeepAlive` is the only other bidirectional stream.
-        if method.kind == Kind::BidiStream {
+        if method.kind == RpcKind::BidiStream {
             let outbox = self.watches.new_outbox();
             let upstream = Rc::clone(&self.upstream);
             let requests = request_reader(RENEWAL_BYTES_MAX);
             spawn_local(forward_renewals(upstream, headers, requests, Rc::clone(&outbox)));
-            return stream(&outbox, call_metrics);
+            return streaming_response(&outbox, call_metrics);
         }
 
         let bytes_max = self.upstream.options().send_bytes_max + GRPC_OVERHEAD_BYTES as usize;
@@ -90,7 +91,7 @@ impl Proxy {
                 )
                 .await
             }
-            Err(trailers) => refuse(&trailers, Some(call_metrics)),
+            Err(trailers) => error_response(&trailers, Some(call_metrics)),
         }
     }
 
@@ -100,19 +101,19 @@ impl Proxy {
         method: &'static Method,
         headers: HeaderMap,
         message: Bytes,
-        client: &Client,
+        client: &ClientBudget,
         call_metrics: CallMetrics,
-    ) -> Response<Body> {
+    ) -> Response<ProxyBody> {
         match method.rpc {
             Rpc::RangeStream => {
                 let reason = "RangeStream is not supported by the gRPC proxy";
-                refuse(&Status::unimplemented(reason).into(), Some(call_metrics))
+                error_response(&Status::unimplemented(reason).into(), Some(call_metrics))
             }
             // Insight calls would reveal keys outside the namespace, and would describe an
             // arbitrary member.
             _ if method.is_insight() => {
                 let reason = "the gRPC proxy does not serve reports about members";
-                refuse(&Status::unimplemented(reason).into(), Some(call_metrics))
+                error_response(&Status::unimplemented(reason).into(), Some(call_metrics))
             }
             Rpc::Range | Rpc::Put | Rpc::DeleteRange | Rpc::Txn | Rpc::Compact => {
                 into_http_response(
@@ -128,10 +129,10 @@ impl Proxy {
             ),
             Rpc::MemberList if !self.registry.address.is_empty() => {
                 let members = self.registry.members().await.encode_to_vec();
-                respond(&members, call_metrics, client)
+                unary_response(&members, call_metrics, client)
             }
             _ => {
-                let body = Body::Whole(Some(frame_message(&[&message])), None);
+                let body = ProxyBody::Buffered(Some(frame_message(&[&message])), None);
                 self.forward(method, headers, body, call_metrics).await
             }
         }
@@ -144,8 +145,8 @@ impl Proxy {
         headers: &HeaderMap,
         message: &Bytes,
     ) -> Result<Bytes, ErrorTrailers> {
-        let response_bytes = self.upstream.unary(method.path, headers, message, true).await?;
-        let mut response: pb::LeaseTimeToLiveResponse = read(response_bytes)?;
+        let response_bytes = self.upstream.send_unary(method.path, headers, message, true).await?;
+        let mut response: pb::LeaseTimeToLiveResponse = decode_message(response_bytes)?;
         self.namespace.strip_keys(&mut response.keys);
         Ok(response.encode_to_vec().into())
     }
@@ -155,27 +156,27 @@ impl Proxy {
         &self,
         method: &Method,
         headers: HeaderMap,
-        body: Body,
+        body: ProxyBody,
         call_metrics: CallMetrics,
-    ) -> Response<Body> {
+    ) -> Response<ProxyBody> {
         match self.upstream.send(method.path, headers, body).await {
             Ok(response) if response.headers().contains_key("grpc-status") => {
-                refuse(&extract_trailers(response.headers()), Some(call_metrics))
+                error_response(&extract_trailers(response.headers()), Some(call_metrics))
             }
-            Ok(response) => response.map(|body| Body::Response(body, call_metrics)),
-            Err(status) => refuse(&status.into(), Some(call_metrics)),
+            Ok(response) => response.map(|body| ProxyBody::Response(body, call_metrics)),
+            Err(status) => error_response(&status.into(), Some(call_metrics)),
         }
     }
 }
 
 fn into_http_response(
     result: Result<Bytes, ErrorTrailers>,
-    client: &Client,
+    client: &ClientBudget,
     call_metrics: CallMetrics,
-) -> Response<Body> {
+) -> Response<ProxyBody> {
     match result {
-        Ok(message) => respond(&message, call_metrics, client),
-        Err(trailers) => refuse(&trailers, Some(call_metrics)),
+        Ok(message) => unary_response(&message, call_metrics, client),
+        Err(trailers) => error_response(&trailers, Some(call_metrics)),
     }
 }
 

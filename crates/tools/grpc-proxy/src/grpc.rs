@@ -10,8 +10,8 @@ use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use hyper::body::Incoming;
 use mainstay_connections::MessageReservation;
-use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, trailers};
-use mainstay_limits::memory::{Account, Client};
+use mainstay_grpc::{Code, MessageEncoding, PREFIX_BYTES, Status, encode_trailers};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount};
 use mainstay_proto::Message;
 
 use crate::metrics::CallMetrics;
@@ -25,7 +25,7 @@ pub(crate) struct ErrorTrailers(pub(crate) HeaderMap);
 
 impl From<Status> for ErrorTrailers {
     fn from(status: Status) -> ErrorTrailers {
-        ErrorTrailers(trailers(&Err(status)))
+        ErrorTrailers(encode_trailers(&Err(status)))
     }
 }
 
@@ -64,16 +64,14 @@ pub(crate) fn frame_message_head(head: &[u8], remaining_len: usize) -> Bytes {
 /// Returns a buffer that holds the gRPC prefix and has `capacity` bytes of free space.
 fn buffer_with_prefix(message_len: usize, capacity: usize) -> BytesMut {
     let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + capacity);
-    buffer.extend_from_slice(&mainstay_grpc::prefix(message_len));
+    buffer.extend_from_slice(&mainstay_grpc::encode_prefix(message_len));
     buffer
 }
 
 /// Body of a response to a client or of a request to the cluster.
-// RENAME Body=ProxyBody
-pub(crate) enum Body {
+pub(crate) enum ProxyBody {
     /// Data and trailers that are already complete. Each is taken when it is sent.
-    // RENAME Whole=Buffered
-    Whole(Option<Bytes>, Option<HeaderMap>),
+    Buffered(Option<Bytes>, Option<HeaderMap>),
     /// A stream of requests from the proxy to the cluster.
     Requests(OutboxReader),
     /// A response from the cluster that is forwarded to a client.
@@ -82,7 +80,7 @@ pub(crate) enum Body {
     Outbox(OutboxReader, CallMetrics),
 }
 
-impl http_body::Body for Body {
+impl http_body::Body for ProxyBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -91,84 +89,87 @@ impl http_body::Body for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         match &mut *self {
-            Body::Whole(data, trailers) => {
+            ProxyBody::Buffered(data, trailers) => {
                 let data = data.take().map(Frame::data);
                 Poll::Ready(data.or_else(|| trailers.take().map(Frame::trailers)).map(Ok))
             }
-            Body::Requests(reader) => {
+            ProxyBody::Requests(reader) => {
                 reader.poll_next(cx).map(|item| Some(Ok(Frame::data(item?.ok()?))))
             }
-            Body::Response(body, call_metrics) => {
+            ProxyBody::Response(body, call_metrics) => {
                 Pin::new(body).poll_frame(cx).map(|frame| match frame? {
                     Ok(frame) => {
                         if let Some(trailers) = frame.trailers_ref() {
-                            call_metrics.end(trailers);
+                            call_metrics.finish(trailers);
                         }
                         Some(Ok(frame))
                     }
                     Err(_) if call_metrics.is_finished() => None,
                     // Report a broken stream as a status, from which clients know whether to retry.
                     Err(error) => {
-                        let trailers = trailers(&Err(lost(&error)));
-                        call_metrics.end(&trailers);
+                        let trailers = encode_trailers(&Err(connection_lost_status(&error)));
+                        call_metrics.finish(&trailers);
                         Some(Ok(Frame::trailers(trailers)))
                     }
                 })
             }
-            Body::Outbox(reader, call_metrics) => reader.poll_next(cx).map(|item| match item {
-                Some(Ok(message)) => Some(Ok(Frame::data(message))),
-                Some(Err(trailers)) => {
-                    call_metrics.end(&trailers);
-                    Some(Ok(Frame::trailers(trailers)))
-                }
-                None => None,
-            }),
+            ProxyBody::Outbox(reader, call_metrics) => {
+                reader.poll_next(cx).map(|item| match item {
+                    Some(Ok(message)) => Some(Ok(Frame::data(message))),
+                    Some(Err(trailers)) => {
+                        call_metrics.finish(&trailers);
+                        Some(Ok(Frame::trailers(trailers)))
+                    }
+                    None => None,
+                })
+            }
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Body::Whole(data, trailers) => data.is_none() && trailers.is_none(),
-            Body::Requests(_) | Body::Response(..) | Body::Outbox(..) => false,
+            ProxyBody::Buffered(data, trailers) => data.is_none() && trailers.is_none(),
+            ProxyBody::Requests(_) | ProxyBody::Response(..) | ProxyBody::Outbox(..) => false,
         }
     }
 }
 
 /// Returns the status for a connection that broke during a call.
-// RENAME lost=connection_lost_status
-pub(crate) fn lost(error: &dyn std::error::Error) -> Status {
+pub(crate) fn connection_lost_status(error: &dyn std::error::Error) -> Status {
     let reason = error.source().map_or_else(|| error.to_string(), ToString::to_string);
     Status::new(Code::Unavailable, format!("the connection to the member was lost: {reason}"))
 }
 
 /// Builds a successful response that carries one message.
-// RENAME respond=unary_response
-pub(crate) fn respond(
+pub(crate) fn unary_response(
     message: &[u8],
     mut call_metrics: CallMetrics,
-    client: &Client,
-) -> Response<Body> {
+    client: &ClientBudget,
+) -> Response<ProxyBody> {
     // The message is already in memory, so charge it to the client without waiting. The
     // reservation is released when the bytes are dropped.
-    let reservation = client.count(Account::Responses, message.len());
-    reservation.set_awaited(message.len() > mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX);
+    let reservation = client.force_reserve(MemoryAccount::Responses, message.len());
+    reservation
+        .set_awaiting_client(message.len() > mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX);
 
-    let trailers = trailers(&Ok(()));
-    call_metrics.end(&trailers);
-    grpc_response(Body::Whole(Some(reservation.attach(frame_message(&[message]))), Some(trailers)))
+    let trailers = encode_trailers(&Ok(()));
+    call_metrics.finish(&trailers);
+    grpc_response(ProxyBody::Buffered(
+        Some(reservation.attach(frame_message(&[message]))),
+        Some(trailers),
+    ))
 }
 
 /// Builds a trailers-only response, in which the HTTP headers carry the error status.
-// RENAME refuse=error_response
-pub(crate) fn refuse(
+pub(crate) fn error_response(
     trailers: &ErrorTrailers,
     call_metrics: Option<CallMetrics>,
-) -> Response<Body> {
+) -> Response<ProxyBody> {
     if let Some(mut call_metrics) = call_metrics {
-        call_metrics.end(&trailers.0);
+        call_metrics.finish(&trailers.0);
     }
 
-    let mut response = grpc_response(Body::Whole(None, None));
+    let mut response = grpc_response(ProxyBody::Buffered(None, None));
     for (name, value) in &trailers.0 {
         response.headers_mut().append(name, value.clone());
     }
@@ -176,29 +177,30 @@ pub(crate) fn refuse(
 }
 
 /// Builds a response that streams the messages in `outbox`.
-// RENAME stream=streaming_response
-pub(crate) fn stream(outbox: &Rc<Outbox>, call_metrics: CallMetrics) -> Response<Body> {
-    grpc_response(Body::Outbox(OutboxReader::new(outbox), call_metrics))
+pub(crate) fn streaming_response(
+    outbox: &Rc<Outbox>,
+    call_metrics: CallMetrics,
+) -> Response<ProxyBody> {
+    grpc_response(ProxyBody::Outbox(OutboxReader::new(outbox), call_metrics))
 }
 
-fn grpc_response(body: Body) -> Response<Body> {
+fn grpc_response(body: ProxyBody) -> Response<ProxyBody> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
 
 /// Reads the gRPC messages of an HTTP body one at a time.
-pub(crate) type Messages = mainstay_connections::Messages<Incoming>;
+pub(crate) type Messages = mainstay_connections::GrpcMessageReader<Incoming>;
 
 /// Returns a reader for the messages in `body`, which rejects any larger than `bytes_max`.
-// RENAME messages=message_reader
-pub(crate) fn messages(
+pub(crate) fn message_reader(
     body: Incoming,
-    encoding: Encoding,
+    encoding: MessageEncoding,
     bytes_max: usize,
     reservation: MessageReservation,
 ) -> Messages {
-    Messages::new(body, (encoding, bytes_max), reservation, |error| lost(error))
+    Messages::new(body, (encoding, bytes_max), reservation, |error| connection_lost_status(error))
 }
 
 /// Returns the headers for calls that the proxy makes on its own behalf.
@@ -208,8 +210,7 @@ pub(crate) fn default_grpc_headers() -> HeaderMap {
 }
 
 /// Decodes a protobuf message. Fails with the same error as grpc-go.
-// RENAME read=decode_message
-pub(crate) fn read<M: Message + Default>(message: Bytes) -> Result<M, ErrorTrailers> {
+pub(crate) fn decode_message<M: Message + Default>(message: Bytes) -> Result<M, ErrorTrailers> {
     M::decode(message).map_err(|error| {
         let reason = format!("grpc: failed to unmarshal the received message: {error}");
         Status::internal(reason).into()

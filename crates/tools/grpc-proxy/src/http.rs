@@ -11,8 +11,8 @@ use mainstay_grpc::{Status, errors};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::watch_request::RequestUnion;
 
-use crate::Proxy;
-use crate::grpc::{Body, default_grpc_headers};
+use crate::GrpcProxy;
+use crate::grpc::{ProxyBody, default_grpc_headers};
 
 /// Timeouts of the health checks, for a read and for a new watch (etcd, `grpcproxy/health.go`).
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,10 +42,9 @@ enum HealthCheckError {
     WatchTimeout,
 }
 
-impl Proxy {
+impl GrpcProxy {
     /// Handles a request that is not a gRPC call.
-    // RENAME endpoint=handle_http_request
-    pub(crate) async fn endpoint<T>(&self, request: &Request<T>) -> Response<Body> {
+    pub(crate) async fn handle_http_request<T>(&self, request: &Request<T>) -> Response<ProxyBody> {
         let is_get = request.method() == Method::GET;
         match request.uri().path() {
             "/health" | "/proxy/health" if !is_get => {
@@ -60,7 +59,9 @@ impl Proxy {
                 Some(metrics) => ok_response(METRICS_CONTENT_TYPE, metrics),
                 None => text_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal server error\n"),
             },
-            "/proxy/metrics" => ok_response(METRICS_CONTENT_TYPE, self.metrics.text(&self.budget)),
+            "/proxy/metrics" => {
+                ok_response(METRICS_CONTENT_TYPE, self.metrics.render(&self.budget))
+            }
             _ => text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
@@ -79,7 +80,7 @@ impl Proxy {
 
         // An authorization error also proves that the cluster works. (etcd accepts only
         // `PERMISSION_DENIED`.)
-        let auth_errors = [errors::PERMISSION_DENIED.text, errors::USER_EMPTY.text];
+        let auth_errors = [errors::PERMISSION_DENIED.message, errors::USER_EMPTY.message];
         let is_auth_error = auth_errors.contains(&&*status.message);
         if is_auth_error { Ok(()) } else { Err(HealthCheckError::Read(status)) }
     }
@@ -93,7 +94,7 @@ impl Proxy {
         self.check_cluster_health().await?;
 
         let create_watch = async {
-            let client = Client::connect(address, &self.own).await?;
+            let client = Client::connect(address, &self.health_check_options).await?;
             let create_request =
                 pb::WatchCreateRequest { key: HEALTH_CHECK_KEY.into(), ..Default::default() };
             let request_union = Some(RequestUnion::CreateRequest(create_request));
@@ -118,13 +119,13 @@ impl Proxy {
     /// Fetches the metrics of the member that is next in round-robin order.
     async fn fetch_member_metrics(&self) -> Option<String> {
         let endpoints = self.upstream.endpoints();
-        let endpoint = endpoints.get(self.upstream.next_number() % endpoints.len().max(1))?;
+        let endpoint = endpoints.get(self.upstream.next_member_index() % endpoints.len().max(1))?;
         let request = http_get(endpoint, self.upstream.options(), "/metrics");
         tokio::time::timeout(METRICS_TIMEOUT, request).await.ok()?.ok()
     }
 }
 
-fn health_response(result: Result<(), HealthCheckError>) -> Response<Body> {
+fn health_response(result: Result<(), HealthCheckError>) -> Response<ProxyBody> {
     let (status, health) = match &result {
         Ok(()) => (StatusCode::OK, "true"),
         Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "false"),
@@ -135,14 +136,14 @@ fn health_response(result: Result<(), HealthCheckError>) -> Response<Body> {
     text_response(status, format!(r#"{{"health":"{health}","reason":{reason}}}{line_ending}"#))
 }
 
-fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<ProxyBody> {
     let mut response = ok_response(TEXT_CONTENT_TYPE, body);
     *response.status_mut() = status;
     response
 }
 
-fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::Whole(Some(body.into()), None));
+fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<ProxyBody> {
+    let mut response = Response::new(ProxyBody::Buffered(Some(body.into()), None));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }

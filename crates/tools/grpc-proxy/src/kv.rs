@@ -13,23 +13,22 @@ use mainstay_types::limits::TXN_OPS_DEFAULT;
 use mainstay_types::{KeyRange, RangeEnd};
 use pb::request_op::Request;
 
-use crate::cache::{Cache, CacheKey};
-use crate::grpc::{ErrorTrailers, read};
+use crate::cache::{CacheKey, RangeCache};
+use crate::grpc::{ErrorTrailers, decode_message};
 use crate::metrics::ProxyMetrics;
 use crate::namespace::Namespace;
-use crate::upstream::Upstream;
+use crate::upstream::UpstreamCluster;
 
 /// Error message for when no member has reached the last seen revision (`clientv3/ordering`).
 const NO_GREATER_REVISION: &str = "etcdclient: no cluster members have a revision higher than the \
                                    previously received revision";
 
 /// Handles the calls of the `KV` service.
-// RENAME Kv=KvProxy
-pub(crate) struct Kv {
-    upstream: Rc<Upstream>,
+pub(crate) struct KvProxy {
+    upstream: Rc<UpstreamCluster>,
     namespace: Namespace,
     metrics: Rc<ProxyMetrics>,
-    cache: RefCell<Cache>,
+    cache: RefCell<RangeCache>,
     /// `--experimental-serializable-ordering`.
     enforces_read_order: bool,
     /// The highest revision in any response so far.
@@ -38,14 +37,14 @@ pub(crate) struct Kv {
     max_write_revision: Cell<i64>,
 }
 
-impl Kv {
+impl KvProxy {
     pub(crate) fn new(
-        upstream: Rc<Upstream>,
+        upstream: Rc<UpstreamCluster>,
         namespace: Namespace,
         metrics: Rc<ProxyMetrics>,
         enforces_read_order: bool,
-    ) -> Kv {
-        Kv {
+    ) -> KvProxy {
+        KvProxy {
             upstream,
             namespace,
             metrics,
@@ -73,9 +72,9 @@ impl Kv {
         match rpc {
             Rpc::Range => self.range(headers, message).await,
             Rpc::Put => {
-                let mut request: pb::PutRequest = read(message.clone())?;
+                let mut request: pb::PutRequest = decode_message(message.clone())?;
                 reject_empty_key(&request.key)?;
-                request.key = self.namespace.key(&request.key);
+                request.key = self.namespace.prefix_key(&request.key);
 
                 let written_ranges = vec![KeyRange::single(request.key.clone())];
                 let response = self
@@ -87,13 +86,13 @@ impl Kv {
                     )
                     .await?;
                 self.strip_namespace(response, |put: &mut pb::PutResponse, namespace| {
-                    namespace.strip(&mut put.prev_kv);
+                    namespace.strip_kvs(&mut put.prev_kv);
                 })
             }
             Rpc::DeleteRange => {
-                let mut request: pb::DeleteRangeRequest = read(message.clone())?;
+                let mut request: pb::DeleteRangeRequest = decode_message(message.clone())?;
                 reject_empty_key(&request.key)?;
-                self.namespace.range(&mut request.key, &mut request.range_end);
+                self.namespace.prefix_range(&mut request.key, &mut request.range_end);
 
                 let written_ranges =
                     vec![KeyRange::from_wire(request.key.clone(), request.range_end.clone())];
@@ -108,13 +107,13 @@ impl Kv {
                 self.strip_namespace(
                     response,
                     |delete_response: &mut pb::DeleteRangeResponse, namespace| {
-                        namespace.strip(&mut delete_response.prev_kvs);
+                        namespace.strip_kvs(&mut delete_response.prev_kvs);
                     },
                 )
             }
             Rpc::Txn => {
-                let mut request: pb::TxnRequest = read(message.clone())?;
-                self.namespace.txn(&mut request);
+                let mut request: pb::TxnRequest = decode_message(message.clone())?;
+                self.namespace.prefix_txn(&mut request);
 
                 let mut written_ranges = Vec::new();
                 collect_written_ranges(&request, &mut written_ranges);
@@ -132,10 +131,10 @@ impl Kv {
             }
             // Only `Compact` remains.
             _ => {
-                let request: pb::CompactionRequest = read(message.clone())?;
+                let request: pb::CompactionRequest = decode_message(message.clone())?;
                 let path = rpc.method().path;
-                let response = self.upstream.unary(path, headers, &message, false).await?;
-                self.cache.borrow_mut().compacted(request.revision);
+                let response = self.upstream.send_unary(path, headers, &message, false).await?;
+                self.cache.borrow_mut().remove_compacted(request.revision);
                 self.update_cache_size_metric();
                 Ok(response)
             }
@@ -143,13 +142,13 @@ impl Kv {
     }
 
     async fn range(&self, headers: &HeaderMap, message: Bytes) -> Result<Bytes, ErrorTrailers> {
-        let mut request: pb::RangeRequest = read(message.clone())?;
+        let mut request: pb::RangeRequest = decode_message(message.clone())?;
         reject_empty_key(&request.key)?;
 
         // A newer client may send fields that this proxy does not know. They would be missing
         // from the cache key, so such a request bypasses the cache.
         let has_unknown_fields = request.encoded_len() != message.len();
-        self.namespace.range(&mut request.key, &mut request.range_end);
+        self.namespace.prefix_range(&mut request.key, &mut request.range_end);
         let upstream_request = self.encode_for_upstream(message, &request);
 
         let has_fixed_revision = request.revision != 0;
@@ -213,14 +212,14 @@ impl Kv {
     ) -> Result<Bytes, ErrorTrailers> {
         let path = Rpc::Range.method().path;
         for _ in 0..self.upstream.endpoints().len().max(1) * 2 {
-            let response = self.upstream.unary(path, headers, upstream_request, true).await?;
+            let response = self.upstream.send_unary(path, headers, upstream_request, true).await?;
             let revision = header_revision(&response);
             if revision >= min_revision {
                 self.max_seen_revision.set(self.max_seen_revision.get().max(revision));
                 return self.strip_namespace(
                     response,
                     |range: &mut pb::RangeResponse, namespace| {
-                        namespace.strip(&mut range.kvs);
+                        namespace.strip_kvs(&mut range.kvs);
                     },
                 );
             }
@@ -249,7 +248,8 @@ impl Kv {
         let write_guard = WriteGuard { kv: self, ranges };
         write_guard.invalidate_cache();
 
-        let response = self.upstream.unary(rpc.method().path, headers, &message, false).await?;
+        let response =
+            self.upstream.send_unary(rpc.method().path, headers, &message, false).await?;
         let revision = header_revision(&response);
         self.max_seen_revision.set(self.max_seen_revision.get().max(revision));
         if !write_guard.ranges.is_empty() {
@@ -273,7 +273,7 @@ impl Kv {
         if self.namespace.is_empty() {
             return Ok(response);
         }
-        let mut message: M = read(response)?;
+        let mut message: M = decode_message(response)?;
         strip(&mut message, &self.namespace);
         Ok(message.encode_to_vec().into())
     }
@@ -285,7 +285,7 @@ impl Kv {
 
 /// Unregisters a pending read from the cache when dropped.
 struct PendingReadGuard<'a> {
-    cache: &'a RefCell<Cache>,
+    cache: &'a RefCell<RangeCache>,
     read_id: u64,
 }
 
@@ -297,7 +297,7 @@ impl Drop for PendingReadGuard<'_> {
 
 /// Invalidates the ranges of a write in the cache when dropped.
 struct WriteGuard<'a> {
-    kv: &'a Kv,
+    kv: &'a KvProxy,
     ranges: Vec<KeyRange>,
 }
 

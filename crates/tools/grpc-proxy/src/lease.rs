@@ -5,12 +5,12 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use http::HeaderMap;
-use mainstay_grpc::Encoding;
+use mainstay_grpc::MessageEncoding;
 use mainstay_grpc::method::Rpc;
 
-use crate::grpc::{Body, Messages, frame_message, messages};
+use crate::grpc::{Messages, ProxyBody, frame_message, message_reader};
 use crate::outbox::{Outbox, OutboxReader};
-use crate::upstream::{Upstream, extract_trailers};
+use crate::upstream::{UpstreamCluster, extract_trailers};
 
 /// Maximum number of renewals per stream that await a response. At the limit, the proxy stops
 /// reading from that client. Otherwise a client that ignores its responses would make the member
@@ -19,13 +19,13 @@ const PENDING_RENEWALS_MAX: usize = 256;
 
 /// Forwards renewals to the cluster and responses to the client, until the call finishes.
 pub(crate) async fn forward_renewals(
-    upstream: Rc<Upstream>,
+    upstream: Rc<UpstreamCluster>,
     headers: HeaderMap,
     mut requests: Messages,
     outbox: Rc<Outbox>,
 ) {
     let upstream_requests = Rc::<Outbox>::default();
-    let body = Body::Requests(OutboxReader::new(&upstream_requests));
+    let body = ProxyBody::Requests(OutboxReader::new(&upstream_requests));
     let mut upstream_call = pin!(upstream.send(Rpc::LeaseKeepAlive.method().path, headers, body));
     let mut responses = None::<Messages>;
     let mut pending_renewals = 0;
@@ -46,7 +46,7 @@ pub(crate) async fn forward_renewals(
         };
 
         tokio::select! {
-            () = outbox.drained() => {}
+            () = outbox.wait_until_drained() => {}
             result = &mut upstream_call, if !has_response_stream => match result {
                 Ok(response) if response.headers().contains_key("grpc-status") => {
                     break Some(extract_trailers(response.headers()));
@@ -54,7 +54,7 @@ pub(crate) async fn forward_renewals(
                 Ok(response) => {
                     let bytes_max = upstream.options().receive_bytes_max;
                     let body = response.into_body();
-                    let reader = messages(body, Encoding::Identity, bytes_max, Default::default());
+                    let reader = message_reader(body, MessageEncoding::Identity, bytes_max, Default::default());
                     responses = Some(reader);
                 }
                 Err(status) => break Some(status.into()),
@@ -65,7 +65,7 @@ pub(crate) async fn forward_renewals(
                     outbox.push(frame_message(&[&message]));
                 }
                 Ok(None) => {
-                    let trailers = responses.as_mut().and_then(Messages::trailers);
+                    let trailers = responses.as_mut().and_then(Messages::take_trailers);
                     break Some(extract_trailers(&trailers.unwrap_or_default()));
                 }
                 Err(status) => break Some(status.into()),
@@ -77,7 +77,7 @@ pub(crate) async fn forward_renewals(
                 }
                 Ok(None) => {
                     is_client_sending = false;
-                    upstream_requests.end(HeaderMap::new());
+                    upstream_requests.close(HeaderMap::new());
                 }
                 Err(status) => break Some(status.into()),
             },
@@ -85,7 +85,7 @@ pub(crate) async fn forward_renewals(
     };
 
     if let Some(trailers) = final_trailers {
-        outbox.end(trailers.0);
+        outbox.close(trailers.0);
     }
     upstream_requests.abort();
 }

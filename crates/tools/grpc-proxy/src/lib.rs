@@ -11,7 +11,7 @@
 //! documents a difference. In this crate, *upstream* means the cluster that calls are forwarded to.
 //!
 //! The proxy is an ordinary client of that cluster, and knows nothing about Raft or storage.
-//! Everything runs on one thread, so there are no locks. Start reading at [`Proxy::serve`], then
+//! Everything runs on one thread, so there are no locks. Start reading at [`GrpcProxy::serve`], then
 //! follow a request through the module `calls`.
 
 mod cache;
@@ -32,68 +32,62 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_client::{ConnectError, Options};
+use mainstay_client::{ClientOptions, ConnectError};
 use mainstay_grpc::method::Rpc;
-use mainstay_limits::memory::Budget;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::spawn_local;
 
-use kv::Kv;
+use kv::KvProxy;
 use metrics::ProxyMetrics;
 use namespace::Namespace;
-use registry::Registry;
-use upstream::Upstream;
-use watch::Watches;
+use registry::ProxyRegistry;
+use upstream::UpstreamCluster;
+use watch::WatchProxy;
 
-pub use registry::Resolver;
-pub use serve::{ConnectionSettings, Listener};
+pub use registry::ProxyRegistrySettings;
+pub use serve::{GrpcProxyListener, ProxyConnectionSettings};
 
 /// The configuration of a proxy, from the flags of `etcd grpc-proxy start`.
-// RENAME Settings=GrpcProxySettings
-pub struct Settings {
+pub struct GrpcProxySettings {
     /// `--endpoints`: the client URLs of the cluster's members.
     pub endpoints: Vec<String>,
     /// Connection options and message limits for the members.
-    pub upstream: Options,
+    pub upstream: ClientOptions,
     /// `None` disables keepalive pings to members; `Some(true)` pings idle connections too
     /// (`--dial-keepalive-time`, `--permit-without-stream`).
-    // RENAME pings=keepalive_pings
-    pub pings: Option<bool>,
+    pub keepalive_pings: Option<bool>,
     /// `--endpoints-auto-sync-interval`: interval at which the member list is read.
     pub sync_interval: Option<Duration>,
     /// `--advertise-client-url`. If it is empty, `MemberList` returns the cluster's members.
     pub advertise_client_url: String,
     /// Options with which the health check connects to the proxy's own address.
-    // RENAME own=health_check_options
-    pub own: Options,
+    pub health_check_options: ClientOptions,
     /// Registry through which proxies find each other.
-    pub resolver: Option<Resolver>,
+    pub resolver: Option<ProxyRegistrySettings>,
     /// `--namespace`: a prefix that is added to all keys.
     pub namespace: String,
     /// `--experimental-serializable-ordering`: a read never returns an older revision than any
     /// earlier read through this proxy.
-    // RENAME in_order=enforces_read_order
-    pub in_order: bool,
+    pub enforces_read_order: bool,
     /// `--experimental-enable-grpc-logging`: log the method and client address of each call.
     pub logs_calls: bool,
 }
 
 /// The state that all client connections of a gRPC proxy share.
-// RENAME Proxy=GrpcProxy
-pub struct Proxy {
-    upstream: Rc<Upstream>,
+pub struct GrpcProxy {
+    upstream: Rc<UpstreamCluster>,
     namespace: Namespace,
     metrics: Rc<ProxyMetrics>,
-    kv: Rc<Kv>,
-    watches: Rc<Watches>,
-    registry: Registry,
-    // RENAME own=health_check_options
-    own: Options,
+    kv: Rc<KvProxy>,
+    watches: Rc<WatchProxy>,
+    registry: ProxyRegistry,
+    health_check_options: ClientOptions,
     logs_calls: bool,
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
 }
 
-impl Proxy {
+impl GrpcProxy {
     /// Creates a proxy and starts connecting to the cluster in the background.
     ///
     /// # Errors
@@ -101,40 +95,49 @@ impl Proxy {
     ///
     /// # Panics
     /// Panics if called outside a `LocalSet`.
-    pub fn start(settings: Settings, budget: Arc<Budget>) -> Result<Rc<Proxy>, ConnectError> {
-        let Settings { endpoints, upstream, pings, own: health_check_options, logs_calls, .. } =
-            settings;
-        let upstream = Rc::new(Upstream::start(&endpoints, upstream, pings, &budget)?);
+    pub fn start(
+        settings: GrpcProxySettings,
+        budget: Arc<MemoryBudget>,
+    ) -> Result<Rc<GrpcProxy>, ConnectError> {
+        let GrpcProxySettings {
+            endpoints,
+            upstream,
+            keepalive_pings: pings,
+            health_check_options,
+            logs_calls,
+            ..
+        } = settings;
+        let upstream = Rc::new(UpstreamCluster::start(&endpoints, upstream, pings, &budget)?);
         if let Some(interval) = settings.sync_interval {
-            let requires_tls = upstream.options().have_tls(&endpoints);
+            let requires_tls = upstream.options().uses_tls_for_all(&endpoints);
             spawn_local(sync_endpoints(Rc::clone(&upstream), interval, requires_tls));
         }
 
         let namespace = Namespace(settings.namespace.into());
         let metrics = Rc::<ProxyMetrics>::default();
-        let kv = Kv::new(
+        let kv = KvProxy::new(
             Rc::clone(&upstream),
             namespace.clone(),
             Rc::clone(&metrics),
-            settings.in_order,
+            settings.enforces_read_order,
         );
         let kv = Rc::new(kv);
-        let watches = Watches::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&metrics));
-        let registry = Registry {
+        let watches = WatchProxy::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&metrics));
+        let registry = ProxyRegistry {
             upstream: Rc::clone(&upstream),
             kv: Rc::clone(&kv),
             address: settings.advertise_client_url,
             resolver: settings.resolver,
         };
 
-        Ok(Rc::new(Proxy {
+        Ok(Rc::new(GrpcProxy {
             upstream,
             namespace,
             metrics,
             kv,
             watches,
             registry,
-            own: health_check_options,
+            health_check_options,
             logs_calls,
             budget,
         }))
@@ -143,12 +146,14 @@ impl Proxy {
 
 /// Periodically updates the endpoints from the member list. If `requires_tls` is set, plaintext
 /// URLs are ignored, so that client credentials are never sent unencrypted.
-async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration, requires_tls: bool) {
+async fn sync_endpoints(upstream: Rc<UpstreamCluster>, interval: Duration, requires_tls: bool) {
     loop {
         tokio::time::sleep(interval).await;
 
         let request = pb::MemberListRequest { linearizable: true };
-        let result = upstream.request::<pb::MemberListResponse>(Rpc::MemberList, &request).await;
+        let result = upstream
+            .send_internal_request::<pb::MemberListResponse>(Rpc::MemberList, &request)
+            .await;
         let endpoints: Vec<String> = match result {
             // A member without a name has not started yet (clientv3, `Sync`).
             Ok(member_list) => member_list
@@ -157,7 +162,7 @@ async fn sync_endpoints(upstream: Rc<Upstream>, interval: Duration, requires_tls
                 .filter(|member| !member.name.is_empty() && !member.is_learner)
                 .flat_map(|member| member.client_ur_ls)
                 .filter(|url| {
-                    !requires_tls || upstream.options().have_tls(std::slice::from_ref(url))
+                    !requires_tls || upstream.options().uses_tls_for_all(std::slice::from_ref(url))
                 })
                 .collect(),
             Err(trailers) => {

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use http::HeaderMap;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::Method;
-use mainstay_limits::memory::Budget;
-use mainstay_metrics::{Sample, Table, Type};
+use mainstay_limits::memory::MemoryBudget;
+use mainstay_metrics::{MetricSample, MetricsTable, Type};
 
 mainstay_metrics::declare! {
     /// Values for `/proxy/metrics`. As in etcd, hits and misses are gauges.
@@ -38,8 +38,7 @@ struct MethodCallCounts {
 
 impl ProxyMetrics {
     /// Counts the start of a call.
-    // RENAME begin=start_call
-    pub(crate) fn begin(self: &Rc<Self>, method: &'static Method) -> CallMetrics {
+    pub(crate) fn start_call(self: &Rc<Self>, method: &'static Method) -> CallMetrics {
         let mut calls = self.calls.borrow_mut();
         let empty_counts =
             MethodCallCounts { method, started: 0, handled_by_code: [0; Code::ALL.len()] };
@@ -47,17 +46,15 @@ impl ProxyMetrics {
         CallMetrics { metrics: Rc::clone(self), method, is_finished: false }
     }
 
-    // RENAME end=count_finished_call
-    fn end(&self, method: &'static Method, code: Code) {
+    fn count_finished_call(&self, method: &'static Method, code: Code) {
         if let Some(calls) = self.calls.borrow_mut().get_mut(method.path) {
             calls.handled_by_code[code as usize] += 1;
         }
     }
 
     /// Formats all metrics in Prometheus' text format.
-    // RENAME text=render
-    pub(crate) fn text(&self, budget: &Budget) -> String {
-        let mut table = Table::default();
+    pub(crate) fn render(&self, budget: &MemoryBudget) -> String {
+        let mut table = MetricsTable::default();
         self.report(&mut table);
 
         let mut started_samples = Vec::new();
@@ -69,12 +66,12 @@ impl ProxyMetrics {
                 ("grpc_service", method.service().to_owned()),
                 ("grpc_type", method.kind.label().to_owned()),
             ];
-            started_samples.push(Sample::Value(labels.to_vec(), calls.started as f64));
+            started_samples.push(MetricSample::Value(labels.to_vec(), calls.started as f64));
             for (code, count) in
                 Code::ALL.iter().zip(calls.handled_by_code).filter(|(_, count)| *count > 0)
             {
                 let labels = [&[("grpc_code", code.name().to_owned())][..], &labels].concat();
-                handled_samples.push(Sample::Value(labels, count as f64));
+                handled_samples.push(MetricSample::Value(labels, count as f64));
             }
         }
 
@@ -85,8 +82,8 @@ impl ProxyMetrics {
             "Calls completed, by status code.",
             handled_samples,
         );
-        mainstay_connections::report_limits(&mut table, budget);
-        table.text()
+        mainstay_connections::add_limit_metrics(&mut table, budget);
+        table.into_text()
     }
 }
 
@@ -99,13 +96,12 @@ pub(crate) struct CallMetrics {
 
 impl CallMetrics {
     /// Counts the call as finished with the status in `trailers`.
-    // RENAME end=finish
-    pub(crate) fn end(&mut self, trailers: &HeaderMap) {
+    pub(crate) fn finish(&mut self, trailers: &HeaderMap) {
         let code_number =
             trailers.get("grpc-status").and_then(|value| value.to_str().ok()?.parse().ok());
         let code = code_number.and_then(|code_number: usize| Code::ALL.get(code_number).copied());
         self.is_finished = true;
-        self.metrics.end(self.method, code.unwrap_or(Code::Unknown));
+        self.metrics.count_finished_call(self.method, code.unwrap_or(Code::Unknown));
     }
 
     /// Returns whether the final status has been recorded.
@@ -117,7 +113,7 @@ impl CallMetrics {
 impl Drop for CallMetrics {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.metrics.end(self.method, Code::Canceled);
+            self.metrics.count_finished_call(self.method, Code::Canceled);
         }
     }
 }

@@ -25,8 +25,7 @@ impl Namespace {
     }
 
     /// Adds the prefix to a key.
-    // RENAME key=prefix_key
-    pub(crate) fn key(&self, key: &Bytes) -> Bytes {
+    pub(crate) fn prefix_key(&self, key: &Bytes) -> Bytes {
         if self.is_empty() {
             return key.clone();
         }
@@ -38,49 +37,45 @@ impl Namespace {
     }
 
     /// Adds the prefix to a range end. An unbounded range is limited to the end of the namespace.
-    // RENAME end=prefix_range_end
-    fn end(&self, end: &Bytes) -> Bytes {
+    fn prefix_range_end(&self, end: &Bytes) -> Bytes {
         if self.is_empty() || end.is_empty() {
             end.clone()
         } else if end == UNBOUNDED_RANGE_END {
             prefix_end(&self.0)
         } else {
-            self.key(end)
+            self.prefix_key(end)
         }
     }
 
     /// Adds the prefix to a range.
-    // RENAME range=prefix_range
-    pub(crate) fn range(&self, key: &mut Bytes, end: &mut Bytes) {
-        *key = self.key(key);
-        *end = self.end(end);
+    pub(crate) fn prefix_range(&self, key: &mut Bytes, end: &mut Bytes) {
+        *key = self.prefix_key(key);
+        *end = self.prefix_range_end(end);
     }
 
     /// Adds the prefix to all keys of a transaction.
-    // RENAME txn=prefix_txn
-    pub(crate) fn txn(&self, txn: &mut pb::TxnRequest) {
+    pub(crate) fn prefix_txn(&self, txn: &mut pb::TxnRequest) {
         for compare in &mut txn.compare {
-            self.range(&mut compare.key, &mut compare.range_end);
+            self.prefix_range(&mut compare.key, &mut compare.range_end);
         }
 
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             match &mut op.request {
                 Some(Request::RequestRange(range)) => {
-                    self.range(&mut range.key, &mut range.range_end);
+                    self.prefix_range(&mut range.key, &mut range.range_end);
                 }
-                Some(Request::RequestPut(put)) => put.key = self.key(&put.key),
+                Some(Request::RequestPut(put)) => put.key = self.prefix_key(&put.key),
                 Some(Request::RequestDeleteRange(delete)) => {
-                    self.range(&mut delete.key, &mut delete.range_end);
+                    self.prefix_range(&mut delete.key, &mut delete.range_end);
                 }
-                Some(Request::RequestTxn(txn)) => self.txn(txn),
+                Some(Request::RequestTxn(txn)) => self.prefix_txn(txn),
                 None => {}
             }
         }
     }
 
     /// Removes the prefix from the keys of a response.
-    // RENAME strip=strip_kvs
-    pub(crate) fn strip<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
+    pub(crate) fn strip_kvs<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
         for kv in kvs {
             if kv.key.starts_with(&self.0) {
                 kv.key = kv.key.slice(self.0.len()..);
@@ -92,9 +87,9 @@ impl Namespace {
     pub(crate) fn strip_txn(&self, txn: &mut pb::TxnResponse) {
         for op in &mut txn.responses {
             match &mut op.response {
-                Some(Response::ResponseRange(range)) => self.strip(&mut range.kvs),
-                Some(Response::ResponsePut(put)) => self.strip(&mut put.prev_kv),
-                Some(Response::ResponseDeleteRange(delete)) => self.strip(&mut delete.prev_kvs),
+                Some(Response::ResponseRange(range)) => self.strip_kvs(&mut range.kvs),
+                Some(Response::ResponsePut(put)) => self.strip_kvs(&mut put.prev_kv),
+                Some(Response::ResponseDeleteRange(delete)) => self.strip_kvs(&mut delete.prev_kvs),
                 Some(Response::ResponseTxn(txn)) => self.strip_txn(txn),
                 None => {}
             }
@@ -119,7 +114,7 @@ mod tests {
         let apply_namespace = |prefix: &'static [u8], key: &'static [u8], end: &'static [u8]| {
             let mut key = Bytes::from_static(key);
             let mut end = Bytes::from_static(end);
-            Namespace(prefix.into()).range(&mut key, &mut end);
+            Namespace(prefix.into()).prefix_range(&mut key, &mut end);
             (key.to_vec(), end.to_vec())
         };
 

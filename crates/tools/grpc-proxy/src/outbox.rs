@@ -52,8 +52,7 @@ impl OutboxState {
 
 impl Outbox {
     /// Creates an outbox that shares [`WATCH_OUTBOXES_BYTES_MAX`] with others.
-    // RENAME sharing=with_shared_limit
-    pub(crate) fn sharing(shared_bytes: &Rc<Cell<usize>>) -> Outbox {
+    pub(crate) fn with_shared_limit(shared_bytes: &Rc<Cell<usize>>) -> Outbox {
         Outbox { shared_bytes: Rc::clone(shared_bytes), ..Outbox::default() }
     }
 
@@ -76,8 +75,7 @@ impl Outbox {
     }
 
     /// Closes the stream after the queued messages. If called twice, the first trailers win.
-    // RENAME end=close
-    pub(crate) fn end(&self, trailers: HeaderMap) {
+    pub(crate) fn close(&self, trailers: HeaderMap) {
         let mut state = self.state.borrow_mut();
         state.trailers.get_or_insert(trailers);
         state.wake_reader();
@@ -111,8 +109,7 @@ impl Outbox {
     }
 
     /// Waits until the queue is no longer full, the reader is dropped, or the writers are woken.
-    // RENAME drained=wait_until_drained
-    pub(crate) async fn drained(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         self.drained.notified().await;
     }
 }
@@ -191,8 +188,8 @@ mod tests {
     #[test]
     fn outbox_is_full_when_own_or_shared_limit_is_reached() {
         let shared_bytes = Rc::default();
-        let large_outbox = Rc::new(Outbox::sharing(&shared_bytes));
-        let small_outbox = Rc::new(Outbox::sharing(&shared_bytes));
+        let large_outbox = Rc::new(Outbox::with_shared_limit(&shared_bytes));
+        let small_outbox = Rc::new(Outbox::with_shared_limit(&shared_bytes));
         let readers = [OutboxReader::new(&large_outbox), OutboxReader::new(&small_outbox)];
 
         push_kilobytes(&small_outbox, 100);

@@ -8,9 +8,9 @@ use mainstay_grpc::method::Rpc;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use serde_json::{Value, json};
 
-use crate::grpc::{ErrorTrailers, default_grpc_headers, read};
-use crate::kv::Kv;
-use crate::upstream::Upstream;
+use crate::grpc::{ErrorTrailers, decode_message, default_grpc_headers};
+use crate::kv::KvProxy;
+use crate::upstream::UpstreamCluster;
 
 /// Delay after a failed registration (etcd, `registerRetryRate`).
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -21,8 +21,7 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where and for how long proxies register themselves in the cluster.
 #[derive(Clone, Debug)]
-// RENAME Resolver=ProxyRegistrySettings
-pub struct Resolver {
+pub struct ProxyRegistrySettings {
     /// `--resolver-prefix`: the key prefix under which proxies register.
     pub prefix: String,
     /// `--resolver-ttl`: number of seconds after which a dead proxy is removed.
@@ -30,16 +29,15 @@ pub struct Resolver {
 }
 
 /// Registers this proxy, and lists all proxies in response to `MemberList`.
-// RENAME Registry=ProxyRegistry
-pub(crate) struct Registry {
-    pub(crate) upstream: Rc<Upstream>,
-    pub(crate) kv: Rc<Kv>,
+pub(crate) struct ProxyRegistry {
+    pub(crate) upstream: Rc<UpstreamCluster>,
+    pub(crate) kv: Rc<KvProxy>,
     /// `--advertise-client-url`.
     pub(crate) address: String,
-    pub(crate) resolver: Option<Resolver>,
+    pub(crate) resolver: Option<ProxyRegistrySettings>,
 }
 
-impl Registry {
+impl ProxyRegistry {
     /// Returns the registered proxies, or only this one if there are none. As in etcd, the
     /// response has no header.
     pub(crate) async fn members(&self) -> pb::MemberListResponse {
@@ -65,7 +63,7 @@ impl Registry {
         let request = request.encode_to_vec().into();
         let response_bytes =
             self.kv.call(Rpc::Range, &default_grpc_headers(), request).await.ok()?;
-        let response: pb::RangeResponse = read(response_bytes).ok()?;
+        let response: pb::RangeResponse = decode_message(response_bytes).ok()?;
 
         let parse_registration = |kv: &mainstay_proto::mvccpb::KeyValue| {
             let endpoint: Value = serde_json::from_slice(&kv.value).ok()?;
@@ -96,8 +94,9 @@ impl Registry {
 
         if lease_id.get() != 0 {
             let request = pb::LeaseRevokeRequest { id: lease_id.get() };
-            let revoke_call =
-                self.upstream.request::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request);
+            let revoke_call = self
+                .upstream
+                .send_internal_request::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request);
             let error = match tokio::time::timeout(REVOKE_TIMEOUT, revoke_call).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(trailers)) => trailers.status().to_string(),
@@ -115,13 +114,13 @@ impl Registry {
     /// expires. Stores its ID in `lease_id`, so that the caller can revoke it.
     async fn register_and_renew(
         &self,
-        resolver: &Resolver,
+        resolver: &ProxyRegistrySettings,
         lease_id: &std::cell::Cell<i64>,
     ) -> Result<std::convert::Infallible, ErrorTrailers> {
         let ttl = resolver.ttl_seconds;
         let grant_request = pb::LeaseGrantRequest { ttl, id: 0 };
         let lease: pb::LeaseGrantResponse =
-            self.upstream.request(Rpc::LeaseGrant, &grant_request).await?;
+            self.upstream.send_internal_request(Rpc::LeaseGrant, &grant_request).await?;
         lease_id.set(lease.id);
 
         let endpoint = json!({
@@ -130,12 +129,15 @@ impl Registry {
             "Metadata": json!({ "name": host_name() }).to_string(),
         });
         let put_request = pb::PutRequest {
-            key: self.kv.namespace().key(&format!("{}/{}", resolver.prefix, self.address).into()),
+            key: self
+                .kv
+                .namespace()
+                .prefix_key(&format!("{}/{}", resolver.prefix, self.address).into()),
             value: endpoint.to_string().into(),
             lease: lease.id,
             ..pb::PutRequest::default()
         };
-        self.upstream.request::<pb::PutResponse>(Rpc::Put, &put_request).await?;
+        self.upstream.send_internal_request::<pb::PutResponse>(Rpc::Put, &put_request).await?;
         tracing::info!(addr = self.address, "lease-ttl" = ttl, "registered session with lease");
 
         let renewal_request = pb::LeaseKeepAliveRequest { id: lease.id };
@@ -144,7 +146,7 @@ impl Registry {
         loop {
             tokio::time::sleep(renewal_interval).await;
             let response: pb::LeaseKeepAliveResponse =
-                self.upstream.request(Rpc::LeaseKeepAlive, &renewal_request).await?;
+                self.upstream.send_internal_request(Rpc::LeaseKeepAlive, &renewal_request).await?;
             if response.ttl <= 0 {
                 return Err(mainstay_grpc::errors::LEASE_NOT_FOUND.status().into());
             }

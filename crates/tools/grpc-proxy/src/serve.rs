@@ -13,20 +13,20 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
-    Admission, AdmissionControl, Counted, Http1, Keepalive, OpenRequest, Protocol, Rewind,
-    drain_body, limit_http2, serve_http1,
+    AdmissionControl, ConnectionAdmission, DetectedProtocol, Http1Connection, KeepaliveConfig,
+    OpenRequest, RewindStream, TrackedResponse, configure_http2_limits, drain_body, serve_http1,
 };
 use mainstay_dial::{TCP_KEEPALIVE, set_tcp_options};
 use mainstay_limits::Limit;
-use mainstay_limits::memory::Budget;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_tls::{ServerTls, run_until_revoked};
 use mainstay_types::limits::RESERVED_FDS;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 
-use crate::Proxy;
-use crate::grpc::{Body, refuse};
+use crate::GrpcProxy;
+use crate::grpc::{ProxyBody, error_response};
 use crate::upstream::LocalExecutor;
 
 /// Timeout for closing an encrypted connection.
@@ -35,8 +35,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A socket on which the proxy accepts clients.
-// RENAME Listener=GrpcProxyListener
-pub struct Listener {
+pub struct GrpcProxyListener {
     /// The socket, already bound and listening.
     pub socket: TcpListener,
     /// The TLS configuration, or `None` for plaintext.
@@ -47,27 +46,26 @@ pub struct Listener {
 
 /// Settings for client connections.
 #[derive(Clone, Copy, Debug)]
-// RENAME ConnectionSettings=ProxyConnectionSettings
-pub struct ConnectionSettings {
+pub struct ProxyConnectionSettings {
     /// `--grpc-keepalive-interval` and `--grpc-keepalive-timeout`.
-    pub keepalive: Keepalive,
+    pub keepalive: KeepaliveConfig,
     /// `--max-concurrent-streams`, per connection.
     pub max_concurrent_streams: u32,
 }
 
-impl Proxy {
+impl GrpcProxy {
     /// Serves all listeners until `stop` completes, then removes the proxy from the registry.
     ///
     /// # Panics
     /// Panics if called outside a `LocalSet`.
     pub async fn serve(
-        self: Rc<Proxy>,
-        listeners: Vec<Listener>,
-        settings: ConnectionSettings,
+        self: Rc<GrpcProxy>,
+        listeners: Vec<GrpcProxyListener>,
+        settings: ProxyConnectionSettings,
         stop: impl Future<Output = ()>,
     ) {
         let new_admission_control = |budget, connections| {
-            Arc::new(AdmissionControl::new(budget, connections, Limit::StallSeconds.time()))
+            Arc::new(AdmissionControl::new(budget, connections, Limit::StallSeconds.as_duration()))
         };
         let client_control = new_admission_control(Arc::clone(&self.budget), connections_max());
 
@@ -75,7 +73,7 @@ impl Proxy {
             // A metrics listener has its own memory and file descriptors, so that health probes
             // still work when clients have used up their limits.
             let control = if listener.metrics_only {
-                let budget = Arc::new(Budget::new(self.budget.limit() / 4));
+                let budget = Arc::new(MemoryBudget::new(self.budget.limit() / 4));
                 new_admission_control(budget, RESERVED_FDS as usize / 2)
             } else {
                 Arc::clone(&client_control)
@@ -90,16 +88,16 @@ impl Proxy {
     async fn handle_request(
         &self,
         request: Request<Incoming>,
-        admission: &Rc<Admission>,
+        admission: &Rc<ConnectionAdmission>,
         metrics_only: bool,
-    ) -> Response<Body> {
+    ) -> Response<ProxyBody> {
         let content_type = request.headers().get(http::header::CONTENT_TYPE);
         let is_grpc = content_type
             .is_some_and(|content_type| content_type.as_bytes().starts_with(b"application/grpc"));
         if metrics_only || !is_grpc {
             // Boxed, because the future of every call would otherwise be as large as this one.
             return Box::pin(async {
-                let mut response = self.endpoint(&request).await;
+                let mut response = self.handle_http_request(&request).await;
                 drain_body(request, &mut response).await;
                 response
             })
@@ -114,7 +112,7 @@ impl Proxy {
                 "received a call"
             );
         }
-        self.call(request, admission).await
+        self.handle_grpc_call(request, admission).await
     }
 }
 
@@ -127,20 +125,20 @@ fn connections_max() -> usize {
 }
 
 async fn accept_connections(
-    proxy: Rc<Proxy>,
-    listener: Rc<Listener>,
-    settings: ConnectionSettings,
+    proxy: Rc<GrpcProxy>,
+    listener: Rc<GrpcProxyListener>,
+    settings: ProxyConnectionSettings,
     control: Arc<AdmissionControl>,
 ) {
     loop {
         match listener.socket.accept().await {
             Ok((socket, remote)) => {
                 // Only the members check credentials, so the proxy trusts all clients equally.
-                let admission = Rc::new(Admission::new(&control, &remote.to_string()));
+                let admission = Rc::new(ConnectionAdmission::new(&control, &remote.to_string()));
                 admission.mark_trusted();
 
                 // At the limit, further connections wait in the kernel's accept queue.
-                let permit = admission.take_place().await;
+                let permit = admission.acquire_slot().await;
                 let proxy = Rc::clone(&proxy);
                 let listener = Rc::clone(&listener);
                 spawn_local(async move {
@@ -161,11 +159,11 @@ async fn accept_connections(
 }
 
 async fn handshake_and_serve(
-    proxy: Rc<Proxy>,
-    listener: &Listener,
-    settings: ConnectionSettings,
+    proxy: Rc<GrpcProxy>,
+    listener: &GrpcProxyListener,
+    settings: ProxyConnectionSettings,
     socket: TcpStream,
-    admission: &Rc<Admission>,
+    admission: &Rc<ConnectionAdmission>,
 ) {
     let remote = admission.remote();
     set_tcp_options(&socket, TCP_KEEPALIVE);
@@ -175,9 +173,9 @@ async fn handshake_and_serve(
     };
 
     let handshake_result =
-        tokio::time::timeout(Limit::HandshakeSeconds.time(), tls.accept(socket)).await;
+        tokio::time::timeout(Limit::HandshakeSeconds.as_duration(), tls.accept(socket)).await;
     if handshake_result.is_err() {
-        Limit::HandshakeSeconds.refuse(remote);
+        Limit::HandshakeSeconds.record_refusal(remote);
     }
     match handshake_result.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())) {
         Ok((socket, revocation_guard)) => {
@@ -195,11 +193,11 @@ async fn handshake_and_serve(
 }
 
 async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
-    proxy: Rc<Proxy>,
+    proxy: Rc<GrpcProxy>,
     metrics_only: bool,
-    settings: ConnectionSettings,
+    settings: ProxyConnectionSettings,
     io: IO,
-    admission: &Rc<Admission>,
+    admission: &Rc<ConnectionAdmission>,
 ) {
     let remote = admission.remote();
     let service_admission = Rc::clone(admission);
@@ -213,32 +211,36 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + 'static>(
                     proxy.handle_request(request, &admission, metrics_only).await,
                     Some(open_request),
                 ),
-                Err(status) => (refuse(&status.into(), None), None),
+                Err(status) => (error_response(&status.into(), None), None),
             };
-            Ok::<_, Infallible>(response.map(|body| Counted::new(body, open_request)))
+            Ok::<_, Infallible>(response.map(|body| TrackedResponse::new(body, open_request)))
         })
     });
 
-    let header_timeout = Limit::HeaderSeconds.time();
-    let peek_result = tokio::time::timeout(header_timeout, Rewind::peek_protocol(io)).await;
+    let header_timeout = Limit::HeaderSeconds.as_duration();
+    let peek_result = tokio::time::timeout(header_timeout, RewindStream::peek_protocol(io)).await;
     if peek_result.is_err() {
-        Limit::HeaderSeconds.refuse(remote);
+        Limit::HeaderSeconds.record_refusal(remote);
     }
     let Ok(Ok((protocol, io))) = peek_result else { return };
 
     let result = match protocol {
-        Protocol::Closed => return,
-        Protocol::Http2 => {
+        DetectedProtocol::Closed => return,
+        DetectedProtocol::Http2 => {
             let mut builder = http2::Builder::new(LocalExecutor);
-            limit_http2(&mut builder, admission.client().budget(), settings.max_concurrent_streams);
+            configure_http2_limits(
+                &mut builder,
+                admission.client().budget(),
+                settings.max_concurrent_streams,
+            );
             builder
                 .timer(TokioTimer::new())
                 .keep_alive_interval(settings.keepalive.interval)
                 .keep_alive_timeout(settings.keepalive.timeout);
             builder.serve_connection(TokioIo::new(io), service).await
         }
-        Protocol::Http1 | Protocol::Tls => {
-            let drive_connection = async |mut connection: Pin<&mut Http1<_, _>>| {
+        DetectedProtocol::Http1 | DetectedProtocol::Tls => {
+            let drive_connection = async |mut connection: Pin<&mut Http1Connection<_, _>>| {
                 poll_fn(|cx| connection.poll_without_shutdown(cx)).await
             };
             let (result, mut io, _) =

@@ -15,18 +15,23 @@ use hyper::client::conn::TrySendError;
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use mainstay_client::{ConnectError, Dialer, Options};
-use mainstay_connections::{Admission, AdmissionControl, MessageReservation, stream_window};
+use mainstay_client::{ClientOptions, ConnectError, Dialer};
+use mainstay_connections::{
+    AdmissionControl, ConnectionAdmission, MessageReservation, stream_window,
+};
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, Encoding, Status};
-use mainstay_limits::memory::Budget;
+use mainstay_grpc::{Code, MessageEncoding, Status};
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_proto::Message;
 use mainstay_types::limits::RESET_CALLS_MAX;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::Instant;
 
-use crate::grpc::{Body, ErrorTrailers, default_grpc_headers, frame_message, lost, messages, read};
+use crate::grpc::{
+    ErrorTrailers, ProxyBody, connection_lost_status, decode_message, default_grpc_headers,
+    frame_message, message_reader,
+};
 
 /// Timeout for connecting to a member, and for a call that waits for a connection. The value
 /// matches etcd's proxy.
@@ -53,15 +58,14 @@ static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(RESET_CALLS_MAX / 8);
 const INTERNAL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connections to all members, which reconnect automatically.
-// RENAME Upstream=UpstreamCluster
-pub(crate) struct Upstream {
-    options: Options,
+pub(crate) struct UpstreamCluster {
+    options: ClientOptions,
     /// `None` disables keepalive pings; `Some(true)` pings idle connections too.
     keepalive_pings: Option<bool>,
     members: RefCell<Vec<Rc<UpstreamMember>>>,
     next_index: Cell<usize>,
     /// Accounts for the memory of responses until they have been copied for their clients.
-    admission: Rc<Admission>,
+    admission: Rc<ConnectionAdmission>,
 }
 
 struct UpstreamMember {
@@ -74,16 +78,16 @@ struct UpstreamMember {
 }
 
 /// A member and its connection.
-type SelectedMember = (Rc<UpstreamMember>, SendRequest<Body>);
+type SelectedMember = (Rc<UpstreamMember>, SendRequest<ProxyBody>);
 
 enum ConnectionState {
     Dialing,
-    Connected(SendRequest<Body>),
+    Connected(SendRequest<ProxyBody>),
     /// The last connection attempt failed with this error message.
     Failed(String),
 }
 
-impl Drop for Upstream {
+impl Drop for UpstreamCluster {
     fn drop(&mut self) {
         for member in self.members.borrow().iter() {
             member.disconnect();
@@ -91,7 +95,7 @@ impl Drop for Upstream {
     }
 }
 
-impl Upstream {
+impl UpstreamCluster {
     /// Starts connecting to all `endpoints`. If `keepalive_pings` is set, members are pinged at
     /// the interval in `options`; `Some(true)` pings idle connections too.
     ///
@@ -99,15 +103,15 @@ impl Upstream {
     /// Fails if an endpoint or a certificate is invalid.
     pub(crate) fn start(
         endpoints: &[String],
-        options: Options,
+        options: ClientOptions,
         keepalive_pings: Option<bool>,
-        budget: &Arc<Budget>,
-    ) -> Result<Upstream, ConnectError> {
+        budget: &Arc<MemoryBudget>,
+    ) -> Result<UpstreamCluster, ConnectError> {
         let control = AdmissionControl::new(Arc::clone(budget), 1, Duration::ZERO);
-        let admission = Rc::new(Admission::new(&Arc::new(control), ""));
+        let admission = Rc::new(ConnectionAdmission::new(&Arc::new(control), ""));
         admission.mark_trusted();
 
-        let upstream = Upstream {
+        let upstream = UpstreamCluster {
             options,
             keepalive_pings,
             members: RefCell::default(),
@@ -124,12 +128,11 @@ impl Upstream {
     }
 
     /// Returns the index of the member to try next, to be taken modulo the number of members.
-    // RENAME next_number=next_member_index
-    pub(crate) fn next_number(&self) -> usize {
+    pub(crate) fn next_member_index(&self) -> usize {
         self.next_index.get()
     }
 
-    pub(crate) fn options(&self) -> &Options {
+    pub(crate) fn options(&self) -> &ClientOptions {
         &self.options
     }
 
@@ -241,10 +244,10 @@ impl Upstream {
         &self,
         path: &str,
         headers: HeaderMap,
-        body: Body,
+        body: ProxyBody,
     ) -> Result<Response<Incoming>, Status> {
         let is_small_kv = path.starts_with("/etcdserverpb.KV/")
-            && matches!(&body, Body::Whole(Some(bytes), _) if bytes.len() <= CANCELED_KV_BYTES_MAX);
+            && matches!(&body, ProxyBody::Buffered(Some(bytes), _) if bytes.len() <= CANCELED_KV_BYTES_MAX);
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.headers_mut() = headers;
@@ -261,7 +264,7 @@ impl Upstream {
                 Err(mut error) => match error.take_message() {
                     // The request was never sent, so it is safe to try another member.
                     Some(unsent_request) => request = unsent_request,
-                    None => return Err(lost(&error.into_error())),
+                    None => return Err(connection_lost_status(&error.into_error())),
                 },
             }
             tokio::task::yield_now().await;
@@ -273,9 +276,9 @@ impl Upstream {
             return Err(CallError::Rejected(extract_trailers(response.headers())));
         }
 
-        let mut messages = messages(
+        let mut messages = message_reader(
             response.into_body(),
-            Encoding::Identity,
+            MessageEncoding::Identity,
             self.options.receive_bytes_max,
             MessageReservation::for_responses(&self.admission),
         );
@@ -284,7 +287,7 @@ impl Upstream {
             last_message = Some(message);
         }
 
-        let trailers = messages.trailers().unwrap_or_default();
+        let trailers = messages.take_trailers().unwrap_or_default();
         match last_message {
             Some(last_message) if trailers.get("grpc-status").is_some_and(|code| code == "0") => {
                 Ok(last_message)
@@ -297,17 +300,16 @@ impl Upstream {
     ///
     /// # Errors
     /// Fails if the cluster rejects the call or does not respond in time.
-    // RENAME request=send_internal_request
-    pub(crate) async fn request<R: Message + Default>(
+    pub(crate) async fn send_internal_request<R: Message + Default>(
         &self,
         rpc: Rpc,
         request: &impl Message,
     ) -> Result<R, ErrorTrailers> {
         let request = request.encode_to_vec().into();
         let headers = default_grpc_headers();
-        let call = self.unary(rpc.method().path, &headers, &request, false);
+        let call = self.send_unary(rpc.method().path, &headers, &request, false);
         let result = tokio::time::timeout(INTERNAL_CALL_TIMEOUT, call).await;
-        read(result.unwrap_or_else(|_| Err(Status::deadline_exceeded().into()))?)
+        decode_message(result.unwrap_or_else(|_| Err(Status::deadline_exceeded().into()))?)
     }
 
     /// Sends a unary call. If `is_retryable` is set and the connection breaks, the call is retried
@@ -315,8 +317,7 @@ impl Upstream {
     ///
     /// # Errors
     /// Fails if the message is too large, the cluster rejects it, or no member is reachable.
-    // RENAME unary=send_unary
-    pub(crate) async fn unary(
+    pub(crate) async fn send_unary(
         &self,
         path: &str,
         headers: &HeaderMap,
@@ -334,7 +335,7 @@ impl Upstream {
         }
 
         loop {
-            let body = Body::Whole(Some(frame_message(&[message])), None);
+            let body = ProxyBody::Buffered(Some(frame_message(&[message])), None);
             let transport_error = match self.send(path, headers.clone(), body).await {
                 Ok(response) => match self.read_unary_response(response).await {
                     Err(CallError::Transport(status)) => status,
@@ -358,7 +359,7 @@ enum CallError {
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<Incoming>, SendError>>>>;
-type SendError = TrySendError<Request<Body>>;
+type SendError = TrySendError<Request<ProxyBody>>;
 
 /// A call that awaits its response. If dropped, the call continues for [`CANCEL_DELAY`].
 struct PendingCall {
@@ -403,14 +404,13 @@ pub(crate) fn extract_trailers(headers: &HeaderMap) -> ErrorTrailers {
         .collect();
     if !trailers.contains_key("grpc-status") {
         let message = "the member ended the call without a status";
-        trailers.extend(mainstay_grpc::trailers(&Err(Status::internal(message))));
+        trailers.extend(mainstay_grpc::encode_trailers(&Err(Status::internal(message))));
     }
     ErrorTrailers(trailers)
 }
 
 impl UpstreamMember {
-    // RENAME set=set_state
-    fn set(&self, state: ConnectionState) {
+    fn set_state(&self, state: ConnectionState) {
         *self.state.borrow_mut() = state;
         self.state_changed.notify_waiters();
     }
@@ -419,14 +419,14 @@ impl UpstreamMember {
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        self.set(ConnectionState::Failed("the endpoint is no longer used".to_owned()));
+        self.set_state(ConnectionState::Failed("the endpoint is no longer used".to_owned()));
     }
 }
 
 /// Keeps a member connected until it is removed.
 async fn keep_connected(
     member: Rc<UpstreamMember>,
-    options: Options,
+    options: ClientOptions,
     keepalive_pings: Option<bool>,
     stream_window_bytes: u32,
 ) {
@@ -437,7 +437,7 @@ async fn keep_connected(
         let error =
             match connect(&member.dialer, &options, keepalive_pings, stream_window_bytes).await {
                 Ok((sender, connection)) => {
-                    member.set(ConnectionState::Connected(sender));
+                    member.set_state(ConnectionState::Connected(sender));
                     let result = connection.await;
                     was_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
                     let error = result
@@ -457,9 +457,9 @@ async fn keep_connected(
         // Redial immediately if the connection had been working for a while.
         if was_stable {
             redial_delay = REDIAL_DELAY_MIN;
-            member.set(ConnectionState::Dialing);
+            member.set_state(ConnectionState::Dialing);
         } else {
-            member.set(ConnectionState::Failed(error));
+            member.set_state(ConnectionState::Failed(error));
             tokio::time::sleep(redial_delay).await;
             redial_delay = (redial_delay * 2).min(REDIAL_DELAY_MAX);
         }
@@ -487,10 +487,10 @@ type ConnectionFuture = Pin<Box<dyn Future<Output = hyper::Result<()>>>>;
 
 async fn connect(
     dialer: &Dialer,
-    options: &Options,
+    options: &ClientOptions,
     keepalive_pings: Option<bool>,
     stream_window_bytes: u32,
-) -> Result<(SendRequest<Body>, ConnectionFuture), DialError> {
+) -> Result<(SendRequest<ProxyBody>, ConnectionFuture), DialError> {
     let deadline = Instant::now() + DIAL_TIMEOUT;
     let connect_and_probe = async {
         let socket = dialer.dial(deadline).await?;
@@ -509,7 +509,7 @@ async fn connect(
 
         // Probe the connection with a call, because the kernel accepts connections even for a
         // frozen process. Any response counts as success.
-        let mut request = Request::new(Body::Whole(Some(frame_message(&[])), None));
+        let mut request = Request::new(ProxyBody::Buffered(Some(frame_message(&[])), None));
         *request.method_mut() = http::Method::POST;
         *request.headers_mut() = default_grpc_headers();
         *request.uri_mut() = request_uri(dialer, Rpc::HealthCheck.method().path)?;

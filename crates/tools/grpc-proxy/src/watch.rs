@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::HeaderMap;
 use mainstay_grpc::method::Rpc;
-use mainstay_grpc::{Code, Encoding, Status, errors};
+use mainstay_grpc::{Code, MessageEncoding, Status, errors};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 use pb::watch_request::RequestUnion;
@@ -27,13 +27,14 @@ use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use crate::grpc::{
-    Body, ErrorTrailers, Messages, frame_message, frame_message_head, messages, read,
+    ErrorTrailers, Messages, ProxyBody, decode_message, frame_message, frame_message_head,
+    message_reader,
 };
 use crate::metrics::ProxyMetrics;
 use crate::namespace::Namespace;
 use crate::outbox::{Outbox, OutboxReader};
-use crate::upstream::{Upstream, extract_trailers};
-use coalesce::{ClientId, ClientWatchers, INVALID_WATCH_ID, Output, WatchCoalescer};
+use crate::upstream::{UpstreamCluster, extract_trailers};
+use coalesce::{ClientId, ClientWatchers, CoalescerOutput, INVALID_WATCH_ID, WatchCoalescer};
 
 /// Delay before a broken upstream stream is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
@@ -51,9 +52,8 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 4 * BOLT_KEY_BYTES_MAX;
 const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
 
 /// Handles the `Watch` service, and owns all watch streams to the cluster.
-// RENAME Watches=WatchProxy
-pub(crate) struct Watches {
-    upstream: Rc<Upstream>,
+pub(crate) struct WatchProxy {
+    upstream: Rc<UpstreamCluster>,
     namespace: Namespace,
     metrics: Rc<ProxyMetrics>,
     upstream_streams: RefCell<BTreeMap<StreamKey, Rc<UpstreamStream>>>,
@@ -114,13 +114,13 @@ struct UpstreamStream {
     is_progress_pending: Cell<bool>,
 }
 
-impl Watches {
+impl WatchProxy {
     pub(crate) fn new(
-        upstream: Rc<Upstream>,
+        upstream: Rc<UpstreamCluster>,
         namespace: Namespace,
         metrics: Rc<ProxyMetrics>,
-    ) -> Rc<Watches> {
-        Rc::new(Watches {
+    ) -> Rc<WatchProxy> {
+        Rc::new(WatchProxy {
             upstream,
             namespace,
             metrics,
@@ -136,7 +136,7 @@ impl Watches {
         let client = self.last_client_id.get() + 1;
         self.last_client_id.set(client);
 
-        let upstream_stream = self.upstream_stream(StreamKey::from_headers(headers));
+        let upstream_stream = self.get_or_open_stream(StreamKey::from_headers(headers));
         let subscriber = Subscriber {
             watches: Rc::clone(self),
             upstream_stream,
@@ -150,12 +150,11 @@ impl Watches {
 
     /// Returns a queue for messages to a client, within the limit that all clients share.
     pub(crate) fn new_outbox(&self) -> Rc<Outbox> {
-        Rc::new(Outbox::sharing(&self.queued_bytes))
+        Rc::new(Outbox::with_shared_limit(&self.queued_bytes))
     }
 
     /// Returns the upstream stream for this key, and opens one if there is none.
-    // RENAME upstream_stream=get_or_open_stream
-    fn upstream_stream(self: &Rc<Self>, key: StreamKey) -> Rc<UpstreamStream> {
+    fn get_or_open_stream(self: &Rc<Self>, key: StreamKey) -> Rc<UpstreamStream> {
         if let Some(upstream_stream) = self.upstream_streams.borrow().get(&key) {
             return Rc::clone(upstream_stream);
         }
@@ -196,7 +195,7 @@ impl Watches {
                 let trailers =
                     if has_timed_out { errors::NO_LEADER.status().into() } else { trailers };
                 for outbox in upstream_stream.clients.borrow().values() {
-                    outbox.end(trailers.0.clone());
+                    outbox.close(trailers.0.clone());
                 }
                 break;
             }
@@ -218,7 +217,7 @@ impl Watches {
     ) -> Option<ErrorTrailers> {
         let upstream_requests = Rc::<Outbox>::default();
         *upstream_stream.requests.borrow_mut() = Rc::clone(&upstream_requests);
-        let body = Body::Requests(OutboxReader::new(&upstream_requests));
+        let body = ProxyBody::Requests(OutboxReader::new(&upstream_requests));
         self.with_coalescer(upstream_stream, WatchCoalescer::resume_watches);
 
         let path = Rpc::Watch.method().path;
@@ -229,21 +228,25 @@ impl Watches {
             }
 
             let bytes_max = self.upstream.options().receive_bytes_max;
-            let mut messages =
-                messages(response.into_body(), Encoding::Identity, bytes_max, Default::default());
+            let mut messages = message_reader(
+                response.into_body(),
+                MessageEncoding::Identity,
+                bytes_max,
+                Default::default(),
+            );
             while let Some(message) = messages.next().await? {
                 has_response.set(true);
-                let mut response: pb::WatchResponse = read(message)?;
+                let mut response: pb::WatchResponse = decode_message(message)?;
                 let kvs = response
                     .events
                     .iter_mut()
                     .flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
-                self.namespace.strip(kvs);
+                self.namespace.strip_kvs(kvs);
                 self.with_coalescer(upstream_stream, |coalescer| {
                     coalescer.handle_response(response)
                 });
             }
-            Ok(extract_trailers(&messages.trailers().unwrap_or_default()))
+            Ok(extract_trailers(&messages.take_trailers().unwrap_or_default()))
         };
 
         let repeat_progress = async {
@@ -294,10 +297,10 @@ impl Watches {
             let mut slow_clients = Vec::new();
             for output in outputs {
                 match output {
-                    Output::RequestUpstream(request) => {
+                    CoalescerOutput::RequestUpstream(request) => {
                         upstream_requests.push(frame_message(&[&request.encode_to_vec()]))
                     }
-                    Output::Respond(client, response) => {
+                    CoalescerOutput::Respond(client, response) => {
                         let Some(outbox) = clients.get(&client) else { continue };
                         event_responses += u64::from(!response.events.is_empty());
                         let head = response.head.encode_to_vec();
@@ -318,11 +321,11 @@ impl Watches {
                             slow_clients.push(client);
                         }
                     }
-                    Output::Disconnect(client) => {
+                    CoalescerOutput::Disconnect(client) => {
                         let message = "the watch must be restarted";
                         let error = ErrorTrailers::from(Status::new(Code::Unavailable, message));
                         if let Some(outbox) = clients.get(&client) {
-                            outbox.end(error.0);
+                            outbox.close(error.0);
                         }
                     }
                 }
@@ -352,7 +355,7 @@ fn is_fatal_status(status: &Status) -> bool {
 
 /// A client's subscription to an upstream stream, which is removed when dropped.
 struct Subscriber {
-    watches: Rc<Watches>,
+    watches: Rc<WatchProxy>,
     upstream_stream: Rc<UpstreamStream>,
     client: ClientId,
     outbox: Rc<Outbox>,
@@ -407,7 +410,7 @@ impl Subscriber {
                 && let Some(request) = pending_request.take()
             {
                 if let Err(trailers) = self.handle_request(request) {
-                    self.outbox.end(trailers.0);
+                    self.outbox.close(trailers.0);
                     return;
                 }
                 continue;
@@ -415,14 +418,14 @@ impl Subscriber {
 
             let can_read_request = is_client_sending && pending_request.is_none();
             tokio::select! {
-                () = self.outbox.drained() => {}
-                () = upstream_requests.drained(), if is_upstream_full => {}
+                () = self.outbox.wait_until_drained() => {}
+                () = upstream_requests.wait_until_drained(), if is_upstream_full => {}
                 result = requests.next(), if can_read_request => match result {
                     Ok(Some(request)) => pending_request = Some(request),
                     // The client has half-closed the stream, but still reads responses.
                     Ok(None) => is_client_sending = false,
                     Err(status) => {
-                        self.outbox.end(ErrorTrailers::from(status).0);
+                        self.outbox.close(ErrorTrailers::from(status).0);
                         return;
                     }
                 },
@@ -448,19 +451,19 @@ impl Subscriber {
     }
 
     fn handle_request(&mut self, request: Bytes) -> Result<(), ErrorTrailers> {
-        let request: pb::WatchRequest = read(request)?;
+        let request: pb::WatchRequest = decode_message(request)?;
         let client = self.client;
         match request.request_union {
             Some(RequestUnion::CreateRequest(mut create_request)) => {
                 let namespace = &self.watches.namespace;
-                namespace.range(&mut create_request.key, &mut create_request.range_end);
+                namespace.prefix_range(&mut create_request.key, &mut create_request.range_end);
                 self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
-                    coalescer.create(client, create_request)
+                    coalescer.create_watcher(client, create_request)
                 });
             }
             Some(RequestUnion::CancelRequest(cancel_request)) => {
                 self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
-                    coalescer.cancel(client, cancel_request.watch_id)
+                    coalescer.cancel_watcher(client, cancel_request.watch_id)
                 });
             }
             Some(RequestUnion::ProgressRequest(_)) => {
@@ -480,7 +483,7 @@ impl Subscriber {
     fn move_to_dedicated_stream(&mut self) {
         let key =
             StreamKey { dedicated_client: Some(self.client), ..self.upstream_stream.key.clone() };
-        let upstream_stream = self.watches.upstream_stream(key);
+        let upstream_stream = self.watches.get_or_open_stream(key);
         let watchers = self.unsubscribe();
         self.upstream_stream = upstream_stream;
         self.subscribe(watchers);

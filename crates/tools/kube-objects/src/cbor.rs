@@ -3,20 +3,20 @@
 use ciborium::Value as CborValue;
 use serde_json::Value;
 
-use crate::error::DecodeError;
+use crate::error::KubeDecodeError;
 
 /// The tag for bytes that are converted to base64 in JSON (RFC 8949, 3.4.5.2).
 const BASE64_TAG: u64 = 22;
 /// Maximum nesting depth, the same as in the JSON decoder.
 const DEPTH_MAX: usize = 128;
 
-pub(crate) fn decode(mut bytes: &[u8]) -> Result<Value, DecodeError> {
+pub(crate) fn decode(mut bytes: &[u8]) -> Result<Value, KubeDecodeError> {
     match ciborium::de::from_reader_with_recursion_limit(&mut bytes, DEPTH_MAX) {
         Ok(item @ CborValue::Map(_)) if bytes.is_empty() => {
-            cbor_to_json(item).ok_or(DecodeError::Cbor)
+            cbor_to_json(item).ok_or(KubeDecodeError::Cbor)
         }
-        Err(ciborium::de::Error::RecursionLimitExceeded) => Err(DecodeError::TooDeep),
-        _ => Err(DecodeError::Cbor),
+        Err(ciborium::de::Error::RecursionLimitExceeded) => Err(KubeDecodeError::TooDeep),
+        _ => Err(KubeDecodeError::Cbor),
     }
 }
 

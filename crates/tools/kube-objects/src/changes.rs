@@ -7,7 +7,7 @@ use serde_json::Value;
 use similar::{ChangeTag, TextDiff};
 
 use crate::escape::printable_text;
-use crate::{Object, ValueContent, mask_secret};
+use crate::{DecodedValue, ValueContent, mask_secret};
 
 /// Fields that change with every write.
 const IGNORED_PATHS: [&str; 2] = ["metadata.resourceVersion", "metadata.managedFields"];
@@ -24,22 +24,18 @@ const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A field that differs between two revisions. Both strings are escaped for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Change=FieldChange
-pub struct Change {
+pub struct FieldChange {
     /// The field's path, such as `status.conditions[Ready].reason`. Empty for unstructured values.
     pub path: String,
     /// The old and new value, such as `"a" → "b"`, or just `changed` if they are masked.
-    // RENAME what=description
-    pub what: String,
+    pub description: String,
 }
 
 /// The role of a line in a diff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME LineKind=DiffLineKind
-pub enum LineKind {
+pub enum DiffLineKind {
     /// A context line that is present in both revisions.
-    // RENAME Same=Unchanged
-    Same,
+    Unchanged,
     /// A line that only the older revision has.
     Removed,
     /// A line that only the newer revision has.
@@ -50,29 +46,28 @@ pub enum LineKind {
 
 /// One line of a diff between two revisions. `Display` adds the `+` or `-` prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Line=DiffLine
-pub struct Line {
+pub struct DiffLine {
     /// Whether the line was added, removed or unchanged.
-    pub kind: LineKind,
+    pub kind: DiffLineKind,
     /// The content of the line, without the trailing newline.
     pub text: String,
 }
 
-impl std::fmt::Display for Line {
+impl std::fmt::Display for DiffLine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let sign = match self.kind {
-            LineKind::Same => "  ",
-            LineKind::Removed => "- ",
-            LineKind::Added => "+ ",
-            LineKind::Gap => "  ...",
+            DiffLineKind::Unchanged => "  ",
+            DiffLineKind::Removed => "- ",
+            DiffLineKind::Added => "+ ",
+            DiffLineKind::Gap => "  ...",
         };
         write!(f, "{sign}{}", self.text)
     }
 }
 
-impl Object {
+impl DecodedValue {
     /// Returns up to 1,000 fields that differ from `older_object`.
-    pub fn changes(&self, older_object: &Object) -> Vec<Change> {
+    pub fn changes(&self, older_object: &DecodedValue) -> Vec<FieldChange> {
         let is_masked = self.is_masked || older_object.is_masked;
         let mut changes = Vec::new();
         match (&older_object.content, &self.content) {
@@ -89,10 +84,12 @@ impl Object {
                     false,
                     &mut masked_changes,
                 );
-                let safe_descriptions: BTreeMap<_, _> =
-                    masked_changes.into_iter().map(|change| (change.path, change.what)).collect();
+                let safe_descriptions: BTreeMap<_, _> = masked_changes
+                    .into_iter()
+                    .map(|change| (change.path, change.description))
+                    .collect();
                 for change in &mut changes {
-                    change.what = safe_descriptions
+                    change.description = safe_descriptions
                         .get(&change.path)
                         .cloned()
                         .unwrap_or_else(|| "changed".to_owned());
@@ -104,44 +101,47 @@ impl Object {
             {
                 collect_changes(
                     "",
-                    Some(&older_object.json()),
-                    Some(&self.json()),
+                    Some(&older_object.to_json()),
+                    Some(&self.to_json()),
                     true,
                     &mut changes,
                 );
             }
             (old, new) if old == new && self.encryption().is_none() => {}
-            _ => changes.push(Change {
+            _ => changes.push(FieldChange {
                 path: String::new(),
-                what: format!("changed ({})", self.describe()),
+                description: format!("changed ({})", self.describe()),
             }),
         }
         changes
     }
 
-    /// Returns a line diff of [`Object::text`] from `older_object` to this object.
-    pub fn changed_lines(&self, older_object: &Object) -> Vec<Line> {
+    /// Returns a line diff of [`DecodedValue::text`] from `older_object` to this object.
+    pub fn changed_lines(&self, older_object: &DecodedValue) -> Vec<DiffLine> {
         let is_masked = self.is_masked || older_object.is_masked;
         let [old_text, new_text] = [older_object, self].map(|object| {
             let mut stripped_object =
-                Object { is_masked, ..object.clone() }.without_managed_fields();
+                DecodedValue { is_masked, ..object.clone() }.without_managed_fields();
             stripped_object.remove_fields("/metadata", &["resourceVersion"]);
-            stripped_object.text()
+            stripped_object.to_text()
         });
         let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&old_text, &new_text);
 
         let mut lines = Vec::new();
         for group in diff.grouped_ops(CONTEXT_LINES) {
             if !lines.is_empty() {
-                lines.push(Line { kind: LineKind::Gap, text: String::new() });
+                lines.push(DiffLine { kind: DiffLineKind::Gap, text: String::new() });
             }
             for change in group.iter().flat_map(|op| diff.iter_changes(op)) {
                 let kind = match change.tag() {
-                    ChangeTag::Equal => LineKind::Same,
-                    ChangeTag::Delete => LineKind::Removed,
-                    ChangeTag::Insert => LineKind::Added,
+                    ChangeTag::Equal => DiffLineKind::Unchanged,
+                    ChangeTag::Delete => DiffLineKind::Removed,
+                    ChangeTag::Insert => DiffLineKind::Added,
                 };
-                lines.push(Line { kind, text: change.value().trim_end_matches('\n').to_owned() });
+                lines.push(DiffLine {
+                    kind,
+                    text: change.value().trim_end_matches('\n').to_owned(),
+                });
             }
         }
         lines
@@ -155,7 +155,7 @@ fn collect_changes(
     old_value: Option<&Value>,
     new_value: Option<&Value>,
     matches_by_name: bool,
-    changes: &mut Vec<Change>,
+    changes: &mut Vec<FieldChange>,
 ) {
     if changes.len() >= CHANGES_MAX || old_value == new_value || IGNORED_PATHS.contains(&path) {
         return;
@@ -174,7 +174,7 @@ fn collect_changes(
         _ => {
             let description =
                 format!("{} → {}", format_truncated(old_value), format_truncated(new_value));
-            changes.push(Change { path: escape_to_one_line(path), what: description });
+            changes.push(FieldChange { path: escape_to_one_line(path), description });
             return;
         }
     };

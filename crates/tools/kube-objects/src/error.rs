@@ -3,8 +3,7 @@
 /// Why a value cannot be decoded. The messages never quote the value, which may be a Secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
-// RENAME DecodeError=KubeDecodeError
-pub enum DecodeError {
+pub enum KubeDecodeError {
     #[error("its protobuf is damaged")]
     Protobuf,
     #[error("its CBOR is damaged")]

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use mainstay_cli::quote::is_harmful;
+use mainstay_cli::quote::is_unsafe_to_display;
 
 fn push_hex_escapes(output: &mut String, bytes: &[u8]) {
     for byte in bytes {
@@ -11,7 +11,7 @@ fn push_hex_escapes(output: &mut String, bytes: &[u8]) {
 }
 
 fn push_escaped_char(output: &mut String, character: char) {
-    if is_harmful(character) {
+    if is_unsafe_to_display(character) {
         push_hex_escapes(output, character.encode_utf8(&mut [0; 4]).as_bytes());
     } else {
         output.push(character);
@@ -53,7 +53,7 @@ pub fn printable_json(value: &serde_json::Value) -> String {
 pub(crate) fn escape_json_line(line: &str) -> String {
     let mut output = String::new();
     for character in line.chars() {
-        if is_harmful(character) {
+        if is_unsafe_to_display(character) {
             write!(output, "\\u{:04x}", u32::from(character))
                 .expect("writing to a String cannot fail");
         } else {

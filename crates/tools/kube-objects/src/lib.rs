@@ -5,7 +5,7 @@
 //! before it reaches a terminal or a web page.
 //!
 //! This crate works on bytes only: it performs no I/O and knows nothing about clusters or clients.
-//! Start reading at [`Object::decode`].
+//! Start reading at [`DecodedValue::decode`].
 
 mod cbor;
 mod changes;
@@ -17,8 +17,8 @@ mod tests;
 
 use serde_json::{Value, json};
 
-pub use changes::{Change, Line, LineKind};
-pub use error::DecodeError;
+pub use changes::{DiffLine, DiffLineKind, FieldChange};
+pub use error::KubeDecodeError;
 pub use escape::{printable, printable_json, printable_text};
 
 // Prefixes that identify the formats in which kube-apiserver stores objects.
@@ -43,22 +43,21 @@ enum ValueContent {
     },
     Text(String),
     Binary(Vec<u8>),
-    Undecodable(DecodeError, Vec<u8>),
+    Undecodable(KubeDecodeError, Vec<u8>),
 }
 
-/// A decoded etcd value. The content of a Secret stays masked until [`Object::reveal`] is called.
+/// A decoded etcd value. The content of a Secret stays masked until [`DecodedValue::reveal`] is called.
 #[derive(Clone)]
-// RENAME Object=DecodedValue
-pub struct Object {
+pub struct DecodedValue {
     content: ValueContent,
     stored_len: usize,
     is_masked: bool,
 }
 
-impl Object {
+impl DecodedValue {
     /// Decodes the value of `key`. `revision` is its mod revision, which becomes the
-    /// `resourceVersion` of a Kubernetes object. A failure is reported by [`Object::error`].
-    pub fn decode(key: &[u8], value: &[u8], revision: i64) -> Object {
+    /// `resourceVersion` of a Kubernetes object. A failure is reported by [`DecodedValue::error`].
+    pub fn decode(key: &[u8], value: &[u8], revision: i64) -> DecodedValue {
         let mut content = decode_content(value, key.starts_with(REGISTRY_PREFIX))
             .unwrap_or_else(|error| ValueContent::Undecodable(error, value.to_vec()));
 
@@ -75,22 +74,22 @@ impl Object {
             tree.sort_all_objects();
         }
 
-        Object { content, stored_len: value.len(), is_masked }
+        DecodedValue { content, stored_len: value.len(), is_masked }
     }
 
     /// Unmasks a Secret if `should_reveal` is true.
     #[must_use]
-    pub fn reveal(self, should_reveal: bool) -> Object {
-        Object { is_masked: self.is_masked && !should_reveal, ..self }
+    pub fn reveal(self, should_reveal: bool) -> DecodedValue {
+        DecodedValue { is_masked: self.is_masked && !should_reveal, ..self }
     }
 
-    /// Returns whether there is hidden content that [`Object::reveal`] would show.
+    /// Returns whether there is hidden content that [`DecodedValue::reveal`] would show.
     pub fn is_masked(&self) -> bool {
         self.is_masked && self.encryption().is_none()
     }
 
     /// Returns the reason why the value could not be decoded, if any.
-    pub fn error(&self) -> Option<DecodeError> {
+    pub fn error(&self) -> Option<KubeDecodeError> {
         if let ValueContent::Undecodable(error, _) = self.content { Some(error) } else { None }
     }
 
@@ -121,8 +120,7 @@ impl Object {
     }
 
     /// Returns the field manager that most recently wrote the object.
-    // RENAME manager=last_field_manager
-    pub fn manager(&self) -> Option<String> {
+    pub fn last_field_manager(&self) -> Option<String> {
         let ValueContent::Tree(_, tree) = &self.content else { return None };
         let managers =
             tree["metadata"]["managedFields"].as_array().filter(|_| is_kubernetes_object(tree))?;
@@ -132,8 +130,7 @@ impl Object {
 
     /// Removes the fields that the API server sets, so that `kubectl apply` accepts the object.
     #[must_use]
-    // RENAME for_apply=without_server_fields
-    pub fn for_apply(mut self) -> Object {
+    pub fn without_server_fields(mut self) -> DecodedValue {
         self.remove_fields("", &["status"]);
         self.remove_fields(
             "/metadata",
@@ -144,7 +141,7 @@ impl Object {
 
     /// Removes the field managers, as `kubectl get` does.
     #[must_use]
-    pub fn without_managed_fields(mut self) -> Object {
+    pub fn without_managed_fields(mut self) -> DecodedValue {
         self.remove_fields("/metadata", &["managedFields"]);
         self
     }
@@ -160,8 +157,7 @@ impl Object {
 
     /// Returns the value as JSON: an object if it is structured, a string for text, base64 for
     /// binary data, and null if it is encrypted.
-    // RENAME json=to_json
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         match &self.content {
             ValueContent::Tree(_, tree) if self.is_masked => mask_secret(tree),
             ValueContent::Tree(_, tree) => tree.clone(),
@@ -176,22 +172,20 @@ impl Object {
 
     /// Returns pretty-printed JSON, or `None` if the value is not structured. Unlike YAML, JSON
     /// has no unquoted strings that kubectl could interpret differently.
-    // RENAME json_text=to_pretty_json
-    pub fn json_text(&self) -> Option<String> {
-        matches!(self.content, ValueContent::Tree(..)).then(|| format_pretty_json(&self.json()))
+    pub fn to_pretty_json(&self) -> Option<String> {
+        matches!(self.content, ValueContent::Tree(..)).then(|| format_pretty_json(&self.to_json()))
     }
 
     /// Formats the value as YAML, plain text or a hex dump. Falls back from YAML to JSON if a
     /// character needs escaping. The result has no control characters except newline and tab.
-    // RENAME text=to_text
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let heading = format!("# {}, {} bytes\n", self.describe(), self.stored_len);
         let text = match &self.content {
             // A YAML parser would read the escapes added by `printable_text` literally.
-            ValueContent::Tree(..) => serde_saphyr::to_string(&self.json())
+            ValueContent::Tree(..) => serde_saphyr::to_string(&self.to_json())
                 .ok()
                 .filter(|yaml| printable_text(yaml) == *yaml)
-                .unwrap_or_else(|| format_pretty_json(&self.json())),
+                .unwrap_or_else(|| format_pretty_json(&self.to_json())),
             ValueContent::Encrypted { .. } => heading,
             _ if self.is_masked => heading,
             ValueContent::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
@@ -223,13 +217,13 @@ fn format_pretty_json(tree: &Value) -> String {
     format!("{tree:#}").lines().map(|line| escape::escape_json_line(line) + "\n").collect()
 }
 
-fn decode_content(value: &[u8], is_in_registry: bool) -> Result<ValueContent, DecodeError> {
+fn decode_content(value: &[u8], is_in_registry: bool) -> Result<ValueContent, KubeDecodeError> {
     if let Some(payload) = value.strip_prefix(ENCRYPTED_MAGIC) {
         // The payload has the form PROVIDER:VERSION:KEY:DATA.
         let parts: Vec<&[u8]> =
             payload[..payload.len().min(256)].splitn(4, |byte| *byte == b':').collect();
         let [provider, _, key_name, _] = parts[..] else {
-            return Err(DecodeError::EncryptionHeader);
+            return Err(KubeDecodeError::EncryptionHeader);
         };
         return Ok(ValueContent::Encrypted {
             provider: printable(provider),
@@ -248,10 +242,10 @@ fn decode_content(value: &[u8], is_in_registry: bool) -> Result<ValueContent, De
         (Some(Ok(tree)), _) => Ok(ValueContent::Tree("JSON", tree)),
         // `IgnoredAny` has no depth limit, so it distinguishes deep JSON from invalid JSON.
         (Some(Err(_)), _) if is_in_registry => match serde_json::from_slice(value) {
-            Ok(serde::de::IgnoredAny) => Err(DecodeError::TooDeep),
-            Err(_) => Err(DecodeError::Json),
+            Ok(serde::de::IgnoredAny) => Err(KubeDecodeError::TooDeep),
+            Err(_) => Err(KubeDecodeError::Json),
         },
-        _ if is_in_registry => Err(DecodeError::UnknownFormat),
+        _ if is_in_registry => Err(KubeDecodeError::UnknownFormat),
         (_, Ok(text)) if !text.contains('\0') => Ok(ValueContent::Text(text.to_owned())),
         _ => Ok(ValueContent::Binary(value.to_vec())),
     }

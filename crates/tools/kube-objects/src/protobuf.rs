@@ -12,7 +12,7 @@ use mainstay_types::{base64, format_duration};
 use prost::encoding::{self, DecodeContext, WireType, decode_key, decode_varint};
 use serde_json::{Map, Value, json};
 
-use crate::error::DecodeError::{self, Protobuf};
+use crate::error::KubeDecodeError::{self, Protobuf};
 
 /// Maximum nesting depth of messages. A Pod has about ten levels.
 const DEPTH_MAX: usize = 64;
@@ -51,20 +51,20 @@ enum WireValue<'a> {
 }
 
 impl<'a> WireValue<'a> {
-    fn as_number(self) -> Result<i64, DecodeError> {
+    fn as_number(self) -> Result<i64, KubeDecodeError> {
         if let WireValue::Number(number) = self { Ok(number) } else { Err(Protobuf) }
     }
 
-    fn as_bytes(self) -> Result<&'a [u8], DecodeError> {
+    fn as_bytes(self) -> Result<&'a [u8], KubeDecodeError> {
         if let WireValue::Bytes(bytes) = self { Ok(bytes) } else { Err(Protobuf) }
     }
 
-    fn to_text(self) -> Result<String, DecodeError> {
+    fn to_text(self) -> Result<String, KubeDecodeError> {
         Ok(String::from_utf8_lossy(self.as_bytes()?).into_owned())
     }
 
     /// Returns the fields of a message with their numbers.
-    fn parse_fields(self) -> Result<Vec<(u32, WireValue<'a>)>, DecodeError> {
+    fn parse_fields(self) -> Result<Vec<(u32, WireValue<'a>)>, KubeDecodeError> {
         let mut remaining_bytes = self.as_bytes()?;
         let mut fields = Vec::new();
         while !remaining_bytes.is_empty() {
@@ -91,7 +91,7 @@ impl<'a> WireValue<'a> {
     }
 
     /// Returns fields 1 to `N` of a message. If a field occurs twice, the last value wins.
-    fn leading_fields<const N: usize>(self) -> Result<[Option<WireValue<'a>>; N], DecodeError> {
+    fn leading_fields<const N: usize>(self) -> Result<[Option<WireValue<'a>>; N], KubeDecodeError> {
         let fields = self.parse_fields()?;
         let find_field =
             |index: usize| fields.iter().rfind(|(number, _)| *number as usize == index + 1);
@@ -100,7 +100,7 @@ impl<'a> WireValue<'a> {
 }
 
 /// Decodes a `runtime.Unknown` envelope, which holds an object's type and its encoded fields.
-pub(crate) fn decode(envelope: &[u8]) -> Result<Value, DecodeError> {
+pub(crate) fn decode(envelope: &[u8]) -> Result<Value, KubeDecodeError> {
     let [Some(type_meta), Some(object)] = WireValue::Bytes(envelope).leading_fields()? else {
         return Err(Protobuf);
     };
@@ -181,8 +181,8 @@ fn decode_message(
     name: &str,
     wire_value: WireValue<'_>,
     remaining_depth: usize,
-) -> Result<Value, DecodeError> {
-    let remaining_depth = remaining_depth.checked_sub(1).ok_or(DecodeError::TooDeep)?;
+) -> Result<Value, KubeDecodeError> {
+    let remaining_depth = remaining_depth.checked_sub(1).ok_or(KubeDecodeError::TooDeep)?;
     let schema = MESSAGE_SCHEMAS.get(name);
 
     let mut object = Map::new();
@@ -236,7 +236,7 @@ fn decode_value(
     type_name: &str,
     wire_value: WireValue<'_>,
     remaining_depth: usize,
-) -> Result<Value, DecodeError> {
+) -> Result<Value, KubeDecodeError> {
     let number_or_zero = |field: Option<WireValue<'_>>| field.map_or(Ok(0), WireValue::as_number);
     let text_or_empty =
         |field: Option<WireValue<'_>>| field.map_or(Ok(String::new()), WireValue::to_text);

@@ -17,7 +17,7 @@ fn encode_map_entry(number: u32, name: &str, value: &str) -> Vec<u8> {
     encode_field(number, [encode_field(1, name), encode_field(2, value)].concat())
 }
 
-fn secret_with_password(password: &str) -> Object {
+fn secret_with_password(password: &str) -> DecodedValue {
     let metadata =
         [encode_field(1, "db"), encode_map_entry(12, "last-applied-configuration", password)]
             .concat();
@@ -30,7 +30,7 @@ fn secret_with_password(password: &str) -> Object {
             encode_field(99, password),
         ],
     );
-    Object::decode(b"/elsewhere", &value, 7)
+    DecodedValue::decode(b"/elsewhere", &value, 7)
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn decode_protobuf_matches_api_server_json() {
         },
         "spec": {"ports": [{"port": 80, "targetPort": "http"}]},
     });
-    assert_eq!(Object::decode(b"/registry/x", &service, 7).json(), expected_json);
+    assert_eq!(DecodedValue::decode(b"/registry/x", &service, 7).to_json(), expected_json);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn decode_protobuf_reads_metadata_of_unknown_kind() {
     let unknown_object =
         encode_object("example.org/v1", "Thing", &[encode_field(1, encode_field(1, "one"))]);
     assert_eq!(
-        Object::decode(b"/registry/x", &unknown_object, 7).json()["metadata"]["name"],
+        DecodedValue::decode(b"/registry/x", &unknown_object, 7).to_json()["metadata"]["name"],
         "one"
     );
 }
@@ -83,14 +83,14 @@ fn describe_reports_storage_format_or_decode_error() {
         (b"a", b"\xff", "binary"),
         (b"a", &[CBOR_MAGIC, &[0x81; 100_000]].concat(), "undecodable: it is nested too deeply"),
     ] {
-        assert_eq!(Object::decode(key, value, 1).describe(), expected_description);
+        assert_eq!(DecodedValue::decode(key, value, 1).describe(), expected_description);
     }
 }
 
 #[test]
 fn decode_cbor_converts_tagged_bytes_to_base64() {
     assert_eq!(
-        Object::decode(b"a", b"\xd9\xd9\xf7\xa1\x41a\xd6\x41x", 1).json(),
+        DecodedValue::decode(b"a", b"\xd9\xd9\xf7\xa1\x41a\xd6\x41x", 1).to_json(),
         json!({"a": "eA=="})
     );
 }
@@ -103,10 +103,11 @@ fn secret_content_is_masked_until_revealed() {
         b"k8s\0canary-one",
         b"\xffcanary",
     ];
-    let other_secrets = secret_values.map(|value| Object::decode(b"/vault/secrets/db", value, 1));
+    let other_secrets =
+        secret_values.map(|value| DecodedValue::decode(b"/vault/secrets/db", value, 1));
     let older_objects = [
         secret_with_password("canary-two"),
-        Object::decode(b"plain", b"{\"metadata\": [{\"name\": \"other\"}]}", 1),
+        DecodedValue::decode(b"plain", b"{\"metadata\": [{\"name\": \"other\"}]}", 1),
     ];
 
     for object in other_secrets.into_iter().chain([secret_with_password("canary-one")]) {
@@ -117,18 +118,19 @@ fn secret_content_is_masked_until_revealed() {
                 object.changed_lines(older_object),
             )
         });
-        let output = format!("{} {} {changes:?}", object.text(), object.json());
+        let output = format!("{} {} {changes:?}", object.to_text(), object.to_json());
         assert!(!output.contains("canary") && !output.contains("Y2FuYXJ5"), "{output}");
 
-        let revealed_text = object.reveal(true).text();
+        let revealed_text = object.reveal(true).to_text();
         assert!(revealed_text.contains("canary"), "{revealed_text}");
     }
 }
 
 #[test]
 fn masked_secret_reports_value_sizes_and_changed_fields() {
-    assert_eq!(secret_with_password("12345").json()["data"]["password"], "<5 bytes hidden>");
-    let expected_change = Change { path: "data.password".into(), what: "changed".into() };
+    assert_eq!(secret_with_password("12345").to_json()["data"]["password"], "<5 bytes hidden>");
+    let expected_change =
+        FieldChange { path: "data.password".into(), description: "changed".into() };
     assert!(
         secret_with_password("a").changes(&secret_with_password("b")).contains(&expected_change)
     );
@@ -139,7 +141,7 @@ fn field_diff_matches_reordered_array_items_by_type() {
     let object_with_conditions = |conditions: Value, revision| {
         let tree =
             json!({"apiVersion": "v1", "kind": "A", "metadata": {}, "conditions": conditions});
-        Object::decode(b"a", tree.to_string().as_bytes(), revision)
+        DecodedValue::decode(b"a", tree.to_string().as_bytes(), revision)
     };
     let old_object =
         object_with_conditions(json!([{"type": "Ready", "since": 1}, {"type": "Other"}]), 1);
@@ -148,7 +150,7 @@ fn field_diff_matches_reordered_array_items_by_type() {
 
     assert_eq!(
         new_object.changes(&old_object),
-        [Change { path: "conditions[Ready].since".into(), what: "1 → 2".into() }]
+        [FieldChange { path: "conditions[Ready].since".into(), description: "1 → 2".into() }]
     );
 }
 
@@ -171,13 +173,14 @@ fn decoded_value_output_contains_no_terminal_control_characters() {
     });
 
     for value in [control_chars.to_owned(), tree.to_string()] {
-        let object = Object::decode(b"a", value.as_bytes(), 1);
+        let object = DecodedValue::decode(b"a", value.as_bytes(), 1);
         let changes = object
-            .changes(&Object::decode(b"a", b"{}", 1))
+            .changes(&DecodedValue::decode(b"a", b"{}", 1))
             .into_iter()
-            .map(|change| change.path + &change.what);
-        let texts = [object.text(), object.describe(), printable_json(&object.json())];
-        let output: String = texts.into_iter().chain(object.manager()).chain(changes).collect();
+            .map(|change| change.path + &change.description);
+        let texts = [object.to_text(), object.describe(), printable_json(&object.to_json())];
+        let output: String =
+            texts.into_iter().chain(object.last_field_manager()).chain(changes).collect();
         assert!(
             output.chars().all(|character| matches!(character, ' '..='~' | '\n' | '→' | '…')),
             "{output:?}"
@@ -188,7 +191,7 @@ fn decoded_value_output_contains_no_terminal_control_characters() {
 #[test]
 fn text_output_round_trips_invisible_character_as_json_escape() {
     let tree = json!({"data": {"word": "fa\u{200c}x"}});
-    let text = Object::decode(b"/a", tree.to_string().as_bytes(), 1).text();
+    let text = DecodedValue::decode(b"/a", tree.to_string().as_bytes(), 1).to_text();
     assert!(text.is_ascii(), "{text}");
     assert_eq!(serde_json::from_str::<Value>(&text).unwrap(), tree, "{text}");
 }
@@ -197,14 +200,14 @@ fn text_output_round_trips_invisible_character_as_json_escape() {
 fn masking_hides_metadata_of_non_kubernetes_secret() {
     let value =
         br#"{"apiVersion":"v1","kind":"Login","type":"canary","metadata":{"password":"canary"}}"#;
-    assert!(!Object::decode(b"/app/secrets/db", value, 1).text().contains("canary"));
+    assert!(!DecodedValue::decode(b"/app/secrets/db", value, 1).to_text().contains("canary"));
 }
 
 #[test]
 fn field_diff_limits_change_count_and_path_length() {
     let object_filled_with = |item: u8| {
         let value = json!({ "spec": { "n".repeat(20_000): vec![item; 5000] } }).to_string();
-        Object::decode(b"/registry/a/b", value.as_bytes(), 1)
+        DecodedValue::decode(b"/registry/a/b", value.as_bytes(), 1)
     };
 
     let changes = object_filled_with(1).changes(&object_filled_with(0));
@@ -216,11 +219,11 @@ fn field_diff_limits_change_count_and_path_length() {
 fn decode_distinguishes_deeply_nested_json_from_invalid_json() {
     let decode_error = |closing_braces: usize| {
         let value = r#"{"a":"#.repeat(200) + "1" + &"}".repeat(closing_braces);
-        Object::decode(b"/registry/a/b", value.as_bytes(), 1).error()
+        DecodedValue::decode(b"/registry/a/b", value.as_bytes(), 1).error()
     };
 
-    assert_eq!(decode_error(200), Some(DecodeError::TooDeep));
-    assert_eq!(decode_error(199), Some(DecodeError::Json));
+    assert_eq!(decode_error(200), Some(KubeDecodeError::TooDeep));
+    assert_eq!(decode_error(199), Some(KubeDecodeError::Json));
 }
 
 #[test]

@@ -11,11 +11,11 @@ fn parse_uint_follows_go_syntax_and_detects_overflow() {
     }
 
     for text in ["", "_1", "1_", "1__0", "0x", "-1", "+1", "8a", "09", " 1", "1.5"] {
-        assert_eq!(parse_uint(text), Err(NumberError::Syntax), "{text}");
+        assert_eq!(parse_uint(text), Err(ParseNumberError::Syntax), "{text}");
     }
 
     assert_eq!(parse_uint("18446744073709551615"), Ok(u64::MAX));
-    assert_eq!(parse_uint("18446744073709551616"), Err(NumberError::Range));
+    assert_eq!(parse_uint("18446744073709551616"), Err(ParseNumberError::Range));
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn parse_int_accepts_sign_and_detects_overflow() {
     assert_eq!(parse_int("-0x10"), Ok(-16));
     assert_eq!(parse_int("+5"), Ok(5));
     assert_eq!(parse_int("-9223372036854775808"), Ok(i64::MIN));
-    assert_eq!(parse_int("9223372036854775808"), Err(NumberError::Range));
+    assert_eq!(parse_int("9223372036854775808"), Err(ParseNumberError::Range));
 }
 
 #[test]
@@ -54,6 +54,6 @@ fn parse_duration_rejects_invalid_syntax_and_overflow() {
     for text in ["", "3", "-", "s", ".s", "1x", "1s2", "1 s", "--1s"] {
         assert!(parse_duration(text).is_err(), "{text}");
     }
-    assert_eq!(parse_duration("9223372036854775808ns"), Err(NumberError::Range));
-    assert_eq!(parse_duration("99999999999999999999999h"), Err(NumberError::Range));
+    assert_eq!(parse_duration("9223372036854775808ns"), Err(ParseNumberError::Range));
+    assert_eq!(parse_duration("99999999999999999999999h"), Err(ParseNumberError::Range));
 }

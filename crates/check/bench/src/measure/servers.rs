@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::Hosts;
+use mainstay_testing::SimulatedHosts;
 use rustls::ClientConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -160,7 +160,7 @@ pub(crate) struct ServerSpec<'a> {
 
 /// Where a server runs: on the simulated host with the given index, or on loopback if `None`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ServerHost<'a>(pub(crate) Option<(&'a Hosts, usize)>);
+pub(crate) struct ServerHost<'a>(pub(crate) Option<(&'a SimulatedHosts, usize)>);
 
 impl ServerHost<'_> {
     pub(crate) fn address(&self) -> String {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::Hosts;
+use mainstay_testing::SimulatedHosts;
 
 use crate::measure::grpc_client::Connection;
 use crate::measure::process;
@@ -95,7 +95,7 @@ impl<'a> BenchCluster<'a> {
         config: &'a ComparisonConfig,
         side: Side,
         certificates: Option<&'a Certificates>,
-        hosts: Option<&'a Hosts>,
+        hosts: Option<&'a SimulatedHosts>,
     ) -> anyhow::Result<BenchCluster<'a>> {
         BenchCluster::start_members(config.server_spec(side, certificates), hosts, &[]).await
     }
@@ -114,7 +114,7 @@ impl<'a> BenchCluster<'a> {
     pub(crate) async fn start_on_disks(
         config: &'a ComparisonConfig,
         side: Side,
-        hosts: &'a Hosts,
+        hosts: &'a SimulatedHosts,
         disks: &[&Path],
     ) -> anyhow::Result<BenchCluster<'a>> {
         BenchCluster::start_members(config.server_spec(side, None), Some(hosts), disks).await
@@ -124,7 +124,7 @@ impl<'a> BenchCluster<'a> {
     /// stores its data there, but still writes its log to the template's directory.
     async fn start_members(
         template: ServerSpec<'a>,
-        hosts: Option<&'a Hosts>,
+        hosts: Option<&'a SimulatedHosts>,
         disks: &[&Path],
     ) -> anyhow::Result<BenchCluster<'a>> {
         let ports: Vec<_> = (0..MEMBER_COUNT).map(|_| ServerPorts::allocate()).collect();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_testing::Hosts;
+use mainstay_testing::SimulatedHosts;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::sync::mpsc::Sender;
@@ -85,7 +85,7 @@ pub(crate) async fn run_benchmark(
 
     for FailoverCase { fault, label, .. } in cases {
         let hosts = match fault {
-            LeaderFault::Partitioned => match Hosts::new(MEMBER_COUNT) {
+            LeaderFault::Partitioned => match SimulatedHosts::new(MEMBER_COUNT) {
                 Ok(hosts) => Some(hosts),
                 Err(error) if selected_fault.is_some() => bail!("{error}"),
                 Err(error) => {
@@ -139,7 +139,7 @@ async fn measure_failovers(
     side: Side,
     fault: LeaderFault,
     failover_count: usize,
-    hosts: Option<&Hosts>,
+    hosts: Option<&SimulatedHosts>,
 ) -> anyhow::Result<Vec<f64>> {
     let mut cluster = BenchCluster::start(config, side, None, hosts).await?;
     let mut outages_ms = Vec::new();

@@ -10,7 +10,7 @@ mod disk;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use mainstay_testing::Hosts;
+use mainstay_testing::SimulatedHosts;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::sleep;
@@ -161,7 +161,7 @@ async fn measure_impact(
     side: Side,
     faults: &[ClusterFault],
 ) -> anyhow::Result<FaultImpact> {
-    let hosts = Hosts::new(MEMBER_COUNT)?;
+    let hosts = SimulatedHosts::new(MEMBER_COUNT)?;
     let mount_disk =
         |index| LoopDisk::mount(&config.directory.join(format!("{}-disk-{index}", side.name())));
     let disks = (0..MEMBER_COUNT).map(mount_disk).collect::<anyhow::Result<Vec<_>>>()?;
@@ -186,7 +186,7 @@ async fn measure_impact(
 
 /// Injects faults into the network, disks and processes of a cluster.
 struct FaultInjector<'a> {
-    hosts: &'a Hosts,
+    hosts: &'a SimulatedHosts,
     disks: &'a [LoopDisk],
     cluster: &'a BenchCluster<'a>,
     leader_index: usize,

@@ -112,12 +112,12 @@ async fn collect_metrics(
     metrics.add(33, "written in these 60 s, MB", written_bytes as f64 / MB);
 
     let samples = probes.stop().await?;
-    for (position, phase, defragment_span) in [
+    for (position, phase, span) in [
         (40, "before", baseline_span),
         (50, "compacting", compaction_span),
         (60, "60 s after", shrink_span),
     ] {
-        metrics.add_latencies(position, phase, &samples, defragment_span);
+        metrics.add_latencies(position, phase, &samples, span);
     }
 
     // Create free space again, so that the defragmentation has something to reclaim.

@@ -21,4 +21,4 @@ pub(crate) fn mainstay_binary() -> PathBuf {
     BINARY_PATH.get_or_init(build_binary).clone()
 }
 
-pub(crate) use mainstay_testing::Directory;
+pub(crate) use mainstay_testing::TestDirectory;

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Bucket, Options, Reader, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, BoltReader, BucketReader, WriteBatch};
 use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 
@@ -17,7 +17,7 @@ pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "bolt", seed_inputs, ru
 
 const DB_PATH: &str = "/d/db";
 const PAGE_BYTES: usize = 1024;
-const OPTIONS: Options = Options { page_size: PAGE_BYTES, no_sync: false };
+const OPTIONS: BoltOptions = BoltOptions { page_size: PAGE_BYTES, no_sync: false };
 /// The bytes of a meta page that its checksum covers. They follow the page header.
 const META_CHECKSUM_RANGE: std::ops::Range<usize> = 16..72;
 
@@ -81,7 +81,7 @@ fn run_input(input: &[u8]) -> u64 {
 
     let disk = disk_with_db(&file);
     let mut outcome = OutcomeHasher::default();
-    match Reader::open(&disk, db_path()) {
+    match BoltReader::open(&disk, db_path()) {
         Ok(reader) => {
             match reader.check() {
                 Ok(problems) => outcome.add_size(problems.len()),
@@ -108,7 +108,7 @@ fn run_input(input: &[u8]) -> u64 {
 const ROWS_MAX: usize = 2_000;
 
 /// Scans each bucket forward and backward, and asserts that the row counts match.
-fn scan_buckets(reader: &Reader, outcome: &mut OutcomeHasher) {
+fn scan_buckets(reader: &BoltReader, outcome: &mut OutcomeHasher) {
     let names = match reader.buckets() {
         Ok(names) => names,
         Err(error) => return outcome.add_text(&error.to_string()),
@@ -132,7 +132,7 @@ fn scan_buckets(reader: &Reader, outcome: &mut OutcomeHasher) {
     }
 }
 
-fn count_rows(bucket: &Bucket, is_forward: bool) -> mainstay_bolt::Result<usize> {
+fn count_rows(bucket: &BucketReader, is_forward: bool) -> mainstay_bolt::Result<usize> {
     let mut cursor = bucket.cursor();
     let mut row = if is_forward { cursor.first()? } else { cursor.last()? };
     let mut row_count = 0;

@@ -5,7 +5,9 @@
 
 use std::path::Path;
 
-use mainstay_certificates::{CaPool, Certificate, Purpose, RevokedSerials, first_key_block};
+use mainstay_certificates::{
+    CaPool, Certificate, CertificatePurpose, RevokedSerials, first_key_block,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CidrSubnet,
     CrlDistributionPoint, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer,
@@ -87,7 +89,8 @@ fn run_input(input: &[u8]) -> u64 {
     let Some((mode, bytes)) = input.split_first() else { return 0 };
     match mode % 3 {
         0 => check_certificate(bytes, &mut outcome),
-        1 => outcome.add(RevokedSerials::read(bytes).map_or(0, |crl| 1 + crl.serials.len() as u64)),
+        1 => outcome
+            .add(RevokedSerials::from_der(bytes).map_or(0, |crl| 1 + crl.serials.len() as u64)),
         _ => outcome.add(u64::from(first_key_block(bytes).is_some())),
     }
     outcome.finish()
@@ -95,7 +98,7 @@ fn run_input(input: &[u8]) -> u64 {
 
 fn check_certificate(der: &[u8], outcome: &mut OutcomeHasher) {
     let chain = [der.into()];
-    let certificate = match Certificate::read(&chain[0]) {
+    let certificate = match Certificate::from_der(&chain[0]) {
         Ok(certificate) => certificate,
         Err(error) => return outcome.add_text(&error.to_string()),
     };
@@ -106,7 +109,9 @@ fn check_certificate(der: &[u8], outcome: &mut OutcomeHasher) {
 
     let ca_pool =
         CaPool::new(Path::new("ca.crt"), &chain).expect("the certificate was already parsed");
-    for (purpose, host) in [(Purpose::Client, None), (Purpose::Server, Some("b.a.example"))] {
+    for (purpose, host) in
+        [(CertificatePurpose::Client, None), (CertificatePurpose::Server, Some("b.a.example"))]
+    {
         outcome.add(u64::from(ca_pool.verify(&chain, purpose, host, NOW_UNIX_SECS).is_ok()));
         assert!(
             CaPool::default().verify(&chain, purpose, host, NOW_UNIX_SECS).is_err(),
@@ -119,6 +124,6 @@ fn check_certificate(der: &[u8], outcome: &mut OutcomeHasher) {
     let mut leaf = der.to_vec();
     *leaf.last_mut().expect("the certificate was already parsed") ^= 1;
     outcome.add(u64::from(
-        ca_pool.verify(&[leaf.into()], Purpose::Client, None, NOW_UNIX_SECS).is_ok(),
+        ca_pool.verify(&[leaf.into()], CertificatePurpose::Client, None, NOW_UNIX_SECS).is_ok(),
     ));
 }

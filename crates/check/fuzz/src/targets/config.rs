@@ -6,7 +6,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
-use mainstay_config::{Input, Loaded, load};
+use mainstay_config::{ConfigOutcome, ConfigSources, load};
 
 use crate::FuzzTarget;
 use crate::outcome::OutcomeHasher;
@@ -40,7 +40,7 @@ fn run_input(input: &[u8]) -> u64 {
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect();
 
-    let load_result = load(&Input {
+    let load_result = load(&ConfigSources {
         args: &args,
         env: &env,
         read_file: &|path| match path {
@@ -52,12 +52,12 @@ fn run_input(input: &[u8]) -> u64 {
 
     let mut outcome = OutcomeHasher::default();
     match load_result {
-        Loaded::Run { notices, .. } => outcome.add_size(notices.len()),
-        Loaded::Print { code, stderr, .. } => {
+        ConfigOutcome::Run { notices, .. } => outcome.add_size(notices.len()),
+        ConfigOutcome::Print { code, stderr, .. } => {
             outcome.add(u64::from(code));
             outcome.add_size(stderr.len());
         }
-        Loaded::Refused { invalid, .. } => {
+        ConfigOutcome::Refused { error: invalid, .. } => {
             let message = invalid.to_string();
             outcome.add_text(message.get(..24).unwrap_or(&message));
         }

@@ -1,6 +1,6 @@
 //! Fuzzes the inputs to cluster bootstrap: DNS responses and `--initial-cluster` lists.
 
-use mainstay_bootstrap::MemberList;
+use mainstay_bootstrap::InitialCluster;
 use mainstay_dial::dns::parse_reply;
 
 use crate::FuzzTarget;
@@ -34,11 +34,11 @@ fn run_input(input: &[u8]) -> u64 {
     }
 
     let text = String::from_utf8_lossy(bytes);
-    if let Ok(member_list) = MemberList::parse(&text) {
+    if let Ok(member_list) = InitialCluster::parse(&text) {
         outcome.add_size(member_list.len());
         outcome.add(u64::from(member_list.has_duplicate_url()));
         // Formatting and parsing must round-trip.
-        assert_eq!(MemberList::parse(&member_list.to_string()).as_ref(), Ok(&member_list));
+        assert_eq!(InitialCluster::parse(&member_list.to_string()).as_ref(), Ok(&member_list));
         let initial_members = member_list.initial_members("token");
         outcome.add(u64::from(initial_members.is_ok()));
     }

@@ -4,7 +4,7 @@
 //! Each entry is a flags byte (the entry kind, and whether a local client is waiting) followed by
 //! length-prefixed data.
 
-use mainstay_apply::{Applied, StopError};
+use mainstay_apply::{AppliedEntry, FatalApplyError};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::EntryKind;
 use pb::compare::{CompareTarget, TargetUnion};
@@ -152,7 +152,10 @@ fn run_input(input: &[u8]) -> u64 {
 }
 
 /// Hashes the response variant or error of an applied entry, and the size of its effects.
-pub(crate) fn hash_apply_result(outcome: &mut OutcomeHasher, result: &Result<Applied, StopError>) {
+pub(crate) fn hash_apply_result(
+    outcome: &mut OutcomeHasher,
+    result: &Result<AppliedEntry, FatalApplyError>,
+) {
     match result {
         Ok(applied_entry) => {
             match &applied_entry.outcome {
@@ -164,8 +167,8 @@ pub(crate) fn hash_apply_result(outcome: &mut OutcomeHasher, result: &Result<App
                 Err(error) => outcome.add_text(&error.to_string()),
             }
             outcome.add_size(applied_entry.events.len());
-            outcome.add_size(applied_entry.leases.len());
+            outcome.add_size(applied_entry.lease_changes.len());
         }
-        Err(stop_error) => outcome.add_text(&stop_error.why.to_string()),
+        Err(stop_error) => outcome.add_text(&stop_error.reason.to_string()),
     }
 }

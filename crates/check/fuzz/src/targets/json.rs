@@ -3,9 +3,9 @@
 //! The first byte selects the RPC and the second the chunk size. The chunk size must not affect how
 //! the stream is split into objects, and every accepted message must round-trip through JSON.
 
-use mainstay_proto::descriptors::call;
+use mainstay_proto::descriptors::method_descriptor;
 use mainstay_proto::reflect::MessageDescriptor;
-use mainstay_proto_json::{NextObject, ObjectSplitter, read, write};
+use mainstay_proto_json::{NextObject, ObjectSplitter, json_to_proto, proto_to_json};
 
 use crate::FuzzTarget;
 use crate::outcome::OutcomeHasher;
@@ -58,7 +58,7 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 fn run_input(input: &[u8]) -> u64 {
     let Some((&[rpc_index, chunk_len], text)) = input.split_first_chunk() else { return 0 };
     let rpc_index = usize::from(rpc_index) % RPC_PATHS.len();
-    let descriptor = &call(RPC_PATHS[rpc_index]).expect("the RPC exists").input();
+    let descriptor = &method_descriptor(RPC_PATHS[rpc_index]).expect("the RPC exists").input();
     let mut outcome = OutcomeHasher::default();
     outcome.add(rpc_index as u64);
 
@@ -83,7 +83,7 @@ fn split_objects(text: &[u8], chunk_len: usize) -> Vec<Option<Vec<u8>>> {
     let mut splitter = ObjectSplitter::default();
     let mut objects = Vec::new();
     for chunk in text.chunks(chunk_len) {
-        splitter.add(chunk);
+        splitter.push_chunk(chunk);
         loop {
             match splitter.next_object() {
                 NextObject::Object(object) => objects.push(Some(object.to_vec())),
@@ -100,18 +100,18 @@ fn split_objects(text: &[u8], chunk_len: usize) -> Vec<Option<Vec<u8>>> {
 }
 
 fn check_json_round_trip(descriptor: &MessageDescriptor, text: &[u8], outcome: &mut OutcomeHasher) {
-    match read(descriptor, text, MESSAGE_BYTES_MAX) {
+    match json_to_proto(descriptor, text, MESSAGE_BYTES_MAX) {
         Err(error) => outcome.add_text(&error.to_string()),
         Ok(message) => {
             assert!(message.len() <= MESSAGE_BYTES_MAX);
 
             let mut first_json = Vec::new();
             let mut second_json = Vec::new();
-            write(descriptor, &message, &mut first_json)
+            proto_to_json(descriptor, &message, &mut first_json)
                 .expect("a parsed message can be serialized");
-            let reparsed_message = read(descriptor, &first_json, MESSAGE_BYTES_MAX)
+            let reparsed_message = json_to_proto(descriptor, &first_json, MESSAGE_BYTES_MAX)
                 .expect("serialized JSON can be parsed");
-            write(descriptor, &reparsed_message, &mut second_json)
+            proto_to_json(descriptor, &reparsed_message, &mut second_json)
                 .expect("a parsed message can be serialized");
 
             assert_eq!(first_json, second_json);

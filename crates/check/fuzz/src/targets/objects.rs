@@ -1,7 +1,7 @@
 //! Fuzzes the rendering of stored values by `etcdctl show` and `etcdctl history`. The output must
 //! not contain terminal control characters.
 
-use mainstay_kube_objects::Object;
+use mainstay_kube_objects::DecodedValue;
 
 use crate::FuzzTarget;
 
@@ -20,14 +20,21 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 }
 
 fn run_input(input: &[u8]) -> u64 {
-    let object = Object::decode(b"/registry/a/b", input, 2);
-    let mut outputs =
-        vec![object.text(), object.describe(), object.clone().reveal(true).for_apply().text()];
-    outputs.extend(object.manager());
-    for older_object in [NAMESPACE, SECRET].map(|value| Object::decode(b"/registry/a/b", value, 1))
+    let object = DecodedValue::decode(b"/registry/a/b", input, 2);
+    let mut outputs = vec![
+        object.to_text(),
+        object.describe(),
+        object.clone().reveal(true).without_server_fields().to_text(),
+    ];
+    outputs.extend(object.last_field_manager());
+    for older_object in
+        [NAMESPACE, SECRET].map(|value| DecodedValue::decode(b"/registry/a/b", value, 1))
     {
         outputs.extend(
-            object.changes(&older_object).into_iter().map(|change| change.path + &change.what),
+            object
+                .changes(&older_object)
+                .into_iter()
+                .map(|change| change.path + &change.description),
         );
         outputs.extend(object.changed_lines(&older_object).into_iter().map(|line| line.text));
     }

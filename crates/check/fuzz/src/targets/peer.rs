@@ -8,8 +8,9 @@ use std::hash::{DefaultHasher, Hasher as _};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_peer::codec::{
-    AppDecoder, AppEncoder, ChunkQueue, Malformed, PlainDecoder, StreamItem, decode_message,
-    encode_message, encode_plain, encode_plain_heartbeat, message_len,
+    AppendStreamDecoder, AppendStreamEncoder, ChunkQueue, MessageStreamDecoder, PeerProtocolError,
+    PeerStreamItem, decode_message, encode_message, encode_stream_heartbeat, encode_stream_message,
+    message_len,
 };
 use mainstay_raft::{ConfState, Entry, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term};
@@ -86,18 +87,18 @@ fn seed_inputs() -> Vec<Vec<u8>> {
     }
 
     for chunk_len in [0, 1, 7] {
-        let mut encoder = AppEncoder::default();
+        let mut encoder = AppendStreamEncoder::default();
         let mut buffer = BytesMut::from(&[MODE_APPEND_STREAM, chunk_len][..]);
         for message in sample_appends() {
             encoder.encode(&message, &mut buffer);
-            encoder.heartbeat(&mut buffer);
+            encoder.encode_heartbeat(&mut buffer);
         }
         seeds.push(buffer.to_vec());
 
         let mut buffer = BytesMut::from(&[MODE_MESSAGE_STREAM, chunk_len][..]);
-        encode_plain_heartbeat(&mut buffer);
+        encode_stream_heartbeat(&mut buffer);
         for message in sample_messages() {
-            encode_plain(&message, &mut buffer);
+            encode_stream_message(&message, &mut buffer);
         }
         seeds.push(buffer.to_vec());
     }
@@ -109,14 +110,14 @@ fn run_input(bytes: &[u8]) -> u64 {
     match *mode {
         MODE_APPEND_STREAM => {
             let decode_stream = |chunk_len| {
-                let mut decoder = AppDecoder::new(MemberId(1), MemberId(2));
+                let mut decoder = AppendStreamDecoder::new(MemberId(1), MemberId(2));
                 decode_in_chunks(rest, chunk_len, |chunks| decoder.decode(chunks))
             };
             check_stream(decode_stream, *chunk_len, rest.len())
         }
         MODE_MESSAGE_STREAM => {
             let decode_stream = |chunk_len| {
-                let mut decoder = PlainDecoder::new(MESSAGE_BYTES_MAX);
+                let mut decoder = MessageStreamDecoder::new(MESSAGE_BYTES_MAX);
                 decode_in_chunks(rest, chunk_len, |chunks| decoder.decode(chunks))
             };
             check_stream(decode_stream, *chunk_len, rest.len())
@@ -132,7 +133,7 @@ fn run_input(bytes: &[u8]) -> u64 {
 }
 
 /// The items decoded from a stream, and the error that stopped decoding, if any.
-type DecodedStream = (Vec<StreamItem>, Option<Malformed>);
+type DecodedStream = (Vec<PeerStreamItem>, Option<PeerProtocolError>);
 
 /// Decodes a stream both whole and in chunks, and asserts that the results match.
 fn check_stream(
@@ -145,7 +146,7 @@ fn check_stream(
     assert_eq!(chunked_result, (items.clone(), error), "with {chunk_len}-byte chunks");
 
     for item in &items {
-        if let StreamItem::Message(message) = item {
+        if let PeerStreamItem::Message(message) = item {
             check_round_trip(message);
         }
     }
@@ -154,8 +155,8 @@ fn check_stream(
         .iter()
         .take(3)
         .map(|item| match item {
-            StreamItem::Heartbeat => u8::MAX,
-            StreamItem::Message(message) => message.kind as u8,
+            PeerStreamItem::Heartbeat => u8::MAX,
+            PeerStreamItem::Message(message) => message.kind as u8,
         })
         .collect();
     hash_outcome(&(kinds, error.map(|error| error.to_string())))
@@ -164,7 +165,7 @@ fn check_stream(
 fn decode_in_chunks(
     bytes: &[u8],
     chunk_len: usize,
-    mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
+    mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<PeerStreamItem>, PeerProtocolError>,
 ) -> DecodedStream {
     let mut chunks = ChunkQueue::default();
     let mut items = Vec::new();

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use mainstay_proto::{Message as _, raftpb};
 use mainstay_raft::{
-    ConfChangeV2, ConfState, Config, Entry, EntryKind, HardState, LogStart, Message, MessageKind,
-    Raft, Snapshot,
+    ConfChangeV2, ConfState, Entry, EntryKind, HardState, InitialRaftLog, Message, MessageKind,
+    Raft, RaftConfig, Snapshot,
 };
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_wal::convert::{
-    UnknownKind, entry_from_pb, entry_to_pb, snapshot_from_pb, snapshot_to_pb,
+    UnknownRaftKind, entry_from_pb, entry_to_pb, snapshot_from_pb, snapshot_to_pb,
 };
 
 use crate::FuzzTarget;
@@ -69,9 +69,9 @@ fn seed_inputs() -> Vec<Vec<u8>> {
 
 fn new_raft(is_leader: bool) -> Raft {
     let entries = (1..=3).map(|index| entry(1, index)).collect();
-    let log_start = LogStart { entries, ..LogStart::default() };
+    let log_start = InitialRaftLog { entries, ..InitialRaftLog::default() };
     let hard_state = HardState { term: Term(1), vote: MemberId(1), commit: Index(1) };
-    let config = Config { pre_vote: false, ..Config::new(MemberId(1)) };
+    let config = RaftConfig { pre_vote: false, ..RaftConfig::new(MemberId(1)) };
     let mut raft = Raft::new(config, hard_state, conf_state(), log_start)
         .expect("the initial state is consistent");
 
@@ -110,13 +110,13 @@ fn execute_output(raft: &mut Raft, outcome: &mut OutcomeHasher) {
             assert_eq!(message_from_pb(decoded_message).as_ref(), Ok(message));
         }
 
-        raft.persisted(output.mark);
+        raft.report_persisted(output.write_id);
         for entry in &output.committed {
-            if let Ok(Some(change)) = ConfChangeV2::of_entry(entry) {
+            if let Ok(Some(change)) = ConfChangeV2::from_entry(entry) {
                 // Raft rejects an invalid change and keeps running.
                 outcome.add(u64::from(raft.apply_conf_change(change).is_ok()));
             }
-            raft.applied(entry.index);
+            raft.report_applied(entry.index);
         }
     }
 }
@@ -178,14 +178,15 @@ fn message_to_pb(message: &Message) -> raftpb::Message {
 ///
 /// # Errors
 /// Fails if the type of the message or of one of its entries is unknown.
-fn message_from_pb(message: raftpb::Message) -> Result<Message, UnknownKind> {
+fn message_from_pb(message: raftpb::Message) -> Result<Message, UnknownRaftKind> {
     let number = message.r#type.unwrap_or_default();
-    let entries: Result<Vec<Entry>, UnknownKind> =
+    let entries: Result<Vec<Entry>, UnknownRaftKind> =
         message.entries.into_iter().map(entry_from_pb).collect();
     let snapshot = message.snapshot.map(snapshot_from_pb);
 
     Ok(Message {
-        kind: MessageKind::from_number(number).ok_or(UnknownKind { of: "message", number })?,
+        kind: MessageKind::from_number(number)
+            .ok_or(UnknownRaftKind { type_name: "message", number })?,
         to: MemberId(message.to.unwrap_or_default()),
         from: MemberId(message.from.unwrap_or_default()),
         term: Term(message.term.unwrap_or_default()),
@@ -239,7 +240,7 @@ mod tests {
         let unknown_message = raftpb::Message { r#type: Some(99), ..raftpb::Message::default() };
         assert_eq!(
             message_from_pb(unknown_message),
-            Err(UnknownKind { of: "message", number: 99 })
+            Err(UnknownRaftKind { type_name: "message", number: 99 })
         );
     }
 

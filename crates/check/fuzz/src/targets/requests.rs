@@ -106,7 +106,7 @@ fn handle_range(
     outcome: &mut OutcomeHasher,
 ) -> anyhow::Result<Vec<u8>> {
     let request: pb::RangeRequest = decode_request(bytes)?;
-    check::range(&request)?;
+    check::validate_range(&request)?;
     match member.machine.view().range(&request) {
         Ok(response) => outcome.add_size(response.kvs.len()),
         Err(error) => outcome.add_text(&error.to_string()),
@@ -121,10 +121,10 @@ fn handle_txn(
 ) -> anyhow::Result<Vec<u8>> {
     let request: pb::TxnRequest = decode_request(bytes)?;
     outcome.add_size(quota::txn_cost(&request) as usize);
-    check::txn(&request, TXN_OPS_DEFAULT)?;
+    check::validate_txn(&request, TXN_OPS_DEFAULT)?;
 
     if classify::is_read_only(&request) {
-        match classify::read_only_txn(&member.machine.view(), &request) {
+        match classify::execute_read_only_txn(&member.machine.view(), &request) {
             Ok(response) => outcome.add_size(response.responses.len()),
             Err(error) => outcome.add_text(&error.to_string()),
         }
@@ -136,12 +136,12 @@ fn encode_proposal(request_type: u8, bytes: Bytes) -> anyhow::Result<Vec<u8>> {
     Ok(match request_type {
         1 => {
             let request: pb::PutRequest = decode_request(bytes)?;
-            check::put(&request)?;
+            check::validate_put(&request)?;
             encode_request(1, |proposal| proposal.put = Some(request))
         }
         2 => {
             let request: pb::DeleteRangeRequest = decode_request(bytes)?;
-            check::delete_range(&request)?;
+            check::validate_delete_range(&request)?;
             encode_request(1, |proposal| proposal.delete_range = Some(request))
         }
         4 => {

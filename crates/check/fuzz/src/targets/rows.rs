@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_backend::Bucket;
-use mainstay_bolt::{Bolt, Options, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, WriteBatch};
 use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::etcdserverpb as pb;
@@ -21,7 +21,7 @@ use crate::test_machine::{DB_PATH, LEASE_ID, TestMachine, encode_request, put_re
 
 pub(crate) const TARGET: FuzzTarget = FuzzTarget { name: "rows", seed_inputs, run_input };
 
-const OPTIONS: Options = Options { page_size: 1024, no_sync: true };
+const OPTIONS: BoltOptions = BoltOptions { page_size: 1024, no_sync: true };
 
 fn seed_inputs() -> Vec<Vec<u8>> {
     let member = TestMachine::new().restart();
@@ -29,7 +29,7 @@ fn seed_inputs() -> Vec<Vec<u8>> {
     let mut key_rows = Vec::new();
     for (bucket_index, bucket) in Bucket::ALL.into_iter().enumerate() {
         for (key, value) in
-            member.machine.backend().rows_of(bucket).expect("the disk has no faults")
+            member.machine.backend().read_bucket(bucket).expect("the disk has no faults")
         {
             let mut row = vec![bucket_index as u8];
             write_length_prefixed(&mut row, &key);
@@ -110,7 +110,7 @@ fn run_input(input: &[u8]) -> u64 {
     }
 
     let revision = member.machine.view().revision();
-    let (applied_index, _) = member.machine.applied();
+    let (applied_index, _) = member.machine.last_applied();
     if applied_index.0 > u64::MAX / 2 {
         // No log gets this long, so startup would reject the database when it compares the
         // applied index with the WAL.

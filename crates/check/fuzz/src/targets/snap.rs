@@ -25,7 +25,7 @@ const SNAP_DIR: &str = "/snap";
 fn sample_membership() -> Membership {
     let mut membership = Membership::default();
     for id in [7, 9] {
-        membership.apply(mainstay_membership::Change::Add(Member {
+        membership.apply(mainstay_membership::MembershipChange::Add(Member {
             id: MemberId(id),
             name: format!("m{id}"),
             peer_urls: vec!["http://127.0.0.1:2380".into()],
@@ -34,7 +34,7 @@ fn sample_membership() -> Membership {
         }));
     }
 
-    membership.apply(mainstay_membership::Change::Remove(MemberId(9)));
+    membership.apply(mainstay_membership::MembershipChange::Remove(MemberId(9)));
     membership.set_version(Version::major_minor(3, 5));
     membership
 }

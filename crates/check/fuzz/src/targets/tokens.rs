@@ -10,7 +10,7 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use bytes::Bytes;
 use mainstay_client_api::fuzz_targets;
-use mainstay_credentials::{Jwt, SimpleTokens, TokenKind, fingerprint, token_index};
+use mainstay_credentials::{JwtProvider, SimpleTokens, TokenKind, token_fingerprint, token_index};
 use mainstay_proto::{Message as _, descriptors, etcdserverpb as pb};
 use mainstay_types::base64;
 use serde_json::Value;
@@ -29,7 +29,7 @@ const AUTHENTICATE_RPC: &str = "/etcdserverpb.Auth/Authenticate";
 /// Token providers, and the tokens that they have issued.
 struct TokenIssuers {
     simple_tokens: SimpleTokens,
-    signers: [Jwt; 2],
+    signers: [JwtProvider; 2],
     signed_tokens: [String; 2],
 }
 
@@ -56,7 +56,7 @@ fn token_issuers() -> &'static TokenIssuers {
     })
 }
 
-fn load_jwt_signer(method: &str, key: &[u8]) -> Jwt {
+fn load_jwt_signer(method: &str, key: &[u8]) -> JwtProvider {
     let path =
         tempfile::NamedTempFile::new().expect("a temporary file can be created").into_temp_path();
     std::fs::write(&path, key).expect("the temporary file is writable");
@@ -65,7 +65,7 @@ fn load_jwt_signer(method: &str, key: &[u8]) -> Jwt {
     let Ok((TokenKind::Jwt(options), _)) = TokenKind::parse(&auth_token_flag, |_| None) else {
         panic!("cannot parse {auth_token_flag}")
     };
-    Jwt::load(options).expect("the key type is supported")
+    JwtProvider::load(options).expect("the key type is supported")
 }
 
 fn seed_inputs() -> Vec<Vec<u8>> {
@@ -102,8 +102,9 @@ fn run_input(input: &[u8]) -> u64 {
         2 => check_jwt_claims(rest, &mut outcome),
         3 => check_authenticate_request(rest, &mut outcome),
         _ => {
-            let descriptor = descriptors::call(AUTHENTICATE_RPC).expect("the RPC exists").input();
-            match mainstay_proto_json::read(&descriptor, rest, 4_096) {
+            let descriptor =
+                descriptors::method_descriptor(AUTHENTICATE_RPC).expect("the RPC exists").input();
+            match mainstay_proto_json::json_to_proto(&descriptor, rest, 4_096) {
                 Ok(message) => check_authenticate_request(&message, &mut outcome),
                 Err(error) => outcome.add_text(&error.to_string()),
             }
@@ -123,10 +124,10 @@ fn check_headers(text: &[u8], outcome: &mut OutcomeHasher) {
         })
         .collect();
 
-    for api in fuzz_targets::Api::ALL {
-        let (token, accepts_certificate) = fuzz_targets::credentials(api, &headers);
+    for api in fuzz_targets::ClientProtocol::ALL {
+        let (token, accepts_certificate) = fuzz_targets::extract_credentials(api, &headers);
         outcome.add(u64::from(token.is_some()) << 1 | u64::from(accepts_certificate));
-        assert!(!accepts_certificate || api == fuzz_targets::Api::Grpc);
+        assert!(!accepts_certificate || api == fuzz_targets::ClientProtocol::Grpc);
 
         let Some(token) = token.filter(|token| !token.is_empty()) else { continue };
         let contains_token =
@@ -141,11 +142,11 @@ fn check_headers(text: &[u8], outcome: &mut OutcomeHasher) {
 
 fn check_token(token: &str, outcome: &mut OutcomeHasher) {
     let issuers = token_issuers();
-    let user = issuers.simple_tokens.user_of(token, NOW);
+    let user = issuers.simple_tokens.authenticate(token, NOW);
     assert_eq!(user.is_some(), token == SIMPLE_TOKEN, "{token:?}");
     outcome.add(token_index(token).map_or(0, |index| 1 + u64::from(index > 17)));
     assert!(
-        !fingerprint(token).contains(token) || token.len() < 6,
+        !token_fingerprint(token).contains(token) || token.len() < 6,
         "the fingerprint reveals {token:?}"
     );
 
@@ -188,7 +189,7 @@ fn check_jwt_claims(text: &[u8], outcome: &mut OutcomeHasher) {
             );
             outcome.add(
                 u64::from(verified_claims.revision > 7) << 1
-                    | u64::from(verified_claims.password.is_some()),
+                    | u64::from(verified_claims.password_fingerprint.is_some()),
             );
         }
     }

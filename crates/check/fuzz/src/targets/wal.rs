@@ -11,7 +11,7 @@ use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
-use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, read, valid_snapshots};
+use mainstay_wal::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, read, valid_snapshots};
 
 use crate::FuzzTarget;
 use crate::input::{InputReader, write_length_prefixed};
@@ -36,7 +36,7 @@ fn entry(index: u64, data: &[u8]) -> Entry {
 /// Returns a disk with a valid WAL of one or more segments.
 fn disk_with_wal(entry_count: u64, data: &[u8]) -> SimDisk {
     let disk = SimDisk::new(1);
-    let metadata = Metadata { member: MemberId(7), cluster: ClusterId(8) };
+    let metadata = WalMetadata { member: MemberId(7), cluster: ClusterId(8) };
     let shared_disk = Arc::new(disk.clone());
     let mut wal = Wal::create_with(shared_disk, Path::new(WAL_DIR), metadata, OPTIONS)
         .expect("a new WAL can be created");

@@ -76,8 +76,12 @@ fn run_input(input: &[u8]) -> u64 {
         assert_eq!(unchunked_output, chunked_output, "the chunk size changed the result");
         outcome.add_size(unchunked_output.len().abs_diff(bytes.len()));
     } else {
-        let unchunked_output = fuzz_targets::websocket(bytes, total_len, MESSAGE_BYTES_MAX);
-        assert_eq!(unchunked_output, fuzz_targets::websocket(bytes, chunk_len, MESSAGE_BYTES_MAX));
+        let unchunked_output =
+            fuzz_targets::decode_websocket_frames(bytes, total_len, MESSAGE_BYTES_MAX);
+        assert_eq!(
+            unchunked_output,
+            fuzz_targets::decode_websocket_frames(bytes, chunk_len, MESSAGE_BYTES_MAX)
+        );
         let (frames, close_code) = unchunked_output;
         assert!(frames.iter().all(|frame| frame.len() <= MESSAGE_BYTES_MAX));
         outcome.add_size(frames.len());

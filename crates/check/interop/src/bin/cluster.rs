@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use clap::{Parser, ValueEnum};
-use mainstay_interop::cluster::scenarios::{self, Rounds};
-use mainstay_interop::cluster::{Implementation, Report};
+use mainstay_interop::cluster::scenarios::{self, FaultRounds};
+use mainstay_interop::cluster::{ClusterLoadReport, Implementation};
 
 /// Default range for the duration of a pause or a partition, in milliseconds.
 const FAULT_DURATION_MS: std::ops::Range<u64> = 3_000..10_000;
@@ -53,19 +53,21 @@ enum Scenario {
 fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
     let args = ClusterArgs::parse();
-    let plan = Rounds {
+    let plan = FaultRounds {
         seed: args.seed,
         implementations: alternate_implementations(args.seed, args.size),
         count: args.times,
-        duration: args.lasts.map_or(FAULT_DURATION_MS, |duration_ms| duration_ms..duration_ms + 1),
-        only: args.fault.map(|name| name.parse()).transpose()?,
+        duration_ms: args
+            .lasts
+            .map_or(FAULT_DURATION_MS, |duration_ms| duration_ms..duration_ms + 1),
+        fixed_fault: args.fault.map(|name| name.parse()).transpose()?,
         on_hosts: args.hosts,
     };
 
     let start = Instant::now();
     let report = match args.scene {
-        Scenario::Roll => scenarios::roll(args.seed, args.size, args.writes),
-        Scenario::Rounds => scenarios::rounds(&plan),
+        Scenario::Roll => scenarios::run_rolling_swap(args.seed, args.size, args.writes),
+        Scenario::Rounds => scenarios::run_fault_rounds(&plan),
     };
     print_report(args.scene, args.seed, &start, &report.context("a peer is missing")?)
 }
@@ -74,7 +76,15 @@ fn main() -> anyhow::Result<()> {
 fn alternate_implementations(seed: u64, size: usize) -> Vec<Implementation> {
     let is_mainstay = |member: usize| (member as u64 + seed).is_multiple_of(2);
     (0..size)
-        .map(|member| if is_mainstay(member) { Implementation::Ours } else { Implementation::Go })
+        .map(
+            |member| {
+                if is_mainstay(member) {
+                    Implementation::Mainstay
+                } else {
+                    Implementation::Upstream
+                }
+            },
+        )
         .collect()
 }
 
@@ -82,12 +92,17 @@ fn print_report(
     scenario: Scenario,
     seed: u64,
     start: &Instant,
-    report: &Report,
+    report: &ClusterLoadReport,
 ) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout();
-    for (message, count) in &report.failure_texts {
+    for (message, count) in &report.failure_counts {
         writeln!(stdout, "{count:8} {message}")?;
     }
-    writeln!(stdout, "{scenario:?}, seed {seed}, {:?}: {}", start.elapsed(), report.line())?;
+    writeln!(
+        stdout,
+        "{scenario:?}, seed {seed}, {:?}: {}",
+        start.elapsed(),
+        report.summary_line()
+    )?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use mainstay_interop::differential::{Pairing, Plan, run};
+use mainstay_interop::differential::{DifferentialPlan, ImplementationPair, run};
 
 /// Compares the responses of Mainstay and the real etcd to random operations.
 #[derive(Parser)]
@@ -37,15 +37,19 @@ struct DifferentialArgs {
 fn main() -> ExitCode {
     mainstay_testing::enable_soak();
     let DifferentialArgs { ops, seed, pairs, episode, shrink } = DifferentialArgs::parse();
-    let pairing = Pairing::OURS_AND_REAL;
+    let pairing = ImplementationPair::MAINSTAY_AND_UPSTREAM;
     let shrink_time = Duration::from_secs(shrink);
-    let plan = Plan { pairing, seed, ops, episode, pairs, shrink_time };
+    let plan =
+        DifferentialPlan { pairing, seed, ops, ops_per_episode: episode, pairs, shrink_time };
 
     let Some(report) = run(plan, print_line) else { return ExitCode::from(2) };
 
-    print_line(&report.tally.to_string());
+    print_line(&report.stats.to_string());
     let last_seed = plan.seed.wrapping_add(report.seeds.saturating_sub(1));
-    print_line(&format!("{report}; seeds {}..={last_seed}, {} each", plan.seed, plan.episode));
+    print_line(&format!(
+        "{report}; seeds {}..={last_seed}, {} each",
+        plan.seed, plan.ops_per_episode
+    ));
     if report.differences.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::time::Instant;
 
 use clap::Parser;
-use mainstay_interop::{CrashLoop, Directory, Kind, Start};
+use mainstay_interop::{CrashLoop, EtcdKind, LaunchSpec, TestDirectory};
 
 /// Upper limit of the random number of acknowledgements before a kill.
 const OPS_PER_RUN_MAX: u64 = 3_000;
@@ -28,9 +28,10 @@ struct KillArgs {
 fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
     let KillArgs { times, seed, real: use_upstream } = KillArgs::parse();
-    let kind = if use_upstream { Kind::Real } else { Kind::Ours };
-    let directory = Directory::new("kill-long");
-    let spec = Start::new(kind, &directory.path().join("m.etcd")).flag("--snapshot-count=1000");
+    let kind = if use_upstream { EtcdKind::Upstream } else { EtcdKind::Mainstay };
+    let directory = TestDirectory::new("kill-long");
+    let spec =
+        LaunchSpec::new(kind, &directory.path().join("m.etcd")).flag("--snapshot-count=1000");
     let mut crash_loop = CrashLoop::new(seed, spec);
 
     let start = Instant::now();
@@ -48,7 +49,7 @@ fn main() -> anyhow::Result<()> {
                 "{} kills, {:?}, {:?}",
                 round + 1,
                 start.elapsed(),
-                crash_loop.figures()
+                crash_loop.stats()
             )?;
         }
     }
@@ -58,7 +59,7 @@ fn main() -> anyhow::Result<()> {
         stdout,
         "seed {seed}: {times} kills held, {:?}: {:?}",
         start.elapsed(),
-        crash_loop.figures()
+        crash_loop.stats()
     )?;
     Ok(())
 }

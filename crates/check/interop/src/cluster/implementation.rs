@@ -8,9 +8,9 @@ use std::sync::Mutex;
 
 use mainstay_testing::own_programs;
 
-use crate::{RealProgram, missing, our_program, real_program, tool};
+use crate::{UpstreamBinary, find_tool, find_upstream_binary, mainstay_binary, report_missing};
 
-/// Environment variable that selects the upstream version; see [`RealVersion`].
+/// Environment variable that selects the upstream version; see [`UpstreamVersion`].
 const VERSION_VARIABLE: &str = "MAINSTAY_MIXED_WITH";
 /// Environment variable with the path of the newest etcd 3.5 that the tests support.
 const NEWEST_35_PATH_VARIABLE: &str = "MAINSTAY_ETCD_35";
@@ -19,19 +19,17 @@ const NEWEST_35_PATH_VARIABLE: &str = "MAINSTAY_ETCD_35";
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Implementation {
     /// Mainstay, built from this workspace.
-    // RENAME Ours=Mainstay
-    Ours,
-    /// Upstream etcd, in the version selected by [`RealVersion::of_this_run`].
-    // RENAME Go=Upstream
-    Go,
+    Mainstay,
+    /// Upstream etcd, in the version selected by [`UpstreamVersion::of_this_run`].
+    Upstream,
 }
 
 /// Writes the label used in member logs and progress output.
 impl fmt::Debug for Implementation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Implementation::Ours => "Ours",
-            Implementation::Go => "Go",
+            Implementation::Mainstay => "Ours",
+            Implementation::Upstream => "Go",
         })
     }
 }
@@ -44,8 +42,8 @@ impl Implementation {
     /// set.
     pub fn binary(self) -> Option<PathBuf> {
         match self {
-            Implementation::Ours => Some(our_program("etcd")),
-            Implementation::Go => RealVersion::of_this_run().binary(),
+            Implementation::Mainstay => Some(mainstay_binary("etcd")),
+            Implementation::Upstream => UpstreamVersion::from_env().binary(),
         }
     }
 
@@ -53,16 +51,15 @@ impl Implementation {
     #[must_use]
     pub fn other(self) -> Implementation {
         match self {
-            Implementation::Ours => Implementation::Go,
-            Implementation::Go => Implementation::Ours,
+            Implementation::Mainstay => Implementation::Upstream,
+            Implementation::Upstream => Implementation::Mainstay,
         }
     }
 }
 
 /// Version of upstream etcd to test against, selected by `MAINSTAY_MIXED_WITH`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME RealVersion=UpstreamVersion
-pub enum RealVersion {
+pub enum UpstreamVersion {
     /// etcd 3.5.16, the default.
     V3516,
     /// `newest`: the etcd 3.5 binary that `MAINSTAY_ETCD_35` points to.
@@ -73,18 +70,17 @@ pub enum RealVersion {
     V37,
 }
 
-impl RealVersion {
+impl UpstreamVersion {
     /// Reads the version from `MAINSTAY_MIXED_WITH`.
     ///
     /// # Panics
     /// Panics if the variable has an unknown value.
-    // RENAME of_this_run=from_env
-    pub fn of_this_run() -> RealVersion {
+    pub fn from_env() -> UpstreamVersion {
         match std::env::var(VERSION_VARIABLE).as_deref() {
-            Err(_) => RealVersion::V3516,
-            Ok("newest") => RealVersion::Newest35,
-            Ok("3.6") => RealVersion::V36,
-            Ok("3.7") => RealVersion::V37,
+            Err(_) => UpstreamVersion::V3516,
+            Ok("newest") => UpstreamVersion::Newest35,
+            Ok("3.6") => UpstreamVersion::V36,
+            Ok("3.7") => UpstreamVersion::V37,
             Ok(other) => panic!("{VERSION_VARIABLE} is {other:?}; newest, 3.6 and 3.7 are known"),
         }
     }
@@ -92,9 +88,9 @@ impl RealVersion {
     /// Returns the cluster version as `major.minor`.
     pub fn cluster_version(self) -> &'static str {
         match self {
-            RealVersion::V3516 | RealVersion::Newest35 => "3.5",
-            RealVersion::V36 => "3.6",
-            RealVersion::V37 => "3.7",
+            UpstreamVersion::V3516 | UpstreamVersion::Newest35 => "3.5",
+            UpstreamVersion::V36 => "3.6",
+            UpstreamVersion::V37 => "3.7",
         }
     }
 
@@ -105,9 +101,8 @@ impl RealVersion {
 
     /// Returns whether this version applies some entries differently while authentication is on
     /// (before 3.5.33, 3.6.14 and 3.7.1).
-    // RENAME applies_differently=has_legacy_auth_apply
-    pub fn applies_differently(self) -> bool {
-        matches!(self, RealVersion::V3516 | RealVersion::Newest35)
+    pub fn has_legacy_auth_apply(self) -> bool {
+        matches!(self, UpstreamVersion::V3516 | UpstreamVersion::Newest35)
     }
 
     /// Returns the path of the `etcd` binary, or `None` after recording that it is missing.
@@ -116,10 +111,10 @@ impl RealVersion {
     /// Panics under the same conditions as [`Implementation::binary`].
     pub fn binary(self) -> Option<PathBuf> {
         match self {
-            RealVersion::V3516 => real_program(RealProgram::Etcd),
-            RealVersion::Newest35 => find_newest_35(),
-            RealVersion::V36 => build_upstream_member("v36", "3.6.17"),
-            RealVersion::V37 => build_upstream_member("v37", "3.7.4"),
+            UpstreamVersion::V3516 => find_upstream_binary(UpstreamBinary::Etcd),
+            UpstreamVersion::Newest35 => find_newest_35(),
+            UpstreamVersion::V36 => build_upstream_member("v36", "3.6.17"),
+            UpstreamVersion::V37 => build_upstream_member("v37", "3.7.4"),
         }
     }
 }
@@ -128,7 +123,7 @@ fn find_newest_35() -> Option<PathBuf> {
     let path =
         std::env::var_os(NEWEST_35_PATH_VARIABLE).map(PathBuf::from).filter(|path| path.is_file());
     let Some(path) = path else {
-        missing(NEWEST_35_PATH_VARIABLE, "let it name the newest etcd 3.5");
+        report_missing(NEWEST_35_PATH_VARIABLE, "let it name the newest etcd 3.5");
         return None;
     };
     assert_version(&path, "3.5.");
@@ -140,7 +135,7 @@ fn find_newest_35() -> Option<PathBuf> {
 fn build_upstream_member(module: &str, version: &str) -> Option<PathBuf> {
     static BUILT_BINARIES: Mutex<BTreeMap<String, PathBuf>> = Mutex::new(BTreeMap::new());
 
-    let go = tool("go")?;
+    let go = find_tool("go")?;
     let mut binaries = BUILT_BINARIES.lock().expect("an earlier Go build panicked");
     let path = binaries.entry(version.to_owned()).or_insert_with(|| {
         let directory =

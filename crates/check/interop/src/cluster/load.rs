@@ -1,7 +1,7 @@
 //! Generates load on a whole cluster and verifies the results.
 //!
 //! Each member has writers and a reader, and one watcher moves from member to member.
-//! [`Load::finish`] checks that
+//! [`ClusterLoad::finish`] checks that
 //!
 //! * each acknowledged write appears in the history exactly once, in full, at its revision;
 //! * each unacknowledged write appears at most once, and nothing else changed the load's keys;
@@ -9,7 +9,7 @@
 //! * every read matches the history at its revision;
 //! * the watcher saw every revision once and in order, and all members end with the same history;
 //! * requests fail only during an election or on a member that is being disrupted (see
-//!   [`Load::allow_failures`]).
+//!   [`ClusterLoad::allow_failures`]).
 
 mod check;
 mod clients;
@@ -23,11 +23,11 @@ use std::time::Duration;
 use anyhow::anyhow;
 use tokio::sync::mpsc;
 
-use super::{Cluster, TIMEOUT};
+use super::{ProcessCluster, TIMEOUT};
 use crate::load::observe::ChangeHistory;
 use record::{LoadRecord, ReplyTimes};
 
-pub use check::Report;
+pub use check::ClusterLoadReport;
 
 /// Prefix of every key that the load writes.
 const PREFIX: &str = "load/";
@@ -57,8 +57,8 @@ fn is_connection_lost(message: &str) -> bool {
 
 /// Records each member's current term, to detect elections before the first or after the last
 /// reply.
-fn record_terms(record: &Mutex<LoadRecord>, cluster: &mut Cluster) {
-    for member in cluster.running() {
+fn record_terms(record: &Mutex<LoadRecord>, cluster: &mut ProcessCluster) {
+    for member in cluster.running_members() {
         let term = cluster
             .eventually("the member reports its status", |cluster| cluster.status(member).ok())
             .term;
@@ -80,7 +80,7 @@ struct LoadTarget {
 }
 
 impl LoadTarget {
-    fn new(cluster: &Cluster, member: usize) -> LoadTarget {
+    fn new(cluster: &ProcessCluster, member: usize) -> LoadTarget {
         LoadTarget { member, endpoint: cluster.nodes[member].endpoint() }
     }
 }
@@ -96,8 +96,7 @@ enum LoadCommand {
 }
 
 /// Handle to a workload that runs against a cluster on a background thread.
-// RENAME Load=ClusterLoad
-pub struct Load {
+pub struct ClusterLoad {
     record: Arc<Mutex<LoadRecord>>,
     commands: mpsc::UnboundedSender<LoadCommand>,
     thread: JoinHandle<anyhow::Result<ChangeHistory>>,
@@ -105,18 +104,18 @@ pub struct Load {
     clients_stopped: mpsc::UnboundedReceiver<()>,
 }
 
-impl Load {
+impl ClusterLoad {
     /// Starts a load on all running members, which must be voters. The same seed produces the same
     /// operations, as far as timing allows. If `should_compact` is set, the load also compacts the
     /// history periodically.
     ///
     /// # Panics
     /// Panics if the thread cannot be spawned or a member does not reply.
-    pub fn start(seed: u64, cluster: &mut Cluster, should_compact: bool) -> Load {
-        let members = cluster.running();
+    pub fn start(seed: u64, cluster: &mut ProcessCluster, should_compact: bool) -> ClusterLoad {
+        let members = cluster.running_members();
         let first_member = members[0];
         let initial_revision = cluster.eventually("the initial revision is readable", |cluster| {
-            cluster.linearizable(first_member).ok()
+            cluster.read_linearizable_revision(first_member).ok()
         });
         let record = Arc::new(Mutex::new(LoadRecord::new(initial_revision)));
         record_terms(&record, cluster);
@@ -139,7 +138,7 @@ impl Load {
                 clients::run(seed, shared_record, command_receiver, stopped_sender, should_compact);
             local_set.block_on(&runtime, workload)
         });
-        Load { record, commands, thread, clients_stopped }
+        ClusterLoad { record, commands, thread, clients_stopped }
     }
 
     fn with_record<T>(&self, action: impl FnOnce(&mut LoadRecord) -> T) -> T {
@@ -147,12 +146,12 @@ impl Load {
     }
 
     /// Adds writers and a reader for `member`.
-    pub fn add_member(&self, cluster: &Cluster, member: usize) {
-        // If the load has failed, [`Load::finish`] reports the reason.
+    pub fn add_member(&self, cluster: &ProcessCluster, member: usize) {
+        // If the load has failed, [`ClusterLoad::finish`] reports the reason.
         let _ = self.commands.send(LoadCommand::AddMember(LoadTarget::new(cluster, member)));
     }
 
-    /// Tolerates failed requests to `member` until [`Load::forbid_failures`] is called.
+    /// Tolerates failed requests to `member` until [`ClusterLoad::forbid_failures`] is called.
     pub fn allow_failures(&self, member: usize) {
         self.with_record(|record| record.allow_failures(member));
     }
@@ -171,8 +170,7 @@ impl Load {
     }
 
     /// Returns the number of requests to `member` whose connection broke before the reply.
-    // RENAME cut_short=lost_reply_count
-    pub fn cut_short(&self, member: usize) -> usize {
+    pub fn lost_reply_count(&self, member: usize) -> usize {
         self.with_record(|record| {
             let failures = record.failures.iter().filter(|failure| failure.member == member);
             failures.filter(|failure| is_connection_lost(&failure.message)).count()
@@ -183,8 +181,7 @@ impl Load {
     ///
     /// Requests sent long before the shutdown do not count, because an upstream leader drops
     /// forwarded requests while it transfers leadership.
-    // RENAME stuck=hung_request_count
-    pub fn stuck(&self, member: usize) -> usize {
+    pub fn hung_request_count(&self, member: usize) -> usize {
         self.with_record(|record| {
             let failures = record.failures.iter().filter(|failure| failure.member == member);
             let hung_requests = failures.filter(|failure| {
@@ -197,8 +194,7 @@ impl Load {
     }
 
     /// Returns the number of acknowledged writes.
-    // RENAME acknowledged=acknowledged_writes
-    pub fn acknowledged(&self) -> usize {
+    pub fn acknowledged_writes(&self) -> usize {
         self.with_record(|record| record.acknowledged_writes)
     }
 
@@ -206,13 +202,12 @@ impl Load {
     ///
     /// # Panics
     /// Panics if the writes are not acknowledged in time.
-    // RENAME wait_for=wait_for_writes
-    pub fn wait_for(&self, cluster: &mut Cluster, count: usize) {
-        let target_count = self.acknowledged() + count;
+    pub fn wait_for_writes(&self, cluster: &mut ProcessCluster, count: usize) {
+        let target_count = self.acknowledged_writes() + count;
         cluster.eventually(&format!("{count} more writes are acknowledged"), |_| {
             assert!(!self.thread.is_finished(), "the load thread exited early");
             self.with_record(|record| record.speed_up(None));
-            (self.acknowledged() >= target_count).then_some(())
+            (self.acknowledged_writes() >= target_count).then_some(())
         });
     }
 
@@ -220,8 +215,7 @@ impl Load {
     ///
     /// # Panics
     /// Panics if the writes are not acknowledged in time.
-    // RENAME wait_for_member=wait_for_writes_via
-    pub fn wait_for_member(&self, cluster: &mut Cluster, member: usize, count: usize) {
+    pub fn wait_for_writes_via(&self, cluster: &mut ProcessCluster, member: usize, count: usize) {
         let count_writes = || {
             self.with_record(|record| {
                 record.acknowledged_writes_by_member.get(&member).copied().unwrap_or(0)
@@ -242,7 +236,7 @@ impl Load {
     ///
     /// # Panics
     /// Panics if the members do not catch up or their data differs.
-    pub fn finish(mut self, cluster: &mut Cluster) -> anyhow::Result<Report> {
+    pub fn finish(mut self, cluster: &mut ProcessCluster) -> anyhow::Result<ClusterLoadReport> {
         // Sending fails only if the thread has exited, in which case `join` reports the reason.
         let _ = self.commands.send(LoadCommand::StopClients);
         cluster.runtime.block_on(async {
@@ -251,7 +245,7 @@ impl Load {
 
         let final_revision = cluster.check_equal_hashes();
         record_terms(&self.record, cluster);
-        for period in &cluster.failed_go_transfers {
+        for period in &cluster.failed_upstream_transfers {
             for member in 0..cluster.nodes.len() {
                 self.with_record(|record| record.allow_failures_during(member, period));
             }
@@ -261,7 +255,7 @@ impl Load {
         let watched_history = self.thread.join().map_err(|_| anyhow!("the load panicked"))??;
         let record = self.record.lock().map_err(|_| anyhow!("the load panicked"))?;
 
-        for member in cluster.running() {
+        for member in cluster.running_members() {
             let endpoint = cluster.nodes[member].endpoint();
             let start_revision = record.compact_revision + 1;
             let member_history = cluster

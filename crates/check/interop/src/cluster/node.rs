@@ -7,16 +7,15 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_testing::Hosts;
+use mainstay_testing::SimulatedHosts;
 use mainstay_testing::TIMEOUT;
 
-use super::{Implementation, RealVersion};
+use super::{Implementation, UpstreamVersion};
 use crate::secrets;
 use crate::signal::{self, Signal};
 
 /// A member's addresses and data directory, and its process while it is running.
-// RENAME Node=ClusterNode
-pub struct Node {
+pub struct ClusterNode {
     /// Member name, passed as `--name`.
     pub name: String,
     /// Implementation to run the next time the member starts.
@@ -39,22 +38,22 @@ pub struct Node {
     /// Flags that are passed only when the member runs Mainstay.
     pub(super) mainstay_flags: Vec<String>,
     /// The simulated hosts and this member's index among them, if it has its own host.
-    host: Option<(Arc<Hosts>, usize)>,
+    host: Option<(Arc<SimulatedHosts>, usize)>,
     child: Option<Child>,
     is_paused: bool,
     /// Offset in the log file at which the output of the latest run begins.
     log_offset: u64,
 }
 
-impl Node {
+impl ClusterNode {
     pub(super) fn new(
         name: &str,
         implementation: Implementation,
         data_dir: PathBuf,
         flags: Vec<String>,
-    ) -> Node {
+    ) -> ClusterNode {
         let (client_port, peer_port) = crate::free_ports();
-        Node {
+        ClusterNode {
             name: name.to_owned(),
             implementation,
             binary: None,
@@ -75,7 +74,7 @@ impl Node {
     }
 
     /// Makes the member run on one of the simulated hosts.
-    pub(super) fn assign_host(&mut self, hosts: &Arc<Hosts>, host_index: usize) {
+    pub(super) fn assign_host(&mut self, hosts: &Arc<SimulatedHosts>, host_index: usize) {
         self.address = hosts.address(host_index);
         self.host = Some((Arc::clone(hosts), host_index));
     }
@@ -91,14 +90,12 @@ impl Node {
     }
 
     /// Returns the data directory.
-    // RENAME dir=data_dir
-    pub fn dir(&self) -> &std::path::Path {
+    pub fn data_dir(&self) -> &std::path::Path {
         &self.data_dir
     }
 
     /// Returns whether the member was started and has not been seen to exit since.
-    // RENAME runs=is_running
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
@@ -147,13 +144,13 @@ impl Node {
             .arg(format!("--initial-advertise-peer-urls={}", self.peer_url()))
             .args(&self.flags)
             .args(extra_flags)
-            .envs(mainstay_testing::go_variables());
-        if self.implementation == Implementation::Ours {
+            .envs(mainstay_testing::go_env_vars());
+        if self.implementation == Implementation::Mainstay {
             command.args(&self.mainstay_flags);
         }
 
-        let has_stable_flag_name = self.implementation == Implementation::Ours
-            || RealVersion::of_this_run().cluster_version() > "3.5";
+        let has_stable_flag_name = self.implementation == Implementation::Mainstay
+            || UpstreamVersion::from_env().cluster_version() > "3.5";
         let catchup_entries = self.snapshot_catchup_entries;
         if catchup_entries != 0 {
             if has_stable_flag_name {
@@ -172,7 +169,7 @@ impl Node {
         String::from_utf8_lossy(&contents[offset..]).into_owned()
     }
 
-    /// Returns the last lines of [`Node::log`], for error messages.
+    /// Returns the last lines of [`ClusterNode::log`], for error messages.
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
@@ -189,8 +186,7 @@ impl Node {
     }
 
     /// Returns the exit status if the process has exited. The status is returned only once.
-    // RENAME ended=try_wait
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
         let status = self.child.as_mut()?.try_wait().expect("failed to poll the child process")?;
         self.child = None;
         Some(status)
@@ -200,7 +196,7 @@ impl Node {
     pub(super) fn wait_for_exit(&mut self) -> ExitStatus {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            if let Some(status) = self.ended() {
+            if let Some(status) = self.try_wait() {
                 return status;
             }
             assert!(Instant::now() < deadline, "{} did not exit:\n{}", self.name, self.log_tail());
@@ -221,8 +217,7 @@ impl Node {
     }
 
     /// Returns whether the process is paused.
-    // RENAME paused=is_paused
-    pub fn paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         self.is_paused
     }
 
@@ -237,10 +232,10 @@ impl Node {
     }
 }
 
-impl Drop for Node {
+impl Drop for ClusterNode {
     fn drop(&mut self) {
         self.kill();
-        if self.implementation == Implementation::Ours {
+        if self.implementation == Implementation::Mainstay {
             secrets::assert_no_password_logged(&self.log_path());
         }
     }

@@ -19,32 +19,31 @@ use tokio::sync::watch;
 type CutLinks = BTreeSet<(usize, usize)>;
 
 /// The relays of one cluster, one per member, and the links that are currently cut.
-// RENAME Relays=PeerRelays
-pub struct Relays {
+pub struct PeerRelays {
     cut_links: watch::Sender<CutLinks>,
     members_by_pid: Arc<Mutex<BTreeMap<u32, usize>>>,
     runtime: tokio::runtime::Runtime,
 }
 
-impl Default for Relays {
-    fn default() -> Relays {
-        Relays::new()
+impl Default for PeerRelays {
+    fn default() -> PeerRelays {
+        PeerRelays::new()
     }
 }
 
-impl Relays {
+impl PeerRelays {
     /// Creates an empty set of relays with its own runtime.
     ///
     /// # Panics
     /// Panics if the runtime's thread cannot be spawned.
-    pub fn new() -> Relays {
+    pub fn new() -> PeerRelays {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("failed to build the Tokio runtime");
         let members_by_pid = Arc::new(Mutex::new(BTreeMap::new()));
-        Relays { cut_links: watch::Sender::new(CutLinks::new()), members_by_pid, runtime }
+        PeerRelays { cut_links: watch::Sender::new(CutLinks::new()), members_by_pid, runtime }
     }
 
     /// Starts a relay that forwards to `member` on `peer_port`. Returns the relay's own port, which

@@ -4,10 +4,10 @@ use std::future::Future;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use mainstay_client::{Client, Options};
+use mainstay_client::{Client, ClientOptions};
 use mainstay_proto::etcdserverpb as pb;
 
-use super::{Cluster, Node};
+use super::{ClusterNode, ProcessCluster};
 
 /// Client-side timeout, far longer than the members' own. Without it, a `MoveLeader` request whose
 /// transfer was lost would never return.
@@ -15,8 +15,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The fields of a `Status` response that tests use.
 #[derive(Clone, Debug)]
-// RENAME NodeStatus=ClusterNodeStatus
-pub struct NodeStatus {
+pub struct ClusterNodeStatus {
     /// ID of the member that responded.
     pub id: u64,
     /// ID of the leader, or 0 if the member knows of none.
@@ -26,17 +25,15 @@ pub struct NodeStatus {
     /// Revision of the store.
     pub revision: i64,
     /// Index of the last applied Raft entry.
-    // RENAME applied=applied_index
-    pub applied: u64,
+    pub applied_index: u64,
     /// Whether the member is a learner.
-    // RENAME learner=is_learner
-    pub learner: bool,
+    pub is_learner: bool,
 }
 
 /// Sends one request over a new connection.
 async fn query<T, F>(
     endpoint: String,
-    options: Options,
+    options: ClientOptions,
     send_request: impl FnOnce(Client) -> F,
 ) -> anyhow::Result<T>
 where
@@ -53,7 +50,7 @@ fn require_header(header: Option<pb::ResponseHeader>) -> Result<pb::ResponseHead
     header.ok_or_else(|| tonic::Status::internal("an answer without a header"))
 }
 
-impl Cluster {
+impl ProcessCluster {
     /// Connects to `member` and passes the client to `send_request`.
     ///
     /// # Errors
@@ -66,16 +63,15 @@ impl Cluster {
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
-        let options = Options { login: self.login.clone(), ..crate::patient::options() };
+        let options = ClientOptions { login: self.login.clone(), ..crate::patient::options() };
         self.runtime.block_on(query(self.nodes[member].endpoint(), options, send_request))
     }
 
     /// Sends a linearizable read to `member` and returns the current revision.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Cluster::query`].
-    // RENAME linearizable=read_linearizable_revision
-    pub fn linearizable(&self, member: usize) -> anyhow::Result<i64> {
+    /// Fails under the same conditions as [`ProcessCluster::query`].
+    pub fn read_linearizable_revision(&self, member: usize) -> anyhow::Result<i64> {
         self.query(member, |client| async move {
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
             let response = client.kv().range(request).await?.into_inner();
@@ -86,26 +82,25 @@ impl Cluster {
     /// Returns the status of `member`.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Cluster::query`].
-    pub fn status(&self, member: usize) -> anyhow::Result<NodeStatus> {
+    /// Fails under the same conditions as [`ProcessCluster::query`].
+    pub fn status(&self, member: usize) -> anyhow::Result<ClusterNodeStatus> {
         self.query(member, |client| async move {
             let response = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
             let header = require_header(response.header)?;
-            Ok(NodeStatus {
+            Ok(ClusterNodeStatus {
                 id: header.member_id,
                 leader: response.leader,
                 term: response.raft_term,
                 revision: header.revision,
-                applied: response.raft_applied_index,
-                learner: response.is_learner,
+                applied_index: response.raft_applied_index,
+                is_learner: response.is_learner,
             })
         })
     }
 
-    /// Queries each running member for its ID and stores it in [`Node::id`].
-    // RENAME learn_ids=fetch_member_ids
-    pub fn learn_ids(&mut self) {
-        for member in self.running() {
+    /// Queries each running member for its ID and stores it in [`ClusterNode::id`].
+    pub fn fetch_member_ids(&mut self) {
+        for member in self.running_members() {
             let status = self
                 .eventually("the member reports its status", |cluster| cluster.status(member).ok());
             self.nodes[member].id = status.id;
@@ -113,10 +108,9 @@ impl Cluster {
     }
 
     /// Returns the index of the leader if all running members currently agree on it.
-    // RENAME leader_now=current_leader
-    pub fn leader_now(&self) -> Option<usize> {
+    pub fn current_leader(&self) -> Option<usize> {
         let mut leader_id = None;
-        for member in self.running() {
+        for member in self.running_members() {
             let status = self.status(member).ok()?;
             if status.leader == 0 || leader_id.is_some_and(|id| id != status.leader) {
                 return None;
@@ -131,9 +125,8 @@ impl Cluster {
     ///
     /// # Panics
     /// Panics if no leader is elected in time.
-    // RENAME leader=wait_for_leader
-    pub fn leader(&mut self) -> usize {
-        self.eventually("all members agree on a leader", |cluster| cluster.leader_now())
+    pub fn wait_for_leader(&mut self) -> usize {
+        self.eventually("all members agree on a leader", |cluster| cluster.current_leader())
     }
 
     /// Transfers leadership to `new_leader` and waits until all running members recognize it.
@@ -144,7 +137,7 @@ impl Cluster {
         let target_id = self.nodes[new_leader].id;
         let description = format!("member {} is the leader", new_leader + 1);
         self.eventually(&description, |cluster| {
-            let leader = cluster.leader_now()?;
+            let leader = cluster.current_leader()?;
             if leader == new_leader {
                 return Some(());
             }
@@ -156,8 +149,8 @@ impl Cluster {
             });
             if let Err(error) = result {
                 eprintln!("move-leader: {error}");
-                if cluster.nodes[leader].implementation == super::Implementation::Go {
-                    cluster.failed_go_transfers.push(start..std::time::Instant::now());
+                if cluster.nodes[leader].implementation == super::Implementation::Upstream {
+                    cluster.failed_upstream_transfers.push(start..std::time::Instant::now());
                 }
             }
             None
@@ -168,8 +161,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if `via_member` rejects the request or does not reply.
-    // RENAME add=add_member
-    pub fn add(
+    pub fn add_member(
         &mut self,
         via_member: usize,
         member: usize,
@@ -186,7 +178,7 @@ impl Cluster {
 
     /// Starts `member`, which must already have been added, so that it joins `existing_members`.
     pub fn join(&mut self, member: usize, existing_members: &[usize]) {
-        let format_peer = |node: &Node| format!("{}={}", node.name, node.peer_url());
+        let format_peer = |node: &ClusterNode| format!("{}={}", node.name, node.peer_url());
         let mut peers: Vec<String> =
             existing_members.iter().map(|peer| format_peer(&self.nodes[*peer])).collect();
         peers.push(format_peer(&self.nodes[member]));
@@ -217,8 +209,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if `via_member` rejects the request or does not reply.
-    // RENAME remove=remove_member
-    pub fn remove(&mut self, via_member: usize, member: usize) -> anyhow::Result<()> {
+    pub fn remove_member(&mut self, via_member: usize, member: usize) -> anyhow::Result<()> {
         let request = pb::MemberRemoveRequest { id: self.nodes[member].id };
         self.query(via_member, |client| async move {
             client.cluster().member_remove(request).await.map(drop)
@@ -228,9 +219,8 @@ impl Cluster {
     /// Returns the result of a linearizable `MemberList` request to `member`.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`Cluster::query`].
-    // RENAME list=list_members
-    pub fn list(&self, member: usize) -> anyhow::Result<Vec<pb::Member>> {
+    /// Fails under the same conditions as [`ProcessCluster::query`].
+    pub fn list_members(&self, member: usize) -> anyhow::Result<Vec<pb::Member>> {
         self.query(member, |client| async move {
             let request = pb::MemberListRequest { linearizable: true };
             Ok(client.cluster().member_list(request).await?.into_inner().members)
@@ -260,10 +250,10 @@ impl Cluster {
     /// # Panics
     /// Panics if the version is not reported in time.
     pub fn wait_for_cluster_version(&mut self) {
-        let expected_version = Some(super::RealVersion::of_this_run().reported_cluster_version());
+        let expected_version = Some(super::UpstreamVersion::from_env().reported_cluster_version());
         self.eventually("the cluster version", |cluster| {
             cluster
-                .running()
+                .running_members()
                 .iter()
                 .all(|member| cluster.cluster_version(*member) == expected_version)
                 .then_some(())
@@ -276,20 +266,20 @@ impl Cluster {
     /// # Panics
     /// Panics if two hashes differ or a member does not reach the revision in time.
     pub fn check_equal_hashes(&mut self) -> i64 {
-        let members = self.running();
+        let members = self.running_members();
         let revision = self.eventually("a linearizable read succeeds", |cluster| {
-            cluster.linearizable(members[0]).ok()
+            cluster.read_linearizable_revision(members[0]).ok()
         });
         // A compaction changes the hash but not the revision, so wait for the applied index too.
         let applied_index = self
             .eventually("the member reports its status", |cluster| cluster.status(members[0]).ok())
-            .applied;
+            .applied_index;
 
         let mut reference = None;
         for member in members {
             let hash = self.eventually(&format!("hash of member {}", member + 1), |cluster| {
                 let status = cluster.status(member).ok()?;
-                if status.revision < revision || status.applied < applied_index {
+                if status.revision < revision || status.applied_index < applied_index {
                     return None;
                 }
 

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use mainstay_types::SplitMix64;
 
-use super::{Cluster, Implementation, Load, Plan, RealVersion, Report};
+use super::{
+    ClusterLoad, ClusterLoadReport, ClusterSpec, Implementation, ProcessCluster, UpstreamVersion,
+};
 
 /// A fault that is injected into the current leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Fault=ClusterFault
-pub enum Fault {
+pub enum ClusterFault {
     /// Kills the leader with SIGKILL and restarts it.
     Kill,
     /// Stops the leader with SIGTERM and restarts it.
@@ -30,21 +31,21 @@ pub enum Fault {
 }
 
 /// All faults in the order in which they are injected, with their names for `--fault`.
-const FAULTS: [(Fault, &str); 8] = [
-    (Fault::Kill, "kill"),
-    (Fault::Pause, "pause"),
-    (Fault::Isolate, "alone"),
-    (Fault::Stop, "stop"),
-    (Fault::PartitionImplementations, "makes"),
-    (Fault::PauseTwo, "pause-two"),
-    (Fault::CutOneLink, "one-way"),
-    (Fault::CutIncoming, "deaf"),
+const FAULTS: [(ClusterFault, &str); 8] = [
+    (ClusterFault::Kill, "kill"),
+    (ClusterFault::Pause, "pause"),
+    (ClusterFault::Isolate, "alone"),
+    (ClusterFault::Stop, "stop"),
+    (ClusterFault::PartitionImplementations, "makes"),
+    (ClusterFault::PauseTwo, "pause-two"),
+    (ClusterFault::CutOneLink, "one-way"),
+    (ClusterFault::CutIncoming, "deaf"),
 ];
 
-impl std::str::FromStr for Fault {
+impl std::str::FromStr for ClusterFault {
     type Err = anyhow::Error;
 
-    fn from_str(name: &str) -> anyhow::Result<Fault> {
+    fn from_str(name: &str) -> anyhow::Result<ClusterFault> {
         let entry = FAULTS.into_iter().find(|(_, fault_name)| *fault_name == name);
         let list_names = || FAULTS.map(|(_, name)| name).join(", ");
         entry
@@ -60,24 +61,23 @@ impl std::str::FromStr for Fault {
 ///
 /// # Panics
 /// Panics if the member does not start or the cluster version changes.
-// RENAME swap=swap_implementation
-pub fn swap(
-    cluster: &mut Cluster,
-    load: &Load,
+pub fn swap_implementation(
+    cluster: &mut ProcessCluster,
+    load: &ClusterLoad,
     member: usize,
     should_move_leader: bool,
     writes: usize,
 ) {
-    let is_leader = cluster.leader() == member;
+    let is_leader = cluster.wait_for_leader() == member;
     if is_leader && should_move_leader {
         let followers: Vec<usize> =
-            cluster.running().into_iter().filter(|peer| *peer != member).collect();
+            cluster.running_members().into_iter().filter(|peer| *peer != member).collect();
         cluster.move_leader(followers[0]);
     }
 
     load.allow_failures(member);
-    let initial_lost_replies = load.cut_short(member);
-    let initial_hung_requests = load.stuck(member);
+    let initial_lost_replies = load.lost_reply_count(member);
+    let initial_hung_requests = load.hung_request_count(member);
     let shutdown_time = cluster.stop(member);
 
     let old_implementation = cluster.nodes[member].implementation;
@@ -89,27 +89,27 @@ pub fn swap(
         "member {}: {old_implementation:?} (leader: {is_leader}) ended in {shutdown_time:?} \
          with {} answers lost, {} of them after they hung, {:?} healthy in {:?}",
         member + 1,
-        load.cut_short(member) - initial_lost_replies,
-        load.stuck(member) - initial_hung_requests,
+        load.lost_reply_count(member) - initial_lost_replies,
+        load.hung_request_count(member) - initial_hung_requests,
         old_implementation.other(),
         start.elapsed()
     );
 
     // Only timing distinguishes a hung request from a slow one, so this needs an idle machine.
-    if old_implementation == Implementation::Ours && mainstay_testing::is_soak() {
+    if old_implementation == Implementation::Mainstay && mainstay_testing::is_soak() {
         assert_eq!(
-            load.stuck(member),
+            load.hung_request_count(member),
             initial_hung_requests,
             "in-flight requests must complete before the member exits"
         );
     }
 
-    load.wait_for_member(cluster, member, writes);
-    for peer in cluster.running() {
+    load.wait_for_writes_via(cluster, member, writes);
+    for peer in cluster.running_members() {
         let version = cluster.cluster_version(peer);
         assert_eq!(
             version,
-            Some(RealVersion::of_this_run().reported_cluster_version()),
+            Some(UpstreamVersion::from_env().reported_cluster_version()),
             "cluster version of member {}",
             peer + 1
         );
@@ -121,21 +121,21 @@ pub fn swap(
 ///
 /// # Panics
 /// Panics if a member does not start or stop, or the load fails verification.
-// RENAME roll=run_rolling_swap
-pub fn roll(seed: u64, size: usize, writes: usize) -> Option<Report> {
-    let plan = Plan::new("roll", &vec![Implementation::Go; size]).flag("--snapshot-count=500");
+pub fn run_rolling_swap(seed: u64, size: usize, writes: usize) -> Option<ClusterLoadReport> {
+    let plan = ClusterSpec::new("roll", &vec![Implementation::Upstream; size])
+        .flag("--snapshot-count=500");
     let mut cluster = plan.start()?;
     let mut rng = SplitMix64::new(seed);
     cluster.wait_for_cluster_version();
-    let load = Load::start(seed, &mut cluster, true);
-    load.wait_for(&mut cluster, writes);
+    let load = ClusterLoad::start(seed, &mut cluster, true);
+    load.wait_for_writes(&mut cluster, writes);
 
     for _ in 0..2 {
         let mut remaining_members: Vec<usize> = (0..size).collect();
         while !remaining_members.is_empty() {
             let member =
                 remaining_members.swap_remove(rng.below(remaining_members.len() as u64) as usize);
-            swap(&mut cluster, &load, member, rng.below(2) == 0, writes);
+            swap_implementation(&mut cluster, &load, member, rng.below(2) == 0, writes);
         }
     }
 
@@ -146,8 +146,7 @@ pub fn roll(seed: u64, size: usize, writes: usize) -> Option<Report> {
 
 /// Settings for a sequence of faults that alternately hit Mainstay and upstream leaders.
 #[derive(Clone, Debug)]
-// RENAME Rounds=FaultRounds
-pub struct Rounds {
+pub struct FaultRounds {
     /// Seed that selects the faults, their targets and durations.
     pub seed: u64,
     /// Implementation of each member.
@@ -155,11 +154,9 @@ pub struct Rounds {
     /// Number of faults.
     pub count: usize,
     /// Range from which the duration of each pause or partition is drawn, in milliseconds.
-    // RENAME duration=duration_ms
-    pub duration: std::ops::Range<u64>,
+    pub duration_ms: std::ops::Range<u64>,
     /// If set, every round injects this fault.
-    // RENAME only=fixed_fault
-    pub only: Option<Fault>,
+    pub fixed_fault: Option<ClusterFault>,
     /// Whether to use network namespaces, where a cut link drops packets instead of delaying them.
     pub on_hosts: bool,
 }
@@ -169,22 +166,21 @@ pub struct Rounds {
 ///
 /// # Panics
 /// Panics if the cluster does not recover or the load fails verification.
-// RENAME rounds=run_fault_rounds
-pub fn rounds(config: &Rounds) -> Option<Report> {
+pub fn run_fault_rounds(config: &FaultRounds) -> Option<ClusterLoadReport> {
     let seed = config.seed;
     let implementations = &config.implementations;
-    let plan = Plan::new("rounds", implementations).flag("--snapshot-count=2000");
+    let plan = ClusterSpec::new("rounds", implementations).flag("--snapshot-count=2000");
     let plan = if config.on_hosts { plan.on_hosts() } else { plan.with_relays() };
     let mut cluster = plan.start()?;
     let mut rng = SplitMix64::new(seed);
-    let load = Load::start(seed, &mut cluster, true);
-    load.wait_for(&mut cluster, 100);
+    let load = ClusterLoad::start(seed, &mut cluster, true);
+    load.wait_for_writes(&mut cluster, 100);
 
     for round in 0..config.count {
         let implementation = if (round + seed as usize).is_multiple_of(2) {
-            Implementation::Ours
+            Implementation::Mainstay
         } else {
-            Implementation::Go
+            Implementation::Upstream
         };
         let candidates: Vec<usize> = (0..implementations.len())
             .filter(|member| implementations[*member] == implementation)
@@ -197,9 +193,9 @@ pub fn rounds(config: &Rounds) -> Option<Report> {
 
         // Each fault is used for two rounds, so that it hits both implementations.
         let (scheduled_fault, _) = FAULTS[(round / 2 + seed as usize) % FAULTS.len()];
-        let fault = config.only.unwrap_or(scheduled_fault);
-        let spread_ms = (config.duration.end - config.duration.start).max(1);
-        let duration = Duration::from_millis(config.duration.start + rng.below(spread_ms));
+        let fault = config.fixed_fault.unwrap_or(scheduled_fault);
+        let spread_ms = (config.duration_ms.end - config.duration_ms.start).max(1);
+        let duration = Duration::from_millis(config.duration_ms.start + rng.below(spread_ms));
         let start = Instant::now();
         inject_fault(&mut cluster, &load, *target, fault, duration);
         let fault_time = start.elapsed();
@@ -208,7 +204,7 @@ pub fn rounds(config: &Rounds) -> Option<Report> {
         for member in 0..implementations.len() {
             load.forbid_failures(member);
         }
-        load.wait_for(&mut cluster, 100);
+        load.wait_for_writes(&mut cluster, 100);
         eprintln!(
             "round {round}: {fault:?} of {implementation:?} member {} for {fault_time:?}, \
              whole after {:?}",
@@ -224,10 +220,10 @@ pub fn rounds(config: &Rounds) -> Option<Report> {
 
 /// Injects a fault and then undoes it. Requests to the affected members are allowed to fail.
 fn inject_fault(
-    cluster: &mut Cluster,
-    load: &Load,
+    cluster: &mut ProcessCluster,
+    load: &ClusterLoad,
     leader: usize,
-    fault: Fault,
+    fault: ClusterFault,
     duration: Duration,
 ) {
     let members: Vec<usize> = (0..cluster.nodes.len()).collect();
@@ -235,23 +231,23 @@ fn inject_fault(
         members.iter().copied().filter(|member| *member != leader).collect();
 
     match fault {
-        Fault::Kill | Fault::Stop => {
+        ClusterFault::Kill | ClusterFault::Stop => {
             load.allow_failures(leader);
-            if fault == Fault::Kill {
+            if fault == ClusterFault::Kill {
                 cluster.nodes[leader].kill();
             } else {
                 cluster.stop(leader);
             }
-            load.wait_for(cluster, 100);
+            load.wait_for_writes(cluster, 100);
             cluster.spawn(leader, &[]);
         }
-        Fault::Pause => {
+        ClusterFault::Pause => {
             load.allow_failures(leader);
             cluster.nodes[leader].pause();
             std::thread::sleep(duration);
             cluster.nodes[leader].resume();
         }
-        Fault::PauseTwo => {
+        ClusterFault::PauseTwo => {
             for &member in &members {
                 load.allow_failures(member);
             }
@@ -265,8 +261,8 @@ fn inject_fault(
                 cluster.nodes[member].resume();
             }
         }
-        Fault::Isolate => partition_for(cluster, load, &[leader], &followers, duration),
-        Fault::PartitionImplementations => {
+        ClusterFault::Isolate => partition_for(cluster, load, &[leader], &followers, duration),
+        ClusterFault::PartitionImplementations => {
             let implementation = cluster.nodes[leader].implementation;
             let (leader_group, other_group): (Vec<usize>, Vec<usize>) = members
                 .iter()
@@ -278,13 +274,13 @@ fn inject_fault(
             };
             partition_for(cluster, load, &minority, &majority, duration);
         }
-        Fault::CutOneLink => {
+        ClusterFault::CutOneLink => {
             load.allow_failures(followers[0]);
             cluster.cut(leader, followers[0]);
             std::thread::sleep(duration);
             cluster.heal();
         }
-        Fault::CutIncoming => {
+        ClusterFault::CutIncoming => {
             load.allow_failures(leader);
             for &follower in &followers {
                 cluster.cut(follower, leader);
@@ -296,8 +292,8 @@ fn inject_fault(
 }
 
 fn partition_for(
-    cluster: &Cluster,
-    load: &Load,
+    cluster: &ProcessCluster,
+    load: &ClusterLoad,
     minority: &[usize],
     majority: &[usize],
     duration: Duration,

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use mainstay_client::stubs::etcdserverpb as stubs;
-use mainstay_client::{Client, ClientTransport, Options};
+use mainstay_client::{Client, ClientOptions, ClientTransport};
 use mainstay_proto::{etcdserverpb as pb, mvccpb};
 use mainstay_testing::TIMEOUT;
 
-use super::op::{FUTURE_STREAM, Op, STREAM_COUNT};
-use super::reply::{Delivered, Outcome, Reply};
-use super::stream::{Item, RecordingWatchStream};
-use crate::{Kind, Member};
+use super::op::{DifferentialOp, FUTURE_STREAM, STREAM_COUNT};
+use super::reply::{OpOutcome, OpReply, WatchDeliveries};
+use super::stream::{RecordingWatchStream, WatchStreamItem};
+use crate::{EtcdKind, StandaloneMember};
 
 /// If a short-lease operation takes longer than this, its lease (whose TTL is at least two seconds)
 /// may have expired, so only the grant is compared.
@@ -43,7 +43,7 @@ struct FutureWatcher {
 
 /// Connection to one member, with its watch streams and the history observed so far.
 pub(crate) struct MemberConnection {
-    kind: Kind,
+    kind: EtcdKind,
     stubs: ServiceStubs,
     /// Highest revision in any response header so far.
     revision: i64,
@@ -56,8 +56,8 @@ pub(crate) struct MemberConnection {
 
 impl MemberConnection {
     /// Connects to a member, which must have no other clients.
-    pub(crate) async fn connect(member: &Member) -> anyhow::Result<MemberConnection> {
-        let options = Options { send_bytes_max: 64 << 20, ..crate::patient::options() };
+    pub(crate) async fn connect(member: &StandaloneMember) -> anyhow::Result<MemberConnection> {
+        let options = ClientOptions { send_bytes_max: 64 << 20, ..crate::patient::options() };
         let endpoint = member.endpoint();
         let client =
             Client::connect(&endpoint, &options).await.map_err(|e| anyhow!("{endpoint}: {e}"))?;
@@ -80,7 +80,7 @@ impl MemberConnection {
         let revision = header.context("no watcher on everything")?.revision;
 
         Ok(MemberConnection {
-            kind: member.start().kind,
+            kind: member.spec().kind,
             stubs,
             revision,
             streams: [const { None }; STREAM_COUNT],
@@ -91,7 +91,7 @@ impl MemberConnection {
     }
 
     /// Executes `ops` in order and returns their outcomes. Consecutive reads run concurrently.
-    pub(crate) async fn execute_all(&mut self, ops: &[Op]) -> Vec<Outcome> {
+    pub(crate) async fn execute_all(&mut self, ops: &[DifferentialOp]) -> Vec<OpOutcome> {
         let mut outcomes = Vec::with_capacity(ops.len());
         let mut remaining_ops = ops;
         while let Some(op) = remaining_ops.first() {
@@ -109,7 +109,7 @@ impl MemberConnection {
         outcomes
     }
 
-    async fn read_concurrently(&mut self, ops: &[Op]) -> Vec<Outcome> {
+    async fn read_concurrently(&mut self, ops: &[DifferentialOp]) -> Vec<OpOutcome> {
         let current_revision = self.revision;
         let tasks: Vec<_> = ops
             .iter()
@@ -123,39 +123,43 @@ impl MemberConnection {
 
         let mut outcomes = Vec::with_capacity(ops.len());
         for task in tasks {
-            let reply = task.await.unwrap_or_else(|e| Reply::Missing(e.to_string()));
-            outcomes.push(Outcome {
-                answer: reply,
-                delivered: Delivered::new(),
-                now: current_revision,
+            let reply = task.await.unwrap_or_else(|e| OpReply::Missing(e.to_string()));
+            outcomes.push(OpOutcome {
+                reply,
+                deliveries: WatchDeliveries::new(),
+                current_revision,
             });
         }
         outcomes
     }
 
-    async fn execute(&mut self, op: &Op) -> Outcome {
+    async fn execute(&mut self, op: &DifferentialOp) -> OpOutcome {
         let current_revision = self.revision;
         let deliveries = if op.needs_synced_watchers() {
             self.wait_for_watchers().await
         } else {
-            Delivered::new()
+            WatchDeliveries::new()
         };
 
         let resolved_op = op.resolve_revisions(current_revision).for_kind(self.kind);
         let mut reply = match resolved_op {
-            Op::Watch(stream, request) => self.create_watcher(stream, request).await,
-            Op::WatchBeforeAll(request) => self.watch_negative_revision(request).await,
-            Op::CancelWatch(stream, watch_id) => self.cancel_watcher(stream, watch_id).await,
-            Op::CloseStream(stream) => {
+            DifferentialOp::Watch(stream, request) => self.create_watcher(stream, request).await,
+            DifferentialOp::WatchNegativeRevision(request) => {
+                self.watch_negative_revision(request).await
+            }
+            DifferentialOp::CancelWatch(stream, watch_id) => {
+                self.cancel_watcher(stream, watch_id).await
+            }
+            DifferentialOp::CloseStream(stream) => {
                 self.streams[stream] = None;
                 if stream == FUTURE_STREAM {
                     self.future_watchers.clear();
                 }
-                Reply::Done
+                OpReply::Done
             }
-            Op::WaitForWatchers => Reply::Done,
-            Op::BriefLease(request) => self.exercise_short_lease(request).await,
-            Op::Compact(request) => self.compact(request).await,
+            DifferentialOp::WaitForWatchers => OpReply::Done,
+            DifferentialOp::ShortLease(request) => self.exercise_short_lease(request).await,
+            DifferentialOp::Compact(request) => self.compact(request).await,
             stateless_op => send_with_timeout(self.stubs.clone(), stateless_op).await,
         };
 
@@ -164,19 +168,22 @@ impl MemberConnection {
                 self.revision = self.revision.max(header.revision);
             }
         }
-        Outcome { answer: reply, delivered: deliveries, now: current_revision }
+        OpOutcome { reply, deliveries, current_revision }
     }
 
     async fn create_watcher(
         &mut self,
         stream_index: usize,
         request: pb::WatchCreateRequest,
-    ) -> Reply {
+    ) -> OpReply {
         let client = &self.stubs.watch;
         let stream = self.streams[stream_index]
             .get_or_insert_with(|| RecordingWatchStream::open(client.clone()));
         let Some(response) = stream.create_watcher(request.clone(), TIMEOUT).await else {
-            return Reply::Missing(format!("no watcher; the stream: {:?}", stream.close_reason()));
+            return OpReply::Missing(format!(
+                "no watcher; the stream: {:?}",
+                stream.close_reason()
+            ));
         };
 
         if stream_index == FUTURE_STREAM && !response.canceled {
@@ -189,12 +196,12 @@ impl MemberConnection {
                 scanned_history_len: self.history.len(),
             });
         }
-        Reply::Done
+        OpReply::Done
     }
 
     /// Checks how Mainstay rejects a negative start revision. Upstream 3.5 would accept it, so its
     /// reply is replaced by the one that 3.7 gives; see `negative-watch-start`.
-    async fn watch_negative_revision(&mut self, request: pb::WatchCreateRequest) -> Reply {
+    async fn watch_negative_revision(&mut self, request: pb::WatchCreateRequest) -> OpReply {
         let rejection = pb::WatchResponse {
             header: Some(pb::ResponseHeader { revision: self.revision, ..Default::default() }),
             watch_id: -1,
@@ -203,8 +210,8 @@ impl MemberConnection {
             cancel_reason: "etcdserver: mvcc: required revision has been compacted".to_owned(),
             ..pb::WatchResponse::default()
         };
-        if self.kind == Kind::Real {
-            return Reply::Watch(Box::new(rejection));
+        if self.kind == EtcdKind::Upstream {
+            return OpReply::Watch(Box::new(rejection));
         }
 
         let stream = RecordingWatchStream::open(self.stubs.watch.clone());
@@ -214,54 +221,60 @@ impl MemberConnection {
                     *header =
                         pb::ResponseHeader { revision: header.revision, ..Default::default() };
                 }
-                Reply::Watch(Box::new(response))
+                OpReply::Watch(Box::new(response))
             }
-            None => Reply::Missing("no answer to a negative start".to_owned()),
+            None => OpReply::Missing("no answer to a negative start".to_owned()),
         }
     }
 
-    async fn cancel_watcher(&mut self, stream_index: usize, watch_id: i64) -> Reply {
-        let Some(stream) = &self.streams[stream_index] else { return Reply::Done };
+    async fn cancel_watcher(&mut self, stream_index: usize, watch_id: i64) -> OpReply {
+        let Some(stream) = &self.streams[stream_index] else { return OpReply::Done };
         let is_confirmed = stream.cancel_watcher(watch_id, TIMEOUT).await;
         if stream_index == FUTURE_STREAM {
             self.future_watchers.retain(|watcher| watcher.watch_id != watch_id);
         }
-        if is_confirmed { Reply::Done } else { Reply::Missing("no end of a watcher".to_owned()) }
+        if is_confirmed {
+            OpReply::Done
+        } else {
+            OpReply::Missing("no end of a watcher".to_owned())
+        }
     }
 
     /// Compacts and waits until the old revisions are deleted; see `hash-while-compacting`.
-    async fn compact(&mut self, request: pb::CompactionRequest) -> Reply {
-        let reply = send_with_timeout(self.stubs.clone(), Op::Compact(request)).await;
-        if matches!(reply, Reply::Compact(_)) && !request.physical {
+    async fn compact(&mut self, request: pb::CompactionRequest) -> OpReply {
+        let reply = send_with_timeout(self.stubs.clone(), DifferentialOp::Compact(request)).await;
+        if matches!(reply, OpReply::Compact(_)) && !request.physical {
             let physical_request = pb::CompactionRequest { physical: true, ..request };
             // The member rejects this as already compacted, but only once the deletion is complete.
-            send_with_timeout(self.stubs.clone(), Op::Compact(physical_request)).await;
+            send_with_timeout(self.stubs.clone(), DifferentialOp::Compact(physical_request)).await;
         }
         reply
     }
 
-    async fn exercise_short_lease(&mut self, request: pb::LeaseGrantRequest) -> Reply {
+    async fn exercise_short_lease(&mut self, request: pb::LeaseGrantRequest) -> OpReply {
         let start = Instant::now();
-        let grant_reply = send_with_timeout(self.stubs.clone(), Op::Grant(request)).await;
-        let id = if let Reply::Grant(grant) = &grant_reply { grant.id } else { request.id };
+        let grant_reply =
+            send_with_timeout(self.stubs.clone(), DifferentialOp::Grant(request)).await;
+        let id = if let OpReply::Grant(grant) = &grant_reply { grant.id } else { request.id };
 
         let ttl_request = pb::LeaseTimeToLiveRequest { id, keys: true };
-        let ttl_reply = send_with_timeout(self.stubs.clone(), Op::TimeToLive(ttl_request)).await;
-        let revoke_op = Op::Revoke(pb::LeaseRevokeRequest { id });
+        let ttl_reply =
+            send_with_timeout(self.stubs.clone(), DifferentialOp::TimeToLive(ttl_request)).await;
+        let revoke_op = DifferentialOp::Revoke(pb::LeaseRevokeRequest { id });
         let revoke_reply = send_with_timeout(self.stubs.clone(), revoke_op).await;
 
         if start.elapsed() > SHORT_LEASE_TIME_MAX {
-            return Reply::Several(vec![
+            return OpReply::Multiple(vec![
                 grant_reply,
-                Reply::Missing(SHORT_LEASE_EXPIRED.to_owned()),
+                OpReply::Missing(SHORT_LEASE_EXPIRED.to_owned()),
             ]);
         }
-        Reply::Several(vec![grant_reply, ttl_reply, revoke_reply])
+        OpReply::Multiple(vec![grant_reply, ttl_reply, revoke_reply])
     }
 
     /// Waits until every watcher has received all of its events, and returns the responses.
-    async fn wait_for_watchers(&mut self) -> Delivered {
-        let mut deliveries = Delivered::new();
+    async fn wait_for_watchers(&mut self) -> WatchDeliveries {
+        let mut deliveries = WatchDeliveries::new();
         // Pairs of stream index and watch ID, where -1 stands for the whole stream.
         let mut lagging_watchers = Vec::new();
 
@@ -305,21 +318,21 @@ impl MemberConnection {
             let Some(stream) = stream else { continue };
             add_deliveries(&mut deliveries, stream_index, stream.drain());
             if let Some(reason) = stream.close_reason() {
-                let fault = Item::Fault(format!("the stream ended: {reason}"));
+                let fault = WatchStreamItem::Violation(format!("the stream ended: {reason}"));
                 deliveries.entry((stream_index, -1)).or_default().push(fault);
             }
         }
 
         for watcher_key in lagging_watchers {
-            let fault = Item::Fault("not in step in time".to_owned());
+            let fault = WatchStreamItem::Violation("not in step in time".to_owned());
             deliveries.entry(watcher_key).or_default().push(fault);
         }
         deliveries
     }
 
-    fn extend_history(&mut self, deliveries: &Delivered) {
+    fn extend_history(&mut self, deliveries: &WatchDeliveries) {
         for item in deliveries.values().flatten() {
-            if let Item::Event(event) = item {
+            if let WatchStreamItem::Event(event) = item {
                 let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
                 self.history.push((revision, event.clone()));
             }
@@ -328,14 +341,14 @@ impl MemberConnection {
 }
 
 fn add_deliveries(
-    deliveries: &mut Delivered,
+    deliveries: &mut WatchDeliveries,
     stream_index: usize,
-    items: BTreeMap<i64, Vec<Item>>,
+    items: BTreeMap<i64, Vec<WatchStreamItem>>,
 ) {
     deliveries.extend(items.into_iter().map(|(id, items)| ((stream_index, id), items)));
 }
 
-/// Reason in [`Reply::Missing`] when a short lease may have expired before it was revoked.
+/// Reason in [`OpReply::Missing`] when a short lease may have expired before it was revoked.
 pub(crate) const SHORT_LEASE_EXPIRED: &str = "too slow to say";
 
 /// Returns whether a watcher created by `request` must receive this event.
@@ -354,41 +367,56 @@ fn must_deliver(
 }
 
 /// Sends a request that does not need the watch streams.
-pub(crate) async fn send_with_timeout(stubs: ServiceStubs, op: Op) -> Reply {
+pub(crate) async fn send_with_timeout(stubs: ServiceStubs, op: DifferentialOp) -> OpReply {
     match tokio::time::timeout(TIMEOUT, send_request(stubs, op)).await {
         Ok(Ok(reply)) => reply,
-        Ok(Err(status)) => Reply::from_status(&status),
-        Err(_) => Reply::Missing(format!("no answer in {TIMEOUT:?}")),
+        Ok(Err(status)) => OpReply::from_status(&status),
+        Err(_) => OpReply::Missing(format!("no answer in {TIMEOUT:?}")),
     }
 }
 
-async fn send_request(mut stubs: ServiceStubs, op: Op) -> Result<Reply, tonic::Status> {
+async fn send_request(
+    mut stubs: ServiceStubs,
+    op: DifferentialOp,
+) -> Result<OpReply, tonic::Status> {
     Ok(match op {
-        Op::Range(request) => Reply::Range(stubs.kv.range(request).await?.into_inner()),
-        Op::Put(request) => Reply::Put(stubs.kv.put(request).await?.into_inner()),
-        Op::Delete(request) => Reply::Delete(stubs.kv.delete_range(request).await?.into_inner()),
-        Op::Txn(request) => Reply::Txn(stubs.kv.txn(request).await?.into_inner()),
-        Op::Compact(request) => Reply::Compact(stubs.kv.compact(request).await?.into_inner()),
-        Op::Grant(request) => Reply::Grant(stubs.lease.lease_grant(request).await?.into_inner()),
-        Op::Revoke(request) => Reply::Revoke(stubs.lease.lease_revoke(request).await?.into_inner()),
-        Op::TimeToLive(request) => {
-            Reply::TimeToLive(stubs.lease.lease_time_to_live(request).await?.into_inner())
+        DifferentialOp::Range(request) => {
+            OpReply::Range(stubs.kv.range(request).await?.into_inner())
         }
-        Op::Leases => {
+        DifferentialOp::Put(request) => OpReply::Put(stubs.kv.put(request).await?.into_inner()),
+        DifferentialOp::Delete(request) => {
+            OpReply::Delete(stubs.kv.delete_range(request).await?.into_inner())
+        }
+        DifferentialOp::Txn(request) => OpReply::Txn(stubs.kv.txn(request).await?.into_inner()),
+        DifferentialOp::Compact(request) => {
+            OpReply::Compact(stubs.kv.compact(request).await?.into_inner())
+        }
+        DifferentialOp::Grant(request) => {
+            OpReply::Grant(stubs.lease.lease_grant(request).await?.into_inner())
+        }
+        DifferentialOp::Revoke(request) => {
+            OpReply::Revoke(stubs.lease.lease_revoke(request).await?.into_inner())
+        }
+        DifferentialOp::TimeToLive(request) => {
+            OpReply::TimeToLive(stubs.lease.lease_time_to_live(request).await?.into_inner())
+        }
+        DifferentialOp::Leases => {
             let request = pb::LeaseLeasesRequest {};
-            Reply::Leases(stubs.lease.lease_leases(request).await?.into_inner())
+            OpReply::Leases(stubs.lease.lease_leases(request).await?.into_inner())
         }
-        Op::KeepAlive(request) => {
+        DifferentialOp::KeepAlive(request) => {
             let mut responses = stubs.lease.lease_keep_alive(tokio_stream::once(request)).await?;
-            Reply::KeepAlive(responses.get_mut().message().await?)
+            OpReply::KeepAlive(responses.get_mut().message().await?)
         }
-        Op::HashKv(request) => {
-            Reply::HashKv(stubs.maintenance.hash_kv(request).await?.into_inner())
+        DifferentialOp::HashKv(request) => {
+            OpReply::HashKv(stubs.maintenance.hash_kv(request).await?.into_inner())
         }
-        Op::Members(request) => {
-            Reply::Members(stubs.cluster.member_list(request).await?.into_inner())
+        DifferentialOp::Members(request) => {
+            OpReply::Members(stubs.cluster.member_list(request).await?.into_inner())
         }
-        Op::Alarm(request) => Reply::Alarm(stubs.maintenance.alarm(request).await?.into_inner()),
-        other => Reply::Missing(format!("{other} is no plain request")),
+        DifferentialOp::Alarm(request) => {
+            OpReply::Alarm(stubs.maintenance.alarm(request).await?.into_inner())
+        }
+        other => OpReply::Missing(format!("{other} is no plain request")),
     })
 }

@@ -8,7 +8,7 @@ use mainstay_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 
-use super::op::{FUTURE_STREAM, Op, STREAM_COUNT, relative_revision};
+use super::op::{DifferentialOp, FUTURE_STREAM, STREAM_COUNT, relative_revision};
 use super::rng::EpisodeRng;
 
 /// IDs of the long-lived leases, including a negative ID and the largest possible one.
@@ -22,19 +22,18 @@ const TXN_DEPTH_MAX: u32 = 3;
 
 /// Generates the operations of one episode, in alternating bursts of reads and writes.
 #[derive(Debug)]
-// RENAME Generator=OpGenerator
-pub struct Generator {
+pub struct OpGenerator {
     rng: EpisodeRng,
     keys: Vec<Bytes>,
     remaining_burst_ops: u64,
     is_read_burst: bool,
     /// Requests that clear the active alarms, each with the number of operations until it is due.
-    pending_disarms: Vec<(u64, Op)>,
+    pending_disarms: Vec<(u64, DifferentialOp)>,
 }
 
-impl Generator {
+impl OpGenerator {
     /// Creates a generator. The same seed always yields the same operations.
-    pub fn new(seed: u64) -> Generator {
+    pub fn new(seed: u64) -> OpGenerator {
         let mut keys: Vec<Bytes> = Vec::new();
         for directory in ["a/", "b/", "b/c/"] {
             keys.extend((0..8).map(|n| Bytes::from(format!("{directory}{n}"))));
@@ -47,7 +46,7 @@ impl Generator {
         }
         keys.push(Bytes::from(vec![b'k'; 300]));
 
-        Generator {
+        OpGenerator {
             rng: EpisodeRng::new(seed),
             keys,
             remaining_burst_ops: 0,
@@ -57,11 +56,11 @@ impl Generator {
     }
 
     /// Returns the next `count` operations.
-    pub fn take(&mut self, count: usize) -> Vec<Op> {
+    pub fn take(&mut self, count: usize) -> Vec<DifferentialOp> {
         (0..count).map(|_| self.next_op()).collect()
     }
 
-    fn next_op(&mut self) -> Op {
+    fn next_op(&mut self) -> DifferentialOp {
         for (delay_ops, _) in &mut self.pending_disarms {
             *delay_ops = delay_ops.saturating_sub(1);
         }
@@ -80,45 +79,53 @@ impl Generator {
         if self.is_read_burst { self.draw_read() } else { self.draw_write() }
     }
 
-    fn draw_read(&mut self) -> Op {
+    fn draw_read(&mut self) -> DifferentialOp {
         match self.rng.below(1000) {
-            0..760 => Op::Range(self.draw_range(true)),
-            760..860 => Op::Txn(self.draw_read_only_txn()),
-            860..920 => Op::TimeToLive(pb::LeaseTimeToLiveRequest {
+            0..760 => DifferentialOp::Range(self.draw_range(true)),
+            760..860 => DifferentialOp::Txn(self.draw_read_only_txn()),
+            860..920 => DifferentialOp::TimeToLive(pb::LeaseTimeToLiveRequest {
                 id: self.draw_lease_id(),
                 keys: self.rng.chance(2, 3),
             }),
-            920..950 => Op::Leases,
-            950..990 => Op::HashKv(pb::HashKvRequest { revision: self.draw_revision() }),
-            _ => Op::Members(pb::MemberListRequest { linearizable: self.rng.chance(1, 2) }),
+            920..950 => DifferentialOp::Leases,
+            950..990 => {
+                DifferentialOp::HashKv(pb::HashKvRequest { revision: self.draw_revision() })
+            }
+            _ => DifferentialOp::Members(pb::MemberListRequest {
+                linearizable: self.rng.chance(1, 2),
+            }),
         }
     }
 
-    fn draw_write(&mut self) -> Op {
+    fn draw_write(&mut self) -> DifferentialOp {
         match self.rng.below(1000) {
             0..430 => {
                 let allow_ignore_flags = true;
-                Op::Put(self.draw_put(allow_ignore_flags))
+                DifferentialOp::Put(self.draw_put(allow_ignore_flags))
             }
-            430..570 => Op::Delete(self.draw_delete(true)),
-            570..790 => Op::Txn(self.draw_txn()),
-            790..810 => Op::Compact(self.draw_compaction()),
-            810..850 => Op::Grant(pb::LeaseGrantRequest {
+            430..570 => DifferentialOp::Delete(self.draw_delete(true)),
+            570..790 => DifferentialOp::Txn(self.draw_txn()),
+            790..810 => DifferentialOp::Compact(self.draw_compaction()),
+            810..850 => DifferentialOp::Grant(pb::LeaseGrantRequest {
                 id: self.draw_lease_id(),
                 ttl: self.draw_long_ttl(),
             }),
-            850..854 => Op::BriefLease(self.draw_short_lease()),
-            854..880 => Op::Revoke(pb::LeaseRevokeRequest { id: self.draw_any_lease_id() }),
-            880..915 => Op::KeepAlive(pb::LeaseKeepAliveRequest { id: self.draw_any_lease_id() }),
+            850..854 => DifferentialOp::ShortLease(self.draw_short_lease()),
+            854..880 => {
+                DifferentialOp::Revoke(pb::LeaseRevokeRequest { id: self.draw_any_lease_id() })
+            }
+            880..915 => DifferentialOp::KeepAlive(pb::LeaseKeepAliveRequest {
+                id: self.draw_any_lease_id(),
+            }),
             915..930 => self.draw_alarm(),
             930..965 => self.draw_watch(),
-            965..968 => Op::WatchBeforeAll(self.draw_negative_revision_watch()),
+            965..968 => DifferentialOp::WatchNegativeRevision(self.draw_negative_revision_watch()),
             968..990 => {
                 let id = self.rng.between(-1, 8);
-                Op::CancelWatch(self.draw_stream_index(), id)
+                DifferentialOp::CancelWatch(self.draw_stream_index(), id)
             }
-            990..996 => Op::CloseStream(self.draw_stream_index()),
-            _ => Op::WaitForWatchers,
+            990..996 => DifferentialOp::CloseStream(self.draw_stream_index()),
+            _ => DifferentialOp::WaitForWatchers,
         }
     }
 
@@ -318,7 +325,7 @@ impl Generator {
         let compare_count = draw_count(&mut self.rng);
         let success_count = draw_count(&mut self.rng);
         let failure_count = draw_count(&mut self.rng);
-        let draw_range_op = |generator: &mut Generator| pb::RequestOp {
+        let draw_range_op = |generator: &mut OpGenerator| pb::RequestOp {
             request: Some(Request::RequestRange(generator.draw_range(true))),
         };
 
@@ -382,21 +389,25 @@ impl Generator {
     }
 
     /// Returns an alarm request, usually a `GET`. An activated alarm is disarmed soon afterwards.
-    fn draw_alarm(&mut self) -> Op {
+    fn draw_alarm(&mut self) -> DifferentialOp {
         // The actions are 0 for `GET`, 1 for `ACTIVATE` and 2 for `DEACTIVATE`.
         let build_request =
             |action, member_id, alarm| pb::AlarmRequest { action, member_id, alarm };
         let alarm = self.rng.pick(&[0, 1, 2]);
 
         match self.rng.below(8) {
-            0 => Op::Alarm(build_request(2, ALARM_MEMBER_ID, alarm)),
+            0 => DifferentialOp::Alarm(build_request(2, ALARM_MEMBER_ID, alarm)),
             1 => {
                 let delay_ops = 1 + self.rng.below(12);
-                self.pending_disarms
-                    .push((delay_ops, Op::Alarm(build_request(2, ALARM_MEMBER_ID, alarm))));
-                Op::Alarm(build_request(1, ALARM_MEMBER_ID, alarm))
+                self.pending_disarms.push((
+                    delay_ops,
+                    DifferentialOp::Alarm(build_request(2, ALARM_MEMBER_ID, alarm)),
+                ));
+                DifferentialOp::Alarm(build_request(1, ALARM_MEMBER_ID, alarm))
             }
-            _ => Op::Alarm(build_request(0, self.rng.pick(&[0, ALARM_MEMBER_ID]), alarm)),
+            _ => {
+                DifferentialOp::Alarm(build_request(0, self.rng.pick(&[0, ALARM_MEMBER_ID]), alarm))
+            }
         }
     }
 
@@ -419,7 +430,7 @@ impl Generator {
         }
     }
 
-    fn draw_watch(&mut self) -> Op {
+    fn draw_watch(&mut self) -> DifferentialOp {
         let stream = self.draw_stream_index();
         let mut request = self.draw_watch_request();
         request.start_revision = match self.rng.below(10) {
@@ -434,7 +445,7 @@ impl Generator {
         if stream != FUTURE_STREAM && request.start_revision == relative_revision(1) {
             request.start_revision = relative_revision(0);
         }
-        Op::Watch(stream, request)
+        DifferentialOp::Watch(stream, request)
     }
 
     fn draw_negative_revision_watch(&mut self) -> pb::WatchCreateRequest {

@@ -11,13 +11,12 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 
 use super::connection::SHORT_LEASE_EXPIRED;
-use super::op::Op;
-use super::reply::{Outcome, Reply};
+use super::op::DifferentialOp;
+use super::reply::{OpOutcome, OpReply};
 
 /// A difference between the two implementations that the comparison accepts.
 #[derive(Clone, Copy)]
-// RENAME Exception=KnownDifference
-pub struct Exception {
+pub struct KnownDifference {
     /// Short identifier, used in the statistics and in comments.
     pub name: &'static str,
     /// Reason why the difference is accepted.
@@ -29,107 +28,106 @@ pub struct Exception {
 #[derive(Clone, Copy)]
 enum Mitigation {
     /// Rewrites both outcomes so that they are equal wherever they are allowed to differ.
-    Normalize(fn(&Op, &mut Outcome, &mut Outcome)),
+    Normalize(fn(&DifferentialOp, &mut OpOutcome, &mut OpOutcome)),
     /// The generator or the client avoids the difference, so the comparison never sees it.
     AvoidedByClient,
 }
 
 /// All known differences, in the order in which they are normalized.
-// RENAME EXCEPTIONS=KNOWN_DIFFERENCES
-pub const EXCEPTIONS: &[Exception] = &[
-    Exception {
+pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
+    KnownDifference {
         name: "identity",
         reason: "header.cluster_id and member_id, and the ids and ports in a member list, come \
                  from the URLs; both sides must have some",
         mitigation: Mitigation::Normalize(normalize_identity),
     },
-    Exception {
+    KnownDifference {
         name: "raft-term",
         reason: "how many elections a start takes is a matter of time; both sides must have one",
         mitigation: Mitigation::Normalize(normalize_raft_term),
     },
-    Exception {
+    KnownDifference {
         name: "remaining-ttl",
         reason: "the seconds a lease has left depend on when it is asked for; within 120 of each \
                  other, or of the most that the lease may have",
         mitigation: Mitigation::Normalize(normalize_remaining_ttl),
     },
-    Exception {
+    KnownDifference {
         name: "order-of-lease-keys",
         reason: "LeaseTimeToLive lists keys in the order of a Go map",
         mitigation: Mitigation::Normalize(sort_lease_keys),
     },
-    Exception {
+    KnownDifference {
         name: "order-of-leases",
         reason: "LeaseLeases sorts by the moment of expiry, and two leases may be granted or \
                  renewed closer to each other than the clocks tell",
         mitigation: Mitigation::Normalize(sort_leases),
     },
-    Exception {
+    KnownDifference {
         name: "chosen-lease-id",
         reason: "an id that the member chooses holds its own id and the time; both must choose one",
         mitigation: Mitigation::Normalize(normalize_assigned_lease_id),
     },
-    Exception {
+    KnownDifference {
         name: "brief-lease",
         reason: "a lease of two seconds may have ended by itself when the machine was slow",
         mitigation: Mitigation::Normalize(normalize_expired_short_lease),
     },
-    Exception {
+    KnownDifference {
         name: "keys-only-lease",
         reason: "3.7 answers keys_only from the index, which does not know leases; 3.5 tells them",
         mitigation: Mitigation::Normalize(normalize_keys_only_lease),
     },
-    Exception {
+    KnownDifference {
         name: "hash-revision",
         reason: "HashKVResponse.hash_revision is new in 3.6",
         mitigation: Mitigation::Normalize(normalize_hash_revision),
     },
-    Exception {
+    KnownDifference {
         name: "unknown-sort-option",
         reason: "3.7 refuses sort orders and targets without a name; 3.5 takes the orders and \
                  stops with a panic at a target, so it is asked without them",
         mitigation: Mitigation::Normalize(normalize_unknown_sort_option),
     },
-    Exception {
+    KnownDifference {
         name: "ties",
         reason: "Go's sort is not stable above twelve elements: the order among equal versions or \
                  values, and which of them a limit cuts off, is not specified",
         mitigation: Mitigation::Normalize(normalize_sort_ties),
     },
-    Exception {
+    KnownDifference {
         name: "order-of-txn-checks",
         reason: "when several operations of a txn are refused at apply, 3.5 tells the first put's \
                  reason (key before lease) before a range's; 3.7 goes in order, lease before key",
         mitigation: Mitigation::Normalize(normalize_txn_check_order),
     },
-    Exception {
+    KnownDifference {
         name: "hash-while-compacting",
         reason: "when no key is left at the revision, etcd's HashKV takes in every row that the \
                  compaction behind the scenes has not deleted yet; so each side is given the \
                  time to finish it",
         mitigation: Mitigation::AvoidedByClient,
     },
-    Exception {
+    KnownDifference {
         name: "cost-of-nested-puts",
         reason: "under a NOSPACE alarm 3.7 refuses a txn for puts in a txn inside it, 3.5 only \
                  for its own, and then both hold different keys; no such txn is sent while an \
                  alarm is up",
         mitigation: Mitigation::AvoidedByClient,
     },
-    Exception {
+    KnownDifference {
         name: "negative-watch-start",
         reason: "3.7 refuses a watcher with a negative start; 3.5 makes one and treats it as \
                  compacted or as from the beginning, so only ours is asked",
         mitigation: Mitigation::AvoidedByClient,
     },
-    Exception {
+    KnownDifference {
         name: "event-batches",
         reason: "how many revisions come in one response, and the revision in its header, depend \
                  on when the catch-up loop ran; each response is checked by itself instead",
         mitigation: Mitigation::AvoidedByClient,
     },
-    Exception {
+    KnownDifference {
         name: "progress-answers",
         reason: "a progress request is not answered while a watcher lags, so it is repeated, and \
                  how often is a matter of time; 3.5 answers despite a watcher that starts in the \
@@ -138,7 +136,7 @@ pub const EXCEPTIONS: &[Exception] = &[
     },
 ];
 
-impl std::fmt::Debug for Exception {
+impl std::fmt::Debug for KnownDifference {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.name)
     }
@@ -148,11 +146,11 @@ impl std::fmt::Debug for Exception {
 ///
 /// Returns the name of the last one removed, or `None` if the outcomes still differ.
 pub(crate) fn normalize_until_equal(
-    op: &Op,
-    mainstay: &mut Outcome,
-    upstream: &mut Outcome,
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
 ) -> Option<&'static str> {
-    for known_difference in EXCEPTIONS {
+    for known_difference in KNOWN_DIFFERENCES {
         if let Mitigation::Normalize(normalize) = known_difference.mitigation {
             normalize(op, mainstay, upstream);
             if mainstay == upstream {
@@ -164,10 +162,10 @@ pub(crate) fn normalize_until_equal(
 }
 
 fn zip_replies<'a>(
-    mainstay: &'a mut Outcome,
-    upstream: &'a mut Outcome,
-) -> Vec<(&'a mut Reply, &'a mut Reply)> {
-    mainstay.answer.parts_mut().into_iter().zip(upstream.answer.parts_mut()).collect()
+    mainstay: &'a mut OpOutcome,
+    upstream: &'a mut OpOutcome,
+) -> Vec<(&'a mut OpReply, &'a mut OpReply)> {
+    mainstay.reply.parts_mut().into_iter().zip(upstream.reply.parts_mut()).collect()
 }
 
 fn clear_if_both_set<T: PartialEq + Default>(left: &mut T, right: &mut T) {
@@ -177,14 +175,14 @@ fn clear_if_both_set<T: PartialEq + Default>(left: &mut T, right: &mut T) {
     }
 }
 
-fn normalize_identity(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_identity(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
     for (left, right) in zip_replies(mainstay, upstream) {
         if let (Some(left), Some(right)) = (left.header_mut(), right.header_mut()) {
             clear_if_both_set(&mut left.cluster_id, &mut right.cluster_id);
             clear_if_both_set(&mut left.member_id, &mut right.member_id);
         }
 
-        if let (Reply::Members(left), Reply::Members(right)) = (left, right) {
+        if let (OpReply::Members(left), OpReply::Members(right)) = (left, right) {
             for (left, right) in left.members.iter_mut().zip(&mut right.members) {
                 clear_if_both_set(&mut left.id, &mut right.id);
             }
@@ -198,7 +196,7 @@ fn normalize_identity(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
     }
 }
 
-fn normalize_raft_term(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_raft_term(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
     for (left, right) in zip_replies(mainstay, upstream) {
         if let (Some(left), Some(right)) = (left.header_mut(), right.header_mut()) {
             clear_if_both_set(&mut left.raft_term, &mut right.raft_term);
@@ -206,9 +204,9 @@ fn normalize_raft_term(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
     }
 }
 
-fn normalize_remaining_ttl(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_remaining_ttl(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
     for (left, right) in zip_replies(mainstay, upstream) {
-        if let (Reply::TimeToLive(left), Reply::TimeToLive(right)) = (left, right) {
+        if let (OpReply::TimeToLive(left), OpReply::TimeToLive(right)) = (left, right) {
             let both_are_alive =
                 left.ttl >= 0 && right.ttl >= 0 && left.granted_ttl == right.granted_ttl;
             if both_are_alive && left.ttl.abs_diff(right.ttl) <= 120 && left.ttl <= left.granted_ttl
@@ -219,35 +217,39 @@ fn normalize_remaining_ttl(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcom
     }
 }
 
-fn sort_lease_keys(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn sort_lease_keys(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
     for (left, right) in zip_replies(mainstay, upstream) {
-        if let (Reply::TimeToLive(left), Reply::TimeToLive(right)) = (left, right) {
+        if let (OpReply::TimeToLive(left), OpReply::TimeToLive(right)) = (left, right) {
             left.keys.sort();
             right.keys.sort();
         }
     }
 }
 
-fn sort_leases(_: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
-    if let (Reply::Leases(left), Reply::Leases(right)) =
-        (&mut mainstay.answer, &mut upstream.answer)
+fn sort_leases(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
+    if let (OpReply::Leases(left), OpReply::Leases(right)) =
+        (&mut mainstay.reply, &mut upstream.reply)
     {
         left.leases.sort_by_key(|lease| lease.id);
         right.leases.sort_by_key(|lease| lease.id);
     }
 }
 
-fn normalize_assigned_lease_id(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
-    if !matches!(op, Op::BriefLease(request) if request.id == 0) {
+fn normalize_assigned_lease_id(
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
+) {
+    if !matches!(op, DifferentialOp::ShortLease(request) if request.id == 0) {
         return;
     }
 
     for (left, right) in zip_replies(mainstay, upstream) {
         match (left, right) {
-            (Reply::Grant(left), Reply::Grant(right)) if left.id > 0 && right.id > 0 => {
+            (OpReply::Grant(left), OpReply::Grant(right)) if left.id > 0 && right.id > 0 => {
                 clear_if_both_set(&mut left.id, &mut right.id);
             }
-            (Reply::TimeToLive(left), Reply::TimeToLive(right)) => {
+            (OpReply::TimeToLive(left), OpReply::TimeToLive(right)) => {
                 clear_if_both_set(&mut left.id, &mut right.id);
             }
             _ => {}
@@ -255,15 +257,19 @@ fn normalize_assigned_lease_id(op: &Op, mainstay: &mut Outcome, upstream: &mut O
     }
 }
 
-fn normalize_expired_short_lease(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
-    if !matches!(op, Op::BriefLease(_)) {
+fn normalize_expired_short_lease(
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
+) {
+    if !matches!(op, DifferentialOp::ShortLease(_)) {
         return;
     }
 
-    if let (Reply::Several(left), Reply::Several(right)) =
-        (&mut mainstay.answer, &mut upstream.answer)
+    if let (OpReply::Multiple(left), OpReply::Multiple(right)) =
+        (&mut mainstay.reply, &mut upstream.reply)
     {
-        let expiry_marker = Reply::Missing(SHORT_LEASE_EXPIRED.to_owned());
+        let expiry_marker = OpReply::Missing(SHORT_LEASE_EXPIRED.to_owned());
         if left.last() == Some(&expiry_marker) || right.last() == Some(&expiry_marker) {
             left.truncate(1);
             right.truncate(1);
@@ -273,16 +279,16 @@ fn normalize_expired_short_lease(op: &Op, mainstay: &mut Outcome, upstream: &mut
 
 /// Calls `normalize` with every range request in `op` and the two responses to it.
 fn visit_ranges(
-    op: &Op,
-    mainstay: &mut Outcome,
-    upstream: &mut Outcome,
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
     normalize: fn(&pb::RangeRequest, &mut pb::RangeResponse, &mut pb::RangeResponse),
 ) {
-    match (op, &mut mainstay.answer, &mut upstream.answer) {
-        (Op::Range(request), Reply::Range(left), Reply::Range(right)) => {
+    match (op, &mut mainstay.reply, &mut upstream.reply) {
+        (DifferentialOp::Range(request), OpReply::Range(left), OpReply::Range(right)) => {
             normalize(request, left, right);
         }
-        (Op::Txn(request), Reply::Txn(left), Reply::Txn(right)) => {
+        (DifferentialOp::Txn(request), OpReply::Txn(left), OpReply::Txn(right)) => {
             visit_txn_ranges(request, left, right, normalize);
         }
         _ => {}
@@ -319,7 +325,11 @@ fn visit_txn_ranges(
     }
 }
 
-fn normalize_keys_only_lease(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_keys_only_lease(
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
+) {
     visit_ranges(op, mainstay, upstream, |request, left, right| {
         let value_target = pb::range_request::SortTarget::Value as i32;
         if request.keys_only && request.sort_target != value_target {
@@ -332,10 +342,14 @@ fn normalize_keys_only_lease(op: &Op, mainstay: &mut Outcome, upstream: &mut Out
     });
 }
 
-fn normalize_hash_revision(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
-    let Op::HashKv(request) = op else { return };
-    if let (Reply::HashKv(left), Reply::HashKv(right)) =
-        (&mut mainstay.answer, &mut upstream.answer)
+fn normalize_hash_revision(
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
+) {
+    let DifferentialOp::HashKv(request) = op else { return };
+    if let (OpReply::HashKv(left), OpReply::HashKv(right)) =
+        (&mut mainstay.reply, &mut upstream.reply)
     {
         let current_revision = left.header.as_ref().map_or(0, |header| header.revision);
         let expected_revision =
@@ -346,22 +360,26 @@ fn normalize_hash_revision(op: &Op, mainstay: &mut Outcome, upstream: &mut Outco
     }
 }
 
-fn normalize_unknown_sort_option(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_unknown_sort_option(
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
+) {
     if !op.has_unknown_sort() {
         return;
     }
 
-    let rejection = Reply::Failed {
+    let rejection = OpReply::Failed {
         code: tonic::Code::InvalidArgument.into(),
         message: "etcdserver: invalid sort option".to_owned(),
     };
     // Upstream was sent the request without the invalid option, so its reply is irrelevant.
-    if mainstay.answer == rejection {
-        upstream.answer = rejection;
+    if mainstay.reply == rejection {
+        upstream.reply = rejection;
     }
 }
 
-fn normalize_sort_ties(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_sort_ties(op: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
     visit_ranges(op, mainstay, upstream, |request, left, right| {
         if request.sort_target == 0 || left.count <= 12 || left.kvs.len() != right.kvs.len() {
             return;
@@ -406,22 +424,26 @@ fn sort_key(target: i32, kv: &mvccpb::KeyValue) -> (i64, &[u8]) {
     }
 }
 
-fn normalize_txn_check_order(op: &Op, mainstay: &mut Outcome, upstream: &mut Outcome) {
+fn normalize_txn_check_order(
+    op: &DifferentialOp,
+    mainstay: &mut OpOutcome,
+    upstream: &mut OpOutcome,
+) {
     let apply_errors = [
         "etcdserver: requested lease not found",
         "etcdserver: key not found",
         "etcdserver: mvcc: required revision has been compacted",
         "etcdserver: mvcc: required revision is a future revision",
     ];
-    let is_apply_error = |reply: &Reply| match reply {
-        Reply::Failed { message, .. } => apply_errors.contains(&message.as_str()),
+    let is_apply_error = |reply: &OpReply| match reply {
+        OpReply::Failed { message, .. } => apply_errors.contains(&message.as_str()),
         _ => false,
     };
 
-    if matches!(op, Op::Txn(_))
-        && is_apply_error(&mainstay.answer)
-        && is_apply_error(&upstream.answer)
+    if matches!(op, DifferentialOp::Txn(_))
+        && is_apply_error(&mainstay.reply)
+        && is_apply_error(&upstream.reply)
     {
-        upstream.answer = mainstay.answer.clone();
+        upstream.reply = mainstay.reply.clone();
     }
 }

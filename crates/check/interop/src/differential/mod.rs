@@ -3,7 +3,7 @@
 //!
 //! Each seed generates a list of operations, called an episode, which runs against a fresh pair of
 //! single-member clusters. The replies must match in every field, gRPC code and error message,
-//! except for [`EXCEPTIONS`]. If they do not, the list is shrunk to a short one that still
+//! except for [`KNOWN_DIFFERENCES`]. If they do not, the list is shrunk to a short one that still
 //! reproduces the difference.
 
 mod connection;
@@ -21,60 +21,55 @@ mod tests;
 
 use std::fmt;
 
-pub use generate::Generator;
-pub use known_differences::{EXCEPTIONS, Exception};
-pub use op::Op;
-pub use reply::{Delivered, Outcome, Reply, differences};
-pub use run::{Plan, Report, run};
+pub use generate::OpGenerator;
+pub use known_differences::{KNOWN_DIFFERENCES, KnownDifference};
+pub use op::DifferentialOp;
+pub use reply::{OpOutcome, OpReply, WatchDeliveries, diff_outcomes};
+pub use run::{DifferentialPlan, DifferentialReport, run};
 pub use shrink::shrink;
-pub use stats::Tally;
-pub use stream::Item;
+pub use stats::DifferentialStats;
+pub use stream::WatchStreamItem;
 
-use crate::{Directory, Kind, Member, Start};
+use crate::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use connection::MemberConnection;
 
 /// Number of operations that are sent before their replies are compared.
 const OPS_PER_CHUNK: usize = 250;
 
 /// Alters the second member's outcome before the comparison, to test the comparison itself.
-// RENAME Mutation=OutcomeMutation
-pub type Mutation = fn(&Op, &mut Outcome);
+pub type OutcomeMutation = fn(&DifferentialOp, &mut OpOutcome);
 
 /// Implementations to compare.
 #[derive(Clone, Copy, Debug)]
-// RENAME Pairing=ImplementationPair
-pub struct Pairing {
+pub struct ImplementationPair {
     /// Implementation of the first member.
-    pub left: Kind,
+    pub left: EtcdKind,
     /// Implementation of the second member.
-    pub right: Kind,
+    pub right: EtcdKind,
     /// If set, applied to every outcome of the second member.
-    pub mutation: Option<Mutation>,
+    pub mutation: Option<OutcomeMutation>,
 }
 
-impl Pairing {
+impl ImplementationPair {
     /// Compares Mainstay with upstream etcd.
-    // RENAME OURS_AND_REAL=MAINSTAY_AND_UPSTREAM
-    pub const OURS_AND_REAL: Pairing =
-        Pairing { left: Kind::Ours, right: Kind::Real, mutation: None };
+    pub const MAINSTAY_AND_UPSTREAM: ImplementationPair =
+        ImplementationPair { left: EtcdKind::Mainstay, right: EtcdKind::Upstream, mutation: None };
 }
 
 /// The first operation to which the two members replied differently.
 #[derive(Clone, Debug)]
-// RENAME Difference=ReplyDifference
-pub struct Difference {
+pub struct ReplyDifference {
     /// Position of the operation in its episode.
-    // RENAME at=op_index
-    pub at: usize,
+    pub op_index: usize,
     /// The operation, with absolute revisions.
-    pub op: Op,
+    pub op: DifferentialOp,
     /// The fields that differ, one per line.
     pub lines: Vec<String>,
 }
 
-impl fmt::Display for Difference {
+impl fmt::Display for ReplyDifference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "operation {}: {}", self.at, self.op)?;
+        writeln!(f, "operation {}: {}", self.op_index, self.op)?;
         for line in &self.lines {
             writeln!(f, "    {line}")?;
         }
@@ -84,33 +79,30 @@ impl fmt::Display for Difference {
 
 /// Result of running one list of operations against a pair of members.
 #[derive(Clone, Debug)]
-// RENAME Verdict=EpisodeResult
-pub struct Verdict {
+pub struct EpisodeResult {
     /// First difference; `None` when all replies were equal.
-    pub difference: Option<Difference>,
+    pub difference: Option<ReplyDifference>,
     /// Statistics of the replies that matched.
-    // RENAME tally=stats
-    pub tally: Tally,
+    pub stats: DifferentialStats,
 }
 
 /// Two freshly started, empty members whose replies are compared.
-// RENAME Pair=MemberPair
-pub struct Pair {
-    pairing: Pairing,
-    left: Member,
-    right: Member,
-    _directory: Directory,
+pub struct MemberPair {
+    pairing: ImplementationPair,
+    left: StandaloneMember,
+    right: StandaloneMember,
+    _directory: TestDirectory,
 }
 
-impl Pair {
+impl MemberPair {
     /// Starts both members. Returns `None` if upstream etcd is missing.
     ///
     /// # Panics
     /// Panics if a member does not start.
-    pub fn start(pairing: Pairing) -> Option<Pair> {
-        let directory = Directory::new("differential");
-        let start_member = |kind: Kind, name: &str| {
-            Start::new(kind, &directory.path().join(name))
+    pub fn start(pairing: ImplementationPair) -> Option<MemberPair> {
+        let directory = TestDirectory::new("differential");
+        let start_member = |kind: EtcdKind, name: &str| {
+            LaunchSpec::new(kind, &directory.path().join(name))
                 .flag("--unsafe-no-fsync")
                 .flag("--log-level=error")
                 .run()
@@ -118,19 +110,19 @@ impl Pair {
 
         let left = start_member(pairing.left, "left.etcd")?;
         let right = start_member(pairing.right, "right.etcd")?;
-        Some(Pair { pairing, left, right, _directory: directory })
+        Some(MemberPair { pairing, left, right, _directory: directory })
     }
 
     /// Sends `ops` to both members and compares the replies. Call this only once per pair.
     ///
     /// # Errors
     /// Fails if a member is unreachable.
-    pub async fn run(&self, ops: &[Op]) -> anyhow::Result<Verdict> {
+    pub async fn run(&self, ops: &[DifferentialOp]) -> anyhow::Result<EpisodeResult> {
         let mut left_connection = MemberConnection::connect(&self.left).await?;
         let mut right_connection = MemberConnection::connect(&self.right).await?;
-        let mut stats = Tally::default();
+        let mut stats = DifferentialStats::default();
         let mut ops = ops.to_vec();
-        ops.push(Op::WaitForWatchers);
+        ops.push(DifferentialOp::WaitForWatchers);
 
         let mut chunk_start = 0;
         for chunk in ops.chunks(OPS_PER_CHUNK) {
@@ -144,31 +136,31 @@ impl Pair {
                     mutation(op, &mut upstream);
                 }
                 if let Err(mut difference) = compare_outcomes(op, mainstay, upstream, &mut stats) {
-                    difference.at = chunk_start + index;
-                    return Ok(Verdict { difference: Some(*difference), tally: stats });
+                    difference.op_index = chunk_start + index;
+                    return Ok(EpisodeResult { difference: Some(*difference), stats });
                 }
             }
             chunk_start += chunk.len();
         }
 
-        Ok(Verdict { difference: None, tally: stats })
+        Ok(EpisodeResult { difference: None, stats })
     }
 }
 
 /// Compares two outcomes, ignoring known differences, and adds them to `stats` if they match.
 pub(crate) fn compare_outcomes(
-    op: &Op,
-    mut mainstay: Outcome,
-    mut upstream: Outcome,
-    stats: &mut Tally,
-) -> Result<(), Box<Difference>> {
-    let op = op.resolve_revisions(mainstay.now);
+    op: &DifferentialOp,
+    mut mainstay: OpOutcome,
+    mut upstream: OpOutcome,
+    stats: &mut DifferentialStats,
+) -> Result<(), Box<ReplyDifference>> {
+    let op = op.resolve_revisions(mainstay.current_revision);
     if mainstay != upstream {
         match known_differences::normalize_until_equal(&op, &mut mainstay, &mut upstream) {
             Some(name) => stats.record_known_difference(name),
             None => {
-                let lines = differences(&mainstay, &upstream);
-                return Err(Box::new(Difference { at: 0, op, lines }));
+                let lines = diff_outcomes(&mainstay, &upstream);
+                return Err(Box::new(ReplyDifference { op_index: 0, op, lines }));
             }
         }
     }

@@ -9,7 +9,7 @@ use mainstay_proto::etcdserverpb as pb;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;
 
-use crate::Kind;
+use crate::EtcdKind;
 
 /// A relative revision is encoded as this base plus its offset from the current revision.
 const RELATIVE_BASE: i64 = 1 << 40;
@@ -36,8 +36,7 @@ fn resolve_revision(revision: &mut i64, current_revision: i64) {
 
 /// One step of an episode, which consists of one or more requests.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME Op=DifferentialOp
-pub enum Op {
+pub enum DifferentialOp {
     /// `KV/Range`.
     Range(pb::RangeRequest),
     /// `KV/Put`.
@@ -52,8 +51,7 @@ pub enum Op {
     Grant(pb::LeaseGrantRequest),
     /// Grants, reads and immediately revokes a lease. Used for leases that could expire during the
     /// episode, and for leases whose ID the member assigns.
-    // RENAME BriefLease=ShortLease
-    BriefLease(pb::LeaseGrantRequest),
+    ShortLease(pb::LeaseGrantRequest),
     /// `Lease/LeaseRevoke`.
     Revoke(pb::LeaseRevokeRequest),
     /// `Lease/LeaseTimeToLive`.
@@ -71,8 +69,7 @@ pub enum Op {
     /// Creates a watcher on the stream with the given index.
     Watch(usize, pb::WatchCreateRequest),
     /// Creates a watcher with a negative start revision, on a separate stream.
-    // RENAME WatchBeforeAll=WatchNegativeRevision
-    WatchBeforeAll(pb::WatchCreateRequest),
+    WatchNegativeRevision(pb::WatchCreateRequest),
     /// Cancels a watcher, given by stream index and watch ID, after every watcher is up to date.
     CancelWatch(usize, i64),
     /// Closes a stream after every watcher is up to date. The next watch on it reopens it.
@@ -81,17 +78,21 @@ pub enum Op {
     WaitForWatchers,
 }
 
-impl Op {
+impl DifferentialOp {
     /// Returns a copy in which relative revisions are resolved against `current_revision`.
     #[must_use]
-    pub(crate) fn resolve_revisions(&self, current_revision: i64) -> Op {
+    pub(crate) fn resolve_revisions(&self, current_revision: i64) -> DifferentialOp {
         let mut op = self.clone();
         match &mut op {
-            Op::Range(request) => resolve_range_revisions(request, current_revision),
-            Op::Txn(request) => resolve_txn_revisions(request, current_revision),
-            Op::Compact(request) => resolve_revision(&mut request.revision, current_revision),
-            Op::HashKv(request) => resolve_revision(&mut request.revision, current_revision),
-            Op::Watch(stream, request) => {
+            DifferentialOp::Range(request) => resolve_range_revisions(request, current_revision),
+            DifferentialOp::Txn(request) => resolve_txn_revisions(request, current_revision),
+            DifferentialOp::Compact(request) => {
+                resolve_revision(&mut request.revision, current_revision)
+            }
+            DifferentialOp::HashKv(request) => {
+                resolve_revision(&mut request.revision, current_revision)
+            }
+            DifferentialOp::Watch(stream, request) => {
                 // Negative start revisions have their own operation, and future ones have their
                 // own stream; see the known difference `progress-answers`.
                 resolve_revision(&mut request.start_revision, current_revision);
@@ -107,12 +108,12 @@ impl Op {
     /// Returns the operation as it is sent to a member of this `kind`. Upstream gets no unknown
     /// sort options; see `unknown-sort-option` in [`super::known_differences`].
     #[must_use]
-    pub(crate) fn for_kind(&self, kind: Kind) -> Op {
+    pub(crate) fn for_kind(&self, kind: EtcdKind) -> DifferentialOp {
         let mut op = self.clone();
-        if kind == Kind::Real {
+        if kind == EtcdKind::Upstream {
             match &mut op {
-                Op::Range(request) => clear_unknown_sort(request),
-                Op::Txn(request) => visit_txn_ranges(request, &mut clear_unknown_sort),
+                DifferentialOp::Range(request) => clear_unknown_sort(request),
+                DifferentialOp::Txn(request) => visit_txn_ranges(request, &mut clear_unknown_sort),
                 _ => {}
             }
         }
@@ -121,14 +122,18 @@ impl Op {
 
     /// Returns whether the operation has an unknown sort order or target.
     pub(crate) fn has_unknown_sort(&self) -> bool {
-        self.for_kind(Kind::Real) != *self
+        self.for_kind(EtcdKind::Upstream) != *self
     }
 
     /// Returns whether the operation is a read, whose order among other reads does not matter.
     pub(crate) fn is_read(&self) -> bool {
         match self {
-            Op::Range(_) | Op::TimeToLive(_) | Op::Leases | Op::HashKv(_) | Op::Members(_) => true,
-            Op::Txn(request) => {
+            DifferentialOp::Range(_)
+            | DifferentialOp::TimeToLive(_)
+            | DifferentialOp::Leases
+            | DifferentialOp::HashKv(_)
+            | DifferentialOp::Members(_) => true,
+            DifferentialOp::Txn(request) => {
                 let is_range =
                     |op: &pb::RequestOp| matches!(op.request, Some(Request::RequestRange(_)));
                 request.success.iter().chain(&request.failure).all(is_range)
@@ -141,7 +146,10 @@ impl Op {
     pub(crate) fn needs_synced_watchers(&self) -> bool {
         matches!(
             self,
-            Op::Compact(_) | Op::CancelWatch(..) | Op::CloseStream(_) | Op::WaitForWatchers
+            DifferentialOp::Compact(_)
+                | DifferentialOp::CancelWatch(..)
+                | DifferentialOp::CloseStream(_)
+                | DifferentialOp::WaitForWatchers
         )
     }
 }
@@ -199,7 +207,7 @@ fn clear_unknown_sort(request: &mut pb::RangeRequest) {
 }
 
 /// Formats the operation like `Debug`, but abbreviates long values.
-impl fmt::Display for Op {
+impl fmt::Display for DifferentialOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&abbreviate(&format!("{self:?}")))
     }

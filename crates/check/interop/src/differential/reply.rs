@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::op::abbreviate;
-use super::stream::Item;
+use super::stream::WatchStreamItem;
 
 /// Reply to one operation.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME Reply=OpReply
-pub enum Reply {
+pub enum OpReply {
     /// The request failed with a gRPC status.
     Failed {
         /// The gRPC code.
@@ -47,9 +46,8 @@ pub enum Reply {
     /// Reply to a watch request that is expected to be rejected.
     Watch(Box<pb::WatchResponse>),
     /// Replies to an operation that consists of several requests.
-    // RENAME Several=Multiple
-    Several(Vec<Reply>),
-    /// The operation has no direct reply. Its effects show up in a later [`Outcome::delivered`].
+    Multiple(Vec<OpReply>),
+    /// The operation has no direct reply. Its effects show up in a later [`OpOutcome::delivered`].
     Done,
     /// No reply arrived, for the given reason.
     Missing(String),
@@ -57,62 +55,58 @@ pub enum Reply {
 
 /// What each watcher received since the watchers were last synced, keyed by stream index and watch
 /// ID.
-// RENAME Delivered=WatchDeliveries
-pub type Delivered = BTreeMap<(usize, i64), Vec<Item>>;
+pub type WatchDeliveries = BTreeMap<(usize, i64), Vec<WatchStreamItem>>;
 
 /// Everything that is compared between the two members for one operation.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME Outcome=OpOutcome
-pub struct Outcome {
+pub struct OpOutcome {
     /// Reply to the operation.
-    // RENAME answer=reply
-    pub answer: Reply,
+    pub reply: OpReply,
     /// Watch responses collected before the operation. Empty unless it syncs the watchers.
-    // RENAME delivered=deliveries
-    pub delivered: Delivered,
+    pub deliveries: WatchDeliveries,
     /// Newest known revision when the operation was sent.
-    // RENAME now=current_revision
-    pub now: i64,
+    pub current_revision: i64,
 }
 
-impl Reply {
+impl OpReply {
     /// Returns the header, if there is one.
     pub fn header_mut(&mut self) -> Option<&mut pb::ResponseHeader> {
         match self {
-            Reply::Range(response) => response.header.as_mut(),
-            Reply::Put(response) => response.header.as_mut(),
-            Reply::Delete(response) => response.header.as_mut(),
-            Reply::Txn(response) => response.header.as_mut(),
-            Reply::Compact(response) => response.header.as_mut(),
-            Reply::Grant(response) => response.header.as_mut(),
-            Reply::Revoke(response) => response.header.as_mut(),
-            Reply::TimeToLive(response) => response.header.as_mut(),
-            Reply::Leases(response) => response.header.as_mut(),
-            Reply::KeepAlive(response) => response.as_mut()?.header.as_mut(),
-            Reply::HashKv(response) => response.header.as_mut(),
-            Reply::Members(response) => response.header.as_mut(),
-            Reply::Alarm(response) => response.header.as_mut(),
-            Reply::Watch(response) => response.header.as_mut(),
-            Reply::Several(_) | Reply::Failed { .. } | Reply::Done | Reply::Missing(_) => None,
+            OpReply::Range(response) => response.header.as_mut(),
+            OpReply::Put(response) => response.header.as_mut(),
+            OpReply::Delete(response) => response.header.as_mut(),
+            OpReply::Txn(response) => response.header.as_mut(),
+            OpReply::Compact(response) => response.header.as_mut(),
+            OpReply::Grant(response) => response.header.as_mut(),
+            OpReply::Revoke(response) => response.header.as_mut(),
+            OpReply::TimeToLive(response) => response.header.as_mut(),
+            OpReply::Leases(response) => response.header.as_mut(),
+            OpReply::KeepAlive(response) => response.as_mut()?.header.as_mut(),
+            OpReply::HashKv(response) => response.header.as_mut(),
+            OpReply::Members(response) => response.header.as_mut(),
+            OpReply::Alarm(response) => response.header.as_mut(),
+            OpReply::Watch(response) => response.header.as_mut(),
+            OpReply::Multiple(_) | OpReply::Failed { .. } | OpReply::Done | OpReply::Missing(_) => {
+                None
+            }
         }
     }
 
-    /// Returns the individual replies in a [`Reply::Several`], or else just this reply.
-    pub(crate) fn parts_mut(&mut self) -> Vec<&mut Reply> {
+    /// Returns the individual replies in a [`OpReply::Several`], or else just this reply.
+    pub(crate) fn parts_mut(&mut self) -> Vec<&mut OpReply> {
         match self {
-            Reply::Several(parts) => parts.iter_mut().collect(),
+            OpReply::Multiple(parts) => parts.iter_mut().collect(),
             reply => vec![reply],
         }
     }
 
-    pub(crate) fn from_status(status: &tonic::Status) -> Reply {
-        Reply::Failed { code: status.code().into(), message: status.message().to_owned() }
+    pub(crate) fn from_status(status: &tonic::Status) -> OpReply {
+        OpReply::Failed { code: status.code().into(), message: status.message().to_owned() }
     }
 }
 
 /// Lists the first few fields in which two outcomes differ, each with its path.
-// RENAME differences=diff_outcomes
-pub fn differences(mainstay: &Outcome, upstream: &Outcome) -> Vec<String> {
+pub fn diff_outcomes(mainstay: &OpOutcome, upstream: &OpOutcome) -> Vec<String> {
     let mainstay_fields = flatten_fields(mainstay);
     let upstream_fields = flatten_fields(upstream);
 
@@ -135,7 +129,7 @@ pub fn differences(mainstay: &Outcome, upstream: &Outcome) -> Vec<String> {
 }
 
 /// Flattens an outcome into `path: value` lines by parsing its pretty-printed `Debug` output.
-fn flatten_fields(outcome: &Outcome) -> Vec<String> {
+fn flatten_fields(outcome: &OpOutcome) -> Vec<String> {
     let mut path: Vec<&str> = Vec::new();
     let mut fields = Vec::new();
     let debug_output = format!("{outcome:#?}");

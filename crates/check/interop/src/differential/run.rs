@@ -7,24 +7,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 
-use super::{Generator, Pair, Pairing, Tally, shrink};
+use super::{DifferentialStats, ImplementationPair, MemberPair, OpGenerator, shrink};
 
 /// Maximum number of operations printed for a difference.
 const PRINTED_OPS_MAX: usize = 40;
 
 /// Settings for a differential test run.
 #[derive(Clone, Copy, Debug)]
-// RENAME Plan=DifferentialPlan
-pub struct Plan {
+pub struct DifferentialPlan {
     /// Implementations to compare.
-    pub pairing: Pairing,
+    pub pairing: ImplementationPair,
     /// Seed of the first episode. Each later episode uses the next number.
     pub seed: u64,
     /// Total number of operations.
     pub ops: u64,
     /// Number of operations per episode. Each episode gets a fresh pair of members.
-    // RENAME episode=ops_per_episode
-    pub episode: u64,
+    pub ops_per_episode: u64,
     /// Number of episodes that run concurrently.
     pub pairs: u64,
     /// Time limit for shrinking an episode that shows a difference.
@@ -33,26 +31,23 @@ pub struct Plan {
 
 /// Result of a differential test run.
 #[derive(Clone, Debug)]
-// RENAME Report=DifferentialReport
-pub struct Report {
+pub struct DifferentialReport {
     /// Number of operations in the episodes that passed.
     pub ops: u64,
-    /// Number of consecutive seeds that were used, starting at [`Plan::seed`].
+    /// Number of consecutive seeds that were used, starting at [`DifferentialPlan::seed`].
     pub seeds: u64,
     /// Wall-clock duration of the run.
-    // RENAME took=elapsed
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Statistics of the replies.
-    // RENAME tally=stats
-    pub tally: Tally,
+    pub stats: DifferentialStats,
     /// Descriptions of all differences.
     pub differences: Vec<String>,
 }
 
 /// Formats the result on one line.
-impl fmt::Display for Report {
+impl fmt::Display for DifferentialReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seconds = self.took.as_secs_f64();
+        let seconds = self.elapsed.as_secs_f64();
         #[expect(clippy::cast_precision_loss, reason = "the rate is only displayed")]
         let ops_per_second = self.ops as f64 / seconds.max(0.001);
         write!(
@@ -71,17 +66,17 @@ impl fmt::Display for Report {
 ///
 /// # Panics
 /// Panics if a member does not start.
-pub fn run(plan: Plan, report_progress: fn(&str)) -> Option<Report> {
+pub fn run(plan: DifferentialPlan, report_progress: fn(&str)) -> Option<DifferentialReport> {
     // Start a throwaway pair first, so that a missing binary is reported only once.
-    drop(Pair::start(plan.pairing)?);
+    drop(MemberPair::start(plan.pairing)?);
 
     let start = Instant::now();
-    let episode_count = plan.ops.div_ceil(plan.episode);
+    let episode_count = plan.ops.div_ceil(plan.ops_per_episode);
     let next_episode = AtomicU64::new(0);
     let completed_ops = AtomicU64::new(0);
     let should_stop = AtomicBool::new(false);
     let differences = Mutex::new(Vec::new());
-    let stats = Mutex::new(Tally::default());
+    let stats = Mutex::new(DifferentialStats::default());
 
     std::thread::scope(|scope| {
         for _ in 0..plan.pairs {
@@ -93,8 +88,8 @@ pub fn run(plan: Plan, report_progress: fn(&str)) -> Option<Report> {
                     }
 
                     let seed = plan.seed.wrapping_add(episode);
-                    let remaining_ops = plan.ops - episode * plan.episode;
-                    let op_count = remaining_ops.min(plan.episode);
+                    let remaining_ops = plan.ops - episode * plan.ops_per_episode;
+                    let op_count = remaining_ops.min(plan.ops_per_episode);
                     match run_episode(&plan, seed, op_count) {
                         Ok(episode_stats) => {
                             stats.lock().expect("the lock is not poisoned").add(&episode_stats)
@@ -118,32 +113,36 @@ pub fn run(plan: Plan, report_progress: fn(&str)) -> Option<Report> {
         }
     });
 
-    Some(Report {
+    Some(DifferentialReport {
         ops: completed_ops.into_inner(),
         seeds: next_episode.into_inner().min(episode_count),
-        took: start.elapsed(),
-        tally: stats.into_inner().expect("the lock is not poisoned"),
+        elapsed: start.elapsed(),
+        stats: stats.into_inner().expect("the lock is not poisoned"),
         differences: differences.into_inner().expect("the lock is not poisoned"),
     })
 }
 
 /// Runs one episode. Returns its statistics, or a description of the difference.
-fn run_episode(plan: &Plan, seed: u64, op_count: u64) -> anyhow::Result<Tally> {
+fn run_episode(
+    plan: &DifferentialPlan,
+    seed: u64,
+    op_count: u64,
+) -> anyhow::Result<DifferentialStats> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| anyhow!("seed {seed}: no runtime: {error}"))?;
     let ops =
-        Generator::new(seed).take(usize::try_from(op_count).expect("an episode fits in memory"));
+        OpGenerator::new(seed).take(usize::try_from(op_count).expect("an episode fits in memory"));
 
     runtime.block_on(async {
-        let pair = Pair::start(plan.pairing).context("the real etcd has gone missing")?;
+        let pair = MemberPair::start(plan.pairing).context("the real etcd has gone missing")?;
         let result = pair.run(&ops).await.map_err(|error| anyhow!("seed {seed}: {error}"))?;
-        let Some(difference) = result.difference else { return Ok(result.tally) };
+        let Some(difference) = result.difference else { return Ok(result.stats) };
         drop(pair);
 
         let mut description = format!("seed {seed}: DIFFERENCE at {difference}");
-        let failing_ops = &ops[..ops.len().min(difference.at + 1)];
+        let failing_ops = &ops[..ops.len().min(difference.op_index + 1)];
         match shrink(plan.pairing, failing_ops, plan.shrink_time).await {
             Ok(Some((minimal_ops, difference))) => {
                 let _ = writeln!(description, "cut down to {} operations:", minimal_ops.len());

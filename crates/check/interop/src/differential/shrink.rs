@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use super::{Difference, Op, Pair, Pairing};
+use super::{DifferentialOp, ImplementationPair, MemberPair, ReplyDifference};
 
 /// Removes ever smaller chunks of operations, testing each candidate on a fresh pair of members,
 /// until nothing more can be removed or `time_limit` has passed.
@@ -14,14 +14,14 @@ use super::{Difference, Op, Pair, Pairing};
 /// # Errors
 /// Fails if a member is unreachable or upstream etcd is missing.
 pub async fn shrink(
-    pairing: Pairing,
-    ops: &[Op],
+    pairing: ImplementationPair,
+    ops: &[DifferentialOp],
     time_limit: Duration,
-) -> anyhow::Result<Option<(Vec<Op>, Difference)>> {
+) -> anyhow::Result<Option<(Vec<DifferentialOp>, ReplyDifference)>> {
     let deadline = Instant::now() + time_limit;
     let mut ops = ops.to_vec();
     let Some(mut last_difference) = find_difference(pairing, &ops).await? else { return Ok(None) };
-    ops.truncate(last_difference.at + 1);
+    ops.truncate(last_difference.op_index + 1);
 
     let mut chunk_len = ops.len().div_ceil(2);
     loop {
@@ -32,7 +32,7 @@ pub async fn shrink(
             candidate.drain(chunk_start..(chunk_start + chunk_len).min(ops.len()));
             match find_difference(pairing, &candidate).await? {
                 Some(difference) => {
-                    candidate.truncate(difference.at + 1);
+                    candidate.truncate(difference.op_index + 1);
                     ops = candidate;
                     last_difference = difference;
                     has_shrunk = true;
@@ -48,7 +48,10 @@ pub async fn shrink(
     }
 }
 
-async fn find_difference(pairing: Pairing, ops: &[Op]) -> anyhow::Result<Option<Difference>> {
-    let pair = Pair::start(pairing).context("the real etcd has gone missing")?;
+async fn find_difference(
+    pairing: ImplementationPair,
+    ops: &[DifferentialOp],
+) -> anyhow::Result<Option<ReplyDifference>> {
+    let pair = MemberPair::start(pairing).context("the real etcd has gone missing")?;
     Ok(pair.run(ops).await?.difference)
 }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::{Item, Op, Outcome, Reply};
+use super::{DifferentialOp, OpOutcome, OpReply, WatchStreamItem};
 
 /// Counters for the operations of one or more runs.
 #[derive(Clone, Debug, Default, PartialEq)]
-// RENAME Tally=DifferentialStats
-pub struct Tally {
+pub struct DifferentialStats {
     replies_by_op: BTreeMap<&'static str, ReplyCounts>,
     known_differences: BTreeMap<&'static str, u64>,
     events: u64,
@@ -21,12 +20,12 @@ struct ReplyCounts {
     errors_by_message: BTreeMap<String, u64>,
 }
 
-impl Tally {
+impl DifferentialStats {
     /// Counts an operation on which both members agreed.
-    pub(crate) fn record_outcome(&mut self, op: &Op, outcome: &Outcome) {
+    pub(crate) fn record_outcome(&mut self, op: &DifferentialOp, outcome: &OpOutcome) {
         let counts = self.replies_by_op.entry(op_label(op)).or_default();
-        match &outcome.answer {
-            Reply::Failed { message, .. } => {
+        match &outcome.reply {
+            OpReply::Failed { message, .. } => {
                 // Strip digits, so that messages that differ only in a size are counted together.
                 let message: String = message.chars().filter(|c| !c.is_ascii_digit()).collect();
                 *counts.errors_by_message.entry(message).or_default() += 1;
@@ -34,11 +33,11 @@ impl Tally {
             _ => counts.successes += 1,
         }
 
-        for item in outcome.delivered.values().flatten() {
+        for item in outcome.deliveries.values().flatten() {
             match item {
-                Item::Event(_) => self.events += 1,
-                Item::Canceled(_) => self.canceled_watchers += 1,
-                Item::Created(_) | Item::Fault(_) => {}
+                WatchStreamItem::Event(_) => self.events += 1,
+                WatchStreamItem::Canceled(_) => self.canceled_watchers += 1,
+                WatchStreamItem::Created(_) | WatchStreamItem::Violation(_) => {}
             }
         }
     }
@@ -49,7 +48,7 @@ impl Tally {
     }
 
     /// Adds the counters of another run.
-    pub fn add(&mut self, other: &Tally) {
+    pub fn add(&mut self, other: &DifferentialStats) {
         for (label, other_counts) in &other.replies_by_op {
             let counts = self.replies_by_op.entry(label).or_default();
             counts.successes += other_counts.successes;
@@ -66,7 +65,7 @@ impl Tally {
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for DifferentialStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (label, counts) in &self.replies_by_op {
             writeln!(f, "{label}: {} answered", counts.successes)?;
@@ -83,26 +82,26 @@ impl fmt::Display for Tally {
     }
 }
 
-fn op_label(op: &Op) -> &'static str {
+fn op_label(op: &DifferentialOp) -> &'static str {
     match op {
-        Op::Range(_) => "range",
-        Op::Put(_) => "put",
-        Op::Delete(_) => "delete",
-        Op::Txn(_) if op.is_read() => "txn of ranges",
-        Op::Txn(_) => "txn",
-        Op::Compact(_) => "compact",
-        Op::Grant(_) => "grant",
-        Op::BriefLease(_) => "brief lease",
-        Op::Revoke(_) => "revoke",
-        Op::TimeToLive(_) => "time to live",
-        Op::Leases => "leases",
-        Op::KeepAlive(_) => "keep alive",
-        Op::HashKv(_) => "hash",
-        Op::Members(_) => "members",
-        Op::Alarm(_) => "alarm",
-        Op::Watch(..) | Op::WatchBeforeAll(_) => "watch",
-        Op::CancelWatch(..) => "cancel a watcher",
-        Op::CloseStream(_) => "close a watch stream",
-        Op::WaitForWatchers => "settle",
+        DifferentialOp::Range(_) => "range",
+        DifferentialOp::Put(_) => "put",
+        DifferentialOp::Delete(_) => "delete",
+        DifferentialOp::Txn(_) if op.is_read() => "txn of ranges",
+        DifferentialOp::Txn(_) => "txn",
+        DifferentialOp::Compact(_) => "compact",
+        DifferentialOp::Grant(_) => "grant",
+        DifferentialOp::ShortLease(_) => "brief lease",
+        DifferentialOp::Revoke(_) => "revoke",
+        DifferentialOp::TimeToLive(_) => "time to live",
+        DifferentialOp::Leases => "leases",
+        DifferentialOp::KeepAlive(_) => "keep alive",
+        DifferentialOp::HashKv(_) => "hash",
+        DifferentialOp::Members(_) => "members",
+        DifferentialOp::Alarm(_) => "alarm",
+        DifferentialOp::Watch(..) | DifferentialOp::WatchNegativeRevision(_) => "watch",
+        DifferentialOp::CancelWatch(..) => "cancel a watcher",
+        DifferentialOp::CloseStream(_) => "close a watch stream",
+        DifferentialOp::WaitForWatchers => "settle",
     }
 }

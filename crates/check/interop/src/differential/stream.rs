@@ -14,8 +14,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 /// Something that a watcher received, without the fields that depend on timing.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME Item=WatchStreamItem
-pub enum Item {
+pub enum WatchStreamItem {
     /// Response to a create request.
     Created(Box<pb::WatchResponse>),
     /// A single event, regardless of how it was batched.
@@ -23,14 +22,13 @@ pub enum Item {
     /// Response that cancels the watcher.
     Canceled(Box<pb::WatchResponse>),
     /// Description of a protocol violation that the client detected.
-    // RENAME Fault=Violation
-    Fault(String),
+    Violation(String),
 }
 
 /// What a stream has received so far. All maps and sets are keyed by watch ID.
 #[derive(Debug, Default)]
 struct StreamState {
-    items: BTreeMap<i64, Vec<Item>>,
+    items: BTreeMap<i64, Vec<WatchStreamItem>>,
     create_count: usize,
     last_create_response: Option<pb::WatchResponse>,
     live_watchers: BTreeSet<i64>,
@@ -232,7 +230,7 @@ impl RecordingWatchStream {
     }
 
     /// Removes and returns the items received since the last call, keyed by watch ID.
-    pub(crate) fn drain(&self) -> BTreeMap<i64, Vec<Item>> {
+    pub(crate) fn drain(&self) -> BTreeMap<i64, Vec<WatchStreamItem>> {
         std::mem::take(&mut self.shared.lock().items)
     }
 }
@@ -253,7 +251,7 @@ impl StreamState {
                 self.event_counts.insert(watch_id, 0);
                 self.last_revisions.remove(&watch_id);
             }
-            self.push(watch_id, Item::Created(Box::new(response)));
+            self.push(watch_id, WatchStreamItem::Created(Box::new(response)));
         } else if response.canceled {
             if response.compact_revision == 0 {
                 self.live_watchers.remove(&watch_id);
@@ -261,13 +259,16 @@ impl StreamState {
             } else {
                 self.compacted_watchers.insert(watch_id);
             }
-            self.push(watch_id, Item::Canceled(Box::new(response)));
+            self.push(watch_id, WatchStreamItem::Canceled(Box::new(response)));
         } else if response.events.is_empty() {
             // A progress response. Watch ID -1 addresses the whole stream.
             if watch_id == -1 {
                 self.synced_revision = self.synced_revision.max(header_revision);
             } else if !self.live_watchers.contains(&watch_id) {
-                self.push(watch_id, Item::Fault("progress of a watcher that is not".to_owned()));
+                self.push(
+                    watch_id,
+                    WatchStreamItem::Violation("progress of a watcher that is not".to_owned()),
+                );
             }
         } else {
             self.add_events(watch_id, header_revision, response);
@@ -281,7 +282,9 @@ impl StreamState {
         if first_revision == last_revision && !self.open_fragments.contains(&watch_id) {
             self.push(
                 watch_id,
-                Item::Fault(format!("revision {first_revision} comes in two responses")),
+                WatchStreamItem::Violation(format!(
+                    "revision {first_revision} comes in two responses"
+                )),
             );
         }
 
@@ -290,7 +293,10 @@ impl StreamState {
             self.open_fragments.insert(watch_id);
         }
         if !self.live_watchers.contains(&watch_id) {
-            self.push(watch_id, Item::Fault("events of a watcher that is not".to_owned()));
+            self.push(
+                watch_id,
+                WatchStreamItem::Violation("events of a watcher that is not".to_owned()),
+            );
         }
 
         *self.event_counts.entry(watch_id).or_default() += response.events.len();
@@ -299,23 +305,27 @@ impl StreamState {
             if revision < last_revision {
                 self.push(
                     watch_id,
-                    Item::Fault(format!("revision {revision} after {last_revision}")),
+                    WatchStreamItem::Violation(format!(
+                        "revision {revision} after {last_revision}"
+                    )),
                 );
             }
             last_revision = revision;
-            self.push(watch_id, Item::Event(event));
+            self.push(watch_id, WatchStreamItem::Event(event));
         }
 
         if header_revision < last_revision {
             self.push(
                 watch_id,
-                Item::Fault(format!("header.revision {header_revision} below {last_revision}")),
+                WatchStreamItem::Violation(format!(
+                    "header.revision {header_revision} below {last_revision}"
+                )),
             );
         }
         self.last_revisions.insert(watch_id, last_revision);
     }
 
-    fn push(&mut self, watch_id: i64, item: Item) {
+    fn push(&mut self, watch_id: i64, item: WatchStreamItem) {
         self.items.entry(watch_id).or_default().push(item);
     }
 }

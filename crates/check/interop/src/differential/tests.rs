@@ -4,12 +4,16 @@ use mainstay_proto::{etcdserverpb as pb, mvccpb};
 
 use super::*;
 
-fn find_difference(op: &Op, mainstay: Outcome, upstream: Outcome) -> Option<Box<Difference>> {
-    compare_outcomes(op, mainstay, upstream, &mut Tally::default()).err()
+fn find_difference(
+    op: &DifferentialOp,
+    mainstay: OpOutcome,
+    upstream: OpOutcome,
+) -> Option<Box<ReplyDifference>> {
+    compare_outcomes(op, mainstay, upstream, &mut DifferentialStats::default()).err()
 }
 
-fn outcome(reply: Reply) -> Outcome {
-    Outcome { answer: reply, delivered: Delivered::new(), now: 5 }
+fn outcome(reply: OpReply) -> OpOutcome {
+    OpOutcome { reply, deliveries: WatchDeliveries::new(), current_revision: 5 }
 }
 
 fn header(revision: i64) -> Option<pb::ResponseHeader> {
@@ -18,18 +22,18 @@ fn header(revision: i64) -> Option<pb::ResponseHeader> {
 
 #[test]
 fn generated_ops_are_determined_by_seed() {
-    let generate_ops = |seed| Generator::new(seed).take(500);
+    let generate_ops = |seed| OpGenerator::new(seed).take(500);
     assert_eq!(generate_ops(1), generate_ops(1));
     assert_ne!(generate_ops(1), generate_ops(2));
 }
 
 #[test]
 fn comparison_ignores_member_id_but_not_header_revision() {
-    let op = Op::Put(pb::PutRequest::default());
+    let op = DifferentialOp::Put(pb::PutRequest::default());
     let put_outcome = |revision, member_id| {
         let mut header = header(revision).expect("the fixture has a header");
         header.member_id = member_id;
-        outcome(Reply::Put(pb::PutResponse { header: Some(header), prev_kv: None }))
+        outcome(OpReply::Put(pb::PutResponse { header: Some(header), prev_kv: None }))
     };
 
     assert!(find_difference(&op, put_outcome(7, 3), put_outcome(7, 4)).is_none());
@@ -50,9 +54,9 @@ fn comparison_ignores_member_id_but_not_header_revision() {
 
 #[test]
 fn comparison_of_error_messages_is_case_sensitive() {
-    let op = Op::Leases;
+    let op = DifferentialOp::Leases;
     let error_outcome =
-        |message: &str| outcome(Reply::Failed { code: 5, message: message.to_owned() });
+        |message: &str| outcome(OpReply::Failed { code: 5, message: message.to_owned() });
     assert!(find_difference(&op, error_outcome("not found"), error_outcome("not Found")).is_some());
 }
 
@@ -65,13 +69,13 @@ fn comparison_ignores_tie_order_only_in_sorted_ranges_over_12_keys() {
     };
     let range_outcome = |kvs: &[mvccpb::KeyValue], count| {
         let kvs = kvs.to_vec();
-        outcome(Reply::Range(pb::RangeResponse { header: header(5), kvs, more: false, count }))
+        outcome(OpReply::Range(pb::RangeResponse { header: header(5), kvs, more: false, count }))
     };
     let ordered_kvs = [kv("a", 1), kv("b", 1), kv("c", 2)];
     let swapped_kvs = [kv("b", 1), kv("a", 1), kv("c", 2)];
 
     let mut request = pb::RangeRequest { sort_target: 1, sort_order: 1, ..Default::default() };
-    let op = Op::Range(request.clone());
+    let op = DifferentialOp::Range(request.clone());
     assert!(
         find_difference(&op, range_outcome(&ordered_kvs, 13), range_outcome(&swapped_kvs, 13))
             .is_none()
@@ -84,7 +88,7 @@ fn comparison_ignores_tie_order_only_in_sorted_ranges_over_12_keys() {
     request.sort_target = 0;
     assert!(
         find_difference(
-            &Op::Range(request),
+            &DifferentialOp::Range(request),
             range_outcome(&ordered_kvs, 13),
             range_outcome(&swapped_kvs, 13)
         )
@@ -94,10 +98,10 @@ fn comparison_ignores_tie_order_only_in_sorted_ranges_over_12_keys() {
 
 #[test]
 fn comparison_reports_hash_kv_mismatch_at_compact_revision() {
-    let op = Op::HashKv(pb::HashKvRequest { revision: 4 });
+    let op = DifferentialOp::HashKv(pb::HashKvRequest { revision: 4 });
     let hash_outcome = |hash, compact_revision| {
         let header = header(5);
-        outcome(Reply::HashKv(pb::HashKvResponse {
+        outcome(OpReply::HashKv(pb::HashKvResponse {
             header,
             hash,
             compact_revision,
@@ -112,9 +116,9 @@ fn comparison_reports_hash_kv_mismatch_at_compact_revision() {
 
 #[test]
 fn known_differences_have_unique_names_and_nontrivial_reasons() {
-    let mut names: Vec<_> = EXCEPTIONS.iter().map(|difference| difference.name).collect();
+    let mut names: Vec<_> = KNOWN_DIFFERENCES.iter().map(|difference| difference.name).collect();
     names.sort_unstable();
     names.dedup();
-    assert_eq!(names.len(), EXCEPTIONS.len());
-    assert!(EXCEPTIONS.iter().all(|difference| difference.reason.len() > 20));
+    assert_eq!(names.len(), KNOWN_DIFFERENCES.len());
+    assert!(KNOWN_DIFFERENCES.iter().all(|difference| difference.reason.len() > 20));
 }

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::PREFIX;
+use super::LOAD_KEY_PREFIX;
 use super::model::{KeyChange, Row};
 
 /// Key changes, grouped by revision.
@@ -48,8 +48,8 @@ async fn open_watch(
 ) -> anyhow::Result<(mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>)> {
     let (request_sender, request_receiver) = mpsc::channel(1);
     let create_request = pb::WatchCreateRequest {
-        key: PREFIX.into(),
-        range_end: prefix_end(PREFIX),
+        key: LOAD_KEY_PREFIX.into(),
+        range_end: prefix_end(LOAD_KEY_PREFIX),
         start_revision,
         ..Default::default()
     };

@@ -13,12 +13,11 @@ use super::observe::{
     ChangeHistory, Observations, PrefixRead, prefix_end, read_history, read_rows,
 };
 use super::writer::Writer;
-use super::{Load, PREFIX, connect};
+use super::{DurabilityLoad, LOAD_KEY_PREFIX, connect};
 
-/// Counts of what [`Load::verify`] checked.
+/// Counts of what [`DurabilityLoad::verify`] checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// RENAME Figures=VerificationStats
-pub struct Figures {
+pub struct VerificationStats {
     /// Number of acknowledged operations.
     pub acknowledged: usize,
     /// Operations without a reply that took effect.
@@ -31,9 +30,9 @@ pub struct Figures {
     pub watched: usize,
 }
 
-impl Figures {
+impl VerificationStats {
     /// Adds the statistics of another check.
-    pub fn add(&mut self, other: Figures) {
+    pub fn add(&mut self, other: VerificationStats) {
         self.acknowledged += other.acknowledged;
         self.unanswered_applied += other.unanswered_applied;
         self.unanswered_lost += other.unanswered_lost;
@@ -42,16 +41,16 @@ impl Figures {
     }
 }
 
-impl Load {
+impl DurabilityLoad {
     /// Checks that the member at `endpoint` has retained everything it acknowledged in the last
     /// run, and contains no unexplained changes. The next run continues from the verified state.
     ///
     /// # Errors
     /// Fails if a request fails, or the member's keys, history, leases or compact revision do not
     /// match what the clients observed.
-    pub async fn verify(&mut self, endpoint: &str) -> anyhow::Result<Figures> {
+    pub async fn verify(&mut self, endpoint: &str) -> anyhow::Result<VerificationStats> {
         let client = connect(endpoint).await?;
-        let (revision, actual_rows) = read_rows(&client, PREFIX).await?;
+        let (revision, actual_rows) = read_rows(&client, LOAD_KEY_PREFIX).await?;
         if revision < self.verified_revision {
             bail!("revision {revision}, and it was {} before", self.verified_revision);
         }
@@ -65,7 +64,8 @@ impl Load {
         check_gapless(&history, self.verified_revision, revision)?;
         let leases = list_leases(&client).await?;
 
-        let mut stats = Figures { revisions: history.len(), ..Figures::default() };
+        let mut stats =
+            VerificationStats { revisions: history.len(), ..VerificationStats::default() };
         let mut unexplained_changes = history.clone();
         let initial_states: Vec<WriterState> = self.initial_states.clone();
         for (writer, initial_state) in self.writers.iter_mut().zip(&initial_states) {
@@ -95,7 +95,7 @@ impl Load {
         }
 
         let request = pb::RangeRequest {
-            key: PREFIX.into(),
+            key: LOAD_KEY_PREFIX.into(),
             revision: self.compact_revision - 1,
             ..Default::default()
         };
@@ -137,7 +137,7 @@ fn replay_writer(
     initial_state: &WriterState,
     unexplained_changes: &mut ChangeHistory,
     leases: &BTreeSet<i64>,
-    stats: &mut Figures,
+    stats: &mut VerificationStats,
 ) -> anyhow::Result<()> {
     let mut state = initial_state.clone();
     let prefix = writer.prefix();

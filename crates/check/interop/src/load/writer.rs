@@ -40,12 +40,12 @@ impl Writer {
 
     /// Returns the prefix of the writer's keys.
     pub(crate) fn prefix(&self) -> String {
-        format!("{}{:03}/", super::PREFIX, self.index)
+        format!("{}{:03}/", super::LOAD_KEY_PREFIX, self.index)
     }
 
     /// Returns the range end that covers all of the writer's keys.
     fn prefix_end(&self) -> String {
-        format!("{}{:03}0", super::PREFIX, self.index)
+        format!("{}{:03}0", super::LOAD_KEY_PREFIX, self.index)
     }
 
     /// Draws an operation that is valid given all operations acknowledged so far.

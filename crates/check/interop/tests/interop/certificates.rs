@@ -8,9 +8,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mainstay_certificates::{
-    CaPool, ClientVerifier, Purpose, ServerVerifier, certified_key, with_reason,
+    CaPool, CertificatePurpose, ClientVerifier, ServerVerifier, certified_key,
+    with_handshake_reason,
 };
-use mainstay_interop::tool;
+use mainstay_interop::find_tool;
 use mainstay_testing::TIMEOUT;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection, StreamOwned};
@@ -42,8 +43,8 @@ fn is_legacy_key(kind: &Value, has_private_key: bool) -> bool {
 fn verify_chain(case: &Value) -> anyhow::Result<()> {
     let ca_pool = CaPool::new(Path::new("ca.crt"), &decode_certificates(case, "trusted"))?;
     let (purpose, host) = match case["purpose"].as_str() {
-        Some("client") => (Purpose::Client, None),
-        _ => (Purpose::Server, case["host"].as_str()),
+        Some("client") => (CertificatePurpose::Client, None),
+        _ => (CertificatePurpose::Server, case["host"].as_str()),
     };
     let now_secs = case["now"].as_i64().expect("a valid timestamp");
     ca_pool.verify(&decode_certificates(case, "shown"), purpose, host, now_secs)?;
@@ -54,7 +55,7 @@ fn verify_chain(case: &Value) -> anyhow::Result<()> {
 /// seed.
 #[test]
 fn certificate_chain_verification_matches_go() {
-    let Some(go_binary) = tool("go") else { return };
+    let Some(go_binary) = find_tool("go") else { return };
     let read_env_or = |name: &str, default: u64| match std::env::var(name) {
         Ok(text) => text.parse().expect("a number"),
         Err(_) => default,
@@ -129,7 +130,9 @@ fn perform_handshake(case: &Value) -> Result<(), Box<dyn Error>> {
             .with_client_cert_verifier(Arc::new(ClientVerifier::new(ca_pool)))
             .with_cert_resolver(cert_resolver);
         let connection = ServerConnection::new(Arc::new(config))?;
-        return Ok(exchange_byte(StreamOwned::new(connection, socket)).map_err(with_reason)?);
+        return Ok(
+            exchange_byte(StreamOwned::new(connection, socket)).map_err(with_handshake_reason)?
+        );
     }
 
     let config = ClientConfig::builder_with_provider(provider)
@@ -138,13 +141,13 @@ fn perform_handshake(case: &Value) -> Result<(), Box<dyn Error>> {
         .with_custom_certificate_verifier(ServerVerifier::new(ca_pool))
         .with_client_cert_resolver(cert_resolver);
     let connection = ClientConnection::new(Arc::new(config), "a.example".try_into()?)?;
-    Ok(exchange_byte(StreamOwned::new(connection, socket)).map_err(with_reason)?)
+    Ok(exchange_byte(StreamOwned::new(connection, socket)).map_err(with_handshake_reason)?)
 }
 
 /// Tries each key type on both sides, as client and as server, with TLS 1.2 and 1.3.
 #[test]
 fn tls_handshake_accepts_same_key_types_as_go() {
-    let Some(go_binary) = tool("go") else { return };
+    let Some(go_binary) = find_tool("go") else { return };
     let mut go_process = Command::new(go_binary)
         .args(["run", ".", "handshakes"])
         .current_dir(GO_VERIFIER_DIR)

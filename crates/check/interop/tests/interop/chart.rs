@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::process::Command;
 
-use mainstay_config::{Input, Loaded};
-use mainstay_interop::{missing, our_program};
+use mainstay_config::{ConfigOutcome, ConfigSources};
+use mainstay_interop::{mainstay_binary, report_missing};
 use serde_json::Value;
 
 /// Values that turn on every part of the chart.
@@ -17,18 +17,17 @@ const ALL_FEATURES_VALUES: &str = "replicas=5,auth.enabled=true,tls.client.enabl
     storage.class=fast,image.pullSecrets={pull},extraFlags={--quota-backend-bytes=4294967296}";
 
 /// Returns the path of `helm`, or `None` after recording that it is missing.
-// RENAME helm_program=find_helm
-pub(crate) fn helm_program() -> Option<std::ffi::OsString> {
+pub(crate) fn find_helm() -> Option<std::ffi::OsString> {
     let helm = std::env::var_os("MAINSTAY_HELM");
     if helm.is_none() {
-        missing("helm", "eval \"$(.ci/peers DIR)\"");
+        report_missing("helm", "eval \"$(.ci/peers DIR)\"");
     }
     helm
 }
 
 /// Runs `helm` on the chart, and returns its output or its error.
 fn run_helm(command: &[&str], values: &str) -> Option<Result<String, String>> {
-    let helm = helm_program()?;
+    let helm = find_helm()?;
     let chart = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/chart");
     let output = Command::new(helm)
         .args(command)
@@ -79,18 +78,18 @@ fn etcd_and_supervisor_accept_flags_rendered_by_helm_chart() {
         };
         let env: Vec<_> = variables.filter_map(parse_variable).collect();
         let args = expand_args(&container["args"]);
-        let input = Input {
+        let input = ConfigSources {
             args: &args[1..],
             env: &env,
             read_file: &|_| Ok(String::new()),
             default_host: &|| None,
         };
         let load_result = mainstay_config::load(&input);
-        assert!(matches!(load_result, Loaded::Run { .. }), "{load_result:?}");
+        assert!(matches!(load_result, ConfigOutcome::Run { .. }), "{load_result:?}");
 
         // Outside a pod, the supervisor accepts its flags, and then fails to read a Secret or
         // the service account.
-        let mut supervisor = Command::new(our_program("mainstay-operator"));
+        let mut supervisor = Command::new(mainstay_binary("mainstay-operator"));
         supervisor.args(&expand_args(&container["command"])[1..]).args(args).env_clear().envs(env);
         let error = String::from_utf8(supervisor.output().expect("the process runs").stderr)
             .expect("the output is UTF-8");

@@ -7,92 +7,94 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_testing::TIMEOUT;
 
 use crate::patient;
 
 /// One invocation of etcdctl.
 #[derive(Clone, Debug)]
-// RENAME Step=EtcdctlStep
-pub(crate) struct Step {
+pub(crate) struct EtcdctlStep {
     /// Arguments separated by spaces. `$LEASE` is the last granted lease, `$FILE` a path, and
     /// `$REV` the revision in the last JSON output.
-    // RENAME line=command_line
-    pub(crate) line: String,
+    pub(crate) command_line: String,
     /// Standard input.
     pub(crate) input: &'static str,
     /// For commands that never exit, the number of output lines after which they are killed.
-    // RENAME lines=max_output_lines
-    pub(crate) lines: Option<usize>,
+    pub(crate) max_output_lines: Option<usize>,
     /// Environment variables.
     pub(crate) env: Vec<(&'static str, &'static str)>,
 }
 
 /// Returns a step that has no input and runs until etcdctl exits.
-pub(crate) fn step(line: &str) -> Step {
-    Step { line: line.to_owned(), input: "", lines: None, env: Vec::new() }
+pub(crate) fn step(line: &str) -> EtcdctlStep {
+    EtcdctlStep {
+        command_line: line.to_owned(),
+        input: "",
+        max_output_lines: None,
+        env: Vec::new(),
+    }
 }
 
 /// Returns a step that receives `input` on stdin.
-pub(crate) fn step_with_input(line: &str, input: &'static str) -> Step {
-    Step { input, ..step(line) }
+pub(crate) fn step_with_input(line: &str, input: &'static str) -> EtcdctlStep {
+    EtcdctlStep { input, ..step(line) }
 }
 
 /// Returns a step that is killed after printing `line_count` lines.
-pub(crate) fn step_until_lines(line: &str, line_count: usize) -> Step {
-    Step { lines: Some(line_count), ..step(line) }
+pub(crate) fn step_until_lines(line: &str, line_count: usize) -> EtcdctlStep {
+    EtcdctlStep { max_output_lines: Some(line_count), ..step(line) }
 }
 
 /// The exit code and masked output of an etcdctl invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StepOutput {
     /// The step's arguments, with placeholders such as `$LEASE` not expanded.
-    // RENAME line=command_line
-    pub(crate) line: String,
+    pub(crate) command_line: String,
     /// Exit code; `None` if the command was stopped.
     pub(crate) code: Option<i32>,
     /// Standard output, masked. Bytes that are not UTF-8 are escaped.
-    // RENAME out=stdout
-    pub(crate) out: String,
+    pub(crate) stdout: String,
     /// Standard error, masked, without log lines of the client library.
-    // RENAME err=stderr
-    pub(crate) err: String,
+    pub(crate) stderr: String,
 }
 
 /// A running member, the etcdctl binary to use with it, and the values of the placeholders.
-// RENAME Session=EtcdctlSession
-pub(crate) struct Session {
+pub(crate) struct EtcdctlSession {
     etcdctl_path: PathBuf,
-    member: Member,
-    directory: Directory,
+    member: StandaloneMember,
+    directory: TestDirectory,
     lease: Option<u64>,
     revision: String,
 }
 
 /// Runs the steps against a new member on the given client and peer ports. Returns `None` if the
 /// member's binary is missing.
-// RENAME run=run_steps
-pub(crate) fn run(
+pub(crate) fn run_steps(
     etcdctl_path: &Path,
-    kind: Kind,
+    kind: EtcdKind,
     ports: (u16, u16),
-    steps: &[Step],
+    steps: &[EtcdctlStep],
 ) -> Option<Vec<StepOutput>> {
-    let mut session = Session::new(etcdctl_path, kind, ports)?;
-    let outputs = steps.iter().map(|step| session.step(step)).collect();
+    let mut session = EtcdctlSession::new(etcdctl_path, kind, ports)?;
+    let outputs = steps.iter().map(|step| session.run_step(step)).collect();
     session.member.stop();
     Some(outputs)
 }
 
-impl Session {
+impl EtcdctlSession {
     /// Starts a new member. Returns `None` if its binary is missing.
-    pub(crate) fn new(etcdctl_path: &Path, kind: Kind, ports: (u16, u16)) -> Option<Session> {
-        let directory = Directory::new("etcdctl");
-        let mut spec = Start::new(kind, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    pub(crate) fn new(
+        etcdctl_path: &Path,
+        kind: EtcdKind,
+        ports: (u16, u16),
+    ) -> Option<EtcdctlSession> {
+        let directory = TestDirectory::new("etcdctl");
+        let mut spec =
+            LaunchSpec::new(kind, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
         spec.ports = ports;
         let member = spec.run()?;
-        Some(Session {
+        Some(EtcdctlSession {
             etcdctl_path: etcdctl_path.to_owned(),
             member,
             directory,
@@ -103,23 +105,21 @@ impl Session {
 
     /// Returns the member's client port.
     pub(crate) fn port(&self) -> u16 {
-        self.member.start().ports.0
+        self.member.spec().ports.0
     }
 
     /// Switches to another etcdctl binary for the following steps.
-    // RENAME with=use_etcdctl
-    pub(crate) fn with(&mut self, etcdctl_path: &Path) -> &mut Session {
+    pub(crate) fn use_etcdctl(&mut self, etcdctl_path: &Path) -> &mut EtcdctlSession {
         self.etcdctl_path = etcdctl_path.to_owned();
         self
     }
 
     /// Expands the step's placeholders, and runs it against the member.
-    // RENAME step=run_step
-    pub(crate) fn step(&mut self, step: &Step) -> StepOutput {
+    pub(crate) fn run_step(&mut self, step: &EtcdctlStep) -> StepOutput {
         let lease = self.lease.map(|id| format!("{id:x}")).unwrap_or_default();
         let file = self.directory.path().join("file").display().to_string();
         let line = step
-            .line
+            .command_line
             .replace("$LEASE", &lease)
             .replace("$FILE", &file)
             .replace("$REV", &self.revision);
@@ -146,7 +146,7 @@ impl Session {
 
     fn run_with_trailing_args(
         &mut self,
-        step: &Step,
+        step: &EtcdctlStep,
         leading_args: &str,
         trailing_args: &str,
     ) -> StepOutput {
@@ -164,13 +164,13 @@ impl Session {
         self.run_command(step, command)
     }
 
-    fn run_command(&mut self, step: &Step, mut command: Command) -> StepOutput {
+    fn run_command(&mut self, step: &EtcdctlStep, mut command: Command) -> StepOutput {
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let mut stdin = child.stdin.take().expect("the stream is piped");
         // A command that does not read its input may have exited already.
         let _ = stdin.write_all(step.input.as_bytes());
 
-        let output = match step.lines {
+        let output = match step.max_output_lines {
             None => {
                 drop(stdin);
                 wait_for_output(child, &command)
@@ -190,17 +190,17 @@ impl Session {
             .filter(|line| !line.starts_with('{'))
             .map(|line| format!("{line}\n"));
         StepOutput {
-            line: step.line.clone(),
+            command_line: step.command_line.clone(),
             code: output.exit_code,
-            out: self.mask_output(&escape_binary(&output.stdout)),
-            err: self.mask_output(&stderr_lines.collect::<String>()),
+            stdout: self.mask_output(&escape_binary(&output.stdout)),
+            stderr: self.mask_output(&stderr_lines.collect::<String>()),
         }
     }
 
     /// Updates the values of `$LEASE` and `$REV` from a step's output.
-    fn record_placeholders(&mut self, step: &Step, stdout: &[u8]) {
+    fn record_placeholders(&mut self, step: &EtcdctlStep, stdout: &[u8]) {
         let text = String::from_utf8_lossy(stdout);
-        if step.line.starts_with("lease grant") && text.starts_with("lease ") {
+        if step.command_line.starts_with("lease grant") && text.starts_with("lease ") {
             let id = text.split(' ').nth(1).and_then(|id| u64::from_str_radix(id, 16).ok());
             self.lease = id;
         }

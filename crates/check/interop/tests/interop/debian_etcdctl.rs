@@ -1,18 +1,20 @@
 //! Runs Debian's etcdctl 3.5.16 and 3.4 against both Mainstay and etcd 3.5.16. Each command must
 //! print the same output for both, including ids. Only the version may differ.
 
-use crate::ctl::{Step, StepOutput, run, step, step_until_lines, step_with_input};
-use mainstay_interop::{Kind, RealProgram, free_ports, real_program};
+use crate::ctl::{EtcdctlStep, StepOutput, run_steps, step, step_until_lines, step_with_input};
+use mainstay_interop::{EtcdKind, UpstreamBinary, find_upstream_binary, free_ports};
 
 /// Commands whose output depends on the member's db file, Raft log or version.
 const MEMBER_SPECIFIC_COMMANDS: &[&str] = &["endpoint status", "snapshot status", "version"];
 
-fn assert_output_matches_upstream(client: RealProgram, steps: &[Step]) {
-    let Some(etcdctl) = real_program(client) else { return };
+fn assert_output_matches_upstream(client: UpstreamBinary, steps: &[EtcdctlStep]) {
+    let Some(etcdctl) = find_upstream_binary(client) else { return };
     let ports = free_ports();
-    let Some(upstream_outputs) = run(&etcdctl, Kind::Real, ports, steps) else { return };
+    let Some(upstream_outputs) = run_steps(&etcdctl, EtcdKind::Upstream, ports, steps) else {
+        return;
+    };
     let mainstay_outputs =
-        run(&etcdctl, Kind::Ours, ports, steps).expect("the Mainstay binary exists");
+        run_steps(&etcdctl, EtcdKind::Mainstay, ports, steps).expect("the Mainstay binary exists");
 
     let differences: Vec<String> = upstream_outputs
         .iter()
@@ -27,11 +29,11 @@ fn assert_output_matches_upstream(client: RealProgram, steps: &[Step]) {
 /// sizes and versions may differ, so only the structure is compared.
 fn normalize_output(output: &StepOutput) -> StepOutput {
     let mut output = output.clone();
-    if MEMBER_SPECIFIC_COMMANDS.iter().any(|command| output.line.starts_with(command)) {
-        output.out =
-            output.out.chars().filter(|c| !c.is_ascii_digit() && !" -".contains(*c)).collect();
+    if MEMBER_SPECIFIC_COMMANDS.iter().any(|command| output.command_line.starts_with(command)) {
+        output.stdout =
+            output.stdout.chars().filter(|c| !c.is_ascii_digit() && !" -".contains(*c)).collect();
         for unit in ["kB", "MB", "."] {
-            output.out = output.out.replace(unit, "");
+            output.stdout = output.stdout.replace(unit, "");
         }
     }
     output
@@ -39,14 +41,14 @@ fn normalize_output(output: &StepOutput) -> StepOutput {
 
 const OUTPUT_FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
-fn steps_in_all_formats(command_lines: &[&str]) -> Vec<Step> {
+fn steps_in_all_formats(command_lines: &[&str]) -> Vec<EtcdctlStep> {
     let steps_in_format = |output_format| {
         command_lines.iter().map(move |line| step(&format!("{line} -w {output_format}")))
     };
     OUTPUT_FORMATS.into_iter().flat_map(steps_in_format).collect()
 }
 
-fn kv_steps() -> Vec<Step> {
+fn kv_steps() -> Vec<EtcdctlStep> {
     let mut steps = steps_in_all_formats(&[
         "put k1 v1",
         "put k1 v2 --prev-kv",
@@ -92,7 +94,7 @@ fn kv_steps() -> Vec<Step> {
     steps
 }
 
-fn watch_and_lease_steps() -> Vec<Step> {
+fn watch_and_lease_steps() -> Vec<EtcdctlStep> {
     let mut steps = vec![step("put w 1"), step("put w 2"), step("del w"), step("put wx 3")];
     steps.extend([
         step_until_lines("watch w --rev 2", 9),
@@ -100,7 +102,7 @@ fn watch_and_lease_steps() -> Vec<Step> {
         step_until_lines("watch w --rev 2 -w json", 1),
         step_until_lines("watch w --rev 2 -w fields", 20),
         step_until_lines("watch w --rev 4 -- printenv ETCD_WATCH_KEY ETCD_WATCH_REVISION", 5),
-        Step { input: "watch w --rev 4\n", ..step_until_lines("watch -i", 3) },
+        EtcdctlStep { input: "watch w --rev 4\n", ..step_until_lines("watch -i", 3) },
         step("compaction 4"),
         step("watch w --rev 2"),
         step("watch w --rev 2 -w json"),
@@ -125,7 +127,7 @@ fn watch_and_lease_steps() -> Vec<Step> {
     steps
 }
 
-fn cluster_steps() -> Vec<Step> {
+fn cluster_steps() -> Vec<EtcdctlStep> {
     let mut steps = steps_in_all_formats(&["put a 1", "member list", "alarm list"]);
     steps.extend([
         step("alarm disarm"),
@@ -151,31 +153,31 @@ fn cluster_steps() -> Vec<Step> {
 
 #[test]
 fn etcdctl_3_5_kv_output_matches_upstream() {
-    assert_output_matches_upstream(RealProgram::Etcdctl, &kv_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl, &kv_steps());
 }
 
 #[test]
 fn etcdctl_3_5_watch_and_lease_output_matches_upstream() {
-    assert_output_matches_upstream(RealProgram::Etcdctl, &watch_and_lease_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl, &watch_and_lease_steps());
 }
 
 #[test]
 fn etcdctl_3_5_cluster_output_matches_upstream() {
-    assert_output_matches_upstream(RealProgram::Etcdctl, &cluster_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl, &cluster_steps());
 }
 
 #[test]
 #[ignore = "soak: a variant of another test of this file"]
 fn etcdctl_3_4_kv_output_matches_upstream() {
-    assert_output_matches_upstream(RealProgram::Etcdctl34, &kv_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl34, &kv_steps());
 }
 
 #[test]
 fn etcdctl_3_4_watch_and_lease_output_matches_upstream() {
-    assert_output_matches_upstream(RealProgram::Etcdctl34, &watch_and_lease_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl34, &watch_and_lease_steps());
 }
 
 #[test]
 fn etcdctl_3_4_cluster_output_matches_upstream() {
-    assert_output_matches_upstream(RealProgram::Etcdctl34, &cluster_steps());
+    assert_output_matches_upstream(UpstreamBinary::Etcdctl34, &cluster_steps());
 }

@@ -4,21 +4,21 @@ use std::fs::OpenOptions;
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
-use crate::disk_slow::{event_loop, get, put};
+use crate::disk_slow::{current_thread_runtime, put_request, read_test_key};
 use crate::patient;
 use mainstay_client::Client;
-use mainstay_interop::{Directory, Kind, Start, our_program};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
 use mainstay_testing::until;
 
 /// Starts a member under `ulimit -n`. It reserves some of the descriptors for its own files.
-fn spawn_with_fd_limit(fd_limit: u32, spec: &Start) -> Child {
+fn spawn_with_fd_limit(fd_limit: u32, spec: &LaunchSpec) -> Child {
     let command = spec.command().expect("the Mainstay binary exists");
     let log_path = spec.data_dir.with_extension("log");
     let log = OpenOptions::new().create(true).append(true).open(log_path).expect("a log file");
 
     Command::new("sh")
         .args(["-c", &format!("ulimit -n {fd_limit}; exec \"$0\" \"$@\"")])
-        .arg(our_program("etcd"))
+        .arg(mainstay_binary("etcd"))
         .args(command.get_args())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -42,19 +42,20 @@ impl Drop for KillOnDrop {
 /// still open files, and waiting clients are served when others disconnect.
 #[test]
 fn connection_flood_leaves_file_descriptors_for_member_files() {
-    let directory = Directory::new("crowd");
-    let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=5");
+    let directory = TestDirectory::new("crowd");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--snapshot-count=5");
     let _member = KillOnDrop(spawn_with_fd_limit(300, &spec));
     let address = ("127.0.0.1", spec.ports.0);
     let endpoint = format!("http://{}:{}", address.0, address.1);
 
-    let runtime = event_loop();
+    let runtime = current_thread_runtime();
     until("the client port is open", || TcpStream::connect(address).is_ok());
     let client = runtime.block_on(async {
         let client = Client::connect(&endpoint, &patient::options())
             .await
             .expect("the member accepts connections");
-        client.kv().put(put(0)).await.expect("the write succeeds");
+        client.kv().put(put_request(0)).await.expect("the write succeeds");
         client
     });
 
@@ -64,9 +65,9 @@ fn connection_flood_leaves_file_descriptors_for_member_files() {
     runtime.block_on(async {
         // These puts trigger snapshots, for which the member must open files.
         for n in 1..=100 {
-            client.kv().put(put(n)).await.expect("the write succeeds");
+            client.kv().put(put_request(n)).await.expect("the write succeeds");
         }
-        assert_eq!(get(&client, false).await.kvs[0].version, 101);
+        assert_eq!(read_test_key(&client, false).await.kvs[0].version, 101);
     });
 
     drop(idle_connections);
@@ -74,6 +75,6 @@ fn connection_flood_leaves_file_descriptors_for_member_files() {
         let new_client = Client::connect(&endpoint, &patient::options())
             .await
             .expect("the member accepts connections");
-        assert_eq!(get(&new_client, false).await.kvs[0].version, 101);
+        assert_eq!(read_test_key(&new_client, false).await.kvs[0].version, 101);
     });
 }

@@ -4,19 +4,20 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
-use mainstay_interop::Kind;
+use mainstay_interop::EtcdKind;
 use mainstay_interop::differential::{
-    Generator, Item, Op, Outcome, Pair, Pairing, Plan, Reply, run, shrink,
+    DifferentialOp, DifferentialPlan, ImplementationPair, MemberPair, OpGenerator, OpOutcome,
+    OpReply, WatchStreamItem, run, shrink,
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::gate_or_soak;
 
 fn assert_matches_upstream(seed: u64, op_count: u64) {
-    let plan = Plan {
-        pairing: Pairing::OURS_AND_REAL,
+    let plan = DifferentialPlan {
+        pairing: ImplementationPair::MAINSTAY_AND_UPSTREAM,
         seed,
         ops: op_count,
-        episode: 2500,
+        ops_per_episode: 2500,
         pairs: 4,
         shrink_time: Duration::from_secs(60),
     };
@@ -44,8 +45,15 @@ const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(3600);
 
 /// Compares two Mainstay members while `mutation` corrupts the responses of one. Returns the
 /// shrunk list of operations that still shows a difference.
-fn shrink_with_mutation(ops: &[Op], mutation: fn(&Op, &mut Outcome)) -> Vec<Op> {
-    let pairing = Pairing { left: Kind::Ours, right: Kind::Ours, mutation: Some(mutation) };
+fn shrink_with_mutation(
+    ops: &[DifferentialOp],
+    mutation: fn(&DifferentialOp, &mut OpOutcome),
+) -> Vec<DifferentialOp> {
+    let pairing = ImplementationPair {
+        left: EtcdKind::Mainstay,
+        right: EtcdKind::Mainstay,
+        mutation: Some(mutation),
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -61,8 +69,8 @@ fn shrink_with_mutation(ops: &[Op], mutation: fn(&Op, &mut Outcome)) -> Vec<Op> 
 
 #[test]
 fn differential_run_detects_and_shrinks_wrong_delete_count() {
-    let minimal_ops = shrink_with_mutation(&Generator::new(7).take(400), |op, outcome| {
-        if let (Op::Delete(_), Reply::Delete(response)) = (op, &mut outcome.answer)
+    let minimal_ops = shrink_with_mutation(&OpGenerator::new(7).take(400), |op, outcome| {
+        if let (DifferentialOp::Delete(_), OpReply::Delete(response)) = (op, &mut outcome.reply)
             && response.deleted > 1
         {
             response.deleted -= 1;
@@ -70,7 +78,7 @@ fn differential_run_detects_and_shrinks_wrong_delete_count() {
     });
 
     assert!(minimal_ops.len() <= 3, "two puts, or a txn, and a delete: {minimal_ops:?}");
-    assert!(matches!(minimal_ops.last(), Some(Op::Delete(_))));
+    assert!(matches!(minimal_ops.last(), Some(DifferentialOp::Delete(_))));
 }
 
 #[test]
@@ -80,12 +88,13 @@ fn differential_run_detects_missing_watch_event() {
         range_end: "\0".into(),
         ..pb::WatchCreateRequest::default()
     };
-    let mut ops = vec![Op::Watch(0, watch_all_request)];
-    ops.extend(Generator::new(7).take(60));
+    let mut ops = vec![DifferentialOp::Watch(0, watch_all_request)];
+    ops.extend(OpGenerator::new(7).take(60));
 
     let minimal_ops = shrink_with_mutation(&ops, |_, outcome| {
-        for ((stream, _), items) in &mut outcome.delivered {
-            let last_event_index = items.iter().rposition(|item| matches!(item, Item::Event(_)));
+        for ((stream, _), items) in &mut outcome.deliveries {
+            let last_event_index =
+                items.iter().rposition(|item| matches!(item, WatchStreamItem::Event(_)));
             if let Some(last_event_index) = last_event_index.filter(|_| *stream == 0) {
                 items.remove(last_event_index);
             }
@@ -93,18 +102,19 @@ fn differential_run_detects_missing_watch_event() {
     });
 
     assert!(minimal_ops.len() <= 4, "a write, a watch and a wait suffice: {minimal_ops:?}");
-    assert!(minimal_ops.iter().any(|op| matches!(op, Op::Watch(..))));
+    assert!(minimal_ops.iter().any(|op| matches!(op, DifferentialOp::Watch(..))));
 }
 
 #[test]
 fn differential_run_finds_no_difference_between_identical_members() {
-    let pairing = Pairing { left: Kind::Ours, right: Kind::Ours, mutation: None };
-    let ops = Generator::new(7).take(400);
+    let pairing =
+        ImplementationPair { left: EtcdKind::Mainstay, right: EtcdKind::Mainstay, mutation: None };
+    let ops = OpGenerator::new(7).take(400);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .expect("the runtime starts");
-    let pair = Pair::start(pairing).expect("the Mainstay binary exists");
+    let pair = MemberPair::start(pairing).expect("the Mainstay binary exists");
 
     let verdict = runtime.block_on(pair.run(&ops)).expect("both members respond");
     assert!(verdict.difference.is_none());

@@ -9,33 +9,39 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::fault::{Injection, SmallDisk};
+use crate::fault::{SmallDisk, SyscallFault};
 use crate::patient;
 use mainstay_bolt::{Bolt, WriteBatch};
 use mainstay_env_os::OsDisk;
-use mainstay_interop::cluster::{Implementation, Plan};
-use mainstay_interop::{Directory, Figures, Kind, Load, Member, RealProgram, Start, real_program};
+use mainstay_interop::cluster::{ClusterSpec, Implementation};
+use mainstay_interop::{
+    DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
+    VerificationStats, find_upstream_binary,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 
-/// Drives a [`Load`] from synchronous tests, and includes the member's log in failures.
+/// Drives a [`DurabilityLoad`] from synchronous tests, and includes the member's log in failures.
 struct BlockingLoad {
-    load: Load,
+    load: DurabilityLoad,
     runtime: tokio::runtime::Runtime,
 }
 
 impl BlockingLoad {
     fn new(seed: u64) -> BlockingLoad {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        BlockingLoad { load: Load::new(seed, 8), runtime: runtime.expect("the runtime starts") }
+        BlockingLoad {
+            load: DurabilityLoad::new(seed, 8),
+            runtime: runtime.expect("the runtime starts"),
+        }
     }
 
-    fn verify(&mut self, member: &Member, phase: &str) -> Figures {
+    fn verify(&mut self, member: &StandaloneMember, phase: &str) -> VerificationStats {
         let result = self.runtime.block_on(self.load.verify(&member.endpoint()));
         result.unwrap_or_else(|error| panic!("{phase}: {error}; member log:\n{}", member.log()))
     }
 
-    fn write(&mut self, member: &Member, count: usize) {
+    fn write(&mut self, member: &StandaloneMember, count: usize) {
         let result = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
         let summary =
             result.unwrap_or_else(|error| panic!("{error}; member log:\n{}", member.log()));
@@ -65,23 +71,25 @@ impl FaultyFile {
 /// Makes `syscall` fail on `file` under load, and checks that the member logs `message` and
 /// exits. All acknowledged data must exist after a restart.
 fn assert_io_error_stops_member(name: &str, syscall: &str, file: FaultyFile, message: &str) {
-    let directory = Directory::new(name);
-    let spec =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=500");
+    let directory = TestDirectory::new(name);
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--snapshot-count=500");
     let member = spec.run().expect("the Mainstay binary exists");
     let mut workload = BlockingLoad::new(7);
     workload.write(&member, 100);
     workload.verify(&member, "before the fault");
 
     let path = file.path(&spec.data_dir);
-    let Some(injection) = Injection::into(member.pid(), syscall, "EIO", &path) else { return };
+    let Some(injection) = SyscallFault::inject_error(member.pid(), syscall, "EIO", &path) else {
+        return;
+    };
     // Earlier writes may hit the fault first, in which case the load cannot even connect.
     let result =
         workload.runtime.block_on(workload.load.run(&member.endpoint(), usize::MAX, || {}));
     eprintln!("{result:?}");
 
     let log_path = spec.data_dir.with_extension(format!("{:?}.log", spec.kind));
-    let status = member.ended();
+    let status = member.wait_for_exit();
     drop(injection);
     let log = fs::read_to_string(log_path).unwrap_or_default();
     assert!(status.code().is_some_and(|code| code != 0), "{name}: exited with {status}:\n{log}");
@@ -146,8 +154,8 @@ fn corrupt_value(db_path: &Path, value: &str) {
 /// upstream etcdctl also reports. All other reads succeed.
 #[test]
 fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
-    let directory = Directory::new("rotten-page");
-    let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("rotten-page");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = spec.run().expect("the Mainstay binary exists");
     let workload = BlockingLoad::new(1);
     let endpoint = member.endpoint();
@@ -200,7 +208,7 @@ fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
     let status = download_snapshot().expect_err("the snapshot would contain the damaged page");
     assert_eq!(status.code(), tonic::Code::DataLoss, "{status}");
 
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
     let output = patient::etcdctl(upstream_etcdctl)
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &member.endpoint(), "get", "k0007"])
@@ -214,17 +222,20 @@ fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
 /// A damage marker would keep a whole cluster down after a brief failure of a shared device.
 #[test]
 fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
-    let Some(mut cluster) = Plan::new("bad-sector", &[Implementation::Ours; 3]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("bad-sector", &[Implementation::Mainstay; 3]).start()
+    else {
         return;
     };
     let node = &cluster.nodes[0];
-    let mainstay_dir = node.dir().join("member/mainstay");
+    let mainstay_dir = node.data_dir().join("member/mainstay");
     let endpoint = node.endpoint();
     fs::write(mainstay_dir.join("index"), "a checkpoint").expect("the file is writable");
 
     let pid = node.pid().expect("the process runs");
-    let db_path = FaultyFile::Db.path(node.dir());
-    let Some(injection) = Injection::into(pid, "pread64", "EIO", &db_path) else { return };
+    let db_path = FaultyFile::Db.path(node.data_dir());
+    let Some(injection) = SyscallFault::inject_error(pid, "pread64", "EIO", &db_path) else {
+        return;
+    };
     // Read every page. Errors are ignored, because another read may stop the member first.
     let _ = BlockingLoad::new(1).runtime.block_on(async {
         let client = mainstay_client::Client::connect(&endpoint, &patient::options()).await.ok()?;
@@ -233,7 +244,7 @@ fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
         Some(())
     });
 
-    assert!(!cluster.wait_ended(0).success());
+    assert!(!cluster.wait_for_exit(0).success());
     drop(injection);
     assert!(cluster.nodes[0].log().contains("The next start reads every page"));
     assert!(!mainstay_dir.join("index").exists());
@@ -257,7 +268,7 @@ fn commit_megabytes(
 /// Upstream grows its db without allocating blocks, so a write inside the file can need space.
 #[test]
 fn commit_into_sparse_db_can_be_retried_after_full_disk() {
-    let directory = Directory::new("db-with-hole");
+    let directory = TestDirectory::new("db-with-hole");
     let Some(disk) = SmallDisk::tmpfs(directory.path(), 16) else { return };
     let db_path = disk.path().join("db");
     let open_db = || Bolt::open(&OsDisk, &db_path, Default::default()).expect("the db opens");
@@ -281,7 +292,7 @@ fn commit_into_sparse_db_can_be_retried_after_full_disk() {
 #[test]
 #[ignore = "soak: needs a loop device, and XFS in the kernel"]
 fn db_grows_beyond_half_of_xfs_disk() {
-    let directory = Directory::new("xfs");
+    let directory = TestDirectory::new("xfs");
     let Some(disk) = SmallDisk::xfs(directory.path(), 320) else { return };
     let mut bolt =
         Bolt::open(&OsDisk, &disk.path().join("db"), Default::default()).expect("the db opens");
@@ -300,21 +311,21 @@ const NO_SPACE_ERROR: &str = "etcdserver: no space left on device: the disk of a
 fn assert_survives_full_disk(
     name: &str,
     megabytes: u64,
-    place_files: impl Fn(Start, &Path) -> Start,
+    place_files: impl Fn(LaunchSpec, &Path) -> LaunchSpec,
 ) {
-    let directory = Directory::new(name);
+    let directory = TestDirectory::new(name);
     let Some(disk) = SmallDisk::tmpfs(directory.path(), megabytes) else { return };
-    let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let spec = place_files(spec, disk.path()).flag("--snapshot-count=500");
     let member = spec.run().expect("the Mainstay binary exists");
     let mut workload = BlockingLoad::new(11);
     workload.write(&member, 100);
     workload.verify(&member, "before the disk is full");
 
-    let try_write = |workload: &BlockingLoad, member: &Member, value_len| {
+    let try_write = |workload: &BlockingLoad, member: &StandaloneMember, value_len| {
         workload.runtime.block_on(probe_write(&member.endpoint(), value_len))
     };
-    let fill_disk = |workload: &mut BlockingLoad, member: &Member| {
+    let fill_disk = |workload: &mut BlockingLoad, member: &StandaloneMember| {
         disk.fill();
         // Fill the log with entries that change nothing, and the db with rows.
         until("the full disk is reported", || {
@@ -418,25 +429,27 @@ fn full_db_disk_rejects_writes_until_space_is_freed() {
         // Keep the WAL off the small disk.
         let wal_dir = spec.data_dir.with_extension("wal");
         let wal_flag = format!("--wal-dir={}", wal_dir.display());
-        Start { data_dir: disk.join("m.etcd"), ..spec }.flag(&wal_flag)
+        LaunchSpec { data_dir: disk.join("m.etcd"), ..spec }.flag(&wal_flag)
     });
 }
 
 #[test]
 fn snapshots_continue_after_enospc_while_removing_stale_snap_db() {
-    let directory = Directory::new("purge");
-    let spec = Start::new(Kind::Ours, &directory.path().join("m"));
+    let directory = TestDirectory::new("purge");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m"));
     let member = spec.clone().flag("--snapshot-count=5").run().unwrap();
 
     let stale_db = spec.data_dir.join("member/snap/0000000000000001.snap.db");
     let syscalls = "?unlink,?unlinkat";
     let path = stale_db.to_str().unwrap();
-    let Some(_strace) = Injection::of(member.pid(), syscalls, "error=ENOSPC:when=1", path) else {
+    let Some(_strace) = SyscallFault::inject(member.pid(), syscalls, "error=ENOSPC:when=1", path)
+    else {
         return;
     };
     std::fs::write(&stale_db, "db").unwrap();
 
-    let client = mainstay_testing::http::Client::tcp(&member.endpoint(), mainstay_testing::TIMEOUT);
+    let client =
+        mainstay_testing::http::TestHttpClient::tcp(&member.endpoint(), mainstay_testing::TIMEOUT);
     mainstay_testing::until("three snapshots", || {
         client.request("POST", "/v3/kv/put", &[], br#"{"key": "a2V5"}"#).unwrap();
         !stale_db.exists() && member.log().matches("saved snapshot").count() > 3

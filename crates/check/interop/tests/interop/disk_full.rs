@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use crate::fault::SmallDisk;
 use crate::patient;
 use mainstay_client::Client;
-use mainstay_interop::cluster::{self, Cluster, Implementation, Plan};
-use mainstay_interop::{Directory, Kind, Load, Member, Start};
+use mainstay_interop::cluster::{self, ClusterSpec, Implementation, ProcessCluster};
+use mainstay_interop::{DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, until};
 
@@ -29,24 +29,27 @@ const DISK_SIZE_MIB: u64 = 256;
 
 /// Drives a [`Load`] and single requests from synchronous tests.
 struct BlockingLoad {
-    load: Load,
+    load: DurabilityLoad,
     runtime: tokio::runtime::Runtime,
 }
 
 impl BlockingLoad {
     fn new(seed: u64) -> BlockingLoad {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        BlockingLoad { load: Load::new(seed, 8), runtime: runtime.expect("the runtime starts") }
+        BlockingLoad {
+            load: DurabilityLoad::new(seed, 8),
+            runtime: runtime.expect("the runtime starts"),
+        }
     }
 
-    fn verify(&mut self, member: &Member, phase: &str) {
+    fn verify(&mut self, member: &StandaloneMember, phase: &str) {
         let result = self.runtime.block_on(self.load.verify(&member.endpoint()));
         let stats = result
             .unwrap_or_else(|error| panic!("{phase}: {error}; member log:\n{}", member.log()));
         eprintln!("{phase}: {stats:?}");
     }
 
-    fn write(&mut self, member: &Member, count: usize) {
+    fn write(&mut self, member: &StandaloneMember, count: usize) {
         let result = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
         let summary =
             result.unwrap_or_else(|error| panic!("{error}; member log:\n{}", member.log()));
@@ -54,7 +57,7 @@ impl BlockingLoad {
     }
 
     /// Makes a call, and returns the error message, or an empty string on success.
-    fn try_call<T, F>(&self, member: &Member, call: impl FnOnce(Client) -> F) -> String
+    fn try_call<T, F>(&self, member: &StandaloneMember, call: impl FnOnce(Client) -> F) -> String
     where
         F: Future<Output = Result<T, tonic::Status>>,
     {
@@ -82,7 +85,7 @@ impl BlockingLoad {
     }
 
     /// Sends a put whose condition is never true, and returns the error message, if any.
-    fn probe_write(&self, member: &Member) -> String {
+    fn probe_write(&self, member: &StandaloneMember) -> String {
         let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
         let put_op = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
         let false_condition = pb::Compare {
@@ -101,13 +104,13 @@ impl BlockingLoad {
     }
 
     /// Deletes a missing key, which only adds a log entry. Returns the error message, if any.
-    fn delete_missing_key(&self, member: &Member, key_len: usize) -> String {
+    fn delete_missing_key(&self, member: &StandaloneMember, key_len: usize) -> String {
         let key = vec![b'z'; key_len].into();
         let request = pb::DeleteRangeRequest { key, ..Default::default() };
         self.try_call(member, |client| async move { client.kv().delete_range(request).await })
     }
 
-    fn count_alarms(&self, member: &Member) -> usize {
+    fn count_alarms(&self, member: &StandaloneMember) -> usize {
         let mut alarm_count = 0;
         self.try_call(member, |client| {
             let alarm_count = &mut alarm_count;
@@ -130,7 +133,7 @@ fn link_data_dir(disk: &SmallDisk, data_dir: &Path) -> PathBuf {
     data_dir.to_owned()
 }
 
-fn scrape_metric(member: &Member, name: &str) -> f64 {
+fn scrape_metric(member: &StandaloneMember, name: &str) -> f64 {
     let metrics = member.http_get("/metrics").expect("the member accepts connections");
     let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no {name}")).parse().expect("a number")
@@ -138,10 +141,10 @@ fn scrape_metric(member: &Member, name: &str) -> f64 {
 
 #[test]
 fn single_member_resumes_writes_after_full_disk_is_freed() {
-    let directory = Directory::new("disk-full");
+    let directory = TestDirectory::new("disk-full");
     let Some(disk) = SmallDisk::ext4(directory.path(), DISK_SIZE_MIB) else { return };
     let data_dir = link_data_dir(&disk, &directory.path().join("m.etcd"));
-    let spec = Start::new(Kind::Ours, &data_dir).flag("--snapshot-count=500");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &data_dir).flag("--snapshot-count=500");
     let member = spec.run().expect("the Mainstay binary exists");
     let mut workload = BlockingLoad::new(11);
     workload.write(&member, 100);
@@ -175,10 +178,10 @@ fn single_member_resumes_writes_after_full_disk_is_freed() {
 /// member then waits, and serves all requests that need no log entry.
 #[test]
 fn single_member_waits_for_wal_space_without_losing_data() {
-    let directory = Directory::new("disk-brim");
+    let directory = TestDirectory::new("disk-brim");
     let Some(disk) = SmallDisk::ext4(directory.path(), DISK_SIZE_MIB) else { return };
     let data_dir = link_data_dir(&disk, &directory.path().join("m.etcd"));
-    let spec = Start::new(Kind::Ours, &data_dir);
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &data_dir);
     let member = spec.run().expect("the Mainstay binary exists");
     let mut workload = BlockingLoad::new(12);
     workload.write(&member, 100);
@@ -228,11 +231,13 @@ fn single_member_waits_for_wal_space_without_losing_data() {
 /// must be dropped after the cluster.
 fn start_with_small_disk(
     peer_implementation: Implementation,
-    directory: &Directory,
-) -> Option<(SmallDisk, Cluster)> {
-    let mut cluster =
-        Plan::new("disk-full-3", &[peer_implementation, peer_implementation, Implementation::Ours])
-            .start()?;
+    directory: &TestDirectory,
+) -> Option<(SmallDisk, ProcessCluster)> {
+    let mut cluster = ClusterSpec::new(
+        "disk-full-3",
+        &[peer_implementation, peer_implementation, Implementation::Mainstay],
+    )
+    .start()?;
     cluster.wait_all_healthy();
 
     let disk = SmallDisk::ext4(directory.path(), DISK_SIZE_MIB)?;
@@ -251,18 +256,18 @@ fn start_with_small_disk(
     Some((disk, cluster))
 }
 
-fn try_put(cluster: &Cluster, node_index: usize) -> anyhow::Result<()> {
+fn try_put(cluster: &ProcessCluster, node_index: usize) -> anyhow::Result<()> {
     let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
     cluster.query(node_index, |client| async move { client.kv().put(put).await }).map(drop)
 }
 
 /// Returns the body of an HTTP GET to the member with the small disk.
-fn fetch_page(cluster: &Cluster, path: &str) -> String {
+fn fetch_page(cluster: &ProcessCluster, path: &str) -> String {
     cluster.http_get(2, path).expect("the member responds")
 }
 
 /// Fills the third member's disk, and waits until its readiness check reports that.
-fn fill_disk(disk: &SmallDisk, cluster: &Cluster) {
+fn fill_disk(disk: &SmallDisk, cluster: &ProcessCluster) {
     disk.fill();
     let reason = "[-]disk_space failed: etcdserver: the disk of this member is full";
     until("the member is not ready", || fetch_page(cluster, "/readyz").contains(reason));
@@ -271,23 +276,24 @@ fn fill_disk(disk: &SmallDisk, cluster: &Cluster) {
 
 #[test]
 fn full_disk_blocks_cluster_writes_only_while_quorum_needs_that_member() {
-    let directory = Directory::new("disk-full-of-3");
-    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Ours, &directory) else {
+    let directory = TestDirectory::new("disk-full-of-3");
+    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Mainstay, &directory)
+    else {
         return;
     };
-    let load = cluster::Load::start(5, &mut cluster, false);
+    let load = cluster::ClusterLoad::start(5, &mut cluster, false);
     for node_index in 0..3 {
         load.allow_failures(node_index);
     }
 
     // Writes continue while the other two members form a quorum.
     fill_disk(&disk, &cluster);
-    load.wait_for(&mut cluster, 300);
+    load.wait_for_writes(&mut cluster, 300);
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{report:?}");
 
     // Once the quorum needs the full member, writes are rejected but reads still succeed.
-    let is_refused = |cluster: &Cluster, node_index| {
+    let is_refused = |cluster: &ProcessCluster, node_index| {
         try_put(cluster, node_index).is_err_and(|error| error.to_string().contains(NO_SPACE_ERROR))
     };
     cluster.stop(0);
@@ -295,7 +301,9 @@ fn full_disk_blocks_cluster_writes_only_while_quorum_needs_that_member() {
         (1..3).all(|node_index| is_refused(&cluster, node_index))
     });
     cluster.eventually("both remaining members serve reads", |cluster| {
-        (cluster.linearizable(1).is_ok() && cluster.linearizable(2).is_ok()).then_some(())
+        (cluster.read_linearizable_revision(1).is_ok()
+            && cluster.read_linearizable_revision(2).is_ok())
+        .then_some(())
     });
     until("the healthy member logs the cause", || {
         cluster.nodes[1].log().contains("disks are full")
@@ -313,8 +321,9 @@ fn full_disk_blocks_cluster_writes_only_while_quorum_needs_that_member() {
 
 #[test]
 fn member_with_full_wal_exits_while_upstream_peers_keep_serving() {
-    let directory = Directory::new("disk-full-beside-go");
-    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Go, &directory) else {
+    let directory = TestDirectory::new("disk-full-beside-go");
+    let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Upstream, &directory)
+    else {
         return;
     };
     fill_disk(&disk, &cluster);
@@ -329,7 +338,7 @@ fn member_with_full_wal_exits_while_upstream_peers_keep_serving() {
     }
 
     until("a write succeeds", || try_put(&cluster, 0).is_ok());
-    assert!(!cluster.wait_ended(2).success());
+    assert!(!cluster.wait_for_exit(2).success());
     assert!(cluster.nodes[2].log().contains("cannot keep up"));
 
     disk.free_space();
@@ -341,10 +350,11 @@ fn member_with_full_wal_exits_while_upstream_peers_keep_serving() {
 /// Space on tmpfs is memory, which counts against the limit of the member's container.
 #[test]
 fn disk_reserve_is_not_allocated_on_tmpfs() {
-    let directory = Directory::new("disk-in-memory");
+    let directory = TestDirectory::new("disk-in-memory");
     let Some(disk) = SmallDisk::tmpfs(directory.path(), DISK_SIZE_MIB) else { return };
     let data_dir = link_data_dir(&disk, &directory.path().join("m.etcd"));
-    let member = Start::new(Kind::Ours, &data_dir).run().expect("the Mainstay binary exists");
+    let member =
+        LaunchSpec::new(EtcdKind::Mainstay, &data_dir).run().expect("the Mainstay binary exists");
     BlockingLoad::new(14).write(&member, 100);
     assert_eq!(scrape_metric(&member, "mainstay_disk_reserve_bytes"), 0.0);
 }
@@ -353,10 +363,10 @@ fn disk_reserve_is_not_allocated_on_tmpfs() {
 /// because upstream may then keep running, for example on the free pages of its db.
 #[test]
 fn upstream_exits_on_full_disk_and_recovers_data_after_space_is_freed() {
-    let directory = Directory::new("disk-full-etcd");
+    let directory = TestDirectory::new("disk-full-etcd");
     let Some(disk) = SmallDisk::tmpfs(directory.path(), DISK_SIZE_MIB) else { return };
     let data_dir = link_data_dir(&disk, &directory.path().join("m.etcd"));
-    let spec = Start::new(Kind::Real, &data_dir);
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &data_dir);
     let Some(member) = spec.run() else { return };
     let mut workload = BlockingLoad::new(13);
     workload.write(&member, 100);
@@ -365,7 +375,7 @@ fn upstream_exits_on_full_disk_and_recovers_data_after_space_is_freed() {
     let result =
         workload.runtime.block_on(workload.load.run(&member.endpoint(), usize::MAX, || {}));
     let log = member.log();
-    let status = member.ended();
+    let status = member.wait_for_exit();
     let fatal_lines: Vec<&str> =
         log.lines().filter(|line| line.contains("panic") || line.contains("fatal")).collect();
     eprintln!("{result:?}; exited with {status}: {fatal_lines:?}");

@@ -5,21 +5,19 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fault::Injection;
+use crate::fault::SyscallFault;
 use crate::patient;
 use mainstay_client::Client;
-use mainstay_interop::cluster::{Cluster, Implementation, Plan};
-use mainstay_interop::{Directory, Kind, Load, Member, Start};
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
+use mainstay_interop::{DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::runtime::Runtime;
 
-// RENAME event_loop=current_thread_runtime
-pub(crate) fn event_loop() -> Runtime {
+pub(crate) fn current_thread_runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("the runtime starts")
 }
 
-// RENAME put=put_request
-pub(crate) fn put(number: usize) -> pb::PutRequest {
+pub(crate) fn put_request(number: usize) -> pb::PutRequest {
     let value = number.to_string().into();
     pb::PutRequest { key: "k".into(), value, ..Default::default() }
 }
@@ -27,7 +25,7 @@ pub(crate) fn put(number: usize) -> pb::PutRequest {
 /// Returns a transaction that adds a log entry without any change: a put whose condition is never
 /// true.
 fn noop_txn() -> pb::TxnRequest {
-    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(0))) };
+    let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put_request(0))) };
     let false_condition = pb::Compare {
         result: pb::compare::CompareResult::Greater as i32,
         target: pb::compare::CompareTarget::Version as i32,
@@ -38,8 +36,7 @@ fn noop_txn() -> pb::TxnRequest {
     pb::TxnRequest { compare: vec![false_condition], success: vec![put], failure: Vec::new() }
 }
 
-// RENAME get=read_test_key
-pub(crate) async fn get(client: &Client, serializable: bool) -> pb::RangeResponse {
+pub(crate) async fn read_test_key(client: &Client, serializable: bool) -> pb::RangeResponse {
     let range = pb::RangeRequest { key: "k".into(), serializable, ..Default::default() };
     client.kv().range(range).await.expect("the read succeeds").into_inner()
 }
@@ -49,15 +46,15 @@ pub(crate) async fn get(client: &Client, serializable: bool) -> pb::RangeRespons
 #[test]
 fn slow_wal_sync_delays_writes_but_not_reads() {
     const SYNC_DELAY: Duration = Duration::from_secs(5);
-    let directory = Directory::new("slow-log");
+    let directory = TestDirectory::new("slow-log");
     // The request timeout grows with the election timeout, and must far exceed the sync delay.
-    let spec =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--election-timeout=10000");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--election-timeout=10000");
     let member = spec.run().expect("the Mainstay binary exists");
 
-    let runtime = event_loop();
-    let mut load = Load::new(13, 8);
-    let mut write_and_verify = |member: &Member, count, phase: &str| {
+    let runtime = current_thread_runtime();
+    let mut load = DurabilityLoad::new(13, 8);
+    let mut write_and_verify = |member: &StandaloneMember, count, phase: &str| {
         let load_result = runtime.block_on(load.run(&member.endpoint(), count, || {}));
         load_result
             .unwrap_or_else(|error| panic!("{phase}: {error}; member log:\n{}", member.log()));
@@ -80,7 +77,9 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
     let wal_segment = spec.data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
     let delay = format!("delay_exit={}", SYNC_DELAY.as_micros());
     let path = wal_segment.display().to_string();
-    let Some(injection) = Injection::of(member.pid(), "fdatasync", &delay, &path) else { return };
+    let Some(injection) = SyscallFault::inject(member.pid(), "fdatasync", &delay, &path) else {
+        return;
+    };
     runtime.block_on(async {
         let client = Client::connect(&member.endpoint(), &patient::options())
             .await
@@ -98,7 +97,7 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
             tokio::spawn(async move { kv_client.clone().txn(noop_txn()).await.map(drop) });
         // If reads waited for the sync, the write would finish before this series of reads.
         for serializable in [true, false, true, false] {
-            assert!(get(&client, serializable).await.kvs.is_empty());
+            assert!(read_test_key(&client, serializable).await.kvs.is_empty());
         }
         assert!(!pending_write.is_finished(), "reads must not wait for the disk");
         pending_write.await.expect("the task does not panic").expect("the write succeeds");
@@ -114,21 +113,26 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
 /// A leader whose disk hangs loses its leadership to a member with a working disk.
 #[test]
 fn leader_with_stuck_wal_sync_loses_leadership() {
-    let Some(mut cluster) = Plan::new("stuck-log", &[Implementation::Ours; 3]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("stuck-log", &[Implementation::Mainstay; 3]).start()
+    else {
         return;
     };
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let node = &cluster.nodes[leader];
-    let wal_segment = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let wal_segment = node.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let pid = node.pid().expect("the process runs");
     let path = wal_segment.display().to_string();
-    let Some(injection) = Injection::of(pid, "fdatasync", "delay_exit=600000000", &path) else {
+    let Some(injection) = SyscallFault::inject(pid, "fdatasync", "delay_exit=600000000", &path)
+    else {
         return;
     };
 
     let follower = (leader + 1) % 3;
-    let put_via_follower = |cluster: &Cluster| {
-        cluster.query(follower, |client| async move { client.kv().put(put(1)).await.map(drop) })
+    let put_via_follower = |cluster: &ProcessCluster| {
+        cluster.query(
+            follower,
+            |client| async move { client.kv().put(put_request(1)).await.map(drop) },
+        )
     };
     cluster.eventually("a write commits without the leader's disk", |cluster| {
         let result = put_via_follower(cluster);

@@ -6,10 +6,13 @@
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
-use crate::ctl::{Session, Step, StepOutput, run, step, step_until_lines, step_with_input};
+use crate::ctl::{
+    EtcdctlSession, EtcdctlStep, StepOutput, run_steps, step, step_until_lines, step_with_input,
+};
 use crate::patient;
 use mainstay_interop::{
-    Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
+    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports,
+    mainstay_binary,
 };
 
 /// Columns: command line, a substring of the 3.5.16 output, a substring of Mainstay's output, and
@@ -40,18 +43,19 @@ const ACCEPTED_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
 
 fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[StepOutput]) {
     let contains =
-        |output: &StepOutput, text| output.out.contains(text) || output.err.contains(text);
+        |output: &StepOutput, text| output.stdout.contains(text) || output.stderr.contains(text);
 
     let mut mismatches = Vec::new();
     for (upstream, mainstay) in upstream_outputs.iter().zip(mainstay_outputs) {
-        let difference = ACCEPTED_DIFFERENCES.iter().find(|(line, ..)| *line == mainstay.line);
+        let difference =
+            ACCEPTED_DIFFERENCES.iter().find(|(line, ..)| *line == mainstay.command_line);
         let texts_match = match difference {
             Some((_, upstream_text, mainstay_text, _)) => {
                 contains(upstream, upstream_text) && contains(mainstay, mainstay_text)
             }
             None => {
-                normalize_output(&upstream.out) == normalize_output(&mainstay.out)
-                    && upstream.err == mainstay.err
+                normalize_output(&upstream.stdout) == normalize_output(&mainstay.stdout)
+                    && upstream.stderr == mainstay.stderr
             }
         };
         if !texts_match || upstream.code != mainstay.code {
@@ -82,20 +86,20 @@ fn normalize_output(text: &str) -> String {
 }
 
 /// Runs `steps` with both etcdctl binaries. Reusing the ports gives both members the same IDs.
-fn compare_with_upstream(steps: &[Step]) {
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+fn compare_with_upstream(steps: &[EtcdctlStep]) {
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
     let ports = free_ports();
 
-    let upstream_outputs =
-        run(&upstream_etcdctl, Kind::Ours, ports, steps).expect("the Mainstay binary exists");
-    let mainstay_outputs =
-        run(&our_program("etcdctl"), Kind::Ours, ports, steps).expect("the Mainstay binary exists");
+    let upstream_outputs = run_steps(&upstream_etcdctl, EtcdKind::Mainstay, ports, steps)
+        .expect("the Mainstay binary exists");
+    let mainstay_outputs = run_steps(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, ports, steps)
+        .expect("the Mainstay binary exists");
     assert_outputs_match(&upstream_outputs, &mainstay_outputs);
 }
 
 const OUTPUT_FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
-fn steps_in_all_formats(lines: &[&str]) -> Vec<Step> {
+fn steps_in_all_formats(lines: &[&str]) -> Vec<EtcdctlStep> {
     let with_format = |format| lines.iter().map(move |line| step(&format!("{line} -w {format}")));
     OUTPUT_FORMATS.into_iter().flat_map(with_format).collect()
 }
@@ -194,20 +198,29 @@ fn etcdctl_watch_matches_upstream_in_all_formats() {
         step_until_lines("watch w --rev 5 -- printenv ETCD_WATCH_KEY ETCD_WATCH_EVENT_TYPE", 5),
         step_until_lines("watch w --rev 2 -w json -- printenv ETCD_WATCH_REVISION", 4),
         step("watch w --rev 5 -- false"),
-        Step { env: vec![("ETCDCTL_WATCH_KEY", "w")], ..step_until_lines("watch --rev 5", 3) },
-        Step {
+        EtcdctlStep {
+            env: vec![("ETCDCTL_WATCH_KEY", "w")],
+            ..step_until_lines("watch --rev 5", 3)
+        },
+        EtcdctlStep {
             env: vec![("ETCDCTL_WATCH_KEY", "w"), ("ETCDCTL_WATCH_RANGE_END", "x")],
             ..step_until_lines("watch --rev 4", 6)
         },
-        Step { env: vec![("ETCDCTL_WATCH_RANGE_END", "x")], ..step("watch --rev 4") },
-        Step { env: vec![("ETCDCTL_WATCH_KEY", "w")], ..step("watch w") },
+        EtcdctlStep { env: vec![("ETCDCTL_WATCH_RANGE_END", "x")], ..step("watch --rev 4") },
+        EtcdctlStep { env: vec![("ETCDCTL_WATCH_KEY", "w")], ..step("watch w") },
         step("watch"),
         step("watch w x --prefix"),
         // The child command does not inherit etcdctl's stdin.
-        Step { input: "for the caller\n", ..step_until_lines("watch w --rev 5 -- wc -c", 4) },
-        Step { input: "watch w --rev 5\n", ..step_until_lines("watch -i", 3) },
-        Step { input: "watch w --rev 5 -w json\n", ..step("watch -i") },
-        Step { input: "watch w --rev 5 -- echo happened\n", ..step_until_lines("watch -i", 4) },
+        EtcdctlStep {
+            input: "for the caller\n",
+            ..step_until_lines("watch w --rev 5 -- wc -c", 4)
+        },
+        EtcdctlStep { input: "watch w --rev 5\n", ..step_until_lines("watch -i", 3) },
+        EtcdctlStep { input: "watch w --rev 5 -w json\n", ..step("watch -i") },
+        EtcdctlStep {
+            input: "watch w --rev 5 -- echo happened\n",
+            ..step_until_lines("watch -i", 4)
+        },
         step_with_input("watch -i", "nonsense\n\nwatch\nwatch a b --prefix\n"),
         step("compaction 4"),
         step("watch w --rev 2"),
@@ -324,8 +337,8 @@ fn etcdctl_compaction_and_usage_errors_match_upstream() {
 
 #[test]
 fn etcdctl_reads_flags_from_environment() {
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&upstream_etcdctl, Kind::Ours, free_ports())
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let mut session = EtcdctlSession::new(&upstream_etcdctl, EtcdKind::Mainstay, free_ports())
         .expect("the Mainstay binary exists");
     let endpoint: &'static str = Box::leak(format!("127.0.0.1:{}", session.port()).into());
     let env_with = |extra_vars: &[(&'static str, &'static str)]| {
@@ -333,7 +346,7 @@ fn etcdctl_reads_flags_from_environment() {
         env.extend_from_slice(extra_vars);
         env
     };
-    session.step(&step("put a 1"));
+    session.run_step(&step("put a 1"));
 
     for (line, env) in [
         ("get a", env_with(&[])),
@@ -345,47 +358,51 @@ fn etcdctl_reads_flags_from_environment() {
         ("get a", env_with(&[("ETCDCTL_DIAL_TIMEOUT", "3"), ("ETCDCTL_HEX", "on")])),
         ("get a", vec![("ETCDCTL_ENDPOINTS", format!("{endpoint}\nnowhere:1").leak())]),
     ] {
-        let step = Step { env, ..step(line) };
-        let upstream_output = session.with(&upstream_etcdctl).step(&step);
-        let mainstay_output = session.with(&our_program("etcdctl")).step(&step);
+        let step = EtcdctlStep { env, ..step(line) };
+        let upstream_output = session.use_etcdctl(&upstream_etcdctl).run_step(&step);
+        let mainstay_output = session.use_etcdctl(&mainstay_binary("etcdctl")).run_step(&step);
         assert_eq!(upstream_output, mainstay_output);
     }
 }
 
 #[test]
 fn upstream_etcdctl_reads_snapshot_saved_by_mainstay_etcdctl() {
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports())
-        .expect("the Mainstay binary exists");
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let mut session =
+        EtcdctlSession::new(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, free_ports())
+            .expect("the Mainstay binary exists");
     for n in 0..20 {
-        session.step(&step(&format!("put k{n} v")));
+        session.run_step(&step(&format!("put k{n} v")));
     }
 
-    let mainstay_save = session.step(&step("snapshot save $FILE"));
+    let mainstay_save = session.run_step(&step("snapshot save $FILE"));
     assert_eq!(mainstay_save.code, Some(0), "{mainstay_save:?}");
     let mainstay_status =
-        session.with(&upstream_etcdctl).step(&step("snapshot status $FILE -w json"));
+        session.use_etcdctl(&upstream_etcdctl).run_step(&step("snapshot status $FILE -w json"));
     assert_eq!(mainstay_status.code, Some(0), "{mainstay_status:?}");
 
-    let upstream_save = session.step(&step("snapshot save $FILE"));
+    let upstream_save = session.run_step(&step("snapshot save $FILE"));
     assert_eq!(upstream_save.code, Some(0), "{upstream_save:?}");
-    let upstream_status = session.step(&step("snapshot status $FILE -w json"));
-    assert_eq!(mainstay_status.out, upstream_status.out, "both snapshots have the same status");
-    assert!(mainstay_status.out.contains("\"revision\":21"), "{mainstay_status:?}");
+    let upstream_status = session.run_step(&step("snapshot status $FILE -w json"));
+    assert_eq!(
+        mainstay_status.stdout, upstream_status.stdout,
+        "both snapshots have the same status"
+    );
+    assert!(mainstay_status.stdout.contains("\"revision\":21"), "{mainstay_status:?}");
 }
 
 #[test]
 fn etcdctl_endpoint_status_includes_all_3_5_fields() {
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&upstream_etcdctl, Kind::Ours, free_ports())
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let mut session = EtcdctlSession::new(&upstream_etcdctl, EtcdKind::Mainstay, free_ports())
         .expect("the Mainstay binary exists");
-    session.step(&step("put a 1"));
+    session.run_step(&step("put a 1"));
 
-    let upstream_output = session.step(&step("endpoint status -w json"));
+    let upstream_output = session.run_step(&step("endpoint status -w json"));
     let mainstay_output =
-        session.with(&our_program("etcdctl")).step(&step("endpoint status -w json"));
+        session.use_etcdctl(&mainstay_binary("etcdctl")).run_step(&step("endpoint status -w json"));
     let parse_first_status = |output: &StepOutput| -> serde_json::Value {
-        let statuses: serde_json::Value = serde_json::from_str(&output.out).expect("valid JSON");
+        let statuses: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
         statuses[0].clone()
     };
     let upstream_status = parse_first_status(&upstream_output);
@@ -397,8 +414,8 @@ fn etcdctl_endpoint_status_includes_all_3_5_fields() {
     }
 
     for (format, column_count) in [("simple", 16), ("table", 17)] {
-        let output = session.step(&step(&format!("endpoint status -w {format}")));
-        let row = output.out.lines().nth(if format == "table" { 3 } else { 0 });
+        let output = session.run_step(&step(&format!("endpoint status -w {format}")));
+        let row = output.stdout.lines().nth(if format == "table" { 3 } else { 0 });
         let separator_count = row.expect("the output has a data row").matches([',', '│']).count();
         assert_eq!(separator_count + usize::from(format == "simple"), column_count, "{output:?}");
     }
@@ -412,14 +429,15 @@ fn etcdctl_times_out_on_unreachable_endpoint() {
             "{command} --endpoints 127.0.0.1:{closed_port} --command-timeout 1s --dial-timeout 1s"
         ))
     };
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let mut session = Session::new(&upstream_etcdctl, Kind::Ours, free_ports())
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let mut session = EtcdctlSession::new(&upstream_etcdctl, EtcdKind::Mainstay, free_ports())
         .expect("the Mainstay binary exists");
 
     for command in ["get a", "put a 1", "endpoint health", "member list"] {
-        let upstream_output = session.with(&upstream_etcdctl).step(&unreachable_step(command));
+        let upstream_output =
+            session.use_etcdctl(&upstream_etcdctl).run_step(&unreachable_step(command));
         let mainstay_output =
-            session.with(&our_program("etcdctl")).step(&unreachable_step(command));
+            session.use_etcdctl(&mainstay_binary("etcdctl")).run_step(&unreachable_step(command));
         assert_eq!(upstream_output, mainstay_output);
         assert_eq!(mainstay_output.code, Some(1));
     }
@@ -427,10 +445,11 @@ fn etcdctl_times_out_on_unreachable_endpoint() {
 
 #[test]
 fn etcdctl_supports_flags_added_after_3_5() {
-    let mut session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports())
-        .expect("the Mainstay binary exists");
+    let mut session =
+        EtcdctlSession::new(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, free_ports())
+            .expect("the Mainstay binary exists");
     for n in 0..4 {
-        session.step(&step(&format!("put k{n} v{n}")));
+        session.run_step(&step(&format!("put k{n} v{n}")));
     }
 
     for (line, code, stdout, stderr) in [
@@ -444,31 +463,31 @@ fn etcdctl_supports_flags_added_after_3_5() {
         ),
         ("get k --prefix --stream --limit 1", 0, "k0\nv0\n", ""),
     ] {
-        let output = session.step(&step(line));
+        let output = session.run_step(&step(line));
         assert_eq!(
-            (output.code, output.out.as_str(), output.err.as_str()),
+            (output.code, output.stdout.as_str(), output.stderr.as_str()),
             (Some(code), stdout, stderr),
             "{line}"
         );
     }
 
-    assert_eq!(session.step(&step("member list --consistency s")).code, Some(0));
+    assert_eq!(session.run_step(&step("member list --consistency s")).code, Some(0));
 
-    let output = session.step(&step_with_input("txn", "\nget a --nope\n\n\n"));
+    let output = session.run_step(&step_with_input("txn", "\nget a --nope\n\n\n"));
     assert_eq!(
-        (output.code, output.err.as_str()),
+        (output.code, output.stderr.as_str()),
         (Some(3), "Error: invalid txn request: get a --nope\n")
     );
 }
 
 #[test]
 fn etcdctl_watch_and_keep_alive_resume_after_member_restart() {
-    let directory = Directory::new("watchers");
-    let start = Start::new(Kind::Ours, &directory.path().join("m1"));
+    let directory = TestDirectory::new("watchers");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m1"));
     let mut member = start.run().expect("the Mainstay binary exists");
     let endpoint = member.endpoint();
     let etcdctl = |line: &str| {
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", &endpoint]).args(line.split(' ')).stdout(Stdio::piped());
         command
     };

@@ -1,10 +1,11 @@
 //! Runs the user and role commands of both etcdctl binaries (Mainstay's and Debian's 3.5.16)
 //! against Mainstay and etcd 3.5.16. The same command line must produce the same output.
 
-use crate::ctl::{Step, StepOutput, run, step, step_with_input};
+use crate::ctl::{EtcdctlStep, StepOutput, run_steps, step, step_with_input};
 use crate::patient;
 use mainstay_interop::{
-    Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
+    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports,
+    mainstay_binary,
 };
 use mainstay_testing::gate_or_soak;
 
@@ -92,7 +93,7 @@ const TEARDOWN_COMMANDS: &[&str] = &[
     "get foo",
 ];
 
-fn auth_steps() -> Vec<Step> {
+fn auth_steps() -> Vec<EtcdctlStep> {
     let change_password = "--user=root:canary-of-root user passwd alice --interactive=false";
     let to_steps = |lines: &'static [&str]| lines.iter().map(|line| step(line));
     to_steps(SETUP_COMMANDS)
@@ -109,18 +110,18 @@ fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[Ste
     let mut mismatches = Vec::new();
     for (upstream, mainstay) in upstream_outputs.iter().zip(mainstay_outputs) {
         // The JSON header contains the cluster ID, so compare only what follows it.
-        let is_json = upstream.line.contains("json");
+        let is_json = upstream.command_line.contains("json");
         let strip_header = |output: &StepOutput| {
             if is_json {
-                output.out.find("\"roles\"").map(|offset| output.out[offset..].to_owned())
+                output.stdout.find("\"roles\"").map(|offset| output.stdout[offset..].to_owned())
             } else {
-                Some(output.out.clone())
+                Some(output.stdout.clone())
             }
         };
 
         if upstream.code != mainstay.code
             || strip_header(upstream) != strip_header(mainstay)
-            || strip_client_logs(&upstream.err) != strip_client_logs(&mainstay.err)
+            || strip_client_logs(&upstream.stderr) != strip_client_logs(&mainstay.stderr)
         {
             mismatches.push(format!("{upstream:#?}\n{mainstay:#?}"));
         }
@@ -136,26 +137,30 @@ fn strip_client_logs(text: &str) -> String {
 
 #[test]
 fn server_auth_responses_match_upstream() {
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let Some(upstream_outputs) = run(&upstream_etcdctl, Kind::Real, free_ports(), &auth_steps())
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let Some(upstream_outputs) =
+        run_steps(&upstream_etcdctl, EtcdKind::Upstream, free_ports(), &auth_steps())
     else {
         return;
     };
-    let mainstay_outputs = run(&upstream_etcdctl, Kind::Ours, free_ports(), &auth_steps())
-        .expect("the Mainstay binary exists");
+    let mainstay_outputs =
+        run_steps(&upstream_etcdctl, EtcdKind::Mainstay, free_ports(), &auth_steps())
+            .expect("the Mainstay binary exists");
     assert_outputs_match(&upstream_outputs, &mainstay_outputs);
 }
 
 #[test]
 fn etcdctl_auth_commands_match_upstream() {
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    for kind in [Kind::Ours, Kind::Real].into_iter().take(gate_or_soak(1, 2)) {
-        let Some(upstream_outputs) = run(&upstream_etcdctl, kind, free_ports(), &auth_steps())
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream].into_iter().take(gate_or_soak(1, 2)) {
+        let Some(upstream_outputs) =
+            run_steps(&upstream_etcdctl, kind, free_ports(), &auth_steps())
         else {
             return;
         };
-        let mainstay_outputs = run(&our_program("etcdctl"), kind, free_ports(), &auth_steps())
-            .expect("the binary exists");
+        let mainstay_outputs =
+            run_steps(&mainstay_binary("etcdctl"), kind, free_ports(), &auth_steps())
+                .expect("the binary exists");
         assert_outputs_match(&upstream_outputs, &mainstay_outputs);
     }
 }
@@ -166,7 +171,7 @@ fn etcdctl_auth_commands_match_upstream() {
 fn etcdctl_login_times_out_on_unresponsive_server() {
     let silent_listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let endpoint = silent_listener.local_addr().expect("the listener is bound").to_string();
-    let etcdctl = our_program("etcdctl");
+    let etcdctl = mainstay_binary("etcdctl");
 
     let output = std::process::Command::new(&etcdctl)
         .args(["--endpoints", &endpoint, "--user=a:b", "--command-timeout=1s"])
@@ -177,8 +182,8 @@ fn etcdctl_login_times_out_on_unresponsive_server() {
     assert!(!output.status.success() && stderr.contains("context deadline exceeded"), "{stderr}");
 
     // If there is another endpoint, the login fails over to it.
-    let directory = Directory::new("etcdctl-mute");
-    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+    let directory = TestDirectory::new("etcdctl-mute");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
         .expect("the Mainstay binary exists");
     let output = patient::etcdctl(&etcdctl)

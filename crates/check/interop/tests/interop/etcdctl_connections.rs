@@ -8,21 +8,23 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Directory, InteractiveProcess, Kind, Member, Start, our_program};
+use mainstay_interop::{
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary,
+};
 use mainstay_testing::{TIMEOUT, until, until_some};
 
 use crate::patient;
 
-fn start_member(name: &str, flags: &[String]) -> (Directory, Member) {
-    let directory = Directory::new(name);
-    let mut start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+fn start_member(name: &str, flags: &[String]) -> (TestDirectory, StandaloneMember) {
+    let directory = TestDirectory::new(name);
+    let mut start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     start.flags.extend_from_slice(flags);
     let member = start.run().expect("the Mainstay binary exists");
     (directory, member)
 }
 
 fn etcdctl(endpoint: &str) -> Command {
-    let mut command = patient::etcdctl(our_program("etcdctl"));
+    let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
     command.args(["--endpoints", endpoint]).stdin(Stdio::null());
     command
 }
@@ -38,7 +40,7 @@ fn run_ok(command: &mut Command) -> Vec<u8> {
 /// As upstream does, the client logs in again when its token expires, and so keeps the lock.
 #[test]
 fn etcdctl_lock_survives_token_expiry() {
-    let key_dir = Directory::new("etcdctl-token-keys");
+    let key_dir = TestDirectory::new("etcdctl-token-keys");
     let key_path = key_dir.path().join("key");
     std::fs::write(&key_path, "a secret of forty bytes or so, no newline").expect("write the file");
     let (_directory, member) = start_member(
@@ -233,7 +235,7 @@ fn etcdctl_honors_https_proxy_and_no_proxy() {
 }
 
 /// Starts a member with authentication, and the user `root` with the password `canary-of-root`.
-fn start_member_with_auth(name: &str, flag: &str) -> (Directory, Member) {
+fn start_member_with_auth(name: &str, flag: &str) -> (TestDirectory, StandaloneMember) {
     let (directory, member) = start_member(name, &["--bcrypt-cost=4", flag].map(str::to_owned));
     for line in ["user add root:canary-of-root", "user grant-role root root", "auth enable"] {
         run_ok(etcdctl(&member.endpoint()).args(line.split(' ')));
@@ -265,13 +267,13 @@ fn etcdctl_per_endpoint_commands_report_wrong_password_or_missing_ca() {
 #[test]
 fn etcdctl_accepts_endpoint_without_host_and_zero_timeouts() {
     let (_directory, member) = start_member("etcdctl-short", &[]);
-    let endpoint = format!(":{}", member.start().ports.0);
+    let endpoint = format!(":{}", member.spec().ports.0);
     run_ok(etcdctl(&endpoint).args(["--dial-timeout=0", "--keepalive-timeout=0", "get", "k"]));
 }
 
 #[test]
 fn etcdctl_interactive_watch_logs_in_again_after_token_expiry() {
-    let key_dir = Directory::new("etcdctl-later-keys");
+    let key_dir = TestDirectory::new("etcdctl-later-keys");
     let key_path = key_dir.path().join("key");
     std::fs::write(&key_path, "a secret of forty bytes or so, no newline").expect("write the file");
     let token_flag =
@@ -288,7 +290,10 @@ fn etcdctl_interactive_watch_logs_in_again_after_token_expiry() {
     let mut watch_key = |key: &str| {
         run_ok(&mut command_as_root(&format!("put {key} v")));
         writeln!(stdin_writer, "watch {key} --rev=1").expect("etcdctl reads");
-        assert_eq!([watch.line(), watch.line(), watch.line()], ["PUT", key, "v"]);
+        assert_eq!(
+            [watch.next_stdout_line(), watch.next_stdout_line(), watch.next_stdout_line()],
+            ["PUT", key, "v"]
+        );
     };
     watch_key("a");
 

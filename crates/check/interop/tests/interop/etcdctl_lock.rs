@@ -7,7 +7,8 @@ use std::time::Instant;
 
 use mainstay_interop::signal::Signal;
 use mainstay_interop::{
-    Directory, InteractiveProcess, Kind, Member, RealProgram, Start, our_program, real_program,
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
+    find_upstream_binary, mainstay_binary,
 };
 use mainstay_testing::TIMEOUT;
 
@@ -16,24 +17,24 @@ use crate::trio::CommandOutput;
 
 /// A Mainstay member and the paths of both etcdctl binaries.
 struct EtcdctlFixture {
-    member: Member,
+    member: StandaloneMember,
     upstream_etcdctl: PathBuf,
     mainstay_etcdctl: PathBuf,
     #[expect(dead_code, reason = "removes the member's files on drop")]
-    directory: Directory,
+    directory: TestDirectory,
 }
 
 impl EtcdctlFixture {
     /// Starts a member, or returns `None` if upstream etcdctl is not installed.
     fn new(name: &str) -> Option<EtcdctlFixture> {
-        let upstream_etcdctl = real_program(RealProgram::Etcdctl)?;
-        let directory = Directory::new(name);
-        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+        let upstream_etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl)?;
+        let directory = TestDirectory::new(name);
+        let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
         let member = start.run().expect("the Mainstay binary exists");
         Some(EtcdctlFixture {
             member,
             upstream_etcdctl,
-            mainstay_etcdctl: our_program("etcdctl"),
+            mainstay_etcdctl: mainstay_binary("etcdctl"),
             directory,
         })
     }
@@ -57,16 +58,16 @@ impl EtcdctlFixture {
         let error_lines = stderr.lines().filter(|line| !line.starts_with('{'));
         CommandOutput {
             code: status.code(),
-            out: String::from_utf8_lossy(&stdout).into_owned(),
-            err: error_lines.map(|line| format!("{line}\n")).collect(),
+            stdout: String::from_utf8_lossy(&stdout).into_owned(),
+            stderr: error_lines.map(|line| format!("{line}\n")).collect(),
         }
     }
 
     /// Runs Mainstay's etcdctl, asserts that it succeeds, and returns its stdout.
     fn run_ok(&self, line: &str) -> String {
         let output = self.run(&self.mainstay_etcdctl, line);
-        assert_eq!(output.code, Some(0), "{line}: {}", output.err);
-        output.out
+        assert_eq!(output.code, Some(0), "{line}: {}", output.stderr);
+        output.stdout
     }
 
     fn spawn(&self, etcdctl: &PathBuf, line: &str) -> InteractiveProcess {
@@ -119,7 +120,7 @@ fn etcdctl_lock_elect_mirror_and_check_errors_match_upstream() {
     fixture.run_ok("put /etcdctl-check-perf/x 1");
     let output = fixture.run(&fixture.mainstay_etcdctl, "check perf");
     assert_eq!(output.code, Some(3), "{output:?}");
-    assert!(output.err.contains("has keys. Delete with"), "{output:?}");
+    assert!(output.stderr.contains("has keys. Delete with"), "{output:?}");
 }
 
 #[test]
@@ -128,7 +129,7 @@ fn etcdctl_lock_passes_key_and_revision_to_child_command() {
     for etcdctl in fixture.etcdctl_binaries() {
         let output = fixture.run(etcdctl, "lock --ttl=600 a printenv ETCD_LOCK_KEY ETCD_LOCK_REV");
         assert_eq!(output.code, Some(0));
-        let (key, revision) = output.out.trim_end().split_once('\n').expect("two lines");
+        let (key, revision) = output.stdout.trim_end().split_once('\n').expect("two lines");
         assert!(key.strip_prefix("a/").is_some_and(|id| i64::from_str_radix(id, 16).is_ok()));
         let revision: u64 = revision.parse().expect("a number");
 
@@ -161,12 +162,12 @@ fn etcdctl_cluster_env_var_uses_urls_from_member_list() {
 fn etcdctl_lock_fails_if_waiter_key_is_deleted() {
     let Some(fixture) = EtcdctlFixture::new("contests-gone") else { return };
     let holder = fixture.spawn(&fixture.upstream_etcdctl, "lock --ttl=600 l");
-    holder.line();
+    holder.next_stdout_line();
     let waiter = fixture.spawn(&fixture.mainstay_etcdctl, "lock --ttl=600 l true");
     fixture.wait_for_key_count("l/", 2);
 
     fixture.run_ok("del l/ --prefix");
-    assert_eq!(waiter.end(), (Some(1), "Error: mutex: session is expired\n".to_owned()));
+    assert_eq!(waiter.wait_for_exit(), (Some(1), "Error: mutex: session is expired\n".to_owned()));
 }
 
 #[test]
@@ -189,14 +190,14 @@ fn etcdctl_lock_is_granted_in_queue_order() {
     // A client that gives up its place in the queue removes its key.
     let canceled_waiter = queue.remove(2);
     canceled_waiter.signal(Signal::INT);
-    assert_eq!(canceled_waiter.end(), (Some(1), "Error: context canceled\n".to_owned()));
+    assert_eq!(canceled_waiter.wait_for_exit(), (Some(1), "Error: context canceled\n".to_owned()));
     fixture.wait_for_key_count("l/", 3);
 
     for (holder, remaining_keys) in queue.into_iter().zip([2, 1, 0]) {
-        assert!(holder.line().starts_with("l/"));
-        assert_eq!(holder.line(), "", "no value");
+        assert!(holder.next_stdout_line().starts_with("l/"));
+        assert_eq!(holder.next_stdout_line(), "", "no value");
         holder.signal(Signal::TERM);
-        assert_eq!(holder.end(), (Some(0), String::new()));
+        assert_eq!(holder.wait_for_exit(), (Some(0), String::new()));
         fixture.wait_for_key_count("l/", remaining_keys);
     }
 
@@ -218,7 +219,7 @@ fn etcdctl_lock_and_elect_exit_when_lease_is_revoked() {
             ("elect l v", "Error: elect: session expired\n"),
         ] {
             let process = fixture.spawn(etcdctl, line);
-            let key = process.line();
+            let key = process.next_stdout_line();
             let lease_id = key.strip_prefix("l/").expect("the key has the prefix");
             fixture.run_ok(&format!("lease revoke {lease_id}"));
             processes.push((process, expected_error));
@@ -226,7 +227,7 @@ fn etcdctl_lock_and_elect_exit_when_lease_is_revoked() {
     }
 
     for (process, expected_error) in processes {
-        assert_eq!(process.end(), (Some(1), expected_error.to_owned()));
+        assert_eq!(process.wait_for_exit(), (Some(1), expected_error.to_owned()));
     }
 }
 
@@ -241,20 +242,23 @@ fn etcdctl_elect_listen_matches_upstream() {
         (&fixture.mainstay_etcdctl, "third"),
     ] {
         let leader = fixture.spawn(etcdctl, &format!("elect e {value}"));
-        let key = leader.line();
-        assert_eq!(leader.line(), value);
+        let key = leader.next_stdout_line();
+        assert_eq!(leader.next_stdout_line(), value);
         for listener in &listeners {
-            assert_eq!((listener.line(), listener.line()), (key.clone(), value.to_owned()));
+            assert_eq!(
+                (listener.next_stdout_line(), listener.next_stdout_line()),
+                (key.clone(), value.to_owned())
+            );
         }
 
         leader.signal(Signal::INT);
-        assert_eq!(leader.end(), (Some(0), String::new()));
+        assert_eq!(leader.wait_for_exit(), (Some(0), String::new()));
         fixture.wait_for_key_count("e/", 0);
     }
 
     for listener in listeners {
         listener.signal(Signal::TERM);
-        assert_eq!(listener.end(), (Some(0), String::new()));
+        assert_eq!(listener.wait_for_exit(), (Some(0), String::new()));
     }
 }
 
@@ -319,7 +323,7 @@ fn etcdctl_make_mirror_survives_destination_restart() {
     source.run_ok("put a 1");
     poll_until(|| destination.run_ok("get a") == "a\n1\n");
 
-    let start = destination.member.start().clone();
+    let start = destination.member.spec().clone();
     destination.member.stop();
     source.run_ok("put a 2");
     destination.member = start.run().expect("the Mainstay binary exists");
@@ -370,8 +374,8 @@ fn etcdctl_check_datascale_matches_upstream_and_deletes_its_keys() {
         let output = fixture.run(etcdctl, "check datascale");
         assert_eq!(output.code, Some(0), "{output:?}");
 
-        let first_line = output.out.lines().next().expect("a line").to_owned();
-        let (_, verdict) = output.out.rsplit_once("PASS: ").expect("a verdict");
+        let first_line = output.stdout.lines().next().expect("a line").to_owned();
+        let (_, verdict) = output.stdout.rsplit_once("PASS: ").expect("a verdict");
         let masked_verdict: String =
             verdict.chars().filter(|c| !c.is_ascii_digit() && *c != '-').collect();
         (first_line, masked_verdict)
@@ -384,7 +388,7 @@ fn etcdctl_check_datascale_matches_upstream_and_deletes_its_keys() {
 #[test]
 fn etcdctl_completion_lists_commands_and_flags_for_every_shell() {
     for shell in ["bash", "zsh", "fish", "powershell"] {
-        let output = Command::new(our_program("etcdctl")).args(["completion", shell]).output();
+        let output = Command::new(mainstay_binary("etcdctl")).args(["completion", shell]).output();
         let script =
             String::from_utf8(output.expect("the command runs").stdout).expect("valid UTF-8");
         for word in ["make-mirror", "timetolive", "dest-prefix", "endpoints"] {

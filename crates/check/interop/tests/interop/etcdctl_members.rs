@@ -7,8 +7,11 @@
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::trio::{CommandOutput, Ports, Trio, command, debian_etcdctl, eventually, ports, run};
-use mainstay_interop::{InteractiveProcess, Kind, our_program};
+use crate::trio::{
+    ClusterPorts, CommandOutput, ThreeMemberCluster, build_etcdctl_command, debian_etcdctl,
+    eventually, free_cluster_ports, run_etcdctl_line,
+};
+use mainstay_interop::{EtcdKind, InteractiveProcess, mainstay_binary};
 
 /// A command line prefix, a substring of the 3.5.16 output, a substring of Mainstay's output, and
 /// the reason why the outputs differ. The exit codes must still be equal.
@@ -105,10 +108,11 @@ struct MemberIds {
 }
 
 impl MemberIds {
-    fn read(trio: &Trio, etcdctl: &Path) -> MemberIds {
+    fn read(trio: &ThreeMemberCluster, etcdctl: &Path) -> MemberIds {
         let line = format!("member list -w json --endpoints={}", trio.endpoint(0));
         let response: serde_json::Value =
-            serde_json::from_str(&run(etcdctl, &line).out).expect("a list of members");
+            serde_json::from_str(&run_etcdctl_line(etcdctl, &line).stdout)
+                .expect("a list of members");
         let find_id = |name: &str| {
             let mut members = response["members"].as_array().expect("an array").iter();
             let member =
@@ -121,7 +125,7 @@ impl MemberIds {
         MemberIds { initial_ids, added_id: None }
     }
 
-    fn expand_placeholders(&self, trio: &Trio, step: &str) -> String {
+    fn expand_placeholders(&self, trio: &ThreeMemberCluster, step: &str) -> String {
         let mut line = step.to_owned();
         for (placeholder, id) in &self.initial_ids {
             line = line.replace(placeholder, &format!("{id:x}"));
@@ -134,9 +138,10 @@ impl MemberIds {
     }
 
     /// Records the ID of a member beyond the initial three, if there is one.
-    fn record_added_member(&mut self, trio: &Trio, etcdctl: &Path) {
+    fn record_added_member(&mut self, trio: &ThreeMemberCluster, etcdctl: &Path) {
         let line = format!("member list -w json --endpoints={}", trio.endpoint(0));
-        let Ok(response) = serde_json::from_str::<serde_json::Value>(&run(etcdctl, &line).out)
+        let Ok(response) =
+            serde_json::from_str::<serde_json::Value>(&run_etcdctl_line(etcdctl, &line).stdout)
         else {
             return;
         };
@@ -244,11 +249,11 @@ fn replace_box_characters(text: &str) -> String {
 fn run_steps(
     etcdctl: &Path,
     setup_etcdctl: &Path,
-    kind: Kind,
-    ports: Ports,
+    kind: EtcdKind,
+    ports: ClusterPorts,
     steps: &[&str],
 ) -> Option<Vec<CommandOutput>> {
-    let mut trio = Trio::start(kind, ports)?;
+    let mut trio = ThreeMemberCluster::start(kind, ports)?;
     let mut member_ids = MemberIds::read(&trio, setup_etcdctl);
     wait_until_stable(&trio, &member_ids, setup_etcdctl);
 
@@ -271,18 +276,18 @@ fn run_steps(
         let output = if has_short_timeout {
             run_until_two_members_respond(etcdctl, &line)
         } else {
-            run(etcdctl, &line)
+            run_etcdctl_line(etcdctl, &line)
         };
         if step.starts_with("member add") {
             member_ids.record_added_member(&trio, setup_etcdctl);
         }
 
-        let stdout = replace_box_characters(&member_ids.mask_output(&output.out));
-        let stderr = member_ids.mask_output(&output.err);
+        let stdout = replace_box_characters(&member_ids.mask_output(&output.stdout));
+        let stderr = member_ids.mask_output(&output.stderr);
         outputs.push(CommandOutput {
             code: output.code,
-            out: sort_lines(&sort_members(&stdout)),
-            err: sort_lines(&stderr),
+            stdout: sort_lines(&sort_members(&stdout)),
+            stderr: sort_lines(&stderr),
         });
     }
 
@@ -293,8 +298,8 @@ fn run_steps(
 /// machine, the two live members may time out as well.
 fn run_until_two_members_respond(etcdctl: &Path, line: &str) -> CommandOutput {
     eventually(line, || {
-        let output = run(etcdctl, line);
-        let text = format!("{}{}", output.out, output.err);
+        let output = run_etcdctl_line(etcdctl, line);
+        let text = format!("{}{}", output.stdout, output.stderr);
         let response_count =
             text.matches(" is healthy").count() + text.matches("\"Endpoint\"").count();
         (response_count >= 2).then_some(output)
@@ -303,26 +308,28 @@ fn run_until_two_members_respond(etcdctl: &Path, line: &str) -> CommandOutput {
 
 /// Waits until the first member leads, and all members have been connected long enough to accept a
 /// new one.
-fn wait_until_stable(trio: &Trio, member_ids: &MemberIds, etcdctl: &Path) {
+fn wait_until_stable(trio: &ThreeMemberCluster, member_ids: &MemberIds, etcdctl: &Path) {
     let first_endpoint = trio.endpoint(0);
     let add_output = eventually("members are connected", || {
         let line =
             format!("member add x --peer-urls=http://127.0.0.1:7 --endpoints={first_endpoint}");
-        let output = run(etcdctl, &line);
-        (output.code == Some(0)).then_some(output.out)
+        let output = run_etcdctl_line(etcdctl, &line);
+        (output.code == Some(0)).then_some(output.stdout)
     });
 
     let probe_id =
         add_output.split_whitespace().nth(1).expect("the output has a member ID").to_owned();
     eventually("the probe is removed", || {
-        let remove_output =
-            run(etcdctl, &format!("member remove {probe_id} --endpoints={first_endpoint}"));
+        let remove_output = run_etcdctl_line(
+            etcdctl,
+            &format!("member remove {probe_id} --endpoints={first_endpoint}"),
+        );
         (remove_output.code == Some(0)).then_some(())
     });
 
     eventually("the first member leads", || {
         let line = member_ids.expand_placeholders(trio, "move-leader $M1 --endpoints=$ALL");
-        (run(etcdctl, &line).code == Some(0)).then_some(())
+        (run_etcdctl_line(etcdctl, &line).code == Some(0)).then_some(())
     });
 }
 
@@ -340,7 +347,7 @@ fn assert_outputs_match(
         let is_match = match difference {
             Some((_, upstream_text, mainstay_text, _)) => {
                 let contains = |output: &CommandOutput, text| {
-                    output.out.contains(text) || output.err.contains(text)
+                    output.stdout.contains(text) || output.stderr.contains(text)
                 };
                 contains(upstream, upstream_text)
                     && contains(mainstay, mainstay_text)
@@ -365,22 +372,23 @@ fn assert_outputs_match(
 /// Runs `steps` with both etcdctl binaries against upstream clusters.
 fn compare_etcdctl_with_upstream(steps: &[&str]) {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let ports = ports();
-    let run = |etcdctl: &Path| run_steps(etcdctl, &upstream_etcdctl, Kind::Real, ports, steps);
+    let ports = free_cluster_ports();
+    let run =
+        |etcdctl: &Path| run_steps(etcdctl, &upstream_etcdctl, EtcdKind::Upstream, ports, steps);
 
     let upstream_outputs = run(&upstream_etcdctl).expect("upstream etcd is installed");
-    let mainstay_outputs = run(&our_program("etcdctl")).expect("upstream etcd is installed");
+    let mainstay_outputs = run(&mainstay_binary("etcdctl")).expect("upstream etcd is installed");
     assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, ACCEPTED_DIFFERENCES);
 }
 
 /// Runs `steps` with upstream etcdctl against an upstream cluster and a Mainstay cluster.
 fn compare_server_with_upstream(steps: &[&str], accepted_differences: &[AcceptedDifference]) {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let ports = ports();
+    let ports = free_cluster_ports();
     let run = |kind| run_steps(&upstream_etcdctl, &upstream_etcdctl, kind, ports, steps);
 
-    let upstream_outputs = run(Kind::Real).expect("upstream etcd is installed");
-    let mainstay_outputs = run(Kind::Ours).expect("the Mainstay binary exists");
+    let upstream_outputs = run(EtcdKind::Upstream).expect("upstream etcd is installed");
+    let mainstay_outputs = run(EtcdKind::Mainstay).expect("the Mainstay binary exists");
     assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, accepted_differences);
 }
 
@@ -424,14 +432,14 @@ fn server_matches_upstream_with_one_member_down() {
 }
 
 /// Checks that a single command adds a learner, waits for it to catch up, and promotes it.
-fn check_promote_when_ready(kind: Kind) {
+fn check_promote_when_ready(kind: EtcdKind) {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(mut trio) = Trio::start(kind, ports()) else { return };
+    let Some(mut trio) = ThreeMemberCluster::start(kind, free_cluster_ports()) else { return };
     let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
     wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
     for n in 0..100 {
         let line = format!("put k{n} v --endpoints={}", trio.endpoint(0));
-        assert_eq!(run(&upstream_etcdctl, &line).code, Some(0));
+        assert_eq!(run_etcdctl_line(&upstream_etcdctl, &line).code, Some(0));
     }
 
     let line = format!(
@@ -439,9 +447,10 @@ fn check_promote_when_ready(kind: Kind) {
         trio.peer_url(3),
         trio.endpoint(1)
     );
-    let add_process = InteractiveProcess::start(&mut command(&our_program("etcdctl"), &line));
-    assert!(add_process.line().contains("added as learner to cluster"));
-    let env_lines: Vec<String> = (0..5).map(|_| add_process.line()).collect();
+    let add_process =
+        InteractiveProcess::start(&mut build_etcdctl_command(&mainstay_binary("etcdctl"), &line));
+    assert!(add_process.next_stdout_line().contains("added as learner to cluster"));
+    let env_lines: Vec<String> = (0..5).map(|_| add_process.next_stdout_line()).collect();
     let initial_cluster = env_lines[2]
         .strip_prefix("ETCD_INITIAL_CLUSTER=\"")
         .expect("the output has the initial cluster");
@@ -450,7 +459,7 @@ fn check_promote_when_ready(kind: Kind) {
 
     // The first line may be a warning about the environment.
     let progress_line = loop {
-        let line = add_process.error();
+        let line = add_process.next_stderr_line();
         if line.starts_with('W') {
             break line;
         }
@@ -466,17 +475,17 @@ fn check_promote_when_ready(kind: Kind) {
     for n in 0..3 {
         eventually("every member lists the learner", || {
             let line = format!("member list --endpoints={}", trio.endpoint(n));
-            (run(&upstream_etcdctl, &line).out.lines().count() == 4).then_some(())
+            (run_etcdctl_line(&upstream_etcdctl, &line).stdout.lines().count() == 4).then_some(())
         });
     }
     trio.spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
         .expect("the etcd binary exists");
-    assert!(add_process.line().contains("promoted in cluster"));
-    assert_eq!(add_process.end().0, Some(0));
+    assert!(add_process.next_stdout_line().contains("promoted in cluster"));
+    assert_eq!(add_process.wait_for_exit().0, Some(0));
 
     let line = format!("member list --endpoints={}", trio.endpoint(0));
     eventually("the new member is listed as a voter", || {
-        let member_list = run(&upstream_etcdctl, &line).out;
+        let member_list = run_etcdctl_line(&upstream_etcdctl, &line).stdout;
         let new_member = member_list.lines().find(|line| line.contains(", m4, "))?;
         (new_member.contains("started") && new_member.ends_with("false")).then_some(())
     });
@@ -485,42 +494,45 @@ fn check_promote_when_ready(kind: Kind) {
 #[test]
 #[ignore = "soak: repeats the Mainstay test with upstream members"]
 fn promote_when_ready_promotes_upstream_learner() {
-    check_promote_when_ready(Kind::Real);
+    check_promote_when_ready(EtcdKind::Upstream);
 }
 
 #[test]
 fn promote_when_ready_promotes_mainstay_learner() {
-    check_promote_when_ready(Kind::Ours);
+    check_promote_when_ready(EtcdKind::Mainstay);
 }
 
 /// `downgrade` is a command of etcd 3.7, whereas `upgrade` exists only in Mainstay.
 #[test]
 fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
-    let Some(trio) = Trio::start(Kind::Ours, ports()) else { return };
-    let etcdctl = our_program("etcdctl");
+    let Some(trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+        return;
+    };
+    let etcdctl = mainstay_binary("etcdctl");
 
     // Any member accepts the commands.
-    let run_etcdctl =
-        |line: &str| run(&etcdctl, &format!("{line} --endpoints={}", trio.endpoint(1)));
+    let run_etcdctl = |line: &str| {
+        run_etcdctl_line(&etcdctl, &format!("{line} --endpoints={}", trio.endpoint(1)))
+    };
     let assert_prints = |line: &str, expected: &str| {
         let output = run_etcdctl(line);
         assert_eq!(
-            (output.code, output.out.trim_end()),
+            (output.code, output.stdout.trim_end()),
             (Some(0), expected),
             "{line}: {}",
-            output.err
+            output.stderr
         );
     };
     let wait_for_version = |version: &str| {
         eventually(version, || {
             let line = format!("cluster version: {version}\n");
-            run_etcdctl("upgrade status").out.contains(&line).then_some(())
+            run_etcdctl("upgrade status").stdout.contains(&line).then_some(())
         });
     };
 
     wait_for_version("3.7.0");
     let status = eventually("every member reports its versions", || {
-        let status = run_etcdctl("upgrade status").out;
+        let status = run_etcdctl("upgrade status").stdout;
         (status.matches(", 3.7.5, 3.7.0, false").count() == 3).then_some(status)
     });
     assert!(!status.contains("held"), "{status}");
@@ -530,7 +542,7 @@ fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
     assert_prints("downgrade cancel", "Downgrade cancel success, cluster version 3.7");
     let first_enable = run_etcdctl("downgrade enable 3.6");
     let version =
-        first_enable.out.trim_end().strip_prefix("Downgrade enable success, cluster version ");
+        first_enable.stdout.trim_end().strip_prefix("Downgrade enable success, cluster version ");
     assert!(
         first_enable.code == Some(0) && matches!(version, Some("3.7" | "3.6")),
         "{first_enable:?}"
@@ -541,7 +553,7 @@ fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
     let invalid_target_error = "Error: etcdserver: invalid downgrade target version";
     // The leader may have lowered the version already.
     assert!(
-        [in_progress_error, invalid_target_error].contains(&second_enable.err.trim_end()),
+        [in_progress_error, invalid_target_error].contains(&second_enable.stderr.trim_end()),
         "{second_enable:?}"
     );
     wait_for_version("3.6.0");
@@ -549,11 +561,11 @@ fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
     let rejected_finalize = run_etcdctl("upgrade finalize");
     assert_eq!(rejected_finalize.code, Some(1));
     assert!(
-        rejected_finalize.err.contains("a downgrade to 3.6.0 is in progress"),
+        rejected_finalize.stderr.contains("a downgrade to 3.6.0 is in progress"),
         "{rejected_finalize:?}"
     );
     assert_prints("downgrade cancel", "Downgrade cancel success, cluster version 3.6");
-    let status = run_etcdctl("upgrade status").out;
+    let status = run_etcdctl("upgrade status").stdout;
     assert!(
         status.contains("held: the cluster version is held until `etcdctl upgrade finalize`"),
         "{status}"
@@ -566,17 +578,19 @@ fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
 #[test]
 fn learner_serves_only_serializable_reads_and_status_until_promoted() {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(mut trio) = Trio::start(Kind::Ours, ports()) else { return };
+    let Some(mut trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+        return;
+    };
     let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
     wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
     let first_endpoint = trio.endpoint(0);
     let run_etcdctl = |line: &str, endpoint: &str| {
-        run(&upstream_etcdctl, &format!("{line} --endpoints={endpoint}"))
+        run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={endpoint}"))
     };
     assert_eq!(run_etcdctl("put k v", &first_endpoint).code, Some(0));
 
     let line = format!("member add m4 --learner --peer-urls={}", trio.peer_url(3));
-    let add_output = run_etcdctl(&line, &first_endpoint).out;
+    let add_output = run_etcdctl(&line, &first_endpoint).stdout;
     let learner_id =
         add_output.split_whitespace().nth(1).expect("the output has a member ID").to_owned();
     let initial_cluster = add_output
@@ -590,22 +604,22 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
     let learner_endpoint = trio.endpoint(3);
     eventually("the learner has caught up", || {
         let output = run_etcdctl("get k --consistency=s --command-timeout=1s", &learner_endpoint);
-        (output.out == "k\nv\n").then_some(())
+        (output.stdout == "k\nv\n").then_some(())
     });
 
-    let status = run_etcdctl("endpoint status", &learner_endpoint).out;
+    let status = run_etcdctl("endpoint status", &learner_endpoint).stdout;
     assert_eq!(status.split(", ").nth(5), Some("true"), "{status}");
     for unsupported_command in
         ["get k", "put k w", "member list", "lease list", "alarm list", "compaction 2"]
     {
         let output = run_etcdctl(unsupported_command, &learner_endpoint);
         assert_eq!(
-            output.err, "Error: etcdserver: rpc not supported for learner\n",
+            output.stderr, "Error: etcdserver: rpc not supported for learner\n",
             "{unsupported_command}"
         );
     }
     assert_eq!(
-        run_etcdctl(&format!("move-leader {learner_id}"), &trio.endpoints()).err,
+        run_etcdctl(&format!("move-leader {learner_id}"), &trio.endpoints()).stderr,
         "Error: etcdserver: bad leader transferee\n"
     );
 
@@ -615,7 +629,8 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
         (output.code == Some(0)).then_some(())
     });
     eventually("the promoted member serves linearizable reads", || {
-        (run_etcdctl("get k --command-timeout=1s", &learner_endpoint).out == "k\nv\n").then_some(())
+        (run_etcdctl("get k --command-timeout=1s", &learner_endpoint).stdout == "k\nv\n")
+            .then_some(())
     });
 }
 
@@ -624,15 +639,17 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
 #[test]
 fn removed_member_exits_and_cluster_keeps_serving() {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(mut trio) = Trio::start(Kind::Ours, ports()) else { return };
+    let Some(mut trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+        return;
+    };
     let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
     wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
 
-    let run_on_member = |trio: &Trio, index: usize, line: &str| {
+    let run_on_member = |trio: &ThreeMemberCluster, index: usize, line: &str| {
         let line = member_ids.expand_placeholders(trio, line);
-        run(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(index)))
+        run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(index)))
     };
-    let wait_until_writable = |trio: &Trio, index: usize| {
+    let wait_until_writable = |trio: &ThreeMemberCluster, index: usize| {
         eventually("a write succeeds", || {
             (run_on_member(trio, index, "put k v --command-timeout=1s").code == Some(0))
                 .then_some(())
@@ -642,57 +659,62 @@ fn removed_member_exits_and_cluster_keeps_serving() {
     // Remove the leader through a follower.
     let leader_removal = eventually("the second member has been connected long enough", || {
         Some(run_on_member(&trio, 1, "member remove $M1"))
-            .filter(|output| !output.err.contains("unhealthy"))
+            .filter(|output| !output.stderr.contains("unhealthy"))
     });
     assert_eq!(leader_removal.code, Some(0), "{leader_removal:?}");
-    assert!(trio.ended(0).success());
+    assert!(trio.wait_for_exit(0).success());
     wait_until_writable(&trio, 1);
     let repeated_removal = run_on_member(&trio, 1, "member remove $M1");
-    assert_eq!(repeated_removal.err, "Error: etcdserver: member not found\n");
+    assert_eq!(repeated_removal.stderr, "Error: etcdserver: member not found\n");
 
     // Let a member remove itself.
     eventually("the remaining two members are connected", || {
         (run_on_member(&trio, 1, "member remove $M2").code == Some(0)).then_some(())
     });
-    assert!(trio.ended(1).success());
+    assert!(trio.wait_for_exit(1).success());
     wait_until_writable(&trio, 2);
 
-    assert_eq!(run_on_member(&trio, 2, "member list").out.lines().count(), 1);
+    assert_eq!(run_on_member(&trio, 2, "member list").stdout.lines().count(), 1);
     let last_member_removal = run_on_member(&trio, 2, "member remove $M3");
     let expected_error =
         "Error: etcdserver: re-configuration failed due to not enough started members\n";
-    assert_eq!(last_member_removal.err, expected_error);
+    assert_eq!(last_member_removal.stderr, expected_error);
 }
 
 /// Only the leader knows the remaining TTLs, so followers have to forward these requests.
 #[test]
 fn every_member_serves_lease_requests() {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(trio) = Trio::start(Kind::Ours, ports()) else { return };
+    let Some(trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+        return;
+    };
     for n in 0..3 {
         let run_etcdctl = |line: &str| {
-            run(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(n)))
+            run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(n)))
         };
-        let grant_output = run_etcdctl("lease grant 1000").out;
+        let grant_output = run_etcdctl("lease grant 1000").stdout;
         let id = grant_output.split(' ').nth(1).expect("the output has a lease ID").to_owned();
         assert_eq!(run_etcdctl(&format!("put k{n} v --lease={id}")).code, Some(0));
 
-        let keep_alive_output = run_etcdctl(&format!("lease keep-alive --once {id}")).out;
+        let keep_alive_output = run_etcdctl(&format!("lease keep-alive --once {id}")).stdout;
         assert_eq!(keep_alive_output, format!("lease {id} keepalived with TTL(1000)\n"));
-        let ttl_output = run_etcdctl(&format!("lease timetolive --keys {id}")).out;
+        let ttl_output = run_etcdctl(&format!("lease timetolive --keys {id}")).stdout;
         let (prefix, suffix) =
             ttl_output.split_once("remaining(").expect("the output has the remaining TTL");
         assert_eq!(prefix, format!("lease {id} granted with TTL(1000s), "));
         assert!(suffix.ends_with(&format!("s), attached keys([k{n}])\n")), "{ttl_output}");
-        assert_eq!(run_etcdctl("lease list").out.lines().count(), 2);
+        assert_eq!(run_etcdctl("lease list").stdout.lines().count(), 2);
 
-        assert_eq!(run_etcdctl(&format!("lease revoke {id}")).out, format!("lease {id} revoked\n"));
         assert_eq!(
-            run_etcdctl(&format!("lease timetolive {id}")).out,
+            run_etcdctl(&format!("lease revoke {id}")).stdout,
+            format!("lease {id} revoked\n")
+        );
+        assert_eq!(
+            run_etcdctl(&format!("lease timetolive {id}")).stdout,
             format!("lease {id} already expired\n")
         );
         let failed_keep_alive = run_etcdctl(&format!("lease keep-alive --once {id}"));
-        assert_eq!(failed_keep_alive.err, "Error: etcdserver: requested lease not found\n");
+        assert_eq!(failed_keep_alive.stderr, "Error: etcdserver: requested lease not found\n");
     }
 }
 
@@ -700,9 +722,13 @@ fn every_member_serves_lease_requests() {
 #[test]
 fn upgrade_status_explains_that_member_is_not_mainstay() {
     let Some(_) = debian_etcdctl() else { return };
-    let Some(trio) = Trio::start(Kind::Real, ports()) else { return };
-    let output =
-        run(&our_program("etcdctl"), &format!("upgrade status --endpoints={}", trio.endpoint(0)));
+    let Some(trio) = ThreeMemberCluster::start(EtcdKind::Upstream, free_cluster_ports()) else {
+        return;
+    };
+    let output = run_etcdctl_line(
+        &mainstay_binary("etcdctl"),
+        &format!("upgrade status --endpoints={}", trio.endpoint(0)),
+    );
     assert_eq!(output.code, Some(1));
-    assert!(output.err.contains("does not run Mainstay"), "{output:?}");
+    assert!(output.stderr.contains("does not run Mainstay"), "{output:?}");
 }

@@ -5,13 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use mainstay_interop::cluster::{Implementation, Plan};
+use mainstay_interop::cluster::{ClusterSpec, Implementation};
 use mainstay_interop::{
-    Directory, Kind, Load, Member, RealProgram, Start, our_program, real_program,
+    DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
+    find_upstream_binary, mainstay_binary,
 };
 
 use crate::patient;
-use crate::repair::last_byte_of_a_record;
+use crate::repair::find_last_record_byte;
 use crate::trio::CommandOutput;
 
 fn run_tool(binary: &Path, args: &[&str]) -> Output {
@@ -23,7 +24,7 @@ fn run_tool(binary: &Path, args: &[&str]) -> Output {
 
 /// Runs Mainstay's etcdutl, asserts that it succeeds, and returns its stdout.
 fn run_etcdutl_ok(args: &[&str]) -> String {
-    let output = run_tool(&our_program("etcdutl"), args);
+    let output = run_tool(&mainstay_binary("etcdutl"), args);
     let to_string = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let stdout = to_string(&output.stdout);
     let stderr = to_string(&output.stderr);
@@ -31,24 +32,27 @@ fn run_etcdutl_ok(args: &[&str]) -> String {
     stdout
 }
 
-/// Runs a [`Load`] from synchronous test code.
+/// Runs a [`DurabilityLoad`] from synchronous test code.
 struct BlockingLoad {
-    load: Load,
+    load: DurabilityLoad,
     runtime: tokio::runtime::Runtime,
 }
 
 impl BlockingLoad {
     fn new(seed: u64) -> BlockingLoad {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        BlockingLoad { load: Load::new(seed, 8), runtime: runtime.expect("build the runtime") }
+        BlockingLoad {
+            load: DurabilityLoad::new(seed, 8),
+            runtime: runtime.expect("build the runtime"),
+        }
     }
 
-    fn write(&mut self, member: &Member, count: usize) {
+    fn write(&mut self, member: &StandaloneMember, count: usize) {
         let result = self.runtime.block_on(self.load.run(&member.endpoint(), count, || {}));
         result.unwrap_or_else(|error| panic!("{error}; it logged:\n{}", member.log()));
     }
 
-    fn verify(&mut self, member: &Member, phase: &str) {
+    fn verify(&mut self, member: &StandaloneMember, phase: &str) {
         let result = self.runtime.block_on(self.load.verify(&member.endpoint()));
         result.unwrap_or_else(|error| panic!("{phase}: {error}; it logged:\n{}", member.log()));
     }
@@ -57,11 +61,11 @@ impl BlockingLoad {
 /// Runs `count` writes against an upstream member, and stops it. Returns the member's startup
 /// options, and the workload, which can verify the data later.
 fn populate_upstream_data_dir(
-    directory: &Directory,
+    directory: &TestDirectory,
     count: usize,
-) -> Option<(Start, BlockingLoad)> {
-    let start =
-        Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
+) -> Option<(LaunchSpec, BlockingLoad)> {
+    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+        .flag("--snapshot-count=200");
     let member = start.run()?;
     let mut workload = BlockingLoad::new(11);
     workload.write(&member, count);
@@ -70,14 +74,13 @@ fn populate_upstream_data_dir(
     Some((start, workload))
 }
 
-// RENAME copy=copy_dir_recursively
-pub(crate) fn copy(source: &Path, destination: &Path) {
+pub(crate) fn copy_dir_recursively(source: &Path, destination: &Path) {
     fs::create_dir_all(destination).expect("create the directory");
     for entry in fs::read_dir(source).expect("list the directory") {
         let path = entry.expect("an entry").path();
         let target = destination.join(path.file_name().expect("a name"));
         if path.is_dir() {
-            copy(&path, &target);
+            copy_dir_recursively(&path, &target);
         } else {
             fs::copy(&path, &target).expect("copy the file");
         }
@@ -86,8 +89,8 @@ pub(crate) fn copy(source: &Path, destination: &Path) {
 
 #[test]
 fn etcdutl_output_matches_upstream() {
-    let Some(upstream_etcdutl) = real_program(RealProgram::NewerEtcdutl) else { return };
-    let directory = Directory::new("etcdutl-same");
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::NewerEtcdutl) else { return };
+    let directory = TestDirectory::new("etcdutl-same");
     let Some((start, _)) = populate_upstream_data_dir(&directory, 300) else { return };
     let command_lines: &[&str] = &[
         "check v2store --data-dir $D",
@@ -101,11 +104,11 @@ fn etcdutl_output_matches_upstream() {
     ];
 
     for line in command_lines {
-        let [upstream_output, mainstay_output] = [upstream_etcdutl.clone(), our_program("etcdutl")]
-            .map(|binary| {
+        let [upstream_output, mainstay_output] =
+            [upstream_etcdutl.clone(), mainstay_binary("etcdutl")].map(|binary| {
                 let data_dir = directory.path().join("copy");
                 let _ = fs::remove_dir_all(&data_dir);
-                copy(&start.data_dir, &data_dir);
+                copy_dir_recursively(&start.data_dir, &data_dir);
 
                 let line = line.replace("$D", &data_dir.to_string_lossy());
                 let args: Vec<&str> = line.split(' ').collect();
@@ -118,8 +121,8 @@ fn etcdutl_output_matches_upstream() {
                 let stdout_before_help = stdout.split("Usage:").next().unwrap_or_default();
                 CommandOutput {
                     code: output.status.code(),
-                    out: stdout_before_help.to_owned(),
-                    err: error.unwrap_or_default().to_owned(),
+                    stdout: stdout_before_help.to_owned(),
+                    stderr: error.unwrap_or_default().to_owned(),
                 }
             });
         assert_eq!(mainstay_output, upstream_output, "{line}");
@@ -130,7 +133,7 @@ fn etcdutl_output_matches_upstream() {
         text.chars().filter(|c| !c.is_ascii_digit()).collect::<String>()
     };
     assert_eq!(
-        version_without_digits(&our_program("etcdutl")).replace("..", "."),
+        version_without_digits(&mainstay_binary("etcdutl")).replace("..", "."),
         version_without_digits(&upstream_etcdutl).replace("..", ".")
     );
 
@@ -142,9 +145,9 @@ fn etcdutl_output_matches_upstream() {
 
 #[test]
 fn upstream_starts_after_etcdutl_defrag() {
-    let directory = Directory::new("etcdutl-defrag");
-    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
-    let etcdctl = real_program(RealProgram::Etcdctl);
+    let directory = TestDirectory::new("etcdutl-defrag");
+    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl);
     let Some(member) = start.run() else { return };
     let Some(etcdctl) = etcdctl else { return };
 
@@ -168,7 +171,7 @@ fn upstream_starts_after_etcdutl_defrag() {
     assert_eq!(hashkv_output.split(", ").next(), Some(upstream_hash.as_str()), "{hashkv_output}");
     run_etcdutl_ok(&["verify", "--data-dir", &data_dir]);
 
-    for kind in [Kind::Real, Kind::Ours, Kind::Real] {
+    for kind in [EtcdKind::Upstream, EtcdKind::Mainstay, EtcdKind::Upstream] {
         let member = start.with_kind(kind).run().expect("both binaries exist");
         workload.verify(&member, "after the defragmentation");
         workload.write(&member, 50);
@@ -178,12 +181,12 @@ fn upstream_starts_after_etcdutl_defrag() {
 
 /// Damages an upstream data directory and repairs it. Both implementations must then start from it.
 fn check_repair(name: &str, damage: impl Fn(&Path)) {
-    let directory = Directory::new(name);
+    let directory = TestDirectory::new(name);
     let Some((start, mut workload)) = populate_upstream_data_dir(&directory, 700) else { return };
     damage(&start.data_dir);
 
     let data_dir = start.data_dir.to_string_lossy().into_owned();
-    let dry_run = run_tool(&our_program("etcdutl"), &["repair", "--data-dir", &data_dir]);
+    let dry_run = run_tool(&mainstay_binary("etcdutl"), &["repair", "--data-dir", &data_dir]);
     let stdout = String::from_utf8_lossy(&dry_run.stdout).into_owned();
     assert_eq!(dry_run.status.code(), Some(1), "{stdout}");
     assert!(stdout.contains("damaged: ") && stdout.contains("lost: nothing"), "{stdout}");
@@ -192,7 +195,7 @@ fn check_repair(name: &str, damage: impl Fn(&Path)) {
     assert!(stdout.ends_with("repaired\n"), "{stdout}");
     assert_eq!(run_etcdutl_ok(&["repair", "--data-dir", &data_dir]), "nothing is damaged\n");
 
-    for kind in [Kind::Real, Kind::Ours, Kind::Real] {
+    for kind in [EtcdKind::Upstream, EtcdKind::Mainstay, EtcdKind::Upstream] {
         let member = start.with_kind(kind).run().expect("both binaries exist");
         workload.verify(&member, "after the repair");
         workload.write(&member, 50);
@@ -206,7 +209,7 @@ fn upstream_starts_after_etcdutl_repairs_wal() {
         let wal_path = data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
         let mut bytes = fs::read(&wal_path).expect("read the WAL segment");
         let last_used_offset = mainstay_wal::used_len(&bytes) - 1;
-        let offset = last_byte_of_a_record(&bytes, last_used_offset / 2);
+        let offset = find_last_record_byte(&bytes, last_used_offset / 2);
         bytes[offset] ^= 4;
         fs::write(&wal_path, bytes).expect("write the file");
     });
@@ -230,9 +233,9 @@ fn upstream_starts_after_etcdutl_repairs_snap_file() {
 
 #[test]
 fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
-    let directory = Directory::new("etcdutl-dump");
-    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
-    let etcdctl = real_program(RealProgram::Etcdctl);
+    let directory = TestDirectory::new("etcdutl-dump");
+    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl);
     let Some(member) = start.run() else { return };
     let Some(etcdctl) = etcdctl else { return };
 
@@ -299,9 +302,9 @@ fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
 
 #[test]
 fn etcdutl_rejects_data_dir_of_running_member() {
-    for kind in [Kind::Real, Kind::Ours] {
-        let directory = Directory::new("etcdutl-busy");
-        let start = Start::new(kind, &directory.path().join("m.etcd"));
+    for kind in [EtcdKind::Upstream, EtcdKind::Mainstay] {
+        let directory = TestDirectory::new("etcdutl-busy");
+        let start = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
         let Some(member) = start.run() else { continue };
         let data_dir = start.data_dir.to_string_lossy().into_owned();
 
@@ -310,7 +313,7 @@ fn etcdutl_rejects_data_dir_of_running_member() {
             if command == "migrate" {
                 args.extend(["--target-version", "3.6"]);
             }
-            let output = run_tool(&our_program("etcdutl"), &args);
+            let output = run_tool(&mainstay_binary("etcdutl"), &args);
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             assert_eq!(output.status.code(), Some(1), "{command}: {stderr}");
             assert!(stderr.contains("member/snap/db is locked"), "{command}: {stderr}");
@@ -322,8 +325,9 @@ fn etcdutl_rejects_data_dir_of_running_member() {
 
 /// Kills a three-member cluster under load, and runs `recover` on two of its data directories. Each
 /// of the `successors` in turn must find every acknowledged write in the result.
-fn check_recovery(implementation: Implementation, successors: &[Kind]) {
-    let plan = Plan::new("etcdutl-recover", &[implementation; 3]).flag("--snapshot-count=150");
+fn check_recovery(implementation: Implementation, successors: &[EtcdKind]) {
+    let plan =
+        ClusterSpec::new("etcdutl-recover", &[implementation; 3]).flag("--snapshot-count=150");
     let Some(mut cluster) = plan.start() else { return };
 
     let mut workload = BlockingLoad::new(21);
@@ -335,11 +339,11 @@ fn check_recovery(implementation: Implementation, successors: &[Kind]) {
     });
     workload.runtime.block_on(load_then_kill).expect("the load succeeds");
 
-    let data_dir = |index: usize| cluster.nodes[index].dir().to_string_lossy().into_owned();
+    let data_dir = |index: usize| cluster.nodes[index].data_dir().to_string_lossy().into_owned();
     let recovered_dir = cluster.directory().join("recovered.etcd");
     let target_dir = recovered_dir.to_string_lossy().into_owned();
     let dry_run = run_tool(
-        &our_program("etcdutl"),
+        &mainstay_binary("etcdutl"),
         &["recover", &data_dir(0), &data_dir(1), "--to", &target_dir],
     );
     let stdout = String::from_utf8_lossy(&dry_run.stdout).into_owned();
@@ -353,7 +357,7 @@ fn check_recovery(implementation: Implementation, successors: &[Kind]) {
     run_etcdutl_ok(&["verify", "--data-dir", &target_dir]);
 
     for kind in successors {
-        let member = Start::new(*kind, &recovered_dir).run().expect("both binaries exist");
+        let member = LaunchSpec::new(*kind, &recovered_dir).run().expect("both binaries exist");
         workload.verify(&member, "after the recovery");
         workload.write(&member, 50);
         member.stop();
@@ -362,10 +366,13 @@ fn check_recovery(implementation: Implementation, successors: &[Kind]) {
 
 #[test]
 fn etcdutl_recover_restores_upstream_cluster_after_quorum_loss() {
-    check_recovery(Implementation::Go, &[Kind::Real, Kind::Ours, Kind::Real]);
+    check_recovery(
+        Implementation::Upstream,
+        &[EtcdKind::Upstream, EtcdKind::Mainstay, EtcdKind::Upstream],
+    );
 }
 
 #[test]
 fn etcdutl_recover_restores_mainstay_cluster_after_quorum_loss() {
-    check_recovery(Implementation::Ours, &[Kind::Ours, Kind::Ours]);
+    check_recovery(Implementation::Mainstay, &[EtcdKind::Mainstay, EtcdKind::Mainstay]);
 }

@@ -7,9 +7,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::secrets::Outputs;
-use mainstay_interop::{Directory, Kind, Start, free_ports, our_program};
-use mainstay_testing::http::Client;
+use mainstay_interop::secrets::CapturedOutputs;
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports, mainstay_binary};
+use mainstay_testing::http::TestHttpClient;
 use mainstay_testing::own_programs;
 use mainstay_testing::{TIMEOUT, pause};
 
@@ -62,7 +62,7 @@ impl FailpointsMember {
     /// Starts a member with `GOFAIL_FAILPOINTS` set to `failpoints`, and waits until it is healthy.
     fn start(directory: &Path, name: &str, failpoints: &str, flags: &[String]) -> FailpointsMember {
         let (failpoints_port, _) = free_ports();
-        let start = Start::new(Kind::Ours, &directory.join(format!("{name}.etcd")));
+        let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
         let (client_port, peer_port) = start.ports;
         let normal_command = start.command().expect("the Mainstay binary exists");
         let log_path = directory.join(format!("{name}.log"));
@@ -124,7 +124,7 @@ impl FailpointsMember {
 
     fn run_etcdctl(&self, args: &[&str]) -> Output {
         let endpoint = format!("127.0.0.1:{}", self.client_port);
-        let mut command = Command::new(our_program("etcdctl"));
+        let mut command = Command::new(mainstay_binary("etcdctl"));
         command.arg("--endpoints").arg(endpoint).args(args).stdin(Stdio::null());
         command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"))
     }
@@ -147,7 +147,7 @@ impl Drop for FailpointsMember {
 
 /// Sends a request on a new connection, and returns status and body.
 fn http_request(port: u16, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
-    let client = Client::tcp(&format!("127.0.0.1:{port}"), Duration::from_secs(60));
+    let client = TestHttpClient::tcp(&format!("127.0.0.1:{port}"), Duration::from_secs(60));
     let response = client.request_once(method, path, &[], body.as_bytes()).ok()?;
     Some((response.status, response.text()))
 }
@@ -166,7 +166,7 @@ fn trigger_failpoints(member: &mut FailpointsMember) {
     member.run_etcdctl_ok(&["lease", "keep-alive", "--once", &lease_id]);
 
     let endpoint = format!("127.0.0.1:{}", member.client_port);
-    let mut watcher = Command::new(our_program("etcdctl"))
+    let mut watcher = Command::new(mainstay_binary("etcdctl"))
         .args(["--endpoints", &endpoint, "watch", "k1"])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -187,7 +187,7 @@ fn trigger_failpoints(member: &mut FailpointsMember) {
 #[test]
 #[ignore = "soak: builds etcd with failpoints"]
 fn every_failpoint_is_hit_and_counted() {
-    let directory = Directory::new("failpoints");
+    let directory = TestDirectory::new("failpoints");
     let set_all_to = |terms: &str| {
         let names = failpoint_names();
         names.iter().map(|name| format!("{name}={terms};")).collect::<String>()
@@ -234,7 +234,7 @@ fn every_failpoint_is_hit_and_counted() {
 fn failpoint_names() -> &'static [String] {
     static NAMES: OnceLock<Vec<String>> = OnceLock::new();
     NAMES.get_or_init(|| {
-        let directory = Directory::new("failpoints-names");
+        let directory = TestDirectory::new("failpoints-names");
         let member = FailpointsMember::start(directory.path(), "m1", "", &[]);
         member.hit_counts().into_keys().collect()
     })
@@ -243,7 +243,7 @@ fn failpoint_names() -> &'static [String] {
 #[test]
 #[ignore = "soak: builds etcd with failpoints"]
 fn failpoint_http_api_matches_gofail() {
-    let directory = Directory::new("failpoints-face");
+    let directory = TestDirectory::new("failpoints-face");
     let mut member = FailpointsMember::start(directory.path(), "m1", "", &[]);
 
     assert_eq!(
@@ -303,7 +303,7 @@ fn failpoint_http_api_matches_gofail() {
 #[test]
 #[ignore = "soak: builds etcd with failpoints"]
 fn panic_log_contains_no_secrets() {
-    let directory = Directory::new("failpoints-secrets");
+    let directory = TestDirectory::new("failpoints-secrets");
     for (secret, name, line) in [
         ("canary-value-of-a-panic", "put", "put key canary-value-of-a-panic"),
         ("canary-password-b1ff", "login", "--user=root:canary-password-b1ff get key"),
@@ -328,7 +328,7 @@ fn panic_log_contains_no_secrets() {
 
         let log = member.log();
         assert!(log.contains(&format!("failpoint panic: {failpoint}")), "{log}");
-        let mut outputs = Outputs::default();
+        let mut outputs = CapturedOutputs::default();
         outputs.add("the log", log);
         assert_eq!(outputs.find(secret), Vec::<String>::new(), "{secret} was leaked");
     }
@@ -339,7 +339,7 @@ fn panic_log_contains_no_secrets() {
 fn normal_build_contains_no_failpoint_names() {
     // Get the names first, because the failpoints build temporarily replaces the normal binary.
     let names = failpoint_names();
-    let binary = std::fs::read(our_program("etcd")).expect("read the binary");
+    let binary = std::fs::read(mainstay_binary("etcd")).expect("read the binary");
     let contains = |text: &str| binary.windows(text.len()).any(|window| window == text.as_bytes());
     assert!(contains("saved snapshot"), "string literals can be found in the binary");
 

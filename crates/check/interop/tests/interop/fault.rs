@@ -5,24 +5,27 @@ use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use mainstay_interop::{missing, tool};
+use mainstay_interop::{find_tool, report_missing};
 use mainstay_testing::until;
 
 /// An attached strace process that tampers with another process's system calls until dropped.
-// RENAME Injection=SyscallFault
-pub(crate) struct Injection {
+pub(crate) struct SyscallFault {
     strace: Child,
 }
 
-impl Injection {
+impl SyscallFault {
     /// Makes `syscall` on `path` fail with `error` in process `pid`. If strace is missing, records
     /// the test as skipped and returns `None`.
     ///
     /// # Panics
     /// Panics if strace is not allowed to attach.
-    // RENAME into=inject_error
-    pub(crate) fn into(pid: u32, syscall: &str, error: &str, path: &str) -> Option<Injection> {
-        Injection::of(pid, syscall, &format!("error={error}"), path)
+    pub(crate) fn inject_error(
+        pid: u32,
+        syscall: &str,
+        error: &str,
+        path: &str,
+    ) -> Option<SyscallFault> {
+        SyscallFault::inject(pid, syscall, &format!("error={error}"), path)
     }
 
     /// Applies `action`, in the syntax of strace's `inject=`, to `syscall` on `path` in process
@@ -30,18 +33,22 @@ impl Injection {
     ///
     /// # Panics
     /// Panics if strace is not allowed to attach.
-    // RENAME of=inject
-    pub(crate) fn of(pid: u32, syscall: &str, action: &str, path: &str) -> Option<Injection> {
-        Injection::attach(pid, syscall, action, &["-P", path])
+    pub(crate) fn inject(
+        pid: u32,
+        syscall: &str,
+        action: &str,
+        path: &str,
+    ) -> Option<SyscallFault> {
+        SyscallFault::attach(pid, syscall, action, &["-P", path])
     }
 
     /// Kills process `pid` when one of its threads enters `syscall` for the `nth` time (1-based).
-    pub(crate) fn kill_at(pid: u32, syscall: &str, nth: u32) -> Option<Injection> {
-        Injection::attach(pid, syscall, &format!("signal=KILL:when={nth}"), &[])
+    pub(crate) fn kill_at(pid: u32, syscall: &str, nth: u32) -> Option<SyscallFault> {
+        SyscallFault::attach(pid, syscall, &format!("signal=KILL:when={nth}"), &[])
     }
 
-    fn attach(pid: u32, syscall: &str, action: &str, filter: &[&str]) -> Option<Injection> {
-        let strace = tool("strace")?;
+    fn attach(pid: u32, syscall: &str, action: &str, filter: &[&str]) -> Option<SyscallFault> {
+        let strace = find_tool("strace")?;
         let mut command = Command::new(strace);
         command
             .args(["-f", "-qq", "-o", "/dev/null", "-p", &pid.to_string()])
@@ -64,11 +71,11 @@ impl Injection {
             is_traced(pid)
         });
 
-        Some(Injection { strace })
+        Some(SyscallFault { strace })
     }
 }
 
-impl Drop for Injection {
+impl Drop for SyscallFault {
     fn drop(&mut self) {
         // strace exits with the traced process, so it may be gone already.
         let _ = self.strace.kill();
@@ -104,14 +111,14 @@ impl SmallDisk {
 
     /// Like [`SmallDisk::tmpfs`], but with XFS, which needs at least 300 MB.
     pub(crate) fn xfs(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
-        tool("mkfs.xfs")?;
+        find_tool("mkfs.xfs")?;
         let script = r#"truncate -s "$2" "$1.img" && mkfs.xfs -q "$1.img" && mount "$1.img" "$1""#;
         SmallDisk::mount(script, directory, megabytes)
     }
 
     /// Like [`SmallDisk::tmpfs`], but with ext4. Needed because members keep no reserve on tmpfs.
     pub(crate) fn ext4(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
-        tool("mkfs.ext4")?;
+        find_tool("mkfs.ext4")?;
         let script =
             r#"truncate -s "$2" "$1.img" && mkfs.ext4 -qm0 -b4096 "$1.img" && mount "$1.img" "$1""#;
         SmallDisk::mount(script, directory, megabytes)
@@ -153,7 +160,10 @@ impl SmallDisk {
             let _ = namespace_holder.wait();
         }
 
-        missing("the right to mount a small disk", "run the tests as root outside a container");
+        report_missing(
+            "the right to mount a small disk",
+            "run the tests as root outside a container",
+        );
         None
     }
 

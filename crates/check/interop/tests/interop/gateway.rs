@@ -8,16 +8,21 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 
-use mainstay_interop::{Directory, Kind, Member, Start, tool};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, find_tool};
 use mainstay_testing::{TIMEOUT, http, until};
 use serde_json::{Value, json};
 
 /// Sends a POST on a new connection. Returns the status, and each line of the body.
-fn post(member: &Member, path: &str, body: &str) -> (u16, Vec<String>) {
+fn post(member: &StandaloneMember, path: &str, body: &str) -> (u16, Vec<String>) {
     send_request(member, "POST", path, body)
 }
 
-fn send_request(member: &Member, method: &str, path: &str, body: &str) -> (u16, Vec<String>) {
+fn send_request(
+    member: &StandaloneMember,
+    method: &str,
+    path: &str,
+    body: &str,
+) -> (u16, Vec<String>) {
     let response = http::request(&member.endpoint(), method, path, &[], body.as_bytes());
     let response = response.expect("the request succeeds");
     let text = String::from_utf8(response.body).expect("valid UTF-8");
@@ -25,7 +30,7 @@ fn send_request(member: &Member, method: &str, path: &str, body: &str) -> (u16, 
 }
 
 /// Sends a POST whose response streams or blocks. Dropping the socket cancels the request.
-fn open_stream(member: &Member, path: &str, body: &str) -> TcpStream {
+fn open_stream(member: &StandaloneMember, path: &str, body: &str) -> TcpStream {
     let mut socket = TcpStream::connect(member.endpoint()).expect("the client connects");
     socket.set_read_timeout(Some(TIMEOUT)).expect("set the timeout");
 
@@ -199,10 +204,10 @@ const REQUESTS: &[(&str, &str, Comparison)] = &[
 
 #[test]
 fn json_gateway_responses_match_upstream() {
-    let directory = Directory::new("gateway");
-    let upstream_start = Start::new(Kind::Real, &directory.path().join("real.etcd"));
+    let directory = TestDirectory::new("gateway");
+    let upstream_start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("real.etcd"));
     let Some(upstream) = upstream_start.run() else { return };
-    let mainstay = Start::new(Kind::Ours, &directory.path().join("ours.etcd"))
+    let mainstay = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("ours.etcd"))
         .flag("--initial-cluster-version=3.5")
         .run()
         .expect("the Mainstay binary exists");
@@ -228,7 +233,7 @@ fn json_gateway_responses_match_upstream() {
     }
 
     for method in ["GET", "PUT", "OPTIONS"] {
-        let send_range = |member: &Member| {
+        let send_range = |member: &StandaloneMember| {
             let (status, lines) = send_request(member, method, "/v3/kv/range", "");
             (status, parse_for_comparison(&lines, Comparison::Full))
         };
@@ -241,7 +246,7 @@ fn json_gateway_responses_match_upstream() {
 }
 
 /// Returns the base64-encoded keys from `start_key` up to `z`.
-fn list_keys_from(member: &Member, start_key: &str) -> Vec<String> {
+fn list_keys_from(member: &StandaloneMember, start_key: &str) -> Vec<String> {
     let key = encode_base64(start_key);
     let range_end = encode_base64("z");
     let body = format!(r#"{{"key":"{key}","range_end":"{range_end}","keys_only":true}}"#);
@@ -273,10 +278,12 @@ fn encode_base64(text: &str) -> String {
 
 /// Checks that a waiter's key is deleted when it disconnects, and that unlocking passes the lock to
 /// the next waiter.
-fn check_lock_handover(kind: Kind) {
-    let directory = Directory::new("gateway-locks");
-    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
-    let acquire_lock = |member: &Member| {
+fn check_lock_handover(kind: EtcdKind) {
+    let directory = TestDirectory::new("gateway-locks");
+    let Some(member) = LaunchSpec::new(kind, &directory.path().join("m.etcd")).run() else {
+        return;
+    };
+    let acquire_lock = |member: &StandaloneMember| {
         let (status, lines) = post(member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
         assert_eq!(status, 200, "{lines:?}");
         let response: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
@@ -305,18 +312,20 @@ fn check_lock_handover(kind: Kind) {
 
 #[test]
 fn gateway_lock_passes_to_next_waiter_on_mainstay() {
-    check_lock_handover(Kind::Ours);
+    check_lock_handover(EtcdKind::Mainstay);
 }
 
 #[test]
 fn gateway_lock_passes_to_next_waiter_on_upstream() {
-    check_lock_handover(Kind::Real);
+    check_lock_handover(EtcdKind::Upstream);
 }
 
 /// Observers see every leader and value, and candidates become leader one after another.
-fn check_observed_leaders(kind: Kind) {
-    let directory = Directory::new("gateway-elections");
-    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
+fn check_observed_leaders(kind: EtcdKind) {
+    let directory = TestDirectory::new("gateway-elections");
+    let Some(member) = LaunchSpec::new(kind, &directory.path().join("m.etcd")).run() else {
+        return;
+    };
     for lease in ["16", "17"] {
         post(&member, "/v3/lease/grant", &format!(r#"{{"ID":"{lease}","TTL":"600"}}"#));
     }
@@ -370,12 +379,12 @@ fn check_observed_leaders(kind: Kind) {
 
 #[test]
 fn gateway_election_observe_reports_each_leader_on_mainstay() {
-    check_observed_leaders(Kind::Ours);
+    check_observed_leaders(EtcdKind::Mainstay);
 }
 
 #[test]
 fn gateway_election_observe_reports_each_leader_on_upstream() {
-    check_observed_leaders(Kind::Real);
+    check_observed_leaders(EtcdKind::Upstream);
 }
 
 /// A browser-like client that uses only Node's built-in `WebSocket` and `fetch`.
@@ -403,10 +412,12 @@ socket.onclose = (event) => console.log('closed', event.wasClean);
 socket.onerror = (event) => console.log('failed', event.message);
 ";
 
-fn check_browser_watch(kind: Kind) {
-    let Some(node) = tool("node") else { return };
-    let directory = Directory::new("gateway-page");
-    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
+fn check_browser_watch(kind: EtcdKind) {
+    let Some(node) = find_tool("node") else { return };
+    let directory = TestDirectory::new("gateway-page");
+    let Some(member) = LaunchSpec::new(kind, &directory.path().join("m.etcd")).run() else {
+        return;
+    };
 
     let output = Command::new(node)
         .args(["--experimental-websocket", "--no-warnings", "-e", BROWSER_SCRIPT])
@@ -422,10 +433,10 @@ fn check_browser_watch(kind: Kind) {
 
 #[test]
 fn websocket_watch_receives_event_on_mainstay() {
-    check_browser_watch(Kind::Ours);
+    check_browser_watch(EtcdKind::Mainstay);
 }
 
 #[test]
 fn websocket_watch_receives_event_on_upstream() {
-    check_browser_watch(Kind::Real);
+    check_browser_watch(EtcdKind::Upstream);
 }

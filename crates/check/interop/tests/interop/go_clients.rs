@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use mainstay_interop::{Directory, Kind, Start, tool};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, find_tool};
 use mainstay_testing::gate_or_soak;
 
 /// Go tests that need only etcd's client module.
@@ -13,10 +13,12 @@ const LOCK_TESTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/go-member/v37
 /// Number of objects in the Kubernetes scenario, unless `INTEROP_KUBE_OBJECTS` is set.
 const KUBE_OBJECT_COUNT: usize = 20_000;
 
-fn run_go_tests(kind: Kind, tests_dir: &str, object_count: usize) {
-    let Some(go) = tool("go") else { return };
-    let directory = Directory::new("go-clients");
-    let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
+fn run_go_tests(kind: EtcdKind, tests_dir: &str, object_count: usize) {
+    let Some(go) = find_tool("go") else { return };
+    let directory = TestDirectory::new("go-clients");
+    let Some(member) = LaunchSpec::new(kind, &directory.path().join("m.etcd")).run() else {
+        return;
+    };
 
     let mut command = Command::new(go);
     if std::env::var_os("INTEROP_KUBE_OBJECTS").is_none() {
@@ -38,24 +40,24 @@ fn run_go_tests(kind: Kind, tests_dir: &str, object_count: usize) {
 
 #[test]
 fn go_client_tests_pass_on_mainstay() {
-    run_go_tests(Kind::Ours, CLIENT_TESTS_DIR, gate_or_soak(2_000, KUBE_OBJECT_COUNT));
+    run_go_tests(EtcdKind::Mainstay, CLIENT_TESTS_DIR, gate_or_soak(2_000, KUBE_OBJECT_COUNT));
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
 fn go_lock_and_election_tests_pass_on_mainstay() {
-    run_go_tests(Kind::Ours, LOCK_TESTS_DIR, KUBE_OBJECT_COUNT);
+    run_go_tests(EtcdKind::Mainstay, LOCK_TESTS_DIR, KUBE_OBJECT_COUNT);
 }
 
 #[test]
 #[ignore = "soak: only validates the tests against upstream etcd"]
 fn go_client_and_lock_tests_pass_on_upstream() {
-    run_go_tests(Kind::Real, CLIENT_TESTS_DIR, KUBE_OBJECT_COUNT);
-    run_go_tests(Kind::Real, LOCK_TESTS_DIR, KUBE_OBJECT_COUNT);
+    run_go_tests(EtcdKind::Upstream, CLIENT_TESTS_DIR, KUBE_OBJECT_COUNT);
+    run_go_tests(EtcdKind::Upstream, LOCK_TESTS_DIR, KUBE_OBJECT_COUNT);
 }
 
 #[test]
 #[ignore = "soak: takes minutes"]
 fn go_client_tests_pass_with_100_000_objects() {
-    run_go_tests(Kind::Ours, CLIENT_TESTS_DIR, 100_000);
+    run_go_tests(EtcdKind::Mainstay, CLIENT_TESTS_DIR, 100_000);
 }

@@ -8,11 +8,12 @@ use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
 use mainstay_interop::{
-    Directory, InteractiveProcess, Kind, Start, free_ports, namespace, our_program, tool,
+    EtcdKind, InteractiveProcess, LaunchSpec, TestDirectory, find_tool, free_ports,
+    mainstay_binary, unshare_command,
 };
 use tokio::net::TcpSocket;
 
-use crate::disk_slow::event_loop;
+use crate::disk_slow::current_thread_runtime;
 use crate::patient;
 
 /// Runs a command that must succeed, and returns its output.
@@ -25,14 +26,14 @@ fn run_ok(command: &mut Command) -> String {
 /// Starts a server, and waits until it logs `message`.
 fn start_and_wait_for_log(command: &mut Command, message: &str) -> InteractiveProcess {
     let server = InteractiveProcess::start(command);
-    while !server.error().contains(message) {}
+    while !server.next_stderr_line().contains(message) {}
     server
 }
 
 /// Starts a member and joins a second one to it. Each listens on `address` with its pair of client
 /// and peer ports, and advertises the host `etcd.test`. `new_command` is given a binary's name.
 fn start_two_members(
-    directory: &Directory,
+    directory: &TestDirectory,
     address: &str,
     ports: [(u16, u16); 2],
     new_command: impl Fn(&str) -> Command,
@@ -63,11 +64,11 @@ fn start_two_members(
 
 #[test]
 fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
-    if namespace(&["-rm"]).is_none() {
+    if unshare_command(&["-rm"]).is_none() {
         return;
     }
 
-    let directory = Directory::new("silent-address");
+    let directory = TestDirectory::new("silent-address");
     let hosts_file = directory.path().join("hosts");
     std::fs::write(&hosts_file, "127.0.0.2 etcd.test\n127.0.0.3 etcd.test\n")
         .expect("write the file");
@@ -78,14 +79,14 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
         // `RESOLV_MULTI=off` simulates an image without `/etc/host.conf`.
         command
             .args(["-rm", "sh", "-c", &script])
-            .arg(our_program(name))
+            .arg(mainstay_binary(name))
             .env("RESOLV_MULTI", "off");
         command
     };
 
     let ports = [free_ports(), free_ports()];
     let [(client_port, first_peer_port), (_, second_peer_port)] = ports;
-    let runtime = event_loop();
+    let runtime = current_thread_runtime();
     let _context = runtime.enter();
     // The kernel drops connection attempts to a listener whose accept queue is full.
     let _silent_listeners = [client_port, first_peer_port, second_peer_port].map(|port| {
@@ -107,7 +108,7 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
         command.args([name, "start", "--listen-addr", &address]);
         command.arg(format!("--endpoints=etcd.test:{client_port}"));
         let _server = start_and_wait_for_log(&mut command, ready_message);
-        let mut put = patient::etcdctl(our_program("etcdctl"));
+        let mut put = patient::etcdctl(mainstay_binary("etcdctl"));
         run_ok(put.args(["--endpoints", &address, "put", "k", name]));
     }
 }
@@ -157,14 +158,14 @@ fn peer_connections_honor_http_proxy_env_var() {
     });
 
     let new_command = |name: &str| {
-        let mut command = Command::new(our_program(name));
+        let mut command = Command::new(mainstay_binary(name));
         command
             .env_clear()
             .env(if name == "etcd" { "HTTP_PROXY" } else { "HTTPS_PROXY" }, &proxy_url);
         command
     };
     start_two_members(
-        &Directory::new("peer-proxy"),
+        &TestDirectory::new("peer-proxy"),
         "127.0.0.1",
         [free_ports(), free_ports()],
         new_command,
@@ -173,15 +174,15 @@ fn peer_connections_honor_http_proxy_env_var() {
 
 #[test]
 fn etcdctl_reads_tls_files_once_for_all_connections() {
-    let Some(bash) = tool("bash") else { return };
-    let directory = Directory::new("read-once");
+    let Some(bash) = find_tool("bash") else { return };
+    let directory = TestDirectory::new("read-once");
     let certified_key =
         rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     std::fs::write(directory.path().join("crt"), certified_key.cert.pem()).expect("write the file");
     std::fs::write(directory.path().join("key"), certified_key.signing_key.serialize_pem())
         .expect("write the file");
 
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let url = format!("https://127.0.0.1:{}", start.ports.0);
     let mut member_command = start.command().expect("the Mainstay binary exists");
     member_command.args(["--listen-client-urls", &url, "--cert-file=crt", "--key-file=key"]);
@@ -193,12 +194,13 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
     // Process substitution passes each file as a pipe, which can be read only once.
     let script = r#"exec "$0" "$@" --cacert <(cat crt) --cert <(cat crt) --key <(cat key) put k v"#;
     let mut put = Command::new(bash);
-    put.args(["-c", script]).arg(our_program("etcdctl")).args(patient::flags());
+    put.args(["-c", script]).arg(mainstay_binary("etcdctl")).args(patient::flags());
     run_ok(put.arg(format!("--endpoints=https://127.0.0.1:1,{url}")).current_dir(directory.path()));
 
     let ca_file = directory.path().join("crt");
-    let options = mainstay_client::Options { ca_file: Some(ca_file.clone()), ..patient::options() };
-    event_loop().block_on(async {
+    let options =
+        mainstay_client::ClientOptions { ca_file: Some(ca_file.clone()), ..patient::options() };
+    current_thread_runtime().block_on(async {
         mainstay_client::probe(&url, &options).await.expect("the server is trusted");
         std::fs::remove_file(ca_file).expect("the file exists");
         mainstay_client::probe(&url, &options).await.expect("the CA is cached");
@@ -207,14 +209,14 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
 
 #[test]
 fn etcdctl_raises_open_file_limit_for_itself_but_not_for_child() {
-    let directory = Directory::new("child-limit");
-    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+    let directory = TestDirectory::new("child-limit");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
         .expect("the Mainstay binary exists");
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -Sn 100 && ulimit -Hn 500 && exec \"$0\" \"$@\""]);
     command
-        .arg(our_program("etcdctl"))
+        .arg(mainstay_binary("etcdctl"))
         .args(patient::flags())
         .args(["--endpoints", &member.endpoint()]);
 
@@ -223,14 +225,14 @@ fn etcdctl_raises_open_file_limit_for_itself_but_not_for_child() {
     let script = "kill -USR1 $PPID; ulimit -Sn; has() { grep -q \"files  *$1 \" /proc/$PPID/limits; }; \
                   while has 100; do sleep 0.01; done; has 499";
     let lock = InteractiveProcess::start(command.args(["lock", "l", "--", "sh", "-c", script]));
-    assert_eq!(lock.line(), "100");
-    assert_eq!(lock.end(), (Some(0), String::new()));
+    assert_eq!(lock.next_stdout_line(), "100");
+    assert_eq!(lock.wait_for_exit(), (Some(0), String::new()));
 }
 
 #[test]
 fn etcdctl_supports_nonblocking_stdin_and_stdout() {
-    let directory = Directory::new("non-blocking");
-    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+    let directory = TestDirectory::new("non-blocking");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
         .expect("the Mainstay binary exists");
     let spawn_etcdctl = |args: &[&str]| {
@@ -238,7 +240,7 @@ fn etcdctl_supports_nonblocking_stdin_and_stdout() {
         child_socket.set_nonblocking(true).expect("set nonblocking mode");
         let child_stdio =
             || Stdio::from(OwnedFd::from(child_socket.try_clone().expect("clone the socket")));
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", &member.endpoint()]).args(args);
         (
             command.stdin(child_stdio()).stdout(child_stdio()).spawn().expect("the command runs"),

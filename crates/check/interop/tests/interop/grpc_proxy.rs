@@ -5,13 +5,15 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::ctl::{Session, Step, StepOutput, step, step_until_lines, step_with_input};
+use crate::ctl::{
+    EtcdctlSession, EtcdctlStep, StepOutput, step, step_until_lines, step_with_input,
+};
 use crate::patient;
-use mainstay_client::{Client, Options};
+use mainstay_client::{Client, ClientOptions};
 use mainstay_interop::signal::Signal;
 use mainstay_interop::{
-    Directory, InteractiveProcess, Kind, Member, RealProgram, Start, free_ports, our_program,
-    real_program,
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
+    find_upstream_binary, free_ports, mainstay_binary,
 };
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
@@ -36,12 +38,12 @@ fn start_proxy(etcd: &Path, endpoints: &str, port: u16, flags: &[&str]) -> Proxy
         .stdin(Stdio::null());
 
     let process = InteractiveProcess::start(&mut command);
-    while !process.error().contains("started gRPC proxy") {}
+    while !process.next_stderr_line().contains("started gRPC proxy") {}
     ProxyProcess { process, address }
 }
 
 fn start_mainstay_proxy(endpoints: &str, flags: &[&str]) -> ProxyProcess {
-    start_proxy(&our_program("etcd"), endpoints, free_ports().0, flags)
+    start_proxy(&mainstay_binary("etcd"), endpoints, free_ports().0, flags)
 }
 
 /// Renews an existing lease. This is flaky through the upstream proxy, which drops a response that
@@ -55,20 +57,20 @@ fn run_through_proxy(
     etcd: &Path,
     etcdctl: &Path,
     ports: [(u16, u16); 2],
-    steps: &[Step],
+    steps: &[EtcdctlStep],
     bypass_line: Option<&str>,
 ) -> Option<Vec<StepOutput>> {
     let [member_ports, (proxy_port, _)] = ports;
-    let mut session = Session::new(etcdctl, Kind::Real, member_ports)?;
+    let mut session = EtcdctlSession::new(etcdctl, EtcdKind::Upstream, member_ports)?;
     let proxy = start_proxy(etcd, &format!("127.0.0.1:{}", session.port()), proxy_port, &[]);
     let endpoints: &'static str = proxy.address.clone().leak();
 
     let mut outputs = Vec::new();
     for mut step in steps.iter().cloned() {
-        if bypass_line != Some(&step.line) {
+        if bypass_line != Some(&step.command_line) {
             step.env.push(("ETCDCTL_ENDPOINTS", endpoints));
         }
-        outputs.push(session.step(&step));
+        outputs.push(session.run_step(&step));
     }
     Some(outputs)
 }
@@ -76,7 +78,7 @@ fn run_through_proxy(
 #[test]
 fn grpc_proxy_responses_match_upstream() {
     let [Some(upstream_etcd), Some(etcdctl)] =
-        [RealProgram::Etcd, RealProgram::Etcdctl].map(real_program)
+        [UpstreamBinary::Etcd, UpstreamBinary::Etcdctl].map(find_upstream_binary)
     else {
         return;
     };
@@ -120,8 +122,9 @@ fn grpc_proxy_responses_match_upstream() {
     else {
         return;
     };
-    let mainstay_outputs = run_through_proxy(&our_program("etcd"), &etcdctl, ports, &steps, None)
-        .expect("the Mainstay binary exists");
+    let mainstay_outputs =
+        run_through_proxy(&mainstay_binary("etcd"), &etcdctl, ports, &steps, None)
+            .expect("the Mainstay binary exists");
     for (upstream, mainstay) in upstream_outputs.iter().zip(&mainstay_outputs) {
         assert_eq!(mainstay, upstream);
     }
@@ -180,8 +183,8 @@ async fn read_proxy_metric(proxy: &ProxyProcess, name: &str) -> u64 {
 
 #[tokio::test]
 async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
-    let directory = Directory::new("grpc-proxy-watch");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-watch");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
@@ -234,8 +237,8 @@ async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
 
 #[tokio::test]
 async fn grpc_proxy_responds_to_pipelined_watch_requests_in_order() {
-    let directory = Directory::new("grpc-proxy-order");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-order");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
@@ -265,8 +268,8 @@ async fn grpc_proxy_responds_to_pipelined_watch_requests_in_order() {
 
 #[tokio::test]
 async fn grpc_proxy_slow_watcher_misses_no_events_and_blocks_no_other_watcher() {
-    let directory = Directory::new("grpc-proxy-late");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-late");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
@@ -302,7 +305,7 @@ async fn grpc_proxy_slow_watcher_misses_no_events_and_blocks_no_other_watcher() 
     assert_eq!(event_revisions, revisions);
 }
 
-fn read_member_gauge(member: &Member, name: &str) -> u64 {
+fn read_member_gauge(member: &StandaloneMember, name: &str) -> u64 {
     let text = member.http_get("/metrics").expect("fetch the metrics");
     let value = text.lines().find_map(|value| value.strip_prefix(name)?.strip_prefix(' '));
     value.unwrap_or_else(|| panic!("no {name}")).parse().expect("a number")
@@ -311,8 +314,8 @@ fn read_member_gauge(member: &Member, name: &str) -> u64 {
 #[tokio::test]
 async fn grpc_proxy_restores_5000_watchers_after_restart_and_frees_them_on_close() {
     const WATCHER_COUNT: usize = 5_000;
-    let directory = Directory::new("grpc-proxy-many");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-many");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
@@ -358,8 +361,8 @@ async fn grpc_proxy_restores_5000_watchers_after_restart_and_frees_them_on_close
 #[tokio::test]
 async fn grpc_proxy_keeps_member_connection_during_client_flood() {
     const RENEWAL_COUNT: usize = 10_000;
-    let directory = Directory::new("grpc-proxy-manners");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-manners");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
     let canceling_client =
@@ -411,14 +414,14 @@ async fn grpc_proxy_keeps_member_connection_during_client_flood() {
     }
 
     process.signal(Signal::TERM);
-    let (_, log) = process.end();
+    let (_, log) = process.wait_for_exit();
     assert!(!log.contains("lost the connection to a member"), "{log}");
 }
 
 #[tokio::test]
 async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
-    let directory = Directory::new("grpc-proxy-pause");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-pause");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
     let client = Client::connect(&address, &patient::options()).await.expect("the client connects");
@@ -442,7 +445,7 @@ async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
     put(&Client::connect(&address, &patient::options()).await.expect("the client connects"), "k")
         .await;
     process.signal(Signal::TERM);
-    let (_, log) = process.end();
+    let (_, log) = process.wait_for_exit();
     assert!(!log.contains("lost the connection to a member"), "{log}");
 }
 
@@ -485,8 +488,8 @@ async fn send_gzip_request(
 #[tokio::test]
 async fn grpc_proxy_limits_gzip_expansion_like_member() {
     const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
-    let directory = Directory::new("grpc-proxy-gzip");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-gzip");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
 
@@ -511,8 +514,8 @@ async fn grpc_proxy_limits_gzip_expansion_like_member() {
 
 #[tokio::test]
 async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client() {
-    let directory = Directory::new("grpc-proxy-limits");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-limits");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
     let connect = async || {
@@ -555,22 +558,25 @@ async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client(
 
 #[test]
 fn grpc_proxy_namespace_applies_to_locks_and_elections() {
-    let directory = Directory::new("grpc-proxy-lock");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-lock");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
     let spawn_etcdctl = |endpoint: &str, line: &str| {
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         InteractiveProcess::start(command.args(["--endpoints", endpoint]).args(line.split(' ')))
     };
 
     for line in ["lock --ttl=600 job", "elect chief me"] {
         let holder = spawn_etcdctl(&proxy.address, line);
-        let key = holder.line();
+        let key = holder.next_stdout_line();
         let name = key.split('/').next().expect("a name");
-        assert_eq!(spawn_etcdctl(&proxy.address, &format!("elect --listen {name}")).line(), key);
         assert_eq!(
-            spawn_etcdctl(&member.endpoint(), &format!("get n/{key}")).line(),
+            spawn_etcdctl(&proxy.address, &format!("elect --listen {name}")).next_stdout_line(),
+            key
+        );
+        assert_eq!(
+            spawn_etcdctl(&member.endpoint(), &format!("get n/{key}")).next_stdout_line(),
             format!("n/{key}")
         );
     }
@@ -578,8 +584,8 @@ fn grpc_proxy_namespace_applies_to_locks_and_elections() {
 
 #[tokio::test]
 async fn grpc_proxy_namespace_hides_other_keys() {
-    let directory = Directory::new("grpc-proxy-namespace");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("grpc-proxy-namespace");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
     let options = patient::options();
@@ -648,8 +654,9 @@ async fn set_up_users(client: &Client) {
 
 #[tokio::test]
 async fn grpc_proxy_cache_is_not_shared_between_users() {
-    let directory = Directory::new("grpc-proxy-auth");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let directory = TestDirectory::new("grpc-proxy-auth");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--bcrypt-cost=4");
     let member = start.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let anonymous_client =
@@ -660,8 +667,8 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
     let options_for = |user: &str| {
         let user = user.to_owned();
         let password = "canary".to_owned();
-        let login = Some(mainstay_client::Login::Password { user, password });
-        Options { login, ..patient::options() }
+        let login = Some(mainstay_client::ClientCredentials::Password { user, password });
+        ClientOptions { login, ..patient::options() }
     };
     let alice =
         Client::connect(&proxy.address, &options_for("alice")).await.expect("the client connects");
@@ -687,9 +694,9 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
 
 #[tokio::test]
 async fn grpc_proxy_registers_in_member_list_until_shutdown() {
-    let directory = Directory::new("grpc-proxy-registry");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
-    let member: Member = start.run().expect("the Mainstay binary exists");
+    let directory = TestDirectory::new("grpc-proxy-registry");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member: StandaloneMember = start.run().expect("the Mainstay binary exists");
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
     let first_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
     let second_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
@@ -718,7 +725,7 @@ async fn grpc_proxy_registers_in_member_list_until_shutdown() {
 
     second_proxy.process.signal(Signal::TERM);
     // A proxy waits only one second for its lease to be revoked, and otherwise logs a warning.
-    let (_, log) = second_proxy.process.end();
+    let (_, log) = second_proxy.process.wait_for_exit();
     if mainstay_testing::is_soak() || !log.contains("stays listed") {
         wait_for_urls(std::slice::from_ref(&first_proxy.address)).await;
     }
@@ -726,7 +733,7 @@ async fn grpc_proxy_registers_in_member_list_until_shutdown() {
     // With the member gone, the revocation must fail.
     drop((client, member));
     first_proxy.process.signal(Signal::TERM);
-    let (_, log) = first_proxy.process.end();
+    let (_, log) = first_proxy.process.wait_for_exit();
     let warning = log.lines().find(|line| line.contains("stays listed"));
     assert!(warning.is_some_and(|line| line.contains(r#""error":"#)), "{log}");
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use mainstay_interop::{Directory, namespace, our_program, tool};
+use mainstay_interop::{TestDirectory, find_tool, mainstay_binary, unshare_command};
 use mainstay_testing::TIMEOUT;
 
 /// Defines `shows OUTPUT COMMAND`, which runs one command from a `console` block. Unlike a human,
@@ -41,15 +41,17 @@ fn extract_script(page: &str) -> String {
 
 /// Runs a page's commands in a separate network namespace, because they use fixed ports.
 fn run_page_commands(page: &str) {
-    let Some(mut bash) = tool("ip").and(namespace(&["--user", "--map-root-user", "--net"])) else {
+    let Some(mut bash) =
+        find_tool("ip").and(unshare_command(&["--user", "--map-root-user", "--net"]))
+    else {
         return;
     };
 
-    let directory = Directory::new("guide");
+    let directory = TestDirectory::new("guide");
     let script = extract_script(page);
     assert!(script.contains("snapshot restore"), "{script}");
 
-    let binary_dir = our_program("etcd").with_file_name("");
+    let binary_dir = mainstay_binary("etcd").with_file_name("");
     let search_path =
         format!("{}:{}", binary_dir.display(), std::env::var("PATH").expect("PATH is set"));
     bash.args([

@@ -9,9 +9,9 @@ mod settings;
 use std::process::{Command, Output};
 
 use bytes::Bytes;
-use mainstay_client::{Client, Login, Options};
-use mainstay_interop::cluster::{Cluster, Implementation, Plan};
-use mainstay_interop::our_program;
+use mainstay_client::{Client, ClientCredentials, ClientOptions};
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
+use mainstay_interop::mainstay_binary;
 use mainstay_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -20,7 +20,7 @@ use crate::patient;
 
 /// A cluster with the users `root`, `app` and `other`, whose passwords are their names.
 struct InsightFixture {
-    cluster: Cluster,
+    cluster: ProcessCluster,
     runtime: Runtime,
     /// Client of the user `app`, whose requests cause the incidents.
     app: Client,
@@ -60,21 +60,23 @@ fn list_request(prefix: &str) -> pb::RangeRequest {
 
 impl InsightFixture {
     fn start_mainstay() -> InsightFixture {
-        InsightFixture::start(Plan::new("insight", &[Implementation::Ours]))
+        InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay]))
             .expect("the Mainstay binary exists")
     }
 
     /// Runs a test on Mainstay, and on upstream etcd.
     fn for_each_implementation(test: impl Fn(&InsightFixture, Implementation)) {
-        for implementation in [Implementation::Ours, Implementation::Go] {
-            if let Some(fixture) = InsightFixture::start(Plan::new("insight", &[implementation])) {
+        for implementation in [Implementation::Mainstay, Implementation::Upstream] {
+            if let Some(fixture) =
+                InsightFixture::start(ClusterSpec::new("insight", &[implementation]))
+            {
                 test(&fixture, implementation);
             }
         }
     }
 
     /// Starts the cluster. As unrelated load, the user `other` writes and lists fifty pods.
-    fn start(plan: Plan) -> Option<InsightFixture> {
+    fn start(plan: ClusterSpec) -> Option<InsightFixture> {
         let mut cluster = plan.flag("--bcrypt-cost=4").start()?;
 
         for user in ["root", "app", "other"] {
@@ -89,7 +91,8 @@ impl InsightFixture {
         assert!(
             etcdctl(&cluster, "auth enable").output().expect("the command runs").status.success()
         );
-        cluster.login = Some(Login::Password { user: "root".into(), password: "root".into() });
+        cluster.login =
+            Some(ClientCredentials::Password { user: "root".into(), password: "root".into() });
 
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -166,8 +169,8 @@ impl InsightFixture {
     }
 }
 
-fn etcdctl(cluster: &Cluster, line: &str) -> Command {
-    let mut command = patient::etcdctl(our_program("etcdctl"));
+fn etcdctl(cluster: &ProcessCluster, line: &str) -> Command {
+    let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
     command
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
         .args(line.split_whitespace());
@@ -175,8 +178,8 @@ fn etcdctl(cluster: &Cluster, line: &str) -> Command {
 }
 
 async fn connect(endpoint: &str, user: &str) -> Client {
-    let login = Some(Login::Password { user: user.into(), password: user.into() });
-    Client::connect(endpoint, &Options { login, ..patient::options() })
+    let login = Some(ClientCredentials::Password { user: user.into(), password: user.into() });
+    Client::connect(endpoint, &ClientOptions { login, ..patient::options() })
         .await
         .expect("the client connects")
 }

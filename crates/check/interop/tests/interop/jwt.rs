@@ -4,19 +4,19 @@
 use std::path::Path;
 use std::time::Instant;
 
-use mainstay_client::{Client, Login, Options};
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_client::{Client, ClientCredentials, ClientOptions};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, http};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-use crate::disk_slow::event_loop;
+use crate::disk_slow::current_thread_runtime;
 use crate::patient;
 
 /// Sends a POST to the JSON gateway, with `token` unless it is empty. Returns the status and body.
-fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) {
+fn post(member: &StandaloneMember, token: &str, path: &str, body: &Value) -> (u16, Value) {
     let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
     let path = format!("/v3/{path}");
     let body = body.to_string();
@@ -33,14 +33,14 @@ fn post(member: &Member, token: &str, path: &str, body: &Value) -> (u16, Value) 
     (response.status, response_body)
 }
 
-fn post_ok(member: &Member, token: &str, path: &str, body: &Value) -> Value {
+fn post_ok(member: &StandaloneMember, token: &str, path: &str, body: &Value) -> Value {
     let (status, response) = post(member, token, path, body);
     assert_eq!(status, 200, "{path} {body}: {response}");
     response
 }
 
 /// Puts a key, and returns the status and the body without its member-specific header.
-fn put(member: &Member, token: &str) -> (u16, Value) {
+fn put(member: &StandaloneMember, token: &str) -> (u16, Value) {
     let (status, mut response) =
         post(member, token, "kv/put", &json!({"key": "YQ==", "value": "MQ=="}));
     if let Some(fields) = response.as_object_mut() {
@@ -49,11 +49,11 @@ fn put(member: &Member, token: &str) -> (u16, Value) {
     (status, response)
 }
 
-fn log_in(member: &Member, name: &str, password: &str) -> (u16, Value) {
+fn log_in(member: &StandaloneMember, name: &str, password: &str) -> (u16, Value) {
     post(member, "", "auth/authenticate", &json!({"name": name, "password": password}))
 }
 
-fn fetch_token(member: &Member, name: &str, password: &str) -> String {
+fn fetch_token(member: &StandaloneMember, name: &str, password: &str) -> String {
     let (status, response) = log_in(member, name, password);
     assert_eq!(status, 200, "{response}");
     response["token"].as_str().expect("a token").to_owned()
@@ -61,7 +61,7 @@ fn fetch_token(member: &Member, name: &str, password: &str) -> String {
 
 /// Creates `root` and `alice`, and enables authentication. The fixed order gives every member the
 /// same auth revision.
-fn enable_auth(member: &Member) {
+fn enable_auth(member: &StandaloneMember) {
     for name in ["root", "alice"] {
         post_ok(
             member,
@@ -103,12 +103,13 @@ fn jwt_flag(method: &str, key_options: &str) -> String {
 
 #[test]
 fn jwt_tokens_are_interchangeable_with_upstream() {
-    let directory = Directory::new("jwt-both");
+    let directory = TestDirectory::new("jwt-both");
     let start_options = |kind| {
-        Start::new(kind, &directory.path().join(format!("{kind:?}.etcd"))).flag("--bcrypt-cost=4")
+        LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
+            .flag("--bcrypt-cost=4")
     };
-    let mainstay_start = start_options(Kind::Ours);
-    let upstream_start = start_options(Kind::Real);
+    let mainstay_start = start_options(EtcdKind::Mainstay);
+    let upstream_start = start_options(EtcdKind::Upstream);
 
     let mut needs_setup = true;
     for method in ["HS256", "HS512", "RS256", "RS512", "PS256", "PS384", "ES256", "ES384"] {
@@ -153,17 +154,19 @@ fn jwt_tokens_are_interchangeable_with_upstream() {
 
 #[test]
 fn jwt_becomes_stale_after_auth_change() {
-    let directory = Directory::new("jwt-old");
+    let directory = TestDirectory::new("jwt-old");
     let [private_key_path, public_key_path] = write_key_pair(directory.path(), "ES256");
-    let start_options = |kind: Kind, key_options: &str| {
+    let start_options = |kind: EtcdKind, key_options: &str| {
         let data_dir = directory.path().join(format!("{kind:?}.etcd"));
-        Start::new(kind, &data_dir).flag("--bcrypt-cost=4").flag(&jwt_flag("ES256", key_options))
+        LaunchSpec::new(kind, &data_dir)
+            .flag("--bcrypt-cost=4")
+            .flag(&jwt_flag("ES256", key_options))
     };
 
     let key_options = format!("priv-key={private_key_path},pub-key={public_key_path}");
-    let Some(upstream) = start_options(Kind::Real, &key_options).run() else { return };
+    let Some(upstream) = start_options(EtcdKind::Upstream, &key_options).run() else { return };
     let mainstay =
-        start_options(Kind::Ours, &key_options).run().expect("the Mainstay binary exists");
+        start_options(EtcdKind::Mainstay, &key_options).run().expect("the Mainstay binary exists");
     let members = [&mainstay, &upstream];
     enable_auth(&mainstay);
     enable_auth(&upstream);
@@ -202,7 +205,8 @@ fn jwt_becomes_stale_after_auth_change() {
 
     // A member without the private key accepts tokens but issues none.
     mainstay.stop();
-    let verify_only_start = start_options(Kind::Ours, &format!("pub-key={public_key_path}"));
+    let verify_only_start =
+        start_options(EtcdKind::Mainstay, &format!("pub-key={public_key_path}"));
     let mainstay = verify_only_start.run().expect("the Mainstay binary exists");
     assert_eq!(put(&mainstay, &new_token).0, 200);
     let (status, response) = log_in(&mainstay, "root", "another");
@@ -215,7 +219,7 @@ fn jwt_becomes_stale_after_auth_change() {
 
 #[test]
 fn invalid_auth_token_options_fail_startup_like_upstream() {
-    let directory = Directory::new("jwt-options");
+    let directory = TestDirectory::new("jwt-options");
     let [ecdsa_private_key, _] = write_key_pair(directory.path(), "ES256");
     let [rsa_private_key, rsa_public_key] = write_key_pair(directory.path(), "RS256");
     let cases = [
@@ -235,9 +239,9 @@ fn invalid_auth_token_options_fail_startup_like_upstream() {
     ];
 
     for (index, (options, expected_error)) in cases.into_iter().enumerate() {
-        for kind in [Kind::Ours, Kind::Real] {
+        for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
             let data_dir = directory.path().join(format!("{index}-{kind:?}"));
-            let start = Start::new(kind, &data_dir).flag(&format!("--auth-token={options}"));
+            let start = LaunchSpec::new(kind, &data_dir).flag(&format!("--auth-token={options}"));
             let Some(mut command) = start.command() else { return };
             let output = command.output().expect("etcd starts");
             let stderr = String::from_utf8_lossy(&output.stderr);
@@ -249,7 +253,7 @@ fn invalid_auth_token_options_fail_startup_like_upstream() {
             let key_line = key_pem.lines().nth(1).expect("a line of the key");
             assert!(!stderr.contains(key_line), "{kind:?} {options}: {stderr}");
             assert!(
-                kind == Kind::Real || !data_dir.join("member").exists(),
+                kind == EtcdKind::Upstream || !data_dir.join("member").exists(),
                 "{options}: the data directory was initialized"
             );
         }
@@ -258,9 +262,10 @@ fn invalid_auth_token_options_fail_startup_like_upstream() {
 
 #[test]
 fn blocked_jwt_key_reload_does_not_block_requests() {
-    let directory = Directory::new("jwt-hangs");
+    let directory = TestDirectory::new("jwt-hangs");
     let [private_key_path, _] = write_key_pair(directory.path(), "HS256");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--bcrypt-cost=4");
     let member = start
         .flag(&jwt_flag("HS256", &format!("priv-key={private_key_path}")))
         .run()
@@ -291,10 +296,10 @@ fn blocked_jwt_key_reload_does_not_block_requests() {
 
 #[test]
 fn jwt_keys_rotate_without_restart() {
-    let directory = Directory::new("jwt-keys");
+    let directory = TestDirectory::new("jwt-keys");
     let [private_key_path, public_key_path] = write_key_pair(directory.path(), "ES256");
     let key_options = format!("priv-key={private_key_path},pub-key={public_key_path}");
-    let member = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4")
         .flag(&jwt_flag("ES256", &key_options))
         .run()
@@ -314,7 +319,7 @@ fn jwt_keys_rotate_without_restart() {
         assert_eq!(put(&member, token).0, 200, "issued tokens stay valid");
     }
 
-    let start = member.start().clone();
+    let start = member.spec().clone();
     member.stop();
     let member = start.run().expect("the binary exists");
     assert_eq!(put(&member, &old_token).0, 401, "the old key is dropped on restart");
@@ -324,9 +329,9 @@ fn jwt_keys_rotate_without_restart() {
 
 #[test]
 fn login_fails_without_token_provider() {
-    let directory = Directory::new("jwt-none");
-    for kind in [Kind::Ours, Kind::Real] {
-        let start = Start::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
+    let directory = TestDirectory::new("jwt-none");
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
+        let start = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
             .flag("--auth-token=")
             .flag("--bcrypt-cost=4");
         let Some(member) = start.run() else { return };
@@ -346,8 +351,9 @@ fn login_fails_without_token_provider() {
 
 #[test]
 fn simple_token_auth_rejects_guesses_without_locking_user_out() {
-    let directory = Directory::new("guessing");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let directory = TestDirectory::new("guessing");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--bcrypt-cost=4");
     let member = start.run().expect("the Mainstay binary exists");
     enable_auth(&member);
     let root_token = fetch_token(&member, "root", "canary-of-root");
@@ -385,9 +391,12 @@ fn simple_token_auth_rejects_guesses_without_locking_user_out() {
 
 /// Returns a closure that renews lease 7, always over the same keep-alive stream. The closure
 /// returns the stream's error message, or an empty string on success.
-fn keep_alive_stream(member: &Member, token: &str) -> impl FnMut() -> String + use<> {
-    let options = Options { login: Some(Login::Token(token.to_owned())), ..patient::options() };
-    let runtime = event_loop();
+fn keep_alive_stream(member: &StandaloneMember, token: &str) -> impl FnMut() -> String + use<> {
+    let options = ClientOptions {
+        login: Some(ClientCredentials::Token(token.to_owned())),
+        ..patient::options()
+    };
+    let runtime = current_thread_runtime();
     let client = runtime
         .block_on(Client::connect(&member.endpoint(), &options))
         .expect("the client connects");
@@ -440,9 +449,10 @@ fn lease_keep_alive_survives_auth_changes_unless_its_user_is_affected() {
     const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
     const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
 
-    let directory = Directory::new("jwt-lease");
+    let directory = TestDirectory::new("jwt-lease");
     let [key_path, _] = write_key_pair(directory.path(), "HS256");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--bcrypt-cost=4");
     let member = start
         .flag(&jwt_flag("HS256", &format!("priv-key={key_path}")))
         .run()

@@ -1,14 +1,14 @@
 //! Kills a member repeatedly under load. Afterwards, every acknowledged operation must be present,
 //! every unacknowledged one must be applied completely or not at all, and no other data may exist.
 
-use mainstay_interop::{CrashLoop, Directory, Kind, Start};
+use mainstay_interop::{CrashLoop, EtcdKind, LaunchSpec, TestDirectory};
 use mainstay_testing::gate_or_soak;
 
 #[test]
 fn acknowledged_writes_survive_kills() {
-    let directory = Directory::new("kill");
-    let start =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
+    let directory = TestDirectory::new("kill");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .flag("--snapshot-count=200");
     let mut crash_loop = CrashLoop::new(1, start);
 
     // For a longer run, use `cargo run -p mainstay-interop --bin kill`.
@@ -20,16 +20,16 @@ fn acknowledged_writes_survive_kills() {
     }
 
     crash_loop.check_and_stop().unwrap_or_else(|error| panic!("final check: {error}"));
-    eprintln!("{:?}", crash_loop.figures());
-    assert!(crash_loop.figures().acknowledged > kill_count, "too few writes were acknowledged");
+    eprintln!("{:?}", crash_loop.stats());
+    assert!(crash_loop.stats().acknowledged > kill_count, "too few writes were acknowledged");
 }
 
 #[test]
 #[ignore = "soak: only validates the test against upstream etcd"]
 fn crash_loop_checks_pass_on_upstream() {
-    let directory = Directory::new("kill-real");
-    let start =
-        Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--snapshot-count=200");
+    let directory = TestDirectory::new("kill-real");
+    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+        .flag("--snapshot-count=200");
     if start.command().is_none() {
         return;
     }
@@ -40,5 +40,5 @@ fn crash_loop_checks_pass_on_upstream() {
     }
 
     crash_loop.check_and_stop().unwrap_or_else(|error| panic!("final check: {error}"));
-    eprintln!("{:?}", crash_loop.figures());
+    eprintln!("{:?}", crash_loop.stats());
 }

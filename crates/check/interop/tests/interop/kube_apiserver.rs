@@ -5,9 +5,11 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
-use mainstay_interop::{Directory, Kind, Member, Start, free_ports, our_program};
-use mainstay_testing::http::Client;
-use mainstay_testing::{TIMEOUT, missing, until};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports, mainstay_binary,
+};
+use mainstay_testing::http::TestHttpClient;
+use mainstay_testing::{TIMEOUT, report_missing, until};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
@@ -16,17 +18,17 @@ use crate::patient;
 /// A running kube-apiserver, which is killed on drop.
 pub(crate) struct KubeApiserver {
     process: Child,
-    client: Client,
+    client: TestHttpClient,
 }
 
 /// Starts kube-apiserver with its files and log in `directory`. Returns `None` if it is missing.
 pub(crate) fn start(
-    directory: &Directory,
+    directory: &TestDirectory,
     endpoints: &[String],
     extra_flags: &[&str],
 ) -> Option<KubeApiserver> {
     let Some(kubernetes_dir) = std::env::var_os("MAINSTAY_KUBERNETES") else {
-        missing("Kubernetes", "eval \"$(.ci/kubernetes DIR)\"");
+        report_missing("Kubernetes", "eval \"$(.ci/kubernetes DIR)\"");
         return None;
     };
 
@@ -58,7 +60,7 @@ pub(crate) fn start(
     roots.add(certified_key.cert.der().clone()).expect("a certificate");
     let tls_config =
         Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
-    let client = Client::new(move || {
+    let client = TestHttpClient::new(move || {
         let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
@@ -88,8 +90,8 @@ impl Drop for KubeApiserver {
     }
 }
 
-fn list_registry_keys(member: &Member) -> String {
-    let mut etcdctl = patient::etcdctl(our_program("etcdctl"));
+fn list_registry_keys(member: &StandaloneMember) -> String {
+    let mut etcdctl = patient::etcdctl(mainstay_binary("etcdctl"));
     let output = etcdctl
         .args(["--endpoints", &member.endpoint(), "get", "--prefix", "--keys-only", "/registry/"])
         .output();
@@ -100,9 +102,9 @@ fn list_registry_keys(member: &Member) -> String {
 #[test]
 #[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
 fn etcd_servers_overrides_routes_events_and_leases_to_second_cluster() {
-    let directory = Directory::new("overrides");
+    let directory = TestDirectory::new("overrides");
     let start_member = |name| {
-        Start::new(Kind::Ours, &directory.path().join(name))
+        LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join(name))
             .run()
             .expect("the Mainstay binary exists")
     };

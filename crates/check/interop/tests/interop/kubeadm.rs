@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use mainstay_interop::{Directory, Kubelet, free_ports, our_program, program};
+use mainstay_interop::{
+    FakeKubelet, TestDirectory, free_ports, mainstay_binary, write_executable_script,
+};
 use mainstay_testing::{TIMEOUT, until};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -61,7 +63,7 @@ fn script_command(name: &str, root: &Path) -> Command {
         command.env("ETCDCTL_DIAL_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
         command.env("ETCDCTL_COMMAND_TIMEOUT", format!("{}s", TIMEOUT.as_secs()));
     }
-    command.env("ETCDCTL", our_program("etcdctl")).env("ETCDUTL", our_program("etcdutl"));
+    command.env("ETCDCTL", mainstay_binary("etcdctl")).env("ETCDUTL", mainstay_binary("etcdutl"));
     command
 }
 
@@ -99,7 +101,7 @@ fn assert_rejected(command: &mut Command, reason: &str) {
 struct KubeadmNode {
     root: PathBuf,
     client_url: String,
-    kubelet: Kubelet,
+    kubelet: FakeKubelet,
 }
 
 impl KubeadmNode {
@@ -122,7 +124,7 @@ impl KubeadmNode {
             .replace("http://127.0.0.1:2381", &format!("http://127.0.0.1:{metrics_port}"));
         fs::write(root.join(MANIFEST_PATH), manifest).expect("write the manifest");
 
-        let kubelet = Kubelet::start(&root, &directory.join("kubelet"));
+        let kubelet = FakeKubelet::start(&root, &directory.join("kubelet"));
         KubeadmNode { root, client_url, kubelet }
     }
 
@@ -132,7 +134,7 @@ impl KubeadmNode {
 
     /// Runs etcdctl once, with the node's client certificate.
     fn try_etcdctl(&self, args: &[&str]) -> Output {
-        run(patient::etcdctl(our_program("etcdctl"))
+        run(patient::etcdctl(mainstay_binary("etcdctl"))
             .args(["--endpoints", &self.client_url])
             .args(["--cacert", &self.pki_path("ca.crt")])
             .args(["--cert", &self.pki_path("healthcheck-client.crt")])
@@ -192,7 +194,7 @@ const SECRET_KEY: &str = "/registry/secrets/kube-system/bootstrap";
 
 #[test]
 fn kubeadm_scripts_back_up_over_mutual_tls_and_restore_in_place() {
-    let directory = Directory::new("kubeadm");
+    let directory = TestDirectory::new("kubeadm");
     let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", SECRET_KEY, "k8s\u{1}v1 Secret password=opensesame"]);
     node.etcdctl(&["put", "/registry/pods/default/web", "pod"]);
@@ -255,7 +257,7 @@ fn kubeadm_scripts_back_up_over_mutual_tls_and_restore_in_place() {
 
 #[test]
 fn kubeadm_restore_never_reuses_revisions() {
-    let directory = Directory::new("kubeadm-revisions");
+    let directory = TestDirectory::new("kubeadm-revisions");
     let node = KubeadmNode::new(directory.path());
     let [older_snapshot, newer_snapshot] =
         ["older.db", "newer.db"].map(|name| directory.path().join(name));
@@ -277,7 +279,7 @@ fn kubeadm_restore_never_reuses_revisions() {
 /// a new directory, while the old member's data is still in kubeadm's directory.
 #[test]
 fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
-    let directory = Directory::new("kubeadm-host-path");
+    let directory = TestDirectory::new("kubeadm-host-path");
     let node = KubeadmNode::new(directory.path());
     node.put();
 
@@ -296,7 +298,7 @@ fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
     let snapshot = node.root.join("var/lib/etcd/etcd.db");
     run_ok(script_command("kubeadm-backup.sh", &node.root).arg(&snapshot));
 
-    let mut manual_restore = Command::new(our_program("etcdutl"));
+    let mut manual_restore = Command::new(mainstay_binary("etcdutl"));
     manual_restore.args(["snapshot", "restore"]).arg(&snapshot).arg("--data-dir");
     let warnings =
         to_string_lossy(&run(manual_restore.arg(directory.path().join("by-hand"))).stderr);
@@ -320,7 +322,7 @@ fn kubeadm_restore_resets_host_path_and_disarms_nospace() {
 
 #[test]
 fn kubeadm_restore_requires_data_dir_flag_if_manifest_uses_other_dir() {
-    let directory = Directory::new("kubeadm-data-dir");
+    let directory = TestDirectory::new("kubeadm-data-dir");
     let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
     let snapshot = directory.path().join("etcd.db");
@@ -377,7 +379,7 @@ fn check_rejected_restores(node: &KubeadmNode, directory: &Path, snapshot: &Path
 
 #[test]
 fn kubeadm_restore_prints_rollback_commands_if_member_does_not_start() {
-    let directory = Directory::new("kubeadm-back");
+    let directory = TestDirectory::new("kubeadm-back");
     let node = KubeadmNode::new(directory.path());
     node.etcdctl(&["put", "early", "1"]);
     let snapshot = directory.path().join("etcd.db");
@@ -397,7 +399,7 @@ fn kubeadm_restore_prints_rollback_commands_if_member_does_not_start() {
     assert!(
         Command::new("bash").args(["-euc", rollback_script]).status().expect("bash runs").success()
     );
-    let kubelet = Kubelet::start(&root, &directory.path().join("second"));
+    let kubelet = FakeKubelet::start(&root, &directory.path().join("second"));
     let node = KubeadmNode { root, client_url, kubelet };
     assert_eq!(node.etcdctl(&["get", "later"]), "later\n1\n");
 }
@@ -426,7 +428,7 @@ impl SystemdHost {
         }
 
         let unit = include_str!("../../../../../deploy/etcd.service")
-            .replace("/usr/bin/etcd", &our_program("etcd").display().to_string());
+            .replace("/usr/bin/etcd", &mainstay_binary("etcd").display().to_string());
         fs::write(root.join(UNIT_PATH), unit).expect("write the unit");
 
         let (client_port, peer_port) = free_ports();
@@ -440,12 +442,13 @@ impl SystemdHost {
         fs::write(root.join("etc/default/etcd"), environment).expect("write the file");
 
         let pid_file = directory.join(format!("{name}.pid"));
-        let systemctl = program(&directory.join(format!("{name}.systemctl")), FAKE_SYSTEMCTL);
+        let systemctl =
+            write_executable_script(&directory.join(format!("{name}.systemctl")), FAKE_SYSTEMCTL);
         let template = fs::read_to_string(&systemctl).expect("the file exists");
         let script = template
             .replace("ROOT", &root.display().to_string())
             .replace("PID_FILE", &pid_file.display().to_string())
-            .replace("ETCDCTL", &our_program("etcdctl").display().to_string());
+            .replace("ETCDCTL", &mainstay_binary("etcdctl").display().to_string());
         fs::write(&systemctl, script).expect("write the file");
 
         // A child forked by another test may still hold the file open for writing (`ETXTBSY`).
@@ -470,7 +473,7 @@ impl SystemdHost {
 
     fn etcdctl(&self, args: &[&str]) -> String {
         run_ok(
-            patient::etcdctl(our_program("etcdctl"))
+            patient::etcdctl(mainstay_binary("etcdctl"))
                 .args(["--endpoints", &self.client_url])
                 .args(args),
         )
@@ -535,7 +538,7 @@ fn check_rejected_systemd_restores(host: &SystemdHost, snapshot: &Path) {
 
 #[test]
 fn systemd_restore_points_unit_at_restored_dir() {
-    let directory = Directory::new("systemd");
+    let directory = TestDirectory::new("systemd");
     let host = SystemdHost::new(directory.path(), "host");
     host.etcdctl(&["put", "early", "1"]);
     let snapshot = directory.path().join("etcd.db");
@@ -585,7 +588,7 @@ fn systemd_restore_points_unit_at_restored_dir() {
     );
 
     // If the unit fails to start after a restore, the printed commands roll it back.
-    let etcd = our_program("etcd").display().to_string();
+    let etcd = mainstay_binary("etcd").display().to_string();
     let broken_unit =
         unit.replace(&format!("ExecStart={etcd}"), &format!("ExecStart={etcd} --no-such-flag"));
     fs::write(host.root.join(UNIT_PATH), broken_unit).expect("write the file");
@@ -608,7 +611,7 @@ fn systemd_restore_points_unit_at_restored_dir() {
 
 #[test]
 fn etcd_processes_script_filters_by_listen_url() {
-    let directory = Directory::new("processes");
+    let directory = TestDirectory::new("processes");
     let hosts = [SystemdHost::new(directory.path(), "a"), SystemdHost::new(directory.path(), "b")];
     let list_processes = |args: &[&str]| {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/etcd-processes.sh");

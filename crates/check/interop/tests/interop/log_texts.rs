@@ -1,21 +1,21 @@
 //! Checks that Mainstay logs the upstream messages that alerts and runbooks search for.
 
-use mainstay_interop::cluster::{Cluster, Implementation, Plan};
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 use pb::alarm_request::AlarmAction;
 
-fn wait_for_log(cluster: &Cluster, index: usize, message: &str) {
+fn wait_for_log(cluster: &ProcessCluster, index: usize, message: &str) {
     until(message, || cluster.nodes[index].log().contains(message));
 }
 
 #[test]
 fn elections_alarms_and_slow_reads_log_upstream_messages() {
-    let plan =
-        Plan::new("log-texts", &[Implementation::Ours; 2]).flag("--quota-backend-bytes=1000000");
+    let plan = ClusterSpec::new("log-texts", &[Implementation::Mainstay; 2])
+        .flag("--quota-backend-bytes=1000000");
     let Some(mut cluster) = plan.start() else { return };
 
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let follower = 1 - leader;
     let leader_id = cluster.nodes[leader].id;
     wait_for_log(&cluster, leader, &format!("{leader_id:x} is starting a new election at term "));
@@ -49,12 +49,12 @@ fn elections_alarms_and_slow_reads_log_upstream_messages() {
     wait_for_log(&cluster, follower, "alarm disarmed");
 
     // On a busy machine, the leader may have changed in the meantime.
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     cluster.nodes[1 - leader].pause();
     wait_for_log(&cluster, leader, "stepped down to follower since quorum is not active");
 
     let endpoint = cluster.nodes[leader].endpoint();
-    let mut command = crate::patient::etcdctl(mainstay_interop::our_program("etcdctl"));
+    let mut command = crate::patient::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
     command.args(["--endpoints", &endpoint, "get", "k"]);
     let _pending_read = mainstay_interop::InteractiveProcess::start(&mut command);
     wait_for_log(&cluster, leader, "waiting for ReadIndex response took too long, retrying");

@@ -12,8 +12,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use mainstay_interop::cluster::{Cluster, Implementation, Plan};
-use mainstay_interop::{Directory, Kind, Start, our_program};
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
 use mainstay_testing::until;
 use serde_json::Value;
 
@@ -31,10 +31,10 @@ fn resource_usage_stays_flat_under_kube_apiserver_load() {
         .map_or(3, |text| text.parse().expect("a number of minutes"));
     let duration = Duration::from_secs(60 * minutes);
 
-    let directory = Directory::new("long-run-archive");
+    let directory = TestDirectory::new("long-run-archive");
     let archive_dir = directory.path().join("archive");
     let archive_url = format!("file://{}", archive_dir.display());
-    let plan = Plan::new("long-run", &[Implementation::Ours; 3])
+    let plan = ClusterSpec::new("long-run", &[Implementation::Mainstay; 3])
         .flag(&format!("--archive-url={archive_url}"))
         .flag("--archive-retention=15m")
         .flag("--snapshot-count=10000");
@@ -84,7 +84,7 @@ impl Drop for SetOnDrop<'_> {
 
 /// The first member is never killed, because a restart would hide a leak.
 fn sample_and_inject_faults(
-    cluster: &mut Cluster,
+    cluster: &mut ProcessCluster,
     recorder: &mut samples::SampleRecorder,
     duration: Duration,
 ) {
@@ -103,13 +103,13 @@ fn sample_and_inject_faults(
         if (sample / SAMPLES_PER_FAULT).is_multiple_of(2) {
             // Alternate between the second and third member, whichever role they currently have.
             let victim = 1 + kills % 2;
-            leader_kills += usize::from(cluster.leader() == victim);
+            leader_kills += usize::from(cluster.wait_for_leader() == victim);
             cluster.nodes[victim].kill();
             std::thread::sleep(duration / SAMPLE_COUNT / 2);
             cluster.restart(victim);
             kills += 1;
         } else {
-            let next_leader = (cluster.leader() + 1) % 3;
+            let next_leader = (cluster.wait_for_leader() + 1) % 3;
             cluster.move_leader(next_leader);
             transfers += 1;
         }
@@ -121,7 +121,7 @@ fn sample_and_inject_faults(
 /// Verifies and restores the archive, and checks that the result has the same keys as the cluster.
 fn check_restore(endpoint: &str, archive_url: &str, directory: &Path) {
     let etcdctl = |args: &[&str]| {
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.args(args).current_dir(directory).output().expect("etcdctl runs")
     };
     let get_all_keys = |endpoint: &str| -> Value {
@@ -141,12 +141,12 @@ fn check_restore(endpoint: &str, archive_url: &str, directory: &Path) {
     assert!(verify_output.status.success(), "{verify_output:?}");
     eprint!("{}", String::from_utf8_lossy(&verify_output.stdout));
 
-    let mut restore_command = std::process::Command::new(our_program("etcdutl"));
+    let mut restore_command = std::process::Command::new(mainstay_binary("etcdutl"));
     restore_command.args(["snapshot", "restore", "latest.db", "--data-dir", "restored.etcd"]);
     let restore_output = restore_command.current_dir(directory).output().expect("etcdutl runs");
     assert!(restore_output.status.success(), "{restore_output:?}");
 
-    let member = Start::new(Kind::Ours, &directory.join("restored.etcd"))
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.join("restored.etcd"))
         .run()
         .expect("the Mainstay binary exists");
     assert!(get_all_keys(&member.endpoint())["kvs"] == expected["kvs"], "the restored keys differ");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use mainstay_client::Client;
-use mainstay_interop::Member;
+use mainstay_interop::StandaloneMember;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb;
 
@@ -22,8 +22,7 @@ pub(crate) struct MemberState {
     /// The current revision.
     pub(crate) revision: i64,
     /// Revision of the latest compaction, or -1 if there was none.
-    // RENAME compacted=compact_revision
-    pub(crate) compacted: i64,
+    pub(crate) compact_revision: i64,
     /// All key-value pairs at a sample of revisions, including the current one.
     pub(crate) rows: BTreeMap<i64, Vec<mvccpb::KeyValue>>,
     /// The granted TTL in seconds and the sorted keys of every lease, by lease ID.
@@ -48,8 +47,9 @@ impl MemberState {
             report.push_str(&line);
         };
 
-        let summarize =
-            |state: &MemberState| (state.revision, state.compacted, state.cluster_version.clone());
+        let summarize = |state: &MemberState| {
+            (state.revision, state.compact_revision, state.cluster_version.clone())
+        };
         if summarize(self) != summarize(other) {
             add_difference("revision, compaction, version", &summarize(self), &summarize(other));
         }
@@ -95,7 +95,7 @@ impl fmt::Display for MemberState {
             f,
             "revision {}, compacted {}, {} leases, {} alarms, {} hashes",
             self.revision,
-            self.compacted,
+            self.compact_revision,
             self.leases.len(),
             self.alarms.len(),
             self.hashes.len()
@@ -108,7 +108,7 @@ async fn connect(endpoint: &str) -> anyhow::Result<Client> {
 }
 
 /// Reads the state with many separate requests, so nothing may write to the member meanwhile.
-pub(crate) async fn read_state(member: &Member) -> anyhow::Result<MemberState> {
+pub(crate) async fn read_state(member: &StandaloneMember) -> anyhow::Result<MemberState> {
     let client = connect(&member.endpoint()).await?;
     query_state(&client, &member.http_get("/version")?).await.map_err(anyhow::Error::from)
 }
@@ -139,7 +139,7 @@ async fn query_state(client: &Client, version_json: &str) -> Result<MemberState,
     let version: serde_json::Value = serde_json::from_str(version_json).unwrap_or_default();
     Ok(MemberState {
         revision,
-        compacted: compact_revision,
+        compact_revision,
         rows,
         leases: read_leases(client).await?,
         members: client.cluster().member_list(member_list_request).await?.into_inner().members,
@@ -196,7 +196,6 @@ pub(crate) async fn raise_alarm(endpoint: &str) -> anyhow::Result<()> {
 }
 
 /// Disarms the NOSPACE alarm of the member at `endpoint`. Succeeds even if it is not active.
-// RENAME lower_alarm=disarm_alarm
-pub(crate) async fn lower_alarm(endpoint: &str) -> anyhow::Result<()> {
+pub(crate) async fn disarm_alarm(endpoint: &str) -> anyhow::Result<()> {
     set_alarm(endpoint, pb::alarm_request::AlarmAction::Deactivate).await
 }

@@ -4,7 +4,7 @@
 mod heavy;
 
 use mainstay_client::Client;
-use mainstay_interop::{Directory, Kind, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::patient;
@@ -23,9 +23,9 @@ fn peak_rss_mib(pid: u32) -> u64 {
 
 #[tokio::test]
 async fn member_stays_within_gomemlimit_during_large_puts_and_restart() {
-    let directory = Directory::new("memory-limit");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
-        .variable("GOMEMLIMIT", &format!("{LIMIT_MIB}MiB"));
+    let directory = TestDirectory::new("memory-limit");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .env("GOMEMLIMIT", &format!("{LIMIT_MIB}MiB"));
     let member = start.run().expect("the Mainstay binary exists");
     let client = Client::connect(&member.endpoint(), &patient::options())
         .await

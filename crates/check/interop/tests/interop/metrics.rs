@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_interop::{Directory, Kind, RealProgram, Start, real_program};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary};
 
 use crate::patient;
 
@@ -63,10 +63,10 @@ fn parse_families(text: &str) -> MetricFamilies {
 }
 
 /// Starts a member, sends it a variety of requests, and returns its metrics.
-fn collect_metrics(kind: Kind) -> Option<MetricFamilies> {
-    let directory = Directory::new("metrics");
-    let etcdctl = real_program(RealProgram::Etcdctl)?;
-    let member = Start::new(kind, &directory.path().join("m.etcd")).run()?;
+fn collect_metrics(kind: EtcdKind) -> Option<MetricFamilies> {
+    let directory = TestDirectory::new("metrics");
+    let etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl)?;
+    let member = LaunchSpec::new(kind, &directory.path().join("m.etcd")).run()?;
     let snapshot_path = directory.path().join("saved.db");
     let snapshot_arg = snapshot_path.to_str().expect("the path is UTF-8");
 
@@ -103,7 +103,9 @@ fn is_listed(name: &str, list: &[(&str, &str)]) -> bool {
 
 #[test]
 fn metric_names_types_and_labels_match_upstream() {
-    let [Some(upstream), Some(mainstay)] = [Kind::Real, Kind::Ours].map(collect_metrics) else {
+    let [Some(upstream), Some(mainstay)] =
+        [EtcdKind::Upstream, EtcdKind::Mainstay].map(collect_metrics)
+    else {
         return;
     };
 

@@ -5,11 +5,11 @@ use crate::third_party;
 use std::fs;
 use std::process::Command;
 
-use mainstay_interop::{Kind, tool};
+use mainstay_interop::{EtcdKind, find_tool};
 
-fn run_node_client_tests(kind: Kind) {
-    let Some(node) = tool("node") else { return };
-    let Some(npm) = tool("npm") else { return };
+fn run_node_client_tests(kind: EtcdKind) {
+    let Some(node) = find_tool("node") else { return };
+    let Some(npm) = find_tool("npm") else { return };
     let source_dir = third_party::source_dir("node");
     let directory = third_party::install_dir("node");
     let pins_file = source_dir.join("package.json");
@@ -34,11 +34,11 @@ fn run_node_client_tests(kind: Kind) {
 
 #[test]
 fn node_client_tests_pass_against_mainstay() {
-    run_node_client_tests(Kind::Ours);
+    run_node_client_tests(EtcdKind::Mainstay);
 }
 
 #[test]
 #[ignore = "soak: only validates the client tests against upstream etcd"]
 fn node_client_tests_pass_against_upstream() {
-    run_node_client_tests(Kind::Real);
+    run_node_client_tests(EtcdKind::Upstream);
 }

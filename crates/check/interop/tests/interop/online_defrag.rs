@@ -8,7 +8,7 @@ use crate::member_state::read_state;
 use crate::patient;
 use anyhow::bail;
 use mainstay_client::Client;
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -103,8 +103,8 @@ async fn count_live_keys(endpoint: &str) -> anyhow::Result<i64> {
 
 #[test]
 fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
-    let directory = Directory::new("space");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("space");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let mainstay_start = start.clone().flag("--initial-cluster-version=3.5");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("the runtime starts");
@@ -112,7 +112,7 @@ fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
         result.unwrap_or_else(|error| panic!("{step}: {error}"));
     };
     let db_path = start.data_dir.join("member/snap/db");
-    let start_member = || -> Member { mainstay_start.run().expect("Mainstay is built") };
+    let start_member = || -> StandaloneMember { mainstay_start.run().expect("Mainstay is built") };
 
     let mut member = start_member();
     assert_ok("prepare", runtime.block_on(fragment_database(&member.endpoint())));
@@ -148,7 +148,7 @@ fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
 
     let mainstay_state = runtime.block_on(read_state(&member)).expect("the state is readable");
     member.stop();
-    let Some(upstream) = start.with_kind(Kind::Real).run() else { return };
+    let Some(upstream) = start.with_kind(EtcdKind::Upstream).run() else { return };
     let upstream_state = runtime.block_on(read_state(&upstream)).expect("the state is readable");
     assert_eq!(upstream_state.differences(&mainstay_state), "");
     upstream.stop();

@@ -10,9 +10,12 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_client::Client;
-use mainstay_interop::patient::PATIENT_ELECTIONS;
+use mainstay_interop::patient::LONG_ELECTION_TIMEOUT_FLAG;
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{Directory, InteractiveProcess, Kubelet, free_ports, our_program, program};
+use mainstay_interop::{
+    FakeKubelet, InteractiveProcess, TestDirectory, free_ports, mainstay_binary,
+    write_executable_script,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 
@@ -51,7 +54,7 @@ struct ControlPlaneHost {
     client_port: u16,
     peer_port: u16,
     root: PathBuf,
-    kubelet: Kubelet,
+    kubelet: FakeKubelet,
     crictl: PathBuf,
 }
 
@@ -79,8 +82,8 @@ impl ControlPlaneHost {
             .expect("the file is writable");
         }
 
-        let kubelet = Kubelet::start(&root, &directory.join(format!("{name}.kubelet")));
-        let crictl = kubelet.crictl();
+        let kubelet = FakeKubelet::start(&root, &directory.join(format!("{name}.kubelet")));
+        let crictl = kubelet.write_fake_crictl();
         let (client_port, peer_port) = ports;
         let host = ControlPlaneHost {
             name: name.to_owned(),
@@ -125,7 +128,7 @@ impl ControlPlaneHost {
             .replace("https://192.0.2.10:2379", &self.client_url())
             .replace("https://192.0.2.10:2380", &self.peer_url())
             .replace("node-1", &self.name)
-            .replace("exec etcd", &format!("exec etcd {PATIENT_ELECTIONS}"))
+            .replace("exec etcd", &format!("exec etcd {LONG_ELECTION_TIMEOUT_FLAG}"))
     }
 
     /// Starts the host's member by writing etcd's static pod manifest and resources.
@@ -140,7 +143,7 @@ impl ControlPlaneHost {
             format!("--initial-advertise-peer-urls={}", self.peer_url()),
             format!("--initial-cluster={initial_cluster}"),
             format!("--initial-cluster-state={cluster_state}"),
-            PATIENT_ELECTIONS.to_owned(),
+            LONG_ELECTION_TIMEOUT_FLAG.to_owned(),
         ];
 
         let manifest = pod_manifest(&[
@@ -156,7 +159,7 @@ impl ControlPlaneHost {
     }
 
     fn etcdctl_command(&self) -> Command {
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.env("ETCDCTL_ENDPOINTS", self.client_url()).stdin(Stdio::null());
         command
     }
@@ -177,7 +180,7 @@ impl ControlPlaneHost {
         let mut command = Command::new("bash");
         command.arg(path).arg("--root").arg(&self.root).args(["--endpoint", &self.client_url()]);
         for (name, program) in
-            [("ETCDCTL", our_program("etcdctl")), ("ETCDUTL", our_program("etcdutl"))]
+            [("ETCDCTL", mainstay_binary("etcdctl")), ("ETCDUTL", mainstay_binary("etcdutl"))]
         {
             command.env(name, program);
         }
@@ -363,17 +366,19 @@ fn join_host(existing_host: &ControlPlaneHost, host: &ControlPlaneHost) {
     let add_process =
         InteractiveProcess::start(add_command.arg(format!("--peer-urls={}", host.peer_url())));
     let initial_cluster = loop {
-        if let Some(initial_cluster) = add_process.line().strip_prefix("ETCD_INITIAL_CLUSTER=") {
+        if let Some(initial_cluster) =
+            add_process.next_stdout_line().strip_prefix("ETCD_INITIAL_CLUSTER=")
+        {
             break initial_cluster.trim_matches('"').to_owned();
         }
     };
 
     host.start_etcd(&initial_cluster, "existing");
-    while !add_process.line().contains("promoted in cluster") {}
-    assert_eq!(add_process.end().0, Some(0));
+    while !add_process.next_stdout_line().contains("promoted in cluster") {}
+    assert_eq!(add_process.wait_for_exit().0, Some(0));
 }
 
-fn start_three_hosts(directory: &Directory) -> Vec<ControlPlaneHost> {
+fn start_three_hosts(directory: &TestDirectory) -> Vec<ControlPlaneHost> {
     let hosts: Vec<ControlPlaneHost> = (1..=3)
         .map(|n| ControlPlaneHost::new(directory.path(), &format!("n{n}"), free_ports()))
         .collect();
@@ -390,7 +395,7 @@ fn start_three_hosts(directory: &Directory) -> Vec<ControlPlaneHost> {
 
 #[test]
 fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
-    let directory = Directory::new("openshift");
+    let directory = TestDirectory::new("openshift");
     let hosts = start_three_hosts(&directory);
     let backup_dir = directory.path().join("backup");
 
@@ -466,7 +471,7 @@ fn cluster_restore_script_recovers_three_hosts_from_one_backup() {
 
 #[test]
 fn cluster_backup_script_leaves_no_files_on_failure() {
-    let directory = Directory::new("openshift-backup");
+    let directory = TestDirectory::new("openshift-backup");
     let host = ControlPlaneHost::start_single_host(directory.path());
     let backup_dir = directory.path().join("backup");
 
@@ -554,7 +559,7 @@ fn run_script_unprivileged(directory: &Path, name: &str, backup_dir: &Path) -> O
     // The unprivileged user may have no access to the build directory.
     let operator = directory.join("mainstay-operator");
     let mut copy = Command::new("install");
-    let status = copy.arg(our_program("mainstay-operator")).arg(operator).status();
+    let status = copy.arg(mainstay_binary("mainstay-operator")).arg(operator).status();
     assert!(status.expect("install runs").success());
 
     let mut command = Command::new("bash");
@@ -588,7 +593,7 @@ fn incomplete_tarball(host: &ControlPlaneHost, directory: &Path) -> Vec<u8> {
 #[test]
 #[expect(clippy::too_many_lines, reason = "the cases share one running host and its backup")]
 fn cluster_restore_script_changes_nothing_if_precondition_fails() {
-    let directory = Directory::new("openshift-refusals");
+    let directory = TestDirectory::new("openshift-refusals");
     let host = ControlPlaneHost::start_single_host(directory.path());
     let valid_backup = directory.path().join("good");
     assert!(host.backup(&valid_backup).status.success());
@@ -684,7 +689,8 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
         "no manifest of the restore-etcd pod",
     );
 
-    let failing_crictl = program(&directory.path().join("deaf"), "#!/bin/sh\nexit 1\n");
+    let failing_crictl =
+        write_executable_script(&directory.path().join("deaf"), "#!/bin/sh\nexit 1\n");
     let output = host
         .script_command("cluster-restore.sh")
         .arg(&valid_backup)
@@ -782,7 +788,7 @@ fn check_restore_with_unstoppable_container(host: &ControlPlaneHost, backup_dir:
 
 #[test]
 fn cluster_restore_script_can_be_undone_or_retried_after_partial_failure() {
-    let directory = Directory::new("openshift-half");
+    let directory = TestDirectory::new("openshift-half");
     let host = ControlPlaneHost::start_single_host(directory.path());
     let backup_dir = directory.path().join("backup");
     assert!(host.backup(&backup_dir).status.success());

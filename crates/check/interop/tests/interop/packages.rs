@@ -7,8 +7,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use mainstay_interop::{Directory, InteractiveProcess, free_ports, namespace, our_program};
-use mainstay_testing::{tool, until};
+use mainstay_interop::{
+    InteractiveProcess, TestDirectory, free_ports, mainstay_binary, unshare_command,
+};
+use mainstay_testing::{find_tool, until};
 
 fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
@@ -24,19 +26,19 @@ fn run_for_stdout(command: &mut Command) -> String {
 
 /// Runs `xtask KIND`, and returns the output directory, which contains the package and a directory
 /// with the binaries.
-fn build_package(directory: &Directory, kind: &str, options: &[&str]) -> PathBuf {
+fn build_package(directory: &TestDirectory, kind: &str, options: &[&str]) -> PathBuf {
     build_package_with_umask(directory, kind, options, "022")
 }
 
 fn build_package_with_umask(
-    directory: &Directory,
+    directory: &TestDirectory,
     kind: &str,
     options: &[&str],
     umask: &str,
 ) -> PathBuf {
     let output_dir = directory.path().join("made");
     let mut xtask = Command::new("sh");
-    xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(our_program("xtask"));
+    xtask.args(["-c", r#"umask "$0"; exec "$@""#, umask]).arg(mainstay_binary("xtask"));
     xtask.current_dir(repository_root()).arg(kind);
     xtask.arg("--profile=dev").arg("--to").arg(&output_dir).args(options);
     run_for_stdout(&mut xtask);
@@ -102,13 +104,13 @@ const CLUSTER_SCRIPT: &str = r#"
 #[test]
 #[ignore = "soak"]
 fn static_binaries_form_cluster_by_hostname_in_empty_chroot() {
-    let Some(_) = tool("busybox").and(tool("python3")) else { return };
-    let directory = Directory::new("static");
+    let Some(_) = find_tool("busybox").and(find_tool("python3")) else { return };
+    let directory = TestDirectory::new("static");
     let root = directory.path().join("root");
     fs::rename(find_single_entry(&build_package(&directory, "programs", &[]), Path::is_dir), &root)
         .expect("the rename succeeds");
 
-    let namespaced_command = || namespace(&["--user", "--map-root-user", "--net"]);
+    let namespaced_command = || unshare_command(&["--user", "--map-root-user", "--net"]);
     for program in ["etcd", "etcdctl", "etcdutl", "mainstay-operator"] {
         let has_symbols = |name: &str| {
             run_for_stdout(Command::new("readelf").arg("-S").arg(root.join(name)))
@@ -128,8 +130,8 @@ fn static_binaries_form_cluster_by_hostname_in_empty_chroot() {
 #[ignore = "soak"]
 #[expect(clippy::too_many_lines, reason = "the checks share one image build")]
 fn container_image_matches_deploy_manifests_and_serves_requests() {
-    let Some(_) = tool("busybox") else { return };
-    let directory = Directory::new("image");
+    let Some(_) = find_tool("busybox") else { return };
+    let directory = TestDirectory::new("image");
     let image = directory.path().join("image");
     unpack(
         &find_single_entry(&build_package(&directory, "image", &["--root", "/"]), Path::is_file),
@@ -177,7 +179,7 @@ fn container_image_matches_deploy_manifests_and_serves_requests() {
     let (client_port, peer_port) = free_ports();
     fs::write(root.join("etc/hosts"), "127.0.0.1 etcd.test\n").expect("the file is writable");
     let namespaced_command = || {
-        let mut command = namespace(&["--user", "--map-root-user"])?;
+        let mut command = unshare_command(&["--user", "--map-root-user"])?;
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin");
         command.arg("--root").arg(&root).arg("--wd=/");
         Some(command)
@@ -244,8 +246,8 @@ fn unpack_package(output_dir: &Path, name: &str) -> (PathBuf, PathBuf) {
 #[test]
 #[ignore = "soak"]
 fn debian_packages_contain_expected_files_with_valid_checksums() {
-    let Some(_) = tool("dpkg-deb") else { return };
-    let directory = Directory::new("deb");
+    let Some(_) = find_tool("dpkg-deb") else { return };
+    let directory = TestDirectory::new("deb");
     let output_dir = build_package(&directory, "deb", &[]);
     let (control_dir, root) = unpack_package(&output_dir, "etcd-client");
     run_for_stdout(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
@@ -290,10 +292,10 @@ fn debian_packages_contain_expected_files_with_valid_checksums() {
 #[test]
 #[ignore = "soak"]
 fn release_matches_upstream_layout_and_is_reproducible() {
-    let Some(_) = tool("busybox").and(tool("dpkg-deb")) else { return };
+    let Some(_) = find_tool("busybox").and(find_tool("dpkg-deb")) else { return };
     let arch = run_for_stdout(Command::new("dpkg").arg("--print-architecture"));
     let options = ["--root=/", "--repository=example.org/team", "--arch", arch.trim()];
-    let directories = [Directory::new("release"), Directory::new("release-again")];
+    let directories = [TestDirectory::new("release"), TestDirectory::new("release-again")];
     let [release, second_release] = [(0, "022"), (1, "027")].map(|(n, umask)| {
         build_package_with_umask(&directories[n], "release", &options, umask).join("release")
     });
@@ -333,7 +335,7 @@ fn release_matches_upstream_layout_and_is_reproducible() {
     assert!(has_component("glibc") && has_component("rustls") && !has_component("proptest"));
 
     let chart = release.join(format!("etcd-{}.tgz", env!("CARGO_PKG_VERSION")));
-    let Some(helm) = crate::chart::helm_program() else { return };
+    let Some(helm) = crate::chart::find_helm() else { return };
     let rendered_chart = run_for_stdout(Command::new(helm).args(["template", "etcd"]).arg(chart));
     let tag = format!("{}-mainstay{}", mainstay_types::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
     assert!(rendered_chart.contains(&format!("example.org/team/etcd:{tag}")), "{rendered_chart}");

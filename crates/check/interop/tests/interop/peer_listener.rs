@@ -1,11 +1,11 @@
 //! Compares the responses of the peer listener's non-Raft endpoints with etcd 3.5.16. Both servers
 //! use the same ports, so that they derive the same member and cluster IDs.
 
-use mainstay_interop::{Directory, Kind, Start, free_ports};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports};
 use mainstay_testing::http;
 
 /// Method, path, additional headers, body.
-type TestRequest = (&'static str, &'static str, http::Headers<'static>, &'static [u8]);
+type TestRequest = (&'static str, &'static str, http::HttpHeaderPairs<'static>, &'static [u8]);
 
 const REQUESTS: &[TestRequest] = &[
     ("GET", "/members", &[], b""),
@@ -68,9 +68,9 @@ fn send_request(port: u16, request: &TestRequest, member_id: &str) -> TestRespon
     TestResponse { status: response.status, headers, body: response.text() }
 }
 
-fn collect_responses(kind: Kind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
-    let directory = Directory::new("peer-face");
-    let mut start = Start::new(kind, &directory.path().join("m.etcd"));
+fn collect_responses(kind: EtcdKind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
+    let directory = TestDirectory::new("peer-face");
+    let mut start = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
     start.ports = ports;
     let member = start.run()?;
 
@@ -88,8 +88,8 @@ fn collect_responses(kind: Kind, ports: (u16, u16)) -> Option<Vec<TestResponse>>
 #[test]
 fn peer_listener_responses_match_upstream() {
     let ports = free_ports();
-    let Some(upstream) = collect_responses(Kind::Real, ports) else { return };
-    let mainstay = collect_responses(Kind::Ours, ports).expect("Mainstay is built");
+    let Some(upstream) = collect_responses(EtcdKind::Upstream, ports) else { return };
+    let mainstay = collect_responses(EtcdKind::Mainstay, ports).expect("Mainstay is built");
 
     let mut mismatches = Vec::new();
     for ((request, upstream), mainstay) in REQUESTS.iter().zip(&upstream).zip(&mainstay) {

@@ -4,10 +4,10 @@
 use crate::third_party;
 use std::process::Command;
 
-use mainstay_interop::{Kind, tool};
+use mainstay_interop::{EtcdKind, find_tool};
 
-fn run_python_client_tests(kind: Kind, flags: &[&str], module: &str, expected_summary: &str) {
-    let Some(python) = tool("python3") else { return };
+fn run_python_client_tests(kind: EtcdKind, flags: &[&str], module: &str, expected_summary: &str) {
+    let Some(python) = find_tool("python3") else { return };
     let source_dir = third_party::source_dir("python");
     let directory = third_party::install_dir("python");
     let pins_file = source_dir.join("requirements.txt");
@@ -33,18 +33,18 @@ fn run_python_client_tests(kind: Kind, flags: &[&str], module: &str, expected_su
 
 #[test]
 fn python_v3_client_tests_pass_against_mainstay() {
-    run_python_client_tests(Kind::Ours, &[], "test_etcd3", "Ran 15 tests");
+    run_python_client_tests(EtcdKind::Mainstay, &[], "test_etcd3", "Ran 15 tests");
 }
 
 #[test]
 #[ignore = "soak: only validates the client tests against upstream etcd"]
 fn python_v3_client_tests_pass_against_upstream() {
-    run_python_client_tests(Kind::Real, &[], "test_etcd3", "Ran 15 tests");
+    run_python_client_tests(EtcdKind::Upstream, &[], "test_etcd3", "Ran 15 tests");
 }
 
 #[test]
 fn python_v2_client_tests_pass_against_mainstay_and_upstream() {
-    for kind in [Kind::Ours, Kind::Real] {
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
         run_python_client_tests(kind, &["--enable-v2"], "test_etcd2", "Ran 6 tests");
     }
 }

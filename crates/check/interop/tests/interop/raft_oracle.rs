@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use mainstay_testing::tool;
+use mainstay_testing::find_tool;
 
 use crate::third_party;
 
@@ -13,7 +13,7 @@ use crate::third_party;
 #[ignore = "soak: builds the published crate"]
 fn mainstay_raft_matches_published_raft_crate() {
     // The published crate's build script needs protoc.
-    if tool("protoc").is_none() {
+    if find_tool("protoc").is_none() {
         return;
     }
 

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mainstay_env_os::OsDisk;
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
-use mainstay_member_runtime::damage_marker::{Damage, marker_path, write_marker};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, ProcessCluster};
+use mainstay_member_runtime::damage_marker::{RecordedDamage, marker_path, write_marker};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{ClusterId, MemberId};
 
@@ -62,7 +62,7 @@ fn write_damage_marker(dir: &Path) {
     let (cluster, member) = read_wal_owner(dir);
     let file = db_path(dir).display().to_string();
     let description = "a page whose checksum is another".to_owned();
-    let damage = Damage { cluster, member, file, offset: 8192, what: description };
+    let damage = RecordedDamage { cluster, member, file, offset: 8192, description };
     write_marker(&OsDisk, &marker_path(&dir.join("member")), &damage)
         .expect("the file is writable");
 }
@@ -93,7 +93,7 @@ fn damage_log(dir: &Path, zeroed_len: usize) {
         let end = mainstay_wal::used_len(bytes) - 1;
         match zeroed_len {
             0 => {
-                let offset = last_byte_of_a_record(bytes, end / 2);
+                let offset = find_last_record_byte(bytes, end / 2);
                 bytes[offset] ^= 4;
             }
             len => bytes[end / 2 / len * len..][..len].fill(0),
@@ -103,8 +103,7 @@ fn damage_log(dir: &Path, zeroed_len: usize) {
 
 /// Returns the offset of the last data byte of the first WAL record that ends after `min_offset`.
 /// This skips the record's padding to eight bytes, where a change would not count as damage.
-// RENAME last_byte_of_a_record=find_last_record_byte
-pub(crate) fn last_byte_of_a_record(segment: &[u8], min_offset: usize) -> usize {
+pub(crate) fn find_last_record_byte(segment: &[u8], min_offset: usize) -> usize {
     let mut offset = 0;
     loop {
         let length_field =
@@ -121,14 +120,15 @@ pub(crate) fn last_byte_of_a_record(segment: &[u8], min_offset: usize) -> usize 
 }
 
 fn read_wal_owner(dir: &Path) -> (ClusterId, MemberId) {
-    let owner = mainstay_wal::owner(&OsDisk, &dir.join("member/wal")).expect("the WAL is readable");
+    let owner =
+        mainstay_wal::read_owner(&OsDisk, &dir.join("member/wal")).expect("the WAL is readable");
     (owner.cluster, owner.member)
 }
 
 /// Stops a member, damages its directory while the others continue, and starts it again.
 fn check_db_repair(
-    cluster: &mut Cluster,
-    load: &Load,
+    cluster: &mut ProcessCluster,
+    load: &ClusterLoad,
     n: usize,
     description: &str,
     damage: impl FnOnce(&Path),
@@ -136,8 +136,8 @@ fn check_db_repair(
     eprintln!("member {}: {description}", n + 1);
     load.allow_failures(n);
     cluster.stop(n);
-    damage(cluster.nodes[n].dir());
-    load.wait_for(cluster, 150);
+    damage(cluster.nodes[n].data_dir());
+    load.wait_for_writes(cluster, 150);
 
     cluster.restart(n);
     let log = cluster.nodes[n].log();
@@ -146,14 +146,14 @@ fn check_db_repair(
     assert!(metrics.contains("\nmainstay_databases_refetched_total 1\n"), "{description}");
 
     load.forbid_failures(n);
-    load.wait_for_member(cluster, n, 30);
+    load.wait_for_writes_via(cluster, n, 30);
 }
 
 /// Like [`check_db_repair`], but for WAL damage. Returns whether the member also had to fetch a
 /// peer's database.
 fn check_log_repair(
-    cluster: &mut Cluster,
-    load: &Load,
+    cluster: &mut ProcessCluster,
+    load: &ClusterLoad,
     n: usize,
     description: &str,
     damage: impl FnOnce(&Path),
@@ -161,14 +161,14 @@ fn check_log_repair(
     eprintln!("member {}: {description}", n + 1);
     load.allow_failures(n);
     cluster.stop(n);
-    damage(cluster.nodes[n].dir());
-    load.wait_for(cluster, 60);
+    damage(cluster.nodes[n].data_dir());
+    load.wait_for_writes(cluster, 60);
 
     cluster.restart(n);
     let log = cluster.nodes[n].log();
     assert!(log.contains(WAL_REPLACED_MESSAGE), "{description}:\n{}", cluster.nodes[n].log_tail());
     load.forbid_failures(n);
-    load.wait_for_member(cluster, n, 30);
+    load.wait_for_writes_via(cluster, n, 30);
 
     // The new WAL must be valid at the next startup.
     load.allow_failures(n);
@@ -179,39 +179,39 @@ fn check_log_repair(
         "{description}: the WAL was replaced again"
     );
     load.forbid_failures(n);
-    load.wait_for_member(cluster, n, 30);
+    load.wait_for_writes_via(cluster, n, 30);
     log.contains(DB_REPLACED_MESSAGE)
 }
 
-fn find_follower(cluster: &mut Cluster) -> usize {
-    let leader = cluster.leader();
+fn find_follower(cluster: &mut ProcessCluster) -> usize {
+    let leader = cluster.wait_for_leader();
     (0..cluster.nodes.len())
-        .find(|n| *n != leader && cluster.nodes[*n].runs())
+        .find(|n| *n != leader && cluster.nodes[*n].is_running())
         .expect("a follower is running")
 }
 
 #[test]
 fn damaged_missing_or_outdated_database_is_repaired_from_peer() {
-    let plan = Plan::new("repair", &[Implementation::Ours; 3]).short_logs();
+    let plan = ClusterSpec::new("repair", &[Implementation::Mainstay; 3]).with_short_logs();
     let Some(mut cluster) = plan.start() else { return };
-    let load = Load::start(21, &mut cluster, true);
-    load.wait_for(&mut cluster, 150);
+    let load = ClusterLoad::start(21, &mut cluster, true);
+    load.wait_for_writes(&mut cluster, 150);
 
     let n = find_follower(&mut cluster);
     let old_db = cluster.directory().join("old.db");
     load.allow_failures(n);
     cluster.stop(n);
-    fs::copy(db_path(cluster.nodes[n].dir()), &old_db).expect("the file is copied");
+    fs::copy(db_path(cluster.nodes[n].data_dir()), &old_db).expect("the file is copied");
     cluster.restart(n);
     load.forbid_failures(n);
 
     // The copy counts as outdated only once the WAL has recorded a newer snapshot.
     let applied_at_copy = cluster
         .eventually("the member reports its status", |cluster| cluster.status(n).ok())
-        .applied;
-    load.wait_for_member(&mut cluster, n, 150);
+        .applied_index;
+    load.wait_for_writes_via(&mut cluster, n, 150);
     cluster.eventually("the WAL has a snapshot newer than the copy", |cluster| {
-        let wal_dir = cluster.nodes[n].dir().join("member/wal");
+        let wal_dir = cluster.nodes[n].data_dir().join("member/wal");
         let marks = mainstay_wal::valid_snapshots(&OsDisk, &wal_dir).ok()?;
         marks.iter().any(|mark| mark.index.0 > applied_at_copy).then_some(())
     });
@@ -234,33 +234,34 @@ fn damaged_missing_or_outdated_database_is_repaired_from_peer() {
     {
         let n = find_follower(&mut cluster);
         check_db_repair(&mut cluster, &load, n, description, damage);
-        let broken_db = cluster.nodes[n].dir().join("member/snap/db.broken");
+        let broken_db = cluster.nodes[n].data_dir().join("member/snap/db.broken");
         assert!(
             description == "no db" || broken_db.exists(),
             "{description}: db.broken is missing"
         );
-        let marker = marker_path(&cluster.nodes[n].dir().join("member"));
+        let marker = marker_path(&cluster.nodes[n].data_dir().join("member"));
         assert!(!marker.exists(), "{description}: the damage marker was not removed");
     }
 
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     check_db_repair(&mut cluster, &load, leader, "the leader's db is gone", delete_db);
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}", report.line());
+    eprintln!("{}", report.summary_line());
 }
 
 #[test]
 fn member_recovers_from_damage_in_middle_of_wal() {
-    let Some(mut cluster) = Plan::new("repair-log", &[Implementation::Ours; 3]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("repair-log", &[Implementation::Mainstay; 3]).start()
+    else {
         return;
     };
-    let load = Load::start(25, &mut cluster, false);
-    load.wait_for(&mut cluster, 200);
+    let load = ClusterLoad::start(25, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 200);
 
     for (description, zeroed_len) in [("a bit of the log", 0), ("a sector of the log", 512)] {
         let n = find_follower(&mut cluster);
         // The member must have applied the entry in the middle of its log.
-        load.wait_for_member(&mut cluster, n, 30);
+        load.wait_for_writes_via(&mut cluster, n, 30);
         let has_fetched_db = check_log_repair(&mut cluster, &load, n, description, |dir| {
             damage_log(dir, zeroed_len)
         });
@@ -280,36 +281,37 @@ fn member_recovers_from_damage_in_middle_of_wal() {
         damage_log_and_delete_db
     ));
 
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     check_log_repair(&mut cluster, &load, leader, "the leader's log", |dir| damage_log(dir, 0));
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}", report.line());
+    eprintln!("{}", report.summary_line());
 }
 
 /// Losing the tail of the WAL may lose votes. The peers know the highest term in which the member
 /// may have voted, and elect a leader without it. After that, it takes part in elections again.
 #[test]
 fn member_recovers_from_damaged_wal_tail_and_votes_again() {
-    let Some(mut cluster) = Plan::new("repair-end", &[Implementation::Ours; 3]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("repair-end", &[Implementation::Mainstay; 3]).start()
+    else {
         return;
     };
-    let load = Load::start(26, &mut cluster, false);
-    load.wait_for(&mut cluster, 100);
+    let load = ClusterLoad::start(26, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 100);
 
     for (description, is_leader) in [("a follower's", false), ("the leader's", true)] {
-        let n = if is_leader { cluster.leader() } else { find_follower(&mut cluster) };
+        let n = if is_leader { cluster.wait_for_leader() } else { find_follower(&mut cluster) };
         eprintln!("member {}: {description} log has lost its end", n + 1);
         load.allow_failures(n);
         cluster.stop(n);
-        damage_log_end(cluster.nodes[n].dir());
-        load.wait_for(&mut cluster, 60);
+        damage_log_end(cluster.nodes[n].data_dir());
+        load.wait_for_writes(&mut cluster, 60);
 
         cluster.restart(n);
         let log = cluster.nodes[n].log();
         let expected_message = "the damaged log was restarted; the leader sends the lost entries";
         assert!(log.contains(expected_message), "{description}:\n{}", cluster.nodes[n].log_tail());
         load.forbid_failures(n);
-        load.wait_for_member(&mut cluster, n, 30);
+        load.wait_for_writes_via(&mut cluster, n, 30);
 
         let log = cluster.nodes[n].log();
         let first_election = log
@@ -323,27 +325,27 @@ fn member_recovers_from_damaged_wal_tail_and_votes_again() {
         );
 
         // A later election may choose the repaired member.
-        if cluster.leader() == n {
+        if cluster.wait_for_leader() == n {
             cluster.move_leader((n + 1) % 3);
         }
         // Without the leader, the remaining two members need each other's votes.
-        let leader = cluster.leader();
+        let leader = cluster.wait_for_leader();
         load.allow_failures(leader);
         cluster.stop(leader);
-        load.wait_for(&mut cluster, 30);
+        load.wait_for_writes(&mut cluster, 30);
         cluster.restart(leader);
         load.forbid_failures(leader);
-        load.wait_for_member(&mut cluster, leader, 30);
+        load.wait_for_writes_via(&mut cluster, leader, 30);
     }
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}", report.line());
+    eprintln!("{}", report.summary_line());
 }
 
 /// Starts a member whose startup must fail, and returns the log line with the reason.
-fn expect_startup_failure(cluster: &mut Cluster, n: usize, flags: &[String]) -> String {
+fn expect_startup_failure(cluster: &mut ProcessCluster, n: usize, flags: &[String]) -> String {
     cluster.spawn(n, flags);
-    let status = cluster.wait_ended(n);
+    let status = cluster.wait_for_exit(n);
     assert!(!status.success());
     let log = cluster.nodes[n].log();
     let error = log.lines().rev().find(|line| line.contains("failed to start etcd"));
@@ -352,17 +354,19 @@ fn expect_startup_failure(cluster: &mut Cluster, n: usize, flags: &[String]) -> 
 
 #[test]
 fn startup_fails_with_advice_if_no_peer_can_send_database() {
-    let plan =
-        Plan::new("repair-not", &[Implementation::Ours, Implementation::Go, Implementation::Go]);
+    let plan = ClusterSpec::new(
+        "repair-not",
+        &[Implementation::Mainstay, Implementation::Upstream, Implementation::Upstream],
+    );
     let Some(mut cluster) = plan.start() else { return };
-    let load = Load::start(22, &mut cluster, false);
-    load.wait_for(&mut cluster, 100);
+    let load = ClusterLoad::start(22, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 100);
 
     load.allow_failures(0);
     cluster.stop(0);
     let db_backup = cluster.directory().join("sound.db");
-    fs::copy(db_path(cluster.nodes[0].dir()), &db_backup).expect("the file is copied");
-    delete_db(cluster.nodes[0].dir());
+    fs::copy(db_path(cluster.nodes[0].data_dir()), &db_backup).expect("the file is copied");
+    delete_db(cluster.nodes[0].data_dir());
 
     let error_line = expect_startup_failure(&mut cluster, 0, &[]);
     assert!(
@@ -375,23 +379,23 @@ fn startup_fails_with_advice_if_no_peer_can_send_database() {
     assert!(error_line.contains("--repair-from-peers is false"), "{error_line}");
 
     // With its database put back, the member starts normally.
-    fs::copy(&db_backup, db_path(cluster.nodes[0].dir())).expect("the file is copied");
+    fs::copy(&db_backup, db_path(cluster.nodes[0].data_dir())).expect("the file is copied");
     cluster.restart(0);
     load.forbid_failures(0);
-    load.wait_for_member(&mut cluster, 0, 30);
+    load.wait_for_writes_via(&mut cluster, 0, 30);
     load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
 }
 
 #[test]
 fn database_is_repaired_from_mainstay_follower_under_upstream_leader() {
-    let plan = Plan::new(
+    let plan = ClusterSpec::new(
         "repair-mixed",
-        &[Implementation::Go, Implementation::Ours, Implementation::Ours],
+        &[Implementation::Upstream, Implementation::Mainstay, Implementation::Mainstay],
     )
-    .short_logs();
+    .with_short_logs();
     let Some(mut cluster) = plan.start() else { return };
-    let load = Load::start(23, &mut cluster, false);
-    load.wait_for(&mut cluster, 150);
+    let load = ClusterLoad::start(23, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 150);
 
     cluster.move_leader(0);
     check_db_repair(&mut cluster, &load, 1, "missing database", delete_db);
@@ -403,13 +407,14 @@ fn database_is_repaired_from_mainstay_follower_under_upstream_leader() {
 /// the repair.
 #[test]
 fn database_is_repaired_from_last_running_peer_without_quorum() {
-    let Some(mut cluster) = Plan::new("repair-two", &[Implementation::Ours; 3]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("repair-two", &[Implementation::Mainstay; 3]).start()
+    else {
         return;
     };
-    let load = Load::start(24, &mut cluster, false);
-    load.wait_for(&mut cluster, 100);
+    let load = ClusterLoad::start(24, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 100);
 
-    let leader = cluster.leader();
+    let leader = cluster.wait_for_leader();
     let followers: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
     for n in 0..3 {
         load.allow_failures(n);
@@ -418,7 +423,7 @@ fn database_is_repaired_from_last_running_peer_without_quorum() {
         cluster.stop(*n);
     }
 
-    delete_db(cluster.nodes[followers[0]].dir());
+    delete_db(cluster.nodes[followers[0]].data_dir());
     cluster.restart(followers[0]);
     assert!(cluster.nodes[followers[0]].log().contains(DB_REPLACED_MESSAGE));
 
@@ -426,7 +431,7 @@ fn database_is_repaired_from_last_running_peer_without_quorum() {
     for n in 0..3 {
         load.forbid_failures(n);
     }
-    load.wait_for(&mut cluster, 50);
+    load.wait_for_writes(&mut cluster, 50);
     load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
 }
 
@@ -434,11 +439,12 @@ fn database_is_repaired_from_last_running_peer_without_quorum() {
 /// member.
 #[test]
 fn single_member_startup_fails_with_damaged_database_or_missing_wal() {
-    let Some(mut cluster) = Plan::new("repair-lone", &[Implementation::Ours]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("repair-lone", &[Implementation::Mainstay]).start()
+    else {
         return;
     };
     cluster.stop(0);
-    let dir = cluster.nodes[0].dir().to_owned();
+    let dir = cluster.nodes[0].data_dir().to_owned();
     let db_backup = cluster.directory().join("sound.db");
     let wal_dir = dir.join("member/wal");
     fs::copy(db_path(&dir), &db_backup).expect("the file is copied");
@@ -455,7 +461,7 @@ fn single_member_startup_fails_with_damaged_database_or_missing_wal() {
     // The WAL directory is missing, is empty, or contains only a temporary file.
     let wal_backup = cluster.directory().join("wal");
     fs::rename(&wal_dir, &wal_backup).expect("the rename succeeds");
-    let assert_missing_wal_error = |cluster: &mut Cluster, flags: &[String]| {
+    let assert_missing_wal_error = |cluster: &mut ProcessCluster, flags: &[String]| {
         let error_line = expect_startup_failure(cluster, 0, flags);
         assert!(error_line.contains("has no log"), "{error_line}");
     };

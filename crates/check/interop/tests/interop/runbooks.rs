@@ -3,18 +3,18 @@
 use std::path::Path;
 use std::process::Command;
 
-use mainstay_interop::{Directory, Kind, Start, free_ports, our_program};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, free_ports, mainstay_binary};
 
-use crate::ctl::{Session, step};
+use crate::ctl::{EtcdctlSession, step};
 
 /// Old scripts set `ETCDCTL_API` and often read stderr, so the variable must not cause a warning.
 #[test]
 fn etcdctl_defrag_accepts_data_dir_of_stopped_member() {
-    let directory = Directory::new("runbook");
+    let directory = TestDirectory::new("runbook");
     let data_dir = directory.path().join("m.etcd");
-    Start::new(Kind::Ours, &data_dir).run().expect("Mainstay is built").stop();
+    LaunchSpec::new(EtcdKind::Mainstay, &data_dir).run().expect("Mainstay is built").stop();
 
-    let mut command = Command::new(our_program("etcdctl"));
+    let mut command = Command::new(mainstay_binary("etcdctl"));
     command.args(["defrag", "--data-dir"]).arg(&data_dir).env("ETCDCTL_API", "3");
     let output = command.output().expect("Mainstay is built");
 
@@ -26,20 +26,22 @@ fn etcdctl_defrag_accepts_data_dir_of_stopped_member() {
 
 #[test]
 fn endpoint_status_prints_empty_error_list_for_healthy_member() {
-    let session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports());
+    let session =
+        EtcdctlSession::new(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, free_ports());
     let mut session = session.expect("Mainstay is built");
-    let output = session.step(&step("endpoint status -w fields"));
-    assert!(output.out.contains("\"Errors\" : []\n"), "{}", output.out);
+    let output = session.run_step(&step("endpoint status -w fields"));
+    assert!(output.stdout.contains("\"Errors\" : []\n"), "{}", output.stdout);
 }
 
 /// Docker treats the quotes in an `--env-file` as part of the value.
 #[test]
 fn etcdctl_accepts_quoted_endpoints() {
-    let session = Session::new(&our_program("etcdctl"), Kind::Ours, free_ports());
+    let session =
+        EtcdctlSession::new(&mainstay_binary("etcdctl"), EtcdKind::Mainstay, free_ports());
     let mut session = session.expect("Mainstay is built");
     let quoted_flag = format!("--endpoints=\"http://127.0.0.1:{}\"", session.port());
-    let output = session.step(&step(&format!("get a {quoted_flag}")));
-    assert_eq!((output.code, output.err.as_str()), (Some(0), ""));
+    let output = session.run_step(&step(&format!("get a {quoted_flag}")));
+    assert_eq!((output.code, output.stderr.as_str()), (Some(0), ""));
 }
 
 #[test]

@@ -4,11 +4,11 @@
 use crate::third_party;
 use std::process::Command;
 
-use mainstay_interop::{Kind, tool};
+use mainstay_interop::{EtcdKind, find_tool};
 
-fn run_rust_client_tests(kind: Kind) {
+fn run_rust_client_tests(kind: EtcdKind) {
     // The client's build script needs protoc.
-    if tool("protoc").is_none() {
+    if find_tool("protoc").is_none() {
         return;
     }
 
@@ -34,11 +34,11 @@ fn run_rust_client_tests(kind: Kind) {
 #[test]
 #[ignore = "soak: builds the client and its dependencies"]
 fn rust_client_tests_pass_against_mainstay() {
-    run_rust_client_tests(Kind::Ours);
+    run_rust_client_tests(EtcdKind::Mainstay);
 }
 
 #[test]
 #[ignore = "soak: only validates the client tests against upstream etcd"]
 fn rust_client_tests_pass_against_upstream() {
-    run_rust_client_tests(Kind::Real);
+    run_rust_client_tests(EtcdKind::Upstream);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
 use mainstay_client::Client;
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, until};
 use pb::request_op::Request as Op;
@@ -16,7 +16,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::patient;
 
-async fn connect(member: &Member) -> Client {
+async fn connect(member: &StandaloneMember) -> Client {
     Client::connect(&member.endpoint(), &patient::options()).await.expect("the member is listening")
 }
 
@@ -53,8 +53,7 @@ async fn grant_lease(client: &Client, id: i64) -> i64 {
     id
 }
 
-// RENAME all_keys=all_keys_request
-pub(crate) fn all_keys() -> pb::RangeRequest {
+pub(crate) fn all_keys_request() -> pb::RangeRequest {
     pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
 }
 
@@ -66,7 +65,7 @@ async fn range(client: &Client, request: pb::RangeRequest) -> pb::RangeResponse 
 async fn range_in_txn(client: &Client, request: pb::RangeRequest) -> pb::RangeResponse {
     let response = client
         .kv()
-        .txn(txn(vec![Op::RequestRange(request)]))
+        .txn(txn_request(vec![Op::RequestRange(request)]))
         .await
         .expect("the range succeeds")
         .into_inner();
@@ -102,9 +101,10 @@ async fn compact(client: &Client, revision: i64) {
 
 #[tokio::test]
 async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_compaction() {
-    let directory = Directory::new("pieces");
-    let member =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("Mainstay is built");
+    let directory = TestDirectory::new("pieces");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .run()
+        .expect("Mainstay is built");
     let client = connect(&member).await;
     put_keys(&client, 0..8_000, 4_000, grant_lease(&client, -7).await).await;
     let delete_revision = delete_range(&client, "k0000100", "k0000200").await;
@@ -112,7 +112,7 @@ async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_comp
     for (revision, limit) in
         [(0, 0), (0, 7_000), (delete_revision - 1, 0), (delete_revision - 9, 6_000)]
     {
-        let request = pb::RangeRequest { revision, limit, ..all_keys() };
+        let request = pb::RangeRequest { revision, limit, ..all_keys_request() };
         assert!(
             range(&client, request.clone()).await == range_in_txn(&client, request).await,
             "{revision} {limit}"
@@ -120,8 +120,13 @@ async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_comp
     }
 
     for (sort_order, sort_target, limit) in [(2, 0, 0), (2, 3, 7_000), (0, 2, 7_000), (1, 1, 9)] {
-        let request =
-            pb::RangeRequest { sort_order, sort_target, limit, min_mod_revision: 4, ..all_keys() };
+        let request = pb::RangeRequest {
+            sort_order,
+            sort_target,
+            limit,
+            min_mod_revision: 4,
+            ..all_keys_request()
+        };
         let chunked_response = range(&client, request.clone()).await;
         let txn_response = range_in_txn(&client, request).await;
         assert!(chunked_response == txn_response, "{sort_order} {sort_target} {limit}");
@@ -129,19 +134,21 @@ async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_comp
 
     // With a limit, a sorted range discards surplus keys during the scan.
     for (sort_order, sort_target) in [(2, 0), (2, 3), (1, 2)] {
-        let unlimited_request = pb::RangeRequest { sort_order, sort_target, ..all_keys() };
+        let unlimited_request = pb::RangeRequest { sort_order, sort_target, ..all_keys_request() };
         let first_page =
             range(&client, pb::RangeRequest { limit: 200, ..unlimited_request.clone() }).await;
         assert!(
             first_page.more && first_page.kvs == range(&client, unlimited_request).await.kvs[..200]
         );
     }
-    let expected = range_in_txn(&client, all_keys()).await;
+    let expected = range_in_txn(&client, all_keys_request()).await;
 
     // The JSON gateway returns the same response both ways, too.
     let post_json = |path: &str, body: &str| {
-        let client =
-            mainstay_testing::http::Client::tcp(&member.endpoint().replace("http://", ""), TIMEOUT);
+        let client = mainstay_testing::http::TestHttpClient::tcp(
+            &member.endpoint().replace("http://", ""),
+            TIMEOUT,
+        );
         let response =
             client.request_once("POST", path, &[], body.as_bytes()).expect("the member responds");
         serde_json::from_str::<serde_json::Value>(&response.text()).expect("valid JSON")
@@ -181,8 +188,8 @@ async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_comp
 /// The ranges exceed the memory budget. One that has started must never wait for a later one.
 #[tokio::test]
 async fn ranges_exceeding_memory_budget_can_be_read_in_request_order() {
-    let directory = Directory::new("lists-in-order");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("lists-in-order");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.flag("--limits=memory-bytes=256MiB").run().expect("Mainstay is built");
     put_keys(&connect(&member).await, 0..4_000, 4_000, 0).await;
 
@@ -196,8 +203,8 @@ async fn ranges_exceeding_memory_budget_can_be_read_in_request_order() {
 /// The ranges fill the memory budget, so their unsent parts cannot be buffered after compaction.
 #[tokio::test]
 async fn slow_but_steady_range_reader_survives_compaction() {
-    let directory = Directory::new("steady-lists");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("steady-lists");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member =
         start.flag("--limits=stall-seconds=1,memory-bytes=1GiB").run().expect("Mainstay is built");
     let client = connect(&member).await;
@@ -231,9 +238,10 @@ async fn slow_but_steady_range_reader_survives_compaction() {
 
 #[tokio::test]
 async fn shutdown_waits_for_slow_range_reader_and_keeps_renewing_leases() {
-    let directory = Directory::new("list-at-stop");
-    let member =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("Mainstay is built");
+    let directory = TestDirectory::new("list-at-stop");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .run()
+        .expect("Mainstay is built");
     let client = connect(&member).await;
     put_keys(&client, 0..4_000, 4_000, 0).await;
 
@@ -272,16 +280,15 @@ async fn shutdown_waits_for_slow_range_reader_and_keeps_renewing_leases() {
     shutdown.await.expect("the member stops");
 }
 
-// RENAME txn=txn_request
-pub(crate) fn txn(ops: Vec<Op>) -> pb::TxnRequest {
+pub(crate) fn txn_request(ops: Vec<Op>) -> pb::TxnRequest {
     let success = ops.into_iter().map(|op| pb::RequestOp { request: Some(op) }).collect();
     pb::TxnRequest { success, ..Default::default() }
 }
 
 #[tokio::test]
 async fn write_with_response_exceeding_memory_limit_is_rejected_before_execution() {
-    let directory = Directory::new("large-responses");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("large-responses");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.flag("--limits=memory-bytes=64MiB").run().expect("Mainstay is built");
     let client = connect(&member).await;
     put_keys(&client, 0..8_000, 4_000, 0).await;
@@ -304,17 +311,18 @@ async fn write_with_response_exceeding_memory_limit_is_rejected_before_execution
 
     let delete_all =
         pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
-    let nested_delete = Op::RequestTxn(txn(vec![Op::RequestDeleteRange(delete_all.clone())]));
+    let nested_delete =
+        Op::RequestTxn(txn_request(vec![Op::RequestDeleteRange(delete_all.clone())]));
     for error in [
         client.kv().delete_range(delete_all).await.err(),
-        client.kv().txn(txn(vec![nested_delete])).await.err(),
-        client.kv().txn(txn(vec![Op::RequestRange(all_keys())])).await.err(),
+        client.kv().txn(txn_request(vec![nested_delete])).await.err(),
+        client.kv().txn(txn_request(vec![Op::RequestRange(all_keys_request())])).await.err(),
     ] {
         assert!(error.expect("the request is rejected").message().contains("limit of 67 MB"));
     }
-    assert_eq!(range(&client, all_keys()).await.kvs.len(), 8_000);
+    assert_eq!(range(&client, all_keys_request()).await.kvs.len(), 8_000);
     assert_eq!(
-        range_in_txn(&client, pb::RangeRequest { limit: 1, sort_order: 2, ..all_keys() })
+        range_in_txn(&client, pb::RangeRequest { limit: 1, sort_order: 2, ..all_keys_request() })
             .await
             .kvs
             .len(),
@@ -333,8 +341,8 @@ async fn write_with_response_exceeding_memory_limit_is_rejected_before_execution
 /// Calls wait while unread responses hold the memory, and `etcdctl doctor` names the client.
 #[tokio::test]
 async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
-    let directory = Directory::new("response-budget");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("response-budget");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start
         .flag("--limits=memory-bytes=256MiB,stall-seconds=999")
         .run()
@@ -353,7 +361,7 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
         pb::PutRequest { value: vec![1; 1_000_000].into(), ..put_request("medium".into()) };
     client.kv().put(large_value_put).await.expect("the put succeeds");
 
-    let keys_only_range = pb::RangeRequest { keys_only: true, ..all_keys() };
+    let keys_only_range = pb::RangeRequest { keys_only: true, ..all_keys_request() };
     let calls = [
         ("KV/Range", keys_only_range.encode_to_vec()),
         (
@@ -361,7 +369,7 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
             pb::RangeRequest { key: "medium".into(), ..Default::default() }.encode_to_vec(),
         ),
         ("KV/RangeStream", keys_only_range.encode_to_vec()),
-        ("KV/Txn", txn(vec![Op::RequestRange(keys_only_range)]).encode_to_vec()),
+        ("KV/Txn", txn_request(vec![Op::RequestRange(keys_only_range)]).encode_to_vec()),
     ];
     let wait_for_blocked_calls = async |should_be_blocked: bool| {
         let deadline = tokio::time::Instant::now() + TIMEOUT;
@@ -374,10 +382,10 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
     };
 
     for (method, request) in calls {
-        let unread_responses = begin_calls(&member.endpoint(), method, &request, 200).await;
+        let unread_responses = start_grpc_calls(&member.endpoint(), method, &request, 200).await;
         wait_for_blocked_calls(true).await;
 
-        let mut doctor = patient::etcdctl(mainstay_interop::our_program("etcdctl"));
+        let mut doctor = patient::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
         let output = doctor
             .args(["doctor", "--endpoints", &member.endpoint()])
             .output()
@@ -392,8 +400,8 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
 
 #[tokio::test]
 async fn watch_creation_is_rejected_at_memory_limit() {
-    let directory = Directory::new("watcher-bytes");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("watcher-bytes");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.flag("--limits=memory-bytes=32MiB").run().expect("Mainstay is built");
 
     let create_request = |key_len| {
@@ -435,8 +443,8 @@ async fn watch_creation_is_rejected_at_memory_limit() {
 #[tokio::test]
 async fn auth_bytes_and_alarm_count_limits_are_enforced() {
     use pb::alarm_request::AlarmAction;
-    let directory = Directory::new("auth-bytes");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("auth-bytes");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member = start.flag("--limits=auth-bytes=8KiB,alarms=1").run().expect("Mainstay is built");
     let client = connect(&member).await;
     let mut auth = client.auth();
@@ -489,8 +497,9 @@ async fn auth_bytes_and_alarm_count_limits_are_enforced() {
 /// Unread responses fill the budget. Another watcher waits until their client is disconnected.
 #[tokio::test]
 async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() {
-    let directory = Directory::new("watch-responses");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--enable-v2");
+    let directory = TestDirectory::new("watch-responses");
+    let start =
+        LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd")).flag("--enable-v2");
     let start = start.flag("--limits=memory-bytes=96MiB,stall-seconds=1");
     let member = start.run().expect("Mainstay is built");
     for n in 0..8 {
@@ -526,9 +535,13 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
             let events_before = count_sent_events();
             unread_streams.push(match protocol {
                 "gRPC" => {
-                    let mut calls =
-                        begin_calls(&member.endpoint(), "Watch/Watch", &request.encode_to_vec(), 1)
-                            .await;
+                    let mut calls = start_grpc_calls(
+                        &member.endpoint(),
+                        "Watch/Watch",
+                        &request.encode_to_vec(),
+                        1,
+                    )
+                    .await;
                     Box::new(calls.remove(0).await.expect("the watch is created"))
                 }
                 "JSON" => {
@@ -561,18 +574,22 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
     }
 }
 
-fn read_metric(member: &Member, name: &str) -> u64 {
+fn read_metric(member: &StandaloneMember, name: &str) -> u64 {
     let metrics = member.http_get("/metrics").expect("the member serves metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)).expect(name);
     value.trim().parse().expect("a count")
 }
 
-fn read_refusal_count(member: &Member, limit: &str) -> u64 {
+fn read_refusal_count(member: &StandaloneMember, limit: &str) -> u64 {
     read_metric(member, &format!("mainstay_refusals_total{{reason=\"{limit}\"}}"))
 }
 
 /// Sends an HTTP/1 request, and reads one byte of the response.
-async fn start_http_request(member: &Member, request_line: &str, body: &str) -> TcpStream {
+async fn start_http_request(
+    member: &StandaloneMember,
+    request_line: &str,
+    body: &str,
+) -> TcpStream {
     let head = "host: m\r\ncontent-type: application/x-www-form-urlencoded\r\ncontent-length";
     start_raw_request(
         member,
@@ -582,7 +599,7 @@ async fn start_http_request(member: &Member, request_line: &str, body: &str) -> 
 }
 
 /// Opens a websocket for watches, and sends a message of at most 125 bytes.
-async fn start_websocket_watch(member: &Member, message: &str) -> TcpStream {
+async fn start_websocket_watch(member: &StandaloneMember, message: &str) -> TcpStream {
     let head = "GET /v3/watch HTTP/1.1\r\nhost: m\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
         sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
     let mut socket = start_raw_request(member, head).await;
@@ -595,7 +612,7 @@ async fn start_websocket_watch(member: &Member, message: &str) -> TcpStream {
     socket
 }
 
-async fn start_raw_request(member: &Member, request: &str) -> TcpStream {
+async fn start_raw_request(member: &StandaloneMember, request: &str) -> TcpStream {
     let address = member.endpoint().replace("http://", "");
     let mut socket = TcpStream::connect(address).await.expect("the member is listening");
     socket.write_all(request.as_bytes()).await.expect("the request is sent");
@@ -604,14 +621,17 @@ async fn start_raw_request(member: &Member, request: &str) -> TcpStream {
 }
 
 /// Requests all keys `count` times on one connection, without reading the responses.
-async fn start_full_ranges(member: &Member, count: usize) -> Vec<h2::client::ResponseFuture> {
-    begin_calls(&member.endpoint(), "KV/Range", &all_keys().encode_to_vec(), count).await
+async fn start_full_ranges(
+    member: &StandaloneMember,
+    count: usize,
+) -> Vec<h2::client::ResponseFuture> {
+    start_grpc_calls(&member.endpoint(), "KV/Range", &all_keys_request().encode_to_vec(), count)
+        .await
 }
 
 /// Starts `count` gRPC calls of a method such as `KV/Range` on one raw HTTP/2 connection, so that
 /// the caller controls when the responses are read.
-// RENAME begin_calls=start_grpc_calls
-pub(crate) async fn begin_calls(
+pub(crate) async fn start_grpc_calls(
     endpoint: &str,
     method: &str,
     request: &[u8],
@@ -655,7 +675,10 @@ async fn read_range_response(mut body: h2::RecvStream) -> pb::RangeResponse {
 }
 
 /// Returns all keys (without the response header), and the number of keys attached to `lease`.
-async fn read_keys_and_leased_count(member: &Member, lease: i64) -> (pb::RangeResponse, usize) {
+async fn read_keys_and_leased_count(
+    member: &StandaloneMember,
+    lease: i64,
+) -> (pb::RangeResponse, usize) {
     let client = connect(member).await;
     let request = pb::LeaseTimeToLiveRequest { id: lease, keys: true };
     let leased_keys = client
@@ -665,13 +688,16 @@ async fn read_keys_and_leased_count(member: &Member, lease: i64) -> (pb::RangeRe
         .expect("the lease exists")
         .into_inner()
         .keys;
-    (pb::RangeResponse { header: None, ..range(&client, all_keys()).await }, leased_keys.len())
+    (
+        pb::RangeResponse { header: None, ..range(&client, all_keys_request()).await },
+        leased_keys.len(),
+    )
 }
 
 #[tokio::test]
 async fn startup_loads_index_checkpoint_unless_upstream_modified_database() {
-    let directory = Directory::new("index-checkpoint");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+    let directory = TestDirectory::new("index-checkpoint");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let mainstay_start = start.clone().flag("--initial-cluster-version=3.5");
     let member = mainstay_start.run().expect("Mainstay is built");
     let client = connect(&member).await;
@@ -687,7 +713,7 @@ async fn startup_loads_index_checkpoint_unless_upstream_modified_database() {
     put_keys(&client, 400..700, 5, lease).await;
     delete_range(&client, "k0000030", "k0000040").await;
     let expected_state = read_keys_and_leased_count(&member, lease).await;
-    let keys_only_range = pb::RangeRequest { keys_only: true, ..all_keys() };
+    let keys_only_range = pb::RangeRequest { keys_only: true, ..all_keys_request() };
     assert!(
         range(&client, keys_only_range.clone()).await
             == range_in_txn(&client, keys_only_range).await
@@ -699,7 +725,7 @@ async fn startup_loads_index_checkpoint_unless_upstream_modified_database() {
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
     member.stop();
 
-    let Some(member) = start.with_kind(Kind::Real).run() else { return };
+    let Some(member) = start.with_kind(EtcdKind::Upstream).run() else { return };
     delete_range(&connect(&member).await, "k0000050", "k0000060").await;
     let expected_state = read_keys_and_leased_count(&member, lease).await;
     member.stop();

@@ -8,8 +8,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use mainstay_interop::secrets::{Outputs, base64};
-use mainstay_interop::{Directory, Kind, Member, Start, our_program};
+use mainstay_interop::secrets::{CapturedOutputs, base64};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary};
 use mainstay_testing::{TIMEOUT, http};
 use serde_json::json;
 
@@ -27,14 +27,14 @@ const UNKNOWN_USER: &str = "canary-name-of-nobody";
 
 /// Returns the names of the outputs that contain `secret`. [`SECRET_VALUE`] is allowed in HTTP
 /// responses, because an error may quote an invalid value back to its sender.
-fn find_leaks(outputs: &Outputs, secret: &str) -> Vec<String> {
+fn find_leaks(outputs: &CapturedOutputs, secret: &str) -> Vec<String> {
     let mut sources = outputs.find(secret);
     sources.retain(|source| secret != SECRET_VALUE || !source.starts_with("response to"));
     sources
 }
 
 /// Sends a raw request, and returns the raw response, so that every byte of it is searched.
-fn send_raw_request(member: &Member, request: &str) -> Vec<u8> {
+fn send_raw_request(member: &StandaloneMember, request: &str) -> Vec<u8> {
     let mut socket = TcpStream::connect(member.endpoint()).expect("the member is listening");
     let expects_close = request.contains("Connection: close");
     let timeout = if expects_close { TIMEOUT } else { Duration::from_secs(2) };
@@ -47,7 +47,7 @@ fn send_raw_request(member: &Member, request: &str) -> Vec<u8> {
     response
 }
 
-fn post(member: &Member, path: &str, headers: &str, body: &str) -> Vec<u8> {
+fn post(member: &StandaloneMember, path: &str, headers: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     send_raw_request(
         member,
@@ -58,7 +58,7 @@ fn post(member: &Member, path: &str, headers: &str, body: &str) -> Vec<u8> {
     )
 }
 
-fn post_ok(member: &Member, path: &str, token: &str, body: &serde_json::Value) -> String {
+fn post_ok(member: &StandaloneMember, path: &str, token: &str, body: &serde_json::Value) -> String {
     let headers = if token.is_empty() { vec![] } else { vec![("Authorization", token)] };
     let body = body.to_string();
     let response = http::request(&member.endpoint(), "POST", path, &headers, body.as_bytes());
@@ -73,7 +73,7 @@ fn extract_token(response: &str) -> String {
 }
 
 /// Creates users and enables authentication. Returns the tokens of root and alice.
-fn set_up_auth(member: &Member) -> [String; 2] {
+fn set_up_auth(member: &StandaloneMember) -> [String; 2] {
     for (name, password) in [("root", ROOT_PASSWORD), ("alice", ALICE_PASSWORD)] {
         post_ok(member, "/v3/auth/user/add", "", &json!({"name": name, "password": password}));
     }
@@ -88,9 +88,9 @@ fn set_up_auth(member: &Member) -> [String; 2] {
 /// Sends valid, invalid and malformed requests over HTTP.
 #[expect(clippy::too_many_lines, reason = "mostly a table of requests")]
 fn send_secrets_over_http(
-    member: &Member,
+    member: &StandaloneMember,
     [root_token, alice_token]: &[String; 2],
-    outputs: &mut Outputs,
+    outputs: &mut CapturedOutputs,
 ) {
     let value = base64(SECRET_VALUE.as_bytes());
     let put_body = json!({"key": "a2V5", "value": value}).to_string();
@@ -178,9 +178,9 @@ fn send_secrets_over_http(
 
 /// Sends requests over gRPC with etcdctl, whose output is searched, too.
 fn send_secrets_with_etcdctl(
-    member: &Member,
+    member: &StandaloneMember,
     [root_token, _]: &[String; 2],
-    outputs: &mut Outputs,
+    outputs: &mut CapturedOutputs,
 ) {
     let user_flag = |name: &str, password: &str| format!("--user={name}:{password}");
     let root_flag = user_flag("root", ROOT_PASSWORD);
@@ -201,7 +201,7 @@ fn send_secrets_with_etcdctl(
         (&format!("--auth-jwt-token={FORGED_TOKEN}"), "get key"),
         (&format!("--auth-jwt-token={root_token}"), "get missing"),
     ] {
-        let output = patient::etcdctl(our_program("etcdctl"))
+        let output = patient::etcdctl(mainstay_binary("etcdctl"))
             .arg(format!("--endpoints={}", member.endpoint()))
             .arg(credentials_flag)
             .args(line.split(' '))
@@ -230,7 +230,7 @@ const DIAGNOSTIC_PATHS: &[&str] = &[
     "/config/local/log",
 ];
 
-fn collect_files(directory: &Path, outputs: &mut Outputs) {
+fn collect_files(directory: &Path, outputs: &mut CapturedOutputs) {
     for entry in fs::read_dir(directory).expect("the directory is readable").flatten() {
         let path = entry.path();
         if path.is_dir() {
@@ -244,10 +244,10 @@ fn collect_files(directory: &Path, outputs: &mut Outputs) {
     }
 }
 
-fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &Directory) {
+fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &TestDirectory) {
     let data_dir = directory.path().join(format!("{mode}.etcd"));
     let audit_log_path = directory.path().join(format!("{mode}.audit"));
-    let start = Start::new(Kind::Ours, &data_dir)
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &data_dir)
         .flag("--bcrypt-cost=4")
         .flag(auth_token_flag)
         .flag("--log-level=debug")
@@ -259,7 +259,7 @@ fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &Directory) {
     let member = start.run().expect("Mainstay is built");
     let tokens = set_up_auth(&member);
 
-    let mut outputs = Outputs::default();
+    let mut outputs = CapturedOutputs::default();
     send_secrets_over_http(&member, &tokens, &mut outputs);
     send_secrets_with_etcdctl(&member, &tokens, &mut outputs);
     for page in DIAGNOSTIC_PATHS {
@@ -297,7 +297,7 @@ fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &Directory) {
         "{mode}: nothing was searched: {sources_with_name:?}"
     );
 
-    let mut stored_files = Outputs::default();
+    let mut stored_files = CapturedOutputs::default();
     collect_files(&data_dir, &mut stored_files);
     for secret in [ROOT_PASSWORD, ALICE_PASSWORD, NEW_PASSWORD, WRONG_PASSWORD, JWT_SECRET] {
         assert_eq!(
@@ -314,13 +314,13 @@ fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &Directory) {
 
 #[test]
 fn secrets_do_not_leak_with_simple_tokens() {
-    let directory = Directory::new("canary-simple");
+    let directory = TestDirectory::new("canary-simple");
     check_no_leaks("simple", "--auth-token=simple", &directory);
 }
 
 #[test]
 fn secrets_do_not_leak_with_jwt_tokens() {
-    let directory = Directory::new("canary-jwt");
+    let directory = TestDirectory::new("canary-jwt");
     let key = directory.path().join("key");
     fs::write(&key, JWT_SECRET).expect("the file is writable");
     let flag = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key.display());
@@ -330,14 +330,15 @@ fn secrets_do_not_leak_with_jwt_tokens() {
 /// Proves that the search finds a leak: etcd 3.5.16 writes tokens to its log.
 #[test]
 fn leak_search_finds_token_in_upstream_log() {
-    let directory = Directory::new("canary-real");
+    let directory = TestDirectory::new("canary-real");
     let data_dir = directory.path().join("real.etcd");
-    let Some(member) = Start::new(Kind::Real, &data_dir).flag("--bcrypt-cost=4").run() else {
+    let Some(member) = LaunchSpec::new(EtcdKind::Upstream, &data_dir).flag("--bcrypt-cost=4").run()
+    else {
         return;
     };
     set_up_auth(&member);
 
-    let mut outputs = Outputs::default();
+    let mut outputs = CapturedOutputs::default();
     post(&member, "/v3/kv/put", "Authorization: canary.token\r\n", r#"{"key":"YQ=="}"#);
     outputs.add("the log", member.log());
     member.stop();

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use mainstay_env_os::OsDisk;
-use mainstay_interop::{Directory, Kind, Member, Start, our_program};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary};
 use mainstay_testing::{TIMEOUT, http, until_some};
-use mainstay_wal::{Content, Wal, WalOptions};
+use mainstay_wal::{Wal, WalOptions, WalRecordContent};
 use serde_json::{Value, json};
 
 const KEY_COUNT: usize = 100;
@@ -75,26 +75,26 @@ const COMPLETE_LOG_CASES: &[DamageCase] = &[
 
 #[test]
 fn single_member_recovers_from_damage() {
-    check_all_cases(Kind::Ours);
+    check_all_cases(EtcdKind::Mainstay);
 }
 
 #[test]
 #[ignore = "soak: starts upstream etcd after each recovery"]
 fn single_member_recovers_damaged_upstream_data_dir() {
-    check_all_cases(Kind::Real);
+    check_all_cases(EtcdKind::Upstream);
 }
 
 /// The log of a restored member starts at index 1, but lacks the restored keys.
 #[test]
 fn restored_member_fails_to_start_without_database() {
-    let directory = Directory::new("restored-without-db");
-    let source = Start::new(Kind::Ours, &directory.path().join("source"));
+    let directory = TestDirectory::new("restored-without-db");
+    let source = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("source"));
     let member = source.run().expect("Mainstay is built");
     put_key(&member, 1);
     member.stop();
 
-    let start = Start::new(Kind::Ours, &directory.path().join("restored"));
-    let mut restore = Command::new(our_program("etcdutl"));
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("restored"));
+    let mut restore = Command::new(mainstay_binary("etcdutl"));
     restore.args(["snapshot", "restore", "--skip-hash-check"]).arg(db_path(&source.data_dir));
     let output = restore.arg("--data-dir").arg(&start.data_dir).output().expect("etcdutl runs");
     assert!(output.status.success(), "{output:?}");
@@ -107,10 +107,10 @@ fn restored_member_fails_to_start_without_database() {
     check_outcome(&start, RecoveryOutcome::Refused);
 }
 
-fn check_all_cases(writer_kind: Kind) {
-    let directory = Directory::new("single-member-damage");
+fn check_all_cases(writer_kind: EtcdKind) {
+    let directory = TestDirectory::new("single-member-damage");
     let intact_dir = directory.path().join("intact");
-    let start = Start::new(writer_kind, &intact_dir).flag("--snapshot-count=15");
+    let start = LaunchSpec::new(writer_kind, &intact_dir).flag("--snapshot-count=15");
     for keys in [1..=80, 81..=KEY_COUNT] {
         let Some(member) = start.run() else { return };
         for number in keys {
@@ -130,20 +130,20 @@ fn check_all_cases(writer_kind: Kind) {
         for (number, (description, damage, expected)) in cases.iter().enumerate() {
             eprintln!("{log_state} log, {description}");
             let data_dir = directory.path().join(format!("{log_state}-{number}"));
-            crate::etcdutl::copy(&intact_dir, &data_dir);
+            crate::etcdutl::copy_dir_recursively(&intact_dir, &data_dir);
             damage(&data_dir);
 
-            let start = Start { data_dir, ..start.with_kind(Kind::Ours) };
+            let start = LaunchSpec { data_dir, ..start.with_kind(EtcdKind::Mainstay) };
             let key_count = check_outcome(&start, *expected);
             // Unlike Mainstay and etcd 3.7, etcd 3.5 needs a `.snap` file for a purged log.
             let lacks_snap_file =
                 log_state == "purged" && list_files(&start.data_dir, "snap").is_empty();
-            if writer_kind == Kind::Real
+            if writer_kind == EtcdKind::Upstream
                 && *expected != RecoveryOutcome::Refused
                 && !lacks_snap_file
             {
                 let upstream =
-                    start.with_kind(Kind::Real).run().expect("upstream etcd is installed");
+                    start.with_kind(EtcdKind::Upstream).run().expect("upstream etcd is installed");
                 assert_eq!(count_keys(&upstream), key_count);
             }
             fs::remove_dir_all(&start.data_dir).expect("the copy exists");
@@ -155,10 +155,10 @@ fn check_all_cases(writer_kind: Kind) {
 }
 
 /// Starts the member, after a repair if necessary, and returns its number of keys.
-fn check_outcome(start: &Start, expected: RecoveryOutcome) -> usize {
+fn check_outcome(start: &LaunchSpec, expected: RecoveryOutcome) -> usize {
     if !matches!(expected, RecoveryOutcome::Starts | RecoveryOutcome::StartsWithWarning) {
         assert_startup_fails(start);
-        let mut repair = Command::new(our_program("etcdutl"));
+        let mut repair = Command::new(mainstay_binary("etcdutl"));
         repair.args(["repair", "--apply", "--data-dir"]).arg(&start.data_dir);
         let output = repair.output().expect("etcdutl runs");
         let report = String::from_utf8_lossy(&output.stdout);
@@ -188,10 +188,10 @@ fn check_outcome(start: &Start, expected: RecoveryOutcome) -> usize {
     key_count
 }
 
-fn assert_startup_fails(start: &Start) {
+fn assert_startup_fails(start: &LaunchSpec) {
     let mut command = start.command().expect("Mainstay is built");
     let mut child = command.stderr(std::process::Stdio::null()).spawn().expect("etcd runs");
-    let client = http::Client::tcp(&format!("127.0.0.1:{}", start.ports.0), TIMEOUT);
+    let client = http::TestHttpClient::tcp(&format!("127.0.0.1:{}", start.ports.0), TIMEOUT);
     let has_exited = until_some("an exit or a healthy member", || {
         if child.try_wait().expect("the child can be waited for").is_some() {
             return Some(true);
@@ -209,21 +209,21 @@ fn key(number: usize) -> String {
     format!("k/{number:04}")
 }
 
-fn post_json(member: &Member, path: &str, body: &Value) -> Value {
-    let client = http::Client::tcp(&member.endpoint(), TIMEOUT);
+fn post_json(member: &StandaloneMember, path: &str, body: &Value) -> Value {
+    let client = http::TestHttpClient::tcp(&member.endpoint(), TIMEOUT);
     let response = client.request("POST", path, &[], body.to_string().as_bytes());
     let response = response.expect("the member responds");
     assert_eq!(response.status, 200, "{}", response.text());
     serde_json::from_str(&response.text()).expect("valid JSON")
 }
 
-fn put_key(member: &Member, number: usize) {
+fn put_key(member: &StandaloneMember, number: usize) {
     let value = STANDARD.encode(key(number).repeat(60));
     post_json(member, "/v3/kv/put", &json!({"key": STANDARD.encode(key(number)), "value": value}));
 }
 
 /// Returns the number of keys that have the right value.
-fn count_keys(member: &Member) -> usize {
+fn count_keys(member: &StandaloneMember) -> usize {
     let range = json!({"key": STANDARD.encode("k/"), "range_end": STANDARD.encode("k0")});
     let response = post_json(member, "/v3/kv/range", &range);
     let decode = |field: &Value| {
@@ -236,8 +236,8 @@ fn count_keys(member: &Member) -> usize {
 /// Rewrites the log as four segments, the last of which has more than ten keys.
 fn split_log(dir: &Path) {
     let wal_dir = dir.join("member/wal");
-    let owner = mainstay_wal::owner(&OsDisk, &wal_dir).expect("the WAL is readable");
-    let name = mainstay_wal::segments(&OsDisk, &wal_dir).expect("the WAL is readable")[0];
+    let owner = mainstay_wal::read_owner(&OsDisk, &wal_dir).expect("the WAL is readable");
+    let name = mainstay_wal::list_segments(&OsDisk, &wal_dir).expect("the WAL is readable")[0];
     let new_dir = dir.join("member/split");
     let options = WalOptions { segment_bytes: 14_000, sync: false };
     let mut wal = Wal::create_with(Arc::new(OsDisk), &new_dir, owner, options).expect("a new log");
@@ -245,9 +245,9 @@ fn split_log(dir: &Path) {
     let result = mainstay_wal::read_raw(&OsDisk, &wal_dir, name, &mut |record| {
         let content = record.content().expect("an intact record");
         match content {
-            Content::Entry(entry) => wal.save(None, &[entry], false),
-            Content::State(hard_state) => wal.save(Some(&hard_state), &[], false),
-            Content::Snapshot(mark) if mark.index.0 > 0 => wal.save_snapshot(&mark),
+            WalRecordContent::Entry(entry) => wal.save(None, &[entry], false),
+            WalRecordContent::State(hard_state) => wal.save(Some(&hard_state), &[], false),
+            WalRecordContent::Snapshot(mark) if mark.index.0 > 0 => wal.save_snapshot(&mark),
             _ => Ok(()),
         }
     });

@@ -6,7 +6,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use mainstay_interop::{Directory, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::{
+    TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
+};
 use mainstay_testing::{until, until_some};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -18,12 +20,12 @@ struct SupervisedHosts {
     peer_port: u16,
     supervisor_flags: Vec<String>,
     member_flags: Vec<String>,
-    directory: Directory,
+    directory: TestDirectory,
 }
 
 impl SupervisedHosts {
     fn new(name: &str) -> SupervisedHosts {
-        let directory = Directory::new(name);
+        let directory = TestDirectory::new(name);
         let password_file = directory.path().join("password");
         fs::write(&password_file, "secret\n").expect("the file is writable");
 
@@ -51,8 +53,12 @@ impl SupervisedHosts {
     }
 
     fn start(&mut self, n: usize) {
-        let mut command = Command::new(our_program("mainstay-operator"));
-        command.arg("supervise").args(&self.supervisor_flags).arg("--").arg(our_program("etcd"));
+        let mut command = Command::new(mainstay_binary("mainstay-operator"));
+        command
+            .arg("supervise")
+            .args(&self.supervisor_flags)
+            .arg("--")
+            .arg(mainstay_binary("etcd"));
         self.spawn(n, command);
     }
 
@@ -123,7 +129,7 @@ impl SupervisedHosts {
     /// Retries an etcdctl command as root until it succeeds, and returns its output.
     fn run_etcdctl(&self, n: usize, line: &str) -> String {
         until_some(line, || {
-            let mut command = patient::etcdctl(our_program("etcdctl"));
+            let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
             command.args(["--user=root:secret", "--endpoints", &self.client_url(n)]);
             let output = command.args(line.split(' ')).output().expect("the command runs");
             output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
@@ -260,7 +266,7 @@ fn supervisor_on_empty_hosts_restores_existing_archive_only_with_flag() {
 
 #[test]
 fn supervisor_replaces_wiped_member_of_upstream_cluster() {
-    let Some(etcd) = real_program(RealProgram::Etcd) else { return };
+    let Some(etcd) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let mut hosts = SupervisedHosts::new("supervisor-mixed");
     for n in 0..3 {
         hosts.spawn(n, Command::new(&etcd));

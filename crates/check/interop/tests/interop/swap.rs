@@ -8,8 +8,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::member_state::{MemberState, lower_alarm, raise_alarm, read_state};
-use mainstay_interop::{Directory, Kind, Load, Member, Start, tool};
+use crate::member_state::{MemberState, disarm_alarm, raise_alarm, read_state};
+use mainstay_interop::{
+    DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, find_tool,
+};
 use mainstay_testing::gate_or_soak;
 
 /// Number of turns per directory in a soak run.
@@ -25,8 +27,8 @@ enum StopMode {
 }
 
 struct SwapFixture {
-    directory: Directory,
-    load: Load,
+    directory: TestDirectory,
+    load: DurabilityLoad,
     runtime: tokio::runtime::Runtime,
     gobolt: Option<PathBuf>,
     turn_number: usize,
@@ -39,9 +41,9 @@ impl SwapFixture {
     }
 
     /// Starts the given implementation on the directory, at cluster version 3.5.
-    fn start(start: &Start, kind: Kind) -> Member {
+    fn start(start: &LaunchSpec, kind: EtcdKind) -> StandaloneMember {
         let mut start = start.with_kind(kind).flag("--snapshot-count=100");
-        if kind == Kind::Ours {
+        if kind == EtcdKind::Mainstay {
             start = start.flag("--initial-cluster-version=3.5");
         }
         start.run().expect("the etcd binary exists")
@@ -49,7 +51,7 @@ impl SwapFixture {
 
     /// Writes to the member, then stops or kills it. For a clean shutdown, also verifies its data
     /// and returns its final state.
-    fn run_turn(&mut self, member: Member, stop_mode: StopMode) -> Option<MemberState> {
+    fn run_turn(&mut self, member: StandaloneMember, stop_mode: StopMode) -> Option<MemberState> {
         let endpoint = member.endpoint();
         let SwapFixture { load, runtime, turn_number, .. } = self;
         let fail = |message: String| -> ! { panic!("turn {turn_number}: {message}") };
@@ -75,11 +77,15 @@ impl SwapFixture {
 
     /// Starts both implementations on identical files. Returns the state that both report, and the
     /// new member, which takes over the directory.
-    fn switch_implementation(&mut self, start: &Start, old_kind: Kind) -> (MemberState, Member) {
+    fn switch_implementation(
+        &mut self,
+        start: &LaunchSpec,
+        old_kind: EtcdKind,
+    ) -> (MemberState, StandaloneMember) {
         let copy = self.directory.path().join(format!("copy-{}.etcd", self.turn_number));
         copy_dir_recursively(&start.data_dir, &copy);
         self.check_db(&copy);
-        let copy_start = Start { data_dir: copy, ..start.clone() };
+        let copy_start = LaunchSpec { data_dir: copy, ..start.clone() };
         let member = SwapFixture::start(&copy_start, old_kind);
         let old_state = self.block_on(read_state(&member));
         member.stop();
@@ -114,10 +120,10 @@ impl SwapFixture {
     }
 }
 
-fn other_kind(kind: Kind) -> Kind {
+fn other_kind(kind: EtcdKind) -> EtcdKind {
     match kind {
-        Kind::Ours => Kind::Real,
-        Kind::Real => Kind::Ours,
+        EtcdKind::Mainstay => EtcdKind::Upstream,
+        EtcdKind::Upstream => EtcdKind::Mainstay,
     }
 }
 
@@ -129,7 +135,7 @@ fn copy_dir_recursively(source: &Path, destination: &Path) {
 
 /// Builds the command-line wrapper around Go's bbolt from the bolt crate's tests.
 fn build_gobolt(directory: &Path) -> Option<PathBuf> {
-    let go = tool("go")?;
+    let go = find_tool("go")?;
     let program = directory.join("gobolt");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../storage/bolt/tests/gobolt");
     let mut build = Command::new(go);
@@ -139,16 +145,16 @@ fn build_gobolt(directory: &Path) -> Option<PathBuf> {
 }
 
 /// Lets both implementations take turns on a directory that `initial_kind` creates.
-fn check_turns(initial_kind: Kind, stop_mode: StopMode) {
-    let directory = Directory::new(&format!("swap-{initial_kind:?}-{stop_mode:?}"));
-    let start = Start::new(initial_kind, &directory.path().join("m.etcd"));
-    if start.with_kind(Kind::Real).command().is_none() {
+fn check_turns(initial_kind: EtcdKind, stop_mode: StopMode) {
+    let directory = TestDirectory::new(&format!("swap-{initial_kind:?}-{stop_mode:?}"));
+    let start = LaunchSpec::new(initial_kind, &directory.path().join("m.etcd"));
+    if start.with_kind(EtcdKind::Upstream).command().is_none() {
         return;
     }
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let mut fixture = SwapFixture {
-        load: Load::new(SOAK_TURNS as u64 + initial_kind as u64, 8),
+        load: DurabilityLoad::new(SOAK_TURNS as u64 + initial_kind as u64, 8),
         runtime: runtime.expect("the runtime starts"),
         gobolt: build_gobolt(directory.path()),
         turn_number: 0,
@@ -170,7 +176,7 @@ fn check_turns(initial_kind: Kind, stop_mode: StopMode) {
             );
         }
 
-        fixture.block_on(lower_alarm(&next_member.endpoint()));
+        fixture.block_on(disarm_alarm(&next_member.endpoint()));
         member = next_member;
         kind = other_kind(kind);
     }
@@ -189,21 +195,21 @@ fn has_snap_file(data_dir: &Path) -> bool {
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn mainstay_data_dir_swaps_to_upstream_and_back_after_clean_shutdown() {
-    check_turns(Kind::Ours, StopMode::Clean);
+    check_turns(EtcdKind::Mainstay, StopMode::Clean);
 }
 
 #[test]
 fn mainstay_data_dir_swaps_to_upstream_and_back_after_sigkill() {
-    check_turns(Kind::Ours, StopMode::Kill);
+    check_turns(EtcdKind::Mainstay, StopMode::Kill);
 }
 
 #[test]
 fn upstream_data_dir_swaps_to_mainstay_and_back_after_clean_shutdown() {
-    check_turns(Kind::Real, StopMode::Clean);
+    check_turns(EtcdKind::Upstream, StopMode::Clean);
 }
 
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn upstream_data_dir_swaps_to_mainstay_and_back_after_sigkill() {
-    check_turns(Kind::Real, StopMode::Kill);
+    check_turns(EtcdKind::Upstream, StopMode::Kill);
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
-use mainstay_interop::{Directory, Kind, Start, missing};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, report_missing};
 
 /// Returns the directory of this crate that contains a client's tests.
 pub(crate) fn source_dir(name: &str) -> PathBuf {
@@ -47,7 +47,7 @@ pub(crate) fn install(directory: &Path, pins_file: &Path, commands: &mut [Comman
             Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
             Err(error) => error.to_string(),
         };
-        missing(&format!("what {command:?} installs"), &reason.replace(['\n', '\t'], " "));
+        report_missing(&format!("what {command:?} installs"), &reason.replace(['\n', '\t'], " "));
         return false;
     }
 
@@ -58,21 +58,21 @@ pub(crate) fn install(directory: &Path, pins_file: &Path, commands: &mut [Comman
 
 /// Starts a member of this kind and runs a client's tests against it. All must pass. Their output
 /// must contain `expected_summary`, which proves that they have run.
-pub(crate) fn check_client(kind: Kind, name: &str, client: Command, expected_summary: &str) {
+pub(crate) fn check_client(kind: EtcdKind, name: &str, client: Command, expected_summary: &str) {
     check_client_with_flags(kind, &[], name, client, expected_summary);
 }
 
 /// Runs [`check_client`] against a member with additional flags.
 pub(crate) fn check_client_with_flags(
-    kind: Kind,
+    kind: EtcdKind,
     flags: &[&str],
     name: &str,
     mut client: Command,
     expected_summary: &str,
 ) {
-    let directory = Directory::new(name);
-    let start = Start::new(kind, &directory.path().join("m.etcd"));
-    let Some(member) = flags.iter().copied().fold(start, Start::flag).run() else { return };
+    let directory = TestDirectory::new(name);
+    let start = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+    let Some(member) = flags.iter().copied().fold(start, LaunchSpec::flag).run() else { return };
 
     let result = client.env("INTEROP_ENDPOINT", member.endpoint()).output();
     let output = result.unwrap_or_else(|error| panic!("{client:?}: {error}"));

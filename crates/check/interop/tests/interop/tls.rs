@@ -7,7 +7,8 @@ use std::process::Command;
 use std::time::Instant;
 
 use mainstay_interop::{
-    Directory, Kind, Member, RealProgram, Start, free_ports, our_program, real_program, tool,
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary, find_tool,
+    find_upstream_binary, free_ports, mainstay_binary,
 };
 use mainstay_testing::TIMEOUT;
 use rcgen::{
@@ -59,14 +60,14 @@ fn write_atomically(directory: &Path, name: &str, text: &str) {
 
 /// A member with TLS on its client port and a plaintext metrics port, as kubeadm configures it.
 struct TlsMember {
-    member: Member,
-    directory: Directory,
+    member: StandaloneMember,
+    directory: TestDirectory,
     port: u16,
 }
 
 impl TlsMember {
     fn start(is_mutual: bool) -> TlsMember {
-        let directory = Directory::new("tls");
+        let directory = TestDirectory::new("tls");
         let ca = CertificateAuthority::new("ca");
         write_atomically(directory.path(), "ca.crt", &ca.pem);
         ca.issue(directory.path(), "server", 2096);
@@ -78,7 +79,7 @@ impl TlsMember {
 
         let path_of = |name: &str| directory.path().join(name).display().to_string();
         let (port, _) = free_ports();
-        let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+        let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
         let metrics_port = start.ports.0;
         let mut start = start
             .flag(&format!("--listen-client-urls=https://127.0.0.1:{port}"))
@@ -145,14 +146,14 @@ impl TlsMember {
         let is_match = |line: &str| parts.iter().all(|part| line.contains(part));
         while !self.member.log().lines().any(is_match) {
             assert!(Instant::now() < deadline, "no line with {parts:?}:\n{}", self.member.log());
-            self.check_rejected(&our_program("etcdctl"), ca, None);
+            self.check_rejected(&mainstay_binary("etcdctl"), ca, None);
         }
     }
 }
 
 fn etcdctl_binaries() -> Vec<PathBuf> {
-    let mut binaries = vec![our_program("etcdctl")];
-    binaries.extend(real_program(RealProgram::Etcdctl));
+    let mut binaries = vec![mainstay_binary("etcdctl")];
+    binaries.extend(find_upstream_binary(UpstreamBinary::Etcdctl));
     binaries
 }
 
@@ -160,7 +161,7 @@ fn etcdctl_binaries() -> Vec<PathBuf> {
 fn etcdctl_without_cacert_uses_system_trust_store() {
     let server = TlsMember::start(false);
     let run_get = |ca_file: &str, flags: &[&str]| {
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.env("SSL_CERT_FILE", server.directory.path().join(ca_file));
         command.env("SSL_CERT_DIR", server.directory.path().join("none"));
         command.arg(format!("--endpoints=https://127.0.0.1:{}", server.port));
@@ -218,7 +219,7 @@ fn mutual_tls_rejects_missing_untrusted_and_expired_certificates() {
 #[test]
 fn server_certificate_is_reloaded_without_restart() {
     let server = TlsMember::start(false);
-    let etcdctl = our_program("etcdctl");
+    let etcdctl = mainstay_binary("etcdctl");
     server.check_accepted(&etcdctl, "ca.crt", None);
 
     let new_ca = CertificateAuthority::new("next");
@@ -232,7 +233,7 @@ fn server_certificate_is_reloaded_without_restart() {
 
 #[test]
 fn go_client_tests_pass_over_mutual_tls() {
-    let Some(go) = tool("go") else { return };
+    let Some(go) = find_tool("go") else { return };
     let server = TlsMember::start(true);
 
     let output = Command::new(go)

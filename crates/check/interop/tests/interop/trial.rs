@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{Directory, InteractiveProcess, Kind, Member, Start, our_program};
+use mainstay_interop::{
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary,
+};
 use mainstay_testing::{until, until_some};
 use serde_json::Value;
 
@@ -15,7 +17,7 @@ use crate::patient;
 
 /// Runs Mainstay's etcdctl, which must succeed, and returns its stdout.
 fn run_etcdctl(endpoint: &str, line: &str) -> String {
-    let mut command = patient::etcdctl(our_program("etcdctl"));
+    let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
     let output = command
         .args(["--endpoints", endpoint])
         .args(line.split(' '))
@@ -40,20 +42,20 @@ struct TrialProcess {
 }
 
 impl TrialProcess {
-    fn command(directory: &Directory, endpoint: &str, flags: &str) -> Command {
+    fn command(directory: &TestDirectory, endpoint: &str, flags: &str) -> Command {
         let work_dir = directory.path().join("trial");
         fs::create_dir_all(&work_dir).expect("the directory is created");
-        let mut command = patient::etcdctl(our_program("etcdctl"));
+        let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", endpoint, "trial", "-w", "json", "--dir"]).arg(work_dir);
         command.args(flags.split(' ')).stdin(Stdio::null());
         command
     }
 
-    fn start(directory: &Directory, member: &Member, flags: &str) -> TrialProcess {
+    fn start(directory: &TestDirectory, member: &StandaloneMember, flags: &str) -> TrialProcess {
         TrialProcess::start_at(directory, &member.endpoint(), flags)
     }
 
-    fn start_at(directory: &Directory, endpoint: &str, flags: &str) -> TrialProcess {
+    fn start_at(directory: &TestDirectory, endpoint: &str, flags: &str) -> TrialProcess {
         let process = InteractiveProcess::start(&mut TrialProcess::command(
             directory,
             endpoint,
@@ -67,7 +69,7 @@ impl TrialProcess {
         until_some("the copy has the revision", || {
             let socket = fs::read_dir(&self.work_dir).ok()?.next()?.ok()?.path().join("client");
             let url = format!("unix://{}", socket.display());
-            let mut command = Command::new(our_program("etcdctl"));
+            let mut command = Command::new(mainstay_binary("etcdctl"));
             let output =
                 command.args(["--endpoints", &url, "get", "none", "-w", "json"]).output().ok()?;
             let response: Value = serde_json::from_slice(&output.stdout).ok()?;
@@ -78,8 +80,8 @@ impl TrialProcess {
     /// Waits for the trial to exit, checks that it has removed its files, and returns its exit code
     /// and report.
     fn wait_for_report(self) -> (Option<i32>, Value) {
-        let report = serde_json::from_str(&self.process.line()).expect("valid JSON");
-        let (code, _) = self.process.end();
+        let report = serde_json::from_str(&self.process.next_stdout_line()).expect("valid JSON");
+        let (code, _) = self.process.wait_for_exit();
         assert_eq!(fs::read_dir(&self.work_dir).expect("the directory is readable").count(), 0);
         (code, report)
     }
@@ -90,8 +92,10 @@ impl TrialProcess {
     }
 }
 
-fn start_upstream(directory: &Directory) -> Option<Member> {
-    Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--bcrypt-cost=4").run()
+fn start_upstream(directory: &TestDirectory) -> Option<StandaloneMember> {
+    LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+        .flag("--bcrypt-cost=4")
+        .run()
 }
 
 /// Writes every kind of change: puts, leased puts, a range deletion and, in odd rounds, a revoke.
@@ -110,7 +114,7 @@ fn write_changes(endpoint: &str, round: usize, flags: &str) {
 
 #[test]
 fn trial_copy_matches_upstream_across_compaction_and_restart() {
-    let directory = Directory::new("trial");
+    let directory = TestDirectory::new("trial");
     let Some(member) = start_upstream(&directory) else { return };
     let endpoint = member.endpoint();
     let root_flag = " --user=root:p";
@@ -119,7 +123,7 @@ fn trial_copy_matches_upstream_across_compaction_and_restart() {
     run_etcdctl(&endpoint, "auth enable");
 
     // The lock's lease is renewed only on upstream, and must not expire in the copy.
-    let mut lock_command = patient::etcdctl(our_program("etcdctl"));
+    let mut lock_command = patient::etcdctl(mainstay_binary("etcdctl"));
     let lock_holder = InteractiveProcess::start(lock_command.args([
         "--endpoints",
         &endpoint,
@@ -128,7 +132,7 @@ fn trial_copy_matches_upstream_across_compaction_and_restart() {
         "--ttl=2",
         "l",
     ]));
-    lock_holder.line();
+    lock_holder.next_stdout_line();
 
     let trial = TrialProcess::start(&directory, &member, "--hash --compare-every=1s --user=root:p");
     trial.wait_for_revision(current_revision(&endpoint, root_flag));
@@ -147,7 +151,7 @@ fn trial_copy_matches_upstream_across_compaction_and_restart() {
     until("the lock has expired", || {
         run_etcdctl(&endpoint, &format!("get l/ --prefix{root_flag}")).is_empty()
     });
-    let start = member.start().clone();
+    let start = member.spec().clone();
     member.kill();
     let _member = start.run().expect("the etcd binary exists");
     write_changes(&endpoint, 3, root_flag);
@@ -177,7 +181,7 @@ fn trial_copy_matches_upstream_across_compaction_and_restart() {
 
 #[test]
 fn trial_makes_no_proposals_and_reports_unsupported_flags() {
-    let directory = Directory::new("trial-reads");
+    let directory = TestDirectory::new("trial-reads");
     let Some(member) = start_upstream(&directory) else { return };
     write_changes(&member.endpoint(), 0, "");
 
@@ -200,7 +204,7 @@ fn trial_makes_no_proposals_and_reports_unsupported_flags() {
             .map(str::to_owned)
     };
     let proposals_before = read_proposal_metric().expect("etcd has this metric");
-    let etcd = member.start().command().expect("the etcd binary exists").get_program().to_owned();
+    let etcd = member.spec().command().expect("the etcd binary exists").get_program().to_owned();
     let flags =
         format!("--duration=1ms --config={} --upstream={}", unit_file.display(), etcd.display());
     let output = TrialProcess::command(&directory, &member.endpoint(), &flags)
@@ -232,7 +236,7 @@ fn trial_makes_no_proposals_and_reports_unsupported_flags() {
 
 #[test]
 fn trial_reports_key_that_differs_in_copy() {
-    let directory = Directory::new("trial-differs");
+    let directory = TestDirectory::new("trial-differs");
     let Some(member) = start_upstream(&directory) else { return };
     write_changes(&member.endpoint(), 0, "");
     let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
@@ -248,7 +252,7 @@ fn trial_reports_key_that_differs_in_copy() {
 
     // This wrapper changes one value in the copy's database before it starts Mainstay.
     let wrapper = directory.path().join("wrapper");
-    let etcd = our_program("etcd");
+    let etcd = mainstay_binary("etcd");
     let edit_command = "[ \"$1\" = --version ] || LC_ALL=C /bin/sed -i s/original/replaced/g \"$4/member/snap/db\"";
     fs::write(&wrapper, format!("#!/bin/sh\n{edit_command}\nexec {} \"$@\"\n", etcd.display()))
         .expect("the file is writable");
@@ -264,7 +268,7 @@ fn trial_reports_key_that_differs_in_copy() {
 
 #[test]
 fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
-    let directory = Directory::new("trial-behind");
+    let directory = TestDirectory::new("trial-behind");
     let Some(member) = start_upstream(&directory) else { return };
     let endpoint = member.endpoint();
     let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
@@ -274,13 +278,13 @@ fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
 
     // While the trial is suspended, break its watch and compact the revisions that it needs.
     trial.process.signal(Signal::STOP);
-    let start = member.start().clone();
+    let start = member.spec().clone();
     member.kill();
     let _member = start.run().expect("the etcd binary exists");
     write_changes(&endpoint, 1, "");
     run_etcdctl(&endpoint, &format!("compact {}", current_revision(&endpoint, "")));
     trial.process.signal(Signal::CONT);
-    while !trial.process.error().contains("fallen behind a compaction: restarting") {}
+    while !trial.process.next_stderr_line().contains("fallen behind a compaction: restarting") {}
     let copy_endpoint = trial.wait_for_revision(current_revision(&endpoint, ""));
 
     let copy_dir = PathBuf::from(copy_endpoint.replace("unix://", "").replace("/client", ""));
@@ -299,7 +303,7 @@ fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
 
 #[test]
 fn trial_reports_no_verdict_if_final_comparison_cannot_run() {
-    let directory = Directory::new("trial-unfinished");
+    let directory = TestDirectory::new("trial-unfinished");
     let Some(member) = start_upstream(&directory) else { return };
     let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
     trial.wait_for_revision(1);
@@ -325,7 +329,7 @@ fn trial_reports_no_verdict_if_final_comparison_cannot_run() {
 #[test]
 #[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
 fn trial_copy_matches_upstream_under_kube_apiserver_load() {
-    let directory = Directory::new("trial-kube");
+    let directory = TestDirectory::new("trial-kube");
     let Some(member) = start_upstream(&directory) else { return };
     let flags = ["--etcd-compaction-interval=2s"];
     let Some(_server) = crate::kube_apiserver::start(&directory, &[member.endpoint()], &flags)
@@ -340,7 +344,7 @@ fn trial_copy_matches_upstream_under_kube_apiserver_load() {
     });
     trial.wait_for_revision(current_revision(&endpoint, "") + 10);
 
-    let start = member.start().clone();
+    let start = member.spec().clone();
     member.kill();
     let _member = start.run().expect("the etcd binary exists");
     trial.wait_for_revision(current_revision(&endpoint, "") + 10);

@@ -6,35 +6,34 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Directory, Kind, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::{
+    EtcdKind, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
+};
 use mainstay_testing::TIMEOUT;
 
 use crate::patient;
 
 /// Client and peer ports of the first three members, and of one that may join.
-// RENAME Ports=ClusterPorts
-pub(crate) type Ports = [(u16, u16); 4];
+pub(crate) type ClusterPorts = [(u16, u16); 4];
 
 /// Returns ports that were free a moment ago.
-// RENAME ports=free_cluster_ports
-pub(crate) fn ports() -> Ports {
+pub(crate) fn free_cluster_ports() -> ClusterPorts {
     std::array::from_fn(|_| free_ports())
 }
 
 /// A running three-member cluster, which is killed on drop.
-// RENAME Trio=ThreeMemberCluster
-pub(crate) struct Trio {
-    kind: Kind,
-    directory: Directory,
-    ports: Ports,
+pub(crate) struct ThreeMemberCluster {
+    kind: EtcdKind,
+    directory: TestDirectory,
+    ports: ClusterPorts,
     members: BTreeMap<usize, Child>,
 }
 
-impl Trio {
+impl ThreeMemberCluster {
     /// Starts a new cluster. Returns `None` if the upstream binary is missing.
-    pub(crate) fn start(kind: Kind, ports: Ports) -> Option<Trio> {
-        let directory = Directory::new("trio");
-        let mut cluster = Trio { kind, directory, ports, members: BTreeMap::new() };
+    pub(crate) fn start(kind: EtcdKind, ports: ClusterPorts) -> Option<ThreeMemberCluster> {
+        let directory = TestDirectory::new("trio");
+        let mut cluster = ThreeMemberCluster { kind, directory, ports, members: BTreeMap::new() };
         let peers: Vec<String> =
             (0..3).map(|n| format!("m{}={}", n + 1, cluster.peer_url(n))).collect();
         let cluster_flag = format!("--initial-cluster={}", peers.join(","));
@@ -51,8 +50,8 @@ impl Trio {
     /// Starts member `n` with additional flags.
     pub(crate) fn spawn(&mut self, n: usize, flags: &[&str]) -> Option<()> {
         let binary = match self.kind {
-            Kind::Ours => our_program("etcd"),
-            Kind::Real => real_program(RealProgram::Etcd)?,
+            EtcdKind::Mainstay => mainstay_binary("etcd"),
+            EtcdKind::Upstream => find_upstream_binary(UpstreamBinary::Etcd)?,
         };
         let dir = self.directory.path().join(format!("m{}.etcd", n + 1));
         let log = File::create(dir.with_extension("log")).expect("the file is writable");
@@ -60,7 +59,7 @@ impl Trio {
         let peer_url = self.peer_url(n);
 
         let child = Command::new(binary)
-            .envs(mainstay_testing::go_variables())
+            .envs(mainstay_testing::go_env_vars())
             .arg(format!("--name=m{}", n + 1))
             .arg(format!("--data-dir={}", dir.display()))
             .arg(format!("--listen-client-urls={client_url}"))
@@ -68,7 +67,7 @@ impl Trio {
             .arg(format!("--listen-peer-urls={peer_url}"))
             .arg(format!("--initial-advertise-peer-urls={peer_url}"))
             // Tests rely on a stable leader, even if the test machine stalls.
-            .arg(crate::patient::PATIENT_ELECTIONS)
+            .arg(crate::patient::LONG_ELECTION_TIMEOUT_FLAG)
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -89,8 +88,7 @@ impl Trio {
     }
 
     /// Waits until member `n` exits on its own, and returns its exit status.
-    // RENAME ended=wait_for_exit
-    pub(crate) fn ended(&mut self, n: usize) -> ExitStatus {
+    pub(crate) fn wait_for_exit(&mut self, n: usize) -> ExitStatus {
         let mut child = self.members.remove(&n).expect("the member was started");
         eventually("the member exits", || child.try_wait().expect("the child can be waited for"))
     }
@@ -115,16 +113,16 @@ impl Trio {
     }
 
     fn wait_healthy(&self, n: usize) {
-        let etcdctl = our_program("etcdctl");
+        let etcdctl = mainstay_binary("etcdctl");
         let endpoint = self.endpoint(n);
         eventually(&format!("member {} is healthy", n + 1), || {
             let line = format!("endpoint health --endpoints={endpoint} --command-timeout=1s");
-            (run(&etcdctl, &line).code == Some(0)).then_some(())
+            (run_etcdctl_line(&etcdctl, &line).code == Some(0)).then_some(())
         });
     }
 }
 
-impl Drop for Trio {
+impl Drop for ThreeMemberCluster {
     fn drop(&mut self) {
         let members: Vec<usize> = self.members.keys().copied().collect();
         for n in members {
@@ -137,17 +135,14 @@ impl Drop for Trio {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommandOutput {
     pub(crate) code: Option<i32>,
-    // RENAME out=stdout
-    pub(crate) out: String,
+    pub(crate) stdout: String,
     /// Standard error, without log lines of the Go client.
-    // RENAME err=stderr
-    pub(crate) err: String,
+    pub(crate) stderr: String,
 }
 
 /// Runs etcdctl with the space-separated arguments in `line`. Binary output is escaped.
-// RENAME run=run_etcdctl_line
-pub(crate) fn run(etcdctl: &Path, line: &str) -> CommandOutput {
-    let output = command(etcdctl, line).output().expect("etcdctl runs");
+pub(crate) fn run_etcdctl_line(etcdctl: &Path, line: &str) -> CommandOutput {
+    let output = build_etcdctl_command(etcdctl, line).output().expect("etcdctl runs");
     let to_text = |bytes: &[u8]| match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),
@@ -160,14 +155,13 @@ pub(crate) fn run(etcdctl: &Path, line: &str) -> CommandOutput {
         .map(|line| format!("{line}\n"));
     CommandOutput {
         code: output.status.code(),
-        out: to_text(&output.stdout),
-        err: stderr_lines.collect(),
+        stdout: to_text(&output.stdout),
+        stderr: stderr_lines.collect(),
     }
 }
 
 /// Builds an etcdctl command from the space-separated arguments in `line`.
-// RENAME command=build_etcdctl_command
-pub(crate) fn command(etcdctl: &Path, line: &str) -> Command {
+pub(crate) fn build_etcdctl_command(etcdctl: &Path, line: &str) -> Command {
     let mut command = patient::etcdctl(etcdctl);
     command
         .args(line.split(' ').filter(|word| !word.is_empty()))
@@ -191,5 +185,5 @@ pub(crate) fn eventually<T>(description: &str, mut poll: impl FnMut() -> Option<
 
 /// Returns Debian's etcdctl, or `None` if it or upstream etcd is missing.
 pub(crate) fn debian_etcdctl() -> Option<PathBuf> {
-    real_program(RealProgram::Etcd).and(real_program(RealProgram::Etcdctl))
+    find_upstream_binary(UpstreamBinary::Etcd).and(find_upstream_binary(UpstreamBinary::Etcdctl))
 }

@@ -4,10 +4,12 @@
 use std::path::Path;
 use std::process::Command;
 
-use mainstay_interop::{Directory, Kind, Member, RealProgram, Start, real_program};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary, find_upstream_binary,
+};
 
 /// Runs etcdctl with the v2 API, and returns its exit code and all of its output.
-fn run_v2_etcdctl(etcdctl: &Path, member: &Member, line: &str) -> (Option<i32>, String) {
+fn run_v2_etcdctl(etcdctl: &Path, member: &StandaloneMember, line: &str) -> (Option<i32>, String) {
     let mut command = Command::new(etcdctl);
     command.env("ETCDCTL_API", "2").args(["--timeout=60s", "--total-timeout=60s"]);
     command.arg(format!("--endpoints=http://{}", member.endpoint())).args(line.split(' '));
@@ -37,10 +39,10 @@ const COMMANDS: &[(&str, i32, &str)] = &[
 
 #[test]
 fn v2_etcdctl_commands_give_same_results_as_upstream() {
-    let Some(etcdctl) = real_program(RealProgram::Etcdctl34) else { return };
-    for kind in [Kind::Ours, Kind::Real] {
-        let directory = Directory::new("v2-etcdctl");
-        let start = Start::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
+    let Some(etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl34) else { return };
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
+        let directory = TestDirectory::new("v2-etcdctl");
+        let start = LaunchSpec::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
         let Some(member) = start.run() else { return };
 
         for (line, expected_code, expected_output) in COMMANDS {
@@ -56,25 +58,26 @@ fn v2_etcdctl_commands_give_same_results_as_upstream() {
 /// With `--enable-v2`, etcd 3.5 writes a v2 read into its log for each request to `/health`.
 #[test]
 fn startup_accepts_upstream_wal_with_v2_health_checks() {
-    let directory = Directory::new("v2-health");
-    let start = Start::new(Kind::Real, &directory.path().join("m.etcd")).flag("--enable-v2");
+    let directory = TestDirectory::new("v2-health");
+    let start =
+        LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd")).flag("--enable-v2");
     // `run` polls `/health` until the member is healthy.
     let Some(upstream) = start.run() else { return };
     upstream.stop();
-    start.with_kind(Kind::Ours).run().expect("Mainstay is built").stop();
+    start.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built").stop();
 }
 
 /// Follows the steps of docs/v2.md.
 #[test]
 fn startup_warns_about_v2_keys_in_upstream_snapshot() {
-    let Some(etcdctl) = real_program(RealProgram::Etcdctl34) else { return };
-    let directory = Directory::new("v2-keys");
-    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
+    let Some(etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl34) else { return };
+    let directory = TestDirectory::new("v2-keys");
+    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
     let Some(upstream) = start.clone().flag("--enable-v2").run() else { return };
     assert_eq!(run_v2_etcdctl(&etcdctl, &upstream, "set /old value").0, Some(0));
     upstream.stop();
 
     start.clone().flag("--snapshot-count=1").run().expect("etcd has run before").stop();
-    let mainstay = start.with_kind(Kind::Ours).run().expect("Mainstay is built");
+    let mainstay = start.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built");
     assert!(mainstay.log().contains("holds keys of etcd's v2 API"), "{}", mainstay.log());
 }

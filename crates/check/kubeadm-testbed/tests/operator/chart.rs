@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use mainstay_kubeadm_testbed::{InitialEtcd, Testbed, eventually};
-use mainstay_testing::{RealProgram, missing, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary, report_missing};
 
 /// Helm values for the first release, which keeps its archive in a host directory.
 const VALUES: &str = "
@@ -33,10 +33,10 @@ pub(crate) struct HelmHost {
 
 impl HelmHost {
     pub(crate) fn start() -> Option<HelmHost> {
-        let etcd = real_program(RealProgram::Etcd)?;
-        let etcdctl = real_program(RealProgram::Etcdctl)?;
+        let etcd = find_upstream_binary(UpstreamBinary::Etcd)?;
+        let etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl)?;
         let Some(helm) = std::env::var_os("MAINSTAY_HELM") else {
-            missing("helm", "eval \"$(.ci/peers DIR)\"");
+            report_missing("helm", "eval \"$(.ci/peers DIR)\"");
             return None;
         };
 

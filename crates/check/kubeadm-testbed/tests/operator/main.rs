@@ -21,12 +21,12 @@ mod single_host;
 
 use fixture::{OperatorFixture, OperatorMode};
 use mainstay_kubeadm_testbed::InitialEtcd;
-use mainstay_testing::{RealProgram, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 #[test]
 #[ignore = "soak: a host for some minutes; .ci/run runs it"]
 fn one_host_survives_migration_restore_and_reboot() {
-    let Some(upstream_binary) = real_program(RealProgram::Etcd) else { return };
+    let Some(upstream_binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let initial_etcd = InitialEtcd::Upstream(upstream_binary);
     let Some(mut fixture) =
         OperatorFixture::start_with(1, &initial_etcd, OperatorMode::Undisturbed)

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_apply::{ApplyError, Reply};
+use mainstay_apply::{ApplyError, ApplyReply};
 use mainstay_mvcc::RangeReply;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -20,8 +20,7 @@ use crate::ops::{OpId, PendingOperation, ReadError};
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct KeyChange {
     pub(crate) key: Bytes,
-    // RENAME deleted=is_delete
-    pub(crate) deleted: bool,
+    pub(crate) is_delete: bool,
     /// The key-value after the change. For a deletion, only the key and revision are set.
     pub(crate) kv: KeyValue,
     /// Key-value before the change.
@@ -38,7 +37,7 @@ pub(crate) struct EntryEffects {
     pub(crate) checkpoints: Vec<pb::LeaseCheckpoint>,
 }
 
-type ApplyResult = Result<Reply, ApplyError>;
+type ApplyResult = Result<ApplyReply, ApplyError>;
 
 /// The expected state of the key space, including its full history.
 pub(crate) struct KvModel {
@@ -123,23 +122,23 @@ impl KvModel {
                 pb::alarm_request::AlarmAction::Activate => self.alarms.insert(alarm.member_id),
                 _ => self.alarms.remove(&alarm.member_id),
             };
-            Ok(Reply::Done)
+            Ok(ApplyReply::Done)
         } else if let Some(put) = request.put {
-            self.put(&mut txn, &put).map(Reply::Put)
+            self.put(&mut txn, &put).map(ApplyReply::Put)
         } else if let Some(delete) = request.delete_range {
-            Ok(Reply::DeleteRange(self.delete(&mut txn, &delete)))
+            Ok(ApplyReply::DeleteRange(self.delete(&mut txn, &delete)))
         } else if let Some(request) = request.txn {
-            self.execute_txn(&mut txn, &request).map(Reply::Txn)
+            self.execute_txn(&mut txn, &request).map(ApplyReply::Txn)
         } else if let Some(request) = request.compaction {
-            self.compact(request.revision).map(Reply::Compaction)
+            self.compact(request.revision).map(ApplyReply::Compaction)
         } else if let Some(grant) = request.lease_grant {
-            self.grant(grant).map(Reply::LeaseGrant)
+            self.grant(grant).map(ApplyReply::LeaseGrant)
         } else if let Some(revoke) = request.lease_revoke {
             let result = self.revoke(&mut txn, revoke.id);
             revoked_lease = result.is_ok().then_some(revoke.id);
-            result.map(Reply::LeaseRevoke)
+            result.map(ApplyReply::LeaseRevoke)
         } else {
-            Ok(Reply::Done)
+            Ok(ApplyReply::Done)
         };
 
         if !txn.changes.is_empty() {
@@ -326,7 +325,7 @@ impl KvModel {
             mod_revision,
             ..KeyValue::default()
         });
-        txn.changes.push(KeyChange { key, deleted: is_delete, kv, prev });
+        txn.changes.push(KeyChange { key, is_delete, kv, prev });
     }
 
     fn current_kv(&self, key: &Bytes) -> Option<KeyValue> {
@@ -403,7 +402,7 @@ impl KvModel {
                 );
                 return None;
             }
-            Err(ReadError::Future) => {
+            Err(ReadError::FutureRevision) => {
                 let is_known_revision = request.revision <= op.revision_min;
                 assert!(
                     serializable || !is_known_revision,
@@ -475,39 +474,39 @@ fn needs_space(request: &pb::InternalRaftRequest) -> bool {
         || actions.any(|action| matches!(action.request, Some(Action::RequestPut(_))))
 }
 
-fn with_header(reply: Reply, revision: i64) -> Reply {
+fn with_header(reply: ApplyReply, revision: i64) -> ApplyReply {
     let header = Some(pb::ResponseHeader { revision, ..Default::default() });
     match reply {
-        Reply::Put(response) => Reply::Put(pb::PutResponse { header, ..response }),
-        Reply::DeleteRange(response) => {
-            Reply::DeleteRange(pb::DeleteRangeResponse { header, ..response })
+        ApplyReply::Put(response) => ApplyReply::Put(pb::PutResponse { header, ..response }),
+        ApplyReply::DeleteRange(response) => {
+            ApplyReply::DeleteRange(pb::DeleteRangeResponse { header, ..response })
         }
-        Reply::Txn(response) => Reply::Txn(pb::TxnResponse { header, ..response }),
-        Reply::Compaction(_) => Reply::Compaction(pb::CompactionResponse { header }),
-        Reply::LeaseGrant(response) => {
-            Reply::LeaseGrant(pb::LeaseGrantResponse { header, ..response })
+        ApplyReply::Txn(response) => ApplyReply::Txn(pb::TxnResponse { header, ..response }),
+        ApplyReply::Compaction(_) => ApplyReply::Compaction(pb::CompactionResponse { header }),
+        ApplyReply::LeaseGrant(response) => {
+            ApplyReply::LeaseGrant(pb::LeaseGrantResponse { header, ..response })
         }
-        Reply::LeaseRevoke(_) => Reply::LeaseRevoke(pb::LeaseRevokeResponse { header }),
+        ApplyReply::LeaseRevoke(_) => ApplyReply::LeaseRevoke(pb::LeaseRevokeResponse { header }),
         other => other,
     }
 }
 
-fn reply_revision(reply: &Reply) -> Option<i64> {
+fn reply_revision(reply: &ApplyReply) -> Option<i64> {
     let header = match reply {
-        Reply::Put(response) => &response.header,
-        Reply::DeleteRange(response) => &response.header,
-        Reply::Txn(response) => &response.header,
-        Reply::Compaction(response) => &response.header,
-        Reply::LeaseGrant(response) => &response.header,
-        Reply::LeaseRevoke(response) => &response.header,
+        ApplyReply::Put(response) => &response.header,
+        ApplyReply::DeleteRange(response) => &response.header,
+        ApplyReply::Txn(response) => &response.header,
+        ApplyReply::Compaction(response) => &response.header,
+        ApplyReply::LeaseGrant(response) => &response.header,
+        ApplyReply::LeaseRevoke(response) => &response.header,
         _ => return None,
     };
     header.as_ref().map(|header| header.revision)
 }
 
 /// Removes the headers within a transaction's reply, which repeat the outer one.
-fn without_inner_headers(mut reply: Reply) -> Reply {
-    if let Reply::Txn(txn) = &mut reply {
+fn without_inner_headers(mut reply: ApplyReply) -> ApplyReply {
+    if let ApplyReply::Txn(txn) = &mut reply {
         for response in &mut txn.responses {
             match &mut response.response {
                 Some(Response::ResponsePut(response)) => response.header = None,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_apply::{ApplyError, Reply};
+use mainstay_apply::{ApplyError, ApplyReply};
 use mainstay_types::Index;
 
 use crate::ops::{Operation, PendingOperation};
@@ -17,8 +17,7 @@ struct LeasePromise {
     granted_at: Time,
     valid_until: Time,
     /// Whether a client has requested the revocation.
-    // RENAME revoked=is_revoke_requested
-    revoked: bool,
+    is_revoke_requested: bool,
 }
 
 impl LeasePromise {
@@ -35,33 +34,34 @@ pub(crate) struct LeaseChecker {
     /// Leases whose checkpoint is shorter than their promise, with the commit index at that time.
     short_checkpoints: BTreeMap<i64, Index>,
     /// Number of leases that expired, as opposed to being revoked by a client.
-    // RENAME expired=expired_count
-    pub(crate) expired: u64,
+    pub(crate) expired_count: u64,
 }
 
 impl LeaseChecker {
     /// Records that a client requested a revocation, after which the lease may vanish at any time.
     pub(crate) fn record_revoke_request(&mut self, lease: i64) {
-        let placeholder = LeasePromise { ttl: 0, granted_at: 0, valid_until: 0, revoked: true };
-        self.promises.entry(lease).or_insert(placeholder).revoked = true;
+        let placeholder =
+            LeasePromise { ttl: 0, granted_at: 0, valid_until: 0, is_revoke_requested: true };
+        self.promises.entry(lease).or_insert(placeholder).is_revoke_requested = true;
     }
 
     /// Records the promise that a successful grant makes. Ignores all other replies.
     pub(crate) fn handle_reply(
         &mut self,
         op: &PendingOperation,
-        outcome: &Result<Reply, ApplyError>,
+        outcome: &Result<ApplyReply, ApplyError>,
         now: Time,
     ) {
         let Operation::Propose(request) = &op.operation else { return };
-        if let (Some(grant), Ok(Reply::LeaseGrant(response))) = (&request.lease_grant, outcome) {
+        if let (Some(grant), Ok(ApplyReply::LeaseGrant(response))) = (&request.lease_grant, outcome)
+        {
             let ttl = response.ttl as Time * SECOND;
             let valid_until = op.invoked_at + ttl;
             self.promises.entry(grant.id).or_insert(LeasePromise {
                 ttl,
                 granted_at: now,
                 valid_until,
-                revoked: false,
+                is_revoke_requested: false,
             });
         }
     }
@@ -127,7 +127,10 @@ impl LeaseChecker {
         let Some(promise) = self.promises.get(&lease) else { return };
         let must_exist =
             promise.granted_at <= invoked_at && now + promise.margin() < promise.valid_until;
-        assert!(!must_exist || promise.revoked, "lease {lease} is not found before its time");
+        assert!(
+            !must_exist || promise.is_revoke_requested,
+            "lease {lease} is not found before its time"
+        );
     }
 
     /// Returns the TTL of a lease whose grant was acknowledged.
@@ -138,11 +141,11 @@ impl LeaseChecker {
     /// Checks that a lease that has just been revoked did not expire too early.
     pub(crate) fn check_revocation(&mut self, lease: i64, now: Time) {
         let Some(promise) = self.promises.get(&lease) else { return };
-        self.expired += u64::from(!promise.revoked);
+        self.expired_count += u64::from(!promise.is_revoke_requested);
 
         let remaining_time = promise.valid_until.saturating_sub(now);
         assert!(
-            promise.revoked || remaining_time <= promise.margin(),
+            promise.is_revoke_requested || remaining_time <= promise.margin(),
             "lease {lease} ends {remaining_time} us before its time ({} us)",
             promise.ttl
         );

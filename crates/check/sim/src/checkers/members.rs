@@ -47,8 +47,7 @@ impl MembershipChecker {
 
     /// Checks Raft's configuration against the one at `index`, the last index that Raft knows to be
     /// applied or covered by a snapshot.
-    // RENAME check_raft=check_raft_conf
-    pub(crate) fn check_raft(&self, id: MemberId, index: Index, raft_conf: &ConfState) {
+    pub(crate) fn check_raft_conf(&self, id: MemberId, index: Index, raft_conf: &ConfState) {
         let Some((_, expected)) = self.configurations.range(..=index).next_back() else { return };
         assert!(
             raft_conf.is_equivalent(expected),

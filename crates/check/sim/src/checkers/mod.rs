@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstay_raft::Entry;
 use mainstay_types::{Index, MemberId};
 
-use crate::ops::{OpId, Operation, PendingOperation, Reply};
+use crate::ops::{ClientReply, OpId, Operation, PendingOperation};
 use crate::plan::Time;
 
 /// The checkers of a run, and the request bookkeeping that they share.
@@ -87,25 +87,25 @@ impl Checkers {
         id: OpId,
         op: &PendingOperation,
         member: MemberId,
-        reply: &Reply,
+        reply: &ClientReply,
         now: Time,
     ) {
         let revision = match (reply, &op.operation) {
-            (Reply::Applied(outcome), Operation::Propose(request))
+            (ClientReply::Applied(outcome), Operation::Propose(request))
                 if kv::predicts_reply(request) =>
             {
                 let revision = self.kv.check_outcome(self.request_ids[&id], op, outcome);
                 self.leases.handle_reply(op, outcome, now);
                 revision
             }
-            (Reply::Range(result), Operation::Range { request, serializable }) => {
+            (ClientReply::Range(result), Operation::Range { request, serializable }) => {
                 self.kv.check_range(member, op, request, *serializable, result)
             }
-            (Reply::LeaseRenewed(ttl), Operation::KeepAlive(lease)) => {
+            (ClientReply::LeaseRenewed(ttl), Operation::KeepAlive(lease)) => {
                 self.leases.record_renewal(*lease, *ttl, op.invoked_at);
                 None
             }
-            (Reply::LeaseNotFound, Operation::KeepAlive(lease)) => {
+            (ClientReply::LeaseNotFound, Operation::KeepAlive(lease)) => {
                 self.leases.check_not_found(*lease, op.invoked_at, now);
                 None
             }

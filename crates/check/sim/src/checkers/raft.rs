@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use mainstay_backend::Batch;
-use mainstay_raft::{Entry, NodeStatus};
-use mainstay_raft_node::MemberCore;
+use mainstay_raft::{Entry, RaftNodeStatus};
+use mainstay_raft_node::RaftNode;
 use mainstay_types::{Index, MemberId, Term};
 
 /// An entry that appeared in some member's log.
@@ -31,8 +31,7 @@ struct CommitRecord {
 pub(crate) struct RaftChecker {
     leaders: BTreeMap<Term, MemberId>,
     logged_entries: Vec<Vec<LoggedEntry>>,
-    // RENAME committed=commit_records
-    committed: Vec<Option<CommitRecord>>,
+    commit_records: Vec<Option<CommitRecord>>,
     applied_entries: Vec<Entry>,
     batches: Vec<Option<Batch>>,
     digests: BTreeMap<Index, (MemberId, u64)>,
@@ -46,13 +45,13 @@ fn slot_of(index: Index) -> usize {
 impl RaftChecker {
     /// Checks a new leader. Election safety: each term has at most one leader. Leader completeness:
     /// its log has all entries that were committed in earlier terms.
-    pub(crate) fn check_new_leader(&mut self, raft: &MemberCore, status: &NodeStatus) {
+    pub(crate) fn check_new_leader(&mut self, raft: &RaftNode, status: &RaftNodeStatus) {
         let previous_leader = self.leaders.insert(status.term, status.id);
         if let Some(previous_leader) = previous_leader {
             assert_eq!(previous_leader, status.id, "two leaders in term {}", status.term);
         }
 
-        for (slot, record) in self.committed.iter().enumerate() {
+        for (slot, record) in self.commit_records.iter().enumerate() {
             let index = Index(slot as u64 + 1);
             let Some(record) = record.filter(|record| record.reported_in_term < status.term) else {
                 continue;
@@ -124,8 +123,8 @@ impl RaftChecker {
     /// Checks that a member's commit index never decreases and that committed entries never change.
     pub(crate) fn check_committed(
         &mut self,
-        raft: &MemberCore,
-        status: &NodeStatus,
+        raft: &RaftNode,
+        status: &RaftNodeStatus,
         previous_commit: Index,
     ) {
         assert!(
@@ -134,13 +133,13 @@ impl RaftChecker {
             status.id
         );
 
-        if self.committed.len() < status.commit.0 as usize {
-            self.committed.resize(status.commit.0 as usize, None);
+        if self.commit_records.len() < status.commit.0 as usize {
+            self.commit_records.resize(status.commit.0 as usize, None);
         }
 
         for index in (previous_commit.0 + 1..=status.commit.0).map(Index) {
             let Some(term) = raft.entry_term(index) else { continue };
-            match &mut self.committed[slot_of(index)] {
+            match &mut self.commit_records[slot_of(index)] {
                 Some(record) => {
                     assert!(
                         record.term == term,
@@ -198,7 +197,7 @@ impl RaftChecker {
 
     /// Returns the last index that any member knows to be committed.
     pub(crate) fn commit_index(&self) -> Index {
-        Index(self.committed.len() as u64)
+        Index(self.commit_records.len() as u64)
     }
 
     /// Returns the last index that any member has applied.

@@ -2,7 +2,7 @@
 
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 use mainstay_types::{KeyRange, MemberId};
-use mainstay_watch::{Body, Response};
+use mainstay_watch::{WatchReply, WatchResponseBody};
 
 use crate::checkers::kv::{KeyChange, KvModel};
 
@@ -12,10 +12,8 @@ pub(crate) struct WatchChecker {
     pub(crate) range: KeyRange,
     pub(crate) prev_kv: bool,
     /// The client has received all events before this revision; 0 before the first response.
-    // RENAME next=next_revision
-    pub(crate) next: i64,
-    // RENAME events=event_count
-    pub(crate) events: u64,
+    pub(crate) next_revision: i64,
+    pub(crate) event_count: u64,
 }
 
 /// State of a watch stream after a response.
@@ -31,42 +29,44 @@ impl WatchChecker {
         &mut self,
         model: &KvModel,
         member: MemberId,
-        response: &Response,
+        response: &WatchReply,
     ) -> StreamState {
         match &response.body {
-            Body::Created => {
-                if self.next == 0 {
-                    self.next = response.revision + 1;
+            WatchResponseBody::Created => {
+                if self.next_revision == 0 {
+                    self.next_revision = response.revision + 1;
                 }
                 StreamState::Open
             }
-            Body::Events(events) => {
+            WatchResponseBody::Events(events) => {
                 let events: Vec<mvccpb::Event> =
                     events.as_slice().iter().map(decode_event).collect();
                 self.check_events(model, member, response.revision, &events);
                 StreamState::Open
             }
-            Body::Progress => {
+            WatchResponseBody::Progress => {
                 self.check_nothing_missed(
                     model,
                     member,
                     response.revision,
                     "a progress notification",
                 );
-                self.next = self.next.max(response.revision + 1);
+                self.next_revision = self.next_revision.max(response.revision + 1);
                 StreamState::Open
             }
-            Body::Compacted(revision) => {
-                let next_revision = self.next;
+            WatchResponseBody::Compacted(revision) => {
+                let next_revision = self.next_revision;
                 assert!(
                     next_revision < *revision,
                     "{member} cancels a watcher at {next_revision}, compacted is {revision}"
                 );
                 assert!(*revision <= model.compact_revision(), "nobody compacted at {revision}");
-                self.next = *revision;
+                self.next_revision = *revision;
                 StreamState::Canceled
             }
-            Body::Canceled | Body::Refused(_) | Body::Failed(_) => {
+            WatchResponseBody::Canceled
+            | WatchResponseBody::Refused(_)
+            | WatchResponseBody::Failed(_) => {
                 panic!("{member} answers a watcher with {:?}", response.body)
             }
         }
@@ -84,9 +84,9 @@ impl WatchChecker {
         while let Some(first_event) = events.peek() {
             let revision = first_event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             assert!(
-                revision >= self.next,
+                revision >= self.next_revision,
                 "{member} sends revision {revision} to a watcher that has seen it (next {})",
-                self.next
+                self.next_revision
             );
             assert!(
                 revision <= header_revision,
@@ -101,9 +101,9 @@ impl WatchChecker {
                     panic!("{member} sends a part of revision {revision}, without {:?}", change.key)
                 });
                 self.check_event(member, change, event);
-                self.events += 1;
+                self.event_count += 1;
             }
-            self.next = revision + 1;
+            self.next_revision = revision + 1;
 
             let next_kv = events.peek().and_then(|event| event.kv.as_ref());
             let has_extra_event = next_kv.is_some_and(|kv| kv.mod_revision == revision);
@@ -114,7 +114,7 @@ impl WatchChecker {
     fn check_event(&self, member: MemberId, change: &KeyChange, event: &mvccpb::Event) {
         assert_eq!(event.kv.as_ref(), Some(&change.kv), "{member} sends another event");
         let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
-        assert_eq!(is_delete, change.deleted, "{member} sends another event");
+        assert_eq!(is_delete, change.is_delete, "{member} sends another event");
 
         // The previous value is missing if it was compacted.
         if let Some(prev_kv) = &event.prev_kv {
@@ -132,7 +132,7 @@ impl WatchChecker {
         response_kind: &str,
     ) {
         assert!(revision <= model.revision(), "{member} sends {response_kind} of the future");
-        for skipped_revision in self.next.max(2)..=revision {
+        for skipped_revision in self.next_revision.max(2)..=revision {
             let missed_change = model
                 .changes(skipped_revision)
                 .iter()
@@ -150,7 +150,8 @@ impl WatchChecker {
         let has_matching_change = |revision| {
             model.changes(revision).iter().any(|change| self.range.contains(&change.key))
         };
-        self.next != 0 && !(self.next.max(2)..=model.revision()).any(has_matching_change)
+        self.next_revision != 0
+            && !(self.next_revision.max(2)..=model.revision()).any(has_matching_change)
     }
 }
 

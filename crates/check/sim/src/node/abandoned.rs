@@ -36,10 +36,10 @@ impl WaitingProposals {
     /// Records that Raft has found a leader. Proposals abandoned at least one tick ago must never
     /// be applied, because the member has had time to notice.
     pub(super) fn record_leader_known(&mut self, ctx: &mut SimContext, now: Duration) {
-        let tick = Duration::from_micros(ctx.plan.tick);
+        let tick = Duration::from_micros(ctx.plan.tick_interval);
         for (id, abandoned_at) in std::mem::take(&mut self.leaderless) {
             if abandoned_at.is_some_and(|abandoned_at| abandoned_at + tick <= now) {
-                ctx.stats.count("proposals abandoned without a leader");
+                ctx.stats.increment("proposals abandoned without a leader");
                 ctx.checkers.record_abandoned(id);
             }
         }

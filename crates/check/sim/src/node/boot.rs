@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_env::{Disk, Rng as _};
-use mainstay_member_runtime::simulation::{Environment, SimulatedMember};
-use mainstay_member_runtime::{BootHooks, Booted, Bootstrap, Options};
+use mainstay_member_runtime::simulation::{MemberEnvironment, SimulatedMember};
+use mainstay_member_runtime::{BootHooks, BootedMember, Bootstrap, RuntimeOptions};
 use mainstay_mvcc::{StoreLoader, View};
 use mainstay_raft::Entry;
-use mainstay_raft_node::MemberConfig;
+use mainstay_raft_node::RaftNodeConfig;
 use mainstay_types::{Index, MemberId};
-use mainstay_wal::{Replay, WalOptions};
+use mainstay_wal::{WalOptions, WalReplay};
 use parking_lot::Mutex;
 
 use super::clock::RuntimeClock;
@@ -29,23 +29,23 @@ use crate::ctx::SimContext;
 use crate::plan::{RunPlan, SECOND};
 
 /// Builds the runtime options of a member from the plan.
-pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap) -> Options {
-    Options {
+pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap) -> RuntimeOptions {
+    RuntimeOptions {
         data_dir: PathBuf::from(DATA_DIR),
         bootstrap,
         name: format!("n{id}"),
         client_urls: vec![format!("http://n{id}:2379")],
         learners_max: 2,
-        backend_batch_interval: Duration::from_micros(plan.commit),
-        backend_batch_interval_max: Duration::from_micros(plan.commit.max(3 * SECOND)),
+        backend_batch_interval: Duration::from_micros(plan.db_commit_interval),
+        backend_batch_interval_max: Duration::from_micros(plan.db_commit_interval.max(3 * SECOND)),
         compaction_batch: 8,
         compaction_pause: Duration::from_millis(500),
         watch_progress_interval: Duration::from_secs(10),
         disk_reserve_mib: 1,
         simple_token_ttl: None,
         limits: plan.limits,
-        lease_checkpoint_every: plan.checkpoints.then_some(Duration::from_secs(2)),
-        tick: Duration::from_micros(plan.tick),
+        lease_checkpoint_every: plan.has_lease_checkpoints.then_some(Duration::from_secs(2)),
+        tick: Duration::from_micros(plan.tick_interval),
         election_timeout: Duration::from_micros(plan.election_timeout()),
         pre_vote: plan.pre_vote,
         snapshot_count: plan.snapshot_count,
@@ -53,7 +53,7 @@ pub(super) fn member_options(plan: &RunPlan, id: MemberId, bootstrap: Bootstrap)
         max_snapshots: plan.max_snapshots,
         max_wals: plan.max_wals,
         repair_timeout: Duration::ZERO,
-        ..Options::default()
+        ..RuntimeOptions::default()
     }
 }
 
@@ -81,11 +81,11 @@ fn check_snap_file(disk: &dyn Disk, snapshot_index: Index) {
 }
 
 /// Checks that the key index and free pages loaded from a checkpoint match a full database scan.
-fn check_index_checkpoint(machine: &Machine) -> anyhow::Result<()> {
+fn check_index_checkpoint(machine: &StateMachine) -> anyhow::Result<()> {
     let view = machine.view();
     let mut loader = StoreLoader::default();
     view.rows().for_each_row(i64::MAX, &mut |revision, is_tombstone, value| {
-        loader.row(revision, is_tombstone, value)
+        loader.add_row(revision, is_tombstone, value)
     })?;
 
     let problems = view.rows().reader().check()?;
@@ -112,18 +112,18 @@ fn check_index_checkpoint(machine: &Machine) -> anyhow::Result<()> {
 }
 
 impl BootHooks for SimBootHooks<'_> {
-    fn resumed(&mut self, machine: &Machine) {
-        self.ctx.stats.count("starts from a checkpoint of the index");
+    fn on_checkpoint_loaded(&mut self, machine: &StateMachine) {
+        self.ctx.stats.increment("starts from a checkpoint of the index");
         // Ignore read errors, which a power failure during boot or a flipped bit can cause.
         let _ = check_index_checkpoint(machine);
     }
 
-    fn wal_options(&mut self, options: &mut WalOptions) {
+    fn adjust_wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = self.ctx.plan.segment_bytes;
         options.sync = !self.ctx.has_bug(Bug::RespondBeforeSync);
     }
 
-    fn member_config(&mut self, config: &mut MemberConfig) {
+    fn adjust_member_config(&mut self, config: &mut RaftNodeConfig) {
         config.raft.max_size_per_message = self.ctx.plan.message_bytes;
         if self.ctx.has_bug(Bug::BacklogUnbounded) {
             config.raft.max_unapplied_bytes = u64::MAX;
@@ -136,16 +136,21 @@ impl BootHooks for SimBootHooks<'_> {
         if !self.ctx.rng.one_in(4) {
             return 0;
         }
-        self.ctx.stats.count("dbs looked at for a defragmentation at the start");
+        self.ctx.stats.increment("dbs looked at for a defragmentation at the start");
         4096
     }
 
-    fn log_read(&mut self, snapshot_index: Index, damaged_snap_count: usize, replay: &mut Replay) {
+    fn on_log_read(
+        &mut self,
+        snapshot_index: Index,
+        damaged_snap_count: usize,
+        replay: &mut WalReplay,
+    ) {
         if damaged_snap_count > 0 {
-            self.ctx.stats.count("damaged .snap put aside");
+            self.ctx.stats.increment("damaged .snap put aside");
         }
         if replay.torn_tail.is_some() {
-            self.ctx.stats.count("torn tails");
+            self.ctx.stats.increment("torn tails");
         }
 
         if self.is_intact && snapshot_index > Index(0) {
@@ -160,13 +165,14 @@ impl BootHooks for SimBootHooks<'_> {
 impl Node {
     /// Starts the member unless it is already running. Injected faults may make the startup fail.
     pub(crate) fn boot(&mut self, ctx: &mut SimContext) {
-        if self.running.is_some() {
+        if self.process.is_some() {
             return;
         }
 
         // After a failed sync, a supervisor may restart only the process. The page cache then
         // still shows writes that a later power failure will lose.
-        if self.disk.is_cut() || self.faults.has_sync_failure && (!ctx.faults || ctx.rng.one_in(2))
+        if self.disk.is_power_cut()
+            || self.faults.has_sync_failure && (!ctx.are_faults_enabled || ctx.rng.one_in(2))
         {
             self.disk = self.disk.crash();
             self.faults.has_sync_failure = false;
@@ -176,18 +182,18 @@ impl Node {
         }
 
         let sim_disk = self.disk.clone();
-        if ctx.faults && ctx.rng.one_in(30) {
-            ctx.stats.count("fault: power cut while booting");
-            sim_disk.cut_at(sim_disk.steps() + 1 + ctx.rng.below(25));
+        if ctx.are_faults_enabled && ctx.rng.one_in(30) {
+            ctx.stats.increment("fault: power cut while booting");
+            sim_disk.cut_power_at(sim_disk.steps() + 1 + ctx.rng.below(25));
         }
 
         let disk: Arc<dyn Disk> = Arc::new(sim_disk.clone());
         let faults = &self.faults;
         let is_intact =
-            faults.flipped_bit.is_none() && !faults.lost_log_end && !faults.may_be_damaged;
+            faults.flipped_bit.is_none() && !faults.has_lost_log_end && !faults.may_be_damaged;
         match boot_runtime(&disk, &self.options, ctx, is_intact) {
             Ok(boot_state) => {
-                let commit = boot_state.member.status().commit;
+                let commit = boot_state.raft_node.status().commit;
                 if !ctx.may_fork {
                     ctx.checkers.members.check_commit_at_startup(self.id, commit, is_intact);
                 }
@@ -213,11 +219,12 @@ impl Node {
 
         let faults = &self.faults;
         let has_disk_failed =
-            self.disk.is_cut() || faults.has_sync_failure && message.contains("sync");
-        let is_expected = has_disk_failed || faults.flipped_bit.is_some() || faults.lost_log_end;
+            self.disk.is_power_cut() || faults.has_sync_failure && message.contains("sync");
+        let is_expected =
+            has_disk_failed || faults.flipped_bit.is_some() || faults.has_lost_log_end;
         if faults.may_be_damaged && !is_expected {
             // The member reports the damage itself.
-            ctx.stats.count("flipped bits refused later");
+            ctx.stats.increment("flipped bits refused later");
             self.faults.is_damage_confirmed = true;
         }
         let faults = &self.faults;
@@ -227,38 +234,38 @@ impl Node {
             self.id
         );
 
-        if !self.disk.is_cut() && faults.flipped_bit.is_some() {
-            ctx.stats.count("flipped bits refused");
+        if !self.disk.is_power_cut() && faults.flipped_bit.is_some() {
+            ctx.stats.increment("flipped bits refused");
         }
         // The operator sees that the member is down, and starts it again.
         ctx.exited_nodes.push((self.id, ExitReason::Disk(message.to_owned())));
     }
 
-    fn start_process(&mut self, ctx: &mut SimContext, boot_state: Booted) {
+    fn start_process(&mut self, ctx: &mut SimContext, boot_state: BootedMember) {
         self.boot_count += 1;
-        ctx.stats.count("boots");
+        ctx.stats.increment("boots");
         ctx.stats.add("starts on the cache of a failed sync", self.faults.has_sync_failure.into());
         let process = self.build_process(ctx, boot_state);
         ctx.log(|| {
-            format!("{} starts: applied {}, {:?}", self.id, process.applied, process.status)
+            format!("{} starts: applied {}, {:?}", self.id, process.applied_index, process.status)
         });
 
         let defrag_delay = ctx.rng.below(defrag::INTERVAL_MAX);
-        process.after(ctx, defrag_delay, NodeEvent::Defrag);
+        process.schedule_after(ctx, defrag_delay, NodeEvent::Defrag);
         let list_delay = ctx.rng.below(lists::INTERVAL_MAX);
-        process.after(ctx, list_delay, NodeEvent::List);
-        process.after(ctx, 0, NodeEvent::SetVersion);
+        process.schedule_after(ctx, list_delay, NodeEvent::List);
+        process.schedule_after(ctx, 0, NodeEvent::SetVersion);
 
-        let process = self.running.insert(process);
+        let process = self.process.insert(process);
         if let Err(reason) = process.check_digest(ctx) {
             self.exit_with(ctx, reason);
         }
     }
 
-    fn build_process(&self, ctx: &mut SimContext, boot_state: Booted) -> RunningNode {
+    fn build_process(&self, ctx: &mut SimContext, boot_state: BootedMember) -> RunningNode {
         let observer = Arc::new(RuntimeObserver {
             observations: Mutex::default(),
-            planted: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
+            planted_bug: PlantedBug::new(ctx, &self.disk).map(Mutex::new),
             rng: Mutex::new(ctx.rng.fork()),
             features: Arc::clone(&ctx.features),
             locked_parts: Mutex::default(),
@@ -272,7 +279,7 @@ impl Node {
         self.clocks.copy_to(ctx.now(), &clock, ctx.has_bug(Bug::LeasesUseWallClock));
         // Request IDs are seeded from the wall clock, and the checkers need them to be unique.
         clock.wall.store(ctx.next_id() * SECOND, Ordering::Relaxed);
-        let environment = Environment {
+        let environment = MemberEnvironment {
             disk: Arc::new(self.disk.clone()),
             clock: clock.clone(),
             transport: observer.clone(),
@@ -282,11 +289,11 @@ impl Node {
 
         // The simulated network carries no database for a repair, so the operator replaces the
         // member.
-        let mut options = Options { repair_from_peers: false, ..self.options.clone() };
+        let mut options = RuntimeOptions { repair_from_peers: false, ..self.options.clone() };
         options.defers_lease_countdown = !ctx.has_bug(Bug::CountdownDuringStart);
-        let status = boot_state.member.status();
-        let applied_index = boot_state.applied;
-        let unapplied_bytes = boot_state.member.memory().unapplied;
+        let status = boot_state.raft_node.status();
+        let applied_index = boot_state.applied_index;
+        let unapplied_bytes = boot_state.raft_node.memory().unapplied;
 
         let (member, parts) = SimulatedMember::new(options, environment, boot_state);
         *observer.handle.lock() = Some(member.handle.clone());
@@ -296,7 +303,7 @@ impl Node {
 
         RunningNode {
             id: self.id,
-            number: self.boot_count,
+            incarnation: self.boot_count,
             threads: parts.into_iter().map(|(name, part)| SimThread::new(name, part)).collect(),
             observer,
             disk: self.disk.clone(),
@@ -312,11 +319,11 @@ impl Node {
             defrag: None,
             list: None,
             status,
-            applied: applied_index,
+            applied_index,
             membership: member.handle.membership(),
             space: member.space(),
             is_last_commit_complete: false,
-            pause: Default::default(),
+            write_pause: Default::default(),
             service: ServerState::default(),
             snapshots: Default::default(),
             proposals: Default::default(),
@@ -335,10 +342,10 @@ impl Node {
 /// Runs the runtime's boot sequence, including log repair if the peers' term reports are available.
 fn boot_runtime(
     disk: &Arc<dyn Disk>,
-    options: &Options,
+    options: &RuntimeOptions,
     ctx: &mut SimContext,
     is_intact: bool,
-) -> anyhow::Result<Booted> {
+) -> anyhow::Result<BootedMember> {
     let seed = ctx.rng.below(u64::MAX);
     let replies = std::mem::take(&mut ctx.term_reports);
     let outdated_row = planted::read_outdated_conf_state(&**disk, ctx);
@@ -358,9 +365,9 @@ fn boot_runtime(
     }
 
     let unapplied_changes =
-        hooks.premature_changes.iter().filter(|entry| entry.index > boot_state.applied);
+        hooks.premature_changes.iter().filter(|entry| entry.index > boot_state.applied_index);
     for change in unapplied_changes.filter_map(planted::conf_change_input) {
-        boot_state.member.feed(change);
+        boot_state.raft_node.feed(change);
     }
     Ok(boot_state)
 }

@@ -5,7 +5,7 @@ use mainstay_env::Clock as _;
 use mainstay_raft::{EntryKind, Role, StepError};
 use mainstay_types::{Index, MemberId};
 
-use super::observer::{Observation, digest};
+use super::observer::{Observation, state_digest};
 use super::{ExitReason, RunningNode};
 use crate::ctx::SimContext;
 
@@ -45,14 +45,14 @@ impl RunningNode {
                 self.proposals.record_proposed(id, has_leader)
             }
             Observation::LeaderKnown => self.proposals.record_leader_known(ctx, self.clock.now()),
-            Observation::LogRead => ctx.stats.count("reads of the log files for a follower"),
-            Observation::Ticked => self.pause.tick(self.clock.now()),
+            Observation::LogRead => ctx.stats.increment("reads of the log files for a follower"),
+            Observation::Ticked => self.write_pause.record_tick(self.clock.now()),
             Observation::Logged(prev_term, entries) => {
                 ctx.checkers.raft.check_log_matching(self.id, prev_term, &entries);
                 self.needs_conf_check |=
                     entries.iter().any(|entry| entry.kind != EntryKind::Normal);
                 if self.is_installing_snapshot() {
-                    ctx.stats.count("entries written right behind a snapshot");
+                    ctx.stats.increment("entries written right behind a snapshot");
                 }
             }
             Observation::Reconfigured { is_late } => {
@@ -66,7 +66,7 @@ impl RunningNode {
             Observation::SnapshotRequested(index) => self.handle_snapshot_request(ctx, index),
             Observation::SnapshotTaken => {
                 self.snapshots.requested_index = None;
-                ctx.stats.count("snapshots taken");
+                ctx.stats.increment("snapshots taken");
             }
             Observation::Ignored(from, error) => self.check_ignored_message(ctx, from, &error),
             Observation::Applied(entry, batch) => {
@@ -75,7 +75,7 @@ impl RunningNode {
                 let commit = self.handle().raft_status().committed;
                 ctx.checkers.check_applied_entry(self.id, &entry, commit, ctx.schedule.now());
                 if let Some(batch) = batch.filter(|_| !self.may_be_damaged) {
-                    self.pause.applied(entry.index, &batch);
+                    self.write_pause.record_applied(entry.index, &batch);
                     ctx.checkers.raft.check_batch(self.id, entry.index, &batch);
                 }
             }
@@ -94,7 +94,7 @@ impl RunningNode {
     /// Checks that Raft ignored a message for a reason that can occur in a correct cluster.
     fn check_ignored_message(&self, ctx: &mut SimContext, sender: MemberId, error: &StepError) {
         use StepError as E;
-        ctx.stats.count("messages ignored");
+        ctx.stats.increment("messages ignored");
         ctx.log(|| format!("{} ignores a message of {sender}: {error}", self.id));
 
         match error {
@@ -112,7 +112,7 @@ impl RunningNode {
 
     /// Refreshes the cached Raft status, and checks new commits, configurations and elections.
     pub(super) fn check_raft(&mut self, ctx: &mut SimContext) {
-        let raft = self.member.core();
+        let raft = self.member.raft_node();
         let previous_status = self.status;
         let status = raft.status();
         self.status = status;
@@ -135,7 +135,7 @@ impl RunningNode {
         let index = status.applied.max(Index(status.first.0 - 1));
         let needs_conf_check = std::mem::take(&mut self.needs_conf_check);
         if needs_conf_check && index.0 >= ctx.plan.initial_members as u64 {
-            ctx.checkers.members.check_raft(self.id, index, &raft.conf_state());
+            ctx.checkers.members.check_raft_conf(self.id, index, &raft.conf_state());
         }
 
         if (previous_status.leader, previous_status.term) != (status.leader, status.term) {
@@ -143,7 +143,7 @@ impl RunningNode {
         }
         if status.role == Role::Leader && status.term != self.last_leader_term {
             self.last_leader_term = status.term;
-            ctx.stats.count("elections");
+            ctx.stats.increment("elections");
             ctx.new_leaders.push(self.id);
             ctx.checkers.raft.check_new_leader(&raft, &status);
         }
@@ -158,7 +158,7 @@ impl RunningNode {
         if is_deposed {
             let (_, deferred_proposals) = self.member.next_round();
             if deferred_proposals > 0 {
-                ctx.stats.count("leaders deposed with kept proposals");
+                ctx.stats.increment("leaders deposed with kept proposals");
                 self.notify_bug_of_step_down();
             }
         }
@@ -167,28 +167,32 @@ impl RunningNode {
     /// Checks the replicated state, and counts the effects of a full disk.
     pub(super) fn check_state(&mut self, ctx: &mut SimContext) -> Result<(), ExitReason> {
         let features = self.handle().features();
-        self.applied = self.handle().raft_status().applied;
+        self.applied_index = self.handle().raft_status().applied;
         ctx.features.lock().insert(self.id, features);
 
         let installed_snapshots =
-            self.snapshots.received.extract_if(.., |index| *index <= self.applied);
+            self.snapshots.received_indexes.extract_if(.., |index| *index <= self.applied_index);
         if let Some(index) = installed_snapshots.last() {
             ctx.log(|| format!("{} installs the snapshot at {index}", self.id));
-            ctx.stats.count("snapshots installed");
+            ctx.stats.increment("snapshots installed");
             self.snapshots.install_count += 1;
             self.is_last_commit_complete = false;
             self.check_digest(ctx)?;
         }
 
         let old_space = std::mem::replace(&mut self.space, self.member.space());
-        self.is_last_commit_complete &= !self.space.db_full;
+        self.is_last_commit_complete &= !self.space.is_db_full;
         if old_space != self.space {
             let new_space = self.space;
-            ctx.stats
-                .add("logs without room", u64::from(new_space.log_waits && !old_space.log_waits));
-            ctx.stats
-                .add("commits without room", u64::from(new_space.db_full && !old_space.db_full));
-            let is_refilled = old_space.reserve_used_up && !new_space.reserve_used_up;
+            ctx.stats.add(
+                "logs without room",
+                u64::from(new_space.is_log_waiting && !old_space.is_log_waiting),
+            );
+            ctx.stats.add(
+                "commits without room",
+                u64::from(new_space.is_db_full && !old_space.is_db_full),
+            );
+            let is_refilled = old_space.is_reserve_used_up && !new_space.is_reserve_used_up;
             ctx.stats.add("reserves taken back", u64::from(is_refilled));
             self.notify_bug_of_full_disk();
         }
@@ -205,7 +209,7 @@ impl RunningNode {
             let row = meta.conf_state.and_then(|json| parse_conf_state(&json));
             ctx.checkers.members.check_conf_state_row(
                 self.id,
-                meta.applied,
+                meta.applied_index,
                 &row.unwrap_or_default(),
             );
         }
@@ -213,9 +217,9 @@ impl RunningNode {
 
     /// Sends a digest of the whole state to the checker.
     pub(super) fn check_digest(&self, ctx: &mut SimContext) -> Result<(), ExitReason> {
-        if !self.may_be_damaged && !ctx.may_fork && self.applied > Index(0) {
-            let digest = digest(&self.member.machine()).map_err(ExitReason::disk)?;
-            ctx.checkers.raft.check_digest(self.id, self.applied, digest);
+        if !self.may_be_damaged && !ctx.may_fork && self.applied_index > Index(0) {
+            let digest = state_digest(&self.member.machine()).map_err(ExitReason::disk)?;
+            ctx.checkers.raft.check_digest(self.id, self.applied_index, digest);
         }
         Ok(())
     }

@@ -58,8 +58,7 @@ impl Clocks {
 
     /// Returns the clocks after the machine was suspended for `duration`, which advances only the
     /// wall clock. The rate may have changed during the suspension.
-    // RENAME resumed=after_suspension
-    pub(crate) fn resumed(self, now: Time, duration: Time) -> Clocks {
+    pub(crate) fn after_suspension(self, now: Time, duration: Time) -> Clocks {
         let value_at_start = self.monotonic_time((now - duration).max(self.rate_start));
         Clocks {
             rate_start: now,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use mainstay_env::Rng as _;
-use mainstay_mvcc::{HashKv, View};
+use mainstay_mvcc::{KvHash, View};
 
 use super::requests::BoxFuture;
 use super::{ExitReason, NodeEvent, RunningNode};
@@ -21,7 +21,7 @@ pub(super) struct PendingDefrag {
     /// Size of the database file before the request, in bytes.
     original_size: u64,
     /// A view that was opened before the request, and its hash at that time.
-    old_view: Option<(Arc<View>, HashKv)>,
+    old_view: Option<(Arc<View>, KvHash)>,
 }
 
 impl RunningNode {
@@ -42,12 +42,12 @@ impl RunningNode {
                 "{} reads {new_hash:?} where it read {old_hash:?} before its file was made smaller",
                 self.id
             );
-            ctx.stats.count("views read while the db was made smaller");
+            ctx.stats.increment("views read while the db was made smaller");
         }
 
         let Poll::Ready(result) = poll else {
             self.defrag = Some(defrag);
-            self.after(ctx, SECOND / 5, NodeEvent::Defrag);
+            self.schedule_after(ctx, SECOND / 5, NodeEvent::Defrag);
             return Ok(());
         };
 
@@ -56,10 +56,10 @@ impl RunningNode {
         let backend = self.handle().backend();
         ctx.stats.add("dbs made smaller", u64::from(backend.size() < defrag.original_size));
         let scrub_report = backend.scrub(0, u64::MAX).map_err(ExitReason::disk)?;
-        ctx.stats.add("pages compared with their checksums", scrub_report.pages);
+        ctx.stats.add("pages compared with their checksums", scrub_report.verified_pages);
 
         let delay = ctx.rng.below(INTERVAL_MAX);
-        self.after(ctx, delay, NodeEvent::Defrag);
+        self.schedule_after(ctx, delay, NodeEvent::Defrag);
         Ok(())
     }
 

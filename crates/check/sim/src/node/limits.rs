@@ -1,6 +1,6 @@
 //! Checks that the queues between a client and the database file stay within their limits.
 
-use mainstay_raft::{NodeStatus, Role};
+use mainstay_raft::{RaftNodeStatus, Role};
 
 use super::RunningNode;
 use super::observer::WATCH_QUEUE_BYTES;
@@ -14,11 +14,11 @@ const APPLY_CONTROL_COMMANDS_MAX: usize = 4;
 
 impl RunningNode {
     /// Checks all queue limits after an event. `old_status` is Raft's status before the event.
-    pub(super) fn check_limits(&mut self, ctx: &mut SimContext, old_status: &NodeStatus) {
+    pub(super) fn check_limits(&mut self, ctx: &mut SimContext, old_status: &RaftNodeStatus) {
         let id = self.id;
         let status = self.status;
         let limits = ctx.plan.limits;
-        let memory = self.member.core().memory();
+        let memory = self.member.raft_node().memory();
         let queues = self.member.queues();
         let overlay_bytes = self.handle().backend().pending_bytes();
         let old_backlog_bytes = std::mem::replace(&mut self.unapplied_bytes, memory.unapplied);
@@ -56,7 +56,7 @@ impl RunningNode {
         check_limit("proposals for raft", queues.proposal_bytes, 2 * limits.proposals);
         check_limit("waiting proposals", memory.proposals, 2 * limits.proposals);
 
-        let is_db_full = self.member.space().db_full;
+        let is_db_full = self.member.space().is_db_full;
         let old_overlay_bytes = std::mem::replace(&mut self.overlay_bytes, overlay_bytes);
         let was_db_full = std::mem::replace(&mut self.was_db_full, is_db_full);
         if overlay_bytes > old_overlay_bytes && !was_db_full && !is_db_full {
@@ -68,7 +68,7 @@ impl RunningNode {
             check_limit("applied entries", memory.applied, limits.catchup);
         }
         assert!(queues.watch_bytes <= WATCH_QUEUE_BYTES, "{id} queues too many events");
-        let command_count = queues.other_apply_orders;
+        let command_count = queues.apply_control_commands;
         assert!(
             command_count <= APPLY_CONTROL_COMMANDS_MAX,
             "{id} has {command_count} orders without entries queued"

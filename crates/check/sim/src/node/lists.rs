@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use mainstay_env::Rng as _;
-use mainstay_mvcc::{MvccError, RangePieces, RangeReply};
+use mainstay_mvcc::{MvccError, RangeChunks, RangeReply};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
 use super::{ExitReason, NodeEvent, RunningNode};
@@ -21,7 +21,7 @@ pub(super) struct ChunkedList {
     request: pb::RangeRequest,
     /// The response, containing the chunks read so far.
     reply: RangeReply,
-    chunks: RangePieces,
+    chunks: RangeChunks,
     /// Encoded length of all key-values, which is announced to the client before the first chunk.
     announced_bytes: usize,
     /// Number of snapshots that the member had installed when the list started.
@@ -42,7 +42,7 @@ impl RunningNode {
             None => INTERVAL_MAX,
         };
         let delay = ctx.rng.below(max_delay);
-        self.after(ctx, delay, NodeEvent::List);
+        self.schedule_after(ctx, delay, NodeEvent::List);
         Ok(())
     }
 
@@ -60,9 +60,9 @@ impl RunningNode {
             ..Default::default()
         };
 
-        let plan = RangePieces::plan(view, &request).expect("the view has the revision");
+        let plan = RangeChunks::plan(view, &request).expect("the view has the revision");
         let (reply, chunks) = plan.expect("the index has the length of each small row");
-        let announced_bytes = chunks.bytes_left();
+        let announced_bytes = chunks.remaining_bytes();
         let install_count = self.snapshots.install_count;
         Some(ChunkedList { request, reply, chunks, announced_bytes, install_count })
     }
@@ -75,9 +75,9 @@ impl RunningNode {
     ) -> Result<Option<ChunkedList>, MvccError> {
         // Sometimes keep the old view, as happens when a chunk has to wait for the read pool.
         if !ctx.rng.one_in(3) {
-            let has_moved = list.chunks.move_to(self.handle().view());
+            let has_moved = list.chunks.switch_view(self.handle().view());
             if !has_moved {
-                ctx.stats.count("pieces read behind a compaction");
+                ctx.stats.increment("pieces read behind a compaction");
                 if ctx.has_bug(Bug::ListMixesRevisions) {
                     self.restart_at_newest_revision(&mut list)?;
                 }
@@ -88,7 +88,7 @@ impl RunningNode {
 
         let chunk_size = pick(&mut ctx.rng, &[1, 100]);
         list.reply.kvs.extend(list.chunks.read(chunk_size)?);
-        if list.chunks.keys_left() > 0 {
+        if list.chunks.remaining_keys() > 0 {
             return Ok(Some(list));
         }
 
@@ -104,9 +104,9 @@ impl RunningNode {
         if let Some(last_kv) = decode_kvs(&list.reply).pop() {
             request.key = [&last_kv.key[..], b"\0"].concat().into();
         }
-        request.limit = list.chunks.keys_left() as i64;
+        request.limit = list.chunks.remaining_keys() as i64;
 
-        if let Some((_, chunks)) = RangePieces::plan(self.handle().view(), &request)? {
+        if let Some((_, chunks)) = RangeChunks::plan(self.handle().view(), &request)? {
             list.chunks = chunks;
         }
         Ok(())

@@ -27,17 +27,17 @@ use std::time::Duration;
 
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimDisk;
-use mainstay_member_runtime::simulation::{PartName, SimulatedMember, SpaceStatus};
-use mainstay_member_runtime::{Bootstrap, Handle, Options, StopReason, WatchStream};
+use mainstay_member_runtime::simulation::{DiskSpaceStatus, PartName, SimulatedMember};
+use mainstay_member_runtime::{Bootstrap, MemberHandle, RuntimeOptions, StopReason, WatchStream};
 use mainstay_membership::Membership;
-use mainstay_raft::{Message, MessageKind, NodeStatus};
+use mainstay_raft::{Message, MessageKind, RaftNodeStatus};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_watch::StreamId;
+use mainstay_watch::WatchStreamId;
 
 use crate::bug::Bug;
 use crate::ctx::SimContext;
 use crate::net::Packet;
-use crate::ops::{Reply, Request};
+use crate::ops::{ClientReply, ClientRequest};
 use crate::plan::{MS, Time};
 use crate::schedule::ANY_INCARNATION;
 use abandoned::WaitingProposals;
@@ -46,7 +46,7 @@ use clock::{Clocks, RuntimeClock};
 use defrag::PendingDefrag;
 use lists::ChunkedList;
 use observer::RuntimeObserver;
-pub(crate) use observer::digest;
+pub(crate) use observer::state_digest;
 pub(crate) use paths::snap_dir;
 use pauses::WritePause;
 use requests::{RequestTask, WokenFlag};
@@ -88,7 +88,7 @@ pub(crate) enum NodeEvent {
     /// Returns forwarded proposals to their sender, because the connection was refused.
     ReturnUnsent(Box<Message>),
     /// A client's request.
-    Request(Box<Request>),
+    Request(Box<ClientRequest>),
     /// The operator requests a leadership transfer to this member.
     Transfer(MemberId),
 }
@@ -137,8 +137,7 @@ pub(crate) struct NodeFaults {
     /// The bit that was flipped since the last successful startup, if any.
     pub(crate) flipped_bit: Option<FlippedBit>,
     /// The end of the log was overwritten, and the member has not caught up since.
-    // RENAME lost_log_end=has_lost_log_end
-    pub(crate) lost_log_end: bool,
+    pub(crate) has_lost_log_end: bool,
     /// Time at which the machine was suspended, if the pause also stops its monotonic clock.
     pub(crate) suspended_at: Option<Time>,
     /// The database may be damaged, so the checkers ignore this member.
@@ -152,10 +151,9 @@ pub(crate) struct Node {
     pub(crate) id: MemberId,
     pub(crate) disk: SimDisk,
     /// The member's process, or `None` while it is down.
-    // RENAME running=process
-    pub(crate) running: Option<RunningNode>,
+    pub(crate) process: Option<RunningNode>,
     pub(crate) faults: NodeFaults,
-    pub(crate) options: Options,
+    pub(crate) options: RuntimeOptions,
     /// Number of times that the member has been started.
     boot_count: u32,
     clocks: Clocks,
@@ -167,8 +165,7 @@ pub(crate) struct Node {
 pub(crate) struct RunningNode {
     id: MemberId,
     /// Distinguishes the successive processes of a node, starting at 1.
-    // RENAME number=incarnation
-    pub(crate) number: u32,
+    pub(crate) incarnation: u32,
     pub(crate) member: SimulatedMember,
     threads: Vec<SimThread>,
     observer: Arc<RuntimeObserver>,
@@ -185,20 +182,18 @@ pub(crate) struct RunningNode {
     remotes: BTreeSet<MemberId>,
     tasks: Vec<RequestTask>,
     woken_flag: Arc<WokenFlag>,
-    streams: BTreeMap<StreamId, WatchStream>,
+    streams: BTreeMap<WatchStreamId, WatchStream>,
     defrag: Option<PendingDefrag>,
     list: Option<ChunkedList>,
 
     // The member's state after the last event.
-    pub(crate) status: NodeStatus,
-    // RENAME applied=applied_index
-    pub(crate) applied: Index,
+    pub(crate) status: RaftNodeStatus,
+    pub(crate) applied_index: Index,
     pub(crate) membership: Arc<Membership>,
-    space: SpaceStatus,
+    space: DiskSpaceStatus,
     /// Whether the last commit of the database was complete.
     pub(crate) is_last_commit_complete: bool,
-    // RENAME pause=write_pause
-    pause: WritePause,
+    write_pause: WritePause,
     service: ServerState,
     snapshots: SnapshotTracker,
     proposals: WaitingProposals,
@@ -223,7 +218,7 @@ impl Node {
         Node {
             id,
             disk: SimDisk::new(ctx.rng.below(u64::MAX)),
-            running: None,
+            process: None,
             faults: NodeFaults::default(),
             options: boot::member_options(&ctx.plan, id, bootstrap),
             boot_count: 0,
@@ -239,10 +234,10 @@ impl Node {
         incarnation: u32,
         event: NodeEvent,
     ) {
-        let Some(process) = &mut self.running else {
+        let Some(process) = &mut self.process else {
             return handle_while_down(ctx, self.id, event);
         };
-        if incarnation != ANY_INCARNATION && incarnation != process.number {
+        if incarnation != ANY_INCARNATION && incarnation != process.incarnation {
             return;
         }
         if self.faults.is_paused {
@@ -259,7 +254,7 @@ impl Node {
         };
 
         let mut result = process.handle_event(ctx, event);
-        if result.is_ok() && self.disk.is_cut() {
+        if result.is_ok() && self.disk.is_power_cut() {
             // The power failed during an operation whose error was ignored.
             result = Err(ExitReason::Disk("the power is cut".into()));
         }
@@ -278,7 +273,7 @@ impl Node {
         ctx.log(|| format!("{} ends: {reason:?}", self.id));
         if let ExitReason::Disk(message) = &reason {
             let faults = &self.faults;
-            let is_expected = self.disk.is_cut() || faults.has_sync_failure;
+            let is_expected = self.disk.is_power_cut() || faults.has_sync_failure;
             assert!(
                 is_expected || faults.may_be_damaged,
                 "member {} stops without a fault of its disk: {message}",
@@ -292,7 +287,7 @@ impl Node {
 
     /// Kills the process. Unsynced writes survive in the page cache.
     pub(crate) fn stop(&mut self, ctx: &mut SimContext) {
-        self.running = None;
+        self.process = None;
         ctx.features.lock().remove(&self.id);
         self.faults.is_paused = false;
         self.faults.suspended_at = None;
@@ -315,17 +310,17 @@ impl Node {
         }
         if let Some(suspended_at) = self.faults.suspended_at.take() {
             let now = ctx.now();
-            self.set_clocks(self.clocks.resumed(now, now - suspended_at));
+            self.set_clocks(self.clocks.after_suspension(now, now - suspended_at));
         }
 
-        let Some(process) = &self.running else { return };
+        let Some(process) = &self.process else { return };
         // After a pause, the node may handle its own events and its clients' requests before
         // messages from peers.
         let packet_delay = if ctx.rng.one_in(2) { 2 * MS } else { 0 };
         for event in std::mem::take(&mut self.paused_events) {
             let is_packet = matches!(event, NodeEvent::Packet(_));
             let delay = ctx.rng.below(2 * MS) + if is_packet { packet_delay } else { 0 };
-            ctx.schedule_on_node(delay, self.id, process.number, event);
+            ctx.schedule_on_node(delay, self.id, process.incarnation, event);
         }
     }
 
@@ -335,7 +330,7 @@ impl Node {
 
     pub(crate) fn set_clocks(&mut self, clocks: Clocks) {
         self.clocks = clocks;
-        if let Some(process) = &mut self.running {
+        if let Some(process) = &mut self.process {
             process.clocks = clocks;
         }
     }
@@ -343,20 +338,20 @@ impl Node {
     /// Marks the database as undamaged.
     pub(crate) fn clear_damage(&mut self) {
         self.faults.may_be_damaged = false;
-        if let Some(process) = &mut self.running {
+        if let Some(process) = &mut self.process {
             process.may_be_damaged = false;
         }
     }
 
     pub(crate) fn is_up(&self) -> bool {
-        self.running.is_some() && !self.faults.is_paused
+        self.process.is_some() && !self.faults.is_paused
     }
 }
 
 /// Handles an event for a node without a running member.
 fn handle_while_down(ctx: &mut SimContext, id: MemberId, event: NodeEvent) {
     match event {
-        NodeEvent::Request(request) => ctx.reply(request.op, id, Reply::Refused),
+        NodeEvent::Request(request) => ctx.reply(request.op, id, ClientReply::Refused),
         NodeEvent::Packet(packet) if packet.message.snapshot.is_some() => {
             let outcome = NodeEvent::SnapshotOutcome { to: id, is_delivered: false };
             ctx.schedule_on_node(100 * MS, packet.message.from, packet.incarnation, outcome);
@@ -364,7 +359,7 @@ fn handle_while_down(ctx: &mut SimContext, id: MemberId, event: NodeEvent) {
         NodeEvent::Packet(packet)
             if packet.message.kind == MessageKind::Prop && ctx.rng.one_in(2) =>
         {
-            ctx.stats.count("proposals given back unsent");
+            ctx.stats.increment("proposals given back unsent");
             let message = packet.message;
             ctx.schedule_on_node(
                 10 * MS,
@@ -441,7 +436,7 @@ impl RunningNode {
         self.check_limits(ctx, &old_status);
         self.poll_tasks(ctx)?;
         if stop_reason.is_some() {
-            ctx.stats.count("members removed");
+            ctx.stats.increment("members removed");
             return Err(ExitReason::Removed);
         }
 
@@ -486,25 +481,24 @@ impl RunningNode {
         Ok(())
     }
 
-    fn handle(&self) -> &Handle {
+    fn handle(&self) -> &MemberHandle {
         &self.member.handle
     }
 
     fn is_installing_snapshot(&self) -> bool {
-        !self.snapshots.received.is_empty()
+        !self.snapshots.received_indexes.is_empty()
     }
 
     /// Schedules an event for this process.
-    // RENAME after=schedule_after
-    fn after(&self, ctx: &mut SimContext, delay: Time, event: NodeEvent) {
-        ctx.schedule_on_node(delay, self.id, self.number, event);
+    fn schedule_after(&self, ctx: &mut SimContext, delay: Time, event: NodeEvent) {
+        ctx.schedule_on_node(delay, self.id, self.incarnation, event);
     }
 
     /// With a probability of 1 in `one_in`, cuts the power within the next `steps` disk operations.
     fn maybe_cut_power(&self, ctx: &mut SimContext, one_in: u64, steps: u64) {
-        if ctx.faults && ctx.rng.one_in(one_in) {
-            ctx.stats.count("fault: power cut at a chosen step");
-            self.disk.cut_at(self.disk.steps() + 1 + ctx.rng.below(steps));
+        if ctx.are_faults_enabled && ctx.rng.one_in(one_in) {
+            ctx.stats.increment("fault: power cut at a chosen step");
+            self.disk.cut_power_at(self.disk.steps() + 1 + ctx.rng.below(steps));
         }
     }
 }

@@ -6,18 +6,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mainstay_apply::{Applied, Machine, MemberChange};
+use mainstay_apply::{AppliedEntry, MemberChange, StateMachine};
 use mainstay_backend::Batch;
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
-use mainstay_member_runtime::simulation::{Hooks, PartName, Setting, Step};
+use mainstay_member_runtime::simulation::{PartName, RuntimeHooks, SafetyStep, Tunable};
 use mainstay_member_runtime::{
-    DbCopy, Handle, NoPeers, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer, Transport,
+    DbCopy, MemberHandle, NoPeers, PeerCall, PeerCallResponse, PeerFeatures, PendingPeerResponse,
+    Transport,
 };
 use mainstay_membership::{Member, Membership};
 use mainstay_mvcc::MvccError;
 use mainstay_raft::{ConfState, Entry, Message, StepError};
-use mainstay_raft_node::{Effect, Input, MemberCore};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId, Term};
 use mainstay_watch::{HistoryError, HistorySlice};
 use parking_lot::Mutex;
@@ -70,8 +71,7 @@ pub(super) enum Observation {
 /// Connects one member's runtime to the simulator by implementing its hooks and its transport.
 pub(super) struct RuntimeObserver {
     pub(super) observations: Mutex<Vec<Observation>>,
-    // RENAME planted=planted_bug
-    pub(super) planted: Option<Mutex<PlantedBug>>,
+    pub(super) planted_bug: Option<Mutex<PlantedBug>>,
     pub(super) rng: Mutex<SimRng>,
     /// The features that each running member advertises to its peers.
     pub(super) features: Arc<Mutex<BTreeMap<MemberId, PeerFeatures>>>,
@@ -80,7 +80,7 @@ pub(super) struct RuntimeObserver {
     /// Maximum interval between two replication rounds.
     pub(super) round_interval: Time,
     /// The member's handle, used to read its published state in the middle of an applier turn.
-    pub(super) handle: Mutex<Option<Handle>>,
+    pub(super) handle: Mutex<Option<MemberHandle>>,
     /// The auth revision and the key revision, if the previous entry changed users or roles.
     pub(super) last_auth_change: Mutex<Option<(u64, i64)>>,
     /// Whether Raft has received a proposal since it last had a leader.
@@ -94,7 +94,7 @@ impl RuntimeObserver {
 
     /// Reads the published auth state and view between two entries, as a shard might. A newly
     /// granted permission must not give access to a view from before the grant.
-    fn check_view_covers_auth_change(&self, machine: &Machine, applied: &Applied) {
+    fn check_view_covers_auth_change(&self, machine: &StateMachine, applied: &AppliedEntry) {
         let read_revisions = || (machine.auth().revision(), machine.view().revision());
         let current_change = applied.effects.auth_changed.then(read_revisions);
         let previous_change = std::mem::replace(&mut *self.last_auth_change.lock(), current_change);
@@ -113,36 +113,36 @@ impl RuntimeObserver {
     }
 }
 
-impl Hooks for RuntimeObserver {
-    fn input(&self, raft: &mut MemberCore, input: Input) -> Option<Input> {
-        if let Input::ConfChangeApplied { index, .. } = input {
+impl RuntimeHooks for RuntimeObserver {
+    fn intercept_input(&self, raft: &mut RaftNode, input: RaftInput) -> Option<RaftInput> {
+        if let RaftInput::ConfChangeApplied { index, .. } = input {
             self.record(Observation::Reconfigured { is_late: index < raft.status().first });
         }
 
-        let input = match &self.planted {
+        let input = match &self.planted_bug {
             Some(bug) => bug.lock().intercept_input(raft, input)?,
             None => input,
         };
 
         match input {
-            Input::Propose { id, .. } | Input::ProposeConfChange { id, .. } => {
+            RaftInput::Propose { id, .. } | RaftInput::ProposeConfChange { id, .. } => {
                 let has_leader = raft.status().leader.is_some();
                 self.awaits_leader.fetch_or(!has_leader, Ordering::Relaxed);
                 self.record(Observation::Proposed { id, has_leader });
             }
             // Half of the members act as if they kept no old segments, as on a nearly full disk.
-            Input::LogRead(read, _) if raft.status().id.0.is_multiple_of(2) => {
-                return Some(Input::LogRead(read, Vec::new()));
+            RaftInput::LogRead(read, _) if raft.status().id.0.is_multiple_of(2) => {
+                return Some(RaftInput::LogRead(read, Vec::new()));
             }
-            Input::LogRead(..) => self.record(Observation::LogRead),
-            Input::Tick => self.record(Observation::Ticked),
-            Input::SnapshotTaken { .. } => self.record(Observation::SnapshotTaken),
+            RaftInput::LogRead(..) => self.record(Observation::LogRead),
+            RaftInput::Tick => self.record(Observation::Ticked),
+            RaftInput::SnapshotTaken { .. } => self.record(Observation::SnapshotTaken),
             _ => {}
         }
         Some(input)
     }
 
-    fn effects(&self, raft: &mut MemberCore, effects: &mut Vec<Effect>) {
+    fn intercept_effects(&self, raft: &mut RaftNode, effects: &mut Vec<Effect>) {
         if self.awaits_leader.load(Ordering::Relaxed) && raft.status().leader.is_some() {
             self.awaits_leader.store(false, Ordering::Relaxed);
             self.record(Observation::LeaderKnown);
@@ -170,12 +170,12 @@ impl Hooks for RuntimeObserver {
             }
         }
 
-        if let Some(bug) = &self.planted {
+        if let Some(bug) = &self.planted_bug {
             bug.lock().intercept_effects(raft, effects);
         }
     }
 
-    fn before_rows(&self, machine: &Machine, entry: &Entry, applied: &Applied) {
+    fn before_append_rows(&self, machine: &StateMachine, entry: &Entry, applied: &AppliedEntry) {
         self.record(Observation::Applied(entry.clone(), applied.batch.clone()));
         self.check_view_covers_auth_change(machine, applied);
 
@@ -188,46 +188,46 @@ impl Hooks for RuntimeObserver {
             self.record(Observation::MemberAdded(Box::new(member.clone())));
         }
 
-        if let (Some(bug), Some(batch)) = (&self.planted, &applied.batch) {
+        if let (Some(bug), Some(batch)) = (&self.planted_bug, &applied.batch) {
             bug.lock().before_rows(machine, batch);
         }
     }
 
-    fn after_rows(&self, machine: &Machine) {
-        let (index, _) = machine.applied();
+    fn after_append_rows(&self, machine: &StateMachine) {
+        let (index, _) = machine.last_applied();
         if index.0.is_multiple_of(DIGEST_INTERVAL_ENTRIES) {
-            self.record(Observation::Digest(index, digest(machine)));
+            self.record(Observation::Digest(index, state_digest(machine)));
         }
     }
 
-    fn history(&self, result: &mut Result<HistorySlice, HistoryError>) {
-        if let Some(bug) = &self.planted {
+    fn intercept_history(&self, result: &mut Result<HistorySlice, HistoryError>) {
+        if let Some(bug) = &self.planted_bug {
             bug.lock().intercept_history(result);
         }
     }
 
-    fn tune(&self, setting: Setting, default_value: u64) -> u64 {
+    fn tune(&self, setting: Tunable, default_value: u64) -> u64 {
         let mut rng = self.rng.lock();
         match setting {
-            Setting::RoundIntervalMicros if rng.one_in(4) => 0,
-            Setting::RoundIntervalMicros => rng.below(self.round_interval + 1),
-            Setting::OutboxResponses => 1,
-            Setting::WatchQueueBytes => WATCH_QUEUE_BYTES,
-            Setting::WatchResponseBytes => [400, 4_000, default_value][rng.below(3) as usize],
-            Setting::SmallWatchResponseBytes => rng.below(400),
-            Setting::WatchInputs if self.locked_parts.lock().contains(&PartName::Watch) => 2,
-            Setting::WatchInputs => default_value,
-            Setting::HistoryRevisions => 3,
-            Setting::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
-            Setting::DefragSlackBytes => 4 << 10,
-            Setting::CheckpointRows => 1 + rng.below(40),
-            Setting::Revocations => [1, default_value][rng.below(2) as usize],
-            Setting::LogReadBytes => [1, 600, default_value][rng.below(3) as usize],
+            Tunable::RoundIntervalMicros if rng.one_in(4) => 0,
+            Tunable::RoundIntervalMicros => rng.below(self.round_interval + 1),
+            Tunable::OutboxResponses => 1,
+            Tunable::WatchQueueBytes => WATCH_QUEUE_BYTES,
+            Tunable::WatchResponseBytes => [400, 4_000, default_value][rng.below(3) as usize],
+            Tunable::SmallWatchResponseBytes => rng.below(400),
+            Tunable::WatchInputs if self.locked_parts.lock().contains(&PartName::Watch) => 2,
+            Tunable::WatchInputs => default_value,
+            Tunable::HistoryRevisions => 3,
+            Tunable::DefragSliceBytes => [4 << 10, 16 << 10, 1 << 20][rng.below(3) as usize],
+            Tunable::DefragSlackBytes => 4 << 10,
+            Tunable::CheckpointRows => 1 + rng.below(40),
+            Tunable::Revocations => [1, default_value][rng.below(2) as usize],
+            Tunable::LogReadBytes => [1, 600, default_value][rng.below(3) as usize],
         }
     }
 
-    fn leaves_out(&self, step: Step) -> bool {
-        self.planted.as_ref().is_some_and(|bug| bug.lock().skips_step(step))
+    fn omits_step(&self, step: SafetyStep) -> bool {
+        self.planted_bug.as_ref().is_some_and(|bug| bug.lock().skips_step(step))
     }
 }
 
@@ -248,21 +248,20 @@ impl Transport for RuntimeObserver {
         self.features.lock().contains_key(&member).then_some(Duration::MAX)
     }
 
-    fn call(&self, peer: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, peer: MemberId, call: PeerCall) -> PendingPeerResponse {
         let features = self.features.lock().get(&peer).copied();
         let Some(features) = features.filter(|_| call == PeerCall::Features) else {
             return NoPeers.call(peer, call);
         };
 
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let _ = sender.send(Ok(PeerAnswer::Features(features)));
+        let _ = sender.send(Ok(PeerCallResponse::Features(features)));
         receiver
     }
 }
 
 /// Computes a digest of all state that must be identical on members with the same applied index.
-// RENAME digest=state_digest
-pub(crate) fn digest(machine: &Machine) -> Result<u64, MvccError> {
+pub(crate) fn state_digest(machine: &StateMachine) -> Result<u64, MvccError> {
     let view = machine.view();
     let kv_hash = view.hash_kv(0)?;
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use mainstay_backend::{Bucket, meta};
-use mainstay_bolt::{Bolt, Options, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, WriteBatch};
 use mainstay_membership::Member;
 use mainstay_types::MemberId;
 
@@ -13,7 +13,7 @@ use super::Node;
 use super::paths::db_path;
 use crate::bug::Bug;
 use crate::ctx::SimContext;
-use crate::plan::member;
+use crate::plan::new_member;
 
 /// A `confState` row left over from a cluster with different members.
 pub(super) const CONF_STATE_BEFORE_RESTORE: &[u8] = br#"{"voters":[8,9],"auto_leave":false}"#;
@@ -25,7 +25,7 @@ impl Node {
         ctx: &mut SimContext,
         members: &[MemberId],
     ) -> anyhow::Result<()> {
-        let mut bolt = Bolt::open(&self.disk, &db_path(), Options::default())?;
+        let mut bolt = Bolt::open(&self.disk, &db_path(), BoltOptions::default())?;
         let reader = bolt.reader();
         let mut batch = WriteBatch::new();
         let meta_bucket = Bucket::Meta.name();
@@ -37,7 +37,7 @@ impl Node {
         for &id in members.iter().filter(|_| ctx.plan.is_version_3_5) {
             let key = Bytes::from(id.to_string());
             if reader.get(members_bucket, &key)?.is_some() && ctx.rng.one_in(2) {
-                let learner = Member { is_learner: true, ..member(id) };
+                let learner = Member { is_learner: true, ..new_member(id) };
                 batch.put(members_bucket, key, learner.to_json().into());
             }
         }

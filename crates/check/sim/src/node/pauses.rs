@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mainstay_backend::Batch;
-use mainstay_raft::NodeStatus;
+use mainstay_raft::RaftNodeStatus;
 use mainstay_types::Index;
 
 use super::RunningNode;
@@ -26,15 +26,13 @@ pub(super) struct WritePause {
 }
 
 impl WritePause {
-    // RENAME applied=record_applied
-    pub(super) fn applied(&mut self, index: Index, batch: &Batch) {
+    pub(super) fn record_applied(&mut self, index: Index, batch: &Batch) {
         if !batch.is_empty() {
             self.last_write = Some(index);
         }
     }
 
-    // RENAME tick=record_tick
-    pub(super) fn tick(&mut self, now: Duration) {
+    pub(super) fn record_tick(&mut self, now: Duration) {
         if now != self.last_tick_time {
             self.last_tick_time = now;
             self.idle_ticks += 1;
@@ -45,21 +43,22 @@ impl WritePause {
 impl RunningNode {
     /// Reports the last write to the checker once the pause is long enough and the log is idle. Any
     /// other part may lag. `old_status` is Raft's status before the current event.
-    pub(super) fn check_write_pause(&mut self, ctx: &mut SimContext, old_status: &NodeStatus) {
-        let durable_commit = |status: &NodeStatus| status.commit.min(status.durable);
+    pub(super) fn check_write_pause(&mut self, ctx: &mut SimContext, old_status: &RaftNodeStatus) {
+        let durable_commit = |status: &RaftNodeStatus| status.commit.min(status.durable);
         if durable_commit(old_status) != durable_commit(&self.status) {
-            self.pause.idle_ticks = 0;
+            self.write_pause.idle_ticks = 0;
         }
 
         // Allow two extra ticks: the first may share a turn with the commit, and only the second
         // notices it.
-        let required_ticks = 2 + (ctx.plan.commit + SYNC_MARGIN).div_ceil(ctx.plan.tick);
-        if self.pause.idle_ticks >= required_ticks
-            && self.pause.last_write.is_some()
+        let required_ticks =
+            2 + (ctx.plan.db_commit_interval + SYNC_MARGIN).div_ceil(ctx.plan.tick_interval);
+        if self.write_pause.idle_ticks >= required_ticks
+            && self.write_pause.last_write.is_some()
             && self.is_log_idle()
-            && let Some(index) = self.pause.last_write.take()
+            && let Some(index) = self.write_pause.last_write.take()
         {
-            ctx.stats.count("pauses of the writes");
+            ctx.stats.increment("pauses of the writes");
             ctx.checkers.members.record_write_pause(self.id, index);
         }
     }

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_backend::{Batch, Bucket, meta};
-use mainstay_bolt::{Bolt, Options, Reader, ShrinkProgress, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, BoltReader, ShrinkProgress, WriteBatch};
 use mainstay_env::{Disk, OpenMode, Rng as _};
 use mainstay_env_sim::{SimDisk, SimRng};
-use mainstay_member_runtime::Booted;
-use mainstay_member_runtime::simulation::Step;
+use mainstay_member_runtime::BootedMember;
+use mainstay_member_runtime::simulation::SafetyStep;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{
-    ConfChange, ConfChangeKind, Entry, EntryKind, Mark, Message, MessageKind, NodeStatus, Role,
-    StepError,
+    ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageKind, RaftNodeStatus, Role,
+    StepError, WriteId,
 };
-use mainstay_raft_node::{Effect, Input, MemberCore};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::Replay;
+use mainstay_wal::WalReplay;
 use mainstay_watch::{HistoryError, HistorySlice};
 
 use super::RunningNode;
@@ -42,17 +42,15 @@ struct BugState {
     /// Term and tick of the last read that a quorum confirmed.
     last_confirmed_read: Option<(Term, u64)>,
     /// Effects to append to Raft's next batch of effects.
-    // RENAME effects=extra_effects
-    effects: Vec<Effect>,
+    extra_effects: Vec<Effect>,
     /// Inputs that are held back, each with the tick at which to feed it to Raft.
-    delayed_inputs: Vec<(u64, Input)>,
+    delayed_inputs: Vec<(u64, RaftInput)>,
     /// Ticks for which this member has been a candidate.
     candidate_ticks: u64,
     /// The last configuration change that was passed to the applier.
     last_change: Option<(Index, ConfChange)>,
-    last_write_id: Mark,
-    // RENAME log_waits=is_log_out_of_space
-    log_waits: bool,
+    last_write_id: WriteId,
+    is_log_out_of_space: bool,
     was_disk_full: bool,
     has_led: bool,
     has_snapshot: bool,
@@ -71,35 +69,35 @@ impl PlantedBug {
     }
 
     /// Returns whether the bug makes the runtime skip this safety step.
-    pub(super) fn skips_step(&mut self, step: Step) -> bool {
+    pub(super) fn skips_step(&mut self, step: SafetyStep) -> bool {
         match (self.bug, step) {
-            (Bug::LostHandOver, Step::HandOverRoundTimer)
-            | (Bug::StateWithEntries, Step::CommitReceivedSnapshot)
-            | (Bug::SnapshotAhead, Step::CommitBeforeSnapshot)
-            | (Bug::WatchLostAtCompaction, Step::ReportCompaction)
-            | (Bug::WatchNeverResumed, Step::ResumeWaitingStream)
-            | (Bug::WatchLostWhenFull, Step::ReportFullOutbox)
-            | (Bug::ReadIgnoresLearner, Step::CountLearners)
-            | (Bug::OverlayUnbounded, Step::WaitForDb)
-            | (Bug::ApplyQueueFlooded, Step::MergePublishView)
-            | (Bug::ProgressStarved, Step::KeepOldestProgressRequest)
-            | (Bug::ChangeOverSnapshot, Step::DropCoveredEntries)
-            | (Bug::UnknownLeaseGone, Step::CatchUpForUnknownLease)
-            | (Bug::RenewByDeposed, Step::ConfirmLeader)
-            | (Bug::RenewAfterApplied, Step::RenewBeforeApplied)
-            | (Bug::CheckRenewalAfterApplied, Step::CheckRenewalAtOnce)
-            | (Bug::IndexDuringCompaction, Step::CheckpointAfterCompaction)
-            | (Bug::RenewAfterQuorum, Step::RenewOnArrival)
-            | (Bug::AbandonedWithoutLeader, Step::DropAbandonedProposals)
-            | (Bug::SnapshotsRepeated, Step::WithholdHeartbeatResponses)
-            | (Bug::LateSnapshotRecord, Step::DropLateSnapshotRecord)
-            | (Bug::UsersBeforeView, Step::PublishViewBeforeUsers)
-            | (Bug::CorrectionsUncommitted, Step::ReportCorrectedRows)
-            | (Bug::LastCommitUnsynced, Step::SyncCommitAfterPause)
-            | (Bug::LateCheckpoint, Step::ClearProposedCheckpoint) => true,
-            (Bug::DiskAlarmStays, Step::DisarmFullDisk) => !self.state.was_disk_full,
-            (Bug::LeaseNotExtended, Step::RestartCountdown) => self.state.has_led,
-            (Bug::RecordBeforeSnap, Step::SaveSnapFile) => self.rng.one_in(2),
+            (Bug::LostHandOver, SafetyStep::HandOverRoundTimer)
+            | (Bug::StateWithEntries, SafetyStep::CommitReceivedSnapshot)
+            | (Bug::SnapshotAhead, SafetyStep::CommitBeforeSnapshot)
+            | (Bug::WatchLostAtCompaction, SafetyStep::ReportCompaction)
+            | (Bug::WatchNeverResumed, SafetyStep::ResumeWaitingStream)
+            | (Bug::WatchLostWhenFull, SafetyStep::ReportFullOutbox)
+            | (Bug::ReadIgnoresLearner, SafetyStep::CountLearners)
+            | (Bug::OverlayUnbounded, SafetyStep::WaitForDb)
+            | (Bug::ApplyQueueFlooded, SafetyStep::MergePublishView)
+            | (Bug::ProgressStarved, SafetyStep::KeepOldestProgressRequest)
+            | (Bug::ChangeOverSnapshot, SafetyStep::DropCoveredEntries)
+            | (Bug::UnknownLeaseGone, SafetyStep::CatchUpForUnknownLease)
+            | (Bug::RenewByDeposed, SafetyStep::ConfirmLeader)
+            | (Bug::RenewAfterApplied, SafetyStep::RenewBeforeApplied)
+            | (Bug::CheckRenewalAfterApplied, SafetyStep::CheckRenewalImmediately)
+            | (Bug::IndexDuringCompaction, SafetyStep::CheckpointAfterCompaction)
+            | (Bug::RenewAfterQuorum, SafetyStep::RenewOnArrival)
+            | (Bug::AbandonedWithoutLeader, SafetyStep::DropAbandonedProposals)
+            | (Bug::SnapshotsRepeated, SafetyStep::WithholdHeartbeatResponses)
+            | (Bug::LateSnapshotRecord, SafetyStep::DropLateSnapshotRecord)
+            | (Bug::UsersBeforeView, SafetyStep::PublishViewBeforeUsers)
+            | (Bug::CorrectionsUncommitted, SafetyStep::ReportCorrectedRows)
+            | (Bug::LastCommitUnsynced, SafetyStep::SyncCommitAfterPause)
+            | (Bug::LateCheckpoint, SafetyStep::ClearProposedCheckpoint) => true,
+            (Bug::DiskAlarmStays, SafetyStep::DisarmFullDisk) => !self.state.was_disk_full,
+            (Bug::LeaseNotExtended, SafetyStep::RestartCountdown) => self.state.has_led,
+            (Bug::RecordBeforeSnap, SafetyStep::SaveSnapFile) => self.rng.one_in(2),
             _ => false,
         }
     }
@@ -107,12 +105,12 @@ impl PlantedBug {
     /// Lets the bug alter an input before Raft sees it. Returns `None` to drop the input.
     pub(super) fn intercept_input(
         &mut self,
-        raft: &mut MemberCore,
-        mut input: Input,
-    ) -> Option<Input> {
+        raft: &mut RaftNode,
+        mut input: RaftInput,
+    ) -> Option<RaftInput> {
         let status = raft.status();
         match (self.bug, &mut input) {
-            (_, Input::Tick) => {
+            (_, RaftInput::Tick) => {
                 self.state.ticks += 1;
                 let due_inputs =
                     self.state.delayed_inputs.extract_if(.., |(tick, _)| *tick <= self.state.ticks);
@@ -121,39 +119,41 @@ impl PlantedBug {
                 }
                 self.maybe_campaign_early(raft);
             }
-            (_, Input::ReadIndex(ctx)) if self.skips_read_confirmation(raft) => {
-                self.state.effects.push(Effect::ReadReady { ctx: *ctx, index: status.commit });
+            (_, RaftInput::ReadIndex(ctx)) if self.skips_read_confirmation(raft) => {
+                self.state
+                    .extra_effects
+                    .push(Effect::ReadReady { ctx: *ctx, index: status.commit });
                 return None;
             }
-            (_, Input::Propose { id, data }) => {
+            (_, RaftInput::Propose { id, data }) => {
                 return self.intercept_proposal(raft, *id, data.clone());
             }
-            (Bug::RevokeByDeposed, Input::ProposeAsLeader { id, data, .. })
+            (Bug::RevokeByDeposed, RaftInput::ProposeAsLeader { id, data, .. })
                 if is_revocation(data) =>
             {
                 let due_tick = self.state.ticks + self.rng.below(50);
                 self.state
                     .delayed_inputs
-                    .push((due_tick, Input::Propose { id: *id, data: data.clone() }));
+                    .push((due_tick, RaftInput::Propose { id: *id, data: data.clone() }));
                 return None;
             }
-            (Bug::SplitVotesRepeated, Input::Peer(message))
+            (Bug::SplitVotesRepeated, RaftInput::Peer(message))
                 if message.kind == MessageKind::VoteResp
                     && message.reject
                     && (status.role, status.term) == (Role::Candidate, message.term) =>
             {
-                self.state.delayed_inputs.push((self.state.ticks + 1, Input::Campaign));
+                self.state.delayed_inputs.push((self.state.ticks + 1, RaftInput::Campaign));
             }
-            (Bug::DivergenceOverwritten, Input::Peer(message))
+            (Bug::DivergenceOverwritten, RaftInput::Peer(message))
                 if message.kind == MessageKind::Heartbeat =>
             {
                 message.log_term = Term(0);
             }
-            (Bug::ConfAtAppend, Input::ConfChangeApplied { .. }) => return None,
-            (Bug::ChangeOverSnapshot, Input::ConfChangeApplied { index, .. }) => {
+            (Bug::ConfAtAppend, RaftInput::ConfChangeApplied { .. }) => return None,
+            (Bug::ChangeOverSnapshot, RaftInput::ConfChangeApplied { index, .. }) => {
                 *index = status.first.max(*index);
             }
-            (Bug::LastVoterRemoved, Input::ConfChangeApplied { index, change }) => {
+            (Bug::LastVoterRemoved, RaftInput::ConfChangeApplied { index, change }) => {
                 if let Some((_, proposed_change)) =
                     self.state.last_change.take_if(|(change_index, _)| change_index == index)
                     && proposed_change.kind == ConfChangeKind::RemoveNode
@@ -162,12 +162,12 @@ impl PlantedBug {
                     *change = proposed_change;
                 }
             }
-            (Bug::LogReadWithoutData, Input::LogRead(_, entries)) => {
+            (Bug::LogReadWithoutData, RaftInput::LogRead(_, entries)) => {
                 for entry in entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal) {
                     entry.data.clear();
                 }
             }
-            (Bug::SnapshotAhead, Input::SnapshotReady { snapshot, .. }) => {
+            (Bug::SnapshotAhead, RaftInput::SnapshotReady { snapshot, .. }) => {
                 snapshot.index = status.applied;
                 snapshot.term = raft.entry_term(status.applied).unwrap_or(snapshot.term);
             }
@@ -176,17 +176,17 @@ impl PlantedBug {
         Some(input)
     }
 
-    fn maybe_campaign_early(&mut self, raft: &mut MemberCore) {
+    fn maybe_campaign_early(&mut self, raft: &mut RaftNode) {
         let is_awaiting_votes =
             self.bug == Bug::ImpatientCandidate && raft.status().role == Role::Candidate;
         self.state.candidate_ticks =
             if is_awaiting_votes { self.state.candidate_ticks + 1 } else { 0 };
         if self.state.candidate_ticks > self.election_ticks {
-            raft.feed(Input::Campaign);
+            raft.feed(RaftInput::Campaign);
         }
     }
 
-    fn skips_read_confirmation(&self, raft: &MemberCore) -> bool {
+    fn skips_read_confirmation(&self, raft: &RaftNode) -> bool {
         let status = raft.status();
         let is_recent =
             |(term, tick)| term == status.term && self.state.ticks < tick + self.election_ticks;
@@ -199,8 +199,13 @@ impl PlantedBug {
             }
     }
 
-    fn intercept_proposal(&mut self, raft: &mut MemberCore, id: u64, data: Bytes) -> Option<Input> {
-        let make_input = || Input::Propose { id, data: data.clone() };
+    fn intercept_proposal(
+        &mut self,
+        raft: &mut RaftNode,
+        id: u64,
+        data: Bytes,
+    ) -> Option<RaftInput> {
+        let make_input = || RaftInput::Propose { id, data: data.clone() };
         let was_deferred = std::mem::take(&mut self.state.was_deposed_with_proposals);
         let due_tick = self.state.ticks + self.rng.below(50);
 
@@ -216,7 +221,7 @@ impl PlantedBug {
     }
 
     /// Lets the bug alter Raft's effects before the runtime executes them.
-    pub(super) fn intercept_effects(&mut self, raft: &mut MemberCore, effects: &mut Vec<Effect>) {
+    pub(super) fn intercept_effects(&mut self, raft: &mut RaftNode, effects: &mut Vec<Effect>) {
         if self.bug == Bug::DivergenceIgnored {
             effects.retain(|effect| {
                 !matches!(effect, Effect::Ignored { error: StepError::Diverged { .. }, .. })
@@ -249,13 +254,16 @@ impl PlantedBug {
             }
         }
 
-        if self.bug == Bug::AckOnFullDisk && self.state.log_waits && !self.state.has_snapshot {
-            raft.feed(Input::Persisted(self.state.last_write_id));
+        if self.bug == Bug::AckOnFullDisk
+            && self.state.is_log_out_of_space
+            && !self.state.has_snapshot
+        {
+            raft.feed(RaftInput::Persisted(self.state.last_write_id));
         }
-        effects.append(&mut self.state.effects);
+        effects.append(&mut self.state.extra_effects);
     }
 
-    fn intercept_persist(&mut self, raft: &mut MemberCore, effect: &mut Effect) {
+    fn intercept_persist(&mut self, raft: &mut RaftNode, effect: &mut Effect) {
         let Effect::Persist { snapshot, entries, hard_state, mark, then_send, .. } = effect else {
             return;
         };
@@ -264,9 +272,9 @@ impl PlantedBug {
 
         match (self.bug, snapshot) {
             (Bug::AckBeforeSync | Bug::SendBeforePersist, _) => {
-                self.state.effects.push(Effect::Send(std::mem::take(then_send)));
+                self.state.extra_effects.push(Effect::Send(std::mem::take(then_send)));
                 if self.bug == Bug::AckBeforeSync && !self.state.has_snapshot {
-                    raft.feed(Input::Persisted(*mark));
+                    raft.feed(RaftInput::Persisted(*mark));
                 }
             }
             (Bug::TermForgotten, None) if entries.is_empty() => *hard_state = None,
@@ -288,12 +296,12 @@ impl PlantedBug {
         }
     }
 
-    pub(super) fn before_rows(&mut self, machine: &Machine, batch: &Batch) {
+    pub(super) fn before_rows(&mut self, machine: &StateMachine, batch: &Batch) {
         if self.bug == Bug::IndexBeforeRows && self.rng.one_in(100) {
-            machine.backend().append(Batch::new(batch.applied()));
+            machine.backend().append(Batch::new(batch.log_position()));
             // The result does not matter, because the power is cut next.
             let _ = machine.backend().commit();
-            self.disk.cut();
+            self.disk.cut_power();
         }
     }
 
@@ -304,7 +312,7 @@ impl PlantedBug {
                 *result = Ok(HistorySlice {
                     batches: Vec::new(),
                     next_revision: revision,
-                    at_revision: revision,
+                    view_revision: revision,
                 });
             }
             (Bug::WatchLostAtInstall, Ok(slice)) if self.state.has_snapshot => {
@@ -318,15 +326,15 @@ impl PlantedBug {
 
 impl RunningNode {
     pub(super) fn notify_bug_of_step_down(&self) {
-        if let Some(bug) = &self.observer.planted {
+        if let Some(bug) = &self.observer.planted_bug {
             bug.lock().state.was_deposed_with_proposals = true;
         }
     }
 
     pub(super) fn notify_bug_of_full_disk(&self) {
-        if let Some(bug) = &self.observer.planted {
+        if let Some(bug) = &self.observer.planted_bug {
             let state = &mut bug.lock().state;
-            state.log_waits = self.space.log_waits;
+            state.is_log_out_of_space = self.space.is_log_waiting;
             state.was_disk_full = true;
         }
     }
@@ -352,7 +360,7 @@ fn is_revocation(data: &Bytes) -> bool {
 }
 
 /// Reports a wrong commit index to a follower, for bugs that commit entries too early.
-fn inflate_message_commit(bug: Bug, raft: &MemberCore, message: &mut Message) {
+fn inflate_message_commit(bug: Bug, raft: &RaftNode, message: &mut Message) {
     let Some(commit_index) = premature_commit_index(bug, raft) else { return };
     let match_index =
         raft.peers().iter().find(|peer| peer.id == message.to).map(|peer| peer.matched);
@@ -366,17 +374,21 @@ fn inflate_message_commit(bug: Bug, raft: &MemberCore, message: &mut Message) {
 }
 
 /// Reports to the checker the premature commit index of a leader with [`Bug::CommitOfOldTerm`].
-pub(super) fn report_premature_commit(ctx: &mut SimContext, raft: &MemberCore) {
+pub(super) fn report_premature_commit(ctx: &mut SimContext, raft: &RaftNode) {
     if ctx.has_bug(Bug::CommitOfOldTerm)
         && let Some(commit) = premature_commit_index(Bug::CommitOfOldTerm, raft)
     {
         let status = raft.status();
-        ctx.checkers.raft.check_committed(raft, &NodeStatus { commit, ..status }, status.commit);
+        ctx.checkers.raft.check_committed(
+            raft,
+            &RaftNodeStatus { commit, ..status },
+            status.commit,
+        );
     }
 }
 
 /// Returns the commit index that a leader with this bug computes, if it exceeds the correct one.
-fn premature_commit_index(bug: Bug, raft: &MemberCore) -> Option<Index> {
+fn premature_commit_index(bug: Bug, raft: &RaftNode) -> Option<Index> {
     let status = raft.status();
     let is_quorum_bug =
         matches!(bug, Bug::CommitOfOldTerm | Bug::LearnerCounts | Bug::HalfIsEnough);
@@ -404,7 +416,7 @@ pub(super) fn corrupt_boot_state(
     disk: &Arc<dyn Disk>,
     ctx: &SimContext,
     snapshot_index: Index,
-    replay: &mut Replay,
+    replay: &mut WalReplay,
 ) {
     if ctx.has_bug(Bug::VoteForgotten) {
         replay.hard_state.vote = MemberId::NONE;
@@ -429,21 +441,21 @@ pub(super) fn read_outdated_conf_state(disk: &dyn Disk, ctx: &SimContext) -> Opt
         return None;
     }
 
-    let reader = Reader::open(disk, &db_path()).ok()?;
+    let reader = BoltReader::open(disk, &db_path()).ok()?;
     let row = reader.get(Bucket::Meta.name(), meta::CONF_STATE).ok()??;
     (row == CONF_STATE_BEFORE_RESTORE).then_some(row)
 }
 
 /// Undoes the correction that startup made to the `confState` row.
-pub(super) fn revert_conf_state(boot_state: &Booted, row: Bytes) {
-    let mut batch = Batch::new(boot_state.machine.applied());
+pub(super) fn revert_conf_state(boot_state: &BootedMember, row: Bytes) {
+    let mut batch = Batch::new(boot_state.machine.last_applied());
     batch.put(Bucket::Meta, meta::CONF_STATE, row);
     boot_state.backend.append(batch);
 }
 
 /// Lowers the applied index in the database, which then lags behind its rows.
 fn decrement_applied_index(disk: &dyn Disk, snapshot_index: Index) {
-    let Ok(mut bolt) = Bolt::open(disk, &db_path(), Options::default()) else { return };
+    let Ok(mut bolt) = Bolt::open(disk, &db_path(), BoltOptions::default()) else { return };
     let meta_bucket = Bucket::Meta.name();
     let Ok(Some(value)) = bolt.reader().get(meta_bucket, meta::CONSISTENT_INDEX) else { return };
     let Ok(bytes) = <[u8; 8]>::try_from(value.as_ref()) else { return };
@@ -468,9 +480,9 @@ pub(super) fn premature_conf_changes(ctx: &SimContext, entries: &[Entry]) -> Vec
 }
 
 /// Returns the input that applies the configuration change in an entry.
-pub(super) fn conf_change_input(entry: &Entry) -> Option<Input> {
+pub(super) fn conf_change_input(entry: &Entry) -> Option<RaftInput> {
     let change = ConfChange::decode(&entry.data).ok()?;
-    Some(Input::ConfChangeApplied { index: entry.index, change })
+    Some(RaftInput::ConfChangeApplied { index: entry.index, change })
 }
 
 /// Implements [`Bug::UnsyncedReceive`]: writes a received database without syncing it.

@@ -1,4 +1,4 @@
-//! Runs client requests through the member's production `Handle`, like the tasks of a shard.
+//! Runs client requests through the member's production `MemberHandle`, like the tasks of a shard.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use mainstay_env::{Clock as _, Rng as _};
-use mainstay_member_runtime::{Handle, RequestError, RequestField, WatchCommand};
+use mainstay_member_runtime::{MemberHandle, RequestError, RequestField, WatchCommand};
 use mainstay_mvcc::MvccError;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{LeaseId, MemberId};
-use mainstay_watch::{Create, Response, StreamId};
+use mainstay_watch::{CreateWatcher, WatchReply, WatchStreamId};
 
 use super::{ExitReason, NodeEvent, RunningNode};
 use crate::auth;
 use crate::ctx::SimContext;
-use crate::ops::{OpId, Operation, ReadError, Reply, Request};
+use crate::ops::{ClientReply, ClientRequest, OpId, Operation, ReadError};
 use crate::plan::{MS, SECOND, Time};
 use crate::schedule::ANY_INCARNATION;
 
@@ -30,7 +30,7 @@ pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = Result<T, RequestErro
 pub(super) struct RequestTask {
     /// The operation that receives the reply, or `None` if no client is waiting.
     op: Option<OpId>,
-    future: BoxFuture<Reply>,
+    future: BoxFuture<ClientReply>,
     deadline: Time,
     /// ID of the task's most recent proposal.
     proposal_id: Option<u64>,
@@ -52,32 +52,36 @@ impl RunningNode {
     pub(super) fn handle_request(
         &mut self,
         ctx: &mut SimContext,
-        request: Request,
+        request: ClientRequest,
     ) -> Result<(), ExitReason> {
-        let Request { op, operation, is_forwarded } = request;
+        let ClientRequest { op, operation, is_forwarded } = request;
         let handle = self.handle().clone();
         let is_renewal = matches!(operation, Operation::KeepAlive(_));
-        let is_write = matches!(operation, Operation::Propose(_) | Operation::Change(_));
+        let is_write = matches!(operation, Operation::Propose(_) | Operation::ChangeMembership(_));
 
-        let future: BoxFuture<Reply> = match operation {
+        let future: BoxFuture<ClientReply> = match operation {
             Operation::Propose(request) => {
-                Box::pin(async move { Ok(Reply::Applied(Ok(propose(&handle, *request).await?))) })
+                Box::pin(
+                    async move { Ok(ClientReply::Applied(Ok(propose(&handle, *request).await?))) },
+                )
             }
-            Operation::Change(change) => Box::pin(async move {
+            Operation::ChangeMembership(change) => Box::pin(async move {
                 let members = handle.change_membership(&change).await?;
-                Ok(Reply::Applied(Ok(mainstay_apply::Reply::Members(members))))
+                Ok(ClientReply::Applied(Ok(mainstay_apply::ApplyReply::Members(members))))
             }),
             Operation::Range { request, serializable } => {
                 Box::pin(read_range(handle, request, serializable))
             }
             Operation::KeepAlive(_) if !is_forwarded && !self.service.accepts_clients() => {
-                ctx.reply(op, self.id, Reply::Refused);
+                ctx.reply(op, self.id, ClientReply::Refused);
                 return Ok(());
             }
-            Operation::KeepAlive(lease) if handle.leads() => {
+            Operation::KeepAlive(lease) if handle.is_leader() => {
                 // Until the renewal is acknowledged, a new leader may count down from a
                 // checkpoint, so with checkpoints its mere arrival promises nothing.
-                if ctx.checkers.raft.is_newest_term(self.status.term) && !ctx.plan.checkpoints {
+                if ctx.checkers.raft.is_newest_term(self.status.term)
+                    && !ctx.plan.has_lease_checkpoints
+                {
                     ctx.checkers.leases.record_renewal_at_leader(lease, ctx.now());
                 }
                 ctx.stats.add("renewals by a user who is not root", handle.auth_enabled().into());
@@ -89,7 +93,7 @@ impl RunningNode {
             }
         };
 
-        let is_impatient = is_write && ctx.faults && ctx.rng.one_in(IMPATIENT_ONE_IN);
+        let is_impatient = is_write && ctx.are_faults_enabled && ctx.rng.one_in(IMPATIENT_ONE_IN);
         let timeout = if is_impatient { MS + ctx.rng.below(2 * SECOND) } else { TASK_TIMEOUT };
         let deadline = ctx.now() + timeout;
         self.spawn(
@@ -108,9 +112,12 @@ impl RunningNode {
     fn forward_renewal(&self, ctx: &mut SimContext, op: OpId, lease: i64, is_forwarded: bool) {
         match self.status.leader {
             Some(leader) if !is_forwarded && !ctx.net.is_cut(self.id, leader) => {
-                let request =
-                    Request { op, operation: Operation::KeepAlive(lease), is_forwarded: true };
-                let delay = MS + ctx.rng.below(ctx.plan.delay);
+                let request = ClientRequest {
+                    op,
+                    operation: Operation::KeepAlive(lease),
+                    is_forwarded: true,
+                };
+                let delay = MS + ctx.rng.below(ctx.plan.message_delay_max);
                 ctx.schedule_on_node(
                     delay,
                     leader,
@@ -118,7 +125,7 @@ impl RunningNode {
                     NodeEvent::Request(Box::new(request)),
                 );
             }
-            _ => ctx.reply(op, self.id, Reply::Refused),
+            _ => ctx.reply(op, self.id, ClientReply::Refused),
         }
     }
 
@@ -126,7 +133,9 @@ impl RunningNode {
         let handle = self.handle().clone();
         // No client waits for this task, so the reply is only a placeholder.
         let future =
-            Box::pin(async move { handle.move_leader(transferee).await.map(|()| Reply::Refused) });
+            Box::pin(
+                async move { handle.move_leader(transferee).await.map(|()| ClientReply::Refused) },
+            );
         let deadline = ctx.now() + TASK_TIMEOUT;
         self.spawn(
             ctx,
@@ -141,8 +150,8 @@ impl RunningNode {
             return;
         }
 
-        self.after(ctx, SECOND, NodeEvent::SetVersion);
-        if self.handle().leads() {
+        self.schedule_after(ctx, SECOND, NodeEvent::SetVersion);
+        if self.handle().is_leader() {
             let version = if ctx.plan.is_version_3_5 { "3.5.0" } else { "3.7.0" }.into();
             let request = membershippb::ClusterVersionSetRequest { ver: version };
             drop(self.handle().propose(RequestField::ClusterVersionSet, &request));
@@ -150,7 +159,7 @@ impl RunningNode {
     }
 
     fn spawn(&mut self, ctx: &mut SimContext, task: RequestTask) {
-        self.after(ctx, task.deadline - ctx.now(), NodeEvent::Deadline);
+        self.schedule_after(ctx, task.deadline - ctx.now(), NodeEvent::Deadline);
         self.tasks.push(task);
         self.woken_flag.0.store(true, Ordering::Relaxed);
     }
@@ -190,7 +199,7 @@ impl RunningNode {
                 if is_queued {
                     self.proposals.queued.insert(id);
                 } else if id != old_request_id && poll.is_pending() {
-                    ctx.stats.count("proposals that waited for the window");
+                    ctx.stats.increment("proposals that waited for the window");
                 }
             }
 
@@ -207,17 +216,17 @@ impl RunningNode {
         &self,
         ctx: &mut SimContext,
         op: OpId,
-        result: Result<Reply, RequestError>,
+        result: Result<ClientReply, RequestError>,
     ) -> Result<(), ExitReason> {
         let reply = match result {
             Ok(reply) => reply,
-            Err(RequestError::Apply(error)) => Reply::Applied(Err(error)),
-            Err(RequestError::LeaseNotFound) => Reply::LeaseNotFound,
+            Err(RequestError::Apply(error)) => ClientReply::Applied(Err(error)),
+            Err(RequestError::LeaseNotFound) => ClientReply::LeaseNotFound,
             Err(RequestError::TooManyRequests | RequestError::NoLeader) => {
                 ctx.checkers.record_refused(op);
-                Reply::Refused
+                ClientReply::Refused
             }
-            Err(RequestError::Storage(_)) if self.may_be_damaged => Reply::Refused,
+            Err(RequestError::Storage(_)) if self.may_be_damaged => ClientReply::Refused,
             Err(error) => return Err(ExitReason::disk(error)),
         };
 
@@ -226,9 +235,12 @@ impl RunningNode {
     }
 
     /// Opens a stream with one watch.
-    // RENAME watch=open_watch
-    pub(crate) fn watch(&mut self, ctx: &mut SimContext, create: Create) -> StreamId {
-        let id = StreamId(ctx.next_id());
+    pub(crate) fn open_watch(
+        &mut self,
+        ctx: &mut SimContext,
+        create: CreateWatcher,
+    ) -> WatchStreamId {
+        let id = WatchStreamId(ctx.next_id());
         let stream = self.handle().watch_stream(None);
         stream.send(WatchCommand::Create(create));
         self.streams.insert(id, stream);
@@ -240,7 +252,7 @@ impl RunningNode {
     pub(crate) fn request_watch_progress(
         &mut self,
         ctx: &mut SimContext,
-        stream: StreamId,
+        stream: WatchStreamId,
     ) -> bool {
         let stream = &self.streams[&stream];
         let has_capacity = stream.poll_ready(&mut Context::from_waker(Waker::noop())).is_ready();
@@ -255,8 +267,8 @@ impl RunningNode {
     pub(crate) fn take_watch_responses(
         &mut self,
         ctx: &mut SimContext,
-        stream: StreamId,
-    ) -> Vec<Response> {
+        stream: WatchStreamId,
+    ) -> Vec<WatchReply> {
         let stream = self.streams.get_mut(&stream).expect("the client has not closed the stream");
         let mut responses = Vec::new();
         let mut cx = Context::from_waker(Waker::noop());
@@ -267,13 +279,16 @@ impl RunningNode {
         responses
     }
 
-    pub(crate) fn close_watch(&mut self, stream: StreamId) {
+    pub(crate) fn close_watch(&mut self, stream: WatchStreamId) {
         self.streams.remove(&stream);
     }
 }
 
 /// Proposes a request with root's credentials.
-fn propose(handle: &Handle, request: pb::InternalRaftRequest) -> BoxFuture<mainstay_apply::Reply> {
+fn propose(
+    handle: &MemberHandle,
+    request: pb::InternalRaftRequest,
+) -> BoxFuture<mainstay_apply::ApplyReply> {
     let root = &auth::credentials(auth::ROOT);
     match request {
         pb::InternalRaftRequest { put: Some(put), .. } => {
@@ -317,27 +332,27 @@ fn propose(handle: &Handle, request: pb::InternalRaftRequest) -> BoxFuture<mains
 }
 
 /// Renews a lease. Like the server, first waits for the applier if the user seems to lack access.
-async fn renew_lease(handle: Handle, lease: LeaseId) -> Result<Reply, RequestError> {
+async fn renew_lease(handle: MemberHandle, lease: LeaseId) -> Result<ClientReply, RequestError> {
     if handle.auth_enabled()
         && handle.may_renew(&auth::credentials(auth::LEASE_HOLDER), lease) != Some(true)
     {
-        handle.linearizable().await?;
+        handle.read_barrier().await?;
     }
-    handle.lease_renew(lease).await.map(Reply::LeaseRenewed)
+    handle.lease_renew(lease).await.map(ClientReply::LeaseRenewed)
 }
 
 async fn read_range(
-    handle: Handle,
+    handle: MemberHandle,
     request: pb::RangeRequest,
     serializable: bool,
-) -> Result<Reply, RequestError> {
+) -> Result<ClientReply, RequestError> {
     if !serializable {
-        handle.linearizable().await?;
+        handle.read_barrier().await?;
     }
     match handle.view().range(&request) {
-        Ok(reply) => Ok(Reply::Range(Ok(reply))),
-        Err(MvccError::Compacted) => Ok(Reply::Range(Err(ReadError::Compacted))),
-        Err(MvccError::FutureRevision) => Ok(Reply::Range(Err(ReadError::Future))),
+        Ok(reply) => Ok(ClientReply::Range(Ok(reply))),
+        Err(MvccError::Compacted) => Ok(ClientReply::Range(Err(ReadError::Compacted))),
+        Err(MvccError::FutureRevision) => Ok(ClientReply::Range(Err(ReadError::FutureRevision))),
         Err(error) => Err(RequestError::Storage(error.to_string())),
     }
 }

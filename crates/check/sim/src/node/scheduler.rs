@@ -60,7 +60,7 @@ impl RunningNode {
                 let delay =
                     self.draw_latency(ctx, thread.name) + ctx.jitter(thread.max_extra_latency);
                 self.threads[thread_index].is_runnable = true;
-                self.after(ctx, delay, NodeEvent::Turn(thread_index));
+                self.schedule_after(ctx, delay, NodeEvent::Turn(thread_index));
             }
         }
     }
@@ -72,15 +72,17 @@ impl RunningNode {
             PartName::Consensus if ctx.rng.one_in(8) => ctx.rng.below(2 * MS),
             PartName::Consensus => 0,
             PartName::Log if ctx.sync_time_min > 0 => {
-                ctx.sync_time_min + ctx.rng.below(ctx.plan.sync)
+                ctx.sync_time_min + ctx.rng.below(ctx.plan.sync_time_max)
             }
             // The disk is busy after receiving a whole database, so later entries may be batched
             // into the same write as the snapshot.
             PartName::Log if self.is_installing_snapshot() && ctx.rng.one_in(2) => {
                 ctx.rng.below(2 * SECOND)
             }
-            PartName::Log => (MS / 5 + ctx.rng.below(ctx.plan.sync)) * self.disk_slowdown.max(1),
-            PartName::Apply | PartName::Watch => MS / 20 + ctx.rng.below(ctx.plan.apply),
+            PartName::Log => {
+                (MS / 5 + ctx.rng.below(ctx.plan.sync_time_max)) * self.disk_slowdown.max(1)
+            }
+            PartName::Apply | PartName::Watch => MS / 20 + ctx.rng.below(ctx.plan.apply_delay_max),
             PartName::Committer | PartName::LogRead | PartName::CompactHash | PartName::Index => {
                 ctx.rng.below(20 * MS)
             }
@@ -103,7 +105,7 @@ impl RunningNode {
             .position(|thread| thread.name == name)
             .expect("every part has a thread");
         let thread = &mut self.threads[thread_index];
-        if !ctx.faults || thread.is_stalled || thread.max_extra_latency > 0 {
+        if !ctx.are_faults_enabled || thread.is_stalled || thread.max_extra_latency > 0 {
             return;
         }
 
@@ -111,7 +113,7 @@ impl RunningNode {
         thread.is_stalled = !is_slow;
         let holds_lock = !ctx.rng.one_in(4);
 
-        ctx.stats.count(if thread.is_stalled {
+        ctx.stats.increment(if thread.is_stalled {
             "fault: thread stalled"
         } else {
             "fault: thread slow"
@@ -122,10 +124,10 @@ impl RunningNode {
         if holds_lock {
             self.observer.locked_parts.lock().push(name);
             if name == PartName::Consensus {
-                self.member.hold_raft();
+                self.member.hold_raft_lock();
             }
         }
-        self.after(ctx, duration, NodeEvent::EndStall(thread_index));
+        self.schedule_after(ctx, duration, NodeEvent::EndStall(thread_index));
     }
 
     pub(super) fn is_log_stalled(&self) -> bool {
@@ -152,7 +154,7 @@ impl RunningNode {
         ctx.log(|| format!("{:?} of {} goes on", thread.name, self.id));
         self.observer.locked_parts.lock().retain(|name| *name != thread.name);
         if std::mem::take(&mut thread.has_missed_turn) {
-            self.after(ctx, 0, NodeEvent::Turn(thread_index));
+            self.schedule_after(ctx, 0, NodeEvent::Turn(thread_index));
         }
     }
 
@@ -220,7 +222,7 @@ impl RunningNode {
         let remaining_time = deadline.saturating_sub(self.clock.now()).as_micros() as Time;
         // Add a few microseconds, so that rounding cannot make the timer fire early.
         let delay = self.clocks.simulated_duration(remaining_time) + 3;
-        self.after(ctx, delay, NodeEvent::Timer(thread_index, deadline));
+        self.schedule_after(ctx, delay, NodeEvent::Timer(thread_index, deadline));
     }
 
     pub(super) fn handle_timer(

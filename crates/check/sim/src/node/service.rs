@@ -41,7 +41,7 @@ impl RunningNode {
             // The thread that opens the listeners may stall too.
             let max_delay = pick(&mut ctx.rng, &[MS, MS, 10 * SECOND]);
             let delay = ctx.rng.below(max_delay);
-            self.after(ctx, delay, NodeEvent::Listen);
+            self.schedule_after(ctx, delay, NodeEvent::Listen);
         }
 
         let term = self.status.term;
@@ -61,13 +61,13 @@ impl RunningNode {
     /// Checks that a member exits on a full disk only if it has no space for a committed entry. If
     /// a slow apply or sync were enough, all members might exit and nobody could delete keys.
     pub(super) fn check_full_disk_exit(&self, ctx: &mut SimContext) {
-        ctx.stats.count("exits for a full disk");
+        ctx.stats.increment("exits for a full disk");
 
         let space = self.member.space();
         let status = self.handle().raft_status();
         let overlay_max = ctx.plan.limits.overlay_on_full_disk();
         let is_out_of_space =
-            space.log_waits || self.handle().backend().pending_bytes() >= overlay_max;
+            space.is_log_waiting || self.handle().backend().pending_bytes() >= overlay_max;
         let is_lagging = status.applied < status.committed;
         assert!(
             is_out_of_space && is_lagging,

@@ -21,8 +21,7 @@ const IN_FLIGHT_GRACE_PERIOD: Time = 15 * SECOND;
 #[derive(Default)]
 pub(super) struct SnapshotTracker {
     /// Indexes of the snapshots that were received from a leader but are not installed yet.
-    // RENAME received=received_indexes
-    pub(super) received: Vec<Index>,
+    pub(super) received_indexes: Vec<Index>,
     /// Number of snapshots that this process has installed.
     pub(super) install_count: u64,
     /// Minimum index of the local snapshot that is being taken, if any.
@@ -46,12 +45,13 @@ impl RunningNode {
     pub(super) fn handle_snapshot_request(&mut self, ctx: &mut SimContext, index: Index) {
         self.snapshots.requested_index = Some(index);
 
-        let may_stall = ctx.faults && ctx.plan.stalling_parts.contains(&PartName::Committer);
+        let may_stall =
+            ctx.are_faults_enabled && ctx.plan.stalling_parts.contains(&PartName::Committer);
         if may_stall && self.status.role == Role::Follower && ctx.rng.one_in(4) {
             // The stall has to outlast the isolation, and then the transfer of the snapshot.
             let duration = ctx.jitter(100 * SECOND);
             self.stall(ctx, PartName::Committer, duration, false);
-            ctx.schedule.after(0, Event::Isolate(self.id));
+            ctx.schedule.push_after(0, Event::Isolate(self.id));
         }
     }
 
@@ -63,12 +63,8 @@ impl RunningNode {
         term: Term,
     ) {
         ctx.stats.add("snapshots for a stalled log", self.is_log_stalled().into());
-        let SnapshotTracker {
-            received: received_indexes,
-            last_received_index,
-            unsaved_arrivals,
-            ..
-        } = &mut self.snapshots;
+        let SnapshotTracker { received_indexes, last_received_index, unsaved_arrivals, .. } =
+            &mut self.snapshots;
         received_indexes.push(index);
         *last_received_index = index;
         unsaved_arrivals.push((term, ctx.now()));
@@ -105,7 +101,7 @@ impl RunningNode {
         self.snapshots.unsaved_arrivals.clear();
         let Some(old_records) = old_records else { return };
 
-        ctx.stats.count("writes of the log beside a late snapshot");
+        ctx.stats.increment("writes of the log beside a late snapshot");
         let id = self.id;
         let received_index = self.snapshots.last_received_index;
         for index in self.read_snapshot_records().unwrap_or_default() {

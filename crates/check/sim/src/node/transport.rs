@@ -26,10 +26,14 @@ impl RunningNode {
         }
 
         let peer = message.to;
-        let incarnation = self.number;
+        let incarnation = self.incarnation;
         if !self.is_connected_to(peer) {
             if db.is_some() {
-                self.after(ctx, MS, NodeEvent::SnapshotOutcome { to: peer, is_delivered: false });
+                self.schedule_after(
+                    ctx,
+                    MS,
+                    NodeEvent::SnapshotOutcome { to: peer, is_delivered: false },
+                );
             }
             return;
         }
@@ -76,13 +80,13 @@ impl RunningNode {
     fn report_send_failure(&self, ctx: &mut SimContext, peer: MemberId, is_snapshot: bool) {
         let delay = ctx.rng.below(SECOND);
         if is_snapshot {
-            self.after(
+            self.schedule_after(
                 ctx,
                 5 * delay,
                 NodeEvent::SnapshotOutcome { to: peer, is_delivered: false },
             );
         } else if ctx.rng.one_in(4) {
-            self.after(ctx, delay, NodeEvent::Unreachable(peer));
+            self.schedule_after(ctx, delay, NodeEvent::Unreachable(peer));
         }
     }
 
@@ -143,7 +147,7 @@ impl RunningNode {
         };
 
         if result == Err(RequestError::TooManyRequests) {
-            ctx.stats.count("messages dropped at a full queue");
+            ctx.stats.increment("messages dropped at a full queue");
             return Ok(());
         }
         result.map_err(ExitReason::disk)
@@ -152,7 +156,7 @@ impl RunningNode {
     /// Returns whether this message would add entries of its leader's own term to the log.
     fn would_append_current_term(&self, message: &Message) -> bool {
         message.entries.iter().any(|entry| entry.term == message.term)
-            && self.member.core().entry_term(message.index) == Some(message.log_term)
+            && self.member.raft_node().entry_term(message.index) == Some(message.log_term)
     }
 
     /// Stores the database of a snapshot. The file is synced and has its final name before Raft
@@ -188,7 +192,7 @@ impl RunningNode {
         };
 
         let outcome = NodeEvent::SnapshotOutcome { to: self.id, is_delivered };
-        let delay = MS + ctx.rng.below(ctx.plan.delay);
+        let delay = MS + ctx.rng.below(ctx.plan.message_delay_max);
         ctx.schedule_on_node(delay, message.from, incarnation, outcome);
         Ok(is_delivered)
     }

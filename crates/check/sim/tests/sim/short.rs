@@ -76,9 +76,9 @@ fn simulation_passes_fixed_seeds_and_covers_required_events() {
     }
 
     let seed_count = totals.get("seeds");
-    assert!(totals.time >= seed_count * 300_000_000, "five simulated minutes each");
+    assert!(totals.simulated_micros >= seed_count * 300_000_000, "five simulated minutes each");
     assert!(totals.get("operations answered") >= 200 * seed_count, "{totals}");
-    assert!(totals.sum("fault: ") >= 3 * seed_count, "{totals}");
+    assert!(totals.sum_with_prefix("fault: ") >= 3 * seed_count, "{totals}");
     for event in REQUIRED_EVENTS {
         assert!(totals.get(event) > 0, "{event} never happened in {seed_count} seeds:\n{totals}");
     }

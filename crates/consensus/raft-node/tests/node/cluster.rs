@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use mainstay_raft::{ConfChange, Entry, EntryKind, HardState, LogStart, Message, Role, Snapshot};
-use mainstay_raft_node::{Effect, Input, MemberConfig, MemberCore, RefuseReason};
+use mainstay_raft::{
+    ConfChange, Entry, EntryKind, HardState, InitialRaftLog, Message, Role, Snapshot,
+};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig, RefuseReason};
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::voters;
@@ -21,7 +23,7 @@ pub(crate) struct ConfirmedRead {
 
 /// An in-memory cluster in which tests can stall disks and appliers, and break network links.
 pub(crate) struct TestCluster {
-    pub(crate) members: BTreeMap<MemberId, MemberCore>,
+    pub(crate) members: BTreeMap<MemberId, RaftNode>,
     pub(crate) in_flight: VecDeque<Message>,
     /// Members that do not tick, and whose incoming and outgoing messages are dropped.
     pub(crate) offline_members: Vec<MemberId>,
@@ -43,9 +45,9 @@ impl TestCluster {
         TestCluster::with_config(count, |_| {})
     }
 
-    pub(crate) fn with_config(count: u64, configure: impl Fn(&mut MemberConfig)) -> TestCluster {
+    pub(crate) fn with_config(count: u64, configure: impl Fn(&mut RaftNodeConfig)) -> TestCluster {
         let members = (1..=count).map(|id| {
-            let mut config = MemberConfig::new(MemberId(id));
+            let mut config = RaftNodeConfig::new(MemberId(id));
             config.catchup_entries = 5;
             config.snapshot_count = 50;
             config.raft.max_unapplied_bytes = BACKLOG_BYTES_MAX;
@@ -53,15 +55,15 @@ impl TestCluster {
             configure(&mut config);
 
             let conf_state = voters(count);
-            let log_start = LogStart {
+            let log_start = InitialRaftLog {
                 snapshot_index: Index(1),
                 snapshot_term: Term(1),
-                ..LogStart::default()
+                ..InitialRaftLog::default()
             };
             let hard_state = HardState { term: Term(1), commit: Index(1), ..HardState::default() };
             (
                 MemberId(id),
-                MemberCore::new(config, hard_state, conf_state, log_start)
+                RaftNode::new(config, hard_state, conf_state, log_start)
                     .expect("the initial state is consistent"),
             )
         });
@@ -90,7 +92,7 @@ impl TestCluster {
         *id
     }
 
-    pub(crate) fn feed(&mut self, id: MemberId, input: Input) {
+    pub(crate) fn feed(&mut self, id: MemberId, input: RaftInput) {
         let mut effects = Vec::new();
         let member = self.members.get_mut(&id).expect("the member exists");
         member.handle(input, &mut effects);
@@ -104,11 +106,11 @@ impl TestCluster {
             Effect::Persist { .. } if self.stalled_disks.contains(&id) => {}
             Effect::Persist { snapshot, mark, then_send, .. } => {
                 self.in_flight.extend(then_send);
-                self.feed(id, Input::Persisted(mark));
+                self.feed(id, RaftInput::Persisted(mark));
                 if let Some(snapshot) = snapshot {
                     self.installed_snapshots.insert(id, snapshot.index);
                     self.applied.remove(&id);
-                    self.feed(id, Input::Applied(snapshot.index));
+                    self.feed(id, RaftInput::Applied(snapshot.index));
                 }
             }
             Effect::Send(messages) => self.in_flight.extend(messages),
@@ -121,22 +123,22 @@ impl TestCluster {
                     if entry.kind == EntryKind::ConfChange {
                         let change =
                             ConfChange::decode(&entry.data).expect("the change is well-formed");
-                        self.feed(id, Input::ConfChangeApplied { index: entry.index, change });
+                        self.feed(id, RaftInput::ConfChangeApplied { index: entry.index, change });
                     }
                     self.applied.entry(id).or_default().push(entry);
                 }
-                self.feed(id, Input::Applied(last_index));
+                self.feed(id, RaftInput::Applied(last_index));
             }
             Effect::ReadReady { ctx, index } => {
                 self.reads.push(ConfirmedRead { member: id, ctx, index });
             }
             Effect::Refuse { id, reason } => self.refusals.push((id, reason)),
-            Effect::TakeSnapshot { index } => self.feed(id, Input::SnapshotTaken { index }),
+            Effect::TakeSnapshot { index } => self.feed(id, RaftInput::SnapshotTaken { index }),
             Effect::SendSnapshot { to } => self.send_snapshot(id, to),
             Effect::ReadLog(read) => {
                 let log_suffix = self.applied[&id].iter().filter(|entry| entry.index >= read.from);
                 let entries = log_suffix.take_while(|entry| entry.index <= read.last.0).take(2);
-                self.feed(id, Input::LogRead(read, entries.cloned().collect()));
+                self.feed(id, RaftInput::LogRead(read, entries.cloned().collect()));
             }
             Effect::ReleaseLog { .. }
             | Effect::LeaderChanged { .. }
@@ -153,8 +155,8 @@ impl TestCluster {
         let snapshot =
             Snapshot { data: Bytes::new(), index, term, conf_state: member.conf_state() };
 
-        self.feed(id, Input::SnapshotReady { to, snapshot });
-        self.feed(id, Input::SnapshotSent { to, ok: true });
+        self.feed(id, RaftInput::SnapshotReady { to, snapshot });
+        self.feed(id, RaftInput::SnapshotSent { to, ok: true });
     }
 
     /// Advances the cluster by `ticks`, delivering all messages after each tick.
@@ -163,7 +165,7 @@ impl TestCluster {
             let ids: Vec<MemberId> = self.members.keys().copied().collect();
             for id in ids {
                 if !self.offline_members.contains(&id) {
-                    self.feed(id, Input::Tick);
+                    self.feed(id, RaftInput::Tick);
                 }
             }
 
@@ -174,7 +176,7 @@ impl TestCluster {
                     .is_some_and(|link| endpoints.iter().all(|id| link.contains(id)));
                 if !is_link_broken && !endpoints.iter().any(|id| self.offline_members.contains(id))
                 {
-                    self.feed(message.to, Input::Peer(message));
+                    self.feed(message.to, RaftInput::Peer(message));
                 }
             }
         }

@@ -4,10 +4,10 @@ mod cluster;
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, LogStart, Mark, Message,
-    MessageKind, Role, Snapshot,
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, InitialRaftLog, Message,
+    MessageKind, Role, Snapshot, WriteId,
 };
-use mainstay_raft_node::{Effect, Input, MemberConfig, MemberCore, RefuseReason};
+use mainstay_raft_node::{Effect, RaftInput, RaftNode, RaftNodeConfig, RefuseReason};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_types::{Index, MemberId, Term};
 
@@ -19,10 +19,10 @@ fn voters(count: u64) -> ConfState {
     ConfState { voters: (1..=count).map(MemberId).collect(), ..ConfState::default() }
 }
 
-fn new_member(voter_count: u64, configure: impl Fn(&mut MemberConfig)) -> MemberCore {
-    let mut config = MemberConfig::new(LOCAL_ID);
+fn new_member(voter_count: u64, configure: impl Fn(&mut RaftNodeConfig)) -> RaftNode {
+    let mut config = RaftNodeConfig::new(LOCAL_ID);
     configure(&mut config);
-    MemberCore::new(config, HardState::default(), voters(voter_count), LogStart::default())
+    RaftNode::new(config, HardState::default(), voters(voter_count), InitialRaftLog::default())
         .expect("the initial state is consistent")
 }
 
@@ -31,7 +31,7 @@ fn data(text: &str) -> Bytes {
 }
 
 /// Completes `Persist` and `Apply` effects until none remain, and returns all other effects.
-fn persist_and_apply(member: &mut MemberCore) -> Vec<Effect> {
+fn persist_and_apply(member: &mut RaftNode) -> Vec<Effect> {
     let mut other_effects = Vec::new();
     loop {
         let mut effects = Vec::new();
@@ -42,10 +42,10 @@ fn persist_and_apply(member: &mut MemberCore) -> Vec<Effect> {
 
         for effect in effects {
             match effect {
-                Effect::Persist { mark, .. } => member.feed(Input::Persisted(mark)),
+                Effect::Persist { mark, .. } => member.feed(RaftInput::Persisted(mark)),
                 Effect::Apply(entries) => {
                     let last_index = entries.last().expect("apply batches are never empty").index;
-                    member.feed(Input::Applied(last_index));
+                    member.feed(RaftInput::Applied(last_index));
                 }
                 other => other_effects.push(other),
             }
@@ -53,7 +53,7 @@ fn persist_and_apply(member: &mut MemberCore) -> Vec<Effect> {
     }
 }
 
-fn new_leader(configure: impl Fn(&mut MemberConfig)) -> MemberCore {
+fn new_leader(configure: impl Fn(&mut RaftNodeConfig)) -> RaftNode {
     let mut member = new_member(1, configure);
     persist_and_apply(&mut member);
     assert!(member.is_lone_leader());
@@ -69,7 +69,7 @@ fn sole_voter_becomes_leader_after_first_persist() {
         panic!("{effects:?}");
     };
 
-    member.feed(Input::Persisted(Mark(1)));
+    member.feed(RaftInput::Persisted(WriteId(1)));
     assert_eq!(member.status().role, Role::Leader);
     assert!(!member.is_lone_leader(), "no entry is committed in this term yet");
 
@@ -85,7 +85,7 @@ fn sole_voter_becomes_leader_after_first_persist() {
 fn proposals_fed_before_flush_share_one_persist() {
     let mut member = new_leader(|_| {});
     for id in 0..100 {
-        member.feed(Input::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: data("x") });
     }
 
     let mut effects = Vec::new();
@@ -95,7 +95,7 @@ fn proposals_fed_before_flush_share_one_persist() {
     };
     assert_eq!(entries.len(), 100);
 
-    member.feed(Input::Persisted(*mark));
+    member.feed(RaftInput::Persisted(*mark));
     effects.clear();
     member.flush(&mut effects);
     let [Effect::Apply(entries)] = effects.as_slice() else { panic!("{effects:?}") };
@@ -111,7 +111,7 @@ fn snapshots_follow_snapshot_count_and_never_overlap() {
 
     let mut snapshot_indexes = Vec::new();
     for id in 0..400 {
-        member.feed(Input::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: data("x") });
         for effect in persist_and_apply(&mut member) {
             match effect {
                 Effect::TakeSnapshot { index } => snapshot_indexes.push(index),
@@ -122,7 +122,7 @@ fn snapshots_follow_snapshot_count_and_never_overlap() {
         // The first snapshot is reported late.
         if snapshot_indexes.len() > 1 || id == 30 {
             let index = *snapshot_indexes.last().expect("a snapshot was requested");
-            member.feed(Input::SnapshotTaken { index });
+            member.feed(RaftInput::SnapshotTaken { index });
             let effects = persist_and_apply(&mut member);
             assert!(matches!(effects.as_slice(), [Effect::ReleaseLog { to }] if *to == index));
         }
@@ -142,16 +142,16 @@ fn snapshots_follow_snapshot_count_and_never_overlap() {
 fn proposal_is_refused_when_apply_backlog_exceeds_limit() {
     let mut member = new_leader(|config| config.apply_backlog_max = 10);
     for id in 0..12 {
-        member.feed(Input::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: data("x") });
     }
 
     // Persist and commit the entries without applying them.
     let mut effects = Vec::new();
     member.flush(&mut effects);
     let Some(Effect::Persist { mark, .. }) = effects.first() else { panic!("{effects:?}") };
-    member.feed(Input::Persisted(*mark));
+    member.feed(RaftInput::Persisted(*mark));
 
-    member.feed(Input::Propose { id: 99, data: data("y") });
+    member.feed(RaftInput::Propose { id: 99, data: data("y") });
     effects.clear();
     member.flush(&mut effects);
     let expected = Effect::Refuse { id: 99, reason: RefuseReason::ApplyBacklog };
@@ -165,7 +165,7 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
         config.proposals_waiting_bytes = 2 * ITEM_OVERHEAD_BYTES;
     });
     for id in 1..=3 {
-        member.feed(Input::Propose { id, data: data("x") });
+        member.feed(RaftInput::Propose { id, data: data("x") });
     }
 
     let collect_refused_ids = |effects: Vec<Effect>| -> Vec<u64> {
@@ -177,14 +177,14 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
     };
     assert_eq!(collect_refused_ids(persist_and_apply(&mut member)), [3], "the queue is full");
 
-    member.feed(Input::Tick);
-    member.feed(Input::Tick);
+    member.feed(RaftInput::Tick);
+    member.feed(RaftInput::Tick);
     assert!(collect_refused_ids(persist_and_apply(&mut member)).is_empty());
-    member.feed(Input::Tick);
+    member.feed(RaftInput::Tick);
     assert_eq!(collect_refused_ids(persist_and_apply(&mut member)), [1, 2]);
 
     // Once there is a leader, waiting proposals are forwarded to it.
-    member.feed(Input::Propose { id: 4, data: data("z") });
+    member.feed(RaftInput::Propose { id: 4, data: data("z") });
     member.feed(heartbeat(MemberId(2), Term(5)));
     let messages = take_sent_messages(&mut member);
     assert!(
@@ -197,17 +197,17 @@ fn proposals_without_leader_stay_queued_until_timeout_or_election() {
 fn invalid_peer_message_is_reported_as_ignored() {
     let mut member = new_leader(|_| {});
     let kind = mainstay_raft::MessageKind::Hup;
-    member.feed(Input::Peer(Message { kind, from: MemberId(2), ..Message::default() }));
+    member.feed(RaftInput::Peer(Message { kind, from: MemberId(2), ..Message::default() }));
     assert!(matches!(persist_and_apply(&mut member).as_slice(), [Effect::Ignored { .. }]));
 }
 
 #[test]
 fn lone_leader_confirms_read_index_immediately() {
     let mut member = new_leader(|config| config.read_epoch = u64::MAX - 1);
-    member.feed(Input::Propose { id: 1, data: data("x") });
+    member.feed(RaftInput::Propose { id: 1, data: data("x") });
     persist_and_apply(&mut member);
 
-    member.feed(Input::ReadIndex(7));
+    member.feed(RaftInput::ReadIndex(7));
     let effects = persist_and_apply(&mut member);
     assert!(
         matches!(effects.as_slice(), [Effect::ReadReady { ctx: 7, index: Index(2) }]),
@@ -219,16 +219,16 @@ fn lone_leader_confirms_read_index_immediately() {
 fn conf_change_takes_effect_only_if_state_machine_accepts_it() {
     let mut member = new_leader(|_| {});
     let change = add_learner_change(MemberId(2));
-    member.feed(Input::ProposeConfChange { id: 1, change: change.clone() });
+    member.feed(RaftInput::ProposeConfChange { id: 1, change: change.clone() });
     persist_and_apply(&mut member);
 
     // The state machine rejects the change, so Raft receives a no-op.
     let index = Index(2);
     let rejected_change = ConfChange { node: MemberId::NONE, ..change.clone() };
-    member.feed(Input::ConfChangeApplied { index, change: rejected_change });
+    member.feed(RaftInput::ConfChangeApplied { index, change: rejected_change });
     assert_eq!(member.conf_state(), voters(1));
 
-    member.feed(Input::ConfChangeApplied { index, change });
+    member.feed(RaftInput::ConfChangeApplied { index, change });
     assert_eq!(member.conf_state().learners, [MemberId(2)]);
 }
 
@@ -238,7 +238,7 @@ fn stale_conf_change_does_not_alter_voters_from_newer_snapshot() {
     let index = Index(50);
     let term = Term(3);
     let snapshot = Snapshot { index, term, conf_state: voters(3), data: Bytes::new() };
-    member.feed(Input::Peer(Message {
+    member.feed(RaftInput::Peer(Message {
         kind: MessageKind::Snap,
         from: MemberId(2),
         to: LOCAL_ID,
@@ -248,7 +248,7 @@ fn stale_conf_change_does_not_alter_voters_from_newer_snapshot() {
     }));
 
     let change = add_learner_change(MemberId(3));
-    member.feed(Input::ConfChangeApplied { index: Index(7), change });
+    member.feed(RaftInput::ConfChangeApplied { index: Index(7), change });
     assert_eq!(member.conf_state(), voters(3));
 }
 
@@ -262,7 +262,7 @@ fn proposals_are_queued_without_loss_while_follower_appliers_stall() {
         (1..=3).map(MemberId).filter(|id| *id != leader).map(|id| (id, vec![])).collect();
 
     for id in 0..40 {
-        cluster.feed(leader, Input::Propose { id, data: large_payload.clone() });
+        cluster.feed(leader, RaftInput::Propose { id, data: large_payload.clone() });
         cluster.run_ticks(1);
     }
     assert!(
@@ -295,14 +295,14 @@ fn follower_sends_no_append_rejection_while_backlog_is_full() {
     };
     let large_entry =
         Entry { term, index: Index(1), data: vec![7; 200].into(), ..Entry::default() };
-    member.feed(Input::Peer(Message {
+    member.feed(RaftInput::Peer(Message {
         entries: vec![large_entry],
         commit: Index(1),
         ..append.clone()
     }));
 
-    let count_rejections = |member: &mut MemberCore| {
-        member.feed(Input::Peer(Message { index: Index(5), log_term: term, ..append.clone() }));
+    let count_rejections = |member: &mut RaftNode| {
+        member.feed(RaftInput::Peer(Message { index: Index(5), log_term: term, ..append.clone() }));
         let mut effects = Vec::new();
         member.flush(&mut effects);
         let messages = effects.into_iter().flat_map(|effect| match effect {
@@ -313,7 +313,7 @@ fn follower_sends_no_append_rejection_while_backlog_is_full() {
     };
     assert_eq!(count_rejections(&mut member), 0);
 
-    member.feed(Input::Persisted(Mark(1)));
+    member.feed(RaftInput::Persisted(WriteId(1)));
     persist_and_apply(&mut member);
     assert_eq!(count_rejections(&mut member), 1);
 }
@@ -322,7 +322,7 @@ fn follower_sends_no_append_rejection_while_backlog_is_full() {
 fn applied_entries_beyond_catchup_bytes_are_evicted_from_memory() {
     let mut member = new_leader(|config| config.catchup_bytes = 10_000);
     for id in 0..20 {
-        member.feed(Input::Propose { id, data: Bytes::from(vec![7; 4_000]) });
+        member.feed(RaftInput::Propose { id, data: Bytes::from(vec![7; 4_000]) });
         persist_and_apply(&mut member);
     }
     assert_eq!(member.memory().applied, 2 * (4_000 + ITEM_OVERHEAD_BYTES));
@@ -345,8 +345,10 @@ fn member_removal_is_not_applied_until_leader_syncs_commit_index() {
     let removed_id = (1..=3).map(MemberId).find(|id| *id != leader).expect("a follower exists");
 
     cluster.stalled_disks.push(leader);
-    cluster
-        .feed(leader, Input::ProposeConfChange { id: 5, change: remove_node_change(removed_id) });
+    cluster.feed(
+        leader,
+        RaftInput::ProposeConfChange { id: 5, change: remove_node_change(removed_id) },
+    );
     cluster.run_ticks(8);
 
     let status = cluster.members[&leader].status();
@@ -363,10 +365,12 @@ fn startup_infers_commit_of_first_of_two_conf_changes() {
         data: remove_node_change(MemberId(node)).encode(),
     };
 
-    let log_start =
-        LogStart { entries: vec![removal_entry(1, 5), removal_entry(2, 4)], ..LogStart::default() };
+    let log_start = InitialRaftLog {
+        entries: vec![removal_entry(1, 5), removal_entry(2, 4)],
+        ..InitialRaftLog::default()
+    };
     let hard_state = HardState { term: Term(2), ..HardState::default() };
-    let member = MemberCore::new(MemberConfig::new(LOCAL_ID), hard_state, voters(5), log_start)
+    let member = RaftNode::new(RaftNodeConfig::new(LOCAL_ID), hard_state, voters(5), log_start)
         .expect("the initial state is consistent");
     assert_eq!(member.status().commit, Index(1));
 }
@@ -379,8 +383,8 @@ fn proposal_during_leadership_transfer_is_applied_exactly_once() {
     cluster.offline_members.extend((1..=3).map(MemberId).filter(|id| *id != leader));
     let successor = cluster.offline_members[0];
 
-    cluster.feed(leader, Input::TransferLeader(successor));
-    cluster.feed(leader, Input::Propose { id: 5, data: data("kept") });
+    cluster.feed(leader, RaftInput::TransferLeader(successor));
+    cluster.feed(leader, RaftInput::Propose { id: 5, data: data("kept") });
     assert_eq!(cluster.refusals, [], "the proposal should be queued");
 
     cluster.offline_members.clear();
@@ -403,7 +407,7 @@ fn leader_transfers_leadership_when_disk_stalls_on_conf_change_commit() {
 
     let change = add_learner_change(MemberId(9));
     cluster.offline_members.push(MemberId(9));
-    cluster.feed(leader, Input::ProposeConfChange { id: 5, change });
+    cluster.feed(leader, RaftInput::ProposeConfChange { id: 5, change });
     cluster.stalled_disks.push(leader);
     cluster.run_ticks(40);
 
@@ -418,9 +422,10 @@ fn two_voter_leader_ignores_transfer_while_own_removal_is_pending() {
     let leader = cluster.leader();
 
     cluster.stalled_appliers.insert(leader, Vec::new());
-    cluster.feed(leader, Input::ProposeConfChange { id: 5, change: remove_node_change(leader) });
+    cluster
+        .feed(leader, RaftInput::ProposeConfChange { id: 5, change: remove_node_change(leader) });
     let follower = MemberId(3 - leader.0);
-    cluster.feed(leader, Input::TransferLeader(follower));
+    cluster.feed(leader, RaftInput::TransferLeader(follower));
     assert_eq!(cluster.members[&leader].status().transferee, None);
 
     cluster.run_ticks(5);
@@ -436,10 +441,10 @@ fn two_voter_leader_allows_transfer_while_learner_addition_is_pending() {
     cluster.stalled_appliers.insert(leader, Vec::new());
     cluster.offline_members.push(MemberId(9));
     let change = add_learner_change(MemberId(9));
-    cluster.feed(leader, Input::ProposeConfChange { id: 5, change });
+    cluster.feed(leader, RaftInput::ProposeConfChange { id: 5, change });
     cluster.run_ticks(5);
 
-    cluster.feed(leader, Input::TransferLeader(MemberId(3 - leader.0)));
+    cluster.feed(leader, RaftInput::TransferLeader(MemberId(3 - leader.0)));
     cluster.run_ticks(5);
     assert_ne!(cluster.leader(), leader);
 }
@@ -452,7 +457,7 @@ fn followers(leader: MemberId) -> [MemberId; 2] {
 /// Advances the cluster by `ticks`, submitting a proposal to `member` before each tick.
 fn propose_each_tick(cluster: &mut TestCluster, member: MemberId, ticks: u64) {
     for id in 0..ticks {
-        cluster.feed(member, Input::Propose { id, data: data("x") });
+        cluster.feed(member, RaftInput::Propose { id, data: data("x") });
         cluster.run_ticks(1);
     }
 }
@@ -508,8 +513,8 @@ fn resumed_leader_forwards_proposals_to_successor() {
     cluster.members.insert(paused_id, paused_member);
     cluster.offline_members.clear();
 
-    cluster.feed(paused_id, Input::Resumed);
-    cluster.feed(paused_id, Input::Propose { id: 1, data: data("x") });
+    cluster.feed(paused_id, RaftInput::Resumed);
+    cluster.feed(paused_id, RaftInput::Propose { id: 1, data: data("x") });
     cluster.run_ticks(5);
     assert!(cluster.applied[&paused_id].iter().any(|entry| entry.data == data("x")));
 }
@@ -574,17 +579,17 @@ fn only_leader_detects_that_quorum_depends_on_full_disk() {
     let [full_follower, healthy_follower] = followers(leader);
     let poll_full_disk_dependency = |cluster: &mut TestCluster| {
         cluster.run_ticks(12);
-        [leader, full_follower].map(|id| cluster.members[&id].needs_full_disk())
+        [leader, full_follower].map(|id| cluster.members[&id].quorum_depends_on_full_disk())
     };
 
-    cluster.feed(full_follower, Input::DiskFull(true));
+    cluster.feed(full_follower, RaftInput::DiskFull(true));
     cluster.broken_link = Some([full_follower, healthy_follower]);
     assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(false), None]);
 
     cluster.offline_members.push(healthy_follower);
     assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(true), None]);
 
-    cluster.feed(full_follower, Input::DiskFull(false));
+    cluster.feed(full_follower, RaftInput::DiskFull(false));
     assert_eq!(poll_full_disk_dependency(&mut cluster), [Some(false), None]);
 }
 
@@ -598,7 +603,7 @@ fn member_with_longer_election_timeout_campaigns_later() {
 
     cluster.offline_members.push(leader);
     for id in followers(leader) {
-        cluster.feed(id, Input::PeerExited(leader));
+        cluster.feed(id, RaftInput::PeerExited(leader));
     }
     cluster.run_ticks(3);
 
@@ -614,8 +619,8 @@ fn proposal_is_still_sent_when_leader_exits_before_flush() {
     let leader = cluster.leader();
     let follower = cluster.members.get_mut(&followers(leader)[0]).expect("the member exists");
 
-    follower.feed(Input::Propose { id: 1, data: data("x") });
-    follower.feed(Input::PeerExited(leader));
+    follower.feed(RaftInput::Propose { id: 1, data: data("x") });
+    follower.feed(RaftInput::PeerExited(leader));
     let messages = take_sent_messages(follower);
     assert!(
         messages.iter().any(|message| message.kind == MessageKind::Prop && message.to == leader),
@@ -629,7 +634,8 @@ fn two_voter_leader_with_stalled_disk_stays_during_own_removal() {
     cluster.run_ticks(40);
     let leader = cluster.leader();
 
-    cluster.feed(leader, Input::ProposeConfChange { id: 5, change: remove_node_change(leader) });
+    cluster
+        .feed(leader, RaftInput::ProposeConfChange { id: 5, change: remove_node_change(leader) });
     cluster.stalled_disks.push(leader);
     cluster.run_ticks(60);
     assert_eq!(cluster.leader(), leader, "only a leader can announce the removal");
@@ -643,17 +649,19 @@ fn former_leader_forwards_proposals_queued_by_full_backlog() {
     let new_leader = MemberId(leader.0 % 3 + 1);
 
     cluster.stalled_appliers.insert(leader, Vec::new());
-    cluster
-        .feed(leader, Input::Propose { id: 1, data: vec![7; BACKLOG_BYTES_MAX as usize].into() });
+    cluster.feed(
+        leader,
+        RaftInput::Propose { id: 1, data: vec![7; BACKLOG_BYTES_MAX as usize].into() },
+    );
     cluster.run_ticks(2);
-    cluster.feed(new_leader, Input::Propose { id: 2, data: data("held") });
+    cluster.feed(new_leader, RaftInput::Propose { id: 2, data: data("held") });
     cluster.run_ticks(2);
     let is_applied = |cluster: &TestCluster| {
         cluster.applied[&new_leader].iter().any(|entry| entry.data == data("held"))
     };
     assert!(!is_applied(&cluster));
 
-    cluster.feed(leader, Input::TransferLeader(new_leader));
+    cluster.feed(leader, RaftInput::TransferLeader(new_leader));
     cluster.run_ticks(5);
     assert!(is_applied(&cluster));
 }
@@ -668,7 +676,7 @@ fn leader_transfers_leadership_after_write_stalls_for_election_timeout() {
     cluster.run_ticks(60);
     assert_eq!(cluster.leader(), leader, "an idle leader does not need its disk");
 
-    cluster.feed(leader, Input::Propose { id: 5, data: data("slow") });
+    cluster.feed(leader, RaftInput::Propose { id: 5, data: data("slow") });
     cluster.run_ticks(9);
     assert_eq!(cluster.leader(), leader, "a short stall is tolerated");
 
@@ -687,11 +695,11 @@ fn proposal_forwarded_by_successor_during_transfer_is_applied_once() {
     let leader = cluster.leader();
     let successor = *cluster.members.keys().find(|id| **id != leader).expect("a follower exists");
 
-    cluster.feed(leader, Input::TransferLeader(successor));
+    cluster.feed(leader, RaftInput::TransferLeader(successor));
     let entries = vec![Entry { data: data("sent"), ..Entry::default() }];
     let kind = MessageKind::Prop;
     let proposal = Message { kind, from: successor, to: leader, entries, ..Message::default() };
-    cluster.feed(leader, Input::Peer(proposal));
+    cluster.feed(leader, RaftInput::Peer(proposal));
     cluster.run_ticks(40);
 
     assert_eq!(cluster.leader(), successor);
@@ -704,26 +712,26 @@ fn proposal_forwarded_by_successor_during_transfer_is_applied_once() {
 }
 
 /// Flushes the member and returns the messages from its `Send` effects.
-fn take_sent_messages(member: &mut MemberCore) -> Vec<Message> {
+fn take_sent_messages(member: &mut RaftNode) -> Vec<Message> {
     let extract_messages =
         |effect| if let Effect::Send(messages) = effect { messages } else { Vec::new() };
     persist_and_apply(member).into_iter().flat_map(extract_messages).collect()
 }
 
 /// Builds a heartbeat from `leader` to the local member.
-fn heartbeat(leader: MemberId, term: Term) -> Input {
+fn heartbeat(leader: MemberId, term: Term) -> RaftInput {
     let kind = MessageKind::Heartbeat;
-    Input::Peer(Message { kind, from: leader, to: LOCAL_ID, term, ..Message::default() })
+    RaftInput::Peer(Message { kind, from: leader, to: LOCAL_ID, term, ..Message::default() })
 }
 
 #[test]
 fn read_index_retry_uses_new_context() {
     let mut member = new_member(3, |_| {});
     let mut requests = Vec::new();
-    member.feed(Input::ReadIndex(1));
+    member.feed(RaftInput::ReadIndex(1));
     for _ in 0..7 {
         member.feed(heartbeat(MemberId(2), Term(5)));
-        member.feed(Input::Tick);
+        member.feed(RaftInput::Tick);
         requests.extend(take_sent_messages(&mut member));
     }
 
@@ -739,7 +747,7 @@ fn pending_read_index_is_sent_once_to_each_new_leader() {
     };
 
     let mut member = new_member(3, |_| {});
-    member.feed(Input::ReadIndex(1));
+    member.feed(RaftInput::ReadIndex(1));
     assert_eq!(read_index_recipients(take_sent_messages(&mut member)), [], "there is no leader");
 
     let old_leader = MemberId(2);
@@ -762,7 +770,7 @@ fn pending_read_index_is_sent_once_to_each_new_leader() {
 
     // The member campaigns, and then receives another heartbeat from the same leader.
     while member.status().leader.is_some() {
-        member.feed(Input::Tick);
+        member.feed(RaftInput::Tick);
     }
     persist_and_apply(&mut member);
     member.feed(heartbeat(new_leader, Term(6)));
@@ -776,7 +784,7 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
 
     // Another member campaigns, so there is no leader for a while.
     let term = Term(6);
-    member.feed(Input::Peer(Message {
+    member.feed(RaftInput::Peer(Message {
         kind: MessageKind::Vote,
         from: MemberId(3),
         to: LOCAL_ID,
@@ -790,7 +798,7 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
     let make_proposal = |from, text| {
         let entries = vec![Entry { data: data(text), ..Entry::default() }];
         let kind = MessageKind::Prop;
-        Input::Peer(Message { kind, from, to: LOCAL_ID, entries, ..Message::default() })
+        RaftInput::Peer(Message { kind, from, to: LOCAL_ID, entries, ..Message::default() })
     };
     member.feed(make_proposal(MemberId(2), "early"));
     assert_eq!(take_sent_messages(&mut member), []);
@@ -811,21 +819,21 @@ fn forwarded_proposals_are_queued_until_new_leader_is_known() {
 fn unsent_proposals_are_retried_until_timeout() {
     let mut member = new_member(3, |_| {});
     member.feed(heartbeat(MemberId(2), Term(5)));
-    member.feed(Input::Propose { id: 1, data: data("first") });
-    let take_proposals = |member: &mut MemberCore| {
+    member.feed(RaftInput::Propose { id: 1, data: data("first") });
+    let take_proposals = |member: &mut RaftNode| {
         let messages = take_sent_messages(member).into_iter();
         messages.filter(|message| message.kind == MessageKind::Prop).collect::<Vec<Message>>()
     };
 
     let first_attempt = take_proposals(&mut member).remove(0);
-    member.feed(Input::ReturnUnsent(first_attempt.clone()));
+    member.feed(RaftInput::ReturnUnsent(first_attempt.clone()));
     assert_eq!(take_proposals(&mut member), [], "the retry waits for a tick");
-    member.feed(Input::Tick);
+    member.feed(RaftInput::Tick);
     let retry = take_proposals(&mut member).remove(0);
     assert_eq!((retry.to, &retry.entries), (MemberId(2), &first_attempt.entries));
 
     // A new leader receives the proposal immediately.
-    member.feed(Input::ReturnUnsent(retry));
+    member.feed(RaftInput::ReturnUnsent(retry));
     member.feed(heartbeat(MemberId(3), Term(6)));
     let redirected_attempt = take_proposals(&mut member).remove(0);
     assert_eq!(
@@ -837,9 +845,9 @@ fn unsent_proposals_are_retried_until_timeout() {
     let mut retry = redirected_attempt.clone();
     let mut retry_count = 0;
     loop {
-        member.feed(Input::ReturnUnsent(retry));
+        member.feed(RaftInput::ReturnUnsent(retry));
         member.feed(heartbeat(MemberId(3), Term(6)));
-        member.feed(Input::Tick);
+        member.feed(RaftInput::Tick);
         let Some(next_retry) = take_proposals(&mut member).pop() else { break };
         retry = next_retry;
         retry_count += 1;
@@ -848,8 +856,8 @@ fn unsent_proposals_are_retried_until_timeout() {
     assert!(retry_count > 50, "{retry_count}");
 
     // Proposals that came from another member are not retried.
-    member.feed(Input::ReturnUnsent(Message { from: MemberId(2), ..redirected_attempt }));
-    member.feed(Input::Tick);
+    member.feed(RaftInput::ReturnUnsent(Message { from: MemberId(2), ..redirected_attempt }));
+    member.feed(RaftInput::Tick);
     assert_eq!(take_proposals(&mut member), []);
 }
 
@@ -865,10 +873,10 @@ fn cluster_replicates_serves_reads_and_sends_snapshot_to_lagging_member() {
     cluster.offline_members.push(offline_follower);
     for id in 0..300 {
         let proposer = if id % 2 == 0 { leader } else { follower };
-        cluster.feed(proposer, Input::Propose { id, data: data(&format!("p{id}")) });
+        cluster.feed(proposer, RaftInput::Propose { id, data: data(&format!("p{id}")) });
     }
     cluster.run_ticks(5);
-    cluster.feed(follower, Input::ReadIndex(1));
+    cluster.feed(follower, RaftInput::ReadIndex(1));
     cluster.run_ticks(2);
 
     let count_proposals =
@@ -900,7 +908,7 @@ fn read_index_is_retried_after_request_is_lost() {
     let follower = *cluster.members.keys().find(|id| **id != leader).expect("a follower exists");
 
     cluster.offline_members.push(leader);
-    cluster.feed(follower, Input::ReadIndex(1));
+    cluster.feed(follower, RaftInput::ReadIndex(1));
     cluster.in_flight.clear();
     cluster.offline_members.clear();
 
@@ -915,7 +923,7 @@ fn committed_entry_survives_leader_failover() {
     let mut cluster = TestCluster::new(3);
     cluster.run_ticks(40);
     let leader = cluster.leader();
-    cluster.feed(leader, Input::Propose { id: 1, data: data("kept") });
+    cluster.feed(leader, RaftInput::Propose { id: 1, data: data("kept") });
     cluster.run_ticks(2);
 
     cluster.offline_members.push(leader);

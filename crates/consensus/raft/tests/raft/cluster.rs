@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfChangeV2, ConfState, Config, Entry, EntryKind, HardState, LogStart, Mark, Message, Raft,
-    ReadState, Snapshot,
+    ConfChangeV2, ConfState, Entry, EntryKind, HardState, InitialRaftLog, Message, Raft,
+    RaftConfig, ReadState, Snapshot, WriteId,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -42,7 +42,7 @@ impl Disk {
 /// A write that is not durable yet.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
-    pub(crate) id: Mark,
+    pub(crate) id: WriteId,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) snapshot: Option<Snapshot>,
@@ -52,7 +52,7 @@ pub(crate) struct PendingWrite {
 /// A running Raft instance with its disk and state machine.
 pub(crate) struct Node {
     pub(crate) raft: Raft,
-    pub(crate) config: Config,
+    pub(crate) config: RaftConfig,
     pub(crate) disk: Disk,
     pub(crate) pending_writes: VecDeque<PendingWrite>,
     /// Entries that were applied since startup or the last snapshot.
@@ -72,7 +72,7 @@ pub(crate) struct ProcessedEntries {
 }
 
 impl Node {
-    pub(crate) fn new(config: Config, disk: Disk) -> Node {
+    pub(crate) fn new(config: RaftConfig, disk: Disk) -> Node {
         let mut node = Node {
             raft: Self::start_raft(&config, &disk),
             config,
@@ -89,8 +89,8 @@ impl Node {
         node
     }
 
-    fn start_raft(config: &Config, disk: &Disk) -> Raft {
-        let initial_log = LogStart {
+    fn start_raft(config: &RaftConfig, disk: &Disk) -> Raft {
+        let initial_log = InitialRaftLog {
             snapshot_index: disk.snapshot.index,
             snapshot_term: disk.snapshot.term,
             entries: disk.entries.clone(),
@@ -123,7 +123,7 @@ impl Node {
         let output = self.raft.take_output();
         network.extend(output.messages);
         self.reads.extend(output.read_states);
-        self.snapshot_requests.extend(output.snapshots_wanted);
+        self.snapshot_requests.extend(output.snapshot_requests);
 
         let snapshot = output.snapshot;
         if let Some(snapshot) = &snapshot {
@@ -137,7 +137,7 @@ impl Node {
             output.hard_state.is_some() || !output.entries.is_empty() || snapshot.is_some();
         if needs_write || !output.after_persist.is_empty() {
             self.pending_writes.push_back(PendingWrite {
-                id: output.mark,
+                id: output.write_id,
                 hard_state: output.hard_state,
                 entries: output.entries,
                 snapshot,
@@ -148,7 +148,7 @@ impl Node {
         for entry in &output.committed {
             self.apply(entry);
         }
-        self.raft.applied(self.applied_index.min(self.raft.status().commit));
+        self.raft.report_applied(self.applied_index.min(self.raft.status().commit));
         ProcessedEntries { appended: appended_entries, applied: output.committed }
     }
 
@@ -163,7 +163,7 @@ impl Node {
         self.applied.push(entry.clone());
 
         if entry.kind != EntryKind::Normal {
-            let change = ConfChangeV2::of_entry(entry)
+            let change = ConfChangeV2::from_entry(entry)
                 .expect("the change is well-formed")
                 .expect("the entry is a configuration change");
             // An invalid change is rejected consistently on every member.
@@ -178,7 +178,7 @@ impl Node {
         let Some(mut write) = self.pending_writes.pop_front() else { return false };
         self.disk.write(&write);
         network.append(&mut write.after_persist);
-        self.raft.persisted(write.id);
+        self.raft.report_persisted(write.id);
         true
     }
 
@@ -214,12 +214,12 @@ impl Cluster {
     pub(crate) fn new(
         node_count: u64,
         voter_count: u64,
-        configure: impl Fn(&mut Config),
+        configure: impl Fn(&mut RaftConfig),
     ) -> Cluster {
         let conf_state =
             ConfState { voters: (1..=voter_count).map(MemberId).collect(), ..ConfState::default() };
         let nodes = (1..=node_count).map(|id| {
-            let mut config = Config::new(MemberId(id));
+            let mut config = RaftConfig::new(MemberId(id));
             configure(&mut config);
 
             let mut disk = Disk::default();

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfState, Config, Entry, EntryKind, HardState, LogStart, Message, MessageKind, Raft, Snapshot,
+    ConfState, Entry, EntryKind, HardState, InitialRaftLog, Message, MessageKind, Raft, RaftConfig,
+    Snapshot,
 };
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{Index, MemberId, Term};
@@ -110,9 +111,9 @@ proptest! {
             learners: vec![MemberId(4)],
             ..ConfState::default()
         };
-        let config = Config { pre_vote, election_tick: 3, ..Config::new(MemberId(1)) };
+        let config = RaftConfig { pre_vote, election_tick: 3, ..RaftConfig::new(MemberId(1)) };
         let log =
-            LogStart { snapshot_index: Index(2), snapshot_term: Term(1), ..LogStart::default() };
+            InitialRaftLog { snapshot_index: Index(2), snapshot_term: Term(1), ..InitialRaftLog::default() };
         let hard_state = HardState { term: Term(1), ..HardState::default() };
         let mut raft = Raft::new(config, hard_state, conf, log).expect("the state is valid");
 
@@ -146,7 +147,7 @@ proptest! {
             let output = raft.take_output();
             // Sometimes the write is not durable yet.
             if action % 3 != 0 {
-                raft.persisted(output.mark);
+                raft.report_persisted(output.write_id);
             }
         }
     }

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use mainstay_raft::{
-    ConfState, Config, Entry, HardState, LogStart, Message, MessageKind, Raft, Role, StepError,
+    ConfState, Entry, HardState, InitialRaftLog, Message, MessageKind, Raft, RaftConfig, Role,
+    StepError,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -13,20 +14,20 @@ const PEER_3: MemberId = MemberId(3);
 
 /// Creates a follower at `term` in a cluster of three. Its log has one entry for each of `terms`.
 fn new_follower(term: u64, terms: &[u64]) -> Raft {
-    let config = Config { pre_vote: false, check_quorum: false, ..Config::new(LOCAL_ID) };
+    let config = RaftConfig { pre_vote: false, check_quorum: false, ..RaftConfig::new(LOCAL_ID) };
     new_follower_with_config(config, term, terms)
 }
 
-fn new_follower_with_config(config: Config, term: u64, terms: &[u64]) -> Raft {
+fn new_follower_with_config(config: RaftConfig, term: u64, terms: &[u64]) -> Raft {
     let make_entry = |(offset, term): (usize, &u64)| Entry {
         term: Term(*term),
         index: Index(offset as u64 + 1),
         data: Bytes::from(format!("{term}/{}", offset + 1)),
         ..Entry::default()
     };
-    let initial_log = LogStart {
+    let initial_log = InitialRaftLog {
         entries: terms.iter().enumerate().map(make_entry).collect(),
-        ..LogStart::default()
+        ..InitialRaftLog::default()
     };
     let conf = ConfState { voters: vec![LOCAL_ID, PEER_2, PEER_3], ..ConfState::default() };
     let hard_state = HardState { term: Term(term), ..HardState::default() };
@@ -68,7 +69,7 @@ fn drain_messages(raft: &mut Raft) -> Vec<Message> {
         let output = raft.take_output();
         messages.extend(output.messages);
         messages.extend(output.after_persist);
-        raft.persisted(output.mark);
+        raft.report_persisted(output.write_id);
     }
     messages
 }
@@ -150,8 +151,9 @@ fn follower_votes_for_one_candidate_per_term() {
 /// campaigns until it has an entry of a leader that was elected without it.
 #[test]
 fn member_with_lost_log_does_not_vote_until_caught_up() {
-    let base_config = Config { pre_vote: false, check_quorum: false, ..Config::new(LOCAL_ID) };
-    let config = Config { lost_promises_until: Term(4), ..base_config };
+    let base_config =
+        RaftConfig { pre_vote: false, check_quorum: false, ..RaftConfig::new(LOCAL_ID) };
+    let config = RaftConfig { lost_promises_until: Term(4), ..base_config };
     let mut raft = new_follower_with_config(config, 5, &[1, 2]);
     assert!(raft.has_lost_promises());
 
@@ -209,7 +211,7 @@ fn candidate_becomes_leader_with_majority_of_votes() {
     assert_eq!(raft.role(), Role::Candidate);
 
     // The candidate's own vote counts once it is durable. One rejection does not end the election.
-    raft.persisted(output.mark);
+    raft.report_persisted(output.write_id);
     raft.step(Message { reject: true, ..message_from(PEER_2, MessageKind::VoteResp, 2) })
         .expect("valid message");
     assert_eq!(raft.role(), Role::Candidate);
@@ -240,7 +242,7 @@ fn candidate_steps_down_on_append_from_current_leader() {
 fn randomized_election_timeouts_cover_expected_range() {
     let sample_timeouts = |pre_vote| {
         let mut raft =
-            new_follower_with_config(Config { pre_vote, ..Config::new(LOCAL_ID) }, 1, &[1]);
+            new_follower_with_config(RaftConfig { pre_vote, ..RaftConfig::new(LOCAL_ID) }, 1, &[1]);
         let mut timeouts = std::collections::BTreeSet::new();
         for term in 2..500 {
             raft.step(message_from(PEER_2, MessageKind::Heartbeat, term)).expect("valid message");
@@ -251,7 +253,7 @@ fn randomized_election_timeouts_cover_expected_range() {
 
     assert_eq!(sample_timeouts(false), (10..20).collect::<Vec<_>>());
     // A split pre-vote does not waste a term, so the interval is shorter: see
-    // `Config::draw_election_timeout`.
+    // `RaftConfig::draw_election_timeout`.
     assert_eq!(sample_timeouts(true), (11..16).collect::<Vec<_>>());
 }
 
@@ -385,7 +387,7 @@ fn leader_counts_toward_quorum_only_after_its_write_is_durable() {
     assert_eq!(raft.commit_index(), Index(2));
 
     assert_eq!(raft.take_output().committed.len(), 1, "only entry 1 is locally durable");
-    raft.persisted(output.mark);
+    raft.report_persisted(output.write_id);
     assert_eq!(raft.take_output().committed.len(), 1, "entry 2 is now locally durable");
 }
 
@@ -399,7 +401,7 @@ fn reappended_entry_is_durable_only_after_its_latest_write() {
         raft.step(message).expect("valid message");
         let output = raft.take_output();
         assert!(output.committed.is_empty() || output.committed[0].index == Index(1));
-        output.mark
+        output.write_id
     };
 
     let first_write = start_write(append_message(2, (1, 1), &[2], 1));
@@ -408,11 +410,11 @@ fn reappended_entry_is_durable_only_after_its_latest_write() {
     let third_write = start_write(append_message(4, (1, 1), &[2, 4], 3));
 
     for write_id in [first_write, second_write] {
-        raft.persisted(write_id);
+        raft.report_persisted(write_id);
         assert!(raft.take_output().committed.is_empty(), "entry 2 is not durable yet");
     }
 
-    raft.persisted(third_write);
+    raft.report_persisted(third_write);
     assert_eq!(raft.take_output().committed, append_message(4, (1, 1), &[2, 4], 3).entries);
 }
 
@@ -488,7 +490,7 @@ fn step_rejects_invalid_messages() {
 fn follower_with_committed_log(compacted_index: u64) -> Raft {
     let mut raft = new_follower(3, &[]);
     step_and_take_response(&mut raft, append_message(3, (0, 0), &[1, 1, 3, 3, 3], 5));
-    raft.applied(Index(5));
+    raft.report_applied(Index(5));
     raft.compact(Index(compacted_index));
     raft
 }
@@ -603,7 +605,7 @@ fn leader_excludes_follower_that_committed_beyond_its_log() {
 fn bootstrapped_member_campaigns_only_after_applying_initial_conf_change() {
     let initial_voter =
         |id| mainstay_raft::InitialVoter { id: MemberId(id), context: Bytes::new() };
-    let config = Config { pre_vote: false, ..Config::new(LOCAL_ID) };
+    let config = RaftConfig { pre_vote: false, ..RaftConfig::new(LOCAL_ID) };
     let mut raft =
         Raft::bootstrap(config, vec![initial_voter(1)]).expect("the initial state is valid");
 
@@ -616,24 +618,25 @@ fn bootstrapped_member_campaigns_only_after_applying_initial_conf_change() {
         Some(HardState { term: Term(1), vote: MemberId::NONE, commit: Index(1) })
     );
     assert_eq!(output.entries.len(), 1);
-    raft.persisted(output.mark);
+    raft.report_persisted(output.write_id);
 
     let committed_entries = raft.take_output().committed;
     let change =
         mainstay_raft::ConfChange::decode(&committed_entries[0].data).expect("valid change");
     raft.apply_conf_change(change).expect("the change is valid");
-    raft.applied(Index(1));
+    raft.report_applied(Index(1));
 
     raft.campaign();
     let output = raft.take_output();
-    raft.persisted(output.mark);
+    raft.report_persisted(output.write_id);
     assert_eq!((raft.role(), raft.status().term), (Role::Leader, Term(2)));
 }
 
 /// Raft paper, 5.6: an election must finish within its timeout, which a slow disk would prevent.
 #[test]
 fn candidate_without_pre_vote_pauses_election_timer_during_vote_sync() {
-    let config = Config { pre_vote: false, retry_elections_early: true, ..Config::new(LOCAL_ID) };
+    let config =
+        RaftConfig { pre_vote: false, retry_elections_early: true, ..RaftConfig::new(LOCAL_ID) };
     let mut raft = new_follower_with_config(config, 1, &[1]);
     for _ in 0..100 {
         raft.tick();

@@ -51,7 +51,7 @@ use crate::cluster::{Cluster, Node};
 use bytes::Bytes;
 use mainstay_raft::{
     ConfChange, ConfChangeKind, ConfChangeSingle, ConfChangeTransition, ConfChangeV2, ConfState,
-    Entry, EntryKind, Message, MessageKind, NodeStatus, Role,
+    Entry, EntryKind, Message, MessageKind, RaftNodeStatus, Role,
 };
 use mainstay_types::{Index, MemberId, Term};
 
@@ -159,7 +159,12 @@ impl ScriptRunner {
                 self.blocked_links.extend([(first_id, second_id), (second_id, first_id)]);
             }
             _ => {
-                return self.run_node_command(command, parse_id(args.first()?)?, &args[1..], output);
+                return self.run_node_command(
+                    command,
+                    parse_id(args.first()?)?,
+                    &args[1..],
+                    output,
+                );
             }
         }
         Some(())
@@ -230,7 +235,7 @@ impl ScriptRunner {
             ),
             "log" => load_log(node, args)?,
             "forget" => {
-                let NodeStatus { term, leader, .. } = node.raft.status();
+                let RaftNodeStatus { term, leader, .. } = node.raft.status();
                 let sender = leader.filter(|leader| *leader != node_id).unwrap_or(MemberId(99));
                 let kind = MessageKind::ForgetLeader;
                 let message =

@@ -137,11 +137,15 @@ fn reply_with(message: &impl Message) -> FakeReply {
 }
 
 /// Returns options that dial one endpoint at a time, however slowly it responds.
-fn sequential_dial_options() -> Options {
-    Options { dial_timeout: HANG_TIMEOUT, attempt_delay: HANG_TIMEOUT, ..Options::default() }
+fn sequential_dial_options() -> ClientOptions {
+    ClientOptions {
+        dial_timeout: HANG_TIMEOUT,
+        attempt_delay: HANG_TIMEOUT,
+        ..ClientOptions::default()
+    }
 }
 
-async fn connect(endpoints: &[&String], options: &Options) -> Client {
+async fn connect(endpoints: &[&String], options: &ClientOptions) -> Client {
     let endpoints: Vec<String> = endpoints.iter().map(|endpoint| (*endpoint).clone()).collect();
     Client::connect_to_any(&endpoints, options, HANG_TIMEOUT).await.expect("an endpoint responds")
 }
@@ -151,7 +155,7 @@ async fn connect_to_any_skips_unresponsive_endpoints() {
     let (healthy_endpoint, call_count) =
         start_server(Box::new(|_, _| reply_with(&pb::PutResponse::default()))).await;
     let (frozen_endpoint, _accept_task) = start_frozen_server().await;
-    let options = Options { dial_timeout: HANG_TIMEOUT, ..Options::default() };
+    let options = ClientOptions { dial_timeout: HANG_TIMEOUT, ..ClientOptions::default() };
 
     for broken_endpoint in
         [frozen_endpoint, start_disconnecting_server().await, closed_port_address()]
@@ -226,8 +230,8 @@ fn single_use_token_handler() -> Handler {
 #[tokio::test]
 async fn expired_token_is_renewed_only_with_password() {
     let (endpoint, call_count) = start_server(single_use_token_handler()).await;
-    let login = Login::Password { user: "u".to_owned(), password: "p".to_owned() };
-    let options = Options { login: Some(login), ..sequential_dial_options() };
+    let login = ClientCredentials::Password { user: "u".to_owned(), password: "p".to_owned() };
+    let options = ClientOptions { login: Some(login), ..sequential_dial_options() };
     let client = connect(&[&endpoint], &options).await;
 
     for _ in 0..3 {
@@ -243,7 +247,8 @@ async fn expired_token_is_renewed_only_with_password() {
     client.lease().lease_keep_alive(make_requests()).await.expect("the token is renewed");
 
     // Without a password, the client cannot renew the token.
-    let options = Options { login: Some(Login::Token("1".to_owned())), ..options };
+    let options =
+        ClientOptions { login: Some(ClientCredentials::Token("1".to_owned())), ..options };
     let client = connect(&[&endpoint], &options).await;
     let status = client.kv().put(pb::PutRequest::default()).await.expect_err("expired token");
     assert_eq!((status.message(), client.can_resume(&status).await), (INVALID_TOKEN, false));
@@ -277,5 +282,5 @@ async fn connect_to_any_reports_error_per_endpoint() {
 async fn connect_to_any_rejects_invalid_endpoint() {
     let options = sequential_dial_options();
     let result = Client::connect_to_any(&["nowhere".to_owned()], &options, HANG_TIMEOUT).await;
-    assert!(matches!(result, Err(ConnectError::Endpoint(_))), "must fail without retrying");
+    assert!(matches!(result, Err(ConnectError::InvalidEndpoint(_))), "must fail without retrying");
 }

@@ -12,18 +12,18 @@ use bytes::Buf;
 use http::{Request, Version};
 use http_body::{Body, Frame, SizeHint};
 use mainstay_grpc::Status;
-use mainstay_limits::memory::{Account, Reservation};
+use mainstay_limits::memory::{MemoryAccount, Reservation};
 use mainstay_types::limits::{CALL_BYTES, SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_HEADERS_FACTOR};
 
-use super::Admission;
-use crate::messages::too_many_calls;
+use super::ConnectionAdmission;
+use crate::messages::reject_excess_call;
 
 /// Number of calls that the connection's own reservation covers. These are never rejected.
 const GUARANTEED_CALLS: usize = 4;
 
 /// A guard for a request in progress. The connection becomes idle when the last one is dropped.
 pub struct OpenRequest {
-    admission: Rc<Admission>,
+    admission: Rc<ConnectionAdmission>,
     _memory: Option<Reservation>,
 }
 
@@ -35,7 +35,7 @@ impl OpenRequest {
     /// Returns `ResourceExhausted` if there is no memory for another call. Waiting would not
     /// help, because a waiting call uses just as much memory.
     pub fn begin<B>(
-        admission: &Rc<Admission>,
+        admission: &Rc<ConnectionAdmission>,
         request: &Request<B>,
     ) -> Result<Rc<OpenRequest>, Status> {
         let open_count = admission.open_requests.get() + 1;
@@ -52,9 +52,9 @@ impl OpenRequest {
                 .map(|value| value.len() + UNTRUSTED_HEADERS_FACTOR)
                 .sum();
             let bytes = CALL_BYTES + header_bytes.saturating_sub(SMALL_MESSAGE_BYTES_MAX);
-            let reservation = admission.client.try_reserve(Account::Calls, bytes);
+            let reservation = admission.client.try_reserve(MemoryAccount::Calls, bytes);
             if reservation.is_none() && open_count > GUARANTEED_CALLS {
-                return Err(too_many_calls(&admission.client));
+                return Err(reject_excess_call(&admission.client));
             }
             memory = reservation;
         }
@@ -75,8 +75,7 @@ impl Drop for OpenRequest {
 }
 
 /// A response body, or a chunk of its data, that keeps its [`OpenRequest`] alive.
-// RENAME Counted=TrackedResponse
-pub struct Counted<T> {
+pub struct TrackedResponse<T> {
     inner: T,
     request: Option<Rc<OpenRequest>>,
     /// Only large chunks count as progress, so that small watch events cannot hide that the
@@ -84,15 +83,15 @@ pub struct Counted<T> {
     is_large: bool,
 }
 
-impl<T> Counted<T> {
+impl<T> TrackedResponse<T> {
     /// Wraps the body of the response to `request`.
-    pub fn new(body: T, request: Option<Rc<OpenRequest>>) -> Counted<T> {
-        Counted { inner: body, request, is_large: false }
+    pub fn new(body: T, request: Option<Rc<OpenRequest>>) -> TrackedResponse<T> {
+        TrackedResponse { inner: body, request, is_large: false }
     }
 }
 
-impl<B: Body + Unpin> Body for Counted<B> {
-    type Data = Counted<B::Data>;
+impl<B: Body + Unpin> Body for TrackedResponse<B> {
+    type Data = TrackedResponse<B::Data>;
     type Error = B::Error;
 
     fn poll_frame(
@@ -105,7 +104,7 @@ impl<B: Body + Unpin> Body for Counted<B> {
                 request.admission.count_received(data.remaining());
             }
             let is_large = data.remaining() > SMALL_MESSAGE_BYTES_MAX;
-            Counted { inner: data, request: self.request.clone(), is_large }
+            TrackedResponse { inner: data, request: self.request.clone(), is_large }
         };
         Poll::Ready(frame.map(|result| result.map(|frame| frame.map_data(track_chunk))))
     }
@@ -119,7 +118,7 @@ impl<B: Body + Unpin> Body for Counted<B> {
     }
 }
 
-impl<D: Buf> Buf for Counted<D> {
+impl<D: Buf> Buf for TrackedResponse<D> {
     fn remaining(&self) -> usize {
         self.inner.remaining()
     }
@@ -136,7 +135,7 @@ impl<D: Buf> Buf for Counted<D> {
         if self.is_large
             && let Some(request) = &self.request
         {
-            request.admission.client.count_moved(Account::Responses, count);
+            request.admission.client.record_progress(MemoryAccount::Responses, count);
         }
         self.inner.advance(count);
     }

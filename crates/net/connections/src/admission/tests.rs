@@ -16,10 +16,13 @@ const ACCOUNT_SHARE_BYTES: usize = 2 << 20;
 /// One message of this size fills the untrusted account, and two fill the requests account.
 const LARGE_MESSAGE_BYTES: usize = 700 << 10;
 
-fn new_connections<const N: usize>() -> [Rc<Admission>; N] {
-    let budget = Arc::new(Budget::sharing(16 * ACCOUNT_SHARE_BYTES, 8 * ACCOUNT_SHARE_BYTES));
+fn new_connections<const N: usize>() -> [Rc<ConnectionAdmission>; N] {
+    let budget = Arc::new(MemoryBudget::with_shared_bytes(
+        16 * ACCOUNT_SHARE_BYTES,
+        8 * ACCOUNT_SHARE_BYTES,
+    ));
     let control = Arc::new(AdmissionControl::new(budget, N, STALL_TIMEOUT));
-    std::array::from_fn(|_| Rc::new(Admission::new(&control, "")))
+    std::array::from_fn(|_| Rc::new(ConnectionAdmission::new(&control, "")))
 }
 
 fn noop_context() -> Context<'static> {
@@ -30,14 +33,14 @@ fn try_reserve_large(message: &mut MessageReservation) -> bool {
     message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()) == Poll::Ready(Ok(()))
 }
 
-fn open_request(admission: &Rc<Admission>) -> Option<Rc<OpenRequest>> {
+fn open_request(admission: &Rc<ConnectionAdmission>) -> Option<Rc<OpenRequest>> {
     let request = http::Request::builder().version(http::Version::HTTP_2).body(()).unwrap();
     OpenRequest::begin(admission, &request).ok()
 }
 
 /// Runs the connection for ten stall timeouts on tokio's paused clock, calling `on_tick`
 /// periodically. Returns whether the connection was closed.
-async fn is_closed_as_stalled(admission: &Admission, on_tick: impl Fn()) -> bool {
+async fn is_closed_as_stalled(admission: &ConnectionAdmission, on_tick: impl Fn()) -> bool {
     let work = pin!(async {
         let mut interval = tokio::time::interval(STALL_TIMEOUT / 20);
         for _ in 0..200 {
@@ -58,7 +61,7 @@ fn login_is_read_while_untrusted_account_is_full() {
     assert!(login_connection.poll_read(&mut noop_context()).is_ready());
 
     flooder.mark_trusted();
-    assert_eq!(flooder.client.budget().used(Account::Untrusted), 0);
+    assert_eq!(flooder.client.budget().used_bytes(MemoryAccount::Untrusted), 0);
 }
 
 #[test]
@@ -72,7 +75,7 @@ fn calls_opened_after_idle_reset_are_charged() {
 #[test]
 fn response_is_charged_until_its_data_is_dropped() {
     let [connection] = new_connections();
-    let mut body = Counted::new("x".repeat(ACCOUNT_SHARE_BYTES), open_request(&connection));
+    let mut body = TrackedResponse::new("x".repeat(ACCOUNT_SHARE_BYTES), open_request(&connection));
     let data = Pin::new(&mut body).poll_frame(&mut noop_context());
     drop(body);
     assert!(connection.poll_read(&mut noop_context()).is_pending());
@@ -105,11 +108,11 @@ fn message_holds_reservation_until_last_slice_is_dropped() {
 
     let slice = first_message.finish(Bytes::from(vec![0; LARGE_MESSAGE_BYTES])).slice(..1);
     assert!(!try_reserve_large(&mut third_message));
-    assert!(connection.client.held(Account::Calls) > 0);
+    assert!(connection.client.reserved_bytes(MemoryAccount::Calls) > 0);
 
     drop(slice);
     assert!(try_reserve_large(&mut third_message));
-    assert_eq!(connection.client.held(Account::Calls), 0);
+    assert_eq!(connection.client.reserved_bytes(MemoryAccount::Calls), 0);
 }
 
 #[test]
@@ -135,8 +138,8 @@ fn untrusted_message_with_reservation_is_read_while_others_wait() {
 #[tokio::test(start_paused = true)]
 async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
     let [holder, waiter] = new_connections();
-    holder.set_access(true);
-    waiter.set_access(true);
+    holder.set_auth_disabled(true);
+    waiter.set_auth_disabled(true);
     let mut reserved_message = MessageReservation::new(&holder);
     let mut waiting_message = MessageReservation::new(&waiter);
 
@@ -162,7 +165,7 @@ async fn untrusted_connection_over_budget_is_paused_then_closed() {
 #[test]
 fn first_request_may_exceed_untrusted_account_when_auth_is_disabled() {
     let [connection] = new_connections();
-    connection.set_access(true);
+    connection.set_auth_disabled(true);
     assert_eq!(
         MessageReservation::new(&connection).poll_reserve(ACCOUNT_SHARE_BYTES, &mut noop_context()),
         Poll::Ready(Ok(()))
@@ -172,7 +175,7 @@ fn first_request_may_exceed_untrusted_account_when_auth_is_disabled() {
 #[test]
 fn large_message_lifts_call_throttling_when_auth_is_disabled() {
     let [connection] = new_connections();
-    connection.set_access(true);
+    connection.set_auth_disabled(true);
     let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
     assert!(connection.poll_read(&mut noop_context()).is_pending());
 

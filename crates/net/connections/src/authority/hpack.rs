@@ -127,7 +127,7 @@ impl DynamicTable {
                 continue;
             }
             field.write(&mut headers.block);
-            if headers.block.len() > Limit::HeaderBytes.size() {
+            if headers.block.len() > Limit::HeaderBytes.as_usize() {
                 return Err(MalformedHeaders);
             }
         }

@@ -13,9 +13,9 @@ fn encode_frame(frame_type: u8, flags: u8, payload_len: usize) -> Vec<u8> {
     frame
 }
 
-fn untrusted_admission() -> Admission {
+fn untrusted_admission() -> ConnectionAdmission {
     let control = AdmissionControl::new(Arc::default(), 100, std::time::Duration::ZERO);
-    Admission::new(&Arc::new(control), "")
+    ConnectionAdmission::new(&Arc::new(control), "")
 }
 
 #[test]

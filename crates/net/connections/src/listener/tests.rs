@@ -3,20 +3,20 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use mainstay_types::url::Address;
+use mainstay_types::url::SocketAddress;
 
-use super::{Listener, ListenerKind};
+use super::{ListenerKind, ServerListener};
 
 #[test]
 fn dropping_acceptor_closes_listening_socket() {
-    let bind_address = Address::Tcp("127.0.0.1:0".to_owned());
+    let bind_address = SocketAddress::Tcp("127.0.0.1:0".to_owned());
     let listener =
-        Listener::bind(ListenerKind::Client, bind_address, false).expect("bind a free port");
-    let Address::Tcp(address) = &listener.addr else { panic!("expected a TCP address") };
+        ServerListener::bind(ListenerKind::Client, bind_address, false).expect("bind a free port");
+    let SocketAddress::Tcp(address) = &listener.addr else { panic!("expected a TCP address") };
 
-    let acceptor = listener.acceptor().expect("the socket has not been taken yet");
+    let acceptor = listener.take_acceptor().expect("the socket has not been taken yet");
     TcpStream::connect(address).expect("the socket is listening");
-    assert!(listener.acceptor().is_err(), "the socket can only be taken once");
+    assert!(listener.take_acceptor().is_err(), "the socket can only be taken once");
 
     // Simulate the accept thread exiting while the listener still exists.
     drop(acceptor);
@@ -26,18 +26,24 @@ fn dropping_acceptor_closes_listening_socket() {
 #[test]
 fn port_sharing_requires_reuse_port_on_both_listeners() {
     let bind = |address: &str, reuse_port| {
-        Listener::bind(ListenerKind::Client, Address::Tcp(address.to_owned()), reuse_port)
+        ServerListener::bind(
+            ListenerKind::Client,
+            SocketAddress::Tcp(address.to_owned()),
+            reuse_port,
+        )
     };
 
     for bind_address in ["127.0.0.1:0", "0.0.0.0:0"] {
         let first_listener = bind(bind_address, true).expect("bind a free port");
-        let Address::Tcp(address) = &first_listener.addr else { panic!("expected a TCP address") };
+        let SocketAddress::Tcp(address) = &first_listener.addr else {
+            panic!("expected a TCP address")
+        };
         assert!(bind(address, false).is_err(), "{address}");
         let second_listener = bind(address, true).expect("bind the shared port");
         assert_eq!(second_listener.urls(), first_listener.urls());
 
         let exclusive_listener = bind(bind_address, false).expect("bind a free port");
-        let Address::Tcp(address) = &exclusive_listener.addr else {
+        let SocketAddress::Tcp(address) = &exclusive_listener.addr else {
             panic!("expected a TCP address")
         };
         assert!(bind(address, true).is_err(), "{address}");
@@ -52,25 +58,25 @@ async fn accept_queue_holds_burst_of_connections() {
         std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("read somaxconn");
     let client_count = somaxconn.trim().parse::<usize>().expect("somaxconn is a number").min(300);
     let path = std::env::temp_dir().join(format!("mainstay-queue-{}", std::process::id()));
-    let tcp_address = || Address::Tcp("127.0.0.1:0".to_owned());
+    let tcp_address = || SocketAddress::Tcp("127.0.0.1:0".to_owned());
     let cases = [
         (tcp_address(), false),
         (tcp_address(), true),
-        (Address::Unix(path.display().to_string()), false),
+        (SocketAddress::Unix(path.display().to_string()), false),
     ];
 
     for (bind_address, reuse_port) in cases {
-        let listener = Listener::bind(ListenerKind::Client, bind_address, reuse_port)
+        let listener = ServerListener::bind(ListenerKind::Client, bind_address, reuse_port)
             .expect("bind a free address");
         let connect_all = async {
             let mut tcp_streams = Vec::new();
             let mut unix_streams = Vec::new();
             for _ in 0..client_count {
                 match &listener.addr {
-                    Address::Tcp(address) => {
+                    SocketAddress::Tcp(address) => {
                         tcp_streams.push(tokio::net::TcpStream::connect(address).await?)
                     }
-                    Address::Unix(path) => {
+                    SocketAddress::Unix(path) => {
                         unix_streams.push(tokio::net::UnixStream::connect(path).await?)
                     }
                 }

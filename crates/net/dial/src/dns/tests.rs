@@ -86,11 +86,11 @@ fn lookup_targets(
     servers: &[SocketAddr],
     search: &[&str],
     name: &str,
-) -> Result<Vec<String>, LookupError> {
-    lookup_targets_with(&Dns::with_servers(servers.to_vec(), search, HANG_TIMEOUT), name)
+) -> Result<Vec<String>, DnsLookupError> {
+    lookup_targets_with(&DnsClient::with_servers(servers.to_vec(), search, HANG_TIMEOUT), name)
 }
 
-fn lookup_targets_with(dns: &Dns, name: &str) -> Result<Vec<String>, LookupError> {
+fn lookup_targets_with(dns: &DnsClient, name: &str) -> Result<Vec<String>, DnsLookupError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let records = runtime.expect("build runtime").block_on(dns.lookup_srv(name))?;
     Ok(records.iter().map(|record| format!("{}:{}", record.target, record.port)).collect())
@@ -129,7 +129,7 @@ async fn reverse_lookup_returns_all_valid_ptr_names() {
         let records = names.map(|name| encode_record(Rtype::PTR.to_int(), name));
         vec![encode_reply(query, FLAGS_NO_ERROR, if is_known { &records } else { &[] })]
     });
-    let dns = Dns::with_servers(vec![server], &["example."], HANG_TIMEOUT);
+    let dns = DnsClient::with_servers(vec![server], &["example."], HANG_TIMEOUT);
 
     assert_eq!(
         dns.lookup_names([192, 0, 2, 7].into()).await.expect("lookup succeeds"),
@@ -189,7 +189,7 @@ fn lookup_srv_tries_next_server_after_failure() {
     });
 
     let client_with_short_timeout =
-        |servers| Dns::with_servers(servers, &[], Duration::from_millis(100));
+        |servers| DnsClient::with_servers(servers, &[], Duration::from_millis(100));
     let mut dns = client_with_short_timeout(vec![
         failing_server,
         silent_server,
@@ -264,10 +264,14 @@ fn srv_discovery_returns_https_and_http_endpoints() {
         vec![encode_reply(query, FLAGS_NO_ERROR, &records)]
     });
 
-    let dns = Dns::with_servers(vec![address], &[], HANG_TIMEOUT);
+    let dns = DnsClient::with_servers(vec![address], &[], HANG_TIMEOUT);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let lookup_endpoints =
-        |suffix| runtime.as_ref().expect("build runtime").block_on(dns.endpoints("e.com", suffix));
+    let lookup_endpoints = |suffix| {
+        runtime
+            .as_ref()
+            .expect("build runtime")
+            .block_on(dns.lookup_client_endpoints("e.com", suffix))
+    };
 
     assert_eq!(
         lookup_endpoints("two").unwrap(),

@@ -1,24 +1,24 @@
 //! Tests for account shares, queue order and stall detection.
 
-use super::Account::{Calls, Index, Requests, Responses};
+use super::MemoryAccount::{Calls, Index, Requests, Responses};
 use super::*;
 
 const MIB: usize = 1 << 20;
 
 /// Creates clients of a budget that guarantees 8 MiB per account. Large responses may use 30 MiB.
-fn new_clients<const N: usize>() -> [Client; N] {
-    let budget = Arc::new(Budget::sharing(128 * MIB, 64 * MIB));
-    std::array::from_fn(|index| Client::new(&budget, &index.to_string()))
+fn new_clients<const N: usize>() -> [ClientBudget; N] {
+    let budget = Arc::new(MemoryBudget::with_shared_bytes(128 * MIB, 64 * MIB));
+    std::array::from_fn(|index| ClientBudget::new(&budget, &index.to_string()))
 }
 
-fn poll_once(waiter: &mut Wait) -> Option<GrantResult> {
+fn poll_once(waiter: &mut PendingReservation) -> Option<GrantResult> {
     match Pin::new(waiter).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(grant) => Some(grant),
         Poll::Pending => None,
     }
 }
 
-fn fill_account(client: &Client, account: Account, bytes: usize) -> Vec<Reservation> {
+fn fill_account(client: &ClientBudget, account: MemoryAccount, bytes: usize) -> Vec<Reservation> {
     std::iter::from_fn(|| client.try_reserve(account, bytes)).collect()
 }
 
@@ -35,7 +35,7 @@ fn account_borrows_unused_memory_but_not_guaranteed_shares() {
 
     drop(responses);
     drop(calls);
-    let _index_memory = other_client.count(Index, 32 * MIB);
+    let _index_memory = other_client.force_reserve(Index, 32 * MIB);
     assert_eq!(fill_account(&client, Responses, MIB).len(), 15);
 }
 
@@ -66,8 +66,8 @@ fn memory_queue_is_fair_across_clients_and_fifo_per_client() {
     }
 
     drop(reservation);
-    assert_eq!(busy_client.budget().used(Responses), 0);
-    assert_eq!(busy_client.budget().waiting(Responses), 0);
+    assert_eq!(busy_client.budget().used_bytes(Responses), 0);
+    assert_eq!(busy_client.budget().waiter_count(Responses), 0);
 }
 
 #[test]
@@ -79,9 +79,9 @@ fn dropped_waiter_unblocks_queue_and_releases_its_grant() {
     assert!(other_client.try_reserve(Responses, 5 * MIB).is_none(), "must not bypass the queue");
 
     drop(large_waiter);
-    assert_eq!(client.held(Responses), 25 * MIB);
+    assert_eq!(client.reserved_bytes(Responses), 25 * MIB);
     drop(small_waiter);
-    assert_eq!(client.held(Responses), 20 * MIB);
+    assert_eq!(client.reserved_bytes(Responses), 20 * MIB);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn oversized_reservation_fails_immediately_or_when_account_shrinks() {
 
     let reservation = client.try_reserve(Responses, MIB).unwrap();
     let mut waiter = client.reserve(Responses, 30 * MIB);
-    let _index_memory = client.count(Index, 8 * MIB);
+    let _index_memory = client.force_reserve(Index, 8 * MIB);
     drop(reservation);
     assert!(poll_once(&mut waiter).unwrap().is_err());
 }
@@ -102,25 +102,25 @@ fn client_is_stalled_only_when_blocking_others_without_progress() {
     let [client, other_client] = new_clients();
     let stalls_at_rate = |bytes_per_tick| {
         (0..100).any(|_| {
-            client.count_moved(Responses, bytes_per_tick);
-            client.is_stalled()
+            client.record_progress(Responses, bytes_per_tick);
+            client.tick_stall_detector()
         })
     };
 
     let unread_response = client.try_reserve(Responses, 30 * MIB).unwrap();
-    unread_response.set_awaited(true);
+    unread_response.set_awaiting_client(true);
     assert!(!stalls_at_rate(0), "no other client is waiting");
 
-    client.count_moved(Responses, MIB);
+    client.record_progress(Responses, MIB);
     let _waiter = other_client.reserve(Responses, MIB);
     assert!(!stalls_at_rate(2 << 10), "a slow link is not a stall");
 
-    let unbuilt_response = client.count(Responses, 1);
+    let unbuilt_response = client.force_reserve(Responses, 1);
     assert!(!stalls_at_rate(0), "the client may be waiting for the server");
 
     drop(unbuilt_response);
     // Progress in another account does not count.
-    client.count_moved(Requests, MIB);
+    client.record_progress(Requests, MIB);
     assert!(stalls_at_rate(100));
 }
 
@@ -138,11 +138,11 @@ fn concurrent_reservations_all_complete_within_capacity() {
                             None => std::thread::yield_now(),
                         }
                     };
-                    assert!(client.budget().used(Responses) <= 30 * MIB);
+                    assert!(client.budget().used_bytes(Responses) <= 30 * MIB);
                 }
             });
         }
     });
 
-    assert_eq!(clients[0].budget().used(Responses), 0);
+    assert_eq!(clients[0].budget().used_bytes(Responses), 0);
 }

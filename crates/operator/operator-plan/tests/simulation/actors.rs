@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::bail;
 use mainstay_operator_plan::{
-    Component, EncryptionStep, Facts, Joining, Keyring, MemberStep, Provider, Restart, Status,
-    Step, abandoned_restart, joining, member_steps, next_status, next_step,
+    AgentStep, EncryptionInputs, EncryptionProvider, EncryptionStep, Keyring, KubeComponent,
+    MemberJoinPlan, MembershipStep, RestartLock, RolloutStatus, is_restart_abandoned,
+    next_membership_step, next_status, next_step, plan_member_join,
 };
 
 use crate::world::{
@@ -16,8 +17,8 @@ use crate::world::{
 /// A decision that has been made but not yet executed.
 #[derive(Debug)]
 pub(crate) enum PendingAction {
-    Agent { step: Step, observation: Observation },
-    WriteEncryptionFile(Vec<Provider>),
+    Agent { step: AgentStep, observation: Observation },
+    WriteEncryptionFile(Vec<EncryptionProvider>),
     Controller(ControllerActions),
 }
 
@@ -36,11 +37,11 @@ pub(crate) struct Observation {
 /// based, and is only written if that version is still current.
 #[derive(Debug)]
 pub(crate) struct ControllerActions {
-    statuses: Vec<(Component, Versioned<Status>)>,
+    statuses: Vec<(KubeComponent, Versioned<RolloutStatus>)>,
     unlock_version: Option<u64>,
     keyring: Option<Versioned<Keyring>>,
     should_rewrite: bool,
-    member: Option<MemberStep>,
+    member: Option<MembershipStep>,
     fault_count: u64,
 }
 
@@ -60,12 +61,13 @@ impl ClusterSimulation {
 
     fn decide_as_agent(&mut self, host: &str) -> Option<PendingAction> {
         for disk in self.machines.get_mut(host)?.disks.values_mut() {
-            disk.missing_at = disk.manifest.is_none().then(|| disk.missing_at.unwrap_or(self.now));
+            disk.missing_at =
+                disk.manifest_revision.is_none().then(|| disk.missing_at.unwrap_or(self.now));
         }
 
-        let installed = self.installed(host);
+        let installed = self.component_states(host);
         if self.has_api() && !self.random.one_in(5) {
-            let report = mainstay_operator_plan::Report { components: installed.clone() };
+            let report = mainstay_operator_plan::AgentReport { components: installed.clone() };
             self.store.reports.insert(host.to_owned(), (self.now, report));
         }
 
@@ -73,16 +75,16 @@ impl ClusterSimulation {
         let file = self.store.keyring.value.file.clone();
         let is_partial = observed_state.as_ref().is_some_and(|(_, is_partial)| *is_partial);
         let view = observed_state.map(|(view, _)| view);
-        let may_write = view.as_ref().is_some_and(|view| view.refusal.is_none());
-        if may_write && !file.is_empty() && self.machines[host].file != file {
+        let may_write = view.as_ref().is_some_and(|view| view.unsupported_reason.is_none());
+        if may_write && !file.is_empty() && self.machines[host].encryption_file != file {
             return Some(PendingAction::WriteEncryptionFile(file));
         }
 
         let step = next_step(view.as_ref(), host, &installed, &TIMINGS);
         let time = self.now;
         let fault_count = self.fault_count;
-        let lock_version = self.store.restart.version;
-        let requested_at = Component::ALL.map(|component| {
+        let lock_version = self.store.restart_lock.version;
+        let requested_at = KubeComponent::ALL.map(|component| {
             self.store.statuses.get(&component).map_or(0, |status| status.value.requested_at)
         });
         Some(PendingAction::Agent {
@@ -99,20 +101,20 @@ impl ClusterSimulation {
             (new_status != old_status.value)
                 .then_some((component, Versioned::new(old_status.version, new_status)))
         };
-        let statuses = Component::ALL.into_iter().filter_map(plan_status_update).collect();
+        let statuses = KubeComponent::ALL.into_iter().filter_map(plan_status_update).collect();
 
         let mut actions = ControllerActions {
             statuses,
-            unlock_version: abandoned_restart(&view).then_some(self.store.restart.version),
+            unlock_version: is_restart_abandoned(&view).then_some(self.store.restart_lock.version),
             keyring: None,
             should_rewrite: false,
-            member: member_steps(&view, &TIMINGS),
+            member: next_membership_step(&view, &TIMINGS),
             fault_count: self.fault_count,
         };
 
-        if view.refusal.is_none() {
+        if view.unsupported_reason.is_none() {
             match self.next_encryption_step() {
-                EncryptionStep::Store(keyring) => {
+                EncryptionStep::StoreKeyring(keyring) => {
                     actions.keyring = Some(Versioned::new(self.store.keyring.version, keyring));
                 }
                 EncryptionStep::Rewrite => actions.should_rewrite = true,
@@ -126,37 +128,38 @@ impl ClusterSimulation {
         let keyring = self.store.keyring.value.clone();
         let nodes = self.store.nodes.clone();
         let has_loaded_file = |host: &String| {
-            self.is_ready(host, Component::ApiServer)
-                && self.machines[host].processes[&Component::ApiServer].loaded_providers
+            self.is_ready(host, KubeComponent::ApiServer)
+                && self.machines[host].processes[&KubeComponent::ApiServer].loaded_providers
                     == keyring.file
         };
         // The controller discovers API servers without a Node through the `kubernetes` Service.
         let is_server_without_node =
-            |host: &String| !nodes.contains(host) && self.is_ready(host, Component::ApiServer);
+            |host: &String| !nodes.contains(host) && self.is_ready(host, KubeComponent::ApiServer);
 
-        let mut inputs = Facts {
+        let mut inputs = EncryptionInputs {
             now: self.now,
-            wanted: self.store.cipher,
-            reason: self.store.reason.to_string(),
+            desired_cipher: self.store.cipher,
+            reason: self.store.rotation_reason.to_string(),
             is_loaded: nodes.iter().all(has_loaded_file)
                 && !self.machines.keys().any(is_server_without_node)
                 || self.bug == Some(PlantedBug::FilesSeemLoaded),
-            stored: None,
+            stored_providers: None,
         };
-        let step = keyring.next_step(&inputs, TIMINGS.rotation);
-        if step != EncryptionStep::Read {
+        let step = keyring.next_step(&inputs, TIMINGS.rotation_secs);
+        if step != EncryptionStep::ScanValues {
             return step;
         }
 
-        let mut stored_providers: BTreeSet<Provider> = self.store.values.iter().copied().collect();
-        let are_encrypted = !stored_providers.contains(&Provider::Identity);
+        let mut stored_providers: BTreeSet<EncryptionProvider> =
+            self.store.values.iter().copied().collect();
+        let are_encrypted = !stored_providers.contains(&EncryptionProvider::Identity);
         if self.bug == Some(PlantedBug::ValuesSeemWritten)
             || (self.bug == Some(PlantedBug::KeysSeemUnused) && are_encrypted)
         {
             stored_providers = keyring.file.first().copied().into_iter().collect();
         }
-        inputs.stored = Some(stored_providers);
-        keyring.next_step(&inputs, TIMINGS.rotation)
+        inputs.stored_providers = Some(stored_providers);
+        keyring.next_step(&inputs, TIMINGS.rotation_secs)
     }
 
     /// Executes an actor's pending action. A simulated crash may interrupt it partway.
@@ -168,7 +171,7 @@ impl ClusterSimulation {
         match action {
             PendingAction::WriteEncryptionFile(file) => {
                 if let Some(machine) = self.machines.get_mut(actor) {
-                    machine.file = file;
+                    machine.encryption_file = file;
                 }
                 Ok(())
             }
@@ -183,71 +186,78 @@ impl ClusterSimulation {
     fn act_as_agent(
         &mut self,
         host: &str,
-        step: Step,
+        step: AgentStep,
         observation: Observation,
         should_crash: bool,
     ) -> anyhow::Result<()> {
         if !self.machines.get(host).is_some_and(|machine| machine.is_up) {
             return Ok(());
         }
-        if self.is_unsupported && step != Step::Wait {
+        if self.is_unsupported && step != AgentStep::Wait {
             bail!("rule 11: {step:?}");
         }
-        let changes_objects = matches!(step, Step::Lock(_) | Step::Unlock { .. });
+        let changes_objects = matches!(step, AgentStep::Lock(_) | AgentStep::Unlock { .. });
         if changes_objects
-            && (!self.has_api() || self.store.restart.version != observation.lock_version)
+            && (!self.has_api() || self.store.restart_lock.version != observation.lock_version)
         {
             return Ok(());
         }
 
         match step {
-            Step::Wait => {}
-            Step::Record(component, revision) => {
+            AgentStep::Wait => {}
+            AgentStep::Record(component, revision) => {
                 let disk = self.disk_mut(host, component);
                 let is_first_revision = disk.directories.is_empty();
                 disk.directories.insert(
                     revision,
                     RevisionDirectory {
-                        proved: is_first_revision,
-                        failed: false,
+                        was_healthy: is_first_revision,
+                        has_failed: false,
                         requested_at: disk.staged_request_time,
                     },
                 );
             }
-            Step::Prove(component, revision) => {
+            AgentStep::MarkHealthy(component, revision) => {
                 let directory =
                     self.disk_mut(host, component).directories.entry(revision).or_default();
-                directory.proved = true;
-                directory.failed = false;
+                directory.was_healthy = true;
+                directory.has_failed = false;
             }
-            Step::Revert(component, revision, previous_revision) => {
-                self.disk_mut(host, component).directories.entry(revision).or_default().failed =
-                    true;
-                let is_in_place = self.disk_mut(host, component).manifest == Some(revision);
+            AgentStep::Revert(component, revision, previous_revision) => {
+                self.disk_mut(host, component)
+                    .directories
+                    .entry(revision)
+                    .or_default()
+                    .has_failed = true;
+                let is_in_place =
+                    self.disk_mut(host, component).manifest_revision == Some(revision);
                 if let Some(previous_revision) =
                     previous_revision.filter(|_| !should_crash && is_in_place)
                 {
                     // Reverting a revision that never ran does not count as an additional restart.
                     let process = self.machines[host].processes.get(&component);
-                    let is_restart = process.is_some_and(|process| process.restarted);
+                    let is_restart = process.is_some_and(|process| process.is_restart);
                     self.install_manifest(host, component, previous_revision, is_restart);
                 }
             }
-            Step::Lock(holder) => {
-                let finished_at = self.store.restart.value.ended;
-                let lock = Restart { holder: Some(holder), ended: finished_at };
-                self.store.restart = Versioned::new(observation.lock_version + 1, lock);
+            AgentStep::Lock(holder) => {
+                let finished_at = self.store.restart_lock.value.last_finished_at;
+                let lock = RestartLock { holder: Some(holder), last_finished_at: finished_at };
+                self.store.restart_lock = Versioned::new(observation.lock_version + 1, lock);
             }
-            Step::Unlock { restarted: is_restart } => {
-                let finished_at =
-                    if is_restart { self.now } else { self.store.restart.value.ended };
-                let lock = Restart { holder: None, ended: finished_at };
-                self.store.restart = Versioned::new(observation.lock_version + 1, lock);
+            AgentStep::Unlock { restarted: is_restart } => {
+                let finished_at = if is_restart {
+                    self.now
+                } else {
+                    self.store.restart_lock.value.last_finished_at
+                };
+                let lock = RestartLock { holder: None, last_finished_at: finished_at };
+                self.store.restart_lock = Versioned::new(observation.lock_version + 1, lock);
             }
-            Step::Replace(component, revision) => {
+            AgentStep::Replace(component, revision) => {
                 // Like the production agent, discard observations older than four seconds.
                 if self.now > observation.time + 4
-                    || self.disk_mut(host, component).manifest.is_none()
+                    || self.disk_mut(host, component).manifest_revision.is_none()
                 {
                     return Ok(());
                 }
@@ -255,10 +265,10 @@ impl ClusterSimulation {
                 self.install_manifest(host, component, revision, true);
                 self.record_revision(host, component, observation, should_crash);
             }
-            Step::Renumber(component, revision) => {
+            AgentStep::Renumber(component, revision) => {
                 self.renumber_revision(host, component, revision, observation)
             }
-            Step::Start(component, revision) => {
+            AgentStep::Start(component, revision) => {
                 if self.start_component(host, component, revision, should_crash)? {
                     self.record_revision(host, component, observation, should_crash);
                 }
@@ -271,7 +281,7 @@ impl ClusterSimulation {
     fn renumber_revision(
         &mut self,
         host: &str,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         observation: Observation,
     ) {
@@ -281,22 +291,24 @@ impl ClusterSimulation {
 
         let disk = self.disk_mut(host, component);
         let requested_at = observation.requested_at[component as usize];
-        disk.manifest = Some(revision);
-        disk.directories
-            .insert(revision, RevisionDirectory { proved: true, failed: false, requested_at });
+        disk.manifest_revision = Some(revision);
+        disk.directories.insert(
+            revision,
+            RevisionDirectory { was_healthy: true, has_failed: false, requested_at },
+        );
     }
 
     /// Publishes the revision directory of a new manifest, unless the agent crashes first.
     fn record_revision(
         &mut self,
         host: &str,
-        component: Component,
+        component: KubeComponent,
         observation: Observation,
         should_crash: bool,
     ) {
         let disk = self.disk_mut(host, component);
         disk.staged_request_time = observation.requested_at[component as usize];
-        if let Some(revision) = disk.manifest.filter(|_| !should_crash) {
+        if let Some(revision) = disk.manifest_revision.filter(|_| !should_crash) {
             disk.directories.insert(
                 revision,
                 RevisionDirectory {
@@ -310,7 +322,7 @@ impl ClusterSimulation {
     pub(crate) fn disk_mut(
         &mut self,
         host: &str,
-        component: Component,
+        component: KubeComponent,
     ) -> &mut crate::world::ComponentFiles {
         self.machines.get_mut(host).unwrap().disks.entry(component).or_default()
     }
@@ -319,7 +331,7 @@ impl ClusterSimulation {
     fn install_manifest(
         &mut self,
         host: &str,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         is_restart: bool,
     ) {
@@ -328,33 +340,35 @@ impl ClusterSimulation {
         let is_broken = self.broken_revisions.contains(&(component, revision));
 
         let disk = self.disk_mut(host, component);
-        disk.manifest = Some(revision);
+        disk.manifest_revision = Some(revision);
         disk.installed_at = now;
         disk.removed_at = None;
         disk.missing_at = None;
 
         let machine = self.machines.get_mut(host).unwrap();
         let ready_at = if is_broken { u64::MAX } else { now + startup_secs };
-        let loaded_providers = machine.file.clone();
+        let loaded_providers = machine.encryption_file.clone();
         machine.processes.insert(
             component,
-            SimulatedProcess { revision, ready: ready_at, loaded_providers, restarted: is_restart },
+            SimulatedProcess { revision, ready_at, loaded_providers, is_restart },
         );
     }
 
     fn check_stop_is_safe(
         &mut self,
         host: &str,
-        component: Component,
+        component: KubeComponent,
         observation: Observation,
     ) -> anyhow::Result<()> {
-        let voter_count = self.members.iter().filter(|member| !member.learner).count();
+        let voter_count = self.members.iter().filter(|member| !member.is_learner).count();
         // The agent cannot be blamed for a fault that happened after its observation.
         let has_new_fault = self.fault_count != observation.fault_count;
         let disk = self.disk_mut(host, component);
-        let directory = disk.manifest.and_then(|revision| disk.directories.get(&revision));
+        let directory = disk.manifest_revision.and_then(|revision| disk.directories.get(&revision));
         // A revision that has never been healthy serves no client.
-        if component != Component::Etcd && directory.is_some_and(|directory| directory.failed) {
+        if component != KubeComponent::Etcd
+            && directory.is_some_and(|directory| directory.has_failed)
+        {
             return Ok(());
         }
 
@@ -370,7 +384,7 @@ impl ClusterSimulation {
             self.machines.iter().filter(|(name, _)| *name != host && is_in_cluster(name))
         {
             let is_restarting =
-                |process: &SimulatedProcess| process.restarted && process.ready > self.now;
+                |process: &SimulatedProcess| process.is_restart && process.ready_at > self.now;
             let restarting_process =
                 machine.processes.iter().find(|(_, process)| is_restarting(process));
             if let Some((other_component, _)) =
@@ -382,7 +396,7 @@ impl ClusterSimulation {
             }
         }
 
-        if component == Component::Etcd
+        if component == KubeComponent::Etcd
             && voter_count > 2
             && !has_new_fault
             && !self.has_quorum(Some(host))
@@ -390,10 +404,10 @@ impl ClusterSimulation {
             bail!("rule 1: {host} stops its member without a quorum of the others");
         }
 
-        let serves_api = |name: &String| self.is_ready(name, Component::ApiServer);
+        let serves_api = |name: &String| self.is_ready(name, KubeComponent::ApiServer);
         let is_only_api_server =
             self.store.nodes.iter().all(|name| serves_api(name) == (name == host));
-        if component <= Component::ApiServer && is_only_api_server && !has_new_fault {
+        if component <= KubeComponent::ApiServer && is_only_api_server && !has_new_fault {
             bail!("rule 12: {host} stops {component:?} under the only API server");
         }
         Ok(())
@@ -402,25 +416,25 @@ impl ClusterSimulation {
     fn start_component(
         &mut self,
         host: &str,
-        component: Component,
+        component: KubeComponent,
         revision: u32,
         should_crash: bool,
     ) -> anyhow::Result<bool> {
         let requested_at = self.request_times.get(&component).copied().unwrap_or(0);
         let disk = self.disk_mut(host, component);
-        if disk.manifest.is_some() {
+        if disk.manifest_revision.is_some() {
             return Ok(false);
         }
         if disk.removed_at.is_some_and(|removed_at| requested_at < removed_at) {
             bail!("rule 8: {host} puts {component:?} {revision} back");
         }
 
-        if component == Component::Etcd && !self.join_cluster(host, should_crash)? {
+        if component == KubeComponent::Etcd && !self.join_cluster(host, should_crash)? {
             return Ok(false);
         }
-        if component == Component::ApiServer && self.store.keyring.value.file.is_empty() {
+        if component == KubeComponent::ApiServer && self.store.keyring.value.file.is_empty() {
             // The agent removes the encryption flags from the manifest.
-            self.machines.get_mut(host).unwrap().file.clear();
+            self.machines.get_mut(host).unwrap().encryption_file.clear();
         }
         self.install_manifest(host, component, revision, false);
         Ok(true)
@@ -436,27 +450,27 @@ impl ClusterSimulation {
         }
 
         let data_cluster_id = self.machines[host].data_cluster_id;
-        let (needs_member_add, has_old_data) = match joining(&view, host, data_cluster_id.is_some())
-        {
-            Err(_) => return Ok(false),
-            Ok(Joining::Resume) => return Ok(true),
-            Ok(Joining::Join { add: needs_member_add, set_aside: has_old_data }) => {
-                (needs_member_add, has_old_data)
-            }
-        };
-        let is_member = self.members.iter().any(|member| member.host == host && member.started);
+        let (needs_member_add, has_old_data) =
+            match plan_member_join(&view, host, data_cluster_id.is_some()) {
+                Err(_) => return Ok(false),
+                Ok(MemberJoinPlan::Resume) => return Ok(true),
+                Ok(MemberJoinPlan::Join { needs_member_add, has_old_data }) => {
+                    (needs_member_add, has_old_data)
+                }
+            };
+        let is_member = self.members.iter().any(|member| member.host == host && member.has_started);
         if has_old_data && is_member && data_cluster_id == Some(self.cluster_id) {
             bail!("rule 5: {host} loses the data of its member");
         }
 
         if needs_member_add {
             // etcd allows only one learner at a time.
-            if self.members.iter().any(|member| member.learner) {
+            if self.members.iter().any(|member| member.is_learner) {
                 return Ok(false);
             }
             let id = self.members.iter().map(|member| member.id).max().unwrap_or(0) + 1;
             let host = host.to_owned();
-            self.members.push(SimulatedMember { id, host, learner: true, started: false });
+            self.members.push(SimulatedMember { id, host, is_learner: true, has_started: false });
         }
 
         if should_crash {
@@ -464,7 +478,7 @@ impl ClusterSimulation {
         }
         self.machines.get_mut(host).unwrap().data_cluster_id = Some(self.cluster_id);
         for member in self.members.iter_mut().filter(|member| member.host == host) {
-            member.started = true;
+            member.has_started = true;
         }
         Ok(true)
     }
@@ -484,7 +498,7 @@ impl ClusterSimulation {
         for (component, Versioned { version, value: status }) in actions.statuses {
             let stored_status = self.store.statuses.entry(component).or_default();
             if stored_status.version == version {
-                if stored_status.value.observed != status.observed {
+                if stored_status.value.observed_spec != status.observed_spec {
                     self.request_times.insert(component, self.now);
                 }
                 *stored_status = Versioned::new(version + 1, status);
@@ -494,10 +508,10 @@ impl ClusterSimulation {
             }
         }
 
-        if actions.unlock_version == Some(self.store.restart.version) {
-            self.store.restart = Versioned::new(
-                self.store.restart.version + 1,
-                Restart { holder: None, ended: self.now },
+        if actions.unlock_version == Some(self.store.restart_lock.version) {
+            self.store.restart_lock = Versioned::new(
+                self.store.restart_lock.version + 1,
+                RestartLock { holder: None, last_finished_at: self.now },
             );
         }
         if let Some(Versioned { version, value: keyring }) = actions.keyring
@@ -515,21 +529,21 @@ impl ClusterSimulation {
         }
 
         match actions.member {
-            Some(MemberStep::Promote(id)) => {
+            Some(MembershipStep::Promote(id)) => {
                 let position = self.members.iter().position(|member| member.id == id);
                 if let Some(index) = position
-                    && self.is_ready(&self.members[index].host.clone(), Component::Etcd)
+                    && self.is_ready(&self.members[index].host.clone(), KubeComponent::Etcd)
                 {
-                    self.members[index].learner = false;
+                    self.members[index].is_learner = false;
                 }
             }
-            Some(MemberStep::Remove(id)) => {
+            Some(MembershipStep::Remove(id)) => {
                 let removed_member = self.members.iter().find(|member| member.id == id);
                 // A member that has only just recovered may have missed the last health check.
                 let is_healthy = removed_member.is_some_and(|member| {
-                    let process = self.machines[&member.host].processes.get(&Component::Etcd);
-                    self.is_ready(&member.host, Component::Etcd)
-                        && process.is_some_and(|process| process.ready + 60 < self.now)
+                    let process = self.machines[&member.host].processes.get(&KubeComponent::Etcd);
+                    self.is_ready(&member.host, KubeComponent::Etcd)
+                        && process.is_some_and(|process| process.ready_at + 60 < self.now)
                 });
                 if is_healthy && self.fault_count == actions.fault_count {
                     bail!("rule 6: healthy member {removed_member:?} is removed");
@@ -548,14 +562,15 @@ impl ClusterSimulation {
             .store
             .nodes
             .iter()
-            .filter(|host| self.is_ready(host, Component::ApiServer))
+            .filter(|host| self.is_ready(host, KubeComponent::ApiServer))
             .collect();
         if ready_hosts.is_empty() {
             return;
         }
 
         let host = ready_hosts[self.random.below(ready_hosts.len())];
-        let providers = &self.machines[host].processes[&Component::ApiServer].loaded_providers;
-        self.store.values[index] = providers.first().copied().unwrap_or(Provider::Identity);
+        let providers = &self.machines[host].processes[&KubeComponent::ApiServer].loaded_providers;
+        self.store.values[index] =
+            providers.first().copied().unwrap_or(EncryptionProvider::Identity);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_operator_plan::{Cipher, Component};
+use mainstay_operator_plan::{KubeComponent, ProviderCipher};
 
 use crate::world::{
     ClusterSimulation, ComponentFiles, HOSTS, SimulatedHost, SimulatedMember, SimulatedProcess,
@@ -34,20 +34,20 @@ impl ClusterSimulation {
     /// Runs up to 60 orderly rounds, so that later faults also hit clusters that have encryption
     /// keys and several revisions.
     pub(crate) fn warm_up(&mut self) -> anyhow::Result<()> {
-        self.store.cipher = (!self.random.one_in(4)).then_some(Cipher::AesCbc);
+        self.store.cipher = (!self.random.one_in(4)).then_some(ProviderCipher::AesCbc);
         let should_restore = self.random.one_in(4);
 
         for round in 0..self.random.below(60) {
             // The restore runbook patches etcd long before the API servers.
             match round {
                 3 if should_restore => self.restore_backup(HOSTS[0]),
-                10 if should_restore => self.request_redeployment(Component::Etcd),
+                10 if should_restore => self.request_redeployment(KubeComponent::Etcd),
                 _ => {}
             }
             match self.random.below(20) {
                 0 => self.backup = self.store.clone(),
-                1 => self.request_redeployment(Component::Etcd),
-                2..=5 => self.store.reason += 1,
+                1 => self.request_redeployment(KubeComponent::Etcd),
+                2..=5 => self.store.rotation_reason += 1,
                 _ => {}
             }
             self.run_round(round)?;
@@ -60,7 +60,7 @@ impl ClusterSimulation {
         // The operator has to notice a missing manifest before the patch that replaces it.
         self.rounds_with_api += usize::from(self.has_api());
         if self.rounds_with_api == 40 && self.has_api() {
-            for component in Component::ALL {
+            for component in KubeComponent::ALL {
                 self.request_redeployment(component);
             }
         }
@@ -88,8 +88,8 @@ impl ClusterSimulation {
             return;
         };
 
-        let file = machine.file.clone();
-        if let Some(server) = machine.processes.get_mut(&Component::ApiServer)
+        let file = machine.encryption_file.clone();
+        if let Some(server) = machine.processes.get_mut(&KubeComponent::ApiServer)
             && !server.loaded_providers.is_empty()
         {
             server.loaded_providers = file;
@@ -98,15 +98,18 @@ impl ClusterSimulation {
 
     fn inject_disturbance(&mut self) {
         let host = HOSTS[self.random.below(3)].to_owned();
-        let component = Component::ALL[self.random.below(4)];
+        let component = KubeComponent::ALL[self.random.below(4)];
         let kind = self.random.below(16);
         self.trace(|| format!("disturbance {kind} {host} {component:?}"));
 
         match kind {
             0..=3 => self.request_redeployment(component),
             4 if self.has_api() => {
-                let latest_revision =
-                    self.store.statuses.get(&component).map_or(0, |status| status.value.latest);
+                let latest_revision = self
+                    .store
+                    .statuses
+                    .get(&component)
+                    .map_or(0, |status| status.value.latest_revision);
                 // Never break revision 1, which is the one that kubeadm started.
                 if latest_revision > 0 {
                     self.broken_revisions.insert((component, latest_revision + 1));
@@ -114,26 +117,30 @@ impl ClusterSimulation {
                 self.request_redeployment(component);
             }
             5 | 6 if self.has_api() => {
-                let ciphers =
-                    [None, Some(Cipher::AesCbc), Some(Cipher::AesCbc), Some(Cipher::AesGcm)];
+                let ciphers = [
+                    None,
+                    Some(ProviderCipher::AesCbc),
+                    Some(ProviderCipher::AesCbc),
+                    Some(ProviderCipher::AesGcm),
+                ];
                 self.store.cipher = ciphers[self.random.below(4)];
                 self.fault_count += 1;
             }
-            7 if self.has_api() => self.store.reason += 1,
+            7 if self.has_api() => self.store.rotation_reason += 1,
             8 | 9 => self.crash_process(&host, component),
             10 => {
                 let now = self.now;
                 if let Some(machine) = self.machines.get_mut(&host) {
                     machine.is_up = !machine.is_up;
                     for process in machine.processes.values_mut() {
-                        process.ready = process.ready.max(now + 5);
+                        process.ready_at = process.ready_at.max(now + 5);
                     }
                     self.fault_count += 1;
                 }
             }
             11 => {
                 if let Some(machine) = self.machines.get_mut(&host) {
-                    machine.cordoned = !machine.cordoned;
+                    machine.is_cordoned = !machine.is_cordoned;
                 }
             }
             12 => self.remove_manifest(&host, component),
@@ -144,30 +151,30 @@ impl ClusterSimulation {
         }
     }
 
-    fn request_redeployment(&mut self, component: Component) {
+    fn request_redeployment(&mut self, component: KubeComponent) {
         if self.has_api() {
             // The fault counter makes each reason unique, even across a restore.
             self.fault_count += 1;
             let reason = u32::try_from(self.fault_count).unwrap();
-            self.store.wanted.insert(component, reason);
+            self.store.redeployment_reasons.insert(component, reason);
         }
     }
 
-    fn crash_process(&mut self, host: &str, component: Component) {
+    fn crash_process(&mut self, host: &str, component: KubeComponent) {
         let now = self.now;
         let processes = self.machines.get_mut(host).map(|machine| &mut machine.processes);
         if let Some(process) = processes.and_then(|processes| processes.get_mut(&component)) {
             // Downtime from a crash after a completed restart is not attributed to the operator.
-            process.restarted &= process.ready > now;
-            process.ready = process.ready.max(now + 4);
+            process.is_restart &= process.ready_at > now;
+            process.ready_at = process.ready_at.max(now + 4);
             self.fault_count += 1;
         }
     }
 
-    fn remove_manifest(&mut self, host: &str, component: Component) {
+    fn remove_manifest(&mut self, host: &str, component: KubeComponent) {
         let Some(machine) = self.machines.get_mut(host) else { return };
         let disk = machine.disks.get_mut(&component).unwrap();
-        if disk.manifest.take().is_some() {
+        if disk.manifest_revision.take().is_some() {
             disk.removed_at = Some(self.now);
             machine.processes.remove(&component);
             self.fault_count += 1;
@@ -186,36 +193,42 @@ impl ClusterSimulation {
         self.cluster_id += 1;
         self.fault_count += 1;
         let id = self.cluster_id * 100;
-        self.members =
-            vec![SimulatedMember { id, host: host.to_owned(), learner: false, started: true }];
+        self.members = vec![SimulatedMember {
+            id,
+            host: host.to_owned(),
+            is_learner: false,
+            has_started: true,
+        }];
         for name in HOSTS.iter().filter(|name| **name != host) {
-            self.remove_manifest(name, Component::Etcd);
-            self.remove_manifest(name, Component::ApiServer);
+            self.remove_manifest(name, KubeComponent::Etcd);
+            self.remove_manifest(name, KubeComponent::ApiServer);
         }
 
         let now = self.now;
         let file = self.store.keyring.value.file.clone();
         let machine = self.machines.get_mut(host).unwrap();
         machine.data_cluster_id = Some(self.cluster_id);
-        machine.file.clone_from(&file);
+        machine.encryption_file.clone_from(&file);
         for (component, disk) in &mut machine.disks {
             let newest_healthy =
-                disk.directories.iter().rev().find(|(_, directory)| directory.proved);
+                disk.directories.iter().rev().find(|(_, directory)| directory.was_healthy);
             let revision = newest_healthy.map_or(1, |(revision, _)| *revision);
-            disk.manifest = Some(revision);
+            disk.manifest_revision = Some(revision);
             disk.removed_at = None;
             disk.missing_at = None;
             let process = SimulatedProcess {
                 revision,
-                ready: now + 5,
+                ready_at: now + 5,
                 loaded_providers: file.clone(),
-                restarted: false,
+                is_restart: false,
             };
             machine.processes.insert(*component, process);
         }
 
-        for component in Component::ALL {
-            self.store.wanted.insert(component, u32::try_from(self.fault_count).unwrap());
+        for component in KubeComponent::ALL {
+            self.store
+                .redeployment_reasons
+                .insert(component, u32::try_from(self.fault_count).unwrap());
         }
     }
 
@@ -239,12 +252,12 @@ impl ClusterSimulation {
         let cluster_id = self.cluster_id;
         for machine in self.machines.values_mut() {
             machine.is_up = true;
-            machine.cordoned = false;
+            machine.is_cordoned = false;
             // A process of a broken revision stays down until the operator replaces it.
             for process in
-                machine.processes.values_mut().filter(|process| process.ready > now + 100)
+                machine.processes.values_mut().filter(|process| process.ready_at > now + 100)
             {
-                process.ready = u64::MAX;
+                process.ready_at = u64::MAX;
             }
         }
 
@@ -254,32 +267,40 @@ impl ClusterSimulation {
             }
         }
         for host in HOSTS {
-            for component in [Component::Etcd, Component::ApiServer] {
+            for component in [KubeComponent::Etcd, KubeComponent::ApiServer] {
                 self.restore_manifest(host, component);
             }
         }
     }
 
     /// Restores a manually removed manifest, if the host's member is still in the cluster.
-    fn restore_manifest(&mut self, host: &str, component: Component) {
-        let is_member = self.members.iter().any(|member| member.host == host && member.started);
+    fn restore_manifest(&mut self, host: &str, component: KubeComponent) {
+        let is_member = self.members.iter().any(|member| member.host == host && member.has_started);
         let file = self.store.keyring.value.file.clone();
         let now = self.now;
         let cluster_id = self.cluster_id;
         let machine = self.machines.get_mut(host).unwrap();
         let disk = machine.disks.get_mut(&component).unwrap();
-        if !is_member || disk.manifest.is_some() || machine.data_cluster_id != Some(cluster_id) {
+        if !is_member
+            || disk.manifest_revision.is_some()
+            || machine.data_cluster_id != Some(cluster_id)
+        {
             return;
         }
 
-        let newest_healthy = disk.directories.iter().rev().find(|(_, directory)| directory.proved);
+        let newest_healthy =
+            disk.directories.iter().rev().find(|(_, directory)| directory.was_healthy);
         let revision = newest_healthy.map_or(1, |(revision, _)| *revision);
-        disk.manifest = Some(revision);
+        disk.manifest_revision = Some(revision);
         disk.removed_at = None;
         disk.missing_at = None;
-        machine.file.clone_from(&file);
-        let process =
-            SimulatedProcess { revision, ready: now + 5, loaded_providers: file, restarted: false };
+        machine.encryption_file.clone_from(&file);
+        let process = SimulatedProcess {
+            revision,
+            ready_at: now + 5,
+            loaded_providers: file,
+            is_restart: false,
+        };
         machine.processes.insert(component, process);
     }
 
@@ -289,20 +310,24 @@ impl ClusterSimulation {
         let revision = 1;
         let new_process = |loaded_providers| SimulatedProcess {
             revision,
-            ready: self.now + 5,
+            ready_at: self.now + 5,
             loaded_providers,
-            restarted: false,
+            is_restart: false,
         };
-        let new_disk = || ComponentFiles { manifest: Some(revision), ..ComponentFiles::default() };
+        let new_disk =
+            || ComponentFiles { manifest_revision: Some(revision), ..ComponentFiles::default() };
         let machine = SimulatedHost {
             is_up: true,
-            cordoned: false,
-            disks: Component::ALL.into_iter().map(|component| (component, new_disk())).collect(),
-            processes: Component::ALL
+            is_cordoned: false,
+            disks: KubeComponent::ALL
+                .into_iter()
+                .map(|component| (component, new_disk()))
+                .collect(),
+            processes: KubeComponent::ALL
                 .into_iter()
                 .map(|component| (component, new_process(file.clone())))
                 .collect::<BTreeMap<_, _>>(),
-            file: file.clone(),
+            encryption_file: file.clone(),
             data_cluster_id: Some(cluster_id),
         };
 
@@ -311,8 +336,8 @@ impl ClusterSimulation {
         self.members.push(SimulatedMember {
             id,
             host: host.to_owned(),
-            learner: false,
-            started: true,
+            is_learner: false,
+            has_started: true,
         });
         self.machines.insert(host.to_owned(), machine);
         self.store.nodes.insert(host.to_owned());

@@ -4,15 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::bail;
 use mainstay_operator_plan::{
-    Cipher, Component, Host, Installed, Keyring, Member, Periods, Provider, Report, Restart,
-    Rollout, Status, View,
+    AgentReport, ComponentRollout, EncryptionProvider, InstalledComponent, Keyring, KubeComponent,
+    ObservedCluster, ObservedHost, ObservedMember, OperatorTimings, ProviderCipher, RestartLock,
+    RolloutStatus,
 };
 
 use crate::actors::PendingAction;
 
 pub(crate) const HOSTS: [&str; 3] = ["a", "b", "c"];
-pub(crate) const TIMINGS: Periods =
-    Periods { settle: 5, restart_timeout: 60, rotation: 400, silence: 60 };
+pub(crate) const TIMINGS: OperatorTimings = OperatorTimings {
+    settle_secs: 5,
+    restart_timeout_secs: 60,
+    rotation_secs: 400,
+    member_timeout_secs: 60,
+};
 /// Age at which an agent's report is treated as missing.
 const REPORT_AGE_SECS_MAX: u64 = 40;
 
@@ -79,18 +84,15 @@ impl SplitMix64 {
 /// The directory in which an agent records a revision.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RevisionDirectory {
-    // RENAME proved=was_healthy
-    pub(crate) proved: bool,
-    // RENAME failed=has_failed
-    pub(crate) failed: bool,
+    pub(crate) was_healthy: bool,
+    pub(crate) has_failed: bool,
     pub(crate) requested_at: u64,
 }
 
 /// Files of one component on one host.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ComponentFiles {
-    // RENAME manifest=manifest_revision
-    pub(crate) manifest: Option<u32>,
+    pub(crate) manifest_revision: Option<u32>,
     pub(crate) installed_at: u64,
     pub(crate) directories: BTreeMap<u32, RevisionDirectory>,
     /// When an administrator removed the manifest.
@@ -105,24 +107,20 @@ pub(crate) struct ComponentFiles {
 pub(crate) struct SimulatedProcess {
     pub(crate) revision: u32,
     /// When the process becomes ready, or `u64::MAX` if it never does.
-    // RENAME ready=ready_at
-    pub(crate) ready: u64,
+    pub(crate) ready_at: u64,
     /// Encryption file that an API server has loaded.
-    pub(crate) loaded_providers: Vec<Provider>,
+    pub(crate) loaded_providers: Vec<EncryptionProvider>,
     /// Whether the operator stopped a running process to start this one.
-    // RENAME restarted=is_restart
-    pub(crate) restarted: bool,
+    pub(crate) is_restart: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SimulatedHost {
     pub(crate) is_up: bool,
-    // RENAME cordoned=is_cordoned
-    pub(crate) cordoned: bool,
-    pub(crate) disks: BTreeMap<Component, ComponentFiles>,
-    pub(crate) processes: BTreeMap<Component, SimulatedProcess>,
-    // RENAME file=encryption_file
-    pub(crate) file: Vec<Provider>,
+    pub(crate) is_cordoned: bool,
+    pub(crate) disks: BTreeMap<KubeComponent, ComponentFiles>,
+    pub(crate) processes: BTreeMap<KubeComponent, SimulatedProcess>,
+    pub(crate) encryption_file: Vec<EncryptionProvider>,
     /// ID of the cluster to which the host's etcd data belongs.
     pub(crate) data_cluster_id: Option<u64>,
 }
@@ -143,30 +141,25 @@ impl<T> Versioned<T> {
 /// Everything that the Kubernetes API stores. A restore replaces it with an old copy.
 #[derive(Clone, Default)]
 pub(crate) struct ApiObjects {
-    // RENAME wanted=redeployment_reasons
-    pub(crate) wanted: BTreeMap<Component, u32>,
-    pub(crate) statuses: BTreeMap<Component, Versioned<Status>>,
-    // RENAME restart=restart_lock
-    pub(crate) restart: Versioned<Restart>,
+    pub(crate) redeployment_reasons: BTreeMap<KubeComponent, u32>,
+    pub(crate) statuses: BTreeMap<KubeComponent, Versioned<RolloutStatus>>,
+    pub(crate) restart_lock: Versioned<RestartLock>,
     pub(crate) keyring: Versioned<Keyring>,
-    pub(crate) cipher: Option<Cipher>,
-    // RENAME reason=rotation_reason
-    pub(crate) reason: u32,
+    pub(crate) cipher: Option<ProviderCipher>,
+    pub(crate) rotation_reason: u32,
     /// The latest report from each host, with the time at which it was written.
-    pub(crate) reports: BTreeMap<String, (u64, Report)>,
+    pub(crate) reports: BTreeMap<String, (u64, AgentReport)>,
     pub(crate) nodes: BTreeSet<String>,
     /// The provider with which each stored value was written.
-    pub(crate) values: Vec<Provider>,
+    pub(crate) values: Vec<EncryptionProvider>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct SimulatedMember {
     pub(crate) id: u64,
     pub(crate) host: String,
-    // RENAME learner=is_learner
-    pub(crate) learner: bool,
-    // RENAME started=has_started
-    pub(crate) started: bool,
+    pub(crate) is_learner: bool,
+    pub(crate) has_started: bool,
 }
 
 pub(crate) struct ClusterSimulation {
@@ -182,9 +175,9 @@ pub(crate) struct ClusterSimulation {
     /// after a decision, which the operator could not have foreseen.
     pub(crate) fault_count: u64,
     pub(crate) pending_actions: BTreeMap<String, PendingAction>,
-    pub(crate) broken_revisions: BTreeSet<(Component, u32)>,
+    pub(crate) broken_revisions: BTreeSet<(KubeComponent, u32)>,
     /// Time at which the controller last stored a new request for each component.
-    pub(crate) request_times: BTreeMap<Component, u64>,
+    pub(crate) request_times: BTreeMap<KubeComponent, u64>,
     pub(crate) is_unsupported: bool,
     pub(crate) is_fault_free: bool,
     /// Rounds without faults in which an API server was ready.
@@ -198,14 +191,15 @@ impl ClusterSimulation {
         for name in HOSTS {
             let mut machine =
                 SimulatedHost { is_up: true, data_cluster_id: Some(1), ..SimulatedHost::default() };
-            for component in Component::ALL {
-                let disk = ComponentFiles { manifest: Some(1), ..ComponentFiles::default() };
+            for component in KubeComponent::ALL {
+                let disk =
+                    ComponentFiles { manifest_revision: Some(1), ..ComponentFiles::default() };
                 machine.disks.insert(component, disk);
                 let process = SimulatedProcess {
                     revision: 1,
-                    ready: 0,
+                    ready_at: 0,
                     loaded_providers: Vec::new(),
-                    restarted: false,
+                    is_restart: false,
                 };
                 machine.processes.insert(component, process);
             }
@@ -215,12 +209,12 @@ impl ClusterSimulation {
         let members = HOSTS.iter().zip(1..).map(|(name, id)| SimulatedMember {
             id,
             host: (*name).to_owned(),
-            learner: false,
-            started: true,
+            is_learner: false,
+            has_started: true,
         });
         let store = ApiObjects {
             nodes: HOSTS.iter().map(|name| (*name).to_owned()).collect(),
-            values: vec![Provider::Identity; 4],
+            values: vec![EncryptionProvider::Identity; 4],
             ..ApiObjects::default()
         };
 
@@ -254,30 +248,32 @@ impl ClusterSimulation {
     }
 
     /// Returns whether a component runs and is ready. etcd also needs a quorum.
-    pub(crate) fn is_ready(&self, host: &str, component: Component) -> bool {
+    pub(crate) fn is_ready(&self, host: &str, component: KubeComponent) -> bool {
         let is_running = |component| {
             let machine = self.machines.get(host).filter(|machine| machine.is_up);
             let process = machine.and_then(|machine| machine.processes.get(&component));
-            process.is_some_and(|process| process.ready <= self.now)
+            process.is_some_and(|process| process.ready_at <= self.now)
         };
         match component {
-            Component::Etcd => self.is_member_running(host) && self.has_quorum(None),
-            Component::ApiServer => is_running(component) && self.is_ready(host, Component::Etcd),
+            KubeComponent::Etcd => self.is_member_running(host) && self.has_quorum(None),
+            KubeComponent::ApiServer => {
+                is_running(component) && self.is_ready(host, KubeComponent::Etcd)
+            }
             _ => is_running(component),
         }
     }
 
     fn is_member_running(&self, host: &str) -> bool {
         let machine = self.machines.get(host).filter(|machine| machine.is_up);
-        let process = machine.and_then(|machine| machine.processes.get(&Component::Etcd));
-        process.is_some_and(|process| process.ready <= self.now)
+        let process = machine.and_then(|machine| machine.processes.get(&KubeComponent::Etcd));
+        process.is_some_and(|process| process.ready_at <= self.now)
             && machine.is_some_and(|machine| machine.data_cluster_id == Some(self.cluster_id))
             && self.members.iter().any(|member| member.host == host)
     }
 
     /// Returns whether the running voters form a quorum, not counting the one on `excluded_host`.
     pub(crate) fn has_quorum(&self, excluded_host: Option<&str>) -> bool {
-        let voters = self.members.iter().filter(|member| !member.learner);
+        let voters = self.members.iter().filter(|member| !member.is_learner);
         let running_voters = voters.clone().filter(|member| {
             Some(&*member.host) != excluded_host && self.is_member_running(&member.host)
         });
@@ -286,23 +282,25 @@ impl ClusterSimulation {
 
     /// Returns whether any API server is ready.
     pub(crate) fn has_api(&self) -> bool {
-        self.machines.keys().any(|host| self.is_ready(host, Component::ApiServer))
+        self.machines.keys().any(|host| self.is_ready(host, KubeComponent::ApiServer))
     }
 
     /// Returns the state of a host's disk and processes, as its own agent sees it.
-    // RENAME installed=component_states
-    pub(crate) fn installed(&self, host: &str) -> BTreeMap<Component, Installed> {
+    pub(crate) fn component_states(
+        &self,
+        host: &str,
+    ) -> BTreeMap<KubeComponent, InstalledComponent> {
         let machine = &self.machines[host];
-        let observe_component = |(component, disk): (&Component, &ComponentFiles)| {
-            let revision = disk.manifest;
+        let observe_component = |(component, disk): (&KubeComponent, &ComponentFiles)| {
+            let revision = disk.manifest_revision;
             let directory = revision.and_then(|revision| disk.directories.get(&revision));
             let process = machine.processes.get(component);
             let is_running = process.is_some_and(|process| Some(process.revision) == revision);
             let older_revisions = disk.directories.range(..revision.unwrap_or(0)).rev();
             let mut failed_revisions =
-                disk.directories.iter().rev().filter(|(_, directory)| directory.failed);
+                disk.directories.iter().rev().filter(|(_, directory)| directory.has_failed);
 
-            let installed = Installed {
+            let installed = InstalledComponent {
                 revision,
                 newest: disk.directories.keys().next_back().copied().unwrap_or(0),
                 requested_at: disk
@@ -316,12 +314,12 @@ impl ClusterSimulation {
                     disk.missing_at
                 },
                 recorded: directory.is_some(),
-                proved: directory.is_some_and(|directory| directory.proved),
+                proved: directory.is_some_and(|directory| directory.was_healthy),
                 healthy: is_running && self.is_ready(host, *component),
-                age: self.now - disk.installed_at,
-                keeps_pod: *component == Component::Etcd && self.keeps_pod(),
+                age_secs: self.now - disk.installed_at,
+                keeps_pod: *component == KubeComponent::Etcd && self.keeps_pod(),
                 former: older_revisions
-                    .filter(|(_, directory)| directory.proved)
+                    .filter(|(_, directory)| directory.was_healthy)
                     .map(|(revision, _)| *revision)
                     .next(),
                 failed: failed_revisions.next().map(|(revision, _)| *revision),
@@ -335,15 +333,18 @@ impl ClusterSimulation {
     /// Returns whether etcd's latest revision changes only the redeployment reason. The simulation
     /// assumes this for every even revision that is not broken.
     fn keeps_pod(&self) -> bool {
-        let latest_revision =
-            self.store.statuses.get(&Component::Etcd).map_or(0, |status| status.value.latest);
+        let latest_revision = self
+            .store
+            .statuses
+            .get(&KubeComponent::Etcd)
+            .map_or(0, |status| status.value.latest_revision);
         latest_revision.is_multiple_of(2)
-            && !self.broken_revisions.contains(&(Component::Etcd, latest_revision))
+            && !self.broken_revisions.contains(&(KubeComponent::Etcd, latest_revision))
     }
 
     /// Observes the cluster on behalf of `actor`. Returns the observation and whether a response
     /// about another host was lost, or `None` if no API server responds.
-    pub(crate) fn observe_cluster(&mut self, actor: &str) -> Option<(View, bool)> {
+    pub(crate) fn observe_cluster(&mut self, actor: &str) -> Option<(ObservedCluster, bool)> {
         if !self.has_api() || self.random.one_in(30) {
             return None;
         }
@@ -359,41 +360,42 @@ impl ClusterSimulation {
             // A lost response is only acceptable if a fresh report shows that the host has no API
             // server. A server that has started since then cannot make a restart less safe, and the
             // host's member must respond in any case.
-            let reported_state = report.components.get(&Component::ApiServer).filter(|_| is_fresh);
+            let reported_state =
+                report.components.get(&KubeComponent::ApiServer).filter(|_| is_fresh);
             is_partial |= is_response_lost
                 && name != actor
                 && reported_state.is_none_or(|state| state.revision.is_some());
 
             let machine = self.machines.get(&name);
-            let host = Host {
-                ready: machine.is_some_and(|machine| machine.is_up) && is_responsive,
-                cordoned: machine.is_some_and(|machine| machine.cordoned),
-                api_ready: is_responsive
-                    && (self.is_ready(&name, Component::ApiServer)
+            let host = ObservedHost {
+                is_ready: machine.is_some_and(|machine| machine.is_up) && is_responsive,
+                is_cordoned: machine.is_some_and(|machine| machine.is_cordoned),
+                is_api_ready: is_responsive
+                    && (self.is_ready(&name, KubeComponent::ApiServer)
                         || self.bug == Some(PlantedBug::MembersSeemHealthy)),
                 report: is_fresh.then_some(report),
             };
             hosts.insert(name, host);
         }
 
-        let mut view = View {
+        let mut view = ObservedCluster {
             now: self.now,
             hosts,
             rollouts: self.rollouts(),
-            restart: self.store.restart.value.clone(),
+            restart_lock: self.store.restart_lock.value.clone(),
             members: Some(self.observe_members(actor, &mut is_partial)),
-            alarm: false,
-            refusal: self.is_unsupported.then(|| "this is OpenShift".to_owned()),
+            has_alarm: false,
+            unsupported_reason: self.is_unsupported.then(|| "this is OpenShift".to_owned()),
         };
 
         match self.bug {
             Some(PlantedBug::LockSeemsFree) if self.random.one_in(2) => {
-                view.restart = Restart::default()
+                view.restart_lock = RestartLock::default()
             }
-            Some(PlantedBug::UnsupportedClusterIsAccepted) => view.refusal = None,
+            Some(PlantedBug::UnsupportedClusterIsAccepted) => view.unsupported_reason = None,
             Some(PlantedBug::ServersSeemPresent) if HOSTS.contains(&actor) => {
                 for (_, host) in view.hosts.iter_mut().filter(|(name, _)| *name != actor) {
-                    host.api_ready = true;
+                    host.is_api_ready = true;
                     host.report = None;
                 }
             }
@@ -402,26 +404,33 @@ impl ClusterSimulation {
         Some((view, is_partial))
     }
 
-    fn rollouts(&self) -> BTreeMap<Component, Rollout> {
+    fn rollouts(&self) -> BTreeMap<KubeComponent, ComponentRollout> {
         let build_rollout = |component| {
             let status = self.store.statuses.get(&component).cloned().unwrap_or_default().value;
-            (component, Rollout { wanted: self.desired_spec(component), managed: true, status })
+            (
+                component,
+                ComponentRollout {
+                    desired_spec: self.desired_spec(component),
+                    is_managed: true,
+                    status,
+                },
+            )
         };
-        Component::ALL.into_iter().map(build_rollout).collect()
+        KubeComponent::ALL.into_iter().map(build_rollout).collect()
     }
 
     /// Returns the settings of a component whose modification triggers a new revision.
-    fn desired_spec(&self, component: Component) -> String {
-        let reason = self.store.wanted.get(&component).copied().unwrap_or(0);
+    fn desired_spec(&self, component: KubeComponent) -> String {
+        let reason = self.store.redeployment_reasons.get(&component).copied().unwrap_or(0);
         let has_file =
-            component == Component::ApiServer && !self.store.keyring.value.file.is_empty();
+            component == KubeComponent::ApiServer && !self.store.keyring.value.file.is_empty();
         match (reason, has_file) {
             (0, false) => String::new(),
             _ => format!("{reason} {has_file}"),
         }
     }
 
-    fn observe_members(&mut self, actor: &str, is_partial: &mut bool) -> Vec<Member> {
+    fn observe_members(&mut self, actor: &str, is_partial: &mut bool) -> Vec<ObservedMember> {
         let mut members = Vec::new();
         for member in self.members.clone() {
             let is_response_lost = !self.is_fault_free && self.random.one_in(12);
@@ -436,14 +445,14 @@ impl ClusterSimulation {
                 self.bug != Some(PlantedBug::MembersWithoutNodeSeemDown) || host.is_some();
 
             let is_leader = self.members.first().is_some_and(|first| first.id == member.id);
-            let SimulatedMember { id, learner: is_learner, started: has_started, .. } = member;
-            members.push(Member {
+            let SimulatedMember { id, is_learner, has_started, .. } = member;
+            members.push(ObservedMember {
                 id,
                 host,
-                learner: is_learner,
-                started: has_started,
-                healthy: is_healthy,
-                leader: is_leader,
+                is_learner,
+                has_started,
+                is_healthy,
+                is_leader,
             });
         }
         members
@@ -453,17 +462,18 @@ impl ClusterSimulation {
     pub(crate) fn check_invariants(&self) -> anyhow::Result<()> {
         let servers = self.machines.iter().filter(|(name, machine)| {
             machine.is_up
-                && machine.processes.contains_key(&Component::ApiServer)
+                && machine.processes.contains_key(&KubeComponent::ApiServer)
                 && self.store.nodes.contains(*name)
-                && self.is_ready(name, Component::ApiServer)
+                && self.is_ready(name, KubeComponent::ApiServer)
         });
-        let files: Vec<(&String, &[Provider])> = servers
+        let files: Vec<(&String, &[EncryptionProvider])> = servers
             .map(|(name, machine)| {
-                let loaded_providers = &machine.processes[&Component::ApiServer].loaded_providers;
+                let loaded_providers =
+                    &machine.processes[&KubeComponent::ApiServer].loaded_providers;
                 (
                     name,
                     if loaded_providers.is_empty() {
-                        &[Provider::Identity]
+                        &[EncryptionProvider::Identity]
                     } else {
                         &loaded_providers[..]
                     },
@@ -485,8 +495,8 @@ impl ClusterSimulation {
         }
 
         let keyring = &self.store.keyring.value;
-        let (is_reported_encrypted, ..) = keyring.condition(self.store.cipher, "secrets");
-        if is_reported_encrypted && self.store.values.contains(&Provider::Identity) {
+        let (is_reported_encrypted, ..) = keyring.encrypted_condition(self.store.cipher, "secrets");
+        if is_reported_encrypted && self.store.values.contains(&EncryptionProvider::Identity) {
             bail!("rule 10: not everything is encrypted with {keyring:?}");
         }
         Ok(())
@@ -499,12 +509,13 @@ impl ClusterSimulation {
         }
 
         for (component, Versioned { value: status, .. }) in &self.store.statuses {
-            let is_outdated = status.nodes.values().any(|node| node.current < status.latest);
-            if is_outdated || status.observed != self.desired_spec(*component) {
+            let is_outdated =
+                status.nodes.values().any(|node| node.current_revision < status.latest_revision);
+            if is_outdated || status.observed_spec != self.desired_spec(*component) {
                 return Some(format!("{component:?} {status:?}"));
             }
         }
-        if let Some(holder) = &self.store.restart.value.holder {
+        if let Some(holder) = &self.store.restart_lock.value.holder {
             return Some(format!("{holder:?} holds the lock"));
         }
 
@@ -517,7 +528,7 @@ impl ClusterSimulation {
         let unsettled_member = self
             .members
             .iter()
-            .find(|member| member.learner || !self.store.nodes.contains(&member.host));
+            .find(|member| member.is_learner || !self.store.nodes.contains(&member.host));
         unsettled_member.map(|member| format!("{member:?}"))
     }
 }

@@ -5,13 +5,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
 
-use super::host::{Host, MANIFESTS, Member, OTHERS, RESOURCES, program, say, show};
-use super::{ClusterBackup, KubeadmBackup, resources};
+use super::host::{
+    EtcdctlTarget, KUBERNETES_PODS, MANIFESTS_DIR, RESOURCES_DIR, RunbookHost, print_line,
+    run_with_inherited_output, tool_command,
+};
+use super::{ClusterBackupArgs, KubeadmBackupArgs, resources};
 use crate::manifest;
 
 /// Backs up a snapshot and the static pods' resources. On failure, neither file is left on disk.
-// RENAME cluster=run_cluster_backup
-pub(super) fn cluster(host: &Host, args: &ClusterBackup) -> anyhow::Result<()> {
+pub(super) fn run_cluster_backup(
+    host: &RunbookHost,
+    args: &ClusterBackupArgs,
+) -> anyhow::Result<()> {
     let directory = args.directory.components().as_path();
     let is_existing_dir = directory.is_dir();
     let mut created_files = Vec::new();
@@ -35,18 +40,18 @@ pub(super) fn cluster(host: &Host, args: &ClusterBackup) -> anyhow::Result<()> {
 
 /// Writes both files. Each path is added to `created_files` first, so that the caller can clean up.
 fn write_backup_files(
-    host: &Host,
+    host: &RunbookHost,
     endpoint: &str,
     directory: &Path,
     created_files: &mut Vec<PathBuf>,
 ) -> anyhow::Result<()> {
-    host.check_user("keys and Secrets are read")?;
+    host.require_root("keys and Secrets are read")?;
     let revisions = find_newest_revisions(host)?;
     mainstay_env_os::create_private_directory(directory)
         .with_context(|| directory.display().to_string())?;
 
-    let snapshot = directory.join(format!("snapshot_{}.db", host.time));
-    let archive = directory.join(format!("static_kuberesources_{}.tar.gz", host.time));
+    let snapshot = directory.join(format!("snapshot_{}.db", host.timestamp));
+    let archive = directory.join(format!("static_kuberesources_{}.tar.gz", host.timestamp));
     for file in [&snapshot, &archive] {
         ensure!(!file.exists(), "{} already exists; try again in a second", file.display());
     }
@@ -58,27 +63,29 @@ fn write_backup_files(
         archive.clone(),
     ]);
 
-    resources::pack(&host.path(RESOURCES), &revisions, &partial_archive)
+    resources::pack_revisions(&host.path(RESOURCES_DIR), &revisions, &partial_archive)
         .context("the resources of the static pods could not be packed; try again")?;
-    save_snapshot(host, &Member::of_host(host, endpoint, None), &snapshot, "json")?;
+    save_snapshot(host, &EtcdctlTarget::for_host(host, endpoint, None), &snapshot, "json")?;
     fs::rename(partial_archive, &archive).with_context(|| archive.display().to_string())?;
     mainstay_env_os::sync_directory_if_supported(directory)?;
 
     let directory = directory.display();
-    say(format_args!("snapshot db and kube resources are successfully saved to {directory}"));
+    print_line(format_args!(
+        "snapshot db and kube resources are successfully saved to {directory}"
+    ));
     Ok(())
 }
 
 /// Returns the name of the newest revision of each static pod.
-fn find_newest_revisions(host: &Host) -> anyhow::Result<Vec<String>> {
+fn find_newest_revisions(host: &RunbookHost) -> anyhow::Result<Vec<String>> {
     let is_kubeadm = host.has_admin_conf();
     ensure!(
-        !is_kubeadm || host.has_operators_revisions(),
+        !is_kubeadm || host.has_operator_revisions(),
         "on a kubeadm host this command requires a running operator (docs/operator.md); without \
          the operator, use kubeadm-backup.sh"
     );
 
-    let resources_dir = host.path(RESOURCES);
+    let resources_dir = host.path(RESOURCES_DIR);
     let dir_name = resources_dir.display();
     fs::read_dir(&resources_dir).with_context(|| {
         format!("{dir_name} cannot be read: not a control plane host, or permission denied")
@@ -94,20 +101,27 @@ fn find_newest_revisions(host: &Host) -> anyhow::Result<Vec<String>> {
             "{dir_name}/{name} has no {pod}-pod.yaml: is a rollout in progress? Try again when it \
              has finished"
         );
-        say(format_args!("found latest {pod}-pod: {RESOURCES}/{name}"));
+        print_line(format_args!("found latest {pod}-pod: {RESOURCES_DIR}/{name}"));
         Ok(name)
     };
-    OTHERS.into_iter().chain(["etcd"]).map(find_newest).collect()
+    KUBERNETES_PODS.into_iter().chain(["etcd"]).map(find_newest).collect()
 }
 
 /// Saves a snapshot and prints its status in `format`. Removes the file if verification fails.
-fn save_snapshot(host: &Host, member: &Member, file: &Path, format: &str) -> anyhow::Result<()> {
-    show(member.etcdctl().args(["snapshot", "save"]).arg(file))
+fn save_snapshot(
+    host: &RunbookHost,
+    member: &EtcdctlTarget,
+    file: &Path,
+    format: &str,
+) -> anyhow::Result<()> {
+    run_with_inherited_output(member.etcdctl().args(["snapshot", "save"]).arg(file))
         .with_context(|| format!("no snapshot from {}", member.endpoint))?;
 
-    let result = show(program("etcdutl").args(["snapshot", "status", "-w", format]).arg(file))
-        .context("the snapshot failed verification")
-        .and_then(|()| host.check_signals());
+    let result = run_with_inherited_output(
+        tool_command("etcdutl").args(["snapshot", "status", "-w", format]).arg(file),
+    )
+    .context("the snapshot failed verification")
+    .and_then(|()| host.check_signals());
     if result.is_err() {
         let _ = fs::remove_file(file);
     }
@@ -115,8 +129,10 @@ fn save_snapshot(host: &Host, member: &Member, file: &Path, format: &str) -> any
 }
 
 /// Saves a snapshot. The endpoint and TLS files default to the values in kubeadm's etcd manifest.
-// RENAME kubeadm=run_kubeadm_backup
-pub(super) fn kubeadm(host: &Host, args: &KubeadmBackup) -> anyhow::Result<()> {
+pub(super) fn run_kubeadm_backup(
+    host: &RunbookHost,
+    args: &KubeadmBackupArgs,
+) -> anyhow::Result<()> {
     let try_save = || {
         ensure!(!args.file.exists(), "{} already exists", args.file.display());
         save_snapshot(host, &resolve_kubeadm_member(host, args)?, &args.file, "table")
@@ -124,10 +140,13 @@ pub(super) fn kubeadm(host: &Host, args: &KubeadmBackup) -> anyhow::Result<()> {
     try_save().map_err(|error| anyhow!("{error:#}; nothing was written"))
 }
 
-fn resolve_kubeadm_member(host: &Host, args: &KubeadmBackup) -> anyhow::Result<Member> {
+fn resolve_kubeadm_member(
+    host: &RunbookHost,
+    args: &KubeadmBackupArgs,
+) -> anyhow::Result<EtcdctlTarget> {
     const ADVICE: &str = "pass --endpoint, --cacert, --cert and --key";
     let tls_overrides = [&args.cacert, &args.cert, &args.key];
-    let manifest_path = host.path(MANIFESTS).join("etcd.yaml");
+    let manifest_path = host.path(MANIFESTS_DIR).join("etcd.yaml");
     let manifest = if args.endpoint.is_some() && tls_overrides.iter().all(|file| file.is_some()) {
         String::new()
     } else {
@@ -141,7 +160,7 @@ fn resolve_kubeadm_member(host: &Host, args: &KubeadmBackup) -> anyhow::Result<M
         .or_else(|| manifest::client_url(&manifest))
         .with_context(|| format!("etcd.yaml has no client URL: {ADVICE}"))?;
 
-    let mut tls = Member::files_of(host, &manifest);
+    let mut tls = EtcdctlTarget::tls_files_from_manifest(host, &manifest);
     for (file, override_path) in tls.iter_mut().zip(tls_overrides) {
         if override_path.is_some() {
             file.clone_from(override_path);
@@ -150,5 +169,5 @@ fn resolve_kubeadm_member(host: &Host, args: &KubeadmBackup) -> anyhow::Result<M
     for file in tls.iter().flatten() {
         File::open(file).with_context(|| format!("{} cannot be read", file.display()))?;
     }
-    Ok(Member { endpoint: endpoint.to_owned(), tls })
+    Ok(EtcdctlTarget { endpoint: endpoint.to_owned(), tls })
 }

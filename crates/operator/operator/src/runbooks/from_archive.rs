@@ -15,20 +15,27 @@ use clap::Parser as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use kube::api::{DeleteParams, Patch, PatchParams};
-use mainstay_operator_plan::progress;
+use mainstay_operator_plan::progressing_condition;
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::Restore;
-use super::host::{Host, KUBERNETES, MANIFESTS, output, program, say, show};
-use super::restore::{self, poll};
-use super::restore_plan::{Plan, own_manifest, remove_directory};
-use crate::api::Server;
-use crate::context::{Context, RESTORE, Round, STOP_AT, address_of, now};
-use crate::files::{self, Files};
-use crate::flags::Flags;
+use super::ClusterRestoreArgs;
+use super::host::{
+    KUBERNETES_DIR, MANIFESTS_DIR, RunbookHost, capture_output, print_line,
+    run_with_inherited_output, tool_command,
+};
+use super::restore::{self, poll_until_ok};
+use super::restore_plan::{HostRestorePlan, read_local_manifest, remove_directory};
+use crate::api::ApiClient;
+use crate::context::{
+    OperatorContext, RESTORE_LEASE, RoundState, STOP_AT_ANNOTATION, parse_url_host, unix_time_secs,
+};
+use crate::files::{self, HostFiles};
+use crate::flags::OperatorArgs;
 use crate::keys::Encryption;
-use crate::kinds::{ARCHIVE_KEYS, CLUSTER, ETCD, GROUP, KUBE_API_SERVER, Kind, Operand};
+use crate::kinds::{
+    API_GROUP, ARCHIVE_KEYS, ETCD, KUBE_API_SERVER, Operand, OperandKind, SINGLETON_NAME,
+};
 use crate::{agent, archive, kubeadm, leases, manifest};
 
 /// Time allowed for every agent to see the stop request. An idle agent checks every four seconds.
@@ -40,32 +47,32 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Gives this synchronous command access to the operator's asynchronous API clients.
 struct BlockingClusterClient {
-    context: Context,
+    context: OperatorContext,
     runtime: Runtime,
 }
 
 /// Everything that is gathered and checked before any host is stopped.
 struct PreparedRestore {
-    plan: Plan,
+    plan: HostRestorePlan,
     cluster: BlockingClusterClient,
     /// The other control plane hosts, excluding those named by `--lost`.
     other_hosts: HostAddresses,
     /// The current cluster state, or `None` if it could not be read.
-    round: Option<Round>,
+    round: Option<RoundState>,
 }
 
 /// Restores the archive at `url`, or the one in etcd's manifest if `url` is empty.
-pub(super) fn run(host: &Host, args: &Restore, url: &str) -> anyhow::Result<()> {
-    host.check_user("static pods are stopped and data is moved")?;
-    let scratch_dir = host.path(files::BACKUPS).join(".restore");
+pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, url: &str) -> anyhow::Result<()> {
+    host.require_root("static pods are stopped and data is moved")?;
+    let scratch_dir = host.path(files::BACKUPS_DIR).join(".restore");
     let result = prepare_restore(host, args, url, &scratch_dir);
     // The exported snapshot stays readable, because the plan holds it open.
     remove_directory(&scratch_dir)?;
     let PreparedRestore { plan, cluster, other_hosts, round } =
-        result.map_err(restore::unchanged)?;
+        result.map_err(restore::add_unchanged_note)?;
 
     let restart_command =
-        format!("mv {KUBERNETES}/{}/*.yaml {MANIFESTS}", files::STOPPED_FOR_RESTORE);
+        format!("mv {KUBERNETES_DIR}/{}/*.yaml {MANIFESTS_DIR}", files::STOPPED_FOR_RESTORE_DIR);
     let add_restart_hint = |error: anyhow::Error| {
         if other_hosts.is_empty() {
             return error;
@@ -77,12 +84,12 @@ pub(super) fn run(host: &Host, args: &Restore, url: &str) -> anyhow::Result<()> 
     };
     stop_other_hosts(host, &cluster, round.as_ref(), &other_hosts, args.timeout)
         .map_err(add_restart_hint)?;
-    restore::carry_out(host, plan, args.timeout).map_err(add_restart_hint)?;
+    restore::execute_plan(host, plan, args.timeout).map_err(add_restart_hint)?;
 
     rejoin_other_hosts(host, &cluster, !other_hosts.is_empty(), args).context(
         "the data is restored; continue with steps 3 and 4 of the restore in docs/operator.md",
     )?;
-    say("the control plane is restored");
+    print_line("the control plane is restored");
     Ok(())
 }
 
@@ -90,32 +97,32 @@ pub(super) fn run(host: &Host, args: &Restore, url: &str) -> anyhow::Result<()> 
 type HostAddresses = BTreeMap<String, IpAddr>;
 
 fn prepare_restore(
-    host: &Host,
-    args: &Restore,
+    host: &RunbookHost,
+    args: &ClusterRestoreArgs,
     url: &str,
     scratch_dir: &Path,
 ) -> anyhow::Result<PreparedRestore> {
-    let etcd_manifest = own_manifest(host, "etcd", false)?;
+    let etcd_manifest = read_local_manifest(host, "etcd", false)?;
     let snapshot = export_snapshot(host, args, url, &etcd_manifest, scratch_dir)?;
-    let mut plan = Plan::new(host, args, &snapshot)?;
+    let mut plan = HostRestorePlan::new(host, args, &snapshot)?;
     plan.source = "the archive".to_owned();
     set_encryption(host, &mut plan, &snapshot, scratch_dir)?;
 
-    let mut flags = Flags::parse_from(["mainstay-operator"]);
+    let mut flags = OperatorArgs::parse_from(["mainstay-operator"]);
     flags.root.clone_from(&host.root);
-    flags.node_name = manifest::setting(&etcd_manifest, "name").map(str::to_owned);
+    flags.node_name = manifest::normalized_flag_value(&etcd_manifest, "name").map(str::to_owned);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let cluster = BlockingClusterClient { context: Context::new(flags)?, runtime };
+    let cluster = BlockingClusterClient { context: OperatorContext::new(flags)?, runtime };
     let round = cluster
-        .server()
-        .and_then(|server| Ok(cluster.runtime.block_on(cluster.context.look(server))?))
+        .find_ready_server()
+        .and_then(|server| Ok(cluster.runtime.block_on(cluster.context.observe_cluster(server))?))
         .ok();
 
     // Use both sources: the incident may have deleted Nodes, and other hosts may have joined after
     // the restore point.
     let mut hosts = read_snapshot_hosts(&snapshot)?;
     hosts.extend(round.iter().flat_map(|round| round.addresses.clone()));
-    hosts.remove(&cluster.context.node);
+    hosts.remove(&cluster.context.node_name);
     for lost_host in &args.lost {
         let address = hosts
             .remove(lost_host)
@@ -145,7 +152,7 @@ fn prepare_restore(
     ensure!(
         unreachable_hosts.is_empty(),
         "no operator can be asked to stop {}. Run on that host: mv \
-         {MANIFESTS}/{{etcd,kube-apiserver}}.yaml /tmp; or name a host that is permanently lost \
+         {MANIFESTS_DIR}/{{etcd,kube-apiserver}}.yaml /tmp; or name a host that is permanently lost \
          with --lost. Then run this command again",
         unreachable_hosts.join(" and ")
     );
@@ -154,19 +161,19 @@ fn prepare_restore(
 
 /// Exports the requested restore point to a snapshot file in `scratch_dir`, and returns its path.
 fn export_snapshot(
-    host: &Host,
-    args: &Restore,
+    host: &RunbookHost,
+    args: &ClusterRestoreArgs,
     url: &str,
     etcd_manifest: &str,
     scratch_dir: &Path,
 ) -> anyhow::Result<PathBuf> {
-    let manifest_url = manifest::setting(etcd_manifest, "archive-url");
+    let manifest_url = manifest::normalized_flag_value(etcd_manifest, "archive-url");
     let url = if url.is_empty() {
         manifest_url.context("etcd.yaml has no --archive-url: pass --archive=URL")?
     } else {
         url
     };
-    let is_managed = match manifest::setting(etcd_manifest, "archive-keys") {
+    let is_managed = match manifest::normalized_flag_value(etcd_manifest, "archive-keys") {
         Some(keys_path) => keys_path == ARCHIVE_KEYS,
         None => manifest_url.is_none(),
     };
@@ -176,57 +183,58 @@ fn export_snapshot(
          etcdctl archive export"
     );
 
-    let files = Files::new(&host.root);
-    archive::write_files(&files)?;
+    let files = HostFiles::new(&host.root);
+    archive::write_key_and_config_files(&files)?;
     remove_directory(scratch_dir)?;
-    files::create_private(scratch_dir)?;
+    files::create_private_dir(scratch_dir)?;
 
-    let mut etcdutl = program("etcdutl");
-    etcdutl.args(["archive", "export"]).args(archive::arguments(&files, url));
+    let mut etcdutl = tool_command("etcdutl");
+    etcdutl.args(["archive", "export"]).args(archive::etcdutl_args(&files, url));
     etcdutl.args(args.to_time.iter().map(|time| format!("--to-time={time}")));
     etcdutl.args(args.to_revision.iter().map(|revision| format!("--to-revision={revision}")));
     etcdutl.args(args.timeline.iter().map(|number| format!("--timeline={number}")));
     etcdutl.args(args.latest.then_some("--latest"));
     let snapshot = scratch_dir.join("snapshot.db");
-    show(etcdutl.arg(&snapshot))?;
+    run_with_inherited_output(etcdutl.arg(&snapshot))?;
     Ok(snapshot)
 }
 
 /// Configures the API server in `plan` with the keys that encrypt the exported Secrets.
 fn set_encryption(
-    host: &Host,
-    plan: &mut Plan,
+    host: &RunbookHost,
+    plan: &mut HostRestorePlan,
     snapshot: &Path,
     scratch_dir: &Path,
 ) -> anyhow::Result<()> {
-    let key = format!("/registry/{GROUP}/kubeapiservers/{CLUSTER}");
-    let mut etcdutl = program("etcdutl");
+    let key = format!("/registry/{API_GROUP}/kubeapiservers/{SINGLETON_NAME}");
+    let mut etcdutl = tool_command("etcdutl");
     etcdutl
         .args(["archive", "get", "--print-value-only"])
         .arg(snapshot)
         .arg(key)
         .arg("--dir")
         .arg(scratch_dir);
-    let object_json = output(etcdutl.env_remove("ETCD_ARCHIVE_KEYS"))?;
+    let object_json = capture_output(etcdutl.env_remove("ETCD_ARCHIVE_KEYS"))?;
     ensure!(
         !object_json.trim().is_empty(),
         "that state lacks the object kubeapiserver, which names the keys of the Secrets"
     );
     let object: Operand = serde_json::from_str(&object_json)?;
-    let encryption = Encryption::read(object.status.encryption.as_ref())?;
+    let encryption = Encryption::from_status(object.status.encryption.as_ref())?;
 
     let api_server_manifest = plan
-        .own_manifests
+        .local_manifests
         .get_mut("kube-apiserver")
         .context("this host has no kube-apiserver.yaml")?;
     if !encryption.keyring.file.is_empty() {
-        let (encryption_file, _) = encryption.file(&host.path(KUBERNETES).join("pki/sa.key"))?;
-        plan.keys = Some(encryption_file.into_bytes());
+        let (encryption_file, _) =
+            encryption.render_file(&host.path(KUBERNETES_DIR).join("pki/sa.key"))?;
+        plan.encryption_file = Some(encryption_file.into_bytes());
         *api_server_manifest = agent::with_encryption(api_server_manifest);
     } else if kubeadm::check_encryption_flag(api_server_manifest).is_ok() {
         // The restored state predates encryption. If this API server kept its newer keys, the
         // others could not read what it writes.
-        for (name, _) in kubeadm::FLAGS {
+        for (name, _) in kubeadm::ENCRYPTION_FLAGS {
             *api_server_manifest = manifest::without_flag(api_server_manifest, name);
         }
     }
@@ -235,15 +243,15 @@ fn set_encryption(
 
 /// Returns names and addresses of the members in a snapshot file.
 fn read_snapshot_hosts(snapshot: &Path) -> anyhow::Result<BTreeMap<String, String>> {
-    let rows = output(
-        program("etcdutl").args(["dump-db", "iterate-bucket"]).arg(snapshot).arg("members"),
+    let rows = capture_output(
+        tool_command("etcdutl").args(["dump-db", "iterate-bucket"]).arg(snapshot).arg("members"),
     )?;
     let parse_member_row = |row: &str| {
         // The value is a JSON document that is itself quoted as a string.
         let (_, quoted_json) = row.split_once(", value=")?;
         let member_json: String = serde_json::from_str(quoted_json).ok()?;
         let member: serde_json::Value = serde_json::from_str(&member_json).ok()?;
-        let address = address_of(member["peerURLs"][0].as_str()?)?;
+        let address = parse_url_host(member["peerURLs"][0].as_str()?)?;
         let name = member["name"].as_str().filter(|name| !name.is_empty()).unwrap_or(&address);
         Some((name.to_owned(), address))
     };
@@ -265,25 +273,28 @@ fn connect(address: IpAddr, port: u16) -> std::io::Result<TcpStream> {
 
 /// Announces a stop time to the other hosts' agents, and waits until those hosts have stopped.
 fn stop_other_hosts(
-    host: &Host,
+    host: &RunbookHost,
     cluster: &BlockingClusterClient,
-    round: Option<&Round>,
+    round: Option<&RoundState>,
     other_hosts: &HostAddresses,
     timeout_secs: u32,
 ) -> anyhow::Result<()> {
     if let Some(round) = round
         && !other_hosts.values().all(|address| is_stopped(*address))
     {
-        say(format_args!("etcd and kube-apiserver of the other hosts stop in {STOP_DELAY_SECS} s"));
-        let mut lease = round.leases.get(RESTORE).cloned().unwrap_or_else(|| leases::new(RESTORE));
-        leases::renew(&mut lease, Some(cluster.context.node.clone()));
-        let stop_time = now() + STOP_DELAY_SECS;
-        leases::annotate(&mut lease, STOP_AT, stop_time.to_string());
+        print_line(format_args!(
+            "etcd and kube-apiserver of the other hosts stop in {STOP_DELAY_SECS} s"
+        ));
+        let mut lease =
+            round.leases.get(RESTORE_LEASE).cloned().unwrap_or_else(|| leases::new(RESTORE_LEASE));
+        leases::renew(&mut lease, Some(cluster.context.node_name.clone()));
+        let stop_time = unix_time_secs() + STOP_DELAY_SECS;
+        leases::annotate(&mut lease, STOP_AT_ANNOTATION, stop_time.to_string());
         let mut lease = cluster.runtime.block_on(leases::write(&round.server, &lease))?;
 
-        if let Err(error) =
-            poll(host, u32::MAX, || (now() >= stop_time).then_some(()).context("too early"))
-        {
+        if let Err(error) = poll_until_ok(host, u32::MAX, || {
+            (unix_time_secs() >= stop_time).then_some(()).context("too early")
+        }) {
             // Interrupted by a signal: withdraw the stop request.
             leases::renew(&mut lease, None);
             cluster.runtime.block_on(leases::write(&round.server, &lease))?;
@@ -292,8 +303,8 @@ fn stop_other_hosts(
     }
 
     for (name, address) in other_hosts {
-        say(format_args!("Waiting for {name} to stop"));
-        poll(host, timeout_secs, || {
+        print_line(format_args!("Waiting for {name} to stop"));
+        poll_until_ok(host, timeout_secs, || {
             ensure!(
                 is_stopped(*address),
                 "{name} is still running: move its etcd.yaml and kube-apiserver.yaml away"
@@ -307,22 +318,22 @@ fn stop_other_hosts(
 /// Performs steps 3 and 4 of the restore in `docs/operator.md`. The controller manager and the
 /// scheduler need no redeployment, because the revision bump makes them relist.
 fn rejoin_other_hosts(
-    host: &Host,
+    host: &RunbookHost,
     cluster: &BlockingClusterClient,
     has_other_hosts: bool,
-    args: &Restore,
+    args: &ClusterRestoreArgs,
 ) -> anyhow::Result<()> {
-    say("Waiting for the API server");
-    poll(host, args.timeout, || cluster.server())?;
+    print_line("Waiting for the API server");
+    poll_until_ok(host, args.timeout, || cluster.find_ready_server())?;
 
     for name in &args.lost {
-        say(format_args!("deleting the Node {name}"));
-        poll(host, args.timeout, || {
+        print_line(format_args!("deleting the Node {name}"));
+        poll_until_ok(host, args.timeout, || {
             let delete_node = |client| async {
                 Api::<Node>::all(client).delete(name, &DeleteParams::default()).await
             };
-            match cluster.runtime.block_on(cluster.server()?.call(delete_node)) {
-                Err(error) if !error.is_missing() => Err(error.into()),
+            match cluster.runtime.block_on(cluster.find_ready_server()?.call(delete_node)) {
+                Err(error) if !error.is_not_found() => Err(error.into()),
                 _ => Ok(()),
             }
         })?;
@@ -332,33 +343,32 @@ fn rejoin_other_hosts(
         return Ok(());
     }
     for kind in [&ETCD, &KUBE_API_SERVER] {
-        say(format_args!("Waiting for {} on all hosts", kind.name.to_lowercase()));
-        let reason = format!("restore-{}", host.time);
+        print_line(format_args!("Waiting for {} on all hosts", kind.name.to_lowercase()));
+        let reason = format!("restore-{}", host.timestamp);
         // Allow extra time, because the hosts start one after another.
-        poll(host, args.timeout.saturating_mul(3), || cluster.redeploy(kind, &reason))?;
+        poll_until_ok(host, args.timeout.saturating_mul(3), || cluster.redeploy(kind, &reason))?;
     }
     Ok(())
 }
 
 impl BlockingClusterClient {
-    // RENAME server=find_ready_server
-    fn server(&self) -> anyhow::Result<Server> {
+    fn find_ready_server(&self) -> anyhow::Result<ApiClient> {
         self.context.forget_server();
         self.runtime.block_on(self.context.ready_server()).context("no API server is ready")
     }
 
     /// Requests a new revision. Fails until all hosts run it, so it is meant to be polled.
-    fn redeploy(&self, kind: &Kind, reason: &str) -> anyhow::Result<()> {
+    fn redeploy(&self, kind: &OperandKind, reason: &str) -> anyhow::Result<()> {
         let patch = Patch::Merge(json!({"spec": {"forceRedeploymentReason": reason}}));
         let apply_patch = |client| async {
-            kind.api(client).patch(CLUSTER, &PatchParams::default(), &patch).await
+            kind.api(client).patch(SINGLETON_NAME, &PatchParams::default(), &patch).await
         };
-        let object = self.runtime.block_on(self.server()?.call(apply_patch))?;
+        let object = self.runtime.block_on(self.find_ready_server()?.call(apply_patch))?;
 
-        let status = object.rollout(false).status;
-        let (is_progressing, _, message) = progress(&status);
+        let status = object.to_rollout(false).status;
+        let (is_progressing, _, message) = progressing_condition(&status);
         ensure!(
-            status.observed.starts_with(reason) && !is_progressing,
+            status.observed_spec.starts_with(reason) && !is_progressing,
             "{message}; see the RolloutWaiting condition"
         );
         Ok(())

@@ -15,18 +15,13 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::{files, manifest};
 
-// RENAME KUBERNETES=KUBERNETES_DIR
-pub(super) const KUBERNETES: &str = "/etc/kubernetes";
-// RENAME MANIFESTS=MANIFESTS_DIR
-pub(super) const MANIFESTS: &str = "/etc/kubernetes/manifests";
-// RENAME RESOURCES=RESOURCES_DIR
-pub(super) const RESOURCES: &str = "/etc/kubernetes/static-pod-resources";
+pub(super) const KUBERNETES_DIR: &str = "/etc/kubernetes";
+pub(super) const MANIFESTS_DIR: &str = "/etc/kubernetes/manifests";
+pub(super) const RESOURCES_DIR: &str = "/etc/kubernetes/static-pod-resources";
 /// The member's client URL if neither a flag nor the manifest specifies one.
-// RENAME ENDPOINT=DEFAULT_ENDPOINT
-pub(super) const ENDPOINT: &str = "https://localhost:2379";
+pub(super) const DEFAULT_ENDPOINT: &str = "https://localhost:2379";
 /// The control plane pods other than etcd, in startup order.
-// RENAME OTHERS=KUBERNETES_PODS
-pub(super) const OTHERS: [&str; 3] =
+pub(super) const KUBERNETES_PODS: [&str; 3] =
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler"];
 
 /// For the CA, certificate and key: etcdctl's environment variable and the corresponding etcd flag.
@@ -38,43 +33,39 @@ const TLS_FILES: [(&str, &str); 3] = [
 
 /// The installer whose file layout the host uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-// RENAME Layout=HostLayout
-pub(super) enum Layout {
+pub(super) enum HostLayout {
     Kubeadm,
     OpenShift,
 }
 
-impl Layout {
+impl HostLayout {
     /// Returns the file name of a pod's manifest. Using any other name would duplicate the pod.
-    // RENAME manifest=manifest_file_name
-    pub(super) fn manifest(self, pod: &str) -> String {
+    pub(super) fn manifest_file_name(self, pod: &str) -> String {
         match self {
-            Layout::Kubeadm => format!("{pod}.yaml"),
-            Layout::OpenShift => format!("{pod}-pod.yaml"),
+            HostLayout::Kubeadm => format!("{pod}.yaml"),
+            HostLayout::OpenShift => format!("{pod}-pod.yaml"),
         }
     }
 }
 
 /// The control plane host on which the command runs.
-// RENAME Host=RunbookHost
-pub(super) struct Host {
+pub(super) struct RunbookHost {
     pub(super) root: PathBuf,
     /// The local time at which the command started, formatted for use in file names.
-    // RENAME time=timestamp
-    pub(super) time: String,
+    pub(super) timestamp: String,
     is_interrupted: Arc<AtomicBool>,
 }
 
-impl Host {
+impl RunbookHost {
     /// Also installs signal handlers: SIGINT and SIGTERM no longer terminate the process, but make
-    /// [`Host::check_signals`] fail.
-    pub(super) fn new(root: &Path) -> anyhow::Result<Host> {
+    /// [`RunbookHost::check_signals`] fail.
+    pub(super) fn new(root: &Path) -> anyhow::Result<RunbookHost> {
         let root = root.canonicalize().with_context(|| format!("--root {}", root.display()))?;
         let is_interrupted = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
             signal_hook::flag::register(signal, Arc::clone(&is_interrupted))?;
         }
-        Ok(Host { root, time: local_time(), is_interrupted })
+        Ok(RunbookHost { root, timestamp: local_timestamp(), is_interrupted })
     }
 
     pub(super) fn check_signals(&self) -> anyhow::Result<()> {
@@ -83,8 +74,7 @@ impl Host {
     }
 
     /// Fails with `reason` unless the process runs as root or `--root` is not `/`.
-    // RENAME check_user=require_root
-    pub(super) fn check_user(&self, reason: &str) -> anyhow::Result<()> {
+    pub(super) fn require_root(&self, reason: &str) -> anyhow::Result<()> {
         let is_allowed = self.root != Path::new("/") || rustix::process::geteuid().is_root();
         ensure!(is_allowed, "it must be run as root: {reason}");
         Ok(())
@@ -96,36 +86,39 @@ impl Host {
     }
 
     pub(super) fn has_admin_conf(&self) -> bool {
-        self.path(KUBERNETES).join("admin.conf").exists()
+        self.path(KUBERNETES_DIR).join("admin.conf").exists()
     }
 
     /// Returns whether the operator has recorded revisions for the current cluster. The CAs are
     /// compared because `kubeadm reset` does not delete the previous cluster's revisions.
-    // RENAME has_operators_revisions=has_operator_revisions
-    pub(super) fn has_operators_revisions(&self) -> bool {
-        let recorded_ca = fs::read(self.path(RESOURCES).join("ca.crt")).ok();
+    pub(super) fn has_operator_revisions(&self) -> bool {
+        let recorded_ca = fs::read(self.path(RESOURCES_DIR).join("ca.crt")).ok();
         recorded_ca.is_some()
-            && recorded_ca == fs::read(self.path(KUBERNETES).join("pki/ca.crt")).ok()
+            && recorded_ca == fs::read(self.path(KUBERNETES_DIR).join("pki/ca.crt")).ok()
     }
 
     /// Returns the newest revision of a pod, as `NAME-pod-N`.
     pub(super) fn newest_revision(&self, pod: &str, only_healthy: bool) -> Option<String> {
         let prefix = format!("{pod}-pod-");
-        let revisions = list(&self.path(RESOURCES)).into_iter().filter_map(|(name, path)| {
-            let revision: u64 = name.strip_prefix(&prefix)?.parse().ok()?;
-            let is_eligible =
-                path.is_dir() && (!only_healthy || path.join(files::HEALTHY).exists());
-            is_eligible.then_some((revision, name))
-        });
+        let revisions =
+            list_dir(&self.path(RESOURCES_DIR)).into_iter().filter_map(|(name, path)| {
+                let revision: u64 = name.strip_prefix(&prefix)?.parse().ok()?;
+                let is_eligible =
+                    path.is_dir() && (!only_healthy || path.join(files::HEALTHY_MARKER).exists());
+                is_eligible.then_some((revision, name))
+            });
         revisions.max().map(|(_, name)| name)
     }
 
     /// Returns the IDs of the running containers named `name`. Under kubeadm, these are PIDs.
-    // RENAME containers=find_containers
-    pub(super) fn containers(&self, layout: Layout, name: &str) -> anyhow::Result<Vec<String>> {
-        if layout == Layout::OpenShift {
+    pub(super) fn find_containers(
+        &self,
+        layout: HostLayout,
+        name: &str,
+    ) -> anyhow::Result<Vec<String>> {
+        if layout == HostLayout::OpenShift {
             let label = format!("io.kubernetes.container.name={name}");
-            let ids = output(program("crictl").args(["ps", "--label", &label, "-q"]))?;
+            let ids = capture_output(tool_command("crictl").args(["ps", "--label", &label, "-q"]))?;
             return Ok(ids.split_whitespace().map(str::to_owned).collect());
         }
 
@@ -134,7 +127,7 @@ impl Host {
             fs::metadata(process.join("ns/net")).ok().map(|metadata| metadata.ino())
         };
         let host_netns = read_netns(Path::new("/proc/self"));
-        let kubernetes_dir = format!("{}/", self.path(KUBERNETES).display());
+        let kubernetes_dir = format!("{}/", self.path(KUBERNETES_DIR).display());
         let is_match = |process: &Path| {
             let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
             let cmdline = String::from_utf8_lossy(&cmdline);
@@ -144,25 +137,27 @@ impl Host {
                 && read_netns(process) == host_netns
         };
 
-        let processes = list(Path::new("/proc")).into_iter();
+        let processes = list_dir(Path::new("/proc")).into_iter();
         Ok(processes.filter(|(_, process)| is_match(process)).map(|(id, _)| id).collect())
     }
 }
 
 /// The endpoint and TLS files with which etcdctl connects to this host's member.
-// RENAME Member=EtcdctlTarget
-pub(super) struct Member {
+pub(super) struct EtcdctlTarget {
     pub(super) endpoint: String,
     /// CA, certificate and key.
     pub(super) tls: [Option<PathBuf>; 3],
 }
 
-impl Member {
+impl EtcdctlTarget {
     /// Looks up each TLS file in the environment, then in kubeadm's manifest, and finally in the
     /// `etcd.env` file that the host's scripts use.
-    // RENAME of_host=for_host
-    pub(super) fn of_host(host: &Host, endpoint: &str, manifest: Option<&str>) -> Member {
-        let env_path = host.path(RESOURCES).join("etcd-certs/configmaps/etcd-scripts/etcd.env");
+    pub(super) fn for_host(
+        host: &RunbookHost,
+        endpoint: &str,
+        manifest: Option<&str>,
+    ) -> EtcdctlTarget {
+        let env_path = host.path(RESOURCES_DIR).join("etcd-certs/configmaps/etcd-scripts/etcd.env");
         let env_file = fs::read_to_string(env_path).unwrap_or_default();
         let find_in_env_file = |variable: &str| {
             let prefix = format!("export {variable}=");
@@ -173,24 +168,24 @@ impl Member {
             (!file.is_empty()).then(|| host.path(file))
         };
 
-        let mut tls = Member::files_of(host, manifest.unwrap_or_default());
+        let mut tls = EtcdctlTarget::tls_files_from_manifest(host, manifest.unwrap_or_default());
         for (file, (name, _)) in tls.iter_mut().zip(TLS_FILES) {
             *file = non_empty_env_var(name)
                 .map(PathBuf::from)
                 .or(file.take())
                 .or_else(|| find_in_env_file(name));
         }
-        Member { endpoint: endpoint.to_owned(), tls }
+        EtcdctlTarget { endpoint: endpoint.to_owned(), tls }
     }
 
     /// Returns the paths of the server's CA, certificate and key from an etcd manifest.
-    // RENAME files_of=tls_files_from_manifest
-    pub(super) fn files_of(host: &Host, yaml: &str) -> [Option<PathBuf>; 3] {
-        TLS_FILES.map(|(_, flag)| manifest::setting(yaml, flag).map(|file| host.path(file)))
+    pub(super) fn tls_files_from_manifest(host: &RunbookHost, yaml: &str) -> [Option<PathBuf>; 3] {
+        TLS_FILES.map(|(_, flag)| {
+            manifest::normalized_flag_value(yaml, flag).map(|file| host.path(file))
+        })
     }
 
-    // RENAME check_files=check_tls_files_readable
-    pub(super) fn check_files(&self) -> anyhow::Result<()> {
+    pub(super) fn check_tls_files_readable(&self) -> anyhow::Result<()> {
         for (file, (name, _)) in self.tls.iter().zip(TLS_FILES) {
             let Some(file) = file else { continue };
             let error_context = || format!("{name} is {}, which cannot be read", file.display());
@@ -200,7 +195,7 @@ impl Member {
     }
 
     pub(super) fn etcdctl(&self) -> Command {
-        let mut command = program("etcdctl");
+        let mut command = tool_command("etcdctl");
         command.env("ETCDCTL_API", "3").env("ETCDCTL_ENDPOINTS", &self.endpoint);
         for (file, (name, _)) in self.tls.iter().zip(TLS_FILES) {
             match file {
@@ -218,8 +213,7 @@ fn non_empty_env_var(name: &str) -> Option<OsString> {
 
 /// Returns a command for the tool `name`. An environment variable such as `ETCDCTL`, the name in
 /// upper case, overrides its path.
-// RENAME program=tool_command
-pub(super) fn program(name: &str) -> Command {
+pub(super) fn tool_command(name: &str) -> Command {
     let executable = non_empty_env_var(&name.to_uppercase()).unwrap_or_else(|| name.into());
     let mut command = Command::new(executable);
     command.stdin(Stdio::null());
@@ -227,8 +221,7 @@ pub(super) fn program(name: &str) -> Command {
 }
 
 /// Runs a command and returns its standard output. On failure, the error includes its stderr.
-// RENAME output=capture_output
-pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
+pub(super) fn capture_output(command: &mut Command) -> anyhow::Result<String> {
     let name = command.get_program().display().to_string();
     let output = command.output().with_context(|| format!("{name} cannot be run"))?;
     if !output.status.success() {
@@ -238,8 +231,7 @@ pub(super) fn output(command: &mut Command) -> anyhow::Result<String> {
 }
 
 /// Runs a command that inherits this process's standard output and standard error.
-// RENAME show=run_with_inherited_output
-pub(super) fn show(command: &mut Command) -> anyhow::Result<()> {
+pub(super) fn run_with_inherited_output(command: &mut Command) -> anyhow::Result<()> {
     let name = command.get_program().display().to_string();
     let status = command.status().with_context(|| format!("{name} cannot be run"))?;
     ensure!(status.success(), "{name}: {status}");
@@ -247,8 +239,7 @@ pub(super) fn show(command: &mut Command) -> anyhow::Result<()> {
 }
 
 /// Returns the name and path of each entry, sorted. An unreadable directory is treated as empty.
-// RENAME list=list_dir
-pub(super) fn list(directory: &Path) -> Vec<(String, PathBuf)> {
+pub(super) fn list_dir(directory: &Path) -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut entries: Vec<_> = entries
         .map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
@@ -257,9 +248,8 @@ pub(super) fn list(directory: &Path) -> Vec<(String, PathBuf)> {
     entries
 }
 
-// RENAME local_time=local_timestamp
-pub(super) fn local_time() -> String {
-    jiff::ZonedDateTime::now().strftime(files::BACKUP_NAME).to_string()
+pub(super) fn local_timestamp() -> String {
+    jiff::ZonedDateTime::now().strftime(files::BACKUP_TIME_FORMAT).to_string()
 }
 
 /// Prints to standard output, ignoring errors so that a closed pipe does not abort a restore.
@@ -268,13 +258,11 @@ pub(super) fn print(text: impl Display) {
 }
 
 /// Prints a line to standard output, ignoring errors.
-// RENAME say=print_line
-pub(super) fn say(line: impl Display) {
+pub(super) fn print_line(line: impl Display) {
     print(format_args!("{line}\n"));
 }
 
 /// Prints a line to standard error, prefixed with the binary's name.
-// RENAME warn=print_warning
-pub(super) fn warn(line: impl Display) {
+pub(super) fn print_warning(line: impl Display) {
     let _ = writeln!(io::stderr(), "mainstay-operator: {line}");
 }

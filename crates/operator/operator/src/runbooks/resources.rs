@@ -15,8 +15,7 @@ const ARCHIVE_ROOT_DIR: &str = "static-pod-resources";
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 
 /// Packs the `revisions` subdirectories of `resources_dir` into `destination`, and syncs the file.
-// RENAME pack=pack_revisions
-pub(super) fn pack(
+pub(super) fn pack_revisions(
     resources_dir: &Path,
     revisions: &[String],
     destination: &Path,
@@ -33,8 +32,7 @@ pub(super) fn pack(
 }
 
 /// A resource archive, held in memory because a restore may move the directory that contains it.
-// RENAME Resources=ResourceArchive
-pub(super) struct Resources {
+pub(super) struct ResourceArchive {
     tar: Vec<u8>,
     files: Vec<ResourceFile>,
 }
@@ -46,8 +44,8 @@ pub(super) struct ResourceFile {
     pub(super) bytes: Vec<u8>,
 }
 
-impl Resources {
-    pub(super) fn read(path: &Path) -> anyhow::Result<Resources> {
+impl ResourceArchive {
+    pub(super) fn read(path: &Path) -> anyhow::Result<ResourceArchive> {
         let mut tar = Vec::new();
         MultiGzDecoder::new(File::open(path)?).take(UNPACKED_BYTES_MAX).read_to_end(&mut tar)?;
         ensure!(
@@ -64,12 +62,11 @@ impl Resources {
                 files.push(ResourceFile { path: entry.path()?.display().to_string(), bytes });
             }
         }
-        Ok(Resources { tar, files })
+        Ok(ResourceArchive { tar, files })
     }
 
     /// Returns the files called `name` in all revisions of `pod`.
-    // RENAME find=find_files
-    pub(super) fn find(&self, pod: &str, name: &str) -> Vec<&ResourceFile> {
+    pub(super) fn find_files(&self, pod: &str, name: &str) -> Vec<&ResourceFile> {
         let prefix = format!("{ARCHIVE_ROOT_DIR}/{pod}-pod-");
         let is_match = |file: &&ResourceFile| {
             let parts = file.path.strip_prefix(&prefix).and_then(|rest| rest.split_once('/'));
@@ -82,7 +79,7 @@ impl Resources {
 
     /// Returns the manifest of `pod`. Fails unless the archive contains exactly one.
     pub(super) fn manifest(&self, pod: &str) -> anyhow::Result<&ResourceFile> {
-        let manifests = self.find(pod, &format!("{pod}-pod.yaml"));
+        let manifests = self.find_files(pod, &format!("{pod}-pod.yaml"));
         let count = manifests.len();
         ensure!(count == 1, "it has {count} manifests of {pod}, and must have exactly one");
         Ok(manifests[0])

@@ -9,13 +9,16 @@ use anyhow::{Context as _, anyhow, ensure};
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_types::DataDir;
 
-use super::Restore;
+use super::ClusterRestoreArgs;
 use super::host::{
-    Host, KUBERNETES, Layout, MANIFESTS, OTHERS, list, output, print, program, say, warn,
+    HostLayout, KUBERNETES_DIR, KUBERNETES_PODS, MANIFESTS_DIR, RunbookHost, capture_output,
+    list_dir, print, print_line, print_warning, tool_command,
 };
-use super::resources::Resources;
-use super::restore_plan::{ASIDE, Plan, remove_directory, revision_in};
-use super::rollback::{self, Rollback, STOPPED, quote, rename, write};
+use super::resources::ResourceArchive;
+use super::restore_plan::{HostRestorePlan, OLD_DATA_DIR, parse_revision, remove_directory};
+use super::rollback::{
+    self, RollbackScript, STOPPED_MANIFESTS_DIR, move_path, replace_file, shell_quote,
+};
 use crate::manifest;
 
 /// Containers that must exit before the data is moved, in the order of OpenShift's runbook.
@@ -31,36 +34,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A restore in progress, together with the script that undoes its changes.
 struct RestoreAttempt<'a> {
-    host: &'a Host,
-    plan: Plan,
-    rollback: Rollback,
+    host: &'a RunbookHost,
+    plan: HostRestorePlan,
+    rollback: RollbackScript,
     /// How long to wait for each container to stop, and for the member to respond.
-    // RENAME timeout=timeout_secs
-    timeout: u32,
+    timeout_secs: u32,
 }
 
 type RestoreStep<'a> = fn(&mut RestoreAttempt<'a>) -> anyhow::Result<()>;
 
-pub(super) fn run(host: &Host, args: &Restore, backup: &Path) -> anyhow::Result<()> {
-    let plan = Plan::new(host, args, backup).map_err(unchanged)?;
-    carry_out(host, plan, args.timeout)?;
-    say("with the operator, patch etcd now (docs/operator.md); without it, add each other member \
+pub(super) fn run(
+    host: &RunbookHost,
+    args: &ClusterRestoreArgs,
+    backup: &Path,
+) -> anyhow::Result<()> {
+    let plan = HostRestorePlan::new(host, args, backup).map_err(add_unchanged_note)?;
+    execute_plan(host, plan, args.timeout)?;
+    print_line(
+        "with the operator, patch etcd now (docs/operator.md); without it, add each other member \
          with an empty data directory: etcdctl member add NAME --peer-urls=URL --learner \
-         --promote-when-ready");
+         --promote-when-ready",
+    );
     Ok(())
 }
 
 /// Appends a note to `error` saying that the host was not changed.
-// RENAME unchanged=add_unchanged_note
-pub(super) fn unchanged(error: anyhow::Error) -> anyhow::Error {
+pub(super) fn add_unchanged_note(error: anyhow::Error) -> anyhow::Error {
     anyhow!("{error:#}\nnothing was stopped and nothing was changed")
 }
 
 /// Executes the restore on this host. An error explains how to retry or roll back.
-// RENAME carry_out=execute_plan
-pub(super) fn carry_out(host: &Host, plan: Plan, timeout_secs: u32) -> anyhow::Result<()> {
-    let rollback = Rollback::begin(host).map_err(unchanged)?;
-    let mut attempt = RestoreAttempt { host, plan, rollback, timeout: timeout_secs };
+pub(super) fn execute_plan(
+    host: &RunbookHost,
+    plan: HostRestorePlan,
+    timeout_secs: u32,
+) -> anyhow::Result<()> {
+    let rollback = RollbackScript::begin(host).map_err(add_unchanged_note)?;
+    let mut attempt = RestoreAttempt { host, plan, rollback, timeout_secs };
     let steps: [(&str, RestoreStep); 8] = [
         ("stopping the static pods", RestoreAttempt::stop_pods),
         ("setting the old data aside", RestoreAttempt::set_data_aside),
@@ -94,32 +104,34 @@ impl RestoreAttempt<'_> {
     /// Stops the static pods by moving their manifests away, and waits for their containers to
     /// exit.
     fn stop_pods(&mut self) -> anyhow::Result<()> {
-        for pod in OTHERS.into_iter().chain(["etcd"]) {
-            let name = self.plan.layout.manifest(pod);
-            let path = self.host.path(MANIFESTS).join(&name);
+        for pod in KUBERNETES_PODS.into_iter().chain(["etcd"]) {
+            let name = self.plan.layout.manifest_file_name(pod);
+            let path = self.host.path(MANIFESTS_DIR).join(&name);
             if exists(&path)? {
-                say(format_args!("...stopping {name}"));
+                print_line(format_args!("...stopping {name}"));
                 self.rollback.move_aside(&path, &self.rollback.directory.join(&name))?;
             } else {
-                say(format_args!("...{name} is not in {MANIFESTS}, so it is already stopped"));
+                print_line(format_args!(
+                    "...{name} is not in {MANIFESTS_DIR}, so it is already stopped"
+                ));
             }
         }
 
         for name in CONTAINERS {
-            wait_for_stop(self.host, self.plan.layout, name, self.timeout)?;
+            wait_for_stop(self.host, self.plan.layout, name, self.timeout_secs)?;
         }
         Ok(())
     }
 
     fn set_data_aside(&mut self) -> anyhow::Result<()> {
-        let aside_dir = self.host.path(ASIDE);
-        let data_dir = self.plan.data.clone();
+        let aside_dir = self.host.path(OLD_DATA_DIR);
+        let data_dir = self.plan.data_dir.clone();
         let mut former_data_dir =
-            self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data.clone());
+            self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data_dir.clone());
         if exists(&aside_dir)? {
             let renamed_dir = self.move_previous_old_data()?;
             // The member's data may have been inside the directory that was just renamed.
-            former_data_dir = former_data_dir.map(|path| match path.strip_prefix(ASIDE) {
+            former_data_dir = former_data_dir.map(|path| match path.strip_prefix(OLD_DATA_DIR) {
                 Some(suffix) if suffix.is_empty() || suffix.starts_with('/') => {
                     format!("{renamed_dir}{suffix}")
                 }
@@ -128,12 +140,14 @@ impl RestoreAttempt<'_> {
         }
         fs::create_dir(&aside_dir).with_context(|| aside_dir.display().to_string())?;
 
-        for (name, path) in list(&self.host.path(&data_dir)) {
+        for (name, path) in list_dir(&self.host.path(&data_dir)) {
             // Only the restore pod needs an empty directory. Otherwise, files such as backups stay.
             let may_stay =
                 former_data_dir.is_some() || name == "lost+found" || name.starts_with('.');
             if name == DataDir::MEMBER || !may_stay {
-                say(format_args!("Moving etcd data-dir {data_dir}/{name} to {ASIDE}"));
+                print_line(format_args!(
+                    "Moving etcd data-dir {data_dir}/{name} to {OLD_DATA_DIR}"
+                ));
                 let prefix = if name.starts_with("snapshot.db") { "old-" } else { "" };
                 self.rollback.move_aside(&path, &aside_dir.join(format!("{prefix}{name}")))?;
             }
@@ -144,10 +158,10 @@ impl RestoreAttempt<'_> {
         let member_dir = self.host.path(&former_data_dir).join(DataDir::MEMBER);
         if exists(&member_dir)? {
             let destination = format!(
-                "{ASIDE}/member-of-{}",
+                "{OLD_DATA_DIR}/member-of-{}",
                 former_data_dir.rsplit('/').next().unwrap_or_default()
             );
-            say(format_args!(
+            print_line(format_args!(
                 "Moving etcd data-dir {former_data_dir}/member to {destination}; the hostPath is \
                  {data_dir} again"
             ));
@@ -158,25 +172,25 @@ impl RestoreAttempt<'_> {
 
     /// Renames the directory that an earlier restore set aside, and returns its new host path.
     fn move_previous_old_data(&mut self) -> anyhow::Result<String> {
-        let timestamp = &self.rollback.time;
-        let renamed_dir = format!("{ASIDE}-{timestamp}");
-        say(format_args!("Moving {ASIDE} of an earlier restore to {renamed_dir}"));
+        let timestamp = &self.rollback.timestamp;
+        let renamed_dir = format!("{OLD_DATA_DIR}-{timestamp}");
+        print_line(format_args!("Moving {OLD_DATA_DIR} of an earlier restore to {renamed_dir}"));
 
-        let original_path = quote(self.host.path(ASIDE));
-        let renamed_path = quote(self.host.path(&renamed_dir));
-        let discard_dir = quote(self.host.path(format!("{ASIDE}-undone-{timestamp}")));
-        self.rollback.add(format_args!(
+        let original_path = shell_quote(self.host.path(OLD_DATA_DIR));
+        let renamed_path = shell_quote(self.host.path(&renamed_dir));
+        let discard_dir = shell_quote(self.host.path(format!("{OLD_DATA_DIR}-undone-{timestamp}")));
+        self.rollback.prepend_command(format_args!(
             "[ ! -e {renamed_path} ] || {{ [ ! -e {original_path} ] || mv {original_path} \
              {discard_dir}; mv {renamed_path} {original_path}; }}"
         ))?;
-        rename(&self.host.path(ASIDE), &self.host.path(&renamed_dir))?;
+        move_path(&self.host.path(OLD_DATA_DIR), &self.host.path(&renamed_dir))?;
         Ok(renamed_dir)
     }
 
     /// Copies the snapshot next to the old data. The copy's checksum is verified when it is
     /// restored.
     fn copy_snapshot(&mut self) -> anyhow::Result<()> {
-        let partial_path = self.host.path(ASIDE).join("snapshot.db.part");
+        let partial_path = self.host.path(OLD_DATA_DIR).join("snapshot.db.part");
         let mut copy_and_sync = || {
             let mut file = File::create(&partial_path)?;
             self.plan.snapshot.rewind()?;
@@ -184,30 +198,31 @@ impl RestoreAttempt<'_> {
             file.sync_all()
         };
         copy_and_sync().with_context(|| partial_path.display().to_string())?;
-        rename(&partial_path, &partial_path.with_extension(""))
+        move_path(&partial_path, &partial_path.with_extension(""))
     }
 
     fn start_member(&mut self) -> anyhow::Result<()> {
-        say("starting restore-etcd static pod");
-        let aside_dir = self.host.path(ASIDE);
-        let data_dir = self.host.path(&self.plan.data);
+        print_line("starting restore-etcd static pod");
+        let aside_dir = self.host.path(OLD_DATA_DIR);
+        let data_dir = self.host.path(&self.plan.data_dir);
 
         // The rollback script runs in reverse: it removes the pod, waits for the container to exit,
         // and then moves the restored data away.
-        let member_dir = quote(data_dir.join(DataDir::MEMBER));
-        let discard_dir = quote(aside_dir.join("restored-member"));
-        self.rollback
-            .add(format_args!("[ ! -e {member_dir} ] || mv {member_dir} {discard_dir}"))?;
+        let member_dir = shell_quote(data_dir.join(DataDir::MEMBER));
+        let discard_dir = shell_quote(aside_dir.join("restored-member"));
+        self.rollback.prepend_command(format_args!(
+            "[ ! -e {member_dir} ] || mv {member_dir} {discard_dir}"
+        ))?;
 
         if self.plan.kubeadm.is_some() {
             // Stage inside the data directory, which may be a separate file system.
             // etcdutl gives each file the owner of that directory as it creates the file.
-            let staging_dir = data_dir.join(format!("restoring-{}", self.rollback.time));
+            let staging_dir = data_dir.join(format!("restoring-{}", self.rollback.timestamp));
             let restore_result = self
                 .plan
                 .restore_snapshot(&aside_dir.join("snapshot.db"), &staging_dir)
                 .and_then(|()| {
-                    rename(&staging_dir.join(DataDir::MEMBER), &data_dir.join(DataDir::MEMBER))
+                    move_path(&staging_dir.join(DataDir::MEMBER), &data_dir.join(DataDir::MEMBER))
                 });
             let cleanup_result = remove_directory(&staging_dir);
             restore_result.and(cleanup_result)?;
@@ -215,36 +230,37 @@ impl RestoreAttempt<'_> {
         }
 
         let wait_command = match self.plan.layout {
-            Layout::Kubeadm => {
-                let executable = quote(std::env::current_exe()?);
-                let root = quote(&self.host.root);
+            HostLayout::Kubeadm => {
+                let executable = shell_quote(std::env::current_exe()?);
+                let root = shell_quote(&self.host.root);
                 format!("{executable} wait-for-etcd-to-stop --root {root}")
             }
-            Layout::OpenShift => format!(
+            HostLayout::OpenShift => format!(
                 "until ids=$({} ps --label io.kubernetes.container.name=etcd -q) && [ -z \"$ids\" \
                  ]; do sleep 1; done",
-                quote(program("crictl").get_program())
+                shell_quote(tool_command("crictl").get_program())
             ),
         };
-        self.rollback.add(wait_command)?;
+        self.rollback.prepend_command(wait_command)?;
         self.start_pod("etcd", &self.plan.etcd_manifest.clone())
     }
 
     fn start_pod(&mut self, pod: &str, yaml: &str) -> anyhow::Result<()> {
-        let path = self.host.path(MANIFESTS).join(self.plan.layout.manifest(pod));
-        self.rollback.will_create(&path)?;
-        write(&path, yaml.as_bytes())
+        let path = self.host.path(MANIFESTS_DIR).join(self.plan.layout.manifest_file_name(pod));
+        self.rollback.remove_on_rollback(&path)?;
+        replace_file(&path, yaml.as_bytes())
     }
 
     /// Waits until the restored member responds, then checks its revision and its alarms.
     fn wait_for_member(&mut self) -> anyhow::Result<()> {
         let plan = &self.plan;
-        say(format_args!("Waiting for etcd at {} to answer", plan.member.endpoint));
-        let (alarms, served_revision) = poll(self.host, self.timeout, || {
+        print_line(format_args!("Waiting for etcd at {} to answer", plan.member.endpoint));
+        let (alarms, served_revision) = poll_until_ok(self.host, self.timeout_secs, || {
             // `alarm list` goes through Raft but, unlike `endpoint health`, succeeds despite
             // alarms.
-            let alarms = parse_alarms(&plan.ask(&["alarm", "list", "-w", "json"])?)?;
-            let revision = revision_in(&plan.ask(&["endpoint", "status", "-w", "fields"])?)?;
+            let alarms = parse_alarms(&plan.run_etcdctl(&["alarm", "list", "-w", "json"])?)?;
+            let revision =
+                parse_revision(&plan.run_etcdctl(&["endpoint", "status", "-w", "fields"])?)?;
             Ok((alarms, revision))
         })?;
 
@@ -257,15 +273,15 @@ impl RestoreAttempt<'_> {
         );
 
         if alarms.iter().any(|alarm| *alarm != AlarmType::Nospace as i32) {
-            warn(
+            print_warning(
                 "the snapshot has a CORRUPT alarm, so the member rejects requests; if this copy \
                  is intact, run: etcdctl alarm disarm",
             );
         } else if !alarms.is_empty() {
             let timeout_flags =
-                ["dial", "command"].map(|kind| format!("--{kind}-timeout={}s", self.timeout));
-            output(plan.member.etcdctl().args(timeout_flags).args(["alarm", "disarm"]))?;
-            warn(
+                ["dial", "command"].map(|kind| format!("--{kind}-timeout={}s", self.timeout_secs));
+            capture_output(plan.member.etcdctl().args(timeout_flags).args(["alarm", "disarm"]))?;
+            print_warning(
                 "the snapshot had a NOSPACE alarm, which is disarmed; it will be raised again \
                  unless the database fits its quota: etcdctl defrag",
             );
@@ -275,19 +291,19 @@ impl RestoreAttempt<'_> {
 
     /// Installs the keys of the restored Secrets, which the API server needs at startup.
     fn install_encryption_keys(&mut self) -> anyhow::Result<()> {
-        let Some(keys) = self.plan.keys.take() else { return Ok(()) };
-        let directory = self.host.path(KUBERNETES).join("encryption");
+        let Some(keys) = self.plan.encryption_file.take() else { return Ok(()) };
+        let directory = self.host.path(KUBERNETES_DIR).join("encryption");
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let path = directory.join("config.yaml");
         if exists(&path)? {
-            let backup_path = directory.join(format!("config.yaml-{}", self.rollback.time));
+            let backup_path = directory.join(format!("config.yaml-{}", self.rollback.timestamp));
             self.rollback.move_aside(&path, &backup_path)?;
         }
 
-        self.rollback.will_create(&path)?;
-        write(&path, &keys)?;
-        say(format_args!(
-            "the encryption keys of the backup are in {KUBERNETES}/encryption/config.yaml"
+        self.rollback.remove_on_rollback(&path)?;
+        replace_file(&path, &keys)?;
+        print_line(format_args!(
+            "the encryption keys of the backup are in {KUBERNETES_DIR}/encryption/config.yaml"
         ));
         Ok(())
     }
@@ -295,24 +311,24 @@ impl RestoreAttempt<'_> {
     /// Starts each pod with its manifest from the backup, or with the host's own if there is none.
     fn start_kubernetes_pods(&mut self) -> anyhow::Result<()> {
         let resources = self.plan.resources.take();
-        for pod in OTHERS {
-            let name = self.plan.layout.manifest(pod);
+        for pod in KUBERNETES_PODS {
+            let name = self.plan.layout.manifest_file_name(pod);
             if let Some(resources) = &resources {
-                say(format_args!("starting {name}"));
+                print_line(format_args!("starting {name}"));
                 self.start_from_backup(pod, resources)?;
-            } else if let Some(yaml) = self.plan.own_manifests.remove(pod) {
-                say(format_args!("starting {name}"));
+            } else if let Some(yaml) = self.plan.local_manifests.remove(pod) {
+                print_line(format_args!("starting {name}"));
                 self.start_pod(pod, &yaml)?;
             } else {
-                say(format_args!("{name} was not in {MANIFESTS}: put it back yourself"));
+                print_line(format_args!("{name} was not in {MANIFESTS_DIR}: put it back yourself"));
             }
         }
         Ok(())
     }
 
-    fn start_from_backup(&mut self, pod: &str, resources: &Resources) -> anyhow::Result<()> {
+    fn start_from_backup(&mut self, pod: &str, resources: &ResourceArchive) -> anyhow::Result<()> {
         let file = resources.manifest(pod)?;
-        let kubernetes_dir = self.host.path(KUBERNETES);
+        let kubernetes_dir = self.host.path(KUBERNETES_DIR);
         let revision_dir = Path::new(&file.path).parent().context("a manifest has a directory")?;
         // Restore the revision's certificates and configuration if the host no longer has them.
         if !kubernetes_dir.join(revision_dir).is_dir() {
@@ -320,36 +336,38 @@ impl RestoreAttempt<'_> {
         }
 
         let mut yaml = String::from_utf8_lossy(&file.bytes).into_owned();
-        if self.plan.layout == Layout::Kubeadm && pod == "kube-apiserver" {
+        if self.plan.layout == HostLayout::Kubeadm && pod == "kube-apiserver" {
             // The backup may be another host's, and kubeadm writes the address into the manifest.
-            let local_manifest = self.plan.own_manifests.get(pod);
-            if let Some(address) = local_manifest
-                .and_then(|local_manifest| manifest::setting(local_manifest, "advertise-address"))
-            {
+            let local_manifest = self.plan.local_manifests.get(pod);
+            if let Some(address) = local_manifest.and_then(|local_manifest| {
+                manifest::normalized_flag_value(local_manifest, "advertise-address")
+            }) {
                 yaml = manifest::with_address(&yaml, address);
             }
-            write(&kubernetes_dir.join(&file.path), yaml.as_bytes())?;
+            replace_file(&kubernetes_dir.join(&file.path), yaml.as_bytes())?;
         }
 
         self.start_pod(pod, &yaml)?;
-        say(&file.path);
+        print_line(&file.path);
         Ok(())
     }
 
     fn finish(&mut self) -> anyhow::Result<()> {
         // Remove the scripts of earlier attempts too, as they would now restore the wrong data.
-        for script in rollback::unfinished(self.host) {
+        for script in rollback::list_pending_scripts(self.host) {
             fs::remove_file(&script).with_context(|| script.display().to_string())?;
         }
 
-        say(format_args!(
-            "restored {} as a single-member cluster; the old data is in {ASIDE}, the old \
-             manifests in {STOPPED}/{}",
-            self.plan.source, self.rollback.time
+        print_line(format_args!(
+            "restored {} as a single-member cluster; the old data is in {OLD_DATA_DIR}, the old \
+             manifests in {STOPPED_MANIFESTS_DIR}/{}",
+            self.plan.source, self.rollback.timestamp
         ));
-        for (name, path) in list(&self.host.path("/var/lib")) {
+        for (name, path) in list_dir(&self.host.path("/var/lib")) {
             if name.starts_with("etcd-backup-") && path.is_dir() {
-                say(format_args!("the data from before an earlier restore is in /var/lib/{name}"));
+                print_line(format_args!(
+                    "the data from before an earlier restore is in /var/lib/{name}"
+                ));
             }
         }
         Ok(())
@@ -379,14 +397,14 @@ fn parse_alarms(json: &str) -> anyhow::Result<Vec<i32>> {
 
 /// Waits up to `timeout_secs` until no container named `name` is running.
 pub(super) fn wait_for_stop(
-    host: &Host,
-    layout: Layout,
+    host: &RunbookHost,
+    layout: HostLayout,
     name: &str,
     timeout_secs: u32,
 ) -> anyhow::Result<()> {
-    say(format_args!("Waiting for container {name} to stop"));
-    poll(host, timeout_secs, || {
-        let ids = host.containers(layout, name)?;
+    print_line(format_args!("Waiting for container {name} to stop"));
+    poll_until_ok(host, timeout_secs, || {
+        let ids = host.find_containers(layout, name)?;
         ensure!(ids.is_empty(), "container {name} ({}) is still running", ids.join(" "));
         Ok(())
     })
@@ -394,9 +412,8 @@ pub(super) fn wait_for_stop(
 
 /// Calls `attempt` until it succeeds, printing a dot for each failure. Gives up with the last error
 /// after `timeout_secs`, or when a signal arrives.
-// RENAME poll=poll_until_ok
-pub(super) fn poll<T>(
-    host: &Host,
+pub(super) fn poll_until_ok<T>(
+    host: &RunbookHost,
     timeout_secs: u32,
     attempt: impl Fn() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
@@ -413,6 +430,6 @@ pub(super) fn poll<T>(
         std::thread::sleep(POLL_INTERVAL);
     };
 
-    say(if result.is_ok() { "complete" } else { "" });
+    print_line(if result.is_ok() { "complete" } else { "" });
     result
 }

@@ -13,46 +13,41 @@ use anyhow::{Context as _, bail, ensure};
 use rustix::fs::Access;
 
 use super::host::{
-    ENDPOINT, Host, KUBERNETES, Layout, MANIFESTS, Member, OTHERS, RESOURCES, list, output,
-    program, warn,
+    DEFAULT_ENDPOINT, EtcdctlTarget, HostLayout, KUBERNETES_DIR, KUBERNETES_PODS, MANIFESTS_DIR,
+    RESOURCES_DIR, RunbookHost, capture_output, list_dir, print_warning, tool_command,
 };
-use super::resources::Resources;
-use super::{Restore, rollback};
+use super::resources::ResourceArchive;
+use super::{ClusterRestoreArgs, rollback};
 use crate::{files, manifest};
 
 /// The directory that receives the old data and a copy of the snapshot.
-// RENAME ASIDE=OLD_DATA_DIR
-pub(super) const ASIDE: &str = "/var/lib/etcd-backup";
+pub(super) const OLD_DATA_DIR: &str = "/var/lib/etcd-backup";
 /// etcd's default data directory under both kubeadm and OpenShift.
 const DEFAULT_DATA_DIR: &str = "/var/lib/etcd";
 /// The revision bump used if the snapshot's revision already exceeds the clock-based target.
 const FALLBACK_REVISION_BUMP: i64 = 1_000_000_000;
 
 /// The validated inputs of a restore.
-// RENAME Plan=HostRestorePlan
-pub(super) struct Plan {
-    pub(super) layout: Layout,
+pub(super) struct HostRestorePlan {
+    pub(super) layout: HostLayout,
     snapshot_path: PathBuf,
     /// A description of the backup, for messages.
     pub(super) source: String,
     /// The encryption file with the keys of the restored Secrets.
-    // RENAME keys=encryption_file
-    pub(super) keys: Option<Vec<u8>>,
+    pub(super) encryption_file: Option<Vec<u8>>,
     /// Held open, because the backup may be in a directory that the restore moves aside.
     pub(super) snapshot: File,
     /// `None` if the backup is only a snapshot file.
-    pub(super) resources: Option<Resources>,
+    pub(super) resources: Option<ResourceArchive>,
     /// This host's manifests for the pods other than etcd, by pod name.
-    // RENAME own_manifests=local_manifests
-    pub(super) own_manifests: BTreeMap<&'static str, String>,
+    pub(super) local_manifests: BTreeMap<&'static str, String>,
     /// Manifest of the pod that runs the restored member.
     pub(super) etcd_manifest: String,
     /// Data directory on the host.
-    // RENAME data=data_dir
-    pub(super) data: String,
+    pub(super) data_dir: String,
     /// `None` if the restore-etcd pod restores the snapshot.
     pub(super) kubeadm: Option<KubeadmRestore>,
-    pub(super) member: Member,
+    pub(super) member: EtcdctlTarget,
 }
 
 /// Parameters for restoring the snapshot with etcdutl on a kubeadm host.
@@ -62,54 +57,61 @@ pub(super) struct KubeadmRestore {
     /// Revision of the restored data.
     pub(super) revision: i64,
     /// The host directory that held the data according to the manifest before the restore.
-    // RENAME former_data=former_data_dir
-    pub(super) former_data: String,
+    pub(super) former_data_dir: String,
 }
 
-impl Plan {
+impl HostRestorePlan {
     /// Validates the host and the whole backup without stopping anything or changing existing
     /// files.
-    pub(super) fn new(host: &Host, args: &Restore, backup: &Path) -> anyhow::Result<Plan> {
-        host.check_user("static pods are stopped and data is moved")?;
+    pub(super) fn new(
+        host: &RunbookHost,
+        args: &ClusterRestoreArgs,
+        backup: &Path,
+    ) -> anyhow::Result<HostRestorePlan> {
+        host.require_root("static pods are stopped and data is moved")?;
         let layout = detect_layout(host, backup)?;
         let (snapshot_path, resources) = read_backup(layout, backup)?;
         let error_context = || format!("{} cannot be read", snapshot_path.display());
         let snapshot = File::open(&snapshot_path).with_context(error_context)?;
 
-        let read_manifest = |pod| own_manifest(host, pod, resources.is_some());
-        let own_manifests =
-            OTHERS.into_iter().filter_map(|pod| Some((pod, read_manifest(pod).ok()?))).collect();
-        if layout == Layout::Kubeadm && resources.is_some() {
+        let read_manifest = |pod| read_local_manifest(host, pod, resources.is_some());
+        let own_manifests = KUBERNETES_PODS
+            .into_iter()
+            .filter_map(|pod| Some((pod, read_manifest(pod).ok()?)))
+            .collect();
+        if layout == HostLayout::Kubeadm && resources.is_some() {
             // This manifest is required, because it is the only source of the host's address.
             read_manifest("kube-apiserver")?;
         }
 
         let data_dir = args.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR).to_owned();
-        let (etcd_manifest, kubeadm) = if layout == Layout::Kubeadm && args.restore_pod.is_none() {
-            let (manifest, restore) =
-                plan_kubeadm_restore(host, args, &read_manifest("etcd")?, &snapshot_path)?;
-            (manifest, Some(restore))
-        } else {
-            (read_restore_pod(host, args)?, None)
-        };
+        let (etcd_manifest, kubeadm) =
+            if layout == HostLayout::Kubeadm && args.restore_pod.is_none() {
+                let (manifest, restore) =
+                    plan_kubeadm_restore(host, args, &read_manifest("etcd")?, &snapshot_path)?;
+                (manifest, Some(restore))
+            } else {
+                (read_restore_pod(host, args)?, None)
+            };
         let kubeadm_manifest = kubeadm.as_ref().map(|_| etcd_manifest.as_str());
         let endpoint = args.endpoint.as_deref().or(kubeadm_manifest.and_then(manifest::client_url));
-        let member = Member::of_host(host, endpoint.unwrap_or(ENDPOINT), kubeadm_manifest);
+        let member =
+            EtcdctlTarget::for_host(host, endpoint.unwrap_or(DEFAULT_ENDPOINT), kubeadm_manifest);
 
         // The operator stores a copy of the encryption file next to the API server's manifest.
-        let encryption_file = resources
-            .as_ref()
-            .and_then(|archive| archive.find("kube-apiserver", files::KEYS).pop());
-        let plan = Plan {
+        let encryption_file = resources.as_ref().and_then(|archive| {
+            archive.find_files("kube-apiserver", files::ENCRYPTION_CONFIG_COPY).pop()
+        });
+        let plan = HostRestorePlan {
             layout,
             source: snapshot_path.display().to_string(),
-            keys: encryption_file.map(|file| file.bytes.clone()),
+            encryption_file: encryption_file.map(|file| file.bytes.clone()),
             snapshot_path,
             snapshot,
             resources,
-            own_manifests,
+            local_manifests: own_manifests,
             etcd_manifest,
-            data: data_dir,
+            data_dir,
             kubeadm,
             member,
         };
@@ -120,10 +122,10 @@ impl Plan {
         Ok(plan)
     }
 
-    fn check_host(&self, host: &Host) -> anyhow::Result<()> {
-        let data_dir = host.path(&self.data);
+    fn check_host(&self, host: &RunbookHost) -> anyhow::Result<()> {
+        let data_dir = host.path(&self.data_dir);
         let var_lib_dir = host.path("/var/lib");
-        if self.layout == Layout::Kubeadm {
+        if self.layout == HostLayout::Kubeadm {
             fs::create_dir_all(&data_dir).with_context(|| data_dir.display().to_string())?;
         }
         ensure!(
@@ -131,18 +133,19 @@ impl Plan {
             "{} does not exist: not a control plane host",
             data_dir.display()
         );
-        for path in [&host.path(KUBERNETES), &host.path(MANIFESTS), &data_dir, &var_lib_dir] {
+        for path in [&host.path(KUBERNETES_DIR), &host.path(MANIFESTS_DIR), &data_dir, &var_lib_dir]
+        {
             let error_context = || format!("no permission to write to {}", path.display());
             rustix::fs::access(path, Access::WRITE_OK).with_context(error_context)?;
         }
 
-        if self.layout == Layout::OpenShift {
+        if self.layout == HostLayout::OpenShift {
             // Test crictl now, so that its failure is not later mistaken for stopped containers.
-            output(program("crictl").args(["ps", "-q"]))
+            capture_output(tool_command("crictl").args(["ps", "-q"]))
                 .context("cannot wait for containers (set CRICTL to the path of crictl)")?;
         }
-        for script in rollback::unfinished(host) {
-            warn(format_args!(
+        for script in rollback::list_pending_scripts(host) {
+            print_warning(format_args!(
                 "an earlier restore did not finish; its rollback script is in {}",
                 script.display()
             ));
@@ -165,20 +168,20 @@ impl Plan {
     }
 
     /// Performs a trial restore and discards the result. Only a restore reads the entire snapshot.
-    fn check_snapshot(&self, host: &Host) -> anyhow::Result<()> {
-        let trial_dir = host.path(format!("{ASIDE}-trial-{}", host.time));
+    fn check_snapshot(&self, host: &RunbookHost) -> anyhow::Result<()> {
+        let trial_dir = host.path(format!("{OLD_DATA_DIR}-trial-{}", host.timestamp));
         let restore_result = self.restore_snapshot(&self.snapshot_path, &trial_dir);
         remove_directory(&trial_dir).and(restore_result)
     }
 
-    fn check_member(&self, host: &Host) -> anyhow::Result<()> {
-        self.member.check_files()?;
-        output(self.member.etcdctl().arg("version"))?;
+    fn check_member(&self, host: &RunbookHost) -> anyhow::Result<()> {
+        self.member.check_tls_files_readable()?;
+        capture_output(self.member.etcdctl().arg("version"))?;
 
         // If the member's process is not visible, its data could be moved while it is running.
-        if self.layout == Layout::Kubeadm
-            && host.containers(self.layout, "etcd")?.is_empty()
-            && self.ask(&["endpoint", "status"]).is_ok()
+        if self.layout == HostLayout::Kubeadm
+            && host.find_containers(self.layout, "etcd")?.is_empty()
+            && self.run_etcdctl(&["endpoint", "status"]).is_ok()
         {
             let endpoint = &self.member.endpoint;
             bail!(
@@ -195,27 +198,26 @@ impl Plan {
         snapshot: &Path,
         target_dir: &Path,
     ) -> anyhow::Result<()> {
-        let mut etcdutl = program("etcdutl");
+        let mut etcdutl = tool_command("etcdutl");
         etcdutl.args(["snapshot", "restore"]).arg(snapshot).arg("--data-dir").arg(target_dir);
         etcdutl.args(self.kubeadm.iter().flat_map(|kubeadm| &kubeadm.flags));
         let error_context =
             || format!("{} cannot be restored to {}", snapshot.display(), target_dir.display());
-        output(&mut etcdutl).map(drop).with_context(error_context)
+        capture_output(&mut etcdutl).map(drop).with_context(error_context)
     }
 
     /// Runs etcdctl with a short timeout, and returns its output.
-    // RENAME ask=run_etcdctl
-    pub(super) fn ask(&self, args: &[&str]) -> anyhow::Result<String> {
-        output(self.member.etcdctl().arg("--command-timeout=3s").args(args))
+    pub(super) fn run_etcdctl(&self, args: &[&str]) -> anyhow::Result<String> {
+        capture_output(self.member.etcdctl().arg("--command-timeout=3s").args(args))
     }
 }
 
-fn detect_layout(host: &Host, backup: &Path) -> anyhow::Result<Layout> {
-    let has_manifest = host.path(MANIFESTS).join("etcd.yaml").exists();
+fn detect_layout(host: &RunbookHost, backup: &Path) -> anyhow::Result<HostLayout> {
+    let has_manifest = host.path(MANIFESTS_DIR).join("etcd.yaml").exists();
     let (layout, required_dirs) = if host.has_admin_conf() || has_manifest || backup.is_file() {
-        (Layout::Kubeadm, &[MANIFESTS][..])
+        (HostLayout::Kubeadm, &[MANIFESTS_DIR][..])
     } else {
-        (Layout::OpenShift, &[MANIFESTS, RESOURCES][..])
+        (HostLayout::OpenShift, &[MANIFESTS_DIR, RESOURCES_DIR][..])
     };
 
     for path in required_dirs.iter().map(|directory| host.path(directory)) {
@@ -225,14 +227,17 @@ fn detect_layout(host: &Host, backup: &Path) -> anyhow::Result<Layout> {
 }
 
 /// Returns the snapshot's path and, if `backup` is a directory, the resource archive in it.
-fn read_backup(layout: Layout, backup: &Path) -> anyhow::Result<(PathBuf, Option<Resources>)> {
+fn read_backup(
+    layout: HostLayout,
+    backup: &Path,
+) -> anyhow::Result<(PathBuf, Option<ResourceArchive>)> {
     if !backup.is_dir() {
-        ensure!(layout == Layout::Kubeadm, "{} is not a directory", backup.display());
+        ensure!(layout == HostLayout::Kubeadm, "{} is not a directory", backup.display());
         return Ok((backup.to_owned(), None));
     }
 
     let find_single_file = |prefix: &str, suffix: &str| {
-        let mut entries = list(backup);
+        let mut entries = list_dir(backup);
         entries.retain(|(name, path)| {
             name.starts_with(prefix) && name.ends_with(suffix) && path.is_file()
         });
@@ -249,8 +254,8 @@ fn read_backup(layout: Layout, backup: &Path) -> anyhow::Result<(PathBuf, Option
     let snapshot = find_single_file("snapshot_", ".db")?;
     let archive = find_single_file("static_kuberesources_", ".tar.gz")?;
     let error_context = || format!("{} is damaged", archive.display());
-    let resources = Resources::read(&archive).with_context(error_context)?;
-    for pod in OTHERS {
+    let resources = ResourceArchive::read(&archive).with_context(error_context)?;
+    for pod in KUBERNETES_PODS {
         resources.manifest(pod).with_context(|| archive.display().to_string())?;
     }
     Ok((snapshot, Some(resources)))
@@ -258,20 +263,21 @@ fn read_backup(layout: Layout, backup: &Path) -> anyhow::Result<(PathBuf, Option
 
 /// Reads kubeadm's manifest for `pod`: the installed one, or else one that an unfinished restore
 /// moved away. With `prefer_revision`, the operator's newest healthy revision takes precedence.
-// RENAME own_manifest=read_local_manifest
-pub(super) fn own_manifest(
-    host: &Host,
+pub(super) fn read_local_manifest(
+    host: &RunbookHost,
     pod: &str,
     prefer_revision: bool,
 ) -> anyhow::Result<String> {
-    let name = Layout::Kubeadm.manifest(pod);
+    let name = HostLayout::Kubeadm.manifest_file_name(pod);
     let revision_path = host
         .newest_revision(pod, true)
-        .filter(|_| prefer_revision && host.has_operators_revisions())
-        .map(|revision| host.path(format!("{RESOURCES}/{revision}/{pod}-pod.yaml")));
-    let installed_path = host.path(MANIFESTS).join(&name);
-    let stopped_paths =
-        rollback::unfinished(host).into_iter().rev().map(|script| script.with_file_name(&name));
+        .filter(|_| prefer_revision && host.has_operator_revisions())
+        .map(|revision| host.path(format!("{RESOURCES_DIR}/{revision}/{pod}-pod.yaml")));
+    let installed_path = host.path(MANIFESTS_DIR).join(&name);
+    let stopped_paths = rollback::list_pending_scripts(host)
+        .into_iter()
+        .rev()
+        .map(|script| script.with_file_name(&name));
 
     let mut candidates =
         revision_path.into_iter().chain([installed_path.clone()]).chain(stopped_paths);
@@ -284,8 +290,9 @@ pub(super) fn own_manifest(
     fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))
 }
 
-fn read_restore_pod(host: &Host, args: &Restore) -> anyhow::Result<String> {
-    let default_path = host.path(RESOURCES).join("etcd-certs/configmaps/restore-etcd-pod/pod.yaml");
+fn read_restore_pod(host: &RunbookHost, args: &ClusterRestoreArgs) -> anyhow::Result<String> {
+    let default_path =
+        host.path(RESOURCES_DIR).join("etcd-certs/configmaps/restore-etcd-pod/pod.yaml");
     let path = args.restore_pod.as_ref().unwrap_or(&default_path);
     fs::read_to_string(path).with_context(|| {
         format!(
@@ -298,13 +305,14 @@ fn read_restore_pod(host: &Host, args: &Restore) -> anyhow::Result<String> {
 
 /// Returns etcd's manifest, pointed at kubeadm's data directory, and the restore parameters.
 fn plan_kubeadm_restore(
-    host: &Host,
-    args: &Restore,
+    host: &RunbookHost,
+    args: &ClusterRestoreArgs,
     etcd_manifest: &str,
     snapshot: &Path,
 ) -> anyhow::Result<(String, KubeadmRestore)> {
     let require_flag = |name| {
-        manifest::setting(etcd_manifest, name).with_context(|| format!("etcd.yaml lacks --{name}"))
+        manifest::normalized_flag_value(etcd_manifest, name)
+            .with_context(|| format!("etcd.yaml lacks --{name}"))
     };
     let name = require_flag("name")?;
     let peer_urls = require_flag("initial-advertise-peer-urls")?;
@@ -326,13 +334,14 @@ fn plan_kubeadm_restore(
         format!("--initial-cluster={}", initial_cluster.join(",")),
         format!("--initial-advertise-peer-urls={peer_urls}"),
         // A new token changes the cluster ID, so that the old members cannot connect.
-        format!("--initial-cluster-token=restored-{}", host.time),
+        format!("--initial-cluster-token=restored-{}", host.timestamp),
     ];
 
-    let status =
-        output(program("etcdutl").args(["snapshot", "status", "-w", "fields"]).arg(snapshot));
+    let status = capture_output(
+        tool_command("etcdutl").args(["snapshot", "status", "-w", "fields"]).arg(snapshot),
+    );
     let snapshot_revision = status
-        .and_then(|fields| revision_in(&fields))
+        .and_then(|fields| parse_revision(&fields))
         .with_context(|| format!("{} cannot be restored", snapshot.display()))?;
 
     // Kubelets and controllers relist only if the revision exceeds every one they have seen. A
@@ -350,13 +359,16 @@ fn plan_kubeadm_restore(
     }
     Ok((
         new_manifest,
-        KubeadmRestore { flags, revision: snapshot_revision.saturating_add(bump), former_data },
+        KubeadmRestore {
+            flags,
+            revision: snapshot_revision.saturating_add(bump),
+            former_data_dir: former_data,
+        },
     ))
 }
 
 /// Returns the revision in the output of `-w fields`.
-// RENAME revision_in=parse_revision
-pub(super) fn revision_in(fields: &str) -> anyhow::Result<i64> {
+pub(super) fn parse_revision(fields: &str) -> anyhow::Result<i64> {
     let revision = fields.lines().find_map(|line| line.strip_prefix("\"Revision\" : "));
     revision.and_then(|digits| digits.parse().ok()).context("the status has no revision")
 }
@@ -369,12 +381,12 @@ fn disk_usage_bytes(directory: &Path) -> u64 {
         // The running member may have deleted the file since it was listed.
         Err(_) => 0,
     };
-    list(directory).into_iter().map(entry_size).sum()
+    list_dir(directory).into_iter().map(entry_size).sum()
 }
 
 /// Removes a directory tree if it exists.
 pub(super) fn remove_directory(path: &Path) -> anyhow::Result<()> {
-    files::optional(fs::remove_dir_all(path))
+    files::none_if_not_found(fs::remove_dir_all(path))
         .with_context(|| format!("{} cannot be removed", path.display()))?;
     Ok(())
 }

@@ -12,19 +12,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::host::{Host, list, local_time, output};
+use super::host::{RunbookHost, capture_output, list_dir, local_timestamp};
 use crate::files;
 
 /// Holds one subdirectory per restore attempt. It shares a file system with the manifests
 /// directory, so moving a manifest between the two is atomic.
-// RENAME STOPPED=STOPPED_MANIFESTS_DIR
-pub(super) const STOPPED: &str = "/etc/kubernetes/manifests-stopped";
+pub(super) const STOPPED_MANIFESTS_DIR: &str = "/etc/kubernetes/manifests-stopped";
 const SCRIPT_NAME: &str = "go-back.sh";
 
 /// Returns the rollback scripts of all unfinished restores, oldest first.
-// RENAME unfinished=list_pending_scripts
-pub(super) fn unfinished(host: &Host) -> Vec<PathBuf> {
-    let attempts = list(&host.path(STOPPED)).into_iter();
+pub(super) fn list_pending_scripts(host: &RunbookHost) -> Vec<PathBuf> {
+    let attempts = list_dir(&host.path(STOPPED_MANIFESTS_DIR)).into_iter();
     attempts
         .map(|(_, attempt)| attempt.join(SCRIPT_NAME))
         .filter(|script| script.exists())
@@ -32,28 +30,25 @@ pub(super) fn unfinished(host: &Host) -> Vec<PathBuf> {
 }
 
 /// Quotes a path as a single shell word.
-// RENAME quote=shell_quote
-pub(super) fn quote(path: impl AsRef<Path>) -> String {
+pub(super) fn shell_quote(path: impl AsRef<Path>) -> String {
     shlex::try_quote(&path.as_ref().to_string_lossy()).expect("a path has no NUL").into_owned()
 }
 
 /// The rollback script of one restore attempt.
-// RENAME Rollback=RollbackScript
-pub(super) struct Rollback {
+pub(super) struct RollbackScript {
     /// Directory of the script and of the stopped manifests.
     pub(super) directory: PathBuf,
     /// The name of `directory`, a timestamp that is unique to this attempt.
-    // RENAME time=timestamp
-    pub(super) time: String,
+    pub(super) timestamp: String,
     /// The undo commands in the order they were added. The script runs them in reverse.
     commands: Vec<String>,
 }
 
-impl Rollback {
+impl RollbackScript {
     /// Creates the attempt's directory and a script that, so far, only removes itself.
-    pub(super) fn begin(host: &Host) -> anyhow::Result<Rollback> {
-        let stopped_dir = host.path(STOPPED);
-        let mut timestamp = host.time.clone();
+    pub(super) fn begin(host: &RunbookHost) -> anyhow::Result<RollbackScript> {
+        let stopped_dir = host.path(STOPPED_MANIFESTS_DIR);
+        let mut timestamp = host.timestamp.clone();
         fs::create_dir_all(&stopped_dir).with_context(|| stopped_dir.display().to_string())?;
         while let Err(error) = fs::create_dir(stopped_dir.join(&timestamp)) {
             if error.kind() != ErrorKind::AlreadyExists {
@@ -61,36 +56,38 @@ impl Rollback {
             }
             // Another attempt started in the same second.
             std::thread::sleep(Duration::from_secs(1));
-            timestamp = local_time();
+            timestamp = local_timestamp();
         }
 
-        let mut rollback = Rollback {
+        let mut rollback = RollbackScript {
             directory: stopped_dir.join(&timestamp),
-            time: timestamp,
+            timestamp,
             commands: Vec::new(),
         };
-        rollback.will_create(&rollback.directory.join(SCRIPT_NAME))?;
+        rollback.remove_on_rollback(&rollback.directory.join(SCRIPT_NAME))?;
         Ok(rollback)
     }
 
     /// Inserts `command` at the top of the script, and writes the script to disk.
-    // RENAME add=prepend_command
-    pub(super) fn add(&mut self, command: impl Display) -> anyhow::Result<()> {
+    pub(super) fn prepend_command(&mut self, command: impl Display) -> anyhow::Result<()> {
         self.commands.push(command.to_string());
         let script: String = self.commands.iter().rev().flat_map(|line| [line, "\n"]).collect();
-        write(&self.directory.join(SCRIPT_NAME), script.as_bytes())
+        replace_file(&self.directory.join(SCRIPT_NAME), script.as_bytes())
     }
 
     /// Makes the script remove `path`. Call this before creating the file.
-    // RENAME will_create=remove_on_rollback
-    pub(super) fn will_create(&mut self, path: &Path) -> anyhow::Result<()> {
-        self.add(format_args!("rm -f {}", quote(path)))
+    pub(super) fn remove_on_rollback(&mut self, path: &Path) -> anyhow::Result<()> {
+        self.prepend_command(format_args!("rm -f {}", shell_quote(path)))
     }
 
     /// Moves a file or directory, after adding the reverse move to the script.
     pub(super) fn move_aside(&mut self, from: &Path, to: &Path) -> anyhow::Result<()> {
-        self.add(format_args!("[ -e {0} ] || mv {1} {0}", quote(from), quote(to)))?;
-        rename(from, to)
+        self.prepend_command(format_args!(
+            "[ -e {0} ] || mv {1} {0}",
+            shell_quote(from),
+            shell_quote(to)
+        ))?;
+        move_path(from, to)
     }
 
     /// Returns the command that runs the script, and the script as comments.
@@ -98,18 +95,17 @@ impl Rollback {
         let comments = self.commands.iter().rev().flat_map(|line| ["\n  # ", line]);
         format!(
             "  bash -e {}{}",
-            quote(self.directory.join(SCRIPT_NAME)),
+            shell_quote(self.directory.join(SCRIPT_NAME)),
             comments.collect::<String>()
         )
     }
 }
 
 /// Moves a file or directory, falling back to `mv` across file systems.
-// RENAME rename=move_path
-pub(super) fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
+pub(super) fn move_path(from: &Path, to: &Path) -> anyhow::Result<()> {
     let result = match fs::rename(from, to) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
-            output(Command::new("mv").args(["-T", "--"]).args([from, to])).map(drop)
+            capture_output(Command::new("mv").args(["-T", "--"]).args([from, to])).map(drop)
         }
         result => result.map_err(Into::into),
     };
@@ -117,10 +113,9 @@ pub(super) fn rename(from: &Path, to: &Path) -> anyhow::Result<()> {
 }
 
 /// Replaces a file atomically, so that the kubelet never reads partial contents.
-// RENAME write=replace_file
-pub(super) fn write(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+pub(super) fn replace_file(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let result = match (path.parent(), path.file_name().and_then(|name| name.to_str())) {
-        (Some(directory), Some(name)) => files::write_bytes(directory, name, bytes),
+        (Some(directory), Some(name)) => files::write_atomically(directory, name, bytes),
         _ => Err(io::Error::from(ErrorKind::InvalidFilename)),
     };
     result.with_context(|| format!("{} cannot be written", path.display()))

@@ -12,21 +12,20 @@ use mainstay_env_os::OsDisk;
 use mainstay_membership::{Member, V2Snapshot};
 use mainstay_raft::{ConfChangeV2, Entry};
 use mainstay_types::MemberId;
-use mainstay_wal::salvage::Salvage;
+use mainstay_wal::salvage::SalvagedLog;
 use mainstay_wal::{WalError, snap};
 use tracing::warn;
 
-use super::data_dir::DataDir;
-use super::settings::Settings;
+use super::data_dir::SupervisedDataDir;
+use super::settings::SupervisorSettings;
 
 /// Returns the ID of the directory's member if it belongs to another address.
 ///
 /// # Errors
 /// Fails if an I/O error prevents reading the WAL, so that the address is unknown.
-// RENAME foreign_member=detect_foreign_member
-pub(super) fn foreign_member(
-    settings: &Settings<'_>,
-    data_dir: &DataDir,
+pub(super) fn detect_foreign_member(
+    settings: &SupervisorSettings<'_>,
+    data_dir: &SupervisedDataDir,
 ) -> Result<Option<MemberId>> {
     let id = none_if_damaged(data_dir.owner())?.map_or(MemberId::NONE, |owner| owner.member);
     let local_urls = &settings.member.initial_advertise_peer_urls;
@@ -45,11 +44,11 @@ pub(super) fn foreign_member(
     }
 
     // A single member has no peers to disturb, so it may move to the first host.
-    if settings.own == 0 && members.iter().all(|member| member.id == id) {
+    if settings.local_index == 0 && members.iter().all(|member| member.id == id) {
         warn!(
             "this member was moved here, and is still listed at its former address. No other host \
              can join until you run on this host: etcdctl member update {id} --peer-urls={}",
-            settings.hosts[settings.own].peer_url
+            settings.hosts[settings.local_index].peer_url
         );
         return Ok(None);
     }
@@ -67,7 +66,7 @@ pub(super) fn foreign_member(
          has changed by mistake, change it back",
         data_dir.path().display(),
         local_record.map_or("another cluster".to_owned(), |member| member.peer_urls.join(",")),
-        settings.hosts[settings.own].peer_url,
+        settings.hosts[settings.local_index].peer_url,
     );
     Ok(Some(id))
 }
@@ -91,8 +90,8 @@ fn none_if_damaged<T>(result: Result<T, WalError>) -> Result<Option<T>> {
     }
 }
 
-fn read_db_members(data_dir: &DataDir) -> Result<Vec<Member>> {
-    let reader = bolt::Reader::open(&OsDisk, &data_dir.db())?;
+fn read_db_members(data_dir: &SupervisedDataDir) -> Result<Vec<Member>> {
+    let reader = bolt::BoltReader::open(&OsDisk, &data_dir.db_path())?;
     let mut cursor = reader.cursor(Bucket::Members.name())?;
     let mut members = Vec::new();
     let mut row = cursor.first()?;
@@ -104,17 +103,18 @@ fn read_db_members(data_dir: &DataDir) -> Result<Vec<Member>> {
 }
 
 /// Returns all member records in the newest snapshot and in the WAL entries after it.
-fn read_wal_members(data_dir: &DataDir) -> Result<Vec<Member>> {
+fn read_wal_members(data_dir: &SupervisedDataDir) -> Result<Vec<Member>> {
     let mut members = Vec::new();
-    if let Some(name) = snap::list(&OsDisk, &data_dir.snap()).ok().and_then(|mut names| names.pop())
-        && let Ok(snapshot) = snap::load(&OsDisk, &data_dir.snap(), name)
+    if let Some(name) =
+        snap::list(&OsDisk, &data_dir.snap_dir()).ok().and_then(|mut names| names.pop())
+        && let Ok(snapshot) = snap::load(&OsDisk, &data_dir.snap_dir(), name)
         && let Ok(store) = V2Snapshot::parse(&snapshot.data)
     {
         members.extend(store.membership.members().cloned());
     }
 
     for entry in none_if_damaged(read_entries(data_dir))?.unwrap_or_default() {
-        if let Ok(Some(change)) = ConfChangeV2::of_entry(&entry) {
+        if let Ok(Some(change)) = ConfChangeV2::from_entry(&entry) {
             // Removals and promotions have no URLs.
             let member = Member::from_json(&change.context).ok();
             members.extend(member.filter(|member| !member.peer_urls.is_empty()));
@@ -125,14 +125,14 @@ fn read_wal_members(data_dir: &DataDir) -> Result<Vec<Member>> {
 
 /// Returns the entries after the newest snapshot. For a damaged log, returns the membership changes
 /// in which the member's repair would look for peers.
-fn read_entries(data_dir: &DataDir) -> Result<Vec<Entry>, WalError> {
-    let wal = data_dir.wal();
+fn read_entries(data_dir: &SupervisedDataDir) -> Result<Vec<Entry>, WalError> {
+    let wal = data_dir.wal_dir();
     let replay = mainstay_wal::valid_snapshots(&OsDisk, &wal).and_then(|mut snapshots| {
         mainstay_wal::read(&OsDisk, &wal, &snapshots.pop().unwrap_or_default())
     });
     match replay {
         Err(error) if error.is_corrupt() => {
-            let salvage = Salvage::open_without_end(&(Arc::new(OsDisk) as _), &wal)?;
+            let salvage = SalvagedLog::open_without_end(&(Arc::new(OsDisk) as _), &wal)?;
             Ok(salvage.conf_changes().to_vec())
         }
         replay => Ok(replay?.entries),

@@ -11,22 +11,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mainstay_client::Options;
+use mainstay_client::ClientOptions;
 use mainstay_config::ArchiveConfig;
-use mainstay_encryption::Keys;
+use mainstay_encryption::EncryptionKeys;
 use tracing::info;
 
-use super::data_dir::DataDir;
-use super::process::{Process, run, tool};
-use super::settings::Settings;
-use crate::etcd::Etcd;
+use super::data_dir::SupervisedDataDir;
+use super::process::{ChildProcess, run_tool, tool_command};
+use super::settings::SupervisorSettings;
+use crate::etcd::EtcdClientPool;
 
 /// Creates the first member of a new cluster and installs it in `data_dir`.
-// RENAME found=bootstrap_cluster
-pub(super) async fn found(settings: &Settings<'_>, data_dir: &DataDir) -> Result<()> {
-    let staging_dir = data_dir.staging()?;
+pub(super) async fn bootstrap_cluster(
+    settings: &SupervisorSettings<'_>,
+    data_dir: &SupervisedDataDir,
+) -> Result<()> {
+    let staging_dir = data_dir.create_staging_dir()?;
     let prepared_dir = staging_dir.join("data");
-    let local_host = &settings.hosts[settings.own];
+    let local_host = &settings.hosts[settings.local_index];
     let mut identity_flags: Vec<OsString> = vec![
         format!("--name={}", local_host.name).into(),
         format!("--initial-advertise-peer-urls={}", local_host.peer_url).into(),
@@ -38,22 +40,22 @@ pub(super) async fn found(settings: &Settings<'_>, data_dir: &DataDir) -> Result
 
     let is_copy = data_dir.has_member()?;
     let source = if is_copy {
-        Some(data_dir.db())
+        Some(data_dir.db_path())
     } else {
         prepare_initial_snapshot(settings, &staging_dir).await?
     };
     if let Some(snapshot) = source {
-        let mut etcdutl = tool("etcdutl")?;
+        let mut etcdutl = tool_command("etcdutl")?;
         etcdutl.args(["snapshot", "restore"]).arg(&snapshot).args(&identity_flags);
         // Unlike a snapshot file, a member's database does not end with a hash.
         etcdutl.args(is_copy.then_some("--skip-hash-check"));
-        run(&mut etcdutl)
+        run_tool(&mut etcdutl)
             .await
             .with_context(|| format!("cannot restore {}", snapshot.display()))?;
     }
 
     initialize_in_staging(settings, &staging_dir, &identity_flags).await?;
-    data_dir.install(&prepared_dir)?;
+    data_dir.install_member(&prepared_dir)?;
     info!("bootstrapped a cluster");
     Ok(())
 }
@@ -61,7 +63,7 @@ pub(super) async fn found(settings: &Settings<'_>, data_dir: &DataDir) -> Result
 /// Returns the snapshot file to bootstrap from, exporting it from an archive if requested.
 /// Returns `None` for an empty cluster, but fails if the member's archive already contains data.
 async fn prepare_initial_snapshot(
-    settings: &Settings<'_>,
+    settings: &SupervisorSettings<'_>,
     staging_dir: &Path,
 ) -> Result<Option<PathBuf>> {
     let flags = settings.flags;
@@ -71,7 +73,7 @@ async fn prepare_initial_snapshot(
         return Ok(Some(file.clone()));
     }
 
-    let mut etcdctl = tool("etcdctl")?;
+    let mut etcdctl = tool_command("etcdctl")?;
     etcdctl
         .envs(archive.and_then(|archive| Some(("ETCD_ARCHIVE_CONFIG", archive.config.as_ref()?))));
     etcdctl.envs(archive.and_then(|archive| Some(("ETCD_ARCHIVE_KEYS", archive.keys.as_ref()?))));
@@ -82,7 +84,7 @@ async fn prepare_initial_snapshot(
             None => "--latest".to_owned(),
         };
         etcdctl.args(["archive", "export", &restore_point_flag, url]).arg(&file);
-        run(&mut etcdctl).await.with_context(|| format!("cannot restore from {url}"))?;
+        run_tool(&mut etcdctl).await.with_context(|| format!("cannot restore from {url}"))?;
         return Ok(Some(file));
     }
 
@@ -101,7 +103,7 @@ async fn prepare_initial_snapshot(
 
 /// Returns whether an archive has no objects. Damaged and encrypted objects count as data.
 fn is_archive_empty(config: &ArchiveConfig) -> Result<bool> {
-    let keys = Arc::new(Keys::new(config.keys.as_deref()));
+    let keys = Arc::new(EncryptionKeys::new(config.keys.as_deref()));
     let archive = mainstay_archive_store::open(&config.url, config.config.as_deref(), keys, None)?;
     for timeline in archive.timelines()? {
         if !archive.objects(timeline)?.is_empty() {
@@ -113,7 +115,7 @@ fn is_archive_empty(config: &ArchiveConfig) -> Result<bool> {
 
 /// Starts the member on Unix sockets in `staging_dir`, sets the root password, and stops it again.
 async fn initialize_in_staging(
-    settings: &Settings<'_>,
+    settings: &SupervisorSettings<'_>,
     staging_dir: &Path,
     identity_flags: &[OsString],
 ) -> Result<()> {
@@ -130,17 +132,20 @@ async fn initialize_in_staging(
     etcd.arg(format!("--bcrypt-cost={}", settings.member.auth.bcrypt_cost));
     etcd.args(["--log-level=error", "--listen-peer-urls", &peer_url]);
     etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls"]);
-    etcd.arg(settings.hosts[settings.own].client_url.as_str());
+    etcd.arg(settings.hosts[settings.local_index].client_url.as_str());
 
-    let mut member = Process::start(&mut etcd)?;
+    let mut member = ChildProcess::start(&mut etcd)?;
 
-    while mainstay_client::http_get(&client_url, &Options::default(), "/version").await.is_err() {
-        ensure!(member.runs(), "the new member has exited");
+    while mainstay_client::http_get(&client_url, &ClientOptions::default(), "/version")
+        .await
+        .is_err()
+    {
+        ensure!(member.is_running(), "the new member has exited");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
     if let Some(password) = settings.root_password()? {
-        Etcd::new(Options::default()).enable_auth(&client_url, &password).await?;
+        EtcdClientPool::new(ClientOptions::default()).enable_auth(&client_url, &password).await?;
     }
     member.stop().await?;
     Ok(())

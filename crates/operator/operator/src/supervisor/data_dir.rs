@@ -14,28 +14,27 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use mainstay_backend::{Backend, Bucket, OpenOptions, bolt, meta};
+use mainstay_backend::{Backend, BackendOptions, Bucket, bolt, meta};
 use mainstay_env_os::{OsDisk, sync_directory, sync_directory_if_supported};
-use mainstay_operator_plan::supervisor::Volume;
+use mainstay_operator_plan::supervisor::VolumeState;
 use mainstay_types::{ClusterId, DataDir as Layout, MemberId};
-use mainstay_wal::{Metadata, Wal, WalError};
+use mainstay_wal::{Wal, WalError, WalMetadata};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
 
-use super::process::{run, tool};
+use super::process::{run_tool, tool_command};
 
 const MEMBER: &str = Layout::MEMBER;
 const REPLACED_PREFIX: &str = "replaced-";
 
 /// The data directory of the supervised member.
-// RENAME DataDir=SupervisedDataDir
-pub(super) struct DataDir {
+pub(super) struct SupervisedDataDir {
     path: PathBuf,
 }
 
-impl DataDir {
-    pub(super) fn new(path: &Path) -> DataDir {
-        DataDir { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) }
+impl SupervisedDataDir {
+    pub(super) fn new(path: &Path) -> SupervisedDataDir {
+        SupervisedDataDir { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) }
     }
 
     fn with_path_context<T>(&self, result: io::Result<T>) -> Result<T> {
@@ -48,28 +47,25 @@ impl DataDir {
     }
 
     /// Reads the member ID and cluster ID from the WAL.
-    pub(super) fn owner(&self) -> Result<Metadata, WalError> {
-        mainstay_wal::owner(&OsDisk, &self.wal())
+    pub(super) fn owner(&self) -> Result<WalMetadata, WalError> {
+        mainstay_wal::read_owner(&OsDisk, &self.wal_dir())
     }
 
-    // RENAME wal=wal_dir
-    pub(super) fn wal(&self) -> PathBuf {
+    pub(super) fn wal_dir(&self) -> PathBuf {
         Layout::new(&self.path).wal
     }
 
-    // RENAME snap=snap_dir
-    pub(super) fn snap(&self) -> PathBuf {
+    pub(super) fn snap_dir(&self) -> PathBuf {
         Layout::new(&self.path).snap
     }
 
-    // RENAME db=db_path
-    pub(super) fn db(&self) -> PathBuf {
+    pub(super) fn db_path(&self) -> PathBuf {
         Layout::new(&self.path).db
     }
 
     /// Returns the index of the last entry that the database has applied.
     pub(super) fn applied_index(&self) -> Result<u64> {
-        let reader = bolt::Reader::open(&OsDisk, &self.db())?;
+        let reader = bolt::BoltReader::open(&OsDisk, &self.db_path())?;
         let Some(value) = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX)? else {
             return Ok(0);
         };
@@ -78,8 +74,7 @@ impl DataDir {
 
     /// Creates the directory if necessary, and classifies it as new or as holding unusable data.
     /// Call this only if it has no WAL.
-    // RENAME volume=classify_volume
-    pub(super) fn volume(&self) -> Result<Volume> {
+    pub(super) fn classify_volume(&self) -> Result<VolumeState> {
         self.with_path_context(
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path),
         )?;
@@ -91,10 +86,10 @@ impl DataDir {
         for entry in self.with_path_context(fs::read_dir(&self.path))? {
             let name = self.with_path_context(entry)?.file_name();
             if name == MEMBER || name.to_string_lossy().starts_with(REPLACED_PREFIX) {
-                return Ok(Volume::Unusable);
+                return Ok(VolumeState::Unusable);
             }
         }
-        Ok(Volume::New)
+        Ok(VolumeState::New)
     }
 
     fn new_replaced_path(&self) -> PathBuf {
@@ -124,8 +119,7 @@ impl DataDir {
     }
 
     /// Creates an empty directory in which to prepare a member, deleting any earlier one.
-    // RENAME staging=create_staging_dir
-    pub(super) fn staging(&self) -> Result<PathBuf> {
+    pub(super) fn create_staging_dir(&self) -> Result<PathBuf> {
         let staging_dir = self.path.join("staging");
         match fs::remove_dir_all(&staging_dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -136,8 +130,7 @@ impl DataDir {
     }
 
     /// Moves the member in `prepared_dir` into this directory. An existing member is set aside.
-    // RENAME install=install_member
-    pub(super) fn install(&self, prepared_dir: &Path) -> Result<()> {
+    pub(super) fn install_member(&self, prepared_dir: &Path) -> Result<()> {
         if self.has_member()? {
             let replaced_dir = self.new_replaced_path();
             self.with_path_context(fs::rename(prepared_dir, &replaced_dir))?;
@@ -157,37 +150,38 @@ impl DataDir {
     /// looked up the ID by peer URL, a lagging peer could return the former member, whose log is
     /// lost.
     pub(super) fn create_member(&self, cluster: ClusterId, member: MemberId) -> Result<()> {
-        let staging_dir = self.staging()?;
+        let staging_dir = self.create_staging_dir()?;
         let Layout { snap, db, wal, .. } = Layout::new(&staging_dir);
         self.with_path_context(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
 
-        Backend::open(Arc::new(OsDisk), &db, OpenOptions::default(), &mut |_, _, _| {})?;
+        Backend::open(Arc::new(OsDisk), &db, BackendOptions::default(), &mut |_, _, _| {})?;
         self.with_path_context(sync_directory(&snap))?;
-        Wal::create(Arc::new(OsDisk), &wal, Metadata { member, cluster })?;
-        self.install(&staging_dir)
+        Wal::create(Arc::new(OsDisk), &wal, WalMetadata { member, cluster })?;
+        self.install_member(&staging_dir)
     }
 
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
 
-    // RENAME recovery_request=recovery_request_path
-    pub(super) fn recovery_request(&self) -> PathBuf {
+    pub(super) fn recovery_request_path(&self) -> PathBuf {
         self.path.join("recover")
     }
 
     /// Removes the recovery request file, and returns whether it existed.
     pub(super) fn take_recovery_request(&self) -> bool {
-        fs::remove_file(self.recovery_request()).is_ok()
+        fs::remove_file(self.recovery_request_path()).is_ok()
     }
 
     /// Makes the stopped member the only one of its cluster. Its old files are kept.
     pub(super) async fn recover(&self) -> Result<()> {
         let replaced_dir = self.new_replaced_path();
-        run(tool("etcdutl")?
-            .args(["recover", "--apply", "--to"])
-            .arg(&replaced_dir)
-            .arg(&self.path))
+        run_tool(
+            tool_command("etcdutl")?
+                .args(["recover", "--apply", "--to"])
+                .arg(&replaced_dir)
+                .arg(&self.path),
+        )
         .await?;
         self.exchange_member(&replaced_dir)
     }

@@ -11,72 +11,71 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::{FutureExt as _, join_all, select_ok};
-use mainstay_client::{ConnectError, Login, Options, http_get};
+use mainstay_client::{ClientCredentials, ClientOptions, ConnectError, http_get};
 use mainstay_config::{TlsFiles, Url};
 use mainstay_grpc::errors::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
-use mainstay_operator_plan::supervisor::{Member, Peer, View, Volume};
+use mainstay_operator_plan::supervisor::{
+    PeerHostState, SupervisedMember, SupervisorView, VolumeState,
+};
 use mainstay_proto::etcdserverpb as pb;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::data_dir::DataDir;
-use super::settings::{Host, Settings};
-use crate::etcd::{Etcd, EtcdError};
+use super::data_dir::SupervisedDataDir;
+use super::settings::{ClusterHost, SupervisorSettings};
+use crate::etcd::{EtcdClientPool, EtcdError};
 
 const HTTP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection to a member that has served a linearizable read, which proves it has a quorum.
-// RENAME Quorum=QuorumConnection
-pub(super) struct Quorum {
-    pub(super) etcd: Etcd,
+pub(super) struct QuorumConnection {
+    pub(super) etcd: EtcdClientPool,
     pub(super) endpoint: String,
-    // RENAME cluster=cluster_id
-    pub(super) cluster: u64,
+    pub(super) cluster_id: u64,
 }
 
 /// Probes the members and supervisors on all hosts.
-// RENAME Hosts=HostProber
-pub(super) struct Hosts<'a> {
-    settings: &'a Settings<'a>,
-    options: Options,
+pub(super) struct HostProber<'a> {
+    settings: &'a SupervisorSettings<'a>,
+    options: ClientOptions,
     /// One client per host, so that an error on one does not drop the connections to the others.
-    clients: Vec<Etcd>,
+    clients: Vec<EtcdClientPool>,
     /// Why a member rejected the last query, for example because of a wrong password.
-    // RENAME refusal=credential_error
-    refusal: Option<String>,
+    credential_error: Option<String>,
 }
 
-impl<'a> Hosts<'a> {
-    pub(super) fn new(settings: &'a Settings<'a>) -> Hosts<'a> {
+impl<'a> HostProber<'a> {
+    pub(super) fn new(settings: &'a SupervisorSettings<'a>) -> HostProber<'a> {
         let mut options = tls_options(&settings.member.client_tls);
         options.ca_file = settings.flags.cacert.clone().or(options.ca_file);
-        Hosts { settings, options, clients: Vec::new(), refusal: None }
+        HostProber { settings, options, clients: Vec::new(), credential_error: None }
     }
 
-    // RENAME refusal=credential_error
-    pub(super) fn refusal(&self) -> Option<&str> {
-        self.refusal.as_deref()
+    pub(super) fn credential_error(&self) -> Option<&str> {
+        self.credential_error.as_deref()
     }
 
     /// Queries the hosts. The caller must fill in the desired cluster size.
-    // RENAME look=observe_hosts
-    pub(super) async fn look(&mut self, volume: Volume) -> (View, Option<Quorum>) {
-        let Settings { hosts, own: local_index, .. } = self.settings;
-        let peers = vec![Peer::Unknown; hosts.len()];
-        let mut view = View {
-            own: *local_index,
+    pub(super) async fn observe_hosts(
+        &mut self,
+        volume: VolumeState,
+    ) -> (SupervisorView, Option<QuorumConnection>) {
+        let SupervisorSettings { hosts, local_index, .. } = self.settings;
+        let peers = vec![PeerHostState::Unknown; hosts.len()];
+        let mut view = SupervisorView {
+            local_host: *local_index,
             volume,
-            size: None,
+            desired_size: None,
             peers,
             has_quorum: false,
             members: Vec::new(),
-            leads: false,
+            is_leader: false,
         };
 
         let Some((host, response)) = self.fetch_linearizable_members(volume).await else {
             view.peers = join_all(hosts.iter().map(|host| self.probe_without_quorum(host))).await;
-            if matches!(volume, Volume::Member(_)) {
+            if matches!(volume, VolumeState::Member(_)) {
                 view.members = self
                     .fetch_members_from_peer_port(&hosts[*local_index])
                     .await
@@ -87,7 +86,7 @@ impl<'a> Hosts<'a> {
 
         let header = response.header.unwrap_or_default();
         view.has_quorum = true;
-        view.leads = host == *local_index && self.is_leader(host, header.member_id).await;
+        view.is_leader = host == *local_index && self.is_leader(host, header.member_id).await;
         view.members = response
             .members
             .iter()
@@ -98,15 +97,15 @@ impl<'a> Hosts<'a> {
         let probes = view
             .members
             .iter()
-            .filter(|member| view.leads || member.host == Some(*local_index))
+            .filter(|member| view.is_leader || member.host == Some(*local_index))
             .map(|member| self.host_if_serving(member));
         for host in join_all(probes).await.into_iter().flatten() {
-            view.peers[host] = Peer::Serves;
+            view.peers[host] = PeerHostState::Serving;
         }
 
         let etcd = self.clients[host].clone();
         let endpoint = hosts[host].client_url.to_string();
-        (view, Some(Quorum { etcd, endpoint, cluster: header.cluster_id }))
+        (view, Some(QuorumConnection { etcd, endpoint, cluster_id: header.cluster_id }))
     }
 
     /// Returns whether the member on `host` reports `id` as the leader.
@@ -116,23 +115,26 @@ impl<'a> Hosts<'a> {
     }
 
     /// Builds the planner's member record, identifying the member's host by its peer URL.
-    fn resolve_member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> Member {
-        let has_url = |host: &Host| peer_urls.iter().any(|url| url == host.peer_url.as_str());
-        Member { id, host: self.settings.hosts.iter().position(has_url), is_learner }
+    fn resolve_member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> SupervisedMember {
+        let has_url =
+            |host: &ClusterHost| peer_urls.iter().any(|url| url == host.peer_url.as_str());
+        SupervisedMember { id, host: self.settings.hosts.iter().position(has_url), is_learner }
     }
 
     /// Returns a linearizable member list and the index of the host that served it. The local
     /// member is tried first.
     async fn fetch_linearizable_members(
         &mut self,
-        volume: Volume,
+        volume: VolumeState,
     ) -> Option<(usize, pb::MemberListResponse)> {
-        let Settings { hosts, own: local_index, .. } = self.settings;
+        let SupervisorSettings { hosts, local_index, .. } = self.settings;
         let password = self.settings.root_password().ok().flatten();
-        let login = password.map(|password| Login::Password { user: "root".to_owned(), password });
+        let login = password
+            .map(|password| ClientCredentials::Password { user: "root".to_owned(), password });
         if self.clients.is_empty() || login != self.options.login {
             self.options.login = login;
-            self.clients = hosts.iter().map(|_| Etcd::new(self.options.clone())).collect();
+            self.clients =
+                hosts.iter().map(|_| EtcdClientPool::new(self.options.clone())).collect();
         }
 
         let credential_error = std::cell::Cell::new(None);
@@ -156,7 +158,7 @@ impl<'a> Hosts<'a> {
             if is_expected_member { Ok((host, response)) } else { Err(()) }
         };
 
-        let mut result = if matches!(volume, Volume::Member(_)) {
+        let mut result = if matches!(volume, VolumeState::Member(_)) {
             query_host(*local_index).await.ok()
         } else {
             None
@@ -166,12 +168,15 @@ impl<'a> Hosts<'a> {
             let queries = other_hosts.map(|host| query_host(host).boxed_local());
             result = select_ok(queries).await.ok().map(|(first_success, _)| first_success);
         }
-        self.refusal = credential_error.take().filter(|_| result.is_none());
+        self.credential_error = credential_error.take().filter(|_| result.is_none());
         result
     }
 
     /// Returns the member list as known to the member on `host`. This works without a quorum.
-    async fn fetch_members_from_peer_port(&self, host: &Host) -> Option<Vec<Member>> {
+    async fn fetch_members_from_peer_port(
+        &self,
+        host: &ClusterHost,
+    ) -> Option<Vec<SupervisedMember>> {
         #[derive(serde::Deserialize)]
         struct ListedMember {
             id: u64,
@@ -195,38 +200,41 @@ impl<'a> Hosts<'a> {
 
     /// Returns the prefix of the response from the supervisor on `host`. It includes the first
     /// host, because hosts that list each other in different orders would otherwise both bootstrap.
-    fn response_prefix(&self, host: &Host) -> String {
+    fn response_prefix(&self, host: &ClusterHost) -> String {
         format!("{} {}", self.settings.hosts[0].peer_url, host.peer_url)
     }
 
-    async fn probe_without_quorum(&self, host: &Host) -> Peer {
+    async fn probe_without_quorum(&self, host: &ClusterHost) -> PeerHostState {
         if self.fetch_members_from_peer_port(host).await.is_some() {
-            return self.fetch_commit_index(host).await.map_or(Peer::Unknown, Peer::Survivor);
+            return self
+                .fetch_commit_index(host)
+                .await
+                .map_or(PeerHostState::Unknown, PeerHostState::Survivor);
         }
 
         let http_url = host.peer_url.as_str().replacen("https:", "http:", 1);
-        let body = get_with_timeout(&http_url, &Options::default(), "/supervisor")
+        let body = get_with_timeout(&http_url, &ClientOptions::default(), "/supervisor")
             .await
             .unwrap_or_default();
         match body.strip_prefix(&self.response_prefix(host)) {
-            Some(" new") => Peer::New,
-            Some(" unusable") => Peer::Unusable,
+            Some(" new") => PeerHostState::New,
+            Some(" unusable") => PeerHostState::Unusable,
             state => state
                 .and_then(|state| state.strip_prefix(" foreign ")?.parse().ok())
-                .map_or(Peer::Unknown, Peer::Foreign),
+                .map_or(PeerHostState::Unknown, PeerHostState::Foreign),
         }
     }
 
     /// Reads a member's commit index from its metrics, the only source that works without a quorum.
     /// If no metrics listener is bound to all addresses, returns 0 so that all members rank
     /// equally.
-    async fn fetch_commit_index(&self, host: &Host) -> Option<u64> {
+    async fn fetch_commit_index(&self, host: &ClusterHost) -> Option<u64> {
         let is_wildcard = |url: &&Url| matches!(url.host(), "0.0.0.0" | "::");
         let Some(url) = self.settings.member.listen_metrics_urls.iter().find(is_wildcard) else {
             return Some(0);
         };
 
-        let options = if url.is_tls() { &self.options } else { &Options::default() };
+        let options = if url.is_tls() { &self.options } else { &ClientOptions::default() };
         let metrics =
             get_with_timeout(url.with_host(host.peer_url.host()).as_str(), options, "/metrics")
                 .await?;
@@ -237,36 +245,36 @@ impl<'a> Hosts<'a> {
     }
 
     /// Returns the member's host index if it is healthy. Uses HTTP, because learners reject logins.
-    async fn host_if_serving(&self, member: &Member) -> Option<usize> {
+    async fn host_if_serving(&self, member: &SupervisedMember) -> Option<usize> {
         let path = format!("/health?exclude=NOSPACE&serializable={}", member.is_learner);
         let url = self.settings.hosts[member.host?].client_url.as_str();
         get_with_timeout(url, &self.options, &path).await.and(member.host)
     }
 
     /// Binds the peer port, and returns a future that reports `volume` to other supervisors.
-    // RENAME answer_with=serve_volume_state
-    pub(super) fn answer_with(
+    pub(super) fn serve_volume_state(
         &self,
-        volume: Volume,
-        data_dir: &DataDir,
+        volume: VolumeState,
+        data_dir: &SupervisedDataDir,
     ) -> Result<impl Future<Output = Infallible> + use<>> {
         let url = self.settings.member.listen_peer_urls.first().context("no --listen-peer-urls")?;
-        let address = mainstay_types::url::Origin::parse(url.as_str()).context("no peer port")?;
+        let address =
+            mainstay_types::url::UrlOrigin::parse(url.as_str()).context("no peer port")?;
         let listener = mainstay_connections::bind_tcp(address.host(), false)
             .and_then(|listener| listener.set_nonblocking(true).map(|()| listener))
             .and_then(tokio::net::TcpListener::from_std)
             .with_context(|| format!("cannot listen on {url}"))?;
 
         let state = match volume {
-            Volume::New => "new".to_owned(),
+            VolumeState::New => "new".to_owned(),
             // Other hosts do not count this data as lost, and so offer no recovery without it.
-            Volume::Diverged(_) => "diverged".to_owned(),
+            VolumeState::Diverged(_) => "diverged".to_owned(),
             // A copy is restored from its database alone, so its log does not count.
-            Volume::Foreign(_) => {
+            VolumeState::Foreign(_) => {
                 let index = data_dir.applied_index().unwrap_or_else(|error| {
                     warn!(
                         "cannot read {}, so other copies are preferred: {error:#}",
-                        data_dir.db().display()
+                        data_dir.db_path().display()
                     );
                     0
                 });
@@ -274,8 +282,10 @@ impl<'a> Hosts<'a> {
             }
             _ => "unusable".to_owned(),
         };
-        let body =
-            format!("{} {state}", self.response_prefix(&self.settings.hosts[self.settings.own]));
+        let body = format!(
+            "{} {state}",
+            self.response_prefix(&self.settings.hosts[self.settings.local_index])
+        );
         let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
 
         Ok(async move {
@@ -299,7 +309,7 @@ impl<'a> Hosts<'a> {
     }
 }
 
-async fn get_with_timeout(endpoint: &str, options: &Options, path: &str) -> Option<String> {
+async fn get_with_timeout(endpoint: &str, options: &ClientOptions, path: &str) -> Option<String> {
     timeout(HTTP_TIMEOUT, http_get(endpoint, options, path)).await.ok()?.ok()
 }
 
@@ -311,22 +321,23 @@ fn describe_credential_error(error: &EtcdError) -> Option<String> {
     let is_tls_failure = causes
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == io::ErrorKind::InvalidData);
-    let is_denied =
-        [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY].iter().any(|api_error| error.is(api_error));
+    let is_denied = [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY]
+        .iter()
+        .any(|api_error| error.is_api_error(api_error));
     let is_bad_file =
         matches!(error, EtcdError::Connect(cause) if matches!(**cause, ConnectError::File { .. }));
     (is_tls_failure || is_denied || is_bad_file).then(|| error.to_string())
 }
 
 /// Returns the options of a client that has the member's own certificate.
-fn tls_options(files: &TlsFiles) -> Options {
+fn tls_options(files: &TlsFiles) -> ClientOptions {
     let clone_pair =
         |cert: &Option<_>, key: &Option<_>| Option::zip(Clone::clone(cert), Clone::clone(key));
-    Options {
+    ClientOptions {
         ca_file: files.trusted_ca.clone(),
         identity: clone_pair(&files.client_cert, &files.client_key)
             .or(clone_pair(&files.cert, &files.key)),
         skip_verify: files.auto,
-        ..Options::default()
+        ..ClientOptions::default()
     }
 }

@@ -8,20 +8,18 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A child process that is killed on drop.
-// RENAME Process=ChildProcess
-pub(super) struct Process(Child);
+pub(super) struct ChildProcess(Child);
 
-impl Process {
-    pub(super) fn start(command: &mut Command) -> Result<Process> {
+impl ChildProcess {
+    pub(super) fn start(command: &mut Command) -> Result<ChildProcess> {
         let child = command
             .stdin(Stdio::null())
             .spawn()
             .with_context(|| format!("cannot start {}", command.get_program().display()))?;
-        Ok(Process(child))
+        Ok(ChildProcess(child))
     }
 
-    // RENAME runs=is_running
-    pub(super) fn runs(&mut self) -> bool {
+    pub(super) fn is_running(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))
     }
 
@@ -38,14 +36,14 @@ impl Process {
     /// Sends SIGTERM and waits for the process to exit.
     pub(super) async fn stop(mut self) -> Result<ExitStatus> {
         // Once a child has been reaped, its PID may belong to another process.
-        if self.runs() {
+        if self.is_running() {
             kill_process(Pid::from_child(&self.0), Signal::TERM)?;
         }
         self.wait().await
     }
 }
 
-impl Drop for Process {
+impl Drop for ChildProcess {
     fn drop(&mut self) {
         // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
@@ -64,16 +62,14 @@ pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
 }
 
 /// Returns a command for `etcdctl` or `etcdutl`, which are installed next to this binary.
-// RENAME tool=tool_command
-pub(super) fn tool(name: &str) -> Result<Command> {
+pub(super) fn tool_command(name: &str) -> Result<Command> {
     Ok(Command::new(std::env::current_exe()?.with_file_name(name)))
 }
 
 /// Runs a tool. If it fails, the error contains the last line of its output.
-// RENAME run=run_tool
-pub(super) async fn run(command: &mut Command) -> Result<()> {
+pub(super) async fn run_tool(command: &mut Command) -> Result<()> {
     let (reader, writer) = std::io::pipe()?;
-    let spawn_result = Process::start(command.stdout(writer.try_clone()?).stderr(writer));
+    let spawn_result = ChildProcess::start(command.stdout(writer.try_clone()?).stderr(writer));
     // Drop the write ends that `command` holds, or the reader would never see EOF.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut process = spawn_result?;

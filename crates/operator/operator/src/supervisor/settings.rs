@@ -4,12 +4,11 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_config::{Config, Input, Loaded, Url};
+use mainstay_config::{Config, ConfigOutcome, ConfigSources, Url};
 
 /// Flags of `supervise`.
 #[derive(Clone, Debug, clap::Args)]
-// RENAME Flags=SuperviseArgs
-pub(crate) struct Flags {
+pub(crate) struct SuperviseArgs {
     /// StatefulSet of this pod. Its replica count sets how many hosts are members (default: all).
     #[arg(long, value_name = "NAME")]
     pub(super) stateful_set: Option<String>,
@@ -34,8 +33,7 @@ pub(crate) struct Flags {
 }
 
 /// An entry of `--initial-cluster`.
-// RENAME Host=ClusterHost
-pub(super) struct Host {
+pub(super) struct ClusterHost {
     pub(super) name: String,
     pub(super) peer_url: Url,
     /// The local member's first client URL, with its host name taken from `peer_url`.
@@ -43,35 +41,33 @@ pub(super) struct Host {
 }
 
 /// The supervisor's validated configuration.
-// RENAME Settings=SupervisorSettings
-pub(super) struct Settings<'a> {
-    pub(super) flags: &'a Flags,
+pub(super) struct SupervisorSettings<'a> {
+    pub(super) flags: &'a SuperviseArgs,
     pub(super) member: Box<Config>,
     /// All hosts, in the order of `--initial-cluster`.
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<ClusterHost>,
     /// The index of this host in `hosts`.
-    // RENAME own=local_index
-    pub(super) own: usize,
+    pub(super) local_index: usize,
 }
 
-impl Settings<'_> {
+impl SupervisorSettings<'_> {
     /// Parses the member's configuration exactly as the member will. An invalid setting aborts
     /// startup here, before the member's failure could be mistaken for a problem with its data.
-    pub(super) fn new(flags: &Flags) -> Result<Settings<'_>> {
+    pub(super) fn new(flags: &SuperviseArgs) -> Result<SupervisorSettings<'_>> {
         let env: Vec<_> = std::env::vars_os()
             .map(|(name, value)| {
-                (mainstay_config::to_text(&name), mainstay_config::to_text(&value))
+                (mainstay_config::escape_os_str(&name), mainstay_config::escape_os_str(&value))
             })
             .collect();
         let args = &flags.command[1..];
         let read_file = &|path: &str| fs::read_to_string(path);
-        let input = Input { args, env: &env, read_file, default_host: &|| None };
+        let input = ConfigSources { args, env: &env, read_file, default_host: &|| None };
         let member = match mainstay_config::load(&input) {
-            Loaded::Run { config, .. } => config,
-            Loaded::Refused { invalid, .. } => {
+            ConfigOutcome::Run { config, .. } => config,
+            ConfigOutcome::Refused { error: invalid, .. } => {
                 bail!("the member's settings are invalid: {invalid}")
             }
-            Loaded::Print { stderr, .. } => {
+            ConfigOutcome::Print { stderr, .. } => {
                 bail!(
                     "these flags do not start a member: {}",
                     stderr.lines().next().unwrap_or_default()
@@ -95,14 +91,15 @@ impl Settings<'_> {
             let peer_url =
                 Url::parse(url).with_context(|| format!("--initial-cluster: {entry}"))?;
             let client_url = client_url.with_host(peer_url.host());
-            Ok(Host { name: name.to_owned(), peer_url, client_url })
+            Ok(ClusterHost { name: name.to_owned(), peer_url, client_url })
         };
         let entries = member.initial_cluster.split(',').filter(|entry| !entry.is_empty());
-        let hosts = entries.map(parse_host).collect::<Result<Vec<Host>>>()?;
+        let hosts = entries.map(parse_host).collect::<Result<Vec<ClusterHost>>>()?;
 
-        let is_unique = |host: &Host| {
-            let is_duplicate =
-                |other: &&Host| other.name == host.name || other.client_url == host.client_url;
+        let is_unique = |host: &ClusterHost| {
+            let is_duplicate = |other: &&ClusterHost| {
+                other.name == host.name || other.client_url == host.client_url
+            };
             hosts.iter().filter(is_duplicate).count() == 1
         };
         ensure!(
@@ -122,7 +119,7 @@ impl Settings<'_> {
              --initial-advertise-peer-urls",
             member.name
         );
-        Ok(Settings { flags, member, hosts, own: local_index })
+        Ok(SupervisorSettings { flags, member, hosts, local_index })
     }
 
     /// Reads the password, which may change while the supervisor runs.

@@ -40,8 +40,7 @@ impl StatefulSet {
     }
 
     /// Returns the `kubectl exec` prefix for running a command in `pod`.
-    // RENAME exec=kubectl_exec_prefix
-    pub(super) fn exec(&self, pod: &str) -> String {
+    pub(super) fn kubectl_exec_prefix(&self, pod: &str) -> String {
         format!("kubectl -n {} exec {pod} -- ", self.client.default_namespace())
     }
 }

@@ -2,13 +2,12 @@
 
 use mainstay_member_runtime::Bootstrap;
 
-use super::{bootstrap, bootstrap_error};
+use super::{expect_bootstrap_error, run_bootstrap};
 use crate::Error;
-use crate::fakes::{FakePeer, FakeResolver, ok};
+use crate::fakes::{FakePeer, FakeResolver, ok_response};
 
 /// Returns a `/members` body that lists `peer` (ID 1) and the joining member (ID 2).
-// RENAME members=members_json
-fn members(peer: &FakePeer) -> String {
+fn members_json(peer: &FakePeer) -> String {
     format!(
         "[{{\"id\":2,\"peerURLs\":[\"http://localhost:2380\"]}},\
          {{\"id\":1,\"peerURLs\":[\"{}\"],\"name\":\"m1\",\"clientURLs\":[\"http://c:1\"]}}]\n",
@@ -16,12 +15,11 @@ fn members(peer: &FakePeer) -> String {
     )
 }
 
-// RENAME join=join_via_peer
-fn join(peer: &FakePeer, extra_flags: &[&str]) -> Result<Bootstrap, Error> {
+fn join_via_peer(peer: &FakePeer, extra_flags: &[&str]) -> Result<Bootstrap, Error> {
     let cluster_flag = format!("--initial-cluster=m1={},me=http://localhost:2380", peer.url());
     let flags =
         [&["--name=me", "--initial-cluster-state=existing", &cluster_flag], extra_flags].concat();
-    bootstrap(&flags, FakeResolver::default())
+    run_bootstrap(&flags, FakeResolver::default())
 }
 
 fn error_message(result: Result<Bootstrap, Error>) -> String {
@@ -32,19 +30,19 @@ fn error_message(result: Result<Bootstrap, Error>) -> String {
 fn start_member(build_members_json: impl FnOnce(&FakePeer) -> String, version: &str) -> FakePeer {
     let peer = FakePeer::start();
     let body = build_members_json(&peer);
-    peer.set_members("cdf818194e3a8c32", &body);
-    peer.on(
+    peer.queue_member_list("cdf818194e3a8c32", &body);
+    peer.queue_response(
         "GET /version",
-        ok(&format!("{{\"etcdserver\":\"3.5.16\",\"etcdcluster\":\"{version}\"}}")),
+        ok_response(&format!("{{\"etcdserver\":\"3.5.16\",\"etcdcluster\":\"{version}\"}}")),
     );
-    peer.on("GET /downgrade/enabled", ok("false"));
+    peer.queue_response("GET /downgrade/enabled", ok_response("false"));
     peer
 }
 
 #[test]
 fn join_adopts_member_id_assigned_by_cluster() {
-    let peer = start_member(members, "3.5.0");
-    let Ok(Bootstrap::Join { cluster, me: local_id, members }) = join(&peer, &[]) else {
+    let peer = start_member(members_json, "3.5.0");
+    let Ok(Bootstrap::Join { cluster, local_id, members }) = join_via_peer(&peer, &[]) else {
         panic!("expected to join")
     };
 
@@ -70,25 +68,25 @@ fn join_skips_peer_with_stale_member_list() {
         let [stale_peer, current_peer] = start_two_members();
         let old_members =
             [format_member(1, &stale_peer.url()), format_member(3, &current_peer.url())].join(",");
-        stale_peer.set_members("1", &format!("[{old_members}]"));
-        current_peer.set_members(
+        stale_peer.queue_member_list("1", &format!("[{old_members}]"));
+        current_peer.queue_member_list(
             cluster_id,
             &format!("[{old_members},{}]", format_member(2, "http://localhost:2380")),
         );
         for peer in [&stale_peer, &current_peer] {
-            peer.on("GET /version", ok("{\"etcdcluster\":\"3.5.0\"}"));
+            peer.queue_response("GET /version", ok_response("{\"etcdcluster\":\"3.5.0\"}"));
         }
 
         let list =
             format!("m1={},m3={},me=http://localhost:2380", stale_peer.url(), current_peer.url());
         let cluster_flag = format!("--initial-cluster={list}");
-        let result = bootstrap(
+        let result = run_bootstrap(
             &["--name=me", "--initial-cluster-state=existing", &cluster_flag],
             FakeResolver::default(),
         );
 
         if is_joinable {
-            let Ok(Bootstrap::Join { me: local_id, members, .. }) = result else {
+            let Ok(Bootstrap::Join { local_id, members, .. }) = result else {
                 panic!("expected to join")
             };
             assert_eq!((local_id.0, members.len()), (2, 3));
@@ -108,19 +106,19 @@ fn join_fails_without_valid_members_response() {
     let flags = ["--name=me", "--initial-cluster-state=existing", dead_peer_flag];
     let expected_error = "cannot fetch cluster info from peer urls: could not retrieve cluster \
                        information from the given URLs";
-    assert_eq!(bootstrap_error(&flags, FakeResolver::default()), expected_error);
+    assert_eq!(expect_bootstrap_error(&flags, FakeResolver::default()), expected_error);
 
     for (cluster_id, body) in
         [("1", "garbage"), ("", "[]"), ("nothex", "[]"), ("1", "{}"), ("1", "[1]"), ("1", "")]
     {
         let peer = FakePeer::start();
-        peer.set_members(cluster_id, body);
-        assert_eq!(error_message(join(&peer, &[])), expected_error, "{cluster_id} {body}");
+        peer.queue_member_list(cluster_id, body);
+        assert_eq!(error_message(join_via_peer(&peer, &[])), expected_error, "{cluster_id} {body}");
     }
 
     let peer = start_member(|_| "[]".to_owned(), "3.5.0");
     assert_eq!(
-        error_message(join(&peer, &[])),
+        error_message(join_via_peer(&peer, &[])),
         "cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the \
          given URLs"
     );
@@ -136,7 +134,7 @@ fn join_rejects_unequal_member_count() {
     };
     let peer = start_member(list_only_peer, "3.5.0");
     assert_eq!(
-        error_message(join(&peer, &[])),
+        error_message(join_via_peer(&peer, &[])),
         format!(
             "error validating peerURLs {{ClusterID:cdf818194e3a8c32 Members:[&{{ID:1 \
              RaftAttributes:{{PeerURLs:[{}] IsLearner:false}} Attributes:{{Name:m1 \
@@ -149,10 +147,11 @@ fn join_rejects_unequal_member_count() {
 #[test]
 fn join_rejects_mismatched_peer_urls() {
     let list_other_urls = |peer: &FakePeer| {
-        members(peer).replace("http://localhost:2380", "http://10.0.0.9:1\",\"http://10.0.0.9:2")
+        members_json(peer)
+            .replace("http://localhost:2380", "http://10.0.0.9:1\",\"http://10.0.0.9:2")
     };
     let peer = start_member(list_other_urls, "3.5.0");
-    let error = error_message(join(&peer, &[]));
+    let error = error_message(join_via_peer(&peer, &[]));
     let expected_fragment = "PeerURLs: no match found for existing member (2, [http://10.0.0.9:1 \
                 http://10.0.0.9:2]), last resolver error (len([\"http://10.0.0.9:1\" \
                 \"http://10.0.0.9:2\"]) != len([\"http://";
@@ -163,16 +162,16 @@ fn join_rejects_mismatched_peer_urls() {
 #[test]
 fn join_rejects_cluster_with_invalid_peer_url() {
     let list_invalid_url =
-        |peer: &FakePeer| members(peer).replace("http://localhost:2380", "nonsense");
-    let error = error_message(join(&start_member(list_invalid_url, "3.5.0"), &[]));
+        |peer: &FakePeer| members_json(peer).replace("http://localhost:2380", "nonsense");
+    let error = error_message(join_via_peer(&start_member(list_invalid_url, "3.5.0"), &[]));
     assert!(error.ends_with("failed to parse string to URL: \"nonsense\""), "{error}");
 }
 
 #[test]
 fn join_rejects_cluster_with_duplicate_peer_urls() {
     let list_duplicate_urls =
-        |peer: &FakePeer| members(peer).replace("http://localhost:2380", &peer.url());
-    let error = error_message(join(&start_member(list_duplicate_urls, "3.5.0"), &[]));
+        |peer: &FakePeer| members_json(peer).replace("http://localhost:2380", &peer.url());
+    let error = error_message(join_via_peer(&start_member(list_duplicate_urls, "3.5.0"), &[]));
     assert!(error.ends_with("two members of the cluster have the same peer URLs"), "{error}");
 }
 
@@ -181,7 +180,7 @@ fn join_requires_supported_cluster_version() {
     for (version, is_joinable) in
         [("3.7.0", true), ("3.8.0", false), ("3.4.0", false), ("not_decided", false)]
     {
-        let result = join(&start_member(members, version), &[]);
+        let result = join_via_peer(&start_member(members_json, version), &[]);
         if is_joinable {
             assert!(result.is_ok(), "{version}: {result:?}");
         } else {
@@ -194,34 +193,44 @@ fn join_requires_supported_cluster_version() {
 fn join_during_downgrade_requires_cluster_one_minor_version_ahead() {
     for (version, is_joinable) in [("3.7.0", false), ("3.8.0", true)] {
         let peer = FakePeer::start();
-        peer.set_members("1", &members(&peer));
-        peer.on("GET /version", ok(&format!("{{\"etcdcluster\":\"{version}\"}}")));
-        peer.on("GET /downgrade/enabled", ok("true"));
-        assert_eq!(join(&peer, &[]).is_ok(), is_joinable, "{version}");
+        peer.queue_member_list("1", &members_json(&peer));
+        peer.queue_response(
+            "GET /version",
+            ok_response(&format!("{{\"etcdcluster\":\"{version}\"}}")),
+        );
+        peer.queue_response("GET /downgrade/enabled", ok_response("true"));
+        assert_eq!(join_via_peer(&peer, &[]).is_ok(), is_joinable, "{version}");
     }
 }
 
 #[test]
 fn join_assumes_no_downgrade_if_peer_lacks_downgrade_endpoint() {
     let peer = FakePeer::start();
-    peer.set_members("1", &members(&peer)).on("GET /version", ok("{\"etcdcluster\":\"3.5.0\"}"));
-    assert!(join(&peer, &[]).is_ok());
+    peer.queue_member_list("1", &members_json(&peer))
+        .queue_response("GET /version", ok_response("{\"etcdcluster\":\"3.5.0\"}"));
+    assert!(join_via_peer(&peer, &[]).is_ok());
 }
 
 #[test]
 fn join_fails_if_no_peer_reports_cluster_version() {
     let peer = FakePeer::start();
-    peer.set_members("1", &members(&peer));
-    assert_eq!(error_message(join(&peer, &[])), "incompatible with current running cluster");
+    peer.queue_member_list("1", &members_json(&peer));
+    assert_eq!(
+        error_message(join_via_peer(&peer, &[])),
+        "incompatible with current running cluster"
+    );
 }
 
 #[test]
 fn join_enforces_max_learners() {
     let list_with_learner =
-        |peer: &FakePeer| members(peer).replace("\"id\":2", "\"id\":2,\"isLearner\":true");
-    assert!(join(&start_member(list_with_learner, "3.5.0"), &[]).is_ok());
+        |peer: &FakePeer| members_json(peer).replace("\"id\":2", "\"id\":2,\"isLearner\":true");
+    assert!(join_via_peer(&start_member(list_with_learner, "3.5.0"), &[]).is_ok());
     assert_eq!(
-        error_message(join(&start_member(list_with_learner, "3.5.0"), &["--max-learners=0"])),
+        error_message(join_via_peer(
+            &start_member(list_with_learner, "3.5.0"),
+            &["--max-learners=0"]
+        )),
         "membership: too many learner members in cluster"
     );
 }
@@ -230,14 +239,14 @@ fn join_enforces_max_learners() {
 fn join_rejects_discovery_flags() {
     let state_flag = "--initial-cluster-state=existing";
     assert_eq!(
-        bootstrap_error(
+        expect_bootstrap_error(
             &[state_flag, "--discovery-endpoints=h:1", "--discovery-token=t"],
             FakeResolver::default()
         ),
         "discovery URL should not be set when joining existing initial cluster"
     );
     assert_eq!(
-        bootstrap_error(&[state_flag, "--discovery=http://h:1/t"], FakeResolver::default()),
+        expect_bootstrap_error(&[state_flag, "--discovery=http://h:1/t"], FakeResolver::default()),
         "discovery URL should not be set when joining existing initial cluster"
     );
 }
@@ -246,11 +255,14 @@ fn join_rejects_discovery_flags() {
 fn join_rejects_invalid_initial_cluster() {
     let state_flag = "--initial-cluster-state=existing";
     assert_eq!(
-        bootstrap_error(&[state_flag, "--initial-cluster=a=http://a:1"], FakeResolver::default()),
+        expect_bootstrap_error(
+            &[state_flag, "--initial-cluster=a=http://a:1"],
+            FakeResolver::default()
+        ),
         "couldn't find local name \"default\" in the initial cluster configuration"
     );
     assert_eq!(
-        bootstrap_error(
+        expect_bootstrap_error(
             &[state_flag, "--initial-cluster=default=http://a:1,b=http://a:1"],
             FakeResolver::default()
         ),
@@ -258,7 +270,7 @@ fn join_rejects_invalid_initial_cluster() {
     );
     // A list with only this member leaves no member to query.
     assert_eq!(
-        bootstrap_error(&[state_flag], FakeResolver::default()),
+        expect_bootstrap_error(&[state_flag], FakeResolver::default()),
         "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
          the given URLs"
     );

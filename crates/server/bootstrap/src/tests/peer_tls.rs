@@ -10,7 +10,7 @@ use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::PrivateKeyDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::bootstrap;
+use super::run_bootstrap;
 use crate::fakes::FakeResolver;
 
 type Issuer = CertifiedIssuer<'static, KeyPair>;
@@ -126,7 +126,7 @@ fn join_with_mutual_tls_requires_trusted_certificates() {
     ];
     let join = |extra_flags: &[String]| {
         let flags: Vec<&str> = base_flags.iter().chain(extra_flags).map(String::as_str).collect();
-        bootstrap(&flags, FakeResolver::default())
+        run_bootstrap(&flags, FakeResolver::default())
     };
 
     let ca_flag = format_path_flag("peer-trusted-ca-file", &ca.file_path("ca.pem"));
@@ -161,11 +161,11 @@ fn join_with_mutual_tls_requires_trusted_certificates() {
 
 #[test]
 fn missing_peer_ca_file_error_contains_path() {
-    let config = crate::fakes::config(&["--peer-trusted-ca-file=/nowhere/ca.pem"]);
+    let config = crate::fakes::load_config(&["--peer-trusted-ca-file=/nowhere/ca.pem"]);
     let result = crate::bootstrapper::Bootstrapper::new(
         &config,
         FakeResolver::default(),
-        crate::fakes::short_timeouts(),
+        crate::fakes::test_timeouts(),
     );
     let error = result.map(|_| ()).expect_err("the CA file is missing").to_string();
     assert!(error.starts_with("/nowhere/ca.pem: "), "{error}");
@@ -187,8 +187,8 @@ fn capture_tls_server_name(extra_flags: &[&str]) -> String {
     });
 
     let resolver = FakeResolver::default()
-        .host("localhost", "127.0.0.1")
-        .service("etcd-server-ssl", &[("localhost.", port), ("localhost.", 1)]);
+        .with_host("localhost", "127.0.0.1")
+        .with_srv_records("etcd-server-ssl", &[("localhost.", port), ("localhost.", 1)]);
     let flags = [
         "--name=me",
         "--discovery-srv=example.com",
@@ -197,7 +197,7 @@ fn capture_tls_server_name(extra_flags: &[&str]) -> String {
         // The dial timeout is derived from the election timeout.
         "--election-timeout=50000",
     ];
-    bootstrap(&[&flags, extra_flags].concat(), resolver)
+    run_bootstrap(&[&flags, extra_flags].concat(), resolver)
         .expect_err("the peer closes the connection");
 
     // Unblocks the thread if the bootstrap never connected.

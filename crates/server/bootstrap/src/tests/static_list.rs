@@ -2,7 +2,7 @@
 
 use mainstay_member_runtime::Bootstrap;
 
-use super::{bootstrap, bootstrap_error, initial_members, strip_ids_and_sort};
+use super::{expect_bootstrap_error, expect_new_cluster, run_bootstrap, strip_ids_and_sort};
 use crate::fakes::{FakePeer, FakeResolver};
 
 #[test]
@@ -14,14 +14,14 @@ fn new_cluster_contains_listed_members_sorted_by_id() {
         "--initial-cluster=m1=http://127.0.0.1:3,m2=http://127.0.0.1:1,m3=http://127.0.0.1:2",
     ];
 
-    let members = initial_members(&args, FakeResolver::default());
+    let members = expect_new_cluster(&args, FakeResolver::default());
     assert_eq!(members.len(), 3);
     assert_eq!(
         strip_ids_and_sort(&members),
         ["m1 http://127.0.0.1:3", "m2 http://127.0.0.1:1", "m3 http://127.0.0.1:2"]
     );
 
-    let Ok(Bootstrap::New { me: local_id, members }) = bootstrap(&args, FakeResolver::default())
+    let Ok(Bootstrap::New { local_id, members }) = run_bootstrap(&args, FakeResolver::default())
     else {
         panic!("expected a new cluster")
     };
@@ -75,7 +75,11 @@ fn invalid_initial_cluster_errors_match_upstream() {
         ),
     ] {
         let flags: Vec<&str> = flags.split_whitespace().collect();
-        assert_eq!(bootstrap_error(&flags, FakeResolver::default()), expected_error, "{flags:?}");
+        assert_eq!(
+            expect_bootstrap_error(&flags, FakeResolver::default()),
+            expected_error,
+            "{flags:?}"
+        );
     }
 }
 
@@ -84,8 +88,8 @@ fn invalid_initial_cluster_errors_match_upstream() {
 fn advertised_urls_match_listed_urls_by_resolved_address() {
     let make_resolver = || {
         FakeResolver::default()
-            .host("node-1.example", "10.0.0.1")
-            .host("node-2.example", "10.0.0.2")
+            .with_host("node-1.example", "10.0.0.1")
+            .with_host("node-2.example", "10.0.0.2")
     };
 
     for (advertised_urls, initial_cluster, is_match) in [
@@ -109,7 +113,7 @@ fn advertised_urls_match_listed_urls_by_resolved_address() {
             &format!("--initial-advertise-peer-urls={advertised_urls}"),
             &format!("--initial-cluster={initial_cluster}"),
         ];
-        let result = bootstrap(&flags, make_resolver());
+        let result = run_bootstrap(&flags, make_resolver());
         assert_eq!(result.is_ok(), is_match, "{flags:?}: {result:?}");
     }
 }
@@ -121,8 +125,9 @@ fn bootstrap_retries_until_hostname_resolves() {
         "--initial-advertise-peer-urls=http://10.0.0.1:1",
         "--initial-cluster=m=http://node-1.example:1",
     ];
-    let resolver = FakeResolver::default().host("node-1.example", "10.0.0.1").late(3);
-    assert!(bootstrap(&flags, resolver).is_ok());
+    let resolver =
+        FakeResolver::default().with_host("node-1.example", "10.0.0.1").with_initial_failures(3);
+    assert!(run_bootstrap(&flags, resolver).is_ok());
 }
 
 #[test]
@@ -132,26 +137,29 @@ fn new_cluster_rejects_already_bootstrapped_member() {
     let flags = ["--name=m1", &cluster_flag];
 
     // The peer serves no member list yet, so the bootstrap succeeds.
-    let members = initial_members(&flags, FakeResolver::default());
+    let members = expect_new_cluster(&flags, FakeResolver::default());
     let local_member = members.iter().find(|member| member.contains(" m1 ")).expect("m1 is listed");
     let hex_id = local_member.split(' ').next().expect("starts with an ID");
     let id = u64::from_str_radix(hex_id, 16).expect("the ID is hexadecimal");
 
     // A member without client URLs was added but has never run.
-    peer.set_members("1", &format!("[{{\"id\":{id},\"peerURLs\":[\"http://localhost:2380\"]}}]"));
-    assert!(bootstrap(&flags, FakeResolver::default()).is_ok());
+    peer.queue_member_list(
+        "1",
+        &format!("[{{\"id\":{id},\"peerURLs\":[\"http://localhost:2380\"]}}]"),
+    );
+    assert!(run_bootstrap(&flags, FakeResolver::default()).is_ok());
 
     // Client URLs show that the member has run before.
-    peer.set_members(
+    peer.queue_member_list(
         "1",
         &format!("[{{\"id\":{id},\"name\":\"m1\",\"clientURLs\":[\"http://c:1\"]}}]"),
     );
     assert!(
-        bootstrap(&flags, FakeResolver::default()).is_ok(),
+        run_bootstrap(&flags, FakeResolver::default()).is_ok(),
         "the previous response is still first in the queue"
     );
     assert_eq!(
-        bootstrap_error(&flags, FakeResolver::default()),
+        expect_bootstrap_error(&flags, FakeResolver::default()),
         format!("member {hex_id} has already been bootstrapped")
     );
     assert!(
@@ -163,9 +171,9 @@ fn new_cluster_rejects_already_bootstrapped_member() {
 
 fn three_host_resolver() -> FakeResolver {
     FakeResolver::default()
-        .host("m1.example.com", "10.0.0.1")
-        .host("m2.example.com", "10.0.0.2")
-        .host("m3.example.com", "10.0.0.3")
+        .with_host("m1.example.com", "10.0.0.1")
+        .with_host("m2.example.com", "10.0.0.2")
+        .with_host("m3.example.com", "10.0.0.3")
 }
 
 #[test]
@@ -177,7 +185,8 @@ fn srv_discovery_builds_member_list_from_records() {
     ];
     let records = [("m1.example.com.", 2380), ("m2.example.com.", 2380), ("m3.example.com.", 2380)];
 
-    let members = initial_members(&flags, three_host_resolver().service("etcd-server", &records));
+    let members =
+        expect_new_cluster(&flags, three_host_resolver().with_srv_records("etcd-server", &records));
     assert_eq!(
         strip_ids_and_sort(&members),
         [
@@ -189,9 +198,9 @@ fn srv_discovery_builds_member_list_from_records() {
 
     let flags_with_suffix = [&flags[..], &["--discovery-srv-name=a"]].concat();
     assert_eq!(
-        initial_members(
+        expect_new_cluster(
             &flags_with_suffix,
-            three_host_resolver().service("etcd-server-a", &records)
+            three_host_resolver().with_srv_records("etcd-server-a", &records)
         )
         .len(),
         3
@@ -201,8 +210,11 @@ fn srv_discovery_builds_member_list_from_records() {
     let flags_with_ip =
         ["--name=own", flags[1], "--initial-advertise-peer-urls=http://10.0.0.2:2380"];
     assert_eq!(
-        initial_members(&flags_with_ip, three_host_resolver().service("etcd-server", &records))
-            .len(),
+        expect_new_cluster(
+            &flags_with_ip,
+            three_host_resolver().with_srv_records("etcd-server", &records)
+        )
+        .len(),
         3
     );
 }
@@ -222,7 +234,7 @@ fn srv_discovery_errors_match_upstream() {
     };
 
     assert_eq!(
-        bootstrap_error(&flags, three_host_resolver()),
+        expect_bootstrap_error(&flags, three_host_resolver()),
         format!(
             "error setting up initial cluster: {}\n{}",
             format_lookup_error("etcd-server-ssl"),
@@ -231,24 +243,24 @@ fn srv_discovery_errors_match_upstream() {
     );
 
     let dns_with_unknown_host =
-        three_host_resolver().service("etcd-server", &[("nobody.example.com.", 1)]);
+        three_host_resolver().with_srv_records("etcd-server", &[("nobody.example.com.", 1)]);
     assert!(
-        bootstrap_error(&flags, dns_with_unknown_host).ends_with(&format_query_error(
+        expect_bootstrap_error(&flags, dns_with_unknown_host).ends_with(&format_query_error(
             "etcd-server",
             "lookup nobody.example.com.: no such host"
         ))
     );
 
     let dns_without_local_member =
-        three_host_resolver().service("etcd-server", &[("m1.example.com.", 2380)]);
+        three_host_resolver().with_srv_records("etcd-server", &[("m1.example.com.", 2380)]);
     assert_eq!(
-        bootstrap_error(&flags, dns_without_local_member),
+        expect_bootstrap_error(&flags, dns_without_local_member),
         "error setting up initial cluster: cannot find local etcd member \"own\" in SRV records"
     );
 
     let dns_with_wrong_scheme =
-        three_host_resolver().service("etcd-server-ssl", &[("m2.example.com.", 2380)]);
-    assert!(bootstrap_error(&flags, dns_with_wrong_scheme).starts_with(&format!(
+        three_host_resolver().with_srv_records("etcd-server-ssl", &[("m2.example.com.", 2380)]);
+    assert!(expect_bootstrap_error(&flags, dns_with_wrong_scheme).starts_with(&format!(
         "error setting up initial cluster: {}",
         format_query_error(
             "etcd-server-ssl",
@@ -259,7 +271,7 @@ fn srv_discovery_errors_match_upstream() {
 
     // The advertised host does not resolve, which fails the lookup of both services.
     let flags = ["--name=own", flags[1], "--initial-advertise-peer-urls=http://lost.example.com:1"];
-    let error = bootstrap_error(&flags, three_host_resolver());
+    let error = expect_bootstrap_error(&flags, three_host_resolver());
     let cause = "lookup lost.example.com: no such host";
     assert_eq!(error, format!("error setting up initial cluster: {cause}\n{cause}"));
 }

@@ -1,8 +1,8 @@
 //! Tests for `--discovery URL` against a fake v2 keys API. The tests in `mainstay-interop` use
 //! upstream etcd as the discovery service.
 
-use super::{bootstrap_error, initial_members, strip_ids_and_sort};
-use crate::fakes::{FakePeer, FakeResolver, FakeResponse, ok};
+use super::{expect_bootstrap_error, expect_new_cluster, strip_ids_and_sort};
+use crate::fakes::{FakePeer, FakeResolver, FakeResponse, ok_response};
 
 /// Returns the ID that `token` produces for a member at `http://localhost:2380`.
 fn local_member_id(token: &str) -> String {
@@ -12,11 +12,11 @@ fn local_member_id(token: &str) -> String {
 const GET_QUERY: &str = "quorum=false&recursive=false&sorted=false";
 
 fn response_with_index(body: &str, index: u64) -> FakeResponse {
-    ok(body).with_header("X-Etcd-Index", &index.to_string())
+    ok_response(body).with_header("X-Etcd-Index", &index.to_string())
 }
 
 fn queue_size_response(service: &FakePeer, body: &str) {
-    service.on(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), ok(body));
+    service.queue_response(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), ok_response(body));
 }
 
 fn node_json(name: &str, value: &str, index: u64) -> String {
@@ -30,7 +30,8 @@ fn queue_directory_response(service: &FakePeer, nodes: &[String], index: u64) {
         "{{\"action\":\"get\",\"node\":{{\"key\":\"/d\",\"dir\":true,\"nodes\":[{}]}}}}",
         nodes.join(",")
     );
-    service.on(&format!("GET /v2/keys/d?{GET_QUERY}"), response_with_index(&body, index));
+    service
+        .queue_response(&format!("GET /v2/keys/d?{GET_QUERY}"), response_with_index(&body, index));
 }
 
 fn queue_registration_responses(service: &FakePeer, local_id: &str, index: u64) {
@@ -38,11 +39,13 @@ fn queue_registration_responses(service: &FakePeer, local_id: &str, index: u64) 
         "{{\"action\":\"create\",\"node\":{}}}",
         node_json(local_id, "default=http://localhost:2380", index)
     );
-    service
-        .on(&format!("PUT /v2/keys/d/{local_id}?prevExist=false"), FakeResponse::new(201, &body));
-    service.on(
+    service.queue_response(
+        &format!("PUT /v2/keys/d/{local_id}?prevExist=false"),
+        FakeResponse::new(201, &body),
+    );
+    service.queue_response(
         &format!("GET /v2/keys/d/{local_id}?recursive=false&wait=true&waitIndex={index}"),
-        ok(&body),
+        ok_response(&body),
     );
 }
 
@@ -62,11 +65,14 @@ fn v2_discovery_registers_and_waits_for_remaining_members() {
 
     // The first watch closes without an event, as an idle watch on etcd eventually does.
     let watch_request = "GET /v2/keys/d?recursive=true&wait=true&waitIndex=10";
-    service.on(watch_request, ok(""));
-    service.on(watch_request, ok(&format!("{{\"node\":{}}}", node_json("b1", "b=http://b:1", 12))));
+    service.queue_response(watch_request, ok_response(""));
+    service.queue_response(
+        watch_request,
+        ok_response(&format!("{{\"node\":{}}}", node_json("b1", "b=http://b:1", 12))),
+    );
 
     let discovery_flag = format!("--discovery={url}");
-    let members = initial_members(&[&discovery_flag], FakeResolver::default());
+    let members = expect_new_cluster(&[&discovery_flag], FakeResolver::default());
     assert_eq!(
         strip_ids_and_sort(&members),
         ["a http://a:1", "b http://b:1", "default http://localhost:2380"]
@@ -104,7 +110,7 @@ fn v2_discovery_reports_full_cluster_and_invalid_size() {
         queue_directory_response(&service, &nodes, 9);
 
         let discovery_flag = format!("--discovery={}/v2/keys/d", service.url());
-        let error = bootstrap_error(&[&discovery_flag], FakeResolver::default());
+        let error = expect_bootstrap_error(&[&discovery_flag], FakeResolver::default());
         assert_eq!(error, format!("failed to join discovery cluster ({message})"), "{size_body}");
     }
 }
@@ -114,7 +120,8 @@ fn v2_discovery_rejects_invalid_url() {
     for (url, message) in
         [("http://h:1/v2?x", "discovery: invalid URL"), ("h", "discovery: invalid URL")]
     {
-        let error = bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
+        let error =
+            expect_bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
         assert_eq!(error, format!("failed to join discovery cluster ({message})"));
     }
 }
@@ -128,12 +135,12 @@ fn v2_discovery_rejects_already_registered_id() {
     queue_directory_response(&service, &[], 4);
     let error_body =
         "{\"errorCode\":105,\"message\":\"Key already exists\",\"cause\":\"/d/x\",\"index\":9}";
-    service.on(
+    service.queue_response(
         &format!("PUT /v2/keys/d/{local_id}?prevExist=false"),
         FakeResponse::new(412, error_body),
     );
 
-    let error = bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
+    let error = expect_bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
     assert_eq!(error, "failed to join discovery cluster (discovery: found duplicate id)");
 }
 
@@ -143,8 +150,8 @@ fn v2_discovery_reports_missing_size_key() {
         "{\"errorCode\":100,\"message\":\"Key not found\",\"cause\":\"/d\",\"index\":9}";
     let service = FakePeer::start();
     let response = FakeResponse::new(404, error_body);
-    service.on(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), response);
-    let error = bootstrap_error(
+    service.queue_response(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), response);
+    let error = expect_bootstrap_error(
         &[&format!("--discovery={}/v2/keys/d", service.url())],
         FakeResolver::default(),
     );
@@ -157,8 +164,8 @@ fn v2_discovery_retries_server_errors_then_rejects_duplicate_name() {
     let url = format!("{}/v2/keys/d", service.url());
     let local_id = local_member_id(&url);
     let size_request = format!("GET /v2/keys/d/_config/size?{GET_QUERY}");
-    service.on(&size_request, FakeResponse::new(503, "{}"));
-    service.on(&size_request, FakeResponse::new(500, "{}"));
+    service.queue_response(&size_request, FakeResponse::new(503, "{}"));
+    service.queue_response(&size_request, FakeResponse::new(500, "{}"));
     queue_size_response(&service, "{\"node\":{\"value\":\"2\"}}");
     let same_name_node = node_json("a1", "default=http://a:1", 5);
     queue_directory_response(&service, std::slice::from_ref(&same_name_node), 6);
@@ -169,7 +176,7 @@ fn v2_discovery_retries_server_errors_then_rejects_duplicate_name() {
         9,
     );
 
-    let error = bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
+    let error = expect_bootstrap_error(&[&format!("--discovery={url}")], FakeResolver::default());
     assert_eq!(error, "failed to join discovery cluster (discovery: found duplicate name)");
 }
 
@@ -181,7 +188,7 @@ fn v2_discovery_follows_redirect() {
     let local_id = local_member_id(&url);
     let location = format!("{}/v2/keys/d/_config/size?{GET_QUERY}", redirect_target.url());
     let redirect = FakeResponse::new(307, "").with_header("Location", &location);
-    origin.on(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), redirect);
+    origin.queue_response(&format!("GET /v2/keys/d/_config/size?{GET_QUERY}"), redirect);
     queue_size_response(&redirect_target, "{\"node\":{\"value\":\"1\"}}");
     queue_directory_response(&origin, &[], 6);
     queue_registration_responses(&origin, &local_id, 7);
@@ -191,7 +198,10 @@ fn v2_discovery_follows_redirect() {
         9,
     );
 
-    assert_eq!(initial_members(&[&format!("--discovery={url}")], FakeResolver::default()).len(), 1);
+    assert_eq!(
+        expect_new_cluster(&[&format!("--discovery={url}")], FakeResolver::default()).len(),
+        1
+    );
 }
 
 #[test]
@@ -201,12 +211,12 @@ fn v2_discovery_retries_after_too_many_redirects() {
     for _ in 0..11 {
         let location = format!("{}{path}", service.url());
         let redirect = FakeResponse::new(302, "").with_header("Location", &location);
-        service.on(&format!("GET {path}"), redirect);
+        service.queue_response(&format!("GET {path}"), redirect);
     }
     // The retry receives an invalid body, which stops the discovery.
     queue_size_response(&service, "never");
 
-    let error = bootstrap_error(
+    let error = expect_bootstrap_error(
         &[&format!("--discovery={}/v2/keys/d", service.url())],
         FakeResolver::default(),
     );
@@ -221,12 +231,12 @@ fn v2_discovery_sends_absolute_urls_to_proxy() {
     let local_id = local_member_id(url);
     let base_url = "http://discovery.invalid:80";
     let queue_response = |request: &str, response: FakeResponse| {
-        proxy.on(&request.replace(" /", &format!(" {base_url}/")), response);
+        proxy.queue_response(&request.replace(" /", &format!(" {base_url}/")), response);
     };
 
     queue_response(
         &format!("GET /v2/keys/d/_config/size?{GET_QUERY}"),
-        ok("{\"node\":{\"value\":\"1\"}}"),
+        ok_response("{\"node\":{\"value\":\"1\"}}"),
     );
     let local_node = node_json(&local_id, "default=http://localhost:2380", 7);
     let format_directory = |nodes: &str| {
@@ -245,7 +255,7 @@ fn v2_discovery_sends_absolute_urls_to_proxy() {
     );
     queue_response(
         &format!("GET /v2/keys/d/{local_id}?recursive=false&wait=true&waitIndex=7"),
-        ok(&create_body),
+        ok_response(&create_body),
     );
     queue_response(
         &format!("GET /v2/keys/d?{GET_QUERY}"),
@@ -254,13 +264,14 @@ fn v2_discovery_sends_absolute_urls_to_proxy() {
 
     let flags = [format!("--discovery={url}"), format!("--discovery-proxy={}", proxy.url())];
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    assert_eq!(initial_members(&flags, FakeResolver::default()).len(), 1);
+    assert_eq!(expect_new_cluster(&flags, FakeResolver::default()).len(), 1);
     assert!(
         proxy.requests().iter().all(|request| request.contains(base_url)),
         "{:?}",
         proxy.requests()
     );
 
-    let error = bootstrap_error(&[flags[0], "--discovery-proxy=h:x"], FakeResolver::default());
+    let error =
+        expect_bootstrap_error(&[flags[0], "--discovery-proxy=h:x"], FakeResolver::default());
     assert_eq!(error, "failed to join discovery cluster (invalid proxy address \"h:x\")");
 }

@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
-use mainstay_connections::{Admission, MessageReservation, too_large, too_many_calls};
-use mainstay_grpc::method::{Kind, Method, Rpc};
+use mainstay_connections::{
+    ConnectionAdmission, MessageReservation, reject_excess_call, too_large_status,
+};
+use mainstay_grpc::method::{Method, Rpc, RpcKind};
 use mainstay_grpc::{Status, errors};
-use mainstay_insight::Insight;
-use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_insight::InsightCollector;
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
 use mainstay_member_runtime::WatchClient;
 use mainstay_types::limits::SMALL_MESSAGE_BYTES_MAX;
 
-use super::chunks::ResponsePieces;
+use super::chunks::ResponseChunks;
 
 /// The client at the other end of a connection.
 #[derive(Debug, Default)]
@@ -23,57 +25,57 @@ pub struct ClientConn {
     /// Remote address, for logging. Empty on a Unix socket.
     pub address: String,
     /// Whether the connection is encrypted.
-    // RENAME tls=is_tls
-    pub tls: bool,
+    pub is_tls: bool,
     /// Common name of the client's certificate. Only set with `--client-cert-auth`, which
     /// treats the common name as a user name.
     pub common_name: Option<String>,
     /// Admission control state: the connection's memory budget and whether it is trusted.
-    pub(crate) admission: Rc<Admission>,
+    pub(crate) admission: Rc<ConnectionAdmission>,
     /// The user of the most recent call, and that user's client name in Insight reports.
-    // RENAME name=cached_insight_name
-    pub(crate) name: RefCell<Option<(String, Arc<str>)>>,
+    pub(crate) cached_insight_name: RefCell<Option<(String, Arc<str>)>>,
 }
 
 impl ClientConn {
     /// Returns the client name under which Insight counts the calls of `user`. If `user` is
     /// empty, the certificate's common name is used instead.
-    pub(crate) fn insight_name(&self, user: &str, insight: &Insight) -> Arc<str> {
-        let mut cache = self.name.borrow_mut();
+    pub(crate) fn insight_name(&self, user: &str, insight: &InsightCollector) -> Arc<str> {
+        let mut cache = self.cached_insight_name.borrow_mut();
         if cache.as_ref().is_none_or(|(cached_user, _)| cached_user != user) {
             let display_user =
                 self.common_name.as_deref().filter(|_| user.is_empty()).unwrap_or(user);
-            *cache =
-                insight.client(display_user, &self.address).map(|name| (user.to_owned(), name));
+            *cache = insight
+                .intern_client(display_user, &self.address)
+                .map(|name| (user.to_owned(), name));
         }
 
         Arc::clone(cache.as_ref().map_or(insight.other_clients(), |(_, name)| name))
     }
 
     /// Returns an empty reservation for the messages of one call.
-    // RENAME reservation=new_message_reservation
-    pub(crate) fn reservation(&self) -> MessageReservation {
+    pub(crate) fn new_message_reservation(&self) -> MessageReservation {
         MessageReservation::new(&self.admission)
     }
 
     /// Returns this connection's share of the memory budget.
-    // RENAME memory=memory_budget
-    pub(crate) fn memory(&self) -> &Client {
+    pub(crate) fn memory_budget(&self) -> &ClientBudget {
         self.admission.client()
     }
 
     /// Charges an encoded response to the memory budget until the client has read it.
     /// `reservation` is resized to the actual length. Small responses are not charged.
-    // RENAME unread=charge_response
-    pub(crate) fn unread(&self, response: Bytes, reservation: Option<Reservation>) -> Bytes {
+    pub(crate) fn charge_response(
+        &self,
+        response: Bytes,
+        reservation: Option<Reservation>,
+    ) -> Bytes {
         if response.len() <= SMALL_MESSAGE_BYTES_MAX {
             return response;
         }
 
-        let mut reservation =
-            reservation.unwrap_or_else(|| self.memory().count(Account::Responses, 0));
+        let mut reservation = reservation
+            .unwrap_or_else(|| self.memory_budget().force_reserve(MemoryAccount::Responses, 0));
         reservation.resize(response.len());
-        reservation.set_awaited(true);
+        reservation.set_awaiting_client(true);
         reservation.attach(response)
     }
 }
@@ -90,8 +92,7 @@ pub(crate) enum Protocol {
 }
 
 /// The context of an RPC that is being served.
-// RENAME Call=RpcCall
-pub struct Call {
+pub struct RpcCall {
     /// The method being called, including its access level.
     pub method: &'static Method,
     /// The gRPC metadata, that is, the request headers.
@@ -106,19 +107,18 @@ pub struct Call {
     /// Memory reserved for the response.
     pub(crate) reservation: Cell<Option<Reservation>>,
     /// The remaining chunks of a large response. Set by the handler, sent by the transport.
-    // RENAME pieces=response_chunks
-    pub(crate) pieces: RefCell<Option<ResponsePieces>>,
+    pub(crate) response_chunks: RefCell<Option<ResponseChunks>>,
 }
 
-impl Call {
+impl RpcCall {
     /// Creates a call without a timeout.
     pub(crate) fn new(
         method: &'static Method,
         metadata: HeaderMap,
         client: &Rc<ClientConn>,
         protocol: Protocol,
-    ) -> Call {
-        Call {
+    ) -> RpcCall {
+        RpcCall {
             method,
             metadata,
             client: Rc::clone(client),
@@ -126,13 +126,13 @@ impl Call {
             is_urgent: false,
             protocol,
             reservation: Cell::default(),
-            pieces: RefCell::default(),
+            response_chunks: RefCell::default(),
         }
     }
 
     /// Describes the client to the watch hub. `name` identifies it in Insight reports.
     pub(crate) fn watch_client(&self, name: Arc<str>) -> WatchClient {
-        let memory = self.client.memory().clone();
+        let memory = self.client.memory_budget().clone();
         let needs_copies = self.protocol != Protocol::Grpc;
         WatchClient { name: Some(name), memory, needs_copies }
     }
@@ -140,22 +140,21 @@ impl Call {
     /// Prepares a call's single request message to be held for the duration of the call.
     ///
     /// Streams, locks and campaigns may last for days, so their large requests are moved to
-    /// `Account::Calls`, where they do not hold memory that other requests are waiting for.
+    /// `MemoryAccount::Calls`, where they do not hold memory that other requests are waiting for.
     ///
     /// # Errors
     /// Fails if that account is full.
-    // RENAME keep=retain_request
-    pub(crate) fn keep(&self, request: Bytes) -> Result<Bytes, Status> {
-        let is_long_lived =
-            self.method.kind != Kind::Unary || matches!(self.method.rpc, Rpc::Lock | Rpc::Campaign);
+    pub(crate) fn retain_request(&self, request: Bytes) -> Result<Bytes, Status> {
+        let is_long_lived = self.method.kind != RpcKind::Unary
+            || matches!(self.method.rpc, Rpc::Lock | Rpc::Campaign);
         if !is_long_lived || request.len() <= SMALL_MESSAGE_BYTES_MAX {
             return Ok(request);
         }
 
-        let memory = self.client.memory();
+        let memory = self.client.memory_budget();
         let reservation = memory
-            .try_reserve(Account::Calls, 2 * request.len())
-            .ok_or_else(|| too_many_calls(memory))?;
+            .try_reserve(MemoryAccount::Calls, 2 * request.len())
+            .ok_or_else(|| reject_excess_call(memory))?;
         Ok(reservation.attach(Bytes::copy_from_slice(&request)))
     }
 
@@ -174,20 +173,22 @@ impl Call {
         if !self.try_reserve(bytes) {
             // Boxed, so that this rarely needed future does not enlarge the future of every call.
             let pending_reservation =
-                Box::pin(self.client.memory().reserve(Account::Responses, bytes));
-            self.reservation.set(Some(pending_reservation.await.map_err(too_large)?));
+                Box::pin(self.client.memory_budget().reserve(MemoryAccount::Responses, bytes));
+            self.reservation.set(Some(pending_reservation.await.map_err(too_large_status)?));
         }
         Ok(())
     }
 
-    /// Like [`Call::reserve`], but returns `false` instead of waiting.
+    /// Like [`RpcCall::reserve`], but returns `false` instead of waiting.
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         self.reservation.take();
         if bytes <= self.response_memory_bytes(SMALL_MESSAGE_BYTES_MAX) {
             return true;
         }
 
-        let Some(reservation) = self.client.memory().try_reserve(Account::Responses, bytes) else {
+        let Some(reservation) =
+            self.client.memory_budget().try_reserve(MemoryAccount::Responses, bytes)
+        else {
             return false;
         };
         self.reservation.set(Some(reservation));
@@ -201,7 +202,8 @@ impl Call {
             return true;
         }
 
-        let empty_reservation = || self.client.memory().count(Account::Responses, 0);
+        let empty_reservation =
+            || self.client.memory_budget().force_reserve(MemoryAccount::Responses, 0);
         let mut reservation = self.reservation.take().unwrap_or_else(empty_reservation);
         let has_capacity = bytes <= reservation.bytes() || reservation.try_resize(bytes);
         self.reservation.set(Some(reservation));
@@ -209,9 +211,8 @@ impl Call {
     }
 
     /// Returns the total length of the response chunks that have not been sent yet.
-    // RENAME bytes_in_pieces=remaining_chunk_bytes
-    pub(crate) fn bytes_in_pieces(&self) -> usize {
-        self.pieces.borrow().as_ref().map_or(0, ResponsePieces::bytes_left)
+    pub(crate) fn remaining_chunk_bytes(&self) -> usize {
+        self.response_chunks.borrow().as_ref().map_or(0, ResponseChunks::remaining_bytes)
     }
 
     /// Returns whether the call must fail while there is no leader (`hasleader: true`).

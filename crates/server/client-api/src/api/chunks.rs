@@ -39,30 +39,27 @@ impl Default for BuildPermits {
 pub(crate) type ChunkSender = mpsc::Sender<Result<Bytes, Status>>;
 
 /// The unsent chunks of a response. Dropping this value aborts the task that reads them.
-// RENAME ResponsePieces=ResponseChunks
-pub(crate) struct ResponsePieces {
-    // RENAME bytes_left=remaining_bytes
-    bytes_left: usize,
+pub(crate) struct ResponseChunks {
+    remaining_bytes: usize,
     reservation: Arc<Reservation>,
     receiver: mpsc::Receiver<Result<Bytes, Status>>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl ResponsePieces {
+impl ResponseChunks {
     /// Spawns a task that must send exactly `total_bytes`. At most one chunk is buffered.
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         total_bytes: usize,
         reservation: Arc<Reservation>,
         task: impl FnOnce(ChunkSender) -> F,
-    ) -> ResponsePieces {
+    ) -> ResponseChunks {
         let (sender, receiver) = mpsc::channel(1);
         let task = AbortOnDropHandle::new(tokio::task::spawn_local(task(sender)));
-        ResponsePieces { bytes_left: total_bytes, reservation, receiver, _task: task }
+        ResponseChunks { remaining_bytes: total_bytes, reservation, receiver, _task: task }
     }
 
-    // RENAME bytes_left=remaining_bytes
-    pub(crate) fn bytes_left(&self) -> usize {
-        self.bytes_left
+    pub(crate) fn remaining_bytes(&self) -> usize {
+        self.remaining_bytes
     }
 
     /// Returns the next chunk, or `None` after the last one. The message is complete once the
@@ -71,18 +68,18 @@ impl ResponsePieces {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, Status>> {
-        if self.bytes_left == 0 {
+        if self.remaining_bytes == 0 {
             return Poll::Ready(Ok(None));
         }
 
         let chunk = ready!(self.receiver.poll_recv(cx)).transpose()?;
-        let Some(chunk) = chunk.filter(|chunk| chunk.len() <= self.bytes_left) else {
+        let Some(chunk) = chunk.filter(|chunk| chunk.len() <= self.remaining_bytes) else {
             return Poll::Ready(Err(Status::internal(
                 "the response does not have the announced length",
             )));
         };
 
-        self.bytes_left -= chunk.len();
+        self.remaining_bytes -= chunk.len();
         Poll::Ready(Ok(Some(super::bytes_with_source(chunk, Arc::clone(&self.reservation)))))
     }
 }

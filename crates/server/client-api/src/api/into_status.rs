@@ -3,13 +3,13 @@
 //! Each `match` is exhaustive, so a new error variant does not compile until it has a status code.
 //! Errors that arrive as text from other members go through [`errors::from_text`].
 
-use mainstay_apply::check::CheckError;
+use mainstay_apply::check::InvalidRequestError;
 use mainstay_apply::{ApplyError, AuthError};
 use mainstay_backend::{BackendError, bolt};
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_member_runtime::RequestError;
-use mainstay_membership::ValidateError;
-use mainstay_membership::reconfigure::Refusal;
+use mainstay_membership::MembershipChangeError;
+use mainstay_membership::reconfigure::ReconfigCheckError;
 use mainstay_membership::versions::DowngradeError;
 use mainstay_mvcc::MvccError;
 
@@ -50,27 +50,29 @@ impl IntoStatus for AuthError {
     }
 }
 
-impl IntoStatus for ValidateError {
+impl IntoStatus for MembershipChangeError {
     fn into_status(self) -> Status {
         let etcd_error = match self {
-            ValidateError::IdRemoved | ValidateError::IdNotFound => errors::MEMBER_NOT_FOUND,
-            ValidateError::IdExists => errors::MEMBER_EXIST,
-            ValidateError::PeerUrlExists => errors::PEER_URL_EXIST,
-            ValidateError::NotLearner => errors::MEMBER_NOT_LEARNER,
-            ValidateError::TooManyLearners => errors::TOO_MANY_LEARNERS,
-            ValidateError::LastVoter => errors::MEMBER_NOT_ENOUGH_STARTED,
+            MembershipChangeError::IdRemoved | MembershipChangeError::IdNotFound => {
+                errors::MEMBER_NOT_FOUND
+            }
+            MembershipChangeError::IdExists => errors::MEMBER_EXIST,
+            MembershipChangeError::PeerUrlExists => errors::PEER_URL_EXIST,
+            MembershipChangeError::NotLearner => errors::MEMBER_NOT_LEARNER,
+            MembershipChangeError::TooManyLearners => errors::TOO_MANY_LEARNERS,
+            MembershipChangeError::LastVoter => errors::MEMBER_NOT_ENOUGH_STARTED,
         };
         etcd_error.status()
     }
 }
 
-impl IntoStatus for Refusal {
+impl IntoStatus for ReconfigCheckError {
     fn into_status(self) -> Status {
         let etcd_error = match self {
-            Refusal::NotEnoughStarted => errors::MEMBER_NOT_ENOUGH_STARTED,
-            Refusal::Unhealthy => errors::UNHEALTHY,
-            Refusal::IdNotFound => errors::MEMBER_NOT_FOUND,
-            Refusal::LearnerNotReady => errors::LEARNER_NOT_READY,
+            ReconfigCheckError::NotEnoughStarted => errors::MEMBER_NOT_ENOUGH_STARTED,
+            ReconfigCheckError::Unhealthy => errors::UNHEALTHY,
+            ReconfigCheckError::IdNotFound => errors::MEMBER_NOT_FOUND,
+            ReconfigCheckError::LearnerNotReady => errors::LEARNER_NOT_READY,
         };
         etcd_error.status()
     }
@@ -89,16 +91,16 @@ impl IntoStatus for DowngradeError {
     }
 }
 
-impl IntoStatus for CheckError {
+impl IntoStatus for InvalidRequestError {
     fn into_status(self) -> Status {
         let etcd_error = match self {
-            CheckError::EmptyKey => errors::EMPTY_KEY,
-            CheckError::EmptyOperation => errors::KEY_NOT_FOUND,
-            CheckError::ValueProvided => errors::VALUE_PROVIDED,
-            CheckError::LeaseProvided => errors::LEASE_PROVIDED,
-            CheckError::InvalidSortOption => errors::INVALID_SORT_OPTION,
-            CheckError::TooManyOps => errors::TOO_MANY_OPS,
-            CheckError::DuplicateKey => errors::DUPLICATE_KEY,
+            InvalidRequestError::EmptyKey => errors::EMPTY_KEY,
+            InvalidRequestError::EmptyOperation => errors::KEY_NOT_FOUND,
+            InvalidRequestError::ValueProvided => errors::VALUE_PROVIDED,
+            InvalidRequestError::LeaseProvided => errors::LEASE_PROVIDED,
+            InvalidRequestError::InvalidSortOption => errors::INVALID_SORT_OPTION,
+            InvalidRequestError::TooManyOps => errors::TOO_MANY_OPS,
+            InvalidRequestError::DuplicateKey => errors::DUPLICATE_KEY,
         };
         etcd_error.status()
     }
@@ -174,7 +176,7 @@ mod tests {
     /// Asserts that converting each error gives the same status as looking up its message.
     fn assert_status_matches_message<E: IntoStatus + Display>(cases: impl IntoIterator<Item = E>) {
         for error in cases {
-            let expected = errors::from_text(error.to_string());
+            let expected = errors::status_from_message(error.to_string());
             assert_eq!(error.into_status(), expected);
         }
     }
@@ -208,18 +210,18 @@ mod tests {
     #[test]
     fn membership_error_status_matches_lookup_by_message() {
         assert_status_matches_message([
-            ValidateError::IdRemoved,
-            ValidateError::IdExists,
-            ValidateError::IdNotFound,
-            ValidateError::PeerUrlExists,
-            ValidateError::NotLearner,
-            ValidateError::TooManyLearners,
+            MembershipChangeError::IdRemoved,
+            MembershipChangeError::IdExists,
+            MembershipChangeError::IdNotFound,
+            MembershipChangeError::PeerUrlExists,
+            MembershipChangeError::NotLearner,
+            MembershipChangeError::TooManyLearners,
         ]);
         assert_status_matches_message([
-            Refusal::NotEnoughStarted,
-            Refusal::Unhealthy,
-            Refusal::IdNotFound,
-            Refusal::LearnerNotReady,
+            ReconfigCheckError::NotEnoughStarted,
+            ReconfigCheckError::Unhealthy,
+            ReconfigCheckError::IdNotFound,
+            ReconfigCheckError::LearnerNotReady,
         ]);
     }
 
@@ -237,13 +239,13 @@ mod tests {
     #[test]
     fn request_validation_errors_map_to_invalid_argument() {
         let validation_errors = [
-            CheckError::EmptyKey,
-            CheckError::EmptyOperation,
-            CheckError::ValueProvided,
-            CheckError::LeaseProvided,
-            CheckError::InvalidSortOption,
-            CheckError::TooManyOps,
-            CheckError::DuplicateKey,
+            InvalidRequestError::EmptyKey,
+            InvalidRequestError::EmptyOperation,
+            InvalidRequestError::ValueProvided,
+            InvalidRequestError::LeaseProvided,
+            InvalidRequestError::InvalidSortOption,
+            InvalidRequestError::TooManyOps,
+            InvalidRequestError::DuplicateKey,
         ];
 
         assert_status_matches_message(validation_errors);

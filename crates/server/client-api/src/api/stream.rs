@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use mainstay_grpc::Status;
-use mainstay_watch::Tail;
+use mainstay_watch::MessageTail;
 
 /// The request messages of a call, in order.
 pub trait RequestMessages: 'static {
@@ -29,12 +29,12 @@ pub trait RequestMessages: 'static {
     }
 }
 
-impl<B> RequestMessages for mainstay_connections::Messages<B>
+impl<B> RequestMessages for mainstay_connections::GrpcMessageReader<B>
 where
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        mainstay_connections::Messages::poll_next(self, cx).map(Result::transpose)
+        mainstay_connections::GrpcMessageReader::poll_next(self, cx).map(Result::transpose)
     }
 }
 
@@ -52,10 +52,10 @@ pub trait ResponseSink: 'static {
     /// The limit is lowered while the total of unread bytes across all calls is high.
     ///
     /// If the future is dropped before it is ready, nothing is sent.
-    fn send_parts(&mut self, head: Bytes, tail: Tail) -> impl Future<Output = ()>;
+    fn send_parts(&mut self, head: Bytes, tail: MessageTail) -> impl Future<Output = ()>;
 
     /// Sends one message.
     fn send(&mut self, message: Bytes) -> impl Future<Output = ()> {
-        self.send_parts(message, Tail::default())
+        self.send_parts(message, MessageTail::default())
     }
 }

@@ -7,15 +7,14 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mainstay_audit::{Api, AuditLog, Record, RequestSummary};
+use mainstay_audit::{AuditLog, AuditRecord, CallProtocol, RequestSummary};
 use mainstay_grpc::Code;
 use mainstay_logging::now_micros;
 use mainstay_types::limits::{AUDIT_REFUSALS_BURST, AUDIT_REFUSALS_INTERVAL};
 use parking_lot::Mutex;
 
 /// Call names of refused client and peer TLS handshakes in the audit log and the audit policy.
-// RENAME HANDSHAKES=HANDSHAKE_CALL_NAMES
-pub const HANDSHAKES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/Handshake"];
+pub const HANDSHAKE_CALL_NAMES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/Handshake"];
 
 /// Rate-limited recorder of refused handshakes. Clones share the limit.
 #[derive(Clone)]
@@ -65,7 +64,7 @@ impl HandshakeRefusals {
 
     /// Records a refused handshake, unless the rate limit is reached.
     pub(crate) fn record(&self, is_peer: bool, remote_addr: &str, reason: &str) {
-        let call = HANDSHAKES[usize::from(is_peer)];
+        let call = HANDSHAKE_CALL_NAMES[usize::from(is_peer)];
         if !self.audit_log.may_record(call) {
             return;
         }
@@ -76,15 +75,15 @@ impl HandshakeRefusals {
 
         let mut summary = RequestSummary::default();
         summary.detail = (skipped_count > 0).then(|| format!("{skipped_count} more before it"));
-        let record = Record {
-            begun_micros: now_micros(),
+        let record = AuditRecord {
+            start_micros: now_micros(),
             call,
-            api: Api::Tls,
+            api: CallProtocol::Tls,
             remote: remote_addr.to_owned(),
             request: Some(summary),
             code: Code::Unauthenticated.name(),
             message: reason.to_owned(),
-            ..Record::default()
+            ..AuditRecord::default()
         };
         self.audit_log.record(slot, record);
     }

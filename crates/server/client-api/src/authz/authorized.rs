@@ -94,13 +94,11 @@ impl Authorized<pb::RangeRequest> {
 }
 
 /// Marks requests that only root may make. Any request derived from one is authorized as well.
-// RENAME RootOnly=RootOnlyRequest
-pub trait RootOnly {}
+pub trait RootOnlyRequest {}
 
-impl<T: RootOnly> Authorized<T> {
+impl<T: RootOnlyRequest> Authorized<T> {
     /// Authorizes `request`, which is derived from this one, under the same identity.
-    // RENAME map=with_request
-    pub(crate) fn map<U>(&self, request: U) -> Authorized<U> {
+    pub(crate) fn with_request<U>(&self, request: U) -> Authorized<U> {
         Authorized {
             request,
             identity: self.identity.clone(),

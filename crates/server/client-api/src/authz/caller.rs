@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use mainstay_apply::{AuthError, AuthInfo, Password};
+use mainstay_apply::{AuthError, AuthInfo, StoredPassword};
 use mainstay_audit::AuthMethod;
-use mainstay_credentials::{fingerprint, token_index};
+use mainstay_credentials::{token_fingerprint, token_index};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Status, errors};
 
-use crate::api::{Call, IntoStatus};
+use crate::api::{IntoStatus, RpcCall};
 use crate::member::MemberApi;
 
 /// Initial interval for polling whether this member has applied a token's login entry. The
@@ -30,7 +30,7 @@ enum Credential {
     None,
     /// A token, which becomes invalid as soon as the user's password changes.
     Token {
-        password: Password,
+        password: StoredPassword,
         /// Whether the token contains an auth revision. Simple tokens use the current one.
         has_own_revision: bool,
         /// Whether the token is known to have been issued for `password`. If not, only its revision
@@ -78,7 +78,7 @@ impl Caller {
         match &self.credential {
             Credential::None => return Err(AuthError::UserEmpty.into_status()),
             Credential::Token { password, has_own_revision, .. } => {
-                if auth.password_of(&self.identity.user) != *password {
+                if auth.stored_password(&self.identity.user) != *password {
                     return Err(errors::INVALID_AUTH_TOKEN.status());
                 }
                 if !has_own_revision {
@@ -116,16 +116,16 @@ impl Caller {
 }
 
 /// Returns whether the call's token shows that this member lags in a way that would fail the call.
-pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &Call) -> bool {
+pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
     let Some(token) = call.token() else { return false };
     let rpc = call.method.rpc;
 
     if !member.auth_enabled() {
         // Enabling auth keeps the auth revision and disabling it increments it, hence `>=`.
         let is_token_newer = token_index(token)
-            .is_some_and(|index| index > member.raft_status().applied.0)
+            .is_some_and(|index| index > member.raft_status().applied_index.0)
             || member
-                .signed_revision(token)
+                .jwt_auth_revision(token)
                 .is_some_and(|revision| revision >= member.auth().revision());
         // A lease could expire during the wait.
         return is_token_newer && rpc != Rpc::LeaseKeepAlive;
@@ -133,15 +133,17 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &Call) -> bool {
 
     let is_user_known = || {
         let owner = member.token_owner(token);
-        owner.is_some_and(|owner| member.auth().password_of(&owner.user) != Password::NoUser)
+        owner.is_some_and(|owner| {
+            member.auth().stored_password(&owner.user) != StoredPassword::NoUser
+        })
     };
     // Lease reads require the token's auth revision, and check it without a read barrier.
-    member.signed_revision(token).is_some_and(|revision| revision > member.auth().revision())
+    member.jwt_auth_revision(token).is_some_and(|revision| revision > member.auth().revision())
         && (matches!(rpc, Rpc::LeaseTimeToLive | Rpc::LeaseLeases) || !is_user_known())
 }
 
 /// Identifies the caller by its token, or by its certificate if it has no token.
-pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
+pub(super) async fn identify<M: MemberApi>(member: &M, call: &RpcCall) -> Result<Caller, Status> {
     if let Some(token) = call.token()
         && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
     {
@@ -149,7 +151,9 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
         let timeout = member.settings().request_timeout;
         let wait_for_login = async {
             let mut interval = LOGIN_POLL_INTERVAL_MIN;
-            while member.raft_status().applied.0 <= index && member.token_owner(token).is_none() {
+            while member.raft_status().applied_index.0 <= index
+                && member.token_owner(token).is_none()
+            {
                 tokio::time::sleep(interval).await;
                 interval = (interval * 2).min(LOGIN_POLL_INTERVAL_MAX);
             }
@@ -159,7 +163,7 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
                 biased;
                 () = wait_for_login => {}
                 // A forged token, or one issued before a restore, refers to a nonexistent entry.
-                Ok(_) = async { Box::pin(member.linearizable()).await } => {}
+                Ok(_) = async { Box::pin(member.read_barrier()).await } => {}
             }
         };
         tokio::time::timeout(timeout, catch_up).await.map_err(|_| errors::TIMEOUT.status())?;
@@ -169,7 +173,7 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &Call) -> Result<Ca
 }
 
 /// Like [`identify`], but does not wait for a token that this member may not know yet.
-pub(super) fn identify_now<M: MemberApi>(member: &M, call: &Call) -> Result<Caller, Status> {
+pub(super) fn identify_now<M: MemberApi>(member: &M, call: &RpcCall) -> Result<Caller, Status> {
     if let Some(token) = call.token() {
         return identify_by_token(member, token);
     }
@@ -186,7 +190,7 @@ pub(super) fn identify_now<M: MemberApi>(member: &M, call: &Call) -> Result<Call
 
 pub(crate) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result<Caller, Status> {
     let reject_token = || {
-        tracing::warn!("token-fingerprint" = fingerprint(token), "invalid auth token");
+        tracing::warn!("token-fingerprint" = token_fingerprint(token), "invalid auth token");
         errors::INVALID_AUTH_TOKEN.status()
     };
 
@@ -194,16 +198,16 @@ pub(crate) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result
     // for the one that the token was issued for.
     let auth = member.auth();
     let owner = member.token_owner(token).ok_or_else(reject_token)?;
-    let password = auth.password_of(&owner.user);
+    let password = auth.stored_password(&owner.user);
     // A signed token may name a user that was deleted.
-    if password == Password::NoUser {
+    if password == StoredPassword::NoUser {
         return Err(reject_token());
     }
 
     let has_own_revision = owner.revision.is_some();
     let revision = owner.revision.unwrap_or_else(|| auth.revision());
-    let is_bound_to_password = matches!(password, Password::Hash(_))
-        && (owner.ends_with_password || revision == auth.revision());
+    let is_bound_to_password = matches!(password, StoredPassword::Hash(_))
+        && (owner.is_bound_to_password || revision == auth.revision());
     let credential = Credential::Token { password, has_own_revision, is_bound_to_password };
     Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential })
 }

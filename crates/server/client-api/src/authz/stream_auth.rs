@@ -13,14 +13,14 @@ use mainstay_proto::etcdserverpb as pb;
 
 use super::auth_changes::AuthChanges;
 use super::{Authorized, Caller, authorize_now, caller};
-use crate::api::{Call, IntoStatus};
+use crate::api::{IntoStatus, RpcCall};
 use crate::audit;
 use crate::member::{MemberApi, WatchAuthorizer};
 
 /// Authentication state of a Watch or LeaseKeepAlive stream, which carries many requests.
 pub(crate) struct StreamAuth<M> {
     member: M,
-    call: Box<Call>,
+    call: Box<RpcCall>,
     caller: Caller,
     changes: AuthChanges,
     audit_log: Option<AuditLog>,
@@ -31,7 +31,7 @@ impl<M: MemberApi> StreamAuth<M> {
     /// Creates the state for an authenticated call. `client_name` is used in Insight reports.
     pub(crate) fn new(
         member: M,
-        call: Box<Call>,
+        call: Box<RpcCall>,
         caller: Caller,
         client_name: Arc<str>,
         audit_log: Option<AuditLog>,
@@ -58,8 +58,7 @@ impl<M: MemberApi> StreamAuth<M> {
     ///
     /// # Errors
     /// Fails if the token is no longer valid.
-    // RENAME caller=authenticate_message
-    pub(crate) fn caller(&self) -> Result<Caller, Status> {
+    pub(crate) fn authenticate_message(&self) -> Result<Caller, Status> {
         if !self.member.auth_enabled() {
             return Ok(Caller::anonymous());
         }
@@ -72,7 +71,7 @@ impl<M: MemberApi> StreamAuth<M> {
     /// # Errors
     /// Fails if the token is no longer valid, or the password changed since the stream opened.
     pub(crate) fn authenticate_renewal(&self) -> Result<Caller, Status> {
-        let caller = self.caller()?;
+        let caller = self.authenticate_message()?;
         if self.caller.may_outlive_revision() { self.refresh_caller() } else { Ok(caller) }
     }
 
@@ -100,14 +99,14 @@ impl<M: MemberApi> WatchAuthorizer for StreamAuth<M> {
         let audited_range =
             self.audit_log.is_some().then(|| (create.key.clone(), create.range_end.clone()));
 
-        let caller = self.caller();
+        let caller = self.authenticate_message();
         let result = match &caller {
             Ok(caller) => authorize_now(&self.member, caller, create).map_err(|(status, _)| status),
             Err(status) => Err(status.clone()),
         };
 
         if let Some((key, range_end)) = audited_range {
-            let summarize = || RequestSummary::of_range("watch", &key, &range_end);
+            let summarize = || RequestSummary::for_range("watch", &key, &range_end);
             self.audit_message(caller.as_ref().ok(), summarize, result.as_ref().map(drop));
         }
         result.map_err(|status| cancel_reason(&status))
@@ -139,7 +138,7 @@ pub(crate) fn cancel_reason(status: &Status) -> Cow<'static, str> {
         .into_iter()
         .find(|error| error.status() == *status)
         .unwrap_or(errors::PERMISSION_DENIED);
-    format!("rpc error: code = {:?} desc = {}", error.code, error.text).into()
+    format!("rpc error: code = {:?} desc = {}", error.code, error.message).into()
 }
 
 /// Waits until an auth change revokes the caller's access, and returns the resulting error.

@@ -10,44 +10,43 @@ use mainstay_proto::reflect::MessageDescriptor;
 use mainstay_proto_json as json;
 
 use super::http_status;
-use crate::api::{ResponsePieces, bytes_with_source};
-use crate::grpc::{Frame, HandlerOutput, Lines, Streaming};
+use crate::api::{ResponseChunks, bytes_with_source};
+use crate::grpc::{HandlerOutput, LineSource, ResponseFrame, StreamingCall};
 
 /// The lines of a streaming call: `{"result":…}` for each message, and `{"error":…}` as the last
 /// line when the call fails.
 pub(crate) struct JsonStream {
-    streaming: Streaming,
+    streaming: StreamingCall,
     descriptor: MessageDescriptor,
     is_finished: bool,
 }
 
 impl JsonStream {
-    pub(crate) fn new(streaming: Streaming, descriptor: MessageDescriptor) -> JsonStream {
+    pub(crate) fn new(streaming: StreamingCall, descriptor: MessageDescriptor) -> JsonStream {
         JsonStream { streaming, descriptor, is_finished: false }
     }
 
     /// Runs the call until it has sent a message or finished. If it finished without a message,
     /// returns its result. An error is still sent as the last line.
-    // RENAME first=wait_for_first_output
-    pub(crate) async fn first(&mut self) -> Option<Result<(), Status>> {
-        self.streaming.first().await
+    pub(crate) async fn wait_for_first_output(&mut self) -> Option<Result<(), Status>> {
+        self.streaming.wait_for_first_output().await
     }
 
     /// Returns the next line, including its newline.
-    pub(crate) async fn next(&mut self) -> Option<Frame> {
+    pub(crate) async fn next(&mut self) -> Option<ResponseFrame> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     fn format_result_line(&self, message: &[u8]) -> Result<Vec<u8>, Status> {
         let mut line = b"{\"result\":".to_vec();
-        json::write(&self.descriptor, message, &mut line).map_err(encode_error)?;
+        json::proto_to_json(&self.descriptor, message, &mut line).map_err(encoding_error_status)?;
         line.extend_from_slice(b"}\n");
         Ok(line)
     }
 }
 
-impl Lines for JsonStream {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
+impl LineSource for JsonStream {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<ResponseFrame>> {
         if self.is_finished {
             return Poll::Ready(None);
         }
@@ -64,7 +63,8 @@ impl Lines for JsonStream {
         };
 
         self.is_finished = line.is_err();
-        let frame = line.unwrap_or_else(|status| Frame::plain(format_error_line(&status).into()));
+        let frame =
+            line.unwrap_or_else(|status| ResponseFrame::plain(format_error_line(&status).into()));
         Poll::Ready(Some(frame))
     }
 
@@ -77,7 +77,7 @@ impl Lines for JsonStream {
 pub(crate) struct ChunkedRangeJson {
     /// The JSON object that holds the response header, without its closing brace.
     header_json: Option<Bytes>,
-    chunks: Option<ResponsePieces>,
+    chunks: Option<ResponseChunks>,
     descriptor: MessageDescriptor,
     has_sent_kvs: bool,
 }
@@ -86,7 +86,7 @@ impl ChunkedRangeJson {
     /// Expects one or more chunks of key-value pairs, followed by a final chunk with the count.
     pub(crate) fn new(
         header_json: Bytes,
-        chunks: ResponsePieces,
+        chunks: ResponseChunks,
         descriptor: MessageDescriptor,
     ) -> ChunkedRangeJson {
         let header_json = Some(header_json.slice(..header_json.len() - "}".len()));
@@ -98,7 +98,7 @@ impl ChunkedRangeJson {
         const KVS_PREFIX: &[u8] = b"{\"kvs\":[";
 
         let mut fragment = Vec::with_capacity(chunk.len() * 3 / 2);
-        json::write(&self.descriptor, &chunk, &mut fragment).ok()?;
+        json::proto_to_json(&self.descriptor, &chunk, &mut fragment).ok()?;
 
         if fragment.starts_with(KVS_PREFIX) {
             // Only the first chunk opens the `kvs` array, and every chunk leaves it open.
@@ -114,10 +114,10 @@ impl ChunkedRangeJson {
     }
 }
 
-impl Lines for ChunkedRangeJson {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
+impl LineSource for ChunkedRangeJson {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<ResponseFrame>> {
         if let Some(header_json) = self.header_json.take() {
-            return Poll::Ready(Some(Frame::plain(header_json)));
+            return Poll::Ready(Some(ResponseFrame::plain(header_json)));
         }
         let Some(chunks) = &mut self.chunks else { return Poll::Ready(None) };
 
@@ -126,7 +126,7 @@ impl Lines for ChunkedRangeJson {
         if fragment.is_none() {
             self.chunks = None;
         }
-        Poll::Ready(fragment.map(Frame::plain))
+        Poll::Ready(fragment.map(ResponseFrame::plain))
     }
 
     fn is_finished(&self) -> bool {
@@ -135,8 +135,7 @@ impl Lines for ChunkedRangeJson {
 }
 
 /// Maps a failure to encode a response to `Internal`, since only a bug or corruption can cause it.
-// RENAME encode_error=encoding_error_status
-pub(crate) fn encode_error(error: json::Malformed) -> Status {
+pub(crate) fn encoding_error_status(error: json::MalformedProtoError) -> Status {
     Status::internal(error.to_string())
 }
 
@@ -163,13 +162,13 @@ pub(super) fn write_error(status: &Status, out: &mut Vec<u8>) {
     out.push(b'{');
     write_status_fields(status, out);
     out.extend_from_slice(b",\"error\":");
-    json::text(&status.message, out);
+    json::write_json_string(&status.message, out);
     out.push(b'}');
 }
 
 fn write_status_fields(status: &Status, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("\"code\":{},\"message\":", status.code as u8).as_bytes());
-    json::text(&status.message, out);
+    json::write_json_string(&status.message, out);
 }
 
 /// Returns the HTTP status for a gRPC code in grpc-gateway v1.

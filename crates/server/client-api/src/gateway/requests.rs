@@ -12,7 +12,7 @@ use mainstay_grpc::method::Method;
 use mainstay_grpc::{Code, Status};
 use mainstay_limits::Limit;
 use mainstay_proto::reflect::MessageDescriptor;
-use mainstay_proto_json::{NextObject, ObjectSplitter, ReadError, read};
+use mainstay_proto_json::{JsonToProtoError, NextObject, ObjectSplitter, json_to_proto};
 use mainstay_types::limits::UNKNOWN_LENGTH_BYTES_MAX;
 
 use crate::api::RequestMessages;
@@ -24,8 +24,7 @@ pub(crate) struct BodyLimits {
     /// Maximum length of a request once it is encoded as protobuf.
     pub(crate) max_message_bytes: usize,
     /// Maximum length of the JSON text of a request.
-    // RENAME text=max_json_bytes
-    pub(crate) text: usize,
+    pub(crate) max_json_bytes: usize,
 }
 
 impl BodyLimits {
@@ -33,7 +32,7 @@ impl BodyLimits {
     /// a third, and the rest is for field names and quotes. A request whose JSON is even larger,
     /// because of whitespace or escapes, must be sent over gRPC.
     pub(crate) fn new(max_message_bytes: usize) -> BodyLimits {
-        BodyLimits { max_message_bytes, text: max_message_bytes.saturating_mul(2) }
+        BodyLimits { max_message_bytes, max_json_bytes: max_message_bytes.saturating_mul(2) }
     }
 
     fn json_to_protobuf(
@@ -41,9 +40,9 @@ impl BodyLimits {
         descriptor: &MessageDescriptor,
         json: &[u8],
     ) -> Result<Bytes, Status> {
-        match read(descriptor, json, self.max_message_bytes) {
+        match json_to_proto(descriptor, json, self.max_message_bytes) {
             Ok(message) => Ok(message.into()),
-            Err(ReadError::TooLong { .. }) => {
+            Err(JsonToProtoError::TooLong { .. }) => {
                 Err(message_too_large_error(json.len(), self.max_message_bytes))
             }
             Err(error) => Err(Status::new(Code::InvalidArgument, error.to_string())),
@@ -70,8 +69,9 @@ fn canceled_error() -> Status {
 async fn next_chunk<B: Body<Data = Bytes> + Unpin>(body: &mut B) -> Result<Option<Bytes>, Status> {
     loop {
         let next_frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
-        let Ok(frame) = tokio::time::timeout(Limit::HeaderSeconds.time(), next_frame).await else {
-            Limit::HeaderSeconds.refuse("");
+        let Ok(frame) = tokio::time::timeout(Limit::HeaderSeconds.as_duration(), next_frame).await
+        else {
+            Limit::HeaderSeconds.record_refusal("");
             return Err(Status::deadline_exceeded());
         };
 
@@ -98,8 +98,8 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
 ) -> Result<Bytes, Status> {
     // Reject a body whose declared length is too large before reading any of it.
     let declared_len = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    if declared_len > limits.text {
-        return Err(message_too_large_error(declared_len, limits.text));
+    if declared_len > limits.max_json_bytes {
+        return Err(message_too_large_error(declared_len, limits.max_json_bytes));
     }
 
     let mut splitter = ObjectSplitter::default();
@@ -109,21 +109,21 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
         let bytes_to_reserve = if declared_len > 0 {
             declared_len
         } else {
-            estimate_reservation_bytes(total_len, limits.text)
+            estimate_reservation_bytes(total_len, limits.max_json_bytes)
         };
         reservation.reserve(bytes_to_reserve).await?;
         let Some(chunk) = next_chunk(&mut body).await? else { break };
 
         total_len += chunk.len();
         reservation.count_received(chunk.len());
-        if total_len > limits.text {
-            return Err(message_too_large_error(total_len, limits.text));
+        if total_len > limits.max_json_bytes {
+            return Err(message_too_large_error(total_len, limits.max_json_bytes));
         }
 
         if object.is_some() {
             continue;
         }
-        splitter.add(&chunk);
+        splitter.push_chunk(&chunk);
         match splitter.next_object() {
             NextObject::Object(first_object) => object = Some(first_object),
             NextObject::Incomplete { .. } => {}
@@ -195,17 +195,17 @@ impl<B> JsonRequests<B> {
             Ok(message) => self.reservation.finish(message),
             Err(status) => return Some(Err(status)),
         };
-        self.counters.received(self.method, message.len());
+        self.counters.record_received(self.method, message.len());
         Some(Ok(message))
     }
 
     fn buffer_chunk(&mut self, chunk: &[u8]) -> Result<(), Status> {
         let total_len = self.splitter.buffered_bytes() + chunk.len();
-        if total_len > self.limits.text {
-            return Err(message_too_large_error(total_len, self.limits.text));
+        if total_len > self.limits.max_json_bytes {
+            return Err(message_too_large_error(total_len, self.limits.max_json_bytes));
         }
         self.reservation.count_received(chunk.len());
-        self.splitter.add(chunk);
+        self.splitter.push_chunk(chunk);
         Ok(())
     }
 }
@@ -224,8 +224,10 @@ impl<B: Body<Data = Bytes> + Unpin + 'static> RequestMessages for JsonRequests<B
                 return Poll::Ready(None);
             };
 
-            let bytes_to_reserve =
-                estimate_reservation_bytes(self.splitter.buffered_bytes(), self.limits.text);
+            let bytes_to_reserve = estimate_reservation_bytes(
+                self.splitter.buffered_bytes(),
+                self.limits.max_json_bytes,
+            );
             ready!(self.reservation.poll_reserve(bytes_to_reserve, cx))?;
             match ready!(Pin::new(body).poll_frame(cx)) {
                 None => self.body = None,

@@ -85,7 +85,7 @@ pub(crate) fn gateway_path(path: &str) -> Option<String> {
 pub(crate) fn find(path: &str) -> Option<Route> {
     let (rpc, _) = PATHS.iter().find(|(_, route_path)| *route_path == path)?;
     let method = rpc.method();
-    Some(Route { method, descriptor: descriptors::call(method.path)? })
+    Some(Route { method, descriptor: descriptors::method_descriptor(method.path)? })
 }
 
 /// Percent-decodes a path. Returns `None` if an escape sequence or the resulting UTF-8 is invalid.

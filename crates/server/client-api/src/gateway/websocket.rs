@@ -33,10 +33,10 @@ use super::metadata::gateway_metadata;
 use super::requests::estimate_reservation_bytes;
 use super::{Gateway, StartedCall, build_call, json_stream, resolve_route};
 use crate::api::Protocol;
-use crate::grpc::{Body, Service};
+use crate::grpc::{ResponseBody, Service};
 use crate::http::request::HttpRequest;
-use crate::http::response::error;
-use crate::http::upgrade::{Io, Upgrade, UpgradeTask};
+use crate::http::response::plain_text_error;
+use crate::http::upgrade::{UpgradeSlot, UpgradeTask, UpgradedIo};
 use frames::{Buffers, DecodeOutcome};
 
 /// Returns whether a request asks for a websocket.
@@ -56,13 +56,13 @@ pub(super) fn handle_upgrade<S: Service>(
     gateway: &Gateway<S>,
     request: &HttpRequest,
     path: String,
-    upgrade: &Upgrade,
-) -> Response<Body> {
+    upgrade: &UpgradeSlot,
+) -> Response<ResponseBody> {
     let headers = request.head.headers();
     let key = match validate_handshake(request.head.method(), headers) {
         Ok(key) => key,
         Err(code) => {
-            let mut refusal = error(code, code.canonical_reason().unwrap_or_default());
+            let mut refusal = plain_text_error(code, code.canonical_reason().unwrap_or_default());
             let version = HeaderValue::from_static("13");
             refusal.headers_mut().insert(SEC_WEBSOCKET_VERSION, version);
             return refusal;
@@ -81,10 +81,10 @@ pub(super) fn handle_upgrade<S: Service>(
     });
 
     let gateway = gateway.clone();
-    let max_message_bytes = gateway.limits.text;
-    let reservation = request.client.reservation();
+    let max_message_bytes = gateway.limits.max_json_bytes;
+    let reservation = request.client.new_message_reservation();
     let session: UpgradeTask = Box::new(move |io, buffered_input| {
-        let protocol = frames::protocol(&buffered_input, max_message_bytes);
+        let protocol = frames::new_server_protocol(&buffered_input, max_message_bytes);
         let socket = WebSocket { io, protocol, max_message_bytes, reservation };
         Box::pin(async move {
             let (body_writer, body_reader) = body_pipe::pair();
@@ -97,7 +97,7 @@ pub(super) fn handle_upgrade<S: Service>(
     });
     upgrade.set(session);
 
-    let mut response = Response::new(Body::Empty);
+    let mut response = Response::new(ResponseBody::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let response_headers = response.headers_mut();
     response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
@@ -208,7 +208,7 @@ impl From<io::Error> for SessionEnd {
 }
 
 struct WebSocket {
-    io: Box<dyn Io>,
+    io: Box<dyn UpgradedIo>,
     protocol: tungstenite::WebSocket<Buffers>,
     max_message_bytes: usize,
     reservation: MessageReservation,
@@ -224,7 +224,7 @@ impl WebSocket {
         let mut future = pin!(future);
         loop {
             let next_message = async {
-                body_writer.drained().await;
+                body_writer.wait_until_drained().await;
                 self.read().await
             };
             let message = tokio::select! {
@@ -251,7 +251,7 @@ impl WebSocket {
 
             let buffers = self.protocol.get_mut();
             let bytes_to_reserve = estimate_reservation_bytes(
-                buffers.unfinished.min(self.max_message_bytes),
+                buffers.partial_message_len.min(self.max_message_bytes),
                 self.max_message_bytes,
             );
             if self.reservation.reserve(bytes_to_reserve).await.is_err() {

@@ -12,71 +12,73 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body::{Frame as HttpFrame, SizeHint};
 use mainstay_connections::{InFlightGuard, RaftBody};
-use mainstay_grpc::{PREFIX_BYTES, Status, errors, prefix, trailers};
+use mainstay_grpc::{PREFIX_BYTES, Status, encode_prefix, encode_trailers, errors};
 use mainstay_types::limits::{
     STREAM_COALESCED_FRAME_BYTES_MAX, STREAM_COALESCED_MESSAGE_BYTES_MAX,
 };
-use mainstay_watch::Tail;
+use mainstay_watch::MessageTail;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::frame::Frame;
+use super::frame::ResponseFrame;
 use super::unsent::{UnsentBytes, UnsentReservation};
-use crate::api::{ResponsePieces, ResponseSink};
+use crate::api::{ResponseChunks, ResponseSink};
 use crate::metrics::grpc::CallMetrics;
 
 /// The body type of all responses that this server sends.
-// RENAME Body=ResponseBody
-pub(crate) enum Body {
+pub(crate) enum ResponseBody {
     /// No body: the headers contain everything.
     Empty,
     /// A plain HTTP body.
-    Plain(Option<Frame>),
+    Plain(Option<ResponseFrame>),
     /// One message, then trailers.
-    Unary(Option<Frame>, Option<HeaderMap>),
+    Unary(Option<ResponseFrame>, Option<HeaderMap>),
     /// The first chunk of a large message, its remaining chunks, then trailers.
-    Chunked(Option<Frame>, Option<Box<ResponsePieces>>),
+    Chunked(Option<ResponseFrame>, Option<Box<ResponseChunks>>),
     /// Messages that a handler sends while it runs, then trailers.
-    Stream(Box<Streaming>),
+    Stream(Box<StreamingCall>),
     /// A streamed JSON response of the gateway or the v2 API.
-    Lines(Box<dyn Lines>),
+    Lines(Box<dyn LineSource>),
     /// A response of the Raft HTTP handler, which counts as in flight until it is dropped.
     Raft(RaftBody, #[expect(dead_code, reason = "dropped with the body")] InFlightGuard),
 }
 
 /// A stream of lines: messages of a handler as JSON, or events of the v2 API.
-// RENAME Lines=LineSource
-pub(crate) trait Lines {
+pub(crate) trait LineSource {
     /// Returns the next line, including its newline, or `None` after the last.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>>;
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<ResponseFrame>>;
 
     /// Returns whether the last line has been consumed.
     fn is_finished(&self) -> bool;
 }
 
-impl http_body::Body for Body {
-    type Data = Frame;
+impl http_body::Body for ResponseBody {
+    type Data = ResponseFrame;
     type Error = Infallible;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<HttpFrame<Frame>, Infallible>>> {
+    ) -> Poll<Option<Result<HttpFrame<ResponseFrame>, Infallible>>> {
         let frame = match &mut *self {
-            Body::Empty => None,
-            Body::Plain(data) => data.take().map(HttpFrame::data),
-            Body::Unary(message, trailers) => match message.take() {
+            ResponseBody::Empty => None,
+            ResponseBody::Plain(data) => data.take().map(HttpFrame::data),
+            ResponseBody::Unary(message, trailers) => match message.take() {
                 Some(message) => Some(HttpFrame::data(message)),
                 None => trailers.take().map(HttpFrame::trailers),
             },
-            Body::Chunked(first_chunk, chunks) => match first_chunk.take() {
+            ResponseBody::Chunked(first_chunk, chunks) => match first_chunk.take() {
                 Some(first_chunk) => Some(HttpFrame::data(first_chunk)),
                 None => std::task::ready!(poll_chunk(chunks, cx)),
             },
-            Body::Stream(streaming) => return streaming.poll_frame(cx).map(|frame| frame.map(Ok)),
-            Body::Lines(lines) => std::task::ready!(lines.poll_next(cx)).map(HttpFrame::data),
-            Body::Raft(body, _) => {
+            ResponseBody::Stream(streaming) => {
+                return streaming.poll_frame(cx).map(|frame| frame.map(Ok));
+            }
+            ResponseBody::Lines(lines) => {
+                std::task::ready!(lines.poll_next(cx)).map(HttpFrame::data)
+            }
+            ResponseBody::Raft(body, _) => {
                 let frame = std::task::ready!(body.as_mut().poll_frame(cx));
-                frame.map(|Ok(frame)| frame.map_data(Frame::plain))
+                frame.map(|Ok(frame)| frame.map_data(ResponseFrame::plain))
             }
         };
         Poll::Ready(frame.map(Ok))
@@ -84,42 +86,43 @@ impl http_body::Body for Body {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Body::Empty => true,
-            Body::Plain(data) => data.is_none(),
-            Body::Unary(message, trailers) => message.is_none() && trailers.is_none(),
-            Body::Chunked(_, chunks) => chunks.is_none(),
-            Body::Stream(streaming) => streaming.phase == StreamPhase::Finished,
-            Body::Lines(lines) => lines.is_finished(),
-            Body::Raft(body, _) => body.is_end_stream(),
+            ResponseBody::Empty => true,
+            ResponseBody::Plain(data) => data.is_none(),
+            ResponseBody::Unary(message, trailers) => message.is_none() && trailers.is_none(),
+            ResponseBody::Chunked(_, chunks) => chunks.is_none(),
+            ResponseBody::Stream(streaming) => streaming.phase == StreamPhase::Finished,
+            ResponseBody::Lines(lines) => lines.is_finished(),
+            ResponseBody::Raft(body, _) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Body::Plain(Some(data)) => SizeHint::with_exact(data.remaining() as u64),
-            Body::Empty | Body::Plain(None) => SizeHint::with_exact(0),
-            Body::Unary(..) | Body::Chunked(..) | Body::Stream(_) | Body::Lines(_) => {
-                SizeHint::default()
-            }
-            Body::Raft(body, _) => body.size_hint(),
+            ResponseBody::Plain(Some(data)) => SizeHint::with_exact(data.remaining() as u64),
+            ResponseBody::Empty | ResponseBody::Plain(None) => SizeHint::with_exact(0),
+            ResponseBody::Unary(..)
+            | ResponseBody::Chunked(..)
+            | ResponseBody::Stream(_)
+            | ResponseBody::Lines(_) => SizeHint::default(),
+            ResponseBody::Raft(body, _) => body.size_hint(),
         }
     }
 }
 
 /// Returns the next chunk of a message. After the last one, returns trailers and clears `chunks`.
 fn poll_chunk(
-    chunks: &mut Option<Box<ResponsePieces>>,
+    chunks: &mut Option<Box<ResponseChunks>>,
     cx: &mut Context<'_>,
-) -> Poll<Option<HttpFrame<Frame>>> {
+) -> Poll<Option<HttpFrame<ResponseFrame>>> {
     let Some(unsent_chunks) = chunks else { return Poll::Ready(None) };
     let result = match std::task::ready!(unsent_chunks.poll_next(cx)) {
-        Ok(Some(chunk)) => return Poll::Ready(Some(HttpFrame::data(Frame::plain(chunk)))),
+        Ok(Some(chunk)) => return Poll::Ready(Some(HttpFrame::data(ResponseFrame::plain(chunk)))),
         Ok(None) => Ok(()),
         Err(status) => Err(status),
     };
 
     *chunks = None;
-    Poll::Ready(Some(HttpFrame::trailers(trailers(&result))))
+    Poll::Ready(Some(HttpFrame::trailers(encode_trailers(&result))))
 }
 
 type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
@@ -128,9 +131,8 @@ type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 ///
 /// The handler is polled only when the connection wants more of the response. It therefore needs no
 /// task or channel, and an exhausted flow control window pauses it. A handler that waits for a
-/// resource shared with other calls must use [`Streaming::detach`].
-// RENAME Streaming=StreamingCall
-pub(crate) struct Streaming {
+/// resource shared with other calls must use [`StreamingCall::detach`].
+pub(crate) struct StreamingCall {
     handler: HandlerFuture,
     queue: Rc<RefCell<ResponseQueue>>,
     metrics: CallMetrics,
@@ -142,7 +144,7 @@ pub(crate) struct Streaming {
 /// Output of a handler.
 pub(crate) enum HandlerOutput {
     /// A length-prefixed gRPC message, or several if coalescing is enabled.
-    Message(Frame),
+    Message(ResponseFrame),
     /// The result of the call.
     End(Result<(), Status>),
 }
@@ -158,7 +160,7 @@ enum StreamPhase {
 /// Response messages that the connection has not consumed yet.
 #[derive(Default)]
 struct ResponseQueue {
-    frames: VecDeque<Frame>,
+    frames: VecDeque<ResponseFrame>,
     /// Small messages after `frames`, which will be sent as one frame.
     coalesced: Option<(BytesMut, UnsentReservation)>,
     /// Whether a frame may contain several messages.
@@ -174,7 +176,7 @@ impl ResponseQueue {
         self.frames.is_empty() && self.coalesced.is_none()
     }
 
-    fn push(&mut self, head: Bytes, tail: Tail, unsent_bytes: &UnsentBytes) {
+    fn push(&mut self, head: Bytes, tail: MessageTail, unsent_bytes: &UnsentBytes) {
         self.unreported_messages += 1;
         if let Some(waker) = self.reader_waker.take() {
             waker.wake();
@@ -184,7 +186,7 @@ impl ResponseQueue {
         let reservation = unsent_bytes.reserve(PREFIX_BYTES + len);
         if !self.is_coalescing || len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
             self.flush_coalesced();
-            self.frames.push_back(Frame::message(head, tail).with_unsent(reservation));
+            self.frames.push_back(ResponseFrame::message(head, tail).with_unsent(reservation));
             return;
         }
 
@@ -207,7 +209,7 @@ impl ResponseQueue {
         };
 
         buffer.reserve(PREFIX_BYTES + len);
-        buffer.put_slice(&prefix(len));
+        buffer.put_slice(&encode_prefix(len));
         buffer.put_slice(&head);
         buffer.put(tail);
     }
@@ -215,11 +217,11 @@ impl ResponseQueue {
     /// Moves the coalesced messages to the queue as one frame.
     fn flush_coalesced(&mut self) {
         if let Some((buffer, reservation)) = self.coalesced.take() {
-            self.frames.push_back(Frame::plain(buffer.freeze()).with_unsent(reservation));
+            self.frames.push_back(ResponseFrame::plain(buffer.freeze()).with_unsent(reservation));
         }
     }
 
-    fn pop(&mut self) -> Option<Frame> {
+    fn pop(&mut self) -> Option<ResponseFrame> {
         if self.frames.is_empty() {
             self.flush_coalesced();
         }
@@ -245,19 +247,19 @@ impl ResponseReceiver {
 }
 
 impl ResponseSink for QueueSink {
-    async fn send_parts(&mut self, head: Bytes, tail: Tail) {
+    async fn send_parts(&mut self, head: Bytes, tail: MessageTail) {
         poll_fn(|cx| self.unsent_bytes.poll_capacity(cx)).await;
         self.queue.borrow_mut().push(head, tail, &self.unsent_bytes);
     }
 }
 
-impl Streaming {
+impl StreamingCall {
     pub(crate) fn new(
         handler: HandlerFuture,
         receiver: ResponseReceiver,
         call_metrics: CallMetrics,
-    ) -> Streaming {
-        Streaming {
+    ) -> StreamingCall {
+        StreamingCall {
             handler,
             queue: receiver.0,
             metrics: call_metrics,
@@ -269,7 +271,7 @@ impl Streaming {
     /// Moves the handler to its own task, where it runs until its sink is full. Otherwise a client
     /// that stops reading would leave the handler suspended while it holds shared permits or is
     /// queued for them.
-    pub(crate) fn detach(mut self) -> Streaming {
+    pub(crate) fn detach(mut self) -> StreamingCall {
         let mut task = AbortOnDropHandle::new(tokio::task::spawn_local(self.handler));
         let queue = Rc::clone(&self.queue);
         self.handler = Box::pin(poll_fn(move |cx| {
@@ -287,15 +289,13 @@ impl Streaming {
 
     /// Sends consecutive small messages in the queue as one frame. An HTTP/2 frame costs more than
     /// a small message does, and frame boundaries have no meaning in gRPC.
-    // RENAME coalesce=enable_coalescing
-    pub(crate) fn coalesce(&mut self) {
+    pub(crate) fn enable_coalescing(&mut self) {
         self.queue.borrow_mut().is_coalescing = true;
     }
 
     /// Runs the handler until it has sent a message or returned. If it returned without sending a
     /// message, yields its status for a trailers-only response.
-    // RENAME first=wait_for_first_output
-    pub(crate) async fn first(&mut self) -> Option<Result<(), Status>> {
+    pub(crate) async fn wait_for_first_output(&mut self) -> Option<Result<(), Status>> {
         poll_fn(|cx| self.poll_first_output(cx)).await
     }
 
@@ -317,24 +317,24 @@ impl Streaming {
             return;
         }
         if let Poll::Ready(result) = self.handler.as_mut().poll(cx) {
-            self.metrics.end(&result);
+            self.metrics.record_result(&result);
             self.phase = StreamPhase::Draining(result);
         }
     }
 
-    fn pop_frame(&mut self) -> Option<Frame> {
+    fn pop_frame(&mut self) -> Option<ResponseFrame> {
         let frame = self.queue.borrow_mut().pop()?;
         let message_count = std::mem::take(&mut self.queue.borrow_mut().unreported_messages);
-        self.metrics.sent(message_count);
-        self.metrics.sent_bytes(frame.remaining() as u64);
+        self.metrics.record_sent_messages(message_count);
+        self.metrics.record_sent_bytes(frame.remaining() as u64);
         Some(frame)
     }
 
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<HttpFrame<Frame>>> {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<HttpFrame<ResponseFrame>>> {
         let output = std::task::ready!(self.poll_next(cx));
         Poll::Ready(output.map(|output| match output {
             HandlerOutput::Message(frame) => HttpFrame::data(frame),
-            HandlerOutput::End(result) => HttpFrame::trailers(trailers(&result)),
+            HandlerOutput::End(result) => HttpFrame::trailers(encode_trailers(&result)),
         }))
     }
 
@@ -404,8 +404,8 @@ mod tests {
         let metrics = CallMetrics::start(&counters, Rpc::Observe.method());
 
         let scenario = async {
-            let mut streaming = Streaming::new(handler, receiver, metrics).detach();
-            assert_eq!(streaming.first().await, None);
+            let mut streaming = StreamingCall::new(handler, receiver, metrics).detach();
+            assert_eq!(streaming.wait_for_first_output().await, None);
             tokio::time::timeout(mainstay_testing::TIMEOUT, completion_rx).await.unwrap().unwrap();
         };
         tokio::task::LocalSet::new().run_until(scenario).await;

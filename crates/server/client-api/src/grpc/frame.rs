@@ -3,56 +3,60 @@
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes};
-use mainstay_grpc::{PREFIX_BYTES, prefix};
-use mainstay_watch::Tail;
+use mainstay_grpc::{PREFIX_BYTES, encode_prefix};
+use mainstay_watch::MessageTail;
 
 use super::unsent::UnsentReservation;
 
 /// Up to three parts that are sent in one DATA frame: gRPC's prefix, the head of a message, and its
 /// shared tail.
 #[derive(Debug, Default)]
-// RENAME Frame=ResponseFrame
-pub(crate) struct Frame {
+pub(crate) struct ResponseFrame {
     prefix: [u8; PREFIX_BYTES],
     /// Number of bytes of `prefix` that have already been sent.
     prefix_sent: usize,
     head: Bytes,
-    tail: Tail,
+    tail: MessageTail,
     /// Counts the frame as unsent until its last byte is written.
     #[expect(dead_code, reason = "dropped with the frame")]
     unsent: Option<UnsentReservation>,
 }
 
-impl Frame {
+impl ResponseFrame {
     /// Creates a frame of raw bytes, without the gRPC length prefix.
-    pub(crate) fn plain(bytes: Bytes) -> Frame {
-        Frame { prefix_sent: PREFIX_BYTES, head: bytes, ..Frame::default() }
+    pub(crate) fn plain(bytes: Bytes) -> ResponseFrame {
+        ResponseFrame { prefix_sent: PREFIX_BYTES, head: bytes, ..ResponseFrame::default() }
     }
 
     /// Creates a frame that holds one uncompressed gRPC message.
-    pub(crate) fn message(head: Bytes, tail: Tail) -> Frame {
-        Frame { prefix: prefix(head.len() + tail.remaining()), head, tail, ..Frame::default() }
+    pub(crate) fn message(head: Bytes, tail: MessageTail) -> ResponseFrame {
+        ResponseFrame {
+            prefix: encode_prefix(head.len() + tail.remaining()),
+            head,
+            tail,
+            ..ResponseFrame::default()
+        }
     }
 
     /// Counts the frame among the unsent bytes of its call.
-    pub(crate) fn with_unsent(self, reservation: UnsentReservation) -> Frame {
-        Frame { unsent: Some(reservation), ..self }
+    pub(crate) fn with_unsent(self, reservation: UnsentReservation) -> ResponseFrame {
+        ResponseFrame { unsent: Some(reservation), ..self }
     }
 
     /// Re-encodes the message for a non-gRPC protocol. The new frame keeps all memory reservations.
     pub(crate) fn convert<E>(
         mut self,
         convert: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>,
-    ) -> Result<Frame, E> {
+    ) -> Result<ResponseFrame, E> {
         let source = self.head.clone();
         let mut message = (&mut self.head).chain(&mut self.tail);
         let converted_message = convert(&message.copy_to_bytes(message.remaining()))?;
         let head = crate::api::bytes_with_source(converted_message, source);
-        Ok(Frame { prefix_sent: PREFIX_BYTES, head, ..self })
+        Ok(ResponseFrame { prefix_sent: PREFIX_BYTES, head, ..self })
     }
 }
 
-impl Buf for Frame {
+impl Buf for ResponseFrame {
     fn remaining(&self) -> usize {
         PREFIX_BYTES - self.prefix_sent + self.head.len() + self.tail.remaining()
     }
@@ -97,8 +101,9 @@ mod tests {
 
     #[test]
     fn frame_yields_same_bytes_for_any_read_size() {
-        let new_frame =
-            || Frame::message(Bytes::from_static(b"head"), Bytes::from_static(b"tail!").into());
+        let new_frame = || {
+            ResponseFrame::message(Bytes::from_static(b"head"), Bytes::from_static(b"tail!").into())
+        };
         let expected = new_frame().copy_to_bytes(new_frame().remaining());
         assert_eq!(&expected[..], b"\0\0\0\0\x09headtail!");
 

@@ -10,15 +10,15 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Method as HttpMethod, Request, Response, StatusCode};
-use mainstay_connections::Messages;
-use mainstay_grpc::method::{Kind, Method, Rpc, route};
-use mainstay_grpc::{Code, Encoding, PREFIX_BYTES, Status, prefix, trailers};
+use mainstay_connections::GrpcMessageReader;
+use mainstay_grpc::method::{Method, Rpc, RpcKind, route};
+use mainstay_grpc::{Code, MessageEncoding, PREFIX_BYTES, Status, encode_prefix, encode_trailers};
 use mainstay_types::limits::RESPONSE_BYTES_MAX;
 
-use super::body::{Body, ResponseReceiver, Streaming};
-use super::frame::Frame;
+use super::body::{ResponseBody, ResponseReceiver, StreamingCall};
+use super::frame::ResponseFrame;
 use super::{Service, timeout};
-use crate::api::{Call, ClientConn, Protocol, RequestMessages};
+use crate::api::{ClientConn, Protocol, RequestMessages, RpcCall};
 use crate::metrics::grpc::{CallMetrics, GrpcCounters};
 
 const GRPC_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -41,7 +41,7 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// Returns an error response if a gRPC request has neither an `:authority` nor a `Host` header, as
 /// grpc-go does since 1.83.2 (advisory GHSA-2v4p-qf9q-27wj).
-pub(crate) fn reject_missing_authority<B>(request: &Request<B>) -> Option<Response<Body>> {
+pub(crate) fn reject_missing_authority<B>(request: &Request<B>) -> Option<Response<ResponseBody>> {
     let headers = request.headers();
     let has_authority = request.uri().authority().is_some() || headers.contains_key(HOST);
     // A wrong content type takes precedence, and is reported by `serve`.
@@ -58,7 +58,7 @@ pub(crate) async fn serve<S, B>(
     counters: &Rc<GrpcCounters>,
     client: &Rc<ClientConn>,
     request: Request<B>,
-) -> Response<Body>
+) -> Response<ResponseBody>
 where
     S: Service,
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
@@ -68,13 +68,17 @@ where
         Ok(call_headers) => call_headers,
         Err((http_status, status)) => return error_response(http_status, &status),
     };
-    let call = Call { timeout, ..Call::new(method, parts.headers, client, Protocol::Grpc) };
+    let call = RpcCall { timeout, ..RpcCall::new(method, parts.headers, client, Protocol::Grpc) };
 
     // A body error means that the client has reset the stream or the connection was lost.
     let on_error = |_: &_| Status::new(Code::Canceled, "context canceled");
-    let messages =
-        Messages::new(body, (encoding, max_message_bytes), client.reservation(), on_error);
-    if method.kind == Kind::BidiStream {
+    let messages = GrpcMessageReader::new(
+        body,
+        (encoding, max_message_bytes),
+        client.new_message_reservation(),
+        on_error,
+    );
+    if method.kind == RpcKind::BidiStream {
         // All futures that run a call are boxed, so that a call uses little memory while it is
         // still waiting for its request.
         return Box::pin(serve_bidi_stream(service.clone(), call, messages, counters)).await;
@@ -82,18 +86,22 @@ where
 
     let read_result = with_timeout(timeout, pin!(read_request(service, &call, messages))).await;
     let message = match read_result {
-        Ok(Some(Ok(message))) => call.keep(message),
+        Ok(Some(Ok(message))) => call.retain_request(message),
         Ok(None) => Err(Status::internal("unexpected EOF")),
         Ok(Some(Err(status))) | Err(status) => Err(status),
     };
 
     match message {
         Err(status) => error_response(StatusCode::OK, &status),
-        Ok(message) if method.kind == Kind::ServerStream => {
+        Ok(message) if method.kind == RpcKind::ServerStream => {
             let mut call_metrics = CallMetrics::start(counters, method);
-            call_metrics.received(message.len());
-            let streaming =
-                streaming(service.clone(), call, SingleMessage(Some(message)), call_metrics);
+            call_metrics.record_received(message.len());
+            let streaming = start_streaming_call(
+                service.clone(),
+                call,
+                SingleMessage(Some(message)),
+                call_metrics,
+            );
             Box::pin(start_streaming_response(streaming)).await
         }
         Ok(message) => Box::pin(serve_unary(service, &call, message, counters)).await,
@@ -107,7 +115,7 @@ where
 /// during the read: the client either becomes trusted or learns that it must authenticate.
 async fn read_request(
     service: &impl Service,
-    call: &Call,
+    call: &RpcCall,
     mut messages: impl RequestMessages,
 ) -> Option<Result<Bytes, Status>> {
     let message_within_limit = poll_fn(|cx| match messages.poll_next(cx) {
@@ -130,7 +138,7 @@ async fn read_request(
 struct CallHeaders {
     method: &'static Method,
     timeout: Option<Duration>,
-    encoding: Encoding,
+    encoding: MessageEncoding,
 }
 
 /// Validates the request headers, or returns the HTTP and gRPC statuses with which to reject them.
@@ -162,7 +170,7 @@ fn parse_call_headers(parts: &http::request::Parts) -> Result<CallHeaders, (Stat
     let with_http_ok = |status| (StatusCode::OK, status);
     let method = route(parts.uri.path())
         .map_err(|error| with_http_ok(Status::unimplemented(error.to_string())))?;
-    let encoding = Encoding::of(headers).map_err(with_http_ok)?;
+    let encoding = MessageEncoding::from_headers(headers).map_err(with_http_ok)?;
     if timeout == Some(Duration::ZERO) {
         return Err(with_http_ok(Status::deadline_exceeded()));
     }
@@ -171,32 +179,33 @@ fn parse_call_headers(parts: &http::request::Parts) -> Result<CallHeaders, (Stat
 
 async fn serve_unary<S: Service>(
     service: &S,
-    call: &Call,
+    call: &RpcCall,
     message: Bytes,
     counters: &Rc<GrpcCounters>,
-) -> Response<Body> {
+) -> Response<ResponseBody> {
     let mut call_metrics = CallMetrics::start(counters, call.method);
-    call_metrics.received(message.len());
+    call_metrics.record_received(message.len());
 
     // Leave space for the length prefix, which is filled in once the length is known.
     let mut out = BytesMut::with_capacity(UNARY_RESPONSE_INITIAL_CAPACITY);
     out.put_bytes(0, PREFIX_BYTES);
-    if let Err(status) = unary(service, call, message, &mut out, &mut call_metrics).await {
+    if let Err(status) = run_unary(service, call, message, &mut out, &mut call_metrics).await {
         return error_response(StatusCode::OK, &status);
     }
 
-    let len = out.len() - PREFIX_BYTES + call.bytes_in_pieces();
+    let len = out.len() - PREFIX_BYTES + call.remaining_chunk_bytes();
     if let Err(status) = check_response_len(len) {
         return error_response(StatusCode::OK, &status);
     }
-    out[..PREFIX_BYTES].copy_from_slice(&prefix(len));
-    call_metrics.sent(1);
-    call_metrics.sent_bytes(len as u64);
+    out[..PREFIX_BYTES].copy_from_slice(&encode_prefix(len));
+    call_metrics.record_sent_messages(1);
+    call_metrics.record_sent_bytes(len as u64);
 
-    let frame = Frame::plain(call.client.unread(out.freeze(), call.reservation.take()));
-    grpc_response(match call.pieces.take() {
-        Some(chunks) => Body::Chunked(Some(frame), Some(Box::new(chunks))),
-        None => Body::Unary(Some(frame), Some(trailers(&Ok(())))),
+    let frame =
+        ResponseFrame::plain(call.client.charge_response(out.freeze(), call.reservation.take()));
+    grpc_response(match call.response_chunks.take() {
+        Some(chunks) => ResponseBody::Chunked(Some(frame), Some(Box::new(chunks))),
+        None => ResponseBody::Unary(Some(frame), Some(encode_trailers(&Ok(())))),
     })
 }
 
@@ -211,10 +220,9 @@ pub(crate) fn check_response_len(len: usize) -> Result<(), Status> {
 }
 
 /// Runs a unary call within its timeout. The response is appended to `out`.
-// RENAME unary=run_unary
-pub(crate) async fn unary<S: Service>(
+pub(crate) async fn run_unary<S: Service>(
     service: &S,
-    call: &Call,
+    call: &RpcCall,
     message: Bytes,
     out: &mut BytesMut,
     call_metrics: &mut CallMetrics,
@@ -222,7 +230,7 @@ pub(crate) async fn unary<S: Service>(
     let result = with_timeout(call.timeout, pin!(service.unary(call, message, out)))
         .await
         .and_then(|result| result);
-    call_metrics.end(&result);
+    call_metrics.record_result(&result);
     result
 }
 
@@ -231,27 +239,26 @@ const UNARY_RESPONSE_INITIAL_CAPACITY: usize = 256;
 
 async fn serve_bidi_stream<S, B>(
     service: S,
-    call: Call,
-    messages: Messages<B>,
+    call: RpcCall,
+    messages: GrpcMessageReader<B>,
     counters: &Rc<GrpcCounters>,
-) -> Response<Body>
+) -> Response<ResponseBody>
 where
     S: Service,
     B: http_body::Body<Data = Bytes> + Unpin + 'static,
 {
     let call_metrics = CallMetrics::start(counters, call.method);
     let requests = CountedMessages { messages, counters: Rc::clone(counters), method: call.method };
-    start_streaming_response(streaming(service, call, requests, call_metrics)).await
+    start_streaming_response(start_streaming_call(service, call, requests, call_metrics)).await
 }
 
 /// Starts a streaming call that fails with `DeadlineExceeded` when its timeout expires.
-// RENAME streaming=start_streaming_call
-pub(crate) fn streaming<S: Service>(
+pub(crate) fn start_streaming_call<S: Service>(
     service: S,
-    call: Call,
+    call: RpcCall,
     requests: impl RequestMessages,
     call_metrics: CallMetrics,
-) -> Streaming {
+) -> StreamingCall {
     let (sink, receiver) = ResponseReceiver::new();
     let timeout = call.timeout;
     let rpc = call.method.rpc;
@@ -264,17 +271,17 @@ pub(crate) fn streaming<S: Service>(
         with_timeout(timeout, service_future).await.and_then(|result| result)
     };
 
-    let streaming = Streaming::new(Box::pin(handler), receiver, call_metrics);
+    let streaming = StreamingCall::new(Box::pin(handler), receiver, call_metrics);
     // Watches are not worth a task each: they are numerous, and after their first message they wait
     // only for their own outbox, never for a shared resource.
     if rpc == Rpc::Watch { streaming } else { streaming.detach() }
 }
 
-async fn start_streaming_response(mut streaming: Streaming) -> Response<Body> {
-    streaming.coalesce();
-    match streaming.first().await {
+async fn start_streaming_response(mut streaming: StreamingCall) -> Response<ResponseBody> {
+    streaming.enable_coalescing();
+    match streaming.wait_for_first_output().await {
         Some(result) => trailers_only_response(&result),
-        None => grpc_response(Body::Stream(Box::new(streaming))),
+        None => grpc_response(ResponseBody::Stream(Box::new(streaming))),
     }
 }
 
@@ -289,7 +296,7 @@ impl RequestMessages for SingleMessage {
 
 /// A request stream that updates the metrics for each message that the handler receives.
 struct CountedMessages<B: http_body::Body> {
-    messages: Messages<B>,
+    messages: GrpcMessageReader<B>,
     counters: Rc<GrpcCounters>,
     method: &'static Method,
 }
@@ -301,7 +308,7 @@ where
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let poll_result = RequestMessages::poll_next(&mut self.messages, cx);
         if let Poll::Ready(Some(Ok(message))) = &poll_result {
-            self.counters.received(self.method, message.len());
+            self.counters.record_received(self.method, message.len());
         }
         poll_result
     }
@@ -321,22 +328,22 @@ async fn with_timeout<T>(
     }
 }
 
-fn grpc_response(body: Body) -> Response<Body> {
+fn grpc_response(body: ResponseBody) -> Response<ResponseBody> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }
 
 /// Returns a response that consists of trailers only.
-pub(crate) fn error_response(http_status: StatusCode, status: &Status) -> Response<Body> {
+pub(crate) fn error_response(http_status: StatusCode, status: &Status) -> Response<ResponseBody> {
     let mut response = trailers_only_response(&Err(status.clone()));
     *response.status_mut() = http_status;
     response
 }
 
-fn trailers_only_response(result: &Result<(), Status>) -> Response<Body> {
-    let mut response = Response::new(Body::Empty);
-    *response.headers_mut() = trailers(result);
+fn trailers_only_response(result: &Result<(), Status>) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Empty);
+    *response.headers_mut() = encode_trailers(result);
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     response
 }

@@ -4,31 +4,30 @@ use http::header::{HOST, ORIGIN};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use super::request::HttpRequest;
-use super::response::error;
-use crate::grpc::Body;
+use super::response::plain_text_error;
+use crate::grpc::ResponseBody;
 
 /// The hosts and origins allowed by `--host-whitelist` and `--cors`.
 #[derive(Clone, Debug)]
-// RENAME Access=HttpAccessPolicy
-pub struct Access {
+pub struct HttpAccessPolicy {
     /// Host names that requests without TLS may use. An empty list, or `*`, allows all.
     pub hosts: Vec<String>,
     /// Origins that browsers may send requests from. `*` allows all.
     pub origins: Vec<String>,
 }
 
-impl Default for Access {
+impl Default for HttpAccessPolicy {
     /// Allows every host and every origin, as etcd does by default.
-    fn default() -> Access {
-        Access { hosts: vec!["*".into()], origins: vec!["*".into()] }
+    fn default() -> HttpAccessPolicy {
+        HttpAccessPolicy { hosts: vec!["*".into()], origins: vec!["*".into()] }
     }
 }
 
-impl Access {
+impl HttpAccessPolicy {
     /// Refuses a request without TLS whose host name is not in the list. Prevents DNS rebinding
     /// (CVE-2018-5702). With TLS, the client has verified the name already.
-    pub(super) fn check_host(&self, request: &HttpRequest) -> Option<Response<Body>> {
-        if request.client.tls || allows_any_host(&self.hosts) {
+    pub(super) fn check_host(&self, request: &HttpRequest) -> Option<Response<ResponseBody>> {
+        if request.client.is_tls || allows_any_host(&self.hosts) {
             return None;
         }
         let host = request_host(request);
@@ -43,12 +42,11 @@ impl Access {
              --host-whitelist {host:?}\n\nWithout this check a web page could reach the member \
              through a name of its own\n(DNS rebinding, CVE-2018-5702).\n"
         );
-        Some(error(StatusCode::MISDIRECTED_REQUEST, &message))
+        Some(plain_text_error(StatusCode::MISDIRECTED_REQUEST, &message))
     }
 
     /// Adds the CORS headers to a response if the request's origin is allowed.
-    // RENAME allow_origin=add_cors_headers
-    pub(super) fn allow_origin(&self, request: &HttpRequest, headers: &mut HeaderMap) {
+    pub(super) fn add_cors_headers(&self, request: &HttpRequest, headers: &mut HeaderMap) {
         let origin = request.head.headers().get(ORIGIN);
         let allowed_origin = if self.origins.iter().any(|origin| origin == "*") {
             HeaderValue::from_static("*")

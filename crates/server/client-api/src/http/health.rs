@@ -7,15 +7,16 @@ use mainstay_member_runtime::DiskState;
 use mainstay_proto::etcdserverpb::{AlarmType, RangeRequest};
 use mainstay_types::MemberId;
 
-use super::Http;
+use super::HttpEndpoints;
 use super::request::HttpRequest;
 use super::response::{
-    CONTENT_TYPE_OPTIONS_HEADER, TEXT_CONTENT_TYPE, error, ok_response, reject_unless_get,
+    CONTENT_TYPE_OPTIONS_HEADER, TEXT_CONTENT_TYPE, ok_response, plain_text_error,
+    reject_unless_get,
 };
 use crate::authz::Authorized;
-use crate::grpc::Body;
-use crate::member::{DISK_IS_FULL, MemberApi};
-use crate::metrics::health::{Check, PROBE_ENDPOINTS};
+use crate::grpc::ResponseBody;
+use crate::member::{DISK_FULL_MESSAGE, MemberApi};
+use crate::metrics::health::{PROBE_ENDPOINTS, ProbeCheck};
 
 /// Name of the check for stuck threads. Upstream lacks it, so it is listed only when it fails.
 const PROGRESS_CHECK: &str = "progress";
@@ -26,9 +27,9 @@ const STARTED_CHECK: &str = "started";
 
 /// Serves a health endpoint. Returns `None` for other paths.
 pub(super) async fn handle<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     request: &HttpRequest,
-) -> Option<Response<Body>> {
+) -> Option<Response<ResponseBody>> {
     let path = request.path();
     if path == "/health" {
         return Some(match reject_unless_get(request) {
@@ -82,7 +83,7 @@ pub(super) async fn handle<M: MemberApi>(
             .collect();
         // Respond immediately, because the other checks would wait for the disk or a stuck thread.
         if !failures.is_empty() {
-            return Some(error(StatusCode::SERVICE_UNAVAILABLE, &failures));
+            return Some(plain_text_error(StatusCode::SERVICE_UNAVAILABLE, &failures));
         }
         return Some(run_checks(http, request, endpoint_index, &check_indices).await);
     }
@@ -92,14 +93,14 @@ pub(super) async fn handle<M: MemberApi>(
 /// Returns a failure reason if a full disk makes the member unready. A member that the cluster
 /// needs stays ready, as it does during a NOSPACE alarm, so that deletions can still reach it.
 fn diagnose_full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
-    let is_full = member.disk_state() == DiskState::NotNeeded;
+    let is_full = member.disk_state() == DiskState::FullAndNotNeeded;
     let is_failing = !is_liveness && is_full;
-    is_failing.then(|| DISK_IS_FULL.to_owned())
+    is_failing.then(|| DISK_FULL_MESSAGE.to_owned())
 }
 
 /// Returns a readiness failure reason until the member accepts clients, since startup may still
 /// fail, for example in the initial corruption check.
-fn diagnose_startup<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<String> {
+fn diagnose_startup<M: MemberApi>(http: &HttpEndpoints<M>, is_liveness: bool) -> Option<String> {
     let is_failing = !is_liveness && !*http.accepts_clients.borrow();
     is_failing.then(|| "this member does not accept clients yet".to_owned())
 }
@@ -109,16 +110,16 @@ fn diagnose_startup<M: MemberApi>(http: &Http<M>, is_liveness: bool) -> Option<S
 fn diagnose_stuck_threads<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
     let stuck_threads = member.stats().stuck.load();
     let is_failing =
-        if is_liveness { stuck_threads.is_long } else { !stuck_threads.names.is_empty() };
+        if is_liveness { stuck_threads.fails_liveness } else { !stuck_threads.names.is_empty() };
     is_failing.then(|| format!("stuck threads: {}", stuck_threads.names.join(", ")))
 }
 
 async fn run_checks<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     request: &HttpRequest,
     endpoint_index: usize,
     check_indices: &[usize],
-) -> Response<Body> {
+) -> Response<ResponseBody> {
     let (_, checks) = PROBE_ENDPOINTS[endpoint_index];
     let mut report = String::new();
     let mut has_failed = false;
@@ -129,19 +130,19 @@ async fn run_checks<M: MemberApi>(
             Ok(()) => {
                 report.push_str(&format!("[+]{name} ok\n"));
                 counters.success.inc();
-                counters.last.set(1);
+                counters.last_result.set(1);
             }
             Err(reason) => {
                 report.push_str(&format!("[-]{name} failed: {reason}\n"));
                 counters.failures.inc();
-                counters.last.set(0);
+                counters.last_result.set(0);
                 has_failed = true;
             }
         }
     }
 
     if has_failed {
-        return error(StatusCode::SERVICE_UNAVAILABLE, &report);
+        return plain_text_error(StatusCode::SERVICE_UNAVAILABLE, &report);
     }
 
     if request.query("verbose").next().is_none() {
@@ -166,17 +167,17 @@ enum HealthCheckError {
     Call(#[from] Status),
 }
 
-async fn run_check<M: MemberApi>(member: &M, check: Check) -> Result<(), HealthCheckError> {
+async fn run_check<M: MemberApi>(member: &M, check: ProbeCheck) -> Result<(), HealthCheckError> {
     match check {
-        Check::DataCorruption => {
+        ProbeCheck::DataCorruption => {
             let alarms = member.alarms().await?;
             let is_corrupt = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
             if is_corrupt { Err(HealthCheckError::Corrupt) } else { Ok(()) }
         }
-        Check::SerializableRead => Ok(read_one_key(member, true).await?),
-        Check::LinearizableRead => Ok(read_one_key(member, false).await?),
-        Check::NonLearner => {
-            if member.raft_status().learner {
+        ProbeCheck::SerializableRead => Ok(read_one_key(member, true).await?),
+        ProbeCheck::LinearizableRead => Ok(read_one_key(member, false).await?),
+        ProbeCheck::NonLearner => {
+            if member.raft_status().is_learner {
                 Err(HealthCheckError::Learner)
             } else {
                 Ok(())
@@ -189,7 +190,7 @@ async fn run_check<M: MemberApi>(member: &M, check: Check) -> Result<(), HealthC
 async fn read_one_key<M: MemberApi>(member: &M, is_serializable: bool) -> Result<(), Status> {
     let read_future = async {
         if !is_serializable {
-            member.linearizable().await?;
+            member.read_barrier().await?;
             // A single-voter cluster serves reads without touching the WAL, so check separately
             // that its disk is not hanging.
             member.wait_until_persisted().await?;
@@ -213,7 +214,10 @@ async fn read_one_key<M: MemberApi>(member: &M, is_serializable: bool) -> Result
     }
 }
 
-async fn handle_health<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+async fn handle_health<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: &HttpRequest,
+) -> Response<ResponseBody> {
     let counters = &http.registry.health;
     match find_health_problem(http, request).await {
         None => {
@@ -225,14 +229,14 @@ async fn handle_health<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> R
             let reason = serde_json::Value::from(reason);
             let body = format!(r#"{{"health":"false","reason":{reason}}}"#);
             tracing::warn!(output = body, "/health error");
-            error(StatusCode::SERVICE_UNAVAILABLE, &body)
+            plain_text_error(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     }
 }
 
 /// Returns the reason why the member is unhealthy, or `None` if it is healthy.
 async fn find_health_problem<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     request: &HttpRequest,
 ) -> Option<String> {
     let member = &http.member;

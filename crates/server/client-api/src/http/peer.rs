@@ -18,19 +18,22 @@ use serde_json::{Value, json};
 
 use super::request::HttpRequest;
 use super::response::{
-    CLUSTER_ID_HEADER, error, not_found, ok_response, reject_unless_get, with_cluster_id,
+    CLUSTER_ID_HEADER, not_found, ok_response, plain_text_error, reject_unless_get, with_cluster_id,
 };
-use super::time::{format_rfc3339, since_epoch};
-use super::{Http, handle_version};
+use super::time::{format_rfc3339, unix_time_now};
+use super::{HttpEndpoints, handle_version};
 use crate::authz::{self, Authorized};
-use crate::grpc::Body;
+use crate::grpc::ResponseBody;
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
 
 const PROMOTE_PATH_PREFIX: &str = "/members/promote/";
 
 /// Routes a request that arrived on a peer listener.
-pub(super) async fn handle<M: MemberApi>(http: &Http<M>, request: HttpRequest) -> Response<Body> {
+pub(super) async fn handle<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: HttpRequest,
+) -> Response<ResponseBody> {
     match request.path() {
         "/version" => handle_version(http, &request),
         "/members" => handle_members(http, &request),
@@ -65,7 +68,10 @@ impl HttpRequest {
     }
 }
 
-fn handle_members<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+fn handle_members<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: &HttpRequest,
+) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
@@ -90,14 +96,17 @@ fn encode_members_json<'a>(members: impl IntoIterator<Item = &'a membership::Mem
 }
 
 /// Returns a 405 response unless the request is a POST.
-fn reject_unless_post(request: &HttpRequest) -> Option<Response<Body>> {
+fn reject_unless_post(request: &HttpRequest) -> Option<Response<ResponseBody>> {
     if request.head.method() == Method::POST {
         return None;
     }
-    Some(error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"))
+    Some(plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"))
 }
 
-async fn handle_promote<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+async fn handle_promote<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: &HttpRequest,
+) -> Response<ResponseBody> {
     if let Some(mut refusal) = reject_unless_post(request) {
         refusal.headers_mut().insert(http::header::ALLOW, HeaderValue::from_static("POST"));
         return refusal;
@@ -108,7 +117,7 @@ async fn handle_promote<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> 
     let is_decimal = id_text.bytes().all(|byte| byte.is_ascii_digit());
     let Some(id) = id_text.parse().ok().filter(|_| is_decimal) else {
         let message = format!("member {id_text} not found in cluster");
-        return with_cluster_id(&http.member, error(StatusCode::NOT_FOUND, &message));
+        return with_cluster_id(&http.member, plain_text_error(StatusCode::NOT_FOUND, &message));
     };
 
     let promote_request = MemberPromoteRequest { id };
@@ -140,18 +149,21 @@ async fn handle_promote<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> 
 }
 
 /// Builds the response to a failed promotion. The forwarding member matches on the exact message.
-fn promotion_error_response(message: &str) -> Response<Body> {
-    let is_error = |etcd_error: EtcdError| etcd_error.text == message;
+fn promotion_error_response(message: &str) -> Response<ResponseBody> {
+    let is_error = |etcd_error: EtcdError| etcd_error.message == message;
     if is_error(errors::MEMBER_NOT_FOUND) {
-        let body = membership::ValidateError::IdNotFound.to_string();
-        return error(StatusCode::NOT_FOUND, &body);
+        let body = membership::MembershipChangeError::IdNotFound.to_string();
+        return plain_text_error(StatusCode::NOT_FOUND, &body);
     }
     if is_error(errors::MEMBER_NOT_LEARNER) {
-        let body = membership::ValidateError::NotLearner.to_string();
-        return error(StatusCode::PRECONDITION_FAILED, &body);
+        let body = membership::MembershipChangeError::NotLearner.to_string();
+        return plain_text_error(StatusCode::PRECONDITION_FAILED, &body);
     }
     if is_error(errors::LEARNER_NOT_READY) {
-        return error(StatusCode::PRECONDITION_FAILED, errors::LEARNER_NOT_READY.text);
+        return plain_text_error(
+            StatusCode::PRECONDITION_FAILED,
+            errors::LEARNER_NOT_READY.message,
+        );
     }
 
     let body = json!({ "message": "Internal Server Error" }).to_string();
@@ -164,7 +176,10 @@ fn hash_request(revision: i64) -> Authorized<HashKvRequest> {
     Authorized::from_member(HashKvRequest { revision })
 }
 
-async fn handle_hash_kv<M: MemberApi>(http: &Http<M>, mut request: HttpRequest) -> Response<Body> {
+async fn handle_hash_kv<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    mut request: HttpRequest,
+) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(&request) {
         return refusal;
     }
@@ -173,14 +188,14 @@ async fn handle_hash_kv<M: MemberApi>(http: &Http<M>, mut request: HttpRequest) 
     if sender_cluster_id.is_some_and(|sender_cluster_id| {
         !sender_cluster_id.is_empty() && sender_cluster_id.as_bytes() != cluster_id.as_bytes()
     }) {
-        return error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
+        return plain_text_error(StatusCode::PRECONDITION_FAILED, "cluster ID mismatch");
     }
 
     let Ok(body) = request.read_body(http.member.settings().request_timeout).await else {
-        return error(StatusCode::BAD_REQUEST, "error reading body");
+        return plain_text_error(StatusCode::BAD_REQUEST, "error reading body");
     };
     let Some(revision) = parse_requested_revision(&body) else {
-        return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
+        return plain_text_error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
 
     let kv_hash = match http.member.hash_kv(&hash_request(revision)).await {
@@ -188,7 +203,7 @@ async fn handle_hash_kv<M: MemberApi>(http: &Http<M>, mut request: HttpRequest) 
         Err(status) => {
             // Peers expect the MVCC store's error message, which has no `etcdserver: ` prefix.
             let message = status.message.strip_prefix("etcdserver: ").unwrap_or(&status.message);
-            return error(StatusCode::BAD_REQUEST, message);
+            return plain_text_error(StatusCode::BAD_REQUEST, message);
         }
     };
 
@@ -225,22 +240,25 @@ fn parse_requested_revision(body: &[u8]) -> Option<i64> {
 }
 
 async fn handle_downgrade_enabled<M: MemberApi>(
-    http: &Http<M>,
+    http: &HttpEndpoints<M>,
     request: &HttpRequest,
-) -> Response<Body> {
+) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
-    if let Err(status) = http.member.linearizable().await {
+    if let Err(status) = http.member.read_barrier().await {
         let message = format!("failed linearized read: {}", status.message);
-        return with_cluster_id(&http.member, error(StatusCode::INTERNAL_SERVER_ERROR, &message));
+        return with_cluster_id(
+            &http.member,
+            plain_text_error(StatusCode::INTERNAL_SERVER_ERROR, &message),
+        );
     }
 
     let is_enabled = http.member.membership().downgrade().enabled;
     with_cluster_id(&http.member, ok_response("text/plain", is_enabled.to_string()))
 }
 
-fn handle_probe() -> Response<Body> {
-    let body = format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", format_rfc3339(since_epoch()));
+fn handle_probe() -> Response<ResponseBody> {
+    let body = format!("{{\"OK\":true,\"Now\":\"{}\"}}\n", format_rfc3339(unix_time_now()));
     ok_response("application/json", body)
 }

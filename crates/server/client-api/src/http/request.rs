@@ -5,7 +5,7 @@ use std::rc::Rc;
 use http::Request;
 use mainstay_connections::{ListenerKind, RequestBody};
 
-use super::upgrade::Upgrade;
+use super::upgrade::UpgradeSlot;
 use crate::api::ClientConn;
 
 /// An HTTP request. Only the peer endpoints, the gateway and the v2 API read its body.
@@ -18,7 +18,7 @@ pub(crate) struct HttpRequest {
     /// The unread body. `None` once taken.
     pub(crate) body: Option<RequestBody>,
     /// Slot for a task that takes over the connection after a protocol upgrade. `None` for HTTP/2.
-    pub(crate) upgrade: Option<Upgrade>,
+    pub(crate) upgrade: Option<UpgradeSlot>,
 }
 
 impl HttpRequest {

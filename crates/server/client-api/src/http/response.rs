@@ -5,14 +5,17 @@ use http::header::{ALLOW, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode};
 
 use super::request::HttpRequest;
-use crate::grpc::{Body, Frame};
+use crate::grpc::{ResponseBody, ResponseFrame};
 use crate::member::MemberApi;
 
 pub(super) const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 
 /// Returns a `200 OK` response with the given content type and body.
-pub(crate) fn ok_response(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::Plain(Some(Frame::plain(body.into()))));
+pub(crate) fn ok_response(
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> Response<ResponseBody> {
+    let mut response = Response::new(ResponseBody::Plain(Some(ResponseFrame::plain(body.into()))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
@@ -23,8 +26,7 @@ pub(super) const CONTENT_TYPE_OPTIONS_HEADER: HeaderName =
 
 /// Returns an error response like Go's `http.Error`: the message and a newline, with the header
 /// that disables content sniffing.
-// RENAME error=plain_text_error
-pub(crate) fn error(status: StatusCode, message: &str) -> Response<Body> {
+pub(crate) fn plain_text_error(status: StatusCode, message: &str) -> Response<ResponseBody> {
     let mut response = ok_response(TEXT_CONTENT_TYPE, format!("{message}\n"));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE_OPTIONS_HEADER, HeaderValue::from_static("nosniff"));
@@ -32,16 +34,16 @@ pub(crate) fn error(status: StatusCode, message: &str) -> Response<Body> {
 }
 
 /// Returns Go's response for an unknown path.
-pub(super) fn not_found() -> Response<Body> {
-    error(StatusCode::NOT_FOUND, "404 page not found")
+pub(super) fn not_found() -> Response<ResponseBody> {
+    plain_text_error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
 /// Returns a 405 response unless the request is a GET.
-pub(super) fn reject_unless_get(request: &HttpRequest) -> Option<Response<Body>> {
+pub(super) fn reject_unless_get(request: &HttpRequest) -> Option<Response<ResponseBody>> {
     if request.head.method() == Method::GET {
         return None;
     }
-    let mut response = error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    let mut response = plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET"));
     Some(response)
 }
@@ -49,8 +51,8 @@ pub(super) fn reject_unless_get(request: &HttpRequest) -> Option<Response<Body>>
 /// Adds the `X-Etcd-Cluster-ID` header to a response.
 pub(crate) fn with_cluster_id<M: MemberApi>(
     member: &M,
-    mut response: Response<Body>,
-) -> Response<Body> {
+    mut response: Response<ResponseBody>,
+) -> Response<ResponseBody> {
     let cluster_id = member.identity().cluster.to_string();
     let header_value =
         HeaderValue::from_str(&cluster_id).expect("hex digits are valid in a header");

@@ -1,8 +1,7 @@
 //! Reads the wall clock and formats timestamps.
 
 /// Returns the current wall clock time as a duration since the Unix epoch.
-// RENAME since_epoch=unix_time_now
-pub(crate) fn since_epoch() -> std::time::Duration {
+pub(crate) fn unix_time_now() -> std::time::Duration {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }
 

@@ -9,20 +9,18 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The bidirectional byte stream of an upgraded connection.
-// RENAME Io=UpgradedIo
-pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
+pub(crate) trait UpgradedIo: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> UpgradedIo for T {}
 
 /// A task that takes over a connection, given its stream and the input that was already buffered.
 pub(crate) type UpgradeTask =
-    Box<dyn FnOnce(Box<dyn Io>, Bytes) -> Pin<Box<dyn Future<Output = ()>>>>;
+    Box<dyn FnOnce(Box<dyn UpgradedIo>, Bytes) -> Pin<Box<dyn Future<Output = ()>>>>;
 
 /// Slot for the task that takes over the connection after a `101 Switching Protocols` response.
 #[derive(Clone, Default)]
-// RENAME Upgrade=UpgradeSlot
-pub(crate) struct Upgrade(Rc<RefCell<Option<UpgradeTask>>>);
+pub(crate) struct UpgradeSlot(Rc<RefCell<Option<UpgradeTask>>>);
 
-impl Upgrade {
+impl UpgradeSlot {
     /// Stores the task to run once the response has been sent.
     pub(crate) fn set(&self, task: UpgradeTask) {
         *self.0.borrow_mut() = Some(task);

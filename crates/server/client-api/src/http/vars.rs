@@ -3,20 +3,23 @@
 use http::Response;
 use serde_json::json;
 
-use super::Http;
+use super::HttpEndpoints;
 use super::request::HttpRequest;
 use super::response::{ok_response, reject_unless_get};
-use crate::grpc::Body;
+use crate::grpc::ResponseBody;
 use crate::member::MemberApi;
 use crate::metrics::process;
 
-pub(super) fn handle<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Response<Body> {
+pub(super) fn handle<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    request: &HttpRequest,
+) -> Response<ResponseBody> {
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
 
     let cmdline: Vec<String> = std::env::args().collect();
-    let resident_bytes = process::read().map_or(0, |process| process.resident_bytes);
+    let resident_bytes = process::read_stats().map_or(0, |process| process.resident_bytes);
 
     let raft_status = http.member.raft_status();
     let id = http.member.identity().member.to_string();
@@ -26,10 +29,10 @@ pub(super) fn handle<M: MemberApi>(http: &Http<M>, request: &HttpRequest) -> Res
         "id": id,
         "term": raft_status.term.0,
         "vote": "0",
-        "commit": raft_status.committed.0,
+        "commit": raft_status.commit_index.0,
         "lead": raft_status.leader.to_string(),
         "raftState": state,
-        "applied": raft_status.applied.0,
+        "applied": raft_status.applied_index.0,
         "progress": {},
         "leadtransferee": "0",
     });

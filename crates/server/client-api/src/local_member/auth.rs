@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Password, Reply};
+use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore, StoredPassword};
 use mainstay_credentials::{
-    Attempt, ClientOrigin, Jwt, PasswordError, PasswordHasher, cost_of, password_fingerprint,
-    simple_token_letters, wall_clock,
+    ClientOrigin, JwtProvider, LoginAttempt, PasswordError, PasswordHasher,
+    generate_simple_token_prefix, parse_bcrypt_cost, password_fingerprint, wall_clock,
 };
 use mainstay_grpc::{Code, Status, errors};
-use mainstay_member_runtime::{Handle, RequestError, RequestField};
+use mainstay_member_runtime::{MemberHandle, RequestError, RequestField};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::{BCRYPT_COST_DEFAULT, BOLT_KEY_BYTES_MAX};
 use parking_lot::Mutex;
@@ -20,8 +20,7 @@ use crate::member::{MemberApi as _, TokenOwner};
 
 /// The configuration and state for verifying passwords and issuing tokens.
 #[derive(Debug)]
-// RENAME Login=LoginAuthenticator
-pub struct Login {
+pub struct LoginAuthenticator {
     hasher: PasswordHasher,
     token_provider: TokenProvider,
     start_time: Instant,
@@ -33,21 +32,21 @@ pub struct Login {
 #[derive(Debug)]
 enum TokenProvider {
     Simple,
-    Signed(Arc<Jwt>),
+    Signed(Arc<JwtProvider>),
     None,
 }
 
-impl Default for Login {
+impl Default for LoginAuthenticator {
     /// Uses simple tokens and etcd's default bcrypt cost.
-    fn default() -> Login {
-        Login::new(BCRYPT_COST_DEFAULT)
+    fn default() -> LoginAuthenticator {
+        LoginAuthenticator::new(BCRYPT_COST_DEFAULT)
     }
 }
 
-impl Login {
+impl LoginAuthenticator {
     /// Creates an authenticator that issues simple tokens and uses the given `--bcrypt-cost`.
-    pub fn new(bcrypt_cost: u32) -> Login {
-        Login {
+    pub fn new(bcrypt_cost: u32) -> LoginAuthenticator {
+        LoginAuthenticator {
             hasher: PasswordHasher::new(bcrypt_cost),
             token_provider: TokenProvider::Simple,
             start_time: Instant::now(),
@@ -57,21 +56,21 @@ impl Login {
 
     /// Issues JWTs instead of simple tokens.
     #[must_use]
-    pub fn with_jwt(self, jwt: Arc<Jwt>) -> Login {
-        Login { token_provider: TokenProvider::Signed(jwt), ..self }
+    pub fn with_jwt(self, jwt: Arc<JwtProvider>) -> LoginAuthenticator {
+        LoginAuthenticator { token_provider: TokenProvider::Signed(jwt), ..self }
     }
 
     /// Disables tokens, so that no client can log in.
     #[must_use]
-    pub fn without_tokens(self) -> Login {
-        Login { token_provider: TokenProvider::None, ..self }
+    pub fn without_tokens(self) -> LoginAuthenticator {
+        LoginAuthenticator { token_provider: TokenProvider::None, ..self }
     }
 
-    pub(super) fn token_owner(&self, handle: &Handle, token: &str) -> Option<TokenOwner> {
+    pub(super) fn token_owner(&self, handle: &MemberHandle, token: &str) -> Option<TokenOwner> {
         match &self.token_provider {
             TokenProvider::Simple => {
                 let user = handle.user_of_token(token)?.as_ref().to_owned();
-                Some(TokenOwner { user, revision: None, ends_with_password: true })
+                Some(TokenOwner { user, revision: None, is_bound_to_password: true })
             }
             TokenProvider::Signed(jwt) => verify_jwt_owner(jwt, handle, token),
             TokenProvider::None => None,
@@ -79,23 +78,22 @@ impl Login {
     }
 
     /// Returns the auth revision of a token with a valid signature.
-    // RENAME signed_revision=jwt_auth_revision
-    pub(super) fn signed_revision(&self, token: &str) -> Option<u64> {
+    pub(super) fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
         let TokenProvider::Signed(jwt) = &self.token_provider else { return None };
         Some(jwt.verify(token, wall_clock()).ok()?.revision)
     }
 
     /// Returns the highest bcrypt cost of any user. Every failed login takes as long as a hash of
     /// this cost, so that timing does not reveal which users exist.
-    fn highest_cost(&self, auth: &Auth) -> u32 {
+    fn highest_cost(&self, auth: &AuthStore) -> u32 {
         let (revision, cost) = *self.highest_cost.lock();
         if revision == auth.revision() {
             return cost;
         }
 
-        let costs = auth.users().into_iter().filter_map(|user| match auth.password_of(&user) {
-            Password::Hash(hash) => cost_of(&hash),
-            Password::NoUser | Password::NoPassword => None,
+        let costs = auth.users().into_iter().filter_map(|user| match auth.stored_password(&user) {
+            StoredPassword::Hash(hash) => parse_bcrypt_cost(&hash),
+            StoredPassword::NoUser | StoredPassword::NoPassword => None,
         });
         let cost = costs.max().unwrap_or(BCRYPT_COST_DEFAULT);
         *self.highest_cost.lock() = (auth.revision(), cost);
@@ -105,16 +103,16 @@ impl Login {
 
 /// Returns the user of a signed token. The signature must be valid, and the user's password must be
 /// the one that the token was issued for.
-fn verify_jwt_owner(jwt: &Jwt, handle: &Handle, token: &str) -> Option<TokenOwner> {
+fn verify_jwt_owner(jwt: &JwtProvider, handle: &MemberHandle, token: &str) -> Option<TokenOwner> {
     let claims = jwt
         .verify(token, wall_clock())
         .inspect_err(|error| tracing::warn!(%error, "failed to parse a JWT token"))
         .ok()?;
 
-    if let Some(fingerprint) = &claims.password {
-        let is_password_unchanged = match handle.auth().password_of(&claims.user) {
-            Password::Hash(hash) => password_fingerprint(&hash) == *fingerprint,
-            Password::NoUser | Password::NoPassword => false,
+    if let Some(fingerprint) = &claims.password_fingerprint {
+        let is_password_unchanged = match handle.auth().stored_password(&claims.user) {
+            StoredPassword::Hash(hash) => password_fingerprint(&hash) == *fingerprint,
+            StoredPassword::NoUser | StoredPassword::NoPassword => false,
         };
         if !is_password_unchanged {
             tracing::warn!(
@@ -125,12 +123,8 @@ fn verify_jwt_owner(jwt: &Jwt, handle: &Handle, token: &str) -> Option<TokenOwne
         }
     }
 
-    let is_bound_to_password = claims.password.is_some();
-    Some(TokenOwner {
-        user: claims.user,
-        revision: Some(claims.revision),
-        ends_with_password: is_bound_to_password,
-    })
+    let is_bound_to_password = claims.password_fingerprint.is_some();
+    Some(TokenOwner { user: claims.user, revision: Some(claims.revision), is_bound_to_password })
 }
 
 /// Rejects an overlong user or role name, because applying it would crash every upstream member.
@@ -148,7 +142,7 @@ fn check_name_length(request: &AuthRequest) -> Result<(), Status> {
 
 fn password_error_status(error: PasswordError) -> Status {
     match error {
-        PasswordError::TooMany => errors::TOO_MANY_REQUESTS.status(),
+        PasswordError::TooManyRequests => errors::TOO_MANY_REQUESTS.status(),
         other => Status::new(Code::Unknown, other.to_string()),
     }
 }
@@ -169,11 +163,11 @@ impl LocalMember {
         request: pb::AuthenticateRequest,
         origin: ClientOrigin,
     ) -> Result<pb::AuthenticateResponse, Status> {
-        self.linearizable().await?;
+        self.read_barrier().await?;
 
         let pb::AuthenticateRequest { name, password } = request;
         // The password check would interpret escapes in such a name, but the applier would not.
-        if mainstay_proto::name::text(name.as_bytes()) != name {
+        if mainstay_proto::name::escape_name(name.as_bytes()) != name {
             return Err(AuthError::Failed.into_status());
         }
 
@@ -197,7 +191,7 @@ impl LocalMember {
 
     /// Issues a simple token through a log entry, so that every member accepts it.
     async fn issue_simple_token(&self, name: &str) -> Result<pb::AuthenticateResponse, Status> {
-        let token_prefix = simple_token_letters()
+        let token_prefix = generate_simple_token_prefix()
             .map_err(|_| Status::new(Code::Unknown, "cannot generate random bytes for a token"))?;
         let entry = pb::InternalAuthenticateRequest {
             name: name.to_owned(),
@@ -210,14 +204,14 @@ impl LocalMember {
             .propose(RequestField::Authenticate, &entry)
             .await
             .map_err(IntoStatus::into_status)?;
-        let Reply::Authenticate(response) = reply else { return unexpected_reply(reply) };
+        let ApplyReply::Authenticate(response) = reply else { return unexpected_reply(reply) };
         Ok(response)
     }
 
     /// Issues a JWT. The token is self-contained, so it needs no log entry.
     async fn issue_jwt(
         &self,
-        jwt: &Arc<Jwt>,
+        jwt: &Arc<JwtProvider>,
         name: &str,
         verified_login: &VerifiedLogin,
     ) -> Result<pb::AuthenticateResponse, Status> {
@@ -225,7 +219,7 @@ impl LocalMember {
         let name = name.to_owned();
         let revision = verified_login.revision;
         let hash = verified_login.hash.clone();
-        let is_slow = jwt.is_slow();
+        let is_slow = jwt.is_signing_slow();
         let sign = move || jwt.sign(&name, revision, &hash, wall_clock());
 
         let sign_result = if is_slow {
@@ -248,26 +242,28 @@ impl LocalMember {
             return Err(AuthError::NotEnabled.into_status());
         }
 
-        let stored_password = auth.password_of(name);
+        let stored_password = auth.stored_password(name);
         let stored_hash = match &stored_password {
-            Password::Hash(hash) => Some(&hash[..]),
-            Password::NoUser | Password::NoPassword => None,
+            StoredPassword::Hash(hash) => Some(&hash[..]),
+            StoredPassword::NoUser | StoredPassword::NoPassword => None,
         };
-        let password_check = self.login.hasher.check(Attempt {
+        let password_check = self.login.hasher.check(LoginAttempt {
             user: name,
             password,
-            stored: stored_hash,
+            stored_hash,
             highest_cost: self.login.highest_cost(&auth),
-            from: origin,
+            origin,
             now: self.login.start_time.elapsed(),
         });
 
         match (password_check.await.map_err(password_error_status)?, stored_password) {
-            (true, Password::Hash(hash)) => {
+            (true, StoredPassword::Hash(hash)) => {
                 Ok(VerifiedLogin { revision: auth.revision(), hash: hash.to_vec() })
             }
-            (_, Password::NoPassword) => Err(AuthError::Password.into_status()),
-            (_, Password::Hash(_) | Password::NoUser) => Err(AuthError::Failed.into_status()),
+            (_, StoredPassword::NoPassword) => Err(AuthError::Password.into_status()),
+            (_, StoredPassword::Hash(_) | StoredPassword::NoUser) => {
+                Err(AuthError::Failed.into_status())
+            }
         }
     }
 
@@ -277,7 +273,7 @@ impl LocalMember {
         &self,
         auth_info: &AuthInfo,
         request: AuthRequest,
-    ) -> Result<Reply, Status> {
+    ) -> Result<ApplyReply, Status> {
         check_name_length(&request)?;
 
         let handle = &self.handle;

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_apply::{AuthInfo, Reply};
+use mainstay_apply::{ApplyReply, AuthInfo};
 use mainstay_grpc::Status;
-use mainstay_member_runtime::{PeerCall, PendingAnswer, RequestField};
-use mainstay_membership::{Change, Downgrade, Member, Membership};
+use mainstay_member_runtime::{PeerCall, PendingPeerResponse, RequestField};
+use mainstay_membership::{ClusterDowngrade, Member, Membership, MembershipChange};
 use mainstay_proto::{Message, membershippb};
 use mainstay_types::{Index, MemberId, Version};
 
 use super::{LocalMember, unexpected_reply};
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
-use crate::member::Cluster;
+use crate::member::MemberClusterApi;
 
 impl LocalMember {
     /// Proposes a request whose reply has no content.
@@ -25,22 +25,22 @@ impl LocalMember {
     ) -> Result<(), Status> {
         let proposal = self.handle.propose_as(auth_info, field, request);
         match proposal.await.map_err(IntoStatus::into_status)? {
-            Reply::Done => Ok(()),
+            ApplyReply::Done => Ok(()),
             other => unexpected_reply(other),
         }
     }
 }
 
-impl Cluster for LocalMember {
+impl MemberClusterApi for LocalMember {
     fn membership(&self) -> Arc<Membership> {
         self.handle.membership()
     }
 
-    fn connected_for(&self, member: MemberId) -> Option<Duration> {
+    fn connection_uptime(&self, member: MemberId) -> Option<Duration> {
         self.handle.transport().connected_for(member)
     }
 
-    async fn progress(&self) -> Result<Vec<(MemberId, Index)>, Status> {
+    async fn match_indexes(&self) -> Result<Vec<(MemberId, Index)>, Status> {
         let peers = self.handle.progress().await.map_err(IntoStatus::into_status)?;
         Ok(peers.into_iter().map(|peer| (peer.id, peer.matched)).collect())
     }
@@ -49,7 +49,10 @@ impl Cluster for LocalMember {
         self.strict_reconfig
     }
 
-    async fn change_membership(&self, change: Authorized<Change>) -> Result<Vec<Member>, Status> {
+    async fn change_membership(
+        &self,
+        change: Authorized<MembershipChange>,
+    ) -> Result<Vec<Member>, Status> {
         let was_only_member = self.handle.membership().members().len() == 1;
         let members =
             self.handle.change_membership(&change).await.map_err(IntoStatus::into_status)?;
@@ -66,8 +69,8 @@ impl Cluster for LocalMember {
         self.handle.move_leader(*target).await.map_err(IntoStatus::into_status)
     }
 
-    async fn set_downgrade(&self, downgrade: Authorized<Downgrade>) -> Result<(), Status> {
-        let (Downgrade { target, enabled }, auth_info) = downgrade.into_parts();
+    async fn set_downgrade(&self, downgrade: Authorized<ClusterDowngrade>) -> Result<(), Status> {
+        let (ClusterDowngrade { target, enabled }, auth_info) = downgrade.into_parts();
         let request = membershippb::DowngradeInfoSetRequest { enabled, ver: target };
         self.propose_and_wait(&auth_info, RequestField::DowngradeInfoSet, &request).await
     }
@@ -78,7 +81,7 @@ impl Cluster for LocalMember {
         self.propose_and_wait(&auth_info, RequestField::ClusterVersionSet, &request).await
     }
 
-    fn call(&self, target: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call_peer(&self, target: MemberId, call: PeerCall) -> PendingPeerResponse {
         self.handle.transport().call(target, call)
     }
 }

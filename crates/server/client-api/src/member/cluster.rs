@@ -7,16 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_grpc::Status;
-use mainstay_member_runtime::{PeerCall, PendingAnswer};
-use mainstay_membership::{Change, Downgrade, Membership};
+use mainstay_member_runtime::{PeerCall, PendingPeerResponse};
+use mainstay_membership::{ClusterDowngrade, Membership, MembershipChange};
 use mainstay_types::{Index, MemberId, Version};
 
 use crate::authz::authorized::Authorized;
 
 /// The result of a request that only the leader can serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME IfLeader=LeaderOnlyResult
-pub enum IfLeader<T> {
+pub enum LeaderOnlyResult<T> {
     /// This member is the leader and has served the request.
     Done(T),
     /// This member is not the leader, so the request has to be forwarded.
@@ -24,19 +23,16 @@ pub enum IfLeader<T> {
 }
 
 /// Membership, version and peer operations, from the perspective of one member.
-// RENAME Cluster=MemberClusterApi
-pub trait Cluster {
+pub trait MemberClusterApi {
     /// Returns members, cluster version and downgrade job as of the last applied entry.
     fn membership(&self) -> Arc<Membership>;
 
     /// Returns how long the connection to a peer has been up, or `None` while it is down.
-    // RENAME connected_for=connection_uptime
-    fn connected_for(&self, member: MemberId) -> Option<Duration>;
+    fn connection_uptime(&self, member: MemberId) -> Option<Duration>;
 
     /// Returns the last log index that each member is known to hold, this member included. Empty
     /// unless this member is the leader.
-    // RENAME progress=match_indexes
-    fn progress(&self) -> impl Future<Output = Result<Vec<(MemberId, Index)>, Status>>;
+    fn match_indexes(&self) -> impl Future<Output = Result<Vec<(MemberId, Index)>, Status>>;
 
     /// Returns whether `--strict-reconfig-check` is enabled.
     fn strict_reconfig(&self) -> bool;
@@ -44,7 +40,7 @@ pub trait Cluster {
     /// Proposes a change and waits until this member has applied it. Returns the new member list.
     fn change_membership(
         &self,
-        change: Authorized<Change>,
+        change: Authorized<MembershipChange>,
     ) -> impl Future<Output = Result<Vec<mainstay_membership::Member>, Status>>;
 
     /// Transfers leadership to `target` and waits until this member knows the new leader.
@@ -54,7 +50,7 @@ pub trait Cluster {
     /// Proposes to enable or cancel a downgrade.
     fn set_downgrade(
         &self,
-        downgrade: Authorized<Downgrade>,
+        downgrade: Authorized<ClusterDowngrade>,
     ) -> impl Future<Output = Result<(), Status>>;
 
     /// Proposes a new cluster version.
@@ -64,6 +60,5 @@ pub trait Cluster {
     ) -> impl Future<Output = Result<(), Status>>;
 
     /// Sends a request directly to a peer, bypassing Raft.
-    // RENAME call=call_peer
-    fn call(&self, target: MemberId, call: PeerCall) -> PendingAnswer;
+    fn call_peer(&self, target: MemberId, call: PeerCall) -> PendingPeerResponse;
 }

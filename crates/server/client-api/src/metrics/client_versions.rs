@@ -21,8 +21,7 @@ pub(crate) struct ClientVersions(RwLock<BTreeMap<String, Arc<VersionCalls>>>);
 
 impl ClientVersions {
     /// Returns the counters of a version. Callers should cache them, as each lookup takes a lock.
-    // RENAME of=get_or_insert
-    pub(crate) fn of(&self, version: &str) -> Arc<VersionCalls> {
+    pub(crate) fn get_or_insert(&self, version: &str) -> Arc<VersionCalls> {
         if let Some(calls) = self.0.read().get(version) {
             return Arc::clone(calls);
         }
@@ -34,8 +33,7 @@ impl ClientVersions {
     }
 
     /// Returns all versions and their counters.
-    // RENAME all=entries
-    pub(crate) fn all(&self) -> Vec<(String, Arc<VersionCalls>)> {
+    pub(crate) fn entries(&self) -> Vec<(String, Arc<VersionCalls>)> {
         self.0.read().iter().map(|(name, calls)| (name.clone(), Arc::clone(calls))).collect()
     }
 }
@@ -48,11 +46,11 @@ mod tests {
     fn client_versions_table_stays_bounded_and_counts_all_calls() {
         let clients = ClientVersions::default();
         for version in 0..10 * CLIENT_API_VERSIONS_MAX {
-            clients.of(&version.to_string()).unary.inc();
+            clients.get_or_insert(&version.to_string()).unary.inc();
         }
 
-        assert!(clients.all().len() <= CLIENT_API_VERSIONS_MAX + 1);
-        let total: u64 = clients.all().iter().map(|(_, calls)| calls.unary.get()).sum();
+        assert!(clients.entries().len() <= CLIENT_API_VERSIONS_MAX + 1);
+        let total: u64 = clients.entries().iter().map(|(_, calls)| calls.unary.get()).sum();
         assert_eq!(total, 10 * CLIENT_API_VERSIONS_MAX as u64);
     }
 }

@@ -34,8 +34,7 @@ pub(crate) struct ShardCounters {
     pub(crate) sent_bytes: AtomicU64,
     /// `grpc_server_handling_seconds`, in the order of [`METHODS`]. Only with
     /// `--metrics=extensive`.
-    // RENAME handling=handling_durations
-    pub(crate) handling: Option<Vec<Histogram>>,
+    pub(crate) handling_durations: Option<Vec<Histogram>>,
 }
 
 impl ShardCounters {
@@ -46,7 +45,7 @@ impl ShardCounters {
             methods: METHODS.iter().map(|_| MethodCounters::default()).collect(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
-            handling: is_extensive.then(|| METHODS.iter().map(new_histogram).collect()),
+            handling_durations: is_extensive.then(|| METHODS.iter().map(new_histogram).collect()),
         }
     }
 }
@@ -65,8 +64,7 @@ impl GrpcCounters {
     }
 
     /// Counts a received message.
-    // RENAME received=record_received
-    pub(crate) fn received(&self, method: &Method, bytes: usize) {
+    pub(crate) fn record_received(&self, method: &Method, bytes: usize) {
         increment(&self.0.methods[method.rpc as usize].received, 1);
         increment(&self.0.received_bytes, bytes as u64);
     }
@@ -83,32 +81,28 @@ pub(crate) struct CallMetrics {
 
 impl CallMetrics {
     pub(crate) fn start(counters: &Rc<GrpcCounters>, method: &'static Method) -> CallMetrics {
-        let start_time = counters.0.handling.as_ref().map(|_| Instant::now());
+        let start_time = counters.0.handling_durations.as_ref().map(|_| Instant::now());
         let call_metrics =
             CallMetrics { counters: Rc::clone(counters), method, start_time, is_finished: false };
         increment(&call_metrics.method_counters().started, 1);
         call_metrics
     }
 
-    // RENAME received=record_received
-    pub(crate) fn received(&mut self, bytes: usize) {
-        self.counters.received(self.method, bytes);
+    pub(crate) fn record_received(&mut self, bytes: usize) {
+        self.counters.record_received(self.method, bytes);
     }
 
-    // RENAME sent=record_sent_messages
-    pub(crate) fn sent(&mut self, message_count: u64) {
+    pub(crate) fn record_sent_messages(&mut self, message_count: u64) {
         if message_count > 0 {
             increment(&self.method_counters().sent, message_count);
         }
     }
 
-    // RENAME sent_bytes=record_sent_bytes
-    pub(crate) fn sent_bytes(&mut self, bytes: u64) {
+    pub(crate) fn record_sent_bytes(&mut self, bytes: u64) {
         increment(&self.counters.0.sent_bytes, bytes);
     }
 
-    // RENAME end=record_result
-    pub(crate) fn end(&mut self, result: &Result<(), Status>) {
+    pub(crate) fn record_result(&mut self, result: &Result<(), Status>) {
         let code = result.as_ref().err().map_or(Code::Ok, |status| status.code);
         self.record_code(code);
     }
@@ -121,7 +115,7 @@ impl CallMetrics {
 
         increment(&self.method_counters().handled[code as usize], 1);
         if let Some(start_time) = self.start_time
-            && let Some(histograms) = &self.counters.0.handling
+            && let Some(histograms) = &self.counters.0.handling_durations
         {
             histograms[self.method.rpc as usize].observe(start_time.elapsed());
         }

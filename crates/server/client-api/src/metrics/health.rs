@@ -6,36 +6,35 @@ use tokio::sync::watch;
 
 /// One check of `/livez` or `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Check=ProbeCheck
-pub(crate) enum Check {
+pub(crate) enum ProbeCheck {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
     NonLearner,
 }
 
-impl Check {
+impl ProbeCheck {
     /// Returns the name of the check in URL paths and metric labels.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
-            Check::LinearizableRead => "linearizable_read",
-            Check::NonLearner => "non_learner",
+            ProbeCheck::DataCorruption => "data_corruption",
+            ProbeCheck::SerializableRead => "serializable_read",
+            ProbeCheck::LinearizableRead => "linearizable_read",
+            ProbeCheck::NonLearner => "non_learner",
         }
     }
 }
 
 /// The probe endpoints and their checks, in output order. Upstream prints them in random order.
-pub(crate) const PROBE_ENDPOINTS: [(&str, &[Check]); 2] = [
-    ("livez", &[Check::SerializableRead]),
+pub(crate) const PROBE_ENDPOINTS: [(&str, &[ProbeCheck]); 2] = [
+    ("livez", &[ProbeCheck::SerializableRead]),
     (
         "readyz",
         &[
-            Check::DataCorruption,
-            Check::SerializableRead,
-            Check::LinearizableRead,
-            Check::NonLearner,
+            ProbeCheck::DataCorruption,
+            ProbeCheck::SerializableRead,
+            ProbeCheck::LinearizableRead,
+            ProbeCheck::NonLearner,
         ],
     ),
 ];
@@ -55,8 +54,7 @@ pub(crate) struct HealthCounters {
 #[derive(Debug, Default)]
 pub(crate) struct CheckCounters {
     /// 1 if the last run succeeded.
-    // RENAME last=last_result
-    pub(crate) last: Gauge,
+    pub(crate) last_result: Gauge,
     pub(crate) success: Counter,
     pub(crate) failures: Counter,
 }
@@ -65,8 +63,7 @@ pub(crate) struct CheckCounters {
 pub(crate) struct CheckCountersSnapshot {
     pub(crate) endpoint: &'static str,
     pub(crate) check: &'static str,
-    // RENAME last=last_result
-    pub(crate) last: i64,
+    pub(crate) last_result: i64,
     pub(crate) success: u64,
     pub(crate) failures: u64,
 }
@@ -83,7 +80,7 @@ impl HealthCounters {
                     counts.push(CheckCountersSnapshot {
                         endpoint,
                         check: check.name(),
-                        last: counters.last.get(),
+                        last_result: counters.last_result.get(),
                         success,
                         failures,
                     });
@@ -99,8 +96,7 @@ pub(crate) const ALL_SERVICES: &str = "";
 
 /// The status that the gRPC health service reports, shared by all shards.
 #[derive(Debug)]
-// RENAME Health=ServingState
-pub(crate) struct Health {
+pub(crate) struct ServingState {
     /// Whether a defragmentation changes the status.
     stops_on_defrag: bool,
     /// Number of running operations that force the status to `NOT_SERVING`.
@@ -108,17 +104,16 @@ pub(crate) struct Health {
 }
 
 /// Holds the status at `NOT_SERVING` until it is dropped. Has no effect if it contains `None`.
-pub(crate) struct NotServingGuard<'a>(Option<&'a Health>);
+pub(crate) struct NotServingGuard<'a>(Option<&'a ServingState>);
 
-impl Health {
+impl ServingState {
     /// Starts as `SERVING`. `stops_on_defrag` is the feature gate `StopGRPCServiceOnDefrag`.
-    pub(crate) fn new(stops_on_defrag: bool) -> Health {
-        Health { stops_on_defrag, blocker_count: watch::Sender::new(0) }
+    pub(crate) fn new(stops_on_defrag: bool) -> ServingState {
+        ServingState { stops_on_defrag, blocker_count: watch::Sender::new(0) }
     }
 
     /// Marks a defragmentation as running until the returned value is dropped.
-    // RENAME defragmenting=begin_defrag
-    pub(crate) fn defragmenting(&self) -> NotServingGuard<'_> {
+    pub(crate) fn begin_defrag(&self) -> NotServingGuard<'_> {
         if !self.stops_on_defrag {
             return NotServingGuard(None);
         }
@@ -134,7 +129,7 @@ impl Health {
     }
 
     pub(crate) fn status(&self) -> ServingStatus {
-        status(*self.blocker_count.borrow())
+        status_from_blocker_count(*self.blocker_count.borrow())
     }
 
     /// Returns a receiver that is notified when the status may have changed. Pass its value to
@@ -159,7 +154,6 @@ impl Drop for NotServingGuard<'_> {
 }
 
 /// Returns `SERVING` unless at least one operation blocks it.
-// RENAME status=status_from_blocker_count
-pub(crate) fn status(blocker_count: usize) -> ServingStatus {
+pub(crate) fn status_from_blocker_count(blocker_count: usize) -> ServingStatus {
     if blocker_count == 0 { ServingStatus::Serving } else { ServingStatus::NotServing }
 }

@@ -19,8 +19,7 @@ pub(crate) struct ProcessStats {
 }
 
 /// Reads the statistics of this process. Returns `None` on systems without `/proc`.
-// RENAME read=read_stats
-pub(crate) fn read() -> Option<ProcessStats> {
+pub(crate) fn read_stats() -> Option<ProcessStats> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
 
@@ -43,7 +42,7 @@ pub(crate) fn read() -> Option<ProcessStats> {
         virtual_bytes,
         // Go shows an unlimited address space as 2^64-1.
         virtual_bytes_max: address_space_limit.unwrap_or(u64::MAX) as f64,
-        open_fds: mainstay_env_os::open_descriptors().unwrap_or(0),
+        open_fds: mainstay_env_os::count_open_descriptors().unwrap_or(0),
         start_seconds: read_boot_time_seconds()? + start_ticks as f64 / ticks_per_second,
         received_bytes,
         transmitted_bytes,
@@ -73,7 +72,7 @@ fn read_network_bytes() -> Option<(u64, u64)> {
 mod tests {
     #[test]
     fn process_stats_report_open_fds_memory_and_start_time() {
-        let process = super::read().expect("Linux has /proc");
+        let process = super::read_stats().expect("Linux has /proc");
         assert!(process.open_fds > 0 && process.open_fds <= super::fd_limit());
         assert!(process.resident_bytes > 0);
         assert!(process.start_seconds > 1e9);

@@ -6,8 +6,7 @@ use mainstay_metrics::Histogram;
 
 /// Kinds of requests, by the value of the label `type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Kind=RequestKind
-pub(crate) enum Kind {
+pub(crate) enum RequestKind {
     Range,
     ReadonlyTxn,
     Put,
@@ -19,30 +18,30 @@ pub(crate) enum Kind {
     Alarm,
 }
 
-impl Kind {
-    const ALL: [Kind; 9] = [
-        Kind::Range,
-        Kind::ReadonlyTxn,
-        Kind::Put,
-        Kind::DeleteRange,
-        Kind::Txn,
-        Kind::Compaction,
-        Kind::LeaseGrant,
-        Kind::LeaseRevoke,
-        Kind::Alarm,
+impl RequestKind {
+    const ALL: [RequestKind; 9] = [
+        RequestKind::Range,
+        RequestKind::ReadonlyTxn,
+        RequestKind::Put,
+        RequestKind::DeleteRange,
+        RequestKind::Txn,
+        RequestKind::Compaction,
+        RequestKind::LeaseGrant,
+        RequestKind::LeaseRevoke,
+        RequestKind::Alarm,
     ];
 
     fn label(self) -> &'static str {
         match self {
-            Kind::Range => "Range",
-            Kind::ReadonlyTxn => "ReadonlyTxn",
-            Kind::Put => "Put",
-            Kind::DeleteRange => "DeleteRange",
-            Kind::Txn => "Txn",
-            Kind::Compaction => "Compaction",
-            Kind::LeaseGrant => "LeaseGrant",
-            Kind::LeaseRevoke => "LeaseRevoke",
-            Kind::Alarm => "Alarm",
+            RequestKind::Range => "Range",
+            RequestKind::ReadonlyTxn => "ReadonlyTxn",
+            RequestKind::Put => "Put",
+            RequestKind::DeleteRange => "DeleteRange",
+            RequestKind::Txn => "Txn",
+            RequestKind::Compaction => "Compaction",
+            RequestKind::LeaseGrant => "LeaseGrant",
+            RequestKind::LeaseRevoke => "LeaseRevoke",
+            RequestKind::Alarm => "Alarm",
         }
     }
 }
@@ -56,17 +55,16 @@ struct OutcomeHistograms {
 
 /// Latency histograms for each kind of request.
 #[derive(Debug)]
-// RENAME Requests=RequestDurations
-pub(crate) struct Requests {
-    kinds: [OutcomeHistograms; Kind::ALL.len()],
+pub(crate) struct RequestDurations {
+    kinds: [OutcomeHistograms; RequestKind::ALL.len()],
     ranges: OutcomeHistograms,
 }
 
-impl Default for Requests {
-    fn default() -> Requests {
+impl Default for RequestDurations {
+    fn default() -> RequestDurations {
         let new_request_histogram = || Histogram::exponential(0.001, 2.0, 14);
         let new_range_histogram = || Histogram::exponential(0.0001, 2.0, 20);
-        Requests {
+        RequestDurations {
             kinds: std::array::from_fn(|_| OutcomeHistograms {
                 success: new_request_histogram(),
                 failure: new_request_histogram(),
@@ -79,9 +77,9 @@ impl Default for Requests {
     }
 }
 
-impl Requests {
+impl RequestDurations {
     /// Records a request that began at `start`.
-    pub(crate) fn record(&self, kind: Kind, start: Instant, is_success: bool) {
+    pub(crate) fn record(&self, kind: RequestKind, start: Instant, is_success: bool) {
         self.kinds[kind as usize].histogram_for(is_success).observe(start.elapsed());
     }
 
@@ -91,9 +89,10 @@ impl Requests {
     }
 
     /// Returns each non-empty request histogram, with its `type` and `success` labels.
-    // RENAME kinds=request_histograms
-    pub(crate) fn kinds(&self) -> impl Iterator<Item = (&'static str, bool, &Histogram)> {
-        Kind::ALL.iter().zip(&self.kinds).flat_map(|(kind, outcomes)| {
+    pub(crate) fn request_histograms(
+        &self,
+    ) -> impl Iterator<Item = (&'static str, bool, &Histogram)> {
+        RequestKind::ALL.iter().zip(&self.kinds).flat_map(|(kind, outcomes)| {
             outcomes
                 .non_empty_histograms()
                 .map(|(is_success, histogram)| (kind.label(), is_success, histogram))
@@ -101,8 +100,7 @@ impl Requests {
     }
 
     /// Returns each non-empty range histogram, with the value of its `success` label.
-    // RENAME ranges=range_histograms
-    pub(crate) fn ranges(&self) -> impl Iterator<Item = (bool, &Histogram)> {
+    pub(crate) fn range_histograms(&self) -> impl Iterator<Item = (bool, &Histogram)> {
         self.ranges.non_empty_histograms()
     }
 }

@@ -7,29 +7,29 @@ mod peers;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mainstay_apply::Op;
+use mainstay_apply::ApplyOp;
 use mainstay_audit::AuditLog;
 use mainstay_grpc::Code;
 use mainstay_grpc::method::{METHODS, Method};
 use mainstay_member_runtime::DiskState;
 use mainstay_member_runtime::stats::Stats;
-use mainstay_metrics::{Labels, Sample, Table, Type};
+use mainstay_metrics::{Labels, MetricSample, MetricsTable, Type};
 use mainstay_proto::etcdserverpb::{self as pb, AlarmMember};
-use mainstay_tls::{Expiry, ExpiryEntry};
+use mainstay_tls::{TlsExpiryTracker, TlsFileExpiry};
 use mainstay_types::{ETCD_VERSION, MemberId};
 
 use super::grpc::MethodCounters;
-use super::{Registry, process};
+use super::{MetricsRegistry, process};
 use crate::authz::Authorized;
 use crate::member::MemberApi;
 
 /// Returns all metric families.
 pub(super) fn collect_families<M: MemberApi>(
-    registry: &Registry,
+    registry: &MetricsRegistry,
     member: &M,
     alarms: &[AlarmMember],
-) -> Table {
-    let mut table = Table::default();
+) -> MetricsTable {
+    let mut table = MetricsTable::default();
     member.stats().report(&mut table);
     if let Some(archive) = &member.stats().archive {
         archive.report(&mut table, std::time::UNIX_EPOCH.elapsed().unwrap_or_default());
@@ -39,7 +39,7 @@ pub(super) fn collect_families<M: MemberApi>(
     report_feature_gates(&mut table, registry);
     report_requests(&mut table, registry);
     report_audit_log(&mut table, registry);
-    mainstay_connections::report_limits(&mut table, &registry.budget);
+    mainstay_connections::add_limit_metrics(&mut table, &registry.budget);
     report_prefix_quotas(&mut table, registry, member);
     report_apply_durations(&mut table, member.stats());
     report_queues(&mut table, member);
@@ -54,7 +54,7 @@ pub(super) fn collect_families<M: MemberApi>(
     table
 }
 
-fn report_server<M: MemberApi>(table: &mut Table, member: &M) {
+fn report_server<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let raft_status = member.raft_status();
     let sizes = member.sizes();
     let stats = member.stats();
@@ -74,7 +74,7 @@ fn report_server<M: MemberApi>(table: &mut Table, member: &M) {
     table.gauge(
         "etcd_server_is_learner",
         "Whether this member is a learner.",
-        bool_to_gauge(raft_status.learner),
+        bool_to_gauge(raft_status.is_learner),
     );
     table.counter(
         "etcd_server_leader_changes_seen_total",
@@ -83,7 +83,7 @@ fn report_server<M: MemberApi>(table: &mut Table, member: &M) {
     );
 
     let failures = stats.learners_not_promoted.get();
-    let to_sample = |(reason, count)| Sample::Value(vec![("Reason", reason)], count as f64);
+    let to_sample = |(reason, count)| MetricSample::Value(vec![("Reason", reason)], count as f64);
     table.add(
         Type::Counter,
         "etcd_server_learner_promote_failures",
@@ -96,7 +96,7 @@ fn report_server<M: MemberApi>(table: &mut Table, member: &M) {
     report_build_info(table, member);
 }
 
-fn report_proposals<M: MemberApi>(table: &mut Table, member: &M) {
+fn report_proposals<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let raft_status = member.raft_status();
     let sizes = member.sizes();
     let stats = member.stats();
@@ -104,12 +104,12 @@ fn report_proposals<M: MemberApi>(table: &mut Table, member: &M) {
     table.gauge(
         "etcd_server_proposals_committed_total",
         "Index of the last committed entry.",
-        raft_status.committed.0 as f64,
+        raft_status.commit_index.0 as f64,
     );
     table.gauge(
         "etcd_server_proposals_applied_total",
         "Index of the last applied entry.",
-        raft_status.applied.0 as f64,
+        raft_status.applied_index.0 as f64,
     );
     table.gauge(
         "mainstay_raft_round_interval_seconds",
@@ -128,7 +128,7 @@ fn report_proposals<M: MemberApi>(table: &mut Table, member: &M) {
     );
 }
 
-fn report_disk_space<M: MemberApi>(table: &mut Table, member: &M) {
+fn report_disk_space<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let quota = member.settings().quota_bytes.unwrap_or(0) as f64;
     table.gauge("etcd_server_quota_backend_bytes", "Quota of the backend in bytes.", quota);
 
@@ -136,27 +136,27 @@ fn report_disk_space<M: MemberApi>(table: &mut Table, member: &M) {
     table.gauge(
         "mainstay_disk_free_bytes",
         "Free bytes on the disk of the data directory.",
-        sizes.disk_free as f64,
+        sizes.disk_free_bytes as f64,
     );
     table.gauge(
         "mainstay_disk_reserve_bytes",
         "Bytes of disk space that this member reserves for when the disk is full.",
-        sizes.disk_reserve as f64,
+        sizes.disk_reserve_bytes as f64,
     );
     table.gauge(
         "mainstay_disk_full",
         "1 while the disk of this member's database or WAL is full.",
-        f64::from(u8::from(member.disk_state() != DiskState::HasRoom)),
+        f64::from(u8::from(member.disk_state() != DiskState::HasFreeSpace)),
     );
 }
 
 /// Reports the bytes queued for the database file, stuck threads, and contained panics.
-fn report_queues<M: MemberApi>(table: &mut Table, member: &M) {
+fn report_queues<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let sizes = member.sizes();
     table.gauge(
         "mainstay_db_pending_bytes",
         "Bytes of rows that are applied but not yet written to the database file.",
-        sizes.db_pending as f64,
+        sizes.db_pending_bytes as f64,
     );
     table.gauge(
         "mainstay_stuck_threads",
@@ -172,45 +172,51 @@ fn report_queues<M: MemberApi>(table: &mut Table, member: &M) {
 }
 
 /// Reports when certificates and revocation lists expire, and failed reloads. Empty without TLS.
-fn report_certificates(table: &mut Table, expiry: &Expiry) {
-    let to_expiry_sample = |entry: ExpiryEntry| {
+fn report_certificates(table: &mut MetricsTable, expiry: &TlsExpiryTracker) {
+    let to_expiry_sample = |entry: TlsFileExpiry| {
         let file = entry.path.display().to_string();
         let labels = vec![
             ("side", entry.side.to_owned()),
             ("what", entry.material.name().to_owned()),
             ("file", file),
         ];
-        Sample::Value(labels, entry.expires_at as f64)
+        MetricSample::Value(labels, entry.expires_at as f64)
     };
     table.add(
         Type::Gauge,
         "mainstay_tls_not_after_timestamp_seconds",
         "Unix time at which the first certificate in a file expires, or a revocation list is due \
          for an update.",
-        expiry.all().into_iter().map(to_expiry_sample).collect(),
+        expiry.entries().into_iter().map(to_expiry_sample).collect(),
     );
 
-    let to_failure_sample =
-        |(side, count): (&str, u64)| Sample::Value(vec![("side", side.to_owned())], count as f64);
+    let to_failure_sample = |(side, count): (&str, u64)| {
+        MetricSample::Value(vec![("side", side.to_owned())], count as f64)
+    };
     table.add(
         Type::Counter,
         "mainstay_tls_reload_failures_total",
         "Total number of failed reloads of certificates, keys or revocation lists. The previous \
          ones stay in use.",
-        expiry.failures().into_iter().map(to_failure_sample).collect(),
+        expiry.reload_failures().into_iter().map(to_failure_sample).collect(),
     );
 }
 
 /// Reports usage for each `--prefix-quota`. Only configured prefixes become labels.
-fn report_prefix_quotas<M: MemberApi>(table: &mut Table, registry: &Registry, member: &M) {
+fn report_prefix_quotas<M: MemberApi>(
+    table: &mut MetricsTable,
+    registry: &MetricsRegistry,
+    member: &M,
+) {
     let quotas = registry.insight.settings.prefix_quotas();
     if quotas.is_empty() {
         return;
     }
 
     let index = member.key_index(&Authorized::from_member(pb::StatusRequest {}));
-    let to_sample =
-        |prefix: &str, bytes: u64| Sample::Value(vec![("prefix", prefix.to_owned())], bytes as f64);
+    let to_sample = |prefix: &str, bytes: u64| {
+        MetricSample::Value(vec![("prefix", prefix.to_owned())], bytes as f64)
+    };
     let limit_samples = quotas.iter().map(|quota| to_sample(&quota.prefix, quota.bytes)).collect();
     table.add(
         Type::Gauge,
@@ -239,7 +245,7 @@ fn report_prefix_quotas<M: MemberApi>(table: &mut Table, registry: &Registry, me
     );
 }
 
-fn report_audit_log(table: &mut Table, registry: &Registry) {
+fn report_audit_log(table: &mut MetricsTable, registry: &MetricsRegistry) {
     let audit_counts = registry.audit_log.as_ref().map(AuditLog::counts).unwrap_or_default();
     table.counter(
         "mainstay_audit_records_total",
@@ -253,7 +259,7 @@ fn report_audit_log(table: &mut Table, registry: &Registry) {
     );
 }
 
-fn report_build_info<M: MemberApi>(table: &mut Table, member: &M) {
+fn report_build_info<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let version = ETCD_VERSION.to_string();
     table.info(
         "etcd_server_version",
@@ -283,10 +289,10 @@ fn report_build_info<M: MemberApi>(table: &mut Table, member: &M) {
     }
 }
 
-fn report_feature_gates(table: &mut Table, registry: &Registry) {
+fn report_feature_gates(table: &mut MetricsTable, registry: &MetricsRegistry) {
     let samples = registry.features.iter().map(|feature| {
         let labels = vec![("name", feature.name.to_owned()), ("stage", feature.stage.to_owned())];
-        Sample::Value(labels, if feature.on { 1.0 } else { 0.0 })
+        MetricSample::Value(labels, if feature.is_enabled { 1.0 } else { 0.0 })
     });
     table.add(
         Type::Gauge,
@@ -296,11 +302,12 @@ fn report_feature_gates(table: &mut Table, registry: &Registry) {
     );
 }
 
-fn report_requests(table: &mut Table, registry: &Registry) {
-    let request_samples = registry.requests.kinds().map(|(kind, success, histogram)| {
-        let labels = vec![("success", success.to_string()), ("type", kind.to_owned())];
-        Sample::of(labels, histogram)
-    });
+fn report_requests(table: &mut MetricsTable, registry: &MetricsRegistry) {
+    let request_samples =
+        registry.requests.request_histograms().map(|(kind, success, histogram)| {
+            let labels = vec![("success", success.to_string()), ("type", kind.to_owned())];
+            MetricSample::from_metric(labels, histogram)
+        });
     table.add(
         Type::Histogram,
         "etcd_server_request_duration_seconds",
@@ -308,10 +315,9 @@ fn report_requests(table: &mut Table, registry: &Registry) {
         request_samples.collect(),
     );
 
-    let range_samples = registry
-        .requests
-        .ranges()
-        .map(|(success, histogram)| Sample::of(vec![("success", success.to_string())], histogram));
+    let range_samples = registry.requests.range_histograms().map(|(success, histogram)| {
+        MetricSample::from_metric(vec![("success", success.to_string())], histogram)
+    });
     table.add(
         Type::Histogram,
         "etcd_server_range_duration_seconds",
@@ -320,12 +326,12 @@ fn report_requests(table: &mut Table, registry: &Registry) {
     );
 
     let mut version_samples = Vec::new();
-    for (version, counts) in registry.clients.all() {
+    for (version, counts) in registry.client_versions.entries() {
         for (kind, count) in [("stream", counts.stream.get()), ("unary", counts.unary.get())] {
             if count > 0 {
                 let labels =
                     vec![("client_api_version", version.clone()), ("type", kind.to_owned())];
-                version_samples.push(Sample::Value(labels, count as f64));
+                version_samples.push(MetricSample::Value(labels, count as f64));
             }
         }
     }
@@ -337,9 +343,9 @@ fn report_requests(table: &mut Table, registry: &Registry) {
     );
 }
 
-fn report_apply_durations(table: &mut Table, stats: &Stats) {
+fn report_apply_durations(table: &mut MetricsTable, stats: &Stats) {
     let mut samples = Vec::new();
-    for (op, outcomes) in Op::ALL.iter().zip(&stats.apply) {
+    for (op, outcomes) in ApplyOp::ALL.iter().zip(&stats.apply) {
         for (success, histogram) in [("false", &outcomes.failure), ("true", &outcomes.success)] {
             if histogram.counts().iter().any(|count| *count > 0) {
                 let labels = vec![
@@ -347,7 +353,7 @@ fn report_apply_durations(table: &mut Table, stats: &Stats) {
                     ("success", success.to_owned()),
                     ("version", "v3".to_owned()),
                 ];
-                samples.push(Sample::of(labels, histogram));
+                samples.push(MetricSample::from_metric(labels, histogram));
             }
         }
     }
@@ -360,24 +366,24 @@ fn report_apply_durations(table: &mut Table, stats: &Stats) {
     );
 }
 
-fn report_mvcc<M: MemberApi>(table: &mut Table, member: &M) {
+fn report_mvcc<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let sizes = member.sizes();
     table.gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Allocated size of the database in bytes.",
-        sizes.db as f64,
+        sizes.db_bytes as f64,
     );
     table.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
         "Size of the database that is in use, in bytes.",
-        sizes.db_in_use as f64,
+        sizes.db_in_use_bytes as f64,
     );
     table.gauge(
         "etcd_mvcc_db_open_read_transactions",
         "Number of open read transactions.",
         sizes.open_readers as f64,
     );
-    table.gauge("etcd_debugging_mvcc_keys_total", "Live keys.", sizes.keys as f64);
+    table.gauge("etcd_debugging_mvcc_keys_total", "Live keys.", sizes.key_count as f64);
     table.gauge(
         "etcd_debugging_mvcc_current_revision",
         "The store's revision.",
@@ -386,7 +392,7 @@ fn report_mvcc<M: MemberApi>(table: &mut Table, member: &M) {
     table.gauge(
         "etcd_debugging_mvcc_compact_revision",
         "The revision of the last compaction.",
-        sizes.compacted as f64,
+        sizes.compact_revision as f64,
     );
     table.gauge(
         "etcd_debugging_auth_revision",
@@ -395,18 +401,18 @@ fn report_mvcc<M: MemberApi>(table: &mut Table, member: &M) {
     );
 }
 
-fn report_alarms(table: &mut Table, alarms: &[AlarmMember]) {
+fn report_alarms(table: &mut MetricsTable, alarms: &[AlarmMember]) {
     let samples = alarms.iter().map(|alarm| {
         let labels = vec![
             ("alarm_type", alarm.alarm().as_str_name().to_owned()),
             ("server_id", MemberId(alarm.member_id).to_string()),
         ];
-        Sample::Value(labels, 1.0)
+        MetricSample::Value(labels, 1.0)
     });
     table.add(Type::Gauge, "etcd_debugging_server_alarms", "Active alarms.", samples.collect());
 }
 
-fn report_health_checks(table: &mut Table, registry: &Registry) {
+fn report_health_checks(table: &mut MetricsTable, registry: &MetricsRegistry) {
     let health = &registry.health;
     table.counter(
         "etcd_server_health_success",
@@ -430,10 +436,12 @@ fn report_health_checks(table: &mut Table, registry: &Registry) {
             labels.push(("type", snapshot.endpoint.to_owned()));
             labels
         };
-        last_result_samples.push(Sample::Value(build_labels(None), snapshot.last as f64));
+        last_result_samples
+            .push(MetricSample::Value(build_labels(None), snapshot.last_result as f64));
         for (status, run_count) in [("error", snapshot.failures), ("success", snapshot.success)] {
             if run_count > 0 {
-                total_samples.push(Sample::Value(build_labels(Some(status)), run_count as f64));
+                total_samples
+                    .push(MetricSample::Value(build_labels(Some(status)), run_count as f64));
             }
         }
     }
@@ -452,7 +460,7 @@ fn report_health_checks(table: &mut Table, registry: &Registry) {
     );
 }
 
-fn report_grpc_calls(table: &mut Table, registry: &Registry) {
+fn report_grpc_calls(table: &mut MetricsTable, registry: &MetricsRegistry) {
     let sum_over_shards =
         |select_counter: &dyn Fn(&MethodCounters) -> &AtomicU64, method: &Method| -> f64 {
             let counters = registry.shards.iter().map(|shard| &shard.methods[method.rpc as usize]);
@@ -475,7 +483,7 @@ fn report_grpc_calls(table: &mut Table, registry: &Registry) {
     ];
     for (name, help, select_counter) in simple_counters {
         let samples = METHODS.iter().map(|method| {
-            Sample::Value(method_labels(method), sum_over_shards(&select_counter, method))
+            MetricSample::Value(method_labels(method), sum_over_shards(&select_counter, method))
         });
         table.add(Type::Counter, name, help, samples.collect());
     }
@@ -486,7 +494,7 @@ fn report_grpc_calls(table: &mut Table, registry: &Registry) {
             let mut labels = method_labels(method);
             labels.insert(0, ("grpc_code", code.name().to_owned()));
             let count = sum_over_shards(&|counters| &counters.handled[code as usize], method);
-            handled_samples.push(Sample::Value(labels, count));
+            handled_samples.push(MetricSample::Value(labels, count));
         }
     }
     table.add(
@@ -508,7 +516,7 @@ fn report_grpc_calls(table: &mut Table, registry: &Registry) {
 }
 
 /// Reports the traffic and stream failures of client connections, and the number of scrapes.
-fn report_client_traffic(table: &mut Table, registry: &Registry) {
+fn report_client_traffic(table: &mut MetricsTable, registry: &MetricsRegistry) {
     let sum_over_shards = |select_counter: fn(&super::grpc::ShardCounters) -> &AtomicU64| -> u64 {
         registry.shards.iter().map(|shard| select_counter(shard).load(Ordering::Relaxed)).sum()
     };
@@ -526,7 +534,7 @@ fn report_client_traffic(table: &mut Table, registry: &Registry) {
     let failures =
         registry.stream_failures.iter().filter(|(_, count)| count.get() > 0).map(|(api, count)| {
             let labels = vec![("API", (*api).to_owned()), ("Type", "receive".to_owned())];
-            Sample::Value(labels, count.get() as f64)
+            MetricSample::Value(labels, count.get() as f64)
         });
     table.add(
         Type::Counter,
@@ -545,20 +553,20 @@ fn report_client_traffic(table: &mut Table, registry: &Registry) {
         Type::Counter,
         "promhttp_metric_handler_requests_total",
         "Scrapes by status.",
-        vec![Sample::Value(labels, registry.scrapes.get() as f64)],
+        vec![MetricSample::Value(labels, registry.scrapes.get() as f64)],
     );
 }
 
 /// Merges a method's latency histograms from all shards. `None` without `--metrics=extensive`.
 fn merge_handling_durations(
-    registry: &Registry,
+    registry: &MetricsRegistry,
     method: &Method,
     labels: Labels,
-) -> Option<Sample> {
+) -> Option<MetricSample> {
     let mut histograms = registry
         .shards
         .iter()
-        .filter_map(|shard| shard.handling.as_ref())
+        .filter_map(|shard| shard.handling_durations.as_ref())
         .map(|durations| &durations[method.rpc as usize]);
     let first_histogram = histograms.next()?;
 
@@ -570,19 +578,19 @@ fn merge_handling_durations(
         }
         sum += histogram.sum();
     }
-    Some(Sample::Buckets { labels, bounds: first_histogram.bounds().to_vec(), counts, sum })
+    Some(MetricSample::Buckets { labels, bounds: first_histogram.bounds().to_vec(), counts, sum })
 }
 
-fn report_process(table: &mut Table) {
+fn report_process(table: &mut MetricsTable) {
     let fd_limit = process::fd_limit() as f64;
     table.gauge("os_fd_limit", "Maximum number of open file descriptors.", fd_limit);
     table.gauge("process_max_fds", "Maximum number of open file descriptors.", fd_limit);
 
-    let Some(process) = process::read() else { return };
+    let Some(process) = process::read_stats() else { return };
     table.gauge("os_fd_used", "Number of open file descriptors.", process.open_fds as f64);
     table.gauge("process_open_fds", "Number of open file descriptors.", process.open_fds as f64);
 
-    let cpu_sample = Sample::Value(Vec::new(), process.cpu_seconds);
+    let cpu_sample = MetricSample::Value(Vec::new(), process.cpu_seconds);
     table.add(
         Type::Counter,
         "process_cpu_seconds_total",

@@ -17,19 +17,20 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mainstay_connections::{
-    Accepted, Admission, AuthorityFilter, ClientStream, CoalescedWrites, Counted, FloodGuard,
-    GoAway, InFlightCount, ListenerKind, OpenRequest, PingPolicy, PollTick, Protocol, RequestBody,
-    Shutdown, UnreadBody, is_raft, limit_http2, serve_http1, stream_window,
+    AcceptedConnection, AuthorityFilter, ClientStream, CoalescedWrites, ConnectionAdmission,
+    DetectedProtocol, FloodGuard, InFlightCount, ListenerKind, OpenRequest, PingGoAway, PingPolicy,
+    PollTick, RequestBody, ShutdownSignal, TrackedResponse, UnreadBody, configure_http2_limits,
+    is_raft_path, serve_http1, stream_window,
 };
-use mainstay_limits::memory::Budget;
+use mainstay_limits::memory::MemoryBudget;
 use mainstay_tls::run_until_revoked;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 
 use super::shard_context::ShardContext;
 use crate::api::ClientConn;
-use crate::grpc::{self, Body};
+use crate::grpc::{self, ResponseBody};
 use crate::http::request::HttpRequest;
-use crate::http::upgrade::Upgrade;
+use crate::http::upgrade::UpgradeSlot;
 use crate::member::MemberApi;
 
 /// Time limit for sending the last bytes to a client.
@@ -42,11 +43,11 @@ const REFUSED_CONNECTION_LINGER: Duration = Duration::from_secs(1);
 const SPARE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves a connection until it closes or the client's certificate is revoked.
-pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Accepted) {
-    let Accepted {
+pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: AcceptedConnection) {
+    let AcceptedConnection {
         mut io,
         protocol,
-        listener,
+        listener_kind: listener,
         common_name,
         revocation_guard,
         permit,
@@ -61,10 +62,10 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
     let admission = Rc::new(admission);
     let client = Rc::new(ClientConn {
         address: admission.remote().to_owned(),
-        tls: is_tls,
+        is_tls,
         common_name,
         admission: Rc::clone(&admission),
-        name: Default::default(),
+        cached_insight_name: Default::default(),
     });
     let context = Rc::new(ConnectionContext {
         shard,
@@ -89,14 +90,14 @@ pub(crate) async fn serve<M: MemberApi>(shard: Rc<ShardContext<M>>, accepted: Ac
 
 async fn run_protocol<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
-    protocol: Protocol,
+    protocol: DetectedProtocol,
     io: ClientStream,
 ) {
     // Errors of one connection are caused by its client, so they are logged at debug level only.
     let result = match protocol {
-        Protocol::Http2 => run_http2(context, io).await,
-        Protocol::Http1 | Protocol::Tls => run_http1(context, io).await,
-        Protocol::Closed => Ok(()),
+        DetectedProtocol::Http2 => run_http2(context, io).await,
+        DetectedProtocol::Http1 | DetectedProtocol::Tls => run_http1(context, io).await,
+        DetectedProtocol::Closed => Ok(()),
     };
     if let Err(error) = result {
         tracing::debug!(error = %error, "connection ended");
@@ -111,12 +112,12 @@ async fn run_http2<M: MemberApi>(
     let budget = context.admission.client().budget();
     let builder = http2_builder(&context.shard, budget);
     let window = stream_window(budget);
-    let goaway = GoAway::default();
+    let goaway = PingGoAway::default();
 
     // Upstream limits pings only on connections that grpc-go serves directly. TLS connections that
     // also carry plain HTTP requests are served by Go's HTTP server, which has no limit.
     let limits_pings = match context.listener {
-        ListenerKind::Client => !context.client.tls,
+        ListenerKind::Client => !context.client.is_tls,
         ListenerKind::ClientGrpc => true,
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
@@ -170,7 +171,7 @@ async fn run_http1<M: MemberApi>(
     io: ClientStream,
 ) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
-    let upgrade = Upgrade::default();
+    let upgrade = UpgradeSlot::default();
     let upgrade_slot = upgrade.clone();
     let admission = Rc::clone(&context.admission);
     let header_timeout = context.shard.header_timeout;
@@ -214,7 +215,7 @@ struct ConnectionContext<M> {
     shard: Rc<ShardContext<M>>,
     listener: ListenerKind,
     client: Rc<ClientConn>,
-    admission: Rc<Admission>,
+    admission: Rc<ConnectionAdmission>,
     /// Whether this is a health probe that was admitted in excess of the connection limit.
     is_spare: bool,
     /// Number of gRPC calls in flight on this connection.
@@ -226,7 +227,7 @@ impl<M: MemberApi> ConnectionContext<M> {
     /// authentication is disabled, a client must instead send a complete request.
     fn check_access(&self, headers: &HeaderMap) {
         let member = &self.shard.http.member;
-        self.admission.set_access(!member.auth_enabled());
+        self.admission.set_auth_disabled(!member.auth_enabled());
 
         let token_headers = ["token", "grpc-metadata-token", "authorization"];
         let upgrade_metadata = crate::gateway::build_websocket_metadata(headers);
@@ -258,28 +259,31 @@ impl<M: MemberApi> ConnectionContext<M> {
 async fn handle_http2_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     request: Request<Incoming>,
-) -> Result<Response<Counted<Body>>, Infallible> {
+) -> Result<Response<TrackedResponse<ResponseBody>>, Infallible> {
     let trusts_on_success = context.begin_request(request.headers());
     let open_request = match OpenRequest::begin(&context.admission, &request) {
         Ok(open_request) => Some(open_request),
         Err(status) => {
             let is_grpc = grpc::is_grpc(request.headers());
             let code = if is_grpc { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-            return Ok(grpc::error_response(code, &status).map(|body| Counted::new(body, None)));
+            return Ok(
+                grpc::error_response(code, &status).map(|body| TrackedResponse::new(body, None))
+            );
         }
     };
 
     let shard = &context.shard;
     let is_grpc = match context.listener {
         // Without TLS, all HTTP/2 requests are gRPC, as with upstream's connection multiplexer.
-        ListenerKind::Client => !context.client.tls || grpc::is_grpc(request.headers()),
+        ListenerKind::Client => !context.client.is_tls || grpc::is_grpc(request.headers()),
         ListenerKind::ClientGrpc => true,
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
     if is_grpc {
         let in_flight_guard = context.calls.enter();
         // With TLS, upstream serves gRPC through its HTTP server, which requires no authority.
-        let needs_authority = !context.client.tls || context.listener == ListenerKind::ClientGrpc;
+        let needs_authority =
+            !context.client.is_tls || context.listener == ListenerKind::ClientGrpc;
         let services = &shard.services;
         let counters = &shard.counters;
         let mut response =
@@ -291,27 +295,27 @@ async fn handle_http2_request<M: MemberApi>(
                 }
             };
 
-        if let Body::Stream(streaming) = response.body_mut() {
+        if let ResponseBody::Stream(streaming) = response.body_mut() {
             streaming.count_in_flight(in_flight_guard);
         }
         // A rejected call gets a trailers-only response, which has its status in the headers.
         if trusts_on_success && !response.headers().contains_key("grpc-status") {
             context.admission.mark_trusted();
         }
-        return Ok(response.map(|body| Counted::new(body, open_request)));
+        return Ok(response.map(|body| TrackedResponse::new(body, open_request)));
     }
 
     // Boxed, because otherwise the future of every gRPC call would be as large as this one.
     let response = Box::pin(handle_http_request(context, None, request)).await?;
-    Ok(response.map(|body| Counted::new(body, open_request)))
+    Ok(response.map(|body| TrackedResponse::new(body, open_request)))
 }
 
 /// Handles a non-gRPC request, which may have arrived over HTTP/1 or HTTP/2.
 async fn handle_http_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
-    upgrade: Option<Upgrade>,
+    upgrade: Option<UpgradeSlot>,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<ResponseBody>, Infallible> {
     let trusts_on_success = context.begin_request(request.headers());
     let is_http1 = request.version() < Version::HTTP_2;
     let _open_request =
@@ -320,7 +324,7 @@ async fn handle_http_request<M: MemberApi>(
     let unread_body = UnreadBody::default();
     let mut response = route_http_request(&context, upgrade, request, &unread_body).await;
     if is_http1 {
-        unread_body.drain_before(&mut response, context.shard.drain_timeout).await;
+        unread_body.drain_or_close(&mut response, context.shard.drain_timeout).await;
         if context.is_spare {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -334,19 +338,19 @@ async fn handle_http_request<M: MemberApi>(
 
 async fn route_http_request<M: MemberApi>(
     context: &ConnectionContext<M>,
-    upgrade: Option<Upgrade>,
+    upgrade: Option<UpgradeSlot>,
     request: Request<Incoming>,
     unread_body: &UnreadBody,
-) -> Response<Body> {
+) -> Response<ResponseBody> {
     if context.listener == ListenerKind::Peer
-        && is_raft(request.uri().path())
+        && is_raft_path(request.uri().path())
         && let Some(raft) = &context.shard.raft
     {
         context.admission.set_exempt(true);
         let response = raft.handle(request, &context.client.address).await;
         context.admission.set_exempt(false);
         let in_flight_guard = context.shard.raft_responses.enter();
-        return response.map(|body| Body::Raft(body, in_flight_guard));
+        return response.map(|body| ResponseBody::Raft(body, in_flight_guard));
     }
 
     let (parts, body) = request.into_parts();
@@ -360,11 +364,11 @@ async fn route_http_request<M: MemberApi>(
 
 fn http2_builder<M: MemberApi>(
     shard: &ShardContext<M>,
-    budget: &Budget,
+    budget: &MemoryBudget,
 ) -> http2::Builder<LocalExecutor> {
     let mut builder = http2::Builder::new(LocalExecutor);
     let keepalive = shard.keepalive;
-    limit_http2(&mut builder, budget, shard.max_concurrent_streams);
+    configure_http2_limits(&mut builder, budget, shard.max_concurrent_streams);
     builder
         .timer(TokioTimer::new())
         .auto_date_header(false)
@@ -430,7 +434,7 @@ async fn drive_connection<C, IO>(
     mut connection: Pin<&mut C>,
     io: &CoalescedWrites<IO>,
     tick: &PollTick,
-    shutdown: &Shutdown,
+    shutdown: &ShutdownSignal,
 ) -> hyper::Result<()>
 where
     C: Connection,
@@ -491,7 +495,7 @@ mod tests {
     #[tokio::test(flavor = "current_thread", start_paused = true)]
     async fn slow_client_receives_full_response_with_connection_close() {
         let (io, mut client) = tokio::io::duplex(256);
-        let (_trigger, shutdown) = Shutdown::pair();
+        let (_trigger, shutdown) = ShutdownSignal::pair();
         let body = "x".repeat(10_000);
 
         let server_future = async {

@@ -9,19 +9,20 @@ use std::time::Duration;
 
 use mainstay_audit::AuditLog;
 use mainstay_connections::{
-    AcceptLoop, Accepted, AdmissionControl, DRAIN_TIMEOUT, InFlightCount, Keepalive, Listener,
-    ListenerKind, LocalTask, RaftHttpHandler, RefusalHook, Shutdown, ShutdownTrigger,
+    AcceptLoop, AcceptedConnection, AdmissionControl, CertRejectionHook, DRAIN_TIMEOUT,
+    InFlightCount, KeepaliveConfig, ListenerKind, LocalTask, RaftHttpHandler, ServerListener,
+    ShutdownSignal, ShutdownTrigger,
 };
-use mainstay_insight::Insight;
+use mainstay_insight::InsightCollector;
 use mainstay_limits::Limit;
-use mainstay_limits::memory::{Account, Budget};
+use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
 use mainstay_member_runtime::peer_stats::NetworkStats;
-use mainstay_tls::{Expiry, ReloadThread, ServerTls, TlsError, TlsSettings};
+use mainstay_tls::{ServerTls, TlsError, TlsExpiryTracker, TlsReloadThread, TlsSettings};
 use mainstay_types::limits::{
     self, ACCEPT_THREADS_MAX, EVENT_LOOP_FDS, GRPC_OVERHEAD_BYTES, METRICS_CONNECTIONS_MIN,
     PEER_CONNECTIONS_MAX, PEER_CONNECTIONS_MIN, RESERVED_FDS, SHARDS_MAX, SPARE_CONNECTIONS,
 };
-use mainstay_types::url::{Address, Origin};
+use mainstay_types::url::{SocketAddress, UrlOrigin};
 use tokio::sync::{mpsc, watch};
 
 use super::shard::Shard;
@@ -29,12 +30,12 @@ use super::shard_context::ShardContext;
 use crate::api::BuildPermits;
 use crate::audit::HandshakeRefusals;
 use crate::gateway::Gateway;
-use crate::http::{Access, Http};
+use crate::http::{HttpAccessPolicy, HttpEndpoints};
 use crate::member::MemberApi;
 use crate::metrics::grpc::GrpcCounters;
-use crate::metrics::{Feature, Registry, process};
+use crate::metrics::{FeatureGateStatus, MetricsRegistry, process};
 use crate::services::Services;
-use crate::v2::V2;
+use crate::v2::V2Api;
 
 /// Settings of the server, which the binary fills from its flags.
 #[derive(Clone, Debug)]
@@ -54,13 +55,13 @@ pub struct ServerConfig {
     /// TLS files for peer URLs.
     pub peer_tls: Option<TlsSettings>,
     /// Expiry times of all certificates and revocation lists in use, exported as metrics.
-    pub expiry: Arc<Expiry>,
+    pub expiry: Arc<TlsExpiryTracker>,
     /// Number of shards. 0 means one per core.
     pub shards: usize,
     /// Maximum number of HTTP/2 streams per connection (`--max-concurrent-streams`).
     pub max_concurrent_streams: u32,
     /// HTTP/2 ping settings from the `--grpc-keepalive-*` flags.
-    pub keepalive: Keepalive,
+    pub keepalive: KeepaliveConfig,
     /// `--raft-write-timeout`: time after which a peer connection is closed if the peer has not
     /// acknowledged written data.
     pub peer_write_timeout: Duration,
@@ -74,24 +75,21 @@ pub struct ServerConfig {
     /// the minimum age at which an untrusted connection is closed to admit a new one.
     pub stall_timeout: Duration,
     /// Allowed hosts and origins (`--host-whitelist` and `--cors`).
-    pub access: Access,
+    pub access: HttpAccessPolicy,
     /// Whether client listeners serve JSON under `/v3/` (`--enable-grpc-gateway`).
-    // RENAME gateway=enable_gateway
-    pub gateway: bool,
+    pub enable_gateway: bool,
     /// Whether client listeners serve the v2 API under `/v2/` (`--enable-v2`).
-    // RENAME v2=enable_v2
-    pub v2: bool,
+    pub enable_v2: bool,
     /// The memory budget that all connections and their calls share.
-    pub budget: Arc<Budget>,
+    pub budget: Arc<MemoryBudget>,
     /// Collects request statistics, and holds the settings that can change at runtime.
-    pub insight: Arc<Insight>,
+    pub insight: Arc<InsightCollector>,
     /// Whether `/debug/pprof` responds with profiling instructions (`--enable-pprof`).
-    // RENAME pprof=enable_pprof
-    pub pprof: bool,
+    pub enable_pprof: bool,
     /// Whether to record histograms of call durations (`--metrics=extensive`).
     pub extensive_metrics: bool,
     /// The feature gates, for `/metrics`.
-    pub features: Vec<Feature>,
+    pub features: Vec<FeatureGateStatus>,
     /// Maximum number of open connections. `None` derives it from the file descriptor limit, minus
     /// the descriptors that the member needs itself.
     pub max_connections: Option<usize>,
@@ -111,18 +109,18 @@ impl Default for ServerConfig {
             expiry: Arc::default(),
             shards: 0,
             max_concurrent_streams: u32::MAX,
-            keepalive: Keepalive::default(),
+            keepalive: KeepaliveConfig::default(),
             peer_write_timeout: Duration::from_secs(5),
-            handshake_timeout: Limit::HandshakeSeconds.time(),
-            header_timeout: Limit::HeaderSeconds.time(),
+            handshake_timeout: Limit::HandshakeSeconds.as_duration(),
+            header_timeout: Limit::HeaderSeconds.as_duration(),
             drain_timeout: DRAIN_TIMEOUT,
-            stall_timeout: Limit::StallSeconds.time(),
-            access: Access::default(),
-            gateway: true,
-            v2: false,
+            stall_timeout: Limit::StallSeconds.as_duration(),
+            access: HttpAccessPolicy::default(),
+            enable_gateway: true,
+            enable_v2: false,
             budget: Arc::default(),
             insight: Arc::default(),
-            pprof: false,
+            enable_pprof: false,
             extensive_metrics: false,
             features: Vec::new(),
             max_connections: None,
@@ -162,12 +160,12 @@ pub enum BindError {
     Listen(#[from] io::Error),
 }
 
-/// Listeners that are bound but not served yet. Connections queue up until a [`Server`] accepts
+/// Listeners that are bound but not served yet. Connections queue up until a [`ApiServer`] accepts
 /// them. Binding is a separate step, so that an address in use is detected before the member is
 /// created.
 pub struct BoundListeners {
     config: ServerConfig,
-    listeners: Arc<[Listener]>,
+    listeners: Arc<[ServerListener]>,
 }
 
 impl BoundListeners {
@@ -182,11 +180,10 @@ impl BoundListeners {
 }
 
 /// A server whose listeners are bound, but which has not started serving yet.
-// RENAME Server=ApiServer
-pub struct Server<M> {
+pub struct ApiServer<M> {
     config: ServerConfig,
     member: M,
-    listeners: Arc<[Listener]>,
+    listeners: Arc<[ServerListener]>,
     raft: Option<Arc<dyn RaftHttpHandler>>,
     network: Arc<NetworkStats>,
     audit_log: Option<AuditLog>,
@@ -194,20 +191,20 @@ pub struct Server<M> {
     accepts_clients: watch::Receiver<bool>,
 }
 
-impl<M: MemberApi> Server<M> {
+impl<M: MemberApi> ApiServer<M> {
     /// Binds every listener. Incoming connections queue up until the server starts serving.
     ///
     /// # Errors
     /// Fails for the same reasons as [`BoundListeners::bind`].
-    pub fn bind(config: ServerConfig, member: M) -> Result<Server<M>, BindError> {
-        Ok(Server::new(BoundListeners::bind(config)?, member))
+    pub fn bind(config: ServerConfig, member: M) -> Result<ApiServer<M>, BindError> {
+        Ok(ApiServer::new(BoundListeners::bind(config)?, member))
     }
 
     /// Creates a server for `member` with listeners that are already bound.
-    pub fn new(bound_listeners: BoundListeners, member: M) -> Server<M> {
+    pub fn new(bound_listeners: BoundListeners, member: M) -> ApiServer<M> {
         let BoundListeners { config, listeners } = bound_listeners;
         let (_, accepts_clients) = watch::channel(true);
-        Server {
+        ApiServer {
             config,
             member,
             listeners,
@@ -221,26 +218,26 @@ impl<M: MemberApi> Server<M> {
     /// Delays accepting clients until `is_ready` becomes true, leaving them in the listen backlog.
     /// The metrics listeners are served immediately.
     #[must_use]
-    pub fn accept_clients_when(self, is_ready: watch::Receiver<bool>) -> Server<M> {
-        Server { accepts_clients: is_ready, ..self }
+    pub fn accept_clients_when(self, is_ready: watch::Receiver<bool>) -> ApiServer<M> {
+        ApiServer { accepts_clients: is_ready, ..self }
     }
 
     /// Records all calls in `audit_log`.
     #[must_use]
-    pub fn with_audit(self, audit_log: Option<AuditLog>) -> Server<M> {
-        Server { audit_log, ..self }
+    pub fn with_audit(self, audit_log: Option<AuditLog>) -> ApiServer<M> {
+        ApiServer { audit_log, ..self }
     }
 
     /// Sets the handler for Raft transport requests on the peer listeners.
     #[must_use]
-    pub fn with_raft(self, raft: Arc<dyn RaftHttpHandler>) -> Server<M> {
-        Server { raft: Some(raft), ..self }
+    pub fn with_raft(self, raft: Arc<dyn RaftHttpHandler>) -> ApiServer<M> {
+        ApiServer { raft: Some(raft), ..self }
     }
 
     /// Exports the peer statistics in `network` as metrics.
     #[must_use]
-    pub fn with_network(self, network: Arc<NetworkStats>) -> Server<M> {
-        Server { network, ..self }
+    pub fn with_network(self, network: Arc<NetworkStats>) -> ApiServer<M> {
+        ApiServer { network, ..self }
     }
 
     /// Returns the bound client URLs. Port 0 is replaced by the actual port.
@@ -267,7 +264,7 @@ impl<M: MemberApi> Server<M> {
         self.listeners
             .iter()
             .filter(|listener| kinds.contains(&listener.kind))
-            .flat_map(Listener::urls)
+            .flat_map(ServerListener::urls)
             .collect()
     }
 
@@ -320,14 +317,14 @@ impl<M: MemberApi> Server<M> {
         shard_count: usize,
     ) -> io::Result<(RunningServer, Vec<(Shard, impl FnOnce() -> ShardContext<M> + Send + use<M>)>)>
     {
-        let registry = Arc::new(Registry::new(
+        let registry = Arc::new(MetricsRegistry::new(
             shard_count,
             &self.config,
             Arc::clone(&self.network),
             self.audit_log.clone(),
         ));
         let access = Arc::new(self.config.access.clone());
-        let (shutdown_trigger, shutdown) = Shutdown::pair();
+        let (shutdown_trigger, shutdown) = ShutdownSignal::pair();
         let (drain_timeout, drain_timeout_receiver) = watch::channel(Duration::ZERO);
 
         let (senders, receivers): (Vec<_>, Vec<_>) =
@@ -335,8 +332,7 @@ impl<M: MemberApi> Server<M> {
         let mut shards = Vec::with_capacity(shard_count);
         let permits = BuildPermits::default();
         for (shard_index, connections) in receivers.into_iter().enumerate() {
-            let shard =
-                Shard { accepted: connections, drain_timeout: drain_timeout_receiver.clone() };
+            let shard = Shard { connections, drain_timeout: drain_timeout_receiver.clone() };
             let make_context =
                 self.shard_context_factory(&registry, &access, &shutdown, &permits, shard_index);
             shards.push((shard, make_context));
@@ -344,7 +340,7 @@ impl<M: MemberApi> Server<M> {
 
         let threads = self.spawn_accept_threads(senders, &shutdown)?;
         let tls_configs = self.listeners.iter().filter_map(|listener| listener.tls.as_ref());
-        let reload_thread = ReloadThread::start(tls_configs)?;
+        let reload_thread = TlsReloadThread::start(tls_configs)?;
         let running_server = RunningServer {
             shutdown_trigger,
             drain_timeout,
@@ -360,8 +356,8 @@ impl<M: MemberApi> Server<M> {
     /// several threads. Only the first thread accepts connections from the sockets.
     fn spawn_accept_threads(
         &self,
-        shards: Vec<mpsc::UnboundedSender<Accepted>>,
-        shutdown: &Shutdown,
+        shards: Vec<mpsc::UnboundedSender<AcceptedConnection>>,
+        shutdown: &ShutdownSignal,
     ) -> io::Result<Vec<JoinHandle<()>>> {
         let has_tls = self.listeners.iter().any(|listener| listener.tls.is_some());
         let thread_count = if has_tls { shards.len().min(ACCEPT_THREADS_MAX) } else { 1 };
@@ -377,13 +373,13 @@ impl<M: MemberApi> Server<M> {
             ),
             // A separate budget keeps health probes from waiting for memory that clients hold.
             metrics_admission: new_admission_control(
-                Arc::new(Budget::new(budget.limit() / 4)),
+                Arc::new(MemoryBudget::new(budget.limit() / 4)),
                 self.metrics_connection_limit(),
             ),
             shards,
             shutdown: shutdown.clone(),
             accepts_clients: self.accepts_clients.clone(),
-            on_refusal: self.audit_log.clone().map(audit_refusal_hook),
+            on_cert_rejected: self.audit_log.clone().map(audit_refusal_hook),
             peer_write_timeout: self.config.peer_write_timeout,
             handshake_timeout: self.config.handshake_timeout,
             header_timeout: self.config.header_timeout,
@@ -391,7 +387,7 @@ impl<M: MemberApi> Server<M> {
 
         let mut acceptors = Vec::new();
         for (listener_index, listener) in self.listeners.iter().enumerate() {
-            acceptors.push((listener_index, listener.acceptor()?));
+            acceptors.push((listener_index, listener.take_acceptor()?));
         }
 
         let (negotiators, new_connections): (Vec<_>, Vec<_>) =
@@ -424,9 +420,9 @@ impl<M: MemberApi> Server<M> {
     /// must run on the shard's own thread.
     fn shard_context_factory(
         &self,
-        registry: &Arc<Registry>,
-        access: &Arc<Access>,
-        shutdown: &Shutdown,
+        registry: &Arc<MetricsRegistry>,
+        access: &Arc<HttpAccessPolicy>,
+        shutdown: &ShutdownSignal,
         permits: &BuildPermits,
         shard_index: usize,
     ) -> impl FnOnce() -> ShardContext<M> + Send + use<M> {
@@ -452,18 +448,18 @@ impl<M: MemberApi> Server<M> {
                 permits,
             );
             let gateway = config
-                .gateway
+                .enable_gateway
                 .then(|| Gateway::new(services.clone(), &counters, max_message_bytes));
-            let v2 = config.v2.then(|| V2::new(services.clone(), max_message_bytes));
+            let v2 = config.enable_v2.then(|| V2Api::new(services.clone(), max_message_bytes));
 
             ShardContext {
-                http: Http {
+                http: HttpEndpoints {
                     member,
                     access,
                     registry,
                     gateway,
                     v2,
-                    pprof: config.pprof,
+                    is_pprof_enabled: config.enable_pprof,
                     accepts_clients,
                 },
                 services,
@@ -494,7 +490,7 @@ impl<M: MemberApi> Server<M> {
         }
 
         let fd_limit = process::fd_limit();
-        let peer_fds = limits::peer_connections(fd_limit);
+        let peer_fds = limits::max_peer_connections(fd_limit);
         let is_peer_only =
             self.listeners.iter().all(|listener| listener.kind == ListenerKind::Peer);
         if is_peer_only {
@@ -502,7 +498,7 @@ impl<M: MemberApi> Server<M> {
         }
 
         // Doubled, because after an election the connections to the former leader are still open.
-        let query_fds = 2 * limits::query_connections(fd_limit);
+        let query_fds = 2 * limits::max_query_connections(fd_limit);
         let member_fds = RESERVED_FDS - PEER_CONNECTIONS_MIN + peer_fds + query_fds;
         let client_fds = usize::try_from(fd_limit.saturating_sub(member_fds)).unwrap_or(usize::MAX);
 
@@ -524,7 +520,7 @@ impl<M: MemberApi> Server<M> {
 }
 
 /// Returns a function that records refused handshakes in `audit_log`.
-fn audit_refusal_hook(audit_log: AuditLog) -> RefusalHook {
+fn audit_refusal_hook(audit_log: AuditLog) -> CertRejectionHook {
     let refusals = HandshakeRefusals::new(audit_log);
     Arc::new(move |listener, remote, reason| {
         refusals.record(listener == ListenerKind::Peer, remote, reason);
@@ -539,12 +535,12 @@ const LARGE_RESPONSE_DRAIN_TIMEOUT: Duration = Duration::from_secs(7);
 pub struct RunningServer {
     shutdown_trigger: ShutdownTrigger,
     drain_timeout: watch::Sender<Duration>,
-    budget: Arc<Budget>,
+    budget: Arc<MemoryBudget>,
     threads: Vec<JoinHandle<()>>,
-    /// One channel per shard started by [`Server::serve_on`], which closes when that shard exits.
+    /// One channel per shard started by [`ApiServer::serve_on`], which closes when that shard exits.
     local_shards: Vec<std::sync::mpsc::Receiver<Infallible>>,
     /// Reloads changed certificates.
-    reload_thread: Option<ReloadThread>,
+    reload_thread: Option<TlsReloadThread>,
 }
 
 impl RunningServer {
@@ -552,7 +548,7 @@ impl RunningServer {
     /// `grace_period` to finish. If large responses are in flight, the grace period is at least
     /// seven seconds, as in upstream. Blocks until every connection is closed.
     pub fn shutdown(self, mut grace_period: Duration) {
-        if self.budget.used(Account::Responses) > 0 {
+        if self.budget.used_bytes(MemoryAccount::Responses) > 0 {
             grace_period = grace_period.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
         }
 
@@ -582,7 +578,7 @@ struct ListenerGroup<'a> {
     tls: &'a Option<TlsSettings>,
 }
 
-fn bind_all(config: &ServerConfig) -> Result<Vec<Listener>, BindError> {
+fn bind_all(config: &ServerConfig) -> Result<Vec<ServerListener>, BindError> {
     let has_http_only_urls = !config.client_http_urls.is_empty();
     let groups = [
         ListenerGroup {
@@ -630,13 +626,13 @@ fn bind_group(
     group: &ListenerGroup<'_>,
     reuse_port: bool,
     tls: &mut Option<Arc<ServerTls>>,
-    listeners: &mut Vec<Listener>,
+    listeners: &mut Vec<ServerListener>,
 ) -> Result<(), BindError> {
     // If an address has both an http and an https URL, one socket serves both protocols.
-    let mut bound_listeners: Vec<(Address, Listener)> = Vec::new();
+    let mut bound_listeners: Vec<(SocketAddress, ServerListener)> = Vec::new();
     for url in group.urls {
         let invalid_url_error = || BindError::Url { flag: group.flag, url: url.clone() };
-        let origin = Origin::parse(url).ok_or_else(invalid_url_error)?;
+        let origin = UrlOrigin::parse(url).ok_or_else(invalid_url_error)?;
         let addr = origin.addr.clone();
         if origin.tls && tls.is_none() {
             let tls_settings = group.tls.clone().ok_or_else(|| no_certificate_error(group, url))?;
@@ -646,7 +642,8 @@ fn bind_group(
         let index = match bound_listeners.iter().position(|(bound_addr, _)| *bound_addr == addr) {
             Some(index) => index,
             None => {
-                bound_listeners.push((addr.clone(), Listener::bind(group.kind, addr, reuse_port)?));
+                bound_listeners
+                    .push((addr.clone(), ServerListener::bind(group.kind, addr, reuse_port)?));
                 bound_listeners.len() - 1
             }
         };
@@ -654,7 +651,7 @@ fn bind_group(
         if origin.tls {
             listener.tls = tls.clone();
         } else {
-            listener.plain = true;
+            listener.allows_plaintext = true;
         }
     }
 

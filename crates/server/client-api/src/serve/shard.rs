@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use mainstay_connections::Accepted;
+use mainstay_connections::AcceptedConnection;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinSet, LocalSet};
 
@@ -13,8 +13,7 @@ use crate::member::MemberApi;
 
 /// The channels over which a shard receives its connections and its shutdown grace period.
 pub(crate) struct Shard {
-    // RENAME accepted=connections
-    pub(crate) accepted: mpsc::UnboundedReceiver<Accepted>,
+    pub(crate) connections: mpsc::UnboundedReceiver<AcceptedConnection>,
     /// How long open connections may take to finish once shutdown has begun.
     pub(crate) drain_timeout: watch::Receiver<Duration>,
 }
@@ -45,7 +44,7 @@ impl Shard {
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                accepted = self.accepted.recv() => match accepted {
+                accepted = self.connections.recv() => match accepted {
                     Some(accepted) => {
                         connections.spawn_local(connection::serve(Rc::clone(&context), accepted));
                     }
@@ -57,8 +56,8 @@ impl Shard {
         }
 
         // Close queued connections immediately, so that their clients need not wait for shutdown.
-        self.accepted.close();
-        while self.accepted.try_recv().is_ok() {}
+        self.connections.close();
+        while self.connections.try_recv().is_ok() {}
 
         let timeout = *self.drain_timeout.borrow();
         // Do not wait for Raft streams. They stay open until the peer closes them or the transport

@@ -4,24 +4,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_connections::{InFlightCount, Keepalive, RaftHttpHandler, Shutdown};
+use mainstay_connections::{InFlightCount, KeepaliveConfig, RaftHttpHandler, ShutdownSignal};
 
-use crate::http::Http;
+use crate::http::HttpEndpoints;
 use crate::metrics::grpc::GrpcCounters;
 use crate::services::Services;
 
 /// Resources of a shard that its connections use.
 pub(crate) struct ShardContext<M> {
     pub(crate) services: Services<M>,
-    pub(crate) http: Http<M>,
+    pub(crate) http: HttpEndpoints<M>,
     pub(crate) counters: Rc<GrpcCounters>,
     /// Maximum length of one request message in bytes.
     pub(crate) max_message_bytes: usize,
     pub(crate) max_concurrent_streams: u32,
-    pub(crate) keepalive: Keepalive,
+    pub(crate) keepalive: KeepaliveConfig,
     pub(crate) header_timeout: Duration,
     pub(crate) drain_timeout: Duration,
-    pub(crate) shutdown: Shutdown,
+    pub(crate) shutdown: ShutdownSignal,
     /// Handler for Raft transport requests. `None` if the server does not serve peers.
     pub(crate) raft: Option<Arc<dyn RaftHttpHandler>>,
     /// Number of open Raft responses, which shutdown does not wait for.

@@ -1,7 +1,7 @@
 //! The Auth service.
 
 use bytes::{Bytes, BytesMut};
-use mainstay_apply::{AuthRequest, Reply};
+use mainstay_apply::{ApplyReply, AuthRequest};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
@@ -10,7 +10,7 @@ use mainstay_proto::etcdserverpb as pb;
 
 use super::Services;
 use super::codec::{decode, encode};
-use crate::api::Call;
+use crate::api::RpcCall;
 use crate::authz::Caller;
 use crate::member::MemberApi;
 
@@ -22,7 +22,7 @@ const ENCODED_HASH_BYTES: usize = 80;
 macro_rules! encode_reply {
     ($self:ident, $reply:expr, $out:expr, [$($kind:ident),* $(,)?]) => {
         match $reply {
-            $(Reply::$kind(mut reply) => {
+            $(ApplyReply::$kind(mut reply) => {
                 reply.header = $self.complete_header(reply.header);
                 encode($out, &reply)
             })*
@@ -44,8 +44,10 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         // Enforce the limit before proposing, because upstream members do not check it on apply.
-        if grows_auth_store(&request) && self.member().auth().bytes() >= Limit::AuthBytes.size() {
-            Limit::AuthBytes.refuse("");
+        if grows_auth_store(&request)
+            && self.member().auth().memory_bytes() >= Limit::AuthBytes.as_usize()
+        {
+            Limit::AuthBytes.record_refusal("");
             let message = "mainstay: users and roles are too large: delete some, or raise --limits=auth-bytes";
             return Err(Status::new(Code::ResourceExhausted, message));
         }
@@ -78,12 +80,12 @@ impl<M: MemberApi> Services<M> {
 
     pub(super) async fn authenticate(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::AuthenticateRequest = decode(request)?;
-        let origin = ClientOrigin::of(&call.client.address);
+        let origin = ClientOrigin::from_address(&call.client.address);
         let mut reply = self.member().authenticate(request, origin).await?;
         call.client.admission.mark_trusted();
 

@@ -4,14 +4,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Status, errors};
-use mainstay_membership::reconfigure::{self, Connections, Refusal};
-use mainstay_membership::{self as membership, Change, Membership};
+use mainstay_membership::reconfigure::{self, PeerConnectivity, ReconfigCheckError};
+use mainstay_membership::{self as membership, Membership, MembershipChange};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
 use super::Services;
 use super::codec::{decode, encode};
-use crate::api::{Call, IntoStatus};
+use crate::api::{IntoStatus, RpcCall};
 use crate::authz::{self, AccessRule, Authorized, Caller};
 use crate::member::MemberApi;
 use crate::services::forward_to_leader;
@@ -53,14 +53,16 @@ impl<M: MemberApi> Services<M> {
             ..membership::Member::default()
         };
 
-        let may_add = |cluster: &Membership, connections: Connections<'_>| {
-            reconfigure::may_add(cluster, &new_member, connections)
+        let may_add = |cluster: &Membership, connections: PeerConnectivity<'_>| {
+            reconfigure::check_can_add(cluster, &new_member, connections)
         };
         let request =
             self.authorize_change(caller, request, "member add", new_member.id, may_add).await?;
 
-        let members =
-            self.member().change_membership(request.map(Change::Add(new_member.clone()))).await?;
+        let members = self
+            .member()
+            .change_membership(request.with_request(MembershipChange::Add(new_member.clone())))
+            .await?;
         let response = pb::MemberAddResponse {
             header: self.header_without_revision(),
             member: Some(member_to_proto(&new_member)),
@@ -77,13 +79,13 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: pb::MemberRemoveRequest = decode(request)?;
         let id = MemberId(request.id);
-        let may_remove = |cluster: &Membership, connections: Connections<'_>| {
-            reconfigure::may_remove(cluster, id, connections)
+        let may_remove = |cluster: &Membership, connections: PeerConnectivity<'_>| {
+            reconfigure::check_can_remove(cluster, id, connections)
         };
         let request =
             self.authorize_change(caller, request, "member remove", id, may_remove).await?;
 
-        let change = request.map(Change::Remove(id));
+        let change = request.with_request(MembershipChange::Remove(id));
         let members = self.member().change_membership(change).await?;
         let members = members.iter().map(member_to_proto).collect();
         encode(out, &pb::MemberRemoveResponse { header: self.header_without_revision(), members })
@@ -104,8 +106,9 @@ impl<M: MemberApi> Services<M> {
             return Err(errors::MEMBER_BAD_URLS.status());
         }
 
-        let change = Change::UpdatePeerUrls(MemberId(request.id), request.peer_ur_ls.clone());
-        let members = self.member().change_membership(request.map(change)).await?;
+        let change =
+            MembershipChange::UpdatePeerUrls(MemberId(request.id), request.peer_ur_ls.clone());
+        let members = self.member().change_membership(request.with_request(change)).await?;
         let members = members.iter().map(member_to_proto).collect();
         encode(out, &pb::MemberUpdateResponse { header: self.header_without_revision(), members })
     }
@@ -113,7 +116,7 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn member_promote(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -136,7 +139,7 @@ impl<M: MemberApi> Services<M> {
         request: T,
         operation: &str,
         id: MemberId,
-        rule: impl Fn(&Membership, Connections<'_>) -> Result<(), Refusal>,
+        rule: impl Fn(&Membership, PeerConnectivity<'_>) -> Result<(), ReconfigCheckError>,
     ) -> Result<Authorized<T>, Status> {
         // Check first: without a quorum, the rule reports why, while authorization would time out.
         self.check_strict_reconfig(operation, id, &rule)?;
@@ -151,20 +154,22 @@ impl<M: MemberApi> Services<M> {
         &self,
         operation: &str,
         id: MemberId,
-        rule: impl FnOnce(&Membership, Connections<'_>) -> Result<(), Refusal>,
+        rule: impl FnOnce(&Membership, PeerConnectivity<'_>) -> Result<(), ReconfigCheckError>,
     ) -> Result<(), Status> {
         let member = self.member();
         if !member.strict_reconfig() {
             return Ok(());
         }
 
-        let connected_for = |id| member.connected_for(id);
+        let connected_for = |id| member.connection_uptime(id);
         let connections =
-            Connections { me: member.identity().member, connected_for: &connected_for };
+            PeerConnectivity { local_id: member.identity().member, connection_age: &connected_for };
         let Err(refusal) = rule(&member.membership(), connections) else { return Ok(()) };
 
         let reason = match refusal {
-            Refusal::Unhealthy => "local member has not been connected to a majority of members",
+            ReconfigCheckError::Unhealthy => {
+                "local member has not been connected to a majority of members"
+            }
             _ => "not enough healthy members",
         };
         tracing::warn!(

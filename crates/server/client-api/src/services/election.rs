@@ -19,7 +19,7 @@ use super::internal_client::{
     range_by_create_revision, request_op, take_first_kv,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
-use crate::api::{Call, RequestMessages, ResponseSink, bytes_with_source};
+use crate::api::{RequestMessages, ResponseSink, RpcCall, bytes_with_source};
 use crate::grpc::Service;
 use crate::member::MemberApi;
 
@@ -28,7 +28,7 @@ type OptionalHeader = Option<pb::ResponseHeader>;
 impl<M: MemberApi> Services<M> {
     pub(super) async fn campaign(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -41,21 +41,21 @@ impl<M: MemberApi> Services<M> {
 
     pub(super) async fn proclaim(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: ProclaimRequest = decode(request)?;
         let leader = request.leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
-        let lease = client.lease(leader.lease).await?;
+        let lease = client.ensure_lease(leader.lease).await?;
         let header = proclaim(&client, leader.key, leader.rev, lease, request.value).await?;
         encode(out, &ProclaimResponse { header })
     }
 
     pub(super) async fn resign(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -68,7 +68,7 @@ impl<M: MemberApi> Services<M> {
 
     pub(super) async fn leader(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -89,14 +89,14 @@ impl<M: MemberApi> Services<M> {
     /// the stream returns the error, whereas upstream closes it with success.
     pub(super) async fn observe(
         &self,
-        call: &Call,
+        call: &RpcCall,
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let Some(request) = requests.next().await else { return Ok(()) };
         let request: LeaderRequest = decode(request?)?;
         let client = InternalClient::new(self.clone(), call);
-        let charge_response = |bytes| call.client.unread(bytes, None);
+        let charge_response = |bytes| call.client.charge_response(bytes, None);
         observe(&client, &queue_prefix(&request.name), charge_response, &mut responses).await
     }
 }
@@ -219,7 +219,7 @@ impl<S: Service> Candidate<S> {
         request: CampaignRequest,
     ) -> Result<Candidate<S>, Status> {
         let CampaignRequest { name, lease, value } = request;
-        let lease = client.lease(lease).await?;
+        let lease = client.ensure_lease(lease).await?;
         let prefix = queue_prefix(&name);
         let key = queue_key(&prefix, lease);
 
@@ -267,7 +267,8 @@ impl<S: Service> QueueEntry for Candidate<S> {
         // lease and keep its position in the queue.
         if caller_state == CallerState::Disconnected
             && let Err(status) =
-                resign(&self.client.urgent(), self.leader.key.clone(), self.leader.rev).await
+                resign(&self.client.without_audit_wait(), self.leader.key.clone(), self.leader.rev)
+                    .await
         {
             tracing::warn!(error = %status, "failed to withdraw an election candidate");
         }

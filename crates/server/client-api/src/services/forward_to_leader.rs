@@ -7,15 +7,15 @@ use std::future::Future;
 use std::time::Duration;
 
 use mainstay_grpc::{Status, errors};
-use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall};
-use mainstay_membership::reconfigure::{self, Progress, Refusal};
-use mainstay_membership::{Change, ValidateError};
+use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse};
+use mainstay_membership::reconfigure::{self, LearnerLogProgress, ReconfigCheckError};
+use mainstay_membership::{MembershipChange, MembershipChangeError};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{Index, LeaseId, MemberId};
 
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
-use crate::member::{IfLeader, MemberApi};
+use crate::member::{LeaderOnlyResult, MemberApi};
 
 /// Delay between attempts. etcd throttles lease renewals by the same interval.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,9 +35,9 @@ pub(crate) async fn renew_lease<M: MemberApi>(
     let lease = request.id;
     let peer_call = PeerCall::LeaseRenew { lease: LeaseId(lease) };
     let handle_reply = |response| match response {
-        Ok(PeerAnswer::LeaseRenewed(0)) => ForwardOutcome::Final(Ok(None)),
-        Ok(PeerAnswer::LeaseRenewed(ttl)) => ForwardOutcome::Final(Ok(Some(ttl))),
-        Err(CallError::Refused { status: 404, .. }) => ForwardOutcome::Final(Ok(None)),
+        Ok(PeerCallResponse::LeaseRenewed(0)) => ForwardOutcome::Final(Ok(None)),
+        Ok(PeerCallResponse::LeaseRenewed(ttl)) => ForwardOutcome::Final(Ok(Some(ttl))),
+        Err(PeerCallError::Refused { status: 404, .. }) => ForwardOutcome::Final(Ok(None)),
         _ => ForwardOutcome::Retry,
     };
 
@@ -46,8 +46,7 @@ pub(crate) async fn renew_lease<M: MemberApi>(
 
 /// Returns the TTLs of a lease and, if requested, its keys. A TTL of -1 means that the lease does
 /// not exist. The header is left empty.
-// RENAME lease_times=lease_time_to_live
-pub(crate) async fn lease_times<M: MemberApi>(
+pub(crate) async fn lease_time_to_live<M: MemberApi>(
     member: &M,
     request: &Authorized<pb::LeaseTimeToLiveRequest>,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
@@ -55,7 +54,7 @@ pub(crate) async fn lease_times<M: MemberApi>(
     let keys = request.keys;
     let not_found_response = || pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
     let handle_reply = |response| match response {
-        Ok(PeerAnswer::LeaseTimes { ttl, granted: granted_ttl, keys }) => {
+        Ok(PeerCallResponse::LeaseTimes { ttl, granted: granted_ttl, keys }) => {
             let ttl_response =
                 pb::LeaseTimeToLiveResponse { header: None, id, ttl, granted_ttl, keys };
             // Test the granted TTL, because the remaining TTL can also be -1 for an expired lease
@@ -66,7 +65,7 @@ pub(crate) async fn lease_times<M: MemberApi>(
                 ttl_response
             }))
         }
-        Err(CallError::Refused { status: 404, .. }) => {
+        Err(PeerCallError::Refused { status: 404, .. }) => {
             ForwardOutcome::Final(Ok(not_found_response()))
         }
         _ => ForwardOutcome::Retry,
@@ -83,7 +82,7 @@ pub(crate) async fn lease_times<M: MemberApi>(
 /// Waits until this member has applied all committed entries, so that a newly granted lease is
 /// visible. Fails on a deposed leader that has not yet heard from its successor.
 async fn wait_until_applied<M: MemberApi>(member: &M) -> Result<(), Status> {
-    member.linearizable().await
+    member.read_barrier().await
 }
 
 /// Promotes a learner to a voter. Returns the members after the change.
@@ -93,15 +92,17 @@ pub(crate) async fn promote<M: MemberApi>(
     token: Option<&str>,
 ) -> Result<Vec<mainstay_membership::Member>, Status> {
     let handle_reply = |response| match response {
-        Ok(PeerAnswer::Promoted(members)) => ForwardOutcome::Final(Ok(members)),
-        Err(CallError::Refused { status: 404, .. }) => {
+        Ok(PeerCallResponse::Promoted(members)) => ForwardOutcome::Final(Ok(members)),
+        Err(PeerCallError::Refused { status: 404, .. }) => {
             ForwardOutcome::Final(Err(errors::MEMBER_NOT_FOUND.status()))
         }
-        Err(CallError::Refused { status: 412, body }) => {
-            let final_errors =
-                [Refusal::LearnerNotReady.to_string(), ValidateError::NotLearner.to_string()];
+        Err(PeerCallError::Refused { status: 412, body }) => {
+            let final_errors = [
+                ReconfigCheckError::LearnerNotReady.to_string(),
+                MembershipChangeError::NotLearner.to_string(),
+            ];
             match final_errors.into_iter().find(|message| body.contains(message.as_str())) {
-                Some(message) => ForwardOutcome::Final(Err(errors::from_text(message))),
+                Some(message) => ForwardOutcome::Final(Err(errors::status_from_message(message))),
                 None => ForwardOutcome::Retry,
             }
         }
@@ -120,22 +121,24 @@ pub(crate) async fn promote<M: MemberApi>(
 pub(crate) async fn promote_if_leader<M: MemberApi>(
     member: &M,
     request: &Authorized<pb::MemberPromoteRequest>,
-) -> Result<IfLeader<Vec<mainstay_membership::Member>>, Status> {
+) -> Result<LeaderOnlyResult<Vec<mainstay_membership::Member>>, Status> {
     let id = MemberId(request.id);
     let local_id = member.identity().member;
     if member.raft_status().leader == local_id {
         wait_until_applied(member).await?;
     }
 
-    let match_indexes = member.progress().await?;
+    let match_indexes = member.match_indexes().await?;
     let find_match_index =
         |id| match_indexes.iter().find(|(member_id, _)| *member_id == id).map(|(_, index)| *index);
-    let Some(leader_index) = find_match_index(local_id) else { return Ok(IfLeader::NotLeader) };
-    let progress = Progress { member: find_match_index(id), leader: leader_index };
+    let Some(leader_index) = find_match_index(local_id) else {
+        return Ok(LeaderOnlyResult::NotLeader);
+    };
+    let progress = LearnerLogProgress { learner_index: find_match_index(id), leader_index };
 
-    let eligibility = reconfigure::is_in_sync(progress).and_then(|()| {
+    let eligibility = reconfigure::check_learner_in_sync(progress).and_then(|()| {
         if member.strict_reconfig() {
-            reconfigure::may_promote(&member.membership())
+            reconfigure::check_can_promote(&member.membership())
         } else {
             Ok(())
         }
@@ -146,12 +149,13 @@ pub(crate) async fn promote_if_leader<M: MemberApi>(
         return Err(refusal.into_status());
     }
 
-    let result = member.change_membership(request.map(Change::Promote(id))).await;
+    let result =
+        member.change_membership(request.with_request(MembershipChange::Promote(id))).await;
     let members = result.inspect_err(|status| {
         member.stats().learners_not_promoted.inc(promotion_failure_label(member, id, status));
     })?;
     member.stats().learners_promoted.inc();
-    Ok(IfLeader::Done(members))
+    Ok(LeaderOnlyResult::Done(members))
 }
 
 /// Returns the label for etcd's promotion failure metric, which uses the internal membership error
@@ -162,21 +166,21 @@ fn promotion_failure_label<'a, M: MemberApi>(
     status: &'a Status,
 ) -> &'a str {
     match &*status.message {
-        message if message == errors::MEMBER_NOT_LEARNER.text => {
+        message if message == errors::MEMBER_NOT_LEARNER.message => {
             "membership: can only promote a learner member"
         }
-        message if message != errors::MEMBER_NOT_FOUND.text => message,
+        message if message != errors::MEMBER_NOT_FOUND.message => message,
         _ if member.membership().is_removed(id) => "membership: ID removed",
         _ => "membership: ID not found",
     }
 }
 
-fn log_refused_promotion(id: MemberId, progress: Progress, refusal: Refusal) {
-    let match_index = progress.member.unwrap_or(Index(0));
+fn log_refused_promotion(id: MemberId, progress: LearnerLogProgress, refusal: ReconfigCheckError) {
+    let match_index = progress.learner_index.unwrap_or(Index(0));
     tracing::warn!(
         "requested-member-promote-id" = %id,
         "member-match" = match_index.0,
-        "leader-match" = progress.leader.0,
+        "leader-match" = progress.leader_index.0,
         error = %refusal,
         "rejecting member promote request"
     );
@@ -187,18 +191,18 @@ async fn forward_to_leader<M, T, F>(
     member: &M,
     mut serve_locally: impl FnMut() -> F,
     peer_call: &PeerCall,
-    mut handle_reply: impl FnMut(Result<PeerAnswer, CallError>) -> ForwardOutcome<T>,
+    mut handle_reply: impl FnMut(Result<PeerCallResponse, PeerCallError>) -> ForwardOutcome<T>,
 ) -> Result<T, Status>
 where
     M: MemberApi,
-    F: Future<Output = Result<IfLeader<T>, Status>>,
+    F: Future<Output = Result<LeaderOnlyResult<T>, Status>>,
 {
     let local_id = member.identity().member;
     let retry_loop = async {
         loop {
             let leader = member.raft_status().leader;
             if leader == local_id {
-                if let IfLeader::Done(response) = serve_locally().await? {
+                if let LeaderOnlyResult::Done(response) = serve_locally().await? {
                     return Ok(response);
                 }
             } else if leader != MemberId::NONE
@@ -224,8 +228,8 @@ async fn call_until_leader_changes<M: MemberApi>(
     member: &M,
     leader: MemberId,
     peer_call: &PeerCall,
-) -> Option<Result<PeerAnswer, CallError>> {
-    let mut pending_response = std::pin::pin!(member.call(leader, peer_call.clone()));
+) -> Option<Result<PeerCallResponse, PeerCallError>> {
+    let mut pending_response = std::pin::pin!(member.call_peer(leader, peer_call.clone()));
     // A promotion may already have taken effect, in which case a retry would fail.
     let is_idempotent = !matches!(peer_call, PeerCall::Promote { .. });
 

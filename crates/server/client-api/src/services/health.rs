@@ -11,13 +11,17 @@ use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse, HealthList
 
 use super::codec::{decode, encode};
 use crate::api::{RequestMessages, ResponseSink};
-use crate::metrics::health::{ALL_SERVICES, Health, status};
+use crate::metrics::health::{ALL_SERVICES, ServingState, status_from_blocker_count};
 
 fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-pub(super) fn check(health: &Health, request: Bytes, out: &mut BytesMut) -> Result<(), Status> {
+pub(super) fn check(
+    health: &ServingState,
+    request: Bytes,
+    out: &mut BytesMut,
+) -> Result<(), Status> {
     let request: HealthCheckRequest = decode(request)?;
     if request.service != ALL_SERVICES {
         return Err(Status::new(Code::NotFound, "unknown service"));
@@ -25,14 +29,14 @@ pub(super) fn check(health: &Health, request: Bytes, out: &mut BytesMut) -> Resu
     encode(out, &health_response(health.status()))
 }
 
-pub(super) fn list(health: &Health, out: &mut BytesMut) -> Result<(), Status> {
+pub(super) fn list(health: &ServingState, out: &mut BytesMut) -> Result<(), Status> {
     let statuses = BTreeMap::from([(ALL_SERVICES.to_owned(), health_response(health.status()))]);
     encode(out, &HealthListResponse { statuses })
 }
 
 /// Sends the current serving status, and then every change to it.
 pub(super) async fn watch(
-    health: &Health,
+    health: &ServingState,
     mut requests: impl RequestMessages,
     mut responses: impl ResponseSink,
 ) -> Result<(), Status> {
@@ -48,7 +52,7 @@ pub(super) async fn watch(
     let mut health_changes = health.subscribe();
     let mut last_sent = None;
     loop {
-        let current_status = status(*health_changes.borrow_and_update());
+        let current_status = status_from_blocker_count(*health_changes.borrow_and_update());
         if last_sent != Some(current_status) {
             responses.send(Bytes::from(health_response(current_status).encode_to_vec())).await;
             last_sent = Some(current_status);

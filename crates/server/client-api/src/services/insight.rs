@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
-use mainstay_insight::{Past, contained, group_of, now, short_name};
-use mainstay_limits::memory::Account;
+use mainstay_insight::{ActivityHistory, contain_panic, key_group, truncate_key, unix_now_ms};
+use mainstay_limits::memory::MemoryAccount;
 use mainstay_mvcc::KeyIndex;
 use mainstay_proto::{Message, mainstaypb as pb};
 use mainstay_types::limits::INSIGHT_ROWS_MAX;
@@ -43,19 +43,19 @@ impl<M: MemberApi> Services<M> {
         match rpc {
             Rpc::Usage => encode(
                 out,
-                &self.build_index_report(caller, request, mainstay_insight::usage).await?,
+                &self.build_index_report(caller, request, mainstay_insight::report_usage).await?,
             ),
             Rpc::Keys => encode(
                 out,
-                &self.build_index_report(caller, request, mainstay_insight::keys).await?,
+                &self.build_index_report(caller, request, mainstay_insight::find_keys).await?,
             ),
             Rpc::History => {
                 let request =
                     self.decode_and_authorize::<pb::HistoryRequest>(caller, request).await?;
                 let index = self.member().key_index(&request);
-                let compact_revision = self.member().sizes().compacted;
+                let compact_revision = self.member().sizes().compact_revision;
                 self.recheck(&request)?;
-                encode(out, &mainstay_insight::history(&index, compact_revision, &request))
+                encode(out, &mainstay_insight::list_key_history(&index, compact_revision, &request))
             }
             Rpc::Writers => {
                 let request =
@@ -76,7 +76,8 @@ impl<M: MemberApi> Services<M> {
             Rpc::LeaseGroups => {
                 let table =
                     self.member().lease_table(&self.decode_and_authorize(caller, request).await?);
-                let group_leases = move || catch_panic(|| mainstay_insight::lease_groups(&table));
+                let group_leases =
+                    move || catch_panic(|| mainstay_insight::report_lease_groups(&table));
                 encode(out, &self.run_report_in_background(group_leases).await??)
             }
             // `ChangeSettings` is the only other method that is dispatched here.
@@ -84,7 +85,7 @@ impl<M: MemberApi> Services<M> {
                 let request =
                     self.decode_and_authorize::<pb::ChangeSettingsRequest>(caller, request).await?;
                 let settings = &self.0.insight.settings;
-                settings.change(&request, now()).map_err(|reason| {
+                settings.change(&request, unix_now_ms()).map_err(|reason| {
                     Status::new(Code::InvalidArgument, format!("mainstay: {reason}"))
                 })?;
                 encode(out, &pb::ChangeSettingsResponse { settings: settings.list() })
@@ -127,16 +128,16 @@ impl<M: MemberApi> Services<M> {
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Status> {
         let _permit = self.0.permits.reports.acquire().await;
-        self.member().on_background_thread(work).await
+        self.member().run_on_background_thread(work).await
     }
 
     async fn read_activity_history<R: Send + 'static>(
         &self,
-        read: impl FnOnce(&Past) -> R + Send + 'static,
+        read: impl FnOnce(&ActivityHistory) -> R + Send + 'static,
     ) -> Result<R, Status> {
         let insight = Arc::clone(&self.0.insight);
-        let job = move |_: &M| catch_panic(|| insight.past().map(|history| read(&history)));
-        let report = self.member().on_read_pool(job).await??;
+        let job = move |_: &M| catch_panic(|| insight.lock_history().map(|history| read(&history)));
+        let report = self.member().run_on_read_pool(job).await??;
         report.ok_or_else(|| Status::new(Code::Unavailable, "mainstay: the insight thread is busy"))
     }
 
@@ -144,10 +145,11 @@ impl<M: MemberApi> Services<M> {
         &self,
         request: Authorized<pb::ActivityRequest>,
     ) -> Result<pb::ActivityResponse, Status> {
-        let activity =
-            self.read_activity_history(move |history| history.activity(&request, now())).await?;
+        let activity = self
+            .read_activity_history(move |history| history.activity(&request, unix_now_ms()))
+            .await?;
 
-        let all_metrics = self.registry().text_without_scrape(self.member()).await;
+        let all_metrics = self.registry().render(self.member()).await;
         // Omit comments and the per-method gRPC counters, which make up most of the text.
         let metrics = all_metrics
             .split_inclusive('\n')
@@ -158,8 +160,8 @@ impl<M: MemberApi> Services<M> {
 
         let budget = &self.registry().budget;
         let exhausted_accounts =
-            Account::ALL.into_iter().filter(|account| budget.is_short(*account));
-        let find_largest_holder = |account: Account| {
+            MemoryAccount::ALL.into_iter().filter(|account| budget.is_under_pressure(*account));
+        let find_largest_holder = |account: MemoryAccount| {
             let (client, bytes) = budget.largest_holder(account)?;
             Some(pb::MemoryHolder {
                 account: account.name().to_owned(),
@@ -179,11 +181,11 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<pb::WatchersResponse, Status> {
         let mut groups = BTreeMap::<_, pb::WatcherGroup>::new();
         for batch_index in 0.. {
-            let Some(watchers) = self.member().watchers(&request, batch_index).await? else {
+            let Some(watchers) = self.member().list_watchers(&request, batch_index).await? else {
                 break;
             };
             for (client, watcher) in watchers {
-                let prefix = Bytes::copy_from_slice(group_of(short_name(&watcher.key)));
+                let prefix = Bytes::copy_from_slice(key_group(truncate_key(&watcher.key)));
                 let mut group_key = WatcherGroupKey { client, prefix };
 
                 // Bound the number of rows by merging prefixes first, and clients only later.
@@ -222,5 +224,5 @@ struct WatcherGroupKey {
 fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, Status> {
     let internal_error =
         || Status::new(Code::Internal, "mainstay: insight has failed, see the member's log");
-    contained(work).ok_or_else(internal_error)
+    contain_panic(work).ok_or_else(internal_error)
 }

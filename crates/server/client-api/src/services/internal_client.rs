@@ -17,10 +17,10 @@ use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_proto::{Message, etcdserverpb as pb};
 use mainstay_types::prefix_end;
-use mainstay_watch::Tail;
+use mainstay_watch::MessageTail;
 use pb::range_request::{SortOrder, SortTarget};
 
-use crate::api::{Call, ClientConn, Protocol, ResponseSink, bytes_with_source};
+use crate::api::{ClientConn, Protocol, ResponseSink, RpcCall, bytes_with_source};
 use crate::grpc::{Service, SingleMessage};
 
 /// Makes internal calls on behalf of one caller.
@@ -34,7 +34,7 @@ pub(crate) struct InternalClient<S> {
 
 impl<S: Service> InternalClient<S> {
     /// Creates a client that acts on behalf of the caller of `call`.
-    pub(super) fn new(services: S, call: &Call) -> InternalClient<S> {
+    pub(super) fn new(services: S, call: &RpcCall) -> InternalClient<S> {
         // As in etcd, only the outer call requires a leader, so lock waiters survive an election.
         let mut metadata = call.metadata.clone();
         metadata.remove("hasleader");
@@ -52,19 +52,17 @@ impl<S: Service> InternalClient<S> {
 
     /// Returns a client whose calls execute without waiting for the audit log. Releasing a key
     /// must not be delayed, because a retry of the call may own the key by then.
-    // RENAME urgent=without_audit_wait
-    pub(super) fn urgent(&self) -> InternalClient<S> {
+    pub(super) fn without_audit_wait(&self) -> InternalClient<S> {
         InternalClient { is_urgent: true, ..self.clone() }
     }
 
-    fn new_call(&self, rpc: Rpc) -> Call {
+    fn new_call(&self, rpc: Rpc) -> RpcCall {
         let call =
-            Call::new(rpc.method(), self.metadata.clone(), &self.client, Protocol::Converted);
-        Call { is_urgent: self.is_urgent, ..call }
+            RpcCall::new(rpc.method(), self.metadata.clone(), &self.client, Protocol::Converted);
+        RpcCall { is_urgent: self.is_urgent, ..call }
     }
 
-    // RENAME unary=call_unary
-    pub(crate) async fn unary<A: Message + Default>(
+    pub(crate) async fn call_unary<A: Message + Default>(
         &self,
         rpc: Rpc,
         request: &impl Message,
@@ -80,28 +78,27 @@ impl<S: Service> InternalClient<S> {
         &self,
         request: &pb::RangeRequest,
     ) -> Result<pb::RangeResponse, Status> {
-        self.unary(Rpc::Range, request).await
+        self.call_unary(Rpc::Range, request).await
     }
 
     pub(crate) async fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        self.unary(Rpc::Txn, request).await
+        self.call_unary(Rpc::Txn, request).await
     }
 
     pub(super) async fn delete(&self, key: Bytes) -> Result<pb::DeleteRangeResponse, Status> {
         let request = pb::DeleteRangeRequest { key, ..Default::default() };
-        self.unary(Rpc::DeleteRange, &request).await
+        self.call_unary(Rpc::DeleteRange, &request).await
     }
 
     /// Returns `lease_id`, or grants a new lease if it is 0. The new lease expires after a minute,
     /// because no client renews it.
-    // RENAME lease=ensure_lease
-    pub(super) async fn lease(&self, lease_id: i64) -> Result<i64, Status> {
+    pub(super) async fn ensure_lease(&self, lease_id: i64) -> Result<i64, Status> {
         if lease_id != 0 {
             return Ok(lease_id);
         }
 
         let request = pb::LeaseGrantRequest { ttl: SESSION_TTL_SECONDS, id: 0 };
-        let response: pb::LeaseGrantResponse = self.unary(Rpc::LeaseGrant, &request).await?;
+        let response: pb::LeaseGrantResponse = self.call_unary(Rpc::LeaseGrant, &request).await?;
         Ok(response.id)
     }
 
@@ -219,7 +216,7 @@ fn to_client_error(status: Status) -> Status {
     match status.code {
         // The caller has cancelled its call or reached its deadline.
         Code::Canceled | Code::DeadlineExceeded
-            if mainstay_grpc::errors::by_text(&status.message).is_none() =>
+            if mainstay_grpc::errors::find_by_message(&status.message).is_none() =>
         {
             status
         }
@@ -256,7 +253,7 @@ impl WatchHandle {
         let response = pb::WatchResponse::decode(bytes)
             .map_err(|error| Status::internal(error.to_string()))?;
         if response.compact_revision != 0 {
-            return Err(Status::new(Code::Unknown, errors::COMPACTED.text));
+            return Err(Status::new(Code::Unknown, errors::COMPACTED.message));
         }
         if response.canceled {
             return Err(Status::new(Code::Unknown, response.cancel_reason));
@@ -275,7 +272,7 @@ fn lost_watcher_error() -> Status {
 struct WatchResponses(Rc<RefCell<VecDeque<Bytes>>>);
 
 impl ResponseSink for WatchResponses {
-    async fn send_parts(&mut self, head: Bytes, mut tail: Tail) {
+    async fn send_parts(&mut self, head: Bytes, mut tail: MessageTail) {
         // No waker is needed, because the reader polls the stream again after it takes a response.
         poll_fn(|_| {
             let has_unread_response = !self.0.borrow().is_empty();
@@ -309,17 +306,17 @@ mod tests {
     struct LeaderlessService;
 
     impl Service for LeaderlessService {
-        async fn check_credentials(&self, _: &Call) -> Result<(), Status> {
+        async fn check_credentials(&self, _: &RpcCall) -> Result<(), Status> {
             Ok(())
         }
 
-        async fn unary(&self, call: &Call, _: Bytes, _: &mut BytesMut) -> Result<(), Status> {
+        async fn unary(&self, call: &RpcCall, _: Bytes, _: &mut BytesMut) -> Result<(), Status> {
             if call.requires_leader() { Err(errors::NO_LEADER.status()) } else { Ok(()) }
         }
 
         async fn stream<R: crate::api::RequestMessages, W: ResponseSink>(
             self,
-            _: Box<Call>,
+            _: Box<RpcCall>,
             _: R,
             _: W,
         ) -> Result<(), Status> {

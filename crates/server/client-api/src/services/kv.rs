@@ -8,7 +8,7 @@ use mainstay_apply::{ApplyError, check, classify, nested, quota};
 use mainstay_grpc::{Status, errors};
 use mainstay_limits::memory::Reservation;
 use mainstay_member_runtime::DiskState;
-use mainstay_mvcc::Estimate;
+use mainstay_mvcc::RangeEstimate;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::{
     GRPC_OVERHEAD_BYTES, LARGE_RESPONSE_BYTES, SHARD_RANGE_BYTES_MAX, SHARD_RANGE_KEYS_MAX,
@@ -23,11 +23,11 @@ use super::range::{
     decode_key, encode_length_prefix, encode_range, encoded_range_len, fits_on_shard,
     has_revision_filter, is_key_order_scan,
 };
-use crate::api::{Call, IntoStatus, RequestMessages, ResponseSink};
+use crate::api::{IntoStatus, RequestMessages, ResponseSink, RpcCall};
 use crate::authz::{self, Authorized, Caller};
 use crate::grpc::check_response_len;
 use crate::member::{MemberApi, RangeResult};
-use crate::metrics::Kind;
+use crate::metrics::RequestKind;
 
 /// Number of keys in the first chunk of a RangeStream, as in etcd.
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -49,20 +49,20 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn range(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let request: pb::RangeRequest = decode(request)?;
         observation.set_range(&request);
-        if !request.serializable && self.member().raft_status().learner {
+        if !request.serializable && self.member().raft_status().is_learner {
             return Err(errors::NOT_SUPPORTED_FOR_LEARNER.status());
         }
-        check::range(&request).map_err(IntoStatus::into_status)?;
+        check::validate_range(&request).map_err(IntoStatus::into_status)?;
 
         let result = self.serve_range(caller, call, request, out, observation).await;
-        self.registry().requests.record(Kind::Range, observation.start, result.is_ok());
+        self.registry().requests.record(RequestKind::Range, observation.start, result.is_ok());
         result
     }
 
@@ -70,7 +70,7 @@ impl<M: MemberApi> Services<M> {
     async fn serve_range(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: pb::RangeRequest,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
@@ -96,12 +96,12 @@ impl<M: MemberApi> Services<M> {
     /// Reads a range on the read pool, within the memory budget.
     async fn serve_large_range(
         &self,
-        call: &Call,
+        call: &RpcCall,
         mut request: Authorized<pb::RangeRequest>,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
-        let mut estimate = self.member().estimate(&request, &request);
+        let mut estimate = self.member().estimate_range(&request, &request);
         loop {
             let Some(unchunked_request) =
                 self.start_chunked_response(call, request, &mut estimate, out, observation).await?
@@ -110,7 +110,7 @@ impl<M: MemberApi> Services<M> {
             };
 
             call.reserve(estimate_read_memory(call, estimate)).await?;
-            let permit = if estimate.bytes + estimate.lists >= LARGE_RESPONSE_BYTES as u64 {
+            let permit = if estimate.bytes + estimate.list_bytes >= LARGE_RESPONSE_BYTES as u64 {
                 Arc::clone(&self.0.permits.responses).acquire_owned().await.ok()
             } else {
                 None
@@ -149,7 +149,7 @@ impl<M: MemberApi> Services<M> {
             };
 
             observation.read_start = None;
-            let pooled_read = self.member().on_read_pool(read_and_encode).await??;
+            let pooled_read = self.member().run_on_read_pool(read_and_encode).await??;
             *out = pooled_read.buffer;
             observation.key_count = pooled_read.key_count;
             observation.read_start = Some(pooled_read.start);
@@ -180,8 +180,8 @@ impl<M: MemberApi> Services<M> {
     async fn read_chunk(
         &self,
         request: &Arc<Authorized<pb::RangeRequest>>,
-        mut estimate: Estimate,
-        call: &Call,
+        mut estimate: RangeEstimate,
+        call: &RpcCall,
     ) -> Result<RangeResult, Status> {
         loop {
             call.reserve(estimate_read_memory(call, estimate)).await?;
@@ -218,13 +218,13 @@ impl<M: MemberApi> Services<M> {
             registry.requests.record_range(start, range_result.is_ok());
             range_result
         };
-        self.member().on_read_pool(read_range).await?
+        self.member().run_on_read_pool(read_range).await?
     }
 
     pub(super) async fn put(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
@@ -233,7 +233,7 @@ impl<M: MemberApi> Services<M> {
         observation.set_key("put", &request.key, true);
 
         self.check_quota(caller, &request, quota::put_cost(&request)).await?;
-        check::put(&request).map_err(IntoStatus::into_status)?;
+        check::validate_put(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         self.check_prefix_quotas(&request, |predicate| predicate(&request.key)).await?;
         let prev_kv_bytes = self.estimate_prev_kv_memory(
@@ -249,7 +249,7 @@ impl<M: MemberApi> Services<M> {
         if let Ok(response) = &result {
             observation.revision = response.header.map_or(0, |header| header.revision);
         }
-        self.registry().requests.record(Kind::Put, observation.start, result.is_ok());
+        self.registry().requests.record(RequestKind::Put, observation.start, result.is_ok());
 
         let mut response = result?;
         response.header = self.complete_header(response.header);
@@ -259,7 +259,7 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn delete_range(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
@@ -267,7 +267,7 @@ impl<M: MemberApi> Services<M> {
         let request: pb::DeleteRangeRequest = decode(request)?;
         observation.set_key("delete", &request.key, request.range_end.is_empty());
 
-        check::delete_range(&request).map_err(IntoStatus::into_status)?;
+        check::validate_delete_range(&request).map_err(IntoStatus::into_status)?;
         let request = self.authorize(caller, request).await?;
         let prev_kv_bytes = self.estimate_prev_kv_memory(
             call,
@@ -285,7 +285,11 @@ impl<M: MemberApi> Services<M> {
             observation.revision = response.header.map_or(0, |header| header.revision);
             observation.key_count = response.deleted;
         }
-        self.registry().requests.record(Kind::DeleteRange, observation.start, result.is_ok());
+        self.registry().requests.record(
+            RequestKind::DeleteRange,
+            observation.start,
+            result.is_ok(),
+        );
 
         let mut response = result?;
         response.header = self.complete_header(response.header);
@@ -296,13 +300,13 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn txn(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
     ) -> Result<(), Status> {
         let decoded_bytes = if request.len() > SMALL_MESSAGE_BYTES_MAX {
-            nested::decoded_bytes(&request)
+            nested::estimate_decoded_bytes(&request)
         } else {
             0
         };
@@ -311,11 +315,11 @@ impl<M: MemberApi> Services<M> {
         observation.set_txn(&request);
 
         self.check_quota(caller, &request, quota::txn_cost(&request)).await?;
-        check::txn(&request, self.member().settings().max_txn_ops)
+        check::validate_txn(&request, self.member().settings().max_txn_ops)
             .map_err(IntoStatus::into_status)?;
 
         let (kind, result) = if classify::is_read_only(&request) {
-            (Kind::ReadonlyTxn, self.read_txn(caller, call, request, observation).await)
+            (RequestKind::ReadonlyTxn, self.read_txn(caller, call, request, observation).await)
         } else {
             let request = self.authorize(caller, request).await?;
             self.check_prefix_quotas(&request, |predicate| {
@@ -324,7 +328,7 @@ impl<M: MemberApi> Services<M> {
             .await?;
             call.reserve(self.estimate_txn_memory(call, &request, &request).max(decoded_bytes))
                 .await?;
-            (Kind::Txn, self.member().txn(request).await)
+            (RequestKind::Txn, self.member().txn(request).await)
         };
 
         if let Ok(response) = &result {
@@ -341,7 +345,7 @@ impl<M: MemberApi> Services<M> {
     /// Estimates the bytes needed to return a write's previous values, or 0 without `prev_kv`.
     fn estimate_prev_kv_memory<T>(
         &self,
-        call: &Call,
+        call: &RpcCall,
         authorized: &Authorized<T>,
         prev_kv: bool,
         key: &Bytes,
@@ -356,19 +360,19 @@ impl<M: MemberApi> Services<M> {
             range_end: range_end.clone(),
             ..Default::default()
         };
-        estimate_read_memory(call, self.member().estimate(authorized, &range))
+        estimate_read_memory(call, self.member().estimate_range(authorized, &range))
     }
 
     /// Estimates the bytes needed for a transaction's response, based on its larger branch.
     fn estimate_txn_memory<T>(
         &self,
-        call: &Call,
+        call: &RpcCall,
         authorized: &Authorized<T>,
         txn: &pb::TxnRequest,
     ) -> usize {
         let estimate_op = |op: &pb::RequestOp| match &op.request {
             Some(Op::RequestRange(range)) => {
-                estimate_read_memory(call, self.member().estimate(authorized, range))
+                estimate_read_memory(call, self.member().estimate_range(authorized, range))
             }
             Some(Op::RequestPut(put)) => {
                 self.estimate_prev_kv_memory(call, authorized, put.prev_kv, &put.key, &Bytes::new())
@@ -397,7 +401,7 @@ impl<M: MemberApi> Services<M> {
     async fn read_txn(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         request: pb::TxnRequest,
         observation: &mut CallObservation<'_, M>,
     ) -> Result<pb::TxnResponse, Status> {
@@ -424,7 +428,9 @@ impl<M: MemberApi> Services<M> {
                 self.member().read_txn(&request)?
             } else {
                 let request = Arc::clone(&request);
-                self.member().on_read_pool(move |member: &M| member.read_txn(&request)).await??
+                self.member()
+                    .run_on_read_pool(move |member: &M| member.read_txn(&request))
+                    .await??
             };
 
             let range_count = request.compare.len() + response.responses.len();
@@ -451,7 +457,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         let result = self.member().compact(request).await;
-        self.registry().requests.record(Kind::Compaction, start, result.is_ok());
+        self.registry().requests.record(RequestKind::Compaction, start, result.is_ok());
 
         let mut response = result?;
         response.header = self.complete_header(response.header);
@@ -466,13 +472,15 @@ impl<M: MemberApi> Services<M> {
         cost_bytes: u64,
     ) -> Result<(), Status> {
         match self.member().disk_state() {
-            DiskState::HasRoom => {}
+            DiskState::HasFreeSpace => {}
             // A database on a full disk cannot shrink or commit its rows, so its size does not
             // reflect the other members' databases.
-            DiskState::NotNeeded => return Ok(()),
+            DiskState::FullAndNotNeeded => return Ok(()),
             // The thread that detected the full disk raises the alarm.
-            DiskState::Needed if cost_bytes > 0 => return Err(ApplyError::DiskFull.into_status()),
-            DiskState::Needed => {}
+            DiskState::FullAndNeeded if cost_bytes > 0 => {
+                return Err(ApplyError::DiskFull.into_status());
+            }
+            DiskState::FullAndNeeded => {}
         }
 
         let Some(quota_bytes) = self.member().settings().quota_bytes else { return Ok(()) };
@@ -503,7 +511,7 @@ impl<M: MemberApi> Services<M> {
     pub(super) async fn range_stream(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         mut requests: impl RequestMessages,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
@@ -513,7 +521,7 @@ impl<M: MemberApi> Services<M> {
         let request: pb::RangeRequest = decode(request)?;
         observation.set_range(&request);
 
-        check::range(&request).map_err(IntoStatus::into_status)?;
+        check::validate_range(&request).map_err(IntoStatus::into_status)?;
         if !has_default_order(&request) {
             let message = "RangeStream does not support custom sort orders";
             return Err(Status::unimplemented(message));
@@ -536,7 +544,7 @@ impl<M: MemberApi> Services<M> {
     async fn send_chunks(
         &self,
         request: Authorized<pb::RangeRequest>,
-        call: &Call,
+        call: &RpcCall,
         responses: &mut impl ResponseSink,
         sent_bytes: &mut usize,
     ) -> Result<(), Status> {
@@ -553,7 +561,7 @@ impl<M: MemberApi> Services<M> {
             request_mut(&mut chunk_request)?.set_limit(limit);
 
             // Shrink the chunk if its values are much larger than the previous chunk's.
-            let estimate = self.member().estimate(&chunk_request, &chunk_request);
+            let estimate = self.member().estimate_range(&chunk_request, &chunk_request);
             if keys_per_chunk > 1 && estimate.bytes > 2 * target_bytes as u64 {
                 keys_per_chunk /= 2;
                 continue;
@@ -577,7 +585,7 @@ impl<M: MemberApi> Services<M> {
                 let header = self.header_at(revision);
                 let message = encode_chunk(Some(&header), &range_result);
                 drop(range_result);
-                responses.send(call.client.unread(message, call.reservation.take())).await;
+                responses.send(call.client.charge_response(message, call.reservation.take())).await;
                 return Ok(());
             };
 
@@ -589,7 +597,7 @@ impl<M: MemberApi> Services<M> {
             keys_per_chunk = (range_result.kvs.len() * target_bytes / message.len())
                 .clamp(1, CHUNK_KEYS_MAX) as i64;
             drop(range_result);
-            responses.send(call.client.unread(message, call.reservation.take())).await;
+            responses.send(call.client.charge_response(message, call.reservation.take())).await;
 
             let revision =
                 if chunk_request.revision > 0 { chunk_request.revision } else { revision };
@@ -599,8 +607,8 @@ impl<M: MemberApi> Services<M> {
 }
 
 /// Returns the bytes needed to build the response to a read of the estimated size.
-fn estimate_read_memory(call: &Call, estimate: Estimate) -> usize {
-    call.response_memory_bytes(estimate.bytes as usize).saturating_add(estimate.lists as usize)
+fn estimate_read_memory(call: &RpcCall, estimate: RangeEstimate) -> usize {
+    call.response_memory_bytes(estimate.bytes as usize).saturating_add(estimate.list_bytes as usize)
 }
 
 /// Returns mutable access to a RangeStream's request. Fails while a read still shares it.

@@ -15,7 +15,7 @@ use super::codec::{decode, encode};
 use crate::api::{RequestMessages, ResponseSink};
 use crate::authz::{self, Authorized, Caller, LeaseAccess, StreamAuth};
 use crate::member::MemberApi;
-use crate::metrics::Kind;
+use crate::metrics::RequestKind;
 use crate::services::forward_to_leader;
 
 impl<M: MemberApi> Services<M> {
@@ -31,7 +31,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         let result = self.member().lease_grant(request).await;
-        self.registry().requests.record(Kind::LeaseGrant, start, result.is_ok());
+        self.registry().requests.record(RequestKind::LeaseGrant, start, result.is_ok());
 
         let mut response = result?;
         response.header = self.complete_header(response.header);
@@ -49,7 +49,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         let result = self.member().lease_revoke(request).await;
-        self.registry().requests.record(Kind::LeaseRevoke, start, result.is_ok());
+        self.registry().requests.record(RequestKind::LeaseRevoke, start, result.is_ok());
 
         let mut response = result?;
         response.header = self.complete_header(response.header);
@@ -77,7 +77,7 @@ impl<M: MemberApi> Services<M> {
             authz::authorize_user(self.member(), caller, request)?
         };
 
-        let mut response = forward_to_leader::lease_times(self.member(), &request).await?;
+        let mut response = forward_to_leader::lease_time_to_live(self.member(), &request).await?;
         if request.keys {
             // The keys from the leader may be newer than this member's users and roles.
             let caller = authz::confirm_read(self.member(), caller, false).await?;
@@ -159,7 +159,7 @@ impl<M: MemberApi> Services<M> {
         request: pb::LeaseKeepAliveRequest,
     ) -> Result<Authorized<pb::LeaseKeepAliveRequest>, Status> {
         let id = request.id;
-        let summarize = || RequestSummary::of_lease(id);
+        let summarize = || RequestSummary::for_lease(id);
         let caller = stream_auth.borrow().authenticate_renewal().inspect_err(|status| {
             stream_auth.borrow().audit_message(None, summarize, Err(status));
         })?;
@@ -167,7 +167,9 @@ impl<M: MemberApi> Services<M> {
         let keys_from_leader = async {
             let ttl_request =
                 Authorized::from_member(pb::LeaseTimeToLiveRequest { id, keys: true });
-            Ok(Box::pin(forward_to_leader::lease_times(self.member(), &ttl_request)).await?.keys)
+            Ok(Box::pin(forward_to_leader::lease_time_to_live(self.member(), &ttl_request))
+                .await?
+                .keys)
         };
         let result =
             authz::authorize_renewal(self.member(), &caller, request, keys_from_leader).await;

@@ -15,14 +15,14 @@ use super::internal_client::{
     request_op, take_first_kv,
 };
 use super::wait_queue::{CallerState, QueueEntry, wait_in_queue};
-use crate::api::Call;
+use crate::api::RpcCall;
 use crate::grpc::Service;
 use crate::member::MemberApi;
 
 impl<M: MemberApi> Services<M> {
     pub(super) async fn lock(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -35,7 +35,7 @@ impl<M: MemberApi> Services<M> {
 
     pub(super) async fn unlock(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Bytes,
         out: &mut BytesMut,
     ) -> Result<(), Status> {
@@ -62,7 +62,7 @@ impl<S: Service> LockEntry<S> {
         client: InternalClient<S>,
         request: LockRequest,
     ) -> Result<LockEntry<S>, Status> {
-        let lease = client.lease(request.lease).await?;
+        let lease = client.ensure_lease(request.lease).await?;
         let prefix = queue_prefix(&request.name);
         let key = queue_key(&prefix, lease);
 
@@ -110,7 +110,7 @@ impl<S: Service> QueueEntry for LockEntry<S> {
     }
 
     async fn withdraw(&mut self, _: CallerState) {
-        if let Err(status) = self.client.urgent().delete(self.key.clone()).await {
+        if let Err(status) = self.client.without_audit_wait().delete(self.key.clone()).await {
             // The key is deleted when its lease expires.
             tracing::warn!(error = %status, "failed to remove a waiter from a lock");
         }

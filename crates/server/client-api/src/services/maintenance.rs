@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status, errors};
 use mainstay_limits::Limit;
 use mainstay_member_runtime::{DbCopy, DiskState};
-use mainstay_membership::{Downgrade, versions};
+use mainstay_membership::{ClusterDowngrade, versions};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::SNAPSHOT_BLOB_BYTES;
 use mainstay_types::{ETCD_VERSION, MemberId, Version};
@@ -16,10 +16,10 @@ use pb::downgrade_request::DowngradeAction;
 
 use super::Services;
 use super::codec::{decode, encode};
-use crate::api::{Call, IntoStatus, ResponseSink};
+use crate::api::{IntoStatus, ResponseSink, RpcCall};
 use crate::authz::{Authorized, Caller};
-use crate::member::{DISK_IS_FULL, MemberApi};
-use crate::metrics::Kind;
+use crate::member::{DISK_FULL_MESSAGE, MemberApi};
+use crate::metrics::RequestKind;
 
 /// Number of snapshot blobs that are read and hashed per background job.
 const BLOBS_PER_READ: usize = 16;
@@ -36,16 +36,16 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, request).await?;
 
         if request.action() == pb::alarm_request::AlarmAction::Activate
-            && self.member().alarms().await?.len() >= Limit::Alarms.size()
+            && self.member().alarms().await?.len() >= Limit::Alarms.as_usize()
         {
-            Limit::Alarms.refuse("");
+            Limit::Alarms.record_refusal("");
             let message =
                 "mainstay: too many alarms are active: disarm some, or raise --limits=alarms";
             return Err(Status::new(Code::ResourceExhausted, message));
         }
 
         let result = self.member().alarm(request).await;
-        self.registry().requests.record(Kind::Alarm, start, result.is_ok());
+        self.registry().requests.record(RequestKind::Alarm, start, result.is_ok());
 
         let mut response = result?;
         response.header = self.complete_header(response.header);
@@ -60,10 +60,10 @@ impl<M: MemberApi> Services<M> {
 
         let mut errors = Vec::new();
         if raft_status.leader == MemberId::NONE {
-            errors.push(errors::NO_LEADER.text.to_owned());
+            errors.push(errors::NO_LEADER.message.to_owned());
         }
-        if member.disk_state() != DiskState::HasRoom {
-            errors.push(DISK_IS_FULL.to_owned());
+        if member.disk_state() != DiskState::HasFreeSpace {
+            errors.push(DISK_FULL_MESSAGE.to_owned());
         }
         for alarm in member.alarms().await? {
             let name = alarm.alarm().as_str_name();
@@ -74,14 +74,14 @@ impl<M: MemberApi> Services<M> {
         let response = pb::StatusResponse {
             header: Some(self.header()),
             version: ETCD_VERSION.to_string(),
-            db_size: sizes.db as i64,
+            db_size: sizes.db_bytes as i64,
             leader: raft_status.leader.0,
-            raft_index: raft_status.committed.0,
+            raft_index: raft_status.commit_index.0,
             raft_term: raft_status.term.0,
-            raft_applied_index: raft_status.applied.0,
+            raft_applied_index: raft_status.applied_index.0,
             errors,
-            db_size_in_use: sizes.db_in_use as i64,
-            is_learner: raft_status.learner,
+            db_size_in_use: sizes.db_in_use_bytes as i64,
+            is_learner: raft_status.is_learner,
             storage_version: storage_version.map(|version| version.to_string()).unwrap_or_default(),
             db_size_quota: member.settings().quota_bytes.unwrap_or(0) as i64,
             downgrade_info: Some(self.downgrade_info()),
@@ -91,7 +91,7 @@ impl<M: MemberApi> Services<M> {
 
     fn downgrade_info(&self) -> pb::DowngradeInfo {
         let membership = self.member().membership();
-        let Downgrade { target, enabled } = membership.downgrade();
+        let ClusterDowngrade { target, enabled } = membership.downgrade();
         pb::DowngradeInfo { enabled: *enabled, target_version: target.clone() }
     }
 
@@ -103,7 +103,7 @@ impl<M: MemberApi> Services<M> {
         let request = self.authorize(caller, pb::DefragmentRequest {}).await?;
 
         mainstay_events::emit!(self.0.insight.events, Defragmentation, info, "starting defragment");
-        let _health_guard = self.registry().serving.defragmenting();
+        let _health_guard = self.registry().serving_state.begin_defrag();
         if let Err(status) = self.member().defragment(&request).await {
             mainstay_events::emit!(
                 self.0.insight.events,
@@ -176,7 +176,7 @@ impl<M: MemberApi> Services<M> {
                 "transferee-member-id" = %target_id,
                 "leadership transfer starting"
             );
-            self.member().move_leader(request.map(target_id)).await?;
+            self.member().move_leader(request.with_request(target_id)).await?;
         }
         encode(out, &pb::MoveLeaderResponse { header: None })
     }
@@ -194,14 +194,15 @@ impl<M: MemberApi> Services<M> {
 
         match action {
             DowngradeAction::Validate => {
-                self.may_downgrade(&request.version).await?;
+                self.validate_downgrade(&request.version).await?;
             }
             DowngradeAction::Enable => {
-                let target = self.may_downgrade(&request.version).await.inspect_err(|error| {
-                    tracing::warn!(error = %error, "reject downgrade request");
-                })?;
-                let job = Downgrade { target: target.to_string(), enabled: true };
-                self.member().set_downgrade(request.map(job)).await?;
+                let target =
+                    self.validate_downgrade(&request.version).await.inspect_err(|error| {
+                        tracing::warn!(error = %error, "reject downgrade request");
+                    })?;
+                let job = ClusterDowngrade { target: target.to_string(), enabled: true };
+                self.member().set_downgrade(request.with_request(job)).await?;
             }
             // Succeeds even if no downgrade is in progress.
             DowngradeAction::Cancel => {
@@ -220,11 +221,10 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Parses the target version and checks that the cluster can downgrade to it (semantics 12.3).
-    // RENAME may_downgrade=validate_downgrade
-    async fn may_downgrade(&self, target: &str) -> Result<Version, Status> {
-        let target = versions::downgrade_target(target).map_err(IntoStatus::into_status)?;
-        self.member().linearizable().await?;
-        versions::may_downgrade(&self.member().membership(), target)
+    async fn validate_downgrade(&self, target: &str) -> Result<Version, Status> {
+        let target = versions::parse_downgrade_target(target).map_err(IntoStatus::into_status)?;
+        self.member().read_barrier().await?;
+        versions::check_can_downgrade(&self.member().membership(), target)
             .map_err(IntoStatus::into_status)?;
         Ok(target)
     }
@@ -233,17 +233,17 @@ impl<M: MemberApi> Services<M> {
         &self,
         request: &Authorized<pb::DowngradeRequest>,
     ) -> Result<(), Status> {
-        self.member().linearizable().await?;
-        versions::may_cancel_downgrade(&self.member().membership())
+        self.member().read_barrier().await?;
+        versions::check_can_cancel_downgrade(&self.member().membership())
             .map_err(IntoStatus::into_status)?;
-        self.member().set_downgrade(request.map(Downgrade::default())).await
+        self.member().set_downgrade(request.with_request(ClusterDowngrade::default())).await
     }
 
     /// Streams the database in blobs, followed by its SHA-256 checksum.
     pub(super) async fn snapshot(
         &self,
         caller: &Caller,
-        call: &Call,
+        call: &RpcCall,
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let request = self.authorize(caller, pb::SnapshotRequest {}).await?;
@@ -274,9 +274,9 @@ impl<M: MemberApi> Services<M> {
             let source = Arc::clone(&source);
             let read_batch = move || read_blobs(&*source, sent_bytes, total_bytes, hasher);
             // During the read, the reservation is waiting for the disk rather than the client.
-            reservation.set_awaited(false);
-            let read_result = self.member().on_background_thread(read_batch).await?;
-            reservation.set_awaited(true);
+            reservation.set_awaiting_client(false);
+            let read_result = self.member().run_on_background_thread(read_batch).await?;
+            reservation.set_awaiting_client(true);
             let (mut batch, updated_hasher) = read_result.map_err(snapshot_read_error)?;
             hasher = updated_hasher;
 

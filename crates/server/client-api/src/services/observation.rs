@@ -8,7 +8,9 @@ use bytes::Bytes;
 use mainstay_apply::{loggable, nested};
 use mainstay_grpc::method::Rpc;
 use mainstay_grpc::{Code, Status};
-use mainstay_insight::{Attribute, Request, Trace, TraceParent, contained, short_name};
+use mainstay_insight::{
+    CallTrace, CompletedRequest, SpanAttribute, TraceParent, contain_panic, truncate_key,
+};
 use mainstay_proto::mainstaypb::{SlowRequest, Stage, stage::Kind};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use pb::compare::TargetUnion;
@@ -16,7 +18,7 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response as OpResponse;
 
 use super::Services;
-use crate::api::Call;
+use crate::api::RpcCall;
 use crate::authz::Caller;
 use crate::member::MemberApi;
 
@@ -31,7 +33,7 @@ const SAMPLING_RATE_SCALE: u64 = 1_000_000;
 pub(super) struct CallObservation<'a, M: MemberApi> {
     services: &'a Services<M>,
     caller: &'a Caller,
-    call: &'a Call,
+    call: &'a RpcCall,
     request: Bytes,
     pub(super) start: Instant,
     /// The operation's name in Insight reports. Empty if the call is not counted.
@@ -57,7 +59,7 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
     pub(super) fn new(
         services: &'a Services<M>,
         caller: &'a Caller,
-        call: &'a Call,
+        call: &'a RpcCall,
         request: &Bytes,
     ) -> CallObservation<'a, M> {
         let (operation, is_write) = match call.method.rpc {
@@ -171,46 +173,45 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         let key = &*self.key;
         let is_error = self.code != Code::Ok;
 
-        insight.count(
+        insight.record_request(
             shard,
-            &Request {
+            &CompletedRequest {
                 client: &client,
                 operation,
                 key,
-                is_one_key,
+                is_single_key: is_one_key,
                 is_write,
                 is_error,
                 is_conflict,
                 bytes: (request_bytes, response_bytes),
-                micros: elapsed_micros,
+                duration_micros: elapsed_micros,
                 revision,
             },
         );
 
         if elapsed >= SLOW_REQUEST_THRESHOLD || self.response_bytes >= SLOW_RESPONSE_BYTES {
             let slow_request = SlowRequest {
-                start: mainstay_insight::now() - elapsed.as_millis() as i64,
+                start: mainstay_insight::unix_now_ms() - elapsed.as_millis() as i64,
                 micros: elapsed_micros,
                 client: client.to_string(),
                 operation: operation.to_owned(),
-                key: Bytes::copy_from_slice(short_name(key)),
+                key: Bytes::copy_from_slice(truncate_key(key)),
                 request_bytes,
                 response_bytes,
                 error: if is_error { self.code.name().to_owned() } else { String::new() },
-                stages: self.stages(elapsed),
+                stages: self.split_into_stages(elapsed),
                 trace_id: self
-                    .parent()
+                    .trace_parent()
                     .map(|parent| format!("{:032x}", parent.trace_id))
                     .unwrap_or_default(),
             };
-            insight.add_slow(shard, slow_request);
+            insight.record_slow_request(shard, slow_request);
         }
     }
 
     /// Splits the call's duration into stages. Waiting time that is not explained by this member's
     /// disk or applier is attributed to the quorum.
-    // RENAME stages=split_into_stages
-    fn stages(&self, elapsed: Duration) -> Vec<Stage> {
+    fn split_into_stages(&self, elapsed: Duration) -> Vec<Stage> {
         let member = self.services.member();
         let end = self.start + elapsed;
         let waits_for_quorum = !matches!(self.operation, "compact" | "login" | "auth" | "");
@@ -218,7 +219,8 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         let read_start = self.read_start.unwrap_or(end);
 
         let wait_time = read_barrier_end - self.start;
-        let [disk_time, apply_time] = member.delays(elapsed).map(|delay| delay.min(wait_time));
+        let [disk_time, apply_time] =
+            member.recent_delays(elapsed).map(|delay| delay.min(wait_time));
         let apply_time = apply_time.min(wait_time - disk_time);
         let remainder_kind = if waits_for_quorum && member.membership().members().count() > 1 {
             Kind::Quorum
@@ -255,22 +257,21 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         })
     }
 
-    // RENAME content=format_request
-    fn content(&self) -> Option<String> {
+    fn format_request(&self) -> Option<String> {
         Some(match self.decode_request()? {
-            Op::RequestRange(range) => loggable::range(&range),
-            Op::RequestPut(put) => loggable::put(&put),
-            Op::RequestDeleteRange(delete) => loggable::delete_range(&delete),
-            Op::RequestTxn(txn) => loggable::txn(&txn),
+            Op::RequestRange(range) => loggable::format_range(&range),
+            Op::RequestPut(put) => loggable::format_put(&put),
+            Op::RequestDeleteRange(delete) => loggable::format_delete_range(&delete),
+            Op::RequestTxn(txn) => loggable::format_txn(&txn),
         })
     }
 
     /// Logs etcd's two slow-request warnings with the same fields, since operators search for them.
     fn log_if_slow(&self, elapsed: Duration) {
-        let expected_duration = self.services.member().settings().warning_apply;
+        let expected_duration = self.services.member().settings().warning_apply_duration;
         if elapsed > expected_duration
             && !self.is_write
-            && let Some(request) = self.content()
+            && let Some(request) = self.format_request()
         {
             let response =
                 format!("range_response_count:{} size:{}", self.key_count, self.response_bytes);
@@ -285,8 +286,8 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
             );
         }
 
-        if elapsed > self.services.0.insight.settings.slow_call() {
-            let content = self.content();
+        if elapsed > self.services.0.insight.settings.slow_call_threshold() {
+            let content = self.format_request();
             let mut start_time = String::new();
             let start_since_epoch =
                 SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(elapsed);
@@ -308,15 +309,14 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         }
     }
 
-    // RENAME parent=trace_parent
-    fn parent(&self) -> Option<TraceParent> {
+    fn trace_parent(&self) -> Option<TraceParent> {
         TraceParent::parse(self.call.metadata.get("traceparent")?.to_str().ok()?)
     }
 
     /// Returns a trace if the call is sampled. As in etcd, the sampling decision in the caller's
     /// `traceparent` overrides the configured rate.
-    fn sample_trace(&self, elapsed: Duration) -> Option<Trace> {
-        let parent = self.parent();
+    fn sample_trace(&self, elapsed: Duration) -> Option<CallTrace> {
+        let parent = self.trace_parent();
         let is_sampled = if let Some(parent) = parent {
             parent.is_sampled
         } else {
@@ -326,14 +326,14 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
             credit >= SAMPLING_RATE_SCALE
         };
 
-        is_sampled.then(|| Trace {
+        is_sampled.then(|| CallTrace {
             parent,
             path: self.call.method.path,
             start: SystemTime::now() - elapsed,
-            took: elapsed,
+            duration: elapsed,
             code: self.code as i64,
             request: self.decode_request().map(|request| describe_span(&request, !self.is_write)),
-            stages: self.stages(elapsed),
+            stages: self.split_into_stages(elapsed),
         })
     }
 }
@@ -343,7 +343,7 @@ impl<M: MemberApi> Drop for CallObservation<'_, M> {
         let elapsed = self.start.elapsed();
         let insight = &self.services.0.insight;
         if insight.counts_requests() && !self.operation.is_empty() {
-            contained(|| self.report_to_insight(elapsed));
+            contain_panic(|| self.report_to_insight(elapsed));
         }
 
         // The duration of a stream depends on its client.
@@ -352,7 +352,7 @@ impl<M: MemberApi> Drop for CallObservation<'_, M> {
         }
 
         if let Some(tracer) = insight.tracer.get() {
-            contained(|| {
+            contain_panic(|| {
                 if let Some(trace) = self.sample_trace(elapsed) {
                     tracer(trace);
                 }
@@ -374,9 +374,9 @@ fn has_written(response: &pb::TxnResponse) -> bool {
 fn describe_span(
     request: &Op,
     is_read_only: bool,
-) -> (&'static str, Vec<(&'static str, Attribute)>) {
-    use Attribute::{Flag, Number, Text};
-    let key_attribute = |key: &[u8]| Text(String::from_utf8_lossy(short_name(key)).into_owned());
+) -> (&'static str, Vec<(&'static str, SpanAttribute)>) {
+    use SpanAttribute::{Flag, Number, Text};
+    let key_attribute = |key: &[u8]| Text(String::from_utf8_lossy(truncate_key(key)).into_owned());
 
     match request {
         Op::RequestRange(range) => {

@@ -40,7 +40,7 @@ impl<M: MemberApi> Services<M> {
         }
 
         // A lagging member may not have the key yet, or the deletions that freed up space.
-        Box::pin(self.member().linearizable()).await?;
+        Box::pin(self.member().read_barrier()).await?;
         let Some((prefix, quota_bytes)) = find_exceeded_quota() else { return Ok(()) };
 
         // Log with exponential backoff: on the 1st, 2nd, 4th, 8th rejection, and so on.

@@ -95,7 +95,7 @@ pub(super) fn fits_on_shard<M: MemberApi, T>(
         return true;
     }
     has_few_keys(member, authorized, request)
-        && member.estimate(authorized, request).bytes <= SHARD_RANGE_BYTES_MAX as u64
+        && member.estimate_range(authorized, request).bytes <= SHARD_RANGE_BYTES_MAX as u64
 }
 
 fn has_few_keys<M: MemberApi, T>(

@@ -14,16 +14,16 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
 use mainstay_limits::Limit;
-use mainstay_limits::memory::{Account, Client, Reservation};
-use mainstay_mvcc::{Estimate, RangePieces};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
+use mainstay_mvcc::{RangeChunks, RangeEstimate};
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_types::limits::{LARGE_RESPONSE_BYTES, RANGE_IN_PIECES_BYTES_MIN, STALL_SECONDS_MAX};
+use mainstay_types::limits::{CHUNKED_RANGE_BYTES_MIN, LARGE_RESPONSE_BYTES, STALL_SECONDS_MAX};
 use tokio::sync::Semaphore;
 
 use super::Services;
 use super::observation::CallObservation;
 use super::range::{encode_range, is_key_order_scan};
-use crate::api::{Call, ChunkSender, IntoStatus, Protocol, ResponsePieces};
+use crate::api::{ChunkSender, IntoStatus, Protocol, ResponseChunks, RpcCall};
 use crate::authz::Authorized;
 use crate::member::{MemberApi, RangeResult};
 
@@ -43,54 +43,55 @@ impl<M: MemberApi> Services<M> {
     /// corrects `estimate` where possible.
     pub(super) async fn start_chunked_response(
         &self,
-        call: &Call,
+        call: &RpcCall,
         request: Authorized<pb::RangeRequest>,
-        estimate: &mut Estimate,
+        estimate: &mut RangeEstimate,
         out: &mut BytesMut,
         observation: &mut CallObservation<'_, M>,
     ) -> Result<Option<Authorized<pb::RangeRequest>>, Status> {
-        if estimate.bytes < RANGE_IN_PIECES_BYTES_MIN as u64 {
+        if estimate.bytes < CHUNKED_RANGE_BYTES_MIN as u64 {
             return Ok(Some(request));
         }
 
         // The connection buffers two chunks while the next one is being built.
-        let key_list_bytes = if is_key_order_scan(&request) { 0 } else { estimate.lists as usize };
-        let chunk_bytes = CHUNK_BYTES.max(estimate.pair as usize);
+        let key_list_bytes =
+            if is_key_order_scan(&request) { 0 } else { estimate.list_bytes as usize };
+        let chunk_bytes = CHUNK_BYTES.max(estimate.pair_bytes as usize);
         call.reserve(2 * call.response_memory_bytes(chunk_bytes) + key_list_bytes).await?;
         let reservation =
             Arc::new(call.reservation.take().expect("large sizes always get a reservation"));
 
         let start = Instant::now();
-        let plan_read = move |member: &M| (member.range_in_pieces(&request), request);
-        let (plan, request) = self.member().on_read_pool(plan_read).await?;
+        let plan_read = move |member: &M| (member.start_chunked_range(&request), request);
+        let (plan, request) = self.member().run_on_read_pool(plan_read).await?;
         let Some(plan) = plan.transpose() else { return Ok(Some(request)) };
         if let Ok((_, chunks)) = &plan
-            && (chunks.bytes_left() < CHUNK_BYTES || call.protocol == Protocol::Converted)
+            && (chunks.remaining_bytes() < CHUNK_BYTES || call.protocol == Protocol::Converted)
         {
-            estimate.bytes = chunks.bytes_left() as u64;
+            estimate.bytes = chunks.remaining_bytes() as u64;
             return Ok(Some(request));
         }
 
         self.member().stats().ranges.inc();
         self.registry().requests.record_range(start, plan.is_ok());
         let (range_result, chunks) = plan?;
-        observation.key_count = chunks.keys_left() as i64;
+        observation.key_count = chunks.remaining_keys() as i64;
         // The header precedes the key-value pairs; the `more` and `count` fields follow them.
         encode_range(out, Some(&self.header_at(range_result.revision)), &RangeResult::default());
         let mut suffix = BytesMut::new();
         encode_range(&mut suffix, None, &range_result);
 
-        let total_bytes = chunks.bytes_left() + suffix.len();
+        let total_bytes = chunks.remaining_bytes() + suffix.len();
         let reader = ChunkReader {
             member: self.member().clone(),
             permits: Arc::clone(&self.0.permits.chunks),
-            client: call.client.memory().clone(),
+            client: call.client.memory_budget().clone(),
             memory_factor: call.response_memory_bytes(1) - 1,
             reservation: Arc::clone(&reservation),
             view_refresh_time: Instant::now(),
         };
         let task = |sender| reader.run(chunks, suffix.freeze(), sender);
-        call.pieces.replace(Some(ResponsePieces::spawn(total_bytes, reservation, task)));
+        call.response_chunks.replace(Some(ResponseChunks::spawn(total_bytes, reservation, task)));
         Ok(None)
     }
 }
@@ -99,7 +100,7 @@ impl<M: MemberApi> Services<M> {
 struct ChunkReader<M> {
     member: M,
     permits: Arc<Semaphore>,
-    client: Client,
+    client: ClientBudget,
     /// Memory needed to build a chunk, as a multiple of its length.
     memory_factor: usize,
     reservation: Arc<Reservation>,
@@ -109,7 +110,7 @@ struct ChunkReader<M> {
 
 impl<M: MemberApi> ChunkReader<M> {
     /// Sends all key-value pairs, then `suffix`. Stops early on error or if the client disconnects.
-    async fn run(mut self, chunks: RangePieces, suffix: Bytes, sender: ChunkSender) {
+    async fn run(mut self, chunks: RangeChunks, suffix: Bytes, sender: ChunkSender) {
         let mut unread_chunks = Some(chunks);
         while let Some(chunks) = unread_chunks.take() {
             let result = match self.read_next_chunk(chunks, &sender).await {
@@ -132,33 +133,34 @@ impl<M: MemberApi> ChunkReader<M> {
     /// Reads the next chunk once it can be sent. Also returns `chunks` if any keys remain.
     async fn read_next_chunk(
         &mut self,
-        mut chunks: RangePieces,
+        mut chunks: RangeChunks,
         sender: &ChunkSender,
-    ) -> Result<(Bytes, Option<RangePieces>), Status> {
-        self.reservation.set_awaited(true);
+    ) -> Result<(Bytes, Option<RangeChunks>), Status> {
+        self.reservation.set_awaiting_client(true);
         let remainder_reservation = self.wait_for_send_capacity(&mut chunks, sender).await?;
         let target_bytes =
-            if remainder_reservation.is_some() { chunks.bytes_left() } else { CHUNK_BYTES };
+            if remainder_reservation.is_some() { chunks.remaining_bytes() } else { CHUNK_BYTES };
 
         let read_chunk = move || {
-            let mut out =
-                BytesMut::with_capacity(chunks.bytes_left().min(target_bytes + target_bytes / 16));
-            while out.len() < target_bytes && chunks.keys_left() > 0 {
+            let mut out = BytesMut::with_capacity(
+                chunks.remaining_bytes().min(target_bytes + target_bytes / 16),
+            );
+            while out.len() < target_bytes && chunks.remaining_keys() > 0 {
                 let kvs = chunks
                     .read(CHUNK_BYTES.min(target_bytes - out.len()))
                     .map_err(IntoStatus::into_status)?;
                 encode_range(&mut out, None, &RangeResult { kvs, ..RangeResult::default() });
             }
             if let Some(reservation) = &remainder_reservation {
-                reservation.set_awaited(true);
+                reservation.set_awaiting_client(true);
             }
             let chunk = crate::api::bytes_with_source(out, remainder_reservation);
-            Ok((chunk, Some(chunks).filter(|chunks| chunks.keys_left() > 0)))
+            Ok((chunk, Some(chunks).filter(|chunks| chunks.remaining_keys() > 0)))
         };
 
         // Do not count this time as a client stall: the client may leave its other responses
         // unread while it waits for this chunk.
-        self.reservation.set_awaited(false);
+        self.reservation.set_awaiting_client(false);
         let _guard = MarkAwaitedOnDrop(&self.reservation);
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let read_with_permit = move || {
@@ -167,14 +169,14 @@ impl<M: MemberApi> ChunkReader<M> {
         };
 
         // Skip the queue, or the response would wait for all other reads once per chunk.
-        self.member.first_on_read_pool(read_with_permit).await?
+        self.member.run_first_on_read_pool(read_with_permit).await?
     }
 
     /// Waits until the connection has taken the previous chunk, moving to the newest view
     /// meanwhile. If the view is stale, returns a reservation for the entire rest of the response.
     async fn wait_for_send_capacity(
         &mut self,
-        chunks: &mut RangePieces,
+        chunks: &mut RangeChunks,
         sender: &ChunkSender,
     ) -> Result<Option<Reservation>, Status> {
         // Time spent reading a chunk is not the client's fault, so only fail after a real wait.
@@ -185,17 +187,18 @@ impl<M: MemberApi> ChunkReader<M> {
             }
 
             let view_age = self.view_refresh_time.elapsed();
-            let remainder_bytes = chunks.bytes_left().saturating_mul(self.memory_factor);
+            let remainder_bytes = chunks.remaining_bytes().saturating_mul(self.memory_factor);
             if view_age > STALE_VIEW_GRACE_PERIOD
                 && let Some(remainder_reservation) =
-                    self.client.try_reserve_first(Account::Responses, remainder_bytes)
+                    self.client.try_reserve_urgent(MemoryAccount::Responses, remainder_bytes)
             {
                 return Ok(Some(remainder_reservation));
             }
 
-            let stall_timeout = Limit::StallSeconds.time().saturating_mul(STALE_VIEW_STALL_FACTOR);
+            let stall_timeout =
+                Limit::StallSeconds.as_duration().saturating_mul(STALE_VIEW_STALL_FACTOR);
             if has_waited && view_age.saturating_sub(STALE_VIEW_GRACE_PERIOD) > stall_timeout {
-                Limit::StallSeconds.refuse("");
+                Limit::StallSeconds.record_refusal("");
                 let message = "the response's revision was compacted, and the member has no memory for the \
                      rest of the response";
                 return Err(Status::new(Code::Unavailable, message));
@@ -215,6 +218,6 @@ struct MarkAwaitedOnDrop<'a>(&'a Reservation);
 
 impl Drop for MarkAwaitedOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.set_awaited(true);
+        self.0.set_awaiting_client(true);
     }
 }

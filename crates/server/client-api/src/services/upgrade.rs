@@ -3,7 +3,7 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstay_grpc::{Code, Status};
-use mainstay_member_runtime::{PeerAnswer, PeerCall};
+use mainstay_member_runtime::{PeerCall, PeerCallResponse};
 use mainstay_membership::versions::{self, MemberVersion};
 use mainstay_proto::mainstaypb;
 use mainstay_types::{ETCD_VERSION, Version};
@@ -31,9 +31,9 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: mainstaypb::StatusRequest = decode(request)?;
         self.authorize(caller, request).await?;
-        self.member().linearizable().await?;
+        self.member().read_barrier().await?;
 
-        let reports = self.versions().await;
+        let reports = self.fetch_member_versions().await;
         let members: Vec<MemberVersion> =
             reports.iter().map(|report| report.member.clone()).collect();
         let membership = self.member().membership();
@@ -61,9 +61,9 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: mainstaypb::FinalizeRequest = decode(request)?;
         let request = self.authorize(caller, request).await?;
-        self.member().linearizable().await?;
+        self.member().read_barrier().await?;
 
-        let reports = self.versions().await;
+        let reports = self.fetch_member_versions().await;
         let members: Vec<MemberVersion> = reports.into_iter().map(|report| report.member).collect();
         let membership = self.member().membership();
         let target = versions::finalized_version(&membership, &members).map_err(|blocker| {
@@ -78,7 +78,7 @@ impl<M: MemberApi> Services<M> {
                 to = %target,
                 "setting the cluster version, as requested"
             );
-            self.member().set_cluster_version(request.map(target)).await?;
+            self.member().set_cluster_version(request.with_request(target)).await?;
         }
 
         let response = mainstaypb::FinalizeResponse {
@@ -90,8 +90,7 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Queries the versions of all members concurrently.
-    // RENAME versions=fetch_member_versions
-    async fn versions(&self) -> Vec<VersionReport> {
+    async fn fetch_member_versions(&self) -> Vec<VersionReport> {
         let local_member = self.member();
         let local_id = local_member.identity().member;
         let membership = local_member.membership();
@@ -101,7 +100,7 @@ impl<M: MemberApi> Services<M> {
             let pending_response = if member.id == local_id {
                 None
             } else {
-                Some(local_member.call(member.id, PeerCall::Version))
+                Some(local_member.call_peer(member.id, PeerCall::Version))
             };
             queries.push((member, pending_response));
         }
@@ -112,16 +111,14 @@ impl<M: MemberApi> Services<M> {
             let (server_version, cluster_version) = match pending_response {
                 None => (Some(ETCD_VERSION), membership.version()),
                 Some(response) => match timeout_at(deadline, response).await {
-                    Ok(Ok(Ok(PeerAnswer::Version { server, cluster }))) => (Some(server), cluster),
+                    Ok(Ok(Ok(PeerCallResponse::Version { server, cluster }))) => {
+                        (Some(server), cluster)
+                    }
                     _ => (None, None),
                 },
             };
             reports.push(VersionReport {
-                member: MemberVersion {
-                    id: member.id,
-                    name: member.name.clone(),
-                    server: server_version,
-                },
+                member: MemberVersion { id: member.id, name: member.name.clone(), server_version },
                 is_learner: member.is_learner,
                 cluster_version,
             });
@@ -135,7 +132,7 @@ fn report_to_proto(report: VersionReport) -> mainstaypb::MemberVersion {
         id: report.member.id.0,
         name: report.member.name,
         is_learner: report.is_learner,
-        server_version: format_version(report.member.server),
+        server_version: format_version(report.member.server_version),
         cluster_version: format_version(report.cluster_version),
     }
 }

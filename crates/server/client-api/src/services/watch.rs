@@ -15,16 +15,19 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_connections::too_many_calls;
+use mainstay_connections::reject_excess_call;
 use mainstay_failpoints::fail_delay;
 use mainstay_grpc::{Status, errors};
-use mainstay_limits::memory::{Account, Client, Reservation};
+use mainstay_limits::memory::{ClientBudget, MemoryAccount, Reservation};
 use mainstay_member_runtime::WatchCommand;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb::{self as pb, watch_create_request::FilterType};
 use mainstay_types::KeyRange;
 use mainstay_types::limits::WATCHER_BYTES;
-use mainstay_watch::{Body, Create, Filters, Header, NO_WATCHER, Response, Tail};
+use mainstay_watch::{
+    CreateWatcher, MessageTail, NO_WATCHER, WatchFilters, WatchReply, WatchResponseBody,
+    WatchResponseHeader,
+};
 use pb::watch_request::RequestUnion;
 
 use crate::api::{RequestMessages, ResponseSink};
@@ -39,7 +42,7 @@ pub(crate) trait WatchLink {
     fn send(&mut self, command: WatchCommand);
 
     /// Returns the next response, or `None` when the member stops.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Response>>;
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<WatchReply>>;
 
     /// Records metrics for a response whose sending started at `start` and has just finished.
     fn record_send(&self, _kind: ResponseKind, _event_count: usize, _start: Instant) {}
@@ -53,15 +56,15 @@ pub(crate) enum ResponseKind {
     Progress,
 }
 
-fn classify_response(response: &Response) -> ResponseKind {
+fn classify_response(response: &WatchReply) -> ResponseKind {
     match response.body {
-        Body::Events(_) => ResponseKind::Events,
-        Body::Progress => ResponseKind::Progress,
-        Body::Created
-        | Body::Refused(_)
-        | Body::Canceled
-        | Body::Compacted(_)
-        | Body::Failed(_) => ResponseKind::Control,
+        WatchResponseBody::Events(_) => ResponseKind::Events,
+        WatchResponseBody::Progress => ResponseKind::Progress,
+        WatchResponseBody::Created
+        | WatchResponseBody::Refused(_)
+        | WatchResponseBody::Canceled
+        | WatchResponseBody::Compacted(_)
+        | WatchResponseBody::Failed(_) => ResponseKind::Control,
     }
 }
 
@@ -74,7 +77,7 @@ fn classify_response(response: &Response) -> ResponseKind {
 /// `watch canceled` when the member stops.
 pub(crate) async fn serve(
     mut link: impl WatchLink,
-    make_header: impl Fn() -> Header,
+    make_header: impl Fn() -> WatchResponseHeader,
     fragment_bytes: usize,
     mut authorizer: impl WatchAuthorizer,
     mut requests: impl RequestMessages,
@@ -112,7 +115,7 @@ pub(crate) async fn serve(
                 if !permissions.filter_response(&mut response, &mut link) {
                     continue;
                 }
-                if permissions.needs_recheck && response.body == Body::Created {
+                if permissions.needs_recheck && response.body == WatchResponseBody::Created {
                     permissions.recheck_ids(
                         response.watch_id..=response.watch_id,
                         &authorizer,
@@ -124,7 +127,9 @@ pub(crate) async fn serve(
                     tokio::time::sleep(delay).await;
                 }
                 let start = Instant::now();
-                response.messages(make_header(), fragment_bytes, |message| encoder.encode(message));
+                response.for_each_message(make_header(), fragment_bytes, |message| {
+                    encoder.encode(message)
+                });
                 for (head, tail) in encoder.messages.drain(..) {
                     responses.send_parts(head, tail).await;
                 }
@@ -137,7 +142,7 @@ pub(crate) async fn serve(
 enum StreamEvent {
     AuthChanged(Result<(), Status>),
     Request(Option<Result<Bytes, Status>>),
-    Response(Option<Response>),
+    Response(Option<WatchReply>),
 }
 
 /// Number of responses that are sent before the next check for a request. Most streams have many
@@ -189,11 +194,11 @@ impl FairPoller {
 #[derive(Default)]
 struct MessageEncoder {
     buffer: BytesMut,
-    messages: Vec<(Bytes, Tail)>,
+    messages: Vec<(Bytes, MessageTail)>,
 }
 
 impl MessageEncoder {
-    fn encode(&mut self, message: mainstay_watch::Message<'_>) {
+    fn encode(&mut self, message: mainstay_watch::WatchMessage<'_>) {
         message.encode_head(&mut self.buffer);
         self.messages.push((self.buffer.split().freeze(), message.tail()));
     }
@@ -249,30 +254,34 @@ impl WatcherPermissions {
 
     /// Updates the ranges after a response. Returns `false` if the client may no longer see the
     /// response.
-    fn filter_response(&mut self, response: &mut Response, link: &mut impl WatchLink) -> bool {
+    fn filter_response(&mut self, response: &mut WatchReply, link: &mut impl WatchLink) -> bool {
         match &response.body {
-            Body::Created => {
+            WatchResponseBody::Created => {
                 if let Some(Some(range)) = self.pending_ranges.pop_front() {
                     self.watchers.insert(response.watch_id, (self.created_count, range));
                 }
                 self.created_count += 1;
             }
-            Body::Refused(_) => {
+            WatchResponseBody::Refused(_) => {
                 self.pending_ranges.pop_front();
             }
-            Body::Canceled | Body::Compacted(_) | Body::Failed(_) => {
+            WatchResponseBody::Canceled
+            | WatchResponseBody::Compacted(_)
+            | WatchResponseBody::Failed(_) => {
                 self.watchers.remove(&response.watch_id);
                 if let Some(reason) = self.revocations.remove(&response.watch_id) {
-                    response.body = Body::Failed(reason);
+                    response.body = WatchResponseBody::Failed(reason);
                 }
             }
             // This notification would imply that a revoked watcher's withheld events were sent.
             // Request a new one, which the hub handles after it has removed that watcher.
-            Body::Progress if response.watch_id == NO_WATCHER && !self.revocations.is_empty() => {
+            WatchResponseBody::Progress
+                if response.watch_id == NO_WATCHER && !self.revocations.is_empty() =>
+            {
                 link.send(WatchCommand::Progress);
                 return false;
             }
-            Body::Events(_) | Body::Progress => {
+            WatchResponseBody::Events(_) | WatchResponseBody::Progress => {
                 return !self.revocations.contains_key(&response.watch_id);
             }
         }
@@ -285,7 +294,7 @@ fn parse_request(
     request: Bytes,
     authorizer: &mut impl WatchAuthorizer,
     permissions: &mut WatcherPermissions,
-    memory: &Client,
+    memory: &ClientBudget,
 ) -> Result<Option<WatchCommand>, Status> {
     let request = pb::WatchRequest::decode(request).map_err(|error| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
@@ -307,9 +316,10 @@ fn parse_request(
             Ok(create) => {
                 let (mut create, _) = create.into_parts();
                 let watcher_bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
-                let Some(reservation) = memory.try_reserve(Account::Calls, watcher_bytes) else {
+                let Some(reservation) = memory.try_reserve(MemoryAccount::Calls, watcher_bytes)
+                else {
                     permissions.pending_ranges.push_back(None);
-                    return Ok(Some(WatchCommand::Refuse(too_many_calls(memory).message)));
+                    return Ok(Some(WatchCommand::Refuse(reject_excess_call(memory).message)));
                 };
 
                 // A slice would keep the whole request in memory as long as the watcher lives.
@@ -331,16 +341,16 @@ fn parse_request(
     Ok(Some(command))
 }
 
-fn convert_create_request(create: pb::WatchCreateRequest) -> Create {
+fn convert_create_request(create: pb::WatchCreateRequest) -> CreateWatcher {
     let has_filter = |filter: FilterType| create.filters.contains(&(filter as i32));
-    let filters = Filters {
+    let filters = WatchFilters {
         no_put: has_filter(FilterType::Noput),
         no_delete: has_filter(FilterType::Nodelete),
     };
 
     // An empty key means the smallest key (semantics 6.1).
     let key = if create.key.is_empty() { Bytes::from_static(b"\0") } else { create.key };
-    Create {
+    CreateWatcher {
         range: KeyRange::from_wire(key, create.range_end),
         start_revision: create.start_revision,
         filters,

@@ -8,7 +8,7 @@ mod model;
 mod revoked;
 
 use bytes::{Bytes, BytesMut};
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -17,13 +17,18 @@ use mainstay_proto::prost::Message;
 use super::client::{GrpcClient, GrpcResponse, grpc_frame, next_message};
 use super::fake::local_config;
 use super::real::RealMember;
-use crate::Login;
+use crate::LoginAuthenticator;
 
 const AUTH_SERVICE: &str = "/etcdserverpb.Auth";
 
 /// Starts a real member with a low bcrypt cost, so that logins are fast.
 pub(super) fn start_auth_member(name: &str) -> RealMember {
-    RealMember::start_with_login(name, Options::default(), local_config(), Login::new(4))
+    RealMember::start_with_login(
+        name,
+        RuntimeOptions::default(),
+        local_config(),
+        LoginAuthenticator::new(4),
+    )
 }
 
 /// Makes a unary call with `token`. An empty token is omitted from the request.

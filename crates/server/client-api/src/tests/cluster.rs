@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
-use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall};
-use mainstay_membership::Downgrade;
+use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse};
+use mainstay_membership::ClusterDowngrade;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, LeaseId, MemberId, Version};
 
@@ -15,7 +15,7 @@ use crate::member::MemberApi as _;
 
 #[track_caller]
 fn assert_error(response: &GrpcResponse, expected: EtcdError) {
-    response.assert_status(expected.code, expected.text);
+    response.assert_status(expected.code, expected.message);
 }
 
 /// Starts the leader of a cluster whose other voters are `peer_ids`.
@@ -34,8 +34,8 @@ fn start_follower() -> FakeServer {
     server
 }
 
-fn peer_error(status: u16, body: &str) -> Result<PeerAnswer, CallError> {
-    Err(CallError::Refused { status, body: body.to_owned() })
+fn peer_error(status: u16, body: &str) -> Result<PeerCallResponse, PeerCallError> {
+    Err(PeerCallError::Refused { status, body: body.to_owned() })
 }
 
 fn member_add_request(urls: &[&str], is_learner: bool) -> pb::MemberAddRequest {
@@ -184,7 +184,7 @@ fn member_promote_requires_learner_in_sync() {
         let failures: Vec<(&str, u64)> =
             failures.iter().map(|(reason, count)| (reason.as_str(), *count)).collect();
         let expected = [
-            (errors::LEARNER_NOT_READY.text, 1),
+            (errors::LEARNER_NOT_READY.message, 1),
             ("membership: ID not found", 1),
             ("membership: can only promote a learner member", 1),
         ];
@@ -205,9 +205,9 @@ fn follower_forwards_member_promote_to_leader() {
 
         // Errors that may be temporary are retried.
         let member = &server.member;
-        member.queue_peer_response(Err(CallError::Unreachable("away".into())));
+        member.queue_peer_response(Err(PeerCallError::Unreachable("away".into())));
         member.queue_peer_response(peer_error(500, r#"{"message":"Internal Server Error"}"#));
-        member.queue_peer_response(Ok(PeerAnswer::Promoted(Vec::new())));
+        member.queue_peer_response(Ok(PeerCallResponse::Promoted(Vec::new())));
         let mut request = client.request(MEMBER_PROMOTE);
         request.headers_mut().insert("token", "t.1".parse().expect("a header"));
         let message = grpc_frame(&promote_request.encode_to_vec());
@@ -228,7 +228,7 @@ fn follower_forwards_member_promote_to_leader() {
             &client.call(MEMBER_PROMOTE, &promote_request).await,
             errors::MEMBER_NOT_LEARNER,
         );
-        member.queue_peer_response(peer_error(412, errors::LEARNER_NOT_READY.text));
+        member.queue_peer_response(peer_error(412, errors::LEARNER_NOT_READY.message));
         assert_error(
             &client.call(MEMBER_PROMOTE, &promote_request).await,
             errors::LEARNER_NOT_READY,
@@ -259,12 +259,12 @@ fn follower_forwards_lease_keepalive_to_leader() {
         let decode_ttl = |response: &GrpcResponse| response.ok::<pb::LeaseKeepAliveResponse>().ttl;
 
         member.queue_peer_response(peer_error(408, "waiting for node to catch up"));
-        member.queue_peer_response(Ok(PeerAnswer::LeaseRenewed(33)));
+        member.queue_peer_response(Ok(PeerCallResponse::LeaseRenewed(33)));
         assert_eq!(decode_ttl(&renew_lease(&client, 5).await), 33);
         let expected_call = (MemberId(0xb), PeerCall::LeaseRenew { lease: LeaseId(5) });
         assert_eq!(member.peer_requests(), vec![expected_call; 2]);
 
-        member.queue_peer_response(Ok(PeerAnswer::LeaseRenewed(0)));
+        member.queue_peer_response(Ok(PeerCallResponse::LeaseRenewed(0)));
         assert_eq!(decode_ttl(&renew_lease(&client, 5).await), 0);
         member.queue_peer_response(peer_error(404, "lease not found"));
         assert_eq!(decode_ttl(&renew_lease(&client, 5).await), 0);
@@ -287,7 +287,7 @@ fn follower_forwards_lease_time_to_live_to_leader() {
         let request = pb::LeaseTimeToLiveRequest { id: 5, keys: true };
 
         let keys = vec![Bytes::from_static(b"k")];
-        member.queue_peer_response(Ok(PeerAnswer::LeaseTimes {
+        member.queue_peer_response(Ok(PeerCallResponse::LeaseTimes {
             ttl: 8,
             granted: 60,
             keys: keys.clone(),
@@ -300,7 +300,7 @@ fn follower_forwards_lease_time_to_live_to_leader() {
         assert!(ttl_response.header.is_some_and(|header| header.member_id == MEMBER_ID));
 
         for not_found_result in [
-            Ok(PeerAnswer::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() }),
+            Ok(PeerCallResponse::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() }),
             peer_error(404, "lease not found"),
         ] {
             member.queue_peer_response(not_found_result);
@@ -395,10 +395,10 @@ fn downgrade_supports_validate_enable_and_cancel() {
         // Canceling succeeds even if no downgrade is in progress.
         assert_eq!(decode_version(call_downgrade(CANCEL, "").await), "3.7");
         assert_eq!(decode_version(call_downgrade(VALIDATE, "3.6.5").await), "3.7");
-        assert_eq!(get_downgrade(), Downgrade::default());
+        assert_eq!(get_downgrade(), ClusterDowngrade::default());
 
         assert_eq!(decode_version(call_downgrade(ENABLE, "3.6").await), "3.7");
-        assert_eq!(get_downgrade(), Downgrade { target: "3.6.0".to_owned(), enabled: true });
+        assert_eq!(get_downgrade(), ClusterDowngrade { target: "3.6.0".to_owned(), enabled: true });
         let response = client.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await;
         let info = response.ok::<pb::StatusResponse>().downgrade_info.expect("always set");
         assert_eq!((info.enabled, info.target_version.as_str()), (true, "3.6.0"));
@@ -407,7 +407,7 @@ fn downgrade_supports_validate_enable_and_cancel() {
         assert_error(&call_downgrade(ENABLE, "3.6").await, errors::DOWNGRADE_IN_PROCESS);
 
         assert_eq!(decode_version(call_downgrade(CANCEL, "").await), "3.7");
-        assert_eq!(get_downgrade(), Downgrade::default());
+        assert_eq!(get_downgrade(), ClusterDowngrade::default());
 
         let response = call_downgrade(3, "").await;
         response.assert_status(Code::Unknown, "etcdserver: unknown method");
@@ -421,7 +421,7 @@ fn upgrade_reports_member_versions_and_finalizes_to_lowest() {
     member.state.cluster.membership.lock().set_version(Version::major_minor(3, 5));
     let version_response = |version: &str| {
         let server = version.parse().expect("a version");
-        Ok(PeerAnswer::Version { server, cluster: Some(Version::major_minor(3, 5)) })
+        Ok(PeerCallResponse::Version { server, cluster: Some(Version::major_minor(3, 5)) })
     };
 
     run(async {
@@ -430,7 +430,7 @@ fn upgrade_reports_member_versions_and_finalizes_to_lowest() {
         let finalize_path = "/mainstaypb.Upgrade/Finalize";
 
         member.queue_peer_response(version_response("3.5.16"));
-        member.queue_peer_response(Err(CallError::Unreachable("away".into())));
+        member.queue_peer_response(Err(PeerCallError::Unreachable("away".into())));
         let response = client.call(status_path, &mainstaypb::StatusRequest {}).await;
         let upgrade_status: mainstaypb::StatusResponse = response.ok();
         assert_eq!(

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{Auth, AuthError, AuthInfo, AuthRequest, Reply};
+use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::{Status, errors};
 use mainstay_member_runtime::stats::Stats;
-use mainstay_member_runtime::{DbCopy, DiskState, Identity};
-use mainstay_mvcc::RangePieces;
+use mainstay_member_runtime::{DbCopy, DiskState, MemberIdentity};
+use mainstay_mvcc::RangeChunks;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::TIMEOUT;
@@ -24,10 +24,10 @@ use super::fake_cluster::FakeCluster;
 use crate::api::{IntoStatus, RequestMessages, ResponseSink};
 use crate::authz::Authorized;
 use crate::member::{
-    Cluster as _, HashKv, IfLeader, MemberApi, NextKey, RaftStatus, RangeResult, Settings,
-    StoreSizes, TokenOwner, WatchAuthorizer,
+    HashKvCallResult, LeaderOnlyResult, MemberApi, MemberClusterApi as _, NextKeyFn, RangeResult,
+    ReportedRaftStatus, ServiceSettings, StoreSizes, TokenOwner, WatchAuthorizer,
 };
-use crate::serve::{RunningServer, Server, ServerConfig};
+use crate::serve::{ApiServer, RunningServer, ServerConfig};
 
 pub(super) const CLUSTER_ID: u64 = 0xc;
 pub(super) const MEMBER_ID: u64 = 0xa;
@@ -45,7 +45,7 @@ pub(super) struct FakeState {
     pub(super) kvs: Mutex<BTreeMap<Bytes, KeyValue>>,
     pub(super) revision: Mutex<i64>,
     pub(super) alarms: Mutex<Vec<pb::AlarmMember>>,
-    pub(super) raft_status: Mutex<RaftStatus>,
+    pub(super) raft_status: Mutex<ReportedRaftStatus>,
     pub(super) db_size: Mutex<u64>,
     pub(super) disk_state: Mutex<DiskState>,
     /// If set, linearizable reads fail with this error.
@@ -56,40 +56,40 @@ pub(super) struct FakeState {
     pub(super) log_error: Mutex<Option<Status>>,
     /// Number of handlers that are currently hanging or flooding a watch stream.
     pub(super) hung_handlers: AtomicUsize,
-    /// Number of jobs submitted through `on_read_pool`.
+    /// Number of jobs submitted through `run_on_read_pool`.
     pub(super) pool_jobs: AtomicUsize,
     pub(super) cluster: FakeCluster,
-    pub(super) auth: Mutex<Arc<Auth>>,
+    pub(super) auth: Mutex<Arc<AuthStore>>,
     /// Committed users and roles, which the next linearizable read applies.
-    pub(super) committed_auth: Mutex<Option<Arc<Auth>>>,
+    pub(super) committed_auth: Mutex<Option<Arc<AuthStore>>>,
     /// Users and roles that the next `check_leases` call applies.
-    pub(super) auth_after_lease_check: Mutex<Option<Arc<Auth>>>,
+    pub(super) auth_after_lease_check: Mutex<Option<Arc<AuthStore>>>,
     /// Maps each valid token to its user name.
     pub(super) tokens: Mutex<BTreeMap<String, String>>,
     pub(super) auth_changes: watch::Sender<u64>,
-    settings: Settings,
+    settings: ServiceSettings,
     /// Replaces `settings` while `has_short_timeout` is set.
-    short_timeout_settings: Settings,
+    short_timeout_settings: ServiceSettings,
     has_short_timeout: AtomicBool,
     pub(crate) stats: Stats,
 }
 
 impl Default for FakeMember {
     fn default() -> FakeMember {
-        let raft_status = RaftStatus {
+        let raft_status = ReportedRaftStatus {
             term: Term(2),
             leader: MemberId(MEMBER_ID),
-            committed: Index(5),
-            applied: Index(4),
-            learner: false,
+            commit_index: Index(5),
+            applied_index: Index(4),
+            is_learner: false,
         };
-        let settings = Settings {
+        let settings = ServiceSettings {
             max_request_bytes: 1_572_864,
             max_txn_ops: 128,
             election_timeout: Duration::from_millis(20),
             request_timeout: TIMEOUT,
             quota_bytes: Some(2 << 30),
-            warning_apply: std::time::Duration::MAX,
+            warning_apply_duration: std::time::Duration::MAX,
         };
 
         let state = Arc::new(FakeState {
@@ -110,7 +110,7 @@ impl Default for FakeMember {
             auth_after_lease_check: Mutex::default(),
             tokens: Mutex::default(),
             auth_changes: watch::channel(0).0,
-            short_timeout_settings: Settings {
+            short_timeout_settings: ServiceSettings {
                 request_timeout: Duration::from_millis(120),
                 ..settings
             },
@@ -191,15 +191,15 @@ impl DbCopy for ZeroFilledDb {
 }
 
 impl MemberApi for FakeMember {
-    fn identity(&self) -> Identity {
-        Identity { cluster: ClusterId(CLUSTER_ID), member: MemberId(MEMBER_ID) }
+    fn identity(&self) -> MemberIdentity {
+        MemberIdentity { cluster: ClusterId(CLUSTER_ID), member: MemberId(MEMBER_ID) }
     }
 
-    fn raft_status(&self) -> RaftStatus {
+    fn raft_status(&self) -> ReportedRaftStatus {
         *self.state.raft_status.lock()
     }
 
-    fn settings(&self) -> &Settings {
+    fn settings(&self) -> &ServiceSettings {
         if self.state.has_short_timeout.load(Ordering::SeqCst) {
             &self.state.short_timeout_settings
         } else {
@@ -216,17 +216,18 @@ impl MemberApi for FakeMember {
         self.state.kvs.lock().keys().filter(|key| range.contains(key)).count() as u64
     }
 
-    fn estimate<T>(
+    fn estimate_range<T>(
         &self,
         authorization: &Authorized<T>,
         request: &pb::RangeRequest,
-    ) -> mainstay_mvcc::Estimate {
+    ) -> mainstay_mvcc::RangeEstimate {
         let sizes = self.sizes();
         let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
         let key_count = self.count_keys(authorization, request).min(limit);
         let has_values = !request.count_only && !request.keys_only;
-        let bytes = u64::from(has_values) * sizes.db_in_use * key_count / sizes.keys.max(1);
-        mainstay_mvcc::Estimate { bytes, ..Default::default() }
+        let bytes =
+            u64::from(has_values) * sizes.db_in_use_bytes * key_count / sizes.key_count.max(1);
+        mainstay_mvcc::RangeEstimate { bytes, ..Default::default() }
     }
 
     fn key_index<T>(&self, _: &Authorized<T>) -> mainstay_mvcc::KeyIndex {
@@ -240,15 +241,15 @@ impl MemberApi for FakeMember {
         Arc::new(mainstay_lease::LeaseTable::new(0))
     }
 
-    async fn watchers(
+    async fn list_watchers(
         &self,
         _: &Authorized<mainstay_proto::mainstaypb::WatchersRequest>,
         _: usize,
-    ) -> Result<Option<mainstay_member_runtime::Watchers>, Status> {
+    ) -> Result<Option<mainstay_member_runtime::WatcherPage>, Status> {
         Ok(None)
     }
 
-    fn delays(&self, _: std::time::Duration) -> [std::time::Duration; 2] {
+    fn recent_delays(&self, _: std::time::Duration) -> [std::time::Duration; 2] {
         Default::default()
     }
 
@@ -263,11 +264,11 @@ impl MemberApi for FakeMember {
     fn sizes(&self) -> StoreSizes {
         let keys = self.state.kvs.lock().len() as u64;
         StoreSizes {
-            db: self.db_size(),
-            db_in_use: 16_384,
-            keys,
+            db_bytes: self.db_size(),
+            db_in_use_bytes: 16_384,
+            key_count: keys,
             revision: self.revision(),
-            compacted: -1,
+            compact_revision: -1,
             ..StoreSizes::default()
         }
     }
@@ -280,7 +281,7 @@ impl MemberApi for FakeMember {
         self.state.auth.lock().is_enabled()
     }
 
-    fn auth(&self) -> Arc<Auth> {
+    fn auth(&self) -> Arc<AuthStore> {
         Arc::clone(&self.state.auth.lock())
     }
 
@@ -293,10 +294,10 @@ impl MemberApi for FakeMember {
 
         // `newer` stands for a token issued by an upstream member at a later auth revision.
         let revision = (token == "newer").then_some(u64::MAX);
-        Some(TokenOwner { user, revision, ends_with_password: revision.is_none() })
+        Some(TokenOwner { user, revision, is_bound_to_password: revision.is_none() })
     }
 
-    fn signed_revision(&self, token: &str) -> Option<u64> {
+    fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
         // `ahead` stands for a signed token whose auth revision has not been applied yet.
         (token == "ahead").then_some(u64::MAX)
     }
@@ -316,26 +317,26 @@ impl MemberApi for FakeMember {
         Err(errors::AUTH_NOT_ENABLED.status())
     }
 
-    async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<Reply, Status> {
+    async fn change_auth(&self, request: Authorized<AuthRequest>) -> Result<ApplyReply, Status> {
         let is_enabled = self.auth_enabled();
         let auth_revision = self.auth().revision();
         Ok(match *request {
             AuthRequest::Status => {
                 let header = response_header(0);
-                Reply::AuthStatus(pb::AuthStatusResponse {
+                ApplyReply::AuthStatus(pb::AuthStatusResponse {
                     header,
                     enabled: is_enabled,
                     auth_revision,
                 })
             }
-            _ => Reply::AuthUserList(pb::AuthUserListResponse::default()),
+            _ => ApplyReply::AuthUserList(pb::AuthUserListResponse::default()),
         })
     }
 
     async fn check_leases(
         &self,
         leases: Vec<i64>,
-        check: impl Fn(&NextKey<'_>) -> Result<(), AuthError> + Send + 'static,
+        check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
         if let Some(auth) = self.state.auth_after_lease_check.lock().take() {
             *self.state.auth.lock() = auth;
@@ -361,7 +362,7 @@ impl MemberApi for FakeMember {
         None
     }
 
-    async fn linearizable(&self) -> Result<(), Status> {
+    async fn read_barrier(&self) -> Result<(), Status> {
         if self.state.reads_hang.load(Ordering::SeqCst) {
             self.hang().await;
         }
@@ -394,14 +395,14 @@ impl MemberApi for FakeMember {
         Ok(RangeResult { kvs, more: has_more && !request.count_only, count, revision })
     }
 
-    fn range_in_pieces(
+    fn start_chunked_range(
         &self,
         _: &Authorized<pb::RangeRequest>,
-    ) -> Result<Option<(RangeResult, RangePieces)>, Status> {
+    ) -> Result<Option<(RangeResult, RangeChunks)>, Status> {
         Ok(None)
     }
 
-    fn move_to_newest_view(&self, _: &mut RangePieces) -> bool {
+    fn move_to_newest_view(&self, _: &mut RangeChunks) -> bool {
         false
     }
 
@@ -409,7 +410,7 @@ impl MemberApi for FakeMember {
         Ok(pb::TxnResponse { header: response_header(0), succeeded: true, responses: Vec::new() })
     }
 
-    async fn on_read_pool<T: Send + 'static>(
+    async fn run_on_read_pool<T: Send + 'static>(
         &self,
         job: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Status> {
@@ -417,14 +418,14 @@ impl MemberApi for FakeMember {
         Ok(job(self))
     }
 
-    async fn first_on_read_pool<T: Send + 'static>(
+    async fn run_first_on_read_pool<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         Ok(job())
     }
 
-    async fn on_background_thread<T: Send + 'static>(
+    async fn run_on_background_thread<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
@@ -483,14 +484,14 @@ impl MemberApi for FakeMember {
     async fn lease_renew(
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
-    ) -> Result<IfLeader<Option<i64>>, Status> {
+    ) -> Result<LeaderOnlyResult<Option<i64>>, Status> {
         Ok(self.respond_if_leader((request.id == 1).then_some(60)))
     }
 
     async fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
-    ) -> Result<IfLeader<pb::LeaseTimeToLiveResponse>, Status> {
+    ) -> Result<LeaderOnlyResult<pb::LeaseTimeToLiveResponse>, Status> {
         let unknown_lease =
             pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
         let keys = if request.keys { vec![Bytes::from_static(b"k")] } else { Vec::new() };
@@ -540,13 +541,16 @@ impl MemberApi for FakeMember {
         Ok(77)
     }
 
-    async fn hash_kv(&self, request: &Authorized<pb::HashKvRequest>) -> Result<HashKv, Status> {
+    async fn hash_kv(
+        &self,
+        request: &Authorized<pb::HashKvRequest>,
+    ) -> Result<HashKvCallResult, Status> {
         let revision = request.revision;
         let current_revision = self.revision();
         if revision >= 1000 {
             return Err(errors::FUTURE_REV.status());
         }
-        Ok(HashKv {
+        Ok(HashKvCallResult {
             hash: 5,
             compact_revision: -1,
             hash_revision: revision.max(1),
@@ -616,9 +620,10 @@ impl FakeServer {
     pub(super) fn start_with(
         member: FakeMember,
         config: ServerConfig,
-        customize: impl FnOnce(Server<FakeMember>) -> Server<FakeMember>,
+        customize: impl FnOnce(ApiServer<FakeMember>) -> ApiServer<FakeMember>,
     ) -> FakeServer {
-        let server = customize(Server::bind(config, member.clone()).expect("the listeners bind"));
+        let server =
+            customize(ApiServer::bind(config, member.clone()).expect("the listeners bind"));
         let client_urls = server.client_urls();
         let metrics_urls = server.metrics_urls();
         let peer_urls = server.peer_urls();

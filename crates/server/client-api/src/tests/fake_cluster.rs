@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_grpc::Status;
-use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall, PendingAnswer};
-use mainstay_membership::{Change, Downgrade, Member, Membership};
+use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse, PendingPeerResponse};
+use mainstay_membership::{ClusterDowngrade, Member, Membership, MembershipChange};
 use mainstay_types::limits::LEARNERS_DEFAULT;
 use mainstay_types::{Index, MemberId, Version};
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::fake::{FakeMember, MEMBER_ID};
 use crate::api::IntoStatus;
 use crate::authz::Authorized;
-use crate::member::{Cluster, IfLeader, MemberApi as _};
+use crate::member::{LeaderOnlyResult, MemberApi as _, MemberClusterApi};
 
 /// The fake member's peers, and a record of the requests that it sends to them.
 pub(super) struct FakeCluster {
@@ -27,7 +27,7 @@ pub(super) struct FakeCluster {
     /// The requests sent to peers so far.
     pub(super) requests: Mutex<Vec<(MemberId, PeerCall)>>,
     /// The responses to the next peer requests. While it is empty, peers are unreachable.
-    pub(super) replies: Mutex<VecDeque<Result<PeerAnswer, CallError>>>,
+    pub(super) replies: Mutex<VecDeque<Result<PeerCallResponse, PeerCallError>>>,
     pub(super) leader_transfers: Mutex<Vec<MemberId>>,
 }
 
@@ -65,7 +65,7 @@ impl FakeMember {
             client_urls: Vec::new(),
             is_learner,
         };
-        self.state.cluster.membership.lock().apply(Change::Add(member));
+        self.state.cluster.membership.lock().apply(MembershipChange::Add(member));
         self.state.cluster.connection_ages.lock().insert(MemberId(id), Duration::from_secs(60));
     }
 
@@ -73,12 +73,16 @@ impl FakeMember {
         self.raft_status().leader == MemberId(MEMBER_ID)
     }
 
-    pub(super) fn respond_if_leader<T>(&self, response: T) -> IfLeader<T> {
-        if self.is_leader() { IfLeader::Done(response) } else { IfLeader::NotLeader }
+    pub(super) fn respond_if_leader<T>(&self, response: T) -> LeaderOnlyResult<T> {
+        if self.is_leader() {
+            LeaderOnlyResult::Done(response)
+        } else {
+            LeaderOnlyResult::NotLeader
+        }
     }
 
     /// Queues the response to a future peer request.
-    pub(super) fn queue_peer_response(&self, response: Result<PeerAnswer, CallError>) {
+    pub(super) fn queue_peer_response(&self, response: Result<PeerCallResponse, PeerCallError>) {
         self.state.cluster.replies.lock().push_back(response);
     }
 
@@ -87,16 +91,16 @@ impl FakeMember {
     }
 }
 
-impl Cluster for FakeMember {
+impl MemberClusterApi for FakeMember {
     fn membership(&self) -> Arc<Membership> {
         Arc::new(self.state.cluster.membership.lock().clone())
     }
 
-    fn connected_for(&self, member: MemberId) -> Option<Duration> {
+    fn connection_uptime(&self, member: MemberId) -> Option<Duration> {
         self.state.cluster.connection_ages.lock().get(&member).copied()
     }
 
-    async fn progress(&self) -> Result<Vec<(MemberId, Index)>, Status> {
+    async fn match_indexes(&self) -> Result<Vec<(MemberId, Index)>, Status> {
         let match_indexes = self.state.cluster.match_indexes.lock().clone();
         Ok(match_indexes.into_iter().filter(|_| self.is_leader()).collect())
     }
@@ -105,7 +109,10 @@ impl Cluster for FakeMember {
         *self.state.cluster.is_strict_reconfig.lock()
     }
 
-    async fn change_membership(&self, change: Authorized<Change>) -> Result<Vec<Member>, Status> {
+    async fn change_membership(
+        &self,
+        change: Authorized<MembershipChange>,
+    ) -> Result<Vec<Member>, Status> {
         let mut membership = self.state.cluster.membership.lock();
         membership.validate(&change, LEARNERS_DEFAULT).map_err(IntoStatus::into_status)?;
         membership.apply(change.into_parts().0);
@@ -117,7 +124,7 @@ impl Cluster for FakeMember {
         Ok(())
     }
 
-    async fn set_downgrade(&self, downgrade: Authorized<Downgrade>) -> Result<(), Status> {
+    async fn set_downgrade(&self, downgrade: Authorized<ClusterDowngrade>) -> Result<(), Status> {
         self.state.cluster.membership.lock().set_downgrade(downgrade.into_parts().0);
         Ok(())
     }
@@ -127,7 +134,7 @@ impl Cluster for FakeMember {
         Ok(())
     }
 
-    fn call(&self, target: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call_peer(&self, target: MemberId, call: PeerCall) -> PendingPeerResponse {
         let mut requests = self.state.cluster.requests.lock();
         requests.push((target, call));
         let response = self
@@ -136,7 +143,7 @@ impl Cluster for FakeMember {
             .replies
             .lock()
             .pop_front()
-            .unwrap_or_else(|| Err(CallError::Unreachable("nobody".into())));
+            .unwrap_or_else(|| Err(PeerCallError::Unreachable("nobody".into())));
 
         let (sender, receiver) = oneshot::channel();
 

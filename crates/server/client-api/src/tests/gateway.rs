@@ -263,7 +263,7 @@ fn gateway_snapshot_stream_finishes_with_checksum() {
 #[test]
 fn gateway_stream_error_sets_http_status_and_error_line() {
     let server = FakeServer::start_default();
-    server.member.state.raft_status.lock().learner = true;
+    server.member.state.raft_status.lock().is_learner = true;
 
     run(async {
         let mut watch = open_stream(&server.address(), "/v3/watch", "").await;
@@ -306,7 +306,7 @@ async fn read_http_response(socket: &mut BufReader<TcpStream>) -> (String, Vec<u
 #[test]
 fn http_error_response_keeps_connection_open() {
     let server = FakeServer::start(ServerConfig { drain_timeout: TIMEOUT, ..local_config() });
-    server.member.state.raft_status.lock().learner = true;
+    server.member.state.raft_status.lock().is_learner = true;
 
     run(async {
         let socket = TcpStream::connect(server.address()).await.expect("the server listens");
@@ -344,7 +344,7 @@ fn http_error_response_keeps_connection_open() {
 
 #[test]
 fn disabled_gateway_returns_not_found() {
-    let server = FakeServer::start(ServerConfig { gateway: false, ..local_config() });
+    let server = FakeServer::start(ServerConfig { enable_gateway: false, ..local_config() });
     run(async {
         let HttpResponse { status, body, .. } = http_get(&server.address(), "/v3/kv/range").await;
         assert_eq!((status, body.as_str()), (404, "404 page not found\n"));

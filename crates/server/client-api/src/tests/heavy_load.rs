@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -18,7 +18,7 @@ use super::listeners::create_temp_dir;
 use super::raw_h2::{END_HEADERS, HEADERS, PING, PREFACE, connect_h2, h2_frame};
 use super::real::RealMember;
 use super::tls::{TestCa, client_config, connect_tls, write_cert_files};
-use crate::Login;
+use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -34,7 +34,7 @@ fn load_test_config(shards: usize) -> ServerConfig {
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         .expect("the soft limit is raised");
 
-    let budget = mainstay_limits::memory::Budget::new(256 << 20).into();
+    let budget = mainstay_limits::memory::MemoryBudget::new(256 << 20).into();
     ServerConfig { shards, stall_timeout: TIMEOUT, budget, ..local_config() }
 }
 
@@ -106,9 +106,9 @@ fn concurrent_large_puts_succeed_on_single_new_connection() {
 fn concurrent_large_puts_succeed_with_token_from_another_connection() {
     let member = RealMember::start_with_login(
         "crowd-token",
-        Options::default(),
+        RuntimeOptions::default(),
         load_test_config(1),
-        Login::new(4),
+        LoginAuthenticator::new(4),
     );
 
     run(async {
@@ -205,9 +205,9 @@ fn many_connections_with_empty_watch_streams_stay_open() {
 fn pooled_health_check_connections_stay_open() {
     let member = RealMember::start_with_login(
         "crowd-pool",
-        Options::default(),
+        RuntimeOptions::default(),
         load_test_config(2),
-        Login::new(4),
+        LoginAuthenticator::new(4),
     );
     let check_liveness = async |socket: &mut TcpStream| {
         socket.write_all(b"GET /livez HTTP/1.1\r\nhost: m\r\n\r\n").await.expect("sent");
@@ -268,9 +268,9 @@ fn keepalive_stream_handles_burst_of_small_messages() {
     const RENEWALS: usize = 20_000;
     let member = RealMember::start_with_login(
         "crowd-small",
-        Options::default(),
+        RuntimeOptions::default(),
         load_test_config(1),
-        Login::new(4),
+        LoginAuthenticator::new(4),
     );
 
     run(async {

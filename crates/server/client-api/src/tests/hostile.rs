@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::limits::HEADER_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -16,7 +16,7 @@ use super::raw_h2::{
     SETTINGS, connect_h2, h2_frame,
 };
 use super::real::RealMember;
-use crate::Login;
+use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
@@ -227,7 +227,12 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
     {
         let name = format!("untrusted-{name}");
         let config = config_with_max_connections(6);
-        let member = RealMember::start_with_login(&name, Options::default(), config, Login::new(4));
+        let member = RealMember::start_with_login(
+            &name,
+            RuntimeOptions::default(),
+            config,
+            LoginAuthenticator::new(4),
+        );
         run(async {
             let root_client = GrpcClient::connect(&member.address).await;
             enable_auth(&root_client).await;
@@ -252,8 +257,9 @@ fn unauthenticated_connections_are_evicted_at_connection_limit() {
 #[test]
 fn public_call_with_forged_token_leaves_connection_untrusted() {
     let config = config_with_max_connections(6);
-    let login = Login::new(4);
-    let member = RealMember::start_with_login("forged-token", Options::default(), config, login);
+    let login = LoginAuthenticator::new(4);
+    let member =
+        RealMember::start_with_login("forged-token", RuntimeOptions::default(), config, login);
 
     run(async {
         let root_client = GrpcClient::connect(&member.address).await;

@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 
 use super::client::{HttpResponse, http_get, run, send_http1};
 use super::fake::{FakeMember, FakeServer, host_port, local_config};
-use crate::http::Access;
+use crate::http::HttpAccessPolicy;
 use crate::serve::ServerConfig;
 
 #[test]
@@ -113,7 +113,12 @@ fn stuck_thread_fails_readiness_first_and_liveness_later() {
     let server = FakeServer::start_default();
     let set_stuck_threads = |is_long| {
         let names = vec!["apply".to_owned(), "watch".to_owned()];
-        server.member.state.stats.stuck.store(StuckThreads { names, is_long }.into());
+        server
+            .member
+            .state
+            .stats
+            .stuck
+            .store(StuckThreads { names, fails_liveness: is_long }.into());
     };
 
     run(async {
@@ -170,7 +175,7 @@ fn livez_and_readyz_report_individual_checks() {
         assert_eq!(get_probe("/livez").await, (200, "ok\n".into()));
 
         *server.member.state.log_error.lock() = None;
-        server.member.state.raft_status.lock().learner = true;
+        server.member.state.raft_status.lock().is_learner = true;
         let failure_body = "[-]non_learner failed: not supported for learner\n\n";
         assert_eq!(get_probe("/readyz/non_learner").await, (503, failure_body.into()));
         let path_with_excludes = "/readyz?exclude=non_learner&exclude=nope";
@@ -235,7 +240,7 @@ fn cors_preflight_allows_any_origin_by_default() {
 
 #[test]
 fn unlisted_host_gets_misdirected_request_error() {
-    let access = Access { hosts: vec!["good".into()], origins: vec!["http://o".into()] };
+    let access = HttpAccessPolicy { hosts: vec!["good".into()], origins: vec!["http://o".into()] };
     let server = FakeServer::start(ServerConfig { access, ..local_config() });
 
     run(async {

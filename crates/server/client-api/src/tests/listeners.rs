@@ -11,7 +11,7 @@ use tokio::net::{TcpStream, UnixStream};
 use super::client::{GrpcClient, grpc_frame, http_get, run, send_http1, wait_until};
 use super::fake::{FakeServer, local_config};
 use super::raw_h2::{DATA, END_HEADERS, END_STREAM, HEADERS, PREFACE, h2_frame};
-use crate::serve::{BindError, Server, ServerConfig};
+use crate::serve::{ApiServer, BindError, ServerConfig};
 
 fn status_request() -> pb::StatusRequest {
     pb::StatusRequest {}
@@ -210,7 +210,7 @@ fn shutdown_closes_streams_without_waiting_for_grace_period() {
             tokio::task::spawn_blocking(move || running_server.shutdown(2 * TIMEOUT));
         while body.data().await.is_some() {}
         let trailers = body.trailers().await.expect("readable").expect("trailers");
-        assert_eq!(trailers["grpc-message"], errors::STOPPED.text);
+        assert_eq!(trailers["grpc-message"], errors::STOPPED.message);
 
         tokio::time::timeout(TIMEOUT, shutdown_task)
             .await
@@ -243,7 +243,9 @@ fn shutdown_aborts_hanging_calls_after_grace_period() {
 #[test]
 fn bind_error_identifies_unusable_url() {
     let expect_bind_error = |config: ServerConfig| {
-        Server::bind(config, super::fake::FakeMember::default()).map(|_| ()).expect_err("refused")
+        ApiServer::bind(config, super::fake::FakeMember::default())
+            .map(|_| ())
+            .expect_err("refused")
     };
 
     let error =

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use mainstay_connections::{RaftBody, RaftHttpHandler, RaftResponse};
 use mainstay_grpc::errors;
-use mainstay_membership::Downgrade;
+use mainstay_membership::ClusterDowngrade;
 use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
 use mainstay_types::limits::PEER_REQUEST_BYTES_MAX;
 use mainstay_types::{Index, MemberId};
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use super::client::{HttpResponse, run};
 use super::fake::{FakeMember, FakeServer, MEMBER_ID, host_port, local_config};
-use crate::serve::{Server, ServerConfig};
+use crate::serve::{ApiServer, ServerConfig};
 
 struct PeerListener {
     server: FakeServer,
@@ -29,7 +29,7 @@ impl PeerListener {
 
     fn start_with(
         member: FakeMember,
-        customize: impl FnOnce(Server<FakeMember>) -> Server<FakeMember>,
+        customize: impl FnOnce(ApiServer<FakeMember>) -> ApiServer<FakeMember>,
     ) -> PeerListener {
         let peer_urls = vec!["http://127.0.0.1:0".to_owned()];
         let server =
@@ -303,7 +303,7 @@ fn peer_downgrade_endpoint_reports_whether_enabled() {
         assert!(response.head.contains("content-type: text/plain\r\n"), "{}", response.head);
         assert!(has_cluster_id_header(&response), "{}", response.head);
 
-        let downgrade = Downgrade { target: "3.6.0".to_owned(), enabled: true };
+        let downgrade = ClusterDowngrade { target: "3.6.0".to_owned(), enabled: true };
         member.state.cluster.membership.lock().set_downgrade(downgrade);
         assert_eq!(peer.send("GET", path, b"").await.body, Bytes::from_static(b"true"));
 

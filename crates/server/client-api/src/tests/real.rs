@@ -9,7 +9,7 @@ use mainstay_audit::AuditLog;
 use mainstay_env::Clock;
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
 use mainstay_grpc::errors;
-use mainstay_member_runtime::{Driver, NoPeers, Options};
+use mainstay_member_runtime::{MemberRuntime, NoPeers, RuntimeOptions};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
@@ -17,8 +17,8 @@ use sha2::{Digest as _, Sha256};
 use super::client::{GrpcClient, HttpResponse, grpc_frame, http_get, next_message, run};
 use super::fake::{host_port, local_config};
 use super::listeners::create_temp_dir;
-use crate::serve::{RunningServer, Server, ServerConfig};
-use crate::{LocalMember, Login};
+use crate::serve::{ApiServer, RunningServer, ServerConfig};
+use crate::{LocalMember, LoginAuthenticator};
 
 /// A long election timeout, which yields a request timeout of 85 s and a minimum lease TTL of
 /// 60 s. It does not delay startup, because a single voter becomes leader immediately.
@@ -45,7 +45,7 @@ impl Clock for OffsetClock {
 pub(super) struct RealMember {
     clock: Arc<OffsetClock>,
     dir: PathBuf,
-    runtime: Option<Driver>,
+    runtime: Option<MemberRuntime>,
     running_server: Option<RunningServer>,
     /// `host:port` of the first client listener.
     pub(super) address: String,
@@ -55,35 +55,42 @@ pub(super) struct RealMember {
 
 impl RealMember {
     pub(super) fn start(name: &str) -> RealMember {
-        RealMember::start_with(name, Options::default(), local_config())
+        RealMember::start_with(name, RuntimeOptions::default(), local_config())
     }
 
-    pub(super) fn start_with(name: &str, options: Options, config: ServerConfig) -> RealMember {
-        RealMember::start_with_login(name, options, config, Login::default())
+    pub(super) fn start_with(
+        name: &str,
+        options: RuntimeOptions,
+        config: ServerConfig,
+    ) -> RealMember {
+        RealMember::start_with_login(name, options, config, LoginAuthenticator::default())
     }
 
     pub(super) fn start_with_login(
         name: &str,
-        options: Options,
+        options: RuntimeOptions,
         config: ServerConfig,
-        login: Login,
+        login: LoginAuthenticator,
     ) -> RealMember {
         RealMember::start_with_audit_log(name, options, config, login, None)
     }
 
     pub(super) fn start_with_audit_log(
         name: &str,
-        options: Options,
+        options: RuntimeOptions,
         config: ServerConfig,
-        login: Login,
+        login: LoginAuthenticator,
         audit_log: Option<AuditLog>,
     ) -> RealMember {
         let dir = create_temp_dir(name);
-        let options =
-            Options { data_dir: dir.join("data"), election_timeout: ELECTION_TIMEOUT, ..options };
+        let options = RuntimeOptions {
+            data_dir: dir.join("data"),
+            election_timeout: ELECTION_TIMEOUT,
+            ..options
+        };
         let clock = Arc::new(OffsetClock::default());
         let runtime_clock = Arc::clone(&clock);
-        let mut runtime = Driver::start(
+        let mut runtime = MemberRuntime::start(
             options,
             Arc::new(OsDisk),
             runtime_clock,
@@ -95,7 +102,7 @@ impl RealMember {
 
         let member = LocalMember::new(runtime.handle()).with_login(login);
         let server =
-            Server::bind(config, member).expect("the listeners bind").with_audit(audit_log);
+            ApiServer::bind(config, member).expect("the listeners bind").with_audit(audit_log);
         let urls = server.client_urls();
         let address = host_port(&urls[0]);
         let last_address = host_port(&urls[urls.len() - 1]);
@@ -117,7 +124,7 @@ impl RealMember {
     }
 
     /// Returns the current users and roles.
-    pub(super) fn auth(&self) -> Arc<mainstay_apply::Auth> {
+    pub(super) fn auth(&self) -> Arc<mainstay_apply::AuthStore> {
         self.runtime.as_ref().expect("the member runs").handle().auth()
     }
 
@@ -174,14 +181,14 @@ fn real_member_serves_put_range_compact_and_delete() {
 
         let future_range = pb::RangeRequest { revision: 99, ..range_all_request() };
         let response = client.call(RANGE, &future_range).await;
-        response.assert_status(errors::FUTURE_REV.code, errors::FUTURE_REV.text);
+        response.assert_status(errors::FUTURE_REV.code, errors::FUTURE_REV.message);
 
         let compact = pb::CompactionRequest { revision: 4, physical: true };
         let response = client.call("/etcdserverpb.KV/Compact", &compact).await;
         let _: pb::CompactionResponse = response.ok();
         let compacted_range = pb::RangeRequest { revision: 3, ..range_all_request() };
         let response = client.call(RANGE, &compacted_range).await;
-        response.assert_status(errors::COMPACTED.code, errors::COMPACTED.text);
+        response.assert_status(errors::COMPACTED.code, errors::COMPACTED.message);
 
         let delete =
             pb::DeleteRangeRequest { key: "k0".into(), range_end: "k2".into(), prev_kv: true };
@@ -229,7 +236,7 @@ fn real_member_serves_write_and_read_only_txns() {
 
         let unknown_lease_put = pb::PutRequest { lease: 77, ..put_request("k", "v") };
         let response = client.call(PUT, &unknown_lease_put).await;
-        response.assert_status(errors::LEASE_NOT_FOUND.code, errors::LEASE_NOT_FOUND.text);
+        response.assert_status(errors::LEASE_NOT_FOUND.code, errors::LEASE_NOT_FOUND.message);
     });
 }
 
@@ -336,6 +343,6 @@ fn real_member_serves_maintenance_calls() {
         assert_eq!(body, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n");
         assert_eq!(http_get(&member.address, "/readyz").await.status, 200);
         let response = client.call(PUT, &put_request("k", "v")).await;
-        response.assert_status(errors::NO_SPACE.code, errors::NO_SPACE.text);
+        response.assert_status(errors::NO_SPACE.code, errors::NO_SPACE.message);
     });
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 
 use super::client::{GrpcClient, TIMEOUT, grpc_frame, http_get, next_message, run};
 use super::fake::local_config;
 use super::real::{RealMember, put_request, range_all_request};
-use crate::metrics::Feature;
+use crate::metrics::FeatureGateStatus;
 use crate::serve::ServerConfig;
 
 /// The expected value of a metric after the workload.
@@ -193,9 +193,12 @@ fn sum_by_family(text: &str) -> BTreeMap<&str, f64> {
 
 #[test]
 fn every_metric_has_expected_value_after_workload() {
-    let options =
-        Options { snapshot_count: 5, warning_apply: Duration::ZERO, ..Options::default() };
-    let feature = Feature { name: "AllAlpha", stage: "ALPHA", on: true };
+    let options = RuntimeOptions {
+        snapshot_count: 5,
+        warning_apply_duration: Duration::ZERO,
+        ..RuntimeOptions::default()
+    };
+    let feature = FeatureGateStatus { name: "AllAlpha", stage: "ALPHA", is_enabled: true };
     let config =
         ServerConfig { extensive_metrics: true, features: vec![feature], ..local_config() };
     let member = RealMember::start_with("real-metrics", options, config);

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use mainstay_grpc::Code;
 use mainstay_grpc::errors::{self, EtcdError};
-use mainstay_grpc::method::{Kind, METHODS, Rpc};
-use mainstay_limits::memory::{Account, Budget};
+use mainstay_grpc::method::{METHODS, Rpc, RpcKind};
+use mainstay_limits::memory::{MemoryAccount, MemoryBudget};
 use mainstay_proto::{Message as _, etcdserverpb as pb, health};
 use mainstay_types::MemberId;
 use sha2::{Digest as _, Sha256};
@@ -16,7 +16,7 @@ use super::fake::{FakeServer, MEMBER_ID};
 
 #[track_caller]
 fn assert_error(response: &GrpcResponse, expected: EtcdError) {
-    response.assert_status(expected.code, expected.text);
+    response.assert_status(expected.code, expected.message);
 }
 
 #[test]
@@ -127,15 +127,15 @@ fn full_disk_rejects_growth_only_if_cluster_needs_that_disk() {
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
-        *server.member.state.disk_state.lock() = DiskState::NotNeeded;
+        *server.member.state.disk_state.lock() = DiskState::FullAndNotNeeded;
 
         // Rows that cannot be committed make the db look larger than its quota.
         *server.member.state.db_size.lock() = u64::MAX / 2;
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.ok();
 
-        *server.member.state.disk_state.lock() = DiskState::Needed;
+        *server.member.state.disk_state.lock() = DiskState::FullAndNeeded;
         let text = "etcdserver: no space left on device: the disk of a member is full";
-        let disk_full_error = errors::EtcdError { text, ..errors::NO_SPACE };
+        let disk_full_error = errors::EtcdError { message: text, ..errors::NO_SPACE };
         assert_error(&client.call("/etcdserverpb.KV/Put", &put).await, disk_full_error);
         let grant = pb::LeaseGrantRequest { ttl: 60, ..Default::default() };
         assert_error(&client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await, disk_full_error);
@@ -196,7 +196,7 @@ fn non_utf8_client_api_version_is_rejected() {
 #[test]
 fn learner_serves_only_serializable_range_status_snapshot_and_insight() {
     let server = FakeServer::start_default();
-    server.member.state.raft_status.lock().learner = true;
+    server.member.state.raft_status.lock().is_learner = true;
 
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
@@ -234,7 +234,7 @@ fn every_unary_method_is_routed_to_handler() {
     let server = FakeServer::start_default();
     run(async {
         let client = GrpcClient::connect(&server.address()).await;
-        for method in METHODS.iter().filter(|method| method.kind == Kind::Unary) {
+        for method in METHODS.iter().filter(|method| method.kind == RpcKind::Unary) {
             let response = client.send(client.request(method.path), grpc_frame(b"")).await;
             assert_ne!(response.text, "routed to the wrong place", "{}", method.path);
             if response.code == Code::Unimplemented as u8 {
@@ -451,7 +451,7 @@ fn downgrade_rejects_malformed_or_unsupported_version() {
 #[test]
 fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
     const RANGE: &str = "/etcdserverpb.KV/Range";
-    let budget = std::sync::Arc::new(Budget::new(256 << 20));
+    let budget = std::sync::Arc::new(MemoryBudget::new(256 << 20));
     let server = FakeServer::start(crate::ServerConfig {
         budget: budget.clone(),
         ..super::fake::local_config()
@@ -474,7 +474,7 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
             hanging_calls.spawn(async move { client.call(RANGE, &hanging_range).await.code });
         }
         wait_until(|| state.hung_handlers.load(Ordering::SeqCst) == 7).await;
-        wait_until(|| budget.waiting(Account::Requests) == 13).await;
+        wait_until(|| budget.waiter_count(MemoryAccount::Requests) == 13).await;
 
         let _: pb::RangeResponse = client.call(RANGE, &small_range).await.ok();
 
@@ -486,14 +486,15 @@ fn exhausted_request_memory_blocks_large_requests_but_not_small_ones() {
 
 #[test]
 fn long_lived_call_moves_request_memory_to_calls_account() {
-    use crate::api::{Call, ClientConn, Protocol};
+    use crate::api::{ClientConn, Protocol, RpcCall};
 
     let client = std::rc::Rc::new(ClientConn::default());
     for (rpc, is_moved) in [(Rpc::Put, false), (Rpc::Campaign, true), (Rpc::Observe, true)] {
-        let call = Call::new(rpc.method(), http::HeaderMap::new(), &client, Protocol::Grpc);
-        let _request = call.keep(client.reservation().finish(vec![0; 1 << 20].into()));
-        let is_charged =
-            [Account::Requests, Account::Calls].map(|account| client.memory().held(account) > 0);
+        let call = RpcCall::new(rpc.method(), http::HeaderMap::new(), &client, Protocol::Grpc);
+        let _request =
+            call.retain_request(client.new_message_reservation().finish(vec![0; 1 << 20].into()));
+        let is_charged = [MemoryAccount::Requests, MemoryAccount::Calls]
+            .map(|account| client.memory_budget().reserved_bytes(account) > 0);
         assert_eq!(is_charged, [!is_moved, is_moved], "{rpc:?}");
     }
 }

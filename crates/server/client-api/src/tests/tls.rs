@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mainstay_proto::etcdserverpb as pb;
-use mainstay_tls::{AllowList, TlsError, TlsSettings, TlsVersion};
+use mainstay_tls::{CertificateAllowList, TlsError, TlsSettings, TlsVersion};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
@@ -20,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 use super::client::{GrpcClient, http_get, run, send_http1, wait_until};
 use super::fake::{FakeMember, FakeServer, host_port};
 use super::listeners::create_temp_dir;
-use crate::serve::{BindError, Server, ServerConfig};
+use crate::serve::{ApiServer, BindError, ServerConfig};
 
 /// A self-signed certificate authority for tests.
 pub(super) struct TestCa {
@@ -344,7 +344,7 @@ fn tls_min_and_max_versions_are_enforced() {
 
     tls_settings.min_version = TlsVersion::Tls13;
     let error = expect_bind_error(tls_settings);
-    assert!(matches!(error, BindError::Tls(TlsError::NoVersion)), "{error}");
+    assert!(matches!(error, BindError::Tls(TlsError::EmptyVersionRange)), "{error}");
 
     std::fs::remove_dir_all(&dir).expect("removed");
 }
@@ -393,7 +393,7 @@ fn expect_bind_error(tls_settings: TlsSettings) -> BindError {
         client_tls: Some(tls_settings),
         ..ServerConfig::default()
     };
-    Server::bind(config, super::fake::FakeMember::default()).map(|_| ()).expect_err("refused")
+    ApiServer::bind(config, super::fake::FakeMember::default()).map(|_| ()).expect_err("refused")
 }
 
 #[test]
@@ -430,8 +430,8 @@ fn tls_allowlist_admits_only_listed_names_and_hosts() {
     let authority = TestCa::new();
     let ca_file = replace_file(&dir, "ca.pem", &authority.pem);
     let allowlists = [
-        AllowList { names: vec!["member".to_owned()], hosts: Vec::new() },
-        AllowList { names: Vec::new(), hosts: vec!["m1.example".to_owned()] },
+        CertificateAllowList { common_names: vec!["member".to_owned()], hosts: Vec::new() },
+        CertificateAllowList { common_names: Vec::new(), hosts: vec!["m1.example".to_owned()] },
     ];
 
     for allowlist in allowlists {

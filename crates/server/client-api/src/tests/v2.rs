@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -13,12 +13,17 @@ use super::client::{GrpcClient, HttpResponse, run, send_http1};
 use super::fake::local_config;
 use super::gateway::post_json;
 use super::real::RealMember;
-use crate::Login;
+use crate::LoginAuthenticator;
 use crate::serve::ServerConfig;
 
 fn start_v2_member(name: &str) -> RealMember {
-    let config = ServerConfig { v2: true, ..local_config() };
-    RealMember::start_with_login(name, Options::default(), config, Login::new(4))
+    let config = ServerConfig { enable_v2: true, ..local_config() };
+    RealMember::start_with_login(
+        name,
+        RuntimeOptions::default(),
+        config,
+        LoginAuthenticator::new(4),
+    )
 }
 
 /// Sends a request written as `METHOD PATH FORM`, and returns the status and the JSON body.
@@ -360,7 +365,8 @@ fn v2_post_creates_keys_in_insertion_order() {
 
 #[test]
 fn v2_api_is_disabled_by_default() {
-    let default_member = RealMember::start_with("v2-off", Options::default(), local_config());
+    let default_member =
+        RealMember::start_with("v2-off", RuntimeOptions::default(), local_config());
     run(async {
         let socket = send_v2_request(&default_member.address, "GET /").await;
         assert_eq!(send_http1(socket, "").await.status, 404);

@@ -1,6 +1,6 @@
 //! Planning of v2 changes as transactions of the v3 store.
 //!
-//! A change is planned on a [`View`]. Its transaction succeeds only if none of the keys in the plan
+//! A change is planned on a [`TreeView`]. Its transaction succeeds only if none of the keys in the plan
 //! has changed since. Otherwise the caller reads a new view and plans again.
 
 use std::time::Duration;
@@ -10,29 +10,28 @@ use mainstay_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use serde_json::json;
 
-use super::request::{Precondition, Put, PutMode};
-use super::response::{Action, Code, Event, Node, V2Error};
-use super::tree::{self, Record, StoredNode, View, above, below, path_to_key};
+use super::request::{Precondition, PutMode, PutOperation};
+use super::response::{EventAction, V2Error, V2ErrorCode, V2Event, V2Node};
+use super::tree::{
+    self, NodeRecord, StoredNode, TreeView, ancestors, descendant_range, path_to_key,
+};
 
 /// The v3 transaction that implements a v2 write, and the event that results from it.
 #[derive(Debug)]
-// RENAME Plan=ChangePlan
-pub(super) struct Plan {
+pub(super) struct ChangePlan {
     compare: Vec<pb::Compare>,
     operations: Vec<pb::RequestOp>,
     /// The node's own TTL, for which it needs a lease.
     pub(super) ttl: Option<Duration>,
     /// Lease of the replaced or deleted node, to be revoked once the transaction has succeeded.
-    // RENAME released=lease_to_revoke
-    pub(super) released: Option<i64>,
+    pub(super) lease_to_revoke: Option<i64>,
     /// The resulting event, with 0 as a placeholder for the revision of the transaction.
-    event: Event,
+    event: V2Event,
 }
 
-impl Plan {
+impl ChangePlan {
     /// Builds the transaction. `lease` is required if the plan has a TTL.
-    // RENAME transaction=build_txn
-    pub(super) fn transaction(&self, lease: Option<i64>) -> pb::TxnRequest {
+    pub(super) fn build_txn(&self, lease: Option<i64>) -> pb::TxnRequest {
         let mut success = self.operations.clone();
         // The first operation is the put of the node itself.
         if let Some(lease) = lease
@@ -45,12 +44,11 @@ impl Plan {
     }
 
     /// Returns the resulting event, given the `revision` at which the transaction succeeded.
-    // RENAME done=into_event
-    pub(super) fn done(mut self, revision: i64) -> Event {
+    pub(super) fn into_event(mut self, revision: i64) -> V2Event {
         if let Some(node) = &mut self.event.node {
-            node.modified = revision;
-            if node.created == 0 {
-                node.created = revision;
+            node.mod_revision = revision;
+            if node.create_revision == 0 {
+                node.create_revision = revision;
             }
         }
         self.event
@@ -58,7 +56,11 @@ impl Plan {
 }
 
 /// Checks a put against the current tree and plans its transaction.
-pub(super) fn plan_put(view: &View, path: &str, put: &Put) -> Result<Plan, V2Error> {
+pub(super) fn plan_put(
+    view: &TreeView,
+    path: &str,
+    put: &PutOperation,
+) -> Result<ChangePlan, V2Error> {
     let path = match put.mode {
         // The transaction fails if any other v2 write commits first, so a name based on the next
         // revision sorts after all previously generated names.
@@ -66,35 +68,35 @@ pub(super) fn plan_put(view: &View, path: &str, put: &Put) -> Result<Plan, V2Err
         _ => path.to_owned(),
     };
     if path.is_empty() {
-        return Err(view.error(Code::RootReadOnly, "/"));
+        return Err(view.error(V2ErrorCode::RootReadOnly, "/"));
     }
 
     let prev_node = match view.get(&path) {
         Ok(stored_node) => Some(stored_node),
-        Err(error) if error.code == Code::KeyNotFound => None,
+        Err(error) if error.code == V2ErrorCode::KeyNotFound => None,
         Err(error) => return Err(error),
     };
     let not_found_error =
-        || view.get(&path).err().unwrap_or_else(|| view.error(Code::KeyNotFound, &path));
-    let is_dir = prev_node.is_some_and(|stored_node| stored_node.node.dir);
+        || view.get(&path).err().unwrap_or_else(|| view.error(V2ErrorCode::KeyNotFound, &path));
+    let is_dir = prev_node.is_some_and(|stored_node| stored_node.node.is_dir);
 
     let (action, is_update) = match &put.mode {
-        PutMode::Set if is_dir => return Err(view.error(Code::NotFile, path)),
-        PutMode::Set => (Action::Set, false),
+        PutMode::Set if is_dir => return Err(view.error(V2ErrorCode::NotFile, path)),
+        PutMode::Set => (EventAction::Set, false),
         PutMode::Create | PutMode::CreateInOrder if prev_node.is_some() => {
-            return Err(view.error(Code::NodeExist, path));
+            return Err(view.error(V2ErrorCode::NodeExist, path));
         }
-        PutMode::Create | PutMode::CreateInOrder => (Action::Create, false),
+        PutMode::Create | PutMode::CreateInOrder => (EventAction::Create, false),
         PutMode::Update | PutMode::Compare(_) if prev_node.is_none() => {
             return Err(not_found_error());
         }
         PutMode::Update | PutMode::Compare(_) if is_dir => {
-            return Err(view.error(Code::NotFile, path));
+            return Err(view.error(V2ErrorCode::NotFile, path));
         }
-        PutMode::Update => (Action::Update, true),
+        PutMode::Update => (EventAction::Update, true),
         PutMode::Compare(precondition) => {
             check_precondition(view, prev_node, precondition)?;
-            (Action::CompareAndSwap, true)
+            (EventAction::CompareAndSwap, true)
         }
     };
 
@@ -103,87 +105,98 @@ pub(super) fn plan_put(view: &View, path: &str, put: &Put) -> Result<Plan, V2Err
         (true, Some(stored_node)) => stored_node.node.value.clone().unwrap_or_default(),
         (false, _) => put.value.clone(),
     };
-    let record = Record {
+    let record = NodeRecord {
         // Only a new node can be a directory.
         value: (is_update || !put.dir).then_some(value),
-        created: prev_node.filter(|_| is_update).map(|stored_node| stored_node.node.created),
-        expires: put.ttl.map(|ttl| view.now.saturating_add(ttl)),
+        create_revision: prev_node
+            .filter(|_| is_update)
+            .map(|stored_node| stored_node.node.create_revision),
+        expires_at: put.ttl.map(|ttl| view.now.saturating_add(ttl)),
     };
     Ok(plan_write(view, path, record, prev_node, action, put))
 }
 
 /// Plans the transaction that writes a record and its missing directories.
 fn plan_write(
-    view: &View,
+    view: &TreeView,
     path: String,
-    record: Record,
+    record: NodeRecord,
     prev_node: Option<&StoredNode>,
-    action: Action,
-    put: &Put,
-) -> Plan {
+    action: EventAction,
+    put: &PutOperation,
+) -> ChangePlan {
     let inherited_lease = find_inherited_lease(view, &path);
     // A node needs its own lease only if it expires before its directory does.
     let dir_expiry = inherited_lease.map_or(Duration::MAX, |(expiry, _)| expiry);
-    let own_ttl = put.ttl.filter(|_| record.expires < Some(dir_expiry));
+    let own_ttl = put.ttl.filter(|_| record.expires_at < Some(dir_expiry));
     let lease = inherited_lease.map_or(0, |(_, lease)| lease);
 
-    let mut operations = vec![put_op(path_to_key(&path), record.text(), lease)];
-    for missing_dir in above(&path).filter(|ancestor| view.find(ancestor).is_none()) {
-        operations.push(put_op(path_to_key(missing_dir), Record::default().text(), lease));
+    let mut operations = vec![put_op(path_to_key(&path), record.encode(), lease)];
+    for missing_dir in ancestors(&path).filter(|ancestor| view.find(ancestor).is_none()) {
+        operations.push(put_op(path_to_key(missing_dir), NodeRecord::default().encode(), lease));
     }
     operations.push(event_put_op(action, &path, put.refresh));
 
     let mut compare: Vec<_> =
-        above(&path).map(|ancestor| compare_unchanged(view, path_to_key(ancestor))).collect();
+        ancestors(&path).map(|ancestor| compare_unchanged(view, path_to_key(ancestor))).collect();
     compare.push(compare_unchanged(view, path_to_key(&path)));
     if put.mode == PutMode::CreateInOrder {
         compare.push(compare_unchanged(view, tree::EVENT_KEY.into()));
     }
 
-    let node = Node {
+    let node = V2Node {
         path,
-        dir: record.value.is_none(),
+        is_dir: record.value.is_none(),
         value: record.value,
-        expires: record.expires,
-        created: record.created.unwrap_or_default(),
-        ..Node::default()
+        expires_at: record.expires_at,
+        create_revision: record.create_revision.unwrap_or_default(),
+        ..V2Node::default()
     };
-    let event = Event {
+    let event = V2Event {
         action,
         node: Some(node),
-        prev: prev_node.map(|stored_node| stored_node.node.clone()),
+        prev_node: prev_node.map(|stored_node| stored_node.node.clone()),
     };
-    Plan { compare, operations, ttl: own_ttl, released: find_own_lease(prev_node, lease), event }
+    ChangePlan {
+        compare,
+        operations,
+        ttl: own_ttl,
+        lease_to_revoke: find_own_lease(prev_node, lease),
+        event,
+    }
 }
 
 /// Checks a deletion against the current tree and plans its transaction.
 pub(super) fn plan_delete(
-    view: &View,
+    view: &TreeView,
     path: &str,
     allows_dir: bool,
     recursive: bool,
     precondition: &Precondition,
-) -> Result<Plan, V2Error> {
+) -> Result<ChangePlan, V2Error> {
     if path.is_empty() {
-        return Err(view.error(Code::RootReadOnly, "/"));
+        return Err(view.error(V2ErrorCode::RootReadOnly, "/"));
     }
 
     let stored_node = view.get(path)?;
-    let is_dir = stored_node.node.dir;
+    let is_dir = stored_node.node.is_dir;
     if is_dir && !(precondition.is_unconditional() && (allows_dir || recursive)) {
-        return Err(view.error(Code::NotFile, path));
+        return Err(view.error(V2ErrorCode::NotFile, path));
     }
     if is_dir && !recursive && view.children(path).next().is_some() {
-        return Err(view.error(Code::DirNotEmpty, path));
+        return Err(view.error(V2ErrorCode::DirNotEmpty, path));
     }
     check_precondition(view, Some(stored_node), precondition)?;
 
-    let action =
-        if precondition.is_unconditional() { Action::Delete } else { Action::CompareAndDelete };
+    let action = if precondition.is_unconditional() {
+        EventAction::Delete
+    } else {
+        EventAction::CompareAndDelete
+    };
     let mut operations = vec![delete_op(path_to_key(path), Bytes::new())];
     let mut compare = vec![compare_unchanged(view, path_to_key(path))];
     if is_dir {
-        let (range_start, range_end) = below(path);
+        let (range_start, range_end) = descendant_range(path);
         operations.push(delete_op(range_start.clone(), range_end.clone()));
         if !recursive {
             // The directory must still be empty when the transaction runs.
@@ -195,27 +208,27 @@ pub(super) fn plan_delete(
     }
     operations.push(event_put_op(action, path, false));
 
-    let node = Node {
+    let node = V2Node {
         path: path.to_owned(),
-        dir: is_dir,
-        created: stored_node.node.created,
-        ..Node::default()
+        is_dir,
+        create_revision: stored_node.node.create_revision,
+        ..V2Node::default()
     };
-    let event = Event { action, node: Some(node), prev: Some(stored_node.node.clone()) };
+    let event = V2Event { action, node: Some(node), prev_node: Some(stored_node.node.clone()) };
     let inherited_lease = find_inherited_lease(view, path).map_or(0, |(_, lease)| lease);
     let own_lease = find_own_lease(Some(stored_node), inherited_lease);
-    Ok(Plan { compare, operations, ttl: None, released: own_lease, event })
+    Ok(ChangePlan { compare, operations, ttl: None, lease_to_revoke: own_lease, event })
 }
 
 /// Checks `prevValue` and `prevIndex` against the current node.
 fn check_precondition(
-    view: &View,
+    view: &TreeView,
     stored_node: Option<&StoredNode>,
     precondition: &Precondition,
 ) -> Result<(), V2Error> {
     let Some(StoredNode { node, .. }) = stored_node else { return Ok(()) };
     let value = node.value.as_deref().unwrap_or_default();
-    let index = node.modified.unsigned_abs();
+    let index = node.mod_revision.unsigned_abs();
 
     let mut causes = Vec::new();
     if !precondition.value.is_empty() && precondition.value != value {
@@ -224,13 +237,19 @@ fn check_precondition(
     if precondition.index != 0 && precondition.index != index {
         causes.push(format!("[{} != {index}]", precondition.index));
     }
-    if causes.is_empty() { Ok(()) } else { Err(view.error(Code::TestFailed, causes.join(" "))) }
+    if causes.is_empty() {
+        Ok(())
+    } else {
+        Err(view.error(V2ErrorCode::TestFailed, causes.join(" ")))
+    }
 }
 
 /// Returns the expiry time and lease ID of the nearest ancestor directory that has a TTL.
-fn find_inherited_lease(view: &View, path: &str) -> Option<(Duration, i64)> {
-    let dirs: Vec<_> = above(path).filter_map(|ancestor| view.find(ancestor)).collect();
-    dirs.iter().rev().find_map(|stored_node| Some((stored_node.node.expires?, stored_node.lease)))
+fn find_inherited_lease(view: &TreeView, path: &str) -> Option<(Duration, i64)> {
+    let dirs: Vec<_> = ancestors(path).filter_map(|ancestor| view.find(ancestor)).collect();
+    dirs.iter()
+        .rev()
+        .find_map(|stored_node| Some((stored_node.node.expires_at?, stored_node.lease)))
 }
 
 /// Returns the lease of a node, unless it has none or shares the lease of a directory.
@@ -248,7 +267,7 @@ fn compare_mod_revision(key: Bytes, result: CompareResult, revision: i64) -> pb:
     }
 }
 
-fn compare_unchanged(view: &View, key: Bytes) -> pb::Compare {
+fn compare_unchanged(view: &TreeView, key: Bytes) -> pb::Compare {
     let mod_revision = view.mod_revision(&key);
     compare_mod_revision(key, CompareResult::Equal, mod_revision)
 }
@@ -264,7 +283,7 @@ fn delete_op(key: Bytes, range_end: Bytes) -> pb::RequestOp {
 }
 
 /// Builds the put that describes the change to watchers in the event key.
-fn event_put_op(action: Action, path: &str, refresh: bool) -> pb::RequestOp {
+fn event_put_op(action: EventAction, path: &str, refresh: bool) -> pb::RequestOp {
     let event_json = json!({ "action": action.name(), "key": path, "refresh": refresh });
     put_op(tree::EVENT_KEY.into(), event_json.to_string().into(), 0)
 }

@@ -10,22 +10,22 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 use serde_json::{Value, json};
 
-use super::{BodyError, V2, json_response};
+use super::{BodyError, V2Api, json_response};
 use crate::gateway::gateway_metadata;
-use crate::grpc::{Body, Service};
+use crate::grpc::{ResponseBody, Service};
 use crate::http::request::HttpRequest;
-use crate::http::response::{error, ok_response};
+use crate::http::response::{ok_response, plain_text_error};
 use crate::member::MemberApi;
 use crate::services::internal_client::InternalClient;
 
-impl<S: Service> V2<S> {
+impl<S: Service> V2Api<S> {
     /// Serves `/v2/members/NAME`, where `name` is empty, a hexadecimal member ID, or `leader`.
     pub(super) async fn handle_members<M: MemberApi>(
         &self,
         member: &M,
         request: &mut HttpRequest,
         name: &str,
-    ) -> Response<Body> {
+    ) -> Response<ResponseBody> {
         if member.auth_enabled() {
             return error_response(StatusCode::UNAUTHORIZED, "Insufficient credentials");
         }
@@ -54,7 +54,7 @@ impl<S: Service> V2<S> {
             (&Method::POST, None) if name.is_empty() => {
                 let add_request = pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner: false };
                 let add_result =
-                    client.unary::<pb::MemberAddResponse>(Rpc::MemberAdd, &add_request).await;
+                    client.call_unary::<pb::MemberAddResponse>(Rpc::MemberAdd, &add_request).await;
                 return match add_result {
                     Ok(response) => json_response(
                         StatusCode::CREATED,
@@ -66,23 +66,23 @@ impl<S: Service> V2<S> {
             (&Method::DELETE, Some(id)) => {
                 let remove_request = pb::MemberRemoveRequest { id };
                 client
-                    .unary::<pb::MemberRemoveResponse>(Rpc::MemberRemove, &remove_request)
+                    .call_unary::<pb::MemberRemoveResponse>(Rpc::MemberRemove, &remove_request)
                     .await
                     .map(drop)
             }
             (&Method::PUT, Some(id)) => {
                 let update_request = pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls };
                 client
-                    .unary::<pb::MemberUpdateResponse>(Rpc::MemberUpdate, &update_request)
+                    .call_unary::<pb::MemberUpdateResponse>(Rpc::MemberUpdate, &update_request)
                     .await
                     .map(drop)
             }
-            _ => return error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
+            _ => return plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"),
         };
 
         match result {
             Ok(()) => {
-                let mut response = Response::new(Body::Empty);
+                let mut response = Response::new(ResponseBody::Empty);
                 *response.status_mut() = StatusCode::NO_CONTENT;
                 response
             }
@@ -106,16 +106,16 @@ fn to_json_line(value: &Value) -> Vec<u8> {
     text.into()
 }
 
-fn error_response(status: StatusCode, message: &str) -> Response<Body> {
+fn error_response(status: StatusCode, message: &str) -> Response<ResponseBody> {
     json_response(status, to_json_line(&json!({ "message": message })))
 }
 
 /// Converts an error of the v3 API to a v2 response.
-fn status_to_response(status: &Status) -> Response<Body> {
+fn status_to_response(status: &Status) -> Response<ResponseBody> {
     let message = status.message.as_ref();
-    let code = if message == errors::MEMBER_NOT_FOUND.text {
+    let code = if message == errors::MEMBER_NOT_FOUND.message {
         StatusCode::NOT_FOUND
-    } else if [errors::MEMBER_EXIST.text, errors::PEER_URL_EXIST.text].contains(&message) {
+    } else if [errors::MEMBER_EXIST.message, errors::PEER_URL_EXIST.message].contains(&message) {
         StatusCode::CONFLICT
     } else {
         StatusCode::INTERNAL_SERVER_ERROR
@@ -138,7 +138,7 @@ fn added_member_json(response: pb::MemberAddResponse) -> Value {
     json!({ "id": id, "name": "", "peerURLs": member.peer_ur_ls, "clientURLs": [] })
 }
 
-fn handle_get_members<M: MemberApi>(member: &M, name: &str) -> Response<Body> {
+fn handle_get_members<M: MemberApi>(member: &M, name: &str) -> Response<ResponseBody> {
     let cluster = member.membership();
     let leader = member.raft_status().leader;
     match name {
@@ -159,9 +159,9 @@ pub(super) fn handle_info_request<M: MemberApi>(
     member: &M,
     request: &HttpRequest,
     path: &str,
-) -> Response<Body> {
+) -> Response<ResponseBody> {
     if request.head.method() != Method::GET {
-        return error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+        return plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
 
     let cluster = member.membership();
@@ -186,6 +186,6 @@ pub(super) fn handle_info_request<M: MemberApi>(
             });
             json_response(StatusCode::OK, to_json_line(&stats))
         }
-        _ => error(StatusCode::NOT_FOUND, "404 page not found"),
+        _ => plain_text_error(StatusCode::NOT_FOUND, "404 page not found"),
     }
 }

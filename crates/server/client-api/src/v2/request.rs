@@ -5,31 +5,28 @@ use std::time::Duration;
 use http::Method;
 use mainstay_types::limits::V2_PATH_DEPTH_MAX;
 
-use super::response::{Code, V2Error};
+use super::response::{V2Error, V2ErrorCode};
 
 /// A parsed and validated `/v2/keys` request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Request=KeysRequest
-pub(super) struct Request {
+pub(super) struct KeysRequest {
     /// Path without a trailing slash. Empty for the root.
     pub(super) path: String,
-    pub(super) operation: Operation,
+    pub(super) operation: KeysOperation,
 }
 
 /// What a request does with the node at its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Operation=KeysOperation
-pub(super) enum Operation {
+pub(super) enum KeysOperation {
     Get { recursive: bool, quorum: bool },
     Wait { recursive: bool, stream: bool, since: Option<u64> },
-    Put(Put),
+    Put(PutOperation),
     Delete { dir: bool, recursive: bool, previous: Precondition },
 }
 
 /// A write that creates or changes a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Put=PutOperation
-pub(super) struct Put {
+pub(super) struct PutOperation {
     pub(super) mode: PutMode,
     pub(super) value: String,
     pub(super) dir: bool,
@@ -37,8 +34,7 @@ pub(super) struct Put {
     /// Whether to reset only the TTL, keeping the value and not notifying watchers.
     pub(super) refresh: bool,
     /// Whether to omit the nodes from the response (`noValueOnSuccess`).
-    // RENAME silent=omits_nodes
-    pub(super) silent: bool,
+    pub(super) omits_nodes: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,8 +88,7 @@ pub(super) struct Form(Vec<(String, String)>);
 
 impl Form {
     /// Parses the body and the query of a request, in order of precedence.
-    // RENAME read=parse
-    pub(super) fn read<'a>(encoded_forms: impl IntoIterator<Item = &'a [u8]>) -> Form {
+    pub(super) fn parse<'a>(encoded_forms: impl IntoIterator<Item = &'a [u8]>) -> Form {
         let mut fields: Vec<(String, String)> = Vec::new();
         for (name, value) in encoded_forms.into_iter().flat_map(form_urlencoded::parse) {
             // Unknown fields are dropped to save memory.
@@ -115,11 +110,11 @@ impl Form {
         match self.get(name) {
             None | Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
             Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
-            Some(_) => Err(invalid_value_error(Code::InvalidField, name)),
+            Some(_) => Err(invalid_value_error(V2ErrorCode::InvalidField, name)),
         }
     }
 
-    fn parse_u64(&self, name: &str, code: Code) -> Result<Option<u64>, V2Error> {
+    fn parse_u64(&self, name: &str, code: V2ErrorCode) -> Result<Option<u64>, V2Error> {
         let Some(text) = self.get(name) else { return Ok(None) };
         let is_decimal = text.bytes().all(|byte| byte.is_ascii_digit());
         match text.parse() {
@@ -129,7 +124,7 @@ impl Form {
     }
 }
 
-fn invalid_value_error(code: Code, name: &str) -> V2Error {
+fn invalid_value_error(code: V2ErrorCode, name: &str) -> V2Error {
     V2Error::new(code, format!("invalid value for \"{name}\""))
 }
 
@@ -149,21 +144,21 @@ fn normalize_path(path: &str) -> Result<String, V2Error> {
 
     if segments.len() > V2_PATH_DEPTH_MAX {
         let cause = format!("a path has at most {V2_PATH_DEPTH_MAX} parts");
-        return Err(V2Error::new(Code::InvalidField, cause));
+        return Err(V2Error::new(V2ErrorCode::InvalidField, cause));
     }
     Ok(segments.iter().flat_map(|segment| ["/", segment]).collect())
 }
 
-impl Request {
+impl KeysRequest {
     /// Parses a request. `path` is the part after `/v2/keys`.
-    // RENAME read=parse
-    pub(super) fn read(method: &Method, path: &str, form: &Form) -> Result<Request, V2Error> {
+    pub(super) fn parse(method: &Method, path: &str, form: &Form) -> Result<KeysRequest, V2Error> {
         let path = normalize_path(path)?;
         let precondition = Precondition {
-            index: form.parse_u64("prevIndex", Code::IndexNaN)?.unwrap_or_default(),
+            index: form.parse_u64("prevIndex", V2ErrorCode::IndexNaN)?.unwrap_or_default(),
             value: form.get("prevValue").unwrap_or_default().to_owned(),
         };
-        let wait_index = form.parse_u64("waitIndex", Code::IndexNaN)?.filter(|index| *index > 0);
+        let wait_index =
+            form.parse_u64("waitIndex", V2ErrorCode::IndexNaN)?.filter(|index| *index > 0);
         let is_recursive = form.parse_bool("recursive")?;
         let is_wait = form.parse_bool("wait")?;
         let is_dir = form.parse_bool("dir")?;
@@ -175,19 +170,22 @@ impl Request {
         let is_read = [Method::GET, Method::HEAD].contains(method);
         if is_wait && method != Method::GET {
             let cause = "\"wait\" can only be used with GET requests";
-            return Err(V2Error::new(Code::InvalidField, cause));
+            return Err(V2Error::new(V2ErrorCode::InvalidField, cause));
         }
         if form.get("prevValue").is_some() && precondition.value.is_empty() {
-            return Err(V2Error::new(Code::PrevValueRequired, "\"prevValue\" cannot be empty"));
+            return Err(V2Error::new(
+                V2ErrorCode::PrevValueRequired,
+                "\"prevValue\" cannot be empty",
+            ));
         }
 
-        let mut put = Put::read(form)?;
+        let mut put = PutOperation::parse(form)?;
         let operation = if is_wait {
-            Operation::Wait { recursive: is_recursive, stream: is_stream, since: wait_index }
+            KeysOperation::Wait { recursive: is_recursive, stream: is_stream, since: wait_index }
         } else if is_read {
-            Operation::Get { recursive: is_recursive, quorum: needs_quorum }
+            KeysOperation::Get { recursive: is_recursive, quorum: needs_quorum }
         } else if method == Method::DELETE {
-            Operation::Delete { dir: is_dir, recursive: is_recursive, previous: precondition }
+            KeysOperation::Delete { dir: is_dir, recursive: is_recursive, previous: precondition }
         } else {
             put.dir = is_dir;
             let must_exist =
@@ -199,32 +197,34 @@ impl Request {
                 None if precondition.is_unconditional() => PutMode::Set,
                 _ => PutMode::Compare(precondition),
             };
-            Operation::Put(put)
+            KeysOperation::Put(put)
         };
-        Ok(Request { path, operation })
+        Ok(KeysRequest { path, operation })
     }
 }
 
-impl Put {
-    // RENAME read=parse
-    fn read(form: &Form) -> Result<Put, V2Error> {
+impl PutOperation {
+    fn parse(form: &Form) -> Result<PutOperation, V2Error> {
         let value = form.get("value").unwrap_or_default().to_owned();
         let omits_nodes = form.parse_bool("noValueOnSuccess")?;
         let ttl_secs = match form.get("ttl") {
             None | Some("") => None,
-            Some(_) => form.parse_u64("ttl", Code::TtlNaN)?,
+            Some(_) => form.parse_u64("ttl", V2ErrorCode::TtlNaN)?,
         };
 
         let is_refresh = form.parse_bool("refresh")?;
         if is_refresh && !value.is_empty() {
-            return Err(V2Error::new(Code::RefreshValue, "A value was provided on a refresh"));
+            return Err(V2Error::new(
+                V2ErrorCode::RefreshValue,
+                "A value was provided on a refresh",
+            ));
         }
         if is_refresh && ttl_secs.is_none() {
-            return Err(V2Error::new(Code::RefreshTtlRequired, "No TTL value set"));
+            return Err(V2Error::new(V2ErrorCode::RefreshTtlRequired, "No TTL value set"));
         }
 
         let ttl = ttl_secs.map(Duration::from_secs);
-        Ok(Put { value, ttl, refresh: is_refresh, silent: omits_nodes, ..Put::default() })
+        Ok(PutOperation { value, ttl, refresh: is_refresh, omits_nodes, ..PutOperation::default() })
     }
 }
 
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn v2_form_drops_unknown_and_repeated_fields() {
-        let form = Form::read([&b"a&a&a=1&dir=true"[..], b"dir=false&value=x"]);
+        let form = Form::parse([&b"a&a&a=1&dir=true"[..], b"dir=false&value=x"]);
         let to_field = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         assert_eq!(form.0, [to_field("dir", "true"), to_field("value", "x")]);
     }

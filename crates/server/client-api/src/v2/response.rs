@@ -8,8 +8,7 @@ use crate::http::time::format_rfc3339;
 
 /// The `action` field of an event. The response to a read uses `get`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Action=EventAction
-pub(super) enum Action {
+pub(super) enum EventAction {
     Get,
     Set,
     Create,
@@ -20,74 +19,69 @@ pub(super) enum Action {
     Expire,
 }
 
-impl Action {
-    const ALL: [Action; 8] = [
-        Action::Get,
-        Action::Set,
-        Action::Create,
-        Action::Update,
-        Action::CompareAndSwap,
-        Action::CompareAndDelete,
-        Action::Delete,
-        Action::Expire,
+impl EventAction {
+    const ALL: [EventAction; 8] = [
+        EventAction::Get,
+        EventAction::Set,
+        EventAction::Create,
+        EventAction::Update,
+        EventAction::CompareAndSwap,
+        EventAction::CompareAndDelete,
+        EventAction::Delete,
+        EventAction::Expire,
     ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Action::Get => "get",
-            Action::Set => "set",
-            Action::Create => "create",
-            Action::Update => "update",
-            Action::CompareAndSwap => "compareAndSwap",
-            Action::CompareAndDelete => "compareAndDelete",
-            Action::Delete => "delete",
-            Action::Expire => "expire",
+            EventAction::Get => "get",
+            EventAction::Set => "set",
+            EventAction::Create => "create",
+            EventAction::Update => "update",
+            EventAction::CompareAndSwap => "compareAndSwap",
+            EventAction::CompareAndDelete => "compareAndDelete",
+            EventAction::Delete => "delete",
+            EventAction::Expire => "expire",
         }
     }
 
-    pub(super) fn from_name(name: &str) -> Option<Action> {
-        Action::ALL.into_iter().find(|action| action.name() == name)
+    pub(super) fn from_name(name: &str) -> Option<EventAction> {
+        EventAction::ALL.into_iter().find(|action| action.name() == name)
     }
 }
 
 /// A key or a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Node=V2Node
-pub(super) struct Node {
+pub(super) struct V2Node {
     /// Path of the node. Empty for the root.
     pub(super) path: String,
-    // RENAME dir=is_dir
-    pub(super) dir: bool,
+    pub(super) is_dir: bool,
     /// `None` for a directory, and in a deletion event.
     pub(super) value: Option<String>,
     /// Expiry time as a duration since the Unix epoch.
-    // RENAME expires=expires_at
-    pub(super) expires: Option<Duration>,
+    pub(super) expires_at: Option<Duration>,
     /// The children of a directory, if they were requested.
-    pub(super) nodes: Vec<Node>,
+    pub(super) nodes: Vec<V2Node>,
     /// The v3 revision of the last change, reported as `modifiedIndex`.
-    // RENAME modified=mod_revision
-    pub(super) modified: i64,
+    pub(super) mod_revision: i64,
     /// The v3 revision at which the node was created, reported as `createdIndex`.
-    // RENAME created=create_revision
-    pub(super) created: i64,
+    pub(super) create_revision: i64,
 }
 
-impl Node {
+impl V2Node {
     /// Writes the node as JSON, omitting empty fields as upstream does.
     fn write_json(&self, now: Duration, out: &mut Vec<u8>) {
         let mut object = JsonObjectWriter::new(out);
         if !self.path.is_empty() {
-            json::text(&self.path, object.begin_field("key"));
+            json::write_json_string(&self.path, object.begin_field("key"));
         }
         if let Some(value) = &self.value {
-            json::text(value, object.begin_field("value"));
+            json::write_json_string(value, object.begin_field("value"));
         }
-        if self.dir {
+        if self.is_dir {
             object.begin_field("dir").extend_from_slice(b"true");
         }
-        if let Some(expires) = self.expires {
-            json::text(&format_rfc3339(expires), object.begin_field("expiration"));
+        if let Some(expires) = self.expires_at {
+            json::write_json_string(&format_rfc3339(expires), object.begin_field("expiration"));
             let remaining_ttl = expires.saturating_sub(now);
             object.write_nonzero(
                 "ttl",
@@ -104,31 +98,28 @@ impl Node {
             out.push(b']');
         }
 
-        object.write_nonzero("modifiedIndex", self.modified.unsigned_abs());
-        object.write_nonzero("createdIndex", self.created.unsigned_abs());
+        object.write_nonzero("modifiedIndex", self.mod_revision.unsigned_abs());
+        object.write_nonzero("createdIndex", self.create_revision.unsigned_abs());
         object.finish();
     }
 }
 
 /// A successful response, or a change for a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Event=V2Event
-pub(super) struct Event {
-    pub(super) action: Action,
-    pub(super) node: Option<Node>,
+pub(super) struct V2Event {
+    pub(super) action: EventAction,
+    pub(super) node: Option<V2Node>,
     /// The node before the change.
-    // RENAME prev=prev_node
-    pub(super) prev: Option<Node>,
+    pub(super) prev_node: Option<V2Node>,
 }
 
-impl Event {
+impl V2Event {
     /// Returns the event as a line of JSON.
-    // RENAME text=to_json_line
-    pub(super) fn text(&self, now: Duration) -> Vec<u8> {
+    pub(super) fn to_json_line(&self, now: Duration) -> Vec<u8> {
         let mut out = Vec::new();
         let mut object = JsonObjectWriter::new(&mut out);
-        json::text(self.action.name(), object.begin_field("action"));
-        for (name, node) in [("node", &self.node), ("prevNode", &self.prev)] {
+        json::write_json_string(self.action.name(), object.begin_field("action"));
+        for (name, node) in [("node", &self.node), ("prevNode", &self.prev_node)] {
             if let Some(node) = node {
                 node.write_json(now, object.begin_field(name));
             }
@@ -140,9 +131,9 @@ impl Event {
     }
 
     /// Returns whether the event created a node, in which case the status is `201 Created`.
-    // RENAME has_created=is_creation
-    pub(super) fn has_created(&self) -> bool {
-        self.action == Action::Create || (self.action == Action::Set && self.prev.is_none())
+    pub(super) fn is_creation(&self) -> bool {
+        self.action == EventAction::Create
+            || (self.action == EventAction::Set && self.prev_node.is_none())
     }
 }
 
@@ -179,8 +170,7 @@ impl<'a> JsonObjectWriter<'a> {
 
 /// Error codes of etcd's v2 API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// RENAME Code=V2ErrorCode
-pub(super) enum Code {
+pub(super) enum V2ErrorCode {
     KeyNotFound = 100,
     TestFailed = 101,
     NotFile = 102,
@@ -200,27 +190,27 @@ pub(super) enum Code {
     EventIndexCleared = 401,
 }
 
-impl Code {
+impl V2ErrorCode {
     /// Returns etcd's message and the HTTP status.
     fn message_and_status(self) -> (&'static str, u16) {
         match self {
-            Code::KeyNotFound => ("Key not found", 404),
-            Code::TestFailed => ("Compare failed", 412),
-            Code::NotFile => ("Not a file", 403),
-            Code::NotDir => ("Not a directory", 400),
-            Code::NodeExist => ("Key already exists", 412),
-            Code::RootReadOnly => ("Root is read only", 400),
-            Code::DirNotEmpty => ("Directory not empty", 403),
-            Code::Unauthorized => ("The request requires user authentication", 401),
-            Code::PrevValueRequired => ("PrevValue is Required in POST form", 400),
-            Code::TtlNaN => ("The given TTL in POST form is not a number", 400),
-            Code::IndexNaN => ("The given index in POST form is not a number", 400),
-            Code::InvalidField => ("Invalid field", 400),
-            Code::InvalidForm => ("Invalid POST form", 400),
-            Code::RefreshValue => ("Value provided on refresh", 400),
-            Code::RefreshTtlRequired => ("A TTL must be provided on refresh", 400),
-            Code::RaftInternal => ("Raft Internal Error", 500),
-            Code::EventIndexCleared => {
+            V2ErrorCode::KeyNotFound => ("Key not found", 404),
+            V2ErrorCode::TestFailed => ("Compare failed", 412),
+            V2ErrorCode::NotFile => ("Not a file", 403),
+            V2ErrorCode::NotDir => ("Not a directory", 400),
+            V2ErrorCode::NodeExist => ("Key already exists", 412),
+            V2ErrorCode::RootReadOnly => ("Root is read only", 400),
+            V2ErrorCode::DirNotEmpty => ("Directory not empty", 403),
+            V2ErrorCode::Unauthorized => ("The request requires user authentication", 401),
+            V2ErrorCode::PrevValueRequired => ("PrevValue is Required in POST form", 400),
+            V2ErrorCode::TtlNaN => ("The given TTL in POST form is not a number", 400),
+            V2ErrorCode::IndexNaN => ("The given index in POST form is not a number", 400),
+            V2ErrorCode::InvalidField => ("Invalid field", 400),
+            V2ErrorCode::InvalidForm => ("Invalid POST form", 400),
+            V2ErrorCode::RefreshValue => ("Value provided on refresh", 400),
+            V2ErrorCode::RefreshTtlRequired => ("A TTL must be provided on refresh", 400),
+            V2ErrorCode::RaftInternal => ("Raft Internal Error", 500),
+            V2ErrorCode::EventIndexCleared => {
                 ("The event in requested index is outdated and cleared", 400)
             }
         }
@@ -230,32 +220,30 @@ impl Code {
 /// Error of a v2 request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct V2Error {
-    pub(super) code: Code,
+    pub(super) code: V2ErrorCode,
     pub(super) cause: String,
     /// The store's revision. 0 if the store was not read.
     pub(super) index: i64,
 }
 
 impl V2Error {
-    pub(super) fn new(code: Code, cause: impl Into<String>) -> V2Error {
+    pub(super) fn new(code: V2ErrorCode, cause: impl Into<String>) -> V2Error {
         V2Error { code, cause: cause.into(), index: 0 }
     }
 
-    // RENAME status=http_status
-    pub(super) fn status(&self) -> u16 {
+    pub(super) fn http_status(&self) -> u16 {
         let (_, status) = self.code.message_and_status();
         status
     }
 
-    // RENAME text=to_json_line
-    pub(super) fn text(&self) -> Vec<u8> {
+    pub(super) fn to_json_line(&self) -> Vec<u8> {
         let (message, _) = self.code.message_and_status();
         let mut out = Vec::new();
         let mut object = JsonObjectWriter::new(&mut out);
         object.write_nonzero("errorCode", self.code as u64);
-        json::text(message, object.begin_field("message"));
+        json::write_json_string(message, object.begin_field("message"));
         if !self.cause.is_empty() {
-            json::text(&self.cause, object.begin_field("cause"));
+            json::write_json_string(&self.cause, object.begin_field("cause"));
         }
         object.begin_field("index").extend_from_slice(self.index.to_string().as_bytes());
         object.finish();

@@ -1,6 +1,6 @@
 //! Storage of the v2 tree in keys of the v3 store.
 //!
-//! A node's key is [`PREFIX`] followed by its path, and its value is a [`Record`]. The descendants
+//! A node's key is [`PREFIX`] followed by its path, and its value is a [`NodeRecord`]. The descendants
 //! of a directory therefore form one key range. Each write also stores a description of itself in
 //! [`EVENT_KEY`]. When a lease expires, its keys are deleted without such a description.
 //!
@@ -15,7 +15,7 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::limits::V2_PATH_DEPTH_MAX;
 use serde_json::{Value, json};
 
-use super::response::{Code, Node, V2Error};
+use super::response::{V2Error, V2ErrorCode, V2Node};
 
 /// Prefix of the keys of all nodes.
 pub(super) const PREFIX: &str = "etcd-v2";
@@ -23,8 +23,7 @@ pub(super) const PREFIX: &str = "etcd-v2";
 pub(super) const EVENT_KEY: &str = "etcd-v2:event";
 
 /// Returns the key range that covers all nodes and [`EVENT_KEY`].
-// RENAME everything=full_range
-pub(super) fn everything() -> (Bytes, Bytes) {
+pub(super) fn full_range() -> (Bytes, Bytes) {
     // `;` is the character after the colon in the event key.
     (format!("{PREFIX}/").into(), format!("{PREFIX};").into())
 }
@@ -40,49 +39,43 @@ pub(super) fn key_to_path(key: &[u8]) -> Option<&str> {
 }
 
 /// Returns the key range of all descendants of a path.
-// RENAME below=descendant_range
-pub(super) fn below(path: &str) -> (Bytes, Bytes) {
+pub(super) fn descendant_range(path: &str) -> (Bytes, Bytes) {
     // `0` is the character after the slash.
     (format!("{PREFIX}{path}/").into(), format!("{PREFIX}{path}0").into())
 }
 
 /// Returns the ancestor directories of a path from the top down, excluding the root.
-// RENAME above=ancestors
-pub(super) fn above(path: &str) -> impl Iterator<Item = &str> {
+pub(super) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').skip(1).map(|(end, _)| &path[..end])
 }
 
 /// The data of a node, which is stored as JSON in the value of its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-// RENAME Record=NodeRecord
-pub(super) struct Record {
+pub(super) struct NodeRecord {
     /// `None` for a directory.
     pub(super) value: Option<String>,
     /// Revision at which the node was created. `None` if the node has not changed since.
-    // RENAME created=create_revision
-    pub(super) created: Option<i64>,
-    // RENAME expires=expires_at
-    pub(super) expires: Option<Duration>,
+    pub(super) create_revision: Option<i64>,
+    pub(super) expires_at: Option<Duration>,
 }
 
-impl Record {
-    // RENAME text=encode
-    pub(super) fn text(&self) -> Bytes {
+impl NodeRecord {
+    pub(super) fn encode(&self) -> Bytes {
         let mut fields = match &self.value {
             Some(value) => json!({ "value": value }),
             None => json!({ "dir": true }),
         };
-        if let Some(created) = self.created {
+        if let Some(created) = self.create_revision {
             fields["createdIndex"] = created.into();
         }
-        if let Some(expires) = self.expires {
+        if let Some(expires) = self.expires_at {
             fields["expiresMillis"] = u64::try_from(expires.as_millis()).unwrap_or(u64::MAX).into();
         }
         fields.to_string().into()
     }
 
     /// Parses a record. Returns `None` if a v3 client has stored something else in the key.
-    fn decode(bytes: &[u8]) -> Option<Record> {
+    fn decode(bytes: &[u8]) -> Option<NodeRecord> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let value = match fields.get("value") {
             Some(value) => Some(value.as_str()?.to_owned()),
@@ -90,15 +83,18 @@ impl Record {
             None => return None,
         };
         let expires = fields["expiresMillis"].as_u64().map(Duration::from_millis);
-        Some(Record { value, created: fields["createdIndex"].as_i64(), expires })
+        Some(NodeRecord {
+            value,
+            create_revision: fields["createdIndex"].as_i64(),
+            expires_at: expires,
+        })
     }
 }
 
 /// Decodes a key-value pair as a node without children. Returns `None` if it is not a valid node.
-// RENAME node=decode_node
-pub(super) fn node(kv: &KeyValue) -> Option<Node> {
+pub(super) fn decode_node(kv: &KeyValue) -> Option<V2Node> {
     let path = key_to_path(&kv.key)?;
-    let record = Record::decode(&kv.value)?;
+    let record = NodeRecord::decode(&kv.value)?;
 
     // Only a v3 client can have written a deeper key. Ignore it, because listing is recursive and
     // could overflow the stack. One extra level is valid, since a POST appends a path segment.
@@ -106,20 +102,19 @@ pub(super) fn node(kv: &KeyValue) -> Option<Node> {
         return None;
     }
 
-    Some(Node {
+    Some(V2Node {
         path: path.to_owned(),
-        dir: record.value.is_none(),
+        is_dir: record.value.is_none(),
         value: record.value,
-        expires: record.expires,
+        expires_at: record.expires_at,
         nodes: Vec::new(),
-        modified: kv.mod_revision,
-        created: record.created.unwrap_or(kv.mod_revision),
+        mod_revision: kv.mod_revision,
+        create_revision: record.create_revision.unwrap_or(kv.mod_revision),
     })
 }
 
 /// Part of the tree at one revision: a node, its ancestors, and possibly its descendants.
-// RENAME View=TreeView
-pub(super) struct View {
+pub(super) struct TreeView {
     pub(super) revision: i64,
     /// The time of the read, as a duration since the Unix epoch.
     pub(super) now: Duration,
@@ -128,35 +123,34 @@ pub(super) struct View {
     mod_revisions: BTreeMap<Bytes, i64>,
     /// Leases of expired nodes whose keys still exist, for example because a new leader has
     /// extended all leases.
-    // RENAME overdue=overdue_leases
-    pub(super) overdue: Vec<i64>,
+    pub(super) overdue_leases: Vec<i64>,
 }
 
 /// A node and its lease.
 #[derive(Clone, Debug)]
 pub(super) struct StoredNode {
-    pub(super) node: Node,
+    pub(super) node: V2Node,
     pub(super) lease: i64,
 }
 
-impl View {
-    pub(super) fn new(revision: i64, now: Duration, mut kvs: Vec<KeyValue>) -> View {
+impl TreeView {
+    pub(super) fn new(revision: i64, now: Duration, mut kvs: Vec<KeyValue>) -> TreeView {
         // Sorting puts each directory before its children, which `has_valid_parent` relies on.
         kvs.sort_by(|a, b| a.key.cmp(&b.key));
 
-        let mut view = View {
+        let mut view = TreeView {
             revision,
             now,
             nodes: BTreeMap::new(),
             mod_revisions: BTreeMap::new(),
-            overdue: Vec::new(),
+            overdue_leases: Vec::new(),
         };
         for kv in kvs {
             view.mod_revisions.insert(kv.key.clone(), kv.mod_revision);
-            let Some(node) = node(&kv) else { continue };
-            let is_expired = node.expires.is_some_and(|expires_at| expires_at <= now);
+            let Some(node) = decode_node(&kv) else { continue };
+            let is_expired = node.expires_at.is_some_and(|expires_at| expires_at <= now);
             if is_expired && kv.lease != 0 {
-                view.overdue.push(kv.lease);
+                view.overdue_leases.push(kv.lease);
             } else if !is_expired && view.has_valid_parent(&node) {
                 view.nodes.insert(node.path.clone(), StoredNode { node, lease: kv.lease });
             }
@@ -165,10 +159,10 @@ impl View {
     }
 
     /// Returns whether the parent directory exists and is not newer than the node.
-    fn has_valid_parent(&self, node: &Node) -> bool {
-        let Some(parent) = above(&node.path).last() else { return true };
+    fn has_valid_parent(&self, node: &V2Node) -> bool {
+        let Some(parent) = ancestors(&node.path).last() else { return true };
         self.nodes.get(parent).is_some_and(|stored_node| {
-            stored_node.node.dir && stored_node.node.modified <= node.modified
+            stored_node.node.is_dir && stored_node.node.mod_revision <= node.mod_revision
         })
     }
 
@@ -177,7 +171,7 @@ impl View {
         self.mod_revisions.get(key).copied().unwrap_or_default()
     }
 
-    pub(super) fn error(&self, code: Code, cause: impl Into<String>) -> V2Error {
+    pub(super) fn error(&self, code: V2ErrorCode, cause: impl Into<String>) -> V2Error {
         V2Error { code, cause: cause.into(), index: self.revision }
     }
 
@@ -191,16 +185,16 @@ impl View {
     /// # Errors
     /// Returns `KeyNotFound` or `NotDir` for the first segment that is missing or not a directory.
     pub(super) fn get(&self, path: &str) -> Result<&StoredNode, V2Error> {
-        for ancestor in above(path) {
+        for ancestor in ancestors(path) {
             match self.find(ancestor) {
-                None => return Err(self.error(Code::KeyNotFound, ancestor)),
-                Some(stored_node) if !stored_node.node.dir => {
-                    return Err(self.error(Code::NotDir, ancestor));
+                None => return Err(self.error(V2ErrorCode::KeyNotFound, ancestor)),
+                Some(stored_node) if !stored_node.node.is_dir => {
+                    return Err(self.error(V2ErrorCode::NotDir, ancestor));
                 }
                 Some(_) => {}
             }
         }
-        self.find(path).ok_or_else(|| self.error(Code::KeyNotFound, path))
+        self.find(path).ok_or_else(|| self.error(V2ErrorCode::KeyNotFound, path))
     }
 
     /// Returns the direct children of a path.
@@ -216,24 +210,23 @@ impl View {
     /// Returns a node with its direct children, or with all nodes below it if `recursive`.
     ///
     /// # Errors
-    /// Fails for the same reasons as [`View::get`].
-    // RENAME listed=get_with_children
-    pub(super) fn listed(&self, path: &str, recursive: bool) -> Result<Node, V2Error> {
-        let root = Node { dir: true, ..Node::default() };
+    /// Fails for the same reasons as [`TreeView::get`].
+    pub(super) fn get_with_children(&self, path: &str, recursive: bool) -> Result<V2Node, V2Error> {
+        let root = V2Node { is_dir: true, ..V2Node::default() };
         let mut node = if path.is_empty() { root } else { self.get(path)?.node.clone() };
-        if node.dir {
+        if node.is_dir {
             node.nodes = self.list_children(path, recursive);
         }
         Ok(node)
     }
 
-    fn list_children(&self, path: &str, recursive: bool) -> Vec<Node> {
+    fn list_children(&self, path: &str, recursive: bool) -> Vec<V2Node> {
         // Nodes whose name starts with an underscore are hidden from listings.
         let is_visible =
             |stored_node: &&StoredNode| !stored_node.node.path[path.len()..].starts_with("/_");
         let children = self.children(path).filter(is_visible).map(|stored_node| {
             let mut node = stored_node.node.clone();
-            if recursive && node.dir {
+            if recursive && node.is_dir {
                 node.nodes = self.list_children(&node.path, true);
             }
             node
@@ -250,7 +243,7 @@ mod tests {
     fn v2_tree_ignores_keys_beyond_max_path_depth() {
         let decode_at_depth = |depth: usize| {
             let key = format!("{PREFIX}{}", "/a".repeat(depth));
-            node(&KeyValue {
+            decode_node(&KeyValue {
                 key: key.into(),
                 value: r#"{"dir":true}"#.into(),
                 ..KeyValue::default()

@@ -1,11 +1,11 @@
 //! The part of the flag table that upstream etcd does not have.
 
-use super::Flag;
-use super::Kind::{Bool, Choice, Duration, Text, Uint, Uint32};
-use super::Status::Works;
+use super::FlagSpec;
+use super::FlagSupport::Works;
+use super::FlagType::{Bool, Choice, Duration, Text, Uint, Uint32};
 use super::rows::flag;
 
-pub(super) const MAINSTAY_FLAGS: &[Flag] = &[
+pub(super) const MAINSTAY_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "initial-cluster-version",

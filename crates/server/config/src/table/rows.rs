@@ -1,43 +1,43 @@
 //! The flags that Mainstay shares with etcd. Names and defaults match etcd 3.7.1.
 
-use super::Kind::{
-    Bool, Choice, Duration, Gates, Int, Origins, Text, Uint, Uint32, Urls, WordSet, Words,
+use super::FlagSupport::{Ignored, NotNeeded, Unsupported, Works};
+use super::FlagType::{
+    Bool, Choice, Duration, Gates, Int, List, Origins, Set, Text, Uint, Uint32, Urls,
 };
-use super::Status::{Ignored, NotNeeded, Unsupported, Works};
 use super::extensions::MAINSTAY_FLAGS;
-use super::{Flag, Kind, Section, Status};
+use super::{FlagSection, FlagSpec, FlagSupport, FlagType};
 
-pub(super) const SECTIONS: &[Section] = &[
-    Section { title: "Member", flags: MEMBER_FLAGS },
-    Section { title: "Clustering", flags: CLUSTERING_FLAGS },
-    Section { title: "Security", flags: SECURITY_FLAGS },
-    Section { title: "Auth", flags: AUTH_FLAGS },
-    Section { title: "Logging, profiling and tracing", flags: LOGGING_FLAGS },
-    Section { title: "Features and tuning", flags: TUNING_FLAGS },
-    Section { title: "Unsafe", flags: UNSAFE_FLAGS },
-    Section { title: "Mainstay", flags: MAINSTAY_FLAGS },
-    Section { title: "Accepted and ignored", flags: IGNORED_FLAGS },
+pub(super) const SECTIONS: &[FlagSection] = &[
+    FlagSection { title: "Member", flags: MEMBER_FLAGS },
+    FlagSection { title: "Clustering", flags: CLUSTERING_FLAGS },
+    FlagSection { title: "Security", flags: SECURITY_FLAGS },
+    FlagSection { title: "Auth", flags: AUTH_FLAGS },
+    FlagSection { title: "Logging, profiling and tracing", flags: LOGGING_FLAGS },
+    FlagSection { title: "Features and tuning", flags: TUNING_FLAGS },
+    FlagSection { title: "Unsafe", flags: UNSAFE_FLAGS },
+    FlagSection { title: "Mainstay", flags: MAINSTAY_FLAGS },
+    FlagSection { title: "Accepted and ignored", flags: IGNORED_FLAGS },
 ];
 
 /// Defines a flag. `yaml_path` is its dotted path in the configuration file, `=` if that equals
 /// `name`, or `-` if a file cannot set the flag.
 pub(super) const fn flag(
-    status: Status,
+    status: FlagSupport,
     name: &'static str,
-    kind: Kind,
+    kind: FlagType,
     default: &'static str,
     yaml_path: &'static str,
     help: &'static str,
-) -> Flag {
+) -> FlagSpec {
     let yaml_path = match yaml_path.as_bytes() {
         b"=" => Some(name),
         b"-" => None,
         _ => Some(yaml_path),
     };
-    Flag { name, kind, default, yaml: yaml_path, status, help }
+    FlagSpec { name, kind, default, yaml_path, status, help }
 }
 
-const MEMBER_FLAGS: &[Flag] = &[
+const MEMBER_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "name",
@@ -290,7 +290,7 @@ const MEMBER_FLAGS: &[Flag] = &[
     ),
 ];
 
-const CLUSTERING_FLAGS: &[Flag] = &[
+const CLUSTERING_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "initial-advertise-peer-urls",
@@ -343,7 +343,7 @@ const CLUSTERING_FLAGS: &[Flag] = &[
     flag(
         Works,
         "discovery-endpoints",
-        WordSet,
+        Set,
         "",
         "discovery-config.client.endpoints",
         "Discovery: list of endpoints of the discovery service.",
@@ -508,7 +508,7 @@ const CLUSTERING_FLAGS: &[Flag] = &[
     flag(Works, "max-learners", Int, "1", "=", "Maximum number of learners in the cluster."),
 ];
 
-const SECURITY_FLAGS: &[Flag] = &[
+const SECURITY_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "cert-file",
@@ -561,7 +561,7 @@ const SECURITY_FLAGS: &[Flag] = &[
     flag(
         Works,
         "client-cert-allowed-hostname",
-        Words,
+        List,
         "",
         "client-transport-security.allowed-hostname",
         "List of allowed hostnames. A client certificate must be valid for one of them.",
@@ -634,7 +634,7 @@ const SECURITY_FLAGS: &[Flag] = &[
     flag(
         Works,
         "peer-cert-allowed-cn",
-        Words,
+        List,
         "",
         "peer-transport-security.allowed-cn",
         "List of allowed common names. A peer certificate must have one of them.",
@@ -642,7 +642,7 @@ const SECURITY_FLAGS: &[Flag] = &[
     flag(
         Works,
         "peer-cert-allowed-hostname",
-        Words,
+        List,
         "",
         "peer-transport-security.allowed-hostname",
         "List of allowed hostnames. A peer certificate must be valid for one of them.",
@@ -683,7 +683,7 @@ const SECURITY_FLAGS: &[Flag] = &[
     flag(
         Works,
         "cipher-suites",
-        Words,
+        List,
         "",
         "=",
         "TLS 1.2 cipher suites to allow, named as in Go. Suites without forward secrecy or \
@@ -709,14 +709,14 @@ const SECURITY_FLAGS: &[Flag] = &[
     flag(
         Works,
         "host-whitelist",
-        WordSet,
+        Set,
         "*",
         "=",
         "List of hostnames accepted in the Host header of plain HTTP requests.",
     ),
 ];
 
-const AUTH_FLAGS: &[Flag] = &[
+const AUTH_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "auth-token",
@@ -744,12 +744,12 @@ const AUTH_FLAGS: &[Flag] = &[
     ),
 ];
 
-const LOGGING_FLAGS: &[Flag] = &[
+const LOGGING_FLAGS: &[FlagSpec] = &[
     flag(Works, "logger", Text, "zap", "=", "Logger to use. Only zap is supported."),
     flag(
         Works,
         "log-outputs",
-        WordSet,
+        Set,
         "default",
         "=",
         "Log destinations: default (stderr), stderr, stdout, systemd/journal or file paths.",
@@ -832,7 +832,7 @@ const LOGGING_FLAGS: &[Flag] = &[
     ),
 ];
 
-const TUNING_FLAGS: &[Flag] = &[
+const TUNING_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "corrupt-check-time",
@@ -899,7 +899,7 @@ const TUNING_FLAGS: &[Flag] = &[
     ),
 ];
 
-const UNSAFE_FLAGS: &[Flag] = &[
+const UNSAFE_FLAGS: &[FlagSpec] = &[
     flag(
         Works,
         "force-new-cluster",
@@ -928,7 +928,7 @@ const UNSAFE_FLAGS: &[Flag] = &[
     flag(Works, "version", Bool, "false", "-", "Print the version and exit."),
 ];
 
-const IGNORED_FLAGS: &[Flag] = &[
+const IGNORED_FLAGS: &[FlagSpec] = &[
     flag(Ignored, "cluster-active-size", Bool, "", "-", ""),
     flag(Ignored, "cluster-remove-delay", Bool, "", "-", ""),
     flag(Ignored, "cluster-sync-interval", Bool, "", "-", ""),

@@ -16,8 +16,7 @@ use crate::options::{JwtOptions, TokenOptionError};
 /// The value of `sign-method`: a signature algorithm from RFC 7518 or RFC 8037.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants are the algorithm names from the RFCs")]
-// RENAME Method=JwtSigningMethod
-pub enum Method {
+pub enum JwtSigningMethod {
     Hs256,
     Hs384,
     Hs512,
@@ -41,70 +40,82 @@ enum Algorithm {
     Ed25519,
 }
 
-impl Method {
+impl JwtSigningMethod {
     /// All supported signing methods.
-    pub const ALL: [Method; 13] = [
-        Method::Hs256,
-        Method::Hs384,
-        Method::Hs512,
-        Method::Rs256,
-        Method::Rs384,
-        Method::Rs512,
-        Method::Ps256,
-        Method::Ps384,
-        Method::Ps512,
-        Method::Es256,
-        Method::Es384,
-        Method::Es512,
-        Method::EdDsa,
+    pub const ALL: [JwtSigningMethod; 13] = [
+        JwtSigningMethod::Hs256,
+        JwtSigningMethod::Hs384,
+        JwtSigningMethod::Hs512,
+        JwtSigningMethod::Rs256,
+        JwtSigningMethod::Rs384,
+        JwtSigningMethod::Rs512,
+        JwtSigningMethod::Ps256,
+        JwtSigningMethod::Ps384,
+        JwtSigningMethod::Ps512,
+        JwtSigningMethod::Es256,
+        JwtSigningMethod::Es384,
+        JwtSigningMethod::Es512,
+        JwtSigningMethod::EdDsa,
     ];
 
     /// Looks up a method by its case-sensitive name.
-    pub fn from_name(name: &str) -> Option<Method> {
-        Method::ALL.into_iter().find(|method| method.name() == name)
+    pub fn from_name(name: &str) -> Option<JwtSigningMethod> {
+        JwtSigningMethod::ALL.into_iter().find(|method| method.name() == name)
     }
 
     /// Returns the name used in `--auth-token` and in a token's `alg` header.
     pub fn name(self) -> &'static str {
         match self {
-            Method::Hs256 => "HS256",
-            Method::Hs384 => "HS384",
-            Method::Hs512 => "HS512",
-            Method::Rs256 => "RS256",
-            Method::Rs384 => "RS384",
-            Method::Rs512 => "RS512",
-            Method::Ps256 => "PS256",
-            Method::Ps384 => "PS384",
-            Method::Ps512 => "PS512",
-            Method::Es256 => "ES256",
-            Method::Es384 => "ES384",
-            Method::Es512 => "ES512",
-            Method::EdDsa => "EdDSA",
+            JwtSigningMethod::Hs256 => "HS256",
+            JwtSigningMethod::Hs384 => "HS384",
+            JwtSigningMethod::Hs512 => "HS512",
+            JwtSigningMethod::Rs256 => "RS256",
+            JwtSigningMethod::Rs384 => "RS384",
+            JwtSigningMethod::Rs512 => "RS512",
+            JwtSigningMethod::Ps256 => "PS256",
+            JwtSigningMethod::Ps384 => "PS384",
+            JwtSigningMethod::Ps512 => "PS512",
+            JwtSigningMethod::Es256 => "ES256",
+            JwtSigningMethod::Es384 => "ES384",
+            JwtSigningMethod::Es512 => "ES512",
+            JwtSigningMethod::EdDsa => "EdDSA",
         }
     }
 
     fn algorithm(self) -> Algorithm {
         use signature as s;
         match self {
-            Method::Hs256 => Algorithm::Hmac(hmac::HMAC_SHA256),
-            Method::Hs384 => Algorithm::Hmac(hmac::HMAC_SHA384),
-            Method::Hs512 => Algorithm::Hmac(hmac::HMAC_SHA512),
-            Method::Rs256 => Algorithm::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256),
-            Method::Rs384 => Algorithm::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384),
-            Method::Rs512 => Algorithm::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512),
-            Method::Ps256 => Algorithm::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256),
-            Method::Ps384 => Algorithm::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384),
-            Method::Ps512 => Algorithm::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512),
-            Method::Es256 => {
+            JwtSigningMethod::Hs256 => Algorithm::Hmac(hmac::HMAC_SHA256),
+            JwtSigningMethod::Hs384 => Algorithm::Hmac(hmac::HMAC_SHA384),
+            JwtSigningMethod::Hs512 => Algorithm::Hmac(hmac::HMAC_SHA512),
+            JwtSigningMethod::Rs256 => {
+                Algorithm::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256)
+            }
+            JwtSigningMethod::Rs384 => {
+                Algorithm::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384)
+            }
+            JwtSigningMethod::Rs512 => {
+                Algorithm::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512)
+            }
+            JwtSigningMethod::Ps256 => {
+                Algorithm::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256)
+            }
+            JwtSigningMethod::Ps384 => {
+                Algorithm::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384)
+            }
+            JwtSigningMethod::Ps512 => {
+                Algorithm::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512)
+            }
+            JwtSigningMethod::Es256 => {
                 Algorithm::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING, &s::ECDSA_P256_SHA256_FIXED)
             }
-            Method::Es384 => {
+            JwtSigningMethod::Es384 => {
                 Algorithm::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING, &s::ECDSA_P384_SHA384_FIXED)
             }
-            Method::Es512 => {
+            JwtSigningMethod::Es512 => {
                 Algorithm::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING, &s::ECDSA_P521_SHA512_FIXED)
             }
-            Method::EdDsa => Algorithm::Ed25519,
+            JwtSigningMethod::EdDsa => Algorithm::Ed25519,
         }
     }
 }
@@ -143,7 +154,7 @@ impl<'a> KeyFile<'a> {
         };
 
         let contents = mainstay_env_os::read_file(path).map_err(|error| {
-            TokenOptionError::Options(format!("open {}: {error}", path.display()))
+            TokenOptionError::InvalidOptions(format!("open {}: {error}", path.display()))
         })?;
         Ok(KeyFile { path, contents })
     }
@@ -362,7 +373,8 @@ fn parse_public_key(
     verify_algorithm: &'static dyn VerificationAlgorithm,
     format: KeyFormat,
 ) -> Option<ParsedPublicKey> {
-    let certificate = Certificate::read(&der.into()).ok().filter(|_| format.accepts_certificate);
+    let certificate =
+        Certificate::from_der(&der.into()).ok().filter(|_| format.accepts_certificate);
     let der = certificate.as_ref().map_or(der, Certificate::key_info);
 
     // Require a DER SEQUENCE: raw curve points and raw Ed25519 keys do not occur in PEM files.

@@ -11,11 +11,11 @@ use crate::options::TokenKind;
 const NOW: Duration = Duration::from_secs(1_795_000_000);
 
 /// A temporary directory for key files.
-struct KeyDirectory(mainstay_testing::Directory);
+struct KeyDirectory(mainstay_testing::TestDirectory);
 
 impl KeyDirectory {
     fn new() -> KeyDirectory {
-        KeyDirectory(mainstay_testing::Directory::new("jwt"))
+        KeyDirectory(mainstay_testing::TestDirectory::new("jwt"))
     }
 
     /// Writes a file and returns its path.
@@ -62,10 +62,10 @@ fn generate_rsa_pair() -> PemKeyPair {
     }
 }
 
-fn generate_ecdsa_pair(method: Method) -> PemKeyPair {
+fn generate_ecdsa_pair(method: JwtSigningMethod) -> PemKeyPair {
     let curve = match method {
-        Method::Es256 => &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
-        Method::Es384 => &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
+        JwtSigningMethod::Es256 => &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
+        JwtSigningMethod::Es384 => &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
         _ => &signature::ECDSA_P521_SHA512_FIXED_SIGNING,
     };
 
@@ -85,13 +85,15 @@ fn generate_ed25519_pair() -> PemKeyPair {
     }
 }
 
-fn key_pair_for_method(method: Method, rsa_pair: &PemKeyPair) -> PemKeyPair {
+fn key_pair_for_method(method: JwtSigningMethod, rsa_pair: &PemKeyPair) -> PemKeyPair {
     match method {
-        Method::Hs256 | Method::Hs384 | Method::Hs512 => {
+        JwtSigningMethod::Hs256 | JwtSigningMethod::Hs384 | JwtSigningMethod::Hs512 => {
             PemKeyPair { private_pem: "a secret".into(), public_pem: String::new() }
         }
-        Method::Es256 | Method::Es384 | Method::Es512 => generate_ecdsa_pair(method),
-        Method::EdDsa => generate_ed25519_pair(),
+        JwtSigningMethod::Es256 | JwtSigningMethod::Es384 | JwtSigningMethod::Es512 => {
+            generate_ecdsa_pair(method)
+        }
+        JwtSigningMethod::EdDsa => generate_ed25519_pair(),
         _ => rsa_pair.clone(),
     }
 }
@@ -103,8 +105,8 @@ fn parse_jwt_options(flag_value: &str) -> JwtOptions {
     }
 }
 
-fn load_jwt(flag_value: &str) -> Result<Jwt, TokenOptionError> {
-    Jwt::load(parse_jwt_options(flag_value))
+fn load_jwt(flag_value: &str) -> Result<JwtProvider, TokenOptionError> {
+    JwtProvider::load(parse_jwt_options(flag_value))
 }
 
 fn testdata_path(name: &str) -> String {
@@ -122,7 +124,7 @@ fn verify_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
         .filter_map(|line| line.split_once(' '))
         .filter(|(method, _)| *method != "#")
         .collect();
-    assert_eq!(tokens.len(), Method::ALL.len());
+    assert_eq!(tokens.len(), JwtSigningMethod::ALL.len());
 
     for (method, token) in &tokens {
         let key_option = match &method[..2] {
@@ -134,11 +136,12 @@ fn verify_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
         let jwt = load_jwt(&format!("jwt,sign-method={method},{key_option},ttl=1m")).expect(method);
 
         let claims = jwt.verify(token, NOW);
-        let expected_claims = JwtClaims { user: "alice".into(), revision: 7, password: None };
+        let expected_claims =
+            JwtClaims { user: "alice".into(), revision: 7, password_fingerprint: None };
         assert_eq!(claims, Ok(expected_claims), "{method}");
 
         for (_, other_token) in tokens.iter().filter(|(other_method, _)| other_method != method) {
-            assert_eq!(jwt.verify(other_token, NOW), Err(JwtError::Method), "{method}");
+            assert_eq!(jwt.verify(other_token, NOW), Err(JwtError::WrongSigningMethod), "{method}");
         }
         assert_tampering_is_rejected(&jwt, token);
 
@@ -146,13 +149,13 @@ fn verify_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
         assert_eq!(jwt.verify(token, expiry), Err(JwtError::Expired), "{method}");
 
         let sign_result = jwt.sign("alice", 7, b"", NOW);
-        assert_eq!(jwt.signs(), method.starts_with("HS"));
-        assert_eq!(sign_result.is_err(), !jwt.signs(), "{method}");
+        assert_eq!(jwt.can_sign(), method.starts_with("HS"));
+        assert_eq!(sign_result.is_err(), !jwt.can_sign(), "{method}");
     }
 }
 
 /// Asserts that the token is rejected after being modified, truncated or extended.
-fn assert_tampering_is_rejected(jwt: &Jwt, token: &str) {
+fn assert_tampering_is_rejected(jwt: &JwtProvider, token: &str) {
     for offset in (0..token.len()).step_by(7) {
         let mut bytes = token.to_owned().into_bytes();
         bytes[offset] = if bytes[offset] == b'A' { b'B' } else { b'A' };
@@ -171,7 +174,7 @@ fn assert_tampering_is_rejected(jwt: &Jwt, token: &str) {
 fn jwt_sign_and_verify_round_trip_with_every_method() {
     // RSA keys are slow to generate, so all six RSA methods share the same two key pairs.
     let rsa_pairs = [generate_rsa_pair(), generate_rsa_pair()];
-    for method in Method::ALL {
+    for method in JwtSigningMethod::ALL {
         let directory = KeyDirectory::new();
         let name = method.name();
         let [key_pair, unrelated_pair] =
@@ -183,7 +186,7 @@ fn jwt_sign_and_verify_round_trip_with_every_method() {
         let token = jwt.sign("älice \"&\"", 1 << 40, b"$2a$hash", NOW).expect(name);
         let claims = jwt.verify(&token, NOW).expect(name);
         assert_eq!((&*claims.user, claims.revision), ("älice \"&\"", 1 << 40));
-        assert_eq!(claims.password, Some(password_fingerprint(b"$2a$hash")));
+        assert_eq!(claims.password_fingerprint, Some(password_fingerprint(b"$2a$hash")));
 
         // The token expires after `ttl`, whether or not it is cached.
         let ttl = Duration::from_secs(60);
@@ -205,7 +208,7 @@ fn jwt_sign_and_verify_round_trip_with_every_method() {
         // If both keys are configured, they must match.
         let flag_with_both_keys =
             format!("jwt,sign-method={name},pub-key={public_path},priv-key={private_path}");
-        assert!(load_jwt(&flag_with_both_keys).expect(name).signs());
+        assert!(load_jwt(&flag_with_both_keys).expect(name).can_sign());
         directory.write_file("public", &unrelated_pair.public_pem);
         let error = load_jwt(&flag_with_both_keys).expect_err("keys are from different pairs");
         assert_eq!(error.to_string(), "auth: public and private keys don't match", "{name}");
@@ -217,11 +220,11 @@ fn jwt_load_rejects_missing_or_unsuitable_keys() {
     let directory = KeyDirectory::new();
     let write_key = |name: &str, contents: &str| directory.write_file(name, contents);
     let rsa_pair = generate_rsa_pair();
-    let ecdsa_pair = generate_ecdsa_pair(Method::Es256);
+    let ecdsa_pair = generate_ecdsa_pair(JwtSigningMethod::Es256);
     let ed25519_pair = generate_ed25519_pair();
     let load_error = |flag_value: String| load_jwt(&flag_value).expect_err(&flag_value).to_string();
 
-    for method in Method::ALL.map(Method::name) {
+    for method in JwtSigningMethod::ALL.map(JwtSigningMethod::name) {
         assert_eq!(load_error(format!("jwt,sign-method={method}")), "auth: missing key data");
         let missing_file_error =
             load_error(format!("jwt,sign-method={method},priv-key=/does/not/exist"));
@@ -255,7 +258,7 @@ fn jwt_load_rejects_missing_or_unsuitable_keys() {
 #[test]
 fn jwt_load_skips_ec_parameters_block() {
     let directory = KeyDirectory::new();
-    let key_pair = generate_ecdsa_pair(Method::Es256);
+    let key_pair = generate_ecdsa_pair(JwtSigningMethod::Es256);
     let pem = format!("{}{}", encode_pem("EC PARAMETERS", &[6, 1, 1]), key_pair.private_pem);
     let key_path = directory.write_file("parameters", pem);
 
@@ -292,10 +295,10 @@ fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
     for secret in [key_pair.public_pem.as_bytes(), key_pair.public_pem.trim_end().as_bytes()] {
         assert_eq!(
             rsa_jwt.verify(&sign_hs256(secret, HS256_HEADER, ALICE_CLAIMS), NOW),
-            Err(JwtError::Method)
+            Err(JwtError::WrongSigningMethod)
         );
         let mislabeled_token = sign_hs256(secret, r#"{"alg":"RS256"}"#, ALICE_CLAIMS);
-        assert_eq!(rsa_jwt.verify(&mislabeled_token, NOW), Err(JwtError::Signature));
+        assert_eq!(rsa_jwt.verify(&mislabeled_token, NOW), Err(JwtError::InvalidSignature));
     }
 
     let hmac_jwt = load_hs256_jwt(&directory);
@@ -304,13 +307,13 @@ fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
         for jwt in [&rsa_jwt, &hmac_jwt] {
             assert_eq!(
                 jwt.verify(&sign_hs256(b"s", &header, ALICE_CLAIMS), NOW),
-                Err(JwtError::Method)
+                Err(JwtError::WrongSigningMethod)
             );
             let token = sign_hs256(b"s", &header, ALICE_CLAIMS);
             let (signing_input, _) = token.rsplit_once('.').expect("token has three segments");
             assert_eq!(
                 jwt.verify(&format!("{signing_input}."), NOW),
-                Err(JwtError::Method),
+                Err(JwtError::WrongSigningMethod),
                 "{alg}"
             );
             assert!(jwt.verify(signing_input, NOW).is_err());
@@ -320,7 +323,7 @@ fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
     for header in ["{}", r#"{"alg":1}"#, r#"{"alg":null}"#, r#"{"alg":["HS256"]}"#] {
         assert_eq!(
             hmac_jwt.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW),
-            Err(JwtError::Method)
+            Err(JwtError::WrongSigningMethod)
         );
     }
 
@@ -330,7 +333,7 @@ fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
         let unsigned_token = format!("{signing_input}.{signature}");
         assert_eq!(
             hmac_jwt.verify(&unsigned_token, NOW),
-            Err(JwtError::Signature),
+            Err(JwtError::InvalidSignature),
             "{signature:?}"
         );
     }
@@ -341,7 +344,7 @@ fn hs256_token(claims: &str) -> String {
 }
 
 /// Loads an HS256 provider with the secret that `hs256_token` signs with.
-fn load_hs256_jwt(directory: &KeyDirectory) -> Jwt {
+fn load_hs256_jwt(directory: &KeyDirectory) -> JwtProvider {
     let secret_path = directory.write_file("secret", "s");
     load_jwt(&format!("jwt,sign-method=HS256,priv-key={secret_path}")).expect("key is valid")
 }
@@ -380,7 +383,7 @@ fn jwt_verify_checks_exp_and_nbf_like_etcd() {
         ("exp", now_secs - 1, Err(JwtError::Expired)),
         ("exp", now_secs + 1, Ok(7)),
         ("nbf", now_secs, Ok(7)),
-        ("nbf", now_secs + 1, Err(JwtError::NotYet)),
+        ("nbf", now_secs + 1, Err(JwtError::NotYetValid)),
         ("iat", now_secs + 1000, Ok(7)),
     ] {
         assert_eq!(
@@ -395,8 +398,11 @@ fn jwt_verify_checks_exp_and_nbf_like_etcd() {
         );
     }
 
-    assert_eq!(verify_with_claims(r#","exp":"4102444800""#.into()), Err(JwtError::ClaimType));
-    assert_eq!(verify_with_claims(r#","nbf":null"#.into()), Err(JwtError::ClaimType));
+    assert_eq!(
+        verify_with_claims(r#","exp":"4102444800""#.into()),
+        Err(JwtError::InvalidClaimType)
+    );
+    assert_eq!(verify_with_claims(r#","nbf":null"#.into()), Err(JwtError::InvalidClaimType));
     assert_eq!(verify_with_claims(r#","exp":-5"#.into()), Err(JwtError::Expired));
 }
 
@@ -456,8 +462,8 @@ fn verified_token_cache_is_bounded() {
 #[test]
 fn jwt_key_reload_keeps_old_tokens_valid_until_expiry() {
     let directory = KeyDirectory::new();
-    let old_pair = generate_ecdsa_pair(Method::Es256);
-    let new_pair = generate_ecdsa_pair(Method::Es256);
+    let old_pair = generate_ecdsa_pair(JwtSigningMethod::Es256);
+    let new_pair = generate_ecdsa_pair(JwtSigningMethod::Es256);
     let private_path = directory.write_file("private", &old_pair.private_pem);
     let public_path = directory.write_file("public", &old_pair.public_pem);
     let flag_value =
@@ -478,7 +484,7 @@ fn jwt_key_reload_keeps_old_tokens_valid_until_expiry() {
     assert!(jwt.verify(&old_token, after_secs(3)).is_ok(), "existing tokens stay valid");
     assert_eq!(
         load_jwt(&flag_value).expect("keys are valid").verify(&old_token, after_secs(3)),
-        Err(JwtError::Signature)
+        Err(JwtError::InvalidSignature)
     );
     assert!(
         load_jwt(&flag_value).expect("keys are valid").verify(&new_token, after_secs(3)).is_ok()
@@ -491,7 +497,7 @@ fn jwt_key_reload_keeps_old_tokens_valid_until_expiry() {
     let attacker = load_jwt(&format!("jwt,sign-method=ES256,priv-key={stolen_key_path},ttl=1m"))
         .expect("key is valid");
     let forged_token = attacker.sign("root", 9, b"", after_secs(30)).expect("signing succeeds");
-    assert_eq!(jwt.verify(&forged_token, after_secs(30)), Err(JwtError::Signature));
+    assert_eq!(jwt.verify(&forged_token, after_secs(30)), Err(JwtError::InvalidSignature));
     let short_lived_token = attacker.sign("root", 9, b"", after_secs(2)).expect("signing succeeds");
     assert!(jwt.verify(&short_lived_token, after_secs(4)).is_ok());
     assert!(jwt.verify(&short_lived_token, after_secs(63)).is_err());

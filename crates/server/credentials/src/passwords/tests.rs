@@ -14,9 +14,9 @@ fn login_attempt<'a>(
     user: &'a str,
     password: &'a str,
     stored_hash: Option<&'a [u8]>,
-) -> Attempt<'a> {
+) -> LoginAttempt<'a> {
     let now = Duration::from_secs(1);
-    Attempt { user, password, stored: stored_hash, highest_cost: 4, from: DEFAULT_ORIGIN, now }
+    LoginAttempt { user, password, stored_hash, highest_cost: 4, origin: DEFAULT_ORIGIN, now }
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn failed_login_takes_same_bcrypt_rounds_for_every_user() {
             let rounds_before = hasher.bcrypt_rounds();
             let stored_hash = stored_hash.map(str::as_bytes);
             let wrong_login =
-                Attempt { highest_cost: 8, ..login_attempt(user, "wrong", stored_hash) };
+                LoginAttempt { highest_cost: 8, ..login_attempt(user, "wrong", stored_hash) };
             assert_eq!(hasher.check(wrong_login).await, Ok(false), "{user}");
             assert_eq!(hasher.bcrypt_rounds() - rounds_before, 1 << 8, "{user}");
         }
@@ -106,7 +106,7 @@ fn successful_login_is_cached_until_password_changes() {
         for _ in 0..1000 {
             assert_eq!(hasher.check(correct_login).await, Ok(true));
             assert_eq!(
-                hasher.check(Attempt { from: OTHER_ORIGIN, ..correct_login }).await,
+                hasher.check(LoginAttempt { origin: OTHER_ORIGIN, ..correct_login }).await,
                 Ok(true)
             );
         }
@@ -114,14 +114,19 @@ fn successful_login_is_cached_until_password_changes() {
 
         // The same password has a new hash, so the cached entry does not match.
         let new_hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
-        let login_after_rehash = Attempt { stored: Some(new_hash.as_bytes()), ..correct_login };
+        let login_after_rehash =
+            LoginAttempt { stored_hash: Some(new_hash.as_bytes()), ..correct_login };
         assert_eq!(hasher.check(login_after_rehash).await, Ok(true));
         assert_eq!(hasher.bcrypt_rounds() - rounds_before, 1 << 4, "bcrypt ran once");
 
         let other_hash = hasher.hash("other".into()).await.expect("hashing succeeds");
-        let outdated_login = Attempt { stored: Some(other_hash.as_bytes()), ..correct_login };
+        let outdated_login =
+            LoginAttempt { stored_hash: Some(other_hash.as_bytes()), ..correct_login };
         assert_eq!(hasher.check(outdated_login).await, Ok(false), "old password is rejected");
-        assert_eq!(hasher.check(Attempt { stored: None, ..correct_login }).await, Ok(false));
+        assert_eq!(
+            hasher.check(LoginAttempt { stored_hash: None, ..correct_login }).await,
+            Ok(false)
+        );
     });
 }
 
@@ -181,7 +186,7 @@ fn wrong_passwords_do_not_lock_out_user() {
 
         for guess in (0..100).map(|n| format!("guess {n}")) {
             assert_eq!(
-                hasher.check(Attempt { password: &guess, ..correct_login }).await,
+                hasher.check(LoginAttempt { password: &guess, ..correct_login }).await,
                 Ok(false)
             );
         }

@@ -1,12 +1,12 @@
 //! Logs changes to the replicated state with upstream's messages, which alert rules match on.
 
 use mainstay_apply::Alarms;
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_types::{MemberId, Version};
 
 /// Logs the alarms that an entry has raised or disarmed.
-pub(super) fn log_alarms(events: &Events, old_alarms: &Alarms, new_alarms: &Alarms) {
+pub(super) fn log_alarms(events: &EventSink, old_alarms: &Alarms, new_alarms: &Alarms) {
     let old_alarms = old_alarms.list(AlarmType::None as i32);
     let new_alarms = new_alarms.list(AlarmType::None as i32);
     let log_alarm = |alarm: &AlarmMember, verb| {
@@ -32,7 +32,7 @@ pub(super) fn log_alarms(events: &Events, old_alarms: &Alarms, new_alarms: &Alar
 
 /// Logs the cluster version if it was set or changed.
 pub(super) fn log_version(
-    events: &Events,
+    events: &EventSink,
     old_version: Option<Version>,
     new_version: Option<Version>,
 ) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_apply::Compaction;
+use mainstay_apply::AppliedCompaction;
 use mainstay_backend::Batch;
 use mainstay_failpoints::fail_point;
 use mainstay_mvcc::COMPACTION_SLICE_ROWS;
@@ -43,7 +43,7 @@ impl Applier {
     /// Records a compaction that was just applied, and schedules the deletion of its rows.
     pub(super) fn on_compaction_applied(
         &mut self,
-        compaction: Compaction,
+        compaction: AppliedCompaction,
         request_id: u64,
         result: ProposalResult,
         results: &mut ApplyResults,
@@ -100,25 +100,25 @@ impl Applier {
             self.shared.committer.set_compacting(false);
             return;
         };
-        self.append_slice(batch, slice.finished);
+        self.append_slice(batch, slice.is_finished);
 
         let elapsed = self.shared.clock.now().saturating_sub(now);
         if let Some(progress) = &mut self.compaction {
-            progress.deleted_rows += slice.deleted as u64;
-            if slice.deleted == 0 && !slice.finished {
+            progress.deleted_rows += slice.deleted_rows as u64;
+            if slice.deleted_rows == 0 && !slice.is_finished {
                 progress.index_time += elapsed;
             } else {
                 self.shared.stats.compaction_pause_ms.observe_value(to_millis(elapsed));
             }
         }
 
-        if slice.finished {
+        if slice.is_finished {
             self.finish_compaction(slice.revision);
-        } else if slice.deleted == 0 || self.is_compaction_urgent() {
+        } else if slice.deleted_rows == 0 || self.is_compaction_urgent() {
             // Run as fast as possible while leaving half of the time for applying entries.
             self.next_slice_at = Some(now + 2 * elapsed);
         } else {
-            self.next_slice_at = Some(now + self.slice_interval(slice.deleted));
+            self.next_slice_at = Some(now + self.slice_interval(slice.deleted_rows));
         }
     }
 

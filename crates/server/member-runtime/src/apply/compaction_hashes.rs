@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mainstay_mvcc::{HashKv, MvccError, View};
+use mainstay_mvcc::{KvHash, MvccError, View};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -22,7 +22,7 @@ const COMPUTATIONS_MAX: usize = HASHES_MAX;
 #[derive(Clone, Copy)]
 enum HashState {
     Computing,
-    Hash(HashKv),
+    Hash(KvHash),
 }
 
 /// The stored hashes, keyed by compaction revision.
@@ -140,7 +140,7 @@ impl CompactionHashes {
     }
 
     /// Returns the hash of the compaction at exactly `revision`, if it has been computed.
-    pub(crate) fn get(&self, revision: i64) -> Option<HashKv> {
+    pub(crate) fn get(&self, revision: i64) -> Option<KvHash> {
         match self.inner.table.lock().by_revision.get(&revision)? {
             HashState::Hash(hash) => Some(*hash),
             HashState::Computing => None,
@@ -148,8 +148,7 @@ impl CompactionHashes {
     }
 
     /// Returns all computed hashes, oldest first.
-    // RENAME all=computed_hashes
-    pub(crate) fn all(&self) -> Vec<HashKv> {
+    pub(crate) fn computed_hashes(&self) -> Vec<KvHash> {
         let table = self.inner.table.lock();
         let computed_hash = |state: &HashState| match state {
             HashState::Hash(hash) => Some(*hash),
@@ -160,7 +159,7 @@ impl CompactionHashes {
 }
 
 impl SharedHashTable {
-    fn finish_job(&self, generation: u64, revision: i64, result: Result<HashKv, MvccError>) {
+    fn finish_job(&self, generation: u64, revision: i64, result: Result<KvHash, MvccError>) {
         let hash = match result {
             Ok(hash) => hash,
             Err(error) => {
@@ -185,7 +184,7 @@ impl SharedHashTable {
 
     /// Records the result of a job and wakes the waiters. Drops the hash and returns `false` if the
     /// store has been replaced since `generation`.
-    fn store_result(&self, generation: u64, revision: i64, hash: Option<HashKv>) -> bool {
+    fn store_result(&self, generation: u64, revision: i64, hash: Option<KvHash>) -> bool {
         let mut table = self.table.lock();
         table.pending_jobs -= 1;
         let is_current = table.generation == generation;
@@ -215,7 +214,7 @@ impl HashTable {
 mod tests {
     use super::*;
 
-    const HASH: HashKv = HashKv { hash: 7, revision: 5, compact_revision: 4 };
+    const HASH: KvHash = KvHash { hash: 7, revision: 5, compact_revision: 4 };
 
     /// Marks revision 5 as being hashed without queuing a job, and returns the store generation.
     fn start_fake_job(hashes: &CompactionHashes) -> u64 {
@@ -249,7 +248,7 @@ mod tests {
 
         // Hash the same compaction again in the new store.
         let new_generation = start_fake_job(&hashes);
-        hashes.inner.finish_job(old_generation, 5, Ok(HashKv { hash: 8, ..HASH }));
+        hashes.inner.finish_job(old_generation, 5, Ok(KvHash { hash: 8, ..HASH }));
         assert!(hashes.is_computing(5));
 
         hashes.inner.finish_job(new_generation, 5, Ok(HASH));

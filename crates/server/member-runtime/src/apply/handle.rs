@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::Index;
 
-use crate::hooks::{Hooks, Step};
+use crate::hooks::{RuntimeHooks, SafetyStep};
 use crate::threads::queue::{Receiver, Sender, bounded};
 
 /// A command for the apply thread.
@@ -54,10 +54,14 @@ impl ApplyHandle {
     ///
     /// The covered entries no longer count towards Raft's backlog, so they would otherwise
     /// accumulate without limit while the applier is stuck.
-    pub(crate) fn install_snapshot(&self, snapshot: Snapshot, hooks: &dyn Hooks) -> Vec<Index> {
+    pub(crate) fn install_snapshot(
+        &self,
+        snapshot: Snapshot,
+        hooks: &dyn RuntimeHooks,
+    ) -> Vec<Index> {
         use ApplyCommand::{Apply, InstallSnapshot};
 
-        let should_drop_covered = !hooks.skips(Step::DropCoveredEntries);
+        let should_drop_covered = !hooks.has_planted_bug(SafetyStep::DropCoveredEntries);
         let is_covered = |command: &ApplyCommand| {
             should_drop_covered && matches!(command, Apply(_) | InstallSnapshot(_))
         };
@@ -75,8 +79,8 @@ impl ApplyHandle {
     }
 
     /// Requests a view of the latest commit, because older views pin pages of the file.
-    pub(crate) fn publish_view(&self, hooks: &dyn Hooks) {
-        if hooks.skips(Step::MergePublishView) {
+    pub(crate) fn publish_view(&self, hooks: &dyn RuntimeHooks) {
+        if hooks.has_planted_bug(SafetyStep::MergePublishView) {
             self.commands.force_send(ApplyCommand::PublishView);
         } else {
             self.send_deduplicated(ApplyCommand::PublishView);

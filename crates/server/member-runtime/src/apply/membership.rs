@@ -1,6 +1,6 @@
 //! Repairs membership rows that etcd 3.5 or a restore has left stale or incomplete.
 
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_membership::{Membership, V2Snapshot};
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::MemberId;
@@ -10,12 +10,12 @@ use crate::startup::error::BootError;
 /// Corrects the member rows and the `confState` row, which must agree for the database to be usable
 /// in a repair. `entries` are the log entries after `snapshot`.
 pub(crate) fn complete_membership(
-    machine: &mut Machine,
+    machine: &mut StateMachine,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
 ) -> Result<(), BootError> {
     adopt_v2_store(machine, snapshot, entries)?;
-    if let Some(batch) = machine.conf_state_repair()? {
+    if let Some(batch) = machine.conf_state_repair_batch()? {
         machine.backend().append(batch);
     }
     Ok(())
@@ -24,7 +24,7 @@ pub(crate) fn complete_membership(
 /// Completes the membership of a directory from etcd 3.5, which does not keep the members' rows up
 /// to date. 3.5 boots from the v2 store in `.snap` and the log after it.
 fn adopt_v2_store(
-    machine: &mut Machine,
+    machine: &mut StateMachine,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
 ) -> Result<(), BootError> {

@@ -88,7 +88,7 @@ impl Combiner {
         let bytes = command.proposal_bytes();
         self.proposal_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.commands
-            .try_send_unannounced(command)
+            .try_send_without_wakeup(command)
             .inspect_err(|_| self.release_proposal_bytes(bytes))
     }
 

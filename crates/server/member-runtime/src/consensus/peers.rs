@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
-use mainstay_raft::{Mark, Message, MessageKind, Role};
-use mainstay_raft_node::Input;
+use mainstay_raft::{Message, MessageKind, Role, WriteId};
+use mainstay_raft_node::RaftInput;
 use mainstay_types::{Index, MemberId, Term};
 
 use super::Consensus;
 use crate::consensus::events::MemberEvent;
-use crate::hooks::Step;
+use crate::hooks::SafetyStep;
 use crate::storage::snapshot_receiver::{may_be_in_log, received_db_path};
 use crate::threads::stop::StopReason;
 
@@ -51,7 +51,7 @@ impl Consensus {
 
         self.feed_peer_message(message);
         let disk = &*self.shared.disk;
-        if self.member.status().commit < index && !may_be_in_log(disk, &snap_dir, index) {
+        if self.raft_node.status().commit < index && !may_be_in_log(disk, &snap_dir, index) {
             // If this fails, the file is removed after a later snapshot or at startup.
             let _ = disk.remove_in_background(&db_path);
         }
@@ -64,16 +64,16 @@ impl Consensus {
             if self.shared.status.auth_enabled.load(Ordering::Acquire) {
                 return;
             }
-            self.auth_barrier.admit(&mut message, self.applied, self.member.status().last);
+            self.auth_barrier.admit(&mut message, self.applied_index, self.raft_node.status().last);
         }
-        self.feed(Input::Peer(message));
+        self.feed(RaftInput::Peer(message));
     }
 
     /// Fast-forwards the first election timeout once a peer is connected (upstream's
     /// `--initial-election-tick-advance`). Two ticks remain, which gives an existing leader time to
     /// send a heartbeat.
     fn advance_ticks(&mut self) {
-        let status = self.member.status();
+        let status = self.raft_node.status();
         if status.leader.is_some() || status.role == Role::Leader {
             return;
         }
@@ -84,7 +84,7 @@ impl Consensus {
             "initialized peer connections; fast-forwarding election ticks"
         );
         for _ in 0..ticks {
-            self.feed(Input::Tick);
+            self.feed(RaftInput::Tick);
         }
     }
 
@@ -93,7 +93,7 @@ impl Consensus {
         for event in self.shared.events.drain() {
             match event {
                 MemberEvent::ConfChanged(index, change) => {
-                    self.feed(Input::ConfChangeApplied { index, change });
+                    self.feed(RaftInput::ConfChangeApplied { index, change });
                 }
                 MemberEvent::SnapshotTaken { index } => {
                     let clear_if_covered =
@@ -104,16 +104,18 @@ impl Consensus {
                         Ordering::Acquire,
                         clear_if_covered,
                     );
-                    self.feed(Input::SnapshotTaken { index });
+                    self.feed(RaftInput::SnapshotTaken { index });
                 }
                 MemberEvent::SnapshotReady { to, snapshot, db } => {
                     self.outgoing_snapshots.insert(to, db);
-                    self.feed(Input::SnapshotReady { to, snapshot });
+                    self.feed(RaftInput::SnapshotReady { to, snapshot });
                 }
-                MemberEvent::SnapshotSent { to, ok } => self.feed(Input::SnapshotSent { to, ok }),
-                MemberEvent::LogRead(read, entries) => self.feed(Input::LogRead(read, entries)),
+                MemberEvent::SnapshotSent { to, ok } => {
+                    self.feed(RaftInput::SnapshotSent { to, ok })
+                }
+                MemberEvent::LogRead(read, entries) => self.feed(RaftInput::LogRead(read, entries)),
                 MemberEvent::SnapshotFailed { to } => {
-                    self.feed(Input::SnapshotSent { to, ok: false })
+                    self.feed(RaftInput::SnapshotSent { to, ok: false })
                 }
             }
         }
@@ -122,7 +124,7 @@ impl Consensus {
     /// Sends messages to other members. The transport drops those to unknown members.
     pub(super) fn send(&mut self, mut messages: Vec<Message>) {
         if self.pending_install.is_some()
-            && !self.shared.hooks.skips(Step::WithholdHeartbeatResponses)
+            && !self.shared.hooks.has_planted_bug(SafetyStep::WithholdHeartbeatResponses)
         {
             // Like upstream, stay silent until the snapshot is in the WAL. Each response would make
             // the leader repeat an append, and eventually send another snapshot.
@@ -155,7 +157,7 @@ impl Consensus {
             let follower = message.to;
             match self.outgoing_snapshots.remove(&follower) {
                 Some(db) => self.shared.transport.send_snapshot(message, db),
-                None => self.feed(Input::SnapshotSent { to: follower, ok: false }),
+                None => self.feed(RaftInput::SnapshotSent { to: follower, ok: false }),
             }
         }
     }
@@ -163,13 +165,13 @@ impl Consensus {
     /// Drops prepared snapshots that Raft no longer needs, and reports them as failed.
     pub(super) fn drop_unsent_snapshots(&mut self) {
         while let Some((to, _)) = self.outgoing_snapshots.pop_first() {
-            self.feed(Input::SnapshotSent { to, ok: false });
+            self.feed(RaftInput::SnapshotSent { to, ok: false });
         }
     }
 
     /// Installs a leader's snapshot once the log has persisted it, and before Raft returns later
     /// entries.
-    pub(super) fn install_when_durable(&mut self, persisted_write: Mark) {
+    pub(super) fn install_when_durable(&mut self, persisted_write: WriteId) {
         if self
             .pending_install
             .as_ref()
@@ -189,7 +191,7 @@ impl Consensus {
     }
 
     pub(super) fn log_handover(&self, transferee: MemberId) {
-        let status = self.member.status();
+        let status = self.raft_node.status();
         mainstay_events::emit!(
             self.shared.options.events,
             Handover(transferee),
@@ -254,8 +256,8 @@ impl Consensus {
             );
         }
 
-        if !self.shared.hooks.skips(Step::RestartCountdown) {
-            self.shared.leases.lead((role == Role::Leader).then_some(term));
+        if !self.shared.hooks.has_planted_bug(SafetyStep::RestartCountdown) {
+            self.shared.leases.set_leader_term((role == Role::Leader).then_some(term));
         }
         if leader != MemberId::NONE {
             let now_ms = u64::try_from(self.shared.clock.now().as_millis()).unwrap_or(u64::MAX);
@@ -269,12 +271,12 @@ impl Consensus {
     pub(super) fn count_late_heartbeats(&mut self, now: Duration) {
         let interval = self.shared.options.tick;
         let excess_delay = now.saturating_sub(self.next_tick).saturating_sub(interval);
-        if excess_delay.is_zero() || !self.shared.leads() {
+        if excess_delay.is_zero() || !self.shared.is_leader() {
             return;
         }
 
         let local_id = self.shared.identity.member;
-        let peers = self.member.peers();
+        let peers = self.raft_node.peers();
         let followers: Vec<MemberId> =
             peers.iter().map(|peer| peer.id).filter(|id| *id != local_id).collect();
         self.shared.stats.heartbeat_failures.inc_by(followers.len() as u64);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_raft::Role;
-use mainstay_raft_node::Input;
+use mainstay_raft_node::RaftInput;
 use mainstay_types::{Index, Term};
 
 use super::Consensus;
@@ -26,7 +26,7 @@ impl Consensus {
         if !self.new_reads.is_empty() {
             self.read_ctx += 1;
             self.unconfirmed_reads.insert(self.read_ctx, std::mem::take(&mut self.new_reads));
-            self.feed(Input::ReadIndex(self.read_ctx));
+            self.feed(RaftInput::ReadIndex(self.read_ctx));
         }
     }
 
@@ -49,7 +49,7 @@ impl Consensus {
             return;
         }
 
-        let later_reads = self.unapplied_reads.split_off(&self.applied.next());
+        let later_reads = self.unapplied_reads.split_off(&self.applied_index.next());
         let ready_reads = std::mem::replace(&mut self.unapplied_reads, later_reads);
         reply_all(ready_reads.into_values().flatten(), &Ok(()));
     }
@@ -62,7 +62,7 @@ impl Consensus {
         term: Term,
         reply_sender: ReadReplySender,
     ) {
-        if self.member.entry_term(index) == Some(term) {
+        if self.raft_node.entry_term(index) == Some(term) {
             self.commit_waiters.push(CommitWaiter { index, term, reply_sender });
         } else {
             reply_all(std::iter::once(reply_sender), &Err(RequestError::NoLeader));
@@ -74,7 +74,7 @@ impl Consensus {
             return;
         }
 
-        let status = self.member.status();
+        let status = self.raft_node.status();
         let is_deposed = |term| status.role != Role::Leader || status.term != term;
         let failed_waiters = self.commit_waiters.extract_if(.., |waiter| is_deposed(waiter.term));
         reply_all(failed_waiters.map(|waiter| waiter.reply_sender), &Err(RequestError::NoLeader));

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_archive::{Checkpoint, Database, Member, MemberError, Settings};
+use mainstay_archive::{
+    ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError, DatabaseImage,
+};
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_raft::Entry;
 use mainstay_types::Index;
@@ -13,22 +15,22 @@ use mainstay_types::limits::ARCHIVE_CHECKPOINTS_MAX;
 use mainstay_wal::TailReader;
 use parking_lot::Mutex;
 
-use super::Handle;
+use super::MemberHandle;
 use crate::archive::ArchiveLink;
 use crate::peers::transport::DbCopy;
 use crate::shared::Shared;
 
-impl Handle {
+impl MemberHandle {
     /// Returns the archive's data source and settings, or `None` if `Options::archive` is not set.
     pub fn for_archive(
         &self,
         interval: Duration,
         retention: Duration,
-    ) -> Option<(Arc<dyn Member>, Settings)> {
+    ) -> Option<(Arc<dyn ArchiveSource>, ArchiveSettings)> {
         let shared = Arc::clone(&self.shared);
         let link = Arc::clone(shared.options.archive.as_ref()?);
-        let apply_options = crate::startup::boot::apply_options(&shared.options);
-        let settings = Settings {
+        let apply_options = crate::startup::boot::state_machine_options(&shared.options);
+        let settings = ArchiveSettings {
             cluster: shared.identity.cluster,
             machine: apply_options,
             interval,
@@ -45,35 +47,42 @@ struct ArchivedMember {
     wal_reader: Mutex<TailReader>,
 }
 
-fn unavailable_error(reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> MemberError {
-    MemberError::Unavailable(reason.into())
+fn unavailable_error(
+    reason: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> ArchiveSourceError {
+    ArchiveSourceError::Unavailable(reason.into())
 }
 
-impl Member for ArchivedMember {
-    fn applied(&self) -> Checkpoint {
+impl ArchiveSource for ArchivedMember {
+    fn latest_checkpoint(&self) -> ArchiveCheckpoint {
         // Load the confirmation first, so that the checkpoint includes everything it covers.
-        let complete_until = self.link.confirmed.load(Ordering::SeqCst);
+        let complete_until = self.link.confirmed_until_ms.load(Ordering::SeqCst);
         let (checkpoint, _) = **self.link.applied.load();
-        Checkpoint { complete_until, ..checkpoint }
+        ArchiveCheckpoint { complete_until, ..checkpoint }
     }
 
-    fn take_checkpoints(&self) -> Vec<Checkpoint> {
-        let (_, receiver) = &self.link.earlier;
+    fn take_checkpoints(&self) -> Vec<ArchiveCheckpoint> {
+        let (_, receiver) = &self.link.checkpoint_queue;
         receiver.lock().try_iter().take(ARCHIVE_CHECKPOINTS_MAX).collect()
     }
 
-    fn entries(&self, from: Index, to: Index, max_bytes: usize) -> Result<Vec<Entry>, MemberError> {
+    fn entries(
+        &self,
+        from: Index,
+        to: Index,
+        max_bytes: usize,
+    ) -> Result<Vec<Entry>, ArchiveSourceError> {
         let (checkpoint, term) = **self.link.applied.load();
         let last_applied = (Index(checkpoint.index), term);
         Ok(self.wal_reader.lock().read(&*self.shared.disk, (from, to), last_applied, max_bytes)?)
     }
 
-    fn catch_up(&self) -> Result<(), MemberError> {
+    fn catch_up(&self) -> Result<(), ArchiveSourceError> {
         self.shared.catch_up().map_err(unavailable_error)
     }
 
-    fn database(&self) -> Result<Database, MemberError> {
-        if self.shared.alarms.load().has(AlarmType::Corrupt) {
+    fn database(&self) -> Result<DatabaseImage, ArchiveSourceError> {
+        if self.shared.alarms.load().has_type(AlarmType::Corrupt) {
             return Err(unavailable_error("no base is created during a CORRUPT alarm"));
         }
 
@@ -83,7 +92,11 @@ impl Member for ArchivedMember {
             runtime.block_on(self.shared.committer.export_db()).map_err(unavailable_error)?;
         let index = export.index;
         let len = export.copy.len();
-        Ok(Database { index, len, bytes: Box::new(DbReader { copy: export.copy, offset: 0 }) })
+        Ok(DatabaseImage {
+            index,
+            len,
+            reader: Box::new(DbReader { copy: export.copy, offset: 0 }),
+        })
     }
 
     fn rank(&self) -> (u32, u32) {

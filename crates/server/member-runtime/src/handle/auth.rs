@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mainstay_apply::Auth;
+use mainstay_apply::AuthStore;
 use tokio::sync::watch;
 
-use super::Handle;
+use super::MemberHandle;
 
-impl Handle {
+impl MemberHandle {
     /// Returns whether clients are required to authenticate.
     pub fn auth_enabled(&self) -> bool {
         self.shared.wait_for_installed_auth();
@@ -16,13 +16,13 @@ impl Handle {
     }
 
     /// Returns the users, roles and authentication status as of the last applied entry.
-    pub fn auth(&self) -> Arc<Auth> {
+    pub fn auth(&self) -> Arc<AuthStore> {
         self.shared.wait_for_installed_auth();
         self.shared.auth.load_full()
     }
 
-    /// Returns a counter that changes whenever [`Handle::auth`] does. After a change,
-    /// [`Handle::auth`] returns the new state.
+    /// Returns a counter that changes whenever [`MemberHandle::auth`] does. After a change,
+    /// [`MemberHandle::auth`] returns the new state.
     pub fn auth_changes(&self) -> watch::Receiver<u64> {
         self.shared.auth_changes.subscribe()
     }
@@ -31,7 +31,7 @@ impl Handle {
     /// if the token is unknown or simple tokens are not in use.
     pub fn user_of_token(&self, token: &str) -> Option<Arc<str>> {
         let shared = &self.shared;
-        shared.tokens.as_ref()?.user_of(token, shared.clock.now())
+        shared.tokens.as_ref()?.authenticate(token, shared.clock.now())
     }
 
     /// Returns whether clients use simple tokens, which are issued through the Raft log.

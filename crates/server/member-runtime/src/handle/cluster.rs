@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mainstay_apply::Reply;
-use mainstay_membership::{Change, Member};
+use mainstay_apply::ApplyReply;
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::etcdserverpb::AlarmType;
 use mainstay_raft::{ConfChange, ConfChangeKind, Message, MessageKind, PeerStatus};
 use mainstay_types::limits::PEER_INBOX_BYTES_MAX;
 use mainstay_types::{Index, MemberId, ServerVersion};
 use tokio::sync::oneshot;
 
-use super::Handle;
+use super::MemberHandle;
 use crate::consensus::command::Command;
 use crate::consensus::events::MemberEvent;
 use crate::peers::transport::{DbExport, PeerFeatures, Transport};
@@ -25,10 +25,10 @@ use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 /// Size charged to the inbox for each message, in addition to its payload.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
-impl Handle {
+impl MemberHandle {
     /// Accepts a message from a peer without blocking. If the inbox is full, the message is dropped
     /// as if the network had lost it. A snapshot is accepted only once its database is on disk; see
-    /// [`Handle::snapshot_receiver`].
+    /// [`MemberHandle::snapshot_receiver`].
     ///
     /// # Errors
     /// Returns `TooManyRequests` if the message was dropped, `Stopped` if the member is stopping,
@@ -39,11 +39,11 @@ impl Handle {
         Ok(())
     }
 
-    /// Accepts a message like [`Handle::receive`], but leaves it queued until
-    /// [`Handle::process_enqueued`].
+    /// Accepts a message like [`MemberHandle::receive`], but leaves it queued until
+    /// [`MemberHandle::process_enqueued`].
     ///
     /// # Errors
-    /// Fails in the same cases as [`Handle::receive`].
+    /// Fails in the same cases as [`MemberHandle::receive`].
     pub fn enqueue_message(&self, message: Message) -> Result<(), RequestError> {
         if message.kind == MessageKind::Snap {
             self.check_snapshot_db(&message)?;
@@ -66,7 +66,7 @@ impl Handle {
         result.map_err(to_request_error)
     }
 
-    /// Processes the messages queued by [`Handle::enqueue_message`], on the calling thread if
+    /// Processes the messages queued by [`MemberHandle::enqueue_message`], on the calling thread if
     /// possible.
     pub fn process_enqueued(&self) {
         self.shared.consensus.run_pending();
@@ -85,7 +85,7 @@ impl Handle {
     }
 
     /// Creates the file that receives the database of the snapshot in `message`. Once the file is
-    /// complete, [`Handle::receive`] accepts the message.
+    /// complete, [`MemberHandle::receive`] accepts the message.
     ///
     /// # Errors
     /// Fails if the file cannot be created.
@@ -97,8 +97,8 @@ impl Handle {
 
         let receiver =
             SnapshotReceiver::create(disk, self.shared.options.snap_path(), index, serial)?
-                .expecting(index)
-                .timed(Arc::clone(&self.shared.clock), Arc::clone(&self.shared.stats));
+                .with_expected_index(index)
+                .with_metrics(Arc::clone(&self.shared.clock), Arc::clone(&self.shared.stats));
         Ok(receiver)
     }
 
@@ -153,7 +153,7 @@ impl Handle {
     /// Returns why this member must not talk to a member of this version, or `None` if it may. A
     /// member that cannot serve without that peer stops with the returned reason.
     pub fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
-        version_fence::version_refusal(&self.shared, member, version)
+        version_fence::check_peer_version(&self.shared, member, version)
     }
 
     /// Returns the features that this member advertises to other Mainstay members.
@@ -177,9 +177,8 @@ impl Handle {
     }
 
     /// Returns whether this member currently believes that it is the leader.
-    // RENAME leads=is_leader
-    pub fn leads(&self) -> bool {
-        self.shared.leads()
+    pub fn is_leader(&self) -> bool {
+        self.shared.is_leader()
     }
 
     /// Proposes a membership change, waits until it is applied locally, and returns the new
@@ -188,18 +187,21 @@ impl Handle {
     /// # Errors
     /// Returns `Apply` if the state machine rejects the change. Also fails if the request times
     /// out, or if the member is overloaded or stopping.
-    pub async fn change_membership(&self, change: &Change) -> Result<Vec<Member>, RequestError> {
+    pub async fn change_membership(
+        &self,
+        change: &MembershipChange,
+    ) -> Result<Vec<Member>, RequestError> {
         let start = self.shared.clock.now();
         let mut is_learner = false;
         match change {
             // The new member may not support lease checkpoints.
-            Change::Add(_) => self.clear_checkpoints().await?,
-            Change::UpdatePeerUrls(member_id, _) => {
-                self.linearizable().await?;
+            MembershipChange::Add(_) => self.clear_checkpoints().await?,
+            MembershipChange::UpdatePeerUrls(member_id, _) => {
+                self.read_barrier().await?;
                 is_learner =
                     self.membership().member(*member_id).is_some_and(|member| member.is_learner);
             }
-            Change::Promote(_) | Change::Remove(_) => {}
+            MembershipChange::Promote(_) | MembershipChange::Remove(_) => {}
         }
 
         let id = self.shared.next_request_id();
@@ -208,7 +210,7 @@ impl Handle {
         self.send(Command::ProposeChange { id, change: to_conf_change(change, id, is_learner) })?;
 
         match self.recv_with_timeout(start, reply_receiver).await?? {
-            Reply::Members(members) => {
+            ApplyReply::Members(members) => {
                 guard.disarm();
                 Ok(members)
             }
@@ -242,7 +244,7 @@ impl Handle {
             "leadership transfer starting"
         );
 
-        if !self.shared.status.checkpoints.load(Ordering::Acquire)
+        if !self.shared.status.can_checkpoint_leases.load(Ordering::Acquire)
             && let Err(error) = self.clear_checkpoints().await
         {
             tracing::warn!(%error, "cannot clear lease checkpoints for the next leader");
@@ -270,9 +272,9 @@ impl Handle {
     /// Does nothing if this member is not the leader or no other voter is connected.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Handle::move_leader`].
+    /// Fails in the same cases as [`MemberHandle::move_leader`].
     pub async fn transfer_leadership(&self) -> Result<(), RequestError> {
-        if !self.leads() {
+        if !self.is_leader() {
             return Ok(());
         }
 
@@ -301,8 +303,7 @@ impl Handle {
     }
 
     /// Returns this member and the peers that have been connected for at least `min_duration`.
-    // RENAME connected=connected_members
-    pub fn connected(&self, min_duration: Duration) -> Vec<MemberId> {
+    pub fn connected_members(&self, min_duration: Duration) -> Vec<MemberId> {
         let local_id = self.shared.identity.member;
         let transport = &self.shared.transport;
         let is_connected = |id: &MemberId| {
@@ -332,7 +333,7 @@ impl Handle {
             true
         } else if leader == shared.identity.member {
             let voters = self.membership().voters();
-            let connected_members = self.connected(elapsed);
+            let connected_members = self.connected_members(elapsed);
             voters.iter().filter(|id| connected_members.contains(id)).count() > voters.len() / 2
         } else {
             shared
@@ -352,9 +353,9 @@ impl Handle {
 ///
 /// `is_learner` is true when the peer URLs of a learner are updated. A 3.5 member reads from the
 /// context whether the member is still a learner, although its own proposals never record that.
-fn to_conf_change(change: &Change, id: u64, is_learner: bool) -> ConfChange {
+fn to_conf_change(change: &MembershipChange, id: u64, is_learner: bool) -> ConfChange {
     let mut encoded_change = change.encode(id);
-    if is_learner && let Change::UpdatePeerUrls(member_id, urls) = change {
+    if is_learner && let MembershipChange::UpdatePeerUrls(member_id, urls) = change {
         let learner = Member {
             id: *member_id,
             peer_urls: urls.clone(),
@@ -365,15 +366,15 @@ fn to_conf_change(change: &Change, id: u64, is_learner: bool) -> ConfChange {
     }
 
     let kind = match change {
-        Change::Add(member) if member.is_learner => ConfChangeKind::AddLearnerNode,
-        Change::Add(_) | Change::Promote(_) => ConfChangeKind::AddNode,
-        Change::Remove(_) => ConfChangeKind::RemoveNode,
-        Change::UpdatePeerUrls(..) => ConfChangeKind::UpdateNode,
+        MembershipChange::Add(member) if member.is_learner => ConfChangeKind::AddLearnerNode,
+        MembershipChange::Add(_) | MembershipChange::Promote(_) => ConfChangeKind::AddNode,
+        MembershipChange::Remove(_) => ConfChangeKind::RemoveNode,
+        MembershipChange::UpdatePeerUrls(..) => ConfChangeKind::UpdateNode,
     };
     ConfChange {
         id,
         kind,
-        node: change.member(),
+        node: change.member_id(),
         context: encoded_change.context.unwrap_or_default(),
     }
 }

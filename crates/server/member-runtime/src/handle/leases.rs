@@ -5,18 +5,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_apply::AuthInfo;
-use mainstay_lease::{LeaseTable, Renewal};
+use mainstay_lease::{LeaseRenewal, LeaseTable};
 use mainstay_types::limits::LEASE_CHECKPOINTS_PER_ENTRY;
 use mainstay_types::{LeaseId, Term};
 
-use super::{Handle, encode_request};
+use super::{MemberHandle, encode_request};
 use crate::consensus::command::{Command, ReadReplySender};
-use crate::hooks::Step;
-use crate::leader::lease_checkpoints::clear_request;
+use crate::hooks::SafetyStep;
+use crate::leader::lease_checkpoints::clear_checkpoints_request;
 use crate::request::{LeaseTimes, RequestError, RequestField};
 use crate::shared::Shared;
 
-impl Handle {
+impl MemberHandle {
     /// Returns a lease id that is unique in the cluster: a request id with its sign bit cleared
     /// (semantics 7.1).
     pub fn next_lease_id(&self) -> LeaseId {
@@ -33,9 +33,11 @@ impl Handle {
     /// because the leader's countdown keeps running.
     pub fn may_renew(&self, user: &AuthInfo, lease: LeaseId) -> Option<bool> {
         let leases = self.lease_table();
-        let check_write_access =
-            || self.auth().check_write_all(user, |start_key| leases.key_from(lease, start_key));
-        let has_planted_bug = self.shared.hooks.skips(Step::CheckRenewalAtOnce);
+        let check_write_access = || {
+            self.auth().check_write_all(user, |start_key| leases.first_key_from(lease, start_key))
+        };
+        let has_planted_bug =
+            self.shared.hooks.has_planted_bug(SafetyStep::CheckRenewalImmediately);
         leases.contains(lease).then(|| check_write_access().is_ok() && !has_planted_bug)
     }
 
@@ -47,19 +49,19 @@ impl Handle {
     /// member is not running the lease countdown.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
         let Shared { leases: timers, hooks, .. } = &*self.shared;
-        let mut has_caught_up = hooks.skips(Step::CatchUpForUnknownLease);
-        if hooks.skips(Step::RenewBeforeApplied) {
-            Box::pin(self.linearizable()).await?;
+        let mut has_caught_up = hooks.has_planted_bug(SafetyStep::CatchUpForUnknownLease);
+        if hooks.has_planted_bug(SafetyStep::RenewBeforeApplied) {
+            Box::pin(self.read_barrier()).await?;
         }
 
         // Futures on rare paths are boxed so that they do not enlarge the future of every renewal.
         loop {
-            if !self.shared.leads() {
+            if !self.shared.is_leader() {
                 return Err(RequestError::NoLeader);
             }
             if self.may_be_deposed() {
                 // Only the response needs a quorum. The lease must not expire during the wait.
-                if !hooks.skips(Step::RenewOnArrival) {
+                if !hooks.has_planted_bug(SafetyStep::RenewOnArrival) {
                     timers.renew(lease);
                 }
                 Box::pin(self.confirm_leader()).await?;
@@ -67,18 +69,18 @@ impl Handle {
 
             let (renewal, term) = timers.renew(lease).ok_or(RequestError::NoLeader)?;
             match renewal {
-                Renewal::Renewed(ttl) => return Ok(ttl),
-                Renewal::ClearCheckpoint(proposed_checkpoints) => {
+                LeaseRenewal::Renewed(ttl) => return Ok(ttl),
+                LeaseRenewal::ClearCheckpoint(proposed_checkpoints) => {
                     return Box::pin(self.clear_checkpoint(lease, term, proposed_checkpoints))
                         .await;
                 }
-                Renewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
+                LeaseRenewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
                 // Another member may already have acknowledged the grant (semantics 7.7).
-                Renewal::Missing => {
-                    Box::pin(self.linearizable()).await?;
+                LeaseRenewal::Missing => {
+                    Box::pin(self.read_barrier()).await?;
                     has_caught_up = true;
                 }
-                Renewal::Expired => {
+                LeaseRenewal::Expired => {
                     // Upstream responds only after the revocation has been applied.
                     Box::pin(self.wait_until_revoked(lease)).await;
                     return Err(RequestError::LeaseNotFound);
@@ -90,7 +92,7 @@ impl Handle {
     /// Returns the remaining time of a lease, or `None` when it is unknown. The time may be
     /// negative while an expired lease waits for its revocation.
     pub fn lease_times(&self, lease: LeaseId) -> Option<LeaseTimes> {
-        self.shared.leases.times(lease)
+        self.shared.leases.time_to_live(lease)
     }
 
     /// Returns the ids of all locally known leases. The result is not linearizable. The leader
@@ -100,10 +102,10 @@ impl Handle {
     /// Returns `Stopped` if the member is stopping.
     pub async fn leases(&self) -> Result<Vec<LeaseId>, RequestError> {
         let shared = Arc::clone(&self.shared);
-        self.on_read_pool(move || {
+        self.run_on_read_pool(move || {
             let list_by_id =
                 || shared.lease_table.load_full().leases().map(|lease| lease.id).collect();
-            shared.leases.by_expiry().unwrap_or_else(list_by_id)
+            shared.leases.ids_by_expiry().unwrap_or_else(list_by_id)
         })
         .await
     }
@@ -115,9 +117,9 @@ impl Handle {
     /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
     fn may_be_deposed(&self) -> bool {
         let shared = &self.shared;
-        !shared.status.lone_leader.load(Ordering::Acquire)
+        !shared.status.is_lone_leader.load(Ordering::Acquire)
             && !shared.leases.is_confirmed_within(shared.options.election_timeout / 2)
-            && !shared.hooks.skips(Step::ConfirmLeader)
+            && !shared.hooks.has_planted_bug(SafetyStep::ConfirmLeader)
     }
 
     /// Waits until a quorum has confirmed the leader. If the leader is another member, this member
@@ -131,7 +133,7 @@ impl Handle {
         self.send_batched(Command::Read { reply_sender })?;
         self.recv_with_timeout(start, reply_receiver).await??;
 
-        self.shared.leases.confirmed(start, wall_time);
+        self.shared.leases.record_confirmation(start, wall_time);
         Ok(())
     }
 
@@ -144,7 +146,7 @@ impl Handle {
 
     /// Clears the checkpoint of a lease that was just renewed in `term`, and returns its TTL once
     /// the entry is committed. Later checkpoints include the renewal. `proposed_checkpoints` is the
-    /// value from [`Renewal::ClearCheckpoint`].
+    /// value from [`LeaseRenewal::ClearCheckpoint`].
     async fn clear_checkpoint(
         &self,
         lease: LeaseId,
@@ -153,11 +155,16 @@ impl Handle {
     ) -> Result<i64, RequestError> {
         let Shared { leases: timers, hooks, clock, .. } = &*self.shared;
         let is_checkpoint_applied =
-            || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining > 0);
-        if !hooks.skips(Step::ClearProposedCheckpoint) || is_checkpoint_applied() {
+            || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining_ttl > 0);
+        if !hooks.has_planted_bug(SafetyStep::ClearProposedCheckpoint) || is_checkpoint_applied() {
             let id = self.shared.next_request_id();
             let field = RequestField::LeaseCheckpoint;
-            let data = encode_request(id, &AuthInfo::default(), field, &clear_request(&[lease]));
+            let data = encode_request(
+                id,
+                &AuthInfo::default(),
+                field,
+                &clear_checkpoints_request(&[lease]),
+            );
             let (reply_sender, commit_receiver) = ReadReplySender::new();
             self.send_batched(Command::ProposeAsLeader {
                 id,
@@ -171,7 +178,7 @@ impl Handle {
         let granted_ttl = timers.with_timer(|timer, now, timer_term| {
             // A later term's timer knows neither this renewal nor these checkpoints.
             let (granted_ttl, _) = timer.time_to_live(now, lease).filter(|_| timer_term == term)?;
-            timer.cleared(lease, proposed_checkpoints);
+            timer.on_checkpoint_cleared(lease, proposed_checkpoints);
             Some(granted_ttl)
         });
         granted_ttl.flatten().ok_or(RequestError::NoLeader)
@@ -181,7 +188,7 @@ impl Handle {
     pub(crate) async fn clear_checkpoints(&self) -> Result<(), RequestError> {
         let checkpointed_leases: Vec<LeaseId> = self.lease_table().checkpointed().collect();
         for ids in checkpointed_leases.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
-            self.propose(RequestField::LeaseCheckpoint, &clear_request(ids)).await?;
+            self.propose(RequestField::LeaseCheckpoint, &clear_checkpoints_request(ids)).await?;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::options::AutoCompaction;
+use crate::options::CompactionRetention;
 
 /// Maximum interval between periodic compactions (etcd, `getCompactInterval`).
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
@@ -14,7 +14,7 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Schedules automatic compactions. All times come from the member's monotonic clock.
 pub(crate) struct AutoCompactor {
-    mode: AutoCompaction,
+    mode: CompactionRetention,
     /// When the next sample is due; `None` before the first.
     next_sample_at: Option<Duration>,
     /// No periodic compaction happens before this time.
@@ -25,7 +25,7 @@ pub(crate) struct AutoCompactor {
 }
 
 impl AutoCompactor {
-    pub(crate) fn new(mode: AutoCompaction) -> AutoCompactor {
+    pub(crate) fn new(mode: CompactionRetention) -> AutoCompactor {
         AutoCompactor {
             mode,
             next_sample_at: None,
@@ -38,8 +38,8 @@ impl AutoCompactor {
     /// Returns the name that etcd's log messages use for the mode.
     pub(crate) fn mode_name(&self) -> &'static str {
         match self.mode {
-            AutoCompaction::Periodic(_) => "periodic",
-            AutoCompaction::Revision(_) => "revision",
+            CompactionRetention::Periodic(_) => "periodic",
+            CompactionRetention::Revision(_) => "revision",
         }
     }
 
@@ -50,8 +50,8 @@ impl AutoCompactor {
         }
 
         let target = match self.mode {
-            AutoCompaction::Periodic(period) => self.sample_revision(now, revision, period),
-            AutoCompaction::Revision(retained_revisions) => {
+            CompactionRetention::Periodic(period) => self.sample_revision(now, revision, period),
+            CompactionRetention::Revision(retained_revisions) => {
                 let is_first_run = self.next_sample_at.replace(now + REVISION_INTERVAL).is_none();
                 (!is_first_run).then_some(revision - retained_revisions)
             }
@@ -84,8 +84,8 @@ impl AutoCompactor {
 
     fn periodic_interval(&self) -> Duration {
         match self.mode {
-            AutoCompaction::Periodic(period) => period.min(PERIODIC_INTERVAL_MAX),
-            AutoCompaction::Revision(_) => Duration::ZERO,
+            CompactionRetention::Periodic(period) => period.min(PERIODIC_INTERVAL_MAX),
+            CompactionRetention::Revision(_) => Duration::ZERO,
         }
     }
 }
@@ -99,7 +99,7 @@ mod tests {
     /// Runs a compactor for `minutes`, adding one revision per minute. Returns the minute and
     /// the target revision of each compaction.
     fn simulate_compactions(
-        mode: AutoCompaction,
+        mode: CompactionRetention,
         minutes: u32,
         is_leader: impl Fn(u32) -> bool,
     ) -> Vec<(u32, i64)> {
@@ -116,26 +116,26 @@ mod tests {
 
     #[test]
     fn periodic_mode_with_short_retention_compacts_once_per_period() {
-        let mode = AutoCompaction::Periodic(10 * MINUTE);
+        let mode = CompactionRetention::Periodic(10 * MINUTE);
         assert_eq!(simulate_compactions(mode, 35, |_| true), [(10, 1), (20, 11), (30, 21)]);
     }
 
     #[test]
     fn periodic_mode_with_long_retention_compacts_hourly() {
-        let mode = AutoCompaction::Periodic(180 * MINUTE);
+        let mode = CompactionRetention::Periodic(180 * MINUTE);
         let compactions = simulate_compactions(mode, 320, |_| true);
         assert_eq!(compactions, [(180, 1), (240, 61), (300, 121)]);
     }
 
     #[test]
     fn new_leader_compacts_without_waiting_for_retention_period() {
-        let mode = AutoCompaction::Periodic(10 * MINUTE);
+        let mode = CompactionRetention::Periodic(10 * MINUTE);
         assert_eq!(simulate_compactions(mode, 20, |minute| minute >= 15), [(15, 6)]);
     }
 
     #[test]
     fn revision_mode_retains_newest_revisions() {
-        let mode = AutoCompaction::Revision(4);
+        let mode = CompactionRetention::Revision(4);
         assert_eq!(simulate_compactions(mode, 16, |_| true), [(5, 2), (10, 7), (15, 12)]);
     }
 }

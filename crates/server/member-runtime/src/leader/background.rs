@@ -16,11 +16,11 @@ use crate::consensus::command::PendingRead;
 use crate::incompatible_peer::IncompatiblePeer;
 use crate::leader::auto_compaction::AutoCompactor;
 use crate::leader::corruption::{CorruptionChecker, InitialCheckError};
-use crate::leader::full_disk::FullDisk;
+use crate::leader::full_disk::FullDiskMonitor;
 use crate::leader::lease_checkpoints::LeaseCheckpoints;
 use crate::leader::lease_expiry::LeaseExpiry;
 use crate::shared::Shared;
-use crate::storage::log_thread::warn_of_slow_sync;
+use crate::storage::log_thread::warn_about_slow_sync;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 
@@ -55,7 +55,7 @@ pub(crate) struct BackgroundTasks {
     /// The pending linearizable read that completes startup.
     startup_read: Option<PendingRead>,
     compactor: Option<AutoCompactor>,
-    full_disk: FullDisk,
+    full_disk: FullDiskMonitor,
     checkpoints: LeaseCheckpoints,
     expiry: LeaseExpiry,
     next_run_at: Duration,
@@ -105,7 +105,7 @@ impl BackgroundTasks {
             attributes_proposed_at: None,
             startup_read: None,
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
-            full_disk: FullDisk::default(),
+            full_disk: FullDiskMonitor::default(),
             checkpoints: LeaseCheckpoints::default(),
             expiry: LeaseExpiry::default(),
             next_run_at: now,
@@ -131,7 +131,7 @@ impl BackgroundTasks {
             tokens.remove_expired(self.shared.clock.now());
         }
 
-        let is_leader = self.shared.leads();
+        let is_leader = self.shared.is_leader();
         self.compact_if_due(is_leader);
         if is_leader {
             self.checkpoints.run(&self.shared);
@@ -167,7 +167,7 @@ impl BackgroundTasks {
             if self.shared.options.initial_corrupt_check {
                 // This blocks until the peers respond, which is safe because no other
                 // background task needs to run before then.
-                CorruptionChecker::initial_check(&self.shared)?;
+                CorruptionChecker::run_initial_check(&self.shared)?;
             }
             self.shared.leases.set_starting(self.shared.options.defers_lease_countdown);
             self.ready.send_replace(true);
@@ -198,7 +198,7 @@ impl BackgroundTasks {
     /// Starts a linearizable read to find out, unless one is already pending.
     fn poll_caught_up(&mut self) -> bool {
         let shared = &self.shared;
-        if shared.status.only_member.load(Ordering::Acquire) {
+        if shared.status.is_only_member.load(Ordering::Acquire) {
             return true;
         }
 
@@ -261,9 +261,9 @@ impl BackgroundTasks {
     fn warn_if_wal_write_is_slow(&self) {
         let shared = &self.shared;
         if !shared.space.is_log_waiting()
-            && let Some(elapsed) = shared.log.progress().slow_for(shared.clock.now())
+            && let Some(elapsed) = shared.log.progress().check_slow_write(shared.clock.now())
         {
-            warn_of_slow_sync(&shared.options.events, elapsed, &shared.options.wal_path());
+            warn_about_slow_sync(&shared.options.events, elapsed, &shared.options.wal_path());
         }
     }
 

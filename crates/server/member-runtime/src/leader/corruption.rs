@@ -12,7 +12,7 @@ use mainstay_mvcc::MvccError;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::MemberId;
 
-use crate::peers::transport::{PeerAnswer, PeerCall, PeerHash};
+use crate::peers::transport::{PeerCall, PeerCallResponse, PeerHash};
 use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
@@ -72,7 +72,7 @@ impl CorruptionChecker {
 
         while let Err(RecvError::Timeout) = stop.recv_timeout(POLL_INTERVAL) {
             let now = clock.now();
-            if !self.shared.leads() {
+            if !self.shared.is_leader() {
                 continue;
             }
 
@@ -96,8 +96,7 @@ impl CorruptionChecker {
     /// # Errors
     /// Fails if the hashes differ or the local hash cannot be computed. The member must not
     /// serve clients in either case.
-    // RENAME initial_check=run_initial_check
-    pub(crate) fn initial_check(shared: &Shared) -> Result<(), InitialCheckError> {
+    pub(crate) fn run_initial_check(shared: &Shared) -> Result<(), InitialCheckError> {
         let local_id = shared.identity.member;
         tracing::info!("local-member-id" = %local_id, "starting initial corruption check");
         let local_hash = shared
@@ -169,7 +168,7 @@ impl CorruptionChecker {
         let local_id = shared.identity.member;
         tracing::info!("local-member-id" = %local_id, "starting compact hash check");
 
-        let mut hashes = shared.hashes.all();
+        let mut hashes = shared.hashes.computed_hashes();
         hashes.retain(|hash| hash.revision > self.verified_revision);
 
         let mut checked_hashes = 0;
@@ -234,7 +233,7 @@ fn fetch_peer_hashes(shared: &Shared, revision: i64) -> Vec<PeerHashReport> {
     let mut reports = Vec::new();
     for (id, response) in pending_calls {
         let hash = match response.blocking_recv() {
-            Ok(Ok(PeerAnswer::HashKv(hash))) => Some(hash),
+            Ok(Ok(PeerCallResponse::HashKv(hash))) => Some(hash),
             other => {
                 tracing::warn!(
                     "remote-peer-id" = %id,

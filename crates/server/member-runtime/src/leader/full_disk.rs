@@ -10,8 +10,8 @@ use std::time::Duration;
 use mainstay_apply::FULL_DISK_ALARM;
 use mainstay_proto::etcdserverpb::alarm_request::AlarmAction;
 
-use crate::apply::waits_for_db;
-use crate::hooks::Step;
+use crate::apply::must_wait_for_committer;
+use crate::hooks::SafetyStep;
 use crate::request::DiskState;
 use crate::shared::Shared;
 
@@ -20,8 +20,7 @@ const MAX_LAG_ELECTION_TIMEOUTS: u32 = 2;
 
 /// Manages the full-disk alarm, and stops this member if a full disk makes it lag.
 #[derive(Default)]
-// RENAME FullDisk=FullDiskMonitor
-pub(crate) struct FullDisk {
+pub(crate) struct FullDiskMonitor {
     /// When a committed entry began waiting for disk space.
     lagging_since: Option<Duration>,
     last_logged_state: DiskState,
@@ -29,7 +28,7 @@ pub(crate) struct FullDisk {
     has_logged_alarm: bool,
 }
 
-impl FullDisk {
+impl FullDiskMonitor {
     /// Checks the free space and reacts to it. Called twice per second.
     ///
     /// `has_started` is true once the member has caught up after startup. Until then it has no
@@ -43,7 +42,9 @@ impl FullDisk {
             Some(true) if !has_alarm => {
                 shared.propose_alarm(AlarmAction::Activate, FULL_DISK_ALARM)
             }
-            Some(false) if has_alarm && !shared.hooks.skips(Step::DisarmFullDisk) => {
+            Some(false)
+                if has_alarm && !shared.hooks.has_planted_bug(SafetyStep::DisarmFullDisk) =>
+            {
                 shared.propose_alarm(AlarmAction::Deactivate, FULL_DISK_ALARM);
             }
             _ => {}
@@ -72,7 +73,7 @@ impl FullDisk {
         let status = &shared.status;
         let space = &shared.space;
         let is_waiting_for_space =
-            space.is_log_waiting() || (space.is_db_full() && waits_for_db(shared));
+            space.is_log_waiting() || (space.is_db_full() && must_wait_for_committer(shared));
         let is_lagging = is_waiting_for_space
             && status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire);
         self.lagging_since = is_lagging.then(|| self.lagging_since.unwrap_or(now));
@@ -88,9 +89,9 @@ impl FullDisk {
         }
 
         let path = shared.options.data_dir.display();
-        let free_bytes = shared.space.free();
+        let free_bytes = shared.space.free_bytes();
         match state {
-            DiskState::HasRoom => {
+            DiskState::HasFreeSpace => {
                 mainstay_events::emit!(
                     shared.options.events,
                     Disk,
@@ -100,7 +101,7 @@ impl FullDisk {
                     "there is space on the disk again"
                 );
             }
-            DiskState::NotNeeded => mainstay_events::emit!(
+            DiskState::FullAndNotNeeded => mainstay_events::emit!(
                 shared.options.events,
                 Disk,
                 warn,
@@ -108,7 +109,7 @@ impl FullDisk {
                 "free-bytes" = free_bytes,
                 "the disk is full: this member is not ready, and exits if it falls behind the others"
             ),
-            DiskState::Needed => mainstay_events::emit!(
+            DiskState::FullAndNeeded => mainstay_events::emit!(
                 shared.options.events,
                 Disk,
                 warn,

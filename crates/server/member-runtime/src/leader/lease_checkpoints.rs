@@ -13,7 +13,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_lease::Checkpoint;
+use mainstay_lease::TtlCheckpoint;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::LeaseId;
 use mainstay_types::limits::{LEASE_CHECKPOINT_ENTRIES_PER_RUN, LEASE_CHECKPOINTS_PER_ENTRY};
@@ -43,7 +43,7 @@ impl LeaseCheckpoints {
         if self.last_logged_support.is_some() || self.cleared_at.is_some() {
             *self = LeaseCheckpoints::default();
         }
-        shared.status.checkpoints.store(false, Ordering::Release);
+        shared.status.can_checkpoint_leases.store(false, Ordering::Release);
     }
 
     /// Creates checkpoints if all peers support them, and otherwise clears existing ones.
@@ -58,7 +58,10 @@ impl LeaseCheckpoints {
 
         let support = self.peers.check(shared, |features| features.lease_checkpoints);
         self.log_support_change(support);
-        shared.status.checkpoints.store(support == ClusterSupport::All, Ordering::Release);
+        shared
+            .status
+            .can_checkpoint_leases
+            .store(support == ClusterSupport::All, Ordering::Release);
         if support == ClusterSupport::All {
             self.unconfirmed_since = None;
             propose_due_checkpoints(shared);
@@ -116,7 +119,7 @@ impl LeaseCheckpoints {
         self.cleared_at = Some(now);
         tracing::info!(leases = lease_ids.len(), "clearing lease checkpoints");
         for chunk in lease_ids.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
-            shared.propose_as_leader(term, to_raft_request(clear_request(chunk)));
+            shared.propose_as_leader(term, to_raft_request(clear_checkpoints_request(chunk)));
         }
     }
 }
@@ -126,7 +129,7 @@ fn propose_due_checkpoints(shared: &Shared) {
         // Propose while holding the timer lock. Otherwise a concurrent renewal could get its
         // request to clear the checkpoint into the log before the checkpoint itself.
         let count = shared.leases.with_timer(|timer, now, term| {
-            let checkpoints = timer.due_checkpoints(now, LEASE_CHECKPOINTS_PER_ENTRY);
+            let checkpoints = timer.poll_due_checkpoints(now, LEASE_CHECKPOINTS_PER_ENTRY);
             let count = checkpoints.len();
             if count > 0 {
                 shared.propose_as_leader(term, to_raft_request(checkpoint_request(checkpoints)));
@@ -140,19 +143,18 @@ fn propose_due_checkpoints(shared: &Shared) {
 }
 
 fn checkpoint_request(
-    checkpoints: impl IntoIterator<Item = Checkpoint>,
+    checkpoints: impl IntoIterator<Item = TtlCheckpoint>,
 ) -> pb::LeaseCheckpointRequest {
-    let to_proto = |checkpoint: Checkpoint| pb::LeaseCheckpoint {
+    let to_proto = |checkpoint: TtlCheckpoint| pb::LeaseCheckpoint {
         id: checkpoint.id.0,
-        remaining_ttl: checkpoint.remaining,
+        remaining_ttl: checkpoint.remaining_ttl,
     };
     pb::LeaseCheckpointRequest { checkpoints: checkpoints.into_iter().map(to_proto).collect() }
 }
 
 /// Builds a request that clears the checkpoints of these leases, restoring their full TTL.
-// RENAME clear_request=clear_checkpoints_request
-pub(crate) fn clear_request(ids: &[LeaseId]) -> pb::LeaseCheckpointRequest {
-    checkpoint_request(ids.iter().map(|id| Checkpoint { id: *id, remaining: 0 }))
+pub(crate) fn clear_checkpoints_request(ids: &[LeaseId]) -> pb::LeaseCheckpointRequest {
+    checkpoint_request(ids.iter().map(|id| TtlCheckpoint { id: *id, remaining_ttl: 0 }))
 }
 
 fn to_raft_request(request: pb::LeaseCheckpointRequest) -> pb::InternalRaftRequest {

@@ -17,7 +17,7 @@ use mainstay_types::{LeaseId, Term};
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::consensus::command::PendingRead;
-use crate::hooks::Setting;
+use crate::hooks::Tunable;
 use crate::leader::peer_support::{ClusterSupport, PeerSupport};
 use crate::shared::Shared;
 
@@ -79,10 +79,10 @@ impl LeaseExpiry {
         shared.leases.with_timer(|timer, _, _| timer.next_expiry())??;
 
         let is_mainstay_only = self.peers.check(shared, |_| true) == ClusterSupport::All;
-        let limit = shared.hooks.tune(Setting::Revocations, LEASE_REVOKES_PER_RUN as u64) as usize;
+        let limit = shared.hooks.tune(Tunable::Revocations, LEASE_REVOKES_PER_RUN as u64) as usize;
         let (ids, term) = shared
             .leases
-            .with_timer(|timer, now, term| (timer.expired(now, limit), term))
+            .with_timer(|timer, now, term| (timer.poll_expired(now, limit), term))
             .filter(|(ids, _)| !ids.is_empty() && !shared.leases.has_stopped_expiry())?;
 
         let has_successor = is_mainstay_only && ids.len() == limit;
@@ -103,7 +103,7 @@ impl RevocationBatch {
     fn advance(&mut self, shared: &Shared) -> bool {
         match self.pending_read.as_mut().map(PendingRead::try_recv) {
             Some(Ok(Ok(()))) => self.propose_revocations(shared),
-            Some(Err(TryRecvError::Empty)) if shared.leads() => return true,
+            Some(Err(TryRecvError::Empty)) if shared.is_leader() => return true,
             Some(_) => self.has_successor = false,
             None => {}
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_apply::LeaseChange;
 use mainstay_env::Clock;
 use mainstay_failpoints::fail_point;
-use mainstay_lease::{Lease, Renewal, Timer, TimerOptions};
+use mainstay_lease::{Lease, LeaseRenewal, LeaseTimer, LeaseTimerOptions};
 use mainstay_types::{LeaseId, Term};
 use parking_lot::Mutex;
 
@@ -20,7 +20,7 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Thread-safe access to the lease timer, which exists only while this member is the leader.
 pub(crate) struct LeaseTimers {
     clock: Arc<dyn Clock>,
-    options: TimerOptions,
+    options: LeaseTimerOptions,
     leadership: Mutex<Leadership>,
     /// The monotonic and wall-clock start times of the last successful leadership check.
     confirmed_at: Mutex<Option<(Duration, Duration)>>,
@@ -36,7 +36,7 @@ struct Leadership {
     /// The current term if this member is the leader, and otherwise `None`.
     term: Option<Term>,
     /// The timer, once the first entry of that term is applied.
-    timer: Option<Timer>,
+    timer: Option<LeaseTimer>,
     /// Total time for which the timer was paused, and by which it now trails the clock.
     paused_duration: Duration,
     /// The clock time at which the timer was last used.
@@ -59,7 +59,7 @@ impl Leadership {
 }
 
 impl LeaseTimers {
-    pub(crate) fn new(clock: Arc<dyn Clock>, options: TimerOptions) -> LeaseTimers {
+    pub(crate) fn new(clock: Arc<dyn Clock>, options: LeaseTimerOptions) -> LeaseTimers {
         LeaseTimers {
             clock,
             options,
@@ -87,8 +87,7 @@ impl LeaseTimers {
     }
 
     /// Records that a quorum confirmed this member's leadership after the given instant.
-    // RENAME confirmed=record_confirmation
-    pub(crate) fn confirmed(&self, now: Duration, wall_time: Duration) {
+    pub(crate) fn record_confirmation(&self, now: Duration, wall_time: Duration) {
         *self.confirmed_at.lock() = Some((now, wall_time));
     }
 
@@ -102,8 +101,7 @@ impl LeaseTimers {
 
     /// Records the term in which this member is the leader, or `None` if it is not the leader.
     /// Discards the timer of the previous term.
-    // RENAME lead=set_leader_term
-    pub(crate) fn lead(&self, term: Option<Term>) {
+    pub(crate) fn set_leader_term(&self, term: Option<Term>) {
         let new_state = Leadership { term, ..Leadership::default() };
         let old_state = std::mem::replace(&mut *self.leadership.lock(), new_state);
         // Freeing a million leases takes time, so the lock is released first.
@@ -127,7 +125,7 @@ impl LeaseTimers {
 
         // Build the timer outside the lock, because a million leases take about a second.
         let started_at = self.clock.now();
-        let timer = Timer::promote(self.options, started_at, extension, leases);
+        let timer = LeaseTimer::promote(self.options, started_at, extension, leases);
 
         let mut state = self.leadership.lock();
         if needs_timer(&state) {
@@ -145,7 +143,7 @@ impl LeaseTimers {
     /// later leader starts its own countdown.
     pub(crate) fn with_timer<T>(
         &self,
-        operation: impl FnOnce(&mut Timer, Duration, Term) -> T,
+        operation: impl FnOnce(&mut LeaseTimer, Duration, Term) -> T,
     ) -> Option<T> {
         let wait_start = self.clock.now();
         // After a long hold, parking_lot gives the lock to the thread that has waited longest.
@@ -168,23 +166,22 @@ impl LeaseTimers {
     pub(crate) fn apply(&self, changes: &[LeaseChange]) {
         for change in changes {
             self.with_timer(|timer, now, _| match *change {
-                LeaseChange::Granted(lease) => timer.granted(now, lease),
-                LeaseChange::Revoked(id) => timer.revoked(id),
-                LeaseChange::Checkpointed(id, remaining) => timer.checkpointed(now, id, remaining),
+                LeaseChange::Granted(lease) => timer.on_grant(now, lease),
+                LeaseChange::Revoked(id) => timer.on_revoke(id),
+                LeaseChange::Checkpointed(id, remaining) => timer.on_checkpoint(now, id, remaining),
             });
         }
     }
 
     /// Renews a lease. Returns the result and the leader's term, or `None` if this member has
     /// no running timer.
-    pub(crate) fn renew(&self, id: LeaseId) -> Option<(Renewal, Term)> {
+    pub(crate) fn renew(&self, id: LeaseId) -> Option<(LeaseRenewal, Term)> {
         fail_point!("beforeCheckpointInLeaseRenew");
         self.with_timer(|timer, now, term| (timer.renew(now, id), term))
     }
 
     /// Returns the granted and remaining TTL, or `None` if there is no timer or no such lease.
-    // RENAME times=time_to_live
-    pub(crate) fn times(&self, id: LeaseId) -> Option<LeaseTimes> {
+    pub(crate) fn time_to_live(&self, id: LeaseId) -> Option<LeaseTimes> {
         let (granted, remaining) =
             self.with_timer(|timer, now, _| timer.time_to_live(now, id))??;
         Some(LeaseTimes { granted, remaining })
@@ -192,8 +189,7 @@ impl LeaseTimers {
 
     /// Returns the leases in the order in which they expire (etcd's order of `LeaseLeases`), or
     /// `None` if this member is not the leader.
-    // RENAME by_expiry=ids_by_expiry
-    pub(crate) fn by_expiry(&self) -> Option<Vec<LeaseId>> {
+    pub(crate) fn ids_by_expiry(&self) -> Option<Vec<LeaseId>> {
         // Sort outside the lock, which every grant and renewal needs.
         let mut expiries = self.with_timer(|timer, _, _| timer.expiries())?;
         expiries.sort_unstable();
@@ -231,23 +227,25 @@ mod tests {
 
     #[test]
     fn lease_countdown_excludes_time_spent_building_timer() {
-        let options = TimerOptions { retry: Duration::ZERO, checkpoint_every: None };
+        let options =
+            LeaseTimerOptions { retry_interval: Duration::ZERO, checkpoint_interval: None };
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let timers = LeaseTimers::new(clock.clone(), options);
-        timers.lead(Some(Term(1)));
+        timers.set_leader_term(Some(Term(1)));
 
-        let lease = Lease { id: LeaseId(1), ttl: 3, remaining: 0 };
+        let lease = Lease { id: LeaseId(1), ttl: 3, remaining_ttl: 0 };
         let stall = |_: &Lease| clock.advance(Duration::from_secs(60));
         timers.promote(Term(1), [lease].into_iter().inspect(stall), Duration::ZERO);
 
-        assert_eq!(timers.renew(lease.id), Some((Renewal::Renewed(3), Term(1))));
+        assert_eq!(timers.renew(lease.id), Some((LeaseRenewal::Renewed(3), Term(1))));
     }
 
     #[test]
     fn promote_starts_lease_timer_only_for_current_leader_term() {
-        let options = TimerOptions { retry: Duration::ZERO, checkpoint_every: None };
+        let options =
+            LeaseTimerOptions { retry_interval: Duration::ZERO, checkpoint_interval: None };
         let timers = LeaseTimers::new(Arc::new(OsClock::new()), options);
-        let lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 0 };
+        let lease = Lease { id: LeaseId(1), ttl: 1000, remaining_ttl: 0 };
         let promote_and_renew = |term| {
             timers.promote(Term(term), [lease], Duration::ZERO);
             timers.renew(lease.id)
@@ -255,11 +253,11 @@ mod tests {
 
         assert_eq!(promote_and_renew(2), None, "not the leader");
 
-        timers.lead(Some(Term(4)));
+        timers.set_leader_term(Some(Term(4)));
         assert_eq!(promote_and_renew(2), None, "the applier lags");
-        assert_eq!(promote_and_renew(4), Some((Renewal::Renewed(1000), Term(4))));
+        assert_eq!(promote_and_renew(4), Some((LeaseRenewal::Renewed(1000), Term(4))));
 
-        timers.lead(None);
+        timers.set_leader_term(None);
         assert_eq!(promote_and_renew(4), None, "deposed before the entry was applied");
     }
 }

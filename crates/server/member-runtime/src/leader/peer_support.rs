@@ -9,7 +9,9 @@ use std::time::Duration;
 use mainstay_types::MemberId;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::peers::transport::{CallError, PeerAnswer, PeerCall, PeerFeatures, PendingAnswer};
+use crate::peers::transport::{
+    PeerCall, PeerCallError, PeerCallResponse, PeerFeatures, PendingPeerResponse,
+};
 use crate::shared::Shared;
 
 /// Whether all peers support a feature.
@@ -27,7 +29,7 @@ pub(crate) enum ClusterSupport {
 pub(crate) struct PeerSupport {
     /// The features are `None` if the peer rejected the query, as upstream members do.
     responses: BTreeMap<MemberId, (Duration, Option<PeerFeatures>)>,
-    pending_queries: BTreeMap<MemberId, (Duration, PendingAnswer)>,
+    pending_queries: BTreeMap<MemberId, (Duration, PendingPeerResponse)>,
 }
 
 impl PeerSupport {
@@ -75,8 +77,8 @@ impl PeerSupport {
         self.pending_queries.retain(|id, (queried_at, response)| {
             let features = match response.try_recv() {
                 Err(TryRecvError::Empty) => return true,
-                Ok(Ok(PeerAnswer::Features(features))) => Some(features),
-                Ok(Err(CallError::Refused { .. })) => None,
+                Ok(Ok(PeerCallResponse::Features(features))) => Some(features),
+                Ok(Err(PeerCallError::Refused { .. })) => None,
                 Ok(_) | Err(TryRecvError::Closed) => return false,
             };
             self.responses.insert(*id, (*queried_at, features));

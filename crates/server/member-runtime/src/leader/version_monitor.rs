@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_membership::Downgrade;
+use mainstay_membership::ClusterDowngrade;
 use mainstay_proto::{etcdserverpb as pb, membershippb};
 use mainstay_types::{ETCD_VERSION, MemberId, Term, Version};
 
-use crate::peers::transport::{PeerAnswer, PeerCall};
+use crate::peers::transport::{PeerCall, PeerCallResponse};
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
 
@@ -81,7 +81,7 @@ impl VersionMonitor {
         let options = &self.shared.options;
         let membership = self.shared.membership.load();
         let local_member = membership.member(self.shared.identity.member);
-        self.shared.leads()
+        self.shared.is_leader()
             && local_member.is_some_and(|local_member| {
                 local_member.name == options.name && local_member.client_urls == options.client_urls
             })
@@ -171,7 +171,9 @@ impl VersionMonitor {
         let mut is_incomplete = false;
         for (id, response) in pending_calls {
             match response.blocking_recv() {
-                Ok(Ok(PeerAnswer::Version { server, .. })) => versions.push(server.without_patch()),
+                Ok(Ok(PeerCallResponse::Version { server, .. })) => {
+                    versions.push(server.without_patch())
+                }
                 other => {
                     tracing::debug!(
                         "remote-peer-id" = %id,
@@ -195,7 +197,7 @@ struct ClusterVersionPolicy<'a> {
     initial_version: Version,
     /// `--hold-cluster-version`.
     is_held: bool,
-    downgrade: &'a Downgrade,
+    downgrade: &'a ClusterDowngrade,
 }
 
 impl ClusterVersionPolicy<'_> {
@@ -240,7 +242,7 @@ impl ClusterVersionPolicy<'_> {
 }
 
 /// Returns the target version if a downgrade is in progress.
-fn downgrade_target(downgrade: &Downgrade) -> Option<Version> {
+fn downgrade_target(downgrade: &ClusterDowngrade) -> Option<Version> {
     if !downgrade.enabled {
         return None;
     }
@@ -248,7 +250,10 @@ fn downgrade_target(downgrade: &Downgrade) -> Option<Version> {
 }
 
 /// Returns whether every member runs the target version of the downgrade.
-fn is_downgrade_complete(downgrade: &Downgrade, server_versions: Option<&[Version]>) -> bool {
+fn is_downgrade_complete(
+    downgrade: &ClusterDowngrade,
+    server_versions: Option<&[Version]>,
+) -> bool {
     match (downgrade_target(downgrade), server_versions) {
         (Some(target), Some(server_versions)) => {
             server_versions.iter().all(|version| *version == target)
@@ -271,7 +276,7 @@ mod tests {
         lowest_version: Option<Version>,
         is_held: bool,
     ) -> Option<Version> {
-        let no_downgrade = Downgrade::default();
+        let no_downgrade = ClusterDowngrade::default();
         ClusterVersionPolicy { initial_version: V37, is_held, downgrade: &no_downgrade }
             .next_version(current, lowest_version)
     }
@@ -288,7 +293,7 @@ mod tests {
         assert_eq!(next_version(Some(UNKNOWN_VERSION), None, true), None);
         assert_eq!(next_version(Some(UNKNOWN_VERSION), Some(V36), true), Some(V36));
 
-        let no_downgrade = Downgrade::default();
+        let no_downgrade = ClusterDowngrade::default();
         let policy =
             ClusterVersionPolicy { initial_version: V35, is_held: true, downgrade: &no_downgrade };
         assert_eq!(policy.next_version(None, Some(V37)), Some(V35), "--initial-cluster-version");
@@ -310,7 +315,7 @@ mod tests {
 
     #[test]
     fn downgrade_lowers_one_minor_version_and_completes_when_all_members_run_it() {
-        let downgrade = Downgrade { target: "3.6.0".into(), enabled: true };
+        let downgrade = ClusterDowngrade { target: "3.6.0".into(), enabled: true };
         let policy =
             ClusterVersionPolicy { initial_version: V37, is_held: true, downgrade: &downgrade };
         assert_eq!(policy.next_version(Some(V37), Some(V37)), Some(V36));
@@ -326,7 +331,7 @@ mod tests {
         assert!(is_downgrade_complete(&downgrade, Some(&[V36, V36])));
         assert!(!is_downgrade_complete(&downgrade, None));
 
-        let multi_version_downgrade = Downgrade { target: "3.4.0".into(), enabled: true };
+        let multi_version_downgrade = ClusterDowngrade { target: "3.4.0".into(), enabled: true };
         let policy = ClusterVersionPolicy {
             initial_version: V37,
             is_held: true,

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_apply::entry::{Command, Request, decode};
+use mainstay_apply::entry::{EntryCommand, Request, decode};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_raft::{Entry, EntryKind, Message};
 use mainstay_types::{Index, Term};
 
-use crate::request::{RequestField, fields_of};
+use crate::request::{RequestField, field_numbers};
 
 /// Tracks the entries that must be applied before later entries are accepted.
 #[derive(Default)]
@@ -62,7 +62,7 @@ impl AuthBarrier {
 
 fn enables_auth(entry: &Entry) -> bool {
     entry.kind == EntryKind::Normal
-        && fields_of(&entry.data).any(|field| field == RequestField::AuthEnable as u32)
+        && field_numbers(&entry.data).any(|field| field == RequestField::AuthEnable as u32)
 }
 
 /// Returns whether an old etcd version may reach a different permission decision for `entry`.
@@ -78,7 +78,7 @@ fn may_apply_differently(entry: &Entry) -> bool {
         use Request::{ClusterVersionSet, MemberAttributesSet, V2NoOp};
         return !matches!(
             decode(entry).map(|decoded| decoded.command),
-            Ok(Command::Request(V2NoOp | ClusterVersionSet(_) | MemberAttributesSet(..)))
+            Ok(EntryCommand::Request(V2NoOp | ClusterVersionSet(_) | MemberAttributesSet(..)))
         );
     };
 

@@ -11,7 +11,7 @@ use mainstay_raft::Message;
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 use tokio::sync::oneshot;
 
-use crate::request::Identity;
+use crate::request::MemberIdentity;
 
 /// A consistent image of the database file, as seen by one read transaction. It is sent to a
 /// follower after the snapshot message (http.md 3.3, `/raft/snapshot`).
@@ -32,8 +32,7 @@ pub trait DbCopy: Send + Sync {
 }
 
 /// Receives the response to [`Transport::call`]. The channel closes if the transport shuts down.
-// RENAME PendingAnswer=PendingPeerResponse
-pub type PendingAnswer = oneshot::Receiver<Result<PeerAnswer, CallError>>;
+pub type PendingPeerResponse = oneshot::Receiver<Result<PeerCallResponse, PeerCallError>>;
 
 /// Carries messages and queries to other members. Only [`Transport::fetch_db`] and
 /// [`Transport::query_terms`] block.
@@ -59,7 +58,7 @@ pub trait Transport: Send + Sync + 'static {
     fn connected_for(&self, member: MemberId) -> Option<Duration>;
 
     /// Sends a non-Raft request to one of the member's peer URLs.
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer;
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse;
 
     /// Fetches another Mainstay member's database, for a member that cannot start without one.
     /// Prefers the leader, then the member with the highest applied index. The bytes are passed
@@ -71,7 +70,7 @@ pub trait Transport: Send + Sync + 'static {
         &self,
         request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> std::io::Result<()>,
-    ) -> Result<FetchedDb, FetchError> {
+    ) -> Result<FetchedDb, PeerFetchError> {
         let _ = request;
         let _ = sink;
         Err(no_transport_error())
@@ -79,23 +78,25 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Asks other Mainstay members for their terms, for a member that has lost the end of its log.
     /// Each peer reports only its own term. Blocks, and is called before the member starts.
-    fn query_terms(&self, query: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        query.others.iter().map(|(id, _)| (*id, Err(no_transport_error()))).collect()
+    fn query_terms(
+        &self,
+        query: &TermQuery,
+    ) -> Vec<(MemberId, Result<TermReport, PeerFetchError>)> {
+        query.peers.iter().map(|(id, _)| (*id, Err(no_transport_error()))).collect()
     }
 }
 
-fn no_transport_error() -> FetchError {
-    FetchError::Never("this member has no peer transport".to_owned())
+fn no_transport_error() -> PeerFetchError {
+    PeerFetchError::Permanent("this member has no peer transport".to_owned())
 }
 
 /// A request for the peers' terms, sent by a member that has lost the end of its log.
 #[derive(Clone, Debug)]
 pub struct TermQuery {
     /// The querying member.
-    pub identity: Identity,
+    pub identity: MemberIdentity,
     /// The peers known to the querying member, with their peer URLs.
-    // RENAME others=peers
-    pub others: Vec<(MemberId, Vec<String>)>,
+    pub peers: Vec<(MemberId, Vec<String>)>,
 }
 
 /// The response to a [`TermQuery`]. Before responding, a member applies every entry that was
@@ -112,15 +113,13 @@ pub struct TermReport {
 #[derive(Clone, Debug)]
 pub struct DbRequest {
     /// The querying member.
-    pub identity: Identity,
+    pub identity: MemberIdentity,
     /// The peers known to the querying member, with their peer URLs.
-    // RENAME others=peers
-    pub others: Vec<(MemberId, Vec<String>)>,
+    pub peers: Vec<(MemberId, Vec<String>)>,
     /// The minimum applied index that the database must have.
     pub min_index: Index,
     /// Peers that have sent an unusable database. They are tried only as a last resort.
-    // RENAME unusable=unusable_donors
-    pub unusable: Vec<MemberId>,
+    pub unusable_donors: Vec<MemberId>,
 }
 
 /// Describes a database that was received in full and matches its sender's checksum.
@@ -138,26 +137,21 @@ pub struct FetchedDb {
 
 /// An error from [`Transport::fetch_db`] or [`Transport::query_terms`].
 #[derive(Debug, thiserror::Error)]
-// RENAME FetchError=PeerFetchError
-pub enum FetchError {
+pub enum PeerFetchError {
     /// No peer can serve the request now, but a retry may succeed.
     #[error("{0}")]
-    // RENAME NotYet=Temporary
-    NotYet(String),
+    Temporary(String),
     /// The transfer from a peer was interrupted.
-    #[error("member {from}: {why}")]
-    // RENAME Broken=Interrupted
-    Broken {
+    #[error("member {from}: {reason}")]
+    Interrupted {
         /// The sending member.
         from: MemberId,
         /// The cause of the interruption.
-        // RENAME why=reason
-        why: String,
+        reason: String,
     },
     /// All peers have responded, and none will ever be able to serve the request.
     #[error("{0}")]
-    // RENAME Never=Permanent
-    Never(String),
+    Permanent(String),
     /// The received bytes cannot be written.
     #[error("cannot write it: {0}")]
     Sink(std::io::Error),
@@ -213,8 +207,7 @@ pub enum PeerCall {
 
 /// The response to a [`PeerCall`] of the same kind.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME PeerAnswer=PeerCallResponse
-pub enum PeerAnswer {
+pub enum PeerCallResponse {
     /// The peer's server and cluster versions.
     Version {
         /// The version that the member runs.
@@ -264,8 +257,7 @@ pub struct PeerHash {
 
 /// An error from a [`PeerCall`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-// RENAME CallError=PeerCallError
-pub enum CallError {
+pub enum PeerCallError {
     /// The transport has no peer with this ID.
     #[error("no peer {0} is known")]
     Unknown(MemberId),
@@ -300,10 +292,10 @@ impl Transport for NoPeers {
         None
     }
 
-    fn call(&self, to: MemberId, _call: PeerCall) -> PendingAnswer {
+    fn call(&self, to: MemberId, _call: PeerCall) -> PendingPeerResponse {
         let (sender, receiver) = oneshot::channel();
         // This cannot fail, because the receiver is still in scope.
-        let _ = sender.send(Err(CallError::Unknown(to)));
+        let _ = sender.send(Err(PeerCallError::Unknown(to)));
         receiver
     }
 }

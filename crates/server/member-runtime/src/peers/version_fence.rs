@@ -76,8 +76,7 @@ fn describe_divergence_risk(
 /// Returns the reason to reject a peer of this version, or `None` if it is compatible. The
 /// reason stays in [`Shared::incompatible_peers`] for as long as it applies. A less serious risk
 /// is only logged, once.
-// RENAME version_refusal=check_peer_version
-pub(crate) fn version_refusal(
+pub(crate) fn check_peer_version(
     shared: &Shared,
     member: MemberId,
     version: ServerVersion,

@@ -12,24 +12,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_apply::{CheckpointError, LoadError, Machine};
+use mainstay_apply::{IndexCheckpointError, StateLoadError, StateMachine};
 use mainstay_backend::bolt::ChecksumState;
-use mainstay_backend::{Backend, BackendError, ChecksumConfig, OpenOptions};
+use mainstay_backend::{Backend, BackendError, BackendOptions, ChecksumConfig};
 use mainstay_env::Disk;
 use mainstay_membership as membership;
-use mainstay_raft::{ConfState, Entry, HardState, InitialVoter, LogStart, Snapshot};
-use mainstay_raft_node::{MemberConfig, MemberCore};
+use mainstay_raft::{ConfState, Entry, HardState, InitialRaftLog, InitialVoter, Snapshot};
+use mainstay_raft_node::{RaftNode, RaftNodeConfig};
 use mainstay_types::{Index, MemberId, Term, format_bytes};
-use mainstay_wal::{Metadata, Replay, Wal, WalOptions, snap};
+use mainstay_wal::{Wal, WalMetadata, WalOptions, WalReplay, snap};
 
 use crate::apply::membership::complete_membership;
-use crate::request::Identity;
+use crate::request::MemberIdentity;
 use crate::startup::error::{BootError, disk_error, is_damage};
 use crate::startup::log::{OpenedLog, detect_possible_loss, warn_about_lost_entries};
 use crate::startup::log_trimmer::{LogTrimmer, is_v2_request};
 use crate::startup::{force_new_cluster, lost_log_marker};
 use crate::storage::snapshot_receiver::{list_received_dbs, may_be_in_log, received_db_path};
-use crate::{Bootstrap, Options};
+use crate::{Bootstrap, RuntimeOptions};
 
 fn is_disk_full(error: &BackendError) -> bool {
     use mainstay_bolt::Error;
@@ -43,22 +43,19 @@ fn is_disk_full(error: &BackendError) -> bool {
 }
 
 /// A member that has been loaded from disk or newly created, but whose threads are not running.
-// RENAME Booted=BootedMember
-pub struct Booted {
+pub struct BootedMember {
     /// IDs of the member and its cluster.
-    pub identity: Identity,
+    pub identity: MemberIdentity,
     /// The log, open for writing.
     pub wal: Wal,
     /// The database, shared with `machine`.
     pub backend: Backend,
     /// The replicated state.
-    pub machine: Machine,
+    pub machine: StateMachine,
     /// The Raft node, initialized from the log.
-    // RENAME member=raft_node
-    pub member: MemberCore,
+    pub raft_node: RaftNode,
     /// Index of the last entry applied to `machine`.
-    // RENAME applied=applied_index
-    pub applied: Index,
+    pub applied_index: Index,
     /// Whether the member was created during this startup.
     pub is_new: bool,
     /// Whether the member stopped after an upgrade from etcd 3.5, but before taking the snapshot
@@ -71,12 +68,10 @@ pub struct Booted {
 /// Production members use `()`, which changes nothing.
 pub trait BootHooks {
     /// Adjusts the options with which the WAL is opened or created.
-    // RENAME wal_options=adjust_wal_options
-    fn wal_options(&mut self, _options: &mut WalOptions) {}
+    fn adjust_wal_options(&mut self, _options: &mut WalOptions) {}
 
     /// Adjusts the configuration of the Raft node.
-    // RENAME member_config=adjust_member_config
-    fn member_config(&mut self, _config: &mut MemberConfig) {}
+    fn adjust_member_config(&mut self, _config: &mut RaftNodeConfig) {}
 
     /// Returns the number of unused bytes at which the database is defragmented during startup.
     /// 0 disables this defragmentation.
@@ -86,18 +81,16 @@ pub trait BootHooks {
 
     /// Called with the log that follows the snapshot at `_snapshot_index`, before the log is used.
     /// `_broken_snap_count` is the number of damaged `.snap` files that were renamed.
-    // RENAME log_read=on_log_read
-    fn log_read(
+    fn on_log_read(
         &mut self,
         _snapshot_index: Index,
         _broken_snap_count: usize,
-        _replay: &mut Replay,
+        _replay: &mut WalReplay,
     ) {
     }
 
     /// Called with the state machine if it was loaded from an index checkpoint.
-    // RENAME resumed=on_checkpoint_loaded
-    fn resumed(&mut self, _machine: &Machine) {}
+    fn on_checkpoint_loaded(&mut self, _machine: &StateMachine) {}
 }
 
 impl BootHooks for () {}
@@ -111,10 +104,10 @@ impl BootHooks for () {}
 /// Fails if the directory cannot be accessed, or if its files are damaged or inconsistent.
 pub fn boot(
     disk: &Arc<dyn Disk>,
-    options: &Options,
+    options: &RuntimeOptions,
     seed: u64,
     hooks: &mut dyn BootHooks,
-) -> Result<Booted, BootError> {
+) -> Result<BootedMember, BootError> {
     let wal_path = options.wal_path();
     let is_new = !mainstay_wal::exists(&**disk, &wal_path)?;
     prepare_directories(&**disk, options, is_new)?;
@@ -123,20 +116,24 @@ pub fn boot(
     if !is_new {
         return startup.open();
     }
-    refuse_without_log(disk, options)?;
+    ensure_no_data_without_log(disk, options)?;
     startup.create()
 }
 
 /// The arguments of [`boot`], which all startup steps share.
 struct Startup<'a> {
     disk: &'a Arc<dyn Disk>,
-    options: &'a Options,
+    options: &'a RuntimeOptions,
     seed: u64,
     hooks: &'a mut dyn BootHooks,
 }
 
 /// Creates the member's directories durably, and removes leftover temporary files.
-fn prepare_directories(disk: &dyn Disk, options: &Options, is_new: bool) -> Result<(), BootError> {
+fn prepare_directories(
+    disk: &dyn Disk,
+    options: &RuntimeOptions,
+    is_new: bool,
+) -> Result<(), BootError> {
     let data_dir = &options.data_dir;
     let mut parent_dirs = Vec::new();
     if is_new {
@@ -220,19 +217,21 @@ fn list_parent_dirs(disk: &dyn Disk, new_dir: &Path) -> Result<Vec<ParentDir>, B
 /// # Errors
 /// Returns [`BootError::Directory`], with advice for the operator, if the directory contains data.
 /// Also fails on an I/O error. The directory is left unchanged.
-// RENAME refuse_without_log=ensure_no_data_without_log
-pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(), BootError> {
+pub fn ensure_no_data_without_log(
+    disk: &Arc<dyn Disk>,
+    options: &RuntimeOptions,
+) -> Result<(), BootError> {
     let db_path = options.db_path();
     let snap_dir = options.snap_path();
 
     let metadata = disk.metadata(&db_path).map_err(disk_error("look at", &db_path))?;
     if metadata.is_some_and(|metadata| metadata.len > 0) {
-        let db_options = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
+        let db_options = BackendOptions { no_sync: options.no_fsync, ..BackendOptions::default() };
         let backend = Backend::open(Arc::clone(disk), &db_path, db_options, &mut |_, _, _| {});
         let description = match backend.and_then(|backend| backend.meta()) {
             // The first startup was interrupted before it created the log.
-            Ok(meta) if meta.applied.0 == 0 => None,
-            Ok(meta) => Some(format!("holds everything up to log entry {}", meta.applied)),
+            Ok(meta) if meta.applied_index.0 == 0 => None,
+            Ok(meta) => Some(format!("holds everything up to log entry {}", meta.applied_index)),
             Err(error) if is_damage(&error) => Some(format!("is damaged ({error})")),
             Err(error) => return Err(error.into()),
         };
@@ -253,7 +252,7 @@ pub fn refuse_without_log(disk: &Arc<dyn Disk>, options: &Options) -> Result<(),
     }
 }
 
-fn missing_log_error(options: &Options, file: &Path, description: &str) -> BootError {
+fn missing_log_error(options: &RuntimeOptions, file: &Path, description: &str) -> BootError {
     let db = options.db_path();
     let db = db.display();
     BootError::Directory(format!(
@@ -268,7 +267,11 @@ fn missing_log_error(options: &Options, file: &Path, description: &str) -> BootE
 }
 
 /// Defragments the database during startup if that frees at least `threshold_bytes`.
-fn defragment(options: &Options, backend: &Backend, threshold_bytes: u64) -> Result<(), BootError> {
+fn defragment(
+    options: &RuntimeOptions,
+    backend: &Backend,
+    threshold_bytes: u64,
+) -> Result<(), BootError> {
     if threshold_bytes == 0 {
         return Ok(());
     }
@@ -324,33 +327,40 @@ fn defragment(options: &Options, backend: &Backend, threshold_bytes: u64) -> Res
 }
 
 fn checksummed_db_options(
-    options: &Options,
-    Identity { cluster, member }: Identity,
+    options: &RuntimeOptions,
+    MemberIdentity { cluster, member }: MemberIdentity,
     seed: u64,
-) -> OpenOptions {
+) -> BackendOptions {
     let checksums = ChecksumConfig { path: options.checksums_path(), cluster, member, seed };
-    OpenOptions { no_sync: options.no_fsync, checksums: Some(checksums) }
+    BackendOptions { no_sync: options.no_fsync, checksums: Some(checksums) }
 }
 
 /// Loads the state machine from the index checkpoint. Returns `None` if there is no usable one.
 fn resume_machine(
     disk: &Arc<dyn Disk>,
-    options: &Options,
-    identity: Identity,
+    options: &RuntimeOptions,
+    identity: MemberIdentity,
     seed: u64,
-) -> Result<Option<Machine>, BootError> {
+) -> Result<Option<StateMachine>, BootError> {
     let db_path = options.db_path();
     let path = options.index_path();
     let Ok(Some(_)) = disk.metadata(&path) else { return Ok(None) };
 
     let db_options = checksummed_db_options(options, identity, seed);
-    match Machine::resume(Arc::clone(disk), (&db_path, &path), db_options, apply_options(options)) {
+    match StateMachine::resume(
+        Arc::clone(disk),
+        (&db_path, &path),
+        db_options,
+        state_machine_options(options),
+    ) {
         Ok(machine) => {
             tracing::info!(path = %path.display(), "loaded the key index checkpoint");
             Ok(Some(machine))
         }
         // Do not retry: a second sync would succeed without writing what the first one lost.
-        Err(CheckpointError::Load(LoadError::Backend(error))) if is_failed_sync(&error) => {
+        Err(IndexCheckpointError::Load(StateLoadError::Backend(error)))
+            if is_failed_sync(&error) =>
+        {
             Err(error.into())
         }
         Err(reason) => {
@@ -367,25 +377,29 @@ fn resume_machine(
 }
 
 fn is_failed_sync(error: &BackendError) -> bool {
-    matches!(error, BackendError::Bolt(mainstay_bolt::Error::Disk { doing, .. }) if doing == "sync")
+    matches!(error, BackendError::Bolt(mainstay_bolt::Error::Disk { operation: doing, .. }) if doing == "sync")
 }
 
 /// Opens the member's own database and verifies the checksum of every page.
 pub(crate) fn open_machine(
     disk: &Arc<dyn Disk>,
-    options: &Options,
-    identity: Identity,
+    options: &RuntimeOptions,
+    identity: MemberIdentity,
     seed: u64,
-) -> Result<Machine, BootError> {
+) -> Result<StateMachine, BootError> {
     let db_options = checksummed_db_options(options, identity, seed);
-    let machine =
-        Machine::open(Arc::clone(disk), &options.db_path(), db_options, apply_options(options))?;
+    let machine = StateMachine::open(
+        Arc::clone(disk),
+        &options.db_path(),
+        db_options,
+        state_machine_options(options),
+    )?;
     log_checksum_state(&machine.backend().checksum_state(), options);
     Ok(machine)
 }
 
 /// Logs a message if the database was opened without verifying its page checksums.
-fn log_checksum_state(state: &ChecksumState, options: &Options) {
+fn log_checksum_state(state: &ChecksumState, options: &RuntimeOptions) {
     match state {
         ChecksumState::Disabled | ChecksumState::Valid => {}
         ChecksumState::Missing => {
@@ -394,7 +408,7 @@ fn log_checksum_state(state: &ChecksumState, options: &Options) {
                 "accepted the database pages without verification: they have no checksums yet"
             );
         }
-        ChecksumState::Discarded { why, differ } => {
+        ChecksumState::Discarded { reason: why, mismatched_pages: differ } => {
             tracing::warn!(
                 path = %options.checksums_path().display(),
                 why,
@@ -410,24 +424,24 @@ fn log_checksum_state(state: &ChecksumState, options: &Options) {
 /// Opens the database at `db_path`, which has no page checksums.
 pub(crate) fn open_machine_at(
     disk: &Arc<dyn Disk>,
-    options: &Options,
+    options: &RuntimeOptions,
     db_path: &Path,
-) -> Result<Machine, BootError> {
-    let db_options = OpenOptions { no_sync: options.no_fsync, ..OpenOptions::default() };
-    Ok(Machine::open(Arc::clone(disk), db_path, db_options, apply_options(options))?)
+) -> Result<StateMachine, BootError> {
+    let db_options = BackendOptions { no_sync: options.no_fsync, ..BackendOptions::default() };
+    Ok(StateMachine::open(Arc::clone(disk), db_path, db_options, state_machine_options(options))?)
 }
 
 impl Startup<'_> {
     fn wal_options(&mut self) -> WalOptions {
         let mut options = WalOptions { sync: !self.options.no_fsync, ..WalOptions::default() };
-        self.hooks.wal_options(&mut options);
+        self.hooks.adjust_wal_options(&mut options);
         options
     }
 
-    fn member_config(&mut self, member_id: MemberId) -> MemberConfig {
+    fn member_config(&mut self, member_id: MemberId) -> RaftNodeConfig {
         let options = self.options;
         let election_ticks = u32::try_from(options.election_ticks()).unwrap_or(u32::MAX);
-        let mut config = MemberConfig::new(member_id);
+        let mut config = RaftNodeConfig::new(member_id);
         config.raft.election_tick = election_ticks.max(2);
 
         let to_ticks =
@@ -452,20 +466,20 @@ impl Startup<'_> {
         config.raft.max_inflight_bytes =
             options.limits.backlog.max(config.raft.max_size_per_message);
 
-        self.hooks.member_config(&mut config);
+        self.hooks.adjust_member_config(&mut config);
         config
     }
 
     /// Creates the database and the log of a new member.
-    fn create(mut self) -> Result<Booted, BootError> {
+    fn create(mut self) -> Result<BootedMember, BootError> {
         let options = self.options;
         let (member_id, cluster) = match &options.bootstrap {
-            Bootstrap::New { me: member_id, members } => {
+            Bootstrap::New { local_id: member_id, members } => {
                 (*member_id, membership::cluster_id(members.iter().map(|member| member.id)))
             }
-            Bootstrap::Join { me: member_id, cluster, .. } => (*member_id, *cluster),
+            Bootstrap::Join { local_id: member_id, cluster, .. } => (*member_id, *cluster),
         };
-        let identity = Identity { cluster, member: member_id };
+        let identity = MemberIdentity { cluster, member: member_id };
 
         let machine = open_machine(self.disk, options, identity, self.seed)?;
         let backend = machine.backend().clone();
@@ -476,31 +490,31 @@ impl Startup<'_> {
         )?;
 
         let wal_path = options.wal_path();
-        let metadata = Metadata { member: member_id, cluster };
+        let metadata = WalMetadata { member: member_id, cluster };
         let wal_options = self.wal_options();
         let wal = Wal::create_with(Arc::clone(self.disk), &wal_path, metadata, wal_options)?;
 
         let config = self.member_config(member_id);
         let raft_node = match &options.bootstrap {
             Bootstrap::New { members, .. } => {
-                MemberCore::bootstrap(config, bootstrap_peers(members))?
+                RaftNode::bootstrap(config, bootstrap_peers(members))?
             }
             // A joining member learns everything from the leader.
-            Bootstrap::Join { .. } => MemberCore::new(
+            Bootstrap::Join { .. } => RaftNode::new(
                 config,
                 HardState::default(),
                 ConfState::default(),
-                LogStart::default(),
+                InitialRaftLog::default(),
             )?,
         };
 
-        Ok(Booted {
+        Ok(BootedMember {
             identity,
             wal,
             backend,
             machine,
-            member: raft_node,
-            applied: Index(0),
+            raft_node,
+            applied_index: Index(0),
             is_new: true,
             needs_snapshot: false,
         })
@@ -508,7 +522,7 @@ impl Startup<'_> {
 
     /// Loads an existing member from a directory that has a log.
     #[expect(clippy::too_many_lines, reason = "the order of the startup steps matters")]
-    fn open(mut self) -> Result<Booted, BootError> {
+    fn open(mut self) -> Result<BootedMember, BootError> {
         let disk = self.disk;
         let options = self.options;
         let db_path = options.db_path();
@@ -519,11 +533,11 @@ impl Startup<'_> {
         let mut trimmer = LogTrimmer::new(&**disk, options);
         let OpenedLog { snapshot, mut wal, mut replay, .. } = self.read_log(&mut trimmer)?;
         let identity =
-            Identity { cluster: replay.metadata.cluster, member: replay.metadata.member };
+            MemberIdentity { cluster: replay.metadata.cluster, member: replay.metadata.member };
 
         let mut machine = match resume_machine(disk, options, identity, self.seed)? {
             Some(machine) => {
-                self.hooks.resumed(&machine);
+                self.hooks.on_checkpoint_loaded(&machine);
                 machine
             }
             None => open_machine(disk, options, identity, self.seed)?,
@@ -533,7 +547,7 @@ impl Startup<'_> {
         let backend = machine.backend().clone();
 
         let applied_index =
-            check_applied_index(machine.applied(), snapshot.as_ref(), &replay, &db_path)?;
+            check_applied_index(machine.last_applied(), snapshot.as_ref(), &replay, &db_path)?;
         if applied_index < trimmer.last_trimmed_index {
             let message =
                 format!("{} was replaced during startup: restart the member", db_path.display());
@@ -591,17 +605,20 @@ impl Startup<'_> {
         config.raft.applied = applied_index;
         let needs_snapshot = lacks_upgrade_snapshot(&machine, &replay.entries);
         config.last_snapshot = snapshot_index;
-        let log =
-            trimmer.compact(LogStart { snapshot_index, snapshot_term, entries: replay.entries });
+        let log = trimmer.compact(InitialRaftLog {
+            snapshot_index,
+            snapshot_term,
+            entries: replay.entries,
+        });
         let raft_node = restart_raft_node(options, identity, config, hard_state, conf_state, log)?;
 
-        Ok(Booted {
+        Ok(BootedMember {
             identity,
             wal,
             backend,
             machine,
-            member: raft_node,
-            applied: applied_index,
+            raft_node,
+            applied_index,
             is_new: false,
             needs_snapshot,
         })
@@ -619,7 +636,7 @@ impl Startup<'_> {
                 Damage,
                 warn,
                 path = %snap_file.path.display(),
-                why = %snap_file.why,
+                why = %snap_file.error,
                 "renamed a damaged snapshot file"
             );
         }
@@ -629,23 +646,23 @@ impl Startup<'_> {
 
         let snapshot_index =
             log.snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
-        self.hooks.log_read(snapshot_index, log.broken_snap_files.len(), &mut log.replay);
+        self.hooks.on_log_read(snapshot_index, log.broken_snap_files.len(), &mut log.replay);
         Ok(log)
     }
 }
 
 /// Creates the Raft node from its persisted state.
 fn restart_raft_node(
-    options: &Options,
-    identity: Identity,
-    config: MemberConfig,
+    options: &RuntimeOptions,
+    identity: MemberIdentity,
+    config: RaftNodeConfig,
     hard_state: HardState,
     conf_state: ConfState,
-    log: LogStart,
-) -> Result<MemberCore, BootError> {
+    log: InitialRaftLog,
+) -> Result<RaftNode, BootError> {
     if log.snapshot_index == Index(0) && log.entries.is_empty() && hard_state.is_empty() {
         if let Some(peers) = interrupted_bootstrap_peers(options, identity) {
-            return Ok(MemberCore::bootstrap(config, peers)?);
+            return Ok(RaftNode::bootstrap(config, peers)?);
         }
         tracing::warn!(
             "wal-dir" = %options.wal_path().display(),
@@ -655,7 +672,7 @@ fn restart_raft_node(
         );
     }
 
-    Ok(MemberCore::new(config, hard_state, conf_state, log)?)
+    Ok(RaftNode::new(config, hard_state, conf_state, log)?)
 }
 
 /// Returns the initial members as etcd writes them into the first log entries: sorted by ID, with
@@ -673,10 +690,13 @@ fn bootstrap_peers(members: &[membership::Member]) -> Vec<InitialVoter> {
 
 /// Returns the initial voters for a member whose first startup was interrupted between creating the
 /// log and writing to it. Returns `None` unless the flags still describe the same cluster.
-fn interrupted_bootstrap_peers(options: &Options, identity: Identity) -> Option<Vec<InitialVoter>> {
-    let Bootstrap::New { me: member_id, members } = &options.bootstrap else { return None };
+fn interrupted_bootstrap_peers(
+    options: &RuntimeOptions,
+    identity: MemberIdentity,
+) -> Option<Vec<InitialVoter>> {
+    let Bootstrap::New { local_id: member_id, members } = &options.bootstrap else { return None };
     let cluster = membership::cluster_id(members.iter().map(|member| member.id));
-    let is_same_identity = Identity { cluster, member: *member_id } == identity;
+    let is_same_identity = MemberIdentity { cluster, member: *member_id } == identity;
     is_same_identity.then(|| bootstrap_peers(members))
 }
 
@@ -684,11 +704,12 @@ fn interrupted_bootstrap_peers(options: &Options, identity: Identity) -> Option<
 /// but before moving the received database into place.
 fn finish_snapshot_install(
     disk: &Arc<dyn Disk>,
-    options: &Options,
+    options: &RuntimeOptions,
     snapshot: Option<&Snapshot>,
-    machine: &mut Machine,
+    machine: &mut StateMachine,
 ) -> Result<(), BootError> {
-    let Some(snapshot) = snapshot.filter(|snapshot| machine.applied().0 < snapshot.index) else {
+    let Some(snapshot) = snapshot.filter(|snapshot| machine.last_applied().0 < snapshot.index)
+    else {
         return Ok(());
     };
 
@@ -699,7 +720,7 @@ fn finish_snapshot_install(
         return Ok(());
     }
 
-    machine.install(&received_path)?;
+    machine.install_snapshot(&received_path)?;
     tracing::info!(
         snapshot.index = snapshot.index.0,
         "finished installing a snapshot from the leader"
@@ -726,11 +747,11 @@ fn remove_unused_received_dbs(
 ///
 /// etcd 3.4 leaves that term missing or outdated, and a member that received such a database would
 /// start its log with the wrong term.
-fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay) {
+fn correct_term(machine: &mut StateMachine, snapshot: Option<&Snapshot>, log: &WalReplay) {
     let entry_terms = log.entries.iter().map(|entry| (entry.index, entry.term));
     let mut known_terms =
         entry_terms.chain(snapshot.map(|snapshot| (snapshot.index, snapshot.term)));
-    if let Some((_, term)) = known_terms.find(|(index, _)| *index == machine.applied().0)
+    if let Some((_, term)) = known_terms.find(|(index, _)| *index == machine.last_applied().0)
         && let Some(batch) = machine.correct_term(term)
     {
         machine.backend().append(batch);
@@ -738,7 +759,7 @@ fn correct_term(machine: &mut Machine, snapshot: Option<&Snapshot>, log: &Replay
 }
 
 /// Returns the voters and learners with which Raft restarts.
-fn initial_conf_state(machine: &Machine, snapshot: Option<&Snapshot>) -> ConfState {
+fn initial_conf_state(machine: &StateMachine, snapshot: Option<&Snapshot>) -> ConfState {
     match snapshot {
         // The database predates the first configuration change, so it has no members yet.
         Some(snapshot) if machine.conf_state() == ConfState::default() => {
@@ -749,8 +770,8 @@ fn initial_conf_state(machine: &Machine, snapshot: Option<&Snapshot>) -> ConfSta
 }
 
 /// Returns whether the cluster was upgraded from 3.5, but v2 requests follow the newest snapshot.
-fn lacks_upgrade_snapshot(machine: &Machine, entries: &[Entry]) -> bool {
-    let (applied_index, _) = machine.applied();
+fn lacks_upgrade_snapshot(machine: &StateMachine, entries: &[Entry]) -> bool {
+    let (applied_index, _) = machine.last_applied();
     machine.storage_version().is_some()
         && entries.iter().any(|entry| entry.index <= applied_index && is_v2_request(entry))
 }
@@ -759,7 +780,7 @@ fn lacks_upgrade_snapshot(machine: &Machine, entries: &[Entry]) -> bool {
 fn check_applied_index(
     (applied_index, applied_term): (Index, Term),
     snapshot: Option<&Snapshot>,
-    Replay { entries, hard_state, .. }: &Replay,
+    WalReplay { entries, hard_state, .. }: &WalReplay,
     db_path: &Path,
 ) -> Result<Index, BootError> {
     let snapshot_index = snapshot.map(|snapshot| snapshot.index).unwrap_or_default();
@@ -792,9 +813,10 @@ fn check_applied_index(
 }
 
 /// Derives the state machine's options from the member's.
-// RENAME apply_options=state_machine_options
-pub(crate) fn apply_options(options: &Options) -> mainstay_apply::Options {
-    mainstay_apply::Options {
+pub(crate) fn state_machine_options(
+    options: &RuntimeOptions,
+) -> mainstay_apply::StateMachineOptions {
+    mainstay_apply::StateMachineOptions {
         lease_ttl_min: options.min_lease_ttl(),
         learners_max: options.learners_max,
         quota: mainstay_apply::quota::Quota::from_flag(options.quota_bytes),

@@ -25,8 +25,7 @@ const DESCRIPTION_CHARS_MAX: usize = 1024;
 
 /// The location and description of damage, as recorded in a damage marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Damage=RecordedDamage
-pub struct Damage {
+pub struct RecordedDamage {
     /// The cluster that the directory belongs to.
     pub cluster: ClusterId,
     /// The member that the directory belongs to.
@@ -36,8 +35,7 @@ pub struct Damage {
     /// Offset in the file, in bytes.
     pub offset: u64,
     /// Human-readable description of the expected and the actual content.
-    // RENAME what=description
-    pub what: String,
+    pub description: String,
 }
 
 /// Reason why a marker file cannot be parsed.
@@ -59,12 +57,11 @@ pub(crate) enum MarkerError {
 
 /// Result of reading a damage marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-// RENAME Marker=DamageMarker
-pub enum Marker {
+pub enum DamageMarker {
     /// There is no marker.
     None,
     /// The marker describes this damage.
-    Damage(Damage),
+    Damage(RecordedDamage),
     /// A marker exists but cannot be parsed, for the given reason. It still indicates damage.
     Unreadable(String),
 }
@@ -90,13 +87,13 @@ pub fn marker_path(member_dir: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the empty file cannot be created or synced either.
-pub fn write_marker(disk: &dyn Disk, path: &Path, damage: &Damage) -> io::Result<()> {
+pub fn write_marker(disk: &dyn Disk, path: &Path, damage: &RecordedDamage) -> io::Result<()> {
     let marker = MarkerJson {
         cluster: damage.cluster.to_string(),
         member: damage.member.to_string(),
         file: damage.file.clone(),
         offset: damage.offset,
-        what: damage.what.chars().take(DESCRIPTION_CHARS_MAX).collect(),
+        what: damage.description.chars().take(DESCRIPTION_CHARS_MAX).collect(),
     };
 
     write_json_line(disk, path, FORMAT, &serde_json::to_string(&marker)?).or_else(|_| {
@@ -137,13 +134,13 @@ pub(crate) fn write_json_line(
 /// Reads the marker at `path`.
 ///
 /// # Errors
-/// Fails on an I/O error. A malformed marker is returned as [`Marker::Unreadable`] instead.
-pub fn read_marker(disk: &dyn Disk, path: &Path) -> io::Result<Marker> {
+/// Fails on an I/O error. A malformed marker is returned as [`DamageMarker::Unreadable`] instead.
+pub fn read_marker(disk: &dyn Disk, path: &Path) -> io::Result<DamageMarker> {
     Ok(match read_json_line(disk, path, FORMAT)? {
-        None => Marker::None,
+        None => DamageMarker::None,
         Some(json) => match json.and_then(|json| parse_damage(&json)) {
-            Ok(damage) => Marker::Damage(damage),
-            Err(error) => Marker::Unreadable(error.to_string()),
+            Ok(damage) => DamageMarker::Damage(damage),
+            Err(error) => DamageMarker::Unreadable(error.to_string()),
         },
     })
 }
@@ -187,14 +184,14 @@ fn parse_line(bytes: &[u8], expected_format: &str) -> Result<String, MarkerError
     Ok(json.to_owned())
 }
 
-fn parse_damage(json: &str) -> Result<Damage, MarkerError> {
+fn parse_damage(json: &str) -> Result<RecordedDamage, MarkerError> {
     let marker: MarkerJson = serde_json::from_str(json)?;
-    Ok(Damage {
+    Ok(RecordedDamage {
         cluster: ClusterId(parse_id(&marker.cluster)?),
         member: MemberId(parse_id(&marker.member)?),
         file: marker.file,
         offset: marker.offset,
-        what: marker.what,
+        description: marker.what,
     })
 }
 

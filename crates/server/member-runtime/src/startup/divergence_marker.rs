@@ -10,16 +10,16 @@ use std::path::PathBuf;
 
 use mainstay_env::{Disk, OpenMode};
 
-use crate::Options;
+use crate::RuntimeOptions;
 use crate::startup::damage_marker::clear_marker;
 use crate::startup::error::{BootError, disk_error};
 
-fn marker_path(options: &Options) -> PathBuf {
+fn marker_path(options: &RuntimeOptions) -> PathBuf {
     options.layout().divergence_marker()
 }
 
 /// Creates the marker durably.
-pub(crate) fn write(disk: &dyn Disk, options: &Options) -> Result<(), BootError> {
+pub(crate) fn write(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
     let path = marker_path(options);
     let create_marker = || {
         let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
@@ -32,7 +32,7 @@ pub(crate) fn write(disk: &dyn Disk, options: &Options) -> Result<(), BootError>
 }
 
 /// Fails if the marker exists. With `--force-new-cluster`, removes the marker instead.
-pub(crate) fn check(disk: &dyn Disk, options: &Options) -> Result<(), BootError> {
+pub(crate) fn check(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
     let path = marker_path(options);
     if disk.metadata(&path).map_err(disk_error("look at", &path))?.is_none() {
         return Ok(());

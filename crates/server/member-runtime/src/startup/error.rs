@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mainstay_apply::{LoadError, StopError};
+use mainstay_apply::{FatalApplyError, StateLoadError};
 use mainstay_backend::BackendError;
 use mainstay_mvcc::MvccError;
-use mainstay_raft::StartError;
+use mainstay_raft::RaftStartError;
 use mainstay_types::Index;
 use mainstay_wal::WalError;
 
@@ -19,11 +19,10 @@ use crate::threads::stop::DIVERGENCE_ADVICE;
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
     /// A file system operation failed.
-    #[error("failed to {doing} {path}: {source}")]
+    #[error("failed to {operation} {path}: {source}")]
     Disk {
         /// The operation that failed, as a verb such as "sync".
-        // RENAME doing=operation
-        doing: &'static str,
+        operation: &'static str,
         /// The file or directory that was accessed.
         path: PathBuf,
         /// The underlying I/O error.
@@ -37,13 +36,13 @@ pub enum BootError {
     Backend(#[from] BackendError),
     /// The state machine cannot be loaded from the database.
     #[error(transparent)]
-    State(#[from] LoadError),
+    State(#[from] StateLoadError),
     /// A log entry cannot be applied.
     #[error(transparent)]
-    Entry(#[from] StopError),
+    Entry(#[from] FatalApplyError),
     /// The persisted Raft state is inconsistent.
     #[error(transparent)]
-    Raft(#[from] StartError),
+    Raft(#[from] RaftStartError),
     /// The database file is missing.
     #[error("database file ({}) of the backend is missing", .0.display())]
     DbMissing(PathBuf),
@@ -108,17 +107,19 @@ impl BootError {
         match self {
             BootError::Backend(error)
             | BootError::State(
-                LoadError::Backend(error) | LoadError::Mvcc(MvccError::Backend(error)),
+                StateLoadError::Backend(error) | StateLoadError::Mvcc(MvccError::Backend(error)),
             ) => {
                 is_damage(error)
                     && !matches!(error, BackendError::Bolt(bolt) if bolt.is_bad_sector())
             }
             BootError::NotRepaired { .. }
-            | BootError::Raft(StartError::Gap { .. } | StartError::CommitBeyondLog { .. })
+            | BootError::Raft(
+                RaftStartError::Gap { .. } | RaftStartError::CommitBeyondLog { .. },
+            )
             | BootError::Wal(
                 WalError::Missing { .. }
                 | WalError::SnapshotMissing { .. }
-                | WalError::Replaced { .. },
+                | WalError::ReplacedBySnapshot { .. },
             ) => true,
             _ => self.is_db_damage() || self.is_log_damage(),
         }
@@ -128,7 +129,7 @@ impl BootError {
     pub(crate) fn is_log_damage(&self) -> bool {
         match self {
             BootError::Wal(error) => {
-                error.is_corrupt() || matches!(error, WalError::BeginsLate { .. })
+                error.is_corrupt() || matches!(error, WalError::StartsAfterSnapshot { .. })
             }
             BootError::LogTruncated { .. } => true,
             _ => false,
@@ -145,8 +146,8 @@ impl BootError {
         match self {
             BootError::DbMissing(_) | BootError::DbOutdated { .. } => true,
             BootError::Backend(error) => is_damage(error),
-            BootError::State(LoadError::Backend(error)) => is_damage(error),
-            BootError::State(LoadError::TooNew { .. } | LoadError::AuthEnabled) => false,
+            BootError::State(StateLoadError::Backend(error)) => is_damage(error),
+            BootError::State(StateLoadError::TooNew { .. } | StateLoadError::AuthEnabled) => false,
             BootError::State(_) => true,
             BootError::Disk { .. }
             | BootError::LogTruncated { .. }
@@ -177,5 +178,5 @@ pub(crate) fn disk_error<'a>(
     operation: &'static str,
     path: &'a Path,
 ) -> impl FnOnce(io::Error) -> BootError + 'a {
-    move |source| BootError::Disk { doing: operation, path: path.to_owned(), source }
+    move |source| BootError::Disk { operation, path: path.to_owned(), source }
 }

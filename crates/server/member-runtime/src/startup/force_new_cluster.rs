@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use mainstay_apply::Machine;
-use mainstay_membership::{Change, Member};
+use mainstay_apply::StateMachine;
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_raft::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, StartError,
+    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, RaftStartError,
 };
 use mainstay_types::{Index, MemberId};
 use mainstay_wal::Wal;
@@ -29,15 +29,17 @@ pub(super) struct LoadedLog<'a> {
 pub(super) fn rewrite_log(
     log: &mut LoadedLog<'_>,
     local_id: MemberId,
-    machine: &Machine,
+    machine: &StateMachine,
     conf_state: &ConfState,
     hard_state: HardState,
 ) -> Result<HardState, BootError> {
     let last_index = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
     if hard_state.commit > last_index {
-        return Err(
-            StartError::CommitBeyondLog { commit: hard_state.commit, last: last_index }.into()
-        );
+        return Err(RaftStartError::CommitBeyondLog {
+            commit: hard_state.commit,
+            last: last_index,
+        }
+        .into());
     }
 
     let original_len = log.entries.len();
@@ -83,7 +85,7 @@ pub(super) fn rewrite_log(
         .member(local_id)
         .map_or(conf_state.learners.contains(&local_id), |member| member.is_learner)
     {
-        let promotion = Change::Promote(local_id).encode(0).context.unwrap_or_default();
+        let promotion = MembershipChange::Promote(local_id).encode(0).context.unwrap_or_default();
         append_conf_change(ConfChangeKind::AddNode, local_id, promotion.to_vec());
     }
     for &peer_id in member_ids.iter().filter(|id| **id != local_id) {

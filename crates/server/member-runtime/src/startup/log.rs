@@ -12,20 +12,20 @@ use mainstay_backend::{Bucket, meta};
 use mainstay_env::Disk;
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::{Index, Term};
-use mainstay_wal::continuation::Loss;
-use mainstay_wal::snap::{self, Broken};
-use mainstay_wal::{Replay, SnapshotMark, Wal, WalError, WalOptions};
+use mainstay_wal::continuation::LostEntries;
+use mainstay_wal::snap::{self, BrokenSnapFile};
+use mainstay_wal::{SnapshotMark, Wal, WalError, WalOptions, WalReplay};
 
-use crate::Options;
+use crate::RuntimeOptions;
 
 /// A log that is open for writing, with its contents.
 pub(crate) struct OpenedLog {
     /// Snapshot from which the log continues. Its data is empty if the `.snap` file is missing.
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) wal: Wal,
-    pub(crate) replay: Replay,
+    pub(crate) replay: WalReplay,
     /// Damaged `.snap` files, which were renamed.
-    pub(crate) broken_snap_files: Vec<Broken>,
+    pub(crate) broken_snap_files: Vec<BrokenSnapFile>,
 }
 
 impl OpenedLog {
@@ -35,7 +35,7 @@ impl OpenedLog {
     /// Fails if the log is damaged or does not continue from any known snapshot.
     pub(crate) fn open(
         disk: &Arc<dyn Disk>,
-        options: &Options,
+        options: &RuntimeOptions,
         wal_options: WalOptions,
         trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<OpenedLog, WalError> {
@@ -55,7 +55,10 @@ impl OpenedLog {
         let result = Wal::open_trimming(Arc::clone(disk), &wal_dir, &start_mark, wal_options, trim);
         let newest_mark = marks.last().filter(|mark| mark.index > start_mark.index);
         let (wal, replay) = match (result, newest_mark) {
-            (Err(WalError::BeginsLate { .. } | WalError::Replaced { .. }), Some(newest_mark)) => {
+            (
+                Err(WalError::StartsAfterSnapshot { .. } | WalError::ReplacedBySnapshot { .. }),
+                Some(newest_mark),
+            ) => {
                 tracing::info!(
                     "snapshot-index" = newest_mark.index.0,
                     "snapshot-term" = newest_mark.term.0,
@@ -74,10 +77,10 @@ impl OpenedLog {
 /// Returns the entries that may be missing from the end of a log that opened without an error.
 pub(crate) fn detect_possible_loss(
     disk: &dyn Disk,
-    options: &Options,
+    options: &RuntimeOptions,
     wal: &Wal,
-    replay: &Replay,
-) -> Result<Option<Loss>, WalError> {
+    replay: &WalReplay,
+) -> Result<Option<LostEntries>, WalError> {
     let next_index = wal.last_index().next();
     let snapshots = snap::list(disk, &options.snap_path())?;
     let last_known_index =
@@ -86,15 +89,15 @@ pub(crate) fn detect_possible_loss(
         replay.torn_tail.as_ref().is_some_and(|tail| tail.reaches_end_of_file(wal.spare_bytes()));
 
     let is_suspect = last_known_index.is_some() || is_truncated || wal.may_lack_end();
-    Ok(is_suspect.then_some(Loss {
-        first: next_index,
-        last_known: last_known_index,
+    Ok(is_suspect.then_some(LostEntries {
+        first_index: next_index,
+        last_known_index,
         is_end_unknown: true,
     }))
 }
 
 /// Warns that a member without peers is starting although log entries may be lost.
-pub(crate) fn warn_about_lost_entries(options: &Options, loss: Loss) {
+pub(crate) fn warn_about_lost_entries(options: &RuntimeOptions, loss: LostEntries) {
     mainstay_events::emit!(
         options.events,
         Damage,
@@ -111,8 +114,8 @@ pub(crate) fn warn_about_lost_entries(options: &Options, loss: Loss) {
 ///
 /// A value that cannot be read is returned as 0. Checksums are ignored, so that unrelated damage on
 /// the page cannot hide that the end of the log is lost.
-pub(crate) fn read_applied_position(disk: &dyn Disk, options: &Options) -> (Index, Term) {
-    let reader = mainstay_bolt::Reader::open(disk, &options.db_path()).ok();
+pub(crate) fn read_applied_position(disk: &dyn Disk, options: &RuntimeOptions) -> (Index, Term) {
+    let reader = mainstay_bolt::BoltReader::open(disk, &options.db_path()).ok();
     let read_u64 = |key| {
         let row = reader.as_ref()?.get(Bucket::Meta.name(), key).ok()??;
         Some(u64::from_be_bytes(*row.first_chunk()?))

@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 use mainstay_env::Disk;
-use mainstay_raft::{Entry, EntryKind, LogStart};
+use mainstay_raft::{Entry, EntryKind, InitialRaftLog};
 use mainstay_types::Index;
 
-use crate::Options;
-use crate::request::{RequestField, fields_of};
+use crate::RuntimeOptions;
+use crate::request::{RequestField, field_numbers};
 use crate::startup::log::read_applied_position;
 
 /// Protobuf field number of a v2 request's method. No v3 request has this top-level field.
@@ -27,7 +27,7 @@ pub(super) struct LogTrimmer {
 }
 
 impl LogTrimmer {
-    pub(super) fn new(disk: &dyn Disk, options: &Options) -> LogTrimmer {
+    pub(super) fn new(disk: &dyn Disk, options: &RuntimeOptions) -> LogTrimmer {
         // An unreadable index is 0, so nothing is trimmed. Opening the database reports the error.
         let (applied_index, _) = read_applied_position(disk, options);
         LogTrimmer {
@@ -46,7 +46,7 @@ impl LogTrimmer {
     }
 
     /// Removes all entries up to and including the last trimmed one from `log`.
-    pub(super) fn compact(&self, mut log: LogStart) -> LogStart {
+    pub(super) fn compact(&self, mut log: InitialRaftLog) -> InitialRaftLog {
         let trimmed_count =
             log.entries.partition_point(|entry| entry.index <= self.last_trimmed_index);
         if let Some(last_entry) = log.entries.drain(..trimmed_count).next_back() {
@@ -63,11 +63,12 @@ fn writes_keys(entry: &Entry) -> bool {
     let write_fields =
         [RequestField::Put, RequestField::DeleteRange, RequestField::Txn].map(|field| field as u32);
     entry.kind == EntryKind::Normal
-        && fields_of(&entry.data).any(|field| write_fields.contains(&field))
+        && field_numbers(&entry.data).any(|field| write_fields.contains(&field))
         && !is_v2_request(entry)
 }
 
 /// Returns whether an entry is a request to the v2 store, which etcd 3.5 logs at every startup.
 pub(super) fn is_v2_request(entry: &Entry) -> bool {
-    entry.kind == EntryKind::Normal && fields_of(&entry.data).any(|field| field == V2_METHOD_FIELD)
+    entry.kind == EntryKind::Normal
+        && field_numbers(&entry.data).any(|field| field == V2_METHOD_FIELD)
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::startup::damage_marker::{clear_marker, read_json_line, write_json_line};
 use crate::startup::error::{BootError, disk_error};
-use crate::{Identity, Options};
+use crate::{MemberIdentity, RuntimeOptions};
 
 /// Name and version of the file format, written as the first word of the marker.
 const FORMAT: &str = "mainstay-forgotten-1";
@@ -31,15 +31,15 @@ struct MarkerJson {
     term: u64,
 }
 
-fn marker_path(options: &Options) -> PathBuf {
+fn marker_path(options: &RuntimeOptions) -> PathBuf {
     options.layout().lost_log_marker()
 }
 
 /// Writes the marker: the member `owner` may have made promises in all terms up to `term`.
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
-    options: &Options,
-    owner: Identity,
+    options: &RuntimeOptions,
+    owner: MemberIdentity,
     term: Term,
 ) -> Result<(), BootError> {
     write_lost_log_marker(&**disk, &marker_path(options), owner, term)
@@ -53,7 +53,7 @@ pub(crate) fn write(
 pub fn write_lost_log_marker(
     disk: &dyn Disk,
     path: &Path,
-    owner: Identity,
+    owner: MemberIdentity,
     term: Term,
 ) -> Result<(), BootError> {
     let cluster = owner.cluster.to_string();
@@ -79,8 +79,8 @@ pub fn write_lost_log_marker(
 /// Such a leader may believe that this member has the lost entries, and would never resend them.
 pub(crate) fn load(
     disk: &Arc<dyn Disk>,
-    options: &Options,
-    owner: Identity,
+    options: &RuntimeOptions,
+    owner: MemberIdentity,
     last_entry_term: Term,
     wal: &mut Wal,
     hard_state: &mut HardState,

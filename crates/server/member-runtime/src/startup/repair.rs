@@ -46,11 +46,13 @@ use mainstay_env::Disk;
 use mainstay_types::Index;
 
 use crate::peers::transport::Transport;
-use crate::startup::boot::{BootHooks, Booted, boot};
-use crate::startup::damage_marker::{Damage, Marker, clear_marker, marker_path, read_marker};
+use crate::startup::boot::{BootHooks, BootedMember, boot};
+use crate::startup::damage_marker::{
+    DamageMarker, RecordedDamage, clear_marker, marker_path, read_marker,
+};
 use crate::startup::error::{BootError, disk_error};
 use crate::storage::snapshot_receiver::received_db_path;
-use crate::{Identity, Options};
+use crate::{MemberIdentity, RuntimeOptions};
 use replacement_db::VerifiedDb;
 use surviving_log::{LogAction, SurvivingLog};
 
@@ -73,7 +75,7 @@ pub struct RepairCounts {
 struct Repair<'a> {
     seed: u64,
     disk: &'a Arc<dyn Disk>,
-    options: &'a Options,
+    options: &'a RuntimeOptions,
     transport: &'a dyn Transport,
 }
 
@@ -84,11 +86,11 @@ struct Repair<'a> {
 /// or if fetching one is not allowed.
 pub fn boot_with_repair(
     disk: &Arc<dyn Disk>,
-    options: &Options,
+    options: &RuntimeOptions,
     transport: &dyn Transport,
     seed: u64,
     hooks: &mut dyn BootHooks,
-) -> Result<(Booted, RepairCounts), BootError> {
+) -> Result<(BootedMember, RepairCounts), BootError> {
     let repair = Repair { seed, disk, options, transport };
     let mut repairs = RepairCounts::default();
 
@@ -148,28 +150,28 @@ impl Repair<'_> {
         let marker =
             read_marker(&**self.disk, &path).map_err(disk_error("read the marker at", &path))?;
         // A directory without a log belongs to no member, and `boot` reports that more clearly.
-        if marker == Marker::None || !mainstay_wal::exists(&**self.disk, &wal_dir)? {
+        if marker == DamageMarker::None || !mainstay_wal::exists(&**self.disk, &wal_dir)? {
             return Ok(None);
         }
 
         let damage = match marker {
-            Marker::None => return Ok(None),
-            Marker::Unreadable(reason) => {
+            DamageMarker::None => return Ok(None),
+            DamageMarker::Unreadable(reason) => {
                 let path = path.display();
                 return Ok(Some(format!("{path} says that something is damaged ({reason})")));
             }
-            Marker::Damage(damage) => damage,
+            DamageMarker::Damage(damage) => damage,
         };
 
         let log_owner = surviving_log::read_owner(self.disk, self.options)?;
-        let marker_owner = Identity { cluster: damage.cluster, member: damage.member };
+        let marker_owner = MemberIdentity { cluster: damage.cluster, member: damage.member };
         if log_owner.is_some_and(|owner| owner != marker_owner) {
             tracing::info!(path = %path.display(), "removed a marker about another member's damage");
             clear_marker(&**self.disk, &path).map_err(disk_error("remove", &path))?;
             return Ok(None);
         }
 
-        let Damage { file, offset, what: description, .. } = damage;
+        let RecordedDamage { file, offset, description, .. } = damage;
         let path = path.display();
         Ok(Some(format!(
             "{file} is damaged at offset {offset}: {description} (found by an earlier run and \

@@ -13,8 +13,8 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_wal::WalOptions;
 
 use super::boot::{BootHooks, boot};
-use crate::simulation::{Environment, NextTurn, Parts, SimulatedMember};
-use crate::{Handle, NoPeers, Options, RequestField};
+use crate::simulation::{MemberEnvironment, MemberParts, NextTurn, SimulatedMember};
+use crate::{MemberHandle, NoPeers, RequestField, RuntimeOptions};
 
 /// Simulated time that passes in each round, in which every part gets to run.
 const ROUND_DURATION: Duration = Duration::from_millis(1);
@@ -25,7 +25,7 @@ const ROUNDS_MAX: usize = 10_000;
 pub(crate) struct SmallSegments;
 
 impl BootHooks for SmallSegments {
-    fn wal_options(&mut self, options: &mut WalOptions) {
+    fn adjust_wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = 4096;
     }
 }
@@ -33,28 +33,28 @@ impl BootHooks for SmallSegments {
 /// A member whose parts take turns on the test's thread.
 pub(super) struct TestMember {
     member: SimulatedMember,
-    parts: Parts,
+    parts: MemberParts,
     clock: Arc<SimClock>,
 }
 
 impl TestMember {
     /// Starts a member on `disk` and runs it until it is the leader.
-    pub(super) fn start(disk: &SimDisk, options: &Options) -> TestMember {
+    pub(super) fn start(disk: &SimDisk, options: &RuntimeOptions) -> TestMember {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let booted = boot(&disk, options, 1, &mut SmallSegments).expect("the member boots");
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let transport = Arc::new(NoPeers);
         let hooks = Arc::new(());
-        let env = Environment { disk, clock: clock.clone(), transport, hooks, seed: 1 };
+        let env = MemberEnvironment { disk, clock: clock.clone(), transport, hooks, seed: 1 };
         let (member, parts) = SimulatedMember::new(options.clone(), env, booted);
 
         let mut test_member = TestMember { member, parts, clock };
-        test_member.run_until(|member| member.member.handle.leads());
+        test_member.run_until(|member| member.member.handle.is_leader());
         test_member.run_until_idle();
         test_member
     }
 
-    pub(super) fn handle(&self) -> Handle {
+    pub(super) fn handle(&self) -> MemberHandle {
         self.member.handle.clone()
     }
 

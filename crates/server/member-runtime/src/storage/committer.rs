@@ -19,7 +19,7 @@ use mainstay_types::MemberId;
 use mainstay_wal::{SnapshotMark, WalError, snap};
 
 use crate::consensus::events::MemberEvent;
-use crate::hooks::{Hooks, Step};
+use crate::hooks::{RuntimeHooks, SafetyStep};
 use crate::peers::transport::{DbCopy, DbExport};
 use crate::request::RequestError;
 use crate::stats::Stats;
@@ -28,7 +28,7 @@ use crate::storage::committer_handle::{
 };
 use crate::storage::log_thread::LogHandle;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
-use crate::threads::part::{NextTurn, Part, earliest};
+use crate::threads::part::{NextTurn, Part, earliest_deadline};
 use crate::threads::queue::Inbox;
 use crate::threads::stop::StopSignal;
 
@@ -38,11 +38,10 @@ mod small_commits;
 
 pub(crate) use online_defrag::OnlineDefrag;
 use online_defrag::StepOutcome;
-pub(crate) use small_commits::SmallCommits;
+pub(crate) use small_commits::SmallCommitLimiter;
 
 /// Callback that reports an event to the consensus thread.
-// RENAME Notify=MemberEventCallback
-pub(crate) type Notify = Arc<dyn Fn(MemberEvent) + Send + Sync>;
+pub(crate) type MemberEventCallback = Arc<dyn Fn(MemberEvent) + Send + Sync>;
 
 /// Delay before a write to a full disk is retried.
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,14 +57,14 @@ pub(crate) struct Committer {
     pub(crate) max_snapshots: usize,
     /// Normal delay between applying a row and committing it (`--backend-batch-interval`).
     pub(crate) interval: Duration,
-    pub(crate) small_commits: SmallCommits,
+    pub(crate) small_commits: SmallCommitLimiter,
     pub(crate) limit: BatchLimit,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) log: LogHandle,
-    pub(crate) notify: Notify,
+    pub(crate) notify: MemberEventCallback,
     pub(crate) stats: Arc<Stats>,
     pub(crate) stop: StopSignal,
-    pub(crate) hooks: Arc<dyn Hooks>,
+    pub(crate) hooks: Arc<dyn RuntimeHooks>,
     pub(crate) space: SpaceMonitor,
     /// Time of the next attempt to store the page checksums, after a failure.
     pub(crate) checksums_due: Option<Duration>,
@@ -132,9 +131,9 @@ impl Part for CommitPart {
 
         committer.retry_failed_checksums();
         let defrag_due =
-            earliest(committer.defrag_due(), committer.online_defrag.next_client_check);
-        let maintenance_due = earliest(committer.checksums_due, defrag_due);
-        NextTurn::OnInput(earliest(*commit_due, maintenance_due))
+            earliest_deadline(committer.defrag_due(), committer.online_defrag.next_client_check);
+        let maintenance_due = earliest_deadline(committer.checksums_due, defrag_due);
+        NextTurn::OnInput(earliest_deadline(*commit_due, maintenance_due))
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -259,7 +258,7 @@ impl Committer {
 
         let start = self.clock.now();
         let summary =
-            self.backend.commit_moving(move_bytes).map_err(CommitterError::from_backend)?;
+            self.backend.commit_and_shrink(move_bytes).map_err(CommitterError::from_backend)?;
         let elapsed = self.clock.now().saturating_sub(start);
         self.stats.backend_commit.observe(elapsed);
 
@@ -287,7 +286,7 @@ impl Committer {
         let start = self.clock.now();
         let mark = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
-        if !self.hooks.skips(Step::SaveSnapFile) {
+        if !self.hooks.has_planted_bug(SafetyStep::SaveSnapFile) {
             snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(CommitterError::from_wal)?;
         }
 
@@ -301,7 +300,7 @@ impl Committer {
             "saved snapshot to disk"
         );
 
-        snap::purge_received(&*self.disk, &self.snap_dir, index)
+        snap::purge_received_dbs(&*self.disk, &self.snap_dir, index)
             .map_err(CommitterError::from_wal)?;
 
         // Keep the request until nothing can fail, because Raft does not request another snapshot
@@ -320,7 +319,7 @@ impl Committer {
             }
             notify(MemberEvent::SnapshotTaken { index });
         };
-        self.log.snapshot(mark, Box::new(on_recorded));
+        self.log.record_snapshot(mark, Box::new(on_recorded));
         Ok(())
     }
 
@@ -357,7 +356,7 @@ impl Committer {
         commands: &CommitQueue,
         follower: MemberId,
     ) -> Result<(), CommitterError> {
-        let skips_commit = self.hooks.skips(Step::CommitBeforeSnapshot);
+        let skips_commit = self.hooks.has_planted_bug(SafetyStep::CommitBeforeSnapshot);
         let commit_result = if skips_commit { Ok(()) } else { self.commit(commands) };
         let pinned_state = match &commit_result {
             Ok(()) => {

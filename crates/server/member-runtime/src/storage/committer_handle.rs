@@ -140,15 +140,13 @@ impl CommitterHandle {
     }
 
     /// Queues a local snapshot, replacing any older one that is still queued.
-    // RENAME snapshot=request_snapshot
-    pub(crate) fn snapshot(&self, request: SnapshotRequest) {
+    pub(crate) fn request_snapshot(&self, request: SnapshotRequest) {
         let is_older = |command: &CommitCommand| matches!(command, CommitCommand::Snapshot(_));
         self.commands.send_replacing(CommitCommand::Snapshot(request), is_older);
     }
 
     /// Requests a snapshot for a follower. An event notifies Raft of success or failure.
-    // RENAME snapshot_for=request_follower_snapshot
-    pub(crate) fn snapshot_for(&self, follower: MemberId) {
+    pub(crate) fn request_follower_snapshot(&self, follower: MemberId) {
         let is_duplicate =
             |command: &_| matches!(command, CommitCommand::SnapshotFor(id) if *id == follower);
         self.commands.send_replacing(CommitCommand::SnapshotFor(follower), is_duplicate);

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_apply::{CheckpointError, IndexCheckpoint};
+use mainstay_apply::{IndexCheckpoint, IndexCheckpointError};
 use mainstay_env::OpenMode;
 use mainstay_mvcc::KeyIndex;
 
-use crate::hooks::Setting;
+use crate::hooks::Tunable;
 use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
@@ -109,11 +109,11 @@ impl IndexWriter {
 
         let index = view.key_index();
         let new_rows = weighted_rows(index).saturating_sub(covered_rows);
-        new_rows >= self.rows_min().max(index.changes() / ROWS_DIVISOR)
+        new_rows >= self.rows_min().max(index.change_count() / ROWS_DIVISOR)
     }
 
     fn rows_min(&self) -> u64 {
-        self.shared.hooks.tune(Setting::CheckpointRows, ROWS_MIN)
+        self.shared.hooks.tune(Tunable::CheckpointRows, ROWS_MIN)
     }
 
     /// Removes the checkpoint once the database is too small to need one, because it still contains
@@ -137,7 +137,7 @@ impl IndexWriter {
         let lineage = self.shared.backend.lineage();
         match checkpoint.check(&self.shared.backend) {
             Ok(()) => {}
-            Err(CheckpointError::Ahead) => {
+            Err(IndexCheckpointError::NewerThanDatabase) => {
                 self.pending_checkpoint = Some(checkpoint);
                 return true;
             }
@@ -215,5 +215,5 @@ impl IndexWriter {
 
 /// Estimates the cost of loading the index, in rows. A large row counts as several.
 fn weighted_rows(index: &KeyIndex) -> u64 {
-    index.changes() + index.stored_bytes() / BYTES_PER_ROW
+    index.change_count() + index.stored_bytes() / BYTES_PER_ROW
 }

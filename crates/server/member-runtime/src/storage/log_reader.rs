@@ -8,7 +8,7 @@ use mainstay_types::MemberId;
 use mainstay_wal::TailReader;
 
 use crate::consensus::events::MemberEvent;
-use crate::hooks::Setting;
+use crate::hooks::Tunable;
 use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
@@ -34,7 +34,7 @@ impl LogReader {
         let LogRead { to: follower, from: first_index, last: last_entry } = request;
         let new_reader = || TailReader::new(&shared.options.wal_path());
         let reader = self.readers.entry(follower).or_insert_with(new_reader);
-        let max_bytes = shared.hooks.tune(Setting::LogReadBytes, READ_BYTES_MAX) as usize;
+        let max_bytes = shared.hooks.tune(Tunable::LogReadBytes, READ_BYTES_MAX) as usize;
 
         let entries = reader
             .read(&*shared.disk, (first_index, last_entry.0), last_entry, max_bytes)

@@ -12,19 +12,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mainstay_failpoints::fail_point;
-use mainstay_raft::Mark;
+use mainstay_raft::WriteId;
 use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, WalError};
 use parking_lot::Mutex;
 
 use crate::consensus::combiner::Combiner;
 use crate::peers::transport::Transport;
-use crate::threads::part::{NextTurn, Part, earliest};
+use crate::threads::part::{NextTurn, Part, earliest_deadline};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::stop::StopSignal;
 use progress::SyncProgress;
 use writer::PersistBatch;
-pub(crate) use writer::{LogWriter, Persist, warn_of_slow_sync};
+pub(crate) use writer::{LogWriter, PersistRequest, warn_about_slow_sync};
 
 /// Maximum number of queued writes. Raft pauses while the queue is full.
 const QUEUE_MAX: usize = 4096;
@@ -32,7 +32,7 @@ const QUEUE_MAX: usize = 4096;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 enum LogCommand {
-    Persist { persist: Persist, next_round: Option<Duration> },
+    Persist { persist: PersistRequest, next_round: Option<Duration> },
     Snapshot { mark: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send> },
     SyncCommitIndex,
     Stop,
@@ -54,7 +54,7 @@ struct SharedLog {
     /// Index of the oldest entry that a follower needs, or `u64::MAX`.
     oldest_needed_index: Arc<AtomicU64>,
     /// Identifies the newest durable write, until Raft takes it.
-    persisted_mark: Mutex<Option<Mark>>,
+    persisted_mark: Mutex<Option<WriteId>>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
     is_stopping: AtomicBool,
 }
@@ -63,7 +63,7 @@ impl LogHandle {
     /// Queues a write, and asks the log thread to run Raft at `next_round`.
     ///
     /// That thread wakes up for every replication round anyway, so its timer costs nothing extra.
-    pub(crate) fn persist(&self, persist: Persist, next_round: Option<Duration>) {
+    pub(crate) fn persist(&self, persist: PersistRequest, next_round: Option<Duration>) {
         self.log.queued_count.fetch_add(1, Ordering::AcqRel);
         self.log.queued_bytes.fetch_add(persist.max_encoded_len(), Ordering::Relaxed);
         self.log.progress.record_submitted();
@@ -71,8 +71,7 @@ impl LogHandle {
     }
 
     /// Returns the number of writes that are queued but not yet durable.
-    // RENAME queued=queued_count
-    pub(crate) fn queued(&self) -> usize {
+    pub(crate) fn queued_count(&self) -> usize {
         self.log.queued_count.load(Ordering::Acquire)
     }
 
@@ -83,12 +82,11 @@ impl LogHandle {
 
     /// Returns whether the queue holds too many writes, or more than `bytes_max` bytes.
     pub(crate) fn is_full(&self, bytes_max: u64) -> bool {
-        (self.queued() >= QUEUE_MAX || self.queued_bytes() > bytes_max) && !self.has_ended()
+        (self.queued_count() >= QUEUE_MAX || self.queued_bytes() > bytes_max) && !self.has_exited()
     }
 
     /// Returns whether the log thread has exited.
-    // RENAME has_ended=has_exited
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         self.commands.is_closed()
     }
 
@@ -99,15 +97,17 @@ impl LogHandle {
 
     /// Queues a snapshot record. The thread writes it, purges the segments that the snapshot
     /// covers, and then calls `on_recorded`.
-    // RENAME snapshot=record_snapshot
-    pub(crate) fn snapshot(&self, mark: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send>) {
+    pub(crate) fn record_snapshot(
+        &self,
+        mark: SnapshotMark,
+        on_recorded: Box<dyn FnOnce() + Send>,
+    ) {
         // Snapshots require newly applied entries, so they cannot pile up while the log hangs.
         self.commands.force_send(LogCommand::Snapshot { mark, on_recorded });
     }
 
     /// Keeps the segments with entries from `index` on, as long as the disk has enough space.
-    // RENAME keep_from=retain_entries_from
-    pub(crate) fn keep_from(&self, index: Option<Index>) {
+    pub(crate) fn retain_entries_from(&self, index: Option<Index>) {
         self.log
             .oldest_needed_index
             .store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
@@ -120,7 +120,7 @@ impl LogHandle {
     }
 
     /// Returns the ID of the newest write that became durable since the last call, if any.
-    pub(crate) fn take_persisted(&self) -> Option<Mark> {
+    pub(crate) fn take_persisted(&self) -> Option<WriteId> {
         self.log.persisted_mark.lock().take()
     }
 
@@ -213,7 +213,7 @@ impl LogPart {
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
                 self.writer.prepare_next_segment();
-                Ok(NextTurn::OnInput(earliest(self.next_round, self.writer.segment_due())))
+                Ok(NextTurn::OnInput(earliest_deadline(self.next_round, self.writer.segment_due())))
             }
             _ => Ok(NextTurn::Now),
         }

@@ -22,7 +22,7 @@ use mainstay_env::OpenMode;
 use parking_lot::Mutex;
 
 use crate::shared::Shared;
-use crate::startup::damage_marker::{Damage, marker_path, write_marker};
+use crate::startup::damage_marker::{RecordedDamage, marker_path, write_marker};
 
 /// Maximum number of distinct damaged pages that are reported.
 const LOGGED_PAGES_MAX: usize = 1024;
@@ -33,7 +33,7 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
     let reported_pages = Mutex::new(BTreeSet::new());
     shared.backend.on_damage(Arc::new(move |error| {
         let Some(shared) = weak_shared.upgrade() else { return };
-        if let Error::Damaged { path, page, offset, expected } = error {
+        if let Error::Damaged { path, page, offset, reason: expected } = error {
             let mut reported_pages = reported_pages.lock();
             if reported_pages.len() >= LOGGED_PAGES_MAX {
                 return;
@@ -102,12 +102,12 @@ fn report_damage(shared: &Shared, path: &Path, page: u64, offset: u64, descripti
         return;
     }
 
-    let damage = Damage {
+    let damage = RecordedDamage {
         cluster: shared.identity.cluster,
         member: shared.identity.member,
         file: path.display().to_string(),
         offset,
-        what: description.to_owned(),
+        description: description.to_owned(),
     };
     let marker = marker_path(&shared.options.member_dir());
     if let Err(error) = write_marker(&*shared.disk, &marker, &damage) {

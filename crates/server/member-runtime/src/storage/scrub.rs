@@ -19,12 +19,11 @@ const SLICE_BYTES: u64 = 1 << 20;
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 
 /// Periodically verifies the checksums of all database pages.
-// RENAME Scrub=Scrubber
-pub(crate) struct Scrub {
+pub(crate) struct Scrubber {
     pub(crate) shared: Arc<Shared>,
 }
 
-impl Scrub {
+impl Scrubber {
     /// Runs scrub passes until the `stop` channel closes.
     pub(crate) fn run(self, stop: &Receiver<()>) {
         let period = self.shared.options.scrub_period;
@@ -53,11 +52,11 @@ impl Scrub {
         loop {
             let pages_read = match shared.backend.scrub(next_page, slice_pages) {
                 Ok(progress) => {
-                    page_count += progress.pages;
-                    shared.stats.scrubbed_pages.inc_by(progress.pages);
-                    let Some(resume_page) = progress.next else { break };
+                    page_count += progress.verified_pages;
+                    shared.stats.scrubbed_pages.inc_by(progress.verified_pages);
+                    let Some(resume_page) = progress.next_page else { break };
                     next_page = resume_page;
-                    progress.pages
+                    progress.verified_pages
                 }
                 Err(BackendError::Bolt(Error::Damaged { page, .. })) => {
                     // The backend has already passed this page to the damage handler.

@@ -95,15 +95,17 @@ impl SnapshotReceiver {
 
     /// Makes [`SnapshotReceiver::finish`] verify the applied index and every page and row.
     /// Installing an unreadable database would stop the member.
-    // RENAME expecting=with_expected_index
-    pub(crate) fn expecting(mut self, expected_index: Index) -> SnapshotReceiver {
+    pub(crate) fn with_expected_index(mut self, expected_index: Index) -> SnapshotReceiver {
         self.expected_index = Some(expected_index);
         self
     }
 
     /// Starts timing the transfer, for the metrics in `stats`.
-    // RENAME timed=with_metrics
-    pub(crate) fn timed(mut self, clock: Arc<dyn Clock>, stats: Arc<Stats>) -> SnapshotReceiver {
+    pub(crate) fn with_metrics(
+        mut self,
+        clock: Arc<dyn Clock>,
+        stats: Arc<Stats>,
+    ) -> SnapshotReceiver {
         let start = clock.now();
         self.timer = Some(TransferTimer { clock, stats, start });
         self
@@ -133,7 +135,8 @@ impl SnapshotReceiver {
             .map_err(|error| invalid_data(error.to_string()))?;
 
         let to_error = |error: mainstay_bolt::Error| invalid_data(error.to_string());
-        let reader = mainstay_bolt::Reader::open(&*self.disk, &self.temp_path).map_err(to_error)?;
+        let reader =
+            mainstay_bolt::BoltReader::open(&*self.disk, &self.temp_path).map_err(to_error)?;
         let row = reader.get(Bucket::Meta.name(), meta::CONSISTENT_INDEX).map_err(to_error)?;
         let applied_index = row.and_then(|row| Some(u64::from_be_bytes(*row.first_chunk()?)));
         if applied_index != Some(expected_index.0) {

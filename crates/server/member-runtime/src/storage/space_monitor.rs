@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_env::{Disk, FsStats, OpenMode};
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_types::limits::{DISK_FULL_BYTES, DISK_HEADROOM_BYTES};
 use parking_lot::Mutex;
 
@@ -36,7 +36,7 @@ pub(crate) struct SpaceMonitor(Arc<SpaceState>);
 #[derive(Default)]
 struct SpaceState {
     dirs: Option<MemberDirs>,
-    events: Events,
+    events: EventSink,
     is_db_full: AtomicBool,
     is_log_waiting: AtomicBool,
     /// Size of the allocation that must succeed before the disk stops counting as full, or 0.
@@ -53,8 +53,7 @@ pub(crate) struct MemberDirs {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) reserve: Reserve,
     /// The directory of the database, on the reserve's file system.
-    // RENAME directory=db_directory
-    pub(crate) directory: PathBuf,
+    pub(crate) db_directory: PathBuf,
     /// The directory of the log, if it may be on another file system.
     pub(crate) log_directory: Option<PathBuf>,
 }
@@ -68,7 +67,7 @@ pub(crate) enum DiskUser {
 
 impl SpaceMonitor {
     /// Creates the monitor at startup and runs the first check.
-    pub(crate) fn new(dirs: MemberDirs, events: Events) -> SpaceMonitor {
+    pub(crate) fn new(dirs: MemberDirs, events: EventSink) -> SpaceMonitor {
         for directory in dirs.directories() {
             // The file exists only after a crash during a probe.
             let _ = dirs.disk.remove_file(&directory.join(PROBE_FILE));
@@ -123,7 +122,7 @@ impl SpaceMonitor {
             let Some(log_directory) = &dirs.log_directory else { return true };
 
             // Compare sizes, because subvolumes that share space have different device numbers.
-            let db_stats = dirs.disk.fs_stats(&dirs.directory).ok();
+            let db_stats = dirs.disk.fs_stats(&dirs.db_directory).ok();
             let log_stats = dirs.disk.fs_stats(log_directory).ok();
             db_stats.zip(log_stats).is_none_or(|(db_stats, log_stats)| {
                 db_stats.total == log_stats.total
@@ -147,8 +146,7 @@ impl SpaceMonitor {
     }
 
     /// Returns how many bytes were free at the last check.
-    // RENAME free=free_bytes
-    pub(crate) fn free(&self) -> u64 {
+    pub(crate) fn free_bytes(&self) -> u64 {
         self.0.free_bytes.load(Ordering::Relaxed)
     }
 
@@ -197,7 +195,7 @@ impl SpaceMonitor {
         let Some(dirs) = &self.0.dirs else { return };
         let check_number = self.0.check_count.fetch_add(1, Ordering::Relaxed);
         let is_forced_probe = check_number.is_multiple_of(CHECKS_PER_FORCED_PROBE);
-        let fs_stats = dirs.fs_stats(&dirs.directory);
+        let fs_stats = dirs.fs_stats(&dirs.db_directory);
         self.0.free_bytes.store(fs_stats.free, Ordering::Relaxed);
         if self.is_writer_blocked() {
             return;
@@ -286,11 +284,11 @@ impl SpaceMonitor {
 
 impl MemberDirs {
     fn log_or_db_directory(&self) -> &Path {
-        self.log_directory.as_ref().unwrap_or(&self.directory)
+        self.log_directory.as_ref().unwrap_or(&self.db_directory)
     }
 
     fn directories(&self) -> impl Iterator<Item = &Path> {
-        [Some(&self.directory), self.log_directory.as_ref()]
+        [Some(&self.db_directory), self.log_directory.as_ref()]
             .into_iter()
             .flatten()
             .map(PathBuf::as_path)

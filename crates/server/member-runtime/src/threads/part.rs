@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_env::Clock;
 
 use crate::threads::queue::Inbox;
-use crate::threads::watchdog::Activity;
+use crate::threads::watchdog::ThreadActivity;
 
 /// One of a member's state machines, driven by a dedicated thread or by the simulator.
 pub trait Part: Send {
@@ -40,7 +40,7 @@ pub enum NextTurn {
 
 /// Runs `part` on the calling thread until it finishes or all senders to its inbox are dropped.
 /// Progress is recorded in `activity` for the watchdog.
-pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Activity>) {
+pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&ThreadActivity>) {
     let time_until = |time: Duration| time.saturating_sub(clock.now());
     loop {
         if let Some(activity) = activity {
@@ -51,7 +51,7 @@ pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Acti
             NextTurn::Now => {}
             NextTurn::OnInput(deadline) => {
                 if let Some(activity) = activity {
-                    activity.rest_until(deadline);
+                    activity.mark_idle_until(deadline);
                 }
                 if !part.inbox().wait(deadline.map(time_until)) {
                     return;
@@ -64,7 +64,9 @@ pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Acti
 }
 
 /// Returns the earlier of two deadlines.
-// RENAME earliest=earliest_deadline
-pub(crate) fn earliest(first: Option<Duration>, second: Option<Duration>) -> Option<Duration> {
+pub(crate) fn earliest_deadline(
+    first: Option<Duration>,
+    second: Option<Duration>,
+) -> Option<Duration> {
     first.into_iter().chain(second).min()
 }

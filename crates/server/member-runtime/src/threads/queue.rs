@@ -78,15 +78,14 @@ pub(crate) fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
 impl<T> Sender<T> {
     /// Queues an item. Fails when the queue is full or closed.
     pub(crate) fn try_send(&self, item: T) -> Result<(), TrySendError> {
-        self.try_send_unannounced(item)?;
+        self.try_send_without_wakeup(item)?;
         self.wake_if_queued();
         Ok(())
     }
 
     /// Queues an item like [`Sender::try_send`], but a sleeping receiver wakes only at the next
     /// [`Sender::wake_if_queued`].
-    // RENAME try_send_unannounced=try_send_without_wakeup
-    pub(crate) fn try_send_unannounced(&self, item: T) -> Result<(), TrySendError> {
+    pub(crate) fn try_send_without_wakeup(&self, item: T) -> Result<(), TrySendError> {
         let mut state = self.0.state.lock();
         if state.is_closed {
             return Err(TrySendError::Closed);

@@ -21,8 +21,7 @@ enum PoolCommand {
 ///
 /// Dropping the future frees the work if it has not started. Otherwise a stalled pool would hold
 /// on to the requests of cancelled callers.
-// RENAME with_reply=cancellable_job
-pub(crate) fn with_reply<T: Send + 'static>(
+pub(crate) fn cancellable_job<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> (Job, impl Future<Output = Result<T, oneshot::error::RecvError>>) {
     let (sender, receiver) = oneshot::channel();
@@ -115,8 +114,7 @@ impl ReadPool {
 
     /// Puts a job at the front of the queue. The caller must limit such jobs, so that they do
     /// not occupy every thread.
-    // RENAME run_first=run_with_priority
-    pub(crate) fn run_first(&self, job: Job) {
+    pub(crate) fn run_with_priority(&self, job: Job) {
         self.queue.sender.force_send_first(PoolCommand::Run(job));
     }
 
@@ -169,14 +167,14 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn priority_job_runs_first_and_uses_no_queue_capacity() {
         let (pool, workers) = ReadPool::new(0);
-        let (priority_job, result) = with_reply(|| ());
-        pool.run_first(priority_job);
+        let (priority_job, result) = cancellable_job(|| ());
+        pool.run_with_priority(priority_job);
         for _ in 0..QUEUED_JOBS_MAX {
             pool.run(Box::new(|| panic!("a normal job ran before a priority job")))
                 .await
                 .expect("queue has capacity");
         }
-        pool.run_first(Box::new(|| ()));
+        pool.run_with_priority(Box::new(|| ()));
 
         for _ in 0..2 {
             run_next_job(&workers);
@@ -189,7 +187,7 @@ mod tests {
         let request = Arc::new(());
         let captured_request = Arc::clone(&request);
         let (job, result) =
-            with_reply::<()>(move || panic!("cancelled job ran with {captured_request:?}"));
+            cancellable_job::<()>(move || panic!("cancelled job ran with {captured_request:?}"));
 
         drop(result);
         assert_eq!(Arc::strong_count(&request), 1);

@@ -22,12 +22,10 @@ const LIVENESS_FAILURE_SAMPLES: u64 = 60;
 /// Samples between two warnings about one thread.
 const WARN_INTERVAL_SAMPLES: u64 = 30;
 /// Maximum number of reports queued for the logging thread.
-// RENAME REPORTS_WAITING_MAX=QUEUED_REPORTS_MAX
-pub(crate) const REPORTS_WAITING_MAX: usize = 256;
+pub(crate) const QUEUED_REPORTS_MAX: usize = 256;
 
 /// Progress of one thread, which the thread records and the watchdog reads.
-// RENAME Activity=ThreadActivity
-pub(crate) struct Activity {
+pub(crate) struct ThreadActivity {
     pub(crate) name: String,
     /// Distinguishes threads that have the same name.
     id: u64,
@@ -38,7 +36,7 @@ pub(crate) struct Activity {
     wakeup_flag: Arc<AtomicBool>,
 }
 
-impl Activity {
+impl ThreadActivity {
     /// Records the start of a turn, which counts as progress unless the part is blocked.
     pub(crate) fn begin_turn(&self, is_blocked: bool) {
         self.work_due_at_ms.store(0, Ordering::Relaxed);
@@ -46,8 +44,7 @@ impl Activity {
     }
 
     /// Records that the thread is idle until input arrives or `deadline` passes.
-    // RENAME rest_until=mark_idle_until
-    pub(crate) fn rest_until(&self, deadline: Option<Duration>) {
+    pub(crate) fn mark_idle_until(&self, deadline: Option<Duration>) {
         self.work_due_at_ms.store(deadline.map_or(u64::MAX, saturating_millis), Ordering::Relaxed);
     }
 
@@ -63,14 +60,16 @@ fn saturating_millis(time: Duration) -> u64 {
 
 /// The registry of threads that the watchdog monitors.
 #[derive(Default)]
-pub(crate) struct WatchedThreads(Mutex<Vec<Weak<Activity>>>);
+pub(crate) struct WatchedThreads(Mutex<Vec<Weak<ThreadActivity>>>);
 
 impl WatchedThreads {
     /// Monitors the calling thread until the returned value is dropped.
-    // RENAME add_current=register_current_thread
-    pub(crate) fn add_current(&self, wakeup_flag: Arc<AtomicBool>) -> Arc<Activity> {
+    pub(crate) fn register_current_thread(
+        &self,
+        wakeup_flag: Arc<AtomicBool>,
+    ) -> Arc<ThreadActivity> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        let activity = Arc::new(Activity {
+        let activity = Arc::new(ThreadActivity {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             name: std::thread::current().name().unwrap_or("unnamed").to_owned(),
             turns: AtomicU64::new(0),
@@ -82,24 +81,22 @@ impl WatchedThreads {
     }
 
     /// Returns the activity of every thread that is still registered.
-    // RENAME all=activities
-    pub(crate) fn all(&self) -> Vec<Arc<Activity>> {
+    pub(crate) fn activities(&self) -> Vec<Arc<ThreadActivity>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 }
 
 /// A finding of the watchdog that should be logged.
 #[derive(Debug)]
-// RENAME Report=WatchdogReport
-pub(crate) enum Report {
+pub(crate) enum WatchdogReport {
     Stuck { thread: String, duration: Duration },
     Recovered { thread: String, duration: Duration },
 }
 
-impl Report {
-    pub(crate) fn log(&self, events: &mainstay_events::Events) {
+impl WatchdogReport {
+    pub(crate) fn log(&self, events: &mainstay_events::EventSink) {
         match self {
-            Report::Stuck { thread, duration } => {
+            WatchdogReport::Stuck { thread, duration } => {
                 mainstay_events::emit!(
                     events,
                     Stall,
@@ -109,7 +106,7 @@ impl Report {
                     "a thread has work and makes no progress"
                 )
             }
-            Report::Recovered { thread, duration } => {
+            WatchdogReport::Recovered { thread, duration } => {
                 tracing::info!(thread, took = ?duration, "a stuck thread is making progress again")
             }
         }
@@ -130,25 +127,29 @@ pub(crate) struct Watchdog {
     /// The progress of each thread, keyed by activity ID.
     progress: BTreeMap<u64, SampledProgress>,
     /// Reports for the caller to drain and log.
-    pub(crate) reports: Vec<Report>,
+    pub(crate) reports: Vec<WatchdogReport>,
 }
 
 impl Watchdog {
     /// Samples all `threads` and returns the ones that are stuck.
-    pub(crate) fn sample(&mut self, threads: &[Arc<Activity>], now: Duration) -> StuckThreads {
+    pub(crate) fn sample(
+        &mut self,
+        threads: &[Arc<ThreadActivity>],
+        now: Duration,
+    ) -> StuckThreads {
         let mut stuck_threads = StuckThreads::default();
         for thread in threads {
             let stalled_samples = self.sample_thread(thread, now);
             if stalled_samples >= STUCK_SAMPLES {
                 stuck_threads.names.push(thread.name.clone());
             }
-            stuck_threads.is_long |= stalled_samples >= LIVENESS_FAILURE_SAMPLES;
+            stuck_threads.fails_liveness |= stalled_samples >= LIVENESS_FAILURE_SAMPLES;
         }
         stuck_threads
     }
 
     /// Samples one thread, and returns for how many samples it has made no progress.
-    fn sample_thread(&mut self, activity: &Activity, now: Duration) -> u64 {
+    fn sample_thread(&mut self, activity: &ThreadActivity, now: Duration) -> u64 {
         let turns = activity.turns.load(Ordering::Relaxed);
         let thread = activity.name.clone();
         let SampledProgress { turns: previous_turns, stalled_samples } =
@@ -158,14 +159,14 @@ impl Watchdog {
 
         if has_progressed || !activity.has_work(now) {
             if std::mem::take(stalled_samples) >= STUCK_SAMPLES {
-                self.reports.push(Report::Recovered { thread, duration });
+                self.reports.push(WatchdogReport::Recovered { thread, duration });
             }
             return 0;
         }
 
         *stalled_samples += 1;
         if *stalled_samples % WARN_INTERVAL_SAMPLES == STUCK_SAMPLES {
-            self.reports.push(Report::Stuck { thread, duration });
+            self.reports.push(WatchdogReport::Stuck { thread, duration });
         }
         *stalled_samples
     }
@@ -175,14 +176,14 @@ impl Watchdog {
 mod tests {
     use super::*;
 
-    fn register_thread(name: &str) -> Arc<Activity> {
-        let register = || WatchedThreads::default().add_current(Arc::default());
+    fn register_thread(name: &str) -> Arc<ThreadActivity> {
+        let register = || WatchedThreads::default().register_current_thread(Arc::default());
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(register);
         thread.expect("thread starts").join().expect("thread does not panic")
     }
 
     /// Takes one sample per second with a new watchdog, and returns the last result.
-    fn run_watchdog(sample_count: u64, threads: &[Arc<Activity>]) -> StuckThreads {
+    fn run_watchdog(sample_count: u64, threads: &[Arc<ThreadActivity>]) -> StuckThreads {
         let mut watchdog = Watchdog::default();
         let mut last_result = None;
         for second in 0..sample_count {
@@ -199,14 +200,14 @@ mod tests {
         assert_eq!(stuck_after(STUCK_SAMPLES - 1), [""; 0]);
         assert_eq!(stuck_after(STUCK_SAMPLES), ["apply"]);
 
-        applier.rest_until(None);
+        applier.mark_idle_until(None);
         assert_eq!(stuck_after(100), [""; 0]);
 
-        applier.rest_until(Some(Duration::from_secs(50)));
+        applier.mark_idle_until(Some(Duration::from_secs(50)));
         assert_eq!(stuck_after(50).len(), 0, "the deadline has not passed yet");
         assert_eq!(stuck_after(60).len(), 1, "the deadline has passed");
 
-        applier.rest_until(None);
+        applier.mark_idle_until(None);
         applier.wakeup_flag.store(true, Ordering::Relaxed);
         assert_eq!(stuck_after(10), ["apply"], "the thread was woken for input");
     }
@@ -225,7 +226,7 @@ mod tests {
         let threads = [register_thread("apply")];
         threads[0].begin_turn(true);
         let stuck_threads = run_watchdog(LIVENESS_FAILURE_SAMPLES - 1, &threads);
-        assert!(stuck_threads.names == ["apply"] && !stuck_threads.is_long);
-        assert!(run_watchdog(LIVENESS_FAILURE_SAMPLES, &threads).is_long);
+        assert!(stuck_threads.names == ["apply"] && !stuck_threads.fails_liveness);
+        assert!(run_watchdog(LIVENESS_FAILURE_SAMPLES, &threads).fails_liveness);
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use mainstay_mvcc::{History, MvccError, PastEvent, View};
+use mainstay_mvcc::{EventHistory, HistoricalEvent, MvccError, View};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
-use mainstay_watch::{Event, EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice};
+use mainstay_watch::{EventBatch, EventKind, HistoryError, HistoryRead, HistorySlice, WatchEvent};
 
 /// Limits the total size of the previous values read for one revision. A single range deletion can
 /// make them as large as the database, and they are read before the response reserves memory.
@@ -96,7 +96,7 @@ impl HistorySource for ViewHistory {
     }
 
     fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
-        self.0.load_full().previous(key, revision)
+        self.0.load_full().get_encoded_at(key, revision)
     }
 
     fn read(
@@ -109,19 +109,19 @@ impl HistorySource for ViewHistory {
             MvccError::Compacted => HistoryError::Compacted(view.compact_revision()),
             error => HistoryError::Failed(error.to_string()),
         };
-        let History { events, next } = view
-            .history(&read.range, read.from, read.revisions_max, read.bytes_max)
+        let EventHistory { events, next_revision: next } = view
+            .history(&read.range, read.start_revision, read.revisions_max, read.bytes_max)
             .map_err(to_history_error)?;
 
         let read_previous = |key: &[u8], revision| {
-            let value = view.previous(key, revision).map_err(to_history_error)?;
+            let value = view.get_encoded_at(key, revision).map_err(to_history_error)?;
             limiter.add(revision, value).map_err(|error| HistoryError::Failed(error.to_string()))
         };
         let (batches, first_omitted_revision) = group_into_batches(events, read, read_previous)?;
         Ok(HistorySlice {
             batches: batches.into_iter().map(Arc::new).collect(),
             next_revision: first_omitted_revision.unwrap_or(next),
-            at_revision: view.revision(),
+            view_revision: view.revision(),
         })
     }
 }
@@ -129,7 +129,7 @@ impl HistorySource for ViewHistory {
 /// Groups events by revision and adds their previous values. If the result reaches the byte limit
 /// of `read`, stops at a revision boundary and also returns the first omitted revision.
 pub(super) fn group_into_batches(
-    events: Vec<PastEvent>,
+    events: Vec<HistoricalEvent>,
     read: &HistoryRead,
     mut read_previous: impl FnMut(&[u8], i64) -> Result<Option<Bytes>, HistoryError>,
 ) -> Result<(Vec<EventBatch>, Option<i64>), HistoryError> {
@@ -144,13 +144,14 @@ pub(super) fn group_into_batches(
         }
 
         let kind = if past_event.deleted { EventKind::Delete } else { EventKind::Put };
-        let mut event = Event { kind, key: past_event.key, kv: past_event.kv, prev: None };
-        let needs_prev_value = read.prev.as_ref().is_some_and(|range| range.contains(&event.key));
+        let mut event = WatchEvent { kind, key: past_event.key, kv: past_event.kv, prev_kv: None };
+        let needs_prev_value =
+            read.prev_kv_range.as_ref().is_some_and(|range| range.contains(&event.key));
         if needs_prev_value && !event.is_create() {
-            event.prev = read_previous(&event.key, revision - 1)?;
+            event.prev_kv = read_previous(&event.key, revision - 1)?;
         }
 
-        total_bytes += event.bytes();
+        total_bytes += event.memory_bytes();
         match batches.last_mut() {
             Some(batch) if batch.revision == revision => batch.events.push(event),
             _ => batches.push(EventBatch { revision, events: vec![event] }),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use mainstay_types::limits::{WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_BYTES_MAX};
-use mainstay_watch::{Body, Response};
+use mainstay_watch::{WatchReply, WatchResponseBody};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::response_memory::WatchClient;
@@ -30,7 +30,7 @@ pub(super) struct Outbox {
 
 #[derive(Default)]
 struct OutboxState {
-    queue: VecDeque<Response>,
+    queue: VecDeque<WatchReply>,
     bytes: usize,
     /// Number of watchers on the stream. Each raises the response limit by two, so that an event
     /// that matches all of them still fits.
@@ -70,8 +70,8 @@ impl Outbox {
                 && self.total_bytes.load(Ordering::Relaxed) >= self.total_bytes_max)
     }
 
-    fn enqueue_and_wake(&self, mut state: MutexGuard<'_, OutboxState>, response: Response) {
-        let cost = response.cost();
+    fn enqueue_and_wake(&self, mut state: MutexGuard<'_, OutboxState>, response: WatchReply) {
+        let cost = response.outbox_bytes();
         state.bytes += cost;
         self.total_bytes.fetch_add(cost, Ordering::Relaxed);
         state.queue.push_back(response);
@@ -82,8 +82,9 @@ impl Outbox {
     }
 
     /// Subtracts the size of delivered or discarded responses from the total of all streams.
-    pub(super) fn release_bytes<'r>(&self, responses: impl Iterator<Item = &'r Response>) {
-        self.total_bytes.fetch_sub(responses.map(Response::cost).sum(), Ordering::Relaxed);
+    pub(super) fn release_bytes<'r>(&self, responses: impl Iterator<Item = &'r WatchReply>) {
+        self.total_bytes
+            .fetch_sub(responses.map(WatchReply::outbox_bytes).sum(), Ordering::Relaxed);
     }
 
     fn wake(&self, waker: Option<Waker>) {
@@ -95,7 +96,7 @@ impl Outbox {
     }
 
     /// Queues a response unless the outbox is full. Returns whether it was queued.
-    pub(super) fn try_push(&self, response: Response) -> bool {
+    pub(super) fn try_push(&self, response: WatchReply) -> bool {
         let mut state = self.state.lock();
         if self.is_full(&state) {
             state.has_rejected_response = true;
@@ -106,11 +107,13 @@ impl Outbox {
     }
 
     /// Queues a response even if the outbox is full.
-    pub(super) fn push(&self, response: Response) {
+    pub(super) fn push(&self, response: WatchReply) {
         let mut state = self.state.lock();
         match response.body {
-            Body::Created => state.watcher_count += 1,
-            Body::Canceled => state.watcher_count = state.watcher_count.saturating_sub(1),
+            WatchResponseBody::Created => state.watcher_count += 1,
+            WatchResponseBody::Canceled => {
+                state.watcher_count = state.watcher_count.saturating_sub(1)
+            }
             _ => {}
         }
         self.enqueue_and_wake(state, response);
@@ -121,7 +124,7 @@ impl Outbox {
     pub(super) fn poll_take(
         &self,
         cx: &mut Context<'_>,
-        buffer: &mut VecDeque<Response>,
+        buffer: &mut VecDeque<WatchReply>,
     ) -> Poll<bool> {
         let mut state = self.state.lock();
         if state.queue.is_empty() && !state.is_closed {
@@ -135,7 +138,7 @@ impl Outbox {
     }
 
     /// Removes all queued responses after the stream has been dropped.
-    pub(super) fn drain(&self) -> VecDeque<Response> {
+    pub(super) fn drain(&self) -> VecDeque<WatchReply> {
         std::mem::take(&mut self.state.lock().queue)
     }
 

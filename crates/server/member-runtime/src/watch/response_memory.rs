@@ -11,10 +11,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_limits::memory::Account::Responses;
-use mainstay_limits::memory::{Client, Reservation, Wait};
+use mainstay_limits::memory::MemoryAccount::Responses;
+use mainstay_limits::memory::{ClientBudget, PendingReservation, Reservation};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
-use mainstay_watch::{Events, ReservedEvents, StreamId};
+use mainstay_watch::{EncodedEvents, ReservedEvents, WatchStreamId};
 
 /// Interval at which waiting streams are checked for their grants.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -29,7 +29,7 @@ pub struct WatchClient {
     /// The name shown when watchers are listed.
     pub name: Option<Arc<str>>,
     /// The budget that the stream's memory is charged to.
-    pub memory: Client,
+    pub memory: ClientBudget,
     /// Whether the client needs its own copy of the events, for example in JSON.
     pub needs_copies: bool,
 }
@@ -40,8 +40,8 @@ pub(super) struct ResponseMemory {
     /// Size of the largest response that needs no reservation.
     small_bytes_max: usize,
     /// For each waiting stream, the id of the watcher whose response did not fit, and its request.
-    waiting_streams: BTreeMap<StreamId, (i64, Wait)>,
-    grants: BTreeMap<StreamId, MemoryGrant>,
+    waiting_streams: BTreeMap<WatchStreamId, (i64, PendingReservation)>,
+    grants: BTreeMap<WatchStreamId, MemoryGrant>,
     /// Events reserved in this turn, by address, so that streams can share one reservation.
     shared_events: BTreeMap<usize, Weak<EventsWithReservation>>,
     next_check: Duration,
@@ -57,7 +57,7 @@ struct MemoryGrant {
 /// Events together with a reservation that is released when they are dropped.
 #[derive(Debug)]
 struct EventsWithReservation {
-    events: Events,
+    events: EncodedEvents,
     _reservation: Reservation,
 }
 
@@ -76,12 +76,12 @@ impl ResponseMemory {
     /// the stream must wait until [`ResponseMemory::poll_grants`] returns it.
     pub(super) fn reserve(
         &mut self,
-        stream: StreamId,
+        stream: WatchStreamId,
         watch_id: i64,
         client: &WatchClient,
-        events: &mut Events,
+        events: &mut EncodedEvents,
     ) -> bool {
-        let bytes = events.bytes() + events.as_slice().len() * ITEM_OVERHEAD_BYTES as usize;
+        let bytes = events.encoded_len() + events.as_slice().len() * ITEM_OVERHEAD_BYTES as usize;
         let stream_has_grant = self.grants.contains_key(&stream);
         let watcher_grant =
             self.grants.extract_if(stream..=stream, |_, grant| grant.watch_id == watch_id).next();
@@ -102,7 +102,8 @@ impl ResponseMemory {
         };
         // Cap the reservation instead of failing: the events are already in memory, and a revision
         // cannot be split.
-        let bytes = bytes.saturating_mul(size_factor).min(memory.budget().largest(Responses));
+        let bytes =
+            bytes.saturating_mul(size_factor).min(memory.budget().max_reservation_bytes(Responses));
 
         if reserved_events.is_none() {
             let reservation = match watcher_grant {
@@ -111,11 +112,11 @@ impl ResponseMemory {
                 }
                 // Skip the queue, or a busy watcher would starve the one that has the stream's
                 // grant.
-                None if stream_has_grant => memory.try_reserve_first(Responses, bytes),
+                None if stream_has_grant => memory.try_reserve_urgent(Responses, bytes),
                 None => memory.try_reserve(Responses, bytes),
             };
             if let Some(mut reservation) = reservation {
-                reservation.share();
+                reservation.mark_shared();
                 let new_events = Arc::new(EventsWithReservation {
                     events: events.clone(),
                     _reservation: reservation,
@@ -137,17 +138,17 @@ impl ResponseMemory {
         };
 
         // Each stream adds an empty reservation, which marks its client as having unread data.
-        let unread_marker = memory.count(Responses, 0);
-        unread_marker.set_awaited(true);
-        *events = Events::Reserved(Arc::new(EventsWithReservation {
-            events: Events::Reserved(reserved_events),
+        let unread_marker = memory.force_reserve(Responses, 0);
+        unread_marker.set_awaiting_client(true);
+        *events = EncodedEvents::Reserved(Arc::new(EventsWithReservation {
+            events: EncodedEvents::Reserved(reserved_events),
             _reservation: unread_marker,
         }));
         true
     }
 
     /// Drops the pending request and the grant of a closed stream.
-    pub(super) fn remove(&mut self, stream: StreamId) {
+    pub(super) fn remove(&mut self, stream: WatchStreamId) {
         self.waiting_streams.remove(&stream);
         self.grants.remove(&stream);
     }
@@ -158,7 +159,7 @@ impl ResponseMemory {
     }
 
     /// Expires unused grants, and returns the streams that can resume. Called in every hub turn.
-    pub(super) fn poll_grants(&mut self, now: Duration) -> Vec<StreamId> {
+    pub(super) fn poll_grants(&mut self, now: Duration) -> Vec<WatchStreamId> {
         self.shared_events.clear();
         let mut resumed_streams = Vec::new();
         if now < self.next_check {
@@ -188,7 +189,7 @@ impl ResponseMemory {
 
 #[cfg(test)]
 mod tests {
-    use mainstay_limits::memory::Budget;
+    use mainstay_limits::memory::MemoryBudget;
 
     use super::*;
 
@@ -196,23 +197,24 @@ mod tests {
 
     /// Returns a client whose budget fits three responses of [`large_events`].
     fn new_client(needs_copies: bool) -> WatchClient {
-        let memory = Client::new(&Arc::new(Budget::sharing(16 * MIB, 8 * MIB)), "");
+        let memory =
+            ClientBudget::new(&Arc::new(MemoryBudget::with_shared_bytes(16 * MIB, 8 * MIB)), "");
         WatchClient { name: None, memory, needs_copies }
     }
 
-    fn large_events() -> Events {
-        Events::One(vec![0; MIB].into())
+    fn large_events() -> EncodedEvents {
+        EncodedEvents::One(vec![0; MIB].into())
     }
 
     /// Reserves each response on a separate stream, and returns which reservations succeeded.
     fn reserve_each(
         memory: &mut ResponseMemory,
         client: &WatchClient,
-        responses: &mut [Events],
+        responses: &mut [EncodedEvents],
     ) -> Vec<bool> {
         let mut results = Vec::new();
         for (id, events) in (0..).zip(responses) {
-            results.push(memory.reserve(StreamId(id), 0, client, events));
+            results.push(memory.reserve(WatchStreamId(id), 0, client, events));
         }
         results
     }
@@ -227,11 +229,11 @@ mod tests {
             assert_eq!(results.into_iter().filter(|fits| *fits).count(), expected_count);
 
             responses.drain(..1);
-            assert!(client.memory.held(Responses) > MIB);
+            assert!(client.memory.reserved_bytes(Responses) > MIB);
 
             drop(responses);
             drop(memory);
-            assert_eq!(client.memory.held(Responses), 0);
+            assert_eq!(client.memory.reserved_bytes(Responses), 0);
         }
     }
 
@@ -240,16 +242,18 @@ mod tests {
         let mut memory = ResponseMemory::new(0);
         let fast_client = new_client(false);
         let slow_client = WatchClient {
-            memory: Client::new(fast_client.memory.budget(), ""),
+            memory: ClientBudget::new(fast_client.memory.budget(), ""),
             ..fast_client.clone()
         };
         let mut read_events = large_events();
         let mut unread_events = read_events.clone();
-        assert!(memory.reserve(StreamId(1), 0, &fast_client, &mut read_events));
-        assert!(memory.reserve(StreamId(2), 0, &slow_client, &mut unread_events));
+        assert!(memory.reserve(WatchStreamId(1), 0, &fast_client, &mut read_events));
+        assert!(memory.reserve(WatchStreamId(2), 0, &slow_client, &mut unread_events));
 
         drop(read_events);
-        assert!(!fast_client.memory.is_awaited() && slow_client.memory.is_awaited());
+        assert!(
+            !fast_client.memory.is_awaiting_client() && slow_client.memory.is_awaiting_client()
+        );
     }
 
     #[test]
@@ -262,12 +266,12 @@ mod tests {
         assert_eq!(memory.poll_grants(Duration::ZERO), []);
         // Dropping one response frees memory for stream 3, whose grant then expires unused.
         responses[0] = large_events();
-        assert_eq!(memory.poll_grants(CHECK_INTERVAL), [StreamId(3)]);
-        assert_eq!(memory.poll_grants(CHECK_INTERVAL + GRANT_LIFETIME), [StreamId(4)]);
+        assert_eq!(memory.poll_grants(CHECK_INTERVAL), [WatchStreamId(3)]);
+        assert_eq!(memory.poll_grants(CHECK_INTERVAL + GRANT_LIFETIME), [WatchStreamId(4)]);
 
         // Another watcher on stream 4 can reserve too, without using up the grant.
-        assert!(memory.reserve(StreamId(4), 7, &client, &mut responses[3]));
-        assert!(memory.reserve(StreamId(4), 0, &client, &mut responses[4]));
+        assert!(memory.reserve(WatchStreamId(4), 7, &client, &mut responses[3]));
+        assert!(memory.reserve(WatchStreamId(4), 0, &client, &mut responses[4]));
         assert_eq!(memory.next_deadline(), None);
     }
 }

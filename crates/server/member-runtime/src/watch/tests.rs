@@ -12,7 +12,7 @@ use mainstay_types::limits::{
     WATCH_COMMANDS_WAITING_MAX, WATCH_OUTBOX_RESPONSES_MAX, WATCH_OUTBOXES_BYTES_MAX,
     WATCH_QUEUE_BYTES_MAX,
 };
-use mainstay_watch::{Body, Event, EventKind, Filters, Header};
+use mainstay_watch::{EventKind, WatchEvent, WatchFilters, WatchResponseBody, WatchResponseHeader};
 use parking_lot::Mutex;
 
 use super::*;
@@ -42,7 +42,7 @@ impl FakeStore {
         };
         let kv = Bytes::from(kv.encode_to_vec());
 
-        let events = vec![Event { kind: EventKind::Put, key, kv, prev: None }];
+        let events = vec![WatchEvent { kind: EventKind::Put, key, kv, prev_kv: None }];
         let batch = Arc::new(EventBatch { revision, events });
         batches.push(batch.clone());
         batch
@@ -69,7 +69,7 @@ impl HistorySource for FakeStore {
         let batches = self.batches.lock();
         let at_revision = batches.len() as i64 + 1;
         let is_requested = |batch: &&Arc<EventBatch>| {
-            batch.revision >= read.from && read.range.contains(&batch.events[0].key)
+            batch.revision >= read.start_revision && read.range.contains(&batch.events[0].key)
         };
         let mut batches: Vec<_> =
             batches.iter().filter(is_requested).take(read.revisions_max + 1).cloned().collect();
@@ -78,7 +78,7 @@ impl HistorySource for FakeStore {
         if batches.len() > read.revisions_max {
             next_revision = batches.pop().unwrap().revision;
         }
-        Ok(HistorySlice { batches, next_revision, at_revision })
+        Ok(HistorySlice { batches, next_revision, view_revision: at_revision })
     }
 }
 
@@ -112,7 +112,7 @@ fn block_on_poll<T>(mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
     }
 }
 
-fn next_response(stream: &mut WatchStream) -> Option<Response> {
+fn next_response(stream: &mut WatchStream) -> Option<WatchReply> {
     block_on_poll(|cx| stream.poll_next(cx))
 }
 
@@ -170,10 +170,10 @@ fn set_up_with_threads() -> WatchFixture {
 }
 
 fn create_command(key: &'static str, end: &'static str, start_revision: i64) -> WatchCommand {
-    WatchCommand::Create(Create {
+    WatchCommand::Create(CreateWatcher {
         range: KeyRange::from_wire(key.into(), end.into()),
         start_revision,
-        filters: Filters::default(),
+        filters: WatchFilters::default(),
         prev_kv: key == "k3",
         progress_notify: false,
         fragment: false,
@@ -186,7 +186,7 @@ fn read_revisions_until(stream: &mut WatchStream, last_revision: i64) -> Vec<i64
     let mut revisions = Vec::new();
     while revisions.last().is_none_or(|revision| *revision < last_revision) {
         let response = next_response(stream).expect("the stream is still open");
-        response.messages(Header::default(), usize::MAX, |message| {
+        response.for_each_message(WatchResponseHeader::default(), usize::MAX, |message| {
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             let message = pb::WatchResponse::decode(bytes.as_slice()).unwrap();
@@ -203,7 +203,7 @@ fn slow_watch_stream_receives_all_events() {
     let threads = parts.spawn_threads();
     let mut stream = handle.open_stream(None);
     stream.send(create_command("k", "l", 0));
-    assert_eq!(next_response(&mut stream).unwrap().body, Body::Created);
+    assert_eq!(next_response(&mut stream).unwrap().body, WatchResponseBody::Created);
 
     for _ in 0..5_000 {
         handle.publish(store.write());
@@ -241,11 +241,14 @@ fn events_published_without_streams_are_read_from_history() {
     handle.publish(late_batch);
     stream.send(WatchCommand::Progress);
     let mut progress = next_response(&mut stream).unwrap();
-    if progress.revision == 3_001 && progress.body == Body::Progress {
+    if progress.revision == 3_001 && progress.body == WatchResponseBody::Progress {
         // The watcher had caught up before the first request, which therefore got a response too.
         progress = next_response(&mut stream).unwrap();
     }
-    assert_eq!((progress.watch_id, progress.revision, progress.body), (-1, 3_002, Body::Progress));
+    assert_eq!(
+        (progress.watch_id, progress.revision, progress.body),
+        (-1, 3_002, WatchResponseBody::Progress)
+    );
 
     handle.publish(store.write());
     drop(stream);
@@ -261,7 +264,7 @@ fn watch_omits_revisions_before_creation_and_delivers_skipped_revisions() {
     let visible_batch = store.write();
     stream.send(create_command("k", "l", 0));
     let response = next_response(&mut stream).unwrap();
-    assert_eq!((response.revision, response.body), (2, Body::Created));
+    assert_eq!((response.revision, response.body), (2, WatchResponseBody::Created));
 
     handle.publish(visible_batch);
     handle.publish(store.write());
@@ -312,7 +315,7 @@ fn event_is_delivered_to_each_of_1000_watch_streams() {
     let mut streams: Vec<WatchStream> = (0..1_000).map(|_| handle.open_stream(None)).collect();
     for stream in &mut streams {
         stream.send(create_command("k", "l", 0));
-        assert_eq!(next_response(stream).unwrap().body, Body::Created);
+        assert_eq!(next_response(stream).unwrap().body, WatchResponseBody::Created);
     }
 
     handle.publish(store.write());
@@ -323,10 +326,10 @@ fn event_is_delivered_to_each_of_1000_watch_streams() {
 
 #[test]
 fn outbox_limits_queued_responses_and_pending_commands() {
-    let client = WatchClient { name: None, memory: Client::default(), needs_copies: false };
+    let client = WatchClient { name: None, memory: ClientBudget::default(), needs_copies: false };
     let outbox = Outbox::new(Arc::default(), usize::MAX, WATCH_OUTBOX_RESPONSES_MAX, None, client);
     let mut cx = Context::from_waker(Waker::noop());
-    let new_response = || Response::refused(1, "no");
+    let new_response = || WatchReply::refused(1, "no");
 
     for _ in 0..WATCH_OUTBOX_RESPONSES_MAX {
         assert!(outbox.poll_ready(&mut cx).is_ready());
@@ -359,7 +362,7 @@ fn outboxes_share_byte_limit_without_losing_events() {
     let mut streams = [handle.open_stream(None), handle.open_stream(None)];
     for stream in &mut streams {
         stream.send(create_command("k", "l", 0));
-        assert_eq!(next_response(stream).unwrap().body, Body::Created);
+        assert_eq!(next_response(stream).unwrap().body, WatchResponseBody::Created);
     }
     assert_eq!(outbox_bytes.load(Ordering::Relaxed), 0, "delivered responses are not counted");
 
@@ -416,7 +419,7 @@ fn skipped_revisions_and_compactions_coalesce_into_one_watch_input() {
 
     for revision in 2..100 {
         handle.skip_to(revision);
-        handle.compacted(revision);
+        handle.report_compaction(revision);
     }
     assert_eq!(drain_and_count_inputs(&parts.watch), 1);
 }
@@ -439,7 +442,8 @@ fn command_of_closed_watch_stream_holds_memory_until_handled() {
     let (WatchFixture { handle, .. }, mut parts) = set_up_without_threads();
     let key: &'static str = "k".repeat(1 << 20).leak();
     handle.open_stream(None).send(create_command(key, "", 0));
-    let reserved_bytes = || handle.inner.internal_client.memory.held(Account::Calls);
+    let reserved_bytes =
+        || handle.inner.internal_client.memory.reserved_bytes(MemoryAccount::Calls);
     assert!(reserved_bytes() > key.len());
 
     parts.watch.turn();
@@ -455,7 +459,7 @@ fn previous_values_count_towards_history_read_byte_limit() {
     parts.watch.turn();
     let read = parts.history.reads.try_recv().expect("the watcher needs history");
 
-    let delete_event = |revision| mainstay_mvcc::PastEvent {
+    let delete_event = |revision| mainstay_mvcc::HistoricalEvent {
         deleted: true,
         revision: mainstay_types::Revision::new(revision, 0),
         key: "k3".into(),

@@ -4,7 +4,9 @@ use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, Instant};
 
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::{BootError, Driver, Handle, Options, RequestField};
+use mainstay_member_runtime::{
+    BootError, MemberHandle, MemberRuntime, RequestField, RuntimeOptions,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -13,8 +15,11 @@ use crate::support::{TempDataDir, block_on, long_timeout_options};
 /// With 1 KiB values, this many keys fill on the order of a hundred pages.
 const KEY_COUNT: usize = 400;
 
-fn start_member(data_dir: &TempDataDir, scrub_period: Duration) -> Result<Driver, BootError> {
-    let options = Options {
+fn start_member(
+    data_dir: &TempDataDir,
+    scrub_period: Duration,
+) -> Result<MemberRuntime, BootError> {
+    let options = RuntimeOptions {
         scrub_period,
         // A commit between the puts could leave a second copy of a value in a free page.
         backend_batch_interval: Duration::from_secs(3600),
@@ -28,7 +33,7 @@ fn value_for(n: usize) -> String {
 }
 
 /// Writes all keys, then flips one bit of one value in the database file.
-fn fill_and_damage(data_dir: &TempDataDir, runtime: &mut Driver) -> Handle {
+fn fill_and_damage(data_dir: &TempDataDir, runtime: &mut MemberRuntime) -> MemberHandle {
     let handle = runtime.handle();
     block_on(async {
         runtime.ready().await;

@@ -6,9 +6,9 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mainstay_env::{Disk, File, FsStats, LockKind, Metadata, OpenMode};
+use mainstay_env::{Disk, File, FileMetadata, FsStats, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::{Driver, Handle, Options, RequestField};
+use mainstay_member_runtime::{MemberHandle, MemberRuntime, RequestField, RuntimeOptions};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::{Message, MessageKind, Snapshot};
 use mainstay_testing::{TIMEOUT, until};
@@ -19,17 +19,17 @@ use crate::clock::ControlledClock;
 use crate::stalls::stall_applier;
 use crate::support::{TempDataDir, block_on, long_timeout_options};
 
-fn start_member(data_dir: &TempDataDir) -> Driver {
+fn start_member(data_dir: &TempDataDir) -> MemberRuntime {
     start_with_disk(data_dir, OsDisk)
 }
 
-fn start_with_disk(data_dir: &TempDataDir, disk: impl Disk + 'static) -> Driver {
+fn start_with_disk(data_dir: &TempDataDir, disk: impl Disk + 'static) -> MemberRuntime {
     data_dir
-        .start(Options { snapshot_count: 50, ..long_timeout_options() }, disk)
+        .start(RuntimeOptions { snapshot_count: 50, ..long_timeout_options() }, disk)
         .expect("member starts")
 }
 
-async fn put(handle: &Handle, key: &str, value: &str) {
+async fn put(handle: &MemberHandle, key: &str, value: &str) {
     let request = pb::PutRequest {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
@@ -38,7 +38,7 @@ async fn put(handle: &Handle, key: &str, value: &str) {
     handle.propose(RequestField::Put, &request).await.expect("put succeeds");
 }
 
-fn read_value(handle: &Handle, key: &str) -> Option<String> {
+fn read_value(handle: &MemberHandle, key: &str) -> Option<String> {
     let kv = handle.view().get(key.as_bytes()).expect("read succeeds")?;
     Some(String::from_utf8(kv.value.to_vec()).expect("value is UTF-8"))
 }
@@ -106,14 +106,14 @@ fn bootstrap_interrupted_before_first_entry_completes_on_restart() {
     std::fs::remove_dir_all(&wal_dir).expect("WAL directory is removed");
     let db_path = data_dir.path.join("member/snap/db");
     std::fs::remove_file(&db_path).expect("database file is removed");
-    let open_options = mainstay_backend::OpenOptions::default();
+    let open_options = mainstay_backend::BackendOptions::default();
     drop(mainstay_backend::Backend::open(
         Arc::new(OsDisk),
         &db_path,
         open_options,
         &mut |_, _, _| {},
     ));
-    let metadata = mainstay_wal::Metadata { member: identity.member, cluster: identity.cluster };
+    let metadata = mainstay_wal::WalMetadata { member: identity.member, cluster: identity.cluster };
     drop(
         mainstay_wal::Wal::create(Arc::new(OsDisk), &wal_dir, metadata).expect("WAL is accessible"),
     );
@@ -236,7 +236,7 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
         // A write counts as hung after one second, so freeze the clock just before that.
         clock.freeze_after(Duration::from_millis(900));
         put(&handle, "k", "before").await;
-        handle.log_synced().await.expect("no write is pending");
+        handle.wait_for_log_sync().await.expect("no write is pending");
 
         gate.close();
         let blocked_put = put(&handle, "k", "behind");
@@ -245,8 +245,8 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
                 tokio::task::yield_now().await;
             }
             let check_health =
-                || tokio::time::timeout(Duration::from_millis(20), handle.log_synced());
-            let read_within = |timeout| tokio::time::timeout(timeout, handle.linearizable());
+                || tokio::time::timeout(Duration::from_millis(20), handle.wait_for_log_sync());
+            let read_within = |timeout| tokio::time::timeout(timeout, handle.read_barrier());
 
             // The sync of the next segment may reach the gate before the put reaches the log.
             let wait_for_blocked_check = async {
@@ -265,10 +265,10 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
             clock.advance_and_resume(Duration::from_secs(2));
             read_within(Duration::from_millis(20)).await.expect_err("read waits for a hung write");
 
-            let health_check = handle.log_synced();
+            let health_check = handle.wait_for_log_sync();
             gate.open();
             health_check.await.expect("member recovers after the sync");
-            handle.linearizable().await.expect("member recovers after the sync");
+            handle.read_barrier().await.expect("member recovers after the sync");
         };
 
         tokio::join!(blocked_put, check_reads);
@@ -367,7 +367,7 @@ impl Disk for GatedDisk {
         OsDisk.list(path)
     }
 
-    fn metadata(&self, path: &Path) -> io::Result<Option<Metadata>> {
+    fn metadata(&self, path: &Path) -> io::Result<Option<FileMetadata>> {
         OsDisk.metadata(path)
     }
 

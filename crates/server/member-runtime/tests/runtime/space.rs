@@ -7,21 +7,27 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mainstay_apply::{ApplyError, AuthInfo};
-use mainstay_backend::bolt::Reader;
+use mainstay_backend::bolt::BoltReader;
 use mainstay_env_os::OsDisk;
-use mainstay_events::{EventKind, Events};
-use mainstay_member_runtime::{Driver, Handle, Options, RequestError, RequestField};
+use mainstay_events::{EventKind, EventSink};
+use mainstay_member_runtime::{
+    MemberHandle, MemberRuntime, RequestError, RequestField, RuntimeOptions,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
 use crate::clock::ControlledClock;
 use crate::support::{TempDataDir, block_on, long_timeout_options};
 
-fn start_member(data_dir: &TempDataDir, options: Options) -> Driver {
+fn start_member(data_dir: &TempDataDir, options: RuntimeOptions) -> MemberRuntime {
     data_dir.start(options, OsDisk).expect("member starts")
 }
 
-async fn put(handle: &Handle, key_index: usize, value_len: usize) -> Result<(), RequestError> {
+async fn put(
+    handle: &MemberHandle,
+    key_index: usize,
+    value_len: usize,
+) -> Result<(), RequestError> {
     let request = pb::PutRequest {
         key: format!("k{key_index:06}").into(),
         value: vec![key_index as u8; value_len].into(),
@@ -31,12 +37,12 @@ async fn put(handle: &Handle, key_index: usize, value_len: usize) -> Result<(), 
 }
 
 /// Writes `key_count` keys in transactions of 100 puts.
-async fn put_keys(handle: &Handle, key_count: usize, value_len: usize) {
+async fn put_keys(handle: &MemberHandle, key_count: usize, value_len: usize) {
     put_every_nth_key(handle, key_count, 1, value_len).await;
 }
 
 /// Writes the keys in `0..key_count` whose index is a multiple of `step`.
-async fn put_every_nth_key(handle: &Handle, key_count: usize, step: usize, value_len: usize) {
+async fn put_every_nth_key(handle: &MemberHandle, key_count: usize, step: usize, value_len: usize) {
     for batch_start in (0..key_count).step_by(100 * step) {
         let put_request = |key_index: usize| pb::PutRequest {
             key: format!("k{key_index:06}").into(),
@@ -53,7 +59,7 @@ async fn put_every_nth_key(handle: &Handle, key_count: usize, step: usize, value
 }
 
 /// Deletes nine out of every ten keys, then compacts.
-async fn delete_most_and_compact(handle: &Handle, key_count: usize) {
+async fn delete_most_and_compact(handle: &MemberHandle, key_count: usize) {
     for batch_start in (0..key_count).step_by(10) {
         let request = pb::DeleteRangeRequest {
             key: format!("k{:06}", batch_start + 1).into(),
@@ -82,7 +88,7 @@ async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 
 /// Asserts that the database file is intact and contains exactly every tenth key.
 fn assert_every_tenth_key_remains(data_dir: &TempDataDir, key_count: usize) {
-    let reader = Reader::open(&OsDisk, &data_dir.db_path()).expect("database opens");
+    let reader = BoltReader::open(&OsDisk, &data_dir.db_path()).expect("database opens");
     assert_eq!(reader.check().expect("read succeeds"), []);
     drop(reader);
 
@@ -103,7 +109,7 @@ struct BackgroundPuts {
 }
 
 impl BackgroundPuts {
-    fn start(handle: Handle) -> BackgroundPuts {
+    fn start(handle: MemberHandle) -> BackgroundPuts {
         let should_stop = Arc::new(AtomicBool::new(false));
         let put_count = Arc::new(AtomicUsize::new(0));
 
@@ -138,8 +144,8 @@ fn db_file_shrinks_automatically_during_concurrent_puts() {
     const KEY_COUNT: usize = 20_000;
     let data_dir = TempDataDir::new("back");
     let (sender, event_receiver) = std::sync::mpsc::channel();
-    let events = Events::new(move |event| drop(sender.send(event)));
-    let mut runtime = start_member(&data_dir, Options { events, ..long_timeout_options() });
+    let events = EventSink::new(move |event| drop(sender.send(event)));
+    let mut runtime = start_member(&data_dir, RuntimeOptions { events, ..long_timeout_options() });
 
     block_on(async {
         runtime.ready().await;
@@ -254,17 +260,17 @@ fn defragment_fails_on_damaged_page() {
 const QUOTA_BYTES: u64 = 8 << 20;
 const DISARM_PERCENT: u64 = 60;
 
-fn start_with_quota(data_dir: &TempDataDir) -> Driver {
+fn start_with_quota(data_dir: &TempDataDir) -> MemberRuntime {
     let quota_bytes = QUOTA_BYTES.cast_signed();
     let quota_auto_disarm_percent = DISARM_PERCENT;
     start_member(
         data_dir,
-        Options { quota_bytes, quota_auto_disarm_percent, ..long_timeout_options() },
+        RuntimeOptions { quota_bytes, quota_auto_disarm_percent, ..long_timeout_options() },
     )
 }
 
 /// Writes keys until the quota is exceeded and NOSPACE is raised. Returns the number written.
-async fn exceed_quota(handle: &Handle) -> usize {
+async fn exceed_quota(handle: &MemberHandle) -> usize {
     let mut key_count = 0;
     let error = loop {
         match put(handle, key_count, 4_000).await {
@@ -339,7 +345,7 @@ fn compaction_reuses_freed_pages_instead_of_growing_file() {
     let clock = Arc::new(ControlledClock::default());
     let pause = Duration::from_millis(10);
     let options =
-        Options { compaction_batch: 200, compaction_pause: pause, ..long_timeout_options() };
+        RuntimeOptions { compaction_batch: 200, compaction_pause: pause, ..long_timeout_options() };
     let mut runtime =
         data_dir.start_with_clock(options, OsDisk, clock.clone()).expect("member starts");
 
@@ -403,7 +409,7 @@ fn startup_defragments_only_above_bootstrap_defrag_threshold() {
 
     let initial_bytes = data_dir.db_file_len();
     let options_with_threshold =
-        |mib| Options { bootstrap_defrag_threshold_mib: mib, ..long_timeout_options() };
+        |mib| RuntimeOptions { bootstrap_defrag_threshold_mib: mib, ..long_timeout_options() };
     start_member(&data_dir, options_with_threshold(100)).stop();
     assert_eq!(data_dir.db_file_len(), initial_bytes, "the free space is below the threshold");
 
@@ -420,7 +426,11 @@ fn startup_defragments_only_above_bootstrap_defrag_threshold() {
 fn physical_compaction_may_run_longer_than_request_timeout() {
     let data_dir = TempDataDir::new("physical");
     let pause = Duration::from_millis(100);
-    let options = Options { compaction_batch: 8, compaction_pause: pause, ..Options::default() };
+    let options = RuntimeOptions {
+        compaction_batch: 8,
+        compaction_pause: pause,
+        ..RuntimeOptions::default()
+    };
     let min_duration = options.request_timeout() + Duration::from_secs(1);
     let mut runtime = start_member(&data_dir, options);
 

@@ -6,7 +6,9 @@ use std::task::{Context, Waker};
 
 use mainstay_apply::AuthInfo;
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::{ByteLimits, Driver, Handle, Options, RequestField};
+use mainstay_member_runtime::{
+    ByteLimits, MemberHandle, MemberRuntime, RequestField, RuntimeOptions,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 use mainstay_types::LeaseId;
@@ -14,9 +16,12 @@ use mainstay_types::LeaseId;
 use crate::clock::ControlledClock;
 use crate::support::{TempDataDir, block_on, long_timeout_options};
 
-fn start_member(data_dir: &TempDataDir, limits: ByteLimits) -> (Driver, Arc<ControlledClock>) {
+fn start_member(
+    data_dir: &TempDataDir,
+    limits: ByteLimits,
+) -> (MemberRuntime, Arc<ControlledClock>) {
     let clock = Arc::new(ControlledClock::default());
-    let options = Options { limits, ..long_timeout_options() };
+    let options = RuntimeOptions { limits, ..long_timeout_options() };
     let mut runtime =
         data_dir.start_with_clock(options, OsDisk, clock.clone()).expect("member starts");
     block_on(runtime.ready());
@@ -28,7 +33,7 @@ fn put_request(value_len: usize) -> pb::PutRequest {
 }
 
 /// Stalls the apply thread by proposing an entry that is too large to be applied inline.
-pub(crate) fn stall_applier(handle: &Handle, clock: &ControlledClock) {
+pub(crate) fn stall_applier(handle: &MemberHandle, clock: &ControlledClock) {
     clock.stall(Some("apply"));
     drop(handle.propose(RequestField::Put, &put_request(300 << 10)));
     until("the apply thread stalls", || clock.has_stalled());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstay_env::{Clock, Disk, LockKind, OpenMode};
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
-use mainstay_member_runtime::{BootError, Driver, NoPeers, Options};
+use mainstay_member_runtime::{BootError, MemberRuntime, NoPeers, RuntimeOptions};
 use mainstay_testing::{TIMEOUT, temp_path, until};
 
 /// A data directory that is removed at the end of the test.
@@ -29,21 +29,21 @@ impl TempDataDir {
     /// Starts a single-member cluster in this directory, using `disk` for all file access.
     pub(crate) fn start(
         &self,
-        options: Options,
+        options: RuntimeOptions,
         disk: impl Disk + 'static,
-    ) -> Result<Driver, BootError> {
+    ) -> Result<MemberRuntime, BootError> {
         self.start_with_clock(options, disk, Arc::new(OsClock::new()))
     }
 
     pub(crate) fn start_with_clock(
         &self,
-        options: Options,
+        options: RuntimeOptions,
         disk: impl Disk + 'static,
         clock: Arc<dyn Clock>,
-    ) -> Result<Driver, BootError> {
+    ) -> Result<MemberRuntime, BootError> {
         wait_for_lock_release(&self.path);
-        let options = Options { data_dir: self.path.clone(), ..options };
-        Driver::start(options, Arc::new(disk), clock, &mut OsRng::new(), Arc::new(NoPeers))
+        let options = RuntimeOptions { data_dir: self.path.clone(), ..options };
+        MemberRuntime::start(options, Arc::new(disk), clock, &mut OsRng::new(), Arc::new(NoPeers))
     }
 }
 
@@ -53,7 +53,7 @@ impl Drop for TempDataDir {
     }
 }
 
-/// Waits until a stopped member has released its file locks. [`Driver::stop`] does not join
+/// Waits until a stopped member has released its file locks. [`MemberRuntime::stop`] does not join
 /// every thread, because in production the process exits right afterwards.
 pub(crate) fn wait_for_lock_release(data_dir: &Path) {
     let is_unlocked = |path: PathBuf, kind| match OsDisk.open(&path, OpenMode::ReadWrite) {
@@ -72,11 +72,11 @@ pub(crate) fn wait_for_lock_release(data_dir: &Path) {
 }
 
 /// Returns the default options, with timeouts so long that none expires during a test.
-pub(crate) fn long_timeout_options() -> Options {
-    Options {
+pub(crate) fn long_timeout_options() -> RuntimeOptions {
+    RuntimeOptions {
         election_timeout: TIMEOUT,
         initial_election_tick_advance: false,
-        ..Options::default()
+        ..RuntimeOptions::default()
     }
 }
 

@@ -18,7 +18,7 @@ use super::message::{
     check_terms_and_indexes, decode_entry, decode_message, encode_entry, encode_message, entry_len,
     message_len,
 };
-use super::{ChunkQueue, Malformed, StreamItem};
+use super::{ChunkQueue, PeerProtocolError, PeerStreamItem};
 
 const FRAME_HEARTBEAT: u8 = 0;
 const FRAME_ENTRIES: u8 = 1;
@@ -41,15 +41,13 @@ impl LogPosition {
 
 /// Encoder for the append stream. It is stateful, so each stream needs its own.
 #[derive(Debug, Default)]
-// RENAME AppEncoder=AppendStreamEncoder
-pub struct AppEncoder {
+pub struct AppendStreamEncoder {
     position: LogPosition,
 }
 
-impl AppEncoder {
+impl AppendStreamEncoder {
     /// Writes a stream heartbeat to `out`.
-    // RENAME heartbeat=encode_heartbeat
-    pub fn heartbeat(&mut self, out: &mut BytesMut) {
+    pub fn encode_heartbeat(&mut self, out: &mut BytesMut) {
         out.put_u8(FRAME_HEARTBEAT);
     }
 
@@ -82,8 +80,7 @@ impl AppEncoder {
 
 /// Incremental decoder for the append stream. It is stateful, so each stream needs its own.
 #[derive(Debug)]
-// RENAME AppDecoder=AppendStreamDecoder
-pub struct AppDecoder {
+pub struct AppendStreamDecoder {
     local: MemberId,
     remote: MemberId,
     position: LogPosition,
@@ -112,10 +109,10 @@ struct PartialAppend {
     pending_entry_len: Option<usize>,
 }
 
-impl AppDecoder {
+impl AppendStreamDecoder {
     /// Creates a decoder for the stream from `remote` to `local`.
-    pub fn new(local: MemberId, remote: MemberId) -> AppDecoder {
-        AppDecoder {
+    pub fn new(local: MemberId, remote: MemberId) -> AppendStreamDecoder {
+        AppendStreamDecoder {
             local,
             remote,
             position: LogPosition::default(),
@@ -127,15 +124,18 @@ impl AppDecoder {
     ///
     /// # Errors
     /// Fails if a frame is malformed or exceeds a limit. The stream must then be closed.
-    pub fn decode(&mut self, input: &mut ChunkQueue) -> Result<Option<StreamItem>, Malformed> {
+    pub fn decode(
+        &mut self,
+        input: &mut ChunkQueue,
+    ) -> Result<Option<PeerStreamItem>, PeerProtocolError> {
         loop {
             self.state = match std::mem::replace(&mut self.state, DecodeState::FrameType) {
                 DecodeState::FrameType => match input.take_u8() {
                     None => return Ok(None),
-                    Some(FRAME_HEARTBEAT) => return Ok(Some(StreamItem::Heartbeat)),
+                    Some(FRAME_HEARTBEAT) => return Ok(Some(PeerStreamItem::Heartbeat)),
                     Some(FRAME_ENTRIES) => DecodeState::EntryCount,
                     Some(FRAME_MESSAGE) => DecodeState::MessageLength,
-                    Some(_) => return Err(Malformed("an append is of an unknown type")),
+                    Some(_) => return Err(PeerProtocolError("an append is of an unknown type")),
                 },
                 DecodeState::EntryCount => match input.take_u64() {
                     None => return self.wait_for_input(DecodeState::EntryCount),
@@ -150,7 +150,7 @@ impl AppDecoder {
                     Some(commit) => {
                         message.commit = Index(commit);
                         check_terms_and_indexes(&message)?;
-                        return Ok(Some(StreamItem::Message(message)));
+                        return Ok(Some(PeerStreamItem::Message(message)));
                     }
                 },
                 DecodeState::MessageLength => match input.take_u64() {
@@ -162,10 +162,12 @@ impl AppDecoder {
                     Some(bytes) => {
                         let message = decode_message(bytes)?;
                         if message.kind != MessageKind::App {
-                            return Err(Malformed("a stream of appends carries another message"));
+                            return Err(PeerProtocolError(
+                                "a stream of appends carries another message",
+                            ));
                         }
                         self.position = LogPosition::after_message(&message);
-                        return Ok(Some(StreamItem::Message(message)));
+                        return Ok(Some(PeerStreamItem::Message(message)));
                     }
                 },
             };
@@ -183,14 +185,17 @@ impl AppDecoder {
     }
 
     /// Saves `state`, so that decoding resumes there when more bytes arrive.
-    fn wait_for_input(&mut self, state: DecodeState) -> Result<Option<StreamItem>, Malformed> {
+    fn wait_for_input(
+        &mut self,
+        state: DecodeState,
+    ) -> Result<Option<PeerStreamItem>, PeerProtocolError> {
         self.state = state;
         Ok(None)
     }
 
-    fn begin_entries(&self, count: u64) -> Result<DecodeState, Malformed> {
+    fn begin_entries(&self, count: u64) -> Result<DecodeState, PeerProtocolError> {
         if count > PEER_MESSAGE_ENTRIES_MAX as u64 {
-            return Err(Malformed("an append has too many entries"));
+            return Err(PeerProtocolError("an append has too many entries"));
         }
 
         let LogPosition { term, index } = self.position;
@@ -218,10 +223,10 @@ impl AppDecoder {
         &mut self,
         mut partial: PartialAppend,
         entry: Entry,
-    ) -> Result<DecodeState, Malformed> {
+    ) -> Result<DecodeState, PeerProtocolError> {
         let next_index = self.position.index.0.checked_add(1);
         self.position.index.0 =
-            next_index.ok_or(Malformed("an append goes beyond the last index"))?;
+            next_index.ok_or(PeerProtocolError("an append goes beyond the last index"))?;
 
         partial.message.entries.push(entry);
         partial.remaining_entries -= 1;
@@ -233,7 +238,10 @@ impl AppDecoder {
 }
 
 impl PartialAppend {
-    fn decode_next_entry(&mut self, input: &mut ChunkQueue) -> Result<Option<Entry>, Malformed> {
+    fn decode_next_entry(
+        &mut self,
+        input: &mut ChunkQueue,
+    ) -> Result<Option<Entry>, PeerProtocolError> {
         let length = match self.pending_entry_len {
             Some(length) => length,
             None => {
@@ -252,9 +260,9 @@ impl PartialAppend {
     }
 }
 
-fn check_length(length: u64) -> Result<usize, Malformed> {
+fn check_length(length: u64) -> Result<usize, PeerProtocolError> {
     usize::try_from(length)
         .ok()
         .filter(|length| *length <= PEER_MESSAGE_BYTES_MAX)
-        .ok_or(Malformed("an append is too long"))
+        .ok_or(PeerProtocolError("an append is too long"))
 }

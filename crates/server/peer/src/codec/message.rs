@@ -10,7 +10,7 @@ use mainstay_types::limits::PEER_MESSAGE_ENTRIES_MAX;
 use mainstay_types::{Index, MemberId, Term};
 use prost::encoding::encoded_len_varint;
 
-use super::Malformed;
+use super::PeerProtocolError;
 use super::wire::{
     FieldValue, bytes_field_len, put_bytes_header, put_varint_field, read_field, read_varint,
     varint_field_len,
@@ -41,7 +41,7 @@ pub fn encode_entry(entry: &Entry, out: &mut BytesMut) {
 ///
 /// # Errors
 /// Fails if `data` is malformed, consists mostly of unknown fields, or has an unknown entry kind.
-pub fn decode_entry(mut data: Bytes) -> Result<Entry, Malformed> {
+pub fn decode_entry(mut data: Bytes) -> Result<Entry, PeerProtocolError> {
     let mut entry = Entry::default();
     let input_len = data.len();
 
@@ -50,7 +50,9 @@ pub fn decode_entry(mut data: Bytes) -> Result<Entry, Malformed> {
             (1, FieldValue::Varint(0)) => entry.kind = EntryKind::Normal,
             (1, FieldValue::Varint(1)) => entry.kind = EntryKind::ConfChange,
             (1, FieldValue::Varint(2)) => entry.kind = EntryKind::ConfChangeV2,
-            (1, FieldValue::Varint(_)) => return Err(Malformed("an entry is of an unknown kind")),
+            (1, FieldValue::Varint(_)) => {
+                return Err(PeerProtocolError("an entry is of an unknown kind"));
+            }
             (2, FieldValue::Varint(term)) => entry.term = Term(term),
             (3, FieldValue::Varint(index)) => entry.index = Index(index),
             (4, FieldValue::Bytes(bytes)) => entry.data = bytes,
@@ -65,9 +67,9 @@ pub fn decode_entry(mut data: Bytes) -> Result<Entry, Malformed> {
 
 /// Rejects input that consists mostly of unknown or duplicate fields. Decoded fields are slices of
 /// the input, so even small ones would keep all of it in memory.
-fn check_unknown_fields(input_len: usize, recognized_len: usize) -> Result<(), Malformed> {
+fn check_unknown_fields(input_len: usize, recognized_len: usize) -> Result<(), PeerProtocolError> {
     if input_len > 2 * recognized_len + UNKNOWN_BYTES_MAX {
-        return Err(Malformed("most of it is unrecognized"));
+        return Err(PeerProtocolError("most of it is unrecognized"));
     }
     Ok(())
 }
@@ -136,7 +138,7 @@ pub fn encode_message(message: &Message, out: &mut BytesMut) {
 /// # Errors
 /// Fails if `data` is malformed or consists mostly of unknown fields, if the message kind is
 /// unknown, if a term or index is out of range, or if there are too many entries.
-pub fn decode_message(mut data: Bytes) -> Result<Message, Malformed> {
+pub fn decode_message(mut data: Bytes) -> Result<Message, PeerProtocolError> {
     let mut message = Message::default();
     let input_len = data.len();
 
@@ -144,7 +146,7 @@ pub fn decode_message(mut data: Bytes) -> Result<Message, Malformed> {
         match field {
             (1, FieldValue::Varint(number)) => {
                 let kind = i32::try_from(number).ok().and_then(MessageKind::from_number);
-                message.kind = kind.ok_or(Malformed("a message is of an unknown kind"))?;
+                message.kind = kind.ok_or(PeerProtocolError("a message is of an unknown kind"))?;
             }
             (2, FieldValue::Varint(to)) => message.to = MemberId(to),
             (3, FieldValue::Varint(from)) => message.from = MemberId(from),
@@ -153,7 +155,7 @@ pub fn decode_message(mut data: Bytes) -> Result<Message, Malformed> {
             (6, FieldValue::Varint(index)) => message.index = Index(index),
             (7, FieldValue::Bytes(bytes)) => {
                 if message.entries.len() == PEER_MESSAGE_ENTRIES_MAX {
-                    return Err(Malformed("a message has too many entries"));
+                    return Err(PeerProtocolError("a message has too many entries"));
                 }
                 message.entries.push(decode_entry(bytes)?);
             }
@@ -179,7 +181,7 @@ pub fn decode_message(mut data: Bytes) -> Result<Message, Malformed> {
 
 /// Rejects terms and indexes that no cluster can ever reach. A member that accepted one would run
 /// out of higher values and could never be elected again.
-pub(crate) fn check_terms_and_indexes(message: &Message) -> Result<(), Malformed> {
+pub(crate) fn check_terms_and_indexes(message: &Message) -> Result<(), PeerProtocolError> {
     let Message { term, log_term, index, commit, reject_hint, .. } = message;
     let message_values = [term.0, log_term.0, index.0, commit.0, reject_hint.0];
     let snapshot_values =
@@ -188,7 +190,7 @@ pub(crate) fn check_terms_and_indexes(message: &Message) -> Result<(), Malformed
 
     let mut values = message_values.into_iter().chain(snapshot_values).chain(entry_values);
     if values.any(|value| value > TERM_OR_INDEX_MAX) {
-        return Err(Malformed("a term or an index is out of range"));
+        return Err(PeerProtocolError("a term or an index is out of range"));
     }
     Ok(())
 }
@@ -196,7 +198,7 @@ pub(crate) fn check_terms_and_indexes(message: &Message) -> Result<(), Malformed
 /// The largest term or index that Mainstay's Raft implementation supports.
 const TERM_OR_INDEX_MAX: u64 = u64::MAX >> 1;
 
-const WRONG_WIRE_TYPE: Malformed = Malformed("a field has the wrong wire type");
+const WRONG_WIRE_TYPE: PeerProtocolError = PeerProtocolError("a field has the wrong wire type");
 
 /// The bytes that etcd 3.5 writes for an absent snapshot.
 const EMPTY_SNAPSHOT: [u8; 10] = [0x12, 8, 0x0a, 2, 0x28, 0, 0x10, 0, 0x18, 0];
@@ -219,7 +221,7 @@ fn encode_snapshot(snapshot: &Snapshot, out: &mut BytesMut) {
     put_varint_field(out, 3, snapshot.term.0);
 }
 
-fn decode_snapshot(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), Malformed> {
+fn decode_snapshot(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), PeerProtocolError> {
     while let Some(field) = read_field(&mut data)? {
         match field {
             (1, FieldValue::Bytes(bytes)) => snapshot.data = bytes,
@@ -231,7 +233,7 @@ fn decode_snapshot(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), Malfo
     Ok(())
 }
 
-fn decode_metadata(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), Malformed> {
+fn decode_metadata(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), PeerProtocolError> {
     while let Some(field) = read_field(&mut data)? {
         match field {
             (1, FieldValue::Bytes(bytes)) => decode_conf_state(bytes, &mut snapshot.conf_state)?,
@@ -264,7 +266,7 @@ fn encode_conf_state(state: &ConfState, out: &mut BytesMut) {
     put_varint_field(out, 5, u64::from(state.auto_leave));
 }
 
-fn decode_conf_state(mut data: Bytes, state: &mut ConfState) -> Result<(), Malformed> {
+fn decode_conf_state(mut data: Bytes, state: &mut ConfState) -> Result<(), PeerProtocolError> {
     while let Some((field_number, value)) = read_field(&mut data)? {
         let ids = match field_number {
             1 => &mut state.voters,
@@ -293,9 +295,9 @@ fn decode_conf_state(mut data: Bytes, state: &mut ConfState) -> Result<(), Malfo
     Ok(())
 }
 
-fn push_member_id(ids: &mut Vec<MemberId>, id: u64) -> Result<(), Malformed> {
+fn push_member_id(ids: &mut Vec<MemberId>, id: u64) -> Result<(), PeerProtocolError> {
     if ids.len() == CONFIGURATION_IDS_MAX {
-        return Err(Malformed("a configuration has too many members"));
+        return Err(PeerProtocolError("a configuration has too many members"));
     }
     ids.push(MemberId(id));
     Ok(())

@@ -5,11 +5,10 @@ use mainstay_raft::{Message, MessageKind};
 use mainstay_types::MemberId;
 
 use super::message::{decode_message, encode_message, message_len};
-use super::{ChunkQueue, Malformed, StreamItem};
+use super::{ChunkQueue, PeerProtocolError, PeerStreamItem};
 
 /// Appends `message` to `out`, preceded by its length as a big-endian `u64`.
-// RENAME encode_plain=encode_stream_message
-pub fn encode_plain(message: &Message, out: &mut BytesMut) {
+pub fn encode_stream_message(message: &Message, out: &mut BytesMut) {
     let length = message_len(message);
     out.reserve(8 + length);
     out.put_u64(length as u64);
@@ -17,31 +16,32 @@ pub fn encode_plain(message: &Message, out: &mut BytesMut) {
 }
 
 /// Appends a stream heartbeat, which is a Raft heartbeat without a sender or recipient.
-// RENAME encode_plain_heartbeat=encode_stream_heartbeat
-pub fn encode_plain_heartbeat(out: &mut BytesMut) {
-    encode_plain(&Message { kind: MessageKind::Heartbeat, ..Message::default() }, out);
+pub fn encode_stream_heartbeat(out: &mut BytesMut) {
+    encode_stream_message(&Message { kind: MessageKind::Heartbeat, ..Message::default() }, out);
 }
 
 /// Incremental decoder for a stream of length-prefixed messages of any kind.
 #[derive(Debug)]
-// RENAME PlainDecoder=MessageStreamDecoder
-pub struct PlainDecoder {
+pub struct MessageStreamDecoder {
     bytes_max: usize,
     /// Length of the message being received, once its length prefix has been read.
     pending_len: Option<usize>,
 }
 
-impl PlainDecoder {
+impl MessageStreamDecoder {
     /// Creates a decoder for messages of at most `bytes_max` bytes.
-    pub fn new(bytes_max: usize) -> PlainDecoder {
-        PlainDecoder { bytes_max, pending_len: None }
+    pub fn new(bytes_max: usize) -> MessageStreamDecoder {
+        MessageStreamDecoder { bytes_max, pending_len: None }
     }
 
     /// Decodes the next item from `input`, or returns `None` if more bytes are needed.
     ///
     /// # Errors
     /// Fails if a message is malformed or too long. The stream must then be closed.
-    pub fn decode(&mut self, input: &mut ChunkQueue) -> Result<Option<StreamItem>, Malformed> {
+    pub fn decode(
+        &mut self,
+        input: &mut ChunkQueue,
+    ) -> Result<Option<PeerStreamItem>, PeerProtocolError> {
         let length = match self.pending_len {
             Some(length) => length,
             None => {
@@ -50,7 +50,7 @@ impl PlainDecoder {
                 usize::try_from(length)
                     .ok()
                     .filter(|len| *len <= self.bytes_max)
-                    .ok_or(Malformed("rafthttp: error limit exceeded"))?
+                    .ok_or(PeerProtocolError("rafthttp: error limit exceeded"))?
             }
         };
 
@@ -61,8 +61,8 @@ impl PlainDecoder {
         let message = decode_message(bytes)?;
         let is_unaddressed = message.from == MemberId::NONE && message.to == MemberId::NONE;
         Ok(Some(match message.kind {
-            MessageKind::Heartbeat if is_unaddressed => StreamItem::Heartbeat,
-            _ => StreamItem::Message(message),
+            MessageKind::Heartbeat if is_unaddressed => PeerStreamItem::Heartbeat,
+            _ => PeerStreamItem::Message(message),
         }))
     }
 }

@@ -11,23 +11,21 @@ mod wire;
 
 use mainstay_raft::Message;
 
-pub use append_stream::{AppDecoder, AppEncoder};
+pub use append_stream::{AppendStreamDecoder, AppendStreamEncoder};
 pub use chunk_queue::ChunkQueue;
 pub use message::{
     decode_entry, decode_message, encode_entry, encode_message, entry_len, message_len,
 };
-pub use message_stream::{PlainDecoder, encode_plain, encode_plain_heartbeat};
+pub use message_stream::{MessageStreamDecoder, encode_stream_heartbeat, encode_stream_message};
 
 /// Describes how a peer has violated the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-// RENAME Malformed=PeerProtocolError
-pub struct Malformed(pub(crate) &'static str);
+pub struct PeerProtocolError(pub(crate) &'static str);
 
 /// An element of a message stream.
 #[derive(Clone, Debug, PartialEq)]
-// RENAME StreamItem=PeerStreamItem
-pub enum StreamItem {
+pub enum PeerStreamItem {
     /// A heartbeat that keeps the stream alive. It is not delivered to Raft.
     Heartbeat,
     /// A message to deliver to Raft.

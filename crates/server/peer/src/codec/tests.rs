@@ -8,7 +8,10 @@ use bytes::{Bytes, BytesMut};
 use mainstay_raft::{Entry, Message, MessageKind};
 use mainstay_types::{Index, MemberId, Term};
 
-use super::{AppDecoder, AppEncoder, ChunkQueue, Malformed, PlainDecoder, StreamItem};
+use super::{
+    AppendStreamDecoder, AppendStreamEncoder, ChunkQueue, MessageStreamDecoder, PeerProtocolError,
+    PeerStreamItem,
+};
 
 /// Builds an append from the leader of `term`, with entries that follow `index`.
 fn append_message(
@@ -36,22 +39,28 @@ fn entry(term: u64, index: u64, data: &'static str) -> Entry {
 }
 
 /// Decodes an append stream, feeding it to the decoder in chunks of `chunk_len` bytes.
-fn decode_append_stream(bytes: &[u8], chunk_len: usize) -> Result<Vec<StreamItem>, Malformed> {
-    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+fn decode_append_stream(
+    bytes: &[u8],
+    chunk_len: usize,
+) -> Result<Vec<PeerStreamItem>, PeerProtocolError> {
+    let mut decoder = AppendStreamDecoder::new(MemberId(2), MemberId(1));
     decode_in_chunks(bytes, chunk_len, |input| decoder.decode(input))
 }
 
 /// Decodes a general message stream, feeding it to the decoder in chunks of `chunk_len` bytes.
-fn decode_message_stream(bytes: &[u8], chunk_len: usize) -> Result<Vec<StreamItem>, Malformed> {
-    let mut decoder = PlainDecoder::new(1 << 20);
+fn decode_message_stream(
+    bytes: &[u8],
+    chunk_len: usize,
+) -> Result<Vec<PeerStreamItem>, PeerProtocolError> {
+    let mut decoder = MessageStreamDecoder::new(1 << 20);
     decode_in_chunks(bytes, chunk_len, |input| decoder.decode(input))
 }
 
 fn decode_in_chunks(
     bytes: &[u8],
     chunk_len: usize,
-    mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<StreamItem>, Malformed>,
-) -> Result<Vec<StreamItem>, Malformed> {
+    mut decode: impl FnMut(&mut ChunkQueue) -> Result<Option<PeerStreamItem>, PeerProtocolError>,
+) -> Result<Vec<PeerStreamItem>, PeerProtocolError> {
     let mut input = ChunkQueue::default();
     let mut items = Vec::new();
     for chunk in bytes.chunks(chunk_len.max(1)) {
@@ -64,7 +73,7 @@ fn decode_in_chunks(
 }
 
 fn encode_append_stream(messages: &[Message]) -> BytesMut {
-    let mut encoder = AppEncoder::default();
+    let mut encoder = AppendStreamEncoder::default();
     let mut out = BytesMut::new();
     for message in messages {
         encoder.encode(message, &mut out);

@@ -3,7 +3,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
-use super::Malformed;
+use super::PeerProtocolError;
 
 /// Value of a field on the wire.
 pub(super) enum FieldValue {
@@ -19,7 +19,7 @@ pub(super) enum FieldValue {
 const GROUP_DEPTH_MAX: usize = 64;
 
 /// Consumes the next field and returns its number and value, or `None` at the end of `data`.
-pub(super) fn read_field(data: &mut Bytes) -> Result<Option<(u64, FieldValue)>, Malformed> {
+pub(super) fn read_field(data: &mut Bytes) -> Result<Option<(u64, FieldValue)>, PeerProtocolError> {
     if data.is_empty() {
         return Ok(None);
     }
@@ -28,7 +28,7 @@ pub(super) fn read_field(data: &mut Bytes) -> Result<Option<(u64, FieldValue)>, 
     let field_number = tag >> 3;
     let wire_type = tag & 7;
     if field_number == 0 || field_number > u64::from(u32::MAX >> 3) {
-        return Err(Malformed("a field has an illegal number"));
+        return Err(PeerProtocolError("a field has an illegal number"));
     }
 
     let value = match wire_type {
@@ -43,17 +43,17 @@ pub(super) fn read_field(data: &mut Bytes) -> Result<Option<(u64, FieldValue)>, 
             FieldValue::Skipped
         }
         5 => skip_bytes(data, 4)?,
-        _ => return Err(Malformed("a field has an unknown wire type")),
+        _ => return Err(PeerProtocolError("a field has an unknown wire type")),
     };
     Ok(Some((field_number, value)))
 }
 
-fn skip_bytes(data: &mut Bytes, count: u64) -> Result<FieldValue, Malformed> {
+fn skip_bytes(data: &mut Bytes, count: u64) -> Result<FieldValue, PeerProtocolError> {
     take_bytes(data, count).map(|_| FieldValue::Skipped)
 }
 
 /// Skips to the end of a group. etcd never sends groups, but protobuf decoders must accept them.
-fn skip_group(data: &mut Bytes, field_number: u64) -> Result<(), Malformed> {
+fn skip_group(data: &mut Bytes, field_number: u64) -> Result<(), PeerProtocolError> {
     let mut open_groups = vec![field_number];
     while let Some(&innermost_group) = open_groups.last() {
         let tag = read_varint(data)?;
@@ -75,23 +75,23 @@ fn skip_group(data: &mut Bytes, field_number: u64) -> Result<(), Malformed> {
             5 => {
                 skip_bytes(data, 4)?;
             }
-            _ => return Err(Malformed("a group is not terminated")),
+            _ => return Err(PeerProtocolError("a group is not terminated")),
         }
     }
     Ok(())
 }
 
-fn take_bytes(data: &mut Bytes, count: u64) -> Result<Bytes, Malformed> {
+fn take_bytes(data: &mut Bytes, count: u64) -> Result<Bytes, PeerProtocolError> {
     let count = usize::try_from(count)
         .ok()
         .filter(|count| *count <= data.len())
-        .ok_or(Malformed("a field is longer than its message"))?;
+        .ok_or(PeerProtocolError("a field is longer than its message"))?;
     Ok(data.split_to(count))
 }
 
 /// Consumes a varint from the front of `data`.
-pub(super) fn read_varint(data: &mut Bytes) -> Result<u64, Malformed> {
-    decode_varint(data).map_err(|_| Malformed("a number is not terminated"))
+pub(super) fn read_varint(data: &mut Bytes) -> Result<u64, PeerProtocolError> {
+    decode_varint(data).map_err(|_| PeerProtocolError("a number is not terminated"))
 }
 
 /// Appends a varint field. `field` must be below 16, so that the tag fits in one byte.

@@ -7,7 +7,7 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use mainstay_connections::RaftBody;
 
 use crate::handlers::responses::{error_response, with_cluster_id};
-use crate::headers::{self, SERVER_FROM, SERVER_VERSION, text, value};
+use crate::headers::{self, SERVER_FROM, SERVER_VERSION, header_str, header_value};
 use crate::peer_tasks;
 use crate::shared::TransportState;
 
@@ -19,7 +19,7 @@ pub(super) fn check_request<B>(
 ) -> Option<Response<RaftBody>> {
     if request.method() != method {
         let mut response = error_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
-        response.headers_mut().insert(ALLOW, value(method));
+        response.headers_mut().insert(ALLOW, header_value(method));
         return Some(response);
     }
 
@@ -32,8 +32,8 @@ pub(super) fn check_request<B>(
 
 /// Returns the reason for refusing the sender's version, or `None` if it is not refused.
 fn check_sender_version(shared: &TransportState, headers: &HeaderMap) -> Option<String> {
-    let sender_id = headers::member_id(text(headers, &SERVER_FROM))?;
-    let version = text(headers, &SERVER_VERSION).parse().ok()?;
+    let sender_id = headers::parse_member_id(header_str(headers, &SERVER_FROM))?;
+    let version = header_str(headers, &SERVER_VERSION).parse().ok()?;
     match shared.table.load().find(sender_id) {
         Some(peer) => peer.record_version(shared, version),
         None => shared.local().version_refusal(sender_id, version),

@@ -25,7 +25,9 @@ use tokio::sync::mpsc;
 
 use crate::handlers::checks::check_request;
 use crate::handlers::responses::{error_response, ok_response, with_cluster_id};
-use crate::headers::{self, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, SERVER_FROM, text, value};
+use crate::headers::{
+    self, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, SERVER_FROM, header_str, header_value,
+};
 use crate::paths::{CHECKSUM_BYTES, STATUS_QUERY};
 use crate::shared::TransportState;
 
@@ -55,8 +57,8 @@ pub(super) fn requesting_member<B>(
     shared: &TransportState,
     request: &Request<B>,
 ) -> Result<MemberId, Box<Response<RaftBody>>> {
-    let sender_id =
-        headers::member_id(text(request.headers(), &SERVER_FROM)).unwrap_or(MemberId::NONE);
+    let sender_id = headers::parse_member_id(header_str(request.headers(), &SERVER_FROM))
+        .unwrap_or(MemberId::NONE);
     if shared.local().is_removed(sender_id) {
         return Err(Box::new(error_response(StatusCode::GONE, "removed member")));
     }
@@ -73,8 +75,8 @@ fn status_response(shared: &TransportState) -> Response<RaftBody> {
     let (leader, applied_index) = shared.local().leader_and_applied();
     let mut response = ok_response(Bytes::new());
     let headers = response.headers_mut();
-    headers.insert(DB_LEADER, value(leader));
-    headers.insert(DB_INDEX, value(applied_index));
+    headers.insert(DB_LEADER, header_value(leader));
+    headers.insert(DB_INDEX, header_value(applied_index));
     response
 }
 
@@ -106,9 +108,9 @@ async fn send_db(
 
     let mut response = Response::new(stream_db_body(export.copy, permit));
     let headers = response.headers_mut();
-    headers.insert(DB_INDEX, value(index));
-    headers.insert(DB_TERM, value(term));
-    headers.insert(DB_BYTES, value(db_len));
+    headers.insert(DB_INDEX, header_value(index));
+    headers.insert(DB_TERM, header_value(term));
+    headers.insert(DB_BYTES, header_value(db_len));
     response
 }
 

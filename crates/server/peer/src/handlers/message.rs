@@ -15,7 +15,7 @@ use crate::handlers::checks::{check_request, register_sender};
 use crate::handlers::responses::{
     error_response, forbidden_response, no_content_response, with_cluster_id, with_connection_close,
 };
-use crate::headers::{SERVER_FROM, text};
+use crate::headers::{SERVER_FROM, header_str};
 use crate::shared::{DeliveryError, TransportState};
 
 /// How long a sender may be silent in the middle of a message (etcd: 5 s on most connections).
@@ -37,7 +37,7 @@ where
     register_sender(shared, &request);
 
     let local_id = shared.member_id();
-    let sender_id = text(request.headers(), &SERVER_FROM).to_owned();
+    let sender_id = header_str(request.headers(), &SERVER_FROM).to_owned();
     let bytes = match read_message_body(shared, request.into_body()).await {
         Ok(bytes) => bytes,
         Err(error) => {

@@ -6,14 +6,14 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use mainstay_connections::RaftBody;
 
-use crate::headers::{CLUSTER_ID, value};
+use crate::headers::{CLUSTER_ID, header_value};
 use crate::shared::{DeliveryError, TransportState};
 
 pub(super) fn with_cluster_id(
     shared: &TransportState,
     mut response: Response<RaftBody>,
 ) -> Response<RaftBody> {
-    response.headers_mut().insert(CLUSTER_ID, value(shared.cluster_id()));
+    response.headers_mut().insert(CLUSTER_ID, header_value(shared.cluster_id()));
     response
 }
 

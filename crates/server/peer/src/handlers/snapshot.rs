@@ -19,7 +19,7 @@ use mainstay_types::{Index, MemberId, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::codec::{ChunkQueue, PlainDecoder, StreamItem};
+use crate::codec::{ChunkQueue, MessageStreamDecoder, PeerStreamItem};
 use crate::handlers::checks::{check_request, register_sender};
 use crate::handlers::message::{BodyError, next_chunk};
 use crate::handlers::responses::{
@@ -44,7 +44,7 @@ where
     B::Error: std::fmt::Display,
 {
     let count_unknown_sender_failure =
-        || shared.stats.of(MemberId::NONE).snapshots_received.failed.inc();
+        || shared.stats.for_peer(MemberId::NONE).snapshots_received.failures.inc();
     if let Some(rejection) = check_request(shared, &request, &Method::POST) {
         count_unknown_sender_failure();
         return rejection;
@@ -107,7 +107,7 @@ where
     };
 
     let stats = sender_stats(shared, message.from);
-    let transfer = stats.snapshots_received.begin();
+    let transfer = stats.snapshots_received.begin_transfer();
     if let Err(rejection) = check_message(shared, &message) {
         return *rejection;
     }
@@ -149,7 +149,7 @@ where
 
     match saved_snapshot.deliver() {
         Ok(()) => {
-            transfer.done(start_time.elapsed());
+            transfer.record_success(start_time.elapsed());
             no_content_response()
         }
         Err(rejection) => *rejection,
@@ -183,7 +183,7 @@ fn sender_stats(shared: &TransportState, sender_id: MemberId) -> Arc<PeerStats> 
     let table = shared.table.load();
     table
         .find(sender_id)
-        .map_or_else(|| shared.stats.of(MemberId::NONE), |peer| Arc::clone(&peer.stats))
+        .map_or_else(|| shared.stats.for_peer(MemberId::NONE), |peer| Arc::clone(&peer.stats))
 }
 
 /// The reason why receiving a snapshot failed.
@@ -205,7 +205,7 @@ enum SnapshotError {
     #[error(transparent)]
     Body(#[from] BodyError),
     #[error(transparent)]
-    Malformed(#[from] crate::codec::Malformed),
+    Malformed(#[from] crate::codec::PeerProtocolError),
     #[error(transparent)]
     Write(#[from] io::Error),
 }
@@ -220,11 +220,11 @@ where
     B::Error: std::fmt::Display,
 {
     let mut reservation = shared.new_reservation();
-    let mut decoder = PlainDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
+    let mut decoder = MessageStreamDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
     loop {
         match decoder.decode(input)? {
-            Some(StreamItem::Message(message)) => return Ok(message),
-            Some(StreamItem::Heartbeat) => return Err(SnapshotError::Heartbeat),
+            Some(PeerStreamItem::Message(message)) => return Ok(message),
+            Some(PeerStreamItem::Heartbeat) => return Err(SnapshotError::Heartbeat),
             None => {}
         }
 
@@ -293,7 +293,7 @@ where
         while let Some(chunk) = next_chunk(&mut body).await? {
             received_bytes += chunk.len() as u64;
             if is_too_slow(received_bytes, start_time.elapsed().as_secs()) {
-                Limit::SnapshotRate.refuse("");
+                Limit::SnapshotRate.record_refusal("");
                 return Err(SnapshotError::TooSlow);
             }
             command_sender
@@ -327,7 +327,7 @@ fn write_db_file(
     message: &Message,
     mut command_receiver: mpsc::Receiver<WriterCommand>,
 ) -> io::Result<u64> {
-    let mut file = local.incoming_snapshot(message)?;
+    let mut file = local.create_snapshot_file(message)?;
     let mut written_bytes = 0;
     loop {
         match command_receiver.blocking_recv() {

@@ -8,7 +8,7 @@ use mainstay_types::ETCD_VERSION;
 
 use crate::handlers::checks::check_request;
 use crate::handlers::responses::{error_response, with_cluster_id};
-use crate::headers::{self, RAFT_TO, SERVER_VERSION, text, value};
+use crate::headers::{self, RAFT_TO, SERVER_VERSION, header_str, header_value};
 use crate::peer_tasks;
 use crate::shared::TransportState;
 use crate::streams::StreamKind;
@@ -36,7 +36,7 @@ fn attach_stream<B>(
 
     let (kind, sender_hex) = parse_stream_path(request.uri().path())
         .ok_or_else(|| reject(StatusCode::NOT_FOUND, "invalid path"))?;
-    let Some(sender_id) = headers::member_id(sender_hex) else {
+    let Some(sender_id) = headers::parse_member_id(sender_hex) else {
         tracing::warn!(
             "local-member-id" = %local_id,
             path = sender_hex,
@@ -68,7 +68,7 @@ fn attach_stream<B>(
     };
     let peer = shared.peer(sender_id).ok_or_else(reject_unknown_sender)?;
 
-    let recipient = text(request.headers(), &RAFT_TO);
+    let recipient = header_str(request.headers(), &RAFT_TO);
     if recipient != local_id.to_string() {
         tracing::warn!(
             "local-member-id" = %local_id,
@@ -94,6 +94,6 @@ fn parse_stream_path(path: &str) -> Option<(StreamKind, &str)> {
 }
 
 fn with_server_version(mut response: Response<RaftBody>) -> Response<RaftBody> {
-    response.headers_mut().insert(SERVER_VERSION, value(ETCD_VERSION));
+    response.headers_mut().insert(SERVER_VERSION, header_value(ETCD_VERSION));
     response
 }

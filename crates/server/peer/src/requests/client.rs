@@ -14,10 +14,10 @@ use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use mainstay_dial::{Proxy, TcpDialer, deadline_after, host_and_port};
+use mainstay_dial::{HttpProxy, TcpDialer, deadline_after, parse_host_and_port};
 use mainstay_tls::{ClientTls, RevocationGuard, run_until_revoked};
 use mainstay_types::limits::{PEER_DIALS_MAX, PEER_RESPONSE_BYTES_MAX};
-use mainstay_types::url::{Address, Origin};
+use mainstay_types::url::{SocketAddress, UrlOrigin};
 use parking_lot::Mutex;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -25,7 +25,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
-use crate::options::Options;
+use crate::options::PeerTransportOptions;
 use crate::tls;
 
 /// Timeout for a TLS handshake, the same as upstream.
@@ -99,8 +99,9 @@ trait AsyncSocket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncSocket for T {}
 
 impl Dialer {
-    pub(crate) fn new(tls: Option<ClientTls>, options: &Options) -> Dialer {
-        let Options { dial_timeout: timeout, write_timeout, local_addr, .. } = *options;
+    pub(crate) fn new(tls: Option<ClientTls>, options: &PeerTransportOptions) -> Dialer {
+        let PeerTransportOptions { dial_timeout: timeout, write_timeout, local_addr, .. } =
+            *options;
         Dialer { tls: tls.map(Arc::new), timeout, write_timeout, local_addr }
     }
 
@@ -113,7 +114,7 @@ impl Dialer {
     ///
     /// # Errors
     /// Fails if the peer is unreachable or untrusted. The error message includes the address.
-    pub(crate) async fn connect(&self, origin: &Origin) -> io::Result<Connection> {
+    pub(crate) async fn connect(&self, origin: &UrlOrigin) -> io::Result<Connection> {
         let proxy = proxy_for(origin);
         let (io, revocation_guard) = self.open_socket(origin, proxy.as_ref()).await?;
 
@@ -130,10 +131,14 @@ impl Dialer {
         Ok(Connection { sender, forwarding_proxy, task: AbortOnDrop(task) })
     }
 
-    async fn connect_tcp(&self, origin: &Origin, proxy: Option<&Proxy>) -> io::Result<TcpStream> {
-        let dialer = TcpDialer { local: self.local_addr, keepalive: TCP_KEEPALIVE };
+    async fn connect_tcp(
+        &self,
+        origin: &UrlOrigin,
+        proxy: Option<&HttpProxy>,
+    ) -> io::Result<TcpStream> {
+        let dialer = TcpDialer { local_address: self.local_addr, keepalive: TCP_KEEPALIVE };
         let deadline = deadline_after(self.timeout);
-        let (host, port) = host_and_port(origin.host())?;
+        let (host, port) = parse_host_and_port(origin.host())?;
         let socket = match proxy {
             Some(proxy) => proxy.dial(dialer, origin.tls.then(|| origin.host()), deadline).await?,
             None => dialer.dial(host, port, deadline).await?,
@@ -149,8 +154,8 @@ impl Dialer {
     /// connection must close when a certificate is revoked.
     async fn open_socket(
         &self,
-        origin: &Origin,
-        proxy: Option<&Proxy>,
+        origin: &UrlOrigin,
+        proxy: Option<&HttpProxy>,
     ) -> io::Result<(Box<dyn AsyncSocket>, Option<RevocationGuard>)> {
         let add_dial_context = |error: io::Error| {
             let host = origin.host();
@@ -158,8 +163,8 @@ impl Dialer {
         };
 
         let socket: Box<dyn AsyncSocket> = match &origin.addr {
-            Address::Tcp(_) => Box::new(self.connect_tcp(origin, proxy).await?),
-            Address::Unix(path) => {
+            SocketAddress::Tcp(_) => Box::new(self.connect_tcp(origin, proxy).await?),
+            SocketAddress::Unix(path) => {
                 Box::new(UnixStream::connect(path).await.map_err(add_dial_context)?)
             }
         };
@@ -194,10 +199,10 @@ impl Dialer {
 }
 
 /// Returns the proxy that the environment configures for a peer, as upstream does.
-fn proxy_for(origin: &Origin) -> Option<Proxy> {
-    let Address::Tcp(address) = &origin.addr else { return None };
-    let (host, port) = host_and_port(address).ok()?;
-    Proxy::from_environment(host, port, origin.tls)
+fn proxy_for(origin: &UrlOrigin) -> Option<HttpProxy> {
+    let SocketAddress::Tcp(address) = &origin.addr else { return None };
+    let (host, port) = parse_host_and_port(address).ok()?;
+    HttpProxy::from_environment(host, port, origin.tls)
 }
 
 fn timeout_error() -> io::Error {
@@ -208,7 +213,7 @@ fn timeout_error() -> io::Error {
 pub(crate) struct Connection {
     sender: SendRequest<RequestBody>,
     /// The proxy that forwards each request, and the target peer. `None` if direct or tunneled.
-    forwarding_proxy: Option<(Proxy, Origin)>,
+    forwarding_proxy: Option<(HttpProxy, UrlOrigin)>,
     #[expect(dead_code, reason = "dropping this field closes the connection")]
     task: AbortOnDrop,
 }
@@ -284,7 +289,7 @@ impl From<RequestFailure> for io::Error {
 /// Connections to one peer, each of which carries one request at a time. A connection stays open
 /// until the peer closes it, because a new one costs a handshake.
 pub(crate) struct ConnectionPool {
-    idle: Mutex<Vec<(Origin, Connection)>>,
+    idle: Mutex<Vec<(UrlOrigin, Connection)>>,
     /// One permit for each connection. Further requests wait.
     request_permits: Semaphore,
     /// Limits concurrent dials, so that most requests in a burst reuse an idle connection.
@@ -303,7 +308,7 @@ impl ConnectionPool {
         self.idle.lock().clear();
     }
 
-    fn take_idle(&self, origin: &Origin) -> Option<Connection> {
+    fn take_idle(&self, origin: &UrlOrigin) -> Option<Connection> {
         let mut idle_connections = self.idle.lock();
         // Connections to other URLs are dropped, so that connections never outnumber permits.
         while let Some((idle_origin, connection)) = idle_connections.pop() {
@@ -325,7 +330,7 @@ impl ConnectionPool {
     pub(crate) async fn send_request(
         &self,
         dialer: &Dialer,
-        origin: &Origin,
+        origin: &UrlOrigin,
         build_request: impl Fn() -> Request<RequestBody>,
     ) -> Result<FullResponse, RequestFailure> {
         // The semaphores are never closed.
@@ -358,7 +363,7 @@ impl ConnectionPool {
     /// Reads the response body, then returns the connection to the pool.
     async fn read_response_and_release(
         &self,
-        origin: &Origin,
+        origin: &UrlOrigin,
         connection: Connection,
         response: Response<Incoming>,
     ) -> Result<FullResponse, RequestFailure> {

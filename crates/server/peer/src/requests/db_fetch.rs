@@ -11,15 +11,16 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
-use mainstay_member_runtime::{DbRequest, FetchError, FetchedDb, Identity};
+use mainstay_member_runtime::{DbRequest, FetchedDb, MemberIdentity, PeerFetchError};
 use mainstay_types::limits::{PEER_RESPONSE_BYTES_MAX, PEER_SNAPSHOT_CHUNKS_WAITING_MAX};
-use mainstay_types::url::Origin;
+use mainstay_types::url::UrlOrigin;
 use mainstay_types::{Index, MemberId, Term, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::headers::{
-    CLUSTER_ID, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, insert_sender_headers, member_id, text,
+    CLUSTER_ID, DB_BYTES, DB_INDEX, DB_LEADER, DB_TERM, header_str, insert_sender_headers,
+    parse_member_id,
 };
 use crate::paths::{CHECKSUM_BYTES, DB_PATH, STATUS_QUERY};
 use crate::requests::client::{Connection, Dialer, RequestBody, to_io_error};
@@ -37,7 +38,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// An event that the download task sends to the thread that writes the database.
 pub(crate) enum DownloadEvent {
     Chunk(Bytes),
-    Finished(Result<FetchedDb, FetchError>),
+    Finished(Result<FetchedDb, PeerFetchError>),
 }
 
 /// Creates the bounded channel between the download task and the writing thread.
@@ -49,7 +50,7 @@ pub(crate) fn download_channel() -> (mpsc::Sender<DownloadEvent>, mpsc::Receiver
 pub(crate) struct QueryClient<'a> {
     pub(crate) dialer: &'a Dialer,
     pub(crate) local_urls: &'a [String],
-    pub(crate) identity: Identity,
+    pub(crate) identity: MemberIdentity,
 }
 
 /// Fetches a database from one of several members.
@@ -61,7 +62,7 @@ pub(crate) struct DbFetcher<'a> {
 /// A member from which the database can be copied.
 struct Donor {
     id: MemberId,
-    origin: Origin,
+    origin: UrlOrigin,
     applied_index: Index,
     is_leader: bool,
 }
@@ -87,7 +88,7 @@ impl QueryClient<'_> {
     /// Sends a GET request on a new connection, which must be kept alive to read the body.
     pub(crate) async fn send_get(
         &self,
-        origin: &Origin,
+        origin: &UrlOrigin,
         path: &str,
     ) -> Result<(Connection, Response<Incoming>), QueryFailure> {
         let mut connection = self.dialer.connect(origin).await.map_err(QueryFailure::temporary)?;
@@ -111,7 +112,7 @@ impl QueryClient<'_> {
     ) -> Result<(HeaderMap, Incoming), QueryFailure> {
         let (parts, body) = response.into_parts();
         if parts.status == StatusCode::OK {
-            let cluster = text(&parts.headers, &CLUSTER_ID);
+            let cluster = header_str(&parts.headers, &CLUSTER_ID);
             if cluster != self.identity.cluster.to_string() {
                 return Err(QueryFailure::permanent(format!(
                     "the peer belongs to cluster {cluster:?}"
@@ -144,7 +145,10 @@ impl DbFetcher<'_> {
         let _ = events.send(DownloadEvent::Finished(outcome)).await;
     }
 
-    async fn fetch(&self, events: &mpsc::Sender<DownloadEvent>) -> Result<FetchedDb, FetchError> {
+    async fn fetch(
+        &self,
+        events: &mpsc::Sender<DownloadEvent>,
+    ) -> Result<FetchedDb, PeerFetchError> {
         let mut reasons = Vec::new();
         for donor in self.rank_donors().await? {
             let Donor { id, origin, applied_index, is_leader } = &donor;
@@ -163,23 +167,23 @@ impl DbFetcher<'_> {
                     reasons.push(format!("member {id}: {}", failure.reason))
                 }
                 Err(TransferError::Interrupted(failure)) => {
-                    return Err(FetchError::Broken { from: *id, why: failure.reason });
+                    return Err(PeerFetchError::Interrupted { from: *id, reason: failure.reason });
                 }
             }
         }
 
-        Err(FetchError::NotYet(reasons.join("; ")))
+        Err(PeerFetchError::Temporary(reasons.join("; ")))
     }
 
     /// Queries all members for their applied index. Returns those that are recent enough, in order
     /// of preference.
-    async fn rank_donors(&self) -> Result<Vec<Donor>, FetchError> {
-        let queries = self.request.others.iter().map(|(id, urls)| self.query_donor(*id, urls));
+    async fn rank_donors(&self) -> Result<Vec<Donor>, PeerFetchError> {
+        let queries = self.request.peers.iter().map(|(id, urls)| self.query_donor(*id, urls));
         let mut donors = Vec::new();
         let mut reasons = Vec::new();
         let mut is_permanent = true;
 
-        for (result, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.others) {
+        for (result, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.peers) {
             match result {
                 Ok(donor) if donor.applied_index >= self.request.min_index => donors.push(donor),
                 Ok(donor) => {
@@ -200,15 +204,19 @@ impl DbFetcher<'_> {
         if donors.is_empty() {
             let reason = reasons.join("; ");
             return Err(if is_permanent {
-                FetchError::Never(reason)
+                PeerFetchError::Permanent(reason)
             } else {
-                FetchError::NotYet(reason)
+                PeerFetchError::Temporary(reason)
             });
         }
 
         // Prefer members that are not marked unusable, then the leader, then the highest index.
         let preference_key = |donor: &Donor| {
-            (!self.request.unusable.contains(&donor.id), donor.is_leader, donor.applied_index)
+            (
+                !self.request.unusable_donors.contains(&donor.id),
+                donor.is_leader,
+                donor.applied_index,
+            )
         };
         donors.sort_by_key(|donor| std::cmp::Reverse(preference_key(donor)));
         Ok(donors)
@@ -226,15 +234,19 @@ impl DbFetcher<'_> {
         Err(last_failure)
     }
 
-    async fn query_donor_url(&self, id: MemberId, origin: &Origin) -> Result<Donor, QueryFailure> {
+    async fn query_donor_url(
+        &self,
+        id: MemberId,
+        origin: &UrlOrigin,
+    ) -> Result<Donor, QueryFailure> {
         let (_connection, response) =
             self.client.send_get(origin, &format!("{DB_PATH}?{STATUS_QUERY}")).await?;
         let (headers, _) = self.client.check_response(response).await?;
 
-        let parse_number = |name| text(&headers, name).parse::<u64>().ok();
+        let parse_number = |name| header_str(&headers, name).parse::<u64>().ok();
         let applied_index = parse_number(&DB_INDEX)
             .ok_or_else(|| QueryFailure::temporary("a response without an index"))?;
-        let is_leader = member_id(text(&headers, &DB_LEADER)) == Some(id);
+        let is_leader = parse_member_id(header_str(&headers, &DB_LEADER)) == Some(id);
         Ok(Donor { id, origin: origin.clone(), applied_index: Index(applied_index), is_leader })
     }
 
@@ -252,7 +264,7 @@ impl DbFetcher<'_> {
             .unwrap_or_else(|_| Err(QueryFailure::temporary("no answer")))
             .map_err(TransferError::NotStarted)?;
 
-        let parse_number = |name| text(&headers, name).parse::<u64>().ok();
+        let parse_number = |name| header_str(&headers, name).parse::<u64>().ok();
         let (Some(index), Some(term), Some(db_len)) =
             (parse_number(&DB_INDEX), parse_number(&DB_TERM), parse_number(&DB_BYTES))
         else {
@@ -385,12 +397,12 @@ pub(crate) async fn join_all<F: Future>(futures: impl Iterator<Item = F>) -> Vec
 pub(crate) fn write_to_sink(
     mut events: mpsc::Receiver<DownloadEvent>,
     sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-) -> Result<FetchedDb, FetchError> {
+) -> Result<FetchedDb, PeerFetchError> {
     loop {
         match events.blocking_recv() {
-            Some(DownloadEvent::Chunk(bytes)) => sink(&bytes).map_err(FetchError::Sink)?,
+            Some(DownloadEvent::Chunk(bytes)) => sink(&bytes).map_err(PeerFetchError::Sink)?,
             Some(DownloadEvent::Finished(outcome)) => return outcome,
-            None => return Err(FetchError::NotYet("the transport has stopped".to_owned())),
+            None => return Err(PeerFetchError::Temporary("the transport has stopped".to_owned())),
         }
     }
 }

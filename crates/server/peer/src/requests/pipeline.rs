@@ -52,7 +52,7 @@ pub(crate) async fn run_post_worker(
         }
 
         if is_snapshot {
-            shared.local().snapshot_sent(peer.id, is_success);
+            shared.local().report_snapshot_sent(peer.id, is_success);
         }
     }
 }

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request};
 use mainstay_member_runtime::{
-    AUTHORIZED_HEADER, CallError, PeerAnswer, PeerCall, PeerFeatures, PeerHash,
+    AUTHORIZED_HEADER, PeerCall, PeerCallError, PeerCallResponse, PeerFeatures, PeerHash,
 };
 use mainstay_membership::Member;
 use mainstay_proto::{etcdserverpb as pb, leasepb};
-use mainstay_types::url::Origin;
+use mainstay_types::url::UrlOrigin;
 use mainstay_types::{LeaseId, Version};
 use prost::Message as _;
 use serde_json::Value;
@@ -29,7 +29,7 @@ pub(crate) async fn send_query(
     shared: &TransportState,
     peer: &Peer,
     call: &PeerCall,
-) -> Result<PeerAnswer, CallError> {
+) -> Result<PeerCallResponse, PeerCallError> {
     let mut last_error = "the peer has no URL".to_owned();
     for origin in peer.url_picker.origins() {
         let build_request = || build_query_request(shared, &origin, call);
@@ -46,12 +46,12 @@ pub(crate) async fn send_query(
         peer.url_picker.mark_unreachable(&origin);
     }
 
-    Err(CallError::Unreachable(last_error))
+    Err(PeerCallError::Unreachable(last_error))
 }
 
 fn build_query_request(
     shared: &TransportState,
-    origin: &Origin,
+    origin: &UrlOrigin,
     call: &PeerCall,
 ) -> Request<RequestBody> {
     const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -105,18 +105,21 @@ pub(crate) fn features_json(features: PeerFeatures) -> String {
 
 const LEASE_NOT_FOUND: &str = "lease not found";
 
-fn parse_response(call: &PeerCall, response: &FullResponse) -> Result<PeerAnswer, CallError> {
+fn parse_response(
+    call: &PeerCall,
+    response: &FullResponse,
+) -> Result<PeerCallResponse, PeerCallError> {
     match (call, response.status) {
         // The peer protocol reports a missing lease with status 404.
         (PeerCall::LeaseRenew { .. }, 404) if response.text() == LEASE_NOT_FOUND => {
-            Ok(PeerAnswer::LeaseRenewed(0))
+            Ok(PeerCallResponse::LeaseRenewed(0))
         }
         (PeerCall::LeaseTimes { .. }, 404) if response.text() == LEASE_NOT_FOUND => {
-            Ok(PeerAnswer::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() })
+            Ok(PeerCallResponse::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() })
         }
         (_, 200) => parse_body(call, &response.body)
-            .map_err(|error| CallError::Malformed(error.to_string())),
-        (_, status) => Err(CallError::Refused { status, body: response.text() }),
+            .map_err(|error| PeerCallError::Malformed(error.to_string())),
+        (_, status) => Err(PeerCallError::Refused { status, body: response.text() }),
     }
 }
 
@@ -139,20 +142,20 @@ enum ResponseBodyError {
     Hash(#[from] std::num::TryFromIntError),
 }
 
-fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, ResponseBodyError> {
+fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerCallResponse, ResponseBodyError> {
     match call {
         PeerCall::Version => parse_version_body(body),
         PeerCall::HashKv { .. } => parse_hash_body(body),
         PeerCall::LeaseRenew { lease } => {
             let response = pb::LeaseKeepAliveResponse::decode(body.clone())?;
             check_lease_id(*lease, response.id)?;
-            Ok(PeerAnswer::LeaseRenewed(response.ttl))
+            Ok(PeerCallResponse::LeaseRenewed(response.ttl))
         }
         PeerCall::LeaseTimes { lease, .. } => {
             let response = leasepb::LeaseInternalResponse::decode(body.clone())?;
             let ttl_response = response.lease_time_to_live_response.unwrap_or_default();
             check_lease_id(*lease, ttl_response.id)?;
-            Ok(PeerAnswer::LeaseTimes {
+            Ok(PeerCallResponse::LeaseTimes {
                 ttl: ttl_response.ttl,
                 granted: ttl_response.granted_ttl,
                 keys: ttl_response.keys,
@@ -164,7 +167,7 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, ResponseBodyE
             };
             let parse_member = |json: &Value| Member::from_json(json.to_string().as_bytes());
             let members: Result<Vec<Member>, _> = members.iter().map(parse_member).collect();
-            Ok(PeerAnswer::Promoted(members?))
+            Ok(PeerCallResponse::Promoted(members?))
         }
         PeerCall::Features => {
             let json: Value = serde_json::from_slice(body)?;
@@ -174,7 +177,7 @@ fn parse_body(call: &PeerCall, body: &Bytes) -> Result<PeerAnswer, ResponseBodyE
             if !json.is_object() {
                 return Err(ResponseBodyError::NotObject);
             }
-            Ok(PeerAnswer::Features(PeerFeatures {
+            Ok(PeerCallResponse::Features(PeerFeatures {
                 lease_checkpoints: is_enabled("lease_checkpoints"),
             }))
         }
@@ -185,14 +188,14 @@ fn check_lease_id(requested_id: LeaseId, response_id: i64) -> Result<(), Respons
     if requested_id.0 == response_id { Ok(()) } else { Err(ResponseBodyError::LeaseIdMismatch) }
 }
 
-fn parse_version_body(body: &Bytes) -> Result<PeerAnswer, ResponseBodyError> {
+fn parse_version_body(body: &Bytes) -> Result<PeerCallResponse, ResponseBodyError> {
     let json: Value = serde_json::from_slice(body)?;
     let string_field = |name: &str| json.get(name).and_then(Value::as_str).unwrap_or_default();
     let server: Version = string_field("etcdserver").parse()?;
-    Ok(PeerAnswer::Version { server, cluster: string_field("etcdcluster").parse().ok() })
+    Ok(PeerCallResponse::Version { server, cluster: string_field("etcdcluster").parse().ok() })
 }
 
-fn parse_hash_body(body: &Bytes) -> Result<PeerAnswer, ResponseBodyError> {
+fn parse_hash_body(body: &Bytes) -> Result<PeerCallResponse, ResponseBodyError> {
     let json: Value = serde_json::from_slice(body)?;
     if !json.is_object() {
         return Err(ResponseBodyError::NotObject);
@@ -201,7 +204,7 @@ fn parse_hash_body(body: &Bytes) -> Result<PeerAnswer, ResponseBodyError> {
     // Upstream omits zero values from the JSON.
     let to_i64 = |value: Option<&Value>| value.and_then(Value::as_i64).unwrap_or_default();
     let hash = u32::try_from(to_i64(json.get("hash")))?;
-    Ok(PeerAnswer::HashKv(PeerHash {
+    Ok(PeerCallResponse::HashKv(PeerHash {
         hash,
         compact_revision: to_i64(json.get("compact_revision")),
         hash_revision: to_i64(json.get("hash_revision")),
@@ -219,7 +222,7 @@ mod tests {
         call: &PeerCall,
         status: u16,
         body: &[u8],
-    ) -> Result<PeerAnswer, CallError> {
+    ) -> Result<PeerCallResponse, PeerCallError> {
         parse_response(call, &FullResponse { status, body: Bytes::copy_from_slice(body) })
     }
 
@@ -230,18 +233,18 @@ mod tests {
 
         assert_eq!(
             parse(r#"{"etcdserver":"3.5.16","etcdcluster":"3.5.0"}"#),
-            Ok(PeerAnswer::Version {
+            Ok(PeerCallResponse::Version {
                 server: make_version(5, 16),
                 cluster: Some(make_version(5, 0))
             })
         );
         assert_eq!(
             parse(r#"{"etcdserver":"3.7.1","etcdcluster":"not_decided","storage":"unknown"}"#),
-            Ok(PeerAnswer::Version { server: make_version(7, 1), cluster: None })
+            Ok(PeerCallResponse::Version { server: make_version(7, 1), cluster: None })
         );
 
-        assert!(matches!(parse("{}"), Err(CallError::Malformed(_))));
-        assert!(matches!(parse("404 page not found\n"), Err(CallError::Malformed(_))));
+        assert!(matches!(parse("{}"), Err(PeerCallError::Malformed(_))));
+        assert!(matches!(parse("404 page not found\n"), Err(PeerCallError::Malformed(_))));
     }
 
     #[test]
@@ -253,7 +256,7 @@ mod tests {
             PeerHash { hash: u32::MAX, compact_revision: 3, hash_revision: 5, revision: 9 };
         assert_eq!(
             parse_raw_response(&call, 200, current_body.as_bytes()),
-            Ok(PeerAnswer::HashKv(expected_hash))
+            Ok(PeerCallResponse::HashKv(expected_hash))
         );
 
         let legacy_body = r#"{"header":{"revision":9},"hash":7,"compact_revision":-1}"#;
@@ -261,32 +264,35 @@ mod tests {
             PeerHash { hash: 7, compact_revision: -1, hash_revision: 0, revision: 9 };
         assert_eq!(
             parse_raw_response(&call, 200, legacy_body.as_bytes()),
-            Ok(PeerAnswer::HashKv(expected_hash))
+            Ok(PeerCallResponse::HashKv(expected_hash))
         );
 
         let result =
             parse_raw_response(&call, 400, b"mvcc: required revision has been compacted\n");
         let body = "mvcc: required revision has been compacted".to_owned();
-        assert_eq!(result, Err(CallError::Refused { status: 400, body }));
-        assert!(matches!(parse_raw_response(&call, 200, b"[]"), Err(CallError::Malformed(_))));
+        assert_eq!(result, Err(PeerCallError::Refused { status: 400, body }));
+        assert!(matches!(parse_raw_response(&call, 200, b"[]"), Err(PeerCallError::Malformed(_))));
     }
 
     #[test]
     fn lease_responses_parse_for_existing_and_missing_leases() {
         let call = PeerCall::LeaseRenew { lease: LeaseId(7) };
         let response = pb::LeaseKeepAliveResponse { header: None, id: 7, ttl: 60 }.encode_to_vec();
-        assert_eq!(parse_raw_response(&call, 200, &response), Ok(PeerAnswer::LeaseRenewed(60)));
+        assert_eq!(
+            parse_raw_response(&call, 200, &response),
+            Ok(PeerCallResponse::LeaseRenewed(60))
+        );
 
         let result = parse_raw_response(&call, 404, b"lease not found\n");
-        assert_eq!(result, Ok(PeerAnswer::LeaseRenewed(0)));
+        assert_eq!(result, Ok(PeerCallResponse::LeaseRenewed(0)));
 
         let result =
             parse_raw_response(&PeerCall::LeaseRenew { lease: LeaseId(8) }, 200, &response);
-        assert!(matches!(result, Err(CallError::Malformed(_))));
+        assert!(matches!(result, Err(PeerCallError::Malformed(_))));
 
         let ttl_call = PeerCall::LeaseTimes { lease: LeaseId(7), keys: true };
         let result = parse_raw_response(&ttl_call, 404, b"lease not found\n");
-        assert_eq!(result, Ok(PeerAnswer::LeaseTimes { ttl: -1, granted: 0, keys: vec![] }));
+        assert_eq!(result, Ok(PeerCallResponse::LeaseTimes { ttl: -1, granted: 0, keys: vec![] }));
     }
 
     #[test]
@@ -295,15 +301,18 @@ mod tests {
             |status, body: &str| parse_raw_response(&PeerCall::Features, status, body.as_bytes());
         for lease_checkpoints in [true, false] {
             let features = PeerFeatures { lease_checkpoints };
-            assert_eq!(parse(200, &features_json(features)), Ok(PeerAnswer::Features(features)));
+            assert_eq!(
+                parse(200, &features_json(features)),
+                Ok(PeerCallResponse::Features(features))
+            );
         }
 
-        assert_eq!(parse(200, "{}"), Ok(PeerAnswer::Features(PeerFeatures::default())));
-        assert!(matches!(parse(200, "[]"), Err(CallError::Malformed(_))));
+        assert_eq!(parse(200, "{}"), Ok(PeerCallResponse::Features(PeerFeatures::default())));
+        assert!(matches!(parse(200, "[]"), Err(PeerCallError::Malformed(_))));
 
         let upstream_result = parse(404, "404 page not found\n");
         assert!(
-            matches!(upstream_result, Err(CallError::Refused { status: 404, .. })),
+            matches!(upstream_result, Err(PeerCallError::Refused { status: 404, .. })),
             "{upstream_result:?}"
         );
     }
@@ -312,7 +321,7 @@ mod tests {
     fn promote_response_parses_member_list_or_rejection() {
         let call = PeerCall::Promote { member: MemberId(1), token: None };
         let body = br#"[{"id":18446744073709551615,"peerURLs":["http://a:1"],"name":"m"}]"#;
-        let Ok(PeerAnswer::Promoted(members)) = parse_raw_response(&call, 200, body) else {
+        let Ok(PeerCallResponse::Promoted(members)) = parse_raw_response(&call, 200, body) else {
             panic!("expected a member list")
         };
         assert_eq!((members[0].id, members[0].name.as_str()), (MemberId(u64::MAX), "m"));
@@ -320,6 +329,9 @@ mod tests {
         let error_message =
             "etcdserver: can only promote a learner member which is in sync with leader";
         let result = parse_raw_response(&call, 412, error_message.as_bytes());
-        assert_eq!(result, Err(CallError::Refused { status: 412, body: error_message.to_owned() }));
+        assert_eq!(
+            result,
+            Err(PeerCallError::Refused { status: 412, body: error_message.to_owned() })
+        );
     }
 }

@@ -14,7 +14,7 @@ use mainstay_types::{Index, MemberId, format_bytes};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::codec::encode_plain;
+use crate::codec::encode_stream_message;
 use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody, read_response, to_io_error};
 use crate::requests::pipeline::check_response;
@@ -46,7 +46,7 @@ impl SnapshotReportGuard {
 impl Drop for SnapshotReportGuard {
     fn drop(&mut self) {
         if let Some(local) = self.shared.local.get() {
-            local.snapshot_sent(self.peer, self.is_success);
+            local.report_snapshot_sent(self.peer, self.is_success);
         }
     }
 }
@@ -71,11 +71,11 @@ pub(crate) async fn send_snapshot(
         "sending database snapshot"
     );
 
-    let transfer = peer.stats.snapshots_sent.begin();
+    let transfer = peer.stats.snapshots_sent.begin_transfer();
     let result = post_snapshot(&shared, &peer, &message, db).await;
     match &result {
         Ok(()) => {
-            transfer.done(start_time.elapsed());
+            transfer.record_success(start_time.elapsed());
             peer.stats.sent_bytes.inc_by(db_len);
             peer.status.activate();
             tracing::info!(
@@ -115,7 +115,7 @@ async fn post_snapshot(
         return Err(io::Error::other("the peer has no URL"));
     };
     let mut encoded_message = BytesMut::new();
-    encode_plain(message, &mut encoded_message);
+    encode_stream_message(message, &mut encoded_message);
 
     let exchange = async {
         // The peer stops reading while it syncs, which Linux would treat as a write timeout.

@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
-use mainstay_member_runtime::{FetchError, TermQuery, TermReport};
+use mainstay_member_runtime::{PeerFetchError, TermQuery, TermReport};
 use mainstay_membership::Member;
 use mainstay_types::limits::PEER_RESPONSE_BYTES_MAX;
-use mainstay_types::url::Origin;
+use mainstay_types::url::UrlOrigin;
 use mainstay_types::{MemberId, Term};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -21,11 +21,11 @@ use crate::url::parse_peer_url;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of the term query for each member.
-pub(crate) type TermReports = Vec<(MemberId, Result<TermReport, FetchError>)>;
+pub(crate) type TermReports = Vec<(MemberId, Result<TermReport, PeerFetchError>)>;
 
 /// Queries all other members concurrently.
 pub(crate) async fn query_all_members(client: &QueryClient<'_>, query: &TermQuery) -> TermReports {
-    let queries = query.others.iter().map(|(id, urls)| query_member(client, urls, *id));
+    let queries = query.peers.iter().map(|(id, urls)| query_member(client, urls, *id));
     join_all(queries).await
 }
 
@@ -33,7 +33,7 @@ async fn query_member(
     client: &QueryClient<'_>,
     urls: &[String],
     id: MemberId,
-) -> (MemberId, Result<TermReport, FetchError>) {
+) -> (MemberId, Result<TermReport, PeerFetchError>) {
     let mut last_failure = QueryFailure::temporary("the peer has no URL that can be dialed");
     for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
         match timeout(RESPONSE_TIMEOUT, query_url(client, &origin, id)).await {
@@ -45,16 +45,16 @@ async fn query_member(
 
     let reason = format!("member {id}: {}", last_failure.reason);
     let error = if last_failure.is_permanent {
-        FetchError::Never(reason)
+        PeerFetchError::Permanent(reason)
     } else {
-        FetchError::NotYet(reason)
+        PeerFetchError::Temporary(reason)
     };
     (id, Err(error))
 }
 
 async fn query_url(
     client: &QueryClient<'_>,
-    origin: &Origin,
+    origin: &UrlOrigin,
     id: MemberId,
 ) -> Result<TermReport, QueryFailure> {
     let (_connection, response) = client.send_get(origin, TERM_PATH).await?;

@@ -14,10 +14,12 @@ use mainstay_raft::Message;
 use mainstay_types::limits::PEER_MESSAGE_BYTES_MAX;
 use tokio::time::Instant;
 
-use crate::codec::{AppDecoder, ChunkQueue, Malformed, PlainDecoder, StreamItem};
+use crate::codec::{
+    AppendStreamDecoder, ChunkQueue, MessageStreamDecoder, PeerProtocolError, PeerStreamItem,
+};
 use crate::headers::{
     CLUSTER_ID, CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MEMBER_REMOVED, RAFT_TO, SERVER_VERSION,
-    text, value,
+    header_str, header_value,
 };
 use crate::peer::Peer;
 use crate::requests::client::{Connection, RequestBody, read_response, to_io_error};
@@ -64,7 +66,7 @@ pub(crate) async fn run_stream_reader(
                         "remote-peer-id" = %remote_id,
                         "the process of the remote peer is gone"
                     );
-                    shared.local().peer_exited(peer.id);
+                    shared.local().report_peer_exited(peer.id);
                 }
             }
             Ok((connection, body)) => {
@@ -120,7 +122,7 @@ enum StreamCloseReason {
     Io(#[from] io::Error),
     /// The peer has violated the protocol.
     #[error("{0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] PeerProtocolError),
 }
 
 fn log_lost_stream(
@@ -157,7 +159,7 @@ async fn open_stream(
     let path = format!("{}/{}", kind.path(), shared.member_id());
     let mut request =
         Peer::build_request(shared, &origin, Method::GET, &path, RequestBody::empty());
-    request.headers_mut().insert(RAFT_TO, value(peer.id));
+    request.headers_mut().insert(RAFT_TO, header_value(peer.id));
 
     let exchange = async {
         let mut connection = shared.dialer.connect(&origin).await?;
@@ -183,7 +185,7 @@ async fn check_response(
 ) -> io::Result<Incoming> {
     let status = response.status().as_u16();
     if status == 200 {
-        if let Ok(version) = text(response.headers(), &SERVER_VERSION).parse()
+        if let Ok(version) = header_str(response.headers(), &SERVER_VERSION).parse()
             && let Some(reason) = peer.record_version(shared, version)
         {
             return Err(io::Error::other(reason));
@@ -193,7 +195,7 @@ async fn check_response(
 
     let local_id = shared.member_id();
     let remote_id = peer.id;
-    let remote_cluster_id = text(response.headers(), &CLUSTER_ID).to_owned();
+    let remote_cluster_id = header_str(response.headers(), &CLUSTER_ID).to_owned();
     let body =
         match tokio::time::timeout(shared.options.read_timeout, read_response(response)).await {
             Ok(Ok(response)) => response.text(),
@@ -233,8 +235,8 @@ async fn check_response(
 }
 
 enum StreamDecoder {
-    Append(AppDecoder),
-    Message(PlainDecoder),
+    Append(AppendStreamDecoder),
+    Message(MessageStreamDecoder),
 }
 
 impl StreamDecoder {
@@ -260,10 +262,10 @@ impl<'a> StreamReader<'a> {
     fn new(shared: &'a TransportState, peer: &'a Peer, kind: StreamKind) -> StreamReader<'a> {
         let decoder = match kind {
             StreamKind::Append => {
-                StreamDecoder::Append(AppDecoder::new(shared.member_id(), peer.id))
+                StreamDecoder::Append(AppendStreamDecoder::new(shared.member_id(), peer.id))
             }
             StreamKind::Message => {
-                StreamDecoder::Message(PlainDecoder::new(PEER_MESSAGE_BYTES_MAX))
+                StreamDecoder::Message(MessageStreamDecoder::new(PEER_MESSAGE_BYTES_MAX))
             }
         };
         let reservation = shared.new_reservation();
@@ -309,7 +311,7 @@ impl<'a> StreamReader<'a> {
     }
 
     /// Buffers `chunk` and delivers every message that is now complete.
-    fn decode_chunk(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
+    fn decode_chunk(&mut self, chunk: &[u8]) -> Result<(), PeerProtocolError> {
         self.peer.stats.received_bytes.inc_by(chunk.len() as u64);
         self.input.push_copy(chunk);
 
@@ -321,11 +323,11 @@ impl<'a> StreamReader<'a> {
             };
             match item {
                 Ok(None) => break Ok(()),
-                Ok(Some(StreamItem::Heartbeat)) => {}
-                Ok(Some(StreamItem::Message(message))) if message.kind.is_local() => {
-                    break Err(Malformed("a message that members only send to themselves"));
+                Ok(Some(PeerStreamItem::Heartbeat)) => {}
+                Ok(Some(PeerStreamItem::Message(message))) if message.kind.is_local() => {
+                    break Err(PeerProtocolError("a message that members only send to themselves"));
                 }
-                Ok(Some(StreamItem::Message(message))) => {
+                Ok(Some(PeerStreamItem::Message(message))) => {
                     self.deliver_message(message);
                     has_delivered = true;
                 }
@@ -340,7 +342,7 @@ impl<'a> StreamReader<'a> {
 
         let buffered_bytes = self.input.len() + self.decoder.partial_bytes();
         if !self.reservation.try_resize(buffered_bytes) {
-            return Err(Malformed("peers send too much at once"));
+            return Err(PeerProtocolError("peers send too much at once"));
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use mainstay_raft::Message;
 use mainstay_types::limits::PEER_STREAM_WRITE_BYTES;
 use tokio::time::{Instant, Sleep};
 
-use crate::codec::{AppEncoder, encode_plain, encode_plain_heartbeat};
+use crate::codec::{AppendStreamEncoder, encode_stream_heartbeat, encode_stream_message};
 use crate::peer::Peer;
 use crate::shared::TransportState;
 use crate::status::StreamDirection;
@@ -34,7 +34,7 @@ pub(crate) struct StreamWriter {
     kind: StreamKind,
     /// Identifies this stream to its queue.
     stream_id: u64,
-    encoder: AppEncoder,
+    encoder: AppendStreamEncoder,
     /// Messages that have been removed from the queue but not yet encoded.
     batch: VecDeque<Message>,
     buffer: BytesMut,
@@ -87,7 +87,7 @@ impl StreamWriter {
             peer,
             kind,
             stream_id: attachment.stream_id,
-            encoder: AppEncoder::default(),
+            encoder: AppendStreamEncoder::default(),
             batch: VecDeque::new(),
             buffer: BytesMut::new(),
             heartbeat_timer: Box::pin(tokio::time::sleep(HEARTBEAT_INTERVAL)),
@@ -98,8 +98,8 @@ impl StreamWriter {
     fn encode_chunk(&mut self, is_heartbeat_due: bool) -> Bytes {
         if is_heartbeat_due {
             match self.kind {
-                StreamKind::Append => self.encoder.heartbeat(&mut self.buffer),
-                StreamKind::Message => encode_plain_heartbeat(&mut self.buffer),
+                StreamKind::Append => self.encoder.encode_heartbeat(&mut self.buffer),
+                StreamKind::Message => encode_stream_heartbeat(&mut self.buffer),
             }
         }
 
@@ -107,7 +107,7 @@ impl StreamWriter {
             let Some(message) = self.batch.pop_front() else { break };
             match self.kind {
                 StreamKind::Append => self.encoder.encode(&message, &mut self.buffer),
-                StreamKind::Message => encode_plain(&message, &mut self.buffer),
+                StreamKind::Message => encode_stream_message(&message, &mut self.buffer),
             }
         }
 

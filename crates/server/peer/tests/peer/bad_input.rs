@@ -298,7 +298,7 @@ fn malformed_streams_are_closed_without_delivering_messages() {
         peer.peer_urls = vec![url];
         node.update_members(&[node.as_member(), peer]);
 
-        let stats = node.transport.stats().of(MemberId(2));
+        let stats = node.transport.stats().for_peer(MemberId(2));
         wait_until(|| stats.received_failures.get() >= 2);
         assert!(node.fake.with_calls(|calls| calls.messages.is_empty()));
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use mainstay_member_runtime::{
-    DbRequest, FetchError, FetchedDb, Identity, TermQuery, TermReport, Transport as _,
+    DbRequest, FetchedDb, MemberIdentity, PeerFetchError, TermQuery, TermReport, Transport as _,
 };
 use mainstay_membership::Member;
-use mainstay_peer::{Options, PeerTransport};
+use mainstay_peer::{PeerTransport, PeerTransportOptions};
 use mainstay_types::limits::{PEER_DB_TRANSFERS_MAX, PEER_SNAPSHOT_CHUNK_BYTES};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 
@@ -16,15 +16,20 @@ use crate::support::{CLUSTER, TestNode, start_cluster, wait_until};
 /// Fetches a database for a member that has not started. Returns the result and the bytes received.
 fn fetch_db_from(
     nodes: &[TestNode],
-    identity: Identity,
+    identity: MemberIdentity,
     min_index: u64,
-) -> (Result<FetchedDb, FetchError>, Vec<u8>) {
+) -> (Result<FetchedDb, PeerFetchError>, Vec<u8>) {
     let others = other_members(nodes, identity.member);
-    let transport =
-        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+    let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
+        .expect("start the transport");
 
     let mut received_bytes = Vec::new();
-    let request = DbRequest { identity, others, min_index: Index(min_index), unusable: Vec::new() };
+    let request = DbRequest {
+        identity,
+        peers: others,
+        min_index: Index(min_index),
+        unusable_donors: Vec::new(),
+    };
     let result = transport.fetch_db(&request, &mut |bytes| {
         received_bytes.extend_from_slice(bytes);
         Ok(())
@@ -33,7 +38,7 @@ fn fetch_db_from(
     (result, received_bytes)
 }
 
-const LOCAL_IDENTITY: Identity = Identity { cluster: CLUSTER, member: MemberId(3) };
+const LOCAL_IDENTITY: MemberIdentity = MemberIdentity { cluster: CLUSTER, member: MemberId(3) };
 
 /// Returns the IDs and peer URLs of all `nodes` except `local_id`.
 fn other_members(nodes: &[TestNode], local_id: MemberId) -> Vec<(MemberId, Vec<String>)> {
@@ -76,7 +81,7 @@ fn fetch_db_fails_temporarily_when_donors_lag_or_are_unreachable() {
     set_db(&nodes[1], 39, 1, 9);
 
     let (result, _) = fetch_db_from(&nodes, LOCAL_IDENTITY, 41);
-    let Err(FetchError::NotYet(reason)) = result else { panic!("{result:?}") };
+    let Err(PeerFetchError::Temporary(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("has applied 40, and 41 is needed"), "{reason}");
 
     // No member is reachable.
@@ -84,16 +89,16 @@ fn fetch_db_fails_temporarily_when_donors_lag_or_are_unreachable() {
     for node in nodes {
         node.stop();
     }
-    let transport =
-        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+    let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
+        .expect("start the transport");
     let request = DbRequest {
         identity: LOCAL_IDENTITY,
-        others: urls,
+        peers: urls,
         min_index: Index(1),
-        unusable: Vec::new(),
+        unusable_donors: Vec::new(),
     };
     let result = transport.fetch_db(&request, &mut |_| Ok(()));
-    assert!(matches!(result, Err(FetchError::NotYet(_))), "{result:?}");
+    assert!(matches!(result, Err(PeerFetchError::Temporary(_))), "{result:?}");
 }
 
 #[test]
@@ -101,19 +106,19 @@ fn fetch_db_rejects_other_clusters_and_unknown_or_removed_members() {
     let nodes = start_cluster(3);
     set_db(&nodes[0], 40, 1, 9);
     set_db(&nodes[1], 40, 1, 9);
-    let expect_fetch_error = |identity: Identity| {
+    let expect_fetch_error = |identity: MemberIdentity| {
         let (result, received_bytes) = fetch_db_from(&nodes[..2], identity, 1);
         assert!(received_bytes.is_empty());
         result.expect_err("every donor rejects the request")
     };
 
-    let error = expect_fetch_error(Identity { cluster: ClusterId(9), ..LOCAL_IDENTITY });
+    let error = expect_fetch_error(MemberIdentity { cluster: ClusterId(9), ..LOCAL_IDENTITY });
     assert!(
-        matches!(&error, FetchError::Never(reason) if reason.contains("cluster ID mismatch")),
+        matches!(&error, PeerFetchError::Permanent(reason) if reason.contains("cluster ID mismatch")),
         "{error}"
     );
 
-    let error = expect_fetch_error(Identity { member: MemberId(9), ..LOCAL_IDENTITY });
+    let error = expect_fetch_error(MemberIdentity { member: MemberId(9), ..LOCAL_IDENTITY });
     assert!(error.to_string().contains("not a member"), "{error}");
 
     for node in &nodes[..2] {
@@ -122,7 +127,7 @@ fn fetch_db_rejects_other_clusters_and_unknown_or_removed_members() {
     let error = expect_fetch_error(LOCAL_IDENTITY);
     let expected_reason = "was removed from the cluster";
     assert!(
-        matches!(&error, FetchError::Never(reason) if reason.contains(expected_reason)),
+        matches!(&error, PeerFetchError::Permanent(reason) if reason.contains(expected_reason)),
         "{error}"
     );
 }
@@ -132,21 +137,21 @@ fn fetch_db_rejects_other_clusters_and_unknown_or_removed_members() {
 fn query_terms_returns_report_or_error_for_each_member() {
     let nodes = start_cluster(4);
     let others = other_members(&nodes, LOCAL_IDENTITY.member);
-    let transport =
-        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+    let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
+        .expect("start the transport");
 
     let members = vec![Member { id: MemberId(3), name: "m3".into(), ..Member::default() }];
     let expected_report = TermReport { term: Term(8), members };
     *nodes[0].fake.term.lock() = Some(expected_report.clone());
     nodes[3].fake.removed_members.lock().insert(LOCAL_IDENTITY.member);
 
-    let reports = transport.query_terms(&TermQuery { identity: LOCAL_IDENTITY, others });
+    let reports = transport.query_terms(&TermQuery { identity: LOCAL_IDENTITY, peers: others });
     transport.stop();
 
     let [
         (reporting_id, Ok(report)),
-        (unavailable_id, Err(FetchError::NotYet(temporary_reason))),
-        (rejecting_id, Err(FetchError::Never(permanent_reason))),
+        (unavailable_id, Err(PeerFetchError::Temporary(temporary_reason))),
+        (rejecting_id, Err(PeerFetchError::Permanent(permanent_reason))),
     ] = &reports[..]
     else {
         panic!("{reports:?}")
@@ -173,7 +178,9 @@ fn fetch_db_fails_on_interrupted_transfer_and_skips_donor_without_db() {
     }
 
     let (result, _) = fetch_db_from(&nodes, LOCAL_IDENTITY, 1);
-    let Err(FetchError::Broken { from: donor_id, .. }) = result else { panic!("{result:?}") };
+    let Err(PeerFetchError::Interrupted { from: donor_id, .. }) = result else {
+        panic!("{result:?}")
+    };
     assert_eq!(donor_id, MemberId(1));
 
     // A member without a database is skipped immediately.
@@ -246,12 +253,19 @@ fn fetch_db_rejects_donor_from_other_cluster() {
         socket.get_mut().write_all(response.as_bytes()).expect("write to the socket");
     });
 
-    let transport =
-        PeerTransport::start(Options::new(Vec::new()), None).expect("start the transport");
+    let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
+        .expect("start the transport");
     let others = vec![(MemberId(1), vec![url])];
-    let request =
-        DbRequest { identity: LOCAL_IDENTITY, others, min_index: Index(1), unusable: Vec::new() };
+    let request = DbRequest {
+        identity: LOCAL_IDENTITY,
+        peers: others,
+        min_index: Index(1),
+        unusable_donors: Vec::new(),
+    };
     let error = transport.fetch_db(&request, &mut |_| Ok(())).expect_err("the cluster IDs differ");
-    assert!(matches!(&error, FetchError::Never(reason) if reason.contains("bad")), "{error}");
+    assert!(
+        matches!(&error, PeerFetchError::Permanent(reason) if reason.contains("bad")),
+        "{error}"
+    );
     server_thread.join().expect("the server thread succeeds");
 }

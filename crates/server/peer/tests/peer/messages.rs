@@ -199,7 +199,7 @@ fn full_send_queue_reports_peer_unreachable() {
     };
     send_burst(&receiver, PEER_STREAM_QUEUE_MAX * 4);
     sender.fake.wait_until(|calls| (calls.unreachable == [receiver.id()]).then_some(()));
-    let stats = sender.transport.stats().of(receiver.id());
+    let stats = sender.transport.stats().for_peer(receiver.id());
     assert!(stats.sent_failures.get() > 0);
     sender.fake.with_calls(|calls| calls.unreachable.clear());
 
@@ -225,7 +225,7 @@ fn removing_peer_closes_streams_in_both_directions() {
     let nodes = start_cluster(2);
     let node = &nodes[0];
     let removed_node = &nodes[1];
-    let stats = node.transport.stats().of(removed_node.id());
+    let stats = node.transport.stats().for_peer(removed_node.id());
     wait_until(|| stats.active.get() == 1);
 
     node.update_members(&[node.as_member()]);
@@ -290,7 +290,7 @@ fn full_receive_queue_drops_messages_but_keeps_streams_open() {
         append_message(sender, receiver, 1),
         numbered_message(MessageKind::Heartbeat, sender, receiver, 1),
     ]);
-    let stats = receiver.transport.stats().of(sender.id());
+    let stats = receiver.transport.stats().for_peer(sender.id());
     wait_until(|| stats.received_failures.get() == 2);
 
     receiver.fake.is_full.store(false, Ordering::Relaxed);
@@ -315,14 +315,14 @@ fn heartbeats_keep_idle_streams_open() {
         Instant::now() >= deadline
     });
     wait_until(|| {
-        node.transport.stats().of(peer.id()).round_trip.counts().iter().sum::<u64>() == 0
+        node.transport.stats().for_peer(peer.id()).round_trip.counts().iter().sum::<u64>() == 0
     });
 }
 
 #[test]
 fn membership_set_before_attach_applies_on_attach() {
     let receiver = TestNode::start(2);
-    let options = mainstay_peer::Options::new(Vec::new());
+    let options = mainstay_peer::PeerTransportOptions::new(Vec::new());
     let transport =
         mainstay_peer::PeerTransport::start(options, None).expect("start the transport");
     let fake = FakeMember::new(1, CLUSTER);

@@ -117,7 +117,7 @@ fn posted_message_without_response_is_not_retried() {
     };
 
     let first_body = send_proposal(1);
-    let stats = node.transport.stats().of(recipient.id());
+    let stats = node.transport.stats().for_peer(recipient.id());
     // The connection is back in the pool once the bytes have been counted.
     wait_until(|| stats.sent_bytes.get() >= first_body.len() as u64);
 

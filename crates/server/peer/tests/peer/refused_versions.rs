@@ -27,7 +27,7 @@ fn refused_peer_version_blocks_messages_in_both_directions() {
     node.fake.wait_until(|calls| calls.unreachable.contains(&refused_peer.id()).then_some(()));
 
     // Between dials, messages are sent as POST requests, which are also refused.
-    let stats = refused_peer.transport.stats().of(node.id());
+    let stats = refused_peer.transport.stats().for_peer(node.id());
     wait_until(|| {
         refused_peer.transport.send(vec![heartbeat(refused_peer, node, 2)]);
         stats.sent_failures.get() >= 10

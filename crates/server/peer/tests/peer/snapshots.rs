@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use mainstay_member_runtime::{DbCopy, Transport as _};
-use mainstay_peer::codec::encode_plain;
+use mainstay_peer::codec::encode_stream_message;
 use mainstay_raft::{ConfState, Message, MessageKind, Snapshot};
 use mainstay_testing::TIMEOUT;
 use mainstay_types::limits::PEER_SNAPSHOT_CHUNK_BYTES;
@@ -73,8 +73,11 @@ fn send_snapshot_delivers_db_of_any_size() {
         assert_eq!(receiver.fake.take_messages(1), [message]);
     }
 
-    assert_eq!(sender.transport.stats().of(receiver.id()).snapshots_sent.done.get(), 4);
-    assert_eq!(receiver.transport.stats().of(sender.id()).snapshots_received.done.get(), 4);
+    assert_eq!(sender.transport.stats().for_peer(receiver.id()).snapshots_sent.successes.get(), 4);
+    assert_eq!(
+        receiver.transport.stats().for_peer(sender.id()).snapshots_received.successes.get(),
+        4
+    );
     assert_eq!(receiver.fake.with_calls(|calls| calls.discarded_files), 0);
 }
 
@@ -108,7 +111,9 @@ fn send_snapshot_fails_when_receiver_disk_is_full() {
     receiver.fake.is_full.store(true, Ordering::Relaxed);
     sender.transport.send_snapshot(snapshot_message(sender, receiver), MemoryDb::with_len(1 << 20));
     assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (receiver.id(), false));
-    wait_until(|| receiver.transport.stats().of(sender.id()).snapshots_received.failed.get() == 1);
+    wait_until(|| {
+        receiver.transport.stats().for_peer(sender.id()).snapshots_received.failures.get() == 1
+    });
 }
 
 #[test]
@@ -192,7 +197,7 @@ fn truncated_snapshot_request_is_discarded() {
     let receiver = &nodes[1];
 
     let mut body = BytesMut::new();
-    encode_plain(&snapshot_message(sender, receiver), &mut body);
+    encode_stream_message(&snapshot_message(sender, receiver), &mut body);
     // The first chunk is preceded by a 5-byte size line.
     let message_end = body.len() + 5;
     body.extend_from_slice(&MemoryDb::generate_bytes(10_000));
@@ -226,9 +231,9 @@ fn truncated_snapshot_request_is_discarded() {
     }
 
     assert!(receiver.fake.with_calls(|calls| calls.files.is_empty() && calls.messages.is_empty()));
-    let stats = receiver.transport.stats().of(sender.id());
+    let stats = receiver.transport.stats().for_peer(sender.id());
     wait_until(|| stats.snapshots_received.in_flight.get() == 0);
-    assert_eq!(stats.snapshots_received.failed.get(), started_files as u64);
+    assert_eq!(stats.snapshots_received.failures.get(), started_files as u64);
 
     // The same request succeeds when it is sent in full.
     assert_eq!(post_snapshot(receiver, &body), 204);
@@ -245,7 +250,7 @@ fn invalid_snapshot_messages_are_rejected() {
     let receiver = &nodes[1];
     let assert_rejected = |message: &Message, status| {
         let mut body = BytesMut::new();
-        encode_plain(message, &mut body);
+        encode_stream_message(message, &mut body);
         assert_eq!(post_snapshot(receiver, &body), status, "{message:?}");
     };
 

@@ -14,8 +14,8 @@ use mainstay_connections::RaftHttpHandler as _;
 use mainstay_member_runtime::{DbCopy, DbExport, TermReport, Transport as _};
 use mainstay_membership::{Member, Membership};
 use mainstay_peer::{
-    DbExportFuture, IncomingSnapshot, LocalRaft, Options, PeerHttp, PeerTransport, ReceiveError,
-    TermReportFuture, Unavailable,
+    DbExportFuture, DonorError, IncomingSnapshot, LocalRaft, PeerHttpHandler, PeerReceiveError,
+    PeerTransport, PeerTransportOptions, TermReportFuture,
 };
 use mainstay_raft::{Entry, Message, MessageKind};
 use mainstay_testing::free_ports;
@@ -131,7 +131,7 @@ impl FakeMember {
     }
 }
 
-fn storage_error(reason: &str) -> Unavailable {
+fn storage_error(reason: &str) -> DonorError {
     mainstay_member_runtime::RequestError::Storage(reason.to_owned()).into()
 }
 
@@ -165,9 +165,9 @@ impl LocalRaft for FakeMember {
         Box::pin(std::future::ready(report.ok_or_else(|| storage_error("no quorum"))))
     }
 
-    fn receive(&self, message: Message) -> Result<(), ReceiveError> {
+    fn receive(&self, message: Message) -> Result<(), PeerReceiveError> {
         if self.is_full.load(Ordering::Relaxed) {
-            return Err(ReceiveError::Full);
+            return Err(PeerReceiveError::Full);
         }
         self.recorder.record(|calls| calls.messages.push(message));
         Ok(())
@@ -185,19 +185,19 @@ impl LocalRaft for FakeMember {
         self.recorder.record(|calls| calls.unsent.push(message));
     }
 
-    fn unreachable(&self, member: MemberId) {
+    fn report_unreachable(&self, member: MemberId) {
         self.recorder.record(|calls| calls.unreachable.push(member));
     }
 
-    fn peer_exited(&self, member: MemberId) {
+    fn report_peer_exited(&self, member: MemberId) {
         self.recorder.record(|calls| calls.exited_peers.push(member));
     }
 
-    fn snapshot_sent(&self, member: MemberId, is_success: bool) {
+    fn report_snapshot_sent(&self, member: MemberId, is_success: bool) {
         self.recorder.record(|calls| calls.snapshots_sent.push((member, is_success)));
     }
 
-    fn incoming_snapshot(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
+    fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {
         assert_eq!(message.kind, MessageKind::Snap);
         if self.is_full.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -295,7 +295,7 @@ pub(crate) type ListenerTls = Option<Arc<rustls::ServerConfig>>;
 impl ListenerThread {
     pub(crate) fn start(
         listener: TestListener,
-        handler: Arc<PeerHttp>,
+        handler: Arc<PeerHttpHandler>,
         tls: ListenerTls,
     ) -> ListenerThread {
         let (stop_sender, stop_receiver) = oneshot::channel();
@@ -326,7 +326,7 @@ impl Drop for ListenerThread {
 
 async fn accept_connections(
     listener: tokio::net::TcpListener,
-    handler: Arc<PeerHttp>,
+    handler: Arc<PeerHttpHandler>,
     tls: ListenerTls,
 ) {
     loop {
@@ -351,7 +351,7 @@ async fn accept_connections(
 
 async fn serve_connection(
     io: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
-    handler: Arc<PeerHttp>,
+    handler: Arc<PeerHttpHandler>,
     remote_addr: SocketAddr,
 ) {
     let remote_addr = remote_addr.to_string();
@@ -397,14 +397,16 @@ impl TestNode {
         fake: Arc<FakeMember>,
         client_tls: Option<ClientTls>,
         server_tls: ListenerTls,
-        adjust_options: impl FnOnce(Options) -> Options,
+        adjust_options: impl FnOnce(PeerTransportOptions) -> PeerTransportOptions,
     ) -> TestNode {
         let scheme = if server_tls.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://{}", listener.address);
         let address = listener.address;
 
-        let options =
-            Options { dial_timeout: TIMEOUT, ..adjust_options(Options::new(vec![url.clone()])) };
+        let options = PeerTransportOptions {
+            dial_timeout: TIMEOUT,
+            ..adjust_options(PeerTransportOptions::new(vec![url.clone()]))
+        };
         let transport = PeerTransport::start(options, client_tls).expect("start the transport");
         transport.attach(Arc::clone(&fake) as Arc<dyn LocalRaft>);
 
@@ -447,7 +449,7 @@ impl TestNode {
 pub(crate) fn build_membership(members: &[Member]) -> Membership {
     let mut membership = Membership::default();
     for member in members {
-        membership.apply(mainstay_membership::Change::Add(member.clone()));
+        membership.apply(mainstay_membership::MembershipChange::Add(member.clone()));
     }
     membership
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_member_runtime::Transport as _;
 use mainstay_membership::Member;
-use mainstay_peer::Options;
+use mainstay_peer::PeerTransportOptions;
 use mainstay_raft::{Entry, MessageKind};
 use mainstay_types::MemberId;
 
@@ -28,7 +28,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn start_node_with_timeouts(timeout: Duration) -> TestNode {
     let adjust_options =
-        |options| Options { read_timeout: timeout, write_timeout: timeout, ..options };
+        |options| PeerTransportOptions { read_timeout: timeout, write_timeout: timeout, ..options };
     TestNode::start_with_options(
         TestListener::bind(),
         FakeMember::new(1, CLUSTER),
@@ -50,7 +50,7 @@ fn set_peer(node: &TestNode, listener: &TcpListener) {
 fn peer_connections_use_configured_local_address() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a free port");
     let source_ip: IpAddr = "127.0.0.9".parse().expect("a valid address");
-    let adjust_options = |options| Options { local_addr: Some(source_ip), ..options };
+    let adjust_options = |options| PeerTransportOptions { local_addr: Some(source_ip), ..options };
     let node = TestNode::start_with_options(
         TestListener::bind(),
         FakeMember::new(1, CLUSTER),
@@ -106,7 +106,7 @@ fn silent_streams_close_after_read_timeout() {
     wait_until(|| long_timeout_streams.load(Ordering::Relaxed) == 2);
 
     let count_disconnects =
-        |node: &TestNode| node.transport.stats().of(MemberId(2)).disconnected.get();
+        |node: &TestNode| node.transport.stats().for_peer(MemberId(2)).disconnected.get();
     wait_until(|| count_disconnects(&short_timeout_node) >= 1);
     assert_eq!(count_disconnects(&long_timeout_node), 0);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use mainstay_member_runtime::Transport as _;
 use mainstay_raft::MessageKind;
-use mainstay_tls::{AllowList, ClientTls, TlsSettings};
+use mainstay_tls::{CertificateAllowList, ClientTls, TlsSettings};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::crypto::aws_lc_rs;
 use rustls::server::WebPkiClientVerifier;
@@ -151,8 +151,8 @@ fn dialer_accepts_only_allowlisted_peer_certificates() {
     let authority = CertificateAuthority::new("names");
     let mut tls_settings = authority.sign("a", "m1", "127.0.0.1");
     let server = authority.start_node(2, &authority.sign("b", "m2", "127.0.0.1"));
-    let make_allowlist = |names: &[&str], hosts: &[&str]| AllowList {
-        names: names.iter().map(|name| (*name).to_owned()).collect(),
+    let make_allowlist = |names: &[&str], hosts: &[&str]| CertificateAllowList {
+        common_names: names.iter().map(|name| (*name).to_owned()).collect(),
         hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
     };
 

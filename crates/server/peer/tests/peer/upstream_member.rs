@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use mainstay_member_runtime::{CallError, PeerAnswer, PeerCall, Transport as _};
+use mainstay_member_runtime::{PeerCall, PeerCallError, PeerCallResponse, Transport as _};
 use mainstay_membership::{Member, cluster_id, member_id};
 use mainstay_raft::{Message, MessageKind};
-use mainstay_testing::{RealProgram, TIMEOUT, http, real_program, until};
+use mainstay_testing::{TIMEOUT, UpstreamBinary, find_upstream_binary, http, until};
 use mainstay_tls::{ClientTls, TlsSettings};
 use mainstay_types::{Index, LeaseId, MemberId, Term, Version};
 
@@ -211,7 +211,7 @@ fn try_put(upstream: &UpstreamMember, node: &TestNode, follower: &mut StubFollow
 
 #[test]
 fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
-    let Some(binary) = real_program(RealProgram::Etcd) else { return };
+    let Some(binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let listener = TestListener::bind();
     let token = "peer-test";
     let mainstay_url = listener.url();
@@ -278,11 +278,11 @@ fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
 
 #[test]
 fn upstream_member_and_mainstay_connect_with_mutual_tls() {
-    let Some(binary) = real_program(RealProgram::Etcd) else { return };
+    let Some(binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let authority = CertificateAuthority::new("go");
     let upstream_settings = authority.sign("go", "member", "127.0.0.1");
     let mut tls_settings = authority.sign("ours", "member", "127.0.0.1");
-    tls_settings.allowlist.names = vec!["member".to_owned()];
+    tls_settings.allowlist.common_names = vec!["member".to_owned()];
 
     let listener = TestListener::bind();
     let token = "peer-tls";
@@ -345,12 +345,13 @@ fn check_queries(
         result.expect("a response before the timeout")
     };
 
-    let Ok(PeerAnswer::Version { server: version, .. }) = call_upstream(PeerCall::Version) else {
+    let Ok(PeerCallResponse::Version { server: version, .. }) = call_upstream(PeerCall::Version)
+    else {
         panic!("expected a version response")
     };
     assert_eq!(version.without_patch(), Version::major_minor(3, 5));
 
-    let Ok(PeerAnswer::HashKv(hash)) = call_upstream(PeerCall::HashKv { revision: 0 }) else {
+    let Ok(PeerCallResponse::HashKv(hash)) = call_upstream(PeerCall::HashKv { revision: 0 }) else {
         panic!("expected a hash response")
     };
     let revisions = 31..=1 + i64::from(attempts);
@@ -358,18 +359,18 @@ fn check_queries(
 
     let future_revision_result = call_upstream(PeerCall::HashKv { revision: 1_000 });
     let body = "mvcc: required revision is a future revision".to_owned();
-    assert_eq!(future_revision_result, Err(CallError::Refused { status: 400, body }));
+    assert_eq!(future_revision_result, Err(PeerCallError::Refused { status: 400, body }));
 
     let lease = LeaseId(7);
     // Renewals and promotions need a leader, and a stall makes the upstream member step down.
     until("the leader finds no lease to renew", || {
-        call_upstream(PeerCall::LeaseRenew { lease }) == Ok(PeerAnswer::LeaseRenewed(0))
+        call_upstream(PeerCall::LeaseRenew { lease }) == Ok(PeerCallResponse::LeaseRenewed(0))
     });
-    let missing_lease = PeerAnswer::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() };
+    let missing_lease = PeerCallResponse::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() };
     assert_eq!(call_upstream(PeerCall::LeaseTimes { lease, keys: true }), Ok(missing_lease));
 
     let body = "membership: can only promote a learner member".to_owned();
-    let expected_error = Err(CallError::Refused { status: 412, body });
+    let expected_error = Err(PeerCallError::Refused { status: 412, body });
     until("the leader refuses to promote a voter", || {
         call_upstream(PeerCall::Promote { member: upstream_id, token: None }) == expected_error
     });

@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
-use mainstay_auth::{Auth, AuthError};
+use mainstay_auth::{AuthError, AuthStore};
 use mainstay_backend::Batch;
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::ApplyError;
 use crate::auth::AuthRequest;
 use crate::guard::ExecutionError;
-use crate::machine::{EntryContext, Machine};
-use crate::reply::{Reply, Token, TokenChange};
+use crate::machine::{EntryContext, StateMachine};
+use crate::reply::{ApplyReply, SimpleToken, TokenChange};
 use crate::txn::response_header;
 
-impl Machine {
+impl StateMachine {
     /// Executes an auth request and records its effects on the auth state and on tokens.
     pub(crate) fn execute_auth(
         &mut self,
         context: &mut EntryContext,
         request: AuthRequest,
-    ) -> Result<Reply, ExecutionError> {
+    ) -> Result<ApplyReply, ExecutionError> {
         if request.is_query() {
             return if context.is_local {
                 self.execute_auth_query(request)
             } else {
-                Ok(Reply::Done)
+                Ok(ApplyReply::Done)
             };
         }
         if let AuthRequest::Authenticate(request) = request {
@@ -43,38 +43,38 @@ impl Machine {
         context.effects.auth_changed =
             is_enabled != was_enabled || self.auth.revision() != previous_auth_revision;
         context.effects.auth_enabled = !was_enabled && is_enabled;
-        context.effects.tokens = if was_enabled && !is_enabled {
-            Some(Box::new(TokenChange::AllVoid))
+        context.effects.token_change = if was_enabled && !is_enabled {
+            Some(Box::new(TokenChange::InvalidatedAll))
         } else {
-            invalidated_user.map(|user| Box::new(TokenChange::Void(user)))
+            invalidated_user.map(|user| Box::new(TokenChange::InvalidatedForUser(user)))
         };
         Ok(reply)
     }
 
-    fn execute_auth_query(&self, request: AuthRequest) -> Result<Reply, ExecutionError> {
+    fn execute_auth_query(&self, request: AuthRequest) -> Result<ApplyReply, ExecutionError> {
         let auth = &self.auth;
         let header = response_header(self.store.revision());
 
         Ok(match request {
             AuthRequest::UserGet(request) => {
-                let roles = auth.roles_of(&request.name).map_err(ApplyError::from)?;
-                Reply::AuthUserGet(pb::AuthUserGetResponse { header, roles })
+                let roles = auth.user_roles(&request.name).map_err(ApplyError::from)?;
+                ApplyReply::AuthUserGet(pb::AuthUserGetResponse { header, roles })
             }
             AuthRequest::RoleGet(request) => {
-                let permissions = auth.permissions_of(&request.role).map_err(ApplyError::from)?;
-                Reply::AuthRoleGet(pb::AuthRoleGetResponse { header, perm: permissions })
+                let permissions = auth.role_permissions(&request.role).map_err(ApplyError::from)?;
+                ApplyReply::AuthRoleGet(pb::AuthRoleGetResponse { header, perm: permissions })
             }
             AuthRequest::UserList => {
-                Reply::AuthUserList(pb::AuthUserListResponse { header, users: auth.users() })
+                ApplyReply::AuthUserList(pb::AuthUserListResponse { header, users: auth.users() })
             }
             AuthRequest::RoleList => {
-                Reply::AuthRoleList(pb::AuthRoleListResponse { header, roles: auth.roles() })
+                ApplyReply::AuthRoleList(pb::AuthRoleListResponse { header, roles: auth.roles() })
             }
             // The caller passes only queries, and `Status` is the only one left.
             _ => {
                 let is_enabled = auth.is_enabled();
                 let auth_revision = auth.revision();
-                Reply::AuthStatus(pb::AuthStatusResponse {
+                ApplyReply::AuthStatus(pb::AuthStatusResponse {
                     header,
                     enabled: is_enabled,
                     auth_revision,
@@ -91,15 +91,16 @@ impl Machine {
         &self,
         context: &mut EntryContext,
         request: pb::InternalAuthenticateRequest,
-    ) -> Result<Reply, ExecutionError> {
-        self.auth.may_have_token(&request.name).map_err(ApplyError::from)?;
+    ) -> Result<ApplyReply, ExecutionError> {
+        self.auth.check_token_allowed(&request.name).map_err(ApplyError::from)?;
 
-        let token = format!("{}.{}", request.simple_token, self.applied().0);
-        let token_change = TokenChange::Issued { user: request.name, token: Token(token.clone()) };
-        context.effects.tokens = Some(Box::new(token_change));
+        let token = format!("{}.{}", request.simple_token, self.last_applied().0);
+        let token_change =
+            TokenChange::Issued { user: request.name, token: SimpleToken(token.clone()) };
+        context.effects.token_change = Some(Box::new(token_change));
 
         let header = response_header(self.store.revision());
-        Ok(Reply::Authenticate(pb::AuthenticateResponse { header, token }))
+        Ok(ApplyReply::Authenticate(pb::AuthenticateResponse { header, token }))
     }
 }
 
@@ -115,57 +116,57 @@ fn user_losing_tokens(request: &AuthRequest) -> Option<String> {
 /// Executes a request that modifies the auth state. `revision` is the store revision to report
 /// in the response header.
 fn execute_auth_change(
-    auth: &mut Auth,
+    auth: &mut AuthStore,
     batch: &mut Batch,
     request: AuthRequest,
     revision: i64,
-) -> Result<Reply, AuthError> {
+) -> Result<ApplyReply, AuthError> {
     let header = response_header(revision);
 
     Ok(match request {
         AuthRequest::Enable => {
             auth.enable(batch)?;
-            Reply::AuthEnable(pb::AuthEnableResponse { header })
+            ApplyReply::AuthEnable(pb::AuthEnableResponse { header })
         }
         AuthRequest::Disable => {
             auth.disable(batch);
-            Reply::AuthDisable(pb::AuthDisableResponse { header })
+            ApplyReply::AuthDisable(pb::AuthDisableResponse { header })
         }
         AuthRequest::UserAdd(request) => {
             auth.add_user(&request, batch)?;
-            Reply::AuthUserAdd(pb::AuthUserAddResponse { header })
+            ApplyReply::AuthUserAdd(pb::AuthUserAddResponse { header })
         }
         AuthRequest::UserDelete(request) => {
             auth.delete_user(&request.name, batch)?;
-            Reply::AuthUserDelete(pb::AuthUserDeleteResponse { header })
+            ApplyReply::AuthUserDelete(pb::AuthUserDeleteResponse { header })
         }
         AuthRequest::UserChangePassword(request) => {
             auth.change_password(&request, batch)?;
-            Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header })
+            ApplyReply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header })
         }
         AuthRequest::UserGrantRole(request) => {
             auth.grant_role(&request.user, &request.role, batch)?;
-            Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header })
+            ApplyReply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header })
         }
         AuthRequest::UserRevokeRole(request) => {
             auth.revoke_role(&request.name, &request.role, batch)?;
-            Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header })
+            ApplyReply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header })
         }
         AuthRequest::RoleAdd(request) => {
             auth.add_role(&request.name, batch)?;
-            Reply::AuthRoleAdd(pb::AuthRoleAddResponse { header })
+            ApplyReply::AuthRoleAdd(pb::AuthRoleAddResponse { header })
         }
         AuthRequest::RoleDelete(request) => {
             auth.delete_role(&request.role, batch)?;
-            Reply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header })
+            ApplyReply::AuthRoleDelete(pb::AuthRoleDeleteResponse { header })
         }
         AuthRequest::RoleGrantPermission(request) => {
             auth.grant_permission(request, batch)?;
-            Reply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header })
+            ApplyReply::AuthRoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header })
         }
         AuthRequest::RoleRevokePermission(request) => {
             auth.revoke_permission(&request, batch)?;
-            Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
+            ApplyReply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
         }
         AuthRequest::Status
         | AuthRequest::Authenticate(_)

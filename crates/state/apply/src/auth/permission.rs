@@ -5,7 +5,7 @@
 //! have the same effect on Mainstay and upstream members.
 
 use bytes::Bytes;
-use mainstay_auth::{Auth, AuthError, AuthInfo};
+use mainstay_auth::{AuthError, AuthInfo, AuthStore};
 use mainstay_lease::LeaseTable;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::LeaseId;
@@ -19,9 +19,8 @@ const EMPTY_RANGE_END: Bytes = Bytes::new();
 
 /// Checks that the user may execute a request. While authentication is disabled, every request is
 /// allowed.
-// RENAME check=check_request
-pub(crate) fn check(
-    auth: &Auth,
+pub(crate) fn check_request(
+    auth: &AuthStore,
     leases: &LeaseTable,
     auth_info: &AuthInfo,
     request: &Request,
@@ -55,8 +54,11 @@ pub(crate) fn check(
 ///
 /// # Errors
 /// Fails if the user may not write the key, or requests `prev_kv` and may not read it.
-// RENAME put=check_put
-pub fn put(auth: &Auth, auth_info: &AuthInfo, put: &pb::PutRequest) -> Result<(), AuthError> {
+pub fn check_put(
+    auth: &AuthStore,
+    auth_info: &AuthInfo,
+    put: &pb::PutRequest,
+) -> Result<(), AuthError> {
     check_before_proposal(auth, auth_info, |checker| checker.check_put(put))
 }
 
@@ -64,9 +66,8 @@ pub fn put(auth: &Auth, auth_info: &AuthInfo, put: &pb::PutRequest) -> Result<()
 ///
 /// # Errors
 /// Fails if the user may not write the range, or requests `prev_kv` and may not read it.
-// RENAME delete_range=check_delete_range
-pub fn delete_range(
-    auth: &Auth,
+pub fn check_delete_range(
+    auth: &AuthStore,
     auth_info: &AuthInfo,
     delete: &pb::DeleteRangeRequest,
 ) -> Result<(), AuthError> {
@@ -78,8 +79,11 @@ pub fn delete_range(
 ///
 /// # Errors
 /// Fails if any comparison or operation is not permitted, in either branch and at any depth.
-// RENAME txn=check_txn
-pub fn txn(auth: &Auth, auth_info: &AuthInfo, txn: &pb::TxnRequest) -> Result<(), AuthError> {
+pub fn check_txn(
+    auth: &AuthStore,
+    auth_info: &AuthInfo,
+    txn: &pb::TxnRequest,
+) -> Result<(), AuthError> {
     check_before_proposal(auth, auth_info, |checker| checker.check_txn(txn))
 }
 
@@ -87,9 +91,8 @@ pub fn txn(auth: &Auth, auth_info: &AuthInfo, txn: &pb::TxnRequest) -> Result<()
 ///
 /// # Errors
 /// Fails if the request requires the root role and the user does not have it.
-// RENAME auth_request=check_auth_request
-pub fn auth_request(
-    auth: &Auth,
+pub fn check_auth_request(
+    auth: &AuthStore,
     auth_info: &AuthInfo,
     request: &AuthRequest,
 ) -> Result<(), AuthError> {
@@ -97,7 +100,7 @@ pub fn auth_request(
 }
 
 fn check_before_proposal(
-    auth: &Auth,
+    auth: &AuthStore,
     auth_info: &AuthInfo,
     check: impl FnOnce(&PermissionChecker<'_>) -> Result<(), AuthError>,
 ) -> Result<(), AuthError> {
@@ -110,7 +113,7 @@ fn check_before_proposal(
 
 /// Checks requests against the permissions of one user.
 struct PermissionChecker<'a> {
-    auth: &'a Auth,
+    auth: &'a AuthStore,
     /// `None` before a proposal, when the lease table is not available.
     leases: Option<&'a LeaseTable>,
     auth_info: &'a AuthInfo,
@@ -167,7 +170,7 @@ impl PermissionChecker<'_> {
 
         // This runs for every put with a lease, and a lease can have very many keys. The callback
         // lets the check seek through the keys instead of visiting each one.
-        self.auth.check_write_all(self.auth_info, |start_key| leases.key_from(id, start_key))
+        self.auth.check_write_all(self.auth_info, |start_key| leases.first_key_from(id, start_key))
     }
 
     fn check_auth_request(&self, request: &AuthRequest) -> Result<(), AuthError> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_auth::AuthError;
-use mainstay_backend::{Bucket, OpenOptions};
+use mainstay_backend::{BackendOptions, Bucket};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::authpb::{Permission, UserAddOptions, permission::Type};
@@ -16,10 +16,13 @@ use pb::InternalRaftRequest as RaftRequest;
 use pb::request_op::Request as TxnOp;
 
 use crate::quota::Quota;
-use crate::{Applied, ApplyError, LoadError, Machine, Options, Reply, TokenChange};
+use crate::{
+    AppliedEntry, ApplyError, ApplyReply, StateLoadError, StateMachine, StateMachineOptions,
+    TokenChange,
+};
 
-fn default_options() -> Options {
-    Options {
+fn default_options() -> StateMachineOptions {
+    StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
@@ -31,20 +34,20 @@ fn default_options() -> Options {
 /// A state machine on a simulated disk, to which requests are applied on behalf of users.
 struct AuthFixture {
     disk: SimDisk,
-    machine: Machine,
+    machine: StateMachine,
 }
 
 impl AuthFixture {
-    fn with_options(options: Options) -> AuthFixture {
+    fn with_options(options: StateMachineOptions) -> AuthFixture {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).unwrap();
         let machine = AuthFixture::open(&disk, options).unwrap();
         AuthFixture { disk, machine }
     }
 
-    fn open(disk: &SimDisk, options: Options) -> Result<Machine, LoadError> {
+    fn open(disk: &SimDisk, options: StateMachineOptions) -> Result<StateMachine, StateLoadError> {
         let disk = Arc::new(disk.clone());
-        Machine::open(disk, Path::new("/snap/db"), OpenOptions::default(), options)
+        StateMachine::open(disk, Path::new("/snap/db"), BackendOptions::default(), options)
     }
 
     /// Enables authentication with the users `root`, `alice` (role `r`) and `cert` (no password).
@@ -58,7 +61,7 @@ impl AuthFixture {
     }
 
     /// Applies a request as `user`, at the current auth revision. An empty name is anonymous.
-    fn apply_as(&mut self, user: &str, request: RaftRequest) -> Applied {
+    fn apply_as(&mut self, user: &str, request: RaftRequest) -> AppliedEntry {
         let revision = if user.is_empty() { 0 } else { self.machine.auth().revision() };
         self.apply_at_auth_revision(user, revision, request)
     }
@@ -68,14 +71,14 @@ impl AuthFixture {
         user: &str,
         auth_revision: u64,
         request: RaftRequest,
-    ) -> Applied {
+    ) -> AppliedEntry {
         let header = pb::RequestHeader { id: 9, username: user.to_owned(), auth_revision };
         self.apply(RaftRequest { header: Some(header), ..request }, true)
     }
 
-    fn apply(&mut self, request: RaftRequest, is_local: bool) -> Applied {
+    fn apply(&mut self, request: RaftRequest, is_local: bool) -> AppliedEntry {
         let data = request.encode_to_vec().into();
-        let index = self.machine.applied().0.next();
+        let index = self.machine.last_applied().0.next();
         let entry = Entry { term: Term(2), index, kind: EntryKind::Normal, data };
         let result = self.machine.apply(&entry, |_| is_local).unwrap();
         self.machine.backend().append(result.batch.clone().unwrap());
@@ -83,7 +86,7 @@ impl AuthFixture {
     }
 
     /// Commits the rows and reopens the state machine on a copy of the database file.
-    fn restart(&mut self, options: Options) -> Result<(), LoadError> {
+    fn restart(&mut self, options: StateMachineOptions) -> Result<(), StateLoadError> {
         self.machine.backend().commit().unwrap();
         let new_disk = SimDisk::new(2);
         new_disk.create_dir_all(Path::new("/snap")).unwrap();
@@ -95,7 +98,7 @@ impl AuthFixture {
 
     fn committed_row(&self, bucket: Bucket, key: &str) -> Option<Bytes> {
         self.machine.backend().commit().unwrap();
-        let rows = self.machine.backend().rows_of(bucket).unwrap();
+        let rows = self.machine.backend().read_bucket(bucket).unwrap();
         rows.into_iter().find(|(row_key, _)| **row_key == *key.as_bytes()).map(|(_, value)| value)
     }
 }
@@ -391,8 +394,10 @@ fn lease_attach_and_revoke_require_write_permission_on_all_lease_keys() {
 
 #[test]
 fn permission_check_runs_after_alarms_and_before_quota() {
-    let mut fixture =
-        AuthFixture::with_options(Options { quota: Quota::from_flag(1), ..default_options() });
+    let mut fixture = AuthFixture::with_options(StateMachineOptions {
+        quota: Quota::from_flag(1),
+        ..default_options()
+    });
     for request in auth_setup_requests() {
         fixture.apply_as("", request).outcome.unwrap();
     }
@@ -446,25 +451,26 @@ fn auth_management_requires_root_except_reading_own_user_and_roles() {
         Err(ApplyError::Auth(AuthError::UserNotFound))
     ));
 
-    let Ok(Reply::AuthUserGet(reply)) = apply_request("alice", &user_get_request("alice")) else {
+    let Ok(ApplyReply::AuthUserGet(reply)) = apply_request("alice", &user_get_request("alice"))
+    else {
         panic!("alice may read her own user and role")
     };
     assert_eq!(reply.roles, ["r"]);
-    let Ok(Reply::AuthRoleGet(reply)) = apply_request("alice", &role_get_request("r")) else {
+    let Ok(ApplyReply::AuthRoleGet(reply)) = apply_request("alice", &role_get_request("r")) else {
         panic!("alice may read her own user and role")
     };
     assert_eq!(reply.perm.len(), 2);
 
-    let Ok(Reply::AuthUserList(reply)) = apply_request("root", &user_list) else {
+    let Ok(ApplyReply::AuthUserList(reply)) = apply_request("root", &user_list) else {
         panic!("root may list users and roles")
     };
     assert_eq!(reply.users, ["alice", "cert", "root"]);
-    let Ok(Reply::AuthRoleList(reply)) = apply_request("root", &role_list) else {
+    let Ok(ApplyReply::AuthRoleList(reply)) = apply_request("root", &role_list) else {
         panic!("root may list users and roles")
     };
     assert_eq!(reply.roles, ["r"]);
 
-    let Ok(Reply::AuthStatus(reply)) = apply_request("", &status) else {
+    let Ok(ApplyReply::AuthStatus(reply)) = apply_request("", &status) else {
         panic!("anyone may read the auth status")
     };
     assert_eq!((reply.enabled, reply.auth_revision), (true, 9));
@@ -496,9 +502,12 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
         "root",
         RaftRequest { auth_user_change_password: Some(password_change), ..Default::default() },
     );
-    assert!(matches!(result.outcome, Ok(Reply::AuthUserChangePassword(_))));
+    assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserChangePassword(_))));
     assert!(result.effects.auth_changed && !result.effects.auth_enabled);
-    assert_eq!(result.effects.tokens.as_deref(), Some(&TokenChange::Void(user_name())));
+    assert_eq!(
+        result.effects.token_change.as_deref(),
+        Some(&TokenChange::InvalidatedForUser(user_name()))
+    );
 
     let revoke = pb::AuthRoleRevokePermissionRequest {
         role: "r".into(),
@@ -508,38 +517,43 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
     let request = RaftRequest { auth_role_revoke_permission: Some(revoke), ..Default::default() };
     assert!(matches!(
         fixture.apply_as("root", request).outcome,
-        Ok(Reply::AuthRoleRevokePermission(_))
+        Ok(ApplyReply::AuthRoleRevokePermission(_))
     ));
 
     let revoke = pb::AuthUserRevokeRoleRequest { name: user_name(), role: "r".into() };
     let request = RaftRequest { auth_user_revoke_role: Some(revoke), ..Default::default() };
     let result = fixture.apply_as("root", request);
-    assert!(matches!(result.outcome, Ok(Reply::AuthUserRevokeRole(_))));
-    assert_eq!(result.effects.tokens, None);
+    assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserRevokeRole(_))));
+    assert_eq!(result.effects.token_change, None);
 
     let auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "r".into() });
     let request = RaftRequest { auth_role_delete, ..Default::default() };
-    assert!(matches!(fixture.apply_as("root", request).outcome, Ok(Reply::AuthRoleDelete(_))));
+    assert!(matches!(fixture.apply_as("root", request).outcome, Ok(ApplyReply::AuthRoleDelete(_))));
 
     let auth_user_delete = Some(pb::AuthUserDeleteRequest { name: user_name() });
     let request = RaftRequest { auth_user_delete, ..Default::default() };
     let result = fixture.apply_as("root", request.clone());
-    assert!(matches!(result.outcome, Ok(Reply::AuthUserDelete(_))));
-    assert_eq!(result.effects.tokens.as_deref(), Some(&TokenChange::Void(user_name())));
+    assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserDelete(_))));
+    assert_eq!(
+        result.effects.token_change.as_deref(),
+        Some(&TokenChange::InvalidatedForUser(user_name()))
+    );
 
     let repeated_delete = fixture.apply_as("root", request);
     assert_eq!(repeated_delete.outcome, Err(AuthError::UserNotFound.into()));
-    assert!(!repeated_delete.effects.auth_changed && repeated_delete.effects.tokens.is_none());
+    assert!(
+        !repeated_delete.effects.auth_changed && repeated_delete.effects.token_change.is_none()
+    );
     assert_eq!(fixture.committed_row(Bucket::AuthUsers, "alice"), None);
     assert_eq!(fixture.committed_row(Bucket::AuthRoles, "r"), None);
 
     let repeated_enable = fixture.apply_as("root", auth_enable_request());
-    assert!(matches!(repeated_enable.outcome, Ok(Reply::AuthEnable(_))));
+    assert!(matches!(repeated_enable.outcome, Ok(ApplyReply::AuthEnable(_))));
     assert!(!repeated_enable.effects.auth_changed && !repeated_enable.effects.auth_enabled);
 
     let disable_result = fixture.apply_as("root", auth_disable_request());
-    assert!(matches!(disable_result.outcome, Ok(Reply::AuthDisable(_))));
-    assert_eq!(disable_result.effects.tokens.as_deref(), Some(&TokenChange::AllVoid));
+    assert!(matches!(disable_result.outcome, Ok(ApplyReply::AuthDisable(_))));
+    assert_eq!(disable_result.effects.token_change.as_deref(), Some(&TokenChange::InvalidatedAll));
     assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[0][..]);
     assert!(fixture.apply_as("", raft_put(put_request("z"))).outcome.is_ok());
 }
@@ -560,11 +574,14 @@ fn authenticate_issues_token_on_every_member() {
     assert_eq!(auth_disabled_result.outcome, Err(AuthError::NotEnabled.into()));
 
     let mut fixture = AuthFixture::with_auth_enabled();
-    let previous_index = fixture.machine.applied().0;
+    let previous_index = fixture.machine.last_applied().0;
     let local_result = fixture.apply(login_request("alice"), true);
-    let Ok(Reply::Authenticate(reply)) = local_result.outcome else { panic!("expected a token") };
+    let Ok(ApplyReply::Authenticate(reply)) = local_result.outcome else {
+        panic!("expected a token")
+    };
     assert_eq!(reply.token, format!("abcdefghijklmnop.{previous_index}"));
-    let Some(TokenChange::Issued { user, token }) = local_result.effects.tokens.as_deref() else {
+    let Some(TokenChange::Issued { user, token }) = local_result.effects.token_change.as_deref()
+    else {
         panic!("expected a token")
     };
     assert_eq!((user.as_str(), &token.0), ("alice", &reply.token));
@@ -574,19 +591,22 @@ fn authenticate_issues_token_on_every_member() {
     );
 
     let remote_result = fixture.apply(login_request("alice"), false);
-    assert!(matches!(remote_result.effects.tokens.as_deref(), Some(TokenChange::Issued { .. })));
+    assert!(matches!(
+        remote_result.effects.token_change.as_deref(),
+        Some(TokenChange::Issued { .. })
+    ));
     assert!(remote_result.batch.unwrap().is_empty(), "tokens are not stored");
 
     for user in ["cert", "nobody"] {
         let failed_login = fixture.apply(login_request(user), true);
         assert_eq!(failed_login.outcome, Err(AuthError::Failed.into()));
-        assert_eq!(failed_login.effects.tokens, None);
+        assert_eq!(failed_login.effects.token_change, None);
     }
 }
 
 #[test]
 fn restart_with_auth_enabled_requires_allow_auth_option() {
-    let options_without_auth = Options { allow_auth: false, ..default_options() };
+    let options_without_auth = StateMachineOptions { allow_auth: false, ..default_options() };
     let mut fixture = AuthFixture::with_options(options_without_auth);
     let mut last_result = None;
     for request in auth_setup_requests() {
@@ -596,7 +616,7 @@ fn restart_with_auth_enabled_requires_allow_auth_option() {
     assert!(effects.auth_enabled && effects.auth_changed);
     assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
 
-    assert!(matches!(fixture.restart(options_without_auth), Err(LoadError::AuthEnabled)));
+    assert!(matches!(fixture.restart(options_without_auth), Err(StateLoadError::AuthEnabled)));
 
     fixture.restart(default_options()).unwrap();
     assert!(fixture.machine.auth().is_enabled());

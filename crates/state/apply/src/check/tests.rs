@@ -23,43 +23,46 @@ fn txn_op(success: Vec<pb::RequestOp>, failure: Vec<pb::RequestOp>) -> pb::Reque
     pb::RequestOp { request: Some(TxnOp::RequestTxn(txn)) }
 }
 
-fn validate_branch(success: Vec<pb::RequestOp>) -> Result<(), CheckError> {
-    txn(&pb::TxnRequest { success, ..Default::default() }, 128)
+fn validate_branch(success: Vec<pb::RequestOp>) -> Result<(), InvalidRequestError> {
+    validate_txn(&pb::TxnRequest { success, ..Default::default() }, 128)
 }
 
 #[test]
 fn range_validation_rejects_empty_key_and_unknown_sort_options() {
     let mut range_request = pb::RangeRequest::default();
-    assert_eq!(range(&range_request), Err(CheckError::EmptyKey));
+    assert_eq!(validate_range(&range_request), Err(InvalidRequestError::EmptyKey));
     range_request.key = "k".into();
-    assert_eq!(range(&range_request), Ok(()));
+    assert_eq!(validate_range(&range_request), Ok(()));
 
     range_request.sort_order = 3;
-    assert_eq!(range(&range_request), Err(CheckError::InvalidSortOption));
+    assert_eq!(validate_range(&range_request), Err(InvalidRequestError::InvalidSortOption));
     range_request.sort_order = 2;
     range_request.sort_target = 5;
-    assert_eq!(range(&range_request), Err(CheckError::InvalidSortOption));
+    assert_eq!(validate_range(&range_request), Err(InvalidRequestError::InvalidSortOption));
 }
 
 #[test]
 fn put_validation_rejects_empty_key_and_conflicting_ignore_flags() {
     let mut put_request = pb::PutRequest { ignore_value: true, ..Default::default() };
-    assert_eq!(put(&put_request), Err(CheckError::EmptyKey));
+    assert_eq!(validate_put(&put_request), Err(InvalidRequestError::EmptyKey));
     put_request.key = "k".into();
-    assert_eq!(put(&put_request), Ok(()));
+    assert_eq!(validate_put(&put_request), Ok(()));
 
     put_request.value = "v".into();
-    assert_eq!(put(&put_request), Err(CheckError::ValueProvided));
+    assert_eq!(validate_put(&put_request), Err(InvalidRequestError::ValueProvided));
 
     put_request.value = Default::default();
     put_request.ignore_lease = true;
     put_request.lease = 1;
-    assert_eq!(put(&put_request), Err(CheckError::LeaseProvided));
+    assert_eq!(validate_put(&put_request), Err(InvalidRequestError::LeaseProvided));
 }
 
 #[test]
 fn delete_validation_rejects_empty_key() {
-    assert_eq!(delete_range(&pb::DeleteRangeRequest::default()), Err(CheckError::EmptyKey));
+    assert_eq!(
+        validate_delete_range(&pb::DeleteRangeRequest::default()),
+        Err(InvalidRequestError::EmptyKey)
+    );
 }
 
 #[test]
@@ -67,22 +70,25 @@ fn txn_operation_limit_includes_nested_operations() {
     let distinct_puts =
         |count: usize| (0..count).map(|i| put_op(&format!("k{i}"))).collect::<Vec<_>>();
     assert_eq!(validate_branch(distinct_puts(128)), Ok(()));
-    assert_eq!(validate_branch(distinct_puts(129)), Err(CheckError::TooManyOps));
+    assert_eq!(validate_branch(distinct_puts(129)), Err(InvalidRequestError::TooManyOps));
 
     // The operations of the outer transaction count toward the limit of the nested one.
     let mut outer_ops = vec![txn_op(distinct_puts(127), vec![])];
     assert_eq!(validate_branch(outer_ops.clone()), Ok(()));
     outer_ops.push(delete_op("z", ""));
-    assert_eq!(validate_branch(outer_ops), Err(CheckError::TooManyOps));
+    assert_eq!(validate_branch(outer_ops), Err(InvalidRequestError::TooManyOps));
 }
 
 #[test]
 fn txn_validation_rejects_empty_operations_and_keys() {
-    assert_eq!(validate_branch(vec![pb::RequestOp::default()]), Err(CheckError::EmptyOperation));
-    assert_eq!(validate_branch(vec![put_op("")]), Err(CheckError::EmptyKey));
+    assert_eq!(
+        validate_branch(vec![pb::RequestOp::default()]),
+        Err(InvalidRequestError::EmptyOperation)
+    );
+    assert_eq!(validate_branch(vec![put_op("")]), Err(InvalidRequestError::EmptyKey));
     let txn_with_empty_compare =
         pb::TxnRequest { compare: vec![pb::Compare::default()], ..Default::default() };
-    assert_eq!(txn(&txn_with_empty_compare, 128), Err(CheckError::EmptyKey));
+    assert_eq!(validate_txn(&txn_with_empty_compare, 128), Err(InvalidRequestError::EmptyKey));
 }
 
 #[test]
@@ -93,14 +99,14 @@ fn txn_validation_rejects_excessive_nesting() {
     }
 
     assert_eq!(
-        txn(&pb::TxnRequest { success: vec![nested_op], ..Default::default() }, 10_000),
-        Err(CheckError::TooManyOps)
+        validate_txn(&pb::TxnRequest { success: vec![nested_op], ..Default::default() }, 10_000),
+        Err(InvalidRequestError::TooManyOps)
     );
 }
 
 #[test]
 fn txn_validation_rejects_overlapping_writes_in_one_branch() {
-    let duplicate_key_error = Err(CheckError::DuplicateKey);
+    let duplicate_key_error = Err(InvalidRequestError::DuplicateKey);
     assert_eq!(validate_branch(vec![put_op("a"), put_op("a")]), duplicate_key_error);
     assert_eq!(validate_branch(vec![put_op("b"), delete_op("a", "c")]), duplicate_key_error);
     assert_eq!(validate_branch(vec![delete_op("a", "c"), put_op("c")]), Ok(()));
@@ -115,12 +121,12 @@ fn txn_validation_rejects_overlapping_writes_in_one_branch() {
         failure: vec![put_op("a")],
         ..Default::default()
     };
-    assert_eq!(txn(&put_in_both_branches, 128), Ok(()), "only one of two branches runs");
+    assert_eq!(validate_txn(&put_in_both_branches, 128), Ok(()), "only one of two branches runs");
 }
 
 #[test]
 fn nested_txn_write_conflicts_depend_on_operation_order() {
-    let duplicate_key_error = Err(CheckError::DuplicateKey);
+    let duplicate_key_error = Err(InvalidRequestError::DuplicateKey);
     let put_a = || txn_op(vec![put_op("a")], vec![]);
     let delete_a = || txn_op(vec![delete_op("a", "")], vec![]);
 
@@ -171,7 +177,7 @@ fn txn_validation_rejects_ignore_value_after_unbounded_delete() {
         pb::RequestOp { request: Some(TxnOp::RequestPut(put)) }
     };
     let unbounded_delete = |key| delete_op(key, "\0");
-    let duplicate_key_error = Err(CheckError::DuplicateKey);
+    let duplicate_key_error = Err(InvalidRequestError::DuplicateKey);
 
     assert_eq!(
         validate_branch(vec![unbounded_delete("b"), ignore_value_put("b")]),

@@ -46,7 +46,7 @@ fn decode_returns_request_id_user_and_command() {
         (5, Index(9), Term(2))
     );
     assert!(
-        matches!(decoded_entry.command, Command::Request(Request::Put(request)) if request == put)
+        matches!(decoded_entry.command, EntryCommand::Request(Request::Put(request)) if request == put)
     );
 
     let header = pb::RequestHeader { id: 6, username: "u".into(), auth_revision: 1 };
@@ -58,17 +58,17 @@ fn decode_returns_request_id_user_and_command() {
     let decoded_entry = decode(&entry).unwrap();
     assert_eq!(decoded_entry.request_id, 6);
     assert_eq!((decoded_entry.auth_info.user.as_str(), decoded_entry.auth_info.revision), ("u", 1));
-    assert!(matches!(decoded_entry.command, Command::Request(Request::Txn(_))));
+    assert!(matches!(decoded_entry.command, EntryCommand::Request(Request::Txn(_))));
 
     let decoded_entry = decode(&normal_entry(Bytes::new())).unwrap();
-    assert!(matches!(decoded_entry.command, Command::FirstOfTerm));
+    assert!(matches!(decoded_entry.command, EntryCommand::FirstOfTerm));
 }
 
 #[test]
 fn decode_maps_every_field_number_to_its_request() {
     let decode_to_debug_string =
         |message: pb::InternalRaftRequest| match decode(&request_entry(message)).unwrap().command {
-            Command::Request(request) => format!("{request:?}"),
+            EntryCommand::Request(request) => format!("{request:?}"),
             other => panic!("{other:?}"),
         };
     let empty_request = pb::InternalRaftRequest::default;
@@ -130,7 +130,8 @@ fn decode_accepts_bare_and_wrapped_v2_attributes_and_version_requests() {
     for data in [attributes_request.encode_to_vec(), wrap_in_raft_request(&attributes_request)] {
         let decoded_entry = decode(&normal_entry(data)).unwrap();
         assert_eq!(decoded_entry.request_id, 77);
-        let Command::Request(Request::MemberAttributesSet(id, attributes)) = decoded_entry.command
+        let EntryCommand::Request(Request::MemberAttributesSet(id, attributes)) =
+            decoded_entry.command
         else {
             panic!("expected MemberAttributesSet");
         };
@@ -142,7 +143,7 @@ fn decode_accepts_bare_and_wrapped_v2_attributes_and_version_requests() {
         let command = decode(&normal_entry(data)).unwrap().command;
         assert!(matches!(
             command,
-            Command::Request(Request::ClusterVersionSet(version))
+            EntryCommand::Request(Request::ClusterVersionSet(version))
                 if version == Version::major_minor(3, 5)
         ));
     }
@@ -153,7 +154,7 @@ fn v2_qget_and_sync_decode_as_no_op() {
     for method in ["QGET", "SYNC"] {
         let command =
             decode(&normal_entry(v2_request(method, "", "").encode_to_vec())).unwrap().command;
-        assert!(matches!(command, Command::Request(Request::V2NoOp)), "{method}");
+        assert!(matches!(command, EntryCommand::Request(Request::V2NoOp)), "{method}");
     }
 }
 
@@ -183,7 +184,7 @@ fn decode_rejects_malformed_and_unknown_entries() {
     }
 
     let joint_change_entry = Entry { kind: EntryKind::ConfChangeV2, ..normal_entry(Bytes::new()) };
-    assert!(matches!(decode(&joint_change_entry).unwrap_err().why, EntryFault::ConfChangeV2));
+    assert!(matches!(decode(&joint_change_entry).unwrap_err().reason, EntryFault::ConfChangeV2));
 
     let unknown_field_300 = [0xe2, 0x12, 0];
     let error = decode(&normal_entry(unknown_field_300.to_vec())).unwrap_err().to_string();
@@ -192,12 +193,13 @@ fn decode_rejects_malformed_and_unknown_entries() {
 
 #[test]
 fn decode_conf_change_preserves_id_kind_and_change() {
-    let change = Change::Remove(MemberId(4));
+    let change = MembershipChange::Remove(MemberId(4));
     let entry =
         Entry { kind: EntryKind::ConfChange, ..normal_entry(change.encode(12).encode_to_vec()) };
     let decoded_entry = decode(&entry).unwrap();
     assert_eq!(decoded_entry.request_id, 12);
-    let Command::ConfChange { kind, change: decoded_change, .. } = decoded_entry.command else {
+    let EntryCommand::ConfChange { kind, change: decoded_change, .. } = decoded_entry.command
+    else {
         panic!("expected a ConfChange")
     };
     assert_eq!((kind, decoded_change), (ConfChangeKind::RemoveNode, change));
@@ -220,7 +222,7 @@ fn decode_skips_fields_that_go_ignores_at_every_txn_depth() {
     for ignored_field in [encode_field(3, b"no lease"), groups, oversized_tag_field] {
         let put_bytes = [put.encode_to_vec(), ignored_field].concat();
         let command = decode(&normal_entry(encode_field(4, &put_bytes))).unwrap().command;
-        assert!(matches!(command, Command::Request(Request::Put(request)) if request == put));
+        assert!(matches!(command, EntryCommand::Request(Request::Put(request)) if request == put));
 
         let mut txn_bytes = encode_field(2, &encode_field(2, &put_bytes));
         let mut expected_bytes = encode_field(2, &encode_field(2, &put.encode_to_vec()));
@@ -229,7 +231,9 @@ fn decode_skips_fields_that_go_ignores_at_every_txn_depth() {
             expected_bytes = encode_field(2, &encode_field(4, &expected_bytes));
         }
         let command = decode(&normal_entry(encode_field(6, &txn_bytes))).unwrap().command;
-        let Command::Request(Request::Txn(txn)) = command else { panic!("expected a transaction") };
+        let EntryCommand::Request(Request::Txn(txn)) = command else {
+            panic!("expected a transaction")
+        };
         assert_eq!(txn.encode_to_vec(), expected_bytes);
     }
 
@@ -248,9 +252,9 @@ fn decode_preserves_bytes_of_non_utf8_names() {
     ]
     .concat();
 
-    let Decoded { auth_info, command, .. } = decode(&normal_entry(data)).unwrap();
-    let Command::Request(Request::Auth(request)) = command else { panic!("{command:?}") };
+    let DecodedEntry { auth_info, command, .. } = decode(&normal_entry(data)).unwrap();
+    let EntryCommand::Request(Request::Auth(request)) = command else { panic!("{command:?}") };
     let AuthRequest::RoleAdd(role) = *request else { panic!("{request:?}") };
-    assert_eq!(*name::stored(&auth_info.user), *private_use_name);
-    assert_eq!(*name::stored(&role.name), *b"caf\xe9");
+    assert_eq!(*name::unescape_name(&auth_info.user), *private_use_name);
+    assert_eq!(*name::unescape_name(&role.name), *b"caf\xe9");
 }

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use mainstay_backend::OpenOptions;
+use mainstay_backend::BackendOptions;
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_lease::Lease;
-use mainstay_membership::{Change, Member};
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::{Message as _, etcdserverpb as pb, membershippb};
 use mainstay_raft::{ConfChangeKind, EntryKind};
 use mainstay_types::{LeaseId, Version};
@@ -14,12 +14,12 @@ use pb::alarm_request::AlarmAction;
 use pb::request_op::Request as TxnOp;
 
 use super::*;
-use crate::{EntryFault, LoadError};
+use crate::{EntryFault, StateLoadError};
 
 const MEMBER_ID: MemberId = MemberId(0x2e12_59d4_15f2_a040);
 
-fn default_options() -> Options {
-    Options {
+fn default_options() -> StateMachineOptions {
+    StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
@@ -31,8 +31,8 @@ fn default_options() -> Options {
 /// A state machine on a simulated disk.
 struct StateMachineFixture {
     disk: SimDisk,
-    machine: Machine,
-    options: Options,
+    machine: StateMachine,
+    options: StateMachineOptions,
 }
 
 impl StateMachineFixture {
@@ -40,61 +40,66 @@ impl StateMachineFixture {
         StateMachineFixture::with_options(default_options())
     }
 
-    fn with_options(options: Options) -> StateMachineFixture {
+    fn with_options(options: StateMachineOptions) -> StateMachineFixture {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).unwrap();
         let machine = StateMachineFixture::open(&disk, options).unwrap();
         StateMachineFixture { disk, machine, options }
     }
 
-    fn open(disk: &SimDisk, options: Options) -> Result<Machine, LoadError> {
+    fn open(disk: &SimDisk, options: StateMachineOptions) -> Result<StateMachine, StateLoadError> {
         let disk = Arc::new(disk.clone());
-        Machine::open(disk, Path::new("/snap/db"), OpenOptions::default(), options)
+        StateMachine::open(disk, Path::new("/snap/db"), BackendOptions::default(), options)
     }
 
     fn next_entry(&self, kind: EntryKind, data: Vec<u8>) -> Entry {
-        Entry { term: Term(2), index: self.machine.applied().0.next(), kind, data: data.into() }
+        Entry {
+            term: Term(2),
+            index: self.machine.last_applied().0.next(),
+            kind,
+            data: data.into(),
+        }
     }
 
-    fn apply_entry(&mut self, kind: EntryKind, data: Vec<u8>) -> Applied {
+    fn apply_entry(&mut self, kind: EntryKind, data: Vec<u8>) -> AppliedEntry {
         let entry = self.next_entry(kind, data);
         let mut result = self.machine.apply(&entry, |_| true).unwrap();
         let batch = result.batch.take().expect("a new entry has a batch");
-        assert_eq!(batch.applied(), (entry.index, entry.term));
+        assert_eq!(batch.log_position(), (entry.index, entry.term));
         self.machine.backend().append(batch);
         result
     }
 
-    fn apply_request(&mut self, request: pb::InternalRaftRequest) -> Applied {
+    fn apply_request(&mut self, request: pb::InternalRaftRequest) -> AppliedEntry {
         self.apply_entry(
             EntryKind::Normal,
             pb::InternalRaftRequest { id: 9, ..request }.encode_to_vec(),
         )
     }
 
-    fn put_key(&mut self, key: &'static str, lease: i64) -> Result<Reply, ApplyError> {
+    fn put_key(&mut self, key: &'static str, lease: i64) -> Result<ApplyReply, ApplyError> {
         let put =
             pb::PutRequest { key: key.into(), value: "v".into(), lease, ..Default::default() };
         self.apply_request(pb::InternalRaftRequest { put: Some(put), ..Default::default() }).outcome
     }
 
-    fn grant_lease(&mut self, id: i64, ttl: i64) -> Applied {
+    fn grant_lease(&mut self, id: i64, ttl: i64) -> AppliedEntry {
         let lease_grant = Some(pb::LeaseGrantRequest { id, ttl });
         self.apply_request(pb::InternalRaftRequest { lease_grant, ..Default::default() })
     }
 
-    fn revoke_lease(&mut self, id: i64) -> Applied {
+    fn revoke_lease(&mut self, id: i64) -> AppliedEntry {
         let lease_revoke = Some(pb::LeaseRevokeRequest { id });
         self.apply_request(pb::InternalRaftRequest { lease_revoke, ..Default::default() })
     }
 
-    fn apply_alarm(&mut self, action: AlarmAction, alarm: pb::AlarmType) -> Applied {
+    fn apply_alarm(&mut self, action: AlarmAction, alarm: pb::AlarmType) -> AppliedEntry {
         let alarm =
             Some(pb::AlarmRequest { action: action as i32, member_id: 7, alarm: alarm as i32 });
         self.apply_request(pb::InternalRaftRequest { alarm, ..Default::default() })
     }
 
-    fn apply_change(&mut self, change: &Change) -> Applied {
+    fn apply_change(&mut self, change: &MembershipChange) -> AppliedEntry {
         self.apply_entry(EntryKind::ConfChange, change.encode(9).encode_to_vec())
     }
 
@@ -109,12 +114,12 @@ impl StateMachineFixture {
     }
 }
 
-fn header_revision(reply: &Result<Reply, ApplyError>) -> i64 {
+fn header_revision(reply: &Result<ApplyReply, ApplyError>) -> i64 {
     let header = match reply.as_ref().unwrap() {
-        Reply::Put(response) => response.header,
-        Reply::LeaseGrant(response) => response.header,
-        Reply::LeaseRevoke(response) => response.header,
-        Reply::Compaction(response) => response.header,
+        ApplyReply::Put(response) => response.header,
+        ApplyReply::LeaseGrant(response) => response.header,
+        ApplyReply::LeaseRevoke(response) => response.header,
+        ApplyReply::Compaction(response) => response.header,
         other => panic!("{other:?}"),
     };
     header.unwrap().revision
@@ -135,10 +140,10 @@ fn applied_index_advances_for_every_entry_and_survives_restart() {
     assert!(fixture.apply_entry(EntryKind::Normal, Vec::new()).effects.first_of_term);
     assert_eq!(header_revision(&fixture.put_key("a", 0)), 2);
     assert_eq!(fixture.put_key("b", 77), Err(ApplyError::LeaseNotFound));
-    assert_eq!(fixture.machine.applied(), (Index(3), Term(2)));
+    assert_eq!(fixture.machine.last_applied(), (Index(3), Term(2)));
 
     fixture.restart();
-    assert_eq!(fixture.machine.applied(), (Index(3), Term(2)));
+    assert_eq!(fixture.machine.last_applied(), (Index(3), Term(2)));
     assert_eq!(fixture.machine.view().revision(), 2);
 
     let replayed_entry =
@@ -153,10 +158,10 @@ fn applied_index_advances_for_every_entry_and_survives_restart() {
 #[test]
 fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
     let mut fixture = StateMachineFixture::new();
-    let lease_changes = fixture.grant_lease(5, 1).leases;
+    let lease_changes = fixture.grant_lease(5, 1).lease_changes;
     assert_eq!(
         lease_changes,
-        [LeaseChange::Granted(Lease { id: LeaseId(5), ttl: 2, remaining: 0 })]
+        [LeaseChange::Granted(Lease { id: LeaseId(5), ttl: 2, remaining_ttl: 0 })]
     );
     for key in ["c", "a", "b", "x"] {
         fixture.put_key(key, 5).unwrap();
@@ -170,7 +175,7 @@ fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
     let keys: Vec<_> = revoke_result.events.iter().map(|event| event.key.clone()).collect();
     assert_eq!(keys, ["a", "b", "c"]);
     assert!(revoke_result.events.iter().all(|event| event.deleted && event.revision.main == 7));
-    assert_eq!(revoke_result.leases, [LeaseChange::Revoked(LeaseId(5))]);
+    assert_eq!(revoke_result.lease_changes, [LeaseChange::Revoked(LeaseId(5))]);
     assert_eq!(fixture.revoke_lease(5).outcome, Err(ApplyError::LeaseNotFound));
 
     fixture.restart();
@@ -201,8 +206,8 @@ fn delete_detaches_key_from_lease() {
 #[test]
 fn state_machine_and_applied_entry_are_send() {
     fn assert_send<T: Send>() {}
-    assert_send::<Machine>();
-    assert_send::<Applied>();
+    assert_send::<StateMachine>();
+    assert_send::<AppliedEntry>();
 }
 
 #[test]
@@ -220,12 +225,12 @@ fn lease_checkpoints_are_persisted_since_cluster_version_3_6() {
         let lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
         let result = fixture
             .apply_request(pb::InternalRaftRequest { lease_checkpoint, ..Default::default() });
-        assert_eq!(result.leases, [LeaseChange::Checkpointed(LeaseId(5), 40)]);
-        assert_eq!(fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining, 40);
+        assert_eq!(result.lease_changes, [LeaseChange::Checkpointed(LeaseId(5), 40)]);
+        assert_eq!(fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining_ttl, 40);
 
         fixture.restart();
         assert_eq!(
-            fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining,
+            fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining_ttl,
             persisted_ttl_secs
         );
         assert_eq!(fixture.machine.membership().version(), version.parse().ok());
@@ -269,7 +274,7 @@ fn nospace_and_corrupt_alarms_reject_same_requests_as_etcd() {
     assert!(fixture.revoke_lease(5).outcome.is_ok(), "revoking frees space");
     fixture.apply_alarm(AlarmAction::Deactivate, pb::AlarmType::Nospace);
     assert!(fixture.put_key("a", 0).is_ok());
-    let Ok(Reply::Alarm(response)) =
+    let Ok(ApplyReply::Alarm(response)) =
         fixture.apply_alarm(AlarmAction::Get, pb::AlarmType::None).outcome
     else {
         panic!("unexpected response type")
@@ -279,7 +284,7 @@ fn nospace_and_corrupt_alarms_reject_same_requests_as_etcd() {
 
 #[test]
 fn put_over_quota_is_executed_but_returns_no_space() {
-    let mut fixture = StateMachineFixture::with_options(Options {
+    let mut fixture = StateMachineFixture::with_options(StateMachineOptions {
         quota: Quota::from_flag(1),
         ..default_options()
     });
@@ -310,13 +315,16 @@ fn compaction_rejects_future_and_repeated_revisions_and_survives_restart() {
     };
     assert_eq!(compact_at(99).outcome, Err(ApplyError::FutureRevision));
     let result = compact_at(4);
-    assert_eq!(result.effects.compaction, Some(crate::Compaction { revision: 4, physical: true }));
+    assert_eq!(
+        result.effects.compaction,
+        Some(crate::AppliedCompaction { revision: 4, physical: true })
+    );
     assert_eq!(compact_at(4).outcome, Err(ApplyError::Compacted));
 
     let mut is_finished = false;
     while let Some((batch, slice)) = fixture.machine.compaction_slice(10) {
         fixture.machine.backend().append(batch);
-        is_finished = slice.finished;
+        is_finished = slice.is_finished;
     }
     assert!(is_finished && !fixture.machine.is_compacting());
 
@@ -327,17 +335,20 @@ fn compaction_rejects_future_and_repeated_revisions_and_survives_restart() {
 #[test]
 fn conf_change_updates_member_rows_and_conf_state() {
     let mut fixture = StateMachineFixture::new();
-    let result = fixture.apply_change(&Change::Add(test_member(1, false)));
+    let result = fixture.apply_change(&MembershipChange::Add(test_member(1, false)));
     let effect = result.effects.conf_change.unwrap();
-    assert_eq!(effect.raft.node, MemberId(1));
+    assert_eq!(effect.raft_change.node, MemberId(1));
     assert_eq!(effect.conf_state.unwrap().voters, [MemberId(1)]);
 
-    fixture.apply_change(&Change::Add(test_member(2, true)));
-    let rejected_add = fixture.apply_change(&Change::Add(test_member(3, true)));
-    assert_eq!(rejected_add.outcome, Err(ApplyError::Membership(ValidateError::TooManyLearners)));
+    fixture.apply_change(&MembershipChange::Add(test_member(2, true)));
+    let rejected_add = fixture.apply_change(&MembershipChange::Add(test_member(3, true)));
+    assert_eq!(
+        rejected_add.outcome,
+        Err(ApplyError::Membership(MembershipChangeError::TooManyLearners))
+    );
     let effect = rejected_add.effects.conf_change.unwrap();
     assert_eq!(
-        (effect.raft.node, effect.raft.kind),
+        (effect.raft_change.node, effect.raft_change.kind),
         (MemberId::NONE, ConfChangeKind::AddLearnerNode)
     );
     assert_eq!(effect.conf_state, None);
@@ -346,8 +357,8 @@ fn conf_change_updates_member_rows_and_conf_state() {
     let json = fixture.machine.backend().meta().unwrap().conf_state.unwrap();
     assert_eq!(json, &br#"{"voters":[1],"learners":[2],"auto_leave":false}"#[..]);
 
-    fixture.apply_change(&Change::Promote(MemberId(2)));
-    let removal = fixture.apply_change(&Change::Remove(MemberId(1)));
+    fixture.apply_change(&MembershipChange::Promote(MemberId(2)));
+    let removal = fixture.apply_change(&MembershipChange::Remove(MemberId(1)));
     assert_eq!(
         removal.effects.conf_change.unwrap().outcome,
         Ok(MemberChange::Removed(MemberId(1)))
@@ -356,14 +367,17 @@ fn conf_change_updates_member_rows_and_conf_state() {
     fixture.restart();
     assert_eq!(fixture.machine.conf_state().voters, [MemberId(2)]);
     assert!(fixture.machine.membership().is_removed(MemberId(1)));
-    let add_after_removal = fixture.apply_change(&Change::Add(test_member(1, false)));
-    assert_eq!(add_after_removal.outcome, Err(ApplyError::Membership(ValidateError::IdRemoved)));
+    let add_after_removal = fixture.apply_change(&MembershipChange::Add(test_member(1, false)));
+    assert_eq!(
+        add_after_removal.outcome,
+        Err(ApplyError::Membership(MembershipChangeError::IdRemoved))
+    );
 }
 
 #[test]
 fn member_attributes_cluster_version_and_downgrade_survive_restart() {
     let mut fixture = StateMachineFixture::new();
-    fixture.apply_change(&Change::Add(Member { id: MEMBER_ID, ..test_member(1, false) }));
+    fixture.apply_change(&MembershipChange::Add(Member { id: MEMBER_ID, ..test_member(1, false) }));
     let attributes = membershippb::Attributes { name: "n1".into(), client_urls: vec!["c".into()] };
     let attributes_request = membershippb::ClusterMemberAttrSetRequest {
         member_id: MEMBER_ID.0,
@@ -383,8 +397,8 @@ fn member_attributes_cluster_version_and_downgrade_survive_restart() {
         };
         fixture.apply_request(request).effects
     };
-    assert!(!set_version("3.7.0").snapshot_now);
-    assert!(set_version("3.6.0").snapshot_now, "a downgrade needs a snapshot");
+    assert!(!set_version("3.7.0").needs_snapshot);
+    assert!(set_version("3.6.0").needs_snapshot, "a downgrade needs a snapshot");
 
     let downgrade_info_set =
         Some(membershippb::DowngradeInfoSetRequest { enabled: true, ver: "3.5.0".into() });
@@ -405,7 +419,7 @@ fn unsupported_cluster_version_and_unknown_member_are_fatal() {
     let apply_expecting_fault = |fixture: &mut StateMachineFixture,
                                  request: pb::InternalRaftRequest| {
         let entry = fixture.next_entry(EntryKind::Normal, request.encode_to_vec());
-        fixture.machine.apply(&entry, |_| true).unwrap_err().why
+        fixture.machine.apply(&entry, |_| true).unwrap_err().reason
     };
 
     let version_request = membershippb::ClusterVersionSetRequest { ver: "3.8.0".into() };
@@ -426,10 +440,10 @@ fn unsupported_cluster_version_and_unknown_member_are_fatal() {
     };
     assert!(matches!(apply_expecting_fault(&mut fixture, request), EntryFault::Attributes(_)));
 
-    assert_eq!(fixture.machine.applied().0, Index(0));
+    assert_eq!(fixture.machine.last_applied().0, Index(0));
     let status =
         pb::InternalRaftRequest { auth_status: Some(Default::default()), ..Default::default() };
-    assert!(matches!(fixture.apply_request(status).outcome, Ok(Reply::AuthStatus(_))));
+    assert!(matches!(fixture.apply_request(status).outcome, Ok(ApplyReply::AuthStatus(_))));
 }
 
 #[test]

@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_backend::{Batch, Bucket, OpenOptions, meta};
+use mainstay_backend::{BackendOptions, Batch, Bucket, meta};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
-use mainstay_membership::{Change, Member, Membership};
+use mainstay_membership::{Member, Membership, MembershipChange};
 use mainstay_proto::Message as _;
 use mainstay_raft::{Entry, EntryKind};
 use mainstay_types::{Index, MemberId, Term, Version};
 
 use crate::quota::Quota;
-use crate::{Machine, Options};
+use crate::{StateMachine, StateMachineOptions};
 
 fn test_member(id: u64, is_learner: bool) -> Member {
     let peer_urls = vec![format!("http://m{id}")];
@@ -41,12 +41,12 @@ fn disk_with_stale_rows(storage_version: Option<&'static str>) -> SimDisk {
     disk
 }
 
-fn open_machine(disk: &SimDisk) -> Machine {
+fn open_machine(disk: &SimDisk) -> StateMachine {
     open_with_learner_limit(disk, 1)
 }
 
-fn open_with_learner_limit(disk: &SimDisk, learners_max: usize) -> Machine {
-    let options = Options {
+fn open_with_learner_limit(disk: &SimDisk, learners_max: usize) -> StateMachine {
+    let options = StateMachineOptions {
         lease_ttl_min: 2,
         learners_max,
         quota: Quota::from_flag(0),
@@ -54,21 +54,21 @@ fn open_with_learner_limit(disk: &SimDisk, learners_max: usize) -> Machine {
         allow_auth: false,
     };
     let disk = Arc::new(disk.clone());
-    Machine::open(disk, Path::new("/snap/db"), OpenOptions::default(), options).unwrap()
+    StateMachine::open(disk, Path::new("/snap/db"), BackendOptions::default(), options).unwrap()
 }
 
-fn conf_change_entry(index: u64, change: &Change) -> Entry {
+fn conf_change_entry(index: u64, change: &MembershipChange) -> Entry {
     let data = change.encode(9).encode_to_vec().into();
     Entry { term: Term(2), index: Index(index), kind: EntryKind::ConfChange, data }
 }
 
 fn entries_after_snapshot() -> Vec<Entry> {
     vec![
-        conf_change_entry(2, &Change::Promote(MemberId(2))),
+        conf_change_entry(2, &MembershipChange::Promote(MemberId(2))),
         // The change was rejected when the entry was first applied, and must be rejected again.
-        conf_change_entry(3, &Change::Add(test_member(3, false))),
+        conf_change_entry(3, &MembershipChange::Add(test_member(3, false))),
         // The entry is not yet applied.
-        conf_change_entry(4, &Change::Remove(MemberId(1))),
+        conf_change_entry(4, &MembershipChange::Remove(MemberId(1))),
     ]
 }
 
@@ -76,7 +76,7 @@ fn entries_after_snapshot() -> Vec<Entry> {
 fn v2_membership() -> Membership {
     let mut membership =
         Membership::new([test_member(1, false), test_member(2, true), test_member(3, false)]);
-    membership.apply(Change::Remove(MemberId(3)));
+    membership.apply(MembershipChange::Remove(MemberId(3)));
     membership
 }
 
@@ -126,14 +126,14 @@ fn adopting_v2_membership_repairs_missing_and_extra_member_rows() {
     let disk = disk_with_stale_rows(None);
     let mut machine = open_machine(&disk);
     let mut membership = v2_membership();
-    membership.apply(Change::Add(test_member(4, false)));
-    membership.apply(Change::Remove(MemberId(2)));
+    membership.apply(MembershipChange::Add(test_member(4, false)));
+    membership.apply(MembershipChange::Remove(MemberId(2)));
     assert_eq!(machine.adopt_v2_membership(membership.clone(), &[]).unwrap().len(), 2);
 
     let empty_entry = Entry {
         kind: EntryKind::Normal,
         data: bytes::Bytes::new(),
-        ..conf_change_entry(4, &Change::Remove(MemberId(9)))
+        ..conf_change_entry(4, &MembershipChange::Remove(MemberId(9)))
     };
     let result = machine.apply(&empty_entry, |_| false).unwrap();
     machine.backend().append(result.batch.unwrap());
@@ -161,14 +161,14 @@ fn repair_batch_deletes_member_rows_from_before_restore() {
     let machine = open_machine(&disk);
     assert_eq!(machine.conf_state().voters, [MemberId(3)]);
     assert!(machine.conf_state().learners.is_empty());
-    assert_eq!(machine.membership().removed().len(), 0, "ID 3 is in use again");
+    assert_eq!(machine.membership().removed_ids().len(), 0, "ID 3 is in use again");
 }
 
 #[test]
 fn replayed_learner_additions_ignore_changed_max_learners() {
     // Learners 2 and 3 have rows, so both were accepted. Learner 4 was rejected.
-    let entries =
-        [2, 3, 4].map(|id| conf_change_entry(id - 1, &Change::Add(test_member(id, true))));
+    let entries = [2, 3, 4]
+        .map(|id| conf_change_entry(id - 1, &MembershipChange::Add(test_member(id, true))));
     for learners_max in [1, 3] {
         let mut machine = open_with_learner_limit(&disk_with_stale_rows(None), learners_max);
         machine.adopt_v2_membership(Membership::new([test_member(1, false)]), &entries).unwrap();
@@ -186,7 +186,7 @@ fn conf_state_row_is_repaired_if_it_differs_from_membership() {
         (None, false),
     ] {
         let machine = open_machine(&disk_with_stale_rows(None));
-        let mut batch = Batch::new(machine.applied());
+        let mut batch = Batch::new(machine.last_applied());
         if let Some(json) = json {
             batch.put(Bucket::Meta, meta::CONF_STATE, json);
         }
@@ -194,7 +194,7 @@ fn conf_state_row_is_repaired_if_it_differs_from_membership() {
         machine.backend().commit().unwrap();
         assert_eq!(machine.has_matching_conf_state().unwrap(), should_match, "{json:?}");
 
-        if let Some(batch) = machine.conf_state_repair().unwrap() {
+        if let Some(batch) = machine.conf_state_repair_batch().unwrap() {
             machine.backend().append(batch);
             machine.backend().commit().unwrap();
         }

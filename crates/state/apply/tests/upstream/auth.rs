@@ -8,7 +8,7 @@
 //! - It requires the root role for AuthStatus.
 //! - It reports the permissions that were granted to the root role.
 
-use mainstay_apply::{Reply, TokenChange, check, classify};
+use mainstay_apply::{ApplyReply, TokenChange, check, classify};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_raft::EntryKind;
@@ -31,7 +31,7 @@ const USERS: [&str; 5] = ["root", "ann", "bob", "cid", ""];
 const ROLES: [&str; 6] = ["root", "r", "r", "s", "t", ""];
 
 /// Converts a Mainstay auth response to the gateway's JSON format.
-pub(crate) fn reply_json(reply: &Reply) -> Value {
+pub(crate) fn reply_json(reply: &ApplyReply) -> Value {
     let header_only =
         |header: &Option<pb::ResponseHeader>| GatewayJson::with_header(header.as_ref());
     let header_with_list = |header, name, list: &[String]| {
@@ -41,32 +41,32 @@ pub(crate) fn reply_json(reply: &Reply) -> Value {
     };
 
     let response = match reply {
-        Reply::AuthEnable(reply) => header_only(&reply.header),
-        Reply::AuthDisable(reply) => header_only(&reply.header),
-        Reply::AuthUserAdd(reply) => header_only(&reply.header),
-        Reply::AuthUserDelete(reply) => header_only(&reply.header),
-        Reply::AuthUserChangePassword(reply) => header_only(&reply.header),
-        Reply::AuthUserGrantRole(reply) => header_only(&reply.header),
-        Reply::AuthUserRevokeRole(reply) => header_only(&reply.header),
-        Reply::AuthRoleAdd(reply) => header_only(&reply.header),
-        Reply::AuthRoleDelete(reply) => header_only(&reply.header),
-        Reply::AuthRoleGrantPermission(reply) => header_only(&reply.header),
-        Reply::AuthRoleRevokePermission(reply) => header_only(&reply.header),
-        Reply::AuthUserGet(reply) => header_with_list(&reply.header, "roles", &reply.roles),
-        Reply::AuthUserList(reply) => header_with_list(&reply.header, "users", &reply.users),
-        Reply::AuthRoleList(reply) => header_with_list(&reply.header, "roles", &reply.roles),
-        Reply::AuthRoleGet(reply) => {
+        ApplyReply::AuthEnable(reply) => header_only(&reply.header),
+        ApplyReply::AuthDisable(reply) => header_only(&reply.header),
+        ApplyReply::AuthUserAdd(reply) => header_only(&reply.header),
+        ApplyReply::AuthUserDelete(reply) => header_only(&reply.header),
+        ApplyReply::AuthUserChangePassword(reply) => header_only(&reply.header),
+        ApplyReply::AuthUserGrantRole(reply) => header_only(&reply.header),
+        ApplyReply::AuthUserRevokeRole(reply) => header_only(&reply.header),
+        ApplyReply::AuthRoleAdd(reply) => header_only(&reply.header),
+        ApplyReply::AuthRoleDelete(reply) => header_only(&reply.header),
+        ApplyReply::AuthRoleGrantPermission(reply) => header_only(&reply.header),
+        ApplyReply::AuthRoleRevokePermission(reply) => header_only(&reply.header),
+        ApplyReply::AuthUserGet(reply) => header_with_list(&reply.header, "roles", &reply.roles),
+        ApplyReply::AuthUserList(reply) => header_with_list(&reply.header, "users", &reply.users),
+        ApplyReply::AuthRoleList(reply) => header_with_list(&reply.header, "roles", &reply.roles),
+        ApplyReply::AuthRoleGet(reply) => {
             let mut response = header_only(&reply.header);
             response.insert_list("perm", reply.perm.iter().map(permission_json).collect());
             response
         }
-        Reply::AuthStatus(reply) => {
+        ApplyReply::AuthStatus(reply) => {
             let mut response = header_only(&reply.header);
             response.insert_flag("enabled", reply.enabled);
             response.insert_number("authRevision", reply.auth_revision as i64);
             response
         }
-        Reply::Authenticate(reply) => {
+        ApplyReply::Authenticate(reply) => {
             let mut response = header_only(&reply.header).into_value();
             response["token"] = json!(reply.token);
             return response;
@@ -292,7 +292,7 @@ impl AuthWorkload<'_> {
             7 => ("lease/revoke", json!({ "ID": lease["ID"] })),
             _ => {
                 let txn = self.random_txn();
-                if classify::is_read_only(&txn) || check::txn(&txn, 128).is_err() {
+                if classify::is_read_only(&txn) || check::validate_txn(&txn, 128).is_err() {
                     return;
                 }
                 ("kv/txn", gateway::txn_request_json(&txn))
@@ -392,14 +392,14 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
     let mut denied_count = 0;
     let mut token_count = 0;
     let machine = replay_log(&disk, |entry, result| {
-        if matches!(result.effects.tokens.as_deref(), Some(TokenChange::Issued { .. })) {
+        if matches!(result.effects.token_change.as_deref(), Some(TokenChange::Issued { .. })) {
             token_count += 1;
         }
-        if entry.kind != EntryKind::Normal || matches!(result.outcome, Ok(Reply::Done)) {
+        if entry.kind != EntryKind::Normal || matches!(result.outcome, Ok(ApplyReply::Done)) {
             return;
         }
         // The initial puts come from the readiness check.
-        if is_warming_up && matches!(&result.outcome, Ok(Reply::Put(_))) {
+        if is_warming_up && matches!(&result.outcome, Ok(ApplyReply::Put(_))) {
             return;
         }
         is_warming_up = false;
@@ -420,8 +420,9 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
     });
     assert!(remaining_responses.all(may_be_missing_from_log), "every request is in the log");
 
-    let permission_counts = ["r", "s", "t"]
-        .map(|role| machine.auth().permissions_of(role).map_or(0, |permissions| permissions.len()));
+    let permission_counts = ["r", "s", "t"].map(|role| {
+        machine.auth().role_permissions(role).map_or(0, |permissions| permissions.len())
+    });
     drop(machine);
     let row_count = rows::compare_rows(&disk, is_3_5_16);
     eprintln!(

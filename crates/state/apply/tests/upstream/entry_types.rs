@@ -113,7 +113,7 @@ fn check_adopted_membership(disk: &SimDisk, membership: &Membership, is_3_5_16: 
 
     let mut machine = open_machine_at(disk, "/upstream/db");
     machine.adopt_v2_membership(membership.clone(), &[]).unwrap();
-    let (index, term) = machine.applied();
+    let (index, term) = machine.last_applied();
     let entry =
         Entry { index: index.next(), term, kind: EntryKind::Normal, data: bytes::Bytes::new() };
     let result = machine.apply(&entry, |_| false).unwrap();
@@ -150,7 +150,7 @@ fn replaying_etcd_3_5_log_reproduces_rows_for_every_entry_type() {
         1 + 4 * 3,
         "the initial member plus 4 changes in each of 3 rounds"
     );
-    assert_eq!(machine.membership().removed().len(), 3);
+    assert_eq!(machine.membership().removed_ids().len(), 3);
     assert_eq!(machine.membership().downgrade().target, "3.4.0");
     let membership = machine.membership().clone();
     drop(machine);

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_backend::Bucket;
-use mainstay_backend::bolt::Reader;
+use mainstay_backend::bolt::BoltReader;
 use mainstay_env_sim::SimDisk;
 
-fn read_bucket(reader: &Reader, bucket: Bucket) -> Vec<(Bytes, Bytes)> {
+fn read_bucket(reader: &BoltReader, bucket: Bucket) -> Vec<(Bytes, Bytes)> {
     let mut rows = Vec::new();
     if reader.bucket(bucket.name()).unwrap().is_some() {
         let mut cursor = reader.cursor(bucket.name()).unwrap();
@@ -22,8 +22,8 @@ fn read_bucket(reader: &Reader, bucket: Bucket) -> Vec<(Bytes, Bytes)> {
 
 /// Compares every row of every bucket byte by byte, and returns the number of rows.
 pub(crate) fn compare_rows(disk: &SimDisk, is_3_5_16: bool) -> usize {
-    let upstream_db = Reader::open(disk, Path::new("/upstream/db")).unwrap();
-    let mainstay_db = Reader::open(disk, Path::new("/snap/db")).unwrap();
+    let upstream_db = BoltReader::open(disk, Path::new("/upstream/db")).unwrap();
+    let mainstay_db = BoltReader::open(disk, Path::new("/snap/db")).unwrap();
 
     let mut bucket_names = upstream_db.buckets().unwrap();
     bucket_names.sort();

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use mainstay_archive::{ReplayError, Scope, Target, choose, choose_newest, free_revision};
+use mainstay_archive::{
+    ReplayError, ReplayTarget, VerificationScope, choose_newest_timeline, choose_timeline,
+    choose_unused_revision,
+};
 use mainstay_env::Clock as _;
 
 use crate::simulation::{ArchiveSimulation, fingerprint};
@@ -23,8 +26,8 @@ fn write_for_seconds(sim: &mut ArchiveSimulation, seconds: u32) {
 
 fn can_restore_latest(sim: &ArchiveSimulation) -> bool {
     let timelines = sim.timelines();
-    let replay = choose(&timelines, Target::Latest, None)
-        .and_then(|timeline| sim.replay(timeline, Target::Latest));
+    let replay = choose_timeline(&timelines, ReplayTarget::Latest, None)
+        .and_then(|timeline| sim.replay(timeline, ReplayTarget::Latest));
     let expected_state = sim.expected_states()[0].values().last().copied();
     replay.is_ok_and(|replay| Some(fingerprint(replay.machine())) == expected_state)
 }
@@ -56,8 +59,10 @@ fn restorable_time_stalls_during_partition_or_store_outage() {
     // Running the simulation heals the partition.
     sim.run(3, SECOND);
     assert!(restorable_lag_secs(&sim) <= 3);
-    let checkpoint =
-        sim.replay(&sim.timelines()[0], Target::Time(partition_time_ms)).unwrap().reached();
+    let checkpoint = sim
+        .replay(&sim.timelines()[0], ReplayTarget::Time(partition_time_ms))
+        .unwrap()
+        .checkpoint();
     assert!(partition_time_ms - checkpoint.complete_until >= 90_000);
 
     sim.store.lock().is_unreachable = true;
@@ -99,10 +104,10 @@ fn replay_restores_everything_before_damaged_log_tail() {
     }
 
     let timeline = &sim.timelines()[0];
-    let error = sim.replay(timeline, Target::Latest).err();
+    let error = sim.replay(timeline, ReplayTarget::Latest).err();
     let Some(ReplayError::Broken { reached, .. }) = error else { panic!("{error:?}") };
-    assert!(reached.revision == timeline.last.bound.revision && reached.revision > 9);
-    sim.replay(timeline, Target::Revision(reached.revision)).unwrap();
+    assert!(reached.revision == timeline.last_object.bound.revision && reached.revision > 9);
+    sim.replay(timeline, ReplayTarget::Revision(reached.revision)).unwrap();
 }
 
 /// Modifies the contents of an object without changing its creation time.
@@ -142,7 +147,7 @@ fn damaged_object_triggers_new_base_and_clears_restorable_time_until_verified() 
             assert_eq!(sim.object_names("/base/").len(), 2);
             assert!((0..3).all(|member| sim.restorable_until(0, member) == 0));
 
-            verify_first_timeline(&sim, Scope::New).unwrap();
+            verify_first_timeline(&sim, VerificationScope::New).unwrap();
             sim.run(70, SECOND);
             assert!(can_read_back(&sim) && restorable_lag_secs(&sim) <= 30);
         }
@@ -190,7 +195,7 @@ fn retention_keeps_predecessor_of_damaged_base() {
     damage_object(&sim, &bases[1], |bytes| bytes.truncate(bytes.len() - 9));
     sim.run(20, HOUR);
     let retention_start = (sim.clock.wall() - 40 * HOUR).as_millis() as u64;
-    sim.replay(&sim.timelines()[0], Target::Time(retention_start)).unwrap();
+    sim.replay(&sim.timelines()[0], ReplayTarget::Time(retention_start)).unwrap();
 
     sim.run(24, HOUR);
     assert_eq!(sim.object_names("/base/")[0], bases[2]);
@@ -201,12 +206,12 @@ fn diverged_base_fails_verification_and_is_skipped_by_restore() {
     for is_accepted in [false, true] {
         let mut sim = ArchiveSimulation::new(1, 1, HOUR);
         write_for_seconds(&mut sim, 3);
-        verify_first_timeline(&sim, Scope::New).unwrap();
+        verify_first_timeline(&sim, VerificationScope::New).unwrap();
         sim.diverge();
 
         for _ in 0..3 {
             sim.run(25, HOUR);
-            let result = verify_first_timeline(&sim, Scope::New);
+            let result = verify_first_timeline(&sim, VerificationScope::New);
             assert!(matches!(result, Err(ReplayError::Diverged(..))), "{result:?}");
             assert!(can_restore_latest(&sim));
         }
@@ -218,9 +223,13 @@ fn diverged_base_fails_verification_and_is_skipped_by_restore() {
             sim.replace_member();
             sim.run(25, HOUR);
         }
-        verify_first_timeline(&sim, if is_accepted { Scope::Accept } else { Scope::New }).unwrap();
+        verify_first_timeline(
+            &sim,
+            if is_accepted { VerificationScope::Accept } else { VerificationScope::New },
+        )
+        .unwrap();
         if !is_accepted {
-            assert!(verify_first_timeline(&sim, Scope::All).is_ok());
+            assert!(verify_first_timeline(&sim, VerificationScope::All).is_ok());
         }
 
         sim.run(70, SECOND);
@@ -240,7 +249,7 @@ fn old_timelines_expire_only_after_new_timeline_covers_retention_period() {
     sim.clock.advance(100 * HOUR);
     sim.store.lock().cold_prefix = Some("00000001/");
     write_for_seconds(&mut sim, 3);
-    let (newest_timeline, _) = choose_newest(&sim.archive).unwrap().unwrap();
+    let (newest_timeline, _) = choose_newest_timeline(&sim.archive).unwrap().unwrap();
     assert_eq!(newest_timeline.listing.number, 3);
 
     sim.store.lock().cold_prefix = None;
@@ -306,7 +315,7 @@ fn takeover_continues_from_object_overwritten_by_delayed_write() {
 #[test]
 fn unused_revision_exceeds_archived_revisions_and_fits_in_14_digits() {
     let year_2200 = Duration::from_secs(230 * 365 * 86_400);
-    let revision = free_revision(7, year_2200);
+    let revision = choose_unused_revision(7, year_2200);
     assert!((1 << 40..100_000_000_000_000).contains(&revision));
-    assert!(free_revision(revision + 5, year_2200) > revision + 1_000_000);
+    assert!(choose_unused_revision(revision + 5, year_2200) > revision + 1_000_000);
 }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_archive::{
-    ArchiveError, BaseName, Progress, ReplayError, Scope, Standby, Target, choose, choose_newest,
-    verify,
+    ArchiveError, BaseName, ReplayError, ReplayProgress, ReplayTarget, Standby, VerificationScope,
+    choose_newest_timeline, choose_timeline, verify,
 };
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_sim::SimDisk;
@@ -76,25 +76,25 @@ fn check_exports(sim: &mut ArchiveSimulation) {
     let states = sim.expected_states();
     for timeline in sim.timelines() {
         let Some(first_base) = timeline.listing.first_base() else { continue };
-        let end = timeline.last.bound;
+        let end = timeline.last_object.bound;
         let mut matching_clusters = (0..states.len()).collect::<Vec<_>>();
         let time = first_base.time + sim.rng.below(end.time.saturating_sub(first_base.time) + 1);
         let revision = first_base.revision
             + sim.rng.below((end.revision - first_base.revision).max(0) as u64 + 1) as i64;
 
         for target in [
-            Target::Index(first_base.index),
-            Target::Time(time),
-            Target::Revision(revision),
-            Target::Latest,
+            ReplayTarget::Index(first_base.index),
+            ReplayTarget::Time(time),
+            ReplayTarget::Revision(revision),
+            ReplayTarget::Latest,
         ] {
             let replay = match sim.replay(&timeline, target) {
                 // The last object of an abandoned timeline may end before its bound.
-                Err(ReplayError::NotCovered(..)) if target != Target::Latest => continue,
+                Err(ReplayError::NotCovered(..)) if target != ReplayTarget::Latest => continue,
                 result => result.expect("the archive is intact"),
             };
 
-            let index = replay.reached().index;
+            let index = replay.checkpoint().index;
             let state = fingerprint(replay.machine());
             matching_clusters.retain(|cluster| states[*cluster].get(&index) == Some(&state));
             let cluster_index =
@@ -102,7 +102,7 @@ fn check_exports(sim: &mut ArchiveSimulation) {
             let cluster = &sim.clusters[cluster_index];
 
             // The state must include every entry committed before `complete_until`.
-            let complete_until = replay.reached().complete_until;
+            let complete_until = replay.checkpoint().complete_until;
             let next_commit_time =
                 |cluster: &usize| sim.clusters[*cluster].commit_times.get(index as usize).copied();
             assert!(matching_clusters.iter().any(|cluster| {
@@ -110,9 +110,11 @@ fn check_exports(sim: &mut ArchiveSimulation) {
             }));
 
             match target {
-                Target::Time(time) => assert!(cluster.commit_times[index as usize - 1] <= time),
-                Target::Revision(revision) => assert_eq!(state.revision, revision),
-                Target::Index(_) | Target::Latest => {}
+                ReplayTarget::Time(time) => {
+                    assert!(cluster.commit_times[index as usize - 1] <= time)
+                }
+                ReplayTarget::Revision(revision) => assert_eq!(state.revision, revision),
+                ReplayTarget::Index(_) | ReplayTarget::Latest => {}
             }
         }
     }
@@ -150,7 +152,7 @@ fn archive_stays_complete_and_never_mixes_histories_under_random_faults() {
                 .iter()
                 .find(|timeline| timeline.listing.number == active_positions[0].timeline)
                 .unwrap();
-            let replay = sim.replay(timeline, Target::Latest).unwrap();
+            let replay = sim.replay(timeline, ReplayTarget::Latest).unwrap();
             assert_eq!(Some(&fingerprint(replay.machine())), states.values().last());
         }
     }
@@ -171,10 +173,13 @@ fn replay_to_time_stops_at_last_earlier_entry() {
 
     let timeline = &sim.timelines()[0];
     for (time, index) in index_by_time {
-        assert_eq!(sim.replay(timeline, Target::Time(time)).unwrap().reached().index, index);
+        assert_eq!(
+            sim.replay(timeline, ReplayTarget::Time(time)).unwrap().checkpoint().index,
+            index
+        );
     }
 
-    let target_past_end = Target::Time(timeline.last.bound.time + 1);
+    let target_past_end = ReplayTarget::Time(timeline.last_object.bound.time + 1);
     assert!(matches!(sim.replay(timeline, target_past_end), Err(ReplayError::NotCovered(..))));
 }
 
@@ -211,9 +216,12 @@ fn simulate_days(days: u32, retention: Duration) -> ArchiveSimulation {
 }
 
 /// Verifies the first timeline, and returns the number of bases that were compared.
-fn verify_first_timeline(sim: &ArchiveSimulation, scope: Scope) -> Result<usize, ReplayError> {
+fn verify_first_timeline(
+    sim: &ArchiveSimulation,
+    scope: VerificationScope,
+) -> Result<usize, ReplayError> {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-    let progress: Progress = Arc::new(|_, _| {});
+    let progress: ReplayProgress = Arc::new(|_, _| {});
     let scratch_file = (&disk, Path::new("/db"));
     let timeline = &sim.timelines()[0];
 
@@ -222,7 +230,7 @@ fn verify_first_timeline(sim: &ArchiveSimulation, scope: Scope) -> Result<usize,
 }
 
 fn verify_all(sim: &ArchiveSimulation) -> Result<usize, ReplayError> {
-    verify_first_timeline(sim, Scope::All)
+    verify_first_timeline(sim, VerificationScope::All)
 }
 
 #[test]
@@ -230,11 +238,11 @@ fn keeper_deletes_only_objects_outside_retention_period() {
     let sim = simulate_days(4, 30 * HOUR);
     let timeline = &sim.timelines()[0];
     let now = sim.clock.wall();
-    let hours_ago = |hours| Target::Time((now - HOUR * hours).as_millis() as u64);
+    let hours_ago = |hours| ReplayTarget::Time((now - HOUR * hours).as_millis() as u64);
 
     sim.replay(timeline, hours_ago(30)).unwrap();
     assert!(matches!(sim.replay(timeline, hours_ago(55)), Err(ReplayError::NotCovered(..))));
-    assert_eq!(timeline.listing.missing(), None);
+    assert_eq!(timeline.listing.missing_log_object(), None);
     assert_eq!(verify_all(&sim).unwrap(), 1);
 
     let log_count = sim.object_names("/log/").len();
@@ -277,11 +285,11 @@ fn verify_reports_damaged_swapped_or_missing_object() {
     );
 
     // The newest base comes after the gap, so the latest state is still restorable.
-    sim.replay(&sim.timelines()[0], Target::Latest).unwrap();
+    sim.replay(&sim.timelines()[0], ReplayTarget::Latest).unwrap();
     // If the newest base is damaged, the replay falls back to an older one.
     sim.store.lock().objects = intact_objects;
     sim.store.truncate(&base_names[1], 99);
-    assert_eq!(sim.replay(&sim.timelines()[0], Target::Latest).unwrap().warnings.len(), 1);
+    assert_eq!(sim.replay(&sim.timelines()[0], ReplayTarget::Latest).unwrap().warnings.len(), 1);
 }
 
 #[test]
@@ -356,7 +364,7 @@ fn standby_recovers_from_damage_via_next_base_and_ignores_other_history() {
 fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     let choose_timeline_number = |sim: &ArchiveSimulation| {
-        choose_newest(&sim.archive)
+        choose_newest_timeline(&sim.archive)
             .map(|choice| choice.map(|(timeline, _)| timeline.listing.number))
     };
     assert_eq!(choose_timeline_number(&sim).unwrap(), None);
@@ -364,7 +372,7 @@ fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     sim.run(3, SECOND);
     sim.store.lock().is_unreachable = true;
     let result = choose_timeline_number(&sim);
-    assert!(matches!(result, Err(ReplayError::Archive(error)) if !error.is_lasting()));
+    assert!(matches!(result, Err(ReplayError::Archive(error)) if !error.is_permanent()));
     sim.store.lock().is_unreachable = false;
     assert_eq!(choose_timeline_number(&sim).unwrap(), Some(1));
 
@@ -391,7 +399,7 @@ fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     sim.store.lock().objects = intact_objects.clone();
     sim.store.lock().objects.retain(|name, _| !name.starts_with("00000002/base/"));
     assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::NotCovered(..))));
-    assert!(choose(&sim.timelines(), Target::Latest, None).is_err());
+    assert!(choose_timeline(&sim.timelines(), ReplayTarget::Latest, None).is_err());
 
     // A later write to the older timeline reveals a fork.
     sim.store.lock().objects = intact_objects;
@@ -407,18 +415,18 @@ fn failed_verification_triggers_new_base_but_stray_object_does_not() {
     let list_bases = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases.clone();
     let (first_base, _) = list_bases(&sim)[0];
 
-    let stray_name = BaseName { index: 1 << 40, ..first_base }.in_timeline(1);
+    let stray_name = BaseName { index: 1 << 40, ..first_base }.object_name(1);
     sim.store.lock().objects.insert(stray_name.clone(), Default::default());
     sim.run(100, 2 * SECOND);
     assert_eq!(list_bases(&sim).len(), 2);
 
     sim.store.lock().objects.remove(&stray_name);
-    sim.store.truncate(&first_base.in_timeline(1), 9);
+    sim.store.truncate(&first_base.object_name(1), 9);
     assert!(matches!(verify_all(&sim), Err(ReplayError::Archive(_))));
 
     sim.run(100, 2 * SECOND);
     assert_eq!(list_bases(&sim).len(), 2);
-    sim.replay(&sim.timelines()[0], Target::Latest).unwrap();
+    sim.replay(&sim.timelines()[0], ReplayTarget::Latest).unwrap();
 }
 
 #[test]
@@ -427,7 +435,7 @@ fn keeper_replaces_unreadable_base_without_verification() {
     sim.run(100, 2 * SECOND);
 
     let (first_base, _) = sim.timelines()[0].listing.bases[0];
-    sim.store.truncate(&first_base.in_timeline(1), 9);
+    sim.store.truncate(&first_base.object_name(1), 9);
     sim.run(100, 2 * SECOND);
 
     assert_eq!(sim.timelines()[0].listing.bases.len(), 2);
@@ -445,7 +453,7 @@ fn stopping_member_flushes_entries_without_displacing_active_archiver() {
     stopping_node.member.apply_committed();
 
     assert!(stopping_node.archiver.finish().unwrap());
-    assert_eq!(sim.timelines()[0].last.bound.revision, 3);
+    assert_eq!(sim.timelines()[0].last_object.bound.revision, 3);
 
     sim.run(1, SECOND);
     assert!(sim.active_member() < 2);

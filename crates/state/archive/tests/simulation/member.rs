@@ -5,22 +5,22 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mainstay_apply::quota::Quota;
-use mainstay_apply::{Machine, Options};
-use mainstay_archive::{Checkpoint, Database, Member, MemberError};
-use mainstay_backend::OpenOptions;
+use mainstay_apply::{StateMachine, StateMachineOptions};
+use mainstay_archive::{ArchiveCheckpoint, ArchiveSource, ArchiveSourceError, DatabaseImage};
+use mainstay_backend::BackendOptions;
 use mainstay_env::{Clock as _, Disk};
 use mainstay_env_sim::{SimClock, SimDisk};
 use mainstay_raft::{ConfState, Entry, HardState};
 use mainstay_types::{ClusterId, Index, MemberId};
-use mainstay_wal::{Metadata, SnapshotMark, TailReader, Wal, WalOptions};
+use mainstay_wal::{SnapshotMark, TailReader, Wal, WalMetadata, WalOptions};
 use parking_lot::Mutex;
 
 pub(crate) const CLUSTER_ID: ClusterId = ClusterId(7);
 const WAL_DIR: &str = "/wal";
 
-pub(crate) fn machine_options() -> Options {
+pub(crate) fn machine_options() -> StateMachineOptions {
     let quota = Quota::from_flag(-1);
-    Options {
+    StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota,
@@ -29,13 +29,13 @@ pub(crate) fn machine_options() -> Options {
     }
 }
 
-pub(crate) fn new_machine(disk: Arc<dyn Disk>) -> Machine {
-    let open_options = OpenOptions { no_sync: true, checksums: None };
-    Machine::open(disk, Path::new("/db"), open_options, machine_options())
+pub(crate) fn new_machine(disk: Arc<dyn Disk>) -> StateMachine {
+    let open_options = BackendOptions { no_sync: true, checksums: None };
+    StateMachine::open(disk, Path::new("/db"), open_options, machine_options())
         .expect("the simulated disk does not fail")
 }
 
-pub(crate) fn apply_entry(machine: &mut Machine, entry: &Entry) {
+pub(crate) fn apply_entry(machine: &mut StateMachine, entry: &Entry) {
     let outcome = machine.apply(entry, |_| false).expect("the entry is valid");
     let batch = outcome.batch.expect("every entry produces a batch");
     machine.backend().append(batch);
@@ -46,12 +46,12 @@ pub(crate) type CommittedLog = Arc<Mutex<Vec<Entry>>>;
 
 pub(crate) struct MemberState {
     pub(crate) wal: Wal,
-    machine: Machine,
+    machine: StateMachine,
     reader: TailReader,
     /// Number of committed entries that are in the WAL or were replaced by a snapshot.
     written_count: usize,
-    checkpoints: Vec<Checkpoint>,
-    applied: Checkpoint,
+    checkpoints: Vec<ArchiveCheckpoint>,
+    applied: ArchiveCheckpoint,
     pub(crate) is_partitioned: bool,
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct SimMember {
 impl SimMember {
     pub(crate) fn new(log: &CommittedLog, clock: &Arc<SimClock>, rank: (u32, u32)) -> SimMember {
         let disk = Arc::new(SimDisk::new(1));
-        let metadata = Metadata { member: MemberId(1), cluster: CLUSTER_ID };
+        let metadata = WalMetadata { member: MemberId(1), cluster: CLUSTER_ID };
         let wal_options = WalOptions { segment_bytes: 4096, ..WalOptions::default() };
 
         let state = Mutex::new(MemberState {
@@ -76,7 +76,7 @@ impl SimMember {
             reader: TailReader::new(Path::new(WAL_DIR)),
             written_count: 0,
             checkpoints: Vec::new(),
-            applied: Checkpoint::default(),
+            applied: ArchiveCheckpoint::default(),
             is_partitioned: false,
         });
         SimMember { disk, state, log: Arc::clone(log), clock: Arc::clone(clock), rank }
@@ -90,7 +90,8 @@ impl SimMember {
             let revision = state.machine.view().revision();
             let time = self.clock.wall().as_millis() as u64;
             state.checkpoints.push(state.applied);
-            state.applied = Checkpoint { index: entry.index.0, revision, time, complete_until: 0 };
+            state.applied =
+                ArchiveCheckpoint { index: entry.index.0, revision, time, complete_until: 0 };
         }
         state.applied.complete_until = self.clock.wall().as_millis() as u64;
     }
@@ -149,12 +150,12 @@ impl SimMember {
     }
 }
 
-impl Member for SimMember {
-    fn applied(&self) -> Checkpoint {
+impl ArchiveSource for SimMember {
+    fn latest_checkpoint(&self) -> ArchiveCheckpoint {
         self.state.lock().applied
     }
 
-    fn take_checkpoints(&self) -> Vec<Checkpoint> {
+    fn take_checkpoints(&self) -> Vec<ArchiveCheckpoint> {
         std::mem::take(&mut self.state.lock().checkpoints)
     }
 
@@ -163,13 +164,13 @@ impl Member for SimMember {
         first: Index,
         last: Index,
         max_bytes: usize,
-    ) -> Result<Vec<Entry>, MemberError> {
+    ) -> Result<Vec<Entry>, ArchiveSourceError> {
         let state = &mut *self.state.lock();
         // A small size limit makes some log objects end between checkpoints.
         let entries = state.reader.read(
             &*self.disk,
             (first, last),
-            state.machine.applied(),
+            state.machine.last_applied(),
             max_bytes.min(2000),
         )?;
 
@@ -178,25 +179,25 @@ impl Member for SimMember {
         Ok(entries)
     }
 
-    fn catch_up(&self) -> Result<(), MemberError> {
+    fn catch_up(&self) -> Result<(), ArchiveSourceError> {
         if self.state.lock().is_partitioned {
-            return Err(MemberError::Unavailable("no leader".into()));
+            return Err(ArchiveSourceError::Unavailable("no leader".into()));
         }
         self.apply_committed();
         Ok(())
     }
 
-    fn database(&self) -> Result<Database, MemberError> {
+    fn database(&self) -> Result<DatabaseImage, ArchiveSourceError> {
         let state = self.state.lock();
         state.machine.backend().commit().expect("the simulated disk does not fail");
 
         let image = state.machine.backend().snapshot().reader().file_image();
         let mut bytes = vec![0; image.len() as usize];
         image.read_at(0, &mut bytes).expect("the simulated disk does not fail");
-        Ok(Database {
-            index: state.machine.applied().0,
+        Ok(DatabaseImage {
+            index: state.machine.last_applied().0,
             len: image.len(),
-            bytes: Box::new(Cursor::new(bytes)),
+            reader: Box::new(Cursor::new(bytes)),
         })
     }
 

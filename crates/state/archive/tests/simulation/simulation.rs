@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_archive::{
-    Archive, Archiver, Keeper, Plain, Progress, Replay, ReplayError, Settings, Target, Timeline,
+    Archive, ArchiveKeeper, ArchiveReplay, ArchiveSettings, Archiver, NoEncryption, ReplayError,
+    ReplayProgress, ReplayTarget, Timeline,
 };
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_sim::{SimClock, SimDisk, SimRng};
@@ -23,7 +24,7 @@ use crate::store::SimStore;
 pub(crate) struct SimNode {
     pub(crate) member: Arc<SimMember>,
     pub(crate) archiver: Archiver,
-    pub(crate) keeper: Keeper,
+    pub(crate) keeper: ArchiveKeeper,
 }
 
 pub(crate) struct SimCluster {
@@ -40,7 +41,7 @@ pub(crate) struct ArchiveSimulation {
     pub(crate) store: Arc<SimStore>,
     pub(crate) archive: Archive,
     pub(crate) clusters: Vec<SimCluster>,
-    settings: Settings,
+    settings: ArchiveSettings,
 }
 
 /// Identifies the contents of a key space, so that states can be compared.
@@ -50,7 +51,7 @@ pub(crate) struct StateFingerprint {
     hash: u32,
 }
 
-pub(crate) fn fingerprint(machine: &Machine) -> StateFingerprint {
+pub(crate) fn fingerprint(machine: &StateMachine) -> StateFingerprint {
     StateFingerprint {
         revision: machine.view().revision(),
         hash: machine.view().hash_kv(0).expect("the simulated disk does not fail").hash,
@@ -63,10 +64,14 @@ impl ArchiveSimulation {
         let mut rng = SimRng::new(seed);
         let clock = Arc::new(SimClock::new(Duration::from_secs(1 << 30)));
         let store = Arc::new(SimStore::new(Arc::clone(&clock), rng.fork()));
-        let archive = Archive::new(store.clone(), Arc::new(Plain));
+        let archive = Archive::new(store.clone(), Arc::new(NoEncryption));
         let interval = Duration::from_secs(1);
-        let settings =
-            Settings { cluster: CLUSTER_ID, machine: machine_options(), interval, retention };
+        let settings = ArchiveSettings {
+            cluster: CLUSTER_ID,
+            machine: machine_options(),
+            interval,
+            retention,
+        };
 
         let mut sim =
             ArchiveSimulation { rng, clock, store, archive, clusters: Vec::new(), settings };
@@ -102,7 +107,7 @@ impl ArchiveSimulation {
         let archive = self.archive.clone();
         let clock = self.clock.clone();
         let disk_and_clock = (member.disk.clone() as _, clock.clone() as _);
-        let keeper = Keeper::new(
+        let keeper = ArchiveKeeper::new(
             archive.clone(),
             member.clone(),
             disk_and_clock,
@@ -251,13 +256,18 @@ impl ArchiveSimulation {
     pub(crate) fn replay(
         &self,
         timeline: &Timeline,
-        target: Target,
-    ) -> Result<Replay, ReplayError> {
+        target: ReplayTarget,
+    ) -> Result<ArchiveReplay, ReplayError> {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        let progress: Progress = Arc::new(|_, _| {});
+        let progress: ReplayProgress = Arc::new(|_, _| {});
 
-        let mut replay =
-            Replay::begin(&self.archive, timeline, target, (&disk, Path::new("/db")), &progress)?;
+        let mut replay = ArchiveReplay::start(
+            &self.archive,
+            timeline,
+            target,
+            (&disk, Path::new("/db")),
+            &progress,
+        )?;
         replay.run(target, &mut |_, _| {})?;
         Ok(replay)
     }

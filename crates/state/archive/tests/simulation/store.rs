@@ -5,7 +5,7 @@ use std::io::{self, Cursor, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_archive::{Listed, Store, StoreError};
+use mainstay_archive::{ArchiveStore, ArchiveStoreError, ListedObject};
 use mainstay_env::{Clock as _, Rng as _};
 use mainstay_env_sim::{SimClock, SimRng};
 use parking_lot::{Mutex, MutexGuard};
@@ -40,7 +40,7 @@ pub(crate) struct StoreState {
 
 pub(crate) struct SimStore(Mutex<StoreState>);
 
-fn timeout_error() -> StoreError {
+fn timeout_error() -> ArchiveStoreError {
     io::Error::from(io::ErrorKind::TimedOut).into()
 }
 
@@ -73,8 +73,8 @@ impl SimStore {
     /// Runs a request unless a fault drops it. A delayed write may take effect first.
     fn run_request<T>(
         &self,
-        run: impl FnOnce(&mut StoreState) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+        run: impl FnOnce(&mut StoreState) -> Result<T, ArchiveStoreError>,
+    ) -> Result<T, ArchiveStoreError> {
         let state = &mut *self.lock();
         if state.is_unreachable || state.should_inject_fault() {
             return Err(timeout_error());
@@ -94,9 +94,9 @@ impl StoreState {
         self.fault_one_in > 0 && self.rng.one_in(self.fault_one_in)
     }
 
-    fn create(&mut self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
+    fn create(&mut self, name: &str, bytes: Bytes) -> Result<(), ArchiveStoreError> {
         if self.objects.contains_key(name) && !self.allows_overwrites {
-            return Err(StoreError::Exists);
+            return Err(ArchiveStoreError::Exists);
         }
         let created_at = self.clock.wall().as_millis() as u64;
         self.objects.insert(name.to_owned(), StoredObject { bytes, created_at });
@@ -104,8 +104,8 @@ impl StoreState {
     }
 }
 
-impl Store for SimStore {
-    fn create(&self, name: &str, bytes: Bytes) -> Result<(), StoreError> {
+impl ArchiveStore for SimStore {
+    fn create(&self, name: &str, bytes: Bytes) -> Result<(), ArchiveStoreError> {
         self.run_request(|state| {
             if !state.should_inject_fault() {
                 return state.create(name, bytes);
@@ -125,7 +125,7 @@ impl Store for SimStore {
         })
     }
 
-    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), StoreError> {
+    fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         if self.lock().is_full {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
@@ -138,16 +138,17 @@ impl Store for SimStore {
         self.create(name, bytes.into())
     }
 
-    fn open(&self, name: &str) -> Result<Box<dyn Read>, StoreError> {
+    fn open(&self, name: &str) -> Result<Box<dyn Read>, ArchiveStoreError> {
         if self.lock().cold_prefix.is_some_and(|prefix| name.starts_with(prefix)) {
             return Err(timeout_error());
         }
         if self.lock().denied_pattern.is_some_and(|pattern| name.contains(pattern)) {
-            return Err(StoreError::Withheld(io::ErrorKind::PermissionDenied.into()));
+            return Err(ArchiveStoreError::AccessDenied(io::ErrorKind::PermissionDenied.into()));
         }
 
-        let object =
-            self.run_request(|state| state.objects.get(name).cloned().ok_or(StoreError::Missing))?;
+        let object = self.run_request(|state| {
+            state.objects.get(name).cloned().ok_or(ArchiveStoreError::Missing)
+        })?;
         Ok(Box::new(Cursor::new(object.bytes)))
     }
 
@@ -156,19 +157,23 @@ impl Store for SimStore {
         directory: &str,
         start_after: &str,
         limit: usize,
-    ) -> Result<Vec<Listed>, StoreError> {
+    ) -> Result<Vec<ListedObject>, ArchiveStoreError> {
         let prefix = format!("{directory}/");
         self.run_request(|state| {
             let objects = state.objects.range(format!("{prefix}{start_after}\0")..);
             let listing = objects.map_while(|(name, object)| {
                 let name = name.strip_prefix(&prefix)?.to_owned();
-                Some(Listed { name, bytes: object.bytes.len() as u64, created: object.created_at })
+                Some(ListedObject {
+                    name,
+                    bytes: object.bytes.len() as u64,
+                    created_at: object.created_at,
+                })
             });
             Ok(listing.take(limit).collect())
         })
     }
 
-    fn directories(&self) -> Result<Vec<String>, StoreError> {
+    fn directories(&self) -> Result<Vec<String>, ArchiveStoreError> {
         self.run_request(|state| {
             // In a file system, a directory exists before its first object does.
             let object_names =
@@ -182,7 +187,7 @@ impl Store for SimStore {
         })
     }
 
-    fn delete(&self, name: &str) -> Result<(), StoreError> {
+    fn delete(&self, name: &str) -> Result<(), ArchiveStoreError> {
         self.run_request(|state| {
             state.objects.remove(name);
             Ok(())

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mainstay_backend::{Backend, OpenOptions};
+use mainstay_backend::{Backend, BackendOptions};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_types::{Index, Term};
@@ -43,8 +43,8 @@ fn auth_info(user: &str, revision: u64) -> AuthInfo {
 
 /// Returns a store with authentication enabled. User `root` has the `root` role, and user `alice`
 /// has role `r`, which may write `a..c`.
-fn enabled_auth_store() -> Auth {
-    let mut auth = Auth::default();
+fn enabled_auth_store() -> AuthStore {
+    let mut auth = AuthStore::default();
     let batch = &mut empty_batch();
     for name in ["root", "alice"] {
         auth.add_user(&user_add_request(name), batch).unwrap();
@@ -60,10 +60,10 @@ fn enabled_auth_store() -> Auth {
 
 #[test]
 fn auth_changes_increment_auth_revision() {
-    let mut auth = Auth::default();
+    let mut auth = AuthStore::default();
     assert_eq!(auth.revision(), 1);
     let mut expected_revision = 1;
-    let mut assert_incremented = |auth: &Auth, increment: u64, operation: &str| {
+    let mut assert_incremented = |auth: &AuthStore, increment: u64, operation: &str| {
         expected_revision += increment;
         assert_eq!(auth.revision(), expected_revision, "{operation}");
     };
@@ -107,7 +107,7 @@ fn auth_changes_increment_auth_revision() {
 
 #[test]
 fn store_first_revision_writes_row_only_once() {
-    let mut auth = Auth::default();
+    let mut auth = AuthStore::default();
     let mut first_batch = empty_batch();
     let mut second_batch = empty_batch();
     auth.store_first_revision(&mut first_batch);
@@ -121,18 +121,18 @@ fn store_first_revision_writes_row_only_once() {
 
 #[test]
 fn auth_enable_requires_root_user_with_root_role() {
-    let mut auth = Auth::default();
+    let mut auth = AuthStore::default();
     let batch = &mut empty_batch();
     assert_eq!(auth.enable(batch), Err(AuthError::RootUserNotExist));
 
     auth.add_user(&user_add_request("root"), batch).unwrap();
     assert_eq!(auth.enable(batch), Err(AuthError::RootRoleNotExist));
-    assert_eq!(auth.may_have_token("root"), Err(AuthError::NotEnabled));
+    assert_eq!(auth.check_token_allowed("root"), Err(AuthError::NotEnabled));
 
     auth.grant_role("root", "root", batch).unwrap();
     assert_eq!(auth.enable(batch), Ok(true), "role root need not be created");
-    assert_eq!(auth.may_have_token("root"), Ok(()));
-    assert_eq!(auth.may_have_token("nobody"), Err(AuthError::Failed));
+    assert_eq!(auth.check_token_allowed("root"), Ok(()));
+    assert_eq!(auth.check_token_allowed("nobody"), Err(AuthError::Failed));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn root_user_and_role_cannot_be_removed_while_auth_is_enabled() {
 
     auth.disable(batch);
     assert_eq!(auth.delete_role("root", batch), Ok(()));
-    assert_eq!(auth.roles_of("root").unwrap(), [""; 0]);
+    assert_eq!(auth.user_roles("root").unwrap(), [""; 0]);
     assert_eq!(auth.delete_user("root", batch), Ok(()));
 }
 
@@ -173,8 +173,8 @@ fn invalid_auth_requests_fail_without_writing_rows() {
     assert_eq!(auth.grant_role("alice", "y", batch), Err(AuthError::RoleNotFound));
     assert_eq!(auth.revoke_role("alice", "root", batch), Err(AuthError::RoleNotGranted));
     assert_eq!(auth.delete_role("y", batch), Err(AuthError::RoleNotFound));
-    assert_eq!(auth.roles_of("x"), Err(AuthError::UserNotFound));
-    assert_eq!(auth.permissions_of("y"), Err(AuthError::RoleNotFound));
+    assert_eq!(auth.user_roles("x"), Err(AuthError::UserNotFound));
+    assert_eq!(auth.role_permissions("y"), Err(AuthError::RoleNotFound));
 
     let empty_grant = pb::AuthRoleGrantPermissionRequest { name: "y".into(), perm: None };
     assert_eq!(auth.grant_permission(empty_grant, batch), Err(AuthError::PermissionNotGiven));
@@ -192,12 +192,12 @@ fn invalid_auth_requests_fail_without_writing_rows() {
 
 #[test]
 fn grant_permission_updates_only_first_permission_with_same_key() {
-    let mut auth = Auth::default();
+    let mut auth = AuthStore::default();
     let batch = &mut empty_batch();
     auth.add_role("r", batch).unwrap();
     let mut grant_and_list = |kind, range_end| {
         auth.grant_permission(grant_request("r", permission(kind, "k", range_end)), batch).unwrap();
-        auth.permissions_of("r").unwrap()
+        auth.role_permissions("r").unwrap()
     };
 
     grant_and_list(Type::Read, "l");
@@ -209,7 +209,7 @@ fn grant_permission_updates_only_first_permission_with_same_key() {
     assert_eq!(permissions.len(), 3, "semantics 11.6");
 
     auth.revoke_permission(&revoke_request("r", "k", "m"), batch).unwrap();
-    assert_eq!(auth.permissions_of("r").unwrap(), [permission(Type::Write, "k", "l")]);
+    assert_eq!(auth.role_permissions("r").unwrap(), [permission(Type::Write, "k", "l")]);
 }
 
 #[test]
@@ -225,14 +225,14 @@ fn grant_permission_orders_equal_keys_like_go_sort() {
 
         let batch = &mut empty_batch();
         let last_position = letters.len() - 1;
-        let mut auth = Auth::default();
+        let mut auth = AuthStore::default();
         let key_permission = (0..last_position).map(permission_at).collect();
         auth.put_role(Role { name: encode_name("r"), key_permission }, batch);
         auth.grant_permission(grant_request("r", permission_at(last_position)), batch).unwrap();
 
         let expected: Vec<Permission> =
             positions.split(' ').map(|position| permission_at(position.parse().unwrap())).collect();
-        assert_eq!(auth.permissions_of("r").unwrap(), expected, "{letters}");
+        assert_eq!(auth.role_permissions("r").unwrap(), expected, "{letters}");
     }
 }
 
@@ -243,7 +243,7 @@ fn key_access_requires_permission_and_current_auth_revision() {
     let key = Bytes::from("b");
     let no_range_end = Bytes::new();
     let check_write =
-        |auth: &Auth, caller: &AuthInfo| auth.check_write(caller, &key, &no_range_end);
+        |auth: &AuthStore, caller: &AuthInfo| auth.check_write(caller, &key, &no_range_end);
 
     assert_eq!(check_write(&auth, &auth_info("alice", revision)), Ok(()));
     assert_eq!(check_write(&auth, &auth_info("root", revision)), Ok(()));
@@ -292,7 +292,7 @@ fn add_user_and_change_password_store_decoded_hash() {
     let batch = &mut empty_batch();
     let options = Some(mainstay_proto::authpb::UserAddOptions { no_password: true });
     auth.add_user(&pb::AuthUserAddRequest { options, ..user_add_request("cert") }, batch).unwrap();
-    assert_eq!(auth.may_have_token("cert"), Err(AuthError::Failed));
+    assert_eq!(auth.check_token_allowed("cert"), Err(AuthError::Failed));
     assert_eq!(auth.users["cert".as_bytes()].user.password, "");
 
     let mut change_password = |name: &str, encoded_hash: &str| {
@@ -318,17 +318,17 @@ fn add_user_and_change_password_store_decoded_hash() {
 
 #[test]
 fn root_role_reports_read_write_on_all_keys() {
-    let mut auth = Auth::default();
+    let mut auth = AuthStore::default();
     let batch = &mut empty_batch();
     auth.add_role("root", batch).unwrap();
     auth.grant_permission(grant_request("root", permission(Type::Read, "k", "")), batch).unwrap();
 
     let full_access = permission(Type::Readwrite, "", "\0");
-    assert_eq!(auth.permissions_of("root").unwrap(), [full_access]);
+    assert_eq!(auth.role_permissions("root").unwrap(), [full_access]);
 }
 
 /// Returns the complete state as text.
-fn dump_state(auth: &Auth) -> String {
+fn dump_state(auth: &AuthStore) -> String {
     let users: Vec<_> = auth.users.values().map(|account| &account.user).collect();
     let roles: Vec<_> = auth.roles.values().collect();
     format!("{auth:?} {users:?} {roles:?}")
@@ -340,7 +340,7 @@ fn auth_state_round_trips_through_backend_rows() {
     disk.create_dir_all(Path::new("/snap")).unwrap();
     let path = Path::new("/snap/db");
     let backend =
-        Backend::open(Arc::new(disk.clone()), path, OpenOptions::default(), &mut |_, _, _| {})
+        Backend::open(Arc::new(disk.clone()), path, BackendOptions::default(), &mut |_, _, _| {})
             .unwrap();
     let mut auth = enabled_auth_store();
 
@@ -357,8 +357,8 @@ fn auth_state_round_trips_through_backend_rows() {
     backend.append(batch);
     backend.commit().unwrap();
 
-    let read_bucket = |bucket| backend.rows_of(bucket).unwrap();
-    let loaded_auth = Auth::load(Rows {
+    let read_bucket = |bucket| backend.read_bucket(bucket).unwrap();
+    let loaded_auth = AuthStore::load(AuthRows {
         auth: read_bucket(Bucket::Auth),
         users: read_bucket(Bucket::AuthUsers),
         roles: read_bucket(Bucket::AuthRoles),
@@ -374,23 +374,28 @@ fn single_row(key: &str, value: &[u8]) -> Vec<(Bytes, Bytes)> {
 
 #[test]
 fn auth_load_error_names_corrupt_row_without_its_value() {
-    let load_error = |rows| Auth::load(rows).map(|auth| dump_state(&auth)).unwrap_err().to_string();
-
-    let message = load_error(Rows { auth: single_row("authRevision", b"1"), ..Rows::default() });
-    assert!(message.contains("authRevision") && message.contains("8"), "{message}");
+    let load_error =
+        |rows| AuthStore::load(rows).map(|auth| dump_state(&auth)).unwrap_err().to_string();
 
     let message =
-        load_error(Rows { users: single_row("alice", b"\x12\xffsecret"), ..Rows::default() });
+        load_error(AuthRows { auth: single_row("authRevision", b"1"), ..AuthRows::default() });
+    assert!(message.contains("authRevision") && message.contains("8"), "{message}");
+
+    let message = load_error(AuthRows {
+        users: single_row("alice", b"\x12\xffsecret"),
+        ..AuthRows::default()
+    });
     assert!(message.contains("alice") && !message.contains("secret"), "{message}");
 
-    let message = load_error(Rows { roles: single_row("r", b"\x12\xff"), ..Rows::default() });
+    let message =
+        load_error(AuthRows { roles: single_row("r", b"\x12\xff"), ..AuthRows::default() });
     assert!(message.contains("authRoles"), "{message}");
 }
 
 #[test]
 fn auth_load_treats_enabled_value_other_than_1_as_disabled() {
     for value in [&b"\x00"[..], b"\x02", b"", b"\x01\x01"] {
-        let rows = Rows { auth: single_row("authEnabled", value), ..Rows::default() };
-        assert!(!Auth::load(rows).unwrap().is_enabled());
+        let rows = AuthRows { auth: single_row("authEnabled", value), ..AuthRows::default() };
+        assert!(!AuthStore::load(rows).unwrap().is_enabled());
     }
 }

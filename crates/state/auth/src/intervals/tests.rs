@@ -17,7 +17,7 @@ fn covers_matches_etcd_interval_tree_for_degenerate_ranges() {
     let mut covered_empty_count = 0;
     for line in include_str!("../../golden/covers.txt").lines() {
         // `+RANGE` inserts a range, and `?RANGE=BOOL` is a query with etcd's result.
-        let mut ranges = Intervals::default();
+        let mut ranges = PermissionRanges::default();
         for token in line.split_whitespace() {
             if let Some(grant) = token.strip_prefix('+') {
                 let (key, end) = parse_range(grant);
@@ -89,7 +89,7 @@ proptest! {
         granted_ranges in prop::collection::vec(non_empty_range(), 0..20),
         queries in prop::collection::vec(non_empty_range(), 1..30),
     ) {
-        let mut ranges = Intervals::default();
+        let mut ranges = PermissionRanges::default();
         for (key, end) in &granted_ranges {
             ranges.insert(key, end);
         }

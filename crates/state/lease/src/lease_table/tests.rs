@@ -15,7 +15,7 @@ fn grant_validates_lease_id_and_ttl_in_upstream_order() {
     let mut table = LeaseTable::new(2);
     assert_eq!(table.grant(id(0), i64::MAX), Err(GrantError::ZeroId));
     assert_eq!(table.grant(id(1), LEASE_TTL_SECONDS_MAX + 1), Err(GrantError::TtlTooLarge));
-    assert_eq!(table.grant(id(1), -5), Ok(Lease { id: id(1), ttl: 2, remaining: 0 }));
+    assert_eq!(table.grant(id(1), -5), Ok(Lease { id: id(1), ttl: 2, remaining_ttl: 0 }));
     assert_eq!(table.grant(id(1), 10), Err(GrantError::Exists));
     assert_eq!(
         table.grant(id(2), LEASE_TTL_SECONDS_MAX).map(|lease| lease.ttl),
@@ -49,15 +49,16 @@ fn attach_moves_key_between_leases_and_revoke_returns_sorted_keys() {
 
 #[test]
 fn load_raises_lease_ttl_to_minimum() {
-    let table = LeaseTable::load(5, [Lease { id: id(7), ttl: 1, remaining: 3 }]);
-    assert_eq!(table.lease(id(7)), Some(Lease { id: id(7), ttl: 5, remaining: 3 }));
-    assert_eq!(table.lease(id(7)).unwrap().countdown(), 3);
+    let table = LeaseTable::load(5, [Lease { id: id(7), ttl: 1, remaining_ttl: 3 }]);
+    assert_eq!(table.lease(id(7)), Some(Lease { id: id(7), ttl: 5, remaining_ttl: 3 }));
+    assert_eq!(table.lease(id(7)).unwrap().countdown_secs(), 3);
 }
 
 #[test]
 fn table_tracks_which_leases_have_checkpoint() {
     let rows = [(1, 0), (2, 40), (3, 50)];
-    let to_lease = |(raw_id, remaining)| Lease { id: id(raw_id), ttl: 100, remaining };
+    let to_lease =
+        |(raw_id, remaining)| Lease { id: id(raw_id), ttl: 100, remaining_ttl: remaining };
     let mut table = LeaseTable::load(1, rows.map(to_lease));
     assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(2), id(3)]);
 
@@ -121,7 +122,7 @@ proptest! {
 
             prop_assert_eq!(table.len(), remaining_ttls.len());
             for (lease, remaining_ttl) in &remaining_ttls {
-                prop_assert_eq!(table.lease(id(*lease)).unwrap().remaining, *remaining_ttl);
+                prop_assert_eq!(table.lease(id(*lease)).unwrap().remaining_ttl, *remaining_ttl);
                 let keys: Vec<_> = table.keys(id(*lease)).map(|key| key.to_vec()).collect();
                 prop_assert_eq!(keys, model_keys(&owners, *lease));
             }

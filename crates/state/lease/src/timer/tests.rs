@@ -2,8 +2,8 @@
 
 use super::*;
 
-const OPTIONS: TimerOptions =
-    TimerOptions { retry: Duration::from_secs(7), checkpoint_every: None };
+const OPTIONS: LeaseTimerOptions =
+    LeaseTimerOptions { retry_interval: Duration::from_secs(7), checkpoint_interval: None };
 
 /// Returns the simulated time `secs` seconds after the start of the test.
 fn time(secs: u64) -> Duration {
@@ -11,60 +11,67 @@ fn time(secs: u64) -> Duration {
 }
 
 fn lease(id: i64, ttl: i64) -> Lease {
-    Lease { id: LeaseId(id), ttl, remaining: 0 }
+    Lease { id: LeaseId(id), ttl, remaining_ttl: 0 }
 }
 
 #[test]
 fn expired_lease_is_reported_again_until_revoked() {
-    let mut timer = Timer::promote(OPTIONS, time(0), Duration::from_secs(1), [lease(1, 10)]);
-    timer.granted(time(0), lease(2, 5));
+    let mut timer = LeaseTimer::promote(OPTIONS, time(0), Duration::from_secs(1), [lease(1, 10)]);
+    timer.on_grant(time(0), lease(2, 5));
     assert_eq!(timer.expiries(), [(time(11), LeaseId(1)), (time(5), LeaseId(2))]);
     assert_eq!(timer.time_to_live(time(3), LeaseId(1)), Some((10, 8)));
     assert_eq!(timer.time_to_live(time(14), LeaseId(1)), Some((10, -3)));
 
-    assert!(timer.expired(time(4), 500).is_empty());
-    assert_eq!(timer.expired(time(5), 500), [LeaseId(2)]);
-    assert_eq!(timer.renew(time(5), LeaseId(2)), Renewal::Expired);
-    assert!(timer.expired(time(6), 500).is_empty(), "reported again before the retry interval");
-    assert_eq!(timer.expired(time(12), 500), [LeaseId(1), LeaseId(2)]);
+    assert!(timer.poll_expired(time(4), 500).is_empty());
+    assert_eq!(timer.poll_expired(time(5), 500), [LeaseId(2)]);
+    assert_eq!(timer.renew(time(5), LeaseId(2)), LeaseRenewal::Expired);
+    assert!(
+        timer.poll_expired(time(6), 500).is_empty(),
+        "reported again before the retry interval"
+    );
+    assert_eq!(timer.poll_expired(time(12), 500), [LeaseId(1), LeaseId(2)]);
 
-    timer.revoked(LeaseId(1));
-    timer.revoked(LeaseId(2));
-    assert!(timer.expired(time(100), 500).is_empty());
+    timer.on_revoke(LeaseId(1));
+    timer.on_revoke(LeaseId(2));
+    assert!(timer.poll_expired(time(100), 500).is_empty());
     assert_eq!(timer.next_expiry(), None);
-    assert_eq!(timer.renew(time(5), LeaseId(2)), Renewal::Missing);
+    assert_eq!(timer.renew(time(5), LeaseId(2)), LeaseRenewal::Missing);
 }
 
 #[test]
 fn renew_postpones_expiry_without_growing_queue() {
-    let mut timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, [lease(1, 10)]);
+    let mut timer = LeaseTimer::promote(OPTIONS, time(0), Duration::ZERO, [lease(1, 10)]);
     for second in 0..1000 {
-        assert_eq!(timer.renew(time(second), LeaseId(1)), Renewal::Renewed(10));
-        assert!(timer.expired(time(second), 500).is_empty());
+        assert_eq!(timer.renew(time(second), LeaseId(1)), LeaseRenewal::Renewed(10));
+        assert!(timer.poll_expired(time(second), 500).is_empty());
         assert_eq!(timer.expiry_queue.len(), 1);
     }
-    assert!(timer.expired(time(1008), 500).is_empty());
-    assert_eq!(timer.expired(time(1009), 500), [LeaseId(1)]);
+    assert!(timer.poll_expired(time(1008), 500).is_empty());
+    assert_eq!(timer.poll_expired(time(1009), 500), [LeaseId(1)]);
 }
 
 #[test]
 fn expired_leases_are_returned_in_batches_up_to_limit() {
     let mut timer =
-        Timer::promote(OPTIONS, time(0), Duration::ZERO, (1..=900).map(|i| lease(i, 1)));
-    assert_eq!(timer.expired(time(1), 500).len(), 500);
-    assert_eq!(timer.expired(time(1), 500).len(), 400);
-    assert_eq!(timer.expired(time(1), 500).len(), 0);
+        LeaseTimer::promote(OPTIONS, time(0), Duration::ZERO, (1..=900).map(|i| lease(i, 1)));
+    assert_eq!(timer.poll_expired(time(1), 500).len(), 500);
+    assert_eq!(timer.poll_expired(time(1), 500).len(), 400);
+    assert_eq!(timer.poll_expired(time(1), 500).len(), 0);
 }
 
 #[test]
 fn promote_spreads_out_simultaneous_lease_expiries() {
-    let mut timer =
-        Timer::promote(OPTIONS, time(0), Duration::from_secs(1), (1..=5000).map(|i| lease(i, 10)));
+    let mut timer = LeaseTimer::promote(
+        OPTIONS,
+        time(0),
+        Duration::from_secs(1),
+        (1..=5000).map(|i| lease(i, 10)),
+    );
 
     let mut peak_per_second = 0;
     let mut total_expired = 0;
     for second in 11..40 {
-        let expired_count = timer.expired(time(second), usize::MAX).len();
+        let expired_count = timer.poll_expired(time(second), usize::MAX).len();
         timer.leases.retain(|_, lease| lease.expiry > time(second));
         peak_per_second = peak_per_second.max(expired_count);
         total_expired += expired_count;
@@ -75,44 +82,46 @@ fn promote_spreads_out_simultaneous_lease_expiries() {
 
 #[test]
 fn promote_does_not_spread_expiries_of_fewer_than_1000_leases() {
-    let timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, (1..=999).map(|i| lease(i, 10)));
+    let timer =
+        LeaseTimer::promote(OPTIONS, time(0), Duration::ZERO, (1..=999).map(|i| lease(i, 10)));
     assert!(timer.leases.values().all(|lease| lease.expiry == time(10)), "an expiry was moved");
 }
 
 #[test]
 fn new_leader_counts_down_from_lease_checkpoint() {
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 400 };
+    let options =
+        LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
+    let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining_ttl: 400 };
     let mut timer =
-        Timer::promote(options, time(0), Duration::ZERO, [checkpointed_lease, lease(2, 1000)]);
+        LeaseTimer::promote(options, time(0), Duration::ZERO, [checkpointed_lease, lease(2, 1000)]);
     assert_eq!(timer.time_to_live(time(0), LeaseId(1)), Some((1000, 400)));
 
-    assert!(timer.due_checkpoints(time(299), 1000).is_empty());
+    assert!(timer.poll_due_checkpoints(time(299), 1000).is_empty());
     assert_eq!(
-        timer.due_checkpoints(time(300), 1000),
+        timer.poll_due_checkpoints(time(300), 1000),
         [
-            Checkpoint { id: LeaseId(1), remaining: 100 },
-            Checkpoint { id: LeaseId(2), remaining: 700 }
+            TtlCheckpoint { id: LeaseId(1), remaining_ttl: 100 },
+            TtlCheckpoint { id: LeaseId(2), remaining_ttl: 700 }
         ]
     );
 
-    timer.checkpointed(time(300), LeaseId(2), 700);
-    assert_eq!(timer.renew(time(301), LeaseId(2)), Renewal::ClearCheckpoint(1));
-    timer.checkpointed(time(301), LeaseId(2), 0);
-    assert_eq!(timer.renew(time(301), LeaseId(2)), Renewal::Renewed(1000));
+    timer.on_checkpoint(time(300), LeaseId(2), 700);
+    assert_eq!(timer.renew(time(301), LeaseId(2)), LeaseRenewal::ClearCheckpoint(1));
+    timer.on_checkpoint(time(301), LeaseId(2), 0);
+    assert_eq!(timer.renew(time(301), LeaseId(2)), LeaseRenewal::Renewed(1000));
     assert_eq!(timer.time_to_live(time(301), LeaseId(2)), Some((1000, 1000)));
 }
 
 #[test]
 fn renew_clears_checkpoint_from_previous_leader() {
     // The previous leader created the checkpoint. This leader has checkpoints disabled.
-    let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining: 40 };
+    let checkpointed_lease = Lease { id: LeaseId(1), ttl: 1000, remaining_ttl: 40 };
     let mut timer =
-        Timer::promote(OPTIONS, time(0), Duration::ZERO, [checkpointed_lease, lease(2, 1000)]);
+        LeaseTimer::promote(OPTIONS, time(0), Duration::ZERO, [checkpointed_lease, lease(2, 1000)]);
     assert_eq!(timer.checkpointed_leases(10), [LeaseId(1)]);
 
-    assert_eq!(timer.renew(time(1), LeaseId(1)), Renewal::ClearCheckpoint(0));
-    timer.checkpointed(time(1), LeaseId(1), 0);
+    assert_eq!(timer.renew(time(1), LeaseId(1)), LeaseRenewal::ClearCheckpoint(0));
+    timer.on_checkpoint(time(1), LeaseId(1), 0);
     assert!(timer.checkpointed_leases(10).is_empty());
     assert_eq!(
         timer.time_to_live(time(1), LeaseId(1)),
@@ -120,79 +129,92 @@ fn renew_clears_checkpoint_from_previous_leader() {
         "the lease must not expire while its checkpoint is being cleared"
     );
 
-    assert_eq!(timer.renew(time(1), LeaseId(1)), Renewal::Renewed(1000));
-    assert_eq!(timer.expired(time(1000), 500), [LeaseId(2)], "lease 1 must last its reported TTL");
-    assert_eq!(timer.expired(time(1001), 500), [LeaseId(1)]);
-    assert!(timer.due_checkpoints(time(100_000), 10).is_empty());
+    assert_eq!(timer.renew(time(1), LeaseId(1)), LeaseRenewal::Renewed(1000));
+    assert_eq!(
+        timer.poll_expired(time(1000), 500),
+        [LeaseId(2)],
+        "lease 1 must last its reported TTL"
+    );
+    assert_eq!(timer.poll_expired(time(1001), 500), [LeaseId(1)]);
+    assert!(timer.poll_due_checkpoints(time(100_000), 10).is_empty());
 }
 
 #[test]
 fn renew_clears_inflight_checkpoint() {
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 325)]);
+    let options =
+        LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
+    let mut timer = LeaseTimer::promote(options, time(0), Duration::ZERO, [lease(1, 325)]);
     let id = LeaseId(1);
-    assert_eq!(timer.due_checkpoints(time(300), 10), [Checkpoint { id, remaining: 25 }]);
+    assert_eq!(
+        timer.poll_due_checkpoints(time(300), 10),
+        [TtlCheckpoint { id, remaining_ttl: 25 }]
+    );
 
-    assert_eq!(timer.renew(time(301), id), Renewal::ClearCheckpoint(1));
+    assert_eq!(timer.renew(time(301), id), LeaseRenewal::ClearCheckpoint(1));
     // This entry precedes the checkpoint in the log, so it does not clear it.
-    timer.checkpointed(time(302), id, 0);
-    assert_eq!(timer.renew(time(302), id), Renewal::ClearCheckpoint(1), "still in flight");
+    timer.on_checkpoint(time(302), id, 0);
+    assert_eq!(timer.renew(time(302), id), LeaseRenewal::ClearCheckpoint(1), "still in flight");
 
-    timer.checkpointed(time(303), id, 25);
-    timer.checkpointed(time(303), id, 0);
-    assert_eq!(timer.renew(time(303), id), Renewal::Renewed(325));
+    timer.on_checkpoint(time(303), id, 25);
+    timer.on_checkpoint(time(303), id, 0);
+    assert_eq!(timer.renew(time(303), id), LeaseRenewal::Renewed(325));
 }
 
 #[test]
 fn late_apply_of_cleared_checkpoint_leaves_next_checkpoint_in_flight() {
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 325)]);
+    let options =
+        LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
+    let mut timer = LeaseTimer::promote(options, time(0), Duration::ZERO, [lease(1, 325)]);
     let id = LeaseId(1);
-    assert_eq!(timer.due_checkpoints(time(300), 10).len(), 1);
-    assert_eq!(timer.renew(time(301), id), Renewal::ClearCheckpoint(1));
-    timer.cleared(id, 1);
+    assert_eq!(timer.poll_due_checkpoints(time(300), 10).len(), 1);
+    assert_eq!(timer.renew(time(301), id), LeaseRenewal::ClearCheckpoint(1));
+    timer.on_checkpoint_cleared(id, 1);
 
-    assert_eq!(timer.due_checkpoints(time(600), 10).len(), 1);
-    timer.checkpointed(time(601), id, 25);
-    timer.checkpointed(time(601), id, 0);
-    assert_eq!(timer.renew(time(602), id), Renewal::ClearCheckpoint(2));
+    assert_eq!(timer.poll_due_checkpoints(time(600), 10).len(), 1);
+    timer.on_checkpoint(time(601), id, 25);
+    timer.on_checkpoint(time(601), id, 0);
+    assert_eq!(timer.renew(time(602), id), LeaseRenewal::ClearCheckpoint(2));
 }
 
 #[test]
 fn lost_lease_checkpoint_is_retried_after_interval() {
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 1000)]);
-    let checkpoints_with_ttl =
-        |remaining_ttl| [Checkpoint { id: LeaseId(1), remaining: remaining_ttl }];
-    assert_eq!(timer.due_checkpoints(time(300), 10), checkpoints_with_ttl(700));
-    assert!(timer.due_checkpoints(time(599), 10).is_empty());
-    assert_eq!(timer.due_checkpoints(time(600), 10), checkpoints_with_ttl(400));
+    let options =
+        LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
+    let mut timer = LeaseTimer::promote(options, time(0), Duration::ZERO, [lease(1, 1000)]);
+    let checkpoints_with_ttl = |remaining_ttl| [TtlCheckpoint { id: LeaseId(1), remaining_ttl }];
+    assert_eq!(timer.poll_due_checkpoints(time(300), 10), checkpoints_with_ttl(700));
+    assert!(timer.poll_due_checkpoints(time(599), 10).is_empty());
+    assert_eq!(timer.poll_due_checkpoints(time(600), 10), checkpoints_with_ttl(400));
 
     // Right after a renewal there is nothing to checkpoint until the next interval.
-    assert_eq!(timer.renew(time(900), LeaseId(1)), Renewal::ClearCheckpoint(2));
-    timer.cleared(LeaseId(1), 2);
-    assert_eq!(timer.renew(time(900), LeaseId(1)), Renewal::Renewed(1000));
-    assert!(timer.due_checkpoints(time(900), 10).is_empty());
-    assert_eq!(timer.due_checkpoints(time(1200), 10), checkpoints_with_ttl(700));
+    assert_eq!(timer.renew(time(900), LeaseId(1)), LeaseRenewal::ClearCheckpoint(2));
+    timer.on_checkpoint_cleared(LeaseId(1), 2);
+    assert_eq!(timer.renew(time(900), LeaseId(1)), LeaseRenewal::Renewed(1000));
+    assert!(timer.poll_due_checkpoints(time(900), 10).is_empty());
+    assert_eq!(timer.poll_due_checkpoints(time(1200), 10), checkpoints_with_ttl(700));
 
-    timer.checkpointed(time(1600), LeaseId(1), 300);
-    assert!(timer.due_checkpoints(time(1899), 10).is_empty(), "the remaining TTL is too short");
+    timer.on_checkpoint(time(1600), LeaseId(1), 300);
+    assert!(
+        timer.poll_due_checkpoints(time(1899), 10).is_empty(),
+        "the remaining TTL is too short"
+    );
 }
 
 #[test]
 fn checkpoint_queue_stays_bounded_across_renewals() {
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, time(0), Duration::ZERO, [lease(1, 1000)]);
+    let options =
+        LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
+    let mut timer = LeaseTimer::promote(options, time(0), Duration::ZERO, [lease(1, 1000)]);
 
     let mut checkpoint_count = 0;
     for second in (0..30_000).step_by(50) {
-        for checkpoint in timer.due_checkpoints(time(second), 10) {
+        for checkpoint in timer.poll_due_checkpoints(time(second), 10) {
             checkpoint_count += 1;
-            timer.checkpointed(time(second), checkpoint.id, checkpoint.remaining);
+            timer.on_checkpoint(time(second), checkpoint.id, checkpoint.remaining_ttl);
         }
-        if let Renewal::ClearCheckpoint(_) = timer.renew(time(second), LeaseId(1)) {
-            timer.checkpointed(time(second), LeaseId(1), 0);
-            assert_eq!(timer.renew(time(second), LeaseId(1)), Renewal::Renewed(1000));
+        if let LeaseRenewal::ClearCheckpoint(_) = timer.renew(time(second), LeaseId(1)) {
+            timer.on_checkpoint(time(second), LeaseId(1), 0);
+            assert_eq!(timer.renew(time(second), LeaseId(1)), LeaseRenewal::Renewed(1000));
         }
         assert!(timer.checkpoint_queue.len() <= 3, "{} at {second}", timer.checkpoint_queue.len());
     }
@@ -202,42 +224,43 @@ fn checkpoint_queue_stays_bounded_across_renewals() {
 #[test]
 fn timer_handles_one_million_leases() {
     let leases = (1..=1_000_000).map(|i| lease(i, 60 + i % 600));
-    let mut timer = Timer::promote(OPTIONS, time(0), Duration::from_secs(1), leases);
+    let mut timer = LeaseTimer::promote(OPTIONS, time(0), Duration::from_secs(1), leases);
     assert_eq!(timer.leases.len(), 1_000_000);
 
     for i in (1..=1_000_000).step_by(7) {
-        assert!(matches!(timer.renew(time(30), LeaseId(i)), Renewal::Renewed(_)));
+        assert!(matches!(timer.renew(time(30), LeaseId(i)), LeaseRenewal::Renewed(_)));
     }
-    assert!(timer.expired(time(59), 500).is_empty());
+    assert!(timer.poll_expired(time(59), 500).is_empty());
     assert!(timer.expiry_queue.len() <= 1_000_000);
 }
 
 #[test]
 fn revoked_leases_do_not_accumulate_in_expiry_queue() {
-    let mut timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, []);
+    let mut timer = LeaseTimer::promote(OPTIONS, time(0), Duration::ZERO, []);
     for i in 1..=100_000 {
-        timer.granted(time(0), lease(i, 1_000_000));
-        timer.revoked(LeaseId(i));
+        timer.on_grant(time(0), lease(i, 1_000_000));
+        timer.on_revoke(LeaseId(i));
     }
     assert!(timer.expiry_queue.len() <= 2 * REVOKES_PER_SECOND);
 }
 
 #[test]
 fn revoked_leases_do_not_accumulate_in_checkpoint_queue() {
-    let options = TimerOptions { checkpoint_every: Some(Duration::from_secs(300)), ..OPTIONS };
-    let mut timer = Timer::promote(options, time(0), Duration::ZERO, []);
+    let options =
+        LeaseTimerOptions { checkpoint_interval: Some(Duration::from_secs(300)), ..OPTIONS };
+    let mut timer = LeaseTimer::promote(options, time(0), Duration::ZERO, []);
     for i in 1..=100_000 {
-        timer.granted(time(0), lease(i, 1_000_000));
-        timer.revoked(LeaseId(i));
+        timer.on_grant(time(0), lease(i, 1_000_000));
+        timer.on_revoke(LeaseId(i));
     }
     assert!(timer.checkpoint_queue.len() <= 2 * REVOKES_PER_SECOND);
 }
 
 #[test]
 fn regranted_lease_id_expires_only_once() {
-    let mut timer = Timer::promote(OPTIONS, time(0), Duration::ZERO, [lease(1, 5)]);
-    timer.revoked(LeaseId(1));
-    timer.granted(time(1), lease(1, 10));
-    assert!(timer.expired(time(6), 500).is_empty());
-    assert_eq!(timer.expired(time(11), 500), [LeaseId(1)]);
+    let mut timer = LeaseTimer::promote(OPTIONS, time(0), Duration::ZERO, [lease(1, 5)]);
+    timer.on_revoke(LeaseId(1));
+    timer.on_grant(time(1), lease(1, 10));
+    assert!(timer.poll_expired(time(6), 500).is_empty());
+    assert_eq!(timer.poll_expired(time(11), 500), [LeaseId(1)]);
 }

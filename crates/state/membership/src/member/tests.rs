@@ -40,18 +40,21 @@ fn member_row_json_matches_upstream() {
 
 #[test]
 fn downgrade_row_json_matches_upstream() {
-    let downgrade = Downgrade { target: "3.6.0".to_owned(), enabled: true };
+    let downgrade = ClusterDowngrade { target: "3.6.0".to_owned(), enabled: true };
     assert_eq!(as_utf8(&downgrade.to_json()), r#"{"target-version":"3.6.0","enabled":true}"#);
     assert_eq!(
-        as_utf8(&Downgrade::default().to_json()),
+        as_utf8(&ClusterDowngrade::default().to_json()),
         r#"{"target-version":"","enabled":false}"#
     );
 }
 
 #[test]
 fn conf_change_context_json_matches_upstream() {
-    let change =
-        Change::Add(Member { name: String::new(), client_urls: vec![], ..sample_member() });
+    let change = MembershipChange::Add(Member {
+        name: String::new(),
+        client_urls: vec![],
+        ..sample_member()
+    });
     let add_entry = change.encode(7);
     assert_eq!(
         as_utf8(add_entry.context.as_ref().unwrap()),
@@ -59,32 +62,33 @@ fn conf_change_context_json_matches_upstream() {
     );
     assert_eq!(add_entry.r#type, Some(0));
 
-    let promote_entry = Change::Promote(MemberId(5)).encode(8);
+    let promote_entry = MembershipChange::Promote(MemberId(5)).encode(8);
     assert_eq!(
         as_utf8(promote_entry.context.as_ref().unwrap()),
         r#"{"id":5,"peerURLs":null,"isPromote":true}"#
     );
 
-    let update_entry = Change::UpdatePeerUrls(MemberId(5), vec!["http://a".to_owned()]).encode(9);
+    let update_entry =
+        MembershipChange::UpdatePeerUrls(MemberId(5), vec!["http://a".to_owned()]).encode(9);
     assert_eq!(
         as_utf8(update_entry.context.as_ref().unwrap()),
         r#"{"id":5,"peerURLs":["http://a"]}"#
     );
 
-    assert_eq!(Change::Remove(MemberId(5)).encode(10).context, None);
+    assert_eq!(MembershipChange::Remove(MemberId(5)).encode(10).context, None);
 }
 
 #[test]
 fn membership_change_round_trips_through_conf_change() {
     let learner = Member { is_learner: true, ..sample_member() };
     for change in [
-        Change::Add(sample_member()),
-        Change::Add(learner),
-        Change::Promote(MemberId(9)),
-        Change::Remove(MemberId(9)),
-        Change::UpdatePeerUrls(MemberId(9), vec!["http://b".to_owned()]),
+        MembershipChange::Add(sample_member()),
+        MembershipChange::Add(learner),
+        MembershipChange::Promote(MemberId(9)),
+        MembershipChange::Remove(MemberId(9)),
+        MembershipChange::UpdatePeerUrls(MemberId(9), vec!["http://b".to_owned()]),
     ] {
-        assert_eq!(Change::decode(&change.encode(1)).unwrap(), change);
+        assert_eq!(MembershipChange::decode(&change.encode(1)).unwrap(), change);
     }
 }
 
@@ -101,19 +105,27 @@ fn conf_change_decode_accepts_upstream_bootstrap_entry() {
         id: Some(0),
     };
 
-    let Change::Add(member) = Change::decode(&entry).unwrap() else { panic!("expected Add") };
+    let MembershipChange::Add(member) = MembershipChange::decode(&entry).unwrap() else {
+        panic!("expected Add")
+    };
     assert_eq!(member.name, "n1");
 }
 
 #[test]
 fn conf_change_decode_rejects_wrong_id_context_or_type() {
-    let mut entry = Change::Add(sample_member()).encode(1);
+    let mut entry = MembershipChange::Add(sample_member()).encode(1);
     entry.node_id = Some(4);
-    assert!(matches!(Change::decode(&entry), Err(ChangeError::OtherMember { .. })));
+    assert!(matches!(
+        MembershipChange::decode(&entry),
+        Err(MembershipDecodeError::MemberIdMismatch { .. })
+    ));
 
     entry.context = None;
-    assert!(matches!(Change::decode(&entry), Err(ChangeError::Context { .. })));
+    assert!(matches!(
+        MembershipChange::decode(&entry),
+        Err(MembershipDecodeError::InvalidContext { .. })
+    ));
 
     entry.r#type = Some(9);
-    assert!(matches!(Change::decode(&entry), Err(ChangeError::UnknownType(9))));
+    assert!(matches!(MembershipChange::decode(&entry), Err(MembershipDecodeError::UnknownType(9))));
 }

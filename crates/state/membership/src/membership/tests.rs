@@ -15,33 +15,64 @@ fn member(id: u64, is_learner: bool) -> Member {
 /// Returns a cluster with voter 1, removed member 2 and learner 3.
 fn sample_cluster() -> Membership {
     let mut cluster = Membership::new([member(1, false), member(2, false), member(3, true)]);
-    cluster.apply(Change::Remove(MemberId(2)));
+    cluster.apply(MembershipChange::Remove(MemberId(2)));
     cluster
 }
 
 #[test]
 fn validate_rejects_invalid_membership_changes_in_etcd_order() {
     let cluster = sample_cluster();
-    let validate = |change: Change| cluster.validate(&change, 1);
+    let validate = |change: MembershipChange| cluster.validate(&change, 1);
     let duplicate_url_member = Member { id: MemberId(9), ..member(3, true) };
 
-    assert_eq!(validate(Change::Add(member(2, false))), Err(ValidateError::IdRemoved));
-    assert_eq!(validate(Change::Remove(MemberId(2))), Err(ValidateError::IdRemoved));
-    assert_eq!(validate(Change::Remove(MemberId(1))), Err(ValidateError::LastVoter));
-    assert_eq!(validate(Change::Add(member(1, false))), Err(ValidateError::IdExists));
-    assert_eq!(validate(Change::Add(duplicate_url_member)), Err(ValidateError::PeerUrlExists));
-    assert_eq!(validate(Change::Add(member(4, true))), Err(ValidateError::TooManyLearners));
-    assert_eq!(cluster.validate(&Change::Add(member(4, true)), 2), Ok(()));
-    assert_eq!(validate(Change::Add(member(4, false))), Ok(()));
-    assert_eq!(validate(Change::Remove(MemberId(4))), Err(ValidateError::IdNotFound));
+    assert_eq!(
+        validate(MembershipChange::Add(member(2, false))),
+        Err(MembershipChangeError::IdRemoved)
+    );
+    assert_eq!(
+        validate(MembershipChange::Remove(MemberId(2))),
+        Err(MembershipChangeError::IdRemoved)
+    );
+    assert_eq!(
+        validate(MembershipChange::Remove(MemberId(1))),
+        Err(MembershipChangeError::LastVoter)
+    );
+    assert_eq!(
+        validate(MembershipChange::Add(member(1, false))),
+        Err(MembershipChangeError::IdExists)
+    );
+    assert_eq!(
+        validate(MembershipChange::Add(duplicate_url_member)),
+        Err(MembershipChangeError::PeerUrlExists)
+    );
+    assert_eq!(
+        validate(MembershipChange::Add(member(4, true))),
+        Err(MembershipChangeError::TooManyLearners)
+    );
+    assert_eq!(cluster.validate(&MembershipChange::Add(member(4, true)), 2), Ok(()));
+    assert_eq!(validate(MembershipChange::Add(member(4, false))), Ok(()));
+    assert_eq!(
+        validate(MembershipChange::Remove(MemberId(4))),
+        Err(MembershipChangeError::IdNotFound)
+    );
 
-    assert_eq!(validate(Change::Promote(MemberId(4))), Err(ValidateError::IdNotFound));
-    assert_eq!(validate(Change::Promote(MemberId(1))), Err(ValidateError::NotLearner));
-    assert_eq!(validate(Change::Promote(MemberId(3))), Ok(()));
+    assert_eq!(
+        validate(MembershipChange::Promote(MemberId(4))),
+        Err(MembershipChangeError::IdNotFound)
+    );
+    assert_eq!(
+        validate(MembershipChange::Promote(MemberId(1))),
+        Err(MembershipChangeError::NotLearner)
+    );
+    assert_eq!(validate(MembershipChange::Promote(MemberId(3))), Ok(()));
 
-    let url_update = |id, url: &str| Change::UpdatePeerUrls(MemberId(id), vec![url.to_owned()]);
-    assert_eq!(validate(url_update(4, "http://x")), Err(ValidateError::IdNotFound));
-    assert_eq!(validate(url_update(1, "http://m3:2380")), Err(ValidateError::PeerUrlExists));
+    let url_update =
+        |id, url: &str| MembershipChange::UpdatePeerUrls(MemberId(id), vec![url.to_owned()]);
+    assert_eq!(validate(url_update(4, "http://x")), Err(MembershipChangeError::IdNotFound));
+    assert_eq!(
+        validate(url_update(1, "http://m3:2380")),
+        Err(MembershipChangeError::PeerUrlExists)
+    );
     assert_eq!(validate(url_update(1, "http://m1:2380")), Ok(()), "a member may keep its own URL");
 }
 
@@ -51,10 +82,10 @@ fn apply_promotes_learner_and_updates_peer_urls() {
     assert_eq!(cluster.voters(), [MemberId(1)]);
     assert_eq!(cluster.learners(), [MemberId(3)]);
 
-    cluster.apply(Change::Promote(MemberId(3)));
+    cluster.apply(MembershipChange::Promote(MemberId(3)));
     assert_eq!(cluster.voters(), [MemberId(1), MemberId(3)]);
 
-    cluster.apply(Change::UpdatePeerUrls(MemberId(3), vec!["http://y".to_owned()]));
+    cluster.apply(MembershipChange::UpdatePeerUrls(MemberId(3), vec!["http://y".to_owned()]));
     assert_eq!(cluster.member(MemberId(3)).unwrap().peer_urls, ["http://y"]);
     assert_eq!(cluster.member(MemberId(3)).unwrap().name, "m3");
 }
@@ -62,7 +93,8 @@ fn apply_promotes_learner_and_updates_peer_urls() {
 #[test]
 fn update_attributes_ignores_removed_and_rejects_unknown_members() {
     let mut cluster = sample_cluster();
-    let attributes = Attributes { name: "n".to_owned(), client_urls: vec!["c".to_owned()] };
+    let attributes =
+        PublishedAttributes { name: "n".to_owned(), client_urls: vec!["c".to_owned()] };
 
     let updated_member =
         cluster.update_attributes(MemberId(1), attributes.clone()).unwrap().unwrap();

@@ -50,7 +50,7 @@ fn new_member(is_learner: bool) -> Member {
 
 #[test]
 fn member_add_requires_quorum_of_started_and_connected_voters() {
-    use Refusal::{NotEnoughStarted, Unhealthy};
+    use ReconfigCheckError::{NotEnoughStarted, Unhealthy};
 
     // Each case lists the existing members, then the results of adding a voter and a learner.
     for (states, expected_for_voter, expected_for_learner) in [
@@ -75,15 +75,15 @@ fn member_add_requires_quorum_of_started_and_connected_voters() {
         (&[Healthy, Disconnected, Learner], Err(Unhealthy), Err(Unhealthy)),
     ] {
         let (membership, connection_age) = build_cluster(states);
-        let connections = Connections { me: LOCAL_ID, connected_for: &connection_age };
+        let connections = PeerConnectivity { local_id: LOCAL_ID, connection_age: &connection_age };
         let label = format!("{} members", states.len());
         assert_eq!(
-            may_add(&membership, &new_member(false), connections),
+            check_can_add(&membership, &new_member(false), connections),
             expected_for_voter,
             "{label}, a voter"
         );
         assert_eq!(
-            may_add(&membership, &new_member(true), connections),
+            check_can_add(&membership, &new_member(true), connections),
             expected_for_learner,
             "{label}, a learner"
         );
@@ -92,7 +92,7 @@ fn member_add_requires_quorum_of_started_and_connected_voters() {
 
 #[test]
 fn member_remove_requires_quorum_of_started_and_connected_voters() {
-    use Refusal::{NotEnoughStarted, Unhealthy};
+    use ReconfigCheckError::{NotEnoughStarted, Unhealthy};
 
     for (states, id, expected) in [
         // The last voter cannot be removed.
@@ -131,8 +131,8 @@ fn member_remove_requires_quorum_of_started_and_connected_voters() {
     ] {
         let (membership, connection_age) = build_cluster(states);
         let age_if_known = |id: MemberId| if id.0 == 9 { None } else { connection_age(id) };
-        let connections = Connections { me: LOCAL_ID, connected_for: &age_if_known };
-        let result = may_remove(&membership, MemberId(id), connections);
+        let connections = PeerConnectivity { local_id: LOCAL_ID, connection_age: &age_if_known };
+        let result = check_can_remove(&membership, MemberId(id), connections);
         assert_eq!(result, expected, "{id} of {}", states.len());
     }
 }
@@ -140,12 +140,15 @@ fn member_remove_requires_quorum_of_started_and_connected_voters() {
 #[test]
 fn member_promote_requires_learner_with_90_percent_of_log() {
     let check_sync = |learner_index: Option<u64>, leader_index: u64| {
-        is_in_sync(Progress { member: learner_index.map(Index), leader: Index(leader_index) })
+        check_learner_in_sync(LearnerLogProgress {
+            learner_index: learner_index.map(Index),
+            leader_index: Index(leader_index),
+        })
     };
 
-    assert_eq!(check_sync(None, 100), Err(Refusal::IdNotFound));
-    assert_eq!(check_sync(Some(0), 100), Err(Refusal::LearnerNotReady));
-    assert_eq!(check_sync(Some(89), 100), Err(Refusal::LearnerNotReady));
+    assert_eq!(check_sync(None, 100), Err(ReconfigCheckError::IdNotFound));
+    assert_eq!(check_sync(Some(0), 100), Err(ReconfigCheckError::LearnerNotReady));
+    assert_eq!(check_sync(Some(89), 100), Err(ReconfigCheckError::LearnerNotReady));
     assert_eq!(check_sync(Some(90), 100), Ok(()));
     assert_eq!(check_sync(Some(100), 100), Ok(()));
     // Large numbers are compared as floats, as in etcd.
@@ -156,14 +159,14 @@ fn member_promote_requires_learner_with_90_percent_of_log() {
 fn member_promote_requires_quorum_of_started_voters() {
     for (states, expected) in [
         (&[Healthy, Learner][..], Ok(())),
-        (&[Unstarted, Learner], Err(Refusal::NotEnoughStarted)),
+        (&[Unstarted, Learner], Err(ReconfigCheckError::NotEnoughStarted)),
         (&[Healthy, Unstarted, Learner], Ok(())),
         (&[Healthy, Healthy, Learner], Ok(())),
-        (&[Healthy, Unstarted, Unstarted, Learner], Err(Refusal::NotEnoughStarted)),
+        (&[Healthy, Unstarted, Unstarted, Learner], Err(ReconfigCheckError::NotEnoughStarted)),
         (&[Healthy, Disconnected, Unstarted, Learner], Ok(())),
     ] {
         let (membership, _) = build_cluster(states);
-        assert_eq!(may_promote(&membership), expected, "{} members", states.len());
+        assert_eq!(check_can_promote(&membership), expected, "{} members", states.len());
     }
 }
 
@@ -171,13 +174,13 @@ fn member_promote_requires_quorum_of_started_voters() {
 fn reconfig_check_error_messages_match_etcd() {
     for (error, message) in [
         (
-            Refusal::NotEnoughStarted,
+            ReconfigCheckError::NotEnoughStarted,
             "etcdserver: re-configuration failed due to not enough started members",
         ),
-        (Refusal::Unhealthy, "etcdserver: unhealthy cluster"),
-        (Refusal::IdNotFound, "membership: ID not found"),
+        (ReconfigCheckError::Unhealthy, "etcdserver: unhealthy cluster"),
+        (ReconfigCheckError::IdNotFound, "membership: ID not found"),
         (
-            Refusal::LearnerNotReady,
+            ReconfigCheckError::LearnerNotReady,
             "etcdserver: can only promote a learner member which is in sync with leader",
         ),
     ] {

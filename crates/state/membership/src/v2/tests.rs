@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::*;
-use crate::Change;
+use crate::MembershipChange;
 
 /// The v2 store from the first `.snap` file of etcd 3.5.16, run with `--snapshot-count 10`.
 const UPSTREAM_STORE_JSON: &str = include_str!("../../tests/data/etcd-3.5.16-v2.json");
@@ -49,9 +49,9 @@ fn v2_store_round_trips_learners_and_removed_and_unpublished_members() {
         is_learner: true,
         ..Member::default()
     };
-    membership.apply(Change::Add(learner));
-    membership.apply(Change::Add(Member { id: MemberId(5), ..Member::default() }));
-    membership.apply(Change::Remove(MemberId(5)));
+    membership.apply(MembershipChange::Add(learner));
+    membership.apply(MembershipChange::Add(Member { id: MemberId(5), ..Member::default() }));
+    membership.apply(MembershipChange::Remove(MemberId(5)));
 
     let json = membership.to_v2_json();
     assert_eq!(V2Snapshot::parse(&json).unwrap().membership, membership);

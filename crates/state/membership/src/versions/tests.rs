@@ -1,7 +1,7 @@
 //! Tests of every rule for downgrades and for `upgrade finalize`.
 
 use super::*;
-use crate::Downgrade;
+use crate::ClusterDowngrade;
 
 fn cluster_at_version(version: Option<&str>, downgrade_target: Option<&str>) -> Membership {
     let mut cluster = Membership::default();
@@ -9,7 +9,7 @@ fn cluster_at_version(version: Option<&str>, downgrade_target: Option<&str>) -> 
         cluster.set_version(parse_version(version));
     }
     if let Some(target) = downgrade_target {
-        cluster.set_downgrade(Downgrade { target: target.to_owned(), enabled: true });
+        cluster.set_downgrade(ClusterDowngrade { target: target.to_owned(), enabled: true });
     }
     cluster
 }
@@ -44,10 +44,10 @@ fn downgrade_target_is_parsed_like_etcd() {
         ("3.9223372036854775807", Some((3, i64::MAX as u64))),
     ] {
         let expected = expected.map(|(major, minor)| Version::major_minor(major, minor));
-        assert_eq!(downgrade_target(text).ok(), expected, "{text:?}");
+        assert_eq!(parse_downgrade_target(text).ok(), expected, "{text:?}");
     }
 
-    assert_eq!(downgrade_target("x"), Err(DowngradeError::WrongFormat));
+    assert_eq!(parse_downgrade_target("x"), Err(DowngradeError::WrongFormat));
 }
 
 #[test]
@@ -70,7 +70,10 @@ fn downgrade_is_allowed_only_to_previous_minor_version() {
         (Some("3.6.0"), Some("3.6.0"), "3.5.0", Err(InProgress)),
     ] {
         assert_eq!(
-            may_downgrade(&cluster_at_version(cluster_version, downgrade), parse_version(target)),
+            check_can_downgrade(
+                &cluster_at_version(cluster_version, downgrade),
+                parse_version(target)
+            ),
             expected,
             "{cluster_version:?} {target}"
         );
@@ -79,8 +82,11 @@ fn downgrade_is_allowed_only_to_previous_minor_version() {
 
 #[test]
 fn downgrade_cancel_requires_downgrade_in_progress() {
-    assert_eq!(may_cancel_downgrade(&cluster_at_version(Some("3.7.0"), Some("3.6.0"))), Ok(()));
-    let result = may_cancel_downgrade(&cluster_at_version(Some("3.7.0"), None));
+    assert_eq!(
+        check_can_cancel_downgrade(&cluster_at_version(Some("3.7.0"), Some("3.6.0"))),
+        Ok(())
+    );
+    let result = check_can_cancel_downgrade(&cluster_at_version(Some("3.7.0"), None));
     assert_eq!(result, Err(DowngradeError::NotInProgress));
 }
 
@@ -92,7 +98,7 @@ fn members_with_versions(versions: &[Option<&str>]) -> Vec<MemberVersion> {
         .map(|(text, id)| MemberVersion {
             id: MemberId(id),
             name: if id == 3 { String::new() } else { format!("m{id}") },
-            server: text.map(parse_version),
+            server_version: text.map(parse_version),
         })
         .collect()
 }

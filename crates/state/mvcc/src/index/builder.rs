@@ -5,24 +5,23 @@ use std::sync::Arc;
 use super::keys::PackedKeysBuilder;
 use super::leaf::{LEAF_KEYS_MAX, Leaf};
 use super::{Branch, Child, FANOUT, KeyIndex, Node};
-use crate::item::Item;
+use crate::item::IndexItem;
 
 /// An index under construction.
 #[derive(Default)]
 pub(crate) struct IndexBuilder {
     /// Keys and items of the next leaf.
     keys: PackedKeysBuilder,
-    items: Vec<Item>,
+    items: Vec<IndexItem>,
     /// The finished leaves, each with its first key.
     leaves: Vec<(Vec<u8>, Child)>,
-    // RENAME changes=change_count
-    changes: u64,
+    change_count: u64,
 }
 
 impl IndexBuilder {
     /// Adds a key, which must be greater than all earlier ones.
-    pub(crate) fn push(&mut self, key: &[u8], item: Item) {
-        self.changes += item.changes().count() as u64;
+    pub(crate) fn push(&mut self, key: &[u8], item: IndexItem) {
+        self.change_count += item.changes().count() as u64;
         self.keys.push(key);
         self.items.push(item);
         if self.items.len() == LEAF_KEYS_MAX {
@@ -46,7 +45,7 @@ impl IndexBuilder {
             level = level.chunks(FANOUT).map(build_branch).collect();
         }
         let Some((_, root)) = level.pop() else { return KeyIndex::default() };
-        KeyIndex { root: root.node, sizes: root.sizes, changes: self.changes }
+        KeyIndex { root: root.node, sizes: root.sizes, change_count: self.change_count }
     }
 }
 

@@ -32,7 +32,7 @@ impl PackedKeys {
     }
 
     pub(crate) fn suffix(&self, index: usize) -> &[u8] {
-        &self.bytes[self.start(index)..self.ends[index] as usize]
+        &self.bytes[self.suffix_start(index)..self.ends[index] as usize]
     }
 
     /// Returns a copy of a whole key.
@@ -40,8 +40,7 @@ impl PackedKeys {
         [self.prefix(), self.suffix(index)].concat()
     }
 
-    // RENAME start=suffix_start
-    fn start(&self, index: usize) -> usize {
+    fn suffix_start(&self, index: usize) -> usize {
         if index == 0 { self.prefix_len } else { self.ends[index - 1] as usize }
     }
 
@@ -78,7 +77,7 @@ impl PackedKeys {
             *self = self.copy_with_prefix(0..self.len(), common_prefix_len(self.prefix(), key));
         }
 
-        let start = self.start(index);
+        let start = self.suffix_start(index);
         let suffix = &key[self.prefix_len..];
         let suffix_len = u32::try_from(suffix.len()).expect("a key is shorter than a request");
         reserve_tightly(&mut self.bytes, suffix.len());
@@ -94,7 +93,7 @@ impl PackedKeys {
     }
 
     pub(crate) fn remove(&mut self, index: usize) {
-        let start = self.start(index);
+        let start = self.suffix_start(index);
         let end = self.ends[index] as usize;
         self.bytes.drain(start..end);
         self.ends.remove(index);
@@ -136,7 +135,7 @@ impl PackedKeys {
         // `trim_len` bytes are removed from the front of every suffix.
         let (kept_prefix, prefix_tail) = self.prefix().split_at(prefix_len.min(self.prefix_len));
         let trim_len = prefix_len - kept_prefix.len();
-        let suffixes_len = self.start(range.end) - self.start(range.start);
+        let suffixes_len = self.suffix_start(range.end) - self.suffix_start(range.start);
         let new_suffixes_len =
             suffixes_len + range.len() * prefix_tail.len() - range.len() * trim_len;
 

@@ -2,8 +2,8 @@
 
 use super::keys::{PackedKeys, common_prefix_len, reserve_tightly};
 use super::{EditResult, KeyEdit};
-use crate::item::{Item, KeyChange};
-use crate::sizes::Sizes;
+use crate::item::{IndexItem, KeyChange};
+use crate::sizes::KeySizes;
 
 /// Maximum number of keys in a leaf.
 pub(super) const LEAF_KEYS_MAX: usize = 48;
@@ -12,15 +12,16 @@ pub(super) const LEAF_KEYS_MAX: usize = 48;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leaf {
     keys: PackedKeys,
-    items: Vec<Item>,
+    items: Vec<IndexItem>,
     /// Upper bound on the main revisions at which the leaf's keys were created or deleted.
     existence_changed_at: i64,
 }
 
 impl Leaf {
     /// Creates a leaf with an item for each key.
-    pub(crate) fn new(keys: PackedKeys, items: Vec<Item>) -> Leaf {
-        let existence_changed_at = items.iter().map(Item::existence_changed_at).max().unwrap_or(0);
+    pub(crate) fn new(keys: PackedKeys, items: Vec<IndexItem>) -> Leaf {
+        let existence_changed_at =
+            items.iter().map(IndexItem::existence_changed_at).max().unwrap_or(0);
         Leaf { keys, items, existence_changed_at }
     }
 
@@ -40,7 +41,7 @@ impl Leaf {
         &self.keys
     }
 
-    pub(crate) fn item(&self, index: usize) -> &Item {
+    pub(crate) fn item(&self, index: usize) -> &IndexItem {
         &self.items[index]
     }
 
@@ -49,13 +50,13 @@ impl Leaf {
         self.keys.find(key)
     }
 
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&Item> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&IndexItem> {
         self.find(key).ok().map(|index| &self.items[index])
     }
 
     /// Returns the total sizes of the keys before `index`.
-    pub(crate) fn sizes_before(&self, index: usize) -> Sizes {
-        self.items[..index].iter().map(Item::sizes).sum()
+    pub(crate) fn sizes_before(&self, index: usize) -> KeySizes {
+        self.items[..index].iter().map(IndexItem::sizes).sum()
     }
 
     /// Counts the keys in `start_key..end_key` that existed at main revision `revision`.
@@ -73,21 +74,22 @@ impl Leaf {
         if self.existence_changed_at <= revision {
             items.filter(|item| item.newest.is_live()).count()
         } else {
-            items.filter(|item| item.at(revision).is_some()).count()
+            items.filter(|item| item.state_at(revision).is_some()).count()
         }
     }
 
     /// Records a change. If the leaf becomes too full, also returns its new right half.
     pub(crate) fn edit(&mut self, key: &[u8], edit: KeyEdit) -> (EditResult, Option<Leaf>) {
         let search_result = self.find(key);
-        let prev_state = search_result.ok().and_then(|index| self.items[index].now());
+        let prev_state = search_result.ok().and_then(|index| self.items[index].current_state());
         let change = edit.into_change(prev_state);
         let changes_existence = prev_state.is_some() != change.is_live() || search_result.is_err();
         if changes_existence {
-            self.existence_changed_at = self.existence_changed_at.max(change.modified().main);
+            self.existence_changed_at = self.existence_changed_at.max(change.revision().main);
         }
 
-        let old_sizes = search_result.map_or(Sizes::default(), |index| self.items[index].sizes());
+        let old_sizes =
+            search_result.map_or(KeySizes::default(), |index| self.items[index].sizes());
         let mut new_sizes = change.summary().sizes;
         new_sizes.stored_bytes += old_sizes.stored_bytes;
         let result = EditResult { prev_state, change, old_sizes, new_sizes, changes_existence };
@@ -100,7 +102,7 @@ impl Leaf {
             Err(index) => {
                 self.keys.insert(index, key);
                 reserve_tightly(&mut self.items, 1);
-                self.items.insert(index, Item::new(change));
+                self.items.insert(index, IndexItem::new(change));
                 if self.len() <= LEAF_KEYS_MAX {
                     return (result, None);
                 }

@@ -101,7 +101,7 @@ proptest! {
 
         prop_assert_eq!(encode(&decoded_index), encode(&index));
         prop_assert_eq!(decoded_index.sizes, index.sizes);
-        prop_assert_eq!(decoded_index.changes, index.changes);
+        prop_assert_eq!(decoded_index.change_count, index.change_count);
         prop_assert!(changes.iter().all(|(key, _)| decoded_index.get(key) == index.get(key)));
     }
 
@@ -178,7 +178,7 @@ proptest! {
                 }
             }
             let live_bytes: u64 =
-                live_keys.iter().map(|key| snapshot.get(key).unwrap().modified.main as u64).sum();
+                live_keys.iter().map(|key| snapshot.get(key).unwrap().mod_revision.main as u64).sum();
             let sizes = snapshot.sizes(&range);
             prop_assert_eq!(sizes.live_bytes, live_bytes);
             prop_assert_eq!(sizes.stored_bytes, stored_bytes);
@@ -215,7 +215,7 @@ fn compaction_after_deleting_all_keys_leaves_usable_empty_index() {
     assert_eq!((removed_count, index.len()), (10_000, 0));
 
     index.put(b"again", Revision::new(20_001, 0), 9, LeaseId::NONE);
-    assert_eq!(index.sizes, Sizes { keys: 1, live_bytes: 9, stored_bytes: 9 });
+    assert_eq!(index.sizes, KeySizes { keys: 1, live_bytes: 9, stored_bytes: 9 });
     assert_eq!(index.count(&KeyRange::from_wire("\0".into(), "\0".into())), 1);
 }
 

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use mainstay_types::{KeyRange, RangeEnd};
 
 use super::{KeyIndex, Node};
-use crate::item::{Item, KeyChange, KeyState};
+use crate::item::{IndexItem, KeyChange, KeyState};
 use crate::sizes::KeySummary;
 
 /// Whether an iteration continues.
@@ -34,7 +34,7 @@ impl KeyIndex {
         revision: Option<i64>,
         visit: &mut impl FnMut(&[u8], KeyChange) -> WalkStep,
     ) {
-        let find_put = |item: &Item| item.put_at(revision.unwrap_or(i64::MAX));
+        let find_put = |item: &IndexItem| item.put_at(revision.unwrap_or(i64::MAX));
         if range.is_empty() {
             return;
         }
@@ -56,8 +56,7 @@ impl KeyIndex {
     }
 
     /// Calls `visit` for every key of the range, including deleted ones, until it breaks.
-    // RENAME summaries=walk_summaries
-    pub fn summaries(
+    pub fn walk_summaries(
         &self,
         range: &KeyRange,
         visit: &mut impl FnMut(&[u8], KeySummary) -> ControlFlow<()>,
@@ -74,14 +73,14 @@ impl KeyIndex {
 
     /// Returns the revisions of a key, the newest first.
     pub fn revisions(&self, key: &[u8]) -> impl Iterator<Item = KeySummary> {
-        self.item(key).into_iter().flat_map(Item::changes).map(|change| change.summary())
+        self.item(key).into_iter().flat_map(IndexItem::changes).map(|change| change.summary())
     }
 
     /// Calls `visit` for every key at or after `start_key`, including deleted keys.
     pub(crate) fn walk_items(
         &self,
         start_key: &[u8],
-        visit: &mut impl FnMut(&[u8], &Item) -> WalkStep,
+        visit: &mut impl FnMut(&[u8], &IndexItem) -> WalkStep,
     ) {
         walk_node(&self.root, Some(start_key), &mut Vec::new(), visit);
     }
@@ -93,7 +92,7 @@ fn walk_node(
     node: &Node,
     start_key: Option<&[u8]>,
     key_buffer: &mut Vec<u8>,
-    visit: &mut impl FnMut(&[u8], &Item) -> WalkStep,
+    visit: &mut impl FnMut(&[u8], &IndexItem) -> WalkStep,
 ) -> WalkStep {
     match node {
         Node::Leaf(leaf) => {

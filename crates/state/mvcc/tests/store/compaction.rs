@@ -31,10 +31,10 @@ fn compaction_slice_is_bounded_even_with_huge_limit() {
     store.compact(store.revision(), &mut compact_batch).unwrap();
     let mut slice_count = 0;
     let mut deleted_rows = 0;
-    while let Some(slice) = store.compaction_slice(usize::MAX, &mut new_batch(1_000)) {
-        assert!(slice.deleted <= COMPACTION_SLICE_ROWS, "{slice:?}");
+    while let Some(slice) = store.run_compaction_slice(usize::MAX, &mut new_batch(1_000)) {
+        assert!(slice.deleted_rows <= COMPACTION_SLICE_ROWS, "{slice:?}");
         slice_count += 1;
-        deleted_rows += slice.deleted;
+        deleted_rows += slice.deleted_rows;
     }
 
     assert_eq!(deleted_rows, 999);
@@ -81,13 +81,13 @@ fn compaction_deletes_all_obsolete_rows_in_revision_order() {
         while store.is_compacting() && remaining_slices > 0 {
             remaining_slices -= 1;
             let mut batch = new_batch(index);
-            let slice = store.compaction_slice(1, &mut batch).unwrap();
-            assert_eq!(batch.len(), slice.deleted + usize::from(slice.finished));
-            assert!(slice.deleted <= 1);
+            let slice = store.run_compaction_slice(1, &mut batch).unwrap();
+            assert_eq!(batch.len(), slice.deleted_rows + usize::from(slice.is_finished));
+            assert!(slice.deleted_rows <= 1);
             backend.append(batch);
             backend.commit().unwrap();
 
-            let rows = backend.rows_of(Bucket::Key).unwrap();
+            let rows = backend.read_bucket(Bucket::Key).unwrap();
             let current_rows: BTreeSet<Revision> = rows
                 .iter()
                 .map(|(key, _)| mainstay_backend::decode_revision(key).unwrap().0)

@@ -1,6 +1,6 @@
 //! Tests of transaction operation counts, which must match etcd's, and of range size estimates.
 
-use mainstay_mvcc::{Counts, Store};
+use mainstay_mvcc::{MvccOpCounts, MvccStore};
 use mainstay_proto::etcdserverpb::RangeRequest;
 use mainstay_types::{KeyRange, LeaseId};
 
@@ -11,13 +11,14 @@ fn txn_operation_counts_match_upstream_metrics() {
     let (_, mut store) = open_store(&new_disk(1));
     let mut txn = store.write();
     txn.put(b"key", b"value", LeaseId::NONE);
-    let expected_counts = Counts { puts: 1, put_bytes: 8, ..Counts::default() };
+    let expected_counts = MvccOpCounts { puts: 1, put_bytes: 8, ..MvccOpCounts::default() };
     assert_eq!(txn.end().counts, expected_counts);
 
     // A delete counts even if no key exists. Reading the previous values counts as a range.
     let mut txn = store.write();
     txn.delete_range(&KeyRange::from_wire("x".into(), "z".into()), true).unwrap();
-    let expected_counts = Counts { ranges: 1, deletes: 1, txns: 1, ..Counts::default() };
+    let expected_counts =
+        MvccOpCounts { ranges: 1, deletes: 1, txns: 1, ..MvccOpCounts::default() };
     assert_eq!(txn.end().counts, expected_counts);
 
     // The reads of comparisons count as a separate transaction.
@@ -27,7 +28,8 @@ fn txn_operation_counts_match_upstream_metrics() {
     txn.end_comparisons();
     txn.put(b"k", b"v", LeaseId::NONE);
     txn.range(&RangeRequest { key: "k".into(), ..Default::default() }).unwrap();
-    let expected_counts = Counts { ranges: 3, puts: 1, put_bytes: 2, txns: 2, ..Counts::default() };
+    let expected_counts =
+        MvccOpCounts { ranges: 3, puts: 1, put_bytes: 2, txns: 2, ..MvccOpCounts::default() };
     assert_eq!(txn.end().counts, expected_counts);
 }
 
@@ -35,7 +37,7 @@ fn txn_operation_counts_match_upstream_metrics() {
 fn range_estimate_uses_sizes_of_requested_keys_at_requested_revision() {
     let (backend, mut store) = open_store(&new_disk(1));
     let mut index = 0;
-    let mut put = |store: &mut Store, key: String, value_len: usize| {
+    let mut put = |store: &mut MvccStore, key: String, value_len: usize| {
         index += 1;
         let mut batch = new_batch(index);
         put_into_batch(store, &mut batch, key.as_bytes(), &vec![0; value_len]);

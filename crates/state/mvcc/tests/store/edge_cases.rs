@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstay_backend::{
     Bucket, KeyRow, KeyValueRef, bolt, encode_key_value, encode_revision, meta,
 };
-use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
 use mainstay_types::{KeyRange, Revision};
 
 use crate::support::{
@@ -39,14 +39,14 @@ fn hash_kv_includes_keyless_row_of_bumped_snapshot() {
     assert!(store.is_compacting());
     for index in 2.. {
         let mut batch = new_batch(index);
-        if store.compaction_slice(100, &mut batch).is_none() {
+        if store.run_compaction_slice(100, &mut batch).is_none() {
             break;
         }
         backend.append(batch);
     }
     backend.commit().unwrap();
 
-    let rows = backend.rows_of(Bucket::Key).unwrap();
+    let rows = backend.read_bucket(Bucket::Key).unwrap();
     assert_eq!(rows.len(), 2);
     let expected_hash = hash_rows(rows.iter().map(|(key, value)| (key, value)));
     assert_eq!(store.view().hash_kv(0).unwrap().hash, expected_hash);
@@ -57,7 +57,7 @@ fn hash_kv_includes_keyless_row_of_bumped_snapshot() {
 fn load_rejects_revision_stored_as_both_put_and_tombstone() {
     let disk = new_disk(1);
     let path = DB_PATH.as_ref();
-    let mut bolt = bolt::Bolt::open(&disk, path, bolt::Options::default()).unwrap();
+    let mut bolt = bolt::Bolt::open(&disk, path, bolt::BoltOptions::default()).unwrap();
     let mut write_batch = bolt::WriteBatch::new();
     write_batch.create_bucket(b"key");
     let kv = KeyValueRef {
@@ -96,8 +96,8 @@ fn commit_retried_after_full_disk_keeps_its_rows() {
     backend.commit().unwrap();
     put(&mut store, &backend, 3, b"b");
     backend.commit().unwrap();
-    assert_eq!(backend.meta().unwrap().applied.0, 3);
-    assert_eq!(backend.rows_of(Bucket::Lease).unwrap().len(), 1);
+    assert_eq!(backend.meta().unwrap().applied_index.0, 3);
+    assert_eq!(backend.read_bucket(Bucket::Lease).unwrap().len(), 1);
 }
 
 /// A defragmentation may fail at any point. Everything that a later commit acknowledges must be in
@@ -130,7 +130,7 @@ fn failed_defragmentation_loses_no_acknowledged_writes() {
 
             drop((backend, store));
             let (backend, _) = open_store(&disk);
-            assert_eq!(backend.meta().unwrap().applied.0, 30, "{call:?} {call_number}");
+            assert_eq!(backend.meta().unwrap().applied_index.0, 30, "{call:?} {call_number}");
         }
     }
     assert!(failure_count > 10, "{failure_count} failures");
@@ -160,7 +160,7 @@ fn crash_at_every_disk_operation(seed: u64) -> u64 {
     let mut step = 0;
     disk.observe(move |disk, _| {
         step += 1;
-        for crash_mode in [Unsynced::ALL[step % 4], Unsynced::Scattered] {
+        for crash_mode in [CrashEffect::ALL[step % 4], CrashEffect::Scattered] {
             crash_and_check_recovery(disk, crash_mode, &mut observer_progress.lock().unwrap());
         }
     });
@@ -187,7 +187,7 @@ fn crash_at_every_disk_operation(seed: u64) -> u64 {
     progress.lock().unwrap().crash_count
 }
 
-fn crash_and_check_recovery(disk: &SimDisk, crash_mode: Unsynced, progress: &mut CrashProgress) {
+fn crash_and_check_recovery(disk: &SimDisk, crash_mode: CrashEffect, progress: &mut CrashProgress) {
     progress.crash_count += 1;
     let crashed_disk = disk.crash_with(crash_mode, progress.crash_count);
     if crashed_disk.contents(DB_PATH).is_none() {
@@ -196,11 +196,11 @@ fn crash_and_check_recovery(disk: &SimDisk, crash_mode: Unsynced, progress: &mut
     }
 
     let (backend, store) = open_store(&crashed_disk);
-    let index = backend.meta().unwrap().applied.0;
+    let index = backend.meta().unwrap().applied_index.0;
     assert!((progress.committed_index..=progress.appended_index).contains(&index), "{index}");
     assert_eq!(store.revision(), index as i64 + 1);
     for bucket in [Bucket::Key, Bucket::Lease] {
-        assert_eq!(backend.rows_of(bucket).unwrap().len() as u64, index);
+        assert_eq!(backend.read_bucket(bucket).unwrap().len() as u64, index);
     }
 }
 
@@ -226,7 +226,7 @@ fn hash_kv_without_live_keys_is_independent_of_compaction_progress() {
     let hash_before_slice = store.view().hash_kv(0).unwrap();
 
     let mut slice_batch = new_batch(6);
-    store.compaction_slice(100, &mut slice_batch);
+    store.run_compaction_slice(100, &mut slice_batch);
     backend.append(slice_batch);
     let hash_after_slice = store.view().hash_kv(0).unwrap();
 
@@ -237,7 +237,7 @@ fn hash_kv_without_live_keys_is_independent_of_compaction_progress() {
 
     assert_eq!(hash_before_slice, hash_after_restart);
     assert_eq!(hash_after_slice, hash_after_restart);
-    let rows = backend.rows_of(Bucket::Key).unwrap();
+    let rows = backend.read_bucket(Bucket::Key).unwrap();
     assert_eq!(hash_after_restart.hash, hash_rows(rows.iter().map(|(key, value)| (key, value))));
 }
 
@@ -249,7 +249,8 @@ fn load_rejects_revisions_and_versions_near_overflow() {
         [(MAX, 0, 1, 1), (MAX - 1, 0, 1, 1), (2, MAX, 1, 1), (2, 0, MAX, 1), (2, 0, 1, MAX)]
     {
         let disk = new_disk(1);
-        let mut bolt = bolt::Bolt::open(&disk, DB_PATH.as_ref(), bolt::Options::default()).unwrap();
+        let mut bolt =
+            bolt::Bolt::open(&disk, DB_PATH.as_ref(), bolt::BoltOptions::default()).unwrap();
         let mut write_batch = bolt::WriteBatch::new();
         write_batch.create_bucket(b"key");
         write_batch.create_bucket(b"meta");

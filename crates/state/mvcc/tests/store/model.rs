@@ -56,8 +56,7 @@ impl Model {
     }
 
     /// Returns the keys that existed at main revision `revision`.
-    // RENAME state=state_at
-    pub(crate) fn state(&self, revision: i64) -> BTreeMap<Bytes, &Record> {
+    pub(crate) fn state_at(&self, revision: i64) -> BTreeMap<Bytes, &Record> {
         let mut state = BTreeMap::new();
         for record in self.records.iter().filter(|record| record.revision.main <= revision) {
             if record.deleted {
@@ -70,7 +69,7 @@ impl Model {
     }
 
     pub(crate) fn live_keys(&self) -> BTreeMap<Bytes, &Record> {
-        self.state(i64::MAX)
+        self.state_at(i64::MAX)
     }
 
     /// Returns the revision at which a query reads.
@@ -89,7 +88,8 @@ impl Model {
         }
 
         let range = KeyRange::from_wire(query.key.clone(), query.range_end.clone());
-        let records = self.state(read_revision).into_iter().filter(|(key, _)| range.contains(key));
+        let records =
+            self.state_at(read_revision).into_iter().filter(|(key, _)| range.contains(key));
         let mut kvs: Vec<KeyValue> = records.map(|(_, record)| record.kv.clone()).collect();
         let count = kvs.len() as i64;
         if query.count_only {
@@ -131,7 +131,7 @@ impl Model {
                     self.records.iter().filter(|record| record.revision.main == main);
                 txn_records.any(|record| record.deleted && record.kv.key == *key)
             };
-            let kept_records = self.state(main).into_iter().filter(|(key, _)| !was_deleted(key));
+            let kept_records = self.state_at(main).into_iter().filter(|(key, _)| !was_deleted(key));
             kept_records.map(|(_, record)| record.revision).collect()
         };
         let mut kept_revisions = revisions_kept_at(last_revision);
@@ -220,5 +220,5 @@ pub(crate) fn commit_and_read_rows(backend: &Backend) -> Vec<StoredRow> {
         let (revision, tombstone) = decode_revision(&key).unwrap();
         StoredRow { revision, tombstone, key, value }
     };
-    backend.rows_of(Bucket::Key).unwrap().into_iter().map(decode_row).collect()
+    backend.read_bucket(Bucket::Key).unwrap().into_iter().map(decode_row).collect()
 }

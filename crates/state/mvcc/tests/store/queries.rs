@@ -114,7 +114,7 @@ pub(crate) fn assert_range_matches_model(
     }
 
     // Ties may come in any order, so check the order and the contents separately.
-    let state = model.state(model.read_revision(query));
+    let state = model.state_at(model.read_revision(query));
     let collect_sort_keys =
         |kvs: &[KeyValue]| kvs.iter().map(|kv| sort_key(query, kv, &state)).collect::<Vec<_>>();
     assert_eq!(collect_sort_keys(&kvs), collect_sort_keys(&expected.kvs), "{context} {query:?}");

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mainstay_backend::{Backend, Batch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, SimRng};
-use mainstay_mvcc::{MvccError, Store, View, WriteTxn};
+use mainstay_mvcc::{MvccError, MvccStore, View, WriteTxn};
 use mainstay_proto::{Message as _, mvccpb::KeyValue};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{KeyRange, LeaseId, Revision};
@@ -23,7 +23,7 @@ struct RandomRun {
     disk: SimDisk,
     rng: SimRng,
     backend: Backend,
-    store: Store,
+    store: MvccStore,
     model: Model,
     /// The index of the last entry.
     index: u64,
@@ -60,7 +60,7 @@ impl RandomRun {
             28 => self.compact_at_random_revision(&mut batch),
             29..=32 => {
                 let limit = 1 + self.rng.below(60) as usize;
-                self.store.compaction_slice(limit, &mut batch);
+                self.store.run_compaction_slice(limit, &mut batch);
             }
             33 | 34 => {
                 self.backend.commit().unwrap();
@@ -147,8 +147,13 @@ impl RandomRun {
             .filter(|(_, record)| record.kv.lease != 0)
             .map(|(key, record)| (key, LeaseId(record.kv.lease)))
             .collect();
-        assert_eq!(loaded_store.attached, attached_keys, "{}", self.context);
-        assert_eq!(self.backend.meta().unwrap().applied.0, self.index - 1, "{}", self.context);
+        assert_eq!(loaded_store.attached_keys, attached_keys, "{}", self.context);
+        assert_eq!(
+            self.backend.meta().unwrap().applied_index.0,
+            self.index - 1,
+            "{}",
+            self.context
+        );
     }
 
     /// Queries a new view, and sometimes the older ones and the rows in the file.
@@ -227,8 +232,8 @@ impl RandomRun {
         while next_revision <= revision {
             let revisions_max = 1 + self.rng.below(3) as usize;
             let slice = view.history(&range, next_revision, revisions_max, 1 << 20).unwrap();
-            assert!(slice.next > next_revision, "{}", self.context);
-            next_revision = slice.next;
+            assert!(slice.next_revision > next_revision, "{}", self.context);
+            next_revision = slice.next_revision;
             let events = slice.events.iter().filter(|event| event.revision.main > compact_revision);
             actual_events
                 .extend(events.map(|event| (event.revision, event.deleted, event.key.clone())));
@@ -264,8 +269,10 @@ impl ModelTxn {
 
     fn delete(&mut self, store_txn: &mut WriteTxn<'_>, range: &KeyRange, context: &str) {
         let deletions = store_txn.delete_range(range, true).unwrap();
-        let deleted_kvs: Vec<_> =
-            deletions.into_iter().map(|deletion| (deletion.key, deletion.prev.unwrap())).collect();
+        let deleted_kvs: Vec<_> = deletions
+            .into_iter()
+            .map(|deletion| (deletion.key, deletion.prev_kv.unwrap()))
+            .collect();
         let expected_kvs: Vec<_> = self
             .live_keys
             .iter()

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_backend::{Backend, Batch, OpenOptions};
+use mainstay_backend::{Backend, BackendOptions, Batch};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
-use mainstay_mvcc::{LoadedStore, Store, StoreLoader};
+use mainstay_mvcc::{LoadedStore, MvccStore, StoreLoader};
 use mainstay_types::{Index, LeaseId, Term};
 
 /// Path of the database on the simulated disk.
@@ -25,16 +25,16 @@ pub(crate) fn try_load(disk: &SimDisk) -> anyhow::Result<(Backend, LoadedStore)>
     let backend = Backend::open(
         disk,
         DB_PATH.as_ref(),
-        OpenOptions::default(),
+        BackendOptions::default(),
         &mut |revision, tombstone, value| {
-            loader.row(revision, tombstone, value);
+            loader.add_row(revision, tombstone, value);
         },
     )?;
     let loaded_store = loader.finish(&backend)?;
     Ok((backend, loaded_store))
 }
 
-pub(crate) fn open_store(disk: &SimDisk) -> (Backend, Store) {
+pub(crate) fn open_store(disk: &SimDisk) -> (Backend, MvccStore) {
     let (backend, loaded_store) = try_load(disk).unwrap();
     (backend, loaded_store.store)
 }
@@ -45,13 +45,13 @@ pub(crate) fn new_batch(index: u64) -> Batch {
 }
 
 /// Puts one key and appends it to the backend as the log entry at `index`.
-pub(crate) fn put(store: &mut Store, backend: &Backend, index: u64, key: &[u8]) {
+pub(crate) fn put(store: &mut MvccStore, backend: &Backend, index: u64, key: &[u8]) {
     let mut batch = new_batch(index);
     put_into_batch(store, &mut batch, key, b"v");
     backend.append(batch);
 }
 
-pub(crate) fn put_into_batch(store: &mut Store, batch: &mut Batch, key: &[u8], value: &[u8]) {
+pub(crate) fn put_into_batch(store: &mut MvccStore, batch: &mut Batch, key: &[u8], value: &[u8]) {
     let mut txn = store.write();
     txn.put(key, value, LeaseId(0));
     for row in txn.end().rows {

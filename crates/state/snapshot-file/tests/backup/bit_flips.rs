@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mainstay_env::Rng as _;
 use mainstay_env_sim::SimRng;
-use mainstay_snapshot_file::{Restore, status};
+use mainstay_snapshot_file::{RestoreOptions, read_status};
 
 use crate::support::{
     DATA_DIR, SNAPSHOT_PATH, SampleSnapshot, disk_with_snapshot, initial_members, open_restored_db,
@@ -46,7 +46,7 @@ fn restore_detects_bit_flip_by_checksum() {
 fn bit_flip_without_checksum_is_detected_or_changes_at_most_one_row() {
     let db = small_snapshot().build_db();
     let members = initial_members();
-    let skip_hash_options = Restore { skip_hash_check: true, ..restore_options(&members) };
+    let skip_hash_options = RestoreOptions { skip_hash_check: true, ..restore_options(&members) };
     let disk = disk_with_snapshot(&db);
     run_restore(&disk, &skip_hash_options).unwrap();
     let path = format!("{DATA_DIR}/member/snap/db");
@@ -62,7 +62,7 @@ fn bit_flip_without_checksum_is_detected_or_changes_at_most_one_row() {
         let disk = disk_with_snapshot(&bytes);
 
         // Reading the status may fail, but must not panic.
-        let _ = status(&disk, Path::new(SNAPSHOT_PATH));
+        let _ = read_status(&disk, Path::new(SNAPSHOT_PATH));
         let outcome = match run_restore(&disk, &skip_hash_options) {
             Err(_) => {
                 assert_eq!(disk.paths(), [SNAPSHOT_PATH], "byte {offset}");

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{anyhow, bail};
 use mainstay_env::Disk;
-use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
-use mainstay_snapshot_file::{BackupError, Restore, STAGING_DIR, STAGING_SUFFIX};
+use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
+use mainstay_snapshot_file::{RestoreOptions, STAGING_DIR, STAGING_SUFFIX, SnapshotFileError};
 
 use crate::support::{
     DATA_DIR, SampleSnapshot, assert_restored_wal, disk_with_snapshot, initial_members,
@@ -57,8 +57,8 @@ impl DirectoryLayout {
         self.wal_dir.map_or_else(|| format!("{DATA_DIR}/member/wal"), str::to_owned)
     }
 
-    fn adapt_options<'a>(self, default_options: &Restore<'a>) -> Restore<'a> {
-        Restore { wal_dir: self.wal_dir.map(Path::new), ..*default_options }
+    fn adapt_options<'a>(self, default_options: &RestoreOptions<'a>) -> RestoreOptions<'a> {
+        RestoreOptions { wal_dir: self.wal_dir.map(Path::new), ..*default_options }
     }
 
     /// Checks that the data directory is either complete, or absent and restorable by a retry.
@@ -67,7 +67,7 @@ impl DirectoryLayout {
         self,
         disk: &SimDisk,
         expected_files: &FileContents,
-        default_options: &Restore<'_>,
+        default_options: &RestoreOptions<'_>,
     ) -> anyhow::Result<bool> {
         let options = self.adapt_options(default_options);
         let actual_files: FileContents = without_staging(&read_files(disk));
@@ -82,7 +82,7 @@ impl DirectoryLayout {
             }
             assert_restored_wal(disk, &self.wal_path(), 2);
             return match run_restore(disk, &options) {
-                Err(BackupError::DataDirNotEmpty(_)) => Ok(true),
+                Err(SnapshotFileError::DataDirNotEmpty(_)) => Ok(true),
                 other => Err(anyhow!("a second restore must be refused: {other:?}")),
             };
         }
@@ -121,7 +121,7 @@ fn restore_is_atomic_under_power_loss_at_every_step() {
         let recorded_crashes = Arc::new(Mutex::new(Vec::new()));
         let crash_sink = Arc::clone(&recorded_crashes);
         disk.observe(move |disk, step| {
-            for crash_mode in Unsynced::ALL {
+            for crash_mode in CrashEffect::ALL {
                 let context =
                     format!("before step {} ({:?}), {crash_mode:?}", step.number, step.kind);
                 crash_sink
@@ -155,7 +155,7 @@ fn completed_restore_survives_power_loss() {
         let expected_files = read_files(&disk);
 
         assert_eq!(
-            without_staging(&read_files(&disk.crash_with(Unsynced::Lost, 1))),
+            without_staging(&read_files(&disk.crash_with(CrashEffect::Lost, 1))),
             expected_files,
             "{layout:?}"
         );
@@ -247,7 +247,7 @@ fn concurrent_restore_is_rejected_without_disturbing_first_restore() {
     let mut rejections = 0;
     mainstay_snapshot_file::restore(&first_disk, &default_options, &mut |_| {
         let second_result = run_restore(&second_disk, &default_options);
-        assert!(matches!(second_result, Err(BackupError::Busy(_))), "{second_result:?}");
+        assert!(matches!(second_result, Err(SnapshotFileError::Busy(_))), "{second_result:?}");
         rejections += 1;
     })
     .unwrap();
@@ -285,7 +285,7 @@ fn restore_does_not_remove_modified_or_foreign_wal() {
     bytes[200] ^= 1;
     modified_disk.install(segment, &bytes);
     let result = run_restore(&modified_disk, &layout.adapt_options(&default_options));
-    assert!(matches!(result, Err(BackupError::WalDirExists(_))), "{result:?}");
+    assert!(matches!(result, Err(SnapshotFileError::WalDirExists(_))), "{result:?}");
     assert_eq!(modified_disk.contents(segment), Some(bytes));
 
     // The WAL is unmodified, but belongs to a restore with different members.
@@ -296,7 +296,7 @@ fn restore_does_not_remove_modified_or_foreign_wal() {
         &interrupted_disk.copy(),
         &layout.adapt_options(&restore_options(&other_members)),
     );
-    assert!(matches!(result, Err(BackupError::WalDirExists(_))), "{result:?}");
+    assert!(matches!(result, Err(SnapshotFileError::WalDirExists(_))), "{result:?}");
 
     // Retrying the original restore succeeds.
     run_restore(&interrupted_disk, &layout.adapt_options(&default_options)).unwrap();

@@ -5,16 +5,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstay_apply::{Machine, Options, quota::Quota};
+use mainstay_apply::{StateMachine, StateMachineOptions, quota::Quota};
 use mainstay_backend::{
-    Backend, Batch, Bucket, KeyRow, KeyValueRef, OpenOptions, encode_key_value,
+    Backend, BackendOptions, Batch, Bucket, KeyRow, KeyValueRef, encode_key_value,
 };
-use mainstay_bolt::{Reader, write_compacted};
+use mainstay_bolt::{BoltReader, write_compacted};
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
 use mainstay_membership::Member;
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, leasepb};
-use mainstay_snapshot_file::{BackupError, Event, InitialMembers, Restore, Restored, restore};
+use mainstay_snapshot_file::{
+    InitialMembers, RestoreEvent, RestoreOptions, RestoreSummary, SnapshotFileError, restore,
+};
 use mainstay_types::{Index, MemberId, Revision, Term};
 use mainstay_wal::{SnapshotMark, WalOptions, snap};
 use sha2::{Digest as _, Sha256};
@@ -52,7 +54,8 @@ impl SampleSnapshot {
         let disk = Arc::new(SimDisk::new(1));
         let path = Path::new("/db");
         let backend =
-            Backend::open(disk.clone(), path, OpenOptions::default(), &mut |_, _, _| {}).unwrap();
+            Backend::open(disk.clone(), path, BackendOptions::default(), &mut |_, _, _| {})
+                .unwrap();
         backend.append(self.metadata_batch());
 
         for i in 0..self.writes {
@@ -78,11 +81,11 @@ impl SampleSnapshot {
         }
         backend.commit().unwrap();
 
-        let reader = Reader::open(&*disk, path).unwrap();
-        let options = mainstay_bolt::Options { page_size: 1024, no_sync: true };
+        let reader = BoltReader::open(&*disk, path).unwrap();
+        let options = mainstay_bolt::BoltOptions { page_size: 1024, no_sync: true };
         write_compacted(&reader, &*disk, Path::new("/small"), options).unwrap();
 
-        let image = Reader::open(&*disk, Path::new("/small")).unwrap().file_image();
+        let image = BoltReader::open(&*disk, Path::new("/small")).unwrap().file_image();
         let mut bytes = vec![0; image.len() as usize];
         image.read_at(0, &mut bytes).unwrap();
         bytes
@@ -150,8 +153,8 @@ pub(crate) fn initial_members() -> InitialMembers {
 }
 
 /// Returns the default restore options for these tests.
-pub(crate) fn restore_options(members: &InitialMembers) -> Restore<'_> {
-    Restore {
+pub(crate) fn restore_options(members: &InitialMembers) -> RestoreOptions<'_> {
+    RestoreOptions {
         snapshot: Path::new(SNAPSHOT_PATH),
         data_dir: Path::new(DATA_DIR),
         wal_dir: None,
@@ -165,9 +168,12 @@ pub(crate) fn restore_options(members: &InitialMembers) -> Restore<'_> {
     }
 }
 
-pub(crate) fn run_restore(disk: &SimDisk, options: &Restore<'_>) -> Result<Restored, BackupError> {
+pub(crate) fn run_restore(
+    disk: &SimDisk,
+    options: &RestoreOptions<'_>,
+) -> Result<RestoreSummary, SnapshotFileError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    restore(&disk, options, &mut |_: Event| {})
+    restore(&disk, options, &mut |_: RestoreEvent| {})
 }
 
 /// Returns the contents of every file except the snapshot, by path.
@@ -178,7 +184,7 @@ pub(crate) fn read_files(disk: &SimDisk) -> BTreeMap<String, Vec<u8>> {
 
 /// Returns all rows of a database, by bucket and key.
 pub(crate) fn read_rows(disk: &SimDisk, path: &str) -> BTreeMap<(Bytes, Bytes), Bytes> {
-    let reader = Reader::open(disk, Path::new(path)).unwrap();
+    let reader = BoltReader::open(disk, Path::new(path)).unwrap();
     let mut rows = BTreeMap::new();
     for bucket in reader.buckets().unwrap() {
         let mut cursor = reader.cursor(&bucket).unwrap();
@@ -192,16 +198,16 @@ pub(crate) fn read_rows(disk: &SimDisk, path: &str) -> BTreeMap<(Bytes, Bytes), 
 }
 
 /// Opens the restored database as a member does at startup.
-pub(crate) fn open_restored_db(disk: &SimDisk) -> Machine {
+pub(crate) fn open_restored_db(disk: &SimDisk) -> StateMachine {
     let path = Path::new(DATA_DIR).join("member/snap/db");
-    let options = Options {
+    let options = StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
         quota: Quota::from_flag(0),
         persist_checkpoints: false,
         allow_auth: true,
     };
-    Machine::open(Arc::new(disk.clone()), &path, OpenOptions::default(), options)
+    StateMachine::open(Arc::new(disk.clone()), &path, BackendOptions::default(), options)
         .unwrap_or_else(|error| panic!("cannot open the restored database: {error}"))
 }
 

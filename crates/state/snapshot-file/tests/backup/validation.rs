@@ -4,7 +4,9 @@ use std::path::Path;
 
 use mainstay_env::Disk;
 use mainstay_env_sim::SimDisk;
-use mainstay_snapshot_file::{BackupError, Restore, revision, status};
+use mainstay_snapshot_file::{
+    RestoreOptions, SnapshotFileError, read_latest_revision, read_status,
+};
 
 use crate::support::{
     DATA_DIR, SNAPSHOT_PATH, SampleSnapshot, assert_restored_wal, disk_with_snapshot,
@@ -12,7 +14,7 @@ use crate::support::{
 };
 
 /// Asserts that a restore fails without changing any file, and returns the error message.
-fn assert_restore_rejected(disk: &SimDisk, options: &Restore<'_>) -> String {
+fn assert_restore_rejected(disk: &SimDisk, options: &RestoreOptions<'_>) -> String {
     let initial_files = read_files(disk);
     let error = run_restore(disk, options).expect_err("the restore must be rejected");
     assert_eq!(read_files(disk), initial_files, "{error}");
@@ -46,7 +48,7 @@ fn restore_rejects_occupied_data_dir_or_wal_dir() {
         "data-dir \"/var/m\" not empty or could not be read"
     );
 
-    let external_wal_options = Restore { wal_dir: Some(Path::new("/w")), ..default_options };
+    let external_wal_options = RestoreOptions { wal_dir: Some(Path::new("/w")), ..default_options };
     for existing_file in ["/w", "/w/0000000000000007-0000000000000100.wal"] {
         let disk = disk_with_snapshot(&file);
         disk.install(existing_file, b"somebody's");
@@ -55,7 +57,7 @@ fn restore_rejects_occupied_data_dir_or_wal_dir() {
     }
 
     for wal_dir in ["/var", "/var/m", "/"] {
-        let options = Restore { wal_dir: Some(Path::new(wal_dir)), ..default_options };
+        let options = RestoreOptions { wal_dir: Some(Path::new(wal_dir)), ..default_options };
         assert!(
             assert_restore_rejected(&disk, &options).ends_with("must not contain the data-dir"),
             "{wal_dir}"
@@ -74,7 +76,7 @@ fn restore_preserves_unrelated_files_in_destination() {
     }
     disk.create_dir_all(Path::new("/var/m/member")).unwrap();
 
-    let options = Restore { wal_dir: Some(Path::new("/w")), ..restore_options(&members) };
+    let options = RestoreOptions { wal_dir: Some(Path::new("/w")), ..restore_options(&members) };
     run_restore(&disk, &options).unwrap();
 
     for path in unrelated_files {
@@ -92,11 +94,11 @@ fn restore_accepts_dot_or_root_as_data_dir() {
     let disk = disk_with_snapshot(&SampleSnapshot::default().build_file());
     disk.create_dir_all(Path::new("/empty")).unwrap();
 
-    let dot_options = Restore { data_dir: Path::new("/empty/."), ..default_options };
+    let dot_options = RestoreOptions { data_dir: Path::new("/empty/."), ..default_options };
     run_restore(&disk, &dot_options).unwrap();
     assert!(disk.contents("/empty/member/snap/db").is_some());
 
-    let root_options = Restore { data_dir: Path::new("/"), ..default_options };
+    let root_options = RestoreOptions { data_dir: Path::new("/"), ..default_options };
     run_restore(&disk, &root_options).unwrap();
     assert!(disk.contents("/member/snap/db").is_some());
 }
@@ -105,10 +107,11 @@ fn restore_accepts_dot_or_root_as_data_dir() {
 fn restore_rejects_missing_truncated_or_corrupt_snapshot() {
     let members = initial_members();
     let default_options = restore_options(&members);
-    let skip_hash_options = Restore { skip_hash_check: true, ..default_options };
+    let skip_hash_options = RestoreOptions { skip_hash_check: true, ..default_options };
     let file = SampleSnapshot::default().build_file();
 
-    let missing_file_options = Restore { snapshot: Path::new("/nowhere"), ..default_options };
+    let missing_file_options =
+        RestoreOptions { snapshot: Path::new("/nowhere"), ..default_options };
     let error = assert_restore_rejected(&disk_with_snapshot(&file), &missing_file_options);
     assert_eq!(error, "open /nowhere: no such file or directory");
 
@@ -147,16 +150,17 @@ fn restore_rejects_bolt_file_without_meta_bucket() {
     let disk = disk_with_snapshot(b"");
     let path = Path::new("/other.db");
     let mut bolt =
-        mainstay_bolt::Bolt::open(&disk, path, mainstay_bolt::Options::default()).unwrap();
+        mainstay_bolt::Bolt::open(&disk, path, mainstay_bolt::BoltOptions::default()).unwrap();
     let mut batch = mainstay_bolt::WriteBatch::new();
     batch.create_bucket(b"key");
     bolt.commit(batch).unwrap();
     drop(bolt);
 
     let members = initial_members();
-    let options = Restore { snapshot: path, skip_hash_check: true, ..restore_options(&members) };
+    let options =
+        RestoreOptions { snapshot: path, skip_hash_check: true, ..restore_options(&members) };
     let error = run_restore(&disk, &options).expect_err("the meta bucket is missing");
-    assert!(matches!(&error, BackupError::NotEtcd(name) if name == "meta"), "{error}");
+    assert!(matches!(&error, SnapshotFileError::NotEtcd(name) if name == "meta"), "{error}");
 }
 
 #[test]
@@ -164,7 +168,7 @@ fn restore_rejects_revision_bump_beyond_maximum() {
     let members = initial_members();
     let disk = disk_with_snapshot(&SampleSnapshot::default().build_file());
     for increment in [u64::MAX, 1 << 63, (1 << 62) - 1] {
-        let options = Restore { bump_revision: increment, ..restore_options(&members) };
+        let options = RestoreOptions { bump_revision: increment, ..restore_options(&members) };
         assert!(
             assert_restore_rejected(&disk, &options).contains("cannot be raised"),
             "{increment}"
@@ -175,16 +179,16 @@ fn restore_rejects_revision_bump_beyond_maximum() {
 #[test]
 fn snapshot_status_reports_revision_keys_size_and_version() {
     let disk = disk_with_snapshot(&SampleSnapshot::default().build_file());
-    let summary = status(&disk, Path::new(SNAPSHOT_PATH)).unwrap();
+    let summary = read_status(&disk, Path::new(SNAPSHOT_PATH)).unwrap();
     assert_eq!(summary.revision, 41);
     assert_eq!(summary.total_keys, 5);
     assert_eq!(summary.version, "3.7.0");
     assert_eq!(summary.total_size, SampleSnapshot::default().build_db().len() as u64);
-    assert_eq!(revision(&disk, Path::new(SNAPSHOT_PATH)).unwrap(), 41);
+    assert_eq!(read_latest_revision(&disk, Path::new(SNAPSHOT_PATH)).unwrap(), 41);
 
     let old_snapshot = SampleSnapshot { storage_version: None, ..SampleSnapshot::default() };
     disk.install(SNAPSHOT_PATH, &old_snapshot.build_db());
-    let summary = status(&disk, Path::new(SNAPSHOT_PATH)).unwrap();
+    let summary = read_status(&disk, Path::new(SNAPSHOT_PATH)).unwrap();
     assert_eq!(summary.version, "");
 }
 
@@ -192,10 +196,11 @@ fn snapshot_status_reports_revision_keys_size_and_version() {
 fn snapshot_status_rejects_missing_or_invalid_file() {
     let disk = disk_with_snapshot(&SampleSnapshot::default().build_file());
 
-    let error = status(&disk, Path::new("/nowhere")).expect_err("the file does not exist");
+    let error = read_status(&disk, Path::new("/nowhere")).expect_err("the file does not exist");
     assert_eq!(error.to_string(), "stat /nowhere: no such file or directory");
 
     disk.install(SNAPSHOT_PATH, &[1; 8192]);
-    let error = status(&disk, Path::new(SNAPSHOT_PATH)).expect_err("the file is not a database");
+    let error =
+        read_status(&disk, Path::new(SNAPSHOT_PATH)).expect_err("the file is not a database");
     assert_eq!(error.to_string(), "invalid database");
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstay_env_sim::SimDisk;
-use mainstay_snapshot_file::Restore;
+use mainstay_snapshot_file::RestoreOptions;
 use mainstay_types::{MemberId, Version};
 
 use crate::support::{
@@ -29,7 +29,7 @@ fn restore_replaces_membership_and_preserves_other_rows() {
     let disk = disk_with_snapshot(&SampleSnapshot::default().build_file());
     let members = initial_members();
     let summary = run_restore(&disk, &restore_options(&members)).unwrap();
-    assert_eq!(summary.latest.main, 41);
+    assert_eq!(summary.latest_revision.main, 41);
     assert_eq!(summary.rows, 40);
 
     let snapshot_rows = read_rows(&disk, SNAPSHOT_PATH);
@@ -52,10 +52,12 @@ fn restore_replaces_membership_and_preserves_other_rows() {
         2
     );
 
-    let local_member_row = get_row(&restored_rows, "members", &members.me().to_string())
+    let local_member_row = get_row(&restored_rows, "members", &members.local_id().to_string())
         .expect("the local member has a row");
-    let expected_json =
-        format!(r#"{{"id":{},"peerURLs":["http://10.0.0.1:2380"],"name":"m1"}}"#, members.me().0);
+    let expected_json = format!(
+        r#"{{"id":{},"peerURLs":["http://10.0.0.1:2380"],"name":"m1"}}"#,
+        members.local_id().0
+    );
     assert_eq!(String::from_utf8_lossy(local_member_row), expected_json);
 
     assert_restored_wal(&disk, &format!("{DATA_DIR}/member/wal"), 2);
@@ -114,7 +116,8 @@ fn restore_sets_schema_and_cluster_version_to_target_version() {
         {
             let target_version = Some(Version::major_minor(3, minor));
             let disk = disk_with_snapshot(&sample.build_file());
-            run_restore(&disk, &Restore { target_version, ..restore_options(&members) }).unwrap();
+            run_restore(&disk, &RestoreOptions { target_version, ..restore_options(&members) })
+                .unwrap();
 
             let restored_rows = read_restored_rows(&disk);
             assert_eq!(
@@ -131,7 +134,7 @@ fn restore_sets_schema_and_cluster_version_to_target_version() {
 
         let target_version = Some(Version::major_minor(3, 8));
         let disk = disk_with_snapshot(&sample.build_file());
-        let options = Restore { target_version, ..restore_options(&members) };
+        let options = RestoreOptions { target_version, ..restore_options(&members) };
         let error = run_restore(&disk, &options).expect_err("3.8 is an unknown version");
         assert_eq!(error.to_string(), "version \"3.8.0\" is not supported");
     }
@@ -143,7 +146,7 @@ fn restore_rejects_migration_from_unknown_schema_version() {
     let sample = SampleSnapshot { storage_version: Some("3.8.0"), ..SampleSnapshot::default() };
     let target_version = Some(Version::major_minor(3, 7));
     let disk = disk_with_snapshot(&sample.build_file());
-    let options = Restore { target_version, ..restore_options(&members) };
+    let options = RestoreOptions { target_version, ..restore_options(&members) };
     let error = run_restore(&disk, &options).expect_err("3.8 is an unknown version");
     assert_eq!(error.to_string(), "version \"3.8.0\" is not supported");
 }
@@ -153,8 +156,9 @@ fn restore_with_bump_revision_schedules_compaction() {
     let members = initial_members();
     let disk = disk_with_snapshot(&SampleSnapshot::default().build_file());
     let summary =
-        run_restore(&disk, &Restore { bump_revision: 1000, ..restore_options(&members) }).unwrap();
-    assert_eq!(summary.bumped, Some(1041));
+        run_restore(&disk, &RestoreOptions { bump_revision: 1000, ..restore_options(&members) })
+            .unwrap();
+    assert_eq!(summary.bumped_revision, Some(1041));
 
     let restored_rows = read_restored_rows(&disk);
     let revision_key = [&1041i64.to_be_bytes()[..], b"_", &[0; 8]].concat();
@@ -166,6 +170,6 @@ fn restore_with_bump_revision_schedules_compaction() {
     // A database with a bumped revision can be restored again.
     let second_disk =
         disk_with_snapshot(&disk.contents(format!("{DATA_DIR}/member/snap/db")).unwrap());
-    let skip_hash_options = Restore { skip_hash_check: true, ..restore_options(&members) };
-    assert_eq!(run_restore(&second_disk, &skip_hash_options).unwrap().latest.main, 1041);
+    let skip_hash_options = RestoreOptions { skip_hash_check: true, ..restore_options(&members) };
+    assert_eq!(run_restore(&second_disk, &skip_hash_options).unwrap().latest_revision.main, 1041);
 }

@@ -15,8 +15,8 @@ fn kv(key: &str, create_revision: i64, mod_revision: i64) -> mvccpb::KeyValue {
     }
 }
 
-fn event(kind: EventKind, kv: &mvccpb::KeyValue) -> Event {
-    Event { kind, key: kv.key.clone(), kv: kv.encode_to_vec().into(), prev: None }
+fn event(kind: EventKind, kv: &mvccpb::KeyValue) -> WatchEvent {
+    WatchEvent { kind, key: kv.key.clone(), kv: kv.encode_to_vec().into(), prev_kv: None }
 }
 
 #[test]
@@ -56,9 +56,9 @@ fn prev_kv_is_read_once_and_only_on_demand() {
         Ok(Some(prev_kv.clone()))
     };
 
-    let event_without_prev = shared_batch.event(0, false, &mut read_prev_kv).unwrap();
-    let event_with_prev = shared_batch.event(0, true, &mut read_prev_kv).unwrap();
-    let cached_event = shared_batch.event(0, true, &mut read_prev_kv).unwrap();
+    let event_without_prev = shared_batch.encode_event(0, false, &mut read_prev_kv).unwrap();
+    let event_with_prev = shared_batch.encode_event(0, true, &mut read_prev_kv).unwrap();
+    let cached_event = shared_batch.encode_event(0, true, &mut read_prev_kv).unwrap();
 
     assert_eq!(lookups, 1);
     assert_eq!(event_with_prev.as_ptr(), cached_event.as_ptr(), "the encoding must be shared");

@@ -5,55 +5,55 @@ use std::collections::VecDeque;
 use mainstay_types::limits::{WATCH_CATCHUP_BYTES_MAX, WATCH_CATCHUP_REVISIONS_MAX};
 
 use super::*;
-use crate::{Event, HistoryError, HistorySlice};
+use crate::{HistoryError, HistorySlice, WatchEvent};
 
-/// Test implementation of [`Port`], with an outbox of limited capacity.
+/// Test implementation of [`WatchHost`], with an outbox of limited capacity.
 struct TestHost {
     capacity: usize,
-    outbox: VecDeque<(u64, Response)>,
+    outbox: VecDeque<(u64, WatchReply)>,
     reads: Vec<HistoryRead>,
     prev_kv_reads: usize,
     is_damaged: bool,
-    // RENAME previous=prev_kv
-    previous: Option<Bytes>,
+    prev_kv: Option<Bytes>,
 }
 
-impl Port for TestHost {
-    fn try_send(&mut self, stream: StreamId, response: Response) -> bool {
+impl WatchHost for TestHost {
+    fn try_send(&mut self, stream: WatchStreamId, response: WatchReply) -> bool {
         let has_capacity = self.outbox.len() < self.capacity;
         if has_capacity {
-            self.push(stream, response);
+            self.force_send(stream, response);
         }
         has_capacity
     }
 
-    fn push(&mut self, stream: StreamId, response: Response) {
+    fn force_send(&mut self, stream: WatchStreamId, response: WatchReply) {
         self.outbox.push_back((stream.0, response));
     }
 
-    fn previous(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PreviousError> {
+    fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PrevKvError> {
         self.prev_kv_reads += 1;
-        if self.is_damaged { Err("page 7 is damaged".into()) } else { Ok(self.previous.clone()) }
+        if self.is_damaged { Err("page 7 is damaged".into()) } else { Ok(self.prev_kv.clone()) }
     }
 
-    fn read(&mut self, read: HistoryRead) {
+    fn start_history_read(&mut self, read: HistoryRead) {
         self.reads.push(read);
     }
 }
 
 struct HubFixture {
-    hub: Hub,
+    hub: WatchHub,
     host: TestHost,
 }
 
-const STREAM: StreamId = StreamId(7);
+const STREAM: WatchStreamId = WatchStreamId(7);
 
 impl HubFixture {
     /// Creates a hub with one stream, for a store at revision 10 that was compacted at 5.
     fn new() -> HubFixture {
         let progress_interval = Duration::from_secs(600);
-        let config = Config { revision: 10, compact_revision: 5, progress_interval, seed: 3 };
-        let mut hub = Hub::new(config);
+        let config =
+            WatchHubConfig { revision: 10, compact_revision: 5, progress_interval, seed: 3 };
+        let mut hub = WatchHub::new(config);
         hub.open_stream(STREAM, Duration::ZERO);
 
         HubFixture {
@@ -64,17 +64,17 @@ impl HubFixture {
                 reads: Vec::new(),
                 prev_kv_reads: 0,
                 is_damaged: false,
-                previous: None,
+                prev_kv: None,
             },
         }
     }
 
     /// Requests a watcher, by default on the range `a..b`, and returns the response.
-    fn create_watcher(&mut self, customize: impl FnOnce(&mut Create)) -> Response {
-        let mut request = Create {
+    fn create_watcher(&mut self, customize: impl FnOnce(&mut CreateWatcher)) -> WatchReply {
+        let mut request = CreateWatcher {
             range: KeyRange::from_wire("a".into(), "b".into()),
             start_revision: 0,
-            filters: Filters::default(),
+            filters: WatchFilters::default(),
             prev_kv: false,
             progress_notify: false,
             fragment: false,
@@ -85,7 +85,7 @@ impl HubFixture {
         self.next_response().expect("every create request gets a response")
     }
 
-    fn next_response(&mut self) -> Option<Response> {
+    fn next_response(&mut self) -> Option<WatchReply> {
         self.host.outbox.pop_front().map(|(_, response)| response)
     }
 
@@ -96,31 +96,31 @@ impl HubFixture {
     }
 
     fn run_until_idle(&mut self) {
-        while self.hub.work(&mut self.host) {}
+        while self.hub.run_catch_up_step(&mut self.host) {}
     }
 
-    fn request_progress(&mut self) -> Option<Response> {
-        self.hub.progress_request(STREAM, &mut self.host);
+    fn request_progress(&mut self) -> Option<WatchReply> {
+        self.hub.request_progress(STREAM, &mut self.host);
         self.next_response()
     }
 }
 
 fn put_batch(revision: i64, keys: &[&'static str]) -> Arc<EventBatch> {
-    let put_event = |key: &&'static str| Event {
+    let put_event = |key: &&'static str| WatchEvent {
         kind: EventKind::Put,
         key: Bytes::from_static(key.as_bytes()),
         kv: Bytes::from_static(b"\x18\x01"),
-        prev: None,
+        prev_kv: None,
     };
     Arc::new(EventBatch { revision, events: keys.iter().map(put_event).collect() })
 }
 
-fn response(watch_id: i64, revision: i64, body: Body) -> Option<Response> {
-    Some(Response { watch_id, revision, fragment: false, body })
+fn response(watch_id: i64, revision: i64, body: WatchResponseBody) -> Option<WatchReply> {
+    Some(WatchReply { watch_id, revision, fragment: false, body })
 }
 
-fn rejection(reason: &'static str) -> Response {
-    Response::refused(10, reason)
+fn rejection(reason: &'static str) -> WatchReply {
+    WatchReply::refused(10, reason)
 }
 
 /// semantics 6.1 and 6.2
@@ -154,10 +154,10 @@ fn watch_ids_are_unique_until_client_cancels_watcher() {
         request.watch_id = 9;
         request.start_revision = 2;
     });
-    assert_eq!(fixture.next_response(), response(9, 0, Body::Compacted(5)));
+    assert_eq!(fixture.next_response(), response(9, 0, WatchResponseBody::Compacted(5)));
     assert!(fixture.create_watcher(|request| request.watch_id = 9).watch_id == -1);
     fixture.hub.cancel(STREAM, 9, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(9, 10, Body::Canceled));
+    assert_eq!(fixture.next_response(), response(9, 10, WatchResponseBody::Canceled));
     assert_eq!(fixture.create_watcher(|request| request.watch_id = 9).watch_id, 9);
 }
 
@@ -167,15 +167,15 @@ fn watch_can_start_at_but_not_below_compact_revision() {
     let mut fixture = HubFixture::new();
     assert_eq!(
         Some(fixture.create_watcher(|request| request.start_revision = 5)),
-        response(0, 10, Body::Created)
+        response(0, 10, WatchResponseBody::Created)
     );
     fixture.run_until_idle();
     assert_eq!(fixture.host.reads.len(), 1);
-    assert_eq!(fixture.host.reads[0].from, 5);
+    assert_eq!(fixture.host.reads[0].start_revision, 5);
     assert_eq!(fixture.next_response(), None);
 
     fixture.create_watcher(|request| request.start_revision = 4);
-    assert_eq!(fixture.next_response(), response(1, 0, Body::Compacted(5)));
+    assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Compacted(5)));
 }
 
 /// semantics 6.10
@@ -187,7 +187,8 @@ fn watch_sends_no_response_when_all_events_are_filtered() {
     assert_eq!(fixture.next_response(), None);
     assert_eq!(
         fixture.request_progress(),
-        response(0, 11, Body::Progress).map(|response| Response { watch_id: -1, ..response })
+        response(0, 11, WatchResponseBody::Progress)
+            .map(|response| WatchReply { watch_id: -1, ..response })
     );
 }
 
@@ -225,7 +226,7 @@ fn periodic_progress_is_sent_only_to_idle_watchers() {
 
     let first_deadline = advance_to_deadline(&mut fixture);
     assert!((600..660).contains(&first_deadline.as_secs()));
-    assert_eq!(fixture.next_response(), response(0, 10, Body::Progress));
+    assert_eq!(fixture.next_response(), response(0, 10, WatchResponseBody::Progress));
 
     fixture.publish_puts(11, &["a"]);
     fixture.host.outbox.clear();
@@ -234,7 +235,7 @@ fn periodic_progress_is_sent_only_to_idle_watchers() {
 
     fixture.publish_puts(12, &["z"]);
     advance_to_deadline(&mut fixture);
-    assert_eq!(fixture.next_response(), response(0, 12, Body::Progress));
+    assert_eq!(fixture.next_response(), response(0, 12, WatchResponseBody::Progress));
     assert_eq!(fixture.next_response(), None);
 }
 
@@ -244,7 +245,7 @@ fn progress_request_gets_response_only_if_all_watchers_are_active() {
     let mut fixture = HubFixture::new();
     assert_eq!(fixture.request_progress(), None, "no watchers");
     fixture.create_watcher(|_| ());
-    assert_eq!(fixture.request_progress(), response(-1, 10, Body::Progress));
+    assert_eq!(fixture.request_progress(), response(-1, 10, WatchResponseBody::Progress));
 
     fixture.create_watcher(|request| {
         request.watch_id = 5;
@@ -254,7 +255,7 @@ fn progress_request_gets_response_only_if_all_watchers_are_active() {
     fixture.publish_puts(11, &["z"]);
     assert_eq!(fixture.request_progress(), None, "watcher 5 still starts in the future");
     fixture.publish_puts(12, &["z"]);
-    assert_eq!(fixture.request_progress(), response(-1, 12, Body::Progress));
+    assert_eq!(fixture.request_progress(), response(-1, 12, WatchResponseBody::Progress));
 
     fixture.create_watcher(|request| {
         request.watch_id = 6;
@@ -264,7 +265,7 @@ fn progress_request_gets_response_only_if_all_watchers_are_active() {
     assert_eq!(fixture.request_progress(), None, "cancelled by compaction, not by the client");
     fixture.hub.cancel(STREAM, 6, &mut fixture.host);
     fixture.next_response();
-    assert_eq!(fixture.request_progress(), response(-1, 12, Body::Progress));
+    assert_eq!(fixture.request_progress(), response(-1, 12, WatchResponseBody::Progress));
 }
 
 #[test]
@@ -279,7 +280,7 @@ fn progress_request_waits_until_hub_reaches_store_revision() {
     assert_eq!(fixture.next_response(), None);
     fixture.publish_puts(12, &["a"]);
     assert_eq!(fixture.next_response().unwrap().watch_id, 0, "the second watcher starts after 12");
-    assert_eq!(fixture.next_response(), response(-1, 12, Body::Progress));
+    assert_eq!(fixture.next_response(), response(-1, 12, WatchResponseBody::Progress));
     assert_eq!(fixture.next_response(), None);
 }
 
@@ -295,8 +296,12 @@ fn later_progress_requests_do_not_delay_first_response() {
     for revision in 11..=15 {
         fixture.publish_puts(revision, &["z"]);
     }
-    assert_eq!(fixture.next_response(), response(-1, 12, Body::Progress));
-    assert_eq!(fixture.next_response(), response(-1, 14, Body::Progress), "for the newest request");
+    assert_eq!(fixture.next_response(), response(-1, 12, WatchResponseBody::Progress));
+    assert_eq!(
+        fixture.next_response(),
+        response(-1, 14, WatchResponseBody::Progress),
+        "for the newest request"
+    );
     assert_eq!(fixture.next_response(), None);
 }
 
@@ -311,14 +316,14 @@ fn progress_request_waits_for_watcher_reading_history() {
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().unwrap();
     let slice =
-        HistorySlice { batches: vec![put_batch(13, &["a"])], next_revision: 14, at_revision: 13 };
-    fixture.hub.history_done(read.id, Ok(slice), &mut fixture.host);
+        HistorySlice { batches: vec![put_batch(13, &["a"])], next_revision: 14, view_revision: 13 };
+    fixture.hub.complete_history_read(read.id, Ok(slice), &mut fixture.host);
     fixture.run_until_idle();
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);
     assert_eq!(fixture.next_response(), None, "progress at 12 must not follow an event at 13");
 
     fixture.publish_puts(13, &["a"]);
-    assert_eq!(fixture.next_response(), response(-1, 13, Body::Progress));
+    assert_eq!(fixture.next_response(), response(-1, 13, WatchResponseBody::Progress));
     assert_eq!(fixture.next_response(), None);
 }
 
@@ -334,7 +339,7 @@ fn progress_request_waits_for_watcher_created_later() {
     fixture.publish_puts(11, &["z"]);
     assert_eq!(fixture.next_response(), None, "the second watcher was created at 12");
     fixture.publish_puts(12, &["z"]);
-    assert_eq!(fixture.next_response(), response(-1, 12, Body::Progress));
+    assert_eq!(fixture.next_response(), response(-1, 12, WatchResponseBody::Progress));
 }
 
 #[test]
@@ -345,9 +350,9 @@ fn progress_request_waits_until_full_outbox_drains() {
     fixture.publish_puts(11, &["a"]);
     assert_eq!(fixture.request_progress().unwrap().events().len(), 1);
 
-    fixture.hub.outbox_drained(STREAM);
+    fixture.hub.on_outbox_drained(STREAM);
     fixture.run_until_idle();
-    assert_eq!(fixture.next_response(), response(-1, 11, Body::Progress));
+    assert_eq!(fixture.next_response(), response(-1, 11, WatchResponseBody::Progress));
 }
 
 /// semantics 6.15
@@ -359,7 +364,7 @@ fn cancel_stops_events_and_ignores_unknown_watch_id() {
     assert_eq!(fixture.next_response(), None);
 
     fixture.hub.cancel(STREAM, 0, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(0, 10, Body::Canceled));
+    assert_eq!(fixture.next_response(), response(0, 10, WatchResponseBody::Canceled));
     fixture.publish_puts(11, &["a"]);
     assert_eq!(fixture.next_response(), None);
 }
@@ -375,7 +380,7 @@ fn late_revoke_does_not_cancel_new_watcher_with_same_id() {
     fixture.hub.revoke(STREAM, 5, 0, &mut fixture.host);
     assert_eq!(fixture.next_response(), None);
     fixture.hub.revoke(STREAM, 5, 1, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(5, 10, Body::Canceled));
+    assert_eq!(fixture.next_response(), response(5, 10, WatchResponseBody::Canceled));
 }
 
 /// semantics 6.19
@@ -384,11 +389,11 @@ fn snapshot_install_does_not_affect_watcher_with_future_start_revision() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
     fixture.create_watcher(|request| request.start_revision = i64::MAX - 2);
-    fixture.hub.compacted(40, &mut fixture.host);
+    fixture.hub.on_compaction(40, &mut fixture.host);
     assert_eq!(fixture.next_response(), None, "a compaction does not affect synced watchers");
 
     fixture.hub.skip_to(50, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(0, 0, Body::Compacted(40)));
+    assert_eq!(fixture.next_response(), response(0, 0, WatchResponseBody::Compacted(40)));
     assert_eq!(fixture.next_response(), None);
     fixture.publish_puts(51, &["a"]);
     assert_eq!(fixture.next_response(), None);
@@ -409,20 +414,24 @@ fn slow_watch_stream_catches_up_from_memory_in_bounded_slices() {
         Some((11, 1))
     );
 
-    fixture.hub.outbox_drained(STREAM);
+    fixture.hub.on_outbox_drained(STREAM);
     fixture.run_until_idle();
     let response = fixture.next_response().unwrap();
     assert_eq!(response.revision, 1_500);
     assert_eq!(response.events().len(), WATCH_CATCHUP_REVISIONS_MAX);
 
-    fixture.hub.outbox_drained(STREAM);
+    fixture.hub.on_outbox_drained(STREAM);
     fixture.run_until_idle();
     assert_eq!(
         fixture.next_response().unwrap().events().len(),
         1_489 - WATCH_CATCHUP_REVISIONS_MAX
     );
     assert_eq!(fixture.hub.counts().slow_watchers, 0);
-    assert_eq!(fixture.hub.recent.oldest(), None, "batches are kept only while a watcher lags");
+    assert_eq!(
+        fixture.hub.recent.oldest_revision(),
+        None,
+        "batches are kept only while a watcher lags"
+    );
 
     fixture.publish_puts(1_501, &["a"]);
     assert_eq!(fixture.next_response().unwrap().revision, 1_501);
@@ -434,23 +443,23 @@ fn prev_kv_size_counts_toward_slice_and_recent_batch_limits() {
     fixture.create_watcher(|request| request.prev_kv = true);
     fixture.host.capacity = 0;
     fixture.publish_puts(11, &["a"]);
-    fixture.host.previous = Some(vec![0; WATCH_CATCHUP_BYTES_MAX].into());
+    fixture.host.prev_kv = Some(vec![0; WATCH_CATCHUP_BYTES_MAX].into());
     for revision in 12..=20 {
         fixture.publish_puts(revision, &["a"]);
     }
 
     fixture.host.capacity = usize::MAX;
-    fixture.hub.outbox_drained(STREAM);
-    fixture.hub.work(&mut fixture.host);
+    fixture.hub.on_outbox_drained(STREAM);
+    fixture.hub.run_catch_up_step(&mut fixture.host);
     assert_eq!(
         fixture.next_response().unwrap().events().len(),
         2,
         "11 is small, and 12 fills the slice"
     );
 
-    fixture.hub.work(&mut fixture.host);
+    fixture.hub.run_catch_up_step(&mut fixture.host);
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);
-    assert_eq!(fixture.hub.recent.oldest(), Some(13), "two previous values do not fit");
+    assert_eq!(fixture.hub.recent.oldest_revision(), Some(13), "two previous values do not fit");
 }
 
 #[test]
@@ -464,15 +473,15 @@ fn watcher_catches_up_while_new_revisions_arrive() {
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().expect("one read serves both");
     let range = KeyRange::from_wire("a".into(), "b".into());
-    assert_eq!(read.from, 6);
+    assert_eq!(read.start_revision, 6);
     assert_eq!(read.range, range);
-    assert_eq!(read.prev, None);
+    assert_eq!(read.prev_kv_range, None);
 
     fixture.publish_puts(11, &["a"]);
     fixture.publish_puts(12, &["ab"]);
     let batches = vec![put_batch(8, &["a", "ab"])];
-    let slice = HistorySlice { batches, next_revision: 11, at_revision: 10 };
-    fixture.hub.history_done(read.id, Ok(slice), &mut fixture.host);
+    let slice = HistorySlice { batches, next_revision: 11, view_revision: 10 };
+    fixture.hub.complete_history_read(read.id, Ok(slice), &mut fixture.host);
     fixture.run_until_idle();
     assert!(fixture.host.reads.is_empty(), "the newer revisions are served from memory");
 
@@ -494,11 +503,11 @@ fn failed_history_read_cancels_only_remaining_watchers() {
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().unwrap();
     fixture.hub.cancel(STREAM, 0, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(0, 10, Body::Canceled));
+    assert_eq!(fixture.next_response(), response(0, 10, WatchResponseBody::Canceled));
 
     let read_result = Err(HistoryError::Failed("disk".into()));
-    fixture.hub.history_done(read.id, read_result, &mut fixture.host);
-    assert_eq!(fixture.next_response(), response(1, 10, Body::Failed("disk".into())));
+    fixture.hub.complete_history_read(read.id, read_result, &mut fixture.host);
+    assert_eq!(fixture.next_response(), response(1, 10, WatchResponseBody::Failed("disk".into())));
     assert_eq!(fixture.next_response(), None);
 
     fixture.hub.close_stream(STREAM);
@@ -518,7 +527,8 @@ fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
     fixture.publish_puts(11, &["a"]);
     let mut responses: Vec<_> = std::iter::from_fn(|| fixture.next_response()).collect();
     responses.sort_by_key(|response| response.watch_id);
-    let failure_response = |id| response(id, 11, Body::Failed("page 7 is damaged".into()));
+    let failure_response =
+        |id| response(id, 11, WatchResponseBody::Failed("page 7 is damaged".into()));
     assert_eq!(responses[0].events().len(), 1, "the watcher without prev_kv gets the event");
     assert_eq!(responses[1..], [failure_response(1).unwrap(), failure_response(2).unwrap()]);
 

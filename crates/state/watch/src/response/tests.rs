@@ -3,13 +3,14 @@
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
 use super::*;
-use crate::{Event, EventKind};
+use crate::{EventKind, WatchEvent};
 
-const HEADER: Header = Header { cluster_id: u64::MAX, member_id: 77, raft_term: 3 };
+const HEADER: WatchResponseHeader =
+    WatchResponseHeader { cluster_id: u64::MAX, member_id: 77, raft_term: 3 };
 
-fn round_trip(response: &Response, fragment_bytes: usize) -> Vec<pb::WatchResponse> {
+fn round_trip(response: &WatchReply, fragment_bytes: usize) -> Vec<pb::WatchResponse> {
     let mut messages = Vec::new();
-    response.messages(HEADER, fragment_bytes, |message| {
+    response.for_each_message(HEADER, fragment_bytes, |message| {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         assert_eq!(bytes.len(), message.encoded_len());
@@ -26,13 +27,13 @@ fn round_trip(response: &Response, fragment_bytes: usize) -> Vec<pb::WatchRespon
     messages
 }
 
-fn encoded_events(count: usize) -> Events {
+fn encoded_events(count: usize) -> EncodedEvents {
     let encode_event = |index: usize| {
         let kv = mvccpb::KeyValue { key: vec![index as u8; 100].into(), ..Default::default() };
         let kv = Bytes::from(kv.encode_to_vec());
-        Event { kind: EventKind::Put, key: Bytes::new(), kv, prev: None }.encode(None)
+        WatchEvent { kind: EventKind::Put, key: Bytes::new(), kv, prev_kv: None }.encode(None)
     };
-    Events::from_list((0..count).map(encode_event).collect()).unwrap()
+    EncodedEvents::from_list((0..count).map(encode_event).collect()).unwrap()
 }
 
 #[test]
@@ -44,19 +45,19 @@ fn watch_response_encodes_status_fields_for_each_body() {
         raft_term: 3,
     };
     let cases = [
-        (Body::Created, true, false, 0, ""),
-        (Body::Refused("mvcc: no".into()), true, true, 0, "mvcc: no"),
-        (Body::Canceled, false, true, 0, ""),
-        (Body::Compacted(300), false, true, 300, ""),
-        (Body::Failed("disk".into()), false, true, 0, "disk"),
-        (Body::Progress, false, false, 0, ""),
+        (WatchResponseBody::Created, true, false, 0, ""),
+        (WatchResponseBody::Refused("mvcc: no".into()), true, true, 0, "mvcc: no"),
+        (WatchResponseBody::Canceled, false, true, 0, ""),
+        (WatchResponseBody::Compacted(300), false, true, 300, ""),
+        (WatchResponseBody::Failed("disk".into()), false, true, 0, "disk"),
+        (WatchResponseBody::Progress, false, false, 0, ""),
     ];
 
     for (body, created, canceled, compact_revision, reason) in cases {
         for watch_id in [0, 5, -1] {
             for revision in [0, 9, 1 << 40] {
                 let body = body.clone();
-                let response = Response { watch_id, revision, fragment: false, body };
+                let response = WatchReply { watch_id, revision, fragment: false, body };
                 let expected_response = pb::WatchResponse {
                     header: Some(header_at(revision)),
                     watch_id,
@@ -74,11 +75,11 @@ fn watch_response_encodes_status_fields_for_each_body() {
 
 #[test]
 fn watch_response_is_fragmented_only_if_requested_and_too_large() {
-    let mut response = Response {
+    let mut response = WatchReply {
         watch_id: 1,
         revision: 9,
         fragment: false,
-        body: Body::Events(encoded_events(10)),
+        body: WatchResponseBody::Events(encoded_events(10)),
     };
     assert_eq!(round_trip(&response, 300).len(), 1);
     response.fragment = true;

@@ -2,21 +2,22 @@
 
 use std::sync::Arc;
 
-use mainstay_bolt::{Bolt, ChecksumLocation, ChecksumState, OnDamage, Scrubbed};
+use mainstay_bolt::{Bolt, ChecksumLocation, ChecksumState, DamageCallback, ScrubProgress};
 use mainstay_env::Disk;
 
 use super::{
-    Backend, BackendError, BackendInner, ChecksumConfig, OpenOptions, disk_error, parent_directory,
+    Backend, BackendError, BackendInner, BackendOptions, ChecksumConfig, disk_error,
+    parent_directory,
 };
 
-impl OpenOptions {
+impl BackendOptions {
     pub(super) fn checksum_location(&self, disk: &Arc<dyn Disk>) -> Option<ChecksumLocation> {
         let config = self.checksums.as_ref()?;
         Some(ChecksumLocation {
             disk: Arc::clone(disk),
             path: config.path.clone(),
-            cluster: config.cluster.0,
-            member: config.member.0,
+            cluster_id: config.cluster.0,
+            member_id: config.member.0,
             seed: config.seed,
         })
     }
@@ -47,7 +48,7 @@ impl BackendInner {
 impl Backend {
     /// Sets the callback for damaged pages, unless one is already set. It runs on the thread that
     /// read the page, receives the same error as that reader, and must not call into the backend.
-    pub fn on_damage(&self, callback: OnDamage) {
+    pub fn on_damage(&self, callback: DamageCallback) {
         // An error means that a callback is already set.
         let _ = self.inner.on_damage.set(callback);
         if let Some(bolt) = self.inner.writer.lock().as_ref() {
@@ -82,7 +83,7 @@ impl Backend {
     ///
     /// # Errors
     /// Fails on an I/O error, or at the first damaged page.
-    pub fn scrub(&self, first_page: u64, max_pages: u64) -> Result<Scrubbed, BackendError> {
+    pub fn scrub(&self, first_page: u64, max_pages: u64) -> Result<ScrubProgress, BackendError> {
         Ok(self.snapshot().reader.scrub(first_page, max_pages)?)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mainstay_bolt::{Bolt, Goal, Options, ShrinkProgress, write_compacted};
+use mainstay_bolt::{Bolt, BoltOptions, ShrinkGoal, ShrinkProgress, write_compacted};
 use mainstay_failpoints::{fail_point, fail_value};
 
 use super::{
@@ -18,7 +18,7 @@ impl Backend {
     ///
     /// # Errors
     /// Returns `ReplaceFailed` if the database was replaced by a file that could not be opened.
-    pub fn shrink(&self, goal: Goal) -> Result<(), BackendError> {
+    pub fn shrink(&self, goal: ShrinkGoal) -> Result<(), BackendError> {
         self.require_writer(&mut self.inner.writer.lock())?.shrink(goal);
         Ok(())
     }
@@ -48,8 +48,7 @@ impl Backend {
     ///
     /// # Errors
     /// Fails in the same cases as [`Backend::commit`].
-    // RENAME commit_moving=commit_and_shrink
-    pub fn commit_moving(&self, relocation_bytes: u64) -> Result<CommitStats, BackendError> {
+    pub fn commit_and_shrink(&self, relocation_bytes: u64) -> Result<CommitStats, BackendError> {
         let mut writer = self.inner.writer.lock();
         self.commit_locked(self.require_writer(&mut writer)?, relocation_bytes)
     }
@@ -90,7 +89,7 @@ impl Backend {
         }
 
         fail_point!("defragBeforeCopy");
-        let options = Options { page_size: reader.page_size(), ..bolt_options(&inner.options) };
+        let options = BoltOptions { page_size: reader.page_size(), ..bolt_options(&inner.options) };
         if let Err(error) = write_compacted(&reader, &*inner.disk, &temp_path, options) {
             // Best effort: otherwise the file takes up space until the next startup.
             let _ = inner.disk.remove_file(&temp_path);

@@ -4,10 +4,10 @@
 use std::sync::{Arc, Mutex};
 
 use anyhow::{anyhow, bail};
-use mainstay_backend::bolt::Goal;
+use mainstay_backend::bolt::ShrinkGoal;
 use mainstay_backend::{Backend, BackendError, bolt};
 use mainstay_env::Rng as _;
-use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
 
@@ -42,7 +42,7 @@ impl CrashChecker {
         }
 
         let backend = try_open(crashed_disk, no_sync)?;
-        let index = backend.committed();
+        let index = backend.committed_index();
         let recovered_contents = read_all_buckets(&backend)?;
         let (acknowledged_index, acknowledged_contents) =
             self.acknowledged_commit.clone().unwrap_or_default();
@@ -66,7 +66,7 @@ impl CrashChecker {
         }
 
         drop(backend);
-        let options = bolt::Options::default();
+        let options = bolt::BoltOptions::default();
         let bolt = bolt::Bolt::open(crashed_disk, DB_PATH.as_ref(), options)?;
         match bolt.check()?.as_slice() {
             [] => Ok(()),
@@ -84,7 +84,7 @@ fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> Cras
     let observer_checker = checker.clone();
     disk.observe(move |disk, step| {
         let step_number = step.number;
-        let crash_mode = Unsynced::ALL[(step_number % 4) as usize];
+        let crash_mode = CrashEffect::ALL[(step_number % 4) as usize];
         let context =
             format!("seed {seed}, cut before step {step_number} ({:?}), {crash_mode:?}", step.kind);
         let mut checker = observer_checker.lock().unwrap();
@@ -95,7 +95,7 @@ fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> Cras
         );
         let context = context + ", second crash with scattered writes";
         checker.check_after_cut(
-            &disk.crash_with(Unsynced::Scattered, !step_number),
+            &disk.crash_with(CrashEffect::Scattered, !step_number),
             no_sync,
             &context,
         );
@@ -109,11 +109,14 @@ fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> Cras
         match generator.rng.below(100) {
             0..=7 => commit_and_record(&backend, &generator, &checker, Backend::commit),
             8..=15 => commit_and_record(&backend, &generator, &checker, |backend| {
-                backend.commit_moving(16 << 10)
+                backend.commit_and_shrink(16 << 10)
             }),
             // Later commits relocate pages, and eventually truncate the file.
             18 => backend
-                .shrink(Goal { bytes: backend.size_in_use(), pack: iteration % 2 == 0 })
+                .shrink(ShrinkGoal {
+                    bytes: backend.size_in_use(),
+                    pack_leaves: iteration % 2 == 0,
+                })
                 .unwrap(),
             16 if iteration > 50 => {
                 commit_and_record(&backend, &generator, &checker, Backend::defragment)
@@ -140,12 +143,12 @@ fn commit_and_record<T>(
     checker: &Mutex<CrashChecker>,
     commit: impl FnOnce(&Backend) -> Result<T, BackendError>,
 ) {
-    let (index, _) = backend.applied();
+    let (index, _) = backend.applied_position();
     checker.lock().unwrap().in_flight_commit = Some((index, generator.contents.clone()));
 
     commit(backend).unwrap();
 
-    assert_eq!(backend.committed(), index);
+    assert_eq!(backend.committed_index(), index);
     checker.lock().unwrap().acknowledged_commit = Some((index, generator.contents.clone()));
 }
 
@@ -186,7 +189,7 @@ fn commit_fails_permanently_after_io_error() {
         let mut generator = BatchGenerator::new(3);
         backend.append(generator.next_batch());
         backend.commit().unwrap();
-        let committed_index = backend.committed();
+        let committed_index = backend.committed_index();
 
         if !fails_in_defragment {
             backend.append(generator.next_batch());
@@ -200,7 +203,7 @@ fn commit_fails_permanently_after_io_error() {
 
         backend.append(generator.next_batch());
         assert!(backend.commit().is_err(), "{call:?}");
-        assert_eq!(backend.committed(), committed_index, "{call:?}");
+        assert_eq!(backend.committed_index(), committed_index, "{call:?}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstay_backend::{
-    Backend, BackendError, Batch, Bucket, ChecksumConfig, KeyRow, KeyValueRef, OpenOptions,
+    Backend, BackendError, BackendOptions, Batch, Bucket, ChecksumConfig, KeyRow, KeyValueRef,
     decode_revision, encode_key_value, encode_revision, meta,
 };
 use mainstay_env::{Disk, Rng};
@@ -29,7 +29,7 @@ pub(crate) fn try_open(disk: &SimDisk, no_sync: bool) -> Result<Backend, Backend
         member: MemberId(2),
         seed: 0,
     };
-    let options = OpenOptions { no_sync, checksums: Some(checksums) };
+    let options = BackendOptions { no_sync, checksums: Some(checksums) };
     Backend::open(disk, DB_PATH.as_ref(), options, &mut |_, _, _| {})
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn try_open(disk: &SimDisk, no_sync: bool) -> Result<Backend, Backend
 pub(crate) fn read_all_buckets(backend: &Backend) -> Result<DbContents, BackendError> {
     let mut contents = DbContents::new();
     for bucket in Bucket::ALL {
-        for (key, value) in backend.rows_of(bucket)? {
+        for (key, value) in backend.read_bucket(bucket)? {
             contents.insert((bucket, key), value);
         }
     }

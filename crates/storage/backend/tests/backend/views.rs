@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mainstay_backend::bolt::Goal;
-use mainstay_backend::{Backend, BackendView, Batch, KeyRow, Rows};
+use mainstay_backend::bolt::ShrinkGoal;
+use mainstay_backend::{Backend, BackendView, Batch, KeyRow, KeyRowIter};
 use mainstay_env::Rng;
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
@@ -118,7 +118,7 @@ impl ExpectedState {
 
 /// An iteration that is interleaved with other operations.
 struct InterleavedScan {
-    rows: Rows,
+    rows: KeyRowIter,
     start: Revision,
     scanned_rows: Vec<KeyRow>,
     pinned_view: PinnedView,
@@ -198,12 +198,12 @@ fn check_views_under_random_operations(seed: u64) {
     for _ in 0..1500 {
         let choice = generator.rng.below(200);
         if choice < 12 {
-            backend.commit_moving((choice % 2) * (16 << 10)).unwrap();
+            backend.commit_and_shrink((choice % 2) * (16 << 10)).unwrap();
         } else if choice == 12 {
             backend.defragment().unwrap();
         } else if choice < 16 {
             let in_use_bytes = backend.size_in_use();
-            backend.shrink(Goal { bytes: in_use_bytes, pack: choice == 13 }).unwrap();
+            backend.shrink(ShrinkGoal { bytes: in_use_bytes, pack_leaves: choice == 13 }).unwrap();
             max_free_bytes = max_free_bytes.max(backend.size() - in_use_bytes);
         } else {
             let batch = generator.next_batch();

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mainstay_bolt::{
-    Bolt, ChecksumLocation, ChecksumState, Error, Goal, Lineage, Options, Reader, Result,
-    WriteBatch,
+    Bolt, BoltOptions, BoltReader, ChecksumLocation, ChecksumState, Error, Lineage, Result,
+    ShrinkGoal, WriteBatch,
 };
 use mainstay_env::{Disk, OpenMode, Rng};
-use mainstay_env_sim::{FailingCall, SimDisk, SimRng, Unsynced};
+use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk, SimRng};
 use mainstay_testing::gate_or_soak;
 
 use crate::support::{BatchGenerator, DB_PATH, DbModel, options, read_all_rows};
@@ -21,13 +21,13 @@ fn checksum_location(disk: &SimDisk) -> ChecksumLocation {
     ChecksumLocation {
         disk: Arc::new(disk.clone()),
         path: CHECKSUM_PATH.into(),
-        cluster: 7,
-        member: 8,
+        cluster_id: 7,
+        member_id: 8,
         seed: 0,
     }
 }
 
-fn try_open(disk: &SimDisk, options: Options) -> Result<Bolt> {
+fn try_open(disk: &SimDisk, options: BoltOptions) -> Result<Bolt> {
     Bolt::open_with_checksums(
         disk,
         Path::new(DB_PATH),
@@ -126,7 +126,7 @@ fn open_removes_checksum_record_of_interrupted_commit() {
 /// fail for as long as the old file cannot be removed.
 #[test]
 fn stale_checksum_record_does_not_reappear_after_power_cut() {
-    for crash_mode in Unsynced::ALL {
+    for crash_mode in CrashEffect::ALL {
         for failing_syncs in 0..4 {
             let disk = disk_with_interrupted_commit();
             // The first sync is for the db, and the second for the checksum file.
@@ -167,7 +167,7 @@ fn bit_flip_is_detected_at_open_or_harmless() {
         let disk = disk.copy();
         let flip_offset = rng.below(len);
         let bit = rng.below(8) as u8;
-        disk.flip(DB_PATH, flip_offset, bit);
+        disk.flip_bit(DB_PATH, flip_offset, bit);
 
         match try_open(&disk, options(1024)) {
             Ok(bolt) => {
@@ -214,7 +214,7 @@ fn damage_after_open_is_never_returned_or_rewritten() {
         let reader = bolt.reader();
         let len = reader.size();
         for _ in 0..3 {
-            disk.flip(DB_PATH, 2048 + rng.below(len - 2048), rng.below(8) as u8);
+            disk.flip_bit(DB_PATH, 2048 + rng.below(len - 2048), rng.below(8) as u8);
         }
 
         for (name, rows) in &state {
@@ -265,7 +265,7 @@ fn damage_after_open_is_never_returned_or_rewritten() {
 }
 
 /// Reads a snapshot's file image in chunks that are not aligned to pages.
-fn read_image_in_chunks(reader: &Reader) -> Result<Vec<u8>> {
+fn read_image_in_chunks(reader: &BoltReader) -> Result<Vec<u8>> {
     let len = reader.size();
     let mut bytes = vec![0; len as usize];
     for offset in (0..len).step_by(700) {
@@ -279,7 +279,7 @@ fn read_image_in_chunks(reader: &Reader) -> Result<Vec<u8>> {
 /// whether any call failed.
 fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &DbModel, round: u64) -> bool {
     let mut state = state.clone();
-    bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: true });
+    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
     let mut rng = SimRng::new(round);
     let mut saw_damage = false;
 
@@ -295,7 +295,7 @@ fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &DbModel, round: u6
             }
         }
 
-        match bolt.commit_moving(batch, 64 << 10) {
+        match bolt.commit_and_shrink(batch, 64 << 10) {
             Ok(_) => {}
             Err(Error::Damaged { .. }) => {
                 state = previous_state;
@@ -329,14 +329,14 @@ struct ScrubSummary {
 }
 
 /// Scrubs all pages, continuing after each damaged one.
-fn scrub_whole_file(reader: &Reader) -> ScrubSummary {
+fn scrub_whole_file(reader: &BoltReader) -> ScrubSummary {
     let mut summary = ScrubSummary::default();
     let mut next_page = Some(0);
     while let Some(start_page) = next_page {
         match reader.scrub(start_page, 10) {
             Ok(progress) => {
-                summary.verified_pages += progress.pages;
-                next_page = progress.next;
+                summary.verified_pages += progress.verified_pages;
+                next_page = progress.next_page;
             }
             Err(Error::Damaged { page, .. }) => {
                 summary.damaged_pages.push(page);
@@ -353,7 +353,7 @@ fn scrub_detects_damage_in_unread_pages() {
     let (disk, mut state) = create_sample_db(9, 25);
     let mut bolt = open(&disk);
     let reader = bolt.reader();
-    let verified_pages = reader.in_use() / 1024 - 2;
+    let verified_pages = reader.bytes_in_use() / 1024 - 2;
     assert_eq!(scrub_whole_file(&reader), ScrubSummary { verified_pages, damaged_pages: vec![] });
 
     // Commits between scrubs cause no false alarms, even for an older snapshot.
@@ -371,7 +371,7 @@ fn scrub_detects_damage_in_unread_pages() {
     let mut flipped_pages = Vec::new();
     for _ in 0..20 {
         let offset = rng.below(reader.size() - 2048) + 2048;
-        disk.flip(DB_PATH, offset, rng.below(8) as u8);
+        disk.flip_bit(DB_PATH, offset, rng.below(8) as u8);
         flipped_pages.push(offset / 1024);
     }
     flipped_pages.sort_unstable();
@@ -387,7 +387,8 @@ fn scrub_detects_damage_in_unread_pages() {
 
     // A read-only open, as used by offline tools, also finds the damage.
     let (reader, checksum_state) =
-        Reader::open_with_checksums(&disk, Path::new(DB_PATH), &checksum_location(&disk)).unwrap();
+        BoltReader::open_with_checksums(&disk, Path::new(DB_PATH), &checksum_location(&disk))
+            .unwrap();
     assert_eq!(checksum_state, ChecksumState::Valid);
     assert!(!reader.check().unwrap().is_empty());
 }
@@ -476,7 +477,7 @@ fn power_cut_or_kill_at_any_step_causes_no_false_damage_report() {
 
             let mut counts = counts.lock().unwrap();
             counts.kills += 1;
-            for crash_mode in Unsynced::ALL {
+            for crash_mode in CrashEffect::ALL {
                 let crashed_disk = disk.crash_with(crash_mode, seed ^ step.number);
                 let bolt = try_open(&crashed_disk, options(1024))
                     .unwrap_or_else(|e| panic!("{context}: {e}"));
@@ -494,9 +495,9 @@ fn power_cut_or_kill_at_any_step_causes_no_false_damage_report() {
         for _ in 0..25 {
             if generator.rng.one_in(4) {
                 let pack_leaves = generator.rng.one_in(2);
-                bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: pack_leaves });
+                bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves });
             }
-            bolt.commit_moving(generator.next_batch(&mut state), 8 << 10).unwrap();
+            bolt.commit_and_shrink(generator.next_batch(&mut state), 8 << 10).unwrap();
             if generator.rng.one_in(8) {
                 drop(bolt);
                 bolt = open(&disk);
@@ -569,7 +570,7 @@ fn open_discards_damaged_or_foreign_checksum_file() {
         let disk = disk.copy();
         match rng.below(3) {
             0 => disk.install(CHECKSUM_PATH, &bytes[..rng.below(bytes.len() as u64) as usize]),
-            _ => disk.flip(CHECKSUM_PATH, rng.below(bytes.len() as u64), rng.below(8) as u8),
+            _ => disk.flip_bit(CHECKSUM_PATH, rng.below(bytes.len() as u64), rng.below(8) as u8),
         }
 
         let bolt = open(&disk);
@@ -579,7 +580,7 @@ fn open_discards_damaged_or_foreign_checksum_file() {
         assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
     }
 
-    let foreign_location = ChecksumLocation { member: 9, ..checksum_location(&disk) };
+    let foreign_location = ChecksumLocation { member_id: 9, ..checksum_location(&disk) };
     let path = Path::new(DB_PATH);
     let bolt = Bolt::open_with_checksums(
         &disk,
@@ -687,9 +688,9 @@ fn resume_recovers_free_list_after_kill_at_any_step() {
             snapshots.push(bolt.reader());
             snapshots.retain(|snapshot| (snapshot.txid() + round) % 5 != 0);
             if round == 6 {
-                bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: true });
+                bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
             }
-            bolt.commit_moving(generator.next_batch(&mut state), 8 << 10).unwrap();
+            bolt.commit_and_shrink(generator.next_batch(&mut state), 8 << 10).unwrap();
         }
 
         for killed_disk in killed_disks.lock().unwrap().iter() {
@@ -814,7 +815,7 @@ fn scrub_detects_damage_hidden_by_page_cache() {
     let (disk, _) = create_sample_db(9, 25);
     let reader = open(&disk).reader();
     let page = (2..).find(|page| reader.has_checksum(*page)).unwrap();
-    disk.flip_behind_cache(DB_PATH, page * 1024 + 100);
+    disk.flip_bit_uncached(DB_PATH, page * 1024 + 100);
 
     let result = reader.scrub(0, u64::MAX);
     assert!(

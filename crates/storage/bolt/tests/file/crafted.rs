@@ -1,7 +1,7 @@
 //! Crafted files that no writer would produce. A check must terminate and report their problems.
 
 use mainstay_bolt::page_file::PageFile;
-use mainstay_bolt::{Bolt, Error, Reader};
+use mainstay_bolt::{Bolt, BoltReader, Error};
 use mainstay_env_sim::SimDisk;
 
 use crate::support::{DB_PATH, options};
@@ -86,8 +86,8 @@ fn find_problems(disk: &SimDisk) -> Vec<(u64, String)> {
     let open_result = Bolt::open(disk, DB_PATH.as_ref(), options(PAGE_SIZE));
     assert!(matches!(open_result, Err(Error::Damaged { .. })), "open must report damage");
 
-    let problems = Reader::open(disk, DB_PATH.as_ref()).unwrap().check().unwrap();
-    problems.into_iter().map(|problem| (problem.page, problem.what)).collect()
+    let problems = BoltReader::open(disk, DB_PATH.as_ref()).unwrap().check().unwrap();
+    problems.into_iter().map(|problem| (problem.page, problem.description)).collect()
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn check_detects_key_beyond_branch_upper_bound() {
     };
 
     let valid_disk = disk_with_pages(9, &build_pages("g"));
-    assert_eq!(Reader::open(&valid_disk, DB_PATH.as_ref()).unwrap().check().unwrap(), []);
+    assert_eq!(BoltReader::open(&valid_disk, DB_PATH.as_ref()).unwrap().check().unwrap(), []);
 
     // "n" belongs in the subtree of "m", so a lookup would not find it in page 7.
     let problems = find_problems(&disk_with_pages(9, &build_pages("n")));
@@ -135,7 +135,7 @@ fn check_detects_key_beyond_branch_upper_bound() {
 fn open_rejects_txid_close_to_overflow() {
     for txid in [u64::MAX, u64::MAX - 1] {
         let disk = disk_with_pages(txid, &[leaf_page(2, &[])]);
-        let error = Reader::open(&disk, DB_PATH.as_ref()).err();
+        let error = BoltReader::open(&disk, DB_PATH.as_ref()).err();
         assert!(matches!(error, Some(Error::Damaged { .. })), "{error:?}");
     }
 }
@@ -151,11 +151,11 @@ fn page_file_and_reader_report_same_faults_after_bit_flips() {
         let disk = disk_with_pages(5, &[root_page.clone(), page]);
 
         let page_file = PageFile::open(&disk, DB_PATH.as_ref()).unwrap();
-        let Ok(node) = page_file.node(3).unwrap() else { continue };
+        let Ok(node) = page_file.read_page(3).unwrap() else { continue };
         let count = usize::from(node.header.count);
         let readable_rows = (0..count).filter_map(|i| node.row(i)).count();
 
-        if let Some(fault) = node.fault() {
+        if let Some(fault) = node.layout_error() {
             assert!(find_problems(&disk).contains(&(3, fault)), "bit {bit}");
             fault_count += 1;
         } else {

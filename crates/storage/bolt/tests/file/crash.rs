@@ -3,8 +3,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use mainstay_bolt::{Bolt, Error, Goal};
-use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
+use mainstay_bolt::{Bolt, Error, ShrinkGoal};
+use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
 use mainstay_testing::gate_or_soak;
 
 use crate::support::{BatchGenerator, DB_PATH, DbModel, open, options, read_all_rows};
@@ -52,7 +52,7 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> u64 {
 
     disk.observe(move |disk, step| {
         step_seed += 1;
-        let crash_mode = Unsynced::ALL[(step_seed % 4) as usize];
+        let crash_mode = CrashEffect::ALL[(step_seed % 4) as usize];
         let context = format!(
             "seed {seed}, cut before step {} ({:?}), {crash_mode:?}",
             step.number, step.kind
@@ -62,7 +62,7 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> u64 {
         checker
             .lock()
             .unwrap()
-            .assert_recovers(&disk.crash_with(Unsynced::Scattered, !step_seed), &context);
+            .assert_recovers(&disk.crash_with(CrashEffect::Scattered, !step_seed), &context);
     });
 
     let mut bolt = open(&disk, 1024);
@@ -101,7 +101,7 @@ fn power_cut_after_killed_commit_leaves_consistent_db() {
                 bolt.commit(generator.next_batch(state)).unwrap();
             }
             if let Some(step) = kill_at {
-                disk.cut_at(step);
+                disk.cut_power_at(step);
             }
             assert_eq!(bolt.commit(generator.next_batch(state)).is_err(), kill_at.is_some());
             disk
@@ -114,12 +114,12 @@ fn power_cut_after_killed_commit_leaves_consistent_db() {
     let mut state = DbModel::new();
     let disk = run_commits(Some(last_sync_step), &mut generator, &mut state);
 
-    disk.revive();
+    disk.restore_power();
     let mut bolt = open(&disk, 1024);
     disk.observe(move |disk, step| {
         for seed in 0..8 {
             let context = format!("cut before step {}, seed {seed}", step.number);
-            let crashed_disk = disk.crash_with(Unsynced::Scattered, seed);
+            let crashed_disk = disk.crash_with(CrashEffect::Scattered, seed);
             let open_result = Bolt::open(&crashed_disk, DB_PATH.as_ref(), options(1024));
             assert_eq!(
                 open_result.unwrap_or_else(|e| panic!("{context}: {e}")).check().unwrap(),
@@ -191,10 +191,13 @@ fn commit_on_full_disk_changes_nothing_and_can_be_retried() {
         let previous_state = state.clone();
         let batch = generator.next_batch(&mut state);
         if generator.rng.one_in(6) {
-            bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: generator.rng.one_in(2) });
+            bolt.shrink(ShrinkGoal {
+                bytes: bolt.reader().bytes_in_use(),
+                pack_leaves: generator.rng.one_in(2),
+            });
         }
 
-        match bolt.commit_moving(batch.clone(), 16 << 10) {
+        match bolt.commit_and_shrink(batch.clone(), 16 << 10) {
             Ok(_) => {}
             Err(Error::Full { .. }) => {
                 rejected_commits += 1;

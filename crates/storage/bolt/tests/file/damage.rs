@@ -1,6 +1,6 @@
 //! Damaged files cause errors that identify the page, and never cause a panic.
 
-use mainstay_bolt::{Bolt, Error, MetaFault, Reader, Result, WriteBatch};
+use mainstay_bolt::{Bolt, BoltReader, Error, MetaFault, Result, WriteBatch};
 use mainstay_env::Rng;
 use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_testing::gate_or_soak;
@@ -25,7 +25,7 @@ fn create_sample_file(seed: u64) -> (Vec<u8>, DbModel) {
 
 /// Reads and writes everything. Any error is acceptable, a panic is not.
 fn exercise_db(disk: &SimDisk) -> Result<()> {
-    let reader = Reader::open(disk, DB_PATH.as_ref())?;
+    let reader = BoltReader::open(disk, DB_PATH.as_ref())?;
     let problems = reader.check()?;
     for name in reader.buckets().unwrap_or_default() {
         if let Ok(mut cursor) = reader.cursor(&name) {
@@ -66,13 +66,13 @@ fn bit_flips_before_open_never_cause_panic() {
             // Headers and elements are at the start of a page, so half of the flips go there.
             let page = rng.below(bytes.len() as u64 / 1024);
             let offset_in_page = if rng.one_in(2) { rng.below(64) } else { rng.below(1024) };
-            disk.flip(DB_PATH, page * 1024 + offset_in_page, rng.below(8) as u8);
+            disk.flip_bit(DB_PATH, page * 1024 + offset_in_page, rng.below(8) as u8);
         }
 
         match exercise_db(&disk) {
             // The flip hit a value, padding or a free page, for which the format has no checksum.
             Ok(()) => undetected_count += 1,
-            Err(Error::Damaged { page, offset, expected, .. }) => {
+            Err(Error::Damaged { page, offset, reason: expected, .. }) => {
                 assert_eq!(offset, page.saturating_mul(1024), "{expected}");
                 detected_count += 1;
             }
@@ -98,7 +98,7 @@ fn bit_flips_after_open_never_cause_commit_panic() {
         let mut generator = BatchGenerator::new(round);
         for _ in 0..4 {
             let page = rng.below(bytes.len() as u64 / 1024);
-            disk.flip(DB_PATH, page * 1024 + rng.below(64), rng.below(8) as u8);
+            disk.flip_bit(DB_PATH, page * 1024 + rng.below(64), rng.below(8) as u8);
 
             let mut batch = WriteBatch::new();
             for name in ["a", "key", "lease", "meta"] {
@@ -124,12 +124,12 @@ fn bit_flips_after_open_never_cause_commit_panic() {
 fn open_falls_back_to_valid_meta_or_reports_fault() {
     let (bytes, _) = create_sample_file(5);
     let read_txid =
-        |disk: &SimDisk| Reader::open(disk, DB_PATH.as_ref()).map(|reader| reader.txid());
+        |disk: &SimDisk| BoltReader::open(disk, DB_PATH.as_ref()).map(|reader| reader.txid());
     let disk_with_flips = |flips: &[(u64, u8)]| {
         let disk = SimDisk::new(1);
         disk.install(DB_PATH, &bytes);
         for (offset, bit) in flips {
-            disk.flip(DB_PATH, *offset, *bit);
+            disk.flip_bit(DB_PATH, *offset, *bit);
         }
         disk
     };

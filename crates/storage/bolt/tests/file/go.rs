@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Error, Goal, Reader, WriteBatch, write_compacted};
+use mainstay_bolt::{Bolt, BoltReader, Error, ShrinkGoal, WriteBatch, write_compacted};
 use mainstay_env_sim::SimDisk;
-use mainstay_testing::{missing, tool};
+use mainstay_testing::{find_tool, report_missing};
 
 use crate::support::{BatchGenerator, DB_PATH, DbModel, open, options, read_all_rows};
 
@@ -22,7 +22,7 @@ impl GoBolt {
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("gobolt");
         std::fs::create_dir_all(&dir).unwrap();
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/gobolt");
-        let output = Command::new(tool("go")?)
+        let output = Command::new(find_tool("go")?)
             .args(["build", "-buildvcs=false", "-o"])
             .arg(dir.join("gobolt"))
             .arg(".")
@@ -34,7 +34,7 @@ impl GoBolt {
         }
 
         let stderr = String::from_utf8_lossy(&output.stderr).replace(['\n', '\t'], " ");
-        missing(
+        report_missing(
             "the module go.etcd.io/bbolt",
             &format!("let go reach its module proxy ({stderr})"),
         );
@@ -95,10 +95,10 @@ fn db_files_round_trip_through_upstream_bbolt() {
             let mut bolt = open(&disk, 4096);
             for i in 0..12 {
                 if seed % 2 == 1 && i % 4 == 0 {
-                    let bytes = bolt.reader().in_use();
-                    bolt.shrink(Goal { bytes, pack: i == 4 });
+                    let bytes = bolt.reader().bytes_in_use();
+                    bolt.shrink(ShrinkGoal { bytes, pack_leaves: i == 4 });
                 }
-                bolt.commit_moving(generator.next_batch(&mut state), 64 << 10).unwrap();
+                bolt.commit_and_shrink(generator.next_batch(&mut state), 64 << 10).unwrap();
             }
             drop(bolt);
 
@@ -113,7 +113,7 @@ fn db_files_round_trip_through_upstream_bbolt() {
             if seed % 2 == 0 {
                 (_, upstream_file) = gobolt.run(&name, &upstream_file, "freelist", &[]);
                 disk.install("/stored", &upstream_file);
-                let reader = Reader::open(&disk, "/stored".as_ref()).unwrap();
+                let reader = BoltReader::open(&disk, "/stored".as_ref()).unwrap();
                 assert_eq!(reader.check().unwrap(), [], "against the stored free list");
             }
 
@@ -136,7 +136,7 @@ fn upstream_nested_buckets_survive_commits_and_shrinking() {
     disk.install(DB_PATH, &upstream_file);
     let mut bolt = open(&disk, 4096);
 
-    let assert_nested_buckets_intact = |reader: &Reader| {
+    let assert_nested_buckets_intact = |reader: &BoltReader| {
         let outer_bucket = reader.bucket(b"outer").unwrap().unwrap();
         assert_eq!(outer_bucket.buckets().unwrap(), ["deep", "inner"]);
         let inner_bucket = outer_bucket.bucket(b"inner").unwrap().unwrap();
@@ -163,9 +163,9 @@ fn upstream_nested_buckets_survive_commits_and_shrinking() {
     bolt.commit(batch).unwrap();
     assert_nested_buckets_intact(&bolt.reader());
 
-    bolt.shrink(Goal { bytes: 0, pack: true });
+    bolt.shrink(ShrinkGoal { bytes: 0, pack_leaves: true });
     for _ in 0..8 {
-        bolt.commit_moving(WriteBatch::new(), 64 << 10).unwrap();
+        bolt.commit_and_shrink(WriteBatch::new(), 64 << 10).unwrap();
     }
     assert_nested_buckets_intact(&bolt.reader());
     assert_eq!(bolt.check().unwrap(), []);
@@ -177,11 +177,11 @@ fn upstream_nested_buckets_survive_commits_and_shrinking() {
     batch.delete(b"outer", Bytes::from_static(b"inner"));
     assert!(matches!(bolt.commit(batch), Err(Error::Incompatible { .. })));
     let compact_result = write_compacted(&bolt.reader(), &disk, "/small".as_ref(), options(4096));
-    assert!(matches!(compact_result, Err(Error::Nested { .. })));
+    assert!(matches!(compact_result, Err(Error::NestedBuckets { .. })));
 
     let mut batch = WriteBatch::new();
     batch.delete_bucket(b"outer");
     bolt.commit(batch).unwrap();
     assert_eq!(bolt.check().unwrap(), [], "the pages of nested buckets are free");
-    assert_eq!(bolt.reader().in_use(), 3 * 4096);
+    assert_eq!(bolt.reader().bytes_in_use(), 3 * 4096);
 }

@@ -6,13 +6,13 @@ use std::path::Path;
 
 use crate::support::{BatchGenerator, DB_PATH, DbModel, open, options, read_all_rows};
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Reader, WriteBatch, write_compacted};
+use mainstay_bolt::{Bolt, BoltReader, WriteBatch, write_compacted};
 use mainstay_env::{Disk, Rng};
 use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
 
 /// Compares lookups, seeks and backward iteration with the model.
-fn check_reads(reader: &Reader, state: &DbModel, generator: &mut BatchGenerator) {
+fn check_reads(reader: &BoltReader, state: &DbModel, generator: &mut BatchGenerator) {
     for (name, rows) in state {
         let mut reverse_cursor = reader.cursor(name).unwrap();
         let mut row = reverse_cursor.last().unwrap();
@@ -47,7 +47,7 @@ fn check_reads(reader: &Reader, state: &DbModel, generator: &mut BatchGenerator)
 
 /// Compares `get_many` with the model, including missing and duplicate keys.
 fn check_batch_get(
-    reader: &Reader,
+    reader: &BoltReader,
     name: &[u8],
     rows: &BTreeMap<Vec<u8>, Bytes>,
     generator: &mut BatchGenerator,
@@ -78,7 +78,7 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) {
     let mut generator = BatchGenerator::new(seed);
     let mut bolt = open(&disk, page_size);
     let mut state = DbModel::new();
-    let mut snapshots: Vec<(Reader, DbModel)> = Vec::new();
+    let mut snapshots: Vec<(BoltReader, DbModel)> = Vec::new();
 
     for i in 0..batches {
         let batch = generator.next_batch(&mut state);
@@ -110,10 +110,10 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) {
 
         if generator.rng.one_in(15) {
             snapshots.clear();
-            let sizes_before = (bolt.reader().size(), bolt.reader().in_use());
+            let sizes_before = (bolt.reader().size(), bolt.reader().bytes_in_use());
             drop(bolt);
             bolt = open(&disk, page_size);
-            let sizes_after = (bolt.reader().size(), bolt.reader().in_use());
+            let sizes_after = (bolt.reader().size(), bolt.reader().bytes_in_use());
             assert_eq!(sizes_before, sizes_after, "reopening must not change the page counts");
         }
     }
@@ -192,7 +192,7 @@ fn file_image_and_compacted_copy_match_snapshot() {
     bytes.extend([7; 32]);
     disk.install("/copy", &bytes);
 
-    let copy_reader = Reader::open(&disk, Path::new("/copy")).unwrap();
+    let copy_reader = BoltReader::open(&disk, Path::new("/copy")).unwrap();
     assert_eq!(copy_reader.txid(), reader.txid());
     assert_eq!(copy_reader.check().unwrap(), []);
     assert_eq!(read_all_rows(&copy_reader), snapshot_state);
@@ -221,7 +221,7 @@ fn sparse_leaves_are_merged_after_deletes() {
     }
     bolt.commit(batch).unwrap();
 
-    let initial_bytes = bolt.reader().in_use();
+    let initial_bytes = bolt.reader().bytes_in_use();
     for round in 0..6 {
         let mut batch = WriteBatch::new();
         for n in (0..30_000).filter(|n| n % 30 != 0 && n % 6 == round) {
@@ -231,9 +231,9 @@ fn sparse_leaves_are_merged_after_deletes() {
         assert_eq!(bolt.check().unwrap(), []);
     }
     assert!(
-        bolt.reader().in_use() < initial_bytes / 6,
+        bolt.reader().bytes_in_use() < initial_bytes / 6,
         "{initial_bytes}, now {}",
-        bolt.reader().in_use()
+        bolt.reader().bytes_in_use()
     );
 
     let mut batch = WriteBatch::new();
@@ -241,7 +241,7 @@ fn sparse_leaves_are_merged_after_deletes() {
         batch.delete(b"key", encode_key(n));
     }
     bolt.commit(batch).unwrap();
-    assert_eq!(bolt.reader().in_use(), 3 * 4096, "only two meta pages and the root remain");
+    assert_eq!(bolt.reader().bytes_in_use(), 3 * 4096, "only two meta pages and the root remain");
     assert_eq!(bolt.reader().cursor(b"key").unwrap().first().unwrap(), None);
 }
 

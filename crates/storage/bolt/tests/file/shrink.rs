@@ -4,9 +4,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Error, Goal, Reader, ShrinkProgress, WriteBatch};
+use mainstay_bolt::{Bolt, BoltReader, Error, ShrinkGoal, ShrinkProgress, WriteBatch};
 use mainstay_env::Rng;
-use mainstay_env_sim::{SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, SimDisk};
 use mainstay_testing::gate_or_soak;
 
 use crate::crash::AllowedStates;
@@ -20,9 +20,9 @@ fn randomize_shrink_state(bolt: &mut Bolt, generator: &mut BatchGenerator) -> u6
     match generator.rng.below(12) {
         0..2 => {
             let size = bolt.reader().size();
-            let used_bytes = bolt.reader().in_use();
+            let used_bytes = bolt.reader().bytes_in_use();
             let bytes = used_bytes + generator.rng.below(size - used_bytes + 1);
-            bolt.shrink(Goal { bytes, pack: generator.rng.one_in(3) });
+            bolt.shrink(ShrinkGoal { bytes, pack_leaves: generator.rng.one_in(3) });
         }
         2 if generator.rng.one_in(3) => bolt.stop_shrinking(),
         _ => {}
@@ -74,7 +74,7 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
     let mut generator = BatchGenerator::new(seed);
     let mut bolt = open(&disk, page_size);
     let mut state = DbModel::new();
-    let mut snapshots: Vec<(Reader, DbModel)> = Vec::new();
+    let mut snapshots: Vec<(BoltReader, DbModel)> = Vec::new();
     let mut truncations = 0;
     let mut previous_len = 0;
 
@@ -86,7 +86,7 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
         let is_empty_batch = generator.rng.one_in(3);
         let batch =
             if is_empty_batch { WriteBatch::new() } else { generator.next_batch(&mut state) };
-        bolt.commit_moving(batch, move_bytes).unwrap();
+        bolt.commit_and_shrink(batch, move_bytes).unwrap();
 
         let reader = bolt.reader();
         assert_eq!(read_all_rows(&reader), state, "{context}");
@@ -127,16 +127,16 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
                 "{context}"
             );
             disk.install("/copy", &bytes);
-            let copy = Reader::open(&disk, Path::new("/copy")).unwrap();
+            let copy = BoltReader::open(&disk, Path::new("/copy")).unwrap();
             assert_eq!(read_all_rows(&copy), snapshot_state, "{context}: a copy of a held reader");
         }
 
         if generator.rng.one_in(15) {
             snapshots.clear();
-            let sizes_before = (bolt.reader().size(), bolt.reader().in_use());
+            let sizes_before = (bolt.reader().size(), bolt.reader().bytes_in_use());
             drop(bolt);
             bolt = open(&disk, page_size);
-            let sizes_after = (bolt.reader().size(), bolt.reader().in_use());
+            let sizes_after = (bolt.reader().size(), bolt.reader().bytes_in_use());
             assert_eq!(sizes_before, sizes_after, "{context}: reopening changed the page counts");
         }
     }
@@ -165,7 +165,7 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
     disk.observe(move |disk, step| {
         step_seed += 1;
         *observer_count.lock().unwrap() += u64::from(format!("{:?}", step.kind) == "SetLen");
-        let crash_mode = Unsynced::ALL[(step_seed % 4) as usize];
+        let crash_mode = CrashEffect::ALL[(step_seed % 4) as usize];
         let context = format!(
             "seed {seed}, cut before step {} ({:?}), {crash_mode:?}",
             step.number, step.kind
@@ -175,7 +175,7 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
         checker
             .lock()
             .unwrap()
-            .assert_recovers(&disk.crash_with(Unsynced::Scattered, !step_seed), &context);
+            .assert_recovers(&disk.crash_with(CrashEffect::Scattered, !step_seed), &context);
     });
 
     let mut bolt = open(&disk, 1024);
@@ -188,7 +188,7 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
         let batch =
             if is_empty_batch { WriteBatch::new() } else { generator.next_batch(&mut state) };
         allowed_states.lock().unwrap().in_flight = Some(state.clone());
-        bolt.commit_moving(batch, move_bytes).unwrap();
+        bolt.commit_and_shrink(batch, move_bytes).unwrap();
         allowed_states.lock().unwrap().acknowledged = Some(state.clone());
         if generator.rng.one_in(8) {
             drop(bolt);
@@ -247,7 +247,7 @@ fn finish_shrinking(bolt: &mut Bolt) -> usize {
             ShrinkProgress::Blocked => panic!("shrinking is blocked although no snapshot is open"),
             ShrinkProgress::Moving | ShrinkProgress::Finishing => {}
         }
-        bolt.commit_moving(WriteBatch::new(), 64 << 10).unwrap();
+        bolt.commit_and_shrink(WriteBatch::new(), 64 << 10).unwrap();
     }
     panic!("shrinking did not finish");
 }
@@ -260,10 +260,10 @@ fn shrink_reclaims_space_of_deleted_rows() {
     for round in 0..6 {
         delete_rows(&mut bolt, (round * 2000..(round + 1) * 2000).filter(|n| n % 10 != 0));
     }
-    let used_bytes = bolt.reader().in_use();
+    let used_bytes = bolt.reader().bytes_in_use();
     assert!(used_bytes < initial_len / 9, "leaves are too sparse: {used_bytes} of {initial_len}");
 
-    bolt.shrink(Goal { bytes: used_bytes + used_bytes / 10, pack: false });
+    bolt.shrink(ShrinkGoal { bytes: used_bytes + used_bytes / 10, pack_leaves: false });
     let commits = finish_shrinking(&mut bolt);
     assert!(commits < 60, "{commits} commits: no page is moved twice");
 
@@ -292,10 +292,10 @@ fn shrink_with_packing_merges_sparse_leaves() {
         delete_rows(&mut bolt, (round * 200..(round + 1) * 200).filter(|n| n % 8 < 3));
     }
 
-    let used_bytes = bolt.reader().in_use();
-    bolt.shrink(Goal { bytes: used_bytes, pack: true });
+    let used_bytes = bolt.reader().bytes_in_use();
+    bolt.shrink(ShrinkGoal { bytes: used_bytes, pack_leaves: true });
     finish_shrinking(&mut bolt);
-    let packed_bytes = bolt.reader().in_use();
+    let packed_bytes = bolt.reader().bytes_in_use();
     assert!(
         packed_bytes * 100 < used_bytes * 80,
         "{used_bytes} bytes in use, {packed_bytes} once packed"
@@ -311,11 +311,11 @@ fn open_snapshot_blocks_truncation_but_not_commits() {
     let snapshot_state = read_all_rows(&bolt.reader());
     delete_rows(&mut bolt, (0..4_000).filter(|n| n % 10 != 0));
 
-    bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: false });
+    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
     for n in 0..200 {
         let mut batch = WriteBatch::new();
         batch.put(b"key", encode_key(n), Bytes::from_static(b"meanwhile"));
-        bolt.commit_moving(batch, 64 << 10).unwrap();
+        bolt.commit_and_shrink(batch, 64 << 10).unwrap();
     }
 
     assert_eq!(bolt.shrink_progress().unwrap(), ShrinkProgress::Blocked);
@@ -330,17 +330,17 @@ fn open_snapshot_blocks_truncation_but_not_commits() {
 
 /// Runs a shrink pass while holding a snapshot that is renewed only when it blocks the pass, like
 /// the published view of an idle member. Returns the peak size of the file.
-fn shrink_with_live_snapshot(bolt: &mut Bolt, snapshot: &mut Reader) -> u64 {
+fn shrink_with_live_snapshot(bolt: &mut Bolt, snapshot: &mut BoltReader) -> u64 {
     let mut peak_size = bolt.reader().size();
-    let used_bytes = bolt.reader().in_use();
-    bolt.shrink(Goal { bytes: used_bytes + used_bytes / 10, pack: false });
+    let used_bytes = bolt.reader().bytes_in_use();
+    bolt.shrink(ShrinkGoal { bytes: used_bytes + used_bytes / 10, pack_leaves: false });
 
     for _ in 0..1_000 {
         match bolt.shrink_progress().unwrap() {
             ShrinkProgress::Inactive => return peak_size,
             ShrinkProgress::Blocked => *snapshot = bolt.reader(),
             ShrinkProgress::Moving | ShrinkProgress::Finishing => {
-                bolt.commit_moving(WriteBatch::new(), 1 << 20).unwrap();
+                bolt.commit_and_shrink(WriteBatch::new(), 1 << 20).unwrap();
             }
         }
         peak_size = peak_size.max(bolt.reader().size());
@@ -365,7 +365,7 @@ fn shrink_waits_for_pending_pages_instead_of_growing_file() {
         let keep_one_in = 4 + rng.below(12);
         delete_rows(&mut bolt, (start..end).filter(|_| !rng.one_in(keep_one_in)));
         let size_before = bolt.reader().size();
-        let used_bytes = bolt.reader().in_use();
+        let used_bytes = bolt.reader().bytes_in_use();
 
         // A multi-page leaf may fit only into space that the first pass has freed.
         let first_pass_peak = shrink_with_live_snapshot(&mut bolt, &mut snapshot);
@@ -396,7 +396,7 @@ fn shrink_finishes_during_writes_despite_unmovable_leaf() {
     delete_rows(&mut bolt, (0..2_000).filter(|n| n % 400 < 200));
 
     // The large leaf is past the goal, and each free run is only a fifth of its length.
-    bolt.shrink(Goal { bytes: 3 << 19, pack: false });
+    bolt.shrink(ShrinkGoal { bytes: 3 << 19, pack_leaves: false });
     let mut is_finished = false;
     for _ in 0..100 {
         // A snapshot of the state before the last commit is always live.
@@ -404,7 +404,7 @@ fn shrink_finishes_during_writes_despite_unmovable_leaf() {
         let mut batch = WriteBatch::new();
         batch.put(b"key", encode_key(0), Bytes::from_static(b"meanwhile"));
         bolt.commit(batch).unwrap();
-        bolt.commit_moving(WriteBatch::new(), 1 << 20).unwrap();
+        bolt.commit_and_shrink(WriteBatch::new(), 1 << 20).unwrap();
         is_finished = bolt.shrink_progress().unwrap() == ShrinkProgress::Inactive;
         if is_finished {
             break;
@@ -420,8 +420,8 @@ fn shrink_uses_free_pages_past_goal_after_waiting() {
     let snapshot = bolt.reader();
     delete_rows(&mut bolt, 0..3_600);
 
-    bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: false });
-    bolt.commit_moving(WriteBatch::new(), 64 << 10).unwrap();
+    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
+    bolt.commit_and_shrink(WriteBatch::new(), 64 << 10).unwrap();
     assert_eq!(bolt.shrink_progress().unwrap(), ShrinkProgress::Blocked);
     drop(snapshot);
 
@@ -434,7 +434,7 @@ fn shrink_uses_free_pages_past_goal_after_waiting() {
 
     finish_shrinking(&mut bolt);
     let size = bolt.reader().size();
-    let used_bytes = bolt.reader().in_use();
+    let used_bytes = bolt.reader().bytes_in_use();
     assert!(size * 4 <= used_bytes * 5, "{size} bytes for {used_bytes} in use");
 }
 
@@ -445,9 +445,9 @@ fn shrink_aborts_with_error_on_damaged_leaf() {
     delete_rows(&mut bolt, 0..500);
 
     // Corrupt the id in the header of page 200, a leaf that holds some of the remaining rows.
-    disk.flip(DB_PATH, 200 * 4096, 0);
+    disk.flip_bit(DB_PATH, 200 * 4096, 0);
 
-    bolt.shrink(Goal { bytes: bolt.reader().in_use(), pack: false });
+    bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: false });
     finish_shrinking(&mut bolt);
     assert!(matches!(bolt.take_shrink_error(), Some(Error::Damaged { page: 200, .. })));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Options, Reader, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, BoltReader, WriteBatch};
 use mainstay_env::{Disk, Rng};
 use mainstay_env_sim::SimRng;
 
@@ -14,8 +14,8 @@ pub(crate) type DbModel = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Bytes>>;
 /// Path of the db on the simulated disk.
 pub(crate) const DB_PATH: &str = "/db";
 
-pub(crate) fn options(page_size: usize) -> Options {
-    Options { page_size, ..Options::default() }
+pub(crate) fn options(page_size: usize) -> BoltOptions {
+    BoltOptions { page_size, ..BoltOptions::default() }
 }
 
 pub(crate) fn open(disk: &dyn Disk, page_size: usize) -> Bolt {
@@ -23,7 +23,7 @@ pub(crate) fn open(disk: &dyn Disk, page_size: usize) -> Bolt {
 }
 
 /// Returns all rows of a snapshot.
-pub(crate) fn read_all_rows(reader: &Reader) -> DbModel {
+pub(crate) fn read_all_rows(reader: &BoltReader) -> DbModel {
     let mut state = DbModel::new();
     for name in reader.buckets().unwrap() {
         let mut rows = BTreeMap::new();

@@ -4,23 +4,23 @@
 use std::path::Path;
 
 use mainstay_env::{Disk as _, Rng as _};
-use mainstay_env_sim::{SimDisk, SimRng, Unsynced};
+use mainstay_env_sim::{CrashEffect, SimDisk, SimRng};
 use mainstay_raft::{ConfState, Entry};
 use mainstay_types::{Index, Term};
 
 use super::support::*;
-use crate::continuation::{Continuation, DbPosition};
+use crate::continuation::{DbPosition, LogContinuation};
 use crate::record::RecordEncoder;
 use crate::zeros::used_len;
 
 const SECTOR_BYTES: usize = 512;
 
-fn read_continuation(disk: &SimDisk, applied_index: u64) -> Continuation {
+fn read_continuation(disk: &SimDisk, applied_index: u64) -> LogContinuation {
     let db = DbPosition { index: Index(applied_index), term: Term(2), is_only_voter: true };
-    Continuation::read(disk, wal_dir(), Path::new("/data/member/snap"), db).unwrap()
+    LogContinuation::read(disk, wal_dir(), Path::new("/data/member/snap"), db).unwrap()
 }
 
-fn recovered_entries(log: &Continuation) -> Vec<Entry> {
+fn recovered_entries(log: &LogContinuation) -> Vec<Entry> {
     log.new_log(ConfState::default()).unwrap().entries
 }
 
@@ -173,9 +173,9 @@ fn log_replacement_survives_power_cut_at_every_step() {
 
     for step in 1..=recovered_disk.steps() {
         let interrupted_disk = damaged_disk.copy();
-        interrupted_disk.cut_at(step);
+        interrupted_disk.cut_power_at(step);
         recover(&interrupted_disk).unwrap_err();
-        for unsynced in Unsynced::ALL {
+        for unsynced in CrashEffect::ALL {
             let disk = interrupted_disk.crash_with(unsynced, step);
             if crate::valid_snapshots(&disk, wal_dir()).is_err() {
                 recover(&disk).unwrap();
@@ -196,7 +196,7 @@ fn continuation_recovers_all_entries_after_bit_flip_in_segment_head() {
 
     for bit in 0..56 * 8 {
         let disk = intact_disk.copy();
-        disk.flip(last_segment_path(&disk), bit / 8, (bit % 8) as u8);
+        disk.flip_bit(last_segment_path(&disk), bit / 8, (bit % 8) as u8);
 
         let log = read_continuation(&disk, 3);
         assert_eq!(log.check(), Ok(METADATA), "bit {bit}");
@@ -221,10 +221,10 @@ fn corrupt_value_with_zero_bytes_is_not_reported_as_dropped_write() {
     let disk = SimDisk::new(1);
     let (_, save_ends) = write_log(&disk, 40_000, vec![b"v\0\0\0\0\0\0".repeat(300); 10]);
     for offset in [100, 101] {
-        disk.flip(last_segment_path(&disk), save_ends[6] as u64 + offset, 1);
+        disk.flip_bit(last_segment_path(&disk), save_ends[6] as u64 + offset, 1);
     }
 
     let log = read_continuation(&disk, 5);
-    assert_eq!(log.loss().unwrap().last_known, Some(Index(10)));
+    assert_eq!(log.loss().unwrap().last_known_index, Some(Index(10)));
     assert!(!log.is_loss_from_dropped_writes());
 }

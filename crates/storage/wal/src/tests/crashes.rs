@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mainstay_env::{Disk, Rng};
-use mainstay_env_sim::{SimDisk, SimRng, Unsynced};
+use mainstay_env_sim::{CrashEffect, SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
@@ -70,7 +70,7 @@ impl ExpectedLog {
         if let Some(torn_tail) = &replay.torn_tail {
             TORN_TAILS.fetch_add(1, Ordering::Relaxed);
             TORN_TAILS_WITH_VALID_RECORDS
-                .fetch_add(u64::from(torn_tail.following > 0), Ordering::Relaxed);
+                .fetch_add(u64::from(torn_tail.following_records > 0), Ordering::Relaxed);
         }
         self.check_state(replay.hard_state);
         self.check_entries(newest_mark.index, &replay.entries);
@@ -82,7 +82,7 @@ impl ExpectedLog {
         wal.save(Some(&hard_state(1000, 1, 0)), std::slice::from_ref(&new_entry), true).unwrap();
         drop(wal);
 
-        let crashed_disk = disk.crash_with(Unsynced::Lost, 0);
+        let crashed_disk = disk.crash_with(CrashEffect::Lost, 0);
         let (_, replay) = open_wal(&crashed_disk, &newest_mark, OPTIONS)
             .unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(replay.torn_tail, None);
@@ -93,7 +93,7 @@ impl ExpectedLog {
     /// `false` if the log was open before that step.
     fn check_power_cut_during_open(&self, disk: &SimDisk, start: &SnapshotMark, step: u64) -> bool {
         let interrupted_disk = disk.copy();
-        interrupted_disk.cut_at(step);
+        interrupted_disk.cut_power_at(step);
         match open_wal(&interrupted_disk, start, OPTIONS) {
             Ok(_) => false,
             Err(WalError::Disk { .. }) => {
@@ -200,7 +200,7 @@ impl CrashTest {
 
         for _ in 0..operation_count {
             if self.rng.one_in(20) {
-                self.disk.cut_at(self.disk.steps() + 1 + self.rng.below(12));
+                self.disk.cut_power_at(self.disk.steps() + 1 + self.rng.below(12));
             }
 
             let result = match self.rng.below(20) {
@@ -209,7 +209,7 @@ impl CrashTest {
                 15 => self.save_vote(&mut wal),
                 16 => self.save_snapshot(&mut wal),
                 17 => wal.purge(2).map(|_| ()),
-                18 => wal.prepare_next(),
+                18 => wal.prepare_next_segment(),
                 _ => {
                     wal = match self.restart(wal) {
                         Ok(reopened_wal) => reopened_wal,
@@ -220,7 +220,7 @@ impl CrashTest {
             };
 
             match result {
-                Err(_) if self.disk.is_cut() => {
+                Err(_) if self.disk.is_power_cut() => {
                     drop(wal);
                     wal = self.recover();
                 }
@@ -231,9 +231,9 @@ impl CrashTest {
 
     /// Reopens the log after a crash of the process, or of the whole machine.
     fn recover(&mut self) -> Wal {
-        assert!(self.disk.is_cut());
+        assert!(self.disk.is_power_cut());
         if self.rng.one_in(2) {
-            self.disk.revive();
+            self.disk.restore_power();
         } else {
             self.disk = self.disk.crash();
             self.install_crash_checks();
@@ -389,12 +389,12 @@ fn wal_creation_is_atomic_under_power_cut() {
                 disk.install(&notes_path, b"mine");
             }
 
-            disk.cut_at(disk.steps() + step);
+            disk.cut_power_at(disk.steps() + step);
             let create_result =
                 Wal::create_with(shared_disk(&disk), wal_dir(), super::support::METADATA, OPTIONS);
 
             for seed in 0..40 {
-                let crashed_disk = disk.crash_with(Unsynced::ALL[seed as usize % 4], seed);
+                let crashed_disk = disk.crash_with(CrashEffect::ALL[seed as usize % 4], seed);
                 if exists(&crashed_disk, wal_dir()).unwrap() {
                     drop(open_wal(&crashed_disk, &SnapshotMark::default(), OPTIONS).unwrap());
                 } else {
@@ -432,7 +432,7 @@ fn crash_while_flushing_queued_saves_leaves_torn_tail() {
         saved_count += 1;
     }
     for queue_position in 2..6 {
-        assert!(save(&mut wal, saved_count + queue_position).unwrap_err().is_full());
+        assert!(save(&mut wal, saved_count + queue_position).unwrap_err().is_disk_full());
     }
     wal.save_snapshot(&snapshot_mark(1, saved_count)).unwrap_err();
     disk.set_capacity(None);
@@ -441,9 +441,9 @@ fn crash_while_flushing_queued_saves_leaves_torn_tail() {
     let crashed_disks = Arc::new(Mutex::new(Vec::new()));
     let observer_disks = Arc::clone(&crashed_disks);
     disk.observe(move |disk, step| {
-        let fixed_cases =
-            [Unsynced::Kept, Unsynced::Lost, Unsynced::Ordered].map(|unsynced| (unsynced, 1));
-        let scattered_cases = (0..gate_or_soak(20, 60)).map(|seed| (Unsynced::Scattered, seed));
+        let fixed_cases = [CrashEffect::Kept, CrashEffect::Lost, CrashEffect::Ordered]
+            .map(|unsynced| (unsynced, 1));
+        let scattered_cases = (0..gate_or_soak(20, 60)).map(|seed| (CrashEffect::Scattered, seed));
         for (unsynced, seed) in fixed_cases.into_iter().chain(scattered_cases) {
             let context = format!("step {}, {unsynced:?}, seed {seed}", step.number);
             observer_disks.lock().unwrap().push((context, disk.crash_with(unsynced, seed)));

@@ -8,8 +8,8 @@ use super::support::{
     create_wal, entry, hard_state, last_segment_path, open_wal, random_data, small_segments,
     snapshot_mark, wal_dir,
 };
-use crate::record::{Content, LENGTH_BYTES, LengthField, Record};
-use crate::{Replay, SnapshotMark, WalError, WalOptions, read};
+use crate::record::{LENGTH_BYTES, LengthField, Record, WalRecordContent};
+use crate::{SnapshotMark, WalError, WalOptions, WalReplay, read};
 
 /// The content of the first records of a log.
 struct LogPrefix {
@@ -25,7 +25,7 @@ struct LogFixture {
     /// The bytes of the segment up to the end of the last record.
     bytes: Vec<u8>,
     record_offsets: Vec<usize>,
-    intact_replay: Replay,
+    intact_replay: WalReplay,
 }
 
 impl LogFixture {
@@ -69,7 +69,7 @@ impl LogFixture {
 
     /// Reads a segment with these bytes. Opens it for writing as well, and checks that the repair
     /// is permanent.
-    fn replay_bytes(&self, bytes: &[u8]) -> Result<Replay, WalError> {
+    fn replay_bytes(&self, bytes: &[u8]) -> Result<WalReplay, WalError> {
         let disk = SimDisk::new(0);
         disk.install(&self.path, bytes);
         let read_result = read(&disk, wal_dir(), &SnapshotMark::default());
@@ -114,12 +114,12 @@ impl LogFixture {
             }
 
             prefix_end = frame_end;
-            match Content::decode(record.kind, record.data).unwrap() {
-                Content::Entry(entry) => {
+            match WalRecordContent::decode(record.kind, record.data).unwrap() {
+                WalRecordContent::Entry(entry) => {
                     entries.truncate(entry.index.0 as usize - 1);
                     entries.push(entry);
                 }
-                Content::State(new_state) => state = new_state,
+                WalRecordContent::State(new_state) => state = new_state,
                 _ => {}
             }
         }
@@ -211,12 +211,12 @@ fn replay_detects_bit_flip_or_truncation_in_earlier_segment() {
     for path in paths {
         let bytes = disk.contents(&path).unwrap();
         for offset in 0..bytes.len() as u64 {
-            disk.flip(&path, offset, (offset % 8) as u8);
+            disk.flip_bit(&path, offset, (offset % 8) as u8);
             match read(&disk, wal_dir(), &SnapshotMark::default()) {
                 Err(error) => assert!(error.is_corrupt(), "{error}"),
                 Ok(replay) => assert_eq!(replay, intact_replay, "padding: {path} {offset}"),
             }
-            disk.flip(&path, offset, (offset % 8) as u8);
+            disk.flip_bit(&path, offset, (offset % 8) as u8);
         }
 
         // Truncate the segment at every byte, including the boundaries between records.
@@ -285,7 +285,7 @@ fn replay_treats_zeros_from_any_offset_as_torn_tail() {
             );
             if let Some(torn_tail) = &replay.torn_tail {
                 assert!(torn_tail.offset as usize >= end, "{offset}");
-                assert!(torn_tail.copy.is_some());
+                assert!(torn_tail.backup_path.is_some());
             }
         }
     }
@@ -403,12 +403,12 @@ fn replay_treats_missing_page_in_last_save_as_torn_tail() {
         let replay = log.replay_bytes(&bytes).unwrap();
         let torn_tail = replay.torn_tail.unwrap();
         assert!(replay.entries.len() < 199 && replay.entries[0] == entry(1, 1, "safe"));
-        assert!(torn_tail.following > 0 || (page + 1) * 4096 >= used_len, "{torn_tail:?}");
+        assert!(torn_tail.following_records > 0 || (page + 1) * 4096 >= used_len, "{torn_tail:?}");
     }
     assert_eq!(log.intact_replay.entries.len(), 199);
 }
 
-fn replay_segment(bytes: &[u8]) -> Replay {
+fn replay_segment(bytes: &[u8]) -> WalReplay {
     let disk = SimDisk::new(0);
     disk.install("/data/member/wal/0000000000000000-0000000000000000.wal", bytes);
     read(&disk, wal_dir(), &SnapshotMark::default()).unwrap()

@@ -11,11 +11,13 @@ use std::process::{Child, Command, Stdio};
 use bytes::Bytes;
 use mainstay_env_sim::SimDisk;
 use mainstay_proto::{Message, etcdserverpb};
-use mainstay_testing::{RealProgram, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 use mainstay_types::{Index, MemberId, Term};
 
 use super::support::{create_wal, open_wal, small_segments, wal_dir};
-use crate::record::{Content, Kind, LENGTH_BYTES, LengthField, Record, RecordEncoder};
+use crate::record::{
+    LENGTH_BYTES, LengthField, Record, RecordEncoder, WalRecordContent, WalRecordKind,
+};
 use crate::{SnapshotMark, Wal, WalOptions, read, snap, valid_snapshots};
 
 const UPSTREAM_SEGMENT: &[u8] = include_bytes!("golden/3.5.16.wal");
@@ -25,7 +27,7 @@ const EXPECTED_RECORDS: &str = include_str!("golden/records.txt");
 struct DecodedRecord {
     offset: usize,
     crc: u32,
-    content: Content,
+    content: WalRecordContent,
 }
 
 fn decode_records(segment: &[u8]) -> Vec<DecodedRecord> {
@@ -36,7 +38,7 @@ fn decode_records(segment: &[u8]) -> Vec<DecodedRecord> {
     {
         let record = Record::parse(&segment[offset + LENGTH_BYTES..]).unwrap();
         assert_eq!(record.len as u64, length.record_len);
-        let content = Content::decode(record.kind, record.data).unwrap();
+        let content = WalRecordContent::decode(record.kind, record.data).unwrap();
         records.push(DecodedRecord { offset, crc: record.crc, content });
         offset += length.frame_len() as usize;
     }
@@ -44,17 +46,21 @@ fn decode_records(segment: &[u8]) -> Vec<DecodedRecord> {
 }
 
 /// Formats a record's content as in `records.txt`.
-fn describe_record(content: &Content) -> String {
+fn describe_record(content: &WalRecordContent) -> String {
     match content {
-        Content::Crc => "crc".into(),
-        Content::Metadata(metadata) => format!("metadata {} {}", metadata.member, metadata.cluster),
-        Content::State(state) => format!("state {} {} {}", state.term, state.vote, state.commit),
-        Content::Entry(entry) => {
+        WalRecordContent::Crc => "crc".into(),
+        WalRecordContent::Metadata(metadata) => {
+            format!("metadata {} {}", metadata.member, metadata.cluster)
+        }
+        WalRecordContent::State(state) => {
+            format!("state {} {} {}", state.term, state.vote, state.commit)
+        }
+        WalRecordContent::Entry(entry) => {
             let data: String = entry.data.iter().map(|byte| format!("{byte:02x}")).collect();
             let kind = crate::convert::entry_kind_number(entry.kind);
             format!("entry {kind} {} {} {data}", entry.term, entry.index).trim().to_owned()
         }
-        Content::Snapshot(mark) => {
+        WalRecordContent::Snapshot(mark) => {
             let mut description = format!("snapshot {} {}", mark.index, mark.term);
             if let Some(conf_state) = &mark.conf_state {
                 let voters: Vec<String> =
@@ -70,11 +76,11 @@ fn encode_records(records: &[DecodedRecord]) -> Vec<u8> {
     let mut encoder = RecordEncoder::new(records[0].crc);
     for record in records {
         match &record.content {
-            Content::Crc => encoder.encode_crc(),
-            Content::Metadata(metadata) => encoder.encode_metadata(*metadata),
-            Content::State(state) => encoder.encode_state(state),
-            Content::Entry(entry) => encoder.encode_entry(entry),
-            Content::Snapshot(mark) => encoder.encode_snapshot(mark),
+            WalRecordContent::Crc => encoder.encode_crc(),
+            WalRecordContent::Metadata(metadata) => encoder.encode_metadata(*metadata),
+            WalRecordContent::State(state) => encoder.encode_state(state),
+            WalRecordContent::Entry(entry) => encoder.encode_entry(entry),
+            WalRecordContent::Snapshot(mark) => encoder.encode_snapshot(mark),
         }
     }
     encoder.buffer
@@ -149,7 +155,7 @@ struct UpstreamMember {
 impl UpstreamMember {
     /// Prints a notice and returns `None` if the upstream binary is not available.
     fn new(test_name: &str) -> Option<UpstreamMember> {
-        let binary = real_program(RealProgram::Etcd)?;
+        let binary = find_upstream_binary(UpstreamBinary::Etcd)?;
         let data_dir = mainstay_testing::temp_path(test_name);
         let (client_port, peer_port) = mainstay_testing::free_ports();
         Some(UpstreamMember { binary, data_dir, client_port, peer_port, process: None })
@@ -234,16 +240,16 @@ fn rewrite_log(source_disk: &SimDisk) -> SimDisk {
     target_disk
 }
 
-fn copy_record(target_disk: &SimDisk, wal: &mut Option<Wal>, content: Content) {
+fn copy_record(target_disk: &SimDisk, wal: &mut Option<Wal>, content: WalRecordContent) {
     let options = small_segments(1000);
     match (content, wal) {
-        (Content::Metadata(metadata), wal @ None) => {
+        (WalRecordContent::Metadata(metadata), wal @ None) => {
             let disk = super::support::shared_disk(target_disk);
             *wal = Some(Wal::create_with(disk, wal_dir(), metadata, options).unwrap());
         }
-        (Content::Entry(entry), Some(wal)) => wal.save(None, &[entry], true).unwrap(),
-        (Content::State(state), Some(wal)) => wal.save(Some(&state), &[], false).unwrap(),
-        (Content::Snapshot(mark), Some(wal)) if mark.index.0 > 0 => {
+        (WalRecordContent::Entry(entry), Some(wal)) => wal.save(None, &[entry], true).unwrap(),
+        (WalRecordContent::State(state), Some(wal)) => wal.save(Some(&state), &[], false).unwrap(),
+        (WalRecordContent::Snapshot(mark), Some(wal)) if mark.index.0 > 0 => {
             wal.save_snapshot(&mark).unwrap();
         }
         _ => {}
@@ -340,7 +346,7 @@ fn new_log_starts_with_same_records_as_upstream() {
 #[test]
 fn decode_accepts_etcd_3_7_entry_without_kind() {
     let describe_entry = |data: &[u8]| {
-        Content::decode(Kind::Entry, data)
+        WalRecordContent::decode(WalRecordKind::Entry, data)
             .map(|content| describe_record(&content))
             .unwrap_or_default()
     };
@@ -354,7 +360,7 @@ fn decode_accepts_etcd_3_7_entry_without_kind() {
         assert_eq!(describe_entry(invalid_data), "", "{invalid_data:x?}");
     }
     let entry = [0x10, 2, 0x18, 6];
-    for kind in [Kind::Metadata, Kind::State, Kind::Snapshot] {
-        assert!(Content::decode(kind, &entry).is_err(), "{kind:?}");
+    for kind in [WalRecordKind::Metadata, WalRecordKind::State, WalRecordKind::Snapshot] {
+        assert!(WalRecordContent::decode(kind, &entry).is_err(), "{kind:?}");
     }
 }

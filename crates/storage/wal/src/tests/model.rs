@@ -101,7 +101,7 @@ fn check_against_model(operations: &[WalOperation]) {
                 wal.purge(1).unwrap();
             }
             WalOperation::SaveSnapshot(_) => {}
-            WalOperation::PrepareSegment => wal.prepare_next().unwrap(),
+            WalOperation::PrepareSegment => wal.prepare_next_segment().unwrap(),
             WalOperation::Reopen => {
                 wal.close().unwrap();
                 let (reopened_wal, replay) = open_wal(&disk, &snapshot, options).unwrap();

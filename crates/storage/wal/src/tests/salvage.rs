@@ -8,7 +8,7 @@ use mainstay_types::Index;
 
 use super::support::*;
 use crate::record::{FRAMING_BYTES_MAX, LENGTH_BYTES, RecordEncoder};
-use crate::salvage::Salvage;
+use crate::salvage::SalvagedLog;
 use crate::zeros::used_len;
 use crate::{SnapshotMark, WalError};
 
@@ -55,16 +55,16 @@ fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, conte
         Err(error) => panic!("{context}: {error}"),
     }
 
-    let Ok(salvage) = Salvage::open(&shared_disk(disk), wal_dir(), last_state.commit) else {
+    let Ok(salvage) = SalvagedLog::open(&shared_disk(disk), wal_dir(), last_state.commit) else {
         return false;
     };
     assert_eq!(salvage.hard_state(), last_state, "{context}");
     assert!(!salvage.damage().is_empty(), "{context}");
     let last_index = entries.last().expect("the log is not empty").index;
     assert!(
-        salvage.last() >= last_index,
+        salvage.last_index() >= last_index,
         "{context}: the log ends at {}, expected {last_index}",
-        salvage.last()
+        salvage.last_index()
     );
 
     let last_lost_index = match salvage.entries().first() {
@@ -79,7 +79,7 @@ fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, conte
 }
 
 /// Restarts the log from a peer's snapshot, and checks that the intact entries follow it.
-fn check_restart(disk: &SimDisk, salvage: Salvage, entries: &[Entry], context: &str) {
+fn check_restart(disk: &SimDisk, salvage: SalvagedLog, entries: &[Entry], context: &str) {
     let snapshot_index = salvage.min_index();
     let term = entries.get(snapshot_index.0 as usize - 1).map_or(3, |entry| entry.term.0);
     let mark = snapshot_mark(term, snapshot_index.0);
@@ -117,7 +117,7 @@ fn salvage_recovers_from_almost_every_bit_flip() {
         let len = disk.contents(path).expect("the segment exists").len() as u64;
         for offset in (0..len).step_by(3) {
             let damaged_disk = disk.copy();
-            damaged_disk.flip(path, offset, (offset % 8) as u8);
+            damaged_disk.flip_bit(path, offset, (offset % 8) as u8);
             let context = format!("{path}, offset {offset}");
             if check_salvage(&damaged_disk, &entries, last_state, &context) {
                 salvaged_count += 1;
@@ -149,7 +149,7 @@ fn salvage_corrects_bit_flip_in_last_hard_state() {
     for offset in last_offset - 22..=last_offset {
         for bit in 0..8 {
             let damaged_disk = disk.copy();
-            damaged_disk.flip(&path, offset, bit);
+            damaged_disk.flip_bit(&path, offset, bit);
             let context = format!("offset {offset}, bit {bit}");
             if let Ok((_, replay)) =
                 open_wal(&damaged_disk.copy(), &SnapshotMark::default(), small_segments(6000))
@@ -192,9 +192,13 @@ fn salvage_accepts_old_snapshot_record_at_start_of_log() {
     let path = segment_paths(&disk).pop().unwrap();
     for offset in 400..1200 {
         let damaged_disk = disk.copy();
-        damaged_disk.flip(&path, offset, 2);
-        let salvage = Salvage::open(&shared_disk(&damaged_disk), wal_dir(), Index(0)).unwrap();
-        assert_eq!((salvage.last(), salvage.marks().len()), (Index(60), 2), "offset {offset}");
+        damaged_disk.flip_bit(&path, offset, 2);
+        let salvage = SalvagedLog::open(&shared_disk(&damaged_disk), wal_dir(), Index(0)).unwrap();
+        assert_eq!(
+            (salvage.last_index(), salvage.snapshot_marks().len()),
+            (Index(60), 2),
+            "offset {offset}"
+        );
     }
 }
 
@@ -302,15 +306,18 @@ fn salvage_ignores_forged_records_in_torn_value() {
     disk.install(&path, &bytes);
 
     assert!(
-        Salvage::open(&shared_disk(&disk), wal_dir(), Index(1))
+        SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(1))
             .is_err_and(|error| error.is_corrupt())
     );
-    let salvage = Salvage::open_without_end(&shared_disk(&disk), wal_dir()).unwrap();
-    assert_eq!((salvage.last(), salvage.hard_state().commit), (Index(1), Index(1)));
+    let salvage = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).unwrap();
+    assert_eq!((salvage.last_index(), salvage.hard_state().commit), (Index(1), Index(1)));
     drop(salvage);
 
     // The same records are trusted if the database proves that the hole was synced.
-    assert_eq!(Salvage::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap().last(), Index(4));
+    assert_eq!(
+        SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap().last_index(),
+        Index(4)
+    );
 }
 
 /// With an older database, a repair would drop acknowledged entries. The damaged record could also
@@ -323,14 +330,15 @@ fn salvage_min_index_covers_damaged_last_snapshot_record() {
         wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
         let path = last_segment_path(&disk);
         let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
-        wal.save_received(&snapshot_mark(1, index), Some(hard_state(2, 1, index))).unwrap();
+        wal.save_received_snapshot(&snapshot_mark(1, index), Some(hard_state(2, 1, index)))
+            .unwrap();
         wal.close().unwrap();
 
         let mut bytes = disk.contents(&path).unwrap();
         bytes[start + FRAMING_BYTES_MAX] ^= 0x55;
         disk.install(&path, &bytes);
 
-        let salvage = Salvage::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
+        let salvage = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
         assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(expected_min_index)));
     }
 }
@@ -352,7 +360,7 @@ fn salvage_min_index_covers_damaged_last_entry_with_any_stored_kind() {
         bytes[start + LENGTH_BYTES + 3] ^= 0x15;
         disk.install(&path, &bytes);
 
-        let salvage = Salvage::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
+        let salvage = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
         assert_eq!(salvage.min_index(), Index(2), "kind {kind}");
     }
 }
@@ -367,12 +375,12 @@ fn salvage_min_index_is_unchanged_after_interrupted_restart() {
     wal.close().unwrap();
 
     let path = last_segment_path(&disk);
-    disk.flip(&path, 700, 0);
+    disk.flip_bit(&path, 700, 0);
     let damaged_bytes = disk.contents(&path).unwrap();
 
     for _ in 0..2 {
         disk.install(&path, &damaged_bytes);
-        let salvage = Salvage::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap();
+        let salvage = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap();
         assert_eq!(salvage.min_index(), Index(2));
         salvage
             .restart(&shared_disk(&disk), &snapshot_mark(1, 2), hard_state(1, 1, 2), &[])
@@ -384,7 +392,7 @@ fn salvage_min_index_is_unchanged_after_interrupted_restart() {
 fn salvage_reports_damaged_head_of_only_segment_as_corrupt() {
     let disk = SimDisk::new(1);
     create_wal(&disk, small_segments(20_000)).close().unwrap();
-    disk.flip(last_segment_path(&disk), 38, 1);
-    let error = Salvage::open_without_end(&shared_disk(&disk), wal_dir()).err();
+    disk.flip_bit(last_segment_path(&disk), 38, 1);
+    let error = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).err();
     assert!(matches!(error, Some(WalError::Corrupt { .. })), "{error:?}");
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use mainstay_env::Disk;
-use mainstay_env_sim::{SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, SimDisk};
 use mainstay_raft::Snapshot;
 use mainstay_types::{Index, Term};
 
@@ -50,13 +50,13 @@ fn load_newest_falls_back_to_older_snapshot_after_any_bit_flip() {
     for offset in 0..file_len {
         for bit in 0..8 {
             let disk = intact_disk.copy();
-            disk.flip(path, offset, bit);
+            disk.flip_bit(path, offset, bit);
 
             let (loaded_snapshot, broken_files) =
                 snap::load_newest(&disk, snap_dir(), &marks).unwrap();
             assert_eq!(loaded_snapshot, Some(snapshot(1, 10)), "{offset}.{bit}");
             assert_eq!(broken_files.len(), 1);
-            assert!(broken_files[0].why.is_corrupt());
+            assert!(broken_files[0].error.is_corrupt());
             assert_eq!(broken_files[0].path, Path::new(&format!("{path}.broken")));
             assert!(disk.contents(&broken_files[0].path).is_some());
         }
@@ -67,11 +67,11 @@ fn load_newest_falls_back_to_older_snapshot_after_any_bit_flip() {
 fn snap_file_save_is_atomic_under_power_cut() {
     for step in 1.. {
         let (disk, _) = disk_with_snapshots(1);
-        disk.cut_at(disk.steps() + step);
+        disk.cut_power_at(disk.steps() + step);
         let save_result = snap::save(&disk, snap_dir(), &snapshot(2, 20));
 
         for seed in 0..20 {
-            let crashed_disk = disk.crash_with(Unsynced::ALL[seed as usize % 4], seed);
+            let crashed_disk = disk.crash_with(CrashEffect::ALL[seed as usize % 4], seed);
             let names = snap::list(&crashed_disk, snap_dir()).unwrap();
             assert!(names.len() == 2 || save_result.is_err());
             for name in names {
@@ -107,7 +107,7 @@ fn purge_removes_received_dbs_older_than_snapshot() {
         disk.install(format!("/snap/{index:016x}.snap.db"), b"db");
     }
 
-    assert_eq!(snap::purge_received(&disk, snap_dir(), Index(0x30)).unwrap(), 2);
+    assert_eq!(snap::purge_received_dbs(&disk, snap_dir(), Index(0x30)).unwrap(), 2);
     assert!(disk.contents("/snap/0000000000000030.snap.db").is_some());
 }
 

@@ -9,10 +9,12 @@ use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 
-use crate::{Metadata, Replay, SnapshotMark, Wal, WalError, WalOptions};
+use crate::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, WalReplay};
 
-pub(super) const METADATA: Metadata =
-    Metadata { member: MemberId(0x8e9e_05c5_2164_694d), cluster: ClusterId(0xcdf8_181e_3277_5d31) };
+pub(super) const METADATA: WalMetadata = WalMetadata {
+    member: MemberId(0x8e9e_05c5_2164_694d),
+    cluster: ClusterId(0xcdf8_181e_3277_5d31),
+};
 
 pub(super) fn wal_dir() -> &'static Path {
     Path::new("/data/member/wal")
@@ -48,7 +50,7 @@ pub(super) fn open_wal(
     disk: &SimDisk,
     start: &SnapshotMark,
     options: WalOptions,
-) -> Result<(Wal, Replay), WalError> {
+) -> Result<(Wal, WalReplay), WalError> {
     Wal::open_with(shared_disk(disk), wal_dir(), start, options)
 }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use mainstay_env::{Disk as _, LockKind, OpenMode};
-use mainstay_env_sim::{FailingCall, SimDisk, StepKind, Unsynced};
+use mainstay_env_sim::{CrashEffect, DiskStepKind, FailingCall, SimDisk};
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, Term};
 
@@ -12,7 +12,7 @@ use super::support::{
     METADATA, create_wal, entry, hard_state, last_segment_path, open_wal, small_segments,
     snapshot_mark, wal_dir,
 };
-use crate::{SnapshotMark, Step, Wal, WalError, WalOptions, exists, read, valid_snapshots};
+use crate::{SnapshotMark, Wal, WalError, WalOptions, WritePhase, exists, read, valid_snapshots};
 
 const LOG_START: SnapshotMark = SnapshotMark { index: Index(0), term: Term(0), conf_state: None };
 
@@ -68,14 +68,16 @@ fn observer_receives_each_write_phase() {
     let mut wal = create_wal(&disk, WalOptions::default());
     let recorded_phases = Arc::new(Mutex::new(Vec::new()));
     let observer_phases = Arc::clone(&recorded_phases);
-    wal.observe(Box::new(move |phase| observer_phases.lock().unwrap().push(phase)));
+    wal.set_observer(Box::new(move |phase| observer_phases.lock().unwrap().push(phase)));
 
     wal.save(Some(&hard_state(1, 7, 0)), &[entry(1, 1, "x")], true).unwrap();
     // A new commit index alone is written with the next record.
     wal.save(Some(&hard_state(1, 7, 1)), &[], false).unwrap();
 
     let phases = std::mem::take(&mut *recorded_phases.lock().unwrap());
-    let [Step::Write, Step::Sync(bytes), Step::Done] = phases[..] else { panic!("{phases:?}") };
+    let [WritePhase::Write, WritePhase::Sync(bytes), WritePhase::Done] = phases[..] else {
+        panic!("{phases:?}")
+    };
     assert!(bytes > 16 && bytes.is_multiple_of(8), "whole records: {bytes}");
 }
 
@@ -90,7 +92,7 @@ fn save_issues_one_write_and_one_sync() {
     let entries: Vec<Entry> = (1..=100).map(|index| entry(1, index, "data")).collect();
     wal.save(Some(&hard_state(1, 1, 0)), &entries, true).unwrap();
     wal.save(Some(&hard_state(1, 1, 100)), &[], false).unwrap();
-    assert_eq!(*steps.lock().unwrap(), [StepKind::Write, StepKind::Sync]);
+    assert_eq!(*steps.lock().unwrap(), [DiskStepKind::Write, DiskStepKind::Sync]);
 
     wal.save(Some(&hard_state(1, 2, 100)), &[], false).unwrap();
     assert_eq!(steps.lock().unwrap().len(), 4, "a vote is synced even if `sync` is false");
@@ -104,8 +106,8 @@ fn segments_are_cut_released_and_purged() {
     let mut index = 0;
     for term in 1..=20 {
         if term % 3 == 0 {
-            wal.prepare_next().unwrap();
-            wal.prepare_next().unwrap();
+            wal.prepare_next_segment().unwrap();
+            wal.prepare_next_segment().unwrap();
         }
         for _ in 0..5 {
             index += 1;
@@ -121,7 +123,7 @@ fn segments_are_cut_released_and_purged() {
     }
 
     // The log spans several segments, and can be replayed from any snapshot.
-    let names = crate::segments(&disk, wal_dir()).unwrap();
+    let names = crate::list_segments(&disk, wal_dir()).unwrap();
     assert!(names.len() > 5);
     let marks = valid_snapshots(&disk, wal_dir()).unwrap();
     assert_eq!(marks.len(), 21);
@@ -138,10 +140,15 @@ fn segments_are_cut_released_and_purged() {
     assert!(matches!(open_wal(&disk, &LOG_START, options), Err(WalError::Locked { .. })));
     wal.release_to(Index(50)).unwrap();
     assert!(wal.purge(2).unwrap() > 0);
-    let remaining_names = crate::segments(&disk, wal_dir()).unwrap();
-    assert!(remaining_names[0].first < Index(50) && remaining_names[1].first >= Index(50));
+    let remaining_names = crate::list_segments(&disk, wal_dir()).unwrap();
+    assert!(
+        remaining_names[0].first_index < Index(50) && remaining_names[1].first_index >= Index(50)
+    );
     assert_eq!(read(&disk, wal_dir(), &snapshot_mark(10, 50)).unwrap().entries.len(), 50);
-    assert!(matches!(read(&disk, wal_dir(), &LOG_START), Err(WalError::BeginsLate { .. })));
+    assert!(matches!(
+        read(&disk, wal_dir(), &LOG_START),
+        Err(WalError::StartsAfterSnapshot { .. })
+    ));
     assert_eq!(valid_snapshots(&disk, wal_dir()).unwrap().last(), Some(&snapshot_mark(20, 100)));
 
     // The purged log can be reopened and appended to.
@@ -174,7 +181,7 @@ fn wal_errors_identify_wrong_snapshot_existing_log_and_missing_segment() {
         Err(WalError::Exists { .. })
     ));
 
-    let names = crate::segments(&disk, wal_dir()).unwrap();
+    let names = crate::list_segments(&disk, wal_dir()).unwrap();
     mainstay_env::Disk::remove_file(&disk, &wal_dir().join(names[2].to_string())).unwrap();
     let segment_error = read(&disk, wal_dir(), &LOG_START).unwrap_err();
     assert!(matches!(segment_error, WalError::Missing { .. }), "{segment_error}");
@@ -289,7 +296,7 @@ fn saves_queued_on_full_disk_are_written_once_space_is_free() {
     for ancestor in ["/", "/data"] {
         disk.sync_dir(ancestor.as_ref()).unwrap();
     }
-    wal.grow_only(true);
+    wal.set_grow_only(true);
     disk.set_capacity(Some(1000));
     let save = |wal: &mut Wal, index: u64| {
         wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, index, vec![1; 20])], true)
@@ -302,33 +309,33 @@ fn saves_queued_on_full_disk_are_written_once_space_is_free() {
             Err(error) => break error,
         }
     };
-    assert!(error.is_full() && error.to_string().contains(".wal"), "{error}");
-    let crashed_disk = disk.crash_with(Unsynced::Kept, 1);
+    assert!(error.is_disk_full() && error.to_string().contains(".wal"), "{error}");
+    let crashed_disk = disk.crash_with(CrashEffect::Kept, 1);
     assert_eq!(
         read(&crashed_disk, wal_dir(), &LOG_START).unwrap().entries.len() as u64,
         saved_count
     );
 
     // The disk is still full, so further saves fail as well.
-    assert!(save(&mut wal, saved_count + 2).unwrap_err().is_full());
-    assert!(wal.save(None, &[], true).unwrap_err().is_full());
+    assert!(save(&mut wal, saved_count + 2).unwrap_err().is_disk_full());
+    assert!(wal.save(None, &[], true).unwrap_err().is_disk_full());
 
     // Once there is space, even an empty save writes the queued records.
     disk.set_capacity(Some(4000));
     wal.save(None, &[], true).unwrap();
-    let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+    let crashed_disk = disk.crash_with(CrashEffect::Lost, 1);
     assert_eq!(
         read(&crashed_disk, wal_dir(), &LOG_START).unwrap().entries.len() as u64,
         saved_count + 2
     );
 
     // The callback frees space, and the save that needed it succeeds.
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(Some(disk.used_bytes()));
     let call_count = Arc::new(AtomicUsize::new(0));
     let handler_disk = disk.clone();
     let handler_call_count = Arc::clone(&call_count);
-    wal.when_full(Box::new(move |error| {
-        assert!(error.is_full());
+    wal.set_disk_full_handler(Box::new(move |error| {
+        assert!(error.is_disk_full());
         if handler_call_count.fetch_add(1, Ordering::Relaxed) == 2 {
             handler_disk.set_capacity(None);
         }
@@ -339,7 +346,7 @@ fn saves_queued_on_full_disk_are_written_once_space_is_free() {
     }
     assert_eq!(call_count.load(Ordering::Relaxed), 3);
 
-    wal.grow_only(false);
+    wal.set_grow_only(false);
     save(&mut wal, saved_count + 20).unwrap();
     assert_eq!(disk.paths().len(), 2, "{:?}", disk.paths());
     assert_eq!(read(&disk, wal_dir(), &LOG_START).unwrap().entries.len() as u64, saved_count + 20);
@@ -350,11 +357,11 @@ fn saves_queued_on_full_disk_are_written_once_space_is_free() {
 fn failed_sync_stops_log_despite_disk_full_handler() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions::default());
-    wal.when_full(Box::new(|_| true));
+    wal.set_disk_full_handler(Box::new(|_| true));
 
     disk.fail(FailingCall::Sync, 1);
     let error = wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, 1, "a")], true).unwrap_err();
-    assert!(!error.is_full());
+    assert!(!error.is_disk_full());
     assert!(matches!(wal.save(None, &[], true), Err(WalError::Stopped)));
 }
 
@@ -398,7 +405,7 @@ fn committed_leader_snapshot_discards_diverged_entries() {
     assert_eq!(replay.entries, new_entries);
     assert!(matches!(
         read(&disk, wal_dir(), &LOG_START),
-        Err(WalError::Replaced { index: Index(8), .. })
+        Err(WalError::ReplacedBySnapshot { index: Index(8), .. })
     ));
 }
 
@@ -410,7 +417,7 @@ fn saving_leader_snapshot_limits_commit_to_snapshot_index() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions::default());
     wal.save(Some(&hard_state(1, 1, 0)), &[], true).unwrap();
-    wal.save_received(&snapshot_mark(2, 8), Some(hard_state(3, 1, 10))).unwrap();
+    wal.save_received_snapshot(&snapshot_mark(2, 8), Some(hard_state(3, 1, 10))).unwrap();
     let replay = read(&disk, wal_dir(), &snapshot_mark(2, 8)).unwrap();
     assert_eq!((replay.entries, replay.hard_state), (Vec::new(), hard_state(3, 1, 8)));
 
@@ -420,7 +427,7 @@ fn saving_leader_snapshot_limits_commit_to_snapshot_index() {
     assert_eq!((replay.entries.len(), replay.hard_state), (2, hard_state(3, 1, 10)));
 
     // Without a new hard state, the previous one is used.
-    wal.save_received(&snapshot_mark(3, 12), None).unwrap();
+    wal.save_received_snapshot(&snapshot_mark(3, 12), None).unwrap();
     assert_eq!(
         read(&disk, wal_dir(), &snapshot_mark(3, 12)).unwrap().hard_state,
         hard_state(3, 1, 12)
@@ -476,8 +483,8 @@ fn valid_snapshots_excludes_stale_record_in_earlier_segment() {
 fn retries_on_full_disk_result_in_one_write_and_one_sync() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions { segment_bytes: 4096, sync: true });
-    wal.grow_only(true);
-    disk.set_capacity(Some(disk.used()));
+    wal.set_grow_only(true);
+    disk.set_capacity(Some(disk.used_bytes()));
 
     let large_entry = Entry { data: vec![b'x'; 8192].into(), ..entry(1, 1, "") };
     assert!(wal.save(Some(&hard_state(1, 1, 0)), &[large_entry], true).unwrap_err().may_retry());
@@ -523,7 +530,7 @@ fn torn_tail_backup_is_skipped_on_nearly_full_disk() {
 
     for (free_bytes, expected_backups) in [(10_000, 0), (100_000, 0), (100 << 20, 1)] {
         let disk = disk.copy();
-        disk.set_capacity(Some(disk.used() + free_bytes));
+        disk.set_capacity(Some(disk.used_bytes() + free_bytes));
         let (_, replay) = open_wal(&disk, &LOG_START, small_segments(100_000)).unwrap();
         assert!(replay.torn_tail.is_some());
         assert_eq!(

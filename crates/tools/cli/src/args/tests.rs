@@ -5,27 +5,27 @@ use std::os::unix::ffi::OsStrExt as _;
 use clap::CommandFactory as _;
 
 use super::*;
-use crate::etcd::Etcd;
-use crate::etcdctl::{self, Etcdctl};
-use crate::etcdutl::{self, Etcdutl};
+use crate::etcd::EtcdCommand;
+use crate::etcdctl::{self, EtcdctlArgs};
+use crate::etcdutl::{self, EtcdutlArgs};
 
 fn split_args(command_line: &str) -> Vec<OsString> {
     command_line.split_whitespace().map(OsString::from).collect()
 }
 
-fn parse_etcdctl(command_line: &str) -> Etcdctl {
+fn parse_etcdctl(command_line: &str) -> EtcdctlArgs {
     parse(&split_args(command_line)).expect(command_line)
 }
 
-fn parse_get(command_line: &str) -> etcdctl::Get {
+fn parse_get(command_line: &str) -> etcdctl::GetArgs {
     match parse_etcdctl(command_line).command {
-        etcdctl::Command::Get(args) => args,
+        etcdctl::EtcdctlCommand::Get(args) => args,
         other => panic!("{command_line}: {other:?}"),
     }
 }
 
 /// Returns the full name of the command that `command_line` selects, or "none" if parsing fails.
-fn resolve_command<P: Program>(command_line: &str) -> String {
+fn resolve_command<P: CliDefinition>(command_line: &str) -> String {
     let Ok((_, matches)) = parse_with_matches::<P>(&split_args(command_line)) else {
         return "none".to_owned();
     };
@@ -34,18 +34,18 @@ fn resolve_command<P: Program>(command_line: &str) -> String {
     path.map(|(name, _)| name).collect::<Vec<_>>().join(" ")
 }
 
-fn expect_usage_error<P: Program + std::fmt::Debug>(command_line: &str) -> UsageError {
+fn expect_usage_error<P: CliDefinition + std::fmt::Debug>(command_line: &str) -> UsageError {
     match parse::<P>(&split_args(command_line)) {
-        Err(NoCommand::Usage(error)) => error,
+        Err(ParseArgsError::Usage(error)) => error,
         other => panic!("{command_line}: {other:?}"),
     }
 }
 
 #[test]
 fn command_definitions_pass_clap_debug_asserts() {
-    for root_command in [Etcd::command(), Etcdctl::command(), Etcdutl::command()] {
+    for root_command in [EtcdCommand::command(), EtcdctlArgs::command(), EtcdutlArgs::command()] {
         apply_pflag_syntax(root_command.clone()).debug_assert();
-        for_readers(root_command).debug_assert();
+        prepare_for_help(root_command).debug_assert();
     }
 }
 
@@ -54,7 +54,7 @@ fn flags_and_positional_args_can_be_interleaved() {
     let get_args = parse_get("--rev=3 get --prefix a -w json --limit 0x10 b c");
     assert_eq!((get_args.rev, get_args.limit, get_args.range.prefix), (3, 16, true));
     assert_eq!(get_args.range.args, ["a", "b", "c"]);
-    assert_eq!(resolve_command::<Etcdctl>("member -w json list surplus"), "member list");
+    assert_eq!(resolve_command::<EtcdctlArgs>("member -w json list surplus"), "member list");
 }
 
 #[test]
@@ -112,13 +112,21 @@ fn abbreviated_commands_resolve_like_upstream() {
         ("endpoint h", "none"),
         ("m list", "none"),
     ] {
-        assert_eq!(resolve_command::<Etcdctl>(command_line), expected_command, "{command_line}");
+        assert_eq!(
+            resolve_command::<EtcdctlArgs>(command_line),
+            expected_command,
+            "{command_line}"
+        );
     }
 
     for (command_line, expected_command) in
         [("v", "version"), ("d --data-dir x", "defrag"), ("s r f", "snapshot restore")]
     {
-        assert_eq!(resolve_command::<Etcdutl>(command_line), expected_command, "{command_line}");
+        assert_eq!(
+            resolve_command::<EtcdutlArgs>(command_line),
+            expected_command,
+            "{command_line}"
+        );
     }
 }
 
@@ -127,7 +135,7 @@ fn watch_parses_args_after_double_dash_as_exec_command() {
     for (command_line, command) in
         [("watch a -- ls -l", &["ls", "-l"][..]), ("watch a --", &[""]), ("watch", &[])]
     {
-        let etcdctl::Command::Watch(watch) = parse_etcdctl(command_line).command else {
+        let etcdctl::EtcdctlCommand::Watch(watch) = parse_etcdctl(command_line).command else {
             panic!("{command_line}")
         };
         assert_eq!(watch.command, command, "{command_line}");
@@ -153,13 +161,14 @@ fn parse_returns_help_for_command_groups_and_help_requests() {
         ("help mem add", "--learner "),
         ("-h get", "--keys-only "),
     ] {
-        let Err(NoCommand::Help(help)) = parse::<Etcdctl>(&split_args(command_line)) else {
+        let Err(ParseArgsError::Help(help)) = parse::<EtcdctlArgs>(&split_args(command_line))
+        else {
             panic!("{command_line}")
         };
         assert!(help.contains(expected_text), "{command_line}: {help}");
     }
 
-    assert!(matches!(parse::<Etcdutl>(&split_args("defrag -h")), Err(NoCommand::Help(_))));
+    assert!(matches!(parse::<EtcdutlArgs>(&split_args("defrag -h")), Err(ParseArgsError::Help(_))));
 }
 
 #[test]
@@ -170,7 +179,7 @@ fn misspelled_flag_or_command_suggests_correction() {
         ("--endpoit get k", "unknown flag: --endpoit", "--endpoints"),
         ("membr list", "unknown command \"membr\" for \"etcdctl\"", "member"),
     ] {
-        let error = expect_usage_error::<Etcdctl>(command_line);
+        let error = expect_usage_error::<EtcdctlArgs>(command_line);
         assert_eq!(error.message, message);
         assert!(
             error.usage.contains(&format!("Did you mean this?\n\t{suggestion}\n")),
@@ -178,7 +187,7 @@ fn misspelled_flag_or_command_suggests_correction() {
         );
     }
 
-    assert!(!expect_usage_error::<Etcdctl>("get k --qqq").usage.contains("Did you mean"));
+    assert!(!expect_usage_error::<EtcdctlArgs>("get k --qqq").usage.contains("Did you mean"));
 }
 
 /// Keys and paths may be arbitrary bytes. All other values must be UTF-8.
@@ -189,7 +198,7 @@ fn non_utf8_args_are_accepted_only_as_keys_and_paths() {
         [split_args(prefix), vec![non_utf8_arg.to_owned(), non_utf8_arg.to_owned()]].concat()
     };
 
-    let Ok(Etcdutl { command: etcdutl::Command::Recover(recover), .. }) =
+    let Ok(EtcdutlArgs { command: etcdutl::EtcdutlCommand::Recover(recover), .. }) =
         parse(&build_args("recover --to"))
     else {
         panic!("non-UTF-8 paths were rejected")
@@ -199,7 +208,7 @@ fn non_utf8_args_are_accepted_only_as_keys_and_paths() {
         (non_utf8_arg, &[non_utf8_arg.to_owned()][..])
     );
 
-    assert!(matches!(parse::<Etcdctl>(&build_args("get -w")), Err(NoCommand::Usage(_))));
+    assert!(matches!(parse::<EtcdctlArgs>(&build_args("get -w")), Err(ParseArgsError::Usage(_))));
 }
 
 #[test]
@@ -216,10 +225,10 @@ fn usage_error_messages_match_cobra() {
             r#"invalid argument "y" for "--hex" flag: strconv.ParseBool: parsing "y": invalid syntax"#,
         ),
     ] {
-        assert_eq!(expect_usage_error::<Etcdctl>(command_line).message, message);
+        assert_eq!(expect_usage_error::<EtcdctlArgs>(command_line).message, message);
     }
 
-    let missing_flags_message = expect_usage_error::<Etcdutl>("migrate").message;
+    let missing_flags_message = expect_usage_error::<EtcdutlArgs>("migrate").message;
     assert_eq!(missing_flags_message, r#"required flag(s) "data-dir", "target-version" not set"#);
 }
 
@@ -236,7 +245,7 @@ fn subcommand_arg_ids_do_not_collide_with_global_flags() {
         }
     }
 
-    for root_command in [Etcdctl::command(), Etcdutl::command()] {
+    for root_command in [EtcdctlArgs::command(), EtcdutlArgs::command()] {
         let global_flags = root_command.get_arguments().filter(|flag| flag.is_global_set());
         assert_no_global_ids(
             &root_command,
@@ -250,5 +259,5 @@ fn bool_flag_before_subcommand_does_not_consume_next_arg() {
     for command_line in ["--keys-only --prefix get /a", "--keys-only --prefix -w json get /a"] {
         assert!(parse_get(command_line).keys_only, "{command_line}");
     }
-    assert_eq!(resolve_command::<Etcdctl>("--prefix /a make-mirror b:2379"), "make-mirror");
+    assert_eq!(resolve_command::<EtcdctlArgs>("--prefix /a make-mirror b:2379"), "make-mirror");
 }

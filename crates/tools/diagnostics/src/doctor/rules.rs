@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_archive::Health;
+use mainstay_archive::ArchiveHealth;
 use mainstay_events::EventKind;
 use mainstay_insight::percentile;
 use mainstay_proto::etcdserverpb::AlarmType;
@@ -10,14 +10,14 @@ use mainstay_types::format_bytes;
 
 use super::Severity::{Critical, Warning};
 use super::{ClusterFacts, Finding, RuleInput, Severity};
-use crate::Member;
-use crate::clients::{empty_leases, top_granter};
+use crate::InspectedMember;
+use crate::clients::{count_empty_leases, describe_top_lease_granter};
 use crate::events;
-use crate::metrics::label;
-use crate::report::{Cell, count, duration, plural, share, shell_word};
-use crate::state::seconds_of;
-use crate::storage::{hourly_growth, hours_left, stored_bytes};
-use crate::traffic::{Traffic, client_of, sums};
+use crate::metrics::label_value;
+use crate::report::{ReportCell, format_count, format_micros, fraction_of, pluralize, shell_quote};
+use crate::state::period_seconds;
+use crate::storage::{hourly_growth, hours_until_full, stored_bytes};
+use crate::traffic::{Traffic, client_name, sum_traffic_by};
 
 type Rule = fn(&ClusterFacts) -> Option<Finding>;
 
@@ -65,11 +65,11 @@ fn report_finding(
     cause: impl Into<String>,
     next_step: impl Into<String>,
 ) -> Option<Finding> {
-    Some(Finding { rule: "", severity, problem, why: cause.into(), next: next_step.into() })
+    Some(Finding { rule: "", severity, problem, cause: cause.into(), next_step: next_step.into() })
 }
 
 fn format_percent(part: u64, whole: u64) -> String {
-    Cell::Percent(share(part, whole)).text()
+    ReportCell::Percent(fraction_of(part, whole)).to_text()
 }
 
 impl ClusterFacts {
@@ -77,19 +77,22 @@ impl ClusterFacts {
         self.state.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA_BYTES)
     }
 
-    fn find_member(&self, predicate: impl Fn(&Member) -> bool) -> Option<&Member> {
+    fn find_member(
+        &self,
+        predicate: impl Fn(&InspectedMember) -> bool,
+    ) -> Option<&InspectedMember> {
         self.state.members.iter().find(|member| predicate(member))
     }
 
     /// Returns the first member on which `metric` is positive, and the metric's value.
-    fn find_positive_metric(&self, metric: &str) -> Option<(&Member, f64)> {
+    fn find_positive_metric(&self, metric: &str) -> Option<(&InspectedMember, f64)> {
         self.state.members.iter().find_map(|member| {
             Some((member, member.metrics.get(metric).filter(|value| *value > 0.0)?))
         })
     }
 
     /// Returns the seconds elapsed since the Unix timestamp in `metric`, if it is set.
-    fn metric_age_seconds(&self, member: &Member, metric: &str) -> Option<f64> {
+    fn metric_age_seconds(&self, member: &InspectedMember, metric: &str) -> Option<f64> {
         member
             .metrics
             .get(metric)
@@ -115,10 +118,10 @@ impl ClusterFacts {
             Some(largest_row) => {
                 let cause = format!(
                     "{} holds {} of the data.",
-                    self.storage.name_of(largest_row).text(),
+                    self.storage.name_cell(largest_row).to_text(),
                     format_percent(stored_bytes(largest_row), stored_bytes(total))
                 );
-                (cause, format!("etcdctl du {}", shell_word(&largest_row.prefix)))
+                (cause, format!("etcdctl du {}", shell_quote(&largest_row.prefix)))
             }
             None => ("The database has no keys.".into(), "etcdctl du".into()),
         }
@@ -215,7 +218,7 @@ fn check_damaged_pages(facts: &ClusterFacts) -> Option<Finding> {
     let problem = format!(
         "{} has found {} in its database.",
         member.name,
-        plural(damaged_pages as u64, "damaged page", "damaged pages")
+        pluralize(damaged_pages as u64, "damaged page", "damaged pages")
     );
     report_finding(
         Critical,
@@ -229,7 +232,7 @@ fn check_damaged_pages(facts: &ClusterFacts) -> Option<Finding> {
 /// Checks the archive's health. Combines the members' metrics in the same way as the alert rules.
 fn check_archive(facts: &ClusterFacts) -> Option<Finding> {
     let members = &facts.state.members;
-    let read_lag = |member: &Member| member.metrics.get("mainstay_archive_lag_seconds");
+    let read_lag = |member: &InspectedMember| member.metrics.get("mainstay_archive_lag_seconds");
     // Only the member that writes the archive reads it back, so its result takes precedence.
     let writers =
         members.iter().filter(|member| member.metrics.get("mainstay_archive_active") > Some(0.0));
@@ -244,12 +247,12 @@ fn check_archive(facts: &ClusterFacts) -> Option<Finding> {
     };
 
     let now_ms = facts.now_ms.cast_unsigned();
-    let health = Health {
+    let health = ArchiveHealth {
         // The lag does not depend on this machine's clock.
         restorable_until: now_ms.saturating_sub((lag_seconds * 1000.0) as u64),
         oldest_base: latest_timestamp_ms("mainstay_archive_oldest_base_timestamp_seconds"),
         newest_base: latest_timestamp_ms("mainstay_archive_base_timestamp_seconds"),
-        verified: latest_timestamp_ms("mainstay_archive_verified_timestamp_seconds"),
+        verified_at: latest_timestamp_ms("mainstay_archive_verified_timestamp_seconds"),
         has_conflict: facts.find_positive_metric("mainstay_archive_conflict").is_some(),
     };
     let problem = health.check(now_ms).err()?;
@@ -268,13 +271,13 @@ fn check_undecodable_values(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "{} cannot be decoded, so every list request for the resource fails.",
-        plural(values.undecodable_count, "value", "values")
+        pluralize(values.undecodable_count, "value", "values")
     );
     report_finding(
         Critical,
         problem,
-        format!("{}: {error}.", Cell::Key(key.clone()).text()),
-        format!("etcdctl history {}", shell_word(key)),
+        format!("{}: {error}.", ReportCell::Key(key.clone()).to_text()),
+        format!("etcdctl history {}", shell_quote(key)),
     )
 }
 
@@ -286,7 +289,8 @@ fn check_member_down(facts: &ClusterFacts) -> Option<Finding> {
         .iter()
         .filter(|member| member.status.is_none())
         .map(|member| member.name.as_str());
-    let cause = format!("{} {}.", member.url, member.lack.as_deref().unwrap_or_default());
+    let cause =
+        format!("{} {}.", member.url, member.missing_data_reason.as_deref().unwrap_or_default());
 
     report_finding(
         Warning,
@@ -300,7 +304,7 @@ fn check_member_down(facts: &ClusterFacts) -> Option<Finding> {
 fn check_member_lag(facts: &ClusterFacts) -> Option<Finding> {
     if let Some(member) = facts
         .find_member(|member| member.status.as_ref().is_some_and(|status| status.leader == 0))
-        .filter(|_| facts.find_member(Member::leads).is_some())
+        .filter(|_| facts.find_member(InspectedMember::is_leader).is_some())
     {
         return report_finding(
             Warning,
@@ -312,7 +316,8 @@ fn check_member_lag(facts: &ClusterFacts) -> Option<Finding> {
 
     // Upstream rejects proposals once the applied index is this far behind the commit index.
     let member = facts.find_member(|member| facts.state.lag(member) > Some(5000))?;
-    let problem = format!("{} is {} entries behind.", member.name, count(facts.state.lag(member)?));
+    let problem =
+        format!("{} is {} entries behind.", member.name, format_count(facts.state.lag(member)?));
     report_finding(
         Warning,
         problem,
@@ -322,8 +327,9 @@ fn check_member_lag(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_disk_space(facts: &ClusterFacts) -> Option<Finding> {
-    let free_bytes =
-        |member: &Member| member.metrics.get("mainstay_disk_free_bytes").map(|bytes| bytes as u64);
+    let free_bytes = |member: &InspectedMember| {
+        member.metrics.get("mainstay_disk_free_bytes").map(|bytes| bytes as u64)
+    };
     if let Some((member, _)) = facts.find_positive_metric("mainstay_disk_full") {
         return report_finding(
             Critical,
@@ -333,7 +339,7 @@ fn check_disk_space(facts: &ClusterFacts) -> Option<Finding> {
         );
     }
 
-    let required_bytes = |member: &Member| {
+    let required_bytes = |member: &InspectedMember| {
         member.db().map_or(0, |db| db.bytes_in_use)
             + member.metrics.get("mainstay_disk_reserve_bytes").unwrap_or_default() as u64
     };
@@ -354,21 +360,24 @@ fn check_disk_space(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_quota(facts: &ClusterFacts) -> Option<Finding> {
     let db = facts.state.db().filter(|_| facts.state.alarms.is_empty())?;
-    let used_fraction = share(db.bytes, db.quota?);
+    let used_fraction = fraction_of(db.bytes, db.quota?);
     let hours_to_quota =
-        hours_left(&facts.state).filter(|hours| *hours < 24.0 && used_fraction > 0.25);
+        hours_until_full(&facts.state).filter(|hours| *hours < 24.0 && used_fraction > 0.25);
 
     let (cause, next_step) = facts.explain_db_size();
     let (problem, cause) = match hours_to_quota.zip(hourly_growth(&facts.state)) {
         Some((hours, growth_bytes)) => (
             format!(
                 "The database will reach its quota in about {}.",
-                duration((hours * 3.6e9) as u64)
+                format_micros((hours * 3.6e9) as u64)
             ),
             format!("It is growing by {} per hour. {cause}", format_bytes(growth_bytes)),
         ),
         None if used_fraction >= 0.8 => (
-            format!("The database uses {} of its quota.", Cell::Percent(used_fraction).text()),
+            format!(
+                "The database uses {} of its quota.",
+                ReportCell::Percent(used_fraction).to_text()
+            ),
             cause,
         ),
         None => return None,
@@ -386,12 +395,12 @@ fn check_compaction(facts: &ClusterFacts) -> Option<Finding> {
         return None;
     }
 
-    let seconds_since_compaction = |member: &Member| {
+    let seconds_since_compaction = |member: &InspectedMember| {
         facts
             .metric_age_seconds(member, "etcd_debugging_mvcc_db_compaction_last")
             .or_else(|| facts.metric_age_seconds(member, "process_start_time_seconds"))
     };
-    let cause = match facts.state.fullest().and_then(seconds_since_compaction) {
+    let cause = match facts.state.member_with_largest_db().and_then(seconds_since_compaction) {
         _ if db.compact_revision? <= 0 => "The history has never been compacted.",
         Some(seconds) if seconds > SECONDS_PER_DAY => {
             "The history has not been compacted for a day."
@@ -423,19 +432,19 @@ fn check_dominant_prefix(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "{} holds {} of the live data.",
-        facts.storage.name_of(largest_row).text(),
+        facts.storage.name_cell(largest_row).to_text(),
         format_percent(largest_row.live_bytes, total_bytes)
     );
     let cause = format!(
         "{} use {}. Delete objects with kubectl, not directly in etcd.",
-        plural(largest_row.keys, "key", "keys"),
+        pluralize(largest_row.keys, "key", "keys"),
         format_bytes(largest_row.live_bytes)
     );
     report_finding(
         Warning,
         problem,
         cause,
-        format!("etcdctl du {}", shell_word(&largest_row.prefix)),
+        format!("etcdctl du {}", shell_quote(&largest_row.prefix)),
     )
 }
 
@@ -448,7 +457,7 @@ fn check_prefix_quota(facts: &ClusterFacts) -> Option<Finding> {
         let ((labels, quota_bytes), (_, used_bytes)) = quotas_with_usage
             .find(|((_, quota_bytes), (_, used_bytes))| *used_bytes >= quota_bytes * 0.9)?;
 
-        let prefix = label(labels, "prefix");
+        let prefix = label_value(labels, "prefix");
         let problem = format!(
             "{prefix} uses {} of its quota.",
             format_percent(used_bytes as u64, quota_bytes as u64)
@@ -461,7 +470,7 @@ fn check_prefix_quota(facts: &ClusterFacts) -> Option<Finding> {
             if used_bytes >= quota_bytes { Critical } else { Warning },
             problem,
             cause,
-            format!("etcdctl du {}", shell_word(prefix.as_bytes())),
+            format!("etcdctl du {}", shell_quote(prefix.as_bytes())),
         )
     })
 }
@@ -472,8 +481,9 @@ fn check_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
         .keys
         .iter()
         .filter(|row| matches!(row.operation.as_str(), "put" | "update" | "txn"));
-    let top_key =
-        sums(writes, |row| &row.name).into_iter().max_by_key(|sum| sum.counts.request_bytes)?;
+    let top_key = sum_traffic_by(writes, |row| &row.name)
+        .into_iter()
+        .max_by_key(|sum| sum.counts.request_bytes)?;
 
     let writes_per_second = top_key.counts.requests as f64 / traffic.seconds;
     let bytes_per_second = top_key.counts.request_bytes as f64 / traffic.seconds;
@@ -483,8 +493,8 @@ fn check_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "{} is written {} times per second.",
-        Cell::Key(top_key.top.name.clone()).text(),
-        Cell::Rate(writes_per_second).text()
+        ReportCell::Key(top_key.heaviest_row.name.clone()).to_text(),
+        ReportCell::Rate(writes_per_second).to_text()
     );
     let cause = format!(
         "That adds {} of history per minute.",
@@ -494,7 +504,7 @@ fn check_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
         Warning,
         problem,
         cause,
-        format!("etcdctl history {}", shell_word(&top_key.top.name)),
+        format!("etcdctl history {}", shell_quote(&top_key.heaviest_row.name)),
     )
 }
 
@@ -504,7 +514,7 @@ fn check_large_value(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "{} has a size of {}.",
-        Cell::Key(row.key.clone()).text(),
+        ReportCell::Key(row.key.clone()).to_text(),
         format_bytes(row.live_bytes)
     );
     report_finding(
@@ -518,15 +528,15 @@ fn check_large_value(facts: &ClusterFacts) -> Option<Finding> {
 fn check_slow_sync(facts: &ClusterFacts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
         let sync_buckets = if member.is_mainstay {
-            member.since(facts.now_ms - LOAD_WINDOW_MILLIS).syncs
+            member.activity_since(facts.now_ms - LOAD_WINDOW_MILLIS).syncs
         } else {
-            member.metrics.syncs()
+            member.metrics.wal_sync_buckets()
         };
         // The threshold matches upstream's alert rule. A p99 needs 100 samples to be meaningful.
         let p99_micros = percentile(&sync_buckets, 0.99)
             .filter(|micros| *micros > 500_000 && sync_buckets.iter().sum::<u64>() >= 100)?;
 
-        let cause = format!("1% of its log syncs take {} or more.", duration(p99_micros));
+        let cause = format!("1% of its log syncs take {} or more.", format_micros(p99_micros));
         report_finding(
             Warning,
             format!("The disk of {} is slow.", member.name),
@@ -540,16 +550,17 @@ fn check_slow_peer(facts: &ClusterFacts) -> Option<Finding> {
     let members = &facts.state.members;
     members.iter().flat_map(|member| members.iter().map(move |peer| (member, peer))).find_map(
         |(member, peer)| {
-            let round_trip_buckets =
-                member.metrics.buckets("etcd_network_peer_round_trip_time_seconds", |labels| {
-                    label(labels, "To") == format!("{:x}", peer.id)
+            let round_trip_buckets = member
+                .metrics
+                .latency_buckets("etcd_network_peer_round_trip_time_seconds", |labels| {
+                    label_value(labels, "To") == format!("{:x}", peer.id)
                 });
             let median_micros = percentile(&round_trip_buckets, 0.5).filter(|micros| {
                 *micros > 150_000 && round_trip_buckets.iter().sum::<u64>() >= 5
             })?;
 
             let cause =
-                format!("Half of the round trips take {} or more.", duration(median_micros));
+                format!("Half of the round trips take {} or more.", format_micros(median_micros));
             report_finding(
                 Warning,
                 format!("The network from {} to {} is slow.", member.name, peer.name),
@@ -562,15 +573,15 @@ fn check_slow_peer(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_cpu_limit(facts: &ClusterFacts) -> Option<Finding> {
     facts.state.members.iter().find_map(|member| {
-        let period = member.since(facts.now_ms - LOAD_WINDOW_MILLIS);
-        let throttled_fraction = period.throttled_micros as f64 / 1e6 / seconds_of(&period);
+        let period = member.activity_since(facts.now_ms - LOAD_WINDOW_MILLIS);
+        let throttled_fraction = period.throttled_micros as f64 / 1e6 / period_seconds(&period);
         if throttled_fraction <= 0.1 {
             return None;
         }
 
         let cause = format!(
             "Its cgroup was throttled {} of the time.",
-            Cell::Percent(throttled_fraction.min(1.0)).text()
+            ReportCell::Percent(throttled_fraction.min(1.0)).to_text()
         );
         report_finding(
             Warning,
@@ -598,7 +609,7 @@ fn check_memory(facts: &ClusterFacts) -> Option<Finding> {
             );
         }
 
-        let index_bytes = member.memory("index");
+        let index_bytes = member.memory_account_bytes("index");
         let budget_bytes = member.metrics.get("mainstay_memory_budget_bytes")? as u64;
         if index_bytes <= budget_bytes / 2 {
             return None;
@@ -616,7 +627,7 @@ fn check_memory(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
-    let mut unplanned_elections = events::entries(&facts.state);
+    let mut unplanned_elections = events::collect_events(&facts.state);
     unplanned_elections.retain(|event| event.kind == EventKind::Election && !event.is_planned);
     if let [_, _, .., last_election] = &unplanned_elections[..] {
         let problem =
@@ -641,7 +652,7 @@ fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
         let problem = format!(
             "{} has seen {leader_changes} leaders in {}.",
             member.name,
-            duration((uptime_hours * 3.6e9) as u64)
+            format_micros((uptime_hours * 3.6e9) as u64)
         );
         report_finding(
             Warning,
@@ -654,9 +665,10 @@ fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_large_lists(facts: &ClusterFacts) -> Option<Finding> {
     let traffic = Traffic::since(&facts.state, facts.now_ms - LOAD_WINDOW_MILLIS);
-    let lists = sums(traffic.groups.iter().filter(|row| row.operation == "list all"), |row| {
-        (&row.client, &row.name)
-    });
+    let lists =
+        sum_traffic_by(traffic.groups.iter().filter(|row| row.operation == "list all"), |row| {
+            (&row.client, &row.name)
+        });
     // A single full list at client startup is normal, so only repeated lists are reported.
     let sum = lists.iter().find(|sum| {
         sum.counts.requests >= 5 && sum.counts.response_bytes / sum.counts.requests >= 8 << 20
@@ -664,12 +676,12 @@ fn check_large_lists(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "{} repeatedly lists {} without a limit.",
-        client_of(sum.top),
-        Cell::Prefix(sum.top.name.clone()).text()
+        client_name(sum.heaviest_row),
+        ReportCell::Prefix(sum.heaviest_row.name.clone()).to_text()
     );
     let cause = format!(
         "Each of {} responses used {} of memory.",
-        count(sum.counts.requests),
+        format_count(sum.counts.requests),
         format_bytes(sum.counts.response_bytes / sum.counts.requests)
     );
     report_finding(
@@ -687,17 +699,17 @@ fn check_watchers(facts: &ClusterFacts) -> Option<Finding> {
         .iter()
         .find(|(_, group)| group.blocked > 0 && group.lag >= 1000 || group.watchers >= 10_000)?;
 
-    let prefix = Cell::Prefix(group.prefix.clone()).text();
+    let prefix = ReportCell::Prefix(group.prefix.clone()).to_text();
     let (problem, cause) = match group.blocked {
         0 => (
-            format!("{} has {} watchers on {prefix}.", group.client, count(group.watchers)),
+            format!("{} has {} watchers on {prefix}.", group.client, format_count(group.watchers)),
             "A client that never cancels its watches leaks them.".to_owned(),
         ),
         _ => (
             format!("{} is not reading its events on {prefix}.", group.client),
             format!(
                 "It is {} revisions behind, and a compaction will cancel its watches.",
-                count(group.lag.unsigned_abs())
+                format_count(group.lag.unsigned_abs())
             ),
         ),
     };
@@ -706,16 +718,20 @@ fn check_watchers(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_empty_leases(facts: &ClusterFacts) -> Option<Finding> {
     let leases = facts.leases.as_ref()?;
-    let empty_count = empty_leases(leases);
+    let empty_count = count_empty_leases(leases);
     if empty_count < 1000 || empty_count <= leases.leases / 2 {
         return None;
     }
 
-    let cause = top_granter(&facts.state)
+    let cause = describe_top_lease_granter(&facts.state)
         .unwrap_or_else(|| "A client grants leases but neither uses nor revokes them.".to_owned());
     report_finding(
         Warning,
-        format!("{} of {} leases have no keys.", count(empty_count), count(leases.leases)),
+        format!(
+            "{} of {} leases have no keys.",
+            format_count(empty_count),
+            format_count(leases.leases)
+        ),
         cause,
         "etcdctl top --view leases",
     )
@@ -737,11 +753,11 @@ fn check_certificate_expiry(facts: &ClusterFacts) -> Option<Finding> {
     }
 
     let expiry_text = if remaining_seconds > 0.0 {
-        format!("expires in {}", duration((remaining_seconds * 1e6) as u64))
+        format!("expires in {}", format_micros((remaining_seconds * 1e6) as u64))
     } else {
         "has expired".to_owned()
     };
-    let cause = format!("{} has not been renewed.", label(labels, "file"));
+    let cause = format!("{} has not been renewed.", label_value(labels, "file"));
     report_finding(
         if remaining_seconds < SECONDS_PER_DAY { Critical } else { Warning },
         format!("A certificate of {} {expiry_text}.", member.name),
@@ -757,13 +773,13 @@ fn check_encryption(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "The values of {} are not all encrypted with the same key.",
-        Cell::Prefix(group.clone()).text()
+        ReportCell::Prefix(group.clone()).to_text()
     );
     let cause = format!(
         "{} {}, such as {}.",
-        plural(rarest_usage.value_count, "has", "have"),
+        pluralize(rarest_usage.value_count, "has", "have"),
         name.as_deref().unwrap_or("no encryption"),
-        Cell::Key(rarest_usage.example_key.clone()).text()
+        ReportCell::Key(rarest_usage.example_key.clone()).to_text()
     );
     report_finding(
         Warning,
@@ -818,7 +834,7 @@ fn check_settings(facts: &ClusterFacts) -> Option<Finding> {
             "The value was set with etcdctl settings.",
             format!(
                 "Add it to the member's flags, or run: etcdctl settings reset {}",
-                shell_word(setting.name.as_bytes())
+                shell_quote(setting.name.as_bytes())
             ),
         );
     }

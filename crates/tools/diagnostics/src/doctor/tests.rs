@@ -1,10 +1,10 @@
 //! No rule fires on a healthy cluster, and each injected fault triggers exactly one rule.
 
-use mainstay_insight::bucket_of;
+use mainstay_insight::latency_bucket_index;
 use mainstay_proto::etcdserverpb::{self as api, AlarmType};
 
 use super::*;
-use crate::{Member, Metrics};
+use crate::{InspectedMember, ScrapedMetrics};
 
 const NOW_MS: i64 = 1_800_000_000_000;
 const GB: i64 = 1_000_000_000;
@@ -30,19 +30,19 @@ fn healthy_cluster_facts() -> ClusterFacts {
             counts_requests: true,
             ..Default::default()
         };
-        let metrics = Metrics::parse(
+        let metrics = ScrapedMetrics::parse(
             "mainstay_disk_free_bytes 1e10\netcd_debugging_mvcc_compact_revision 7\n\
              mainstay_archive_lag_seconds 1\nmainstay_archive_base_timestamp_seconds 1.8e9",
         );
 
-        Member {
+        InspectedMember {
             id,
             name: format!("m{id}"),
             status: Some(status),
             activity,
             is_mainstay: true,
             metrics,
-            ..Member::default()
+            ..InspectedMember::default()
         }
     };
 
@@ -52,14 +52,17 @@ fn healthy_cluster_facts() -> ClusterFacts {
         live_bytes: 30_000_000,
         history_bytes: 30_000_000,
     };
-    let storage = Storage {
+    let storage = StorageUsage {
         total: pb::UsageRow { prefix: Bytes::new(), ..row.clone() },
         rows: vec![row],
         has_history: true,
-        ..Storage::default()
+        ..StorageUsage::default()
     };
 
-    let state = State { members: (1..=3).map(build_member).collect(), ..State::default() };
+    let state = InspectedCluster {
+        members: (1..=3).map(build_member).collect(),
+        ..InspectedCluster::default()
+    };
     ClusterFacts {
         now_ms: NOW_MS,
         state,
@@ -70,7 +73,7 @@ fn healthy_cluster_facts() -> ClusterFacts {
     }
 }
 
-fn last_member(facts: &mut ClusterFacts) -> &mut Member {
+fn last_member(facts: &mut ClusterFacts) -> &mut InspectedMember {
     &mut facts.state.members[2]
 }
 
@@ -83,7 +86,7 @@ fn last_member_period(facts: &mut ClusterFacts) -> &mut pb::Period {
 }
 
 fn set_last_member_metrics(facts: &mut ClusterFacts, text: &str) {
-    last_member(facts).metrics = Metrics::parse(text);
+    last_member(facts).metrics = ScrapedMetrics::parse(text);
 }
 
 fn traffic_row(operation: &str, requests: u64, bytes: u64) -> pb::TrafficRow {
@@ -173,7 +176,7 @@ const FAULTS: &[Fault] = &[
         facts.largest_keys.push(pb::KeyRow { live_bytes: 1_400_000, ..Default::default() })
     }),
     ("slow-sync", "m3", |facts| {
-        last_member_period(facts).syncs.resize(bucket_of(1_000_000) + 1, 20)
+        last_member_period(facts).syncs.resize(latency_bucket_index(1_000_000) + 1, 20)
     }),
     ("slow-peer", "m3 to m1", |facts| {
         set_last_member_metrics(
@@ -247,8 +250,8 @@ const FAULTS: &[Fault] = &[
 #[test]
 fn doctor_passes_all_rules_on_healthy_cluster() {
     let diagnosis = healthy_cluster_facts().diagnose();
-    assert_eq!(diagnosis.exit_code(), 0, "{}", diagnosis.text());
-    assert_eq!(diagnosis.passed.len(), RULES.len(), "{}", diagnosis.text());
+    assert_eq!(diagnosis.exit_code(), 0, "{}", diagnosis.to_text());
+    assert_eq!(diagnosis.passed.len(), RULES.len(), "{}", diagnosis.to_text());
 }
 
 #[test]
@@ -259,7 +262,7 @@ fn injected_fault_triggers_only_matching_doctor_rule() {
 
         let diagnosis = facts.diagnose();
 
-        let text = diagnosis.text();
+        let text = diagnosis.to_text();
         let triggered_rules =
             diagnosis.findings.iter().map(|finding| finding.rule).collect::<Vec<_>>();
         assert_eq!(triggered_rules, [*rule], "{rule}: {text}");
@@ -301,7 +304,7 @@ fn doctor_reports_rule_as_unknown_when_data_is_missing() {
 fn doctor_skips_rules_for_disabled_features() {
     let mut facts = healthy_cluster_facts();
     for member in &mut facts.state.members {
-        member.metrics = Metrics::parse("etcd_debugging_mvcc_compact_revision 7");
+        member.metrics = ScrapedMetrics::parse("etcd_debugging_mvcc_compact_revision 7");
         member.activity.counts_requests = false;
     }
 

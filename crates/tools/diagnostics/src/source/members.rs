@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mainstay_client::{Client, Options, http_get};
-use mainstay_insight::now;
+use mainstay_client::{Client, ClientOptions, http_get};
+use mainstay_insight::unix_now_ms;
 use mainstay_proto::{etcdserverpb as api, mainstaypb as pb};
 use parking_lot::Mutex;
 use tonic::{Code, Response, Status};
 
-use crate::{Member, Metrics, Span, State};
+use crate::{InspectedCluster, InspectedMember, ReportSpan, ScrapedMetrics};
 
 /// Minimum length of a period between two scrapes of an upstream member. The first report waits
 /// this long, because rates need two scrapes.
@@ -21,8 +21,7 @@ const SCRAPED_PERIODS_MAX: usize = 720;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Awaits a gRPC call and returns its message, or `DeadlineExceeded` after `timeout`.
-// RENAME within=call_with_timeout
-pub(crate) async fn within<T>(
+pub(crate) async fn call_with_timeout<T>(
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
@@ -31,13 +30,12 @@ pub(crate) async fn within<T>(
 }
 
 /// Connections to the members of a cluster, which are reused from one report to the next.
-// RENAME Cluster=ClusterConnections
-pub(super) struct Cluster {
+pub(super) struct ClusterConnections {
     /// A client for calls that any of `endpoints` may serve.
     pub(super) client: Client,
     pub(super) timeout: Duration,
     endpoints: Vec<String>,
-    options: Options,
+    options: ClientOptions,
     /// Clients for individual members, by endpoint.
     connections: Mutex<BTreeMap<String, Client>>,
     /// The scrapes of upstream members, by member ID.
@@ -55,18 +53,18 @@ struct MemberConnection {
 /// The latest metrics of an upstream member, and the periods computed from earlier scrapes.
 struct ScrapeHistory {
     last_scrape_ms: i64,
-    last_metrics: Metrics,
+    last_metrics: ScrapedMetrics,
     periods: VecDeque<pb::Period>,
 }
 
-impl Cluster {
+impl ClusterConnections {
     pub(super) fn new(
         client: Client,
         endpoints: Vec<String>,
-        options: Options,
+        options: ClientOptions,
         timeout: Duration,
-    ) -> Cluster {
-        Cluster {
+    ) -> ClusterConnections {
+        ClusterConnections {
             client,
             timeout,
             endpoints,
@@ -86,7 +84,8 @@ impl Cluster {
         };
 
         let status =
-            within(STATUS_TIMEOUT, client.maintenance().status(api::StatusRequest {})).await?;
+            call_with_timeout(STATUS_TIMEOUT, client.maintenance().status(api::StatusRequest {}))
+                .await?;
         // Cache the client only on success, so that a failure leads to a new connection and login.
         self.connections.lock().insert(endpoint.to_owned(), client.clone());
         Ok(MemberConnection { endpoint: endpoint.to_owned(), client, status })
@@ -105,9 +104,11 @@ impl Cluster {
             .iter()
             .find(|connection| !connection.status.is_learner)
             .map_or(&self.client, |connection| &connection.client);
-        let member_list =
-            within(self.timeout, client.cluster().member_list(api::MemberListRequest::default()))
-                .await?;
+        let member_list = call_with_timeout(
+            self.timeout,
+            client.cluster().member_list(api::MemberListRequest::default()),
+        )
+        .await?;
 
         let connections = join_all(
             member_list
@@ -148,8 +149,7 @@ impl Cluster {
         Err(last_error)
     }
 
-    // RENAME state=fetch_state
-    pub(super) async fn state(&self, span: Span) -> Result<State, Status> {
+    pub(super) async fn fetch_state(&self, span: ReportSpan) -> Result<InspectedCluster, Status> {
         let connections = self.connect_to_members().await?;
 
         // Return authentication failures as errors, instead of showing the member as down.
@@ -168,16 +168,19 @@ impl Cluster {
         let members = join_all(connections.into_iter().map(|(entry, connection)| async move {
             let name = if entry.name.is_empty() { format!("{:x}", entry.id) } else { entry.name };
             let url = entry.client_ur_ls.into_iter().next().unwrap_or_default();
-            let member = Member {
+            let member = InspectedMember {
                 id: entry.id,
                 name,
                 url,
                 is_learner: entry.is_learner,
-                ..Member::default()
+                ..InspectedMember::default()
             };
             match connection {
                 Ok(connection) => self.fetch_activity(member, connection, span, true).await,
-                Err(status) => Member { lack: Some(status.message().to_owned()), ..member },
+                Err(status) => InspectedMember {
+                    missing_data_reason: Some(status.message().to_owned()),
+                    ..member
+                },
             }
         }))
         .await;
@@ -196,21 +199,23 @@ impl Cluster {
         let alarms = active_alarms
             .map(|kind| api::AlarmMember { alarm: kind.into(), ..Default::default() })
             .collect();
-        Ok(State { span, members, alarms, snapshot: None })
+        Ok(InspectedCluster { span, members, alarms, snapshot: None })
     }
 
     /// Fetches the status and activity of whichever member `self.client` is connected to.
-    // RENAME any_member=fetch_any_member
-    pub(super) async fn any_member(&self, span: Span) -> Member {
-        let Ok(status) =
-            within(STATUS_TIMEOUT, self.client.maintenance().status(api::StatusRequest {})).await
+    pub(super) async fn fetch_any_member(&self, span: ReportSpan) -> InspectedMember {
+        let Ok(status) = call_with_timeout(
+            STATUS_TIMEOUT,
+            self.client.maintenance().status(api::StatusRequest {}),
+        )
+        .await
         else {
-            return Member::default();
+            return InspectedMember::default();
         };
 
         let endpoint = self.endpoints.first().cloned().unwrap_or_default();
         self.fetch_activity(
-            Member::default(),
+            InspectedMember::default(),
             MemberConnection { endpoint, client: self.client.clone(), status },
             span,
             false,
@@ -220,17 +225,17 @@ impl Cluster {
 
     async fn fetch_activity(
         &self,
-        member: Member,
+        member: InspectedMember,
         connection: MemberConnection,
-        span: Span,
+        span: ReportSpan,
         needs_rates: bool,
-    ) -> Member {
+    ) -> InspectedMember {
         let MemberConnection { endpoint, client, status } = connection;
-        let Span { until, seconds, periods, event_seconds } = span;
+        let ReportSpan { until, seconds, periods, event_seconds } = span;
         let request = pb::ActivityRequest { until, seconds, periods, event_seconds };
-        let response = within(self.timeout, client.insight().activity(request)).await;
+        let response = call_with_timeout(self.timeout, client.insight().activity(request)).await;
 
-        let member = Member {
+        let member = InspectedMember {
             url: endpoint,
             status: Some(status),
             client: Some((client, self.timeout)),
@@ -240,28 +245,30 @@ impl Cluster {
             Ok(activity) => {
                 let missing_data_reason =
                     (!activity.counts_requests).then(|| "it runs with --insight=false".to_owned());
-                Member {
-                    metrics: Metrics::parse(&activity.metrics),
+                InspectedMember {
+                    metrics: ScrapedMetrics::parse(&activity.metrics),
                     activity,
                     is_mainstay: true,
-                    lack: missing_data_reason,
+                    missing_data_reason,
                     ..member
                 }
             }
             Err(status) if status.code() == Code::Unimplemented => {
                 self.fetch_upstream_activity(member, span, needs_rates).await
             }
-            Err(status) => Member { lack: Some(status.message().to_owned()), ..member },
+            Err(status) => {
+                InspectedMember { missing_data_reason: Some(status.message().to_owned()), ..member }
+            }
         }
     }
 
     /// Derives the activity of an upstream member from successive scrapes of its metrics.
     async fn fetch_upstream_activity(
         &self,
-        member: Member,
-        span: Span,
+        member: InspectedMember,
+        span: ReportSpan,
         needs_rates: bool,
-    ) -> Member {
+    ) -> InspectedMember {
         let is_first_scrape = !self.scrapes.lock().contains_key(&member.id);
         let mut metrics = self.scrape(&member, needs_rates).await;
         if is_first_scrape && needs_rates && !metrics.is_empty() {
@@ -269,7 +276,7 @@ impl Cluster {
             metrics = self.scrape(&member, true).await;
         }
 
-        let end_ms = if span.until > 0 { span.until } else { now() };
+        let end_ms = if span.until > 0 { span.until } else { unix_now_ms() };
         let overlaps_span = |period: &&pb::Period| {
             period.end > end_ms - i64::from(span.seconds) * 1000 && period.start <= end_ms
         };
@@ -289,23 +296,23 @@ impl Cluster {
         } else {
             "it runs upstream etcd"
         };
-        Member {
+        InspectedMember {
             metrics,
             activity,
             is_upstream: true,
-            lack: Some(missing_data_reason.to_owned()),
+            missing_data_reason: Some(missing_data_reason.to_owned()),
             ..member
         }
     }
 
     /// Fetches a member's metrics. The result is empty if the request fails.
-    async fn scrape(&self, member: &Member, should_record_period: bool) -> Metrics {
+    async fn scrape(&self, member: &InspectedMember, should_record_period: bool) -> ScrapedMetrics {
         let request = http_get(&member.url, &self.options, "/metrics");
         let Ok(Ok(body)) = tokio::time::timeout(self.timeout, request).await else {
-            return Metrics::default();
+            return ScrapedMetrics::default();
         };
 
-        let metrics = Metrics::parse(&body);
+        let metrics = ScrapedMetrics::parse(&body);
         if should_record_period {
             self.record_period(member.id, &metrics);
         }
@@ -313,8 +320,8 @@ impl Cluster {
     }
 
     /// Records the period since the member's previous scrape, unless it would be too short.
-    fn record_period(&self, member_id: u64, metrics: &Metrics) {
-        let now_ms = now();
+    fn record_period(&self, member_id: u64, metrics: &ScrapedMetrics) {
+        let now_ms = unix_now_ms();
         let mut scrapes = self.scrapes.lock();
         let history = scrapes.entry(member_id).or_insert_with(|| ScrapeHistory {
             last_scrape_ms: now_ms,
@@ -337,13 +344,13 @@ impl Cluster {
 
     /// Fetches the time and client of each revision. Only the member that received a write knows
     /// its client, so all members are queried.
-    // RENAME writers=fetch_writers
-    pub(super) async fn writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
+    pub(super) async fn fetch_writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
         let members = self.connect_to_members().await.unwrap_or_default();
         let connections = members.into_iter().filter_map(|(_, connection)| connection.ok());
         let request = &pb::WritersRequest { revisions };
         let responses = join_all(connections.map(|connection| async move {
-            within(self.timeout, connection.client.insight().writers(request.clone())).await
+            call_with_timeout(self.timeout, connection.client.insight().writers(request.clone()))
+                .await
         }))
         .await;
 

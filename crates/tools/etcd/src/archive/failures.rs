@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_events::Events;
-use mainstay_member_runtime::{ArchiveLink, Handle};
+use mainstay_events::EventSink;
+use mainstay_member_runtime::{ArchiveLink, MemberHandle};
 
 /// Delay before a failed step is retried.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,7 +16,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct FailureReporter {
     /// Holds the error counter. `None` before the member has started.
     link: Option<Arc<ArchiveLink>>,
-    events: Events,
+    events: EventSink,
     message: &'static str,
     logged_at: Option<Instant>,
 }
@@ -24,11 +24,11 @@ pub(super) struct FailureReporter {
 impl FailureReporter {
     /// Creates a reporter that only logs, for use before the member has started.
     pub(super) fn new(message: &'static str) -> FailureReporter {
-        FailureReporter { link: None, events: Events::default(), message, logged_at: None }
+        FailureReporter { link: None, events: EventSink::default(), message, logged_at: None }
     }
 
     /// Creates a reporter that also updates the member's metrics and records events.
-    pub(super) fn for_member(handle: &Handle, message: &'static str) -> FailureReporter {
+    pub(super) fn for_member(handle: &MemberHandle, message: &'static str) -> FailureReporter {
         let options = handle.options();
         FailureReporter {
             link: options.archive.clone(),

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use mainstay_archive::{
-    Archive, ArchiveError, Progress, Replay, ReplayError, SILENCE, Target, Timeline, choose_newest,
-    format_time, free_revision,
+    ARCHIVE_SILENCE_MAX, Archive, ArchiveError, ArchiveReplay, ReplayError, ReplayProgress,
+    ReplayTarget, Timeline, choose_newest_timeline, choose_unused_revision, format_time,
 };
-use mainstay_cli::standby::DIRECTORY;
-use mainstay_config::{ArchiveRestore, ClusterState, Config};
+use mainstay_cli::standby::STANDBY_DIR_NAME;
+use mainstay_config::{ArchiveRestoreMode, ClusterState, Config};
 use mainstay_env::{Clock as _, Disk, Rng as _};
 use mainstay_env_os::{OsClock, OsDisk, OsRng};
-use mainstay_snapshot_file::{InitialMembers, Restore};
+use mainstay_snapshot_file::{InitialMembers, RestoreOptions};
 use mainstay_types::DataDir;
 use mainstay_wal::WalOptions;
 
@@ -27,7 +27,7 @@ const TOKEN_SUFFIX_FILE: &str = "cluster";
 
 /// Creates the working directory for `--archive-restore` and `--archive-follow`.
 pub(super) fn create_work_dir(config: &Config) -> anyhow::Result<PathBuf> {
-    let path = config.data_dir.join(DIRECTORY);
+    let path = config.data_dir.join(STANDBY_DIR_NAME);
     mainstay_env_os::create_private_directory(&path)
         .with_context(|| format!("{} cannot be created", path.display()))?;
     Ok(path)
@@ -50,22 +50,27 @@ pub(super) fn check_flags(config: &Config) -> anyhow::Result<()> {
 pub(super) fn restore_latest(
     archive: &Archive,
     config: &Config,
-    mode: ArchiveRestore,
+    mode: ArchiveRestoreMode,
     interval: Duration,
 ) -> anyhow::Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    let ignore_progress: Progress = Arc::new(|_, _| {});
+    let ignore_progress: ReplayProgress = Arc::new(|_, _| {});
     let db_path = create_work_dir(config)?.join("db");
     let try_replay = || {
         let Some((timeline, highest_revision)) =
-            wait_for_inactive_timeline(archive, interval + SILENCE)?
+            wait_for_inactive_timeline(archive, interval + ARCHIVE_SILENCE_MAX)?
         else {
             return Ok(None);
         };
         tracing::info!("restoring from the archive: {}", timeline.describe());
-        let mut replay =
-            Replay::begin(archive, &timeline, Target::Latest, (&disk, &db_path), &ignore_progress)?;
-        replay.run(Target::Latest, &mut |_, _| {})?;
+        let mut replay = ArchiveReplay::start(
+            archive,
+            &timeline,
+            ReplayTarget::Latest,
+            (&disk, &db_path),
+            &ignore_progress,
+        )?;
+        replay.run(ReplayTarget::Latest, &mut |_, _| {})?;
         Ok(Some((replay, highest_revision)))
     };
 
@@ -74,7 +79,7 @@ pub(super) fn restore_latest(
         match try_replay() {
             Err(ReplayError::Archive(
                 error @ (ArchiveError::Store { .. } | ArchiveError::Keys(_)),
-            )) if !error.is_lasting() => failures.report(&error),
+            )) if !error.is_permanent() => failures.report(&error),
             result => break result,
         }
         std::thread::sleep(RETRY_INTERVAL);
@@ -85,7 +90,7 @@ pub(super) fn restore_latest(
         result.map_err(|error| anyhow::anyhow!("--archive-restore: {error}; {advice}"))?;
     let Some((replay, highest_revision)) = restored_state else {
         ensure!(
-            mode == ArchiveRestore::IfEmpty,
+            mode == ArchiveRestoreMode::IfEmpty,
             "--archive-restore=required: the archive is empty"
         );
         tracing::info!("the archive is empty, so this member bootstraps a cluster");
@@ -101,7 +106,7 @@ pub(super) fn restore_latest(
     create_member(replay, highest_revision, config).map(drop)
 }
 
-/// Returns the result of [`choose_newest`] once the timeline's writer has stopped, or has
+/// Returns the result of [`choose_newest_timeline`] once the timeline's writer has stopped, or has
 /// written nothing for `quiet_period`.
 fn wait_for_inactive_timeline(
     archive: &Archive,
@@ -112,8 +117,10 @@ fn wait_for_inactive_timeline(
     let mut previous_end = None;
     let mut unchanged_since = Instant::now();
     loop {
-        let Some((timeline, highest_revision)) = choose_newest(archive)? else { return Ok(None) };
-        let current_end = Some((timeline.listing.number, timeline.last.bound));
+        let Some((timeline, highest_revision)) = choose_newest_timeline(archive)? else {
+            return Ok(None);
+        };
+        let current_end = Some((timeline.listing.number, timeline.last_object.bound));
         if current_end != previous_end {
             previous_end = current_end;
             unchanged_since = Instant::now();
@@ -129,7 +136,7 @@ fn wait_for_inactive_timeline(
 
 /// Turns a replayed state into the only member of a new cluster. Returns a summary for the user.
 pub(super) fn create_member(
-    replay: Replay,
+    replay: ArchiveReplay,
     highest_revision: i64,
     config: &Config,
 ) -> anyhow::Result<String> {
@@ -142,10 +149,10 @@ pub(super) fn create_member(
         &config.name,
     )?;
 
-    let restore_point = replay.reached();
-    let min_revision = free_revision(highest_revision, OsClock::new().wall());
+    let restore_point = replay.checkpoint();
+    let min_revision = choose_unused_revision(highest_revision, OsClock::new().wall());
     let db_path = replay.close()?;
-    let restore_options = Restore {
+    let restore_options = RestoreOptions {
         snapshot: &db_path,
         data_dir: &config.data_dir,
         wal_dir: config.wal_dir.as_deref(),
@@ -183,16 +190,21 @@ fn load_or_create_token_suffix(config: &Config) -> anyhow::Result<u64> {
 
 /// Returns whether a restore was interrupted before it moved the member directory into place.
 pub(super) fn is_interrupted(config: &Config) -> bool {
-    config.data_dir.join(DIRECTORY).join(TOKEN_SUFFIX_FILE).exists()
+    config.data_dir.join(STANDBY_DIR_NAME).join(TOKEN_SUFFIX_FILE).exists()
         && !DataDir::new(&config.data_dir).snap.exists()
 }
 
 /// Removes the working files of a replay, which are obsolete once the member exists.
 pub(super) fn remove_replay(config: &Config) {
-    for name in
-        ["place", "place.new", "db", "db.new", TOKEN_SUFFIX_FILE, mainstay_cli::standby::SOCKET]
-    {
+    for name in [
+        "place",
+        "place.new",
+        "db",
+        "db.new",
+        TOKEN_SUFFIX_FILE,
+        mainstay_cli::standby::SOCKET_FILE_NAME,
+    ] {
         // Errors are harmless: the files usually do not exist, and only waste space if they do.
-        let _ = std::fs::remove_file(config.data_dir.join(DIRECTORY).join(name));
+        let _ = std::fs::remove_file(config.data_dir.join(STANDBY_DIR_NAME).join(name));
     }
 }

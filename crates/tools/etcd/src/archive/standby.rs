@@ -15,12 +15,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use mainstay_archive::{Archive, SILENCE, Standby};
-use mainstay_cli::standby::{DONE, FORCE, SOCKET, socket_in};
+use mainstay_archive::{ARCHIVE_SILENCE_MAX, Archive, Standby};
+use mainstay_cli::standby::{
+    FORCE_PROMOTE_REQUEST, SOCKET_FILE_NAME, SUCCESS_PREFIX, short_socket_path,
+};
 use mainstay_config::Config;
 use mainstay_env::Clock;
 use mainstay_env_os::OsDisk;
-use mainstay_metrics::Table;
+use mainstay_metrics::MetricsTable;
 use mainstay_types::url::Scheme;
 use tokio::net::TcpListener;
 
@@ -95,8 +97,8 @@ fn follow_until_promoted(
     );
 
     // Remove any stale socket. If that fails, `bind` reports the problem.
-    let _ = std::fs::remove_file(work_dir.join(SOCKET));
-    let listener = UnixListener::bind(socket_in(&directory))
+    let _ = std::fs::remove_file(work_dir.join(SOCKET_FILE_NAME));
+    let listener = UnixListener::bind(short_socket_path(&directory))
         .with_context(|| work_dir.display().to_string())?;
     listener.set_nonblocking(true)?;
 
@@ -111,7 +113,7 @@ fn follow_until_promoted(
         if pending_request.is_none()
             && let Ok(request) = PromoteRequest::accept(&listener, clock.now())
         {
-            standby.survey_soon();
+            standby.request_scan();
             pending_request = Some(request);
         }
 
@@ -143,7 +145,7 @@ fn follow_until_promoted(
     let result = restore::create_member(replay, highest_revision, config);
     // A failed write is harmless, because the result is also logged.
     let _ = match &result {
-        Ok(summary) => write!(socket, "{DONE}{summary}"),
+        Ok(summary) => write!(socket, "{SUCCESS_PREFIX}{summary}"),
         Err(error) => write!(socket, "{error:#}"),
     };
     result.map(drop)
@@ -153,8 +155,8 @@ fn update_metrics(standby: &Standby, stats: &StandbyStats) {
     stats.conflict.set(standby.has_conflict().into());
     if let Some(replay) = standby.replay() {
         stats.timeline.set(replay.timeline().into());
-        stats.revision.set(replay.reached().revision);
-        stats.time.set((replay.reached().complete_until / 1000).cast_signed());
+        stats.revision.set(replay.checkpoint().revision);
+        stats.time.set((replay.checkpoint().complete_until / 1000).cast_signed());
     }
 }
 
@@ -172,7 +174,7 @@ impl PromoteRequest {
         socket.set_read_timeout(Some(CONNECTION_TIMEOUT))?;
         socket.read_exact(&mut mode_byte)?;
         socket.set_nonblocking(true)?;
-        Ok(PromoteRequest { socket, is_forced: mode_byte == [FORCE], received_at })
+        Ok(PromoteRequest { socket, is_forced: mode_byte == [FORCE_PROMOTE_REQUEST], received_at })
     }
 
     /// Returns false if the user has interrupted the command.
@@ -199,7 +201,7 @@ impl PromoteRequest {
 
         let advice = format!(
             "--force promotes revision {} anyway, without any later writes",
-            replay.reached().revision
+            replay.checkpoint().revision
         );
         if let Some(error) = failure {
             return Err(anyhow!("{error}; {advice}"));
@@ -212,7 +214,7 @@ impl PromoteRequest {
             standby.last_arrival() <= self.received_at + interval + FINAL_UPLOAD_GRACE,
             "the archive is still growing: stop the old cluster first; {advice}"
         );
-        Ok(now >= standby.last_arrival() + interval + SILENCE)
+        Ok(now >= standby.last_arrival() + interval + ARCHIVE_SILENCE_MAX)
     }
 }
 
@@ -222,9 +224,9 @@ async fn serve_metrics(listener: TcpListener, stats: Arc<StandbyStats>) {
         let mut response = Response::new(String::new());
         match request.uri().path() {
             "/metrics" => {
-                let mut table = Table::default();
+                let mut table = MetricsTable::default();
                 stats.report(&mut table);
-                *response.body_mut() = table.text();
+                *response.body_mut() = table.into_text();
             }
             "/livez" => response.body_mut().push_str("ok\n"),
             _ => *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE,

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use arc_swap::ArcSwapOption;
-use mainstay_archive::{Archive, ArchiveError, Archiver, Keeper, Member, Position};
+use mainstay_archive::{
+    Archive, ArchiveError, ArchiveKeeper, ArchiveSource, Archiver, TimelinePosition,
+};
 use mainstay_config::ArchiveConfig;
 use mainstay_env::{Clock, Disk};
-use mainstay_env_os::{OsClock, OsDisk, OsRng, contain};
-use mainstay_member_runtime::{ArchiveLink, Handle};
+use mainstay_env_os::{OsClock, OsDisk, OsRng, contain_panic};
+use mainstay_member_runtime::{ArchiveLink, MemberHandle};
 
 use super::failures::{FailureReporter, RETRY_INTERVAL};
 
@@ -21,7 +23,7 @@ use super::failures::{FailureReporter, RETRY_INTERVAL};
 const STEP_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Time between two linearizable reads, which is the precision of the restorable time.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two steps of the [`Keeper`], which writes base snapshots and prunes the archive.
+/// Time between two steps of the [`ArchiveKeeper`], which writes base snapshots and prunes the archive.
 const KEEPER_INTERVAL: Duration = Duration::from_millis(250);
 /// Polling interval while waiting for the first base snapshot.
 const FIRST_BASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -35,7 +37,7 @@ pub(super) struct ArchiveThreads {
     stop_tx: Sender<()>,
     /// When the archiver exits, receives whether it archived every entry.
     result_rx: Receiver<bool>,
-    handle: Handle,
+    handle: MemberHandle,
     link: Arc<ArchiveLink>,
 }
 
@@ -47,7 +49,7 @@ impl ArchiveThreads {
     pub(super) fn start(
         archive: &Archive,
         config: &ArchiveConfig,
-        handle: &Handle,
+        handle: &MemberHandle,
         is_unserved: bool,
     ) -> anyhow::Result<ArchiveThreads> {
         let link = handle.options().archive.clone().context("the member has no archive")?;
@@ -78,7 +80,7 @@ impl ArchiveThreads {
                 "failed to write a base of the archive, or to maintain the archive",
             );
             move |link| {
-                let keeper = Keeper::new(
+                let keeper = ArchiveKeeper::new(
                     archive.clone(),
                     member.clone(),
                     (Arc::clone(&disk), Arc::clone(&clock)),
@@ -140,7 +142,7 @@ fn spawn_supervised(
 ) -> std::io::Result<()> {
     let link = Arc::clone(link);
     let supervise = move || {
-        while failures.ok_or_report(contain(name, || work(&link))).is_none() {
+        while failures.ok_or_report(contain_panic(name, || work(&link))).is_none() {
             std::thread::sleep(RETRY_INTERVAL);
         }
     };
@@ -153,15 +155,15 @@ fn spawn_supervised(
 /// The clock alone is not enough, because a member that is partitioned or catching up applies
 /// entries long after they were acknowledged.
 fn run_linearizable_reads(
-    member: &dyn Member,
+    member: &dyn ArchiveSource,
     clock: &dyn Clock,
     link: &ArchiveLink,
-    position: &Weak<ArcSwapOption<Position>>,
+    position: &Weak<ArcSwapOption<TimelinePosition>>,
 ) {
     while position.strong_count() > 0 {
         let read_start = clock.wall();
         if member.catch_up().is_ok() {
-            link.confirm(read_start);
+            link.record_linearizable_read(read_start);
         }
         std::thread::sleep(READ_INTERVAL);
     }
@@ -172,7 +174,7 @@ fn run_archiver(
     mut archiver: Archiver,
     link: &Arc<ArchiveLink>,
     mut failures: FailureReporter,
-    position: &ArcSwapOption<Position>,
+    position: &ArcSwapOption<TimelinePosition>,
     step_interval: Duration,
     stop_rx: &Receiver<()>,
 ) -> bool {
@@ -209,10 +211,10 @@ fn run_archiver(
 
 /// Runs the keeper until the archiver exits.
 fn run_keeper(
-    mut keeper: Keeper,
+    mut keeper: ArchiveKeeper,
     link: &Arc<ArchiveLink>,
     mut failures: FailureReporter,
-    position: &Weak<ArcSwapOption<Position>>,
+    position: &Weak<ArcSwapOption<TimelinePosition>>,
 ) {
     while let Some(position) = position.upgrade().map(|position| position.load_full()) {
         let step_result = match position {

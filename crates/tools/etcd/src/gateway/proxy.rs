@@ -7,8 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_connections::connection_permit;
-use mainstay_dial::{TCP_KEEPALIVE, TcpDialer, deadline_after, host_and_port, set_tcp_options};
+use mainstay_connections::acquire_connection_permit;
+use mainstay_dial::{
+    TCP_KEEPALIVE, TcpDialer, deadline_after, parse_host_and_port, set_tcp_options,
+};
 use mainstay_env_os::{OsRng, descriptor_limit};
 use mainstay_types::format_duration;
 use mainstay_types::limits::RESERVED_FDS;
@@ -47,7 +49,7 @@ pub(super) async fn run(
         loop {
             // At the limit, new connections wait in the listen backlog. Acquiring a permit
             // cannot fail, because the semaphore is never closed.
-            let permit = connection_permit(&permits).await.ok();
+            let permit = acquire_connection_permit(&permits).await.ok();
             match listener.accept().await {
                 Ok((client, _)) => {
                     let proxy = Rc::clone(&proxy);
@@ -75,7 +77,7 @@ fn connections_max() -> usize {
 
 /// Connects to a member.
 pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
-    let (host, port) = host_and_port(address)?;
+    let (host, port) = parse_host_and_port(address)?;
     TcpDialer::default().dial(host, port, deadline_after(DIAL_TIMEOUT)).await
 }
 

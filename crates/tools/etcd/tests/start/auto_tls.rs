@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use super::process::{
     Process, ProcessOutput, TestDir, etcd_command, member_command, member_flags, run_to_exit,
 };
-use mainstay_testing::{RealProgram, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 /// Returns addresses whose ports were free a moment ago.
 fn free_addresses(count: usize) -> Vec<String> {
@@ -36,7 +36,7 @@ fn cluster_flags(directory: &TestDir, index: usize, peers: &[String]) -> Vec<Str
 #[test]
 fn peer_auto_tls_forms_cluster_and_reuses_certificate_after_restart() {
     let directory = TestDir::new();
-    let upstream_binary = real_program(RealProgram::Etcd);
+    let upstream_binary = find_upstream_binary(UpstreamBinary::Etcd);
     let peers = free_addresses(if upstream_binary.is_some() { 3 } else { 2 });
     let start_member = |index: usize| {
         let mut command = etcd_command();

@@ -11,7 +11,7 @@ use super::process::{
     Process, ProcessOutput, TestDir, ephemeral_port_flags, etcd_command, find_log_line,
     member_command, member_flags, run_to_exit,
 };
-use mainstay_testing::{RealProgram, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 fn create_member(directory: &TestDir) {
     let member = Process::start(member_command(directory));
@@ -283,7 +283,7 @@ fn run_etcdctl(etcdctl: &Path, endpoint: &str, args: &str) -> (i32, String) {
 #[test]
 fn auth_data_survives_migration_from_upstream_and_back() {
     let (Some(etcd), Some(etcdctl)) =
-        (real_program(RealProgram::Etcd), real_program(RealProgram::Etcdctl))
+        (find_upstream_binary(UpstreamBinary::Etcd), find_upstream_binary(UpstreamBinary::Etcdctl))
     else {
         return;
     };

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
-use mainstay_testing::{namespace, tool};
+use mainstay_testing::{find_tool, unshare_command};
 use rcgen::SanType;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::Signal;
@@ -85,7 +85,7 @@ fn member_and_proxies_warn_when_open_file_limit_delays_connections() {
 
 #[test]
 fn member_warns_at_80_percent_of_open_file_limit() {
-    let Some(bash) = tool("bash") else { return };
+    let Some(bash) = find_tool("bash") else { return };
     let directory = TestDir::new();
     let script = "ulimit -n 200 && for n in {1..150}; do exec {fd}</dev/null; done";
     let mut command = with_setup_script(Command::new(bash), script);
@@ -110,7 +110,7 @@ fn sigquit_exits_with_code_2_without_core_dump() {
 
 #[test]
 fn sigterm_interrupts_startup_when_running_as_pid_1() {
-    let Some(mut command) = namespace(&["-r", "-p", "-f", "--kill-child"]) else { return };
+    let Some(mut command) = unshare_command(&["-r", "-p", "-f", "--kill-child"]) else { return };
     let directory = TestDir::new();
     let pipe = directory.file_path("pipe");
     mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).expect("the pipe is created");
@@ -127,7 +127,7 @@ fn sigterm_interrupts_startup_when_running_as_pid_1() {
 
 #[test]
 fn wildcard_listener_includes_ipv4_even_with_bindv6only() {
-    let (Some(ip), Some(mut shell)) = (tool("ip"), namespace(&["-rn"])) else { return };
+    let (Some(ip), Some(mut shell)) = (find_tool("ip"), unshare_command(&["-rn"])) else { return };
     let directory = TestDir::new();
     shell.arg("sh");
     // A machine without IPv6 has no such setting.
@@ -150,7 +150,7 @@ fn wildcard_listener_includes_ipv4_even_with_bindv6only() {
 /// all of a listener's files again.
 #[test]
 fn tls_and_token_files_can_be_read_from_pipes() {
-    let Some(bash) = tool("bash") else { return };
+    let Some(bash) = find_tool("bash") else { return };
     let directory = TestDir::new();
     let pki = TestPki::new(&directory);
     pki.write_crl("list.crl", &[&[7]]);
@@ -181,7 +181,7 @@ fn tls_and_token_files_can_be_read_from_pipes() {
 
 #[test]
 fn peer_certificate_may_match_any_reverse_dns_name() {
-    let Some(mut shell) = namespace(&["-rm"]) else { return };
+    let Some(mut shell) = unshare_command(&["-rm"]) else { return };
     let directory = TestDir::new();
     let pki = TestPki::new(&directory);
     let hosts_file =

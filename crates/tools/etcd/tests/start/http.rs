@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use mainstay_testing::http::{Client, Stream};
+use mainstay_testing::http::{TestHttpClient, TestHttpStream};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
@@ -39,12 +39,15 @@ pub(crate) fn request(
 ) -> std::io::Result<StatusAndBody> {
     let url = url.to_owned();
     let tls_config = tls_client.map(TlsClient::build_config);
-    let client = Client::new(move || connect(&url, tls_config.as_ref()));
+    let client = TestHttpClient::new(move || connect(&url, tls_config.as_ref()));
     let response = client.request_once(method, path, &[], b"")?;
     Ok((response.status, response.text()))
 }
 
-fn connect(url: &str, tls_config: Option<&Arc<ClientConfig>>) -> std::io::Result<Box<dyn Stream>> {
+fn connect(
+    url: &str,
+    tls_config: Option<&Arc<ClientConfig>>,
+) -> std::io::Result<Box<dyn TestHttpStream>> {
     let (scheme, address) = url.split_once("://").expect("the value is a URL");
     if scheme == "unix" {
         return Ok(Box::new(UnixStream::connect(address)?));

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use mainstay_testing::{RealProgram, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 use super::process::{ProcessOutput, TestDir, ephemeral_port_flags, etcd_command, run_to_exit};
 
@@ -158,7 +158,7 @@ fn invalid_flags_fail_with_upstream_message_and_exit_code() {
         assert_rejected(etcd_command(), case, &directory);
     }
 
-    let Some(upstream_binary) = real_program(RealProgram::Etcd) else { return };
+    let Some(upstream_binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     for case in UPSTREAM_CASES {
         assert_rejected(Command::new(&upstream_binary), case, &directory);
     }

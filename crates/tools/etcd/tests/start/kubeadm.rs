@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use super::http::{TestPki, get, request};
 use super::process::{Process, ProcessOutput, TestDir, etcd_command, run_to_exit};
-use mainstay_testing::{RealProgram, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 /// Reads the manifest in `deploy/`.
 fn load_manifest() -> Json {
@@ -181,7 +181,7 @@ fn kubeadm_manifest_with_experimental_flags_starts_member() {
 
 #[test]
 fn upstream_etcdctl_works_with_kubeadm_member_over_mutual_tls() {
-    let Some(etcdctl) = real_program(RealProgram::Etcdctl) else { return };
+    let Some(etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
     let directory = TestDir::new();
     let pki = TestPki::new(&directory);
     let member = Process::start(command_from_manifest(&load_manifest(), &directory, &pki));

@@ -11,7 +11,7 @@ use super::http::{TestPki, get, get_status, request};
 use super::process::{
     Process, ProcessOutput, TestDir, etcd_command, member_command, member_flags, run_to_exit,
 };
-use mainstay_testing::{RealProgram, namespace, real_program};
+use mainstay_testing::{UpstreamBinary, find_upstream_binary, unshare_command};
 
 #[test]
 fn peer_listener_serves_version_members_and_probing_but_not_client_paths() {
@@ -234,7 +234,7 @@ fn localhost_binds_ipv4_and_wildcard_binds_dual_stack() {
     };
 
     let script = format!("mount --bind {hosts_file} /etc/hosts && exec \"$0\" \"$@\"");
-    if let Some(mut command) = namespace(&["-rm"]) {
+    if let Some(mut command) = unshare_command(&["-rm"]) {
         command.args(["sh", "-c", &script, env!("CARGO_BIN_EXE_etcd")]);
         command.args(flags_with_client_url("http://localhost:0"));
         let member = Process::start(command);
@@ -347,7 +347,7 @@ fn address_in_use_fails_startup_before_creating_data_dir() {
         assert!(!Path::new(&directory.file_path("data")).exists());
     }
 
-    let Some(upstream_binary) = real_program(RealProgram::Etcd) else { return };
+    let Some(upstream_binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     for listener_kind in ["client", "peer"] {
         let directory = TestDir::new();
         let mut command = std::process::Command::new(&upstream_binary);

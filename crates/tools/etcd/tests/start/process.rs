@@ -14,11 +14,11 @@ use serde_json::Value as Json;
 pub(crate) use mainstay_testing::TIMEOUT;
 
 /// A temporary directory that is removed if the test passes.
-pub(crate) struct TestDir(mainstay_testing::Directory);
+pub(crate) struct TestDir(mainstay_testing::TestDirectory);
 
 impl TestDir {
     pub(crate) fn new() -> TestDir {
-        TestDir(mainstay_testing::Directory::new("start"))
+        TestDir(mainstay_testing::TestDirectory::new("start"))
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -40,7 +40,7 @@ impl TestDir {
 /// Returns a command that runs the binary under test.
 pub(crate) fn etcd_command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_etcd"));
-    command.env_clear().envs(mainstay_testing::jitter_variables()).stdin(Stdio::null());
+    command.env_clear().envs(mainstay_testing::jitter_env_vars()).stdin(Stdio::null());
     command
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use mainstay_testing::namespace;
+use mainstay_testing::unshare_command;
 
 use super::http::get_status;
 use super::process::{
@@ -48,7 +48,9 @@ fn member_notifies_systemd_when_ready() {
 
 #[test]
 fn journal_output_maps_log_levels_to_priorities() {
-    let Some(mut command) = namespace(&["--user", "--map-root-user", "--mount"]) else { return };
+    let Some(mut command) = unshare_command(&["--user", "--map-root-user", "--mount"]) else {
+        return;
+    };
     let directory = TestDir::new();
     std::fs::create_dir_all(directory.file_path("run/systemd/journal"))
         .expect("the directory is created");
@@ -170,7 +172,7 @@ fn member_ignores_sigusr1_and_other_unused_signals() {
 #[test]
 fn sigterm_exits_with_code_0_when_running_as_pid_1() {
     let directory = TestDir::new();
-    let Some(mut command) = namespace(&["-r", "-p", "-f", "--kill-child"]) else { return };
+    let Some(mut command) = unshare_command(&["-r", "-p", "-f", "--kill-child"]) else { return };
     command.arg(env!("CARGO_BIN_EXE_etcd")).args(member_flags(&directory));
     let process = Process::start(command);
     process.wait_until_ready();

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use mainstay_testing::{namespace, tool, until};
+use mainstay_testing::{find_tool, unshare_command, until};
 
 use super::http::get_status;
 use super::process::{
@@ -13,8 +13,8 @@ use super::process::{
 /// Returns a command that runs `etcd` without flags in a new network namespace, since the default
 /// ports may be in use on this machine. Returns `None` if namespaces are unavailable.
 fn command_without_flags(directory: &TestDir) -> Option<std::process::Command> {
-    tool("ip")?;
-    let mut command = namespace(&["-rn"])?;
+    find_tool("ip")?;
+    let mut command = unshare_command(&["-rn"])?;
     command.args(["sh", "-c", "ip link set lo up && exec \"$0\"", env!("CARGO_BIN_EXE_etcd")]);
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.current_dir(directory.path());

@@ -1,22 +1,22 @@
 //! `etcdctl settings`: lists and changes the runtime settings of all members.
 
-use mainstay_cli::insight::{Offline, Settings};
-use mainstay_diagnostics::{Cell, Report, Span, Table, one_line};
+use mainstay_cli::insight::{OfflineSnapshotArgs, SettingsCommand};
+use mainstay_diagnostics::{DiagnosticReport, ReportCell, ReportSpan, ReportTable, sanitize_line};
 use mainstay_proto::mainstaypb::{ChangeSettingsRequest, Setting};
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::session::Session;
 
-pub(super) async fn run(session: &Session, args: &Settings) -> Result<(), Failure> {
+pub(super) async fn run(session: &Session, args: &SettingsCommand) -> Result<(), EtcdctlError> {
     let request = build_request(args)?;
-    let (source, _) = super::open_source(session, &Offline::default()).await?;
+    let (source, _) = super::open_source(session, &OfflineSnapshotArgs::default()).await?;
 
     let mut rows = Vec::new();
     let mut failures = Vec::new();
-    for member in source.state(Span::last(1, 1)).await?.members {
+    for member in source.fetch_state(ReportSpan::ending_now(1, 1)).await?.members {
         let to_row = |setting: Setting| {
             let expiry = if setting.until > 0 {
-                Cell::Time(setting.until)
+                ReportCell::Time(setting.until)
             } else {
                 (setting.value != setting.value_at_start).then_some("restart").into()
             };
@@ -32,34 +32,39 @@ pub(super) async fn run(session: &Session, args: &Settings) -> Result<(), Failur
         match member.change_settings(request.clone()).await {
             Ok(settings) => rows.extend(settings.into_iter().map(to_row)),
             Err(status) => {
-                failures.push(one_line(&format!("{}: {}", member.name, status.message())))
+                failures.push(sanitize_line(&format!("{}: {}", member.name, status.message())))
             }
         }
     }
 
     if !rows.is_empty() {
-        let table = Table { columns: &["member", "setting", "value", "at start", "until"], rows };
-        super::print_report(session, &Report { table, ..Report::default() });
+        let table =
+            ReportTable { columns: &["member", "setting", "value", "at start", "until"], rows };
+        super::print_report(session, &DiagnosticReport { table, ..DiagnosticReport::default() });
     }
-    if failures.is_empty() { Ok(()) } else { Err(Failure::error(failures.join("\n       "))) }
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(EtcdctlError::general(failures.join("\n       ")))
+    }
 }
 
-fn build_request(args: &Settings) -> Result<ChangeSettingsRequest, Failure> {
+fn build_request(args: &SettingsCommand) -> Result<ChangeSettingsRequest, EtcdctlError> {
     let parse_setting = |pair: &String| match pair.split_once('=') {
         Some((name, value)) => {
             Ok(Setting { name: name.to_owned(), value: value.to_owned(), ..Setting::default() })
         }
-        None => Err(Failure::bad_args(format!("{pair:?} is not in the form NAME=VALUE"))),
+        None => Err(EtcdctlError::bad_args(format!("{pair:?} is not in the form NAME=VALUE"))),
     };
 
     Ok(match args {
-        Settings::List => ChangeSettingsRequest::default(),
-        Settings::Set { pairs, duration } => ChangeSettingsRequest {
+        SettingsCommand::List => ChangeSettingsRequest::default(),
+        SettingsCommand::Set { pairs, duration } => ChangeSettingsRequest {
             set: pairs.iter().map(parse_setting).collect::<Result<_, _>>()?,
             reset: Vec::new(),
             millis: duration.map_or(0, |duration| (duration.as_millis() as u64).max(1)),
         },
-        Settings::Reset { names } => {
+        SettingsCommand::Reset { names } => {
             ChangeSettingsRequest { reset: names.clone(), ..Default::default() }
         }
     })

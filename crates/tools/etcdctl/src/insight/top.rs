@@ -6,15 +6,17 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_cli::insight::Top;
-use mainstay_diagnostics::history::History;
-use mainstay_diagnostics::storage::Storage;
-use mainstay_diagnostics::{Error, Report, Source, Span, View, all_requests};
+use mainstay_cli::insight::TopArgs;
+use mainstay_diagnostics::history::DecodedKeyHistory;
+use mainstay_diagnostics::storage::StorageUsage;
+use mainstay_diagnostics::{
+    DiagnosticReport, Error, ReportSource, ReportSpan, TopView, total_request_counts,
+};
 use mainstay_env_os::StopSignals;
 use mainstay_kube_objects::printable_json;
 use ratatui::crossterm::event::{self, Event};
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::output::print_line;
 use crate::session::Session;
 use screen::{Screen, ScreenData};
@@ -28,8 +30,8 @@ const TREND_SECONDS: u32 = 60;
 /// Selects the data to fetch for the screen.
 #[derive(Clone, Debug, PartialEq)]
 struct ScreenQuery {
-    view: View,
-    span: Span,
+    view: TopView,
+    span: ReportSpan,
     /// The keys and prefixes opened with Enter. The last one is on screen.
     detail_stack: Vec<DetailView>,
 }
@@ -40,13 +42,13 @@ enum DetailView {
     Prefix(Bytes),
 }
 
-pub(super) async fn run(session: &Session, args: &Top) -> Result<(), Failure> {
-    let selected_view = View::ALL
+pub(super) async fn run(session: &Session, args: &TopArgs) -> Result<(), EtcdctlError> {
+    let selected_view = TopView::ALL
         .iter()
         .find(|(_, name)| args.view.as_deref() == Some(name))
         .map(|(view, _)| *view);
     let default_seconds = if args.at.is_some() { 60 } else { 10 };
-    let span = Span {
+    let span = ReportSpan {
         until: super::span_end_ms(args.at),
         seconds: args.window.map_or(default_seconds, super::saturating_seconds).max(1),
         periods: 10,
@@ -60,7 +62,7 @@ pub(super) async fn run(session: &Session, args: &Top) -> Result<(), Failure> {
 
     let (source, _snapshot_copy) = super::open_source_quietly(session, &args.offline).await?;
     let query = ScreenQuery {
-        view: selected_view.unwrap_or(View::Prefixes),
+        view: selected_view.unwrap_or(TopView::Prefixes),
         span,
         detail_stack: Vec::new(),
     };
@@ -70,20 +72,20 @@ pub(super) async fn run(session: &Session, args: &Top) -> Result<(), Failure> {
 
     let result = run_event_loop(&source, screen).await;
     ratatui::restore();
-    result.map_err(|error| Failure::error(format!("terminal error: {error}")))
+    result.map_err(|error| EtcdctlError::general(format!("terminal error: {error}")))
 }
 
 async fn print_once(
     session: &Session,
-    args: &Top,
-    selected_view: Option<View>,
-    span: Span,
-) -> Result<(), Failure> {
+    args: &TopArgs,
+    selected_view: Option<TopView>,
+    span: ReportSpan,
+) -> Result<(), EtcdctlError> {
     let (source, _snapshot_copy) = super::open_source(session, &args.offline).await?;
-    let state = source.state(span).await?;
+    let state = source.fetch_state(span).await?;
 
     let mut reports = vec![("members", state.members_report(0))];
-    for (view, name) in View::ALL {
+    for (view, name) in TopView::ALL {
         if selected_view.is_none_or(|selected_view| selected_view == view) {
             reports.push((name, view.report(&source, &state).await.limit(args.limit as usize)));
         }
@@ -94,32 +96,40 @@ async fn print_once(
         super::print_report(session, view_report);
     } else if super::is_json_output(session) {
         print_line(&printable_json(
-            &reports.iter().map(|(name, report)| (*name, report.json())).collect(),
+            &reports.iter().map(|(name, report)| (*name, report.to_json())).collect(),
         ));
     } else {
-        let format_section =
-            |(name, report): &(&str, Report)| format!("== {name} ==\n{}", report.text());
+        let format_section = |(name, report): &(&str, DiagnosticReport)| {
+            format!("== {name} ==\n{}", report.to_text())
+        };
         print_line(&reports.iter().map(format_section).collect::<Vec<_>>().join("\n\n"));
     }
     Ok(())
 }
 
-async fn fetch_screen_data(source: &Source, query: &ScreenQuery) -> Result<ScreenData, Error> {
-    let state = source.state(query.span).await?;
+async fn fetch_screen_data(
+    source: &ReportSource,
+    query: &ScreenQuery,
+) -> Result<ScreenData, Error> {
+    let state = source.fetch_state(query.span).await?;
     let list = match query.detail_stack.last().cloned() {
         None => Ok(query.view.report(source, &state).await),
         Some(DetailView::Key(key)) => {
-            History::fetch(source, key, 30, false).await.map(|history| history.report())
+            DecodedKeyHistory::fetch(source, key, 30, false).await.map(|history| history.report())
         }
         Some(DetailView::Prefix(prefix)) => {
-            Storage::fetch(source, prefix).await.map(|storage| storage.report())
+            StorageUsage::fetch(source, prefix).await.map(|storage| storage.report())
         }
     };
 
     // The sparkline has one bar for every two seconds.
-    let trend_span =
-        Span { seconds: TREND_SECONDS, periods: TREND_SECONDS / 2, event_seconds: 0, ..query.span };
-    let trend_state = source.state(trend_span).await?;
+    let trend_span = ReportSpan {
+        seconds: TREND_SECONDS,
+        periods: TREND_SECONDS / 2,
+        event_seconds: 0,
+        ..query.span
+    };
+    let trend_state = source.fetch_state(trend_span).await?;
     let end_ms =
         trend_state.members.iter().map(|member| member.activity.until).max().unwrap_or_default();
     let request_rate_at = |time_ms: i64| {
@@ -131,7 +141,9 @@ async fn fetch_screen_data(source: &Source, query: &ScreenQuery) -> Result<Scree
                 .find(|period| (period.start..period.end).contains(&time_ms))
         });
         periods
-            .map(|period| all_requests(period).requests * 1000 / period.end.abs_diff(period.start))
+            .map(|period| {
+                total_request_counts(period).requests * 1000 / period.end.abs_diff(period.start)
+            })
             .sum()
     };
     let trend = (1..=TREND_SECONDS / 2)
@@ -141,12 +153,14 @@ async fn fetch_screen_data(source: &Source, query: &ScreenQuery) -> Result<Scree
 
     Ok(ScreenData {
         members: state.members_report(0),
-        list: list.unwrap_or_else(|error| Report::new(format!("Cannot read the data: {error}."))),
+        list: list.unwrap_or_else(|error| {
+            DiagnosticReport::new(format!("Cannot read the data: {error}."))
+        }),
         trend,
     })
 }
 
-async fn run_event_loop(source: &Source, mut screen: Screen) -> std::io::Result<()> {
+async fn run_event_loop(source: &ReportSource, mut screen: Screen) -> std::io::Result<()> {
     let mut terminal = ratatui::try_init()?;
     let mut signals = StopSignals::listen()?;
     let (sender, mut events) = tokio::sync::mpsc::channel(16);

@@ -21,7 +21,7 @@ impl Printer {
         match self.format {
             OutputFormat::Simple => print_line(success_message),
             OutputFormat::Fields => self.print_header_fields(header),
-            _ => return self.print_encoded(response, json::message),
+            _ => return self.print_encoded(response, json::from_message),
         }
         Ok(())
     }
@@ -34,7 +34,7 @@ impl Printer {
                 Ok(())
             }
             OutputFormat::Fields => Err(unsupported_format_error("fields")),
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -47,7 +47,7 @@ impl Printer {
                 Ok(())
             }
             OutputFormat::Fields => Err(unsupported_format_error("fields")),
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -60,7 +60,7 @@ impl Printer {
                 Ok(())
             }
             OutputFormat::Fields => Err(unsupported_format_error("fields")),
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -79,7 +79,7 @@ impl Printer {
                 print_line(&format!("\"Roles\" :{}", roles.collect::<String>()));
                 Ok(())
             }
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 
@@ -102,7 +102,7 @@ impl Printer {
                 }
                 Ok(())
             }
-            _ => self.print_encoded(response, json::message),
+            _ => self.print_encoded(response, json::from_message),
         }
     }
 }
@@ -154,7 +154,7 @@ mod tests {
         let response = pb::AuthRoleGetResponse { header: None, perm: vec![permission] };
 
         assert_eq!(
-            json::message(&response).line(),
+            json::from_message(&response).to_compact_string(),
             r#"{"perm":[{"permType":2,"key":"aw==","range_end":"bA=="}]}"#
         );
     }

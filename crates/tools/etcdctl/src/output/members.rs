@@ -12,7 +12,7 @@ impl Printer {
     pub(crate) fn print_member_add(&self, response: &pb::MemberAddResponse) -> PrintResult {
         let member = response.member.clone().unwrap_or_default();
         let action = if member.is_learner { "added as learner to" } else { "added to" };
-        let to_json = || json::members(response, self.use_hex);
+        let to_json = || json::from_member_response(response, self.use_hex);
         self.print_member_change(member.id, action, response.header.as_ref(), response, to_json)
     }
 
@@ -21,7 +21,7 @@ impl Printer {
         id: u64,
         response: &pb::MemberRemoveResponse,
     ) -> PrintResult {
-        let to_json = || json::members(response, self.use_hex);
+        let to_json = || json::from_member_response(response, self.use_hex);
         self.print_member_change(id, "removed from", response.header.as_ref(), response, to_json)
     }
 
@@ -30,7 +30,7 @@ impl Printer {
         id: u64,
         response: &pb::MemberUpdateResponse,
     ) -> PrintResult {
-        let to_json = || json::members(response, self.use_hex);
+        let to_json = || json::from_member_response(response, self.use_hex);
         self.print_member_change(id, "updated in", response.header.as_ref(), response, to_json)
     }
 
@@ -39,7 +39,7 @@ impl Printer {
         id: u64,
         response: &pb::MemberPromoteResponse,
     ) -> PrintResult {
-        let to_json = || json::members(response, self.use_hex);
+        let to_json = || json::from_member_response(response, self.use_hex);
         self.print_member_change(id, "promoted in", response.header.as_ref(), response, to_json)
     }
 
@@ -95,7 +95,7 @@ impl Printer {
     ) -> PrintResult {
         let simple_output =
             format!("Leadership transferred from {old_leader_id:x} to {new_leader_id:x}");
-        self.print_message(&simple_output, response, || json::message(response))
+        self.print_message(&simple_output, response, || json::from_message(response))
     }
 
     pub(crate) fn print_downgrade(
@@ -105,7 +105,7 @@ impl Printer {
     ) -> PrintResult {
         let simple_output =
             format!("Downgrade {action} success, cluster version {}", response.version);
-        self.print_message(&simple_output, response, || json::message(response))
+        self.print_message(&simple_output, response, || json::from_message(response))
     }
 
     pub(crate) fn print_upgrade_finalize(
@@ -119,7 +119,7 @@ impl Printer {
         } else {
             format!("Cluster version raised from {} to {new_version}", version_or_none(old_version))
         };
-        self.print_message(&simple_output, response, || json::message(response))
+        self.print_message(&simple_output, response, || json::from_message(response))
     }
 
     /// Prints `simple_output`, JSON or protobuf. Fails for the fields and table formats.
@@ -149,7 +149,7 @@ impl Printer {
             OutputFormat::Simple | OutputFormat::Table => self.print_upgrade_summary(response),
             OutputFormat::Fields => self.print_upgrade_fields(response),
             OutputFormat::Json | OutputFormat::Protobuf => {
-                return self.print_encoded(response, json::message);
+                return self.print_encoded(response, json::from_message);
             }
         }
         Ok(())

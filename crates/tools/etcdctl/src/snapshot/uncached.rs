@@ -21,8 +21,7 @@ const ALIGNMENT: usize = 4096;
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// A buffered file writer that uses direct I/O where the file system supports it.
-// RENAME Uncached=UncachedWriter
-pub(crate) struct Uncached {
+pub(crate) struct UncachedWriter {
     file: File,
     is_direct: bool,
     /// Holds the pending bytes, beginning at `aligned_start`.
@@ -34,9 +33,9 @@ pub(crate) struct Uncached {
     synced_bytes: u64,
 }
 
-impl Uncached {
+impl UncachedWriter {
     /// Creates or truncates the file. A new file is accessible only to its owner.
-    pub(crate) fn create(path: &Path) -> io::Result<Uncached> {
+    pub(crate) fn create(path: &Path) -> io::Result<UncachedWriter> {
         let open_with_flags = |flags: OFlags| {
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(true).mode(0o600);
@@ -50,7 +49,7 @@ impl Uncached {
 
         let buffer = vec![0; CHUNK_BYTES + ALIGNMENT];
         let aligned_start = buffer.as_ptr().align_offset(ALIGNMENT);
-        Ok(Uncached {
+        Ok(UncachedWriter {
             file,
             is_direct,
             buffer,
@@ -118,8 +117,7 @@ impl Uncached {
     }
 
     /// Writes the remaining bytes, and releases reserved space that was not needed. Does not sync.
-    // RENAME end=finish
-    pub(crate) fn end(mut self) -> io::Result<File> {
+    pub(crate) fn finish(mut self) -> io::Result<File> {
         // The last write is not aligned, so it goes through the page cache.
         self.disable_direct_io()?;
         self.write_chunk()?;
@@ -128,12 +126,12 @@ impl Uncached {
     }
 }
 
-impl io::Write for Uncached {
+impl io::Write for UncachedWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.append(bytes).map(|()| bytes.len())
     }
 
-    /// Does nothing, because only full chunks can be written before [`Uncached::end`].
+    /// Does nothing, because only full chunks can be written before [`UncachedWriter::end`].
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -160,7 +158,7 @@ mod tests {
             (1, 0, false),
         ] {
             let path = directory.join("file");
-            let mut file = Uncached::create(&path).expect("create the file");
+            let mut file = UncachedWriter::create(&path).expect("create the file");
             if !is_direct {
                 file.disable_direct_io().expect("disable direct I/O");
             }
@@ -169,7 +167,7 @@ mod tests {
             for chunk in bytes[..file_len].chunks(write_size) {
                 file.append(chunk).expect("append a chunk");
             }
-            file.end().expect("finish the file").sync_all().expect("sync the file");
+            file.finish().expect("finish the file").sync_all().expect("sync the file");
 
             let content = std::fs::read(&path).expect("read the file");
             assert!(content == bytes[..file_len], "write size {write_size}, length {file_len}");
@@ -181,7 +179,7 @@ mod tests {
     #[test]
     fn reserve_fails_when_size_exceeds_disk_capacity() {
         let path = std::env::temp_dir().join(format!("etcdctl-reserve-{}", std::process::id()));
-        let file = Uncached::create(&path).expect("create the file");
+        let file = UncachedWriter::create(&path).expect("create the file");
         let result = file.reserve(1 << 60);
         std::fs::remove_file(&path).expect("remove the file");
 

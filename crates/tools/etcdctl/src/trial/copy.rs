@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_backend::{Backend, Batch, Bucket, OpenOptions};
-use mainstay_cli::etcdctl::Trial;
+use mainstay_backend::{Backend, BackendOptions, Batch, Bucket};
+use mainstay_cli::etcdctl::TrialArgs;
 use mainstay_cli::progress;
-use mainstay_client::{Client, Options, http_get};
+use mainstay_client::{Client, ClientOptions, http_get};
 use mainstay_env_os::OsDisk;
 use mainstay_proto::{Message as _, leasepb};
-use mainstay_snapshot_file::{InitialMembers, Restore};
+use mainstay_snapshot_file::{InitialMembers, RestoreOptions};
 use mainstay_types::limits::LEASE_TTL_SECONDS_MAX;
 use tempfile::TempDir;
 
@@ -42,7 +42,7 @@ const CLEANUP_SCRIPT: &str = r#"read -r _; kill -9 $(cat "$0/pid"); rm -rf -- "$
 pub(super) struct TrialCopy {
     pub(super) client: Client,
     pub(super) url: String,
-    pub(super) options: Options,
+    pub(super) options: ClientOptions,
     /// How long each binary took to start serving the restored snapshot.
     pub(super) startup_times: SideBySide<Option<Duration>>,
     /// Whether authentication was enabled in the snapshot.
@@ -60,13 +60,13 @@ impl TrialCopy {
         has_tls: bool,
         memory_limit: MemoryLimit,
     ) -> Result<TrialCopy> {
-        let _spinner = progress::wait("starting the copy");
+        let _spinner = progress::start_spinner("starting the copy");
         let scheme = if has_tls { "unixs" } else { "unix" };
         let url = format!("{scheme}://{}", root.join("client").display());
-        let options = Options {
+        let options = ClientOptions {
             skip_verify: has_tls,
             send_bytes_max: i32::MAX as usize,
-            ..Options::default()
+            ..ClientOptions::default()
         };
 
         let mut startup_times = SideBySide::default();
@@ -120,7 +120,7 @@ impl TrialCopy {
 }
 
 /// Returns the path of Mainstay's `etcd` binary.
-pub(super) fn find_mainstay_binary(args: &Trial) -> Result<PathBuf> {
+pub(super) fn find_mainstay_binary(args: &TrialArgs) -> Result<PathBuf> {
     let find_sibling_binary =
         || std::env::current_exe().map(|binary| binary.with_file_name("etcd"));
     let binary = args.program.clone().map_or_else(find_sibling_binary, Ok)?;
@@ -149,7 +149,7 @@ async fn restore_snapshot(root: &Path) -> Result<bool> {
     let data_dir = root.join("data");
     let restore_and_patch = move || {
         let members = BTreeMap::from([(MEMBER_NAME.to_owned(), vec![PEER_URL.to_owned()])]);
-        let restore_options = Restore {
+        let restore_options = RestoreOptions {
             snapshot: &snapshot_path,
             data_dir: &data_dir,
             wal_dir: None,
@@ -165,12 +165,13 @@ async fn restore_snapshot(root: &Path) -> Result<bool> {
         mainstay_snapshot_file::restore(&disk, &restore_options, &mut |_| {})?;
 
         let db_path = mainstay_types::DataDir::new(&data_dir).db;
-        let db = Backend::open(disk, &db_path, OpenOptions::default(), &mut |_, _, _| {})?;
-        let had_auth = db.rows_of(Bucket::Auth)?.contains(&("authEnabled".into(), vec![1].into()));
+        let db = Backend::open(disk, &db_path, BackendOptions::default(), &mut |_, _, _| {})?;
+        let had_auth =
+            db.read_bucket(Bucket::Auth)?.contains(&("authEnabled".into(), vec![1].into()));
 
-        let mut batch = Batch::new(db.applied());
+        let mut batch = Batch::new(db.applied_position());
         batch.put(Bucket::Auth, "authEnabled", vec![0]);
-        for (key, value) in db.rows_of(Bucket::Lease)? {
+        for (key, value) in db.read_bucket(Bucket::Lease)? {
             let id = leasepb::Lease::decode(value)?.id;
             let lease = leasepb::Lease { id, ttl: LEASE_TTL_SECONDS_MAX, remaining_ttl: 0 };
             batch.put(Bucket::Lease, key, lease.encode_to_vec());
@@ -234,7 +235,7 @@ impl MemberProcess {
         flags: &[&str],
         root: &Path,
         url: &str,
-        options: &Options,
+        options: &ClientOptions,
     ) -> Result<(MemberProcess, Duration)> {
         let mut command = Command::new(binary);
         command.args(["--name", MEMBER_NAME, "--data-dir"]).arg(root.join("data")).args(flags);

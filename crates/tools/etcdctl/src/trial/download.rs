@@ -25,7 +25,7 @@ use tonic::Status;
 use super::compare::read_header;
 use super::outcome::TrialError;
 use crate::session::Session;
-use crate::snapshot::Uncached;
+use crate::snapshot::UncachedWriter;
 
 /// How often the member is probed during the download.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -50,8 +50,8 @@ pub(super) async fn download_snapshot(
     path: &Path,
 ) -> Result<(), TrialError> {
     // Probes have their own connection, so that they do not wait for the snapshot's data.
-    let probe_client = session.connect(endpoint).await?;
-    let client = session.connect(endpoint).await?;
+    let probe_client = session.connect_to_endpoint(endpoint).await?;
+    let client = session.connect_to_endpoint(endpoint).await?;
 
     // The probe's linearizable read also ensures that the snapshot includes every revision from
     // before the change feed started.
@@ -59,14 +59,14 @@ pub(super) async fn download_snapshot(
     let growth_bytes_max = allowed_growth_bytes(db_bytes, quota_bytes);
 
     let write_error = || format!("cannot write {}", path.display());
-    let mut file = Uncached::create(path).with_context(write_error)?;
+    let mut file = UncachedWriter::create(path).with_context(write_error)?;
     let (sender, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     let writer = tokio::task::spawn_blocking(move || {
         file.reserve(db_bytes)?;
         while let Some(chunk) = chunks.blocking_recv() {
             file.write_all(&chunk)?;
         }
-        file.end().map(drop)
+        file.finish().map(drop)
     });
 
     tokio::select! {
@@ -88,7 +88,7 @@ async fn receive_snapshot(
     request.set_timeout(DEADLINE_BASE + Duration::from_micros(db_bytes.min(1 << 40)));
     let mut stream = client.maintenance().snapshot(request).await?.into_inner();
 
-    let progress = progress::bytes("receiving", db_bytes, ProgressDrawTarget::stderr());
+    let progress = progress::new_bytes_bar("receiving", db_bytes, ProgressDrawTarget::stderr());
     while let Some(response) = stream.message().await? {
         progress.inc(response.blob.len() as u64);
         if chunk_sender.send(response.blob).await.is_err() {

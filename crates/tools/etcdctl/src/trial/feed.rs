@@ -28,7 +28,7 @@ use tonic::{Code, Status, Streaming};
 use super::compare::NUL_KEY;
 use super::outcome::TrialError;
 use super::resources::MemoryLimit;
-use crate::watch::{cancel_reason, stale_token};
+use crate::watch::{cancel_reason, detect_stale_token};
 
 /// Time after which etcd cancels a watch.
 const WATCH_DEADLINE: Duration = Duration::from_secs(3);
@@ -136,7 +136,7 @@ impl KeyspaceWatch {
         let mut responses = service.watch(request).await?.into_inner();
         let create_response = responses.message().await?.ok_or_else(stream_closed_error)?;
         if create_response.canceled {
-            let status = stale_token(client, &create_response).await;
+            let status = detect_stale_token(client, &create_response).await;
             return Err(status.unwrap_or_else(|| Status::aborted(cancel_reason(&create_response))));
         }
 

@@ -5,10 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use mainstay_config::table::{self, Flag};
+use mainstay_config::table::{self, FlagSpec};
 use serde_json::Value;
 
-use crate::kubeadm::{items, path_on_host};
+use crate::kubeadm::{array_items, path_on_host};
 
 /// The flags and environment with which a member is started.
 #[derive(Debug, Default, PartialEq)]
@@ -45,9 +45,11 @@ impl MemberConfig {
             // Debian's unit passes this variable as flags.
             config.read_command(config.split_variable("DAEMON_ARGS"))?;
         } else {
-            let is_set_in_yaml = |flag: &Flag| flag.yaml.is_some_and(|key| !yaml[key].is_null());
+            let is_set_in_yaml =
+                |flag: &FlagSpec| flag.yaml_path.is_some_and(|key| !yaml[key].is_null());
             // A Docker Compose file can also have a top-level `name`, so rule it out.
-            let is_etcd_config = table::all().any(is_set_in_yaml) && yaml["services"].is_null();
+            let is_etcd_config =
+                table::all_flags().any(is_set_in_yaml) && yaml["services"].is_null();
             ensure!(
                 is_etcd_config,
                 "this is not an etcd pod manifest, systemd unit, environment file or \
@@ -87,7 +89,7 @@ impl MemberConfig {
         let container = &spec["containers"][0];
         ensure!(container.is_object(), "it has no container: specify the pod manifest of a member");
 
-        for variable in items(&container["env"]) {
+        for variable in array_items(&container["env"]) {
             let name = variable["name"].as_str().unwrap_or_default();
             // The kubelet supplies some values, usually a name or an address. Use a placeholder.
             let value =
@@ -108,12 +110,12 @@ impl MemberConfig {
             }
         }
 
-        let args = items(&container["command"])
-            .chain(items(&container["args"]))
+        let args = array_items(&container["command"])
+            .chain(array_items(&container["args"]))
             .map(|arg| self.expand_variables(arg.as_str().unwrap_or_default(), "$(", ")"));
         self.read_command(args.collect())?;
 
-        if items(&container["envFrom"]).next().is_some() {
+        if array_items(&container["envFrom"]).next().is_some() {
             self.unresolved.push("envFrom".to_owned());
         }
         self.working_dir = container["workingDir"].as_str().map(PathBuf::from);

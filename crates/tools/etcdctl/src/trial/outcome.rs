@@ -4,11 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_diagnostics::{Cell, Metrics, Report, Table, count, one_line};
+use mainstay_diagnostics::{
+    DiagnosticReport, ReportCell, ReportTable, ScrapedMetrics, format_count, sanitize_line,
+};
 use mainstay_kube_objects::printable;
 use serde_json::{Value, json};
 
-use crate::error::{Failure, status_text};
+use crate::error::{EtcdctlError, format_grpc_status};
 
 /// Notes on the limitations of a trial, printed at the end of the report.
 const CAVEATS: [&str; 2] = [
@@ -33,22 +35,22 @@ impl TrialError {
     /// Converts an error from the source cluster. A transient error leads to a restart.
     pub(super) fn from_source(status: tonic::Status) -> TrialError {
         if mainstay_client::is_transient(&status) {
-            TrialError::Restart(status_text(&status))
+            TrialError::Restart(format_grpc_status(&status))
         } else {
             status.into()
         }
     }
 }
 
-impl From<Failure> for TrialError {
-    fn from(failure: Failure) -> TrialError {
+impl From<EtcdctlError> for TrialError {
+    fn from(failure: EtcdctlError) -> TrialError {
         TrialError::Failed(failure.message)
     }
 }
 
 impl From<tonic::Status> for TrialError {
     fn from(status: tonic::Status) -> TrialError {
-        TrialError::Failed(status_text(&status))
+        TrialError::Failed(format_grpc_status(&status))
     }
 }
 
@@ -138,8 +140,8 @@ pub(super) struct TrialOutcome {
     comparisons: u64,
     last_comparison: Option<ComparisonSummary>,
     /// etcd's metrics before the trial read any data.
-    pub(super) baseline_metrics: Metrics,
-    metrics: SideBySide<Metrics>,
+    pub(super) baseline_metrics: ScrapedMetrics,
+    metrics: SideBySide<ScrapedMetrics>,
     pub(super) startup_times: SideBySide<Option<Duration>>,
     list_timings: Vec<ListTiming>,
     /// Why the trial failed or is restarting.
@@ -157,7 +159,7 @@ impl TrialOutcome {
     pub(super) fn add_comparison(
         &mut self,
         summary: ComparisonSummary,
-        metrics: SideBySide<Metrics>,
+        metrics: SideBySide<ScrapedMetrics>,
         list_timings: Vec<ListTiming>,
     ) {
         self.comparisons += 1;
@@ -167,8 +169,8 @@ impl TrialOutcome {
     }
 
     /// Stores new metrics, unless scraping etcd failed and earlier metrics are available.
-    pub(super) fn update_metrics(&mut self, metrics: SideBySide<Metrics>) {
-        let is_usable = |metrics: &Metrics| unreclaimable_memory_bytes(metrics).is_some();
+    pub(super) fn update_metrics(&mut self, metrics: SideBySide<ScrapedMetrics>) {
+        let is_usable = |metrics: &ScrapedMetrics| unreclaimable_memory_bytes(metrics).is_some();
         if is_usable(&metrics.upstream) || !is_usable(&self.metrics.upstream) {
             self.metrics = metrics;
         }
@@ -201,7 +203,7 @@ impl TrialOutcome {
         self.would_start().unwrap_or(self.config_path.is_none()) && self.is_equal() == Some(true)
     }
 
-    fn startup_report(&self) -> Report {
+    fn startup_report(&self) -> DiagnosticReport {
         let verdict = match (&self.config_path, self.would_start()) {
             (_, Some(false)) => "Not without changes.".to_owned(),
             (Some(config_path), Some(true)) => format!("Yes, with {config_path}."),
@@ -211,7 +213,7 @@ impl TrialOutcome {
             }
         };
 
-        let mut report = Report::new(format!("Would it start? {verdict}"));
+        let mut report = DiagnosticReport::new(format!("Would it start? {verdict}"));
         let format_finding = |finding: &StartupFinding| {
             format!("{}: {}: {}", finding.severity.name(), finding.subject, finding.text)
         };
@@ -219,7 +221,7 @@ impl TrialOutcome {
         report
     }
 
-    fn data_report(&self) -> Report {
+    fn data_report(&self) -> DiagnosticReport {
         let verdict = match (&self.error, &self.last_comparison) {
             (Some(TrialError::KeyMismatch { key, revision, description }), _) => {
                 format!("No. At revision {revision}, the key {} {description}.", printable(key))
@@ -230,14 +232,14 @@ impl TrialOutcome {
             (None, Some(summary)) => {
                 format!(
                     "Yes. All {} keys are equal at revision {}.",
-                    count(summary.key_count),
+                    format_count(summary.key_count),
                     summary.revision
                 )
             }
             (None, None) => "Unknown until the first comparison.".to_owned(),
         };
 
-        let mut report = Report::new(format!("Would it hold the same data? {verdict}"));
+        let mut report = DiagnosticReport::new(format!("Would it hold the same data? {verdict}"));
         if self.error.is_none()
             && self.last_comparison.as_ref().is_some_and(|summary| summary.has_equal_history)
         {
@@ -246,14 +248,15 @@ impl TrialOutcome {
 
         let counts = [self.revisions, self.compactions, self.comparisons, self.restarts.into()];
         let columns = &["revisions followed", "compactions", "comparisons", "new snapshots"];
-        report.table = Table { columns, rows: vec![counts.map(Cell::Count).to_vec()] };
+        report.table = ReportTable { columns, rows: vec![counts.map(ReportCell::Count).to_vec()] };
         report
     }
 
-    fn benefits_report(&self) -> Report {
-        let bytes_cell =
-            |bytes: Option<f64>| Cell::from(bytes.map(|bytes| Cell::Bytes(bytes as u64)));
-        let duration_cell = |duration: Duration| Cell::Micros(duration.as_micros() as u64);
+    fn benefits_report(&self) -> DiagnosticReport {
+        let bytes_cell = |bytes: Option<f64>| {
+            ReportCell::from(bytes.map(|bytes| ReportCell::Bytes(bytes as u64)))
+        };
+        let duration_cell = |duration: Duration| ReportCell::Micros(duration.as_micros() as u64);
         let size_row = |label: &str, metric: &str| {
             vec![
                 label.into(),
@@ -284,9 +287,11 @@ impl TrialOutcome {
             ]);
         }
 
-        let mut report =
-            Report::new(format!("What would I gain? Compared with {}:", self.source_description));
-        report.table = Table { columns: &["figure", "etcd", "mainstay"], rows };
+        let mut report = DiagnosticReport::new(format!(
+            "What would I gain? Compared with {}:",
+            self.source_description
+        ));
+        report.table = ReportTable { columns: &["figure", "etcd", "mainstay"], rows };
         if self.startup_times.upstream.is_none() {
             let hint = "Pass --upstream PROGRAM to also measure the startup time of upstream etcd \
                         on the copy.";
@@ -299,7 +304,7 @@ impl TrialOutcome {
     pub(super) fn live_view(&self) -> String {
         format!(
             "{}\n\n{}",
-            self.data_report().text(),
+            self.data_report().to_text(),
             self.benefits_report().table.lines().join("\n")
         )
     }
@@ -308,7 +313,7 @@ impl TrialOutcome {
         let benefits_report = self.last_comparison.as_ref().map(|_| self.benefits_report());
         let reports =
             [self.startup_report(), self.data_report()].into_iter().chain(benefits_report);
-        reports.map(|report| report.text()).collect::<Vec<_>>().join("\n\n")
+        reports.map(|report| report.to_text()).collect::<Vec<_>>().join("\n\n")
     }
 
     pub(super) fn to_json(&self) -> Value {
@@ -317,7 +322,7 @@ impl TrialOutcome {
             json!({
                 "refused": is_known.then_some(finding.severity == Severity::Refused),
                 "subject": finding.subject,
-                "text": one_line(&finding.text),
+                "text": sanitize_line(&finding.text),
             })
         };
         let difference = match &self.error {
@@ -333,8 +338,8 @@ impl TrialOutcome {
             "equal": self.is_equal(),
             "revision": self.last_comparison.as_ref().map(|summary| summary.revision),
             "difference": difference,
-            "data": self.data_report().json(),
-            "gain": self.last_comparison.as_ref().map(|_| self.benefits_report().json()),
+            "data": self.data_report().to_json(),
+            "gain": self.last_comparison.as_ref().map(|_| self.benefits_report().to_json()),
         })
     }
 }
@@ -343,7 +348,7 @@ impl TrialOutcome {
 ///
 /// Upstream's resident memory includes its memory-mapped database, so the Go runtime's own figure
 /// is used if it is lower. Mainstay does not map its database.
-fn unreclaimable_memory_bytes(metrics: &Metrics) -> Option<f64> {
+fn unreclaimable_memory_bytes(metrics: &ScrapedMetrics) -> Option<f64> {
     let resident_bytes = metrics.get("process_resident_memory_bytes")?;
     match (metrics.get("go_memstats_sys_bytes"), metrics.get("go_memstats_heap_released_bytes")) {
         (Some(system_bytes), Some(released_bytes)) => {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use mainstay_limits::{Limit, Overrides};
+use mainstay_limits::{Limit, LimitOverrides};
 use mainstay_types::format_bytes;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
@@ -24,7 +24,7 @@ pub(super) struct MemoryLimit(u64);
 impl MemoryLimit {
     /// Parses `--memory`. The result is at most half of the memory of the host or container.
     pub(super) fn parse(text: &str) -> Result<MemoryLimit> {
-        let limits = format!("memory-bytes={text}").parse::<Overrides>().ok();
+        let limits = format!("memory-bytes={text}").parse::<LimitOverrides>().ok();
         let bytes = limits
             .and_then(|limits| limits.get(Limit::Memory))
             .filter(|bytes| *bytes >= MEMORY_BYTES_MIN)

@@ -9,10 +9,10 @@ use std::io;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use mainstay_config::table::{self, Status};
-use mainstay_config::{Config, Input, Loaded, Notice, load};
+use mainstay_config::table::{self, FlagSupport};
+use mainstay_config::{Config, ConfigNotice, ConfigOutcome, ConfigSources, load};
 use mainstay_env_os::OsDisk;
-use mainstay_etcd::CheckError;
+use mainstay_etcd::StartupCheckError;
 use mainstay_etcdutl::v2store::{self, V2Content};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::{DataDir, MIN_COMPATIBLE_VERSIONS, Version};
@@ -52,10 +52,10 @@ pub(super) fn check_member(
     {
         match result {
             Ok(()) => {}
-            Err(CheckError::Inaccessible(error)) => {
+            Err(StartupCheckError::Inaccessible(error)) => {
                 findings.push(unchecked_finding(subject, error))
             }
-            Err(CheckError::Invalid(error)) => {
+            Err(StartupCheckError::Invalid(error)) => {
                 findings.push(refusal_finding(subject, error.to_string()))
             }
         }
@@ -85,9 +85,13 @@ fn check_settings(
     findings: &mut Vec<StartupFinding>,
 ) -> Option<Box<Config>> {
     member_config.flags.retain(|args| {
-        let input =
-            Input { args, env: &[], read_file: &|_| Ok(String::new()), default_host: &|| None };
-        let Loaded::Print { stderr, .. } = load(&input) else { return true };
+        let input = ConfigSources {
+            args,
+            env: &[],
+            read_file: &|_| Ok(String::new()),
+            default_host: &|| None,
+        };
+        let ConfigOutcome::Print { stderr, .. } = load(&input) else { return true };
         let error = stderr.lines().next().unwrap_or("does not start a member");
         findings.push(refusal_finding(
             format!("--{}", flag_name(&args[0])),
@@ -106,21 +110,25 @@ fn check_settings(
     };
 
     let args = &member_config.flags.concat();
-    let error =
-        match load(&Input { args, env: &member_config.env, read_file, default_host: &|| None }) {
-            Loaded::Run { config, notices } => {
-                findings.extend(notices.into_iter().filter_map(notice_to_finding));
-                findings.extend(
-                    member_config
-                        .flags
-                        .iter()
-                        .filter_map(|flag| check_ignored_flag(flag_name(&flag[0]))),
-                );
-                return Some(config);
-            }
-            Loaded::Refused { invalid, .. } => invalid.to_string(),
-            Loaded::Print { .. } => "these flags do not start a member".to_owned(),
-        };
+    let error = match load(&ConfigSources {
+        args,
+        env: &member_config.env,
+        read_file,
+        default_host: &|| None,
+    }) {
+        ConfigOutcome::Run { config, notices } => {
+            findings.extend(notices.into_iter().filter_map(notice_to_finding));
+            findings.extend(
+                member_config
+                    .flags
+                    .iter()
+                    .filter_map(|flag| check_ignored_flag(flag_name(&flag[0]))),
+            );
+            return Some(config);
+        }
+        ConfigOutcome::Refused { error: invalid, .. } => invalid.to_string(),
+        ConfigOutcome::Print { .. } => "these flags do not start a member".to_owned(),
+    };
 
     findings.push(match access_error.take() {
         Some(error) => unchecked_finding("settings", error),
@@ -133,21 +141,23 @@ fn flag_name(flag: &str) -> &str {
     flag.trim_start_matches('-').split('=').next().unwrap_or_default()
 }
 
-fn notice_to_finding(notice: Notice) -> Option<StartupFinding> {
+fn notice_to_finding(notice: ConfigNotice) -> Option<StartupFinding> {
     match notice {
-        Notice::Warn(text) => Some(note_finding("settings", text)),
-        Notice::UnknownVariable { name, .. } => Some(note_finding(name, "is ignored by Mainstay")),
+        ConfigNotice::Warn(text) => Some(note_finding("settings", text)),
+        ConfigNotice::UnknownVariable { name, .. } => {
+            Some(note_finding(name, "is ignored by Mainstay"))
+        }
         // Both implementations accept a flag's old name, whereas etcd 3.5 rejects the new one.
-        Notice::Renamed { .. }
-        | Notice::Info(_)
-        | Notice::UsedVariable { .. }
-        | Notice::UsedFile { .. } => None,
+        ConfigNotice::Renamed { .. }
+        | ConfigNotice::Info(_)
+        | ConfigNotice::UsedVariable { .. }
+        | ConfigNotice::UsedFile { .. } => None,
     }
 }
 
 /// Returns a note if Mainstay accepts the flag but ignores it.
 fn check_ignored_flag(name: &str) -> Option<StartupFinding> {
-    let Status::NotNeeded(reason) = table::find(name)?.status else { return None };
+    let FlagSupport::NotNeeded(reason) = table::find(name)?.status else { return None };
     let text =
         format!("has no effect in Mainstay ({reason}). Keep it while you may return to etcd");
     Some(note_finding(format!("--{name}"), text))
@@ -159,18 +169,20 @@ fn find_v2_keys(
     config: &Config,
     status: &pb::StatusResponse,
 ) -> Result<Option<V2Content>> {
-    let layout = DataDir::at(&config.data_dir, config.wal_dir.clone().unwrap_or_default());
+    let layout =
+        DataDir::with_wal_dir(&config.data_dir, config.wal_dir.clone().unwrap_or_default());
     let snap_dir = member_config.locate(&layout.snap)?;
     let wal_dir = member_config.locate(&layout.wal)?;
 
-    let owner = mainstay_wal::owner(&OsDisk, &wal_dir)?;
+    let owner = mainstay_wal::read_owner(&OsDisk, &wal_dir)?;
     ensure!(
         owner.cluster.0 == status.header.unwrap_or_default().cluster_id,
         "{} belongs to another cluster. Pass the settings of the running member to --config",
         wal_dir.display()
     );
 
-    v2store::find(&OsDisk, &wal_dir, &snap_dir).map_err(|failure| anyhow::anyhow!(failure.message))
+    v2store::find_v2_content(&OsDisk, &wal_dir, &snap_dir)
+        .map_err(|failure| anyhow::anyhow!(failure.message))
 }
 
 /// Checks the version and alarms of a cluster. `has_auth` comes from the snapshot, because calling

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use mainstay_client::Client;
-use mainstay_etcdutl::archive::Selector;
+use mainstay_etcdutl::archive::KeySelector;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::KeyValue;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pb::request_op::Request;
 use tonic::Status;
 
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::session::Session;
 
 /// Maximum number of keys per range request.
@@ -21,17 +21,17 @@ pub(super) struct LiveCluster<'a> {
 }
 
 impl LiveCluster<'_> {
-    async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
+    async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, EtcdctlError> {
         Ok(self.session.with_command_timeout(self.client.kv().range(request)).await?.into_inner())
     }
 
     /// Returns the current revision. `key` can be any key that the user is permitted to read.
-    pub(super) async fn revision(&self, key: &[u8]) -> Result<i64, Failure> {
+    pub(super) async fn revision(&self, key: &[u8]) -> Result<i64, EtcdctlError> {
         let request = pb::RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() };
         Ok(self.range(request).await?.header.unwrap_or_default().revision)
     }
 
-    pub(super) async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Failure> {
+    pub(super) async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, EtcdctlError> {
         let request = pb::RangeRequest { key: Bytes::copy_from_slice(key), ..Default::default() };
         Ok(self.range(request).await?.kvs.pop())
     }
@@ -39,9 +39,9 @@ impl LiveCluster<'_> {
     /// Calls `visit` for each selected key until it returns `false`. Returns the last header.
     pub(super) async fn scan(
         &self,
-        selector: &Selector,
+        selector: &KeySelector,
         mut visit: impl FnMut(KeyValue) -> bool,
-    ) -> Result<pb::ResponseHeader, Failure> {
+    ) -> Result<pb::ResponseHeader, EtcdctlError> {
         let mut header = pb::ResponseHeader::default();
         for range in selector.ranges() {
             // Pages may be read at different revisions. This is safe because each write is
@@ -52,7 +52,7 @@ impl LiveCluster<'_> {
                 header = page.header.unwrap_or(header);
                 for kv in page.kvs {
                     request.key = [&kv.key[..], &[0]].concat().into();
-                    if selector.has(&kv.key) && !visit(kv) {
+                    if selector.matches(&kv.key) && !visit(kv) {
                         return Ok(header);
                     }
                 }
@@ -74,7 +74,7 @@ impl LiveCluster<'_> {
         key: &Bytes,
         expected_mod_revision: i64,
         value: Option<Bytes>,
-    ) -> Result<Result<Option<i64>, Status>, Failure> {
+    ) -> Result<Result<Option<i64>, Status>, EtcdctlError> {
         let compare = pb::Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),

@@ -10,14 +10,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_etcdutl::archive::{Past, Selector, show_key};
+use mainstay_etcdutl::archive::{HistoricalKeyspace, KeySelector, format_key};
 
 use super::cluster::LiveCluster;
 use super::kinds::RiskClass;
 use super::metadata::{CRD_PREFIX, NAMESPACES_PREFIX, ObjectMetadata};
 use super::plan::{UndoAction, UndoStep};
 use super::safety::{self, LiveObjects};
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 use crate::output::print_error;
 
 /// Advice for a user who must wait for a deletion to finish, since it may erase volumes.
@@ -135,10 +135,10 @@ fn compute_owner_tree_positions(steps: &[UndoStep]) -> Vec<OwnerTreePosition> {
 /// Rejects a plan with objects that Kubernetes would delete again or could not read.
 pub(super) async fn check_plan(
     cluster: &LiveCluster<'_>,
-    past_state: &Past,
+    past_state: &HistoricalKeyspace,
     steps: &[UndoStep],
     is_forced: bool,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     check_containers_exist(cluster, past_state, steps).await?;
     check_new_kinds(steps)?;
 
@@ -159,9 +159,9 @@ pub(super) async fn check_plan(
 /// Rejects objects whose namespace or CRD is deleted and is not restored by the plan.
 async fn check_containers_exist(
     cluster: &LiveCluster<'_>,
-    past_state: &Past,
+    past_state: &HistoricalKeyspace,
     steps: &[UndoStep],
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let was_terminating = |step: &&UndoStep| {
         step.old_object.as_ref().is_some_and(|old_object| old_object.is_terminating)
     };
@@ -169,11 +169,11 @@ async fn check_containers_exist(
         has_key_prefix(step, NAMESPACES_PREFIX) || has_key_prefix(step, CRD_PREFIX)
     };
     if let Some(step) = steps.iter().filter(is_container).find(was_terminating) {
-        let key = show_key(&step.kv.key);
+        let key = format_key(&step.kv.key);
         let message = format!(
             "{key} was already being deleted at that time: choose an earlier point in time"
         );
-        return Err(Failure::error(message));
+        return Err(EtcdctlError::general(message));
     }
 
     let put_steps = steps.iter().filter(|step| step.action.is_put());
@@ -189,13 +189,13 @@ async fn check_containers_exist(
             Some(live_kv) => ObjectMetadata::decode(key, &live_kv.value)
                 .is_some_and(|object| object.is_terminating),
             None => !past_state
-                .read(&Selector::of_key(key, false))
+                .read(&KeySelector::from_key(key, false))
                 .map_err(super::to_failure)?
                 .is_empty(),
         };
         if is_missing {
-            let key = show_key(key);
-            return Err(Failure::error(format!(
+            let key = format_key(key);
+            return Err(EtcdctlError::general(format!(
                 "{key} is still being deleted or is gone, but objects in the plan depend \
                  on it: {RETAIN_VOLUMES_HINT}. When it is gone, create it or add --match {key}"
             )));
@@ -206,14 +206,14 @@ async fn check_containers_exist(
 
 /// Rejects a plan that controllers would work against. They complete any deletion in progress,
 /// and keep the dependents of an object that is overwritten by one with a different UID.
-fn check_controller_conflicts(steps: &[UndoStep]) -> Result<(), Failure> {
+fn check_controller_conflicts(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
     for step in steps {
         let (Some(old_object), Some(live_object)) = (&step.old_object, &step.live_object) else {
             continue;
         };
-        let key = show_key(&step.kv.key);
+        let key = format_key(&step.kv.key);
         if live_object.is_terminating && !old_object.is_terminating && !old_object.has_controller {
-            return Err(Failure::error(format!(
+            return Err(EtcdctlError::general(format!(
                 "{key} is still being deleted: {RETAIN_VOLUMES_HINT}. Then wait until it is gone. \
                  To cancel the deletion instead, stop kube-controller-manager on all hosts and any \
                  operator of these objects, and pass --changed --force"
@@ -225,7 +225,7 @@ fn check_controller_conflicts(steps: &[UndoStep]) -> Result<(), Failure> {
             && live_object.uid != old_object.uid
             && !is_leaf(step)
         {
-            return Err(Failure::error(format!(
+            return Err(EtcdctlError::general(format!(
                 "{key} was recreated: omit --changed to keep the newer object. To replace it, \
                  save it and remove it with kubectl delete --cascade=orphan"
             )));
@@ -242,7 +242,7 @@ fn missing_objects(steps: &[UndoStep]) -> impl Iterator<Item = (&UndoStep, &Obje
 
 /// Rejects a custom resource whose dependent the garbage collector might see first, because it
 /// discovers a kind up to 30 seconds after its CRD. The resulting deletion would run finalizers.
-fn check_new_kinds(steps: &[UndoStep]) -> Result<(), Failure> {
+fn check_new_kinds(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
     let references = missing_objects(steps).flat_map(|(_, old_object)| &old_object.owners);
     let owner_uids: BTreeSet<_> = references.map(|owner| &owner.uid).collect();
     let definition = missing_objects(steps).find(|(step, _)| has_key_prefix(step, CRD_PREFIX));
@@ -256,23 +256,23 @@ fn check_new_kinds(steps: &[UndoStep]) -> Result<(), Failure> {
     let Some((step, _)) = endangered_object else {
         return Ok(());
     };
-    Err(Failure::error(format!(
+    Err(EtcdctlError::general(format!(
         "the garbage collector could delete {} again, because its kind is new: first undo only \
          the definitions, such as {}, then restart kube-controller-manager and repeat this command",
-        show_key(&step.kv.key),
-        show_key(&definition.kv.key)
+        format_key(&step.kv.key),
+        format_key(&definition.kv.key)
     )))
 }
 
 /// Rejects objects that cannot be ordered because their owners are unknown.
-fn check_owners_known(steps: &[UndoStep]) -> Result<(), Failure> {
+fn check_owners_known(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
     let opaque_object =
         missing_objects(steps).find(|(step, old_object)| old_object.is_opaque && !is_leaf(step));
     let Some((step, _)) = opaque_object else { return Ok(()) };
-    Err(Failure::error(format!(
+    Err(EtcdctlError::general(format!(
         "the garbage collector could delete {} again, because it is encrypted: stop \
          kube-controller-manager on all hosts, run this command with --force, and start it again",
-        show_key(&step.kv.key)
+        format_key(&step.kv.key)
     )))
 }
 
@@ -285,7 +285,10 @@ fn leading_segments(bytes: &[u8], separator: u8, count: usize) -> &[u8] {
 
 /// Rejects values that kube-apiserver has encrypted with a key that no live value of their
 /// resource uses. One such Secret makes every list of Secrets fail.
-async fn check_encryption(cluster: &LiveCluster<'_>, steps: &[UndoStep]) -> Result<(), Failure> {
+async fn check_encryption(
+    cluster: &LiveCluster<'_>,
+    steps: &[UndoStep],
+) -> Result<(), EtcdctlError> {
     let put_steps = steps.iter().filter(|step| step.action.is_put());
     let encrypted_steps = put_steps.filter(|step| step.kv.value.starts_with(b"k8s:enc:"));
     // Pairs such as `/registry/secrets/` and `k8s:enc:aescbc:v1:key1:`.
@@ -298,15 +301,15 @@ async fn check_encryption(cluster: &LiveCluster<'_>, steps: &[UndoStep]) -> Resu
     for (resource, key_header) in required_keys {
         let mut is_used = false;
         cluster
-            .scan(&Selector::of_key(resource, true), |kv| {
+            .scan(&KeySelector::from_key(resource, true), |kv| {
                 is_used = kv.value.starts_with(key_header);
                 !is_used
             })
             .await?;
         if !is_used {
-            let resource = show_key(resource);
-            let key_header = show_key(key_header);
-            return Err(Failure::error(format!(
+            let resource = format_key(resource);
+            let key_header = format_key(key_header);
+            return Err(EtcdctlError::general(format!(
                 "values under {resource} are encrypted as {key_header}, which no live value uses: \
                  check that kube-apiserver still has that key, then pass --force"
             )));
@@ -350,7 +353,7 @@ mod tests {
     fn arrange_and_format(mut steps: Vec<UndoStep>) -> Vec<String> {
         arrange_steps(&mut steps, &LiveObjects::default());
         let format_step = |step: &UndoStep| {
-            format!("{} {:?} {}", step.stage, step.action, show_key(&step.kv.key[10..]))
+            format!("{} {:?} {}", step.stage, step.action, format_key(&step.kv.key[10..]))
         };
         steps.iter().map(format_step).collect()
     }

@@ -1,6 +1,6 @@
 //! Extracts the metadata of a Kubernetes object that is needed to plan an undo.
 
-use mainstay_kube_objects::Object;
+use mainstay_kube_objects::DecodedValue;
 use serde_json::Value;
 
 use super::kinds::{ResourceKind, RiskClass};
@@ -140,6 +140,6 @@ impl ObjectMetadata {
 
 /// Decodes an object to JSON without masking Secrets. Returns null for any other value.
 pub(super) fn decode_fields(key: &[u8], value: &[u8]) -> Value {
-    let json = Object::decode(key, value, 0).reveal(true).json();
+    let json = DecodedValue::decode(key, value, 0).reveal(true).to_json();
     if json.is_object() { json } else { Value::Null }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use mainstay_cli::archive::Undo;
-use mainstay_etcdutl::archive::{History, KeyChange, Selector, show_key};
+use mainstay_cli::archive::ArchiveUndoArgs;
+use mainstay_etcdutl::archive::{ArchiveHistory, KeyChange, KeySelector, format_key};
 use mainstay_proto::mvccpb::KeyValue;
 
 use super::metadata::{NAMESPACES_PREFIX, ObjectMetadata};
@@ -62,12 +62,12 @@ pub(super) struct NamespaceDeletions {
 impl NamespaceDeletions {
     /// Searches the archive, which must reach `revision`. Returns `None` for a snapshot file.
     pub(super) fn find(
-        args: &Undo,
-        selector: &Selector,
+        args: &ArchiveUndoArgs,
+        selector: &KeySelector,
         namespace_key: &[u8],
         revision: i64,
     ) -> anyhow::Result<Option<NamespaceDeletions>> {
-        let Some(mut history) = History::open(&args.source, &args.scratch, revision)? else {
+        let Some(mut history) = ArchiveHistory::open(&args.source, &args.scratch, revision)? else {
             return Ok(None);
         };
 
@@ -101,7 +101,7 @@ impl NamespaceDeletions {
         let Some(index) = last_index else {
             anyhow::bail!(
                 "the archive has no deletion of {}: pass --to-time or --to-revision",
-                show_key(namespace_key)
+                format_key(namespace_key)
             );
         };
 
@@ -160,7 +160,7 @@ impl NamespaceDeletions {
             format!(
                 "--to-revision {} (before {} was deleted)",
                 deletion.intact_revision,
-                show_key(&deletion.key)
+                format_key(&deletion.key)
             )
         };
         let suggestions: Vec<_> = choices.iter().map(format_choice).collect();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_cli::archive::Undo;
+use mainstay_cli::archive::ArchiveUndoArgs;
 use mainstay_proto::mvccpb::KeyValue;
 use tonic::Status;
 
@@ -99,7 +99,7 @@ pub(super) struct UndoStep {
 pub(super) fn build_steps(
     mut old_kvs: Vec<KeyValue>,
     mut live_kvs: BTreeMap<Bytes, KeyValue>,
-    args: &Undo,
+    args: &ArchiveUndoArgs,
 ) -> Vec<UndoStep> {
     // Kubernetes Events have leases, and would flood the plan with skipped steps.
     let is_event = |kv: &KeyValue| kv.lease != 0 && kv.key.starts_with(b"/registry/events/");

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mainstay_etcdutl::archive::Selector;
+use mainstay_etcdutl::archive::KeySelector;
 use mainstay_proto::mvccpb::KeyValue;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ use super::cluster::LiveCluster;
 use super::kinds::RiskClass;
 use super::metadata::{ObjectMetadata, REGISTRY_PREFIX, decode_fields};
 use super::plan::{UndoAction, UndoStep};
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 
 /// Resources whose objects a controller derives from their owner.
 const DERIVED_RESOURCES: [&str; 4] =
@@ -37,7 +37,7 @@ impl LiveObjects {
     pub(super) async fn read(
         cluster: &LiveCluster<'_>,
         steps: &[UndoStep],
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, EtcdctlError> {
         let mut namespaces = BTreeSet::new();
         let mut needs_all_namespaces = false;
         for step in steps {
@@ -58,7 +58,7 @@ impl LiveObjects {
                 }
                 true
             };
-            cluster.scan(&Selector::of_key(REGISTRY_PREFIX, true), collect_object).await?;
+            cluster.scan(&KeySelector::from_key(REGISTRY_PREFIX, true), collect_object).await?;
         }
         Ok(live_objects)
     }

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstay_etcdutl::archive::{Selector, show_key};
+use mainstay_etcdutl::archive::{KeySelector, format_key};
 use mainstay_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use super::cluster::LiveCluster;
 use super::metadata::decode_fields;
 use super::plan::UndoStep;
-use crate::error::Failure;
+use crate::error::EtcdctlError;
 
 const SERVICES_PREFIX: &[u8] = b"/registry/services/specs/";
 /// Holds the bitmap of allocated node ports. The API server repairs it only every three minutes.
@@ -78,7 +78,7 @@ fn collect_restored_addresses(steps: &[UndoStep]) -> BTreeMap<ServiceAddress, &U
 pub(super) async fn check_address_conflicts(
     cluster: &LiveCluster<'_>,
     steps: &[UndoStep],
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let restored_addresses = collect_restored_addresses(steps);
     if restored_addresses.is_empty() {
         return Ok(());
@@ -93,7 +93,7 @@ pub(super) async fn check_address_conflicts(
         {
             let Some(step) = restored_addresses.get(address) else { continue };
             let [old_name, new_name] =
-                [&step.kv.key, &kv.key].map(|key| show_key(&key[SERVICES_PREFIX.len()..]));
+                [&step.kv.key, &kv.key].map(|key| format_key(&key[SERVICES_PREFIX.len()..]));
             conflicts.push(match address {
                 ServiceAddress::ClusterIp(ip) => {
                     format!("{new_name} has the cluster IP {ip} of {old_name}")
@@ -105,13 +105,13 @@ pub(super) async fn check_address_conflicts(
         }
         true
     };
-    cluster.scan(&Selector::of_key(SERVICES_PREFIX, true), record_conflicts).await?;
+    cluster.scan(&KeySelector::from_key(SERVICES_PREFIX, true), record_conflicts).await?;
     conflicts.dedup();
     if conflicts.is_empty() {
         return Ok(());
     }
 
-    Err(Failure::error(format!(
+    Err(EtcdctlError::general(format!(
         "Service addresses have been reassigned: {}. Give the newer Services other addresses, or \
          leave the old ones out of the selection. Deleting a Service also releases its load \
          balancer",
@@ -123,7 +123,7 @@ pub(super) async fn check_address_conflicts(
 pub(super) async fn reserve_node_ports(
     cluster: &LiveCluster<'_>,
     steps: &[UndoStep],
-) -> Result<(), Failure> {
+) -> Result<(), EtcdctlError> {
     let ports: Vec<u64> = collect_restored_addresses(steps)
         .into_keys()
         .filter_map(|address| match address {

@@ -9,21 +9,22 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use indicatif::ProgressDrawTarget;
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_apply::quota::Quota;
 use mainstay_archive::{
-    Archive, ArchiveError, Progress, Replay, Target, Timeline, choose, format_time,
+    Archive, ArchiveError, ArchiveReplay, ReplayProgress, ReplayTarget, Timeline, choose_timeline,
+    format_time,
 };
-use mainstay_backend::OpenOptions;
-use mainstay_cli::archive::{Moment, Scratch, Source};
-use mainstay_encryption::Keys;
+use mainstay_backend::BackendOptions;
+use mainstay_cli::archive::{ArchiveSourceArgs, PointInTimeArgs, ScratchDirArgs};
+use mainstay_encryption::EncryptionKeys;
 use mainstay_env::Disk;
 use mainstay_env_os::OsDisk;
 use mainstay_kube_objects::printable_text;
 use mainstay_mvcc::View;
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb};
 
-use super::selection::Selector;
+use super::selection::KeySelector;
 use crate::scratch::ScratchFile;
 
 /// Maximum number of keys fetched by one range request.
@@ -40,13 +41,13 @@ fn path_from_flag_or_env(flag: Option<&PathBuf>, variable: &str) -> Option<PathB
         .or_else(|| std::env::var_os(variable).filter(|value| !value.is_empty()).map(Into::into))
 }
 
-fn archive_url(source: &Source) -> anyhow::Result<String> {
+fn archive_url(source: &ArchiveSourceArgs) -> anyhow::Result<String> {
     let url = source.url.clone().or_else(|| std::env::var("ETCD_ARCHIVE_URL").ok());
     url.context("specify the URL of the archive, or pass --kubeadm on a kubeadm host")
 }
 
-pub(super) fn open_archive(source: &Source) -> anyhow::Result<Archive> {
-    let keys = Keys::new(
+pub(super) fn open_archive(source: &ArchiveSourceArgs) -> anyhow::Result<Archive> {
+    let keys = EncryptionKeys::new(
         path_from_flag_or_env(source.archive_keys.as_ref(), "ETCD_ARCHIVE_KEYS").as_deref(),
     );
     keys.check()?;
@@ -61,19 +62,19 @@ pub(super) fn open_archive(source: &Source) -> anyhow::Result<Archive> {
     Ok(mainstay_archive_store::open(&url, config.as_deref(), Arc::new(keys), None)?)
 }
 
-pub(super) fn replay_target(moment: Moment) -> anyhow::Result<Target> {
+pub(super) fn replay_target(moment: PointInTimeArgs) -> anyhow::Result<ReplayTarget> {
     match moment {
-        Moment { to_time: Some(time), .. } => Ok(Target::Time(time.0)),
-        Moment { to_revision: Some(revision), .. } => Ok(Target::Revision(revision)),
-        Moment { latest: true, .. } => Ok(Target::Latest),
+        PointInTimeArgs { to_time: Some(time), .. } => Ok(ReplayTarget::Time(time.0)),
+        PointInTimeArgs { to_revision: Some(revision), .. } => Ok(ReplayTarget::Revision(revision)),
+        PointInTimeArgs { latest: true, .. } => Ok(ReplayTarget::Latest),
         _ => bail!("specify one of --to-time, --to-revision or --latest"),
     }
 }
 
 /// Returns a warning if the replayed state may be missing writes from before the target time.
-pub(super) fn staleness_warning(replay: &Replay, target: Target) -> Option<String> {
-    let Target::Time(target_ms) = target else { return None };
-    let position = replay.reached();
+pub(super) fn staleness_warning(replay: &ArchiveReplay, target: ReplayTarget) -> Option<String> {
+    let ReplayTarget::Time(target_ms) = target else { return None };
+    let position = replay.checkpoint();
     let unconfirmed_ms = target_ms.saturating_sub(position.complete_until);
 
     (unconfirmed_ms > UNCONFIRMED_MS_MAX).then(|| {
@@ -87,7 +88,7 @@ pub(super) fn staleness_warning(replay: &Replay, target: Target) -> Option<Strin
     })
 }
 
-pub(super) fn create_scratch_file(scratch: &Scratch) -> anyhow::Result<ScratchFile> {
+pub(super) fn create_scratch_file(scratch: &ScratchDirArgs) -> anyhow::Result<ScratchFile> {
     if let Some(directory) = &scratch.dir {
         // If this fails, creating the file below reports the error.
         let _ = mainstay_env_os::create_private_directory(directory);
@@ -96,8 +97,8 @@ pub(super) fn create_scratch_file(scratch: &Scratch) -> anyhow::Result<ScratchFi
 }
 
 /// Returns a callback that draws a progress bar on the terminal. Dropping it removes the bar.
-pub(super) fn replay_progress() -> Progress {
-    let bar = mainstay_cli::progress::bytes("replaying", 0, ProgressDrawTarget::stderr());
+pub(super) fn replay_progress() -> ReplayProgress {
+    let bar = mainstay_cli::progress::new_bytes_bar("replaying", 0, ProgressDrawTarget::stderr());
     Arc::new(move |bytes, total| {
         bar.set_length(total);
         bar.set_position(bytes);
@@ -121,7 +122,7 @@ pub(super) struct ArchiveReader {
 }
 
 impl ArchiveReader {
-    pub(super) fn new(source: &Source) -> anyhow::Result<ArchiveReader> {
+    pub(super) fn new(source: &ArchiveSourceArgs) -> anyhow::Result<ArchiveReader> {
         let archive = open_archive(source)?;
         let mut timelines = Vec::new();
         let mut failures = Vec::new();
@@ -150,7 +151,7 @@ impl ArchiveReader {
 
         // A timeline without a base has only stray objects, so it cannot hold a newer state.
         let is_stray = |(number, error): &(u32, ArchiveError)| {
-            error.is_lasting() && archive.has_base(*number).is_ok_and(|has_base| !has_base)
+            error.is_permanent() && archive.has_base(*number).is_ok_and(|has_base| !has_base)
         };
         let unreadable_numbers = failures
             .iter()
@@ -172,7 +173,7 @@ impl ArchiveReader {
             self.requested_number.is_none_or(|number| number == timeline.listing.number)
         });
         candidates
-            .max_by_key(|timeline| timeline.last.bound.time)
+            .max_by_key(|timeline| timeline.last_object.bound.time)
             .context("the archive has no such timeline")
     }
 
@@ -182,8 +183,8 @@ impl ArchiveReader {
     }
 
     /// Returns the timeline from which to restore `target`.
-    pub(super) fn choose_timeline(&self, target: Target) -> anyhow::Result<&Timeline> {
-        let timeline = choose(&self.timelines, target, self.requested_number)?;
+    pub(super) fn choose_timeline(&self, target: ReplayTarget) -> anyhow::Result<&Timeline> {
+        let timeline = choose_timeline(&self.timelines, target, self.requested_number)?;
         ensure!(
             self.requested_number.is_some() || self.is_newest(timeline),
             "a newer timeline that cannot be read may also contain {target}: pass --timeline \
@@ -197,15 +198,16 @@ impl ArchiveReader {
     pub(super) fn start_replay(
         &self,
         timeline: &Timeline,
-        target: Target,
+        target: ReplayTarget,
         path: &Path,
-        progress: &Progress,
-    ) -> anyhow::Result<Replay> {
-        if timeline.listing.trusted().is_some() {
+        progress: &ReplayProgress,
+    ) -> anyhow::Result<ArchiveReplay> {
+        if timeline.listing.trusted_serial().is_some() {
             warn("verification found a base that differs from the log; using an older base");
         }
 
-        let replay = Replay::begin(&self.archive, timeline, target, (&self.disk, path), progress)?;
+        let replay =
+            ArchiveReplay::start(&self.archive, timeline, target, (&self.disk, path), progress)?;
         for error in &replay.warnings {
             warn(format_args!("{error}; using an older base"));
         }
@@ -213,14 +215,19 @@ impl ArchiveReader {
     }
 
     /// Rebuilds the state at `target` in the file `path`.
-    pub(super) fn replay(&self, target: Target, path: &Path) -> anyhow::Result<Replay> {
+    pub(super) fn replay(
+        &self,
+        target: ReplayTarget,
+        path: &Path,
+    ) -> anyhow::Result<ArchiveReplay> {
         let timeline = self.choose_timeline(target)?;
 
         // An older timeline can have higher revisions, for example if the cluster was
         // restarted with empty data directories.
-        let has_higher_revision =
-            |other: &&Timeline| other.last.bound.revision > timeline.last.bound.revision;
-        if target == Target::Latest
+        let has_higher_revision = |other: &&Timeline| {
+            other.last_object.bound.revision > timeline.last_object.bound.revision
+        };
+        if target == ReplayTarget::Latest
             && self.requested_number.is_none()
             && let Some(older_timeline) = self.timelines.iter().rfind(has_higher_revision)
         {
@@ -241,26 +248,27 @@ impl ArchiveReader {
 }
 
 /// The key space at a past point in time, rebuilt from an archive or a snapshot file.
-// RENAME Past=HistoricalKeyspace
-pub struct Past {
+pub struct HistoricalKeyspace {
     view: Arc<View>,
     /// The revision to read.
     revision: i64,
     /// The cluster ID, or `None` for a snapshot file, which does not record it.
-    // RENAME cluster=cluster_id
-    pub cluster: Option<u64>,
+    pub cluster_id: Option<u64>,
     /// A warning for the user if the keys may be older than the requested time.
-    // RENAME doubt=staleness_warning
-    pub doubt: Option<String>,
+    pub staleness_warning: Option<String>,
     _scratch: ScratchFile,
 }
 
-impl Past {
+impl HistoricalKeyspace {
     /// Replays an archive, or loads a snapshot file.
     ///
     /// # Errors
     /// Fails if the source cannot be read or does not contain the requested point in time.
-    pub fn open(source: &Source, moment: Moment, scratch: &Scratch) -> anyhow::Result<Past> {
+    pub fn open(
+        source: &ArchiveSourceArgs,
+        moment: PointInTimeArgs,
+        scratch: &ScratchDirArgs,
+    ) -> anyhow::Result<HistoricalKeyspace> {
         let scratch = create_scratch_file(scratch)?;
         let url = archive_url(source)?;
 
@@ -278,13 +286,19 @@ impl Past {
             let target = replay_target(moment)?;
             let reader = ArchiveReader::new(source)?;
             let replay = reader.replay(target, &scratch.path)?;
-            cluster = Some(reader.choose_timeline(target)?.last.cluster);
+            cluster = Some(reader.choose_timeline(target)?.last_object.cluster);
             warning = staleness_warning(&replay, target);
             replay.machine().view()
         };
 
         let revision = moment.to_revision.unwrap_or_else(|| view.revision());
-        Ok(Past { view, revision, cluster, doubt: warning, _scratch: scratch })
+        Ok(HistoricalKeyspace {
+            view,
+            revision,
+            cluster_id: cluster,
+            staleness_warning: warning,
+            _scratch: scratch,
+        })
     }
 
     /// Returns the revision at which the keys are read.
@@ -296,7 +310,7 @@ impl Past {
     ///
     /// # Errors
     /// Fails if the source is a snapshot file that does not contain the revision.
-    pub fn read(&self, selector: &Selector) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
+    pub fn read(&self, selector: &KeySelector) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
         read_selected_keys(&self.view, self.revision, selector)
     }
 }
@@ -305,7 +319,7 @@ impl Past {
 fn read_selected_keys(
     view: &View,
     revision: i64,
-    selector: &Selector,
+    selector: &KeySelector,
 ) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
     let mut kvs = Vec::new();
     for range in selector.ranges() {
@@ -316,7 +330,7 @@ fn read_selected_keys(
                 let kv = mvccpb::KeyValue::decode(encoded_kv)?;
                 // The next page starts just after this key.
                 request.key = [&kv.key[..], &[0]].concat().into();
-                if selector.has(&kv.key) {
+                if selector.matches(&kv.key) {
                     kvs.push(kv);
                 }
             }
@@ -341,24 +355,23 @@ pub struct KeyChange<'a> {
 }
 
 /// Reads the changes in an archive backward, one period between two bases at a time.
-// RENAME History=ArchiveHistory
-pub struct History {
+pub struct ArchiveHistory {
     reader: ArchiveReader,
     scratch: ScratchFile,
     /// The log index from which all changes have been visited.
     visited_from: Option<u64>,
 }
 
-impl History {
+impl ArchiveHistory {
     /// Waits until the archive contains `revision`. Returns `None` for a snapshot file.
     ///
     /// # Errors
     /// Fails if the archive cannot be read or does not reach `revision` within 30 seconds.
     pub fn open(
-        source: &Source,
-        scratch: &Scratch,
+        source: &ArchiveSourceArgs,
+        scratch: &ScratchDirArgs,
         revision: i64,
-    ) -> anyhow::Result<Option<History>> {
+    ) -> anyhow::Result<Option<ArchiveHistory>> {
         if Path::new(&archive_url(source)?).is_file() {
             return Ok(None);
         }
@@ -366,7 +379,7 @@ impl History {
         let start = Instant::now();
         let mut reader = ArchiveReader::new(source)?;
         while source.timeline.is_none()
-            && reader.choose_timeline(Target::Latest)?.last.bound.revision < revision
+            && reader.choose_timeline(ReplayTarget::Latest)?.last_object.bound.revision < revision
         {
             ensure!(
                 start.elapsed() < ARCHIVE_CATCH_UP_TIMEOUT,
@@ -376,7 +389,11 @@ impl History {
             std::thread::sleep(Duration::from_secs(1));
             reader = ArchiveReader::new(source)?;
         }
-        Ok(Some(History { reader, scratch: create_scratch_file(scratch)?, visited_from: None }))
+        Ok(Some(ArchiveHistory {
+            reader,
+            scratch: create_scratch_file(scratch)?,
+            visited_from: None,
+        }))
     }
 
     /// Visits the changes to the selected keys in the next older period. Returns the start of
@@ -386,10 +403,10 @@ impl History {
     /// Fails if an archive object in the period is missing or damaged.
     pub fn visit_older(
         &mut self,
-        selector: &Selector,
+        selector: &KeySelector,
         mut visit: impl FnMut(KeyChange<'_>),
     ) -> anyhow::Result<Option<u64>> {
-        let timeline = self.reader.choose_timeline(Target::Latest)?;
+        let timeline = self.reader.choose_timeline(ReplayTarget::Latest)?;
         let first_base = timeline.listing.first_base().with_context(|| timeline.describe())?;
         let unvisited_indexes = first_base.index..self.visited_from.unwrap_or(u64::MAX);
         let mut bases = timeline.listing.bases.iter();
@@ -398,7 +415,7 @@ impl History {
             return Ok(None);
         };
 
-        let start = Target::Index(base.index);
+        let start = ReplayTarget::Index(base.index);
         let mut replay =
             self.reader.start_replay(timeline, start, &self.scratch.path, &replay_progress())?;
         // If the base is damaged, the replay starts at an older one.
@@ -407,9 +424,9 @@ impl History {
         let mut current_kvs: BTreeMap<_, _> =
             selected_kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
 
-        let end = self.visited_from.map_or(Target::Latest, Target::Index);
+        let end = self.visited_from.map_or(ReplayTarget::Latest, ReplayTarget::Index);
         replay.run(end, &mut |time, event| {
-            if !selector.has(&event.key) {
+            if !selector.matches(&event.key) {
                 return;
             }
 
@@ -432,7 +449,7 @@ impl History {
 /// A temporary copy of a snapshot file, loaded for reading. The original is never modified.
 pub struct SnapshotCopy {
     /// The keys, leases and alarms.
-    pub machine: Machine,
+    pub machine: StateMachine,
     _scratch: ScratchFile,
 }
 
@@ -454,7 +471,7 @@ fn load_snapshot(
     snapshot_path: &Path,
     keys_file: Option<&PathBuf>,
     db_path: &Path,
-) -> anyhow::Result<Machine> {
+) -> anyhow::Result<StateMachine> {
     let mut db_file = File::create(db_path)?;
     match path_from_flag_or_env(keys_file, "ETCD_ARCHIVE_KEYS") {
         Some(keys_file) => crate::encryption::decrypt(snapshot_path, &keys_file, &mut db_file)?,
@@ -468,13 +485,13 @@ fn load_snapshot(
     mainstay_snapshot_file::into_db(&OsDisk, db_path)?;
 
     // No entry is applied, so the options have no effect.
-    let options = mainstay_apply::Options {
+    let options = mainstay_apply::StateMachineOptions {
         lease_ttl_min: 0,
         learners_max: 0,
         quota: Quota::from_flag(-1),
         persist_checkpoints: false,
         allow_auth: true,
     };
-    let open_options = OpenOptions { no_sync: true, checksums: None };
-    Ok(Machine::open(Arc::new(OsDisk), db_path, open_options, options)?)
+    let open_options = BackendOptions { no_sync: true, checksums: None };
+    Ok(StateMachine::open(Arc::new(OsDisk), db_path, open_options, options)?)
 }

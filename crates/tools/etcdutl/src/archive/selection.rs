@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::ensure;
 use bytes::Bytes;
-use mainstay_cli::archive::Selection;
+use mainstay_cli::archive::KeySelectionArgs;
 use mainstay_cli::quote::quote;
 use mainstay_proto::etcdserverpb as pb;
 use regex::bytes::RegexSet;
@@ -15,8 +15,7 @@ const RESOURCE_DIR_REGEX: &str = r"(?:[^/]*\.[^/]*/[^/]+|services/[^/]+|[^/.]+)"
 
 /// Selects keys by exact match, by prefix or by wildcard pattern.
 #[derive(Clone, Debug, Default)]
-// RENAME Selector=KeySelector
-pub struct Selector {
+pub struct KeySelector {
     keys: Vec<Vec<u8>>,
     prefixes: Vec<Vec<u8>>,
     patterns: RegexSet,
@@ -24,12 +23,12 @@ pub struct Selector {
     pattern_prefixes: Vec<Vec<u8>>,
 }
 
-impl Selector {
+impl KeySelector {
     /// Builds a selector from the command-line flags. Returns `None` if none of them is set.
     ///
     /// # Errors
     /// Fails if the namespace is not a valid name or a pattern is too long.
-    pub fn new(selection: &Selection) -> anyhow::Result<Option<Selector>> {
+    pub fn new(selection: &KeySelectionArgs) -> anyhow::Result<Option<KeySelector>> {
         let to_bytes = |values: &[std::ffi::OsString]| -> Vec<Vec<u8>> {
             values.iter().map(|value| value.as_bytes().to_vec()).collect()
         };
@@ -53,7 +52,7 @@ impl Selector {
         let pattern_prefixes: Vec<_> = patterns.iter().map(literal_prefix).collect();
         let patterns = RegexSet::new(patterns.iter().map(|pattern| pattern_to_regex(pattern)))?;
         let has_selection = !pattern_prefixes.is_empty() || !prefixes.is_empty();
-        Ok(has_selection.then_some(Selector {
+        Ok(has_selection.then_some(KeySelector {
             keys: Vec::new(),
             prefixes,
             patterns,
@@ -62,18 +61,16 @@ impl Selector {
     }
 
     /// Selects exactly `key` or, if `is_prefix` is set, all keys that start with it.
-    // RENAME of_key=from_key
-    pub fn of_key(key: &[u8], is_prefix: bool) -> Selector {
+    pub fn from_key(key: &[u8], is_prefix: bool) -> KeySelector {
         if is_prefix {
-            Selector { prefixes: vec![key.to_vec()], ..Selector::default() }
+            KeySelector { prefixes: vec![key.to_vec()], ..KeySelector::default() }
         } else {
-            Selector { keys: vec![key.to_vec()], ..Selector::default() }
+            KeySelector { keys: vec![key.to_vec()], ..KeySelector::default() }
         }
     }
 
     /// Returns whether a key is selected.
-    // RENAME has=matches
-    pub fn has(&self, key: &[u8]) -> bool {
+    pub fn matches(&self, key: &[u8]) -> bool {
         self.keys.iter().any(|exact_key| exact_key == key)
             || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
             || self.patterns.is_match(key)
@@ -124,8 +121,7 @@ fn pattern_to_regex(pattern: &[u8]) -> String {
 }
 
 /// Formats a key for a terminal, quoting it if it contains anything but visible ASCII.
-// RENAME show_key=format_key
-pub fn show_key(key: &[u8]) -> String {
+pub fn format_key(key: &[u8]) -> String {
     let is_plain = key.iter().all(u8::is_ascii_graphic) && !key.starts_with(b"\"");
     if is_plain { String::from_utf8_lossy(key).into_owned() } else { quote(key) }
 }
@@ -135,16 +131,16 @@ mod tests {
     use super::*;
 
     fn assert_selects(
-        selection: &Selection,
+        selection: &KeySelectionArgs,
         matching_keys: &[&str],
         other_keys: &[&str],
-    ) -> Selector {
-        let selector = Selector::new(selection).unwrap().unwrap();
+    ) -> KeySelector {
+        let selector = KeySelector::new(selection).unwrap().unwrap();
         for key in matching_keys {
-            assert!(selector.has(key.as_bytes()), "{key}");
+            assert!(selector.matches(key.as_bytes()), "{key}");
         }
         for key in other_keys {
-            assert!(!selector.has(key.as_bytes()), "{key}");
+            assert!(!selector.matches(key.as_bytes()), "{key}");
         }
         selector
     }
@@ -153,7 +149,7 @@ mod tests {
     fn selector_single_star_stops_at_slash_and_ranges_do_not_overlap() {
         let patterns = ["/r/*/shop/*", "/r/deep/**", "aa*aa"].map(Into::into).to_vec();
         let selector = assert_selects(
-            &Selection { prefix: vec!["z*".into()], patterns, namespace: None },
+            &KeySelectionArgs { prefix: vec!["z*".into()], patterns, namespace: None },
             &["/r/a/shop/x", "/r/deep/a/b\n", "aaaa", "z*1"],
             &["/r/shop/x", "/r/a/b/shop/x", "/r/a/shop/x/y", "aaa", "z1"],
         );
@@ -165,14 +161,14 @@ mod tests {
 
     #[test]
     fn format_key_escapes_control_characters() {
-        assert_eq!(show_key(b"a\x1b[2J"), r#""a\x1b[2J""#);
+        assert_eq!(format_key(b"a\x1b[2J"), r#""a\x1b[2J""#);
     }
 
     #[test]
     fn namespace_selector_ignores_resource_with_same_name() {
         let namespace = Some("flows".to_owned());
         assert_selects(
-            &Selection { prefix: Vec::new(), patterns: Vec::new(), namespace },
+            &KeySelectionArgs { prefix: Vec::new(), patterns: Vec::new(), namespace },
             &[
                 "/registry/namespaces/flows",
                 "/registry/secrets/flows/a",

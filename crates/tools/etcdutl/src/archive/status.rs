@@ -4,24 +4,28 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use mainstay_archive::{
-    Archive, ArchiveError, Cause, Health, Target, Timeline, choose, format_time,
+    Archive, ArchiveError, ArchiveHealth, ReplayTarget, Timeline, TimelineCause, choose_timeline,
+    format_time,
 };
-use mainstay_cli::archive::Source;
-use mainstay_cli::json::{Json, Object};
-use mainstay_cli::table::table;
+use mainstay_cli::archive::ArchiveSourceArgs;
+use mainstay_cli::json::{Json, JsonObjectBuilder};
+use mainstay_cli::table::format_table;
 use mainstay_env::Clock as _;
 use mainstay_types::format_duration;
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 use super::reader::{ArchiveReader, replay_progress, warn};
-use crate::Context;
+use crate::EtcdutlContext;
 use crate::context::OutputFormat;
 
 const TABLE_HEADER: [&str; 8] =
     ["TIMELINE", "CLUSTER", "BEGAN", "FROM", "RESTORABLE TO", "REVISIONS", "BASES", "VERIFIED"];
 
 /// Lists the timelines. Fails if the selected one, by default the newest, is not a healthy backup.
-pub(super) fn run(source: &Source, context: &mut Context<'_>) -> anyhow::Result<()> {
+pub(super) fn run(
+    source: &ArchiveSourceArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> anyhow::Result<()> {
     // Read the clock first, so that a slow download does not count as lag.
     let now_ms = context.clock.wall().as_millis() as u64;
     let reader = ArchiveReader::new(source)?;
@@ -48,10 +52,12 @@ pub(super) fn run(source: &Source, context: &mut Context<'_>) -> anyhow::Result<
                 if has_failed { 0 } else { timeline.restorable_until() },
             )
         });
-        context.print_line(&Json::List(objects.collect()).line());
+        context.print_line(&Json::List(objects.collect()).to_compact_string());
     }
 
-    for missing_object in timelines.iter().filter_map(|timeline| timeline.listing.missing()) {
+    for missing_object in
+        timelines.iter().filter_map(|timeline| timeline.listing.missing_log_object())
+    {
         warn(format_args!(
             "{missing_object} is missing; `archive verify --all` lists the times that can be restored"
         ));
@@ -82,21 +88,23 @@ fn check_health(
     now_ms: u64,
 ) -> anyhow::Result<()> {
     let is_growing = |timeline: &Timeline| {
-        now_ms.saturating_sub(timeline.last.bound.time) <= ARCHIVE_LAG_SECONDS_MAX * 1000
+        now_ms.saturating_sub(timeline.last_object.bound.time) <= ARCHIVE_LAG_SECONDS_MAX * 1000
     };
     // A timeline that another one has replaced is expected to be old.
     if !is_growing(selected_timeline)
-        && timelines.iter().any(|other| other.last.bound.time > selected_timeline.last.bound.time)
+        && timelines
+            .iter()
+            .any(|other| other.last_object.bound.time > selected_timeline.last_object.bound.time)
     {
         return Ok(());
     }
 
     let growing_timelines: Vec<Timeline> =
         timelines.iter().filter(|timeline| is_growing(timeline)).cloned().collect();
-    let health = Health {
+    let health = ArchiveHealth {
         restorable_until: selected_timeline.restorable_until(),
         has_conflict: growing_timelines.len() > 1
-            && choose(&growing_timelines, Target::Latest, None).is_err(),
+            && choose_timeline(&growing_timelines, ReplayTarget::Latest, None).is_err(),
         ..selected_timeline.listing.health()
     };
     health.check(now_ms).map_err(|problem| {
@@ -104,8 +112,12 @@ fn check_health(
     })
 }
 
-fn print_table(timelines: &[&Timeline], keys: &[KeyRequirements], context: &mut Context<'_>) {
-    context.print_line(&table(
+fn print_table(
+    timelines: &[&Timeline],
+    keys: &[KeyRequirements],
+    context: &mut EtcdutlContext<'_>,
+) {
+    context.print_line(&format_table(
         &TABLE_HEADER,
         &timelines.iter().copied().map(table_row).collect::<Vec<_>>(),
     ));
@@ -134,7 +146,7 @@ type KeyRequirements = Vec<(u64, Vec<String>)>;
 fn read_key_requirements(archive: &Archive, timeline: &Timeline) -> KeyRequirements {
     let mut requirements = KeyRequirements::new();
     for (base, _) in &timeline.listing.bases {
-        match archive.keys_of(&base.in_timeline(timeline.listing.number)) {
+        match archive.base_key_names(&base.object_name(timeline.listing.number)) {
             Ok(names)
                 if requirements
                     .last()
@@ -147,22 +159,22 @@ fn read_key_requirements(archive: &Archive, timeline: &Timeline) -> KeyRequireme
 }
 
 fn describe_cause(timeline: &Timeline) -> &'static str {
-    match timeline.last.cause() {
-        Cause::First => "first",
-        Cause::OtherHistory => "new history",
-        Cause::Gap => "after a gap",
+    match timeline.last_object.cause() {
+        TimelineCause::First => "first",
+        TimelineCause::OtherHistory => "new history",
+        TimelineCause::Gap => "after a gap",
     }
 }
 
 fn table_row(timeline: &Timeline) -> Vec<String> {
     let listing = &timeline.listing;
-    let end = timeline.last.bound;
+    let end = timeline.last_object.bound;
     let first_base = listing.first_base();
-    let verification_text = listing.verified.map(|verification| {
+    let verification_text = listing.last_success.map(|verification| {
         format!(
             "{}, in {}",
             format_time(verification.time),
-            format_duration(Duration::from_millis(verification.took))
+            format_duration(Duration::from_millis(verification.duration_ms))
         )
     });
     let failure_text =
@@ -171,7 +183,7 @@ fn table_row(timeline: &Timeline) -> Vec<String> {
 
     vec![
         listing.number.to_string(),
-        format!("{:x}", timeline.last.cluster),
+        format!("{:x}", timeline.last_object.cluster),
         describe_cause(timeline).to_owned(),
         first_base.map_or_else(|| "no base yet".to_owned(), |base| format_time(base.time)),
         if restorable_until > 0 { format_time(restorable_until) } else { "unknown".to_owned() },
@@ -183,34 +195,40 @@ fn table_row(timeline: &Timeline) -> Vec<String> {
 
 fn timeline_to_json(timeline: &Timeline, keys: &KeyRequirements, restorable_until: u64) -> Json {
     let listing = &timeline.listing;
-    let end = timeline.last.bound;
+    let end = timeline.last_object.bound;
     let first_base = listing.first_base();
     let time_to_json = |time_ms| Json::Text(format_time(time_ms));
     let requirement_to_json = |(start_ms, names): &(u64, Vec<String>)| {
         let names = Json::List(names.iter().cloned().map(Json::Text).collect());
-        Object::default().with("from", time_to_json(*start_ms)).with("anyOf", names).end()
+        JsonObjectBuilder::default()
+            .with("from", time_to_json(*start_ms))
+            .with("anyOf", names)
+            .build()
     };
 
-    Object::default()
+    JsonObjectBuilder::default()
         .number("timeline", listing.number)
-        .text("cluster", &format!("{:x}", timeline.last.cluster))
+        .text("cluster", &format!("{:x}", timeline.last_object.cluster))
         .text("began", describe_cause(timeline))
-        .opt("from", first_base.map(|base| time_to_json(base.time)))
+        .opt_value("from", first_base.map(|base| time_to_json(base.time)))
         .with("to", time_to_json(end.time))
-        .opt(
+        .opt_value(
             "restorableUntil",
             Some(restorable_until).filter(|time_ms| *time_ms > 0).map(time_to_json),
         )
         .opt_number("firstRevision", first_base.map_or(0, |base| base.revision))
         .number("lastRevision", end.revision)
         .number("bases", listing.bases.len() as u64)
-        .opt("verified", listing.verified.map(|verification| time_to_json(verification.time)))
+        .opt_value(
+            "verified",
+            listing.last_success.map(|verification| time_to_json(verification.time)),
+        )
         .opt_number(
             "restoreMilliseconds",
-            listing.verified.map_or(0, |verification| verification.took),
+            listing.last_success.map_or(0, |verification| verification.duration_ms),
         )
-        .opt("verificationFailed", listing.failure.map(|failure| time_to_json(failure.time)))
+        .opt_value("verificationFailed", listing.failure.map(|failure| time_to_json(failure.time)))
         .with("keys", Json::List(keys.iter().map(requirement_to_json).collect()))
-        .opt("missing", listing.missing().map(Json::Text))
-        .end()
+        .opt_value("missing", listing.missing_log_object().map(Json::Text))
+        .build()
 }

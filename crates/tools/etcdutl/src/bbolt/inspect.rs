@@ -6,17 +6,21 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::anyhow;
 use mainstay_backend::bolt::page_file::{
-    BRANCH, BucketValue, DEPTH_MAX, FREELIST, LEAF, META, NO_FREELIST, Node, PageFile, StoredMeta,
+    BRANCH, BucketValue, DEPTH_MAX, FREELIST, LEAF, META, NO_FREELIST, PageFile, RawPage,
+    StoredMeta,
 };
-use mainstay_cli::etcdutl::{BboltPage, DbFile};
+use mainstay_cli::etcdutl::{BboltPageArgs, DbFileArgs};
 use mainstay_cli::quote::quote;
 
 use super::{KeyFormat, existing_db_path, is_printable};
 use crate::data_dir::{require_one_argument, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Runs `bbolt pages`, which prints one line per page. Unreachable pages are listed as free.
-pub(crate) fn list_pages(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn list_pages(
+    args: &DbFileArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     require_one_argument(&args.args)?;
     let pages = PageFile::open(&*context.disk, existing_db_path(&args.args, context)?)?;
     let mut walker = PageWalker::new(&pages);
@@ -26,7 +30,7 @@ pub(crate) fn list_pages(args: &DbFile, context: &mut Context<'_>) -> Result<(),
     context.print_line("======== ========== ====== ======");
     let mut id = 0;
     while id < pages.high_water() {
-        let header = pages.header(id)?;
+        let header = pages.read_header(id)?;
         // Pages 0 and 1 are the meta pages.
         let is_used = id < 2 || walker.visited_pages.contains(&id);
         let (kind, items, overflow) = match header.filter(|_| is_used) {
@@ -47,13 +51,16 @@ pub(crate) fn list_pages(args: &DbFile, context: &mut Context<'_>) -> Result<(),
 }
 
 /// Runs `bbolt page`, which prints the contents of the given pages.
-pub(crate) fn print_pages(args: &BboltPage, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn print_pages(
+    args: &BboltPageArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let id_args = args.args.get(1..).unwrap_or_default();
     if id_args.is_empty() && !args.all {
-        return Err(Failure::error("page id required"));
+        return Err(EtcdutlFailure::error("page id required"));
     }
     if args.all && !id_args.is_empty() {
-        return Err(Failure::error("invalid args: either use '--all' or 'pageid...'"));
+        return Err(EtcdutlFailure::error("invalid args: either use '--all' or 'pageid...'"));
     }
 
     let format = KeyFormat::parse(args.format_value.as_str())?;
@@ -64,24 +71,25 @@ pub(crate) fn print_pages(args: &BboltPage, context: &mut Context<'_>) -> Result
 
     let mut failure_count = 0;
     // Returns the number of overflow pages that follow the printed page.
-    let mut read_and_print =
-        |context: &mut Context<'_>, id: u64, is_first: bool| -> Result<u64, Failure> {
-            if !is_first {
-                context.print_line("===============================================");
+    let mut read_and_print = |context: &mut EtcdutlContext<'_>,
+                              id: u64,
+                              is_first: bool|
+     -> Result<u64, EtcdutlFailure> {
+        if !is_first {
+            context.print_line("===============================================");
+        }
+        match pages.read_page(id)? {
+            Ok(node) => {
+                print_page(context, id, &node, format);
+                Ok(u64::from(node.header.overflow))
             }
-            match pages.node(id)? {
-                Ok(node) => {
-                    print_page(context, id, &node, format);
-                    Ok(u64::from(node.header.overflow))
-                }
-                Err(reason) => {
-                    failure_count += 1;
-                    context
-                        .print_line(&format!("Printing page {id} failed: {reason}. Continuing..."));
-                    Ok(0)
-                }
+            Err(reason) => {
+                failure_count += 1;
+                context.print_line(&format!("Printing page {id} failed: {reason}. Continuing..."));
+                Ok(0)
             }
-        };
+        }
+    };
 
     let mut id = 0;
     while args.all && id < pages.high_water() {
@@ -98,7 +106,7 @@ pub(crate) fn print_pages(args: &BboltPage, context: &mut Context<'_>) -> Result
     Ok(())
 }
 
-fn print_page(context: &mut Context<'_>, id: u64, node: &Node, format: KeyFormat) {
+fn print_page(context: &mut EtcdutlContext<'_>, id: u64, node: &RawPage, format: KeyFormat) {
     let header = &node.header;
     context.print_line(&format!("Page ID:    {id}"));
     context.print_line(&format!("Page Type:  {}", header.kind()));
@@ -162,7 +170,7 @@ fn format_bucket_header(bucket: Option<BucketValue<'_>>) -> Vec<u8> {
     }
 }
 
-fn print_meta(context: &mut Context<'_>, node: &Node) {
+fn print_meta(context: &mut EtcdutlContext<'_>, node: &RawPage) {
     let Some(StoredMeta { version, flags, meta, checksum, .. }) = StoredMeta::read(&node.bytes)
     else {
         return;
@@ -183,7 +191,10 @@ fn format_key(key: &[u8]) -> String {
 }
 
 /// Runs `bbolt stats`, which prints page counts and page utilization.
-pub(crate) fn print_stats(args: &DbFile, context: &mut Context<'_>) -> Result<(), Failure> {
+pub(crate) fn print_stats(
+    args: &DbFileArgs,
+    context: &mut EtcdutlContext<'_>,
+) -> Result<(), EtcdutlFailure> {
     let bucket_prefix = args.args.get(1).map_or(&b""[..], |bucket_prefix| bucket_prefix.as_bytes());
     let pages = PageFile::open(&*context.disk, existing_db_path(&args.args, context)?)?;
     let mut walker = PageWalker::new(&pages);
@@ -227,9 +238,11 @@ pub(crate) fn print_stats(args: &DbFile, context: &mut Context<'_>) -> Result<()
 
     context.print_line("Bucket statistics");
     context.print_line(&format!("\tTotal number of buckets: {}", stats.buckets));
-    let percent = percentage(stats.inline, stats.buckets);
-    context
-        .print_line(&format!("\tTotal number on inlined buckets: {} ({percent}%)", stats.inline));
+    let percent = percentage(stats.inline_buckets, stats.buckets);
+    context.print_line(&format!(
+        "\tTotal number on inlined buckets: {} ({percent}%)",
+        stats.inline_buckets
+    ));
     let percent = percentage(stats.inline_used_bytes, stats.leaf_used_bytes);
     context.print_line(&format!(
         "\tBytes used for inlined buckets: {} ({percent}%)",
@@ -244,8 +257,7 @@ pub(crate) fn print_stats(args: &DbFile, context: &mut Context<'_>) -> Result<()
 struct TreeStats {
     top_level_buckets: u64,
     buckets: u64,
-    // RENAME inline=inline_buckets
-    inline: u64,
+    inline_buckets: u64,
     inline_used_bytes: u64,
     branches: u64,
     branch_overflow_pages: u64,
@@ -279,7 +291,7 @@ impl<'p> PageWalker<'p> {
         }
     }
 
-    fn visit_all(&mut self) -> Result<(), Failure> {
+    fn visit_all(&mut self) -> Result<(), EtcdutlFailure> {
         let metas = self.pages.valid_metas();
         let meta = metas.first().ok_or_else(|| to_failure("neither meta page can be used"))?;
         if meta.freelist != NO_FREELIST {
@@ -290,8 +302,8 @@ impl<'p> PageWalker<'p> {
 
     /// Reads a page and marks it and its overflow pages as visited. Records damage and returns
     /// `None` if the page is unreadable or was already visited.
-    fn read_once(&mut self, id: u64) -> Result<Option<Node>, Failure> {
-        let node = match self.pages.node(id)? {
+    fn read_once(&mut self, id: u64) -> Result<Option<RawPage>, EtcdutlFailure> {
+        let node = match self.pages.read_page(id)? {
             _ if self.visited_pages.contains(&id) => Err(anyhow!("reached twice")),
             Ok(node) => Ok(node),
             Err(reason) => Err(reason.into()),
@@ -312,9 +324,9 @@ impl<'p> PageWalker<'p> {
 
     /// Visits the subtree at page `id`. `depth` is the page's level within its bucket, and
     /// `nesting` is the number of buckets that enclose it.
-    fn visit_tree(&mut self, id: u64, depth: usize, nesting: usize) -> Result<(), Failure> {
+    fn visit_tree(&mut self, id: u64, depth: usize, nesting: usize) -> Result<(), EtcdutlFailure> {
         let Some(node) = self.read_once(id)? else { return Ok(()) };
-        if let Some(fault) = node.fault() {
+        if let Some(fault) = node.layout_error() {
             self.damaged_pages.push((id, fault));
             return Ok(());
         }
@@ -356,7 +368,7 @@ impl<'p> PageWalker<'p> {
     }
 
     /// Visits the buckets whose headers are stored in a leaf.
-    fn visit_buckets(&mut self, node: &Node, nesting: usize) -> Result<(), Failure> {
+    fn visit_buckets(&mut self, node: &RawPage, nesting: usize) -> Result<(), EtcdutlFailure> {
         for i in 0..usize::from(node.header.count) {
             let Some(row) = node.row(i).filter(|row| row.is_bucket) else { continue };
             if nesting == 0 {
@@ -375,12 +387,13 @@ impl<'p> PageWalker<'p> {
             match row.bucket() {
                 Some(BucketValue::Root { page, .. }) => self.visit_tree(page, 0, nesting + 1)?,
                 Some(BucketValue::Inline { page, .. }) => {
-                    let inline_node = Node::inline(page).filter(|node| node.fault().is_none());
+                    let inline_node =
+                        RawPage::inline(page).filter(|node| node.layout_error().is_none());
                     let Some(inline_node) = inline_node else {
                         self.damaged_pages.push((node.header.id, format!("the inline bucket {i}")));
                         continue;
                     };
-                    self.stats.inline += 1;
+                    self.stats.inline_buckets += 1;
                     self.stats.inline_used_bytes += inline_node.bytes_used();
                     self.stats.rows += u64::from(inline_node.header.count);
                     self.stats.depth = self.stats.depth.max(1);
@@ -393,7 +406,7 @@ impl<'p> PageWalker<'p> {
         Ok(())
     }
 
-    fn check_damage(&self) -> Result<(), Failure> {
+    fn check_damage(&self) -> Result<(), EtcdutlFailure> {
         match self.damaged_pages.as_slice() {
             [] => Ok(()),
             [(id, reason), other_pages @ ..] => Err(to_failure(format!(

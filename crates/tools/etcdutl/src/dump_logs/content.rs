@@ -4,15 +4,17 @@ use std::path::Path;
 
 use mainstay_proto::raftpb;
 use mainstay_raft::{Entry, HardState};
-use mainstay_wal::{Content, Kind, Metadata, RawRecord, SegmentName, WalError, convert};
+use mainstay_wal::{
+    RawRecord, SegmentName, WalError, WalMetadata, WalRecordContent, WalRecordKind, convert,
+};
 
 use crate::data_dir::{path_error, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// The readable part of a log.
 #[derive(Default)]
 pub(super) struct LogContent {
-    pub(super) metadata: Option<Metadata>,
+    pub(super) metadata: Option<WalMetadata>,
     pub(super) hard_state: HardState,
     /// The entries after `start_index`, excluding those that were later overwritten.
     pub(super) entries: Vec<raftpb::Entry>,
@@ -30,14 +32,15 @@ pub(super) struct LogContent {
 impl LogContent {
     /// Reads the entries after `start_index`.
     pub(super) fn read(
-        context: &Context<'_>,
+        context: &EtcdutlContext<'_>,
         wal: &Path,
         start_index: u64,
-    ) -> Result<LogContent, Failure> {
+    ) -> Result<LogContent, EtcdutlFailure> {
         let files = context.disk.list(wal).map_err(|error| path_error("open", wal, &error))?;
         let names: Vec<_> = files.iter().filter_map(|file| SegmentName::parse(file)).collect();
-        let Some(first_segment) = names.iter().rposition(|name| name.first.0 <= start_index) else {
-            return Err(Failure::error(format!("{}: wal: file not found", wal.display())));
+        let Some(first_segment) = names.iter().rposition(|name| name.first_index.0 <= start_index)
+        else {
+            return Err(EtcdutlFailure::error(format!("{}: wal: file not found", wal.display())));
         };
 
         let mut content = LogContent { start_index, ..LogContent::default() };
@@ -62,17 +65,18 @@ impl LogContent {
         if record.stored_crc != record.computed_crc {
             return Err(corruption_error("one whose checksum does not match"));
         }
-        if record.kind == Kind::Crc && self.crc.is_some_and(|crc| crc != record.stored_crc) {
+        if record.kind == WalRecordKind::Crc && self.crc.is_some_and(|crc| crc != record.stored_crc)
+        {
             return Err(corruption_error("one that does not continue the previous segment"));
         }
         self.crc = Some(record.stored_crc);
 
         match record.content().ok_or_else(|| corruption_error("one that cannot be decoded"))? {
-            Content::Metadata(metadata) => self.metadata = Some(metadata),
-            Content::State(hard_state) => self.hard_state = hard_state,
-            Content::Snapshot(mark) => self.snapshots.push(mark.index.0),
-            Content::Entry(entry) => self.add_entry(&entry),
-            Content::Crc => {}
+            WalRecordContent::Metadata(metadata) => self.metadata = Some(metadata),
+            WalRecordContent::State(hard_state) => self.hard_state = hard_state,
+            WalRecordContent::Snapshot(mark) => self.snapshots.push(mark.index.0),
+            WalRecordContent::Entry(entry) => self.add_entry(&entry),
+            WalRecordContent::Crc => {}
         }
         Ok(())
     }
@@ -96,7 +100,7 @@ impl LogContent {
 }
 
 /// Describes a corruption error without the usual repair advice. Propagates any other error.
-pub(super) fn describe_damage(error: WalError) -> Result<String, Failure> {
+pub(super) fn describe_damage(error: WalError) -> Result<String, EtcdutlFailure> {
     let WalError::Corrupt { file, offset, expected, found } = error else {
         return Err(to_failure(error));
     };

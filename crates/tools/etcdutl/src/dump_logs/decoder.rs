@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use crate::data_dir::to_failure;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// A running `--stream-decoder` process.
 pub(super) struct StreamDecoder {
@@ -19,7 +19,7 @@ pub(super) struct StreamDecoder {
 
 impl StreamDecoder {
     /// Spawns `command`, whose arguments are separated by spaces.
-    pub(super) fn start(command: &OsStr) -> Result<StreamDecoder, Failure> {
+    pub(super) fn start(command: &OsStr) -> Result<StreamDecoder, EtcdutlFailure> {
         let mut words = command.as_bytes().split(|byte| *byte == b' ').map(OsStr::from_bytes);
         let mut decoder = Command::new(words.next().unwrap_or_default());
         decoder.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -33,7 +33,7 @@ impl StreamDecoder {
     }
 
     /// Sends the data of one entry to the decoder and returns the status and the decoded text.
-    pub(super) fn decode(&mut self, data: &[u8]) -> Result<(String, String), Failure> {
+    pub(super) fn decode(&mut self, data: &[u8]) -> Result<(String, String), EtcdutlFailure> {
         let mut request = String::with_capacity(2 * data.len() + 1);
         for byte in data {
             // Writing to a String cannot fail.
@@ -47,7 +47,7 @@ impl StreamDecoder {
 
         let mut response = Vec::new();
         if self.stdout.read_until(b'\n', &mut response).map_err(map_io_error)? == 0 {
-            return Err(Failure::error("stream-decoder: EOF"));
+            return Err(EtcdutlFailure::error("stream-decoder: EOF"));
         }
 
         let response = String::from_utf8_lossy(&response).trim_end_matches('\n').to_owned();
@@ -67,7 +67,7 @@ impl StreamDecoder {
     }
 
     /// Closes the decoder's input, waits for it to exit, and prints its standard error.
-    pub(super) fn finish(mut self, context: &mut Context<'_>) -> Result<(), Failure> {
+    pub(super) fn finish(mut self, context: &mut EtcdutlContext<'_>) -> Result<(), EtcdutlFailure> {
         drop(self.stdin);
         let mut error_output = String::new();
         if let Some(mut stderr) = self.child.stderr.take() {
@@ -82,7 +82,7 @@ impl StreamDecoder {
         if status.success() {
             Ok(())
         } else {
-            Err(Failure::error(format!("stream-decoder: {status}")))
+            Err(EtcdutlFailure::error(format!("stream-decoder: {status}")))
         }
     }
 }

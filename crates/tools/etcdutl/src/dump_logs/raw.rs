@@ -4,18 +4,18 @@ use std::path::Path;
 
 use mainstay_proto::{etcdserverpb as pb, raftpb};
 use mainstay_raft::{Entry, EntryKind};
-use mainstay_wal::{Content, Kind, RawRecord, SegmentName};
+use mainstay_wal::{RawRecord, SegmentName, WalRecordContent, WalRecordKind};
 
 use super::content::describe_damage;
 use crate::data_dir::path_error;
-use crate::{Context, Failure, protobuf_text};
+use crate::{EtcdutlContext, EtcdutlFailure, protobuf_text};
 
 /// Prints all records, except for entries, snapshots and hard states before `start_index`.
 pub(super) fn run(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     wal: &Path,
     start_index: Option<u64>,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let disk = context.disk.clone();
     let mut names = Vec::new();
     for file in disk.list(wal).map_err(|error| path_error("open", wal, &error))? {
@@ -36,7 +36,7 @@ pub(super) fn run(
         context.print_line(&format!(
             "ErrUnexpectedEOF: The last record might be corrupted, error: {damage}."
         ));
-        return Err(Failure::error(match names.len() - position - 1 {
+        return Err(EtcdutlFailure::error(match names.len() - position - 1 {
             0 => damage,
             remaining_count => format!("{damage}; {remaining_count} segments follow"),
         }));
@@ -45,7 +45,7 @@ pub(super) fn run(
     Ok(())
 }
 
-fn print_record(context: &mut Context<'_>, record: &RawRecord<'_>, start_index: u64) {
+fn print_record(context: &mut EtcdutlContext<'_>, record: &RawRecord<'_>, start_index: u64) {
     let RawRecord { offset, stored_crc, computed_crc, data, .. } = *record;
     if stored_crc != computed_crc {
         context.print_error(&format!(
@@ -55,22 +55,26 @@ fn print_record(context: &mut Context<'_>, record: &RawRecord<'_>, start_index: 
     }
 
     let text = match record.content() {
-        Some(Content::Entry(entry)) if entry.index.0 < start_index => return,
-        Some(Content::Snapshot(mark)) if mark.index.0 < start_index => return,
-        Some(Content::State(hard_state)) if hard_state.commit.0 < start_index => return,
-        Some(Content::Entry(entry)) => Some(format_entry(&entry)),
-        Some(Content::Snapshot(mark)) => Some(format!("index:{} term:{}", mark.index, mark.term)),
-        Some(Content::State(_)) => protobuf_text::format_message::<raftpb::HardState>(data),
-        Some(Content::Metadata(_)) => protobuf_text::format_message::<pb::Metadata>(data),
-        Some(Content::Crc) => Some(stored_crc.to_string()),
+        Some(WalRecordContent::Entry(entry)) if entry.index.0 < start_index => return,
+        Some(WalRecordContent::Snapshot(mark)) if mark.index.0 < start_index => return,
+        Some(WalRecordContent::State(hard_state)) if hard_state.commit.0 < start_index => return,
+        Some(WalRecordContent::Entry(entry)) => Some(format_entry(&entry)),
+        Some(WalRecordContent::Snapshot(mark)) => {
+            Some(format!("index:{} term:{}", mark.index, mark.term))
+        }
+        Some(WalRecordContent::State(_)) => {
+            protobuf_text::format_message::<raftpb::HardState>(data)
+        }
+        Some(WalRecordContent::Metadata(_)) => protobuf_text::format_message::<pb::Metadata>(data),
+        Some(WalRecordContent::Crc) => Some(stored_crc.to_string()),
         None => None,
     };
     let label = match record.kind {
-        Kind::Metadata => "Metadata",
-        Kind::Entry => "Entry",
-        Kind::State => "HardState",
-        Kind::Crc => "CRC",
-        Kind::Snapshot => "Snapshot",
+        WalRecordKind::Metadata => "Metadata",
+        WalRecordKind::Entry => "Entry",
+        WalRecordKind::State => "HardState",
+        WalRecordKind::Crc => "CRC",
+        WalRecordKind::Snapshot => "Snapshot",
     };
     let text = text.unwrap_or_else(|| format!("??? at offset {offset}"));
     context.print_line(&format!("{label}: {text}"));

@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use mainstay_raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
-use mainstay_wal::{Metadata, SnapshotMark, Wal};
+use mainstay_wal::{SnapshotMark, Wal, WalMetadata};
 
 use super::Survivor;
 use crate::data_dir::{
     DataDir, create_dir_all, parent_dir, path_error, path_exists, rename, sync_dir, to_failure,
 };
 use crate::repair::copy_file;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Copies the survivor's database and log, and appends committed entries in `term` that remove all
 /// other members. The directory is built under a temporary name and then renamed atomically.
 pub(super) fn create_single_member_cluster(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     survivor: &Survivor,
     other_members: &[MemberId],
     term: u64,
     target_dir: &Path,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     if path_exists(context, target_dir)? {
         return Err(to_failure(format!("{} already exists", target_dir.display())));
     }
@@ -53,12 +53,12 @@ fn staging_path(target_dir: &Path) -> PathBuf {
 }
 
 fn write_data_dir(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     survivor: &Survivor,
     other_members: &[MemberId],
     term: u64,
     staging_dir: &Path,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let source = DataDir::new(&survivor.root);
     let target = DataDir::new(staging_dir);
     create_dir_all(context, staging_dir)?;
@@ -96,13 +96,13 @@ fn write_data_dir(
 /// Writes a new WAL instead of copying the old one. The old one may contain the record of a
 /// leader's snapshot that never took effect, but would become valid as the commit index advances.
 fn write_log(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     survivor: &Survivor,
     other_members: &[MemberId],
     term: u64,
     wal_dir: &Path,
-) -> Result<(), Failure> {
-    let metadata = Metadata { member: survivor.member, cluster: survivor.cluster };
+) -> Result<(), EtcdutlFailure> {
+    let metadata = WalMetadata { member: survivor.member, cluster: survivor.cluster };
     let mut wal = Wal::create(context.disk.clone(), wal_dir, metadata).map_err(to_failure)?;
     if survivor.mark.index.0 > 0 {
         // The snapshot records of etcd 3.4 do not include the configuration.
@@ -112,7 +112,7 @@ fn write_log(
             .clone()
             .or_else(|| Some(survivor.configuration.conf_state.clone()));
         let mark = SnapshotMark { conf_state, ..survivor.mark.clone() };
-        wal.save_received(&mark, Some(survivor.hard_state)).map_err(to_failure)?;
+        wal.save_received_snapshot(&mark, Some(survivor.hard_state)).map_err(to_failure)?;
     }
 
     let mut index = survivor.last_index();

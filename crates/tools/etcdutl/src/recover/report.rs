@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_cli::json::{Json, Object};
+use mainstay_cli::json::{Json, JsonObjectBuilder};
 use mainstay_cli::quote::quote;
-use mainstay_cli::table::table;
+use mainstay_cli::table::format_table;
 use mainstay_types::MemberId;
 
 use super::Survivor;
-use crate::Context;
+use crate::EtcdutlContext;
 use crate::context::OutputFormat;
 
 /// The heading and the JSON field name of each column.
@@ -24,13 +24,13 @@ const COLUMNS: [(&str, &str); 8] = [
 ];
 
 /// Prints one row per survivor. Does nothing for JSON, which is printed as one object at the end.
-pub(super) fn print_survivors(context: &mut Context<'_>, survivors: &[Survivor]) {
+pub(super) fn print_survivors(context: &mut EtcdutlContext<'_>, survivors: &[Survivor]) {
     let header = COLUMNS.map(|(name, _)| name);
     let rows: Vec<Vec<String>> = survivors.iter().map(table_row).collect();
 
     match context.format {
         OutputFormat::Json => {}
-        OutputFormat::Table => context.print_line(&table(&header, &rows)),
+        OutputFormat::Table => context.print_line(&format_table(&header, &rows)),
         OutputFormat::Fields => {
             for (name, cell) in rows.iter().flat_map(|row| header.iter().zip(row)) {
                 let name = format!("{}{}", &name[..1], name[1..].to_lowercase());
@@ -174,7 +174,7 @@ impl RecoveryReport {
     }
 
     /// Prints the findings, unless the output format is JSON.
-    pub(super) fn print(&self, context: &mut Context<'_>) {
+    pub(super) fn print(&self, context: &mut EtcdutlContext<'_>) {
         context.print_finding("longest", &self.longest_log);
         for description in &self.dropped_entries {
             context.print_finding("dropped", description);
@@ -185,9 +185,13 @@ impl RecoveryReport {
     }
 
     /// Prints the next steps, or the whole report in JSON.
-    pub(super) fn print_next_steps(&self, context: &mut Context<'_>, survivors: &[Survivor]) {
+    pub(super) fn print_next_steps(
+        &self,
+        context: &mut EtcdutlContext<'_>,
+        survivors: &[Survivor],
+    ) {
         if context.format == OutputFormat::Json {
-            context.print_line(&self.to_json(survivors).line());
+            context.print_line(&self.to_json(survivors).to_compact_string());
             return;
         }
 
@@ -207,22 +211,22 @@ impl RecoveryReport {
         let to_json_list =
             |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
         let survivors = survivors.iter().map(|survivor| {
-            let mut object = Object::default()
+            let mut object = JsonObjectBuilder::default()
                 .text("directory", &survivor.root.display().to_string())
                 .number("member", survivor.member.0);
             for ((_, name), value) in COLUMNS[2..].iter().zip(numeric_columns(survivor)) {
                 object = object.number(name, value);
             }
-            object.end()
+            object.build()
         });
 
-        Object::default()
+        JsonObjectBuilder::default()
             .with("survivors", Json::List(survivors.collect()))
             .text("longest", &self.longest_log)
             .opt_text("name", &self.name)
             .with("dropped", to_json_list(&self.dropped_entries))
             .with("missing", to_json_list(&self.missing_entries))
             .opt_text("made", self.new_dir.as_deref().unwrap_or_default())
-            .end()
+            .build()
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::anyhow;
 use bytes::Bytes;
 use mainstay_apply::parse_conf_state;
-use mainstay_backend::bolt::page_file::{BRANCH, BucketValue, LEAF, Node, PageFile};
-use mainstay_backend::bolt::{self, Bolt, Options, Reader, WriteBatch};
+use mainstay_backend::bolt::page_file::{BRANCH, BucketValue, LEAF, PageFile, RawPage};
+use mainstay_backend::bolt::{self, Bolt, BoltOptions, BoltReader, WriteBatch};
 use mainstay_backend::{Bucket, KeyValueRef, decode_revision, meta};
 use mainstay_membership::Membership;
 use mainstay_proto::{Message as _, authpb, leasepb};
@@ -15,7 +15,7 @@ use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::{BACKUP_ADVICE, RepairPlan, RepairStep};
 use crate::data_dir::{DataDir, check_damage_marker, open_db, open_member_db, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Maximum depth of a B+tree. Anything deeper is treated as damage.
 const DEPTH_MAX: usize = 64;
@@ -37,7 +37,7 @@ pub(crate) struct DbState {
 
 impl DbState {
     /// Reads the state of a database whose pages are intact. Returns `None` if a row is invalid.
-    pub(super) fn read_intact(reader: &Reader) -> Result<Option<DbState>, bolt::Error> {
+    pub(super) fn read_intact(reader: &BoltReader) -> Result<Option<DbState>, bolt::Error> {
         let mut db = DbState::default();
         for bucket in reader.buckets()? {
             let mut cursor = reader.cursor(&bucket)?;
@@ -157,7 +157,10 @@ impl UnreadableRange {
 }
 
 /// Reads the state of an undamaged database.
-pub(crate) fn read_db_state(context: &Context<'_>, dir: &DataDir) -> Result<DbState, Failure> {
+pub(crate) fn read_db_state(
+    context: &EtcdutlContext<'_>,
+    dir: &DataDir,
+) -> Result<DbState, EtcdutlFailure> {
     let pages = PageFile::open(&*context.disk, &dir.db)?;
     let mut db = DbState::default();
     RowSalvager::new(context, dir, &pages).visit_all(&mut |bucket, key, value| {
@@ -170,16 +173,19 @@ pub(crate) fn read_db_state(context: &Context<'_>, dir: &DataDir) -> Result<DbSt
 }
 
 /// Returns whether the member has recorded that its database is damaged.
-pub(super) fn has_damage_marker(context: &Context<'_>, dir: &DataDir) -> Result<bool, Failure> {
+pub(super) fn has_damage_marker(
+    context: &EtcdutlContext<'_>,
+    dir: &DataDir,
+) -> Result<bool, EtcdutlFailure> {
     Ok(context.disk.metadata(&dir.damage_marker()).map_err(to_failure)?.is_some())
 }
 
 /// Checks the database and adds the findings to `plan`. Returns `None` if nothing can be salvaged.
 pub(super) fn check_db(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     plan: &mut RepairPlan,
-) -> Result<Option<DbState>, Failure> {
+) -> Result<Option<DbState>, EtcdutlFailure> {
     let format_refusal = |problem: &str| {
         format!(
             "{}: {problem}, and the log cannot recreate the data. {BACKUP_ADVICE}",
@@ -253,14 +259,14 @@ pub(super) fn check_db(
 
 /// Runs bbolt's consistency check, which finds damage that is not visible in any single page.
 fn check_whole_tree(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     pages: &PageFile,
     plan: &mut RepairPlan,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let problems = open_member_db(context, &dir.db)?.check().map_err(to_failure)?;
     for problem in problems {
-        add_page_damage(plan, pages, problem.page, &problem.what);
+        add_page_damage(plan, pages, problem.page, &problem.description);
     }
     Ok(())
 }
@@ -281,13 +287,13 @@ fn add_page_damage(plan: &mut RepairPlan, pages: &PageFile, page_id: u64, reason
 }
 
 /// A callback that receives the bucket name, key and value of a row.
-type RowVisitor<'v> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), Failure> + 'v;
+type RowVisitor<'v> = dyn FnMut(&[u8], &[u8], &[u8]) -> Result<(), EtcdutlFailure> + 'v;
 
 /// Visits all readable rows of a database, and records the ranges that cannot be read.
 struct RowSalvager<'p> {
     pages: &'p PageFile,
     /// A reader that knows the checksums of the reachable pages, if the member has saved them.
-    checksums: Option<Reader>,
+    checksums: Option<BoltReader>,
     visited_pages: BTreeSet<u64>,
     unreadable_ranges: Vec<UnreadableRange>,
     /// Rows of the `key` bucket that were recovered from unreachable pages.
@@ -319,7 +325,7 @@ impl KeySpan {
 impl<'p> RowSalvager<'p> {
     /// Creates a salvager for the member's database. If the root page is invalid, checksums are
     /// not verified, and the traversal itself reports the damage.
-    fn new(context: &Context<'_>, dir: &DataDir, pages: &'p PageFile) -> RowSalvager<'p> {
+    fn new(context: &EtcdutlContext<'_>, dir: &DataDir, pages: &'p PageFile) -> RowSalvager<'p> {
         let checksums = open_member_db(context, &dir.db).ok();
         RowSalvager {
             pages,
@@ -332,7 +338,7 @@ impl<'p> RowSalvager<'p> {
         }
     }
 
-    fn visit_all(&mut self, visit: &mut RowVisitor<'_>) -> Result<(), Failure> {
+    fn visit_all(&mut self, visit: &mut RowVisitor<'_>) -> Result<(), EtcdutlFailure> {
         let metas = self.pages.valid_metas();
         let Some(meta) = metas.first() else { return Ok(()) };
         self.visit_tree(meta.root, &KeySpan::default(), 0, visit)
@@ -352,8 +358,8 @@ impl<'p> RowSalvager<'p> {
         span: &KeySpan,
         depth: usize,
         visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Failure> {
-        let node = match self.pages.node(id)? {
+    ) -> Result<(), EtcdutlFailure> {
+        let node = match self.pages.read_page(id)? {
             _ if depth > DEPTH_MAX || id < 2 => Err(anyhow!("not a tree page")),
             Ok(node) => {
                 let is_first_visit = self.visited_pages.insert(id);
@@ -378,7 +384,7 @@ impl<'p> RowSalvager<'p> {
         if node.header.flags == LEAF && span.bucket == Bucket::Key.name() {
             self.leaf_depth = Some(depth);
         }
-        match (node.header.flags, node.fault()) {
+        match (node.header.flags, node.layout_error()) {
             (LEAF, fault) => self.visit_leaf(id, &node, fault, span, visit),
             (BRANCH, None) => self.visit_branch(id, &node, span, depth, visit),
             (_, fault) => {
@@ -393,7 +399,7 @@ impl<'p> RowSalvager<'p> {
     }
 
     /// Returns `node` unchanged, or an error if it does not match its checksum.
-    fn verify_checksum(&self, id: u64, node: Node) -> anyhow::Result<Node> {
+    fn verify_checksum(&self, id: u64, node: RawPage) -> anyhow::Result<RawPage> {
         match self.checksums.as_ref().and_then(|checksums| checksums.check_pages(id, &node.bytes)) {
             None => Ok(node),
             Some(reason) => Err(anyhow!(reason)),
@@ -403,11 +409,11 @@ impl<'p> RowSalvager<'p> {
     fn visit_branch(
         &mut self,
         id: u64,
-        node: &Node,
+        node: &RawPage,
         span: &KeySpan,
         depth: usize,
         visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), EtcdutlFailure> {
         let count = usize::from(node.header.count);
         for i in 0..count {
             let Some((key, child)) = node.child(i) else { continue };
@@ -434,11 +440,11 @@ impl<'p> RowSalvager<'p> {
     fn visit_leaf(
         &mut self,
         id: u64,
-        node: &Node,
+        node: &RawPage,
         fault: Option<String>,
         span: &KeySpan,
         visit: &mut RowVisitor<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), EtcdutlFailure> {
         // Values have no checksum of their own, so one invalid row makes the whole page suspect.
         if let Some(reason) = fault.or_else(|| find_leaf_fault(node, span)) {
             self.add_unreadable(span, id, reason);
@@ -455,9 +461,9 @@ impl<'p> RowSalvager<'p> {
                 Some(BucketValue::Root { page, .. }) => {
                     self.visit_tree(page, &bucket_span, 0, visit)?
                 }
-                Some(BucketValue::Inline { page, .. }) => match Node::inline(page) {
+                Some(BucketValue::Inline { page, .. }) => match RawPage::inline(page) {
                     Some(inline_node) => {
-                        let fault = inline_node.fault();
+                        let fault = inline_node.layout_error();
                         self.visit_leaf(id, &inline_node, fault, &bucket_span, visit)?;
                     }
                     None => {
@@ -477,7 +483,7 @@ impl<'p> RowSalvager<'p> {
     /// contents, so two restrictions apply. A range without an upper bound is skipped, because
     /// its newest rows may never have been committed. Revisions up to the last compaction are
     /// skipped too, because they may have been deleted.
-    fn recover_orphans(&mut self, compact_revision: i64) -> Result<usize, Failure> {
+    fn recover_orphans(&mut self, compact_revision: i64) -> Result<usize, EtcdutlFailure> {
         let key_bucket = Bucket::Key.name();
         let mut page_ids = 2..self.pages.high_water();
         let checksums = self
@@ -510,11 +516,11 @@ impl<'p> RowSalvager<'p> {
                 && checksums.is_none_or(|reader| reader.has_checksum(*id))
         };
         while let Some(id) = page_ids.find(may_be_orphan) {
-            let Ok(node) = self.pages.node(id)? else { continue };
+            let Ok(node) = self.pages.read_page(id)? else { continue };
             let first_page = &node.bytes[..self.pages.page_size as usize];
             let has_trusted_overflow_count = checksums.is_some_and(|reader| {
                 reader.check_pages(id, first_page).is_none()
-                    || node.fills_its_pages(first_page.len())
+                    || node.ends_on_last_page(first_page.len())
             });
             if has_trusted_overflow_count {
                 // Skip the overflow pages, because part of a large value may look like a leaf.
@@ -522,7 +528,7 @@ impl<'p> RowSalvager<'p> {
             }
 
             let Ok(node) = self.verify_checksum(id, node) else { continue };
-            if node.header.flags != LEAF || node.fault().is_some() {
+            if node.header.flags != LEAF || node.layout_error().is_some() {
                 continue;
             }
             let leaf_rows = (0..usize::from(node.header.count)).filter_map(|i| node.row(i));
@@ -544,7 +550,7 @@ impl<'p> RowSalvager<'p> {
 }
 
 /// Describes the first invalid row in a leaf, if there is one.
-fn find_leaf_fault(node: &Node, span: &KeySpan) -> Option<String> {
+fn find_leaf_fault(node: &RawPage, span: &KeySpan) -> Option<String> {
     (0..usize::from(node.header.count)).find_map(|i| {
         let row = node.row(i)?;
         if !span.contains(row.key) {
@@ -605,14 +611,14 @@ fn find_row_fault(bucket: &[u8], key: &[u8], value: &[u8]) -> Option<String> {
 
 /// Writes every readable row of the damaged database to a new database at `target_path`.
 pub(super) fn rebuild(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     target_path: &std::path::Path,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     context.start_progress("rewriting every intact row", &dir.db, 2);
     let pages = PageFile::open(&*context.disk, &dir.db)?;
     let page_size = pages.page_size as usize;
-    let options = Options { page_size, no_sync: true };
+    let options = BoltOptions { page_size, no_sync: true };
     let mut bolt = Bolt::open(&*context.disk, target_path, options).map_err(to_failure)?;
 
     let mut batch = WriteBatch::new();
@@ -622,7 +628,7 @@ pub(super) fn rebuild(
 
     let mut batch_bytes = 0;
     let mut created_buckets = BTreeSet::new();
-    let mut write_row = |bucket: &[u8], key: &[u8], value: &[u8]| -> Result<(), Failure> {
+    let mut write_row = |bucket: &[u8], key: &[u8], value: &[u8]| -> Result<(), EtcdutlFailure> {
         if created_buckets.insert(bucket.to_vec()) {
             batch.create_bucket(bucket);
         }
@@ -656,7 +662,7 @@ pub(super) fn rebuild(
         None => Ok(()),
         Some(problem) => Err(to_failure(format!(
             "the new database is inconsistent: page {}: {}",
-            problem.page, problem.what
+            problem.page, problem.description
         ))),
     }
 }

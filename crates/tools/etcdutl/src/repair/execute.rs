@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use mainstay_env::{Clock as _, OpenMode};
-use mainstay_member_runtime::{Identity, write_lost_log_marker};
+use mainstay_member_runtime::{MemberIdentity, write_lost_log_marker};
 use mainstay_wal::snap::{self, SnapName};
 
 use super::wal::LogRestart;
@@ -14,7 +14,7 @@ use crate::data_dir::{
     DataDir, create_dir_all, parent_dir, path_error, path_exists, remove_file_if_exists, rename,
     sync_dir, to_failure,
 };
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Size of the copy buffer, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -25,10 +25,10 @@ const TEMPORARY_DB_NAME: &str = "db.tmp.repair";
 
 /// Executes the steps in order.
 pub(super) fn apply_plan(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     plan: &mut RepairPlan,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let originals_dir = create_originals_dir(context, dir)?;
     context.print_finding(
         "kept",
@@ -56,7 +56,10 @@ pub(super) fn apply_plan(
 
 /// Creates the directory for the originals. Upstream etcd warns about unknown names elsewhere in a
 /// data directory.
-fn create_originals_dir(context: &Context<'_>, dir: &DataDir) -> Result<PathBuf, Failure> {
+fn create_originals_dir(
+    context: &EtcdutlContext<'_>,
+    dir: &DataDir,
+) -> Result<PathBuf, EtcdutlFailure> {
     let timestamp =
         crate::context::format_rfc3339(context.clock.wall().as_secs()).replace([':', '-'], "");
     let mainstay_dir = dir.mainstay_dir();
@@ -76,11 +79,11 @@ fn create_originals_dir(context: &Context<'_>, dir: &DataDir) -> Result<PathBuf,
 
 /// Copies the first `len` bytes of a file, and syncs the copy.
 pub(crate) fn copy_file(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     from: &Path,
     to: &Path,
     len: u64,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     remove_file_if_exists(context, to)?;
     let source = context
         .disk
@@ -108,7 +111,7 @@ pub(crate) fn copy_file(
     sync_dir(context, parent_dir(to))
 }
 
-fn file_len(context: &Context<'_>, path: &Path) -> Result<u64, Failure> {
+fn file_len(context: &EtcdutlContext<'_>, path: &Path) -> Result<u64, EtcdutlFailure> {
     let metadata = context.disk.metadata(path).map_err(|error| path_error("stat", path, &error))?;
     let not_found_error = || path_error("stat", path, &io::ErrorKind::NotFound.into());
     Ok(metadata.ok_or_else(not_found_error)?.len)
@@ -116,11 +119,11 @@ fn file_len(context: &Context<'_>, path: &Path) -> Result<u64, Failure> {
 
 /// Replaces the database with the file that `write` creates.
 fn replace_db(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     originals_dir: &Path,
-    write: impl FnOnce(&Path) -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    write: impl FnOnce(&Path) -> Result<(), EtcdutlFailure>,
+) -> Result<(), EtcdutlFailure> {
     create_dir_all(context, &dir.snap)?;
     let temp_path = dir.db.with_file_name(TEMPORARY_DB_NAME);
     remove_file_if_exists(context, &temp_path)?;
@@ -149,18 +152,22 @@ fn replace_db(
     Ok(())
 }
 
-fn rename_snap(context: &mut Context<'_>, dir: &DataDir, name: SnapName) -> Result<(), Failure> {
+fn rename_snap(
+    context: &mut EtcdutlContext<'_>,
+    dir: &DataDir,
+    name: SnapName,
+) -> Result<(), EtcdutlFailure> {
     let path = dir.snap.join(name.to_string());
     rename(context, &path, &dir.snap.join(format!("{name}.broken")))?;
     sync_dir(context, &dir.snap)
 }
 
 fn truncate_segment(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     segment: &Path,
     offset: u64,
     originals_dir: &Path,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let name = segment.file_name().ok_or_else(|| to_failure("a segment has a name"))?;
     copy_file(context, segment, &originals_dir.join(name), file_len(context, segment)?)?;
 
@@ -181,16 +188,16 @@ fn truncate_segment(
 
 /// Replaces the log. The new segment is added first, and the old ones are removed last.
 fn restart_log(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     restart: &LogRestart,
     originals_dir: &Path,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let disk = &*context.disk;
     let backup_dir = originals_dir.join("wal");
     create_dir_all(context, &backup_dir)?;
     sync_dir(context, originals_dir)?;
-    for name in mainstay_wal::segments(disk, &dir.wal).map_err(to_failure)? {
+    for name in mainstay_wal::list_segments(disk, &dir.wal).map_err(to_failure)? {
         // Copy instead of renaming: the log may be on another disk. After a power failure, a rename
         // between directories may also leave the file in neither.
         let segment = dir.wal.join(name.to_string());
@@ -204,7 +211,7 @@ fn restart_log(
 
     if restart.has_lost_acknowledged_state {
         let metadata = restart.log.metadata;
-        let owner = Identity { cluster: metadata.cluster, member: metadata.member };
+        let owner = MemberIdentity { cluster: metadata.cluster, member: metadata.member };
         let path = dir.lost_log_marker();
         write_lost_log_marker(disk, &path, owner, restart.log.hard_state.term)
             .map_err(to_failure)?;

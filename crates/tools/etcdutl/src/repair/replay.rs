@@ -6,15 +6,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use mainstay_backend::bolt::{self, ChecksumLocation, ChecksumState, Reader};
-use mainstay_backend::{Backend, OpenOptions};
+use mainstay_backend::bolt::{self, BoltReader, ChecksumLocation, ChecksumState};
+use mainstay_backend::{Backend, BackendOptions};
 use mainstay_env::OpenMode;
 use mainstay_types::Index;
 
 use super::db::{DbState, has_damage_marker};
 use super::wal::read_continuation;
 use crate::data_dir::{DataDir, path_error, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Size of the copy buffer, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -22,7 +22,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// An earlier state of the database.
 pub(super) enum EarlierDbState {
     /// The commit before the newest one.
-    PreviousCommit(Reader),
+    PreviousCommit(BoltReader),
     /// The state before the first entry.
     Empty,
 }
@@ -38,10 +38,10 @@ pub(super) struct RollbackCandidate {
 /// Returns the earlier state from which the log can be replayed the furthest. It must get at least
 /// as far as a replay from `salvaged_db`, which consists of the newest commit's readable rows.
 pub(super) fn find_earlier_state(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     salvaged_db: Option<&DbState>,
-) -> Result<Option<RollbackCandidate>, Failure> {
+) -> Result<Option<RollbackCandidate>, EtcdutlFailure> {
     let required_index = match salvaged_db {
         Some(db) => read_continuation(context, dir, db)?.last_index(),
         None => Index(0),
@@ -78,7 +78,7 @@ pub(super) fn find_earlier_state(
 
 /// Returns the previous commit if all of its pages and rows are intact.
 fn read_previous_commit(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
 ) -> Result<Option<RollbackCandidate>, bolt::Error> {
     if matches!(context.disk.metadata(&dir.db), Ok(None)) {
@@ -88,7 +88,7 @@ fn read_previous_commit(
     context.start_progress("checking the previous commit of the database", &dir.db, 2);
     let checksums = ChecksumLocation::open_existing(Arc::clone(&context.disk), &dir.checksums());
     let Some((reader, checksum_state)) =
-        Reader::open_previous(&*context.disk, &dir.db, checksums.as_ref())?
+        BoltReader::open_previous(&*context.disk, &dir.db, checksums.as_ref())?
     else {
         return Ok(None);
     };
@@ -107,11 +107,15 @@ fn read_previous_commit(
 
 impl EarlierDbState {
     /// Writes the state to the new file `path`, and syncs it.
-    pub(super) fn write(&self, context: &Context<'_>, path: &Path) -> Result<(), Failure> {
+    pub(super) fn write(
+        &self,
+        context: &EtcdutlContext<'_>,
+        path: &Path,
+    ) -> Result<(), EtcdutlFailure> {
         let EarlierDbState::PreviousCommit(reader) = self else {
             let disk = Arc::clone(&context.disk);
             // Opening a file that does not exist creates an empty database.
-            Backend::open(disk, path, OpenOptions::default(), &mut |_, _, _| {})
+            Backend::open(disk, path, BackendOptions::default(), &mut |_, _, _| {})
                 .map_err(to_failure)?;
             return Ok(());
         };

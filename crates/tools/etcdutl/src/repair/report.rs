@@ -1,15 +1,15 @@
 //! Prints the report of `repair` in each output format.
 
-use mainstay_cli::json::{Json, Object};
-use mainstay_cli::table::table;
+use mainstay_cli::json::{Json, JsonObjectBuilder};
+use mainstay_cli::table::format_table;
 
 use super::{Damage, RepairPlan};
 use crate::context::OutputFormat;
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// Prints the damage, and the steps that are or would be executed. JSON is printed at the end, as
 /// one object.
-pub(super) fn print_plan(context: &mut Context<'_>, plan: &RepairPlan, should_apply: bool) {
+pub(super) fn print_plan(context: &mut EtcdutlContext<'_>, plan: &RepairPlan, should_apply: bool) {
     let findings = collect_findings(plan, should_apply);
     match context.format {
         OutputFormat::Json => {}
@@ -18,7 +18,7 @@ pub(super) fn print_plan(context: &mut Context<'_>, plan: &RepairPlan, should_ap
                 vec![(*kind).to_owned(), description.clone()]
             };
             let rows: Vec<Vec<String>> = findings.iter().map(to_row).collect();
-            context.print_line(&table(&["FINDING", "WHAT"], &rows));
+            context.print_line(&format_table(&["FINDING", "WHAT"], &rows));
         }
         _ if plan.is_undamaged() && context.format == OutputFormat::Simple => {
             context.print_line("nothing is damaged")
@@ -33,9 +33,9 @@ pub(super) fn print_plan(context: &mut Context<'_>, plan: &RepairPlan, should_ap
 
 /// Prints the result of the repair, or the whole report in JSON.
 pub(super) fn print_result(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     plan: &RepairPlan,
-    result: &Result<(), Failure>,
+    result: &Result<(), EtcdutlFailure>,
 ) {
     let is_repaired = result.is_ok() && !plan.is_undamaged();
     if context.format != OutputFormat::Json {
@@ -48,7 +48,7 @@ pub(super) fn print_result(
     let to_json_list =
         |texts: &[String]| Json::List(texts.iter().cloned().map(Json::Text).collect());
     let steps: Vec<String> = plan.steps.iter().map(super::RepairStep::describe).collect();
-    let mut object = Object::default()
+    let mut object = JsonObjectBuilder::default()
         .with("damaged", Json::List(plan.damage.iter().map(damage_to_json).collect()))
         .with("refused", to_json_list(&plan.refusals))
         .with("steps", to_json_list(&steps))
@@ -58,15 +58,15 @@ pub(super) fn print_result(
     if let Some(originals_dir) = &plan.originals_dir {
         object = object.text("kept", &originals_dir.display().to_string());
     }
-    context.print_line(&object.end().line());
+    context.print_line(&object.build().to_compact_string());
 }
 
 fn damage_to_json(damage: &Damage) -> Json {
-    let mut object = Object::default().text("path", &damage.path.display().to_string());
+    let mut object = JsonObjectBuilder::default().text("path", &damage.path.display().to_string());
     if let Some(offset) = damage.offset {
         object = object.number("offset", offset);
     }
-    object.text("what", &damage.description).end()
+    object.text("what", &damage.description).build()
 }
 
 /// Returns the lines of the report as pairs of a label and a description.

@@ -4,20 +4,20 @@ use anyhow::anyhow;
 use mainstay_membership::{Member, Membership, V2Snapshot};
 use mainstay_raft::{ConfState, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
-use mainstay_wal::continuation::{Continuation, DbPosition};
-use mainstay_wal::{NewLog, snap};
+use mainstay_wal::continuation::{DbPosition, LogContinuation};
+use mainstay_wal::{ReplacementLog, snap};
 
 use super::db::{DbState, reused_revisions_warning};
 use super::{RepairPlan, RepairStep, restore_advice};
 use crate::data_dir::{DataDir, to_failure};
-use crate::{Context, Failure};
+use crate::{EtcdutlContext, EtcdutlFailure};
 
 /// The first version in which the database is the authoritative source of the membership.
 const MEMBERS_IN_DB_SINCE: Version = Version::major_minor(3, 6);
 
 /// The files that replace a damaged log.
 pub(super) struct LogRestart {
-    pub(super) log: NewLog,
+    pub(super) log: ReplacementLog,
     /// Content of the `.snap` file at which the log starts.
     pub(super) snapshot: Snapshot,
     /// Whether other voters may rely on entries or a vote that the new log lacks.
@@ -26,26 +26,26 @@ pub(super) struct LogRestart {
 
 /// Reads the part of the log that follows the database's applied index.
 pub(super) fn read_continuation(
-    context: &Context<'_>,
+    context: &EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
-) -> Result<Continuation, Failure> {
+) -> Result<LogContinuation, EtcdutlFailure> {
     context.start_progress("reading the log", &dir.wal, 1);
     let position = DbPosition {
         index: Index(db.applied_index),
         term: Term(db.applied_term),
         is_only_voter: db.voter_count() == 1,
     };
-    Continuation::read(&*context.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
+    LogContinuation::read(&*context.disk, &dir.wal, &dir.snap, position).map_err(to_failure)
 }
 
 /// Adds a step that restarts the log to the plan, or a refusal if that is impossible.
 pub(super) fn plan_restart(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
     plan: &mut RepairPlan,
-) -> Result<(), Failure> {
+) -> Result<(), EtcdutlFailure> {
     let continuation = read_continuation(context, dir, db)?;
     let restart = read_membership(context, dir, db, db.applied_index)?
         .and_then(|membership| build_restart(&continuation, &membership));
@@ -91,7 +91,7 @@ pub(super) fn plan_restart(
 
 /// Builds the new log from the database's `membership`. An error is a reason to refuse the repair.
 fn build_restart(
-    continuation: &Continuation,
+    continuation: &LogContinuation,
     membership: &Membership,
 ) -> anyhow::Result<LogRestart> {
     let conf_state = ConfState {
@@ -106,7 +106,7 @@ fn build_restart(
     }
 
     let has_other_voters =
-        membership.voters().iter().any(|id| *id != owner) || continuation.names_other_members();
+        membership.voters().iter().any(|id| *id != owner) || continuation.mentions_other_members();
     let has_lost_acknowledged_state = has_other_voters && continuation.loss().is_some();
     if has_lost_acknowledged_state && continuation.has_snapshot_after_db() {
         return Err(anyhow!(
@@ -122,11 +122,11 @@ fn build_restart(
 /// Returns the membership at the database's applied index. The inner error explains why it cannot
 /// be determined. etcd 3.5 keeps it in the newest `.snap` file, and later versions in the database.
 fn read_membership(
-    context: &mut Context<'_>,
+    context: &mut EtcdutlContext<'_>,
     dir: &DataDir,
     db: &DbState,
     applied_index: u64,
-) -> Result<anyhow::Result<Membership>, Failure> {
+) -> Result<anyhow::Result<Membership>, EtcdutlFailure> {
     let mut membership = db.membership.clone();
     if applied_index == 0
         || db.storage_version.is_some_and(|version| version >= MEMBERS_IN_DB_SINCE)
@@ -186,7 +186,7 @@ fn with_current_roles(source: &Membership, db: &DbState) -> Membership {
         members.map(|member| Member { is_learner: is_learner(member.id), ..member }),
     );
 
-    for id in source.removed() {
+    for id in source.removed_ids() {
         // The row of a removed member has the formatted member ID as its key.
         let _ = membership.load_removed(id.to_string().as_bytes());
     }

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use mainstay_snapshot_file::Restored;
+use mainstay_snapshot_file::RestoreSummary;
 
-use crate::Context;
+use crate::EtcdutlContext;
 
 /// The static pod manifest whose presence identifies a kubeadm host.
 const KUBEADM_MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
@@ -22,7 +22,11 @@ Under Kubernetes, new pods stay Pending until the kubelets are restarted. To avo
 --bump-revision and --mark-compacted.";
 
 /// Warns if the snapshot has an alarm. On a terminal, also explains how to use the restored data.
-pub(super) fn print_advice(context: &mut Context<'_>, data_dir: &Path, summary: &Restored) {
+pub(super) fn print_advice(
+    context: &mut EtcdutlContext<'_>,
+    data_dir: &Path,
+    summary: &RestoreSummary,
+) {
     if let Some(alarm) = summary.alarm {
         context.print_error(&format!(
             "warning: the snapshot has a {} alarm, so the restored member will reject writes: \
@@ -41,7 +45,7 @@ pub(super) fn print_advice(context: &mut Context<'_>, data_dir: &Path, summary: 
         GENERIC_STEPS.to_owned()
     };
     context.print_error(&format!("\n{steps}"));
-    if summary.bumped.is_none() {
+    if summary.bumped_revision.is_none() {
         context.print_error(&format!("\n{REVISION_NOT_BUMPED_WARNING}"));
     }
 }

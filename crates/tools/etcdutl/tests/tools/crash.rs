@@ -78,7 +78,7 @@ fn check_power_cuts(dir: &TempDir) {
         (1..=steps).rev().step_by(usize::try_from(stride).expect("the stride fits in usize"))
     {
         let disk = damaged_disk.copy();
-        disk.cut_at(step);
+        disk.cut_power_at(step);
         assert!(
             run_simulated(&disk, "repair --data-dir $D --apply").result.is_err(),
             "step {step}"
@@ -124,8 +124,8 @@ fn check_power_cuts(dir: &TempDir) {
 #[test]
 fn log_repair_survives_power_cuts() {
     let dir = DataDirSpec {
-        entries: 90,
-        applied: 80,
+        entry_count: 90,
+        applied_index: 80,
         snapshots: vec![20],
         value_bytes: 300,
         ..DataDirSpec::default()
@@ -141,9 +141,13 @@ fn log_repair_survives_power_cuts() {
 
 #[test]
 fn db_rebuild_survives_power_cuts() {
-    let dir =
-        DataDirSpec { entries: 120, applied: 120, value_bytes: 300, ..DataDirSpec::restored() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 120,
+        applied_index: 120,
+        value_bytes: 300,
+        ..DataDirSpec::restored()
+    }
+    .create();
 
     let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
     let id = parse_page_id(
@@ -157,8 +161,8 @@ fn db_rebuild_survives_power_cuts() {
 #[test]
 fn combined_log_and_snap_file_repair_survives_power_cuts() {
     let dir = DataDirSpec {
-        entries: 90,
-        applied: 80,
+        entry_count: 90,
+        applied_index: 80,
         snapshots: vec![20, 60],
         value_bytes: 300,
         ..DataDirSpec::default()

@@ -190,9 +190,13 @@ fn sample_requests() -> Vec<pb::InternalRaftRequest> {
 fn dump_logs_prints_name_of_every_request_type() {
     for request in sample_requests() {
         let description = format!("{request:?}");
-        let dir =
-            DataDirSpec { entries: 3, applied: 2, last: Some(request), ..DataDirSpec::default() }
-                .create();
+        let dir = DataDirSpec {
+            entry_count: 3,
+            applied_index: 2,
+            last_request: Some(request),
+            ..DataDirSpec::default()
+        }
+        .create();
 
         let stdout = run_etcdutl(&dir, "dump-logs $D").expect_success();
         let row = stdout
@@ -251,7 +255,8 @@ fn dump_db_reports_missing_bucket_or_file() {
 }
 
 fn dir_with_branch_page() -> TempDir {
-    DataDirSpec { entries: 300, applied: 300, value_bytes: 200, ..DataDirSpec::default() }.create()
+    DataDirSpec { entry_count: 300, applied_index: 300, value_bytes: 200, ..DataDirSpec::default() }
+        .create()
 }
 
 #[test]

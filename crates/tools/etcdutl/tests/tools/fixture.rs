@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use indicatif::{ProgressDrawTarget, TermLike};
-use mainstay_backend::{Backend, Batch, Bucket, KeyRow, OpenOptions, meta};
+use mainstay_backend::{Backend, BackendOptions, Batch, Bucket, KeyRow, meta};
 use mainstay_env::Disk;
 use mainstay_env_os::OsDisk;
-use mainstay_etcdutl::{Context, Failure};
+use mainstay_etcdutl::{EtcdutlContext, EtcdutlFailure};
 use mainstay_membership::{Member, Membership};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb, raftpb};
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Revision, Term, Version};
-use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
+use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
 
 /// A temporary directory that is removed when dropped.
 pub(crate) struct TempDir {
@@ -52,7 +52,7 @@ impl Drop for TempDir {
 pub(crate) struct CommandResult {
     pub(crate) stdout: String,
     pub(crate) stderr: String,
-    pub(crate) result: Result<(), Failure>,
+    pub(crate) result: Result<(), EtcdutlFailure>,
 }
 
 /// The exit code, error message and standard output of a command that failed.
@@ -156,7 +156,7 @@ pub(crate) fn run_with_terminal(
 
     let mut stdout = Vec::new();
     let mut stderr = Vec::new();
-    let mut context = Context::new(disk, &mut stdout, &mut stderr);
+    let mut context = EtcdutlContext::new(disk, &mut stdout, &mut stderr);
     if let Some(terminal) = terminal {
         let open_terminal = move || ProgressDrawTarget::term_like(Box::new(terminal.clone()));
         context.show_progress(Box::new(open_terminal), Duration::ZERO);
@@ -192,11 +192,9 @@ pub(crate) fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[derive(Clone, Debug)]
 pub(crate) struct DataDirSpec {
     /// Number of log entries. The first ones add the voters, and each of the rest puts a key.
-    // RENAME entries=entry_count
-    pub(crate) entries: u64,
+    pub(crate) entry_count: u64,
     /// Number of entries that the database has applied.
-    // RENAME applied=applied_index
-    pub(crate) applied: u64,
+    pub(crate) applied_index: u64,
     /// The log indexes at which snapshots are taken.
     pub(crate) snapshots: Vec<u64>,
     pub(crate) voters: u64,
@@ -206,21 +204,20 @@ pub(crate) struct DataDirSpec {
     pub(crate) storage: Option<Version>,
     pub(crate) value_bytes: usize,
     /// Request that replaces the last entry.
-    // RENAME last=last_request
-    pub(crate) last: Option<pb::InternalRaftRequest>,
+    pub(crate) last_request: Option<pb::InternalRaftRequest>,
 }
 
 impl Default for DataDirSpec {
     fn default() -> DataDirSpec {
         DataDirSpec {
-            entries: 40,
-            applied: 40,
+            entry_count: 40,
+            applied_index: 40,
             snapshots: Vec::new(),
             voters: 1,
             member_id: 1,
             storage: None,
             value_bytes: 50,
-            last: None,
+            last_request: None,
         }
     }
 }
@@ -263,8 +260,8 @@ impl DataDirSpec {
             return Entry { term: Term(1), index: Index(index), kind: EntryKind::ConfChange, data };
         }
 
-        let request = match &self.last {
-            Some(last_request) if index == self.entries => last_request.clone(),
+        let request = match &self.last_request {
+            Some(last_request) if index == self.entry_count => last_request.clone(),
             _ => pb::InternalRaftRequest {
                 header: Some(pb::RequestHeader { id: index, ..Default::default() }),
                 put: Some(pb::PutRequest {
@@ -293,12 +290,12 @@ impl DataDirSpec {
         let snap_dir = dir.join("member/snap");
         fs::create_dir_all(&snap_dir).expect("create the directory");
 
-        let metadata = Metadata { member: MemberId(self.member_id), cluster: ClusterId(7) };
+        let metadata = WalMetadata { member: MemberId(self.member_id), cluster: ClusterId(7) };
         let options = WalOptions { segment_bytes: 16 << 10, sync: false };
         let mut wal =
             Wal::create_with(disk.clone(), &wal_dir, metadata, options).expect("create the WAL");
 
-        for index in 1..=self.entries {
+        for index in 1..=self.entry_count {
             let entry = self.entry(index);
             let state = HardState { term: entry.term, vote: MemberId(1), commit: Index(index) };
             wal.save(Some(&state), &[entry], true).expect("save to disk");
@@ -326,10 +323,11 @@ impl DataDirSpec {
     }
 
     fn write_db(&self, disk: &Arc<OsDisk>, path: &Path) {
-        let backend = Backend::open(disk.clone(), path, OpenOptions::default(), &mut |_, _, _| {})
-            .expect("create the database");
+        let backend =
+            Backend::open(disk.clone(), path, BackendOptions::default(), &mut |_, _, _| {})
+                .expect("create the database");
 
-        for index in 1..=self.applied {
+        for index in 1..=self.applied_index {
             let entry = self.entry(index);
             let mut batch = Batch::new((entry.index, entry.term));
             if index <= self.voters {
@@ -426,9 +424,13 @@ pub(crate) fn is_data_leaf(line: &str) -> bool {
 
 /// Creates a data directory whose database has a damaged leaf page.
 pub(crate) fn dir_with_damaged_leaf() -> TempDir {
-    let directory =
-        DataDirSpec { entries: 100, applied: 100, value_bytes: 300, ..DataDirSpec::restored() }
-            .create();
+    let directory = DataDirSpec {
+        entry_count: 100,
+        applied_index: 100,
+        value_bytes: 300,
+        ..DataDirSpec::restored()
+    }
+    .create();
 
     let pages = run_etcdutl(&directory, "bbolt pages $S").expect_success();
     let leaf =

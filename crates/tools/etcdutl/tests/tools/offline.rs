@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use mainstay_backend::{Backend, OpenOptions};
+use mainstay_backend::{Backend, BackendOptions};
 use mainstay_env::{Disk as _, LockKind, OpenMode};
 use mainstay_env_os::OsDisk;
 use mainstay_mvcc::StoreLoader;
@@ -55,9 +55,13 @@ fn usage_errors_report_message_and_exit_code() {
 
 #[test]
 fn defrag_preserves_rows_and_removes_leftover_temp_file() {
-    let dir =
-        DataDirSpec { entries: 400, applied: 400, value_bytes: 300, ..DataDirSpec::default() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 400,
+        applied_index: 400,
+        value_bytes: 300,
+        ..DataDirSpec::default()
+    }
+    .create();
     let db = dir.join("member/snap/db");
     let original_hash = run_etcdutl(&dir, "dump-db hash $S").expect_success();
     let original_size = fs::metadata(&db).expect("open the database").len();
@@ -124,8 +128,8 @@ fn offline_hashkv_matches_server_hash() {
         let backend = Backend::open(
             Arc::new(OsDisk::new()),
             &db,
-            OpenOptions::default(),
-            &mut |revision, tombstone, value| loader.row(revision, tombstone, value),
+            BackendOptions::default(),
+            &mut |revision, tombstone, value| loader.add_row(revision, tombstone, value),
         );
         let store =
             loader.finish(&backend.expect("open the database")).expect("load the store").store;
@@ -210,8 +214,13 @@ fn migrate_rejects_downgrade_with_newer_wal_entries_unless_forced() {
         ..Default::default()
     };
     let storage = Some(Version::major_minor(3, 7));
-    let dir = DataDirSpec { last: Some(request), applied: 39, storage, ..DataDirSpec::default() }
-        .create();
+    let dir = DataDirSpec {
+        last_request: Some(request),
+        applied_index: 39,
+        storage,
+        ..DataDirSpec::default()
+    }
+    .create();
 
     let message =
         run_etcdutl(&dir, "migrate --data-dir $D --target-version 3.6").expect_failure().message;
@@ -233,7 +242,8 @@ fn verify_accepts_consistent_dir_and_rejects_db_ahead_of_log() {
     );
     output.expect_success();
 
-    let short_log_dir = DataDirSpec { entries: 30, applied: 30, ..DataDirSpec::default() }.create();
+    let short_log_dir =
+        DataDirSpec { entry_count: 30, applied_index: 30, ..DataDirSpec::default() }.create();
     fs::copy(dir.join("member/snap/db"), short_log_dir.join("member/snap/db"))
         .expect("copy the database");
     let message = run_etcdutl(&short_log_dir, "verify --data-dir $D").expect_failure().message;

@@ -56,7 +56,7 @@ fn repair_supports_all_output_formats_except_protobuf() {
 
 #[test]
 fn recover_prints_json_and_fields_and_rejects_protobuf() {
-    let dir = DataDirSpec { voters: 3, applied: 35, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { voters: 3, applied_index: 35, ..DataDirSpec::default() }.create();
 
     let report = parse_json_line(&run_etcdutl(&dir, "recover $D -w json").expect_failure().stdout);
     let root = dir.display().to_string();
@@ -101,9 +101,13 @@ fn restore_prints_next_steps_only_on_terminal() {
 
 #[test]
 fn slow_commands_show_progress_only_on_terminal() {
-    let dir =
-        DataDirSpec { entries: 400, applied: 400, value_bytes: 300, ..DataDirSpec::default() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 400,
+        applied_index: 400,
+        value_bytes: 300,
+        ..DataDirSpec::default()
+    }
+    .create();
     let capture_screen = |command: &str| {
         let terminal = RecordingTerminal::default();
         run_with_terminal(

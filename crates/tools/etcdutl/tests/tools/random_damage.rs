@@ -104,8 +104,8 @@ fn dump_entries(dir: &Path) -> Vec<String> {
 #[test]
 fn commands_do_not_panic_on_randomly_damaged_files() {
     let intact_dir = DataDirSpec {
-        entries: 60,
-        applied: 57,
+        entry_count: 60,
+        applied_index: 57,
         snapshots: vec![20, 50],
         value_bytes: 150,
         ..DataDirSpec::default()

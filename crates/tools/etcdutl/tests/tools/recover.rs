@@ -3,7 +3,7 @@
 use std::fs;
 
 use mainstay_env_os::OsDisk;
-use mainstay_membership::{Change, Member};
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::Message as _;
 use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, MemberId, Term};
@@ -17,9 +17,8 @@ fn create_survivors(dir: &TempDir, log_lengths: &[u64], spec: &DataDirSpec) -> V
     for (member_id, &entry_count) in (1..).zip(log_lengths) {
         let member_dir = dir.join(format!("m{member_id}"));
         fs::create_dir_all(&member_dir).expect("create the directory");
-        let applied_index = entry_count.min(spec.applied);
-        DataDirSpec { entries: entry_count, applied: applied_index, member_id, ..spec.clone() }
-            .write_to(&member_dir);
+        let applied_index = entry_count.min(spec.applied_index);
+        DataDirSpec { entry_count, applied_index, member_id, ..spec.clone() }.write_to(&member_dir);
         paths.push(member_dir.to_string_lossy().into_owned());
     }
     paths
@@ -29,7 +28,8 @@ fn create_survivors(dir: &TempDir, log_lengths: &[u64], spec: &DataDirSpec) -> V
 fn recover_creates_single_member_cluster_from_longest_log() {
     for snapshots in [vec![], vec![20]] {
         let dir = TempDir::new();
-        let spec = DataDirSpec { voters: 3, applied: 35, snapshots, ..DataDirSpec::default() };
+        let spec =
+            DataDirSpec { voters: 3, applied_index: 35, snapshots, ..DataDirSpec::default() };
         let dirs = create_survivors(&dir, &[40, 38], &spec);
 
         // Simulate a crash that left a leader's snapshot files, which must not be copied.
@@ -91,7 +91,7 @@ fn recover_creates_single_member_cluster_from_longest_log() {
 #[test]
 fn recover_warns_of_missing_entries_when_quorum_is_lost() {
     let dir = TempDir::new();
-    let spec = DataDirSpec { voters: 3, applied: 35, ..DataDirSpec::default() };
+    let spec = DataDirSpec { voters: 3, applied_index: 35, ..DataDirSpec::default() };
     let dirs = create_survivors(&dir, &[40], &spec);
 
     let stdout =
@@ -135,7 +135,7 @@ fn recover_warns_of_missing_entries_despite_uncommitted_member_removal() {
     let disk = std::sync::Arc::new(OsDisk::new());
     let path = dir.join("m1/member/wal");
     let (mut wal, _) = Wal::open(disk, &path, &Default::default()).expect("the WAL is valid");
-    let data = Change::Remove(MemberId(3)).encode(1).encode_to_vec().into();
+    let data = MembershipChange::Remove(MemberId(3)).encode(1).encode_to_vec().into();
     let removal = Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
     wal.save(None, &[removal], true).expect("save to disk");
     wal.close().expect("close the WAL");
@@ -147,7 +147,7 @@ fn recover_warns_of_missing_entries_despite_uncommitted_member_removal() {
 #[test]
 fn recover_counts_survivor_with_truncated_log_as_lost() {
     let dir = TempDir::new();
-    let spec = DataDirSpec { voters: 3, applied: 35, ..DataDirSpec::default() };
+    let spec = DataDirSpec { voters: 3, applied_index: 35, ..DataDirSpec::default() };
     let dirs = create_survivors(&dir, &[40, 38], &spec);
     fs::create_dir_all(format!("{}/member/mainstay", dirs[1])).expect("create the directory");
     fs::write(format!("{}/member/mainstay/forgotten", dirs[1]), "").expect("write the file");
@@ -192,7 +192,7 @@ fn recover_with_half_of_voters_warns_only_after_membership_change() {
                 Wal::open(std::sync::Arc::new(OsDisk::new()), &path, &Default::default())
                     .expect("the WAL is valid");
             let member = Member { id: MemberId(4), ..Member::default() };
-            let data = Change::Add(member).encode(1).encode_to_vec().into();
+            let data = MembershipChange::Add(member).encode(1).encode_to_vec().into();
             let entry =
                 Entry { term: Term(2), index: Index(41), kind: EntryKind::ConfChange, data };
             let state = HardState { commit: entry.index, ..replay.hard_state };

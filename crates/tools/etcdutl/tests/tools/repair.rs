@@ -64,7 +64,7 @@ fn read_log_indexes(dir: &Path) -> (u64, Vec<u64>) {
 fn repair_leaves_undamaged_directory_unchanged() {
     for spec in [
         DataDirSpec::default(),
-        DataDirSpec { snapshots: vec![10, 30], applied: 35, ..DataDirSpec::default() },
+        DataDirSpec { snapshots: vec![10, 30], applied_index: 35, ..DataDirSpec::default() },
     ] {
         let dir = spec.create();
         let files_before = read_all_files(&dir);
@@ -78,7 +78,7 @@ fn repair_leaves_undamaged_directory_unchanged() {
 
 #[test]
 fn repair_truncates_torn_log_tail() {
-    let dir = DataDirSpec { applied: 38, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { applied_index: 38, ..DataDirSpec::default() }.create();
     let segment = list_segments(&dir).pop().expect("the WAL has a segment");
 
     // Simulate a crash in which the second half of the last write never reached the disk.
@@ -98,7 +98,7 @@ fn repair_truncates_torn_log_tail() {
 fn repair_loses_nothing_if_log_damage_precedes_applied_index() {
     for (storage, voters) in [(None, 1), (Some(mainstay_types::Version::major_minor(3, 7)), 3)] {
         let dir = DataDirSpec {
-            applied: 30,
+            applied_index: 30,
             snapshots: vec![25],
             storage,
             voters,
@@ -119,7 +119,7 @@ fn repair_loses_nothing_if_log_damage_precedes_applied_index() {
 
 #[test]
 fn repair_corrects_single_flipped_bit_in_log() {
-    let dir = DataDirSpec { applied: 30, voters: 3, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { applied_index: 30, voters: 3, ..DataDirSpec::default() }.create();
     let segment = &list_segments(&dir)[0];
     flip_bit(
         segment,
@@ -140,7 +140,7 @@ fn repair_corrects_single_flipped_bit_in_log() {
 #[test]
 fn repair_reports_lost_entries_if_log_damage_follows_applied_index() {
     for (voters, last_kept_index) in [(3, 34), (1, 34)] {
-        let dir = DataDirSpec { applied: 30, voters, ..DataDirSpec::default() }.create();
+        let dir = DataDirSpec { applied_index: 30, voters, ..DataDirSpec::default() }.create();
         let segment = &list_segments(&dir)[0];
         corrupt_key(segment, b"key00035");
 
@@ -157,7 +157,7 @@ fn repair_reports_lost_entries_if_log_damage_follows_applied_index() {
 
 #[test]
 fn repair_reports_last_entry_as_lost_if_type_and_value_are_damaged() {
-    let dir = DataDirSpec { applied: 39, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { applied_index: 39, ..DataDirSpec::default() }.create();
     let segment = list_segments(&dir).pop().expect("the WAL has a segment");
     let key_offset = find_in_file(&segment, b"key00040").expect("the file contains the key");
     let bytes = fs::read(&segment).expect("read the file");
@@ -183,7 +183,7 @@ fn repair_reports_last_entry_as_lost_if_type_and_value_are_damaged() {
 
 #[test]
 fn repair_skips_record_with_invalid_length_field() {
-    let dir = DataDirSpec { applied: 39, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { applied_index: 39, ..DataDirSpec::default() }.create();
     let segment = &list_segments(&dir)[0];
     // Overwrite the record header of entry 20, which shortly precedes its key.
     let offset = find_in_file(segment, b"key00020").expect("the file contains the key") - 48;
@@ -198,9 +198,13 @@ fn repair_skips_record_with_invalid_length_field() {
 
 #[test]
 fn repair_keeps_entries_after_missing_segment() {
-    let dir =
-        DataDirSpec { entries: 400, applied: 390, value_bytes: 200, ..DataDirSpec::default() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 400,
+        applied_index: 390,
+        value_bytes: 200,
+        ..DataDirSpec::default()
+    }
+    .create();
     let wal_files = list_segments(&dir);
     assert!(wal_files.len() > 3, "{} segments", wal_files.len());
     fs::remove_file(&wal_files[1]).expect("remove the path");
@@ -214,9 +218,13 @@ fn repair_keeps_entries_after_missing_segment() {
 
 #[test]
 fn repair_restarts_log_at_applied_index_if_last_segment_is_missing() {
-    let dir =
-        DataDirSpec { entries: 400, applied: 400, value_bytes: 200, ..DataDirSpec::default() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 400,
+        applied_index: 400,
+        value_bytes: 200,
+        ..DataDirSpec::default()
+    }
+    .create();
     fs::remove_file(list_segments(&dir).pop().expect("the WAL has a segment"))
         .expect("remove the path");
 
@@ -247,8 +255,8 @@ fn repair_renames_damaged_snap_file() {
 #[test]
 fn repair_regenerates_missing_snap_file_from_db() {
     let dir = DataDirSpec {
-        entries: 400,
-        applied: 390,
+        entry_count: 400,
+        applied_index: 390,
         snapshots: vec![300],
         value_bytes: 200,
         ..DataDirSpec::default()
@@ -272,9 +280,13 @@ fn repair_regenerates_missing_snap_file_from_db() {
 
 #[test]
 fn repair_drops_only_rows_of_damaged_leaf() {
-    let dir =
-        DataDirSpec { entries: 400, applied: 400, value_bytes: 200, ..DataDirSpec::restored() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 400,
+        applied_index: 400,
+        value_bytes: 200,
+        ..DataDirSpec::restored()
+    }
+    .create();
     let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
     let line = pages
         .lines()
@@ -314,9 +326,13 @@ fn repair_drops_only_rows_of_damaged_leaf() {
 
 #[test]
 fn repair_recovers_rows_under_damaged_branch_page() {
-    let dir =
-        DataDirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DataDirSpec::restored() }
-            .create();
+    let dir = DataDirSpec {
+        entry_count: 4000,
+        applied_index: 4000,
+        value_bytes: 200,
+        ..DataDirSpec::restored()
+    }
+    .create();
     let pages = run_etcdutl(&dir, "bbolt pages $S").expect_success();
     let line =
         pages.lines().find(|line| line.contains("branch")).expect("the database has a branch page");
@@ -349,7 +365,7 @@ fn repair_rejects_irreparable_directories_without_changes() {
     overwrite_bytes(&dir_without_meta.join("member/snap/db"), 0, &[0; 8192]);
 
     let stale_db_dir =
-        DataDirSpec { voters: 3, applied: 10, snapshots: vec![30], ..DataDirSpec::default() }
+        DataDirSpec { voters: 3, applied_index: 10, snapshots: vec![30], ..DataDirSpec::default() }
             .create();
     let segment = &list_segments(&stale_db_dir)[0];
     corrupt_key(segment, b"key00020");
@@ -384,7 +400,7 @@ fn repair_rejects_empty_directory() {
 
 #[test]
 fn repair_supports_separate_wal_dir() {
-    let dir = DataDirSpec { applied: 30, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { applied_index: 30, ..DataDirSpec::default() }.create();
     let wal_parent = TempDir::new();
     let wal = wal_parent.join("wal");
     let segment = list_segments(&dir).remove(0);
@@ -400,7 +416,7 @@ fn repair_supports_separate_wal_dir() {
 
 /// Generates page checksums for the database. Returns the database path and the checksum path.
 fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
-    use mainstay_backend::{Backend, ChecksumConfig, OpenOptions};
+    use mainstay_backend::{Backend, BackendOptions, ChecksumConfig};
     use mainstay_types::{ClusterId, MemberId};
 
     let db = dir.join("member/snap/db");
@@ -411,7 +427,7 @@ fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
         member: MemberId(1),
         seed: 0,
     };
-    let options = OpenOptions { checksums: Some(config), ..OpenOptions::default() };
+    let options = BackendOptions { checksums: Some(config), ..BackendOptions::default() };
     let disk = std::sync::Arc::new(OsDisk::new());
     drop(Backend::open(disk, &db, options, &mut |_, _, _| {}).expect("open the database"));
     (db, checksum_path)
@@ -419,9 +435,13 @@ fn add_checksums(dir: &Path) -> (std::path::PathBuf, std::path::PathBuf) {
 
 #[test]
 fn repair_verifies_checksums_of_leaves_under_damaged_branch() {
-    let dir =
-        &DataDirSpec { entries: 4000, applied: 4000, value_bytes: 200, ..DataDirSpec::restored() }
-            .create();
+    let dir = &DataDirSpec {
+        entry_count: 4000,
+        applied_index: 4000,
+        value_bytes: 200,
+        ..DataDirSpec::restored()
+    }
+    .create();
     let (db, _) = add_checksums(dir);
     let bytes = fs::read(&db).expect("open the database");
 
@@ -462,9 +482,13 @@ fn repair_verifies_checksums_of_leaves_under_damaged_branch() {
 #[test]
 fn repair_restarts_log_if_db_is_older_than_snapshot() {
     for voters in [1, 3] {
-        let dir =
-            &DataDirSpec { applied: 10, snapshots: vec![30], voters, ..DataDirSpec::default() }
-                .create();
+        let dir = &DataDirSpec {
+            applied_index: 10,
+            snapshots: vec![30],
+            voters,
+            ..DataDirSpec::default()
+        }
+        .create();
         let message = run_etcdutl(dir, "recover $D").expect_failure().message;
         assert!(message.contains("older than its log"), "{message}");
 
@@ -488,7 +512,8 @@ fn repair_replays_whole_log_if_snap_directory_is_missing() {
 /// tools that would copy the value check them.
 #[test]
 fn page_checksums_detect_flipped_bit_in_value() {
-    let dir = &DataDirSpec { applied: 38, value_bytes: 700, ..DataDirSpec::restored() }.create();
+    let dir =
+        &DataDirSpec { applied_index: 38, value_bytes: 700, ..DataDirSpec::restored() }.create();
     let (db, checksum_path) = add_checksums(dir);
     run_etcdutl(dir, "verify --data-dir $D").expect_success();
     assert_eq!(run_etcdutl(dir, "repair --data-dir $D").expect_success(), "nothing is damaged\n");
@@ -553,8 +578,10 @@ fn commands_reject_db_with_damage_marker_and_no_checksums() {
 #[test]
 fn repair_reports_lost_log_tail_if_db_is_ahead_of_log() {
     let short_log_dir =
-        DataDirSpec { entries: 30, applied: 30, voters: 3, ..DataDirSpec::default() }.create();
-    let full_log_dir = DataDirSpec { applied: 35, voters: 3, ..DataDirSpec::default() }.create();
+        DataDirSpec { entry_count: 30, applied_index: 30, voters: 3, ..DataDirSpec::default() }
+            .create();
+    let full_log_dir =
+        DataDirSpec { applied_index: 35, voters: 3, ..DataDirSpec::default() }.create();
     fs::copy(full_log_dir.join("member/snap/db"), short_log_dir.join("member/snap/db"))
         .expect("copy the database");
 
@@ -570,8 +597,8 @@ fn repair_reports_lost_log_tail_if_db_is_ahead_of_log() {
 fn missing_snap_file_is_not_damage_with_storage_version_3_7() {
     let storage = Some(mainstay_types::Version::major_minor(3, 7));
     let spec = DataDirSpec {
-        entries: 400,
-        applied: 390,
+        entry_count: 400,
+        applied_index: 390,
         value_bytes: 200,
         storage,
         ..DataDirSpec::default()
@@ -642,7 +669,7 @@ fn restore_accepts_paths_with_dots_and_symlinks() {
 /// next record. The repair must not "correct" that record.
 #[test]
 fn repair_of_damaged_crc_alters_no_record() {
-    let dir = DataDirSpec { applied: 30, ..DataDirSpec::default() }.create();
+    let dir = DataDirSpec { applied_index: 30, ..DataDirSpec::default() }.create();
     let read_log = |dir: &Path| {
         let disk = OsDisk::new();
         let wal = dir.join("member/wal");
@@ -668,7 +695,7 @@ fn repair_of_damaged_crc_alters_no_record() {
 
     // The record types are metadata (1), entry (2), hard state (3) and initial CRC (4).
     for (kind, bit) in [1, 2, 3, 4].into_iter().flat_map(|kind| [(kind, 0), (kind, 3)]) {
-        let dir = DataDirSpec { applied: 30, ..DataDirSpec::default() }.create();
+        let dir = DataDirSpec { applied_index: 30, ..DataDirSpec::default() }.create();
 
         // The initial CRC is one byte long. In the other CRCs, flip the second byte, which
         // looks like a flip in the value of the next record's first field.
@@ -692,7 +719,7 @@ fn repair_replays_whole_log_if_recorded_damage_cannot_be_located() {
 
 #[test]
 fn repair_reports_loss_if_log_is_truncated_after_applied_index() {
-    let dir = &DataDirSpec { applied: 20, ..DataDirSpec::default() }.create();
+    let dir = &DataDirSpec { applied_index: 20, ..DataDirSpec::default() }.create();
     let segment = &list_segments(dir)[0];
     let len = find_in_file(segment, b"key00030").expect("the file contains the key");
     fs::write(segment, &fs::read(segment).expect("read the file")[..len]).expect("write the file");

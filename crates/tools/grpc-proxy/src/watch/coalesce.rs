@@ -56,8 +56,7 @@ struct Watcher {
     /// revision, this is 0 until the cluster reports its current revision.
     next_revision: i64,
     /// Whether the client has received the `created` response.
-    // RENAME created=is_created
-    created: bool,
+    is_created: bool,
     progress_notify: bool,
     fragment: bool,
     upstream_watch_id: UpstreamWatchId,
@@ -119,8 +118,7 @@ impl UpstreamWatch {
 
 /// A message that the owner of the coalescer must send.
 #[derive(Debug)]
-// RENAME Output=CoalescerOutput
-pub(super) enum Output {
+pub(super) enum CoalescerOutput {
     /// Send a request to the cluster.
     RequestUpstream(pb::WatchRequest),
     /// Send a response to a client.
@@ -154,12 +152,12 @@ pub(super) struct WatchCoalescer {
     header: pb::ResponseHeader,
     /// The highest compaction revision that the cluster has reported.
     compact_revision: i64,
-    output: Vec<Output>,
+    output: Vec<CoalescerOutput>,
 }
 
 impl WatchCoalescer {
     /// Returns the messages produced since the last call, in order.
-    pub(super) fn take_output(&mut self) -> Vec<Output> {
+    pub(super) fn take_output(&mut self) -> Vec<CoalescerOutput> {
         std::mem::take(&mut self.output)
     }
 
@@ -185,7 +183,7 @@ impl WatchCoalescer {
         let mut watchers = self.clients.remove(&client).unwrap_or_default();
         for (&id, watcher) in &mut watchers.by_id {
             if let Some(upstream) =
-                self.upstream_watches.get(&watcher.upstream_watch_id).filter(|_| watcher.created)
+                self.upstream_watches.get(&watcher.upstream_watch_id).filter(|_| watcher.is_created)
             {
                 // Skip the revisions that the upstream watch has passed: they have no events for
                 // this watcher, and may have been compacted by the time it resumes.
@@ -207,12 +205,11 @@ impl WatchCoalescer {
             .clients
             .get(&client)
             .and_then(|watchers| watchers.by_id.get(&watchers.last_requested_id));
-        last_watcher.is_some_and(|watcher| !watcher.created)
+        last_watcher.is_some_and(|watcher| !watcher.is_created)
     }
 
     /// Handles a client's create request.
-    // RENAME create=create_watcher
-    pub(super) fn create(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
+    pub(super) fn create_watcher(&mut self, client: ClientId, request: pb::WatchCreateRequest) {
         let watchers = self.clients.entry(client).or_default();
         let Some(id) = watchers.allocate_id(request.watch_id) else {
             let rejection = pb::WatchResponse {
@@ -220,7 +217,7 @@ impl WatchCoalescer {
                 created: true,
                 canceled: true,
                 cancel_reason: DUPLICATE_ID_MESSAGE.to_owned(),
-                ..self.head()
+                ..self.empty_response()
             };
             self.respond(client, rejection);
             return;
@@ -240,7 +237,7 @@ impl WatchCoalescer {
                 filters,
             },
             next_revision: request.start_revision,
-            created: false,
+            is_created: false,
             progress_notify: request.progress_notify,
             fragment: request.fragment,
             upstream_watch_id: 0,
@@ -249,26 +246,25 @@ impl WatchCoalescer {
     }
 
     /// Handles a client's cancel request. An unknown ID is ignored.
-    // RENAME cancel=cancel_watcher
-    pub(super) fn cancel(&mut self, client: ClientId, id: i64) {
+    pub(super) fn cancel_watcher(&mut self, client: ClientId, id: i64) {
         let watchers = self.clients.get_mut(&client);
         let Some(watcher) = watchers.and_then(|watchers| watchers.by_id.remove(&id)) else {
             return;
         };
         self.detach(watcher.upstream_watch_id, client, id);
-        let response = pb::WatchResponse { watch_id: id, canceled: true, ..self.head() };
+        let response = pb::WatchResponse { watch_id: id, canceled: true, ..self.empty_response() };
         self.respond(client, response);
     }
 
     /// Requests progress for the whole stream, which must have only one client.
     pub(super) fn request_progress(&mut self) {
-        self.request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        self.send_upstream(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
     /// Recreates all upstream watches on a new stream, each from where it left off.
     pub(super) fn resume_watches(&mut self) {
         self.unconfirmed_watches.clear();
-        self.output.retain(|output| matches!(output, Output::Respond(..)));
+        self.output.retain(|output| matches!(output, CoalescerOutput::Respond(..)));
 
         let upstream_ids: Vec<UpstreamWatchId> = self.upstream_watches.keys().copied().collect();
         for id in upstream_ids {
@@ -317,7 +313,7 @@ impl WatchCoalescer {
                 if !watchers.by_id.values().any(|watcher| watcher.is_ahead_of(self.header.revision))
                 {
                     let response = ClientResponse { head: response.clone(), events: Bytes::new() };
-                    self.output.push(Output::Respond(client, response));
+                    self.output.push(CoalescerOutput::Respond(client, response));
                 }
             }
         } else {
@@ -337,7 +333,7 @@ impl WatchCoalescer {
             // A new watcher cannot join a confirmed watch, because only the cluster can check
             // that its token still has permission.
             Some(revision) => {
-                watcher.created && revision < watcher.next_revision && upstream.is_synced()
+                watcher.is_created && revision < watcher.next_revision && upstream.is_synced()
             }
             None => upstream.start_revision == watcher.next_revision,
         };
@@ -374,7 +370,7 @@ impl WatchCoalescer {
             watchers,
         };
         self.upstream_watches.insert(id, upstream);
-        self.request_watch(id, watcher.created);
+        self.request_watch(id, watcher.is_created);
         id
     }
 
@@ -399,7 +395,7 @@ impl WatchCoalescer {
         };
 
         self.unconfirmed_watches.push_back(id);
-        self.request(RequestUnion::CreateRequest(create_request));
+        self.send_upstream(RequestUnion::CreateRequest(create_request));
     }
 
     /// Removes a watcher from its upstream watch, which is canceled when it has no watchers left.
@@ -410,7 +406,9 @@ impl WatchCoalescer {
         }
         if upstream.watchers.is_empty() {
             self.remove_upstream_watch(id);
-            self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
+            self.send_upstream(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+                watch_id: id,
+            }));
         }
     }
 
@@ -442,15 +440,19 @@ impl WatchCoalescer {
         upstream.revision_at_creation = self.header.revision;
 
         for &(client, watcher_id) in &upstream.watchers {
-            let Some(watcher) = watcher(&mut self.clients, client, watcher_id) else { continue };
+            let Some(watcher) = find_watcher_mut(&mut self.clients, client, watcher_id) else {
+                continue;
+            };
             if watcher.next_revision == 0 {
                 watcher.next_revision = received_revision + 1;
             }
-            if !watcher.created {
-                watcher.created = true;
+            if !watcher.is_created {
+                watcher.is_created = true;
                 let head = pb::WatchResponse { watch_id: watcher_id, ..response.clone() };
-                self.output
-                    .push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));
+                self.output.push(CoalescerOutput::Respond(
+                    client,
+                    ClientResponse { head, events: Bytes::new() },
+                ));
             }
         }
 
@@ -471,8 +473,8 @@ impl WatchCoalescer {
             if response.compact_revision > 0 && watcher.next_revision >= response.compact_revision {
                 // This watcher needs no compacted revision, so it can move to another watch.
                 self.attach(client, watcher_id, watcher);
-            } else if response.created && watcher.created {
-                self.output.push(Output::Disconnect(client));
+            } else if response.created && watcher.is_created {
+                self.output.push(CoalescerOutput::Disconnect(client));
             } else {
                 let mut head = response.clone();
                 if response.watch_id == id {
@@ -485,7 +487,9 @@ impl WatchCoalescer {
         // A member keeps a terminated watch until it is canceled, and ignores progress requests
         // until then. Cancel last, so that progress cannot overtake the watchers that moved.
         if !response.created {
-            self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
+            self.send_upstream(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+                watch_id: id,
+            }));
         }
     }
 
@@ -493,14 +497,16 @@ impl WatchCoalescer {
     fn handle_events(&mut self, id: UpstreamWatchId, mut response: pb::WatchResponse) {
         let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
         let events = std::mem::take(&mut response.events);
-        let last_revision = events.last().map_or(0, revision);
+        let last_revision = events.last().map_or(0, event_revision);
         upstream.received_revision = upstream.received_revision.max(Some(last_revision));
 
         let encoded_events = EncodedEvents::from_events(&events);
         for &(client, watcher_id) in &upstream.watchers {
-            let Some(watcher) = watcher(&mut self.clients, client, watcher_id) else { continue };
+            let Some(watcher) = find_watcher_mut(&mut self.clients, client, watcher_id) else {
+                continue;
+            };
             let seen_count =
-                events.partition_point(|event| revision(event) < watcher.next_revision);
+                events.partition_point(|event| event_revision(event) < watcher.next_revision);
             if seen_count == events.len() {
                 continue;
             }
@@ -515,7 +521,7 @@ impl WatchCoalescer {
                     fragment: has_more_fragments,
                     ..response.clone()
                 };
-                self.output.push(Output::Respond(client, ClientResponse { head, events }));
+                self.output.push(CoalescerOutput::Respond(client, ClientResponse { head, events }));
             }
         }
 
@@ -528,13 +534,15 @@ impl WatchCoalescer {
         upstream.received_revision = upstream.received_revision.max(Some(self.header.revision));
 
         for &(client, watcher_id) in &upstream.watchers {
-            let watcher = watcher(&mut self.clients, client, watcher_id);
+            let watcher = find_watcher_mut(&mut self.clients, client, watcher_id);
             if watcher.is_some_and(|watcher| {
                 watcher.progress_notify && !watcher.is_ahead_of(self.header.revision)
             }) {
                 let head = pb::WatchResponse { watch_id: watcher_id, ..response.clone() };
-                self.output
-                    .push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));
+                self.output.push(CoalescerOutput::Respond(
+                    client,
+                    ClientResponse { head, events: Bytes::new() },
+                ));
             }
         }
 
@@ -565,10 +573,10 @@ impl WatchCoalescer {
         else {
             return;
         };
-        self.request(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
+        self.send_upstream(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
 
         for &(client, watcher_id) in &watchers {
-            if let Some(watcher) = watcher(&mut self.clients, client, watcher_id) {
+            if let Some(watcher) = find_watcher_mut(&mut self.clients, client, watcher_id) {
                 watcher.upstream_watch_id = target_id;
                 watcher.next_revision = watcher.next_revision.max(received_revision + 1);
             }
@@ -578,24 +586,23 @@ impl WatchCoalescer {
         }
     }
 
-    // RENAME head=empty_response
-    fn head(&self) -> pb::WatchResponse {
+    fn empty_response(&self) -> pb::WatchResponse {
         pb::WatchResponse { header: Some(self.header), ..pb::WatchResponse::default() }
     }
 
     fn respond(&mut self, client: ClientId, head: pb::WatchResponse) {
-        self.output.push(Output::Respond(client, ClientResponse { head, events: Bytes::new() }));
+        self.output
+            .push(CoalescerOutput::Respond(client, ClientResponse { head, events: Bytes::new() }));
     }
 
-    // RENAME request=send_upstream
-    fn request(&mut self, request: RequestUnion) {
-        self.output
-            .push(Output::RequestUpstream(pb::WatchRequest { request_union: Some(request) }));
+    fn send_upstream(&mut self, request: RequestUnion) {
+        self.output.push(CoalescerOutput::RequestUpstream(pb::WatchRequest {
+            request_union: Some(request),
+        }));
     }
 }
 
-// RENAME watcher=find_watcher_mut
-fn watcher(
+fn find_watcher_mut(
     clients: &mut BTreeMap<ClientId, ClientWatchers>,
     client: ClientId,
     id: i64,
@@ -603,8 +610,7 @@ fn watcher(
     clients.get_mut(&client)?.by_id.get_mut(&id)
 }
 
-// RENAME revision=event_revision
-fn revision(event: &Event) -> i64 {
+fn event_revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 

@@ -19,8 +19,7 @@ const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Statistics of a cluster load that passed verification.
 #[derive(Clone, Debug, Default)]
-// RENAME Report=ClusterLoadReport
-pub struct Report {
+pub struct ClusterLoadReport {
     /// Acknowledged writes, all of which are in the history.
     pub acknowledged: usize,
     /// Writes without a reply that are in the history.
@@ -32,23 +31,18 @@ pub struct Report {
     /// Revisions that the watcher saw.
     pub revisions: usize,
     /// Number of times that the watcher resumed at another member.
-    // RENAME resumed=watch_resumptions
-    pub resumed: usize,
+    pub watch_resumptions: usize,
     /// Requests that failed through a member that was being stopped.
-    // RENAME failed_stopping=failures_while_stopping
-    pub failed_stopping: usize,
+    pub failures_while_stopping: usize,
     /// Requests that failed during an election.
-    // RENAME failed_electing=failures_during_elections
-    pub failed_electing: usize,
+    pub failures_during_elections: usize,
     /// Number of failed requests for each distinct error message.
-    // RENAME failure_texts=failure_counts
-    pub failure_texts: BTreeMap<String, usize>,
+    pub failure_counts: BTreeMap<String, usize>,
 }
 
-impl Report {
+impl ClusterLoadReport {
     /// Formats the statistics on one line.
-    // RENAME line=summary_line
-    pub fn line(&self) -> String {
+    pub fn summary_line(&self) -> String {
         format!(
             "{} acknowledged writes all there, {} of {} unanswered happened, {} linearizable \
              reads, {} revisions watched over {} resumptions, {} requests failed through members \
@@ -58,9 +52,9 @@ impl Report {
             self.unanswered_applied + self.unanswered_lost,
             self.reads,
             self.revisions,
-            self.resumed,
-            self.failed_stopping,
-            self.failed_electing,
+            self.watch_resumptions,
+            self.failures_while_stopping,
+            self.failures_during_elections,
         )
     }
 }
@@ -87,12 +81,12 @@ pub(super) fn check_run(
     record: &LoadRecord,
     watched_history: &ChangeHistory,
     final_revision: i64,
-) -> anyhow::Result<Report> {
-    let mut report = Report {
+) -> anyhow::Result<ClusterLoadReport> {
+    let mut report = ClusterLoadReport {
         reads: record.reads.len(),
         revisions: watched_history.len(),
-        resumed: record.watch_resumptions,
-        ..Report::default()
+        watch_resumptions: record.watch_resumptions,
+        ..ClusterLoadReport::default()
     };
 
     let expected_revisions = record.initial_revision + 1..=final_revision;
@@ -111,7 +105,7 @@ pub(super) fn check_run(
 fn check_history(
     record: &LoadRecord,
     watched_history: &ChangeHistory,
-    report: &mut Report,
+    report: &mut ClusterLoadReport,
 ) -> anyhow::Result<BTreeSet<(usize, Duration)>> {
     let mut unacknowledged_commits = BTreeSet::new();
     let mut writes_by_value: BTreeMap<&str, &RecordedWrite> =
@@ -225,15 +219,15 @@ fn apply_and_compare(
 fn check_failures(
     record: &LoadRecord,
     unacknowledged_commits: &BTreeSet<(usize, Duration)>,
-    report: &mut Report,
+    report: &mut ClusterLoadReport,
 ) -> anyhow::Result<()> {
     let mut unexplained_failures = Vec::new();
     for failure in &record.failures {
         let reason = if is_in_failure_window(record, failure) {
-            report.failed_stopping += 1;
+            report.failures_while_stopping += 1;
             "stopping"
         } else if is_near_election(record, failure) || is_explained_by_pre_vote(record, failure) {
-            report.failed_electing += 1;
+            report.failures_during_elections += 1;
             "electing"
         } else {
             unexplained_failures.push(failure);
@@ -249,7 +243,7 @@ fn check_failures(
             "{reason}: {}: {}{applied_suffix}{hung_suffix}",
             failure.request_kind, failure.message
         );
-        *report.failure_texts.entry(description).or_default() += 1;
+        *report.failure_counts.entry(description).or_default() += 1;
     }
 
     if unexplained_failures.is_empty() {

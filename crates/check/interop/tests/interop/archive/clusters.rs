@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
-use mainstay_interop::{RealProgram, real_program};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, ProcessCluster};
+use mainstay_interop::{UpstreamBinary, find_upstream_binary};
 use mainstay_testing::{gate_or_soak, is_soak};
 
 use super::*;
@@ -12,7 +12,7 @@ use super::*;
 const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// Returns the index of the member that writes the archive.
-fn wait_for_active_member(cluster: &mut Cluster) -> usize {
+fn wait_for_active_member(cluster: &mut ProcessCluster) -> usize {
     cluster.eventually("an active member", |cluster| {
         (0..3).find(|&node_index| {
             let metrics = cluster.http_get(node_index, "/metrics").unwrap_or_default();
@@ -21,16 +21,23 @@ fn wait_for_active_member(cluster: &mut Cluster) -> usize {
     })
 }
 
-fn start_cluster(fixture: &ArchiveFixture, implementations: &[Implementation]) -> Option<Cluster> {
-    Plan { ours: fixture.member_flags(), ..Plan::new("archive", implementations) }.start()
+fn start_cluster(
+    fixture: &ArchiveFixture,
+    implementations: &[Implementation],
+) -> Option<ProcessCluster> {
+    ClusterSpec {
+        mainstay_flags: fixture.member_flags(),
+        ..ClusterSpec::new("archive", implementations)
+    }
+    .start()
 }
 
 #[test]
 fn archive_timeline_continues_after_active_member_is_killed() {
     let fixture = ArchiveFixture::new();
-    let mut cluster = start_cluster(&fixture, &[Implementation::Ours; 3]).unwrap();
+    let mut cluster = start_cluster(&fixture, &[Implementation::Mainstay; 3]).unwrap();
     fixture.wait_until_archived(1);
-    let load = Load::start(1, &mut cluster, false);
+    let load = ClusterLoad::start(1, &mut cluster, false);
     for node_index in 0..3 {
         load.allow_failures(node_index);
     }
@@ -39,9 +46,10 @@ fn archive_timeline_continues_after_active_member_is_killed() {
         let active_member = wait_for_active_member(&mut cluster);
         let kill_time = Instant::now();
         cluster.nodes[active_member].kill();
-        load.wait_for(&mut cluster, 20);
-        let revision = cluster
-            .eventually("a leader", |cluster| cluster.linearizable((active_member + 1) % 3).ok());
+        load.wait_for_writes(&mut cluster, 20);
+        let revision = cluster.eventually("a leader", |cluster| {
+            cluster.read_linearizable_revision((active_member + 1) % 3).ok()
+        });
         fixture.wait_until_archived(revision);
         assert!(!is_soak() || kill_time.elapsed() < TAKEOVER_TIME_MAX, "{:?}", kill_time.elapsed());
         cluster.restart(active_member);
@@ -71,7 +79,7 @@ fn archive_timeline_continues_after_active_member_is_killed() {
 #[test]
 fn archive_timeline_continues_when_active_member_cannot_reach_store() {
     let fixture = ArchiveFixture::new();
-    let mut cluster = start_cluster(&fixture, &[Implementation::Ours; 3]).unwrap();
+    let mut cluster = start_cluster(&fixture, &[Implementation::Mainstay; 3]).unwrap();
     fixture.wait_until_archived(1);
 
     // Each member reaches the store through its own symlink, which the test can break.
@@ -86,7 +94,7 @@ fn archive_timeline_continues_when_active_member_cannot_reach_store() {
         cluster.wait_healthy(node_index);
     }
 
-    let load = Load::start(1, &mut cluster, false);
+    let load = ClusterLoad::start(1, &mut cluster, false);
     for node_index in 0..3 {
         load.allow_failures(node_index);
     }
@@ -94,9 +102,10 @@ fn archive_timeline_continues_when_active_member_cannot_reach_store() {
         let active_member = wait_for_active_member(&mut cluster);
         let outage_start = Instant::now();
         replace_symlink(&link_path(active_member), &link_path(active_member));
-        load.wait_for(&mut cluster, 20);
-        let revision = cluster
-            .eventually("a linearizable read", |cluster| cluster.linearizable(active_member).ok());
+        load.wait_for_writes(&mut cluster, 20);
+        let revision = cluster.eventually("a linearizable read", |cluster| {
+            cluster.read_linearizable_revision(active_member).ok()
+        });
         fixture.wait_until_archived(revision);
         assert!(
             !is_soak() || outage_start.elapsed() < TAKEOVER_TIME_MAX,
@@ -115,9 +124,11 @@ fn archive_timeline_continues_when_active_member_cannot_reach_store() {
 #[test]
 fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
     let fixture = ArchiveFixture::new();
-    let Some(etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    let plan =
-        Plan { ours: fixture.member_flags(), ..Plan::new("archive", &[Implementation::Ours]) };
+    let Some(etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    let plan = ClusterSpec {
+        mainstay_flags: fixture.member_flags(),
+        ..ClusterSpec::new("archive", &[Implementation::Mainstay])
+    };
     let mut cluster = plan.flag("--max-learners=2").flag("--bcrypt-cost=4").start().unwrap();
     let endpoint = &cluster.nodes[0].endpoint();
     fixture.wait_until_archived(1);
@@ -137,9 +148,10 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
         expected_states.push((current_revision(endpoint), read_state(endpoint)));
         match round % 5 {
             0 | 2 if round < 5 => {
-                let learner = cluster.new_node(Implementation::Ours);
-                cluster
-                    .eventually("a learner is added", |cluster| cluster.add(0, learner, true).ok());
+                let learner = cluster.new_node(Implementation::Mainstay);
+                cluster.eventually("a learner is added", |cluster| {
+                    cluster.add_member(0, learner, true).ok()
+                });
                 cluster.join(learner, &(0..learner).collect::<Vec<_>>());
             }
             1 => {
@@ -175,7 +187,7 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
                 "export --to-revision={revision} --bump-revision=0 {revision}.db"
             ))
             .unwrap();
-        let spec = Start::new(Kind::Ours, &fixture.path("restored"));
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &fixture.path("restored"));
         let command_line = format!("snapshot restore {revision}.db {}", restore_flags(&spec));
         run_command(Command::new(&etcdutl).current_dir(fixture.directory.path()), &command_line)
             .unwrap();
@@ -187,14 +199,14 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
 #[test]
 fn learner_archives_upstream_cluster_and_upstream_restores_export() {
     let fixture = ArchiveFixture::new();
-    let Some(etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    let Some(mut cluster) = start_cluster(&fixture, &[Implementation::Go; 3]) else { return };
+    let Some(etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    let Some(mut cluster) = start_cluster(&fixture, &[Implementation::Upstream; 3]) else { return };
     let endpoint = &cluster.nodes[0].endpoint();
     run_etcdctl(endpoint, "put before value");
 
     cluster.wait_for_cluster_version();
-    let learner = cluster.new_node(Implementation::Ours);
-    cluster.eventually("a learner is added", |cluster| cluster.add(0, learner, true).ok());
+    let learner = cluster.new_node(Implementation::Mainstay);
+    cluster.eventually("a learner is added", |cluster| cluster.add_member(0, learner, true).ok());
     cluster.join(learner, &[0, 1, 2]);
     fixture.wait_until_archived(2);
 
@@ -215,7 +227,7 @@ fn learner_archives_upstream_cluster_and_upstream_restores_export() {
     // Upstream restores an export with and without a revision bump.
     for (name, flag) in [("same", "--bump-revision=0"), ("raised", "--timeline=1")] {
         fixture.run_archive(&format!("export --latest {name}.db {flag}")).unwrap();
-        let spec = Start::new(Kind::Real, &fixture.path(name));
+        let spec = LaunchSpec::new(EtcdKind::Upstream, &fixture.path(name));
         let command_line = format!("snapshot restore {name}.db {}", restore_flags(&spec));
         run_command(Command::new(&etcdutl).current_dir(fixture.directory.path()), &command_line)
             .unwrap();
@@ -237,7 +249,7 @@ fn learner_archives_upstream_cluster_and_upstream_restores_export() {
 #[test]
 fn member_without_archive_keys_does_not_start_unencrypted_timeline() {
     let fixture = ArchiveFixture::encrypted();
-    let mut cluster = start_cluster(&fixture, &[Implementation::Ours; 3]).unwrap();
+    let mut cluster = start_cluster(&fixture, &[Implementation::Mainstay; 3]).unwrap();
     fixture.wait_until_archived(1);
 
     cluster.nodes[0].kill();

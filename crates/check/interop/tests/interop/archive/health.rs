@@ -10,7 +10,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// member, which does not write the archive, reports a current restorable time.
 fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>) {
     let Some(promtool) = std::env::var_os("MAINSTAY_PROMTOOL") else {
-        mainstay_testing::missing("promtool", "eval \"$(.ci/peers DIR)\"");
+        mainstay_testing::report_missing("promtool", "eval \"$(.ci/peers DIR)\"");
         return;
     };
 
@@ -63,8 +63,8 @@ fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>)
 }
 
 /// Runs `etcdctl doctor`, and returns its finding about the archive, if any.
-fn diagnose_archive(member: &Member) -> Option<String> {
-    let mut doctor = patient::etcdctl(our_program("etcdctl"));
+fn diagnose_archive(member: &StandaloneMember) -> Option<String> {
+    let mut doctor = patient::etcdctl(mainstay_binary("etcdctl"));
     doctor.args(["doctor", "-w", "json", "--endpoints", &member.endpoint()]);
     let output =
         parse_json(&String::from_utf8_lossy(&doctor.output().expect("etcdctl runs").stdout));
@@ -76,7 +76,7 @@ fn diagnose_archive(member: &Member) -> Option<String> {
 /// archive, or else the alert's name and a message that both commands must print.
 fn assert_archive_health(
     fixture: &ArchiveFixture,
-    member: &Member,
+    member: &StandaloneMember,
     expected: Option<(&str, &str)>,
 ) {
     let metrics = member.http_get("/metrics").expect("metrics");
@@ -92,7 +92,7 @@ fn assert_archive_health(
 /// Runs a member until the archive is restorable, and returns the member's settings and the
 /// path of the only base. The member is stopped, because a restart makes it examine the
 /// archive without waiting for the next periodic check.
-fn create_archive(fixture: &ArchiveFixture) -> (Start, PathBuf) {
+fn create_archive(fixture: &ArchiveFixture) -> (LaunchSpec, PathBuf) {
     let spec = fixture.member_spec("m");
     let member = spec.run().expect("the member starts");
     wait_until_restorable(&member);
@@ -101,7 +101,7 @@ fn create_archive(fixture: &ArchiveFixture) -> (Start, PathBuf) {
     (spec, base_path)
 }
 
-fn wait_for_archive_event(member: &Member, message: &str) {
+fn wait_for_archive_event(member: &StandaloneMember, message: &str) {
     until(message, || {
         let events = run_etcdctl(&member.endpoint(), "events");
         events.lines().any(|line| {

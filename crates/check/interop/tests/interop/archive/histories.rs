@@ -1,6 +1,6 @@
 //! Tests of diverging histories that share a cluster id, Raft indexes and an archive URL.
 
-use mainstay_interop::cluster::{Cluster, Implementation, Plan};
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
 use mainstay_testing::is_soak;
 
 use super::*;
@@ -74,10 +74,12 @@ fn member_started_from_copied_data_dir_gets_separate_archive_timeline() {
 #[test]
 fn force_new_cluster_on_lagging_follower_starts_new_archive_timeline() {
     let fixture = ArchiveFixture::new();
-    let plan =
-        Plan { ours: fixture.member_flags(), ..Plan::new("archive", &[Implementation::Ours; 3]) };
+    let plan = ClusterSpec {
+        mainstay_flags: fixture.member_flags(),
+        ..ClusterSpec::new("archive", &[Implementation::Mainstay; 3])
+    };
     let mut cluster = plan.start().unwrap();
-    let run_until_ok = |cluster: &mut Cluster, node_index: usize, command_line: &str| {
+    let run_until_ok = |cluster: &mut ProcessCluster, node_index: usize, command_line: &str| {
         cluster.eventually(command_line, |cluster| {
             try_etcdctl(&cluster.nodes[node_index].endpoint(), command_line).ok()
         });

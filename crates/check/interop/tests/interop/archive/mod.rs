@@ -16,7 +16,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use mainstay_interop::{Directory, InteractiveProcess, Kind, Member, Start, our_program, patient};
+use mainstay_interop::{
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary,
+    patient,
+};
 use mainstay_testing::{TIMEOUT, http, until};
 use serde_json::Value;
 
@@ -37,7 +40,7 @@ fn run_command(command: &mut Command, args: &str) -> Result<String, String> {
 
 fn try_etcdctl(endpoint: &str, args: &str) -> Result<String, String> {
     run_command(
-        patient::etcdctl(our_program("etcdctl")).arg(format!("--endpoints={endpoint}")),
+        patient::etcdctl(mainstay_binary("etcdctl")).arg(format!("--endpoints={endpoint}")),
         args,
     )
 }
@@ -59,7 +62,7 @@ fn grant_lease(endpoint: &str) -> String {
 
 /// Calls the JSON gateway, which is faster than spawning etcdctl.
 fn post_json(endpoint: &str, path: &str, body: &str) -> String {
-    let client = http::Client::tcp(endpoint, TIMEOUT);
+    let client = http::TestHttpClient::tcp(endpoint, TIMEOUT);
     client.request_once("POST", path, &[], body.as_bytes()).expect(path).text()
 }
 
@@ -89,12 +92,12 @@ fn parse_metric(metrics: &str, name: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
-fn scrape_metric(member: &Member, name: &str) -> f64 {
+fn scrape_metric(member: &StandaloneMember, name: &str) -> f64 {
     parse_metric(&member.http_get("/metrics").expect("metrics"), name).expect(name)
 }
 
 /// Waits until a member reports all writes up to now as restorable.
-fn wait_until_restorable(member: &Member) {
+fn wait_until_restorable(member: &StandaloneMember) {
     let now_secs = std::time::UNIX_EPOCH.elapsed().expect("a valid timestamp").as_secs_f64();
     until("a later restorable time", || {
         put_sized_value(&member.endpoint(), "tick", 3);
@@ -103,7 +106,7 @@ fn wait_until_restorable(member: &Member) {
 }
 
 fn wait_until_logged(process: &InteractiveProcess, message: &str) {
-    while !process.error().contains(message) {}
+    while !process.next_stderr_line().contains(message) {}
 }
 
 /// Returns all files below a directory, sorted.
@@ -124,7 +127,7 @@ fn replace_symlink(link: &Path, target: &Path) {
 
 /// An archive, with a temporary directory for data directories and exported files.
 struct ArchiveFixture {
-    directory: Directory,
+    directory: TestDirectory,
     url: String,
     /// Flags that the member and the tools share.
     flags: Vec<String>,
@@ -132,7 +135,7 @@ struct ArchiveFixture {
 
 impl ArchiveFixture {
     fn new() -> ArchiveFixture {
-        let directory = Directory::new("archive");
+        let directory = TestDirectory::new("archive");
         ArchiveFixture {
             url: format!("file://{}/store", directory.path().display()),
             directory,
@@ -158,14 +161,20 @@ impl ArchiveFixture {
     }
 
     /// Returns the settings of a single archiving member with the data directory `name`.
-    fn member_spec(&self, name: &str) -> Start {
-        Start { flags: self.member_flags(), ..Start::new(Kind::Ours, &self.path(name)) }
-            .flag("--bcrypt-cost=4")
+    fn member_spec(&self, name: &str) -> LaunchSpec {
+        LaunchSpec {
+            flags: self.member_flags(),
+            ..LaunchSpec::new(EtcdKind::Mainstay, &self.path(name))
+        }
+        .flag("--bcrypt-cost=4")
     }
 
     /// Runs `etcdutl` in the fixture's directory.
     fn run_etcdutl(&self, args: &str) -> Result<String, String> {
-        run_command(Command::new(our_program("etcdutl")).current_dir(self.directory.path()), args)
+        run_command(
+            Command::new(mainstay_binary("etcdutl")).current_dir(self.directory.path()),
+            args,
+        )
     }
 
     /// Expands `SUBCOMMAND ARGS` to `archive SUBCOMMAND URL ARGS FLAGS`.
@@ -180,14 +189,14 @@ impl ArchiveFixture {
     /// Runs a subcommand of `etcdctl archive` that needs no running member.
     fn run_archive(&self, args: &str) -> Result<String, String> {
         run_command(
-            Command::new(our_program("etcdctl")).current_dir(self.directory.path()),
+            Command::new(mainstay_binary("etcdctl")).current_dir(self.directory.path()),
             &self.archive_args(args),
         )
     }
 
     fn list_timelines(&self) -> Vec<Value> {
         // Ignore the exit code: the command fails for an unhealthy archive, but still lists it.
-        let mut command = Command::new(our_program("etcdctl"));
+        let mut command = Command::new(mainstay_binary("etcdctl"));
         command
             .current_dir(self.directory.path())
             .args(self.archive_args("status -w json").split(' '));
@@ -228,7 +237,7 @@ impl ArchiveFixture {
 }
 
 /// Returns the flags of `snapshot restore` for a member with these settings.
-fn restore_flags(spec: &Start) -> String {
+fn restore_flags(spec: &LaunchSpec) -> String {
     let peer_url = format!("http://127.0.0.1:{}", spec.ports.1);
     let data_dir = spec.data_dir.display();
     format!(

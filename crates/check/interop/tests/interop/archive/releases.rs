@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use mainstay_interop::{Kind, Member, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember};
 use mainstay_testing::until;
 
 use super::{
@@ -160,7 +160,7 @@ fn encryption_flag(fixture: &ArchiveFixture) -> String {
 }
 
 /// Returns keys, history, leases, users and roles.
-fn read_state(member: &Member) -> serde_json::Value {
+fn read_state(member: &StandaloneMember) -> serde_json::Value {
     let read_field = |command_line: &str, field: &str| {
         let value =
             parse_json(&run_etcdctl(&member.endpoint(), &format!("{command_line} -w json")))[field]
@@ -192,7 +192,7 @@ fn assert_release_files_open(release: &Path) {
 
         fixture.run_archive("export --latest --bump-revision=0 exported.db").expect(&context);
         for (file, flag) in [("exported", String::new()), ("snapshot", encryption_flag(&fixture))] {
-            let spec = Start::new(Kind::Ours, &fixture.path(&format!("{file}.etcd")));
+            let spec = LaunchSpec::new(EtcdKind::Mainstay, &fixture.path(&format!("{file}.etcd")));
             let restore_args = format!("snapshot restore {file}.db {}{flag}", restore_flags(&spec));
             fixture.run_etcdutl(&restore_args).expect(&context);
             assert_eq!(

@@ -1,8 +1,8 @@
 //! Tests of exporting and restoring a single member's archive, of store outages, and that
 //! archives contain no secrets.
 
-use mainstay_interop::secrets::Outputs;
-use mainstay_interop::{RealProgram, real_program};
+use mainstay_interop::secrets::CapturedOutputs;
+use mainstay_interop::{UpstreamBinary, find_upstream_binary};
 use mainstay_testing::gate_or_soak;
 
 use super::*;
@@ -97,7 +97,7 @@ fn restored_export_keeps_leases_and_users_and_starts_new_timeline() {
     // Reusing the URLs gives each restored member the same cluster id and Raft indexes.
     for (name, timeline_count) in [("second", 2), ("third", 3)] {
         fixture.run_archive(&format!("export --to-revision=2 {name}.db")).unwrap();
-        let spec = Start { data_dir: fixture.path(name), ..first_spec.clone() };
+        let spec = LaunchSpec { data_dir: fixture.path(name), ..first_spec.clone() };
         fixture
             .run_etcdutl(&format!("snapshot restore {name}.db {}", restore_flags(&spec)))
             .unwrap();
@@ -183,7 +183,7 @@ fn archive_objects_contain_no_tokens_or_passwords() {
     }
 
     let login_body = br#"{"name": "root", "password": "canary-of-root"}"#;
-    let client = mainstay_testing::http::Client::tcp(endpoint, mainstay_testing::TIMEOUT);
+    let client = mainstay_testing::http::TestHttpClient::tcp(endpoint, mainstay_testing::TIMEOUT);
     let response = client.request_once("POST", "/v3/auth/authenticate", &[], login_body).unwrap();
     let token = parse_json(&response.text())["token"].take();
 
@@ -191,7 +191,7 @@ fn archive_objects_contain_no_tokens_or_passwords() {
     fixture.wait_until_archived(2);
     member.stop();
 
-    let mut objects = Outputs::default();
+    let mut objects = CapturedOutputs::default();
     for file in list_files(&fixture.path("store/00000001")) {
         objects.add(
             file.display().to_string(),
@@ -304,7 +304,7 @@ fn archive_has_gap_if_store_outage_exceeds_wal_limit() {
 #[test]
 fn encrypted_snapshot_is_restored_by_mainstay_and_by_upstream_after_decryption() {
     let fixture = ArchiveFixture::encrypted();
-    let member = Start::new(Kind::Ours, &fixture.path("m")).run().unwrap();
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &fixture.path("m")).run().unwrap();
     let keys_flag = format!("--encryption-provider-config={}", fixture.path("keys.yaml").display());
 
     run_etcdctl(&member.endpoint(), "put key a-plain-value");
@@ -312,7 +312,7 @@ fn encrypted_snapshot_is_restored_by_mainstay_and_by_upstream_after_decryption()
         &member.endpoint(),
         &format!("snapshot save {} {keys_flag}", fixture.path("s.db").display()),
     );
-    let mut snapshot_contents = Outputs::default();
+    let mut snapshot_contents = CapturedOutputs::default();
     snapshot_contents.add("s.db", fs::read(fixture.path("s.db")).unwrap());
     assert_eq!(snapshot_contents.find("a-plain-value"), [""; 0]);
 
@@ -329,14 +329,14 @@ fn encrypted_snapshot_is_restored_by_mainstay_and_by_upstream_after_decryption()
         2
     );
 
-    let spec = Start::new(Kind::Ours, &fixture.path("restored"));
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &fixture.path("restored"));
     fixture
         .run_etcdutl(&format!("snapshot restore s.db {keys_flag} {}", restore_flags(&spec)))
         .unwrap();
     assert_eq!(run_etcdctl(&spec.run().unwrap().endpoint(), "get key"), "key\na-plain-value\n");
 
     fixture.run_etcdutl(&format!("encryption decrypt s.db plain.db {keys_flag}")).unwrap();
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
     run_command(
         Command::new(upstream_etcdutl).current_dir(fixture.directory.path()),
         "snapshot restore plain.db --data-dir=go",

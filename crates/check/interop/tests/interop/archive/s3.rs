@@ -2,7 +2,7 @@
 
 use std::process::{Child, Stdio};
 
-use mainstay_testing::{free_ports, missing};
+use mainstay_testing::{free_ports, report_missing};
 
 use super::*;
 
@@ -22,7 +22,7 @@ impl Drop for SeaweedServer {
 /// Starts the server, and returns it with its S3 port.
 fn start_seaweed(fixture: &ArchiveFixture) -> Option<(SeaweedServer, u16)> {
     let Some(binary) = std::env::var_os("MAINSTAY_WEED") else {
-        missing("SeaweedFS (MAINSTAY_WEED)", "eval \"$(bash .ci/peers DIRECTORY)\"");
+        report_missing("SeaweedFS (MAINSTAY_WEED)", "eval \"$(bash .ci/peers DIRECTORY)\"");
         return None;
     };
 
@@ -73,7 +73,7 @@ fn s3_archive_reloads_credentials_and_uploads_multipart_base() {
     fixture.flags.push(format!("--archive-config={}", config_path.display()));
 
     let spec = fixture.member_spec("m");
-    Start::new(Kind::Ours, &fixture.path("m")).run().unwrap().stop();
+    LaunchSpec::new(EtcdKind::Mainstay, &fixture.path("m")).run().unwrap().stop();
     let member = spec.run().unwrap();
     let endpoint = &member.endpoint();
 
@@ -82,7 +82,7 @@ fn s3_archive_reloads_credentials_and_uploads_multipart_base() {
         let mut random_value = vec![0; 1 << 20];
         aws_lc_rs::rand::fill(&mut random_value).unwrap();
         fs::write(fixture.path("value"), random_value).unwrap();
-        let mut etcdctl = patient::etcdctl(our_program("etcdctl"));
+        let mut etcdctl = patient::etcdctl(mainstay_binary("etcdctl"));
         run_command(
             etcdctl.stdin(fs::File::open(fixture.path("value")).unwrap()),
             &format!("--endpoints={endpoint} put key{n}"),

@@ -30,7 +30,7 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
         components.map(|component| format!("in component {component},")).into();
     pending_messages.push("ready to serve client requests".to_owned());
     while !pending_messages.is_empty() {
-        let line = process.error();
+        let line = process.next_stderr_line();
         pending_messages.retain(|message| !line.contains(message));
     }
 
@@ -39,7 +39,7 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
     run_etcdctl(endpoint, "put key value");
     assert!(try_etcdctl(endpoint, "du").unwrap_err().contains("insight has failed"));
     let read_metric = |name: &str| {
-        let client = http::Client::tcp(endpoint, TIMEOUT);
+        let client = http::TestHttpClient::tcp(endpoint, TIMEOUT);
         parse_metric(&client.request_once("GET", "/metrics", &[], b"").unwrap().text(), name)
     };
     assert!(read_metric("mainstay_contained_panics_total") >= Some(5.0));
@@ -54,7 +54,7 @@ fn panic_in_optional_component_is_logged_and_component_retries() {
     run_etcdctl(endpoint, "put key value");
     let is_export_attempt =
         |line: String| line.contains("export traces") && !line.contains("internal error");
-    while !is_export_attempt(process.error()) {}
+    while !is_export_attempt(process.next_stderr_line()) {}
 }
 
 #[test]
@@ -68,14 +68,17 @@ fn panic_in_object_store_or_kms_call_does_not_stop_member() {
 
     for (component, flag) in [("kms", &*keys_flag), ("store", "--archive-url=s3://bucket")] {
         let spec = fixture.member_spec(component).flag(flag);
-        let spec = Start { data_dir: fixture.path(&format!("{component}.etcd")), ..spec };
+        let spec = LaunchSpec { data_dir: fixture.path(&format!("{component}.etcd")), ..spec };
         let mut command = spec.command().unwrap();
         command.env("MAINSTAY_PANICS", fixture.directory.path());
         // object_store panics on a header with a newline in it.
         command.envs([("AWS_ACCESS_KEY_ID", "a\nb"), ("AWS_SECRET_ACCESS_KEY", "c")]);
 
         let process = InteractiveProcess::start(&mut command);
-        assert!(process.logs(&format!("internal error in component {component},")), "{component}");
+        assert!(
+            process.wait_for_log(&format!("internal error in component {component},")),
+            "{component}"
+        );
         until("a put", || {
             try_etcdctl(&format!("127.0.0.1:{}", spec.ports.0), "put key value").is_ok()
         });
@@ -93,7 +96,7 @@ fn archive_is_not_restorable_if_missing_or_inside_data_dir() {
     // The member reports a missing archive instead of creating a new one.
     fs::rename(fixture.path("store"), fixture.path("unmounted")).unwrap();
     let process = InteractiveProcess::start(&mut spec.command().unwrap());
-    assert!(process.logs("has disappeared"));
+    assert!(process.wait_for_log("has disappeared"));
     assert!(!fixture.path("store").exists());
     drop(process);
     let member = spec.run().unwrap();
@@ -182,10 +185,10 @@ fn tools_inherit_directory_owner_and_leave_no_temporary_snapshot() {
 
     // The console's working copy of the snapshot is unlinked while it is in use.
     fs::create_dir(fixture.path("tmp")).unwrap();
-    let mut command = Command::new(our_program("etcdctl"));
+    let mut command = Command::new(mainstay_binary("etcdctl"));
     command.args(["console", "--port=0", "--snapshot"]).arg(fixture.path("s.db"));
     let console =
         InteractiveProcess::start(command.env("TMPDIR", fixture.path("tmp")).stdin(Stdio::null()));
-    while !console.line().contains("link") {}
+    while !console.next_stdout_line().contains("link") {}
     assert_eq!(fs::read_dir(fixture.path("tmp")).unwrap().count(), 0);
 }

@@ -5,19 +5,19 @@ use std::net::TcpListener;
 use mainstay_testing::free_ports;
 
 use super::*;
-use crate::fault::Injection;
+use crate::fault::SyscallFault;
 
 const RESTORE_IF_EMPTY: &str = "--archive-restore=if-empty";
 
 /// Starts a member, and waits until it has logged `message`.
-fn spawn_and_wait_for_log(spec: &Start, message: &str) -> InteractiveProcess {
+fn spawn_and_wait_for_log(spec: &LaunchSpec, message: &str) -> InteractiveProcess {
     let process =
         InteractiveProcess::start(&mut spec.command().expect("the Mainstay binary exists"));
     wait_until_logged(&process, message);
     process
 }
 
-fn client_endpoint(spec: &Start) -> String {
+fn client_endpoint(spec: &LaunchSpec) -> String {
     format!("127.0.0.1:{}", spec.ports.0)
 }
 
@@ -71,7 +71,7 @@ fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
         .flag(&format!("--listen-metrics-urls=http://{metrics_endpoint}"));
     let wait_for_standby_revision = |revision: i64| {
         until("the standby has the revision", || {
-            let response = http::Client::tcp(&metrics_endpoint, TIMEOUT).request_once(
+            let response = http::TestHttpClient::tcp(&metrics_endpoint, TIMEOUT).request_once(
                 "GET",
                 "/metrics",
                 &[],
@@ -114,7 +114,7 @@ fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
     let expected_outputs =
         ["get  --prefix", "lease list"].map(|query| read_output_lines(endpoint, query));
     let old_hash = fetch_kv_hash(endpoint);
-    let old_peer_port = member.start().ports.1;
+    let old_peer_port = member.spec().ports.1;
     member.stop();
     let old_peer_listener = TcpListener::bind(("127.0.0.1", old_peer_port)).unwrap();
     old_peer_listener.set_nonblocking(true).unwrap();
@@ -168,7 +168,7 @@ fn standby_killed_during_promotion_restarts_as_standby_or_member() {
             }
 
             let standby = spawn_and_wait_for_log(&spec, "has loaded a base");
-            let Some(_strace) = Injection::kill_at(standby.pid(), syscall, occurrence) else {
+            let Some(_strace) = SyscallFault::kill_at(standby.pid(), syscall, occurrence) else {
                 return;
             };
             let promote = || fixture.run_etcdutl("archive promote --data-dir=standby --force");
@@ -177,11 +177,11 @@ fn standby_killed_during_promotion_restarts_as_standby_or_member() {
 
             let restarted_process = InteractiveProcess::start(&mut spec.command().unwrap());
             if !fixture.path("standby/member").exists() {
-                assert!(restarted_process.logs("as a standby"), "{syscall} {occurrence}");
+                assert!(restarted_process.wait_for_log("as a standby"), "{syscall} {occurrence}");
                 promote().unwrap();
             }
             assert!(
-                restarted_process.logs("ready to serve client requests"),
+                restarted_process.wait_for_log("ready to serve client requests"),
                 "{syscall} {occurrence}"
             );
             assert_eq!(

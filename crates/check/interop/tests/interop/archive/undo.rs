@@ -58,7 +58,7 @@ fn undo_prints_plan_and_overwrites_keys_only_with_flags() {
             .unwrap_err()
             .contains("--prefix or --match")
     );
-    let other_cluster = Start::new(Kind::Ours, &fixture.path("other")).run().unwrap();
+    let other_cluster = LaunchSpec::new(EtcdKind::Mainstay, &fixture.path("other")).run().unwrap();
     assert!(
         try_etcdctl(&other_cluster.endpoint(), &undo_args)
             .unwrap_err()

@@ -13,7 +13,7 @@ mod target;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use mainstay_interop::{Kind, PEER_VERSION, RealProgram, real_program};
+use mainstay_interop::{EtcdKind, UPSTREAM_TEST_VERSION, UpstreamBinary, find_upstream_binary};
 
 /// Descriptions of successful attacks.
 pub(crate) type Vulnerabilities = Vec<String>;
@@ -22,7 +22,7 @@ pub(crate) type Vulnerabilities = Vec<String>;
 pub(crate) struct AttackGroup {
     pub(crate) number: u8,
     pub(crate) description: &'static str,
-    pub(crate) attack: fn(Kind) -> Vulnerabilities,
+    pub(crate) attack: fn(EtcdKind) -> Vulnerabilities,
 }
 
 /// Defines `ATTACK_GROUPS`, and one test against Mainstay for each group.
@@ -113,7 +113,7 @@ groups! {
 fn assert_no_vulnerabilities(number: u8) {
     let group =
         ATTACK_GROUPS.iter().find(|group| group.number == number).expect("the group exists");
-    let findings = (group.attack)(Kind::Ours);
+    let findings = (group.attack)(EtcdKind::Mainstay);
     assert!(
         findings.is_empty(),
         "{}: {}:\n  {}",
@@ -130,7 +130,7 @@ const VULNERABLE_UPSTREAM_GROUPS: &[u8] = &[1, 3, 4, 5, 7, 12, 21];
 #[test]
 #[ignore = "soak: validates the attacks against upstream, and does not run Mainstay"]
 fn attacks_find_known_upstream_vulnerabilities() {
-    if real_program(RealProgram::Etcd).is_none() {
+    if find_upstream_binary(UpstreamBinary::Etcd).is_none() {
         return;
     }
 
@@ -143,10 +143,10 @@ fn attacks_find_known_upstream_vulnerabilities() {
     let mut vulnerable_groups = Vec::new();
     for group in ATTACK_GROUPS.iter().filter(is_selected) {
         // A crash or hang of the member counts as a successful attack.
-        let findings = catch_unwind(AssertUnwindSafe(|| (group.attack)(Kind::Real)))
+        let findings = catch_unwind(AssertUnwindSafe(|| (group.attack)(EtcdKind::Upstream)))
             .unwrap_or_else(|_| vec!["the attack did not run to completion".to_owned()]);
         eprintln!(
-            "etcd {PEER_VERSION}, group {:02}, {}: {}",
+            "etcd {UPSTREAM_TEST_VERSION}, group {:02}, {}: {}",
             group.number,
             group.description,
             findings.len()
@@ -160,7 +160,7 @@ fn attacks_find_known_upstream_vulnerabilities() {
     }
 
     eprintln!(
-        "etcd {PEER_VERSION} is vulnerable in {} of {} groups: {vulnerable_groups:?}",
+        "etcd {UPSTREAM_TEST_VERSION} is vulnerable in {} of {} groups: {vulnerable_groups:?}",
         vulnerable_groups.len(),
         ATTACK_GROUPS.len()
     );

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::authpb::permission::Type;
 use mainstay_proto::authpb::{Permission, UserAddOptions};
 use mainstay_proto::etcdserverpb as pb;
@@ -21,15 +21,15 @@ pub(crate) const LEASED_KEY: &str = "k9leased";
 
 /// A running member to attack, and the temporary directory that contains its data.
 pub(crate) struct AttackTarget {
-    pub(crate) member: Member,
-    pub(crate) directory: Directory,
+    pub(crate) member: StandaloneMember,
+    pub(crate) directory: TestDirectory,
 }
 
 impl AttackTarget {
     /// Starts a member without authentication. Panics if its binary is missing.
-    pub(crate) fn without_auth(kind: Kind, name: &str, flags: &[&str]) -> AttackTarget {
-        let directory = Directory::new(&format!("holes-{name}"));
-        let mut spec = Start::new(kind, &directory.path().join("m.etcd"));
+    pub(crate) fn without_auth(kind: EtcdKind, name: &str, flags: &[&str]) -> AttackTarget {
+        let directory = TestDirectory::new(&format!("holes-{name}"));
+        let mut spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
         for flag in flags {
             spec = spec.flag(flag);
         }
@@ -45,7 +45,7 @@ impl AttackTarget {
     /// | alice | read `k1`, read and write below `a/` |
     /// | carol | write below `a/`, read nothing |
     /// | bob | nothing |
-    pub(crate) fn with_auth(kind: Kind, name: &str, flags: &[&str]) -> AttackTarget {
+    pub(crate) fn with_auth(kind: EtcdKind, name: &str, flags: &[&str]) -> AttackTarget {
         let target =
             AttackTarget::without_auth(kind, name, &[&["--bcrypt-cost=4"], flags].concat());
         block_on_with_timeout(async {

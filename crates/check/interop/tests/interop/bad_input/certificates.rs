@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mainstay_interop::{Directory, Kind, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 use rcgen::generate_simple_self_signed;
 
 use crate::bad_input::stopped_member::run_failing_startup;
@@ -21,7 +21,7 @@ fn write_cert_and_key(directory: &Path, name: &str) -> (PathBuf, PathBuf) {
 
 #[test]
 fn startup_error_names_unusable_certificate_or_key_file() {
-    let directory = Directory::new("bad-certificates");
+    let directory = TestDirectory::new("bad-certificates");
     let (cert, key) = write_cert_and_key(directory.path(), "a");
     let (_, other_key) = write_cert_and_key(directory.path(), "b");
     let garbage_file = directory.path().join("garbage.pem");
@@ -47,7 +47,7 @@ fn startup_error_names_unusable_certificate_or_key_file() {
     .enumerate()
     {
         let data_dir = directory.path().join(format!("m{case_index}.etcd"));
-        let mut spec = Start::new(Kind::Ours, &data_dir)
+        let mut spec = LaunchSpec::new(EtcdKind::Mainstay, &data_dir)
             .flag(&format!("--cert-file={}", cert.display()))
             .flag(&format!("--key-file={}", key.display()));
         let client_url = format!("https://127.0.0.1:{}", spec.ports.0);

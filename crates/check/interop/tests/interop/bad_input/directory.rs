@@ -6,12 +6,14 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
-use mainstay_bolt::{Bolt, Options, WriteBatch};
+use mainstay_bolt::{Bolt, BoltOptions, WriteBatch};
 use mainstay_env_os::OsDisk;
-use mainstay_interop::{Directory, InteractiveProcess, Kind, Member, Start, our_program};
+use mainstay_interop::{
+    EtcdKind, InteractiveProcess, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary,
+};
 
 use crate::bad_input::stopped_member::{StoppedMember, run_failing_startup};
-use crate::repair::last_byte_of_a_record;
+use crate::repair::find_last_record_byte;
 
 /// Flips bit 2 of the byte at `offset`.
 fn flip_bit(path: &Path, offset: u64) {
@@ -46,7 +48,7 @@ fn startup_rebuilds_missing_db_from_complete_wal() {
 /// The db contains the effect of the damaged entries, so the member replaces its log.
 #[test]
 fn startup_reports_and_recovers_from_bit_flip_in_wal() {
-    assert_recovers_from_wal_bit_flip("log-bit", |bytes| last_byte_of_a_record(bytes, 1000));
+    assert_recovers_from_wal_bit_flip("log-bit", |bytes| find_last_record_byte(bytes, 1000));
 }
 
 /// The last record may be a vote, which is stored nowhere else. The checksum reveals the flipped
@@ -150,7 +152,7 @@ fn startup_rejects_newer_storage_version() {
     let fixture = StoppedMember::new("newer");
     let disk = OsDisk;
     let mut bolt =
-        Bolt::open(&disk, &fixture.path("snap/db"), Options::default()).expect("the db opens");
+        Bolt::open(&disk, &fixture.path("snap/db"), BoltOptions::default()).expect("the db opens");
     let mut batch = WriteBatch::new();
     batch.put(b"meta", Bytes::from_static(b"storageVersion"), Bytes::from_static(b"3.8.0"));
     bolt.commit(batch).expect("the commit succeeds");
@@ -161,14 +163,16 @@ fn startup_rejects_newer_storage_version() {
 
 /// Checks that Mainstay refuses to start on the data directory of a running member, and does
 /// not remove that member's temporary files.
-fn assert_second_start_is_refused(running_member: &Member) {
-    let data_dir = &running_member.start().data_dir;
+fn assert_second_start_is_refused(running_member: &StandaloneMember) {
+    let data_dir = &running_member.spec().data_dir;
     let temp_files = ["tmp.1.snap", "db.tmp.1"].map(|name| data_dir.join("member/snap").join(name));
     for path in &temp_files {
         fs::write(path, "in progress").expect("a writable directory");
     }
 
-    let command = Start::new(Kind::Ours, data_dir).command().expect("the Mainstay binary exists");
+    let command = LaunchSpec::new(EtcdKind::Mainstay, data_dir)
+        .command()
+        .expect("the Mainstay binary exists");
     let failure = run_failing_startup(command, &data_dir.with_extension("second.log"));
     failure.assert_log_contains(&["another process"]);
     assert!(temp_files.iter().all(|path| path.exists()), "the second start removed files");
@@ -185,31 +189,34 @@ fn startup_rejects_data_dir_in_use_by_restarted_member() {
 
 #[test]
 fn startup_rejects_data_dir_in_use_by_newly_bootstrapped_member() {
-    for kind in [Kind::Ours, Kind::Real] {
-        let directory = Directory::new("in-first-use");
-        let Some(member) = Start::new(kind, &directory.path().join("m.etcd")).run() else { return };
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
+        let directory = TestDirectory::new("in-first-use");
+        let Some(member) = LaunchSpec::new(kind, &directory.path().join("m.etcd")).run() else {
+            return;
+        };
         assert_second_start_is_refused(&member);
     }
 }
 
 fn spawn_etcdutl_defrag(data_dir: &Path, timeout_flag: &str) -> InteractiveProcess {
-    let mut command = Command::new(our_program("etcdutl"));
+    let mut command = Command::new(mainstay_binary("etcdutl"));
     InteractiveProcess::start(command.args(["defrag", timeout_flag, "--data-dir"]).arg(data_dir))
 }
 
 /// When a member replaces its db, the new file is briefly unlocked after the rename.
 #[test]
 fn etcdutl_defrag_rejects_unlocked_db_of_running_member() {
-    let directory = Directory::new("unlocked-db");
+    let directory = TestDirectory::new("unlocked-db");
     let data_dir = directory.path().join("m.etcd");
-    let _member = Start::new(Kind::Ours, &data_dir).run().expect("the Mainstay binary exists");
+    let _member =
+        LaunchSpec::new(EtcdKind::Mainstay, &data_dir).run().expect("the Mainstay binary exists");
     let db_path = data_dir.join("member/snap/db");
     let copy_path = directory.path().join("copy");
     fs::copy(&db_path, &copy_path)
         .and_then(|_| fs::rename(&copy_path, &db_path))
         .expect("a writable directory");
 
-    let (code, stderr) = spawn_etcdutl_defrag(&data_dir, "--timeout=1ms").end();
+    let (code, stderr) = spawn_etcdutl_defrag(&data_dir, "--timeout=1ms").wait_for_exit();
     assert_eq!(code, Some(1), "{stderr}");
     assert!(stderr.contains("another process"), "{stderr}");
 }
@@ -229,12 +236,12 @@ fn etcdutl_defrag_does_not_proceed_with_lock_on_replaced_db() {
 
     let etcdutl = spawn_etcdutl_defrag(&fixture.spec().data_dir, "--timeout=5s");
     // On a stalled machine, the first line is the timeout error instead of the waiting notice.
-    let first_line = etcdutl.error();
+    let first_line = etcdutl.next_stderr_line();
     assert!(first_line.contains("another process"), "{first_line}");
 
     fs::rename(&copy_path, &db_path).expect("a writable directory");
     drop(old_db_lock);
-    let (exit_code, _) = etcdutl.end();
+    let (exit_code, _) = etcdutl.wait_for_exit();
     assert_eq!(exit_code, Some(1));
 }
 

@@ -3,14 +3,14 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Directory, Kind, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 
 #[test]
 fn member_restarts_after_kill_during_first_startup() {
     // The delays span the first startup. After the longer ones, the member may already be serving.
     for delay_us in [500, 2_000, 4_000, 6_000, 8_000, 12_000, 20_000, 40_000, 80_000] {
-        let directory = Directory::new("first-boot");
-        let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+        let directory = TestDirectory::new("first-boot");
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
         let mut command = spec.command().expect("the Mainstay binary exists");
         let mut child =
             command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the member starts");

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use mainstay_interop::{Directory, Kind, Member, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 
 use crate::bad_input::raw::{RawClient, RawResponse, block_on_with_timeout, frame_message};
@@ -43,14 +43,14 @@ fn grpc_path(method: &str) -> String {
 }
 
 struct TestMember {
-    member: Member,
-    _directory: Directory,
+    member: StandaloneMember,
+    _directory: TestDirectory,
 }
 
 impl TestMember {
     fn start(name: &str) -> TestMember {
-        let directory = Directory::new(name);
-        let spec = Start::new(Kind::Ours, &directory.path().join("m.etcd"));
+        let directory = TestDirectory::new(name);
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
         let member = spec.run().expect("the Mainstay binary exists");
         TestMember { member, _directory: directory }
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use mainstay_interop::{Directory, Kind, Member, Start, free_ports};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, pause, until};
 
@@ -70,15 +70,15 @@ pub(crate) const KEY_COUNT: usize = 40;
 
 /// Stopped member whose directory has [`KEY_COUNT`] keys and some snapshots.
 pub(crate) struct StoppedMember {
-    directory: Directory,
-    spec: Start,
+    directory: TestDirectory,
+    spec: LaunchSpec,
 }
 
 impl StoppedMember {
     pub(crate) fn new(name: &str) -> StoppedMember {
-        let directory = Directory::new(name);
-        let spec =
-            Start::new(Kind::Ours, &directory.path().join("m.etcd")).flag("--snapshot-count=10");
+        let directory = TestDirectory::new(name);
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+            .flag("--snapshot-count=10");
         let member = spec.run().expect("the Mainstay binary exists");
 
         block_on_with_timeout(async {
@@ -130,7 +130,7 @@ impl StoppedMember {
     }
 
     /// Starts the member, and checks that all keys exist.
-    pub(crate) fn assert_serves(&self) -> Member {
+    pub(crate) fn assert_serves(&self) -> StandaloneMember {
         let member = self.spec_with_new_ports().run().expect("the Mainstay binary exists");
         block_on_with_timeout(async {
             let client = RawClient::connect(&member.endpoint()).await;
@@ -146,11 +146,11 @@ impl StoppedMember {
 
     /// Returns the member's settings with new ports, because another process may have taken the
     /// old ones.
-    fn spec_with_new_ports(&self) -> Start {
-        Start { ports: free_ports(), ..self.spec.clone() }
+    fn spec_with_new_ports(&self) -> LaunchSpec {
+        LaunchSpec { ports: free_ports(), ..self.spec.clone() }
     }
 
-    pub(crate) fn spec(&self) -> &Start {
+    pub(crate) fn spec(&self) -> &LaunchSpec {
         &self.spec
     }
 }

@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use mainstay_bootstrap::bootstrap;
-use mainstay_config::{Input, Loaded, load};
-use mainstay_interop::{Directory, RealProgram, free_ports, real_program};
+use mainstay_config::{ConfigOutcome, ConfigSources, load};
+use mainstay_interop::{TestDirectory, UpstreamBinary, find_upstream_binary, free_ports};
 use mainstay_member_runtime::Bootstrap;
 use mainstay_testing::{TIMEOUT, http};
 
@@ -19,7 +19,7 @@ pub(crate) struct UpstreamEtcd {
     log_path: PathBuf,
     pub(crate) client_port: u16,
     pub(crate) peer_port: u16,
-    _directory: Directory,
+    _directory: TestDirectory,
 }
 
 impl UpstreamEtcd {
@@ -34,15 +34,15 @@ impl UpstreamEtcd {
         (client_port, peer_port): (u16, u16),
         flags: &[String],
     ) -> Option<UpstreamEtcd> {
-        let binary = real_program(RealProgram::Etcd)?;
-        let directory = Directory::new("bootstrap");
+        let binary = find_upstream_binary(UpstreamBinary::Etcd)?;
+        let directory = TestDirectory::new("bootstrap");
         let log_path = directory.path().join("log");
         let log_file = File::create(&log_path).expect("the log file is created");
 
         let mut command = Command::new(binary);
         command
             .env_clear()
-            .envs(mainstay_testing::jitter_variables())
+            .envs(mainstay_testing::jitter_env_vars())
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", directory.path().join("data").display()))
             .arg(format!("--listen-client-urls=http://127.0.0.1:{client_port}"))
@@ -76,7 +76,7 @@ impl UpstreamEtcd {
                 return line;
             }
             assert!(start_time.elapsed() < TIMEOUT, "no {message:?} in {:#?}", self.read_log());
-            mainstay_testing::pause_since(start_time);
+            mainstay_testing::pause_with_backoff(start_time);
         }
     }
 
@@ -110,7 +110,7 @@ impl UpstreamEtcd {
     /// Runs upstream etcdctl against this member, and returns its output.
     pub(crate) fn run_etcdctl(&self, args: &str) -> Option<String> {
         let endpoint = format!("--endpoints=127.0.0.1:{}", self.client_port);
-        let mut command = patient::etcdctl(real_program(RealProgram::Etcdctl)?);
+        let mut command = patient::etcdctl(find_upstream_binary(UpstreamBinary::Etcdctl)?);
         command.env("ETCDCTL_API", "3").arg(endpoint).args(args.split(' '));
         let output = command.output().expect("the process runs");
         assert!(output.status.success(), "{args}: {}", String::from_utf8_lossy(&output.stderr));
@@ -128,7 +128,7 @@ impl Drop for UpstreamEtcd {
 /// Runs Mainstay's bootstrap in this process, without starting a member.
 pub(crate) fn bootstrap_mainstay(flags: &[String]) -> anyhow::Result<Bootstrap> {
     let args = [&["--data-dir=/nowhere".to_owned()], flags].concat();
-    let load_result = load(&Input {
+    let load_result = load(&ConfigSources {
         args: &args,
         env: &[],
         read_file: &|path| Err(std::io::Error::other(path.to_owned())),
@@ -136,9 +136,9 @@ pub(crate) fn bootstrap_mainstay(flags: &[String]) -> anyhow::Result<Bootstrap> 
     });
 
     match load_result {
-        Loaded::Run { config, .. } => Ok(bootstrap(&config)?.bootstrap),
-        Loaded::Refused { invalid, .. } => Err(invalid.into()),
-        Loaded::Print { .. } => panic!("{flags:?} only print help or a version"),
+        ConfigOutcome::Run { config, .. } => Ok(bootstrap(&config)?.bootstrap),
+        ConfigOutcome::Refused { error: invalid, .. } => Err(invalid.into()),
+        ConfigOutcome::Print { .. } => panic!("{flags:?} only print help or a version"),
     }
 }
 

@@ -89,7 +89,7 @@ fn bootstrap_joins_upstream_cluster_and_join_errors_match_upstream() {
     assert_eq!(extract_cause(&mainstay_error), extract_cause(&upstream_error));
 
     let mainstay_args = format!("--name=m1 {}", join_args("http://127.0.0.1:8"));
-    let Ok(Bootstrap::Join { cluster, me, members }) =
+    let Ok(Bootstrap::Join { cluster, local_id: me, members }) =
         bootstrap_mainstay(&split_flags(&mainstay_args))
     else {
         panic!("bootstrap must join the existing cluster")

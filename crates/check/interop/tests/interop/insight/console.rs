@@ -2,7 +2,7 @@
 //! of every page.
 
 use mainstay_interop::{InteractiveProcess, free_ports};
-use mainstay_testing::{http, tool, until};
+use mainstay_testing::{find_tool, http, until};
 
 use super::permissions::{CANARY, SECRET_KEY, put_secret_and_hostile_key};
 use super::*;
@@ -19,7 +19,7 @@ impl Browser {
     fn start(profile_dir: &std::path::Path) -> Option<Browser> {
         let port = free_ports().0;
         let driver = InteractiveProcess::start(
-            Command::new(tool("chromedriver")?).arg(format!("--port={port}")),
+            Command::new(find_tool("chromedriver")?).arg(format!("--port={port}")),
         );
         let mut browser = Browser {
             address: format!("127.0.0.1:{port}"),
@@ -159,10 +159,11 @@ fn start_console(fixture: &InsightFixture, flags: &str) -> (InteractiveProcess, 
     let console = InteractiveProcess::start(
         &mut fixture.command(&format!("console --port 0 -w json {flags}")),
     );
-    let link = serde_json::from_str::<Value>(&console.line()).expect("valid JSON")["link"]
-        .as_str()
-        .expect("a link")
-        .to_owned();
+    let link =
+        serde_json::from_str::<Value>(&console.next_stdout_line()).expect("valid JSON")["link"]
+            .as_str()
+            .expect("a link")
+            .to_owned();
     (console, link)
 }
 
@@ -219,7 +220,9 @@ fn console_pages_escape_hostile_keys_and_hide_secrets() {
 
 #[test]
 fn console_explains_missing_data_for_upstream_and_snapshot() {
-    let Some(fixture) = InsightFixture::start(Plan::new("insight", &[Implementation::Go])) else {
+    let Some(fixture) =
+        InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Upstream]))
+    else {
         return;
     };
     for (source, explanation) in fixture

@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use mainstay_testing::until;
 
 use super::*;
-use crate::fault::Injection;
+use crate::fault::SyscallFault;
 
 /// How reports identify the client of the user `app`.
 const APP_CLIENT: &str = "app 127.0.0.1";
 
 #[test]
 fn doctor_reports_nothing_until_member_goes_down() {
-    let plan = Plan::new("insight", &[Implementation::Ours; 3]).flag("--election-timeout=5000");
+    let plan =
+        ClusterSpec::new("insight", &[Implementation::Mainstay; 3]).flag("--election-timeout=5000");
     let mut fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
     let mut findings = fixture.run_json("doctor --values")["findings"].take();
     // On a busy test machine, these findings may be genuine.
@@ -22,7 +23,7 @@ fn doctor_reports_nothing_until_member_goes_down() {
     });
     assert_eq!(findings, json!([]));
 
-    let follower = if fixture.cluster.leader() == 2 { 1 } else { 2 };
+    let follower = if fixture.cluster.wait_for_leader() == 2 { 1 } else { 2 };
     fixture.cluster.nodes[follower].kill();
     assert_contains(
         &fixture.doctor_finding("member-down", ""),
@@ -76,7 +77,7 @@ fn du_and_doctor_report_uncompacted_history() {
         for source in fixture.source_flags() {
             let report = fixture.run_json(&format!("du {source}"));
             assert_contains(&report["notes"].to_string(), "never been compacted");
-            let knows_history = implementation == Implementation::Ours || !source.is_empty();
+            let knows_history = implementation == Implementation::Mainstay || !source.is_empty();
             let history_bytes = knows_history.then_some(249 * 100_010);
             assert_first_row(
                 &report,
@@ -99,7 +100,7 @@ fn top_and_history_identify_frequently_rewritten_key() {
             fixture.put(key, config_map("flags", &json!({ "same": "x", "beat": n.to_string() })));
         }
 
-        if implementation == Implementation::Ours {
+        if implementation == Implementation::Mainstay {
             assert_first_row(
                 &fixture.run_json("top --view keys --window 5m"),
                 &json!({ "key": key, "operation": "put" }),
@@ -183,8 +184,8 @@ fn slow_report_blames_disk_when_fdatasync_is_delayed() {
     let fixture = InsightFixture::start_mainstay();
     let node = &fixture.cluster.nodes[0];
     let delay = "delay_exit=400000";
-    let wal_path = node.dir().join("member/wal/0000000000000000-0000000000000000.wal");
-    let Some(_fault) = Injection::of(
+    let wal_path = node.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
+    let Some(_fault) = SyscallFault::inject(
         node.pid().expect("the member is running"),
         "fdatasync",
         delay,
@@ -200,7 +201,7 @@ fn slow_report_blames_disk_when_fdatasync_is_delayed() {
 /// Incident 6: requests are slow because of the network.
 #[test]
 fn slow_report_blames_network_after_partition() {
-    let plan = Plan::new("insight", &[Implementation::Ours; 3])
+    let plan = ClusterSpec::new("insight", &[Implementation::Mainstay; 3])
         .with_relays()
         .flag("--election-timeout=5000");
     let fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
@@ -227,7 +228,7 @@ fn slow_report_blames_cpu_limit_when_throttled() {
     let pid = fixture.cluster.nodes[0].pid().expect("the member is running");
     let cgroup = std::path::PathBuf::from(format!("/sys/fs/cgroup/cpu/mainstay-test-{pid}"));
     if std::fs::create_dir(&cgroup).is_err() {
-        mainstay_testing::missing(
+        mainstay_testing::report_missing(
             "the cpu controller of cgroup v1",
             "run as root on such a kernel",
         );
@@ -254,14 +255,15 @@ fn slow_report_blames_cpu_limit_when_throttled() {
 /// Incident 7: why did the leader change?
 #[test]
 fn events_attribute_leader_change_to_paused_member() {
-    let mut fixture = InsightFixture::start(Plan::new("insight", &[Implementation::Ours; 3]))
-        .expect("the Mainstay binary exists");
+    let mut fixture =
+        InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
+            .expect("the Mainstay binary exists");
 
-    let old_leader = fixture.cluster.leader();
+    let old_leader = fixture.cluster.wait_for_leader();
     let start_time = Instant::now();
     fixture.cluster.nodes[old_leader].pause();
     until("a new leader is elected and two seconds have passed", || {
-        fixture.cluster.leader_now().is_some_and(|leader| leader != old_leader)
+        fixture.cluster.current_leader().is_some_and(|leader| leader != old_leader)
             && start_time.elapsed() > Duration::from_secs(2)
     });
     fixture.cluster.nodes[old_leader].resume();
@@ -351,7 +353,7 @@ fn top_and_doctor_report_leases_without_keys() {
         assert_contains(&report["rows"].to_string(), "/registry/events/");
         assert_contains(
             &fixture.doctor_finding("empty-leases", ""),
-            if implementation == Implementation::Ours { APP_CLIENT } else { "1,001 of 1,002" },
+            if implementation == Implementation::Mainstay { APP_CLIENT } else { "1,001 of 1,002" },
         );
     });
 }
@@ -359,8 +361,9 @@ fn top_and_doctor_report_leases_without_keys() {
 /// Incident 10: who deleted a key?
 #[test]
 fn history_identifies_client_that_deleted_key() {
-    let fixture = InsightFixture::start(Plan::new("insight", &[Implementation::Ours; 3]))
-        .expect("the Mainstay binary exists");
+    let fixture =
+        InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
+            .expect("the Mainstay binary exists");
     let key = "/registry/pods/default/web-7";
 
     // Delete through a different member from the one that etcdctl queries.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-use mainstay_interop::{Directory, Kind, Start};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 use mainstay_proto::Message as _;
-use mainstay_testing::{TIMEOUT, missing};
+use mainstay_testing::{TIMEOUT, report_missing};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::trace::v1::Span;
 
@@ -74,8 +74,11 @@ async fn handle_export(
     Ok(())
 }
 
-fn start_traced_member(directory: &Directory, collector_address: &str) -> mainstay_interop::Member {
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+fn start_traced_member(
+    directory: &TestDirectory,
+    collector_address: &str,
+) -> mainstay_interop::StandaloneMember {
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--enable-distributed-tracing");
     start
         .flag(&format!("--distributed-tracing-address={collector_address}"))
@@ -85,7 +88,7 @@ fn start_traced_member(directory: &Directory, collector_address: &str) -> mainst
 
 #[test]
 fn sampled_rpc_exports_spans_under_caller_trace() {
-    let directory = Directory::new("traces");
+    let directory = TestDirectory::new("traces");
     let collector = start_collector();
     let member = start_traced_member(&directory, &collector.address);
 
@@ -119,7 +122,7 @@ fn sampled_rpc_exports_spans_under_caller_trace() {
 #[test]
 #[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
 fn trace_contains_spans_from_kube_apiserver_and_member() {
-    let directory = Directory::new("traces");
+    let directory = TestDirectory::new("traces");
     let collector = start_collector();
     let member = start_traced_member(&directory, &collector.address);
 
@@ -175,12 +178,12 @@ fn dashboard_queries() -> Vec<String> {
 #[test]
 fn promtool_accepts_alert_rules_and_dashboard_queries() {
     let Some(promtool) = std::env::var_os("MAINSTAY_PROMTOOL") else {
-        missing("promtool", "eval \"$(.ci/peers DIR)\"");
+        report_missing("promtool", "eval \"$(.ci/peers DIR)\"");
         return;
     };
 
     // Wrap the dashboard's queries in recording rules, so that promtool can check them.
-    let directory = Directory::new("promtool");
+    let directory = TestDirectory::new("promtool");
     let rules: Vec<_> = (0..)
         .zip(dashboard_queries())
         .map(|(n, query)| json!({ "record": format!("panel{n}"), "expr": query }))
@@ -213,13 +216,13 @@ fn promtool_accepts_alert_rules_and_dashboard_queries() {
 
 #[test]
 fn member_exports_all_metrics_used_by_alerts_and_dashboard() {
-    let directory = Directory::new("metrics");
-    let start = Start::new(Kind::Ours, &directory.path().join("m.etcd"))
+    let directory = TestDirectory::new("metrics");
+    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--prefix-quota=/a/=1GB")
         .flag("--peer-auto-tls");
     let member = start.run().expect("the Mainstay binary exists");
 
-    let put_output = patient::etcdctl(our_program("etcdctl"))
+    let put_output = patient::etcdctl(mainstay_binary("etcdctl"))
         .args(["--endpoints", &member.endpoint(), "put", "k", "v"])
         .output();
     assert!(put_output.expect("etcdctl runs").status.success());

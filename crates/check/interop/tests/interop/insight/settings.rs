@@ -6,8 +6,9 @@ use super::*;
 
 #[test]
 fn settings_set_applies_to_all_members_and_expires() {
-    let fixture = InsightFixture::start(Plan::new("insight", &[Implementation::Ours; 3]))
-        .expect("the Mainstay binary exists");
+    let fixture =
+        InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
+            .expect("the Mainstay binary exists");
     let read_setting = |name: &str| {
         let rows = fixture.run_json("settings list")["rows"].take();
         rows.as_array()
@@ -38,7 +39,8 @@ fn settings_set_applies_to_all_members_and_expires() {
 #[test]
 fn prefix_quota_rejects_only_new_keys_when_full() {
     let fixture = InsightFixture::start(
-        Plan::new("insight", &[Implementation::Ours]).flag("--prefix-quota=/events/=10kB"),
+        ClusterSpec::new("insight", &[Implementation::Mainstay])
+            .flag("--prefix-quota=/events/=10kB"),
     )
     .expect("the Mainstay binary exists");
     let put_4kb = |key: &str| {
@@ -64,7 +66,8 @@ fn prefix_quota_rejects_only_new_keys_when_full() {
 
 #[test]
 fn prefix_quota_on_lagging_member_counts_space_freed_by_delete() {
-    let plan = Plan::new("insight", &[Implementation::Ours; 3]).flag("--prefix-quota=/q/=1kB");
+    let plan =
+        ClusterSpec::new("insight", &[Implementation::Mainstay; 3]).flag("--prefix-quota=/q/=1kB");
     let fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
 
     fixture.runtime.block_on(async {

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mainstay_interop::cluster::Cluster;
+use mainstay_interop::cluster::ProcessCluster;
 
 /// Titles of the measured quantities. The archive size is the same for all members.
 pub(super) const QUANTITIES: [&str; 6] = [
@@ -41,7 +41,7 @@ impl SampleRecorder {
         SampleRecorder { file, archive_dir: archive_dir.to_owned() }
     }
 
-    pub(super) fn record(&mut self, elapsed: Duration, cluster: &Cluster) {
+    pub(super) fn record(&mut self, elapsed: Duration, cluster: &ProcessCluster) {
         let archive_mb = size_in_mb(&self.archive_dir);
         for (member, node) in cluster.nodes.iter().enumerate() {
             let proc_dir =
@@ -61,8 +61,8 @@ impl SampleRecorder {
                 rss_kib * 1024.0 / 1e6,
                 count_entries("fd"),
                 count_entries("task"),
-                size_in_mb(&node.dir().join("member/snap/db")),
-                size_in_mb(node.dir()),
+                size_in_mb(&node.data_dir().join("member/snap/db")),
+                size_in_mb(node.data_dir()),
                 archive_mb,
             ];
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mainstay_client::Client;
 use mainstay_env::Rng as _;
-use mainstay_interop::cluster::{Implementation, Plan};
+use mainstay_interop::cluster::{ClusterSpec, Implementation};
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, gate_or_soak, http};
 use pb::request_op::Request as Op;
@@ -14,7 +14,7 @@ use pb::watch_request::RequestUnion;
 use tokio::task::JoinSet;
 
 use crate::patient;
-use crate::scale::{all_keys, begin_calls, txn};
+use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
 const LIMIT_MIB: u64 = 256;
 const VALUE_BYTES: usize = 100_000;
@@ -87,7 +87,7 @@ async fn connect(endpoint: &str) -> Client {
 /// Sends a POST to the JSON gateway, and returns the length of the response body.
 async fn post(endpoint: String, path: &'static str, body: String) -> usize {
     let send_request = move || {
-        let client = http::Client::tcp(&endpoint.replace("http://", ""), TIMEOUT);
+        let client = http::TestHttpClient::tcp(&endpoint.replace("http://", ""), TIMEOUT);
         let response = client.request_once("POST", path, &[], body.as_bytes()).expect(path);
         assert_eq!(response.status, 200, "{}", response.text());
         response.body.len()
@@ -108,7 +108,7 @@ async fn put_concurrently(client: &Client, count: usize, request: pb::PutRequest
 }
 
 async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, count: usize) {
-    let _calls = begin_calls(endpoint, method, &request, count).await;
+    let _calls = start_grpc_calls(endpoint, method, &request, count).await;
     tokio::time::sleep(STALL_DURATION).await;
 }
 
@@ -133,10 +133,10 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
             post(endpoint, "/v3/kv/put", body).await;
         }
-        HeavyWorkload::Lists => assert_eq!(count_keys(all_keys()).await, remaining_keys),
+        HeavyWorkload::Lists => assert_eq!(count_keys(all_keys_request()).await, remaining_keys),
         HeavyWorkload::SortedLists => {
             // Sort by modification revision, in descending order.
-            let request = pb::RangeRequest { sort_order: 2, sort_target: 3, ..all_keys() };
+            let request = pb::RangeRequest { sort_order: 2, sort_target: 3, ..all_keys_request() };
             assert_eq!(count_keys(request).await, remaining_keys);
         }
         HeavyWorkload::JsonLists => {
@@ -144,17 +144,21 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
             assert!(post(endpoint, "/v3/kv/range", body).await > remaining_keys * VALUE_BYTES);
         }
         HeavyWorkload::RangeStreams => {
-            let mut chunks =
-                client.kv().range_stream(all_keys()).await.expect("the stream opens").into_inner();
+            let mut chunks = client
+                .kv()
+                .range_stream(all_keys_request())
+                .await
+                .expect("the stream opens")
+                .into_inner();
             while let Some(chunk) = chunks.message().await.expect("a chunk") {
                 remaining_keys -= chunk.range_response.expect("a range").kvs.len();
             }
             assert_eq!(remaining_keys, 0);
         }
         HeavyWorkload::Transactions => {
-            let range_op = Op::RequestRange(pb::RangeRequest { limit: 150, ..all_keys() });
+            let range_op = Op::RequestRange(pb::RangeRequest { limit: 150, ..all_keys_request() });
             let ops = vec![Op::RequestPut(put_request("small".into(), 1, false)), range_op];
-            client.kv().txn(txn(ops)).await.expect("the txn succeeds");
+            client.kv().txn(txn_request(ops)).await.expect("the txn succeeds");
         }
         HeavyWorkload::LateWatchers => {
             let watch = client.watch().watch(tokio_stream::iter([watch_all_request()])).await;
@@ -171,7 +175,8 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
             while blobs.message().await.expect("a blob").is_some() {}
         }
         HeavyWorkload::UnreadLists => {
-            send_without_reading(&endpoint, "KV/Range", all_keys().encode_to_vec(), 200).await
+            send_without_reading(&endpoint, "KV/Range", all_keys_request().encode_to_vec(), 200)
+                .await
         }
         HeavyWorkload::UnreadWatches => {
             send_without_reading(&endpoint, "Watch/Watch", watch_all_request().encode_to_vec(), 200)
@@ -205,10 +210,10 @@ async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duratio
 /// Runs each mix in turn, and asserts that no member exceeds its memory limit.
 #[expect(clippy::print_stdout, reason = "a soak test reports its measurements")]
 fn run_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
-    let cluster = Plan::new("heavy-clients", &vec![Implementation::Ours; member_count])
+    let cluster = ClusterSpec::new("heavy-clients", &vec![Implementation::Mainstay; member_count])
         .flag("--quota-backend-bytes=-1")
         .flag("--election-timeout=5000")
-        .our_flag(&format!("--limits=memory-bytes={LIMIT_MIB}MiB"))
+        .mainstay_flag(&format!("--limits=memory-bytes={LIMIT_MIB}MiB"))
         .start()
         .expect("the Mainstay binary exists");
     let endpoints: Vec<_> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
@@ -249,7 +254,7 @@ fn run_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
         assert!(peak_mib < Some(LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
     }
 
-    let http_client = http::Client::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);
+    let http_client = http::TestHttpClient::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);
     mainstay_testing::until("all memory reservations are released", || {
         let metrics =
             http_client.request("GET", "/metrics", &[], b"").expect("fetch the metrics").text();

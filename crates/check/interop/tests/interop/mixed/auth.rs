@@ -3,21 +3,26 @@
 
 use std::process::Command;
 
-use mainstay_interop::cluster::{Cluster, Implementation, Plan, RealVersion};
-use mainstay_interop::{RealProgram, real_program};
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster, UpstreamVersion};
+use mainstay_interop::{UpstreamBinary, find_upstream_binary};
 use mainstay_proto::etcdserverpb as pb;
 
 /// Runs upstream etcdctl against a member, and returns its stdout, or its stderr as an error.
-fn run_etcdctl(cluster: &Cluster, via_member: usize, args: &[&str]) -> anyhow::Result<String> {
-    let output =
-        Command::new(real_program(RealProgram::Etcdctl).expect("etcdctl is installed with etcd"))
-            .arg(format!("--endpoints={}", cluster.nodes[via_member].endpoint()))
-            // The login must finish within the dial timeout, even on a busy machine.
-            .args(["--dial-timeout=60s", "--command-timeout=60s"])
-            .args(args)
-            .env("ETCDCTL_API", "3")
-            .output()
-            .expect("etcdctl runs");
+fn run_etcdctl(
+    cluster: &ProcessCluster,
+    via_member: usize,
+    args: &[&str],
+) -> anyhow::Result<String> {
+    let output = Command::new(
+        find_upstream_binary(UpstreamBinary::Etcdctl).expect("etcdctl is installed with etcd"),
+    )
+    .arg(format!("--endpoints={}", cluster.nodes[via_member].endpoint()))
+    // The login must finish within the dial timeout, even on a busy machine.
+    .args(["--dial-timeout=60s", "--command-timeout=60s"])
+    .args(args)
+    .env("ETCDCTL_API", "3")
+    .output()
+    .expect("etcdctl runs");
 
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() {
@@ -29,7 +34,7 @@ fn run_etcdctl(cluster: &Cluster, via_member: usize, args: &[&str]) -> anyhow::R
 
 const ROOT_USER_FLAG: &str = "--user=root:canary-of-root";
 
-fn enable_auth(cluster: &mut Cluster, via_member: usize) {
+fn enable_auth(cluster: &mut ProcessCluster, via_member: usize) {
     for args in [
         &["user", "add", "root:canary-of-root"][..],
         &["user", "grant-role", "root", "root"],
@@ -39,13 +44,13 @@ fn enable_auth(cluster: &mut Cluster, via_member: usize) {
     }
 }
 
-fn put_without_credentials(cluster: &Cluster, via_member: usize) -> anyhow::Result<()> {
+fn put_without_credentials(cluster: &ProcessCluster, via_member: usize) -> anyhow::Result<()> {
     let request = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     cluster.query(via_member, |client| async move { client.kv().put(request).await.map(drop) })
 }
 
 /// Checks that member `n` requires valid credentials, except for `/health` and `/metrics`.
-fn check_authentication(cluster: &mut Cluster, n: usize) {
+fn check_authentication(cluster: &mut ProcessCluster, n: usize) {
     cluster.eventually("anonymous puts are rejected", |cluster| {
         put_without_credentials(cluster, n)
             .is_err_and(|error| error.to_string().contains("user name is empty"))
@@ -64,7 +69,7 @@ fn check_authentication(cluster: &mut Cluster, n: usize) {
 }
 
 /// Returns a numeric field of a member's `endpoint status`, queried as root.
-fn read_status_field(cluster: &Cluster, n: usize, name: &str) -> Option<u64> {
+fn read_status_field(cluster: &ProcessCluster, n: usize, name: &str) -> Option<u64> {
     let output =
         run_etcdctl(cluster, n, &[ROOT_USER_FLAG, "endpoint", "status", "-w", "json"]).ok()?;
     let (_, rest) = output.split_once(&format!("\"{name}\":"))?;
@@ -74,10 +79,15 @@ fn read_status_field(cluster: &Cluster, n: usize, name: &str) -> Option<u64> {
 #[test]
 #[expect(clippy::too_many_lines, reason = "the steps share one cluster of processes")]
 fn mainstay_follows_and_leads_upstream_members_with_auth_enabled() {
-    let plan = Plan::new("auth", &[Implementation::Go, Implementation::Go, Implementation::Ours]);
+    let plan = ClusterSpec::new(
+        "auth",
+        &[Implementation::Upstream, Implementation::Upstream, Implementation::Mainstay],
+    );
     // A stall of the test machine must not trigger an election.
-    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::PATIENT_ELECTIONS);
-    let Some(mut cluster) = plan.our_flag("--unsafe-old-members-with-auth").start() else { return };
+    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let Some(mut cluster) = plan.mainstay_flag("--unsafe-old-members-with-auth").start() else {
+        return;
+    };
     put_without_credentials(&cluster, 2).expect("auth is still disabled");
     enable_auth(&mut cluster, 0);
     check_authentication(&mut cluster, 2);
@@ -162,9 +172,11 @@ fn mainstay_follows_and_leads_upstream_members_with_auth_enabled() {
 
 #[test]
 fn mainstay_rejects_incompatible_upstream_peers_when_auth_is_enabled() {
-    let plan =
-        Plan::new("auth-old", &[Implementation::Go, Implementation::Go, Implementation::Ours]);
-    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::PATIENT_ELECTIONS);
+    let plan = ClusterSpec::new(
+        "auth-old",
+        &[Implementation::Upstream, Implementation::Upstream, Implementation::Mainstay],
+    );
+    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = plan.start() else { return };
 
     // A Mainstay leader could disconnect from the upstream members before they learn that
@@ -172,7 +184,7 @@ fn mainstay_rejects_incompatible_upstream_peers_when_auth_is_enabled() {
     cluster.move_leader(0);
     enable_auth(&mut cluster, 0);
 
-    if !RealVersion::of_this_run().applies_differently() {
+    if !UpstreamVersion::from_env().has_legacy_auth_apply() {
         // This upstream version applies all entries like Mainstay, so the member can rejoin.
         cluster.eventually("the upstream members accept a put", |cluster| {
             run_etcdctl(cluster, 0, &[ROOT_USER_FLAG, "put", "k", "v"]).ok()
@@ -202,7 +214,7 @@ fn mainstay_rejects_incompatible_upstream_peers_when_auth_is_enabled() {
     // Mainstay cannot restart without its peers, and logs the reason.
     cluster.stop(2);
     cluster.spawn(2, &[]);
-    let status = cluster.wait_ended(2);
+    let status = cluster.wait_for_exit(2);
     assert_eq!(status.code(), Some(1));
     let log = cluster.nodes[2].log();
     assert!(log.contains("failed to start etcd") && log.contains(rejection_message), "{log}");

@@ -1,12 +1,15 @@
 //! Negative control: the history checker of the mixed-cluster tests must detect data loss.
 
-use mainstay_interop::cluster::{Implementation, Load, Plan};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation};
 
 #[test]
 fn history_checker_detects_lost_acknowledged_writes() {
-    let Some(mut cluster) = Plan::new("control", &[Implementation::Go; 3]).start() else { return };
-    let load = Load::start(15, &mut cluster, false);
-    load.wait_for(&mut cluster, 200);
+    let Some(mut cluster) = ClusterSpec::new("control", &[Implementation::Upstream; 3]).start()
+    else {
+        return;
+    };
+    let load = ClusterLoad::start(15, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 200);
 
     // Back up the data of two of the three members, then write more.
     for n in 0..3 {
@@ -14,11 +17,11 @@ fn history_checker_detects_lost_acknowledged_writes() {
     }
     for n in [0, 1] {
         cluster.stop(n);
-        let dir = cluster.nodes[n].dir().to_owned();
+        let dir = cluster.nodes[n].data_dir().to_owned();
         crate::mixed::removal::copy_dir_recursively(&dir, &dir.with_extension("old"));
         cluster.restart(n);
     }
-    load.wait_for(&mut cluster, 200);
+    load.wait_for_writes(&mut cluster, 200);
 
     // Restart those two members from their outdated backups.
     for n in 0..3 {
@@ -26,7 +29,7 @@ fn history_checker_detects_lost_acknowledged_writes() {
     }
     load.remove_member(2);
     for n in [0, 1] {
-        let dir = cluster.nodes[n].dir().to_owned();
+        let dir = cluster.nodes[n].data_dir().to_owned();
         std::fs::remove_dir_all(&dir).expect("the directory exists");
         std::fs::rename(dir.with_extension("old"), &dir).expect("the rename succeeds");
         cluster.spawn(n, &[]);

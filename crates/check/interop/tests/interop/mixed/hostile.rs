@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, ProcessCluster};
 use mainstay_testing::TIMEOUT;
 
 /// Maximum growth of a member's memory in kilobytes: three times the largest message sent here.
@@ -16,7 +16,7 @@ use mainstay_testing::TIMEOUT;
 /// memory immediately.
 const MAX_MEMORY_GROWTH_KB: u64 = 240 << 10;
 
-fn resident_memory_kb(cluster: &Cluster, n: usize) -> u64 {
+fn resident_memory_kb(cluster: &ProcessCluster, n: usize) -> u64 {
     let pid = cluster.nodes[n].pid().expect("the member is running");
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the file is readable");
     let line = status
@@ -71,7 +71,7 @@ impl PeerIdentity {
 }
 
 /// Posts a message to `/raft` on member 0, impersonating `sender`, and returns the raw response.
-fn post_raft_message(cluster: &Cluster, sender: PeerIdentity, body: &[u8]) -> String {
+fn post_raft_message(cluster: &ProcessCluster, sender: PeerIdentity, body: &[u8]) -> String {
     let PeerIdentity { member_id, cluster_id, version, min_cluster_version } = sender;
     let node = &cluster.nodes[0];
     let head = format!(
@@ -87,7 +87,7 @@ fn post_raft_message(cluster: &Cluster, sender: PeerIdentity, body: &[u8]) -> St
     send_raw_request(node.peer_port, &bytes)
 }
 
-fn query_cluster_id(cluster: &Cluster) -> u64 {
+fn query_cluster_id(cluster: &ProcessCluster) -> u64 {
     use mainstay_proto::etcdserverpb as pb;
     let result = cluster.query(0, |client| async move {
         let status = client.maintenance().status(pb::StatusRequest {}).await?.into_inner();
@@ -115,7 +115,7 @@ fn encode_raft_message(fields: &[(u8, u64)]) -> Vec<u8> {
 
 /// Sends messages with out-of-range numbers, invalid types and an incompatible version. Each must
 /// be rejected and logged with its sender, and none may change the term.
-fn check_invalid_messages_are_rejected(cluster: &Cluster, sender: PeerIdentity, term: u64) {
+fn check_invalid_messages_are_rejected(cluster: &ProcessCluster, sender: PeerIdentity, term: u64) {
     let upstream_id = sender.member_id;
     let target_id = cluster.nodes[0].id;
     let encode_vote = |extra_fields: &[(u8, u64)]| {
@@ -162,19 +162,24 @@ fn check_invalid_messages_are_rejected(cluster: &Cluster, sender: PeerIdentity, 
 #[test]
 #[expect(clippy::too_many_lines, reason = "the cases share one cluster of processes")]
 fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
-    let implementations =
-        [Implementation::Ours, Implementation::Go, Implementation::Ours, Implementation::Ours];
+    let implementations = [
+        Implementation::Mainstay,
+        Implementation::Upstream,
+        Implementation::Mainstay,
+        Implementation::Mainstay,
+    ];
     // A stall of the test machine must not change the term.
-    let plan = Plan::new("hostile", &implementations).flag(crate::patient::PATIENT_ELECTIONS);
+    let plan = ClusterSpec::new("hostile", &implementations)
+        .flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = plan.start() else { return };
-    let load = Load::start(12, &mut cluster, false);
-    load.wait_for(&mut cluster, 50);
+    let load = ClusterLoad::start(12, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 50);
 
     // Kill member 3 before removing it, so that it does not learn of its removal.
     cluster.move_leader(1);
     load.remove_member(3);
     cluster.nodes[3].kill();
-    cluster.eventually("a member is removed", |cluster| cluster.remove(0, 3).ok());
+    cluster.eventually("a member is removed", |cluster| cluster.remove_member(0, 3).ok());
 
     let cluster_id = query_cluster_id(&cluster);
     let removed_id = cluster.nodes[3].id;
@@ -238,7 +243,7 @@ fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
     }
     check_invalid_messages_are_rejected(&cluster, upstream_sender, term);
 
-    load.wait_for_member(&mut cluster, 0, 50);
+    load.wait_for_writes_via(&mut cluster, 0, 50);
     let rss_after_kb = resident_memory_kb(&cluster, 0);
     eprintln!("{rss_before_kb} KB before, {rss_after_kb} KB after");
     assert!(
@@ -248,7 +253,7 @@ fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
     let log = cluster.nodes[0].log();
     assert!(!log.contains("panicked"), "{}", cluster.nodes[0].log_tail());
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 /// Responds to each incoming peer connection with the next of six malformed responses.
@@ -296,14 +301,15 @@ fn serve_malformed_responses(
 
 #[test]
 fn malformed_peer_responses_are_logged_and_do_not_disrupt_member() {
-    let Some(mut cluster) =
-        Plan::new("liar", &[Implementation::Ours, Implementation::Go, Implementation::Ours])
-            .start()
-    else {
+    let Some(mut cluster) = ClusterSpec::new(
+        "liar",
+        &[Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay],
+    )
+    .start() else {
         return;
     };
-    let load = Load::start(13, &mut cluster, false);
-    load.wait_for(&mut cluster, 50);
+    let load = ClusterLoad::start(13, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 50);
     let cluster_id = query_cluster_id(&cluster);
 
     // Replace the upstream member with the hostile server.
@@ -322,7 +328,7 @@ fn malformed_peer_responses_are_logged_and_do_not_disrupt_member() {
     cluster.eventually("100 malformed responses are sent", |_| {
         (connection_count.load(Ordering::Relaxed) > 100).then_some(())
     });
-    load.wait_for_member(&mut cluster, 0, 50);
+    load.wait_for_writes_via(&mut cluster, 0, 50);
     let rss_after_kb = resident_memory_kb(&cluster, 0);
     eprintln!(
         "{rss_before_kb} KB before, {rss_after_kb} KB after {} responses",
@@ -344,5 +350,5 @@ fn malformed_peer_responses_are_logged_and_do_not_disrupt_member() {
     assert!(!log.contains("panicked"), "{}", cluster.nodes[0].log_tail());
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }

@@ -1,16 +1,18 @@
 //! A member of the other implementation joins as a learner, receives a snapshot, is promoted, and
 //! becomes the leader.
 
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan, RealVersion};
-use mainstay_interop::{RealProgram, our_program, patient, real_program};
+use mainstay_interop::cluster::{
+    ClusterLoad, ClusterSpec, Implementation, ProcessCluster, UpstreamVersion,
+};
+use mainstay_interop::{UpstreamBinary, find_upstream_binary, mainstay_binary, patient};
 use mainstay_testing::gate_or_soak;
 
 /// Adds node `n` as a learner with the etcdctl of the cluster's implementation, and records its ID.
-fn add_learner_with_etcdctl(cluster: &mut Cluster, n: usize) {
+fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, n: usize) {
     let etcdctl = match cluster.nodes[0].implementation {
-        Implementation::Ours => our_program("etcdctl"),
-        Implementation::Go => {
-            real_program(RealProgram::Etcdctl).expect("etcdctl is installed with etcd")
+        Implementation::Mainstay => mainstay_binary("etcdctl"),
+        Implementation::Upstream => {
+            find_upstream_binary(UpstreamBinary::Etcdctl).expect("etcdctl is installed with etcd")
         }
     };
 
@@ -33,15 +35,16 @@ fn add_learner_with_etcdctl(cluster: &mut Cluster, n: usize) {
 }
 
 fn check_join(name: &'static str, implementation: Implementation) {
-    let plan = Plan::new(name, &[implementation; 3]).flag(patient::PATIENT_ELECTIONS);
-    let Some(mut cluster) = plan.short_logs().start() else { return };
+    let plan =
+        ClusterSpec::new(name, &[implementation; 3]).flag(patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let Some(mut cluster) = plan.with_short_logs().start() else { return };
     if implementation.other().binary().is_none() {
         return;
     }
 
-    let load = Load::start(7, &mut cluster, true);
+    let load = ClusterLoad::start(7, &mut cluster, true);
     // Write many more entries than the log retains, so that the new member needs a snapshot.
-    load.wait_for(&mut cluster, 300);
+    load.wait_for_writes(&mut cluster, 300);
 
     let n = cluster.new_node(implementation.other());
     add_learner_with_etcdctl(&mut cluster, n);
@@ -55,15 +58,16 @@ fn check_join(name: &'static str, implementation: Implementation) {
         cluster.nodes[n].log_tail()
     );
     load.add_member(&cluster, n);
-    load.wait_for_member(&mut cluster, n, 50);
+    load.wait_for_writes_via(&mut cluster, n, 50);
 
     cluster.move_leader(n);
     for member_index in 0..4 {
-        load.wait_for_member(&mut cluster, member_index, 50);
+        load.wait_for_writes_via(&mut cluster, member_index, 50);
         let version = cluster.cluster_version(member_index);
-        assert_eq!(version, Some(RealVersion::of_this_run().reported_cluster_version()));
-        let members =
-            cluster.eventually("the members are listed", |cluster| cluster.list(member_index).ok());
+        assert_eq!(version, Some(UpstreamVersion::from_env().reported_cluster_version()));
+        let members = cluster.eventually("the members are listed", |cluster| {
+            cluster.list_members(member_index).ok()
+        });
         assert_eq!(members.len(), 4);
         assert!(members.iter().all(|member| !member.is_learner && !member.name.is_empty()));
     }
@@ -73,35 +77,37 @@ fn check_join(name: &'static str, implementation: Implementation) {
     cluster.stop(n);
     cluster.restart(n);
     load.forbid_failures(n);
-    load.wait_for_member(&mut cluster, n, 50);
+    load.wait_for_writes_via(&mut cluster, n, 50);
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 #[test]
 fn mainstay_joins_upstream_cluster_via_snapshot_and_becomes_leader() {
-    check_join("join-theirs", Implementation::Go);
+    check_join("join-theirs", Implementation::Upstream);
 }
 
 #[test]
 fn upstream_joins_mainstay_cluster_via_snapshot_and_becomes_leader() {
-    check_join("join-ours", Implementation::Ours);
+    check_join("join-ours", Implementation::Mainstay);
 }
 
 /// etcd 3.5 takes the learner flag from the update entry itself, so a peer URL update proposed by
 /// Mainstay must preserve that flag.
 #[test]
 fn member_update_preserves_learner_flag_in_mixed_cluster() {
-    let implementations = [Implementation::Ours, Implementation::Go, Implementation::Ours];
-    let plan = Plan::new("update", &implementations).flag(patient::PATIENT_ELECTIONS);
+    let implementations =
+        [Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay];
+    let plan =
+        ClusterSpec::new("update", &implementations).flag(patient::LONG_ELECTION_TIMEOUT_FLAG);
     let Some(mut cluster) = plan.start() else { return };
-    let n = cluster.new_node(Implementation::Ours);
+    let n = cluster.new_node(Implementation::Mainstay);
     add_learner_with_etcdctl(&mut cluster, n);
 
     let id = format!("{:x}", cluster.nodes[n].id);
     let url = "http://127.0.0.1:9".to_owned();
-    let output = patient::etcdctl(our_program("etcdctl"))
+    let output = patient::etcdctl(mainstay_binary("etcdctl"))
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
         .args(["member", "update", &id, &format!("--peer-urls={url}")])
         .output()
@@ -110,7 +116,7 @@ fn member_update_preserves_learner_flag_in_mixed_cluster() {
 
     for member_index in 0..3 {
         let member = cluster.eventually("the URL has changed", |cluster| {
-            let members = cluster.list(member_index).ok()?;
+            let members = cluster.list_members(member_index).ok()?;
             members.into_iter().find(|member| member.peer_ur_ls == [url.clone()])
         });
         assert!(member.is_learner, "member {} lists the learner as a voter", member_index + 1);
@@ -120,13 +126,18 @@ fn member_update_preserves_learner_flag_in_mixed_cluster() {
 /// A member restarts after the others have compacted the log entries that it needs.
 #[test]
 fn lagging_member_catches_up_via_snapshot_in_mixed_cluster() {
-    let implementations =
-        [Implementation::Ours, Implementation::Go, Implementation::Ours, Implementation::Go];
-    let Some(mut cluster) = Plan::new("away", &implementations).short_logs().start() else {
+    let implementations = [
+        Implementation::Mainstay,
+        Implementation::Upstream,
+        Implementation::Mainstay,
+        Implementation::Upstream,
+    ];
+    let Some(mut cluster) = ClusterSpec::new("away", &implementations).with_short_logs().start()
+    else {
         return;
     };
-    let load = Load::start(8, &mut cluster, true);
-    load.wait_for(&mut cluster, 100);
+    let load = ClusterLoad::start(8, &mut cluster, true);
+    load.wait_for_writes(&mut cluster, 100);
 
     // etcd keeps its log for half a minute after it has sent a snapshot, so each leader sends only
     // one here.
@@ -136,14 +147,14 @@ fn lagging_member_catches_up_via_snapshot_in_mixed_cluster() {
             cluster.move_leader(leader);
             load.allow_failures(lagging_member);
             cluster.nodes[lagging_member].kill();
-            load.wait_for_member(cluster, leader, 200);
+            load.wait_for_writes_via(cluster, leader, 200);
             cluster.restart(lagging_member);
             load.forbid_failures(lagging_member);
-            load.wait_for_member(cluster, lagging_member, 20);
+            load.wait_for_writes_via(cluster, lagging_member, 20);
             cluster.nodes[lagging_member].log().contains("applied snapshot").then_some(())
         });
     }
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, ProcessCluster};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 
@@ -11,7 +11,7 @@ use mainstay_testing::TIMEOUT;
 const TTL_SECS: i64 = 5;
 
 /// Grants a lease and attaches a key to it. Retries if the lease expires before the put.
-fn grant_lease_with_key(cluster: &mut Cluster, via_member: usize, id: i64) {
+fn grant_lease_with_key(cluster: &mut ProcessCluster, via_member: usize, id: i64) {
     cluster.eventually("a key has the lease", |cluster| {
         let key = format!("lease/{id}").into();
         let put_request =
@@ -26,7 +26,7 @@ fn grant_lease_with_key(cluster: &mut Cluster, via_member: usize, id: i64) {
 }
 
 /// Renews a lease, and returns the new time to live.
-fn keep_alive(cluster: &Cluster, via_member: usize, id: i64) -> anyhow::Result<i64> {
+fn keep_alive(cluster: &ProcessCluster, via_member: usize, id: i64) -> anyhow::Result<i64> {
     cluster.query(via_member, |client| async move {
         let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
         let mut responses = client.lease().lease_keep_alive(requests).await?.into_inner();
@@ -35,7 +35,7 @@ fn keep_alive(cluster: &Cluster, via_member: usize, id: i64) -> anyhow::Result<i
     })
 }
 
-fn leased_key_exists(cluster: &Cluster, via_member: usize, id: i64) -> anyhow::Result<bool> {
+fn leased_key_exists(cluster: &ProcessCluster, via_member: usize, id: i64) -> anyhow::Result<bool> {
     cluster.query(via_member, |client| async move {
         let key = format!("lease/{id}").into();
         let range = pb::RangeRequest { key, ..Default::default() };
@@ -52,7 +52,7 @@ struct RenewedLease {
 }
 
 impl RenewedLease {
-    fn renew(&mut self, cluster: &mut Cluster) {
+    fn renew(&mut self, cluster: &mut ProcessCluster) {
         let sent_at = Instant::now();
         match keep_alive(cluster, self.via_member, self.id) {
             Ok(TTL_SECS) => self.earliest_expiry = sent_at + Duration::from_secs(TTL_SECS as u64),
@@ -73,7 +73,7 @@ impl RenewedLease {
 }
 
 /// Keeps renewing all leases for `duration`, each through its own member.
-fn renew_all(cluster: &mut Cluster, leases: &mut [RenewedLease], duration: Duration) {
+fn renew_all(cluster: &mut ProcessCluster, leases: &mut [RenewedLease], duration: Duration) {
     let start = Instant::now();
     while start.elapsed() < duration {
         for lease in leases.iter_mut() {
@@ -83,7 +83,7 @@ fn renew_all(cluster: &mut Cluster, leases: &mut [RenewedLease], duration: Durat
     }
 }
 
-fn defragment(cluster: &Cluster, n: usize) {
+fn defragment(cluster: &ProcessCluster, n: usize) {
     let result = cluster.query(n, |client| async move {
         client.maintenance().defragment(pb::DefragmentRequest {}).await.map(drop)
     });
@@ -93,14 +93,14 @@ fn defragment(cluster: &Cluster, n: usize) {
 #[test]
 fn leases_renew_and_expire_under_mainstay_and_upstream_leaders() {
     let implementations = [
-        Implementation::Ours,
-        Implementation::Go,
-        Implementation::Ours,
-        Implementation::Go,
-        Implementation::Ours,
+        Implementation::Mainstay,
+        Implementation::Upstream,
+        Implementation::Mainstay,
+        Implementation::Upstream,
+        Implementation::Mainstay,
     ];
-    let Some(mut cluster) = Plan::new("leases", &implementations).start() else { return };
-    let load = Load::start(11, &mut cluster, true);
+    let Some(mut cluster) = ClusterSpec::new("leases", &implementations).start() else { return };
+    let load = ClusterLoad::start(11, &mut cluster, true);
 
     let mut leases: Vec<RenewedLease> = Vec::new();
     for via_member in 0..4 {
@@ -133,11 +133,11 @@ fn leases_renew_and_expire_under_mainstay_and_upstream_leaders() {
 
     check_expiry(&mut cluster, &leases);
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 /// Checks that, without further renewals, an upstream leader expires every lease, but none early.
-fn check_expiry(cluster: &mut Cluster, leases: &[RenewedLease]) {
+fn check_expiry(cluster: &mut ProcessCluster, leases: &[RenewedLease]) {
     cluster.move_leader(1);
     let start = Instant::now();
     let mut live_leases: Vec<&RenewedLease> = leases.iter().collect();
@@ -163,7 +163,7 @@ fn check_expiry(cluster: &mut Cluster, leases: &[RenewedLease]) {
 }
 
 /// Returns a lease's remaining TTL in seconds, or `None` if the request fails.
-fn query_remaining_ttl(cluster: &Cluster, via_member: usize, id: i64) -> Option<i64> {
+fn query_remaining_ttl(cluster: &ProcessCluster, via_member: usize, id: i64) -> Option<i64> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
     let result = cluster.query(via_member, |client| async move {
         Ok(client.lease().lease_time_to_live(request).await?.into_inner().ttl)
@@ -171,7 +171,7 @@ fn query_remaining_ttl(cluster: &Cluster, via_member: usize, id: i64) -> Option<
     result.ok()
 }
 
-fn wait_for_remaining_ttl(cluster: &mut Cluster, via_member: usize, id: i64) -> i64 {
+fn wait_for_remaining_ttl(cluster: &mut ProcessCluster, via_member: usize, id: i64) -> i64 {
     cluster.eventually("a leader reports the TTL", |cluster| {
         query_remaining_ttl(cluster, via_member, id)
     })
@@ -180,11 +180,11 @@ fn wait_for_remaining_ttl(cluster: &mut Cluster, via_member: usize, id: i64) -> 
 /// An upstream leader would not clear a checkpoint on renewal, so it must not inherit one.
 #[test]
 fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() {
-    let plan = Plan::new("checkpoints", &[Implementation::Ours; 3])
-        .our_flag("--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true")
-        .our_flag("--lease-checkpoint-interval=1s");
+    let plan = ClusterSpec::new("checkpoints", &[Implementation::Mainstay; 3])
+        .mainstay_flag("--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true")
+        .mainstay_flag("--lease-checkpoint-interval=1s");
     let Some(mut cluster) = plan.start() else { return };
-    if Implementation::Go.binary().is_none() {
+    if Implementation::Upstream.binary().is_none() {
         return;
     }
 
@@ -197,7 +197,7 @@ fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() 
         result.err().is_none_or(|error| error.to_string().contains("already exists")).then_some(())
     });
 
-    let wait_for_ttl_at_most = |cluster: &mut Cluster, max_ttl: i64| {
+    let wait_for_ttl_at_most = |cluster: &mut ProcessCluster, max_ttl: i64| {
         cluster.eventually("the TTL decreases", |cluster| {
             query_remaining_ttl(cluster, 0, id).filter(|ttl| *ttl <= max_ttl)
         })
@@ -210,7 +210,7 @@ fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() 
             let term = cluster.status(0).ok()?.term;
             let initial_ttl = wait_for_remaining_ttl(cluster, 0, id);
             wait_for_ttl_at_most(cluster, initial_ttl.min(600) - 8);
-            let next_leader = (cluster.leader() + 1) % 3;
+            let next_leader = (cluster.wait_for_leader() + 1) % 3;
             cluster.move_leader(next_leader);
             let remaining_ttl = wait_for_remaining_ttl(cluster, next_leader, id);
             (cluster.status(next_leader).ok()?.term == term + 1)
@@ -225,7 +225,7 @@ fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() 
     assert!(remaining_ttl <= 598, "{remaining_ttl} s left of 600 after the leader died");
 
     // Restart the killed member as upstream etcd, and give the leader time to notice.
-    cluster.nodes[next_leader].implementation = Implementation::Go;
+    cluster.nodes[next_leader].implementation = Implementation::Upstream;
     cluster.restart(next_leader);
     let remaining_ttl = wait_for_remaining_ttl(&mut cluster, 0, id);
     wait_for_ttl_at_most(&mut cluster, remaining_ttl - 4);
@@ -249,7 +249,7 @@ fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() 
 
 /// Raises or clears the NOSPACE alarm of `target_member`.
 fn set_nospace_alarm(
-    cluster: &mut Cluster,
+    cluster: &mut ProcessCluster,
     via_member: usize,
     action: pb::alarm_request::AlarmAction,
     target_member: usize,
@@ -264,7 +264,7 @@ fn set_nospace_alarm(
     });
 }
 
-fn try_put(cluster: &Cluster, via_member: usize) -> anyhow::Result<()> {
+fn try_put(cluster: &ProcessCluster, via_member: usize) -> anyhow::Result<()> {
     let request = pb::PutRequest { key: "full".into(), value: "x".into(), ..Default::default() };
     cluster.query(via_member, |client| async move { client.kv().put(request).await.map(drop) })
 }
@@ -272,8 +272,9 @@ fn try_put(cluster: &Cluster, via_member: usize) -> anyhow::Result<()> {
 #[test]
 fn nospace_alarm_applies_to_mainstay_and_upstream_members() {
     use pb::alarm_request::AlarmAction::{Activate, Deactivate};
-    let implementations = [Implementation::Ours, Implementation::Go, Implementation::Ours];
-    let Some(mut cluster) = Plan::new("alarms", &implementations).start() else { return };
+    let implementations =
+        [Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay];
+    let Some(mut cluster) = ClusterSpec::new("alarms", &implementations).start() else { return };
 
     for alarmed_member in [0, 1] {
         cluster.move_leader(1 - alarmed_member);

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan};
-use mainstay_interop::{Directory, Kind, Start};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, ProcessCluster};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory};
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::gate_or_soak;
 
@@ -13,8 +13,8 @@ const REMOVAL_MESSAGE: &str = "the member has been permanently removed from the 
 
 /// Removes a running member, and a stopped one that learns of its removal only when it restarts.
 fn check_removed_members(
-    cluster: &mut Cluster,
-    load: &Load,
+    cluster: &mut ProcessCluster,
+    load: &ClusterLoad,
     online_member: usize,
     offline_member: usize,
 ) {
@@ -25,11 +25,11 @@ fn check_removed_members(
             cluster.nodes[n].kill();
         }
         let via_member = cluster
-            .running()
+            .running_members()
             .into_iter()
             .find(|candidate| *candidate != n && *candidate != online_member);
         cluster.eventually("the member is removed", |cluster| {
-            match cluster.remove(via_member.expect("another member is running"), n) {
+            match cluster.remove_member(via_member.expect("another member is running"), n) {
                 Ok(()) => Some(()),
                 Err(error) if error.to_string().contains("member not found") => Some(()),
                 Err(error) => {
@@ -42,7 +42,7 @@ fn check_removed_members(
         if n == offline_member {
             cluster.spawn(n, &[]);
         }
-        let status = cluster.wait_ended(n);
+        let status = cluster.wait_for_exit(n);
         let node = &cluster.nodes[n];
         assert!(
             node.log().contains(REMOVAL_MESSAGE),
@@ -56,7 +56,7 @@ fn check_removed_members(
 
     for (n, code) in [online_member, offline_member].into_iter().zip(exit_codes) {
         // Upstream exits with 1 ("listener failed") if it learns of its removal during startup.
-        let failed_during_startup = cluster.nodes[n].implementation == Implementation::Go
+        let failed_during_startup = cluster.nodes[n].implementation == Implementation::Upstream
             && n == offline_member
             && code == Some(1);
         assert!(code == Some(0) || failed_during_startup, "{}: {code:?}", cluster.nodes[n].name);
@@ -64,7 +64,7 @@ fn check_removed_members(
 
     // A removed member must not be able to rejoin by restarting on its old data.
     cluster.spawn(online_member, &[]);
-    let status = cluster.wait_ended(online_member);
+    let status = cluster.wait_for_exit(online_member);
     let node = &cluster.nodes[online_member];
     eprintln!("removed {} ({:?}) again: {status}", node.name, node.implementation);
     assert!(
@@ -81,17 +81,17 @@ fn check_removal(
     online_member: usize,
     offline_member: usize,
 ) {
-    let Some(mut cluster) = Plan::new(name, implementations).start() else { return };
-    let load = Load::start(9, &mut cluster, true);
-    load.wait_for(&mut cluster, 100);
+    let Some(mut cluster) = ClusterSpec::new(name, implementations).start() else { return };
+    let load = ClusterLoad::start(9, &mut cluster, true);
+    load.wait_for_writes(&mut cluster, 100);
 
     // This also covers the removal of the leader.
     cluster.move_leader(online_member);
     check_removed_members(&mut cluster, &load, online_member, offline_member);
 
-    load.wait_for(&mut cluster, 100);
+    load.wait_for_writes(&mut cluster, 100);
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 #[test]
@@ -99,11 +99,11 @@ fn removed_mainstay_members_exit_and_cannot_rejoin() {
     check_removal(
         "out-ours",
         &[
-            Implementation::Go,
-            Implementation::Ours,
-            Implementation::Ours,
-            Implementation::Ours,
-            Implementation::Go,
+            Implementation::Upstream,
+            Implementation::Mainstay,
+            Implementation::Mainstay,
+            Implementation::Mainstay,
+            Implementation::Upstream,
         ],
         1,
         2,
@@ -115,11 +115,11 @@ fn removed_upstream_members_exit_and_cannot_rejoin() {
     check_removal(
         "out-theirs",
         &[
-            Implementation::Ours,
-            Implementation::Go,
-            Implementation::Go,
-            Implementation::Ours,
-            Implementation::Ours,
+            Implementation::Mainstay,
+            Implementation::Upstream,
+            Implementation::Upstream,
+            Implementation::Mainstay,
+            Implementation::Mainstay,
         ],
         1,
         2,
@@ -142,21 +142,21 @@ pub(crate) fn copy_dir_recursively(source: &Path, destination: &Path) {
 #[test]
 fn mixed_cluster_survives_full_restart_and_force_new_cluster() {
     let implementations = [
-        Implementation::Ours,
-        Implementation::Go,
-        Implementation::Go,
-        Implementation::Ours,
-        Implementation::Ours,
+        Implementation::Mainstay,
+        Implementation::Upstream,
+        Implementation::Upstream,
+        Implementation::Mainstay,
+        Implementation::Mainstay,
     ];
     let Some(mut cluster) =
-        Plan::new("whole", &implementations).flag("--snapshot-count=300").start()
+        ClusterSpec::new("whole", &implementations).flag("--snapshot-count=300").start()
     else {
         return;
     };
-    let load = Load::start(10, &mut cluster, true);
+    let load = ClusterLoad::start(10, &mut cluster, true);
 
     for is_graceful in [true, false, true].into_iter().take(gate_or_soak(2, 3)) {
-        load.wait_for(&mut cluster, gate_or_soak(160, 200));
+        load.wait_for_writes(&mut cluster, gate_or_soak(160, 200));
         for n in 0..5 {
             load.allow_failures(n);
         }
@@ -178,7 +178,7 @@ fn mixed_cluster_survives_full_restart_and_force_new_cluster() {
     }
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
     let revision = cluster.check_equal_hashes();
     for n in 0..5 {
         cluster.stop(n);
@@ -186,11 +186,14 @@ fn mixed_cluster_survives_full_restart_and_force_new_cluster() {
 
     // Each implementation forces a new cluster from the other's data and restarts on it. The
     // original implementation must then still accept the directory.
-    let directory = Directory::new("alone");
-    for (source_member, kinds) in [(1, [Kind::Ours, Kind::Real]), (0, [Kind::Real, Kind::Ours])] {
+    let directory = TestDirectory::new("alone");
+    for (source_member, kinds) in [
+        (1, [EtcdKind::Mainstay, EtcdKind::Upstream]),
+        (0, [EtcdKind::Upstream, EtcdKind::Mainstay]),
+    ] {
         let dir = directory.path().join(format!("{source_member}.etcd"));
-        copy_dir_recursively(cluster.nodes[source_member].dir(), &dir);
-        let force_new_start = Start::new(kinds[0], &dir).flag("--force-new-cluster");
+        copy_dir_recursively(cluster.nodes[source_member].data_dir(), &dir);
+        let force_new_start = LaunchSpec::new(kinds[0], &dir).flag("--force-new-cluster");
         for start in [
             force_new_start.clone(),
             force_new_start.with_kind(kinds[0]),

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mainstay_interop::cluster::{Implementation, Load, Plan, scenarios};
-use mainstay_interop::{Directory, our_program, patient};
+use mainstay_interop::cluster::{ClusterLoad, ClusterSpec, Implementation, scenarios};
+use mainstay_interop::{TestDirectory, mainstay_binary, patient};
 use mainstay_testing::{gate_or_soak, until};
 
 /// The commit or tag from which a rolling upgrade must work. Updated with each release.
@@ -13,8 +13,8 @@ const PREVIOUS_RELEASE: &str = "acc641c9";
 #[test]
 fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
     let write_count = gate_or_soak(100, 150);
-    let Some(report) = scenarios::roll(1, 3, write_count) else { return };
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    let Some(report) = scenarios::run_rolling_swap(1, 3, write_count) else { return };
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 /// Checks the upgrade guarantee of docs/stability.md. Both versions write to the same archive.
@@ -22,35 +22,35 @@ fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
 #[ignore = "soak: builds an earlier commit"]
 fn rolling_upgrade_from_previous_mainstay_and_downgrade_keep_data() {
     let previous_binary = build_previous_release();
-    let directory = Directory::new("earlier");
+    let directory = TestDirectory::new("earlier");
     let url = format!("file://{}/archive", directory.path().display());
-    let plan = Plan::new("earlier", &[Implementation::Ours; 3]).short_logs();
-    let plan = Plan {
+    let plan = ClusterSpec::new("earlier", &[Implementation::Mainstay; 3]).with_short_logs();
+    let plan = ClusterSpec {
         binary: Some(previous_binary.clone()),
         ..plan.flag(&format!("--archive-url={url}"))
     };
     let mut cluster = plan.start().expect("both binaries exist");
-    let load = Load::start(1, &mut cluster, true);
+    let load = ClusterLoad::start(1, &mut cluster, true);
 
-    for binary in [our_program("etcd"), previous_binary] {
+    for binary in [mainstay_binary("etcd"), previous_binary] {
         for n in 0..3 {
-            load.wait_for(&mut cluster, 150);
+            load.wait_for_writes(&mut cluster, 150);
             load.allow_failures(n);
             cluster.stop(n);
             // Write until the log is compacted past this member, so that it needs a snapshot.
-            load.wait_for(&mut cluster, 250);
+            load.wait_for_writes(&mut cluster, 250);
             cluster.nodes[n].binary = Some(binary.clone());
             cluster.restart(n);
             load.forbid_failures(n);
             cluster.move_leader(n);
-            load.wait_for_member(&mut cluster, n, 150);
+            load.wait_for_writes_via(&mut cluster, n, 150);
         }
     }
 
-    eprintln!("{}", load.finish(&mut cluster).expect("the history is consistent").line());
+    eprintln!("{}", load.finish(&mut cluster).expect("the history is consistent").summary_line());
     let revision = cluster.check_equal_hashes().to_string();
     until("the archive restores the last revision", || {
-        let mut export = patient::etcdctl(our_program("etcdctl"));
+        let mut export = patient::etcdctl(mainstay_binary("etcdctl"));
         export.args(["archive", "export", &url, "--to-revision", &revision]);
         export
             .arg(directory.path().join("last.db"))

@@ -4,9 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mainstay_interop::cluster::{Cluster, Implementation, Load, Plan, RealVersion};
+use mainstay_interop::cluster::{
+    ClusterLoad, ClusterSpec, Implementation, ProcessCluster, UpstreamVersion,
+};
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{RealProgram, real_program};
+use mainstay_interop::{UpstreamBinary, find_upstream_binary};
 
 /// Processes that the script has started, killed on drop.
 struct SpawnedProcesses {
@@ -31,18 +33,18 @@ fn roll_script_command() -> Command {
     command.arg(path).env("ETCDCTL_API", "3");
     command.env(
         "ETCDCTL",
-        real_program(RealProgram::Etcdctl).expect("etcdctl is installed with etcd"),
+        find_upstream_binary(UpstreamBinary::Etcdctl).expect("etcdctl is installed with etcd"),
     );
     command
 }
 
-fn all_endpoints(cluster: &Cluster) -> String {
+fn all_endpoints(cluster: &ProcessCluster) -> String {
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
     endpoints.join(",")
 }
 
 /// Returns a shell command that starts member `n` in the background.
-fn shell_start_command(cluster: &Cluster, n: usize, pid_file: &Path) -> String {
+fn shell_start_command(cluster: &ProcessCluster, n: usize, pid_file: &Path) -> String {
     let command = cluster.nodes[n].command(&[]).expect("the etcd binary exists");
     let mut argv = vec![command.get_program().to_string_lossy().into_owned()];
     argv.extend(command.get_args().map(|arg| format!("'{}'", arg.to_string_lossy())));
@@ -64,17 +66,20 @@ fn shell_stop_command(pid: u32) -> String {
 
 #[test]
 fn roll_script_replaces_all_upstream_members_under_load() {
-    let Some(mut cluster) = Plan::new("script", &[Implementation::Go; 3]).start() else { return };
+    let Some(mut cluster) = ClusterSpec::new("script", &[Implementation::Upstream; 3]).start()
+    else {
+        return;
+    };
     cluster.wait_for_cluster_version();
-    let load = Load::start(14, &mut cluster, false);
-    load.wait_for(&mut cluster, 100);
+    let load = ClusterLoad::start(14, &mut cluster, false);
+    load.wait_for_writes(&mut cluster, 100);
 
     // Make sure that the first member to be replaced is the leader.
     cluster.move_leader(0);
     let mut processes = SpawnedProcesses { pid_files: Vec::new() };
     for n in 0..3 {
         let pid_file = cluster.directory().join(format!("{n}.pid"));
-        cluster.nodes[n].implementation = Implementation::Ours;
+        cluster.nodes[n].implementation = Implementation::Mainstay;
         load.allow_failures(n);
 
         // Retry, because the script refuses to proceed if a member is slow to respond.
@@ -101,18 +106,20 @@ fn roll_script_replaces_all_upstream_members_under_load() {
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{stderr}");
         eprint!("{stderr}");
-        load.wait_for_member(&mut cluster, n, 50);
+        load.wait_for_writes_via(&mut cluster, n, 50);
         let version = cluster.cluster_version(n);
-        assert_eq!(version, Some(RealVersion::of_this_run().reported_cluster_version()));
+        assert_eq!(version, Some(UpstreamVersion::from_env().reported_cluster_version()));
     }
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
-    eprintln!("{}\n{:#?}", report.line(), report.failure_texts);
+    eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 #[test]
 fn roll_script_stops_nothing_if_member_is_unhealthy_or_unlisted() {
-    let Some(mut cluster) = Plan::new("script-unfit", &[Implementation::Go; 3]).start() else {
+    let Some(mut cluster) =
+        ClusterSpec::new("script-unfit", &[Implementation::Upstream; 3]).start()
+    else {
         return;
     };
     cluster.nodes[2].kill();

@@ -1,7 +1,8 @@
 //! Restores snapshots that were saved by etcd 3.4.
 
 use mainstay_interop::{
-    Directory, Kind, RealProgram, Start, free_ports, our_program, real_program,
+    EtcdKind, LaunchSpec, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports,
+    mainstay_binary,
 };
 
 use crate::restore::files::assert_same_contents;
@@ -9,12 +10,12 @@ use crate::restore::support::{MemberProcess, restore, run_ok};
 
 #[test]
 fn restore_accepts_etcd_3_4_snapshot() {
-    let Some(etcd_34) = real_program(RealProgram::Etcd34) else { return };
-    let Some(etcdctl_34) = real_program(RealProgram::Etcdctl34) else { return };
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    let Some(_) = real_program(RealProgram::Etcd) else { return };
+    let Some(etcd_34) = find_upstream_binary(UpstreamBinary::Etcd34) else { return };
+    let Some(etcdctl_34) = find_upstream_binary(UpstreamBinary::Etcdctl34) else { return };
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    let Some(_) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
 
-    let directory = Directory::new("restore-34");
+    let directory = TestDirectory::new("restore-34");
     let ports = free_ports();
     let endpoint_flag = format!("--endpoints=127.0.0.1:{}", ports.0);
     let snapshot_file = directory.path().join("s.db");
@@ -33,33 +34,39 @@ fn restore_accepts_etcd_3_4_snapshot() {
     }
 
     let mut results = Vec::new();
-    for kind in [Kind::Ours, Kind::Real] {
-        let start = Start::new(kind, &directory.path().join(format!("{kind:?}")));
-        restore(&our_program("etcdutl"), &snapshot_file, &start, &[]);
-        let reference_start =
-            Start { data_dir: directory.path().join(format!("{kind:?}-ref")), ..start.clone() };
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
+        let start = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}")));
+        restore(&mainstay_binary("etcdutl"), &snapshot_file, &start, &[]);
+        let reference_start = LaunchSpec {
+            data_dir: directory.path().join(format!("{kind:?}-ref")),
+            ..start.clone()
+        };
         restore(&upstream_etcdutl, &snapshot_file, &reference_start, &[]);
 
         let member = start.run().expect("the etcd binary exists");
         let endpoint_flag = format!("--endpoints={}", member.endpoint());
         let key_values =
-            run_ok(&our_program("etcdctl"), &["get", "--prefix", "k", &endpoint_flag]).stdout;
-        let hash_json =
-            run_ok(&our_program("etcdctl"), &["endpoint", "hashkv", "-w", "json", &endpoint_flag])
-                .stdout;
+            run_ok(&mainstay_binary("etcdctl"), &["get", "--prefix", "k", &endpoint_flag]).stdout;
+        let hash_json = run_ok(
+            &mainstay_binary("etcdctl"),
+            &["endpoint", "hashkv", "-w", "json", &endpoint_flag],
+        )
+        .stdout;
         let hash: serde_json::Value = serde_json::from_str(&hash_json).expect("valid JSON");
         let version = member.http_get("/version").expect("the member responds");
         assert!(version.contains("\"etcdcluster\":\"3.5.0\""), "{kind:?}: {version}");
-        run_ok(&our_program("etcdctl"), &["put", "new", "value", &endpoint_flag]);
+        run_ok(&mainstay_binary("etcdctl"), &["put", "new", "value", &endpoint_flag]);
         results.push((key_values, hash[0]["HashKV"]["hash"].clone()));
         member.stop();
 
         // The rows differ from upstream's only in the cluster version. A Mainstay member would keep
         // a version below 3.5, so Mainstay's etcdutl does not restore it.
-        let converted_start =
-            Start { data_dir: directory.path().join(format!("{kind:?}-again")), ..start.clone() };
+        let converted_start = LaunchSpec {
+            data_dir: directory.path().join(format!("{kind:?}-again")),
+            ..start.clone()
+        };
         restore(
-            &our_program("etcdutl"),
+            &mainstay_binary("etcdutl"),
             &snapshot_file,
             &converted_start,
             &["--target-version=3.5"],

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use mainstay_bolt::Reader;
+use mainstay_bolt::BoltReader;
 use mainstay_env_os::OsDisk;
 use mainstay_membership::V2Snapshot;
 use mainstay_wal::{SnapshotMark, snap};
@@ -30,7 +30,7 @@ pub(crate) fn assert_same_contents(mainstay_dir: &Path, upstream_dir: &Path, con
     assert!(mainstay_rows.len() > 10, "{context}: {} rows", mainstay_rows.len());
 }
 
-fn read_wal(dir: &Path) -> (mainstay_wal::Replay, Vec<SnapshotMark>) {
+fn read_wal(dir: &Path) -> (mainstay_wal::WalReplay, Vec<SnapshotMark>) {
     let disk = OsDisk::new();
     let wal_dir = dir.join("member/wal");
     let replay = mainstay_wal::read(&disk, &wal_dir, &SnapshotMark::default());
@@ -68,7 +68,7 @@ type DbRows = BTreeMap<(Bytes, Bytes), Bytes>;
 
 fn read_db_rows(dir: &Path) -> DbRows {
     let db = dir.join("member/snap/db");
-    let reader = Reader::open(&OsDisk::new(), &db).expect("the file is readable");
+    let reader = BoltReader::open(&OsDisk::new(), &db).expect("the file is readable");
     assert_eq!(reader.check().expect("the database is readable"), [], "{}", db.display());
 
     let mut rows = DbRows::new();

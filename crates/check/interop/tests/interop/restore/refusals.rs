@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use mainstay_interop::{Kind, RealProgram, our_program, real_program};
+use mainstay_interop::{EtcdKind, UpstreamBinary, find_upstream_binary, mainstay_binary};
 
 use crate::restore::support::{CommandOutput, run, save_snapshot};
 
@@ -47,9 +47,9 @@ const INVALID_COMMANDS: &[&str] = &[
 
 #[test]
 fn invalid_snapshot_commands_fail_with_same_error_as_upstream() {
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let Some(snapshot) = save_snapshot(Kind::Real, "refusals", &[]) else { return };
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let Some(snapshot) = save_snapshot(EtcdKind::Upstream, "refusals", &[]) else { return };
 
     // Both tools use the same directory, because error messages contain its path.
     let directory = snapshot.directory.path().join("dir");
@@ -58,9 +58,10 @@ fn invalid_snapshot_commands_fail_with_same_error_as_upstream() {
         write_fixture_files(&directory, &snapshot.file);
     };
 
-    for (upstream_tool, mainstay_tool) in
-        [(&upstream_etcdutl, our_program("etcdutl")), (&upstream_etcdctl, our_program("etcdctl"))]
-    {
+    for (upstream_tool, mainstay_tool) in [
+        (&upstream_etcdutl, mainstay_binary("etcdutl")),
+        (&upstream_etcdctl, mainstay_binary("etcdctl")),
+    ] {
         for line in INVALID_COMMANDS {
             let command_line = format!("snapshot {line}");
             reset_directory();

@@ -1,7 +1,9 @@
 //! `--bump-revision` and `--mark-compacted`: watchers of the lost cluster learn that their
 //! revisions are compacted, and no revision is used twice.
 
-use mainstay_interop::{Kind, Member, RealProgram, our_program, real_program};
+use mainstay_interop::{
+    EtcdKind, StandaloneMember, UpstreamBinary, find_upstream_binary, mainstay_binary,
+};
 
 use crate::restore::support::{restore, run, run_ok, save_snapshot};
 
@@ -9,14 +11,19 @@ const REVISION_BUMP: i64 = 1_000_000;
 
 #[test]
 fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
-    let Some(_) = real_program(RealProgram::Etcd) else { return };
-    let Some(snapshot) = save_snapshot(Kind::Real, "bump", &[]) else { return };
+    let Some(_) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
+    let Some(snapshot) = save_snapshot(EtcdKind::Upstream, "bump", &[]) else { return };
 
     let bump_flag = format!("--bump-revision={REVISION_BUMP}");
     let mut hashes = Vec::new();
-    for kind in [Kind::Ours, Kind::Real] {
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
         let start = snapshot.start(kind, &format!("bump-{kind:?}"));
-        restore(&our_program("etcdutl"), &snapshot.file, &start, &[&bump_flag, "--mark-compacted"]);
+        restore(
+            &mainstay_binary("etcdutl"),
+            &snapshot.file,
+            &start,
+            &[&bump_flag, "--mark-compacted"],
+        );
         let member = start.run().expect("the etcd binary exists");
         check_bumped_revision(&member, snapshot.state.revision, &format!("{kind:?}"));
         let verification =
@@ -25,8 +32,10 @@ fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
         eprintln!("{kind:?}: {verification:?}");
 
         let endpoint_flag = format!("--endpoints={}", member.endpoint());
-        let output =
-            run_ok(&our_program("etcdctl"), &["endpoint", "hashkv", "-w", "json", &endpoint_flag]);
+        let output = run_ok(
+            &mainstay_binary("etcdctl"),
+            &["endpoint", "hashkv", "-w", "json", &endpoint_flag],
+        );
         let hash: serde_json::Value = serde_json::from_str(&output.stdout).expect("valid JSON");
         hashes.push(hash[0]["HashKV"]["hash"].clone());
         member.stop();
@@ -34,8 +43,8 @@ fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
     assert_eq!(hashes[0], hashes[1], "the hashes of Mainstay and etcd 3.5.16 differ");
 }
 
-fn check_bumped_revision(member: &Member, old_revision: i64, context: &str) {
-    let etcdctl = our_program("etcdctl");
+fn check_bumped_revision(member: &StandaloneMember, old_revision: i64, context: &str) {
+    let etcdctl = mainstay_binary("etcdctl");
     let endpoint_flag = format!("--endpoints={}", member.endpoint());
     for revision in [2, old_revision, old_revision + 1, old_revision + REVISION_BUMP - 1] {
         let revision_flag = format!("--rev={revision}");

@@ -4,17 +4,19 @@
 use std::fs;
 use std::path::Path;
 
-use mainstay_interop::{Kind, RealProgram, Start, our_program, real_program};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, UpstreamBinary, find_upstream_binary, mainstay_binary,
+};
 
 use crate::restore::support::{SavedSnapshot, restore, restore_args, run, run_ok, save_snapshot};
 
 /// Copies a restored directory, and returns the settings to run `kind` on it with the same ports.
-fn copy_data_dir(start: &Start, kind: Kind) -> Start {
+fn copy_data_dir(start: &LaunchSpec, kind: EtcdKind) -> LaunchSpec {
     let destination = start.data_dir.with_extension(format!("for-{kind:?}"));
     let result =
         std::process::Command::new("cp").arg("-a").arg(&start.data_dir).arg(&destination).status();
     assert!(result.is_ok_and(|status| status.success()));
-    Start { data_dir: destination, ..start.with_kind(kind) }
+    LaunchSpec { data_dir: destination, ..start.with_kind(kind) }
 }
 
 /// Restores once with `program`, and starts both Mainstay and upstream on the result.
@@ -24,34 +26,39 @@ fn check_restore_with_both_servers(
     name: &str,
     extra_flags: &[&str],
 ) {
-    let start = snapshot.start(Kind::Ours, name);
+    let start = snapshot.start(EtcdKind::Mainstay, name);
     restore(program, &snapshot.file, &start, extra_flags);
-    let upstream_start = copy_data_dir(&start, Kind::Real);
+    let upstream_start = copy_data_dir(&start, EtcdKind::Upstream);
     snapshot.check_serves(&start, &format!("{name}, Mainstay")).stop();
     snapshot.check_serves(&upstream_start, &format!("{name}, 3.5.16")).stop();
 
     // After Mainstay has used the directory, 3.5.16 must still accept it.
-    let upstream = start.with_kind(Kind::Real).run().expect("the etcd binary exists");
+    let upstream = start.with_kind(EtcdKind::Upstream).run().expect("the etcd binary exists");
     upstream.stop();
 }
 
 #[test]
 fn mainstay_tools_restore_etcd_3_5_snapshot() {
-    let Some(snapshot) = save_snapshot(Kind::Real, "real", &[]) else { return };
-    check_restore_with_both_servers(&snapshot, &our_program("etcdutl"), "etcdutl", &[]);
-    check_restore_with_both_servers(&snapshot, &our_program("etcdctl"), "etcdctl", &[]);
+    let Some(snapshot) = save_snapshot(EtcdKind::Upstream, "real", &[]) else { return };
+    check_restore_with_both_servers(&snapshot, &mainstay_binary("etcdutl"), "etcdutl", &[]);
+    check_restore_with_both_servers(&snapshot, &mainstay_binary("etcdctl"), "etcdctl", &[]);
 
     let wal_dir = snapshot.directory.path().join("elsewhere/wal").display().to_string();
-    let start = snapshot.start(Kind::Ours, "apart").flag(&format!("--wal-dir={wal_dir}"));
-    restore(&our_program("etcdutl"), &snapshot.file, &start, &[&format!("--wal-dir={wal_dir}")]);
+    let start = snapshot.start(EtcdKind::Mainstay, "apart").flag(&format!("--wal-dir={wal_dir}"));
+    restore(
+        &mainstay_binary("etcdutl"),
+        &snapshot.file,
+        &start,
+        &[&format!("--wal-dir={wal_dir}")],
+    );
     snapshot.check_serves(&start, "wal elsewhere").stop();
 }
 
 #[test]
 fn upstream_tools_restore_mainstay_snapshot_at_cluster_version_3_5() {
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    let Some(upstream_etcdctl) = real_program(RealProgram::Etcdctl) else { return };
-    let snapshot = save_snapshot(Kind::Ours, "ours35", &["--initial-cluster-version=3.5"])
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    let Some(upstream_etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl) else { return };
+    let snapshot = save_snapshot(EtcdKind::Mainstay, "ours35", &["--initial-cluster-version=3.5"])
         .expect("Mainstay is built");
     check_restore_with_both_servers(&snapshot, &upstream_etcdutl, "etcdutl", &[]);
     check_restore_with_both_servers(&snapshot, &upstream_etcdctl, "etcdctl", &[]);
@@ -59,17 +66,17 @@ fn upstream_tools_restore_mainstay_snapshot_at_cluster_version_3_5() {
 
 #[test]
 fn restore_downgrades_3_7_snapshot_only_with_target_version() {
-    let Some(_) = real_program(RealProgram::Etcd) else { return };
-    let snapshot = save_snapshot(Kind::Ours, "ours37", &[]).expect("Mainstay is built");
+    let Some(_) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
+    let snapshot = save_snapshot(EtcdKind::Mainstay, "ours37", &[]).expect("Mainstay is built");
     check_restore_with_both_servers(
         &snapshot,
-        &our_program("etcdutl"),
+        &mainstay_binary("etcdutl"),
         "target-3.5",
         &["--target-version", "3.5"],
     );
 
-    let start = snapshot.start(Kind::Ours, "as it is");
-    restore(&our_program("etcdutl"), &snapshot.file, &start, &[]);
+    let start = snapshot.start(EtcdKind::Mainstay, "as it is");
+    restore(&mainstay_binary("etcdutl"), &snapshot.file, &start, &[]);
     let member = snapshot.check_serves(&start, "3.7");
     assert_eq!(snapshot.read_state(&member).cluster_version, "3.7.0");
     member.stop();
@@ -77,29 +84,29 @@ fn restore_downgrades_3_7_snapshot_only_with_target_version() {
 
 #[test]
 fn restore_of_copied_database_requires_skip_hash_check() {
-    for kind in [Kind::Ours, Kind::Real] {
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
         let Some(snapshot) = save_snapshot(kind, &format!("copy-{kind:?}"), &[]) else { return };
         let db = snapshot.directory.path().join("copy.db");
         fs::copy(snapshot.data_dir.join("member/snap/db"), &db).expect("the file is copied");
 
-        let start = snapshot.start(Kind::Ours, "copy");
+        let start = snapshot.start(EtcdKind::Mainstay, "copy");
         let args = restore_args(&db, &start);
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let output = run(&our_program("etcdutl"), &args);
+        let output = run(&mainstay_binary("etcdutl"), &args);
         assert_eq!(output.code, Some(1));
         let expected_error = "Error: snapshot missing hash but --skip-hash-check=false";
         assert_eq!(output.error_line(), expected_error);
         assert!(!start.data_dir.exists());
 
-        restore(&our_program("etcdutl"), &db, &start, &["--skip-hash-check"]);
+        restore(&mainstay_binary("etcdutl"), &db, &start, &["--skip-hash-check"]);
         snapshot.check_serves(&start, &format!("a copy of {kind:?}'s db")).stop();
     }
 }
 
 #[test]
 fn snapshot_status_matches_upstream_hash_revision_and_size() {
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    for kind in [Kind::Ours, Kind::Real] {
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
         let Some(snapshot) = save_snapshot(kind, &format!("status-{kind:?}"), &[]) else { return };
         let file = snapshot.file.display().to_string();
         let snapshot_status = |program: &Path| -> serde_json::Value {
@@ -108,19 +115,19 @@ fn snapshot_status_matches_upstream_hash_revision_and_size() {
         };
 
         let upstream = snapshot_status(&upstream_etcdutl);
-        let mainstay = snapshot_status(&our_program("etcdutl"));
+        let mainstay = snapshot_status(&mainstay_binary("etcdutl"));
         // `totalKey` is not compared: etcd 3.5 counts the rows of all buckets, 3.7 only live keys.
         for name in ["hash", "revision", "totalSize"] {
             assert_eq!(upstream[name], mainstay[name], "{name}");
         }
 
-        let version = if kind == Kind::Ours { "3.7.0" } else { "" };
+        let version = if kind == EtcdKind::Mainstay { "3.7.0" } else { "" };
         assert_eq!(mainstay["version"], version);
         let live_key_count = snapshot.state.rows[&snapshot.state.revision].len();
         assert_eq!(mainstay["totalKey"], live_key_count);
 
         let etcdctl_output =
-            run(&our_program("etcdctl"), &["snapshot", "status", &file, "-w", "json"]);
+            run(&mainstay_binary("etcdctl"), &["snapshot", "status", &file, "-w", "json"]);
         let notice = "Deprecated: Use `etcdutl snapshot status` instead.\n\n";
         assert!(etcdctl_output.stderr.ends_with(notice), "{etcdctl_output:?}");
         assert_eq!(

@@ -7,7 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use mainstay_interop::{
-    Directory, Kind, Load, Member, RealProgram, Start, our_program, real_program,
+    DurabilityLoad, EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, UpstreamBinary,
+    find_upstream_binary, mainstay_binary,
 };
 pub(crate) use mainstay_testing::TIMEOUT;
 
@@ -53,7 +54,7 @@ pub(crate) fn run_ok(program: &Path, args: &[&str]) -> CommandOutput {
 }
 
 /// Returns the arguments that restore `file` as the single member described by `start`.
-pub(crate) fn restore_args(file: &Path, start: &Start) -> Vec<String> {
+pub(crate) fn restore_args(file: &Path, start: &LaunchSpec) -> Vec<String> {
     let peer_url = format!("http://127.0.0.1:{}", start.ports.1);
     vec![
         "snapshot".to_owned(),
@@ -70,7 +71,7 @@ pub(crate) fn restore_args(file: &Path, start: &Start) -> Vec<String> {
 pub(crate) fn restore(
     program: &Path,
     file: &Path,
-    start: &Start,
+    start: &LaunchSpec,
     extra_flags: &[&str],
 ) -> CommandOutput {
     let args = restore_args(file, start);
@@ -81,18 +82,18 @@ pub(crate) fn restore(
 
 /// Snapshot file, and the state of the member from which it was taken.
 pub(crate) struct SavedSnapshot {
-    pub(crate) directory: Directory,
+    pub(crate) directory: TestDirectory,
     pub(crate) file: PathBuf,
     /// Data directory of the original member, which has been stopped.
     pub(crate) data_dir: PathBuf,
     pub(crate) state: MemberState,
-    pub(crate) load: RefCell<Load>,
+    pub(crate) load: RefCell<DurabilityLoad>,
     pub(crate) runtime: tokio::runtime::Runtime,
 }
 
 impl SavedSnapshot {
     /// Reads a member's complete state, and panics with its log on failure.
-    pub(crate) fn read_state(&self, member: &Member) -> MemberState {
+    pub(crate) fn read_state(&self, member: &StandaloneMember) -> MemberState {
         self.runtime
             .block_on(read_state(member))
             .unwrap_or_else(|error| panic!("{error}\n{}", member.log()))
@@ -100,7 +101,7 @@ impl SavedSnapshot {
 
     /// Checks that the member has all acknowledged data, and a state equal to the saved one. Only
     /// the members and the version may differ.
-    pub(crate) fn check_state_matches(&self, member: &Member, context: &str) {
+    pub(crate) fn check_state_matches(&self, member: &StandaloneMember, context: &str) {
         let actual_state = self.read_state(member);
         let MemberState { members, cluster_version, .. } = &self.state;
         let comparable_state = MemberState {
@@ -122,19 +123,19 @@ impl SavedSnapshot {
     }
 
     /// Returns the settings for a restored member whose data directory is `name`.
-    pub(crate) fn start(&self, kind: Kind, name: &str) -> Start {
-        Start::new(kind, &self.directory.path().join(name))
+    pub(crate) fn start(&self, kind: EtcdKind, name: &str) -> LaunchSpec {
+        LaunchSpec::new(kind, &self.directory.path().join(name))
     }
 
     /// Starts a restored member, and checks that it has the saved state and accepts writes.
-    pub(crate) fn check_serves(&self, start: &Start, context: &str) -> Member {
+    pub(crate) fn check_serves(&self, start: &LaunchSpec, context: &str) -> StandaloneMember {
         let member = start.run().expect("the etcd binary exists");
         self.check_state_matches(&member, context);
 
         let endpoint = format!("--endpoints={}", member.endpoint());
-        run_ok(&our_program("etcdctl"), &["put", "new", "value", &endpoint]);
+        run_ok(&mainstay_binary("etcdctl"), &["put", "new", "value", &endpoint]);
         let output =
-            run_ok(&our_program("etcdctl"), &["get", "new", "--print-value-only", &endpoint]);
+            run_ok(&mainstay_binary("etcdctl"), &["get", "new", "--print-value-only", &endpoint]);
         assert_eq!(output.stdout, "value\n", "{context}");
         member
     }
@@ -142,19 +143,19 @@ impl SavedSnapshot {
 
 /// Starts a member of the given kind, writes random data, saves a snapshot with the matching
 /// etcdctl, and stops the member. Returns `None` if an upstream binary is missing.
-pub(crate) fn save_snapshot(kind: Kind, name: &str, flags: &[&str]) -> Option<SavedSnapshot> {
+pub(crate) fn save_snapshot(kind: EtcdKind, name: &str, flags: &[&str]) -> Option<SavedSnapshot> {
     let etcdctl = match kind {
-        Kind::Ours => our_program("etcdctl"),
-        Kind::Real => real_program(RealProgram::Etcdctl)?,
+        EtcdKind::Mainstay => mainstay_binary("etcdctl"),
+        EtcdKind::Upstream => find_upstream_binary(UpstreamBinary::Etcdctl)?,
     };
-    let directory = Directory::new(&format!("restore-{name}"));
-    let mut start = Start::new(kind, &directory.path().join("source.etcd"));
+    let directory = TestDirectory::new(&format!("restore-{name}"));
+    let mut start = LaunchSpec::new(kind, &directory.path().join("source.etcd"));
     start.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let member = start.run()?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("the runtime starts");
-    let mut load = Load::new(11, 4);
+    let mut load = DurabilityLoad::new(11, 4);
     let result = runtime.block_on(load.run(&member.endpoint(), 300, || {}));
     result.unwrap_or_else(|error| panic!("{error}"));
     let state = runtime.block_on(read_state(&member)).unwrap_or_else(|error| panic!("{error}"));
@@ -201,7 +202,7 @@ impl MemberProcess {
         let log = dir.with_extension("log");
 
         let child = Command::new(etcd)
-            .envs(mainstay_testing::go_variables())
+            .envs(mainstay_testing::go_env_vars())
             .arg(format!("--name={name}"))
             .arg(format!("--data-dir={}", dir.display()))
             .arg(format!("--listen-client-urls={client_url}"))
@@ -246,7 +247,7 @@ impl MemberProcess {
         let endpoint = format!("--endpoints={}", self.endpoint);
         let mut full_args = args.to_vec();
         full_args.push(&endpoint);
-        run(&our_program("etcdctl"), &full_args)
+        run(&mainstay_binary("etcdctl"), &full_args)
     }
 }
 

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use mainstay_interop::{Directory, Kind, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::{
+    EtcdKind, TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
+};
 
 use crate::restore::files::assert_same_contents;
 use crate::restore::support::{MemberProcess, TIMEOUT, run, run_ok, save_snapshot};
@@ -11,14 +13,14 @@ use crate::restore::support::{MemberProcess, TIMEOUT, run, run_ok, save_snapshot
 /// Directories and ports of a three-member cluster. Each restore tool gets its own set of data
 /// directories, identified by a `tool_label`.
 struct RestoredCluster {
-    directory: Directory,
+    directory: TestDirectory,
     ports: Vec<(u16, u16)>,
 }
 
 impl RestoredCluster {
     fn new(name: &str) -> RestoredCluster {
         let ports = (0..3).map(|_| free_ports()).collect();
-        RestoredCluster { directory: Directory::new(&format!("restore-{name}")), ports }
+        RestoredCluster { directory: TestDirectory::new(&format!("restore-{name}")), ports }
     }
 
     fn peer_url(&self, n: usize) -> String {
@@ -57,7 +59,7 @@ impl RestoredCluster {
     /// Starts all three members, which must form a cluster, have every key, and accept writes.
     fn check_serves(&self, etcd: &Path, tool_label: &str, revision: i64) {
         // A stall of the test machine must not trigger an election, which would fail the put.
-        let flags = [crate::patient::PATIENT_ELECTIONS];
+        let flags = [crate::patient::LONG_ELECTION_TIMEOUT_FLAG];
         let members: Vec<MemberProcess> = (0..3)
             .map(|n| {
                 let data_dir = self.data_dir(tool_label, n);
@@ -76,7 +78,7 @@ impl RestoredCluster {
         let endpoints: Vec<String> =
             (0..3).map(|n| format!("127.0.0.1:{}", self.ports[n].0)).collect();
         let endpoints_flag = format!("--endpoints={}", endpoints.join(","));
-        let etcdctl = our_program("etcdctl");
+        let etcdctl = mainstay_binary("etcdctl");
         let deadline = Instant::now() + TIMEOUT;
         while run(&etcdctl, &["endpoint", "health", "--command-timeout=5s", &endpoints_flag]).code
             != Some(0)
@@ -108,16 +110,16 @@ impl RestoredCluster {
 
 #[test]
 fn three_members_restored_from_one_snapshot_form_cluster() {
-    let Some(upstream_etcd) = real_program(RealProgram::Etcd) else { return };
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
+    let Some(upstream_etcd) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
 
-    for kind in [Kind::Real, Kind::Ours] {
+    for kind in [EtcdKind::Upstream, EtcdKind::Mainstay] {
         let flags: &[&str] =
-            if kind == Kind::Ours { &["--initial-cluster-version=3.5"] } else { &[] };
+            if kind == EtcdKind::Mainstay { &["--initial-cluster-version=3.5"] } else { &[] };
         let Some(snapshot) = save_snapshot(kind, "trio", flags) else { return };
 
         let cluster = RestoredCluster::new("trio");
-        cluster.restore(&our_program("etcdutl"), "ours", &snapshot.file, &[]);
+        cluster.restore(&mainstay_binary("etcdutl"), "ours", &snapshot.file, &[]);
         cluster.restore(&upstream_etcdutl, "theirs", &snapshot.file, &[]);
         for n in 0..3 {
             let context = format!("{kind:?}'s file, member {n}");
@@ -129,23 +131,23 @@ fn three_members_restored_from_one_snapshot_form_cluster() {
         }
 
         // Start each kind of member on the other tool's directories, and Mainstay on its own.
-        cluster.check_serves(&our_program("etcd"), "theirs", snapshot.state.revision);
-        if kind == Kind::Real {
+        cluster.check_serves(&mainstay_binary("etcd"), "theirs", snapshot.state.revision);
+        if kind == EtcdKind::Upstream {
             cluster.check_serves(&upstream_etcd, "ours", snapshot.state.revision);
         } else {
-            cluster.check_serves(&our_program("etcd"), "ours", snapshot.state.revision);
+            cluster.check_serves(&mainstay_binary("etcd"), "ours", snapshot.state.revision);
         }
     }
 }
 
 #[test]
 fn restore_with_bump_revision_writes_same_files_as_upstream() {
-    let Some(upstream_etcdutl) = real_program(RealProgram::Etcdutl) else { return };
-    let Some(snapshot) = save_snapshot(Kind::Real, "raised", &[]) else { return };
+    let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
+    let Some(snapshot) = save_snapshot(EtcdKind::Upstream, "raised", &[]) else { return };
 
     let cluster = RestoredCluster::new("raised");
     let extra_flags = ["--bump-revision=1000000000", "--mark-compacted"];
-    cluster.restore(&our_program("etcdutl"), "ours", &snapshot.file, &extra_flags);
+    cluster.restore(&mainstay_binary("etcdutl"), "ours", &snapshot.file, &extra_flags);
     cluster.restore(&upstream_etcdutl, "theirs", &snapshot.file, &extra_flags);
     for n in 0..3 {
         assert_same_contents(

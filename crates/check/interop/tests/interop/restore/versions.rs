@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
-use mainstay_interop::cluster::RealVersion;
-use mainstay_interop::{Directory, RealProgram, free_ports, our_program, real_program};
+use mainstay_interop::cluster::UpstreamVersion;
+use mainstay_interop::{
+    TestDirectory, UpstreamBinary, find_upstream_binary, free_ports, mainstay_binary,
+};
 
 use crate::restore::support::{MemberProcess, run_ok};
 
@@ -39,7 +41,7 @@ fn write_test_data(member: &MemberProcess) {
 /// Restores `file` with Mainstay's etcdutl for each target, and checks the started member's state.
 /// A target is a server binary and a `--target-version`, which is omitted if empty.
 fn check_restores(
-    directory: &Directory,
+    directory: &TestDirectory,
     file: &Path,
     expected_state: &KvState,
     targets: &[(&Path, &str)],
@@ -58,7 +60,7 @@ fn check_restores(
             args.push(format!("--target-version={target_version}"));
         }
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        run_ok(&our_program("etcdutl"), &args);
+        run_ok(&mainstay_binary("etcdutl"), &args);
 
         let member = MemberProcess::start_single(etcd, &dir, ports, &[]);
         assert_eq!(
@@ -72,15 +74,15 @@ fn check_restores(
     }
 }
 
-fn check_both_directions(upstream_version: RealVersion) {
+fn check_both_directions(upstream_version: UpstreamVersion) {
     let Some(upstream) = upstream_version.binary() else { return };
-    let Some(etcd_35) = real_program(RealProgram::Etcd) else { return };
+    let Some(etcd_35) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let version = upstream_version.cluster_version();
     let flag = format!("--initial-cluster-version={version}");
-    let mainstay = our_program("etcd");
+    let mainstay = mainstay_binary("etcd");
 
     for (source_binary, flags) in [(&upstream, &[][..]), (&mainstay, &[flag.as_str()][..])] {
-        let directory = Directory::new(&format!("restore-{version}"));
+        let directory = TestDirectory::new(&format!("restore-{version}"));
         let file = directory.path().join("s.db");
         let ports = free_ports();
         let member = MemberProcess::start_single(
@@ -115,11 +117,11 @@ fn check_both_directions(upstream_version: RealVersion) {
 #[test]
 #[ignore = "soak: builds etcd's server module"]
 fn snapshots_are_interchangeable_with_etcd_3_6() {
-    check_both_directions(RealVersion::V36);
+    check_both_directions(UpstreamVersion::V36);
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
 fn snapshots_are_interchangeable_with_etcd_3_7() {
-    check_both_directions(RealVersion::V37);
+    check_both_directions(UpstreamVersion::V37);
 }

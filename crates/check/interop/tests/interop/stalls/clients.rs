@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use mainstay_client::{Client, Login, Options};
+use mainstay_client::{Client, ClientCredentials, ClientOptions};
 use mainstay_interop::patient;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_proto::mvccpb::event::EventType;
@@ -81,7 +81,7 @@ impl SharedClientState {
 /// The clients of all members.
 pub(super) struct WorkloadClients {
     shared: Arc<SharedClientState>,
-    options: Options,
+    options: ClientOptions,
     tasks: BTreeMap<usize, JoinSet<()>>,
     runtime: Runtime,
 }
@@ -93,7 +93,7 @@ pub(super) struct KeepAliveGuard {
 }
 
 impl WorkloadClients {
-    pub(super) fn new(login: Option<Login>) -> WorkloadClients {
+    pub(super) fn new(login: Option<ClientCredentials>) -> WorkloadClients {
         let mut runtime_builder = tokio::runtime::Builder::new_multi_thread();
         let shared = SharedClientState {
             checker: Mutex::new(HistoryChecker::new()),
@@ -104,7 +104,7 @@ impl WorkloadClients {
         };
         WorkloadClients {
             shared: Arc::new(shared),
-            options: Options { login, ..patient::options() },
+            options: ClientOptions { login, ..patient::options() },
             tasks: BTreeMap::new(),
             runtime: runtime_builder
                 .worker_threads(1)

@@ -20,10 +20,10 @@ mod schedule;
 
 use std::time::{Duration, SystemTime};
 
-use mainstay_client::Login;
-use mainstay_interop::cluster::{Cluster, Implementation, Plan};
+use mainstay_client::ClientCredentials;
+use mainstay_interop::cluster::{ClusterSpec, Implementation, ProcessCluster};
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{Directory, Kind, Start, missing};
+use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, report_missing};
 use mainstay_proto::{authpb, etcdserverpb as pb};
 use mainstay_testing::{TIMEOUT, until, until_some};
 
@@ -46,21 +46,22 @@ fn short_thread_stalls_preserve_consistency() {
 
 #[test]
 fn shutdown_exits_with_error_if_shard_thread_is_stuck() {
-    let directory = Directory::new("held-shutdown");
-    let member =
-        Start::new(Kind::Ours, &directory.path().join("m.etcd")).run().expect("Mainstay is built");
+    let directory = TestDirectory::new("held-shutdown");
+    let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .run()
+        .expect("Mainstay is built");
     let is_shard = |(name, _): &(String, _)| name == "shard-0";
     let (_, shard) =
         until_some("a shard", || hold::list_threads(member.pid()).into_iter().find(is_shard));
     let Ok(hold) = ThreadHold::start(shard, 2 * TIMEOUT) else {
-        return missing("the right to use ptrace", "run the tests with CAP_SYS_PTRACE");
+        return report_missing("the right to use ptrace", "run the tests with CAP_SYS_PTRACE");
     };
 
     assert!(signal::send(member.pid(), Signal::TERM));
     // The held thread stays in the list until its tracer releases it.
     until("the other threads exit", || hold::list_threads(member.pid()).iter().all(is_shard));
     drop(hold);
-    assert_eq!(member.ended().code(), Some(1));
+    assert_eq!(member.wait_for_exit().code(), Some(1));
 }
 
 #[test]
@@ -72,14 +73,15 @@ fn long_thread_stalls_preserve_consistency() {
 #[test]
 #[ignore = "soak: holds threads for minutes"]
 fn long_thread_stalls_preserve_consistency_in_mixed_cluster() {
-    if Implementation::Go.binary().is_some() {
+    if Implementation::Upstream.binary().is_some() {
         run_and_check_schedule(&long_schedule(true), seed_from_clock());
     }
 }
 
 #[test]
 fn readyz_reports_stuck_peer_thread() {
-    let Some(mut cluster) = Plan::new("stalls-named", &[Implementation::Ours]).start() else {
+    let Some(mut cluster) = ClusterSpec::new("stalls-named", &[Implementation::Mainstay]).start()
+    else {
         return;
     };
     cluster.wait_all_healthy();
@@ -118,7 +120,7 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
         .map_or(seed, |seed| seed.parse().expect("the value is a number"));
     eprintln!("MAINSTAY_SEED={seed}");
 
-    let key_dir = Directory::new("stalls-key");
+    let key_dir = TestDirectory::new("stalls-key");
     let Some(mut cluster) = cluster_plan(&key_dir).start() else { return };
     if !can_use_ptrace(&cluster) {
         return;
@@ -165,35 +167,38 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
 
 /// Returns the plan for the initial single-member cluster. It uses JWT tokens, because a learner
 /// rejects logins, and may miss a simple token if it catches up from a snapshot.
-fn cluster_plan(key_dir: &Directory) -> Plan {
+fn cluster_plan(key_dir: &TestDirectory) -> ClusterSpec {
     let key_path = key_dir.path().join("key");
     std::fs::write(&key_path, "k".repeat(64)).expect("the file is writable");
-    Plan::new("stalls", &[Implementation::Ours])
-        .short_logs()
+    ClusterSpec::new("stalls", &[Implementation::Mainstay])
+        .with_short_logs()
         // This check would reject membership changes for five seconds after each new connection.
         .flag("--strict-reconfig-check=false")
-        .our_flag("--max-learners=2")
-        .our_flag("--bcrypt-cost=4")
-        .our_flag(&format!(
+        .mainstay_flag("--max-learners=2")
+        .mainstay_flag("--bcrypt-cost=4")
+        .mainstay_flag(&format!(
             "--auth-token=jwt,sign-method=HS256,ttl=24h,priv-key={}",
             key_path.display()
         ))
 }
 
 /// Returns whether threads can be held. If not, records the test as skipped.
-fn can_use_ptrace(cluster: &Cluster) -> bool {
+fn can_use_ptrace(cluster: &ProcessCluster) -> bool {
     let (_, thread) = hold::list_threads(cluster.nodes[0].pid().expect("the member is running"))
         .into_iter()
         .find(|(name, _)| name == "apply")
         .expect("a member has an apply thread");
     let Err(error) = ThreadHold::start(thread, Duration::ZERO) else { return true };
-    missing("the right to use ptrace", &format!("run the tests with CAP_SYS_PTRACE ({error})"));
+    report_missing(
+        "the right to use ptrace",
+        &format!("run the tests with CAP_SYS_PTRACE ({error})"),
+    );
     false
 }
 
 /// Enables authentication, and makes the cluster's helper methods act as root. Returns the login of
 /// a user who may access only the keys under [`KEY_PREFIX`].
-fn enable_authentication(cluster: &mut Cluster) -> Login {
+fn enable_authentication(cluster: &mut ProcessCluster) -> ClientCredentials {
     let tokens = cluster.query(0, |client| async move {
         let mut auth = client.auth();
         let password = PASSWORD.to_owned();
@@ -219,7 +224,9 @@ fn enable_authentication(cluster: &mut Cluster) -> Login {
         let mut tokens = Vec::new();
         for name in names {
             let request = pb::AuthenticateRequest { name, password: password.clone() };
-            tokens.push(Login::Token(auth.authenticate(request).await?.into_inner().token));
+            tokens.push(ClientCredentials::Token(
+                auth.authenticate(request).await?.into_inner().token,
+            ));
         }
         Ok(tokens)
     });

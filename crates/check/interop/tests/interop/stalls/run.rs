@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstay_interop::cluster::{Cluster, Implementation};
+use mainstay_interop::cluster::{Implementation, ProcessCluster};
 use mainstay_interop::signal::{self, Signal};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::SplitMix64;
@@ -23,7 +23,7 @@ pub(super) struct StallRun {
     /// Declared first so that it is dropped first: a member cannot exit while a thread is held.
     holds: Vec<(usize, ThreadHold)>,
     pub(super) clients: WorkloadClients,
-    pub(super) cluster: Cluster,
+    pub(super) cluster: ProcessCluster,
     pub(super) rng: SplitMix64,
     /// Voters in the order of their promotion.
     pub(super) voters: Vec<usize>,
@@ -35,7 +35,11 @@ pub(super) struct StallRun {
 
 impl StallRun {
     /// Starts clients on a cluster of one member.
-    pub(super) fn new(cluster: Cluster, mut clients: WorkloadClients, seed: u64) -> StallRun {
+    pub(super) fn new(
+        cluster: ProcessCluster,
+        mut clients: WorkloadClients,
+        seed: u64,
+    ) -> StallRun {
         let mut rng = SplitMix64::new(seed);
         clients.add_member(0, &cluster.nodes[0].endpoint(), rng.next_u64());
 
@@ -66,7 +70,7 @@ impl StallRun {
 
     /// Returns the Mainstay members among `members`. Only their threads have names to select by.
     pub(super) fn filter_mainstay(&self, mut members: Vec<usize>) -> Vec<usize> {
-        members.retain(|n| self.cluster.nodes[*n].implementation == Implementation::Ours);
+        members.retain(|n| self.cluster.nodes[*n].implementation == Implementation::Mainstay);
         members
     }
 
@@ -172,7 +176,7 @@ impl StallRun {
         &mut self,
         via_member: usize,
         n: usize,
-        request: impl Fn(&mut Cluster) -> anyhow::Result<()>,
+        request: impl Fn(&mut ProcessCluster) -> anyhow::Result<()>,
         is_done: fn(Option<&pb::Member>) -> bool,
     ) {
         let url = self.cluster.nodes[n].peer_url();
@@ -183,7 +187,7 @@ impl StallRun {
             }
 
             assert_running(cluster, via_member);
-            let list = cluster.list(via_member).ok()?;
+            let list = cluster.list_members(via_member).ok()?;
             let member = list.iter().find(|member| member.peer_ur_ls.contains(&url));
             if let Some(member) = member {
                 cluster.nodes[n].id = member.id;
@@ -204,7 +208,7 @@ impl StallRun {
         self.change_membership(
             via_member,
             n,
-            |cluster| cluster.add(via_member, n, true),
+            |cluster| cluster.add_member(via_member, n, true),
             |member| member.is_some(),
         );
         n
@@ -215,7 +219,7 @@ impl StallRun {
         let existing_members = self.members();
         self.cluster.join(n, &existing_members);
         self.cluster.eventually(&format!("m{} has joined", n + 1), |cluster| {
-            if let Some(status) = cluster.nodes[n].ended() {
+            if let Some(status) = cluster.nodes[n].try_wait() {
                 // Startup fails if a held peer returns no member list or a stale one, so retry.
                 let log = cluster.nodes[n].log();
                 let expected_errors = ["cannot fetch cluster info", "error validating peerURLs"];
@@ -237,7 +241,7 @@ impl StallRun {
     pub(super) fn promote(&mut self, via_member: usize, n: usize) {
         self.log_step(&format!("promote m{} through m{}", n + 1, via_member + 1));
         let request = pb::MemberPromoteRequest { id: self.cluster.nodes[n].id };
-        let promote = |cluster: &mut Cluster| {
+        let promote = |cluster: &mut ProcessCluster| {
             cluster.query(via_member, |client| async move {
                 client.cluster().member_promote(request).await.map(drop)
             })
@@ -257,7 +261,7 @@ impl StallRun {
         self.change_membership(
             via_member,
             n,
-            |cluster| cluster.remove(via_member, n),
+            |cluster| cluster.remove_member(via_member, n),
             |member| member.is_none(),
         );
         self.voters.retain(|voter| *voter != n);
@@ -293,7 +297,7 @@ impl StallRun {
     /// Checks the peak memory of member `n`, if it is a running Mainstay member.
     fn check_memory(&mut self, n: usize) {
         let node = &self.cluster.nodes[n];
-        let pid = node.pid().filter(|_| node.implementation == Implementation::Ours);
+        let pid = node.pid().filter(|_| node.implementation == Implementation::Mainstay);
         let status =
             pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());
         let peak_kib = status
@@ -310,9 +314,9 @@ impl StallRun {
     }
 }
 
-fn assert_running(cluster: &mut Cluster, n: usize) {
+fn assert_running(cluster: &mut ProcessCluster, n: usize) {
     let node = &mut cluster.nodes[n];
-    if let Some(status) = node.ended() {
+    if let Some(status) = node.try_wait() {
         panic!(
             "{} ({:?}) exited with {status}:\n{}",
             node.name,

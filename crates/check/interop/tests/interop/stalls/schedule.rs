@@ -57,7 +57,7 @@ impl StallSchedule {
     fn next_implementation(&self, run: &StallRun) -> Implementation {
         let mainstay_count = run.filter_mainstay(run.members()).len();
         let needs_upstream = self.is_mixed && 2 * mainstay_count > run.members().len();
-        if needs_upstream { Implementation::Go } else { Implementation::Ours }
+        if needs_upstream { Implementation::Upstream } else { Implementation::Mainstay }
     }
 
     /// Holds random threads, and meanwhile kills a member, moves the leader, or does nothing.

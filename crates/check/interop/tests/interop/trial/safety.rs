@@ -9,7 +9,9 @@ use std::thread;
 
 use mainstay_client::Client;
 use mainstay_interop::signal::{self, Signal};
-use mainstay_interop::{Directory, Kind, Member, Start, our_program, patient};
+use mainstay_interop::{
+    EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, mainstay_binary, patient,
+};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 use serde_json::Value;
@@ -21,13 +23,13 @@ const EVENTS_SENT_METRIC: &str = "etcd_debugging_mvcc_events_total";
 /// Number of snapshots whose read transaction was closed.
 const SNAPSHOTS_CLOSED_METRIC: &str = "etcd_disk_backend_snapshot_duration_seconds_count";
 
-fn read_metric(member: &Member, name: &str) -> u64 {
+fn read_metric(member: &StandaloneMember, name: &str) -> u64 {
     let metrics = member.http_get("/metrics").expect("the member serves metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     value.expect(name)
 }
 
-fn put_many(member: &Member, count: usize, value_bytes: usize) {
+fn put_many(member: &StandaloneMember, count: usize, value_bytes: usize) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("the runtime starts").block_on(async {
         let client = Client::connect(&member.endpoint(), &patient::options()).await;
@@ -41,8 +43,8 @@ fn put_many(member: &Member, count: usize, value_bytes: usize) {
 }
 
 /// Starts etcd and a trial whose download is stuck, because each connection stalls after 1 MiB.
-fn start_stalled_download(directory: &Directory) -> Option<(Member, TrialProcess)> {
-    let start = Start::new(Kind::Real, &directory.path().join("m.etcd"));
+fn start_stalled_download(directory: &TestDirectory) -> Option<(StandaloneMember, TrialProcess)> {
+    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
     let member = start.flag("--quota-backend-bytes=40000000").run()?;
     put_many(&member, 10, 1_000_000);
 
@@ -69,7 +71,7 @@ fn start_stalled_download(directory: &Directory) -> Option<(Member, TrialProcess
 
 #[test]
 fn trial_cancels_download_before_database_reaches_quota() {
-    let directory = Directory::new("trial-growth");
+    let directory = TestDirectory::new("trial-growth");
     let Some((member, trial)) = start_stalled_download(&directory) else { return };
 
     put_many(&member, 14, 1_000_000);
@@ -82,18 +84,18 @@ fn trial_cancels_download_before_database_reaches_quota() {
 
 #[test]
 fn suspended_trial_releases_snapshot() {
-    let directory = Directory::new("trial-suspended-download");
+    let directory = TestDirectory::new("trial-suspended-download");
     let Some((member, trial)) = start_stalled_download(&directory) else { return };
 
     trial.process.signal(Signal::STOP);
 
-    assert_eq!(trial.process.end().0, None);
+    assert_eq!(trial.process.wait_for_exit().0, None);
     until("etcd closes the snapshot", || read_metric(&member, SNAPSHOTS_CLOSED_METRIC) > 0);
 }
 
 #[test]
 fn suspended_trial_loses_watch_and_requests_no_backlog() {
-    let directory = Directory::new("trial-suspended");
+    let directory = TestDirectory::new("trial-suspended");
     let Some(member) = start_upstream(&directory) else { return };
     let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
     trial.wait_for_revision(1);
@@ -103,14 +105,14 @@ fn suspended_trial_loses_watch_and_requests_no_backlog() {
     put_many(&member, 200, 10);
     trial.process.signal(Signal::CONT);
 
-    assert!(trial.process.logs("200 revisions behind"));
+    assert!(trial.process.wait_for_log("200 revisions behind"));
     trial.wait_for_revision(current_revision(&member.endpoint(), ""));
     assert_eq!(read_metric(&member, EVENTS_SENT_METRIC), 0);
 }
 
 #[test]
 fn trial_abandons_stalled_copy_when_queue_is_full() {
-    let directory = Directory::new("trial-stalled-copy");
+    let directory = TestDirectory::new("trial-stalled-copy");
     let Some(member) = start_upstream(&directory) else { return };
     let trial = TrialProcess::start(&directory, &member, "--memory=160MiB");
     trial.wait_for_revision(1);
@@ -124,12 +126,12 @@ fn trial_abandons_stalled_copy_when_queue_is_full() {
     assert!(signal::send(pid, Signal::STOP));
     put_many(&member, 50, 1_000_000);
 
-    assert!(trial.process.logs("restarting from a new snapshot"));
+    assert!(trial.process.wait_for_log("restarting from a new snapshot"));
 }
 
 #[test]
 fn trial_stops_at_memory_limit() {
-    let directory = Directory::new("trial-memory");
+    let directory = TestDirectory::new("trial-memory");
     let Some(member) = start_upstream(&directory) else { return };
     let program = directory.path().join("greedy");
     let script = "#!/bin/sh\nexec /bin/dd if=/dev/zero of=/dev/null bs=100M\n";
@@ -145,9 +147,12 @@ fn trial_stops_at_memory_limit() {
 
 #[test]
 fn trial_exits_with_zero_only_if_v2_keys_are_ruled_out() {
-    let directory = Directory::new("trial-v2");
+    let directory = TestDirectory::new("trial-v2");
     let data_dir = directory.path().join("m.etcd");
-    let Some(member) = Start::new(Kind::Real, &data_dir).flag("--enable-v2").run() else { return };
+    let Some(member) = LaunchSpec::new(EtcdKind::Upstream, &data_dir).flag("--enable-v2").run()
+    else {
+        return;
+    };
     let run_trial = |settings: &str| {
         let path = directory.path().join("etcd.env");
         fs::write(&path, settings).expect("the file is writable");
@@ -171,10 +176,10 @@ fn trial_exits_with_zero_only_if_v2_keys_are_ruled_out() {
 
 #[test]
 fn check_v2store_accepts_growing_log() {
-    let directory = Directory::new("trial-live-log");
+    let directory = TestDirectory::new("trial-live-log");
     let Some(member) = start_upstream(&directory) else { return };
-    let mut check_command = Command::new(our_program("etcdutl"));
-    check_command.args(["check", "v2store", "--data-dir"]).arg(&member.start().data_dir);
+    let mut check_command = Command::new(mainstay_binary("etcdutl"));
+    check_command.args(["check", "v2store", "--data-dir"]).arg(&member.spec().data_dir);
 
     let check_thread = thread::spawn(move || {
         for _ in 0..10 {

@@ -33,8 +33,7 @@ pub(super) fn pair() -> (BodyWriter, BodyReader) {
 impl BodyWriter {
     /// Waits until all written data has been read. This applies backpressure to a client that sends
     /// faster than the call reads.
-    // RENAME drained=wait_until_drained
-    pub(super) async fn drained(&self) {
+    pub(super) async fn wait_until_drained(&self) {
         poll_fn(|cx| {
             let mut state = self.0.borrow_mut();
             if state.chunks.is_empty() {

@@ -18,8 +18,7 @@ pub(crate) struct Buffers {
     pub(crate) inbox: BytesMut,
     pub(crate) outbox: BytesMut,
     /// Number of bytes consumed from the inbox for the message that is still incomplete.
-    // RENAME unfinished=partial_message_len
-    pub(crate) unfinished: usize,
+    pub(crate) partial_message_len: usize,
 }
 
 impl io::Read for Buffers {
@@ -29,7 +28,7 @@ impl io::Read for Buffers {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         self.inbox.copy_to_slice(&mut buf[..count]);
-        self.unfinished = self.unfinished.saturating_add(count);
+        self.partial_message_len = self.partial_message_len.saturating_add(count);
         Ok(count)
     }
 }
@@ -46,14 +45,17 @@ impl io::Write for Buffers {
 }
 
 /// Creates the server side of a session, with `buffered_input` already in its inbox.
-// RENAME protocol=new_server_protocol
-pub(crate) fn protocol(buffered_input: &[u8], max_message_bytes: usize) -> WebSocket<Buffers> {
+pub(crate) fn new_server_protocol(
+    buffered_input: &[u8],
+    max_message_bytes: usize,
+) -> WebSocket<Buffers> {
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BYTES)
         .write_buffer_size(0)
         .max_message_size(Some(max_message_bytes))
         .max_frame_size(Some(max_message_bytes));
-    let buffers = Buffers { inbox: buffered_input.into(), outbox: BytesMut::new(), unfinished: 0 };
+    let buffers =
+        Buffers { inbox: buffered_input.into(), outbox: BytesMut::new(), partial_message_len: 0 };
     WebSocket::from_raw_socket(buffers, Role::Server, Some(config))
 }
 
@@ -80,14 +82,15 @@ pub(crate) fn decode(protocol: &mut WebSocket<Buffers>) -> DecodeOutcome {
             // A control frame does not count toward the incomplete message. In addition to its
             // payload, it has a 2-byte header and a 4-byte mask.
             let buffers = protocol.get_mut();
-            buffers.unfinished = buffers.unfinished.saturating_sub(6 + payload.len());
+            buffers.partial_message_len =
+                buffers.partial_message_len.saturating_sub(6 + payload.len());
             DecodeOutcome::Control
         }
         Ok(Message::Close(_)) | Err(Error::ConnectionClosed | Error::AlreadyClosed) => {
             DecodeOutcome::Closed
         }
         Ok(message) => {
-            protocol.get_mut().unfinished = 0;
+            protocol.get_mut().partial_message_len = 0;
             DecodeOutcome::Message(message.into_data())
         }
         Err(Error::Io(_)) => DecodeOutcome::Incomplete,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mainstay_member_runtime::peer_stats::{NetworkStats, PeerStats, SnapshotStats};
-use mainstay_metrics::{Histogram, Sample, Table, Type};
+use mainstay_member_runtime::peer_stats::{NetworkStats, PeerStats, SnapshotTransferStats};
+use mainstay_metrics::{Histogram, MetricSample, MetricsTable, Type};
 use mainstay_types::MemberId;
 
 use crate::member::MemberApi;
@@ -11,15 +11,20 @@ use crate::member::MemberApi;
 type Peers = [(MemberId, Arc<PeerStats>)];
 
 /// Adds the metric families about other members. Without peers, the families stay empty.
-pub(super) fn report_peers<M: MemberApi>(table: &mut Table, member: &M, network: &NetworkStats) {
+pub(super) fn report_peers<M: MemberApi>(
+    table: &mut MetricsTable,
+    member: &M,
+    network: &NetworkStats,
+) {
     let local_id = member.identity().member;
-    let peers = network.all();
+    let peers = network.all_peers();
     let link_labels = |remote_id: MemberId| {
         vec![("Local", local_id.to_string()), ("Remote", remote_id.to_string())]
     };
 
     let membership = member.membership();
-    let known_peers = membership.members().map(|member| Sample::Value(link_labels(member.id), 1.0));
+    let known_peers =
+        membership.members().map(|member| MetricSample::Value(link_labels(member.id), 1.0));
     let help = "Known members, including this one.";
     table.add(Type::Gauge, "etcd_network_known_peers", help, known_peers.collect());
 
@@ -27,14 +32,14 @@ pub(super) fn report_peers<M: MemberApi>(table: &mut Table, member: &M, network:
     let active_peers = peers
         .iter()
         .filter(|(_, stats)| stats.active.get() > 0 || stats.disconnected.get() > 0)
-        .map(|(id, stats)| Sample::Value(link_labels(*id), stats.active.get() as f64));
+        .map(|(id, stats)| MetricSample::Value(link_labels(*id), stats.active.get() as f64));
     let help = "Peers with an active connection.";
     table.add(Type::Gauge, "etcd_network_active_peers", help, active_peers.collect());
 
     let disconnections = peers
         .iter()
         .filter(|(_, stats)| stats.disconnected.get() > 0)
-        .map(|(id, stats)| Sample::Value(link_labels(*id), stats.disconnected.get() as f64));
+        .map(|(id, stats)| MetricSample::Value(link_labels(*id), stats.disconnected.get() as f64));
     let help = "Total number of peer disconnections.";
     table.add(
         Type::Counter,
@@ -70,7 +75,7 @@ pub(super) fn report_peers<M: MemberApi>(table: &mut Table, member: &M, network:
     );
 }
 
-fn report_traffic(table: &mut Table, peers: &Peers) {
+fn report_traffic(table: &mut MetricsTable, peers: &Peers) {
     table.add(
         Type::Counter,
         "etcd_network_peer_sent_bytes_total",
@@ -105,10 +110,10 @@ fn report_traffic(table: &mut Table, peers: &Peers) {
 
 /// Reports the snapshot transfers in one direction: successes, failures, in flight, and duration.
 fn report_snapshots(
-    table: &mut Table,
+    table: &mut MetricsTable,
     peers: &Peers,
     label: &'static str,
-    select: fn(&PeerStats) -> &SnapshotStats,
+    select: fn(&PeerStats) -> &SnapshotTransferStats,
     names: [&'static str; 4],
 ) {
     let [success_name, failure_name, in_flight_name, duration_name] = names;
@@ -116,22 +121,22 @@ fn report_snapshots(
         Type::Counter,
         success_name,
         "Total number of successful snapshot transfers.",
-        counter_samples(peers, label, |stats| select(stats).done.get()),
+        counter_samples(peers, label, |stats| select(stats).successes.get()),
     );
     table.add(
         Type::Counter,
         failure_name,
         "Total number of failed snapshot transfers.",
-        counter_samples(peers, label, |stats| select(stats).failed.get()),
+        counter_samples(peers, label, |stats| select(stats).failures.get()),
     );
 
     let peers_with_transfers = peers.iter().filter(|(_, stats)| {
         let stats = select(stats);
-        stats.in_flight.get() + (stats.done.get() + stats.failed.get()) as i64 > 0
+        stats.in_flight.get() + (stats.successes.get() + stats.failures.get()) as i64 > 0
     });
     let in_flight_samples = peers_with_transfers.map(|(id, stats)| {
         let value = select(stats).in_flight.get() as f64;
-        Sample::Value(vec![(label, peer_label(*id))], value)
+        MetricSample::Value(vec![(label, peer_label(*id))], value)
     });
     table.add(
         Type::Gauge,
@@ -154,12 +159,12 @@ fn counter_samples(
     peers: &Peers,
     label: &'static str,
     select: impl Fn(&PeerStats) -> u64,
-) -> Vec<Sample> {
+) -> Vec<MetricSample> {
     peers
         .iter()
         .map(|(id, stats)| (*id, select(stats)))
         .filter(|(_, count)| *count > 0)
-        .map(|(id, count)| Sample::Value(vec![(label, peer_label(id))], count as f64))
+        .map(|(id, count)| MetricSample::Value(vec![(label, peer_label(id))], count as f64))
         .collect()
 }
 
@@ -168,11 +173,11 @@ fn histogram_samples(
     peers: &Peers,
     label: &'static str,
     select: impl Fn(&PeerStats) -> &Histogram,
-) -> Vec<Sample> {
+) -> Vec<MetricSample> {
     peers
         .iter()
         .filter(|(_, stats)| has_observations(select(stats)))
-        .map(|(id, stats)| Sample::of(vec![(label, peer_label(*id))], select(stats)))
+        .map(|(id, stats)| MetricSample::from_metric(vec![(label, peer_label(*id))], select(stats)))
         .collect()
 }
 

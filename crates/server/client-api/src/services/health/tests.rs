@@ -4,13 +4,13 @@ use bytes::{Bytes, BytesMut};
 use mainstay_proto::Message as _;
 use mainstay_proto::health::{HealthCheckRequest, HealthCheckResponse};
 
-use super::{Health, check};
+use super::{ServingState, check};
 
 const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 
 /// Runs a health check and returns the wire value of its status.
-fn check_serving_status(health: &Health) -> i32 {
+fn check_serving_status(health: &ServingState) -> i32 {
     let mut out = BytesMut::new();
     let request = Bytes::from(HealthCheckRequest::default().encode_to_vec());
     check(health, request, &mut out).expect("the default service exists");
@@ -19,18 +19,18 @@ fn check_serving_status(health: &Health) -> i32 {
 
 #[test]
 fn health_is_serving_during_defrag_without_feature_gate() {
-    let health = Health::new(false);
-    let _defrag_guard = health.defragmenting();
+    let health = ServingState::new(false);
+    let _defrag_guard = health.begin_defrag();
     assert_eq!(check_serving_status(&health), SERVING);
 }
 
 #[test]
 fn health_is_not_serving_during_defrag_with_feature_gate() {
-    let health = Health::new(true);
+    let health = ServingState::new(true);
     let mut changes = health.subscribe();
 
-    let first_defrag = health.defragmenting();
-    let second_defrag = health.defragmenting();
+    let first_defrag = health.begin_defrag();
+    let second_defrag = health.begin_defrag();
     assert_eq!(check_serving_status(&health), NOT_SERVING);
     assert!(changes.has_changed().expect("the channel is open"), "subscribers must be notified");
     changes.mark_unchanged();

@@ -7,7 +7,7 @@ use std::task::Waker;
 
 use bytes::Buf as _;
 use mainstay_grpc::Code;
-use mainstay_watch::Body;
+use mainstay_watch::WatchResponseBody;
 
 use super::*;
 use crate::authz::Authorized;
@@ -18,7 +18,7 @@ struct FakeHub {
     /// Number of further commands that the hub accepts.
     capacity: usize,
     commands: Vec<WatchCommand>,
-    responses: VecDeque<Option<Response>>,
+    responses: VecDeque<Option<WatchReply>>,
     sent_responses: Vec<pb::WatchResponse>,
     denied_keys: Vec<Bytes>,
     auth_change: Option<Result<(), Status>>,
@@ -39,7 +39,7 @@ impl WatchLink for FakeStream {
         hub.commands.push(command);
     }
 
-    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Response>> {
+    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<WatchReply>> {
         self.0.borrow_mut().responses.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }
@@ -77,7 +77,7 @@ impl RequestMessages for FakeStream {
 }
 
 impl ResponseSink for FakeStream {
-    async fn send_parts(&mut self, head: Bytes, tail: Tail) {
+    async fn send_parts(&mut self, head: Bytes, tail: MessageTail) {
         let message = pb::WatchResponse::decode(head.chain(tail)).unwrap();
         self.0.borrow_mut().sent_responses.push(message);
     }
@@ -85,7 +85,7 @@ impl ResponseSink for FakeStream {
 
 /// Polls a new stream once, so that it processes all available requests and responses.
 fn poll_watch_service(stream: &FakeStream) -> Poll<Result<(), Status>> {
-    let make_header = || Header { cluster_id: 1, member_id: 2, raft_term: 3 };
+    let make_header = || WatchResponseHeader { cluster_id: 1, member_id: 2, raft_term: 3 };
     let future =
         serve(stream.clone(), make_header, 1 << 20, stream.clone(), stream.clone(), stream.clone());
     std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop()))
@@ -119,10 +119,10 @@ fn watch_requests_are_converted_to_hub_commands() {
 
     assert!(poll_watch_service(&stream).is_pending(), "a half-close must not end the stream");
 
-    let expected_create = Create {
+    let expected_create = CreateWatcher {
         range: KeyRange::single(Bytes::from_static(b"\0")),
         start_revision: -4,
-        filters: Filters { no_put: false, no_delete: true },
+        filters: WatchFilters { no_put: false, no_delete: true },
         prev_kv: true,
         progress_notify: false,
         fragment: false,
@@ -150,10 +150,10 @@ fn watch_stream_stops_reading_requests_when_hub_is_full() {
 fn watch_responses_have_header_and_stream_is_canceled_on_member_stop() {
     let stream = FakeStream::default();
     let hub_response =
-        |watch_id, body| Some(Response { watch_id, revision: 9, fragment: false, body });
+        |watch_id, body| Some(WatchReply { watch_id, revision: 9, fragment: false, body });
     stream.0.borrow_mut().responses.extend([
-        hub_response(0, Body::Created),
-        hub_response(-1, Body::Progress),
+        hub_response(0, WatchResponseBody::Created),
+        hub_response(-1, WatchResponseBody::Progress),
         None,
     ]);
 
@@ -204,9 +204,15 @@ fn denied_watch_is_rejected_through_hub_in_request_order() {
 fn progress_notification_is_delayed_until_revoked_watcher_is_canceled() {
     let stream = FakeStream::default();
     let hub_response =
-        |watch_id, body| Some(Response { watch_id, revision: 9, fragment: false, body });
-    let serve_future =
-        serve(stream.clone(), Header::default, 1, stream.clone(), stream.clone(), stream.clone());
+        |watch_id, body| Some(WatchReply { watch_id, revision: 9, fragment: false, body });
+    let serve_future = serve(
+        stream.clone(),
+        WatchResponseHeader::default,
+        1,
+        stream.clone(),
+        stream.clone(),
+        stream.clone(),
+    );
     let mut serve_future = std::pin::pin!(serve_future);
     let mut update_and_poll = |update: &dyn Fn(&mut FakeHub)| {
         update(&mut stream.0.borrow_mut());
@@ -216,7 +222,10 @@ fn progress_notification_is_delayed_until_revoked_watcher_is_canceled() {
     update_and_poll(&|hub| hub.capacity = 9);
     update_and_poll(&|hub| hub.requests.extend([create_request("a"), create_request("b")]));
     update_and_poll(&|hub| {
-        hub.responses.extend([hub_response(0, Body::Created), hub_response(1, Body::Created)])
+        hub.responses.extend([
+            hub_response(0, WatchResponseBody::Created),
+            hub_response(1, WatchResponseBody::Created),
+        ])
     });
     // Revoke watcher 1. The progress notification that precedes its cancellation is dropped.
     update_and_poll(&|hub| {
@@ -224,9 +233,12 @@ fn progress_notification_is_delayed_until_revoked_watcher_is_canceled() {
         hub.auth_change = Some(Ok(()));
     });
     update_and_poll(&|hub| {
-        hub.responses.extend([hub_response(-1, Body::Progress), hub_response(1, Body::Canceled)])
+        hub.responses.extend([
+            hub_response(-1, WatchResponseBody::Progress),
+            hub_response(1, WatchResponseBody::Canceled),
+        ])
     });
-    update_and_poll(&|hub| hub.responses.push_back(hub_response(-1, Body::Progress)));
+    update_and_poll(&|hub| hub.responses.push_back(hub_response(-1, WatchResponseBody::Progress)));
 
     let hub = stream.0.borrow();
     let canceled_flags: Vec<_> = hub.sent_responses[2..]

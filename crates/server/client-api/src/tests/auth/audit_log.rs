@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use mainstay_audit::{AuditLog, Policy, Settings};
+use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
 use mainstay_grpc::errors::PERMISSION_DENIED;
 use mainstay_grpc::method::Rpc;
 use mainstay_proto::prost::Message as _;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::matrix::access_case;
 use super::*;
-use crate::api::{Call, Protocol};
+use crate::api::{Protocol, RpcCall};
 use crate::audit::PendingRecord;
 use crate::tests::client::{GrpcClient, http_get, run, wait_until};
 use crate::tests::gateway::post_json;
@@ -40,14 +40,14 @@ impl AuditFixture {
         let path = dir.join("audit.log");
 
         let calls: Vec<&str> = RPCS.iter().map(|path| &path[1..]).collect();
-        let policy = Policy::read("rules: []", &calls).expect("a policy");
-        let settings = Settings { path: path.clone(), rotation: None, policy };
+        let policy = AuditPolicy::parse("rules: []", &calls).expect("a policy");
+        let settings = AuditLogSettings { path: path.clone(), rotation: None, policy };
         let audit_log = AuditLog::start(settings).expect("started");
 
-        let login = Login::new(4);
+        let login = LoginAuthenticator::new(4);
         let member = RealMember::start_with_audit_log(
             name,
-            Options::default(),
+            RuntimeOptions::default(),
             local_config(),
             login,
             Some(audit_log.clone()),
@@ -114,7 +114,7 @@ fn audit_log_records_every_rpc() {
         .iter()
         .find(|record| record["call"] == "etcdserverpb.KV/Put" && record["user"] == "bob")
         .expect("bob's put is recorded");
-    assert_eq!(denied_put["message"], PERMISSION_DENIED.text);
+    assert_eq!(denied_put["message"], PERMISSION_DENIED.message);
     assert_eq!(denied_put["code"], "PermissionDenied");
     assert_eq!(denied_put["items"], json!([{"op": "put", "key": "secret"}]));
     assert_eq!(denied_put["by"], "token");
@@ -259,7 +259,7 @@ fn audit_log_records_canceled_call() {
 fn waiting_calls_hold_no_audit_log_slots() {
     let fixture = AuditFixture::start("audit-waiting");
     run(async {
-        let call = Call::new(
+        let call = RpcCall::new(
             Rpc::HealthWatch.method(),
             http::HeaderMap::new(),
             &Rc::default(),
@@ -270,7 +270,7 @@ fn waiting_calls_hold_no_audit_log_slots() {
         for _ in 0..=AUDIT_RECORDS_WAITING_MAX {
             let record =
                 PendingRecord::new(Some(&fixture.audit_log), &call, None).expect("recorded");
-            tokio::time::timeout(TIMEOUT, record.wait_for_room())
+            tokio::time::timeout(TIMEOUT, record.wait_for_capacity())
                 .await
                 .expect("a free audit log slot");
             pending_records.push(record);
@@ -278,7 +278,7 @@ fn waiting_calls_hold_no_audit_log_slots() {
 
         let record_count = pending_records.len();
         for record in pending_records {
-            record.end(Ok(()), &[]).await;
+            record.finish(Ok(()), &[]).await;
         }
         assert_eq!(fixture.read_records().await.len(), record_count);
     });

@@ -53,16 +53,20 @@ fn response_length_is_hidden_from_unauthorized_users() {
         assert!(response.text.contains("the call needs"), "{response:?}");
 
         let response = call_with_token(&client, &token, TXN, &txn).await;
-        response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
+        response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.message);
     });
 }
 
 /// The NOSPACE alarm blocks all writes, so an unauthorized request must not raise it.
 #[test]
 fn unauthorized_writes_do_not_raise_the_quota_alarm() {
-    let options = Options { quota_bytes: 1_000_000, ..Options::default() };
-    let member =
-        RealMember::start_with_login("auth-told-quota", options, local_config(), Login::new(4));
+    let options = RuntimeOptions { quota_bytes: 1_000_000, ..RuntimeOptions::default() };
+    let member = RealMember::start_with_login(
+        "auth-told-quota",
+        options,
+        local_config(),
+        LoginAuthenticator::new(4),
+    );
 
     run(async {
         let client = GrpcClient::connect(&member.address).await;
@@ -70,7 +74,7 @@ fn unauthorized_writes_do_not_raise_the_quota_alarm() {
 
         let large_put = put_request("b", &"x".repeat(1_100_000));
         let response = call_with_token(&client, &token, "/etcdserverpb.KV/Put", &large_put).await;
-        response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.text);
+        response.assert_status(PERMISSION_DENIED.code, PERMISSION_DENIED.message);
 
         let small_put = put_request("b", "v");
         let _: pb::PutResponse =
@@ -104,7 +108,7 @@ fn lease_time_to_live_hides_keys_attached_after_permission_check() {
                 let request = pb::LeaseTimeToLiveRequest { id: lease, keys: true };
                 let path = "/etcdserverpb.Lease/LeaseTimeToLive";
                 let response = call_with_token(&client, &token, path, &request).await;
-                if response.text != PERMISSION_DENIED.text {
+                if response.text != PERMISSION_DENIED.message {
                     let ttl_response: pb::LeaseTimeToLiveResponse = response.ok();
                     assert_eq!(ttl_response.keys, Vec::<Bytes>::new());
                 }
@@ -125,7 +129,7 @@ fn authenticate_distinguishes_escaped_and_unescaped_user_names() {
         let client = GrpcClient::connect(&member.address).await;
         let root_token = super::enable_auth(&client).await;
         let name = "a\u{10ffe9}";
-        let escaped_name = mainstay_proto::name::text(name.as_bytes());
+        let escaped_name = mainstay_proto::name::escape_name(name.as_bytes());
         for user in [name, &escaped_name] {
             super::add_user(&client, &root_token, user).await;
         }

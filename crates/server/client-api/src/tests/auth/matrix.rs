@@ -139,7 +139,7 @@ impl TestCaller {
             ExpectedAccess::Users => self.identity_error,
             ExpectedAccess::Root | ExpectedAccess::Watchers if self.is_root => None,
             ExpectedAccess::Root | ExpectedAccess::Watchers => {
-                Some(self.identity_error.unwrap_or(PERMISSION_DENIED.text))
+                Some(self.identity_error.unwrap_or(PERMISSION_DENIED.message))
             }
         }
     }
@@ -148,9 +148,9 @@ impl TestCaller {
     fn parse_auth_error(&self, text: &str) -> Option<&'static str> {
         // A certificate may name an unknown user. Some of etcd's calls report that, and others deny
         // permission.
-        let is_unknown_user = [USER_EMPTY.text, USER_NOT_FOUND.text].contains(&text);
+        let is_unknown_user = [USER_EMPTY.message, USER_NOT_FOUND.message].contains(&text);
         if self.has_certificate && !self.is_root && is_unknown_user {
-            return Some(PERMISSION_DENIED.text);
+            return Some(PERMISSION_DENIED.message);
         }
         AUTH_ERRORS.into_iter().find(|error| *error == text)
     }
@@ -177,7 +177,8 @@ impl TestCaller {
     }
 }
 
-const AUTH_ERRORS: [&str; 3] = [PERMISSION_DENIED.text, USER_EMPTY.text, INVALID_AUTH_TOKEN.text];
+const AUTH_ERRORS: [&str; 3] =
+    [PERMISSION_DENIED.message, USER_EMPTY.message, INVALID_AUTH_TOKEN.message];
 
 /// A member with a plain listener, and a TLS listener for clients with certificates.
 struct MatrixFixture {
@@ -208,7 +209,12 @@ impl MatrixFixture {
             client_tls: Some(tls_settings),
             ..local_config()
         };
-        let member = RealMember::start_with_login(name, Options::default(), config, Login::new(4));
+        let member = RealMember::start_with_login(
+            name,
+            RuntimeOptions::default(),
+            config,
+            LoginAuthenticator::new(4),
+        );
         MatrixFixture { member, authority, cert_dir: dir }
     }
 
@@ -257,7 +263,7 @@ impl MatrixFixture {
         let _: pb::PutResponse =
             call_with_token(&client, &root_token, "/etcdserverpb.KV/Put", &leased_put).await.ok();
 
-        let invalid_token = Some(INVALID_AUTH_TOKEN.text);
+        let invalid_token = Some(INVALID_AUTH_TOKEN.message);
         let alice_token = log_in(&client, "alice").await;
         let bob_token = log_in(&client, "bob").await;
         let token_caller = |name, token: &str, identity_error| TestCaller {
@@ -269,7 +275,7 @@ impl MatrixFixture {
             is_root: false,
         };
         let mut callers = vec![
-            token_caller("nobody", "", Some(USER_EMPTY.text)),
+            token_caller("nobody", "", Some(USER_EMPTY.message)),
             token_caller("garbage", "garbage", invalid_token),
             token_caller("a forger", "abcdefghijklmnop.1", invalid_token),
             token_caller("deleted", &deleted_user_token, invalid_token),

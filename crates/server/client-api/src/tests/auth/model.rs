@@ -296,9 +296,9 @@ fn authorization_of_random_requests_matches_permission_model() {
                         [initial_model.allows_request(&request), model.allows_request(&request)];
                     let is_correct = match &*error {
                         "" => verdicts.contains(&true),
-                        error if error == PERMISSION_DENIED.text => verdicts.contains(&false),
+                        error if error == PERMISSION_DENIED.message => verdicts.contains(&false),
                         // A read that races with a permission change may fail.
-                        error => error == AUTH_OLD_REVISION.text && is_racing,
+                        error => error == AUTH_OLD_REVISION.message && is_racing,
                     };
 
                     let GeneratedRequest { path, message, .. } = request;

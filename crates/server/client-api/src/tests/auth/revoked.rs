@@ -72,7 +72,7 @@ fn role_revocation_cancels_only_affected_watchers() {
         revoke_role_b(&client, &root_token).await;
         let cancel_response = next_watch_response(&mut stream).await;
         let reason =
-            format!("rpc error: code = PermissionDenied desc = {}", PERMISSION_DENIED.text);
+            format!("rpc error: code = PermissionDenied desc = {}", PERMISSION_DENIED.message);
         assert!(cancel_response.canceled && cancel_response.watch_id == 0, "{cancel_response:?}");
         assert_eq!(cancel_response.cancel_reason, reason);
 
@@ -106,7 +106,7 @@ fn password_change_and_user_deletion_close_streams() {
             ..Default::default()
         };
         call_auth(&client, &root_token, "UserChangePassword", &change_password).await;
-        assert_eq!(with_timeout(watch.wait_for_status()).await, INVALID_AUTH_TOKEN.text);
+        assert_eq!(with_timeout(watch.wait_for_status()).await, INVALID_AUTH_TOKEN.message);
 
         let bob_token = log_in(&client, "bob").await;
         let mut watch = open_watch(&client, &bob_token, "b").await;
@@ -116,8 +116,8 @@ fn password_change_and_user_deletion_close_streams() {
 
         let delete = pb::AuthUserDeleteRequest { name: "bob".into() };
         call_auth(&client, &root_token, "UserDelete", &delete).await;
-        assert_eq!(with_timeout(watch.wait_for_status()).await, INVALID_AUTH_TOKEN.text);
-        assert_eq!(with_timeout(keepalive.wait_for_status()).await, INVALID_AUTH_TOKEN.text);
+        assert_eq!(with_timeout(watch.wait_for_status()).await, INVALID_AUTH_TOKEN.message);
+        assert_eq!(with_timeout(keepalive.wait_for_status()).await, INVALID_AUTH_TOKEN.message);
 
         let put = put_request("b", "v");
         let _: pb::PutResponse =
@@ -152,7 +152,7 @@ fn keepalive_stream_closes_when_user_loses_access_to_lease_key() {
 
         revoke_role_b(&client, &root_token).await;
         keepalive.send(&pb::LeaseKeepAliveRequest { id: 9 }.encode_to_vec());
-        assert_eq!(with_timeout(keepalive.wait_for_status()).await, PERMISSION_DENIED.text);
+        assert_eq!(with_timeout(keepalive.wait_for_status()).await, PERMISSION_DENIED.message);
     });
 }
 
@@ -167,8 +167,8 @@ fn auth_enable_closes_unauthenticated_streams() {
         with_timeout(keepalive.next()).await.expect("a response");
 
         let root_token = enable_auth(&client).await;
-        assert_eq!(with_timeout(watch.wait_for_status()).await, USER_EMPTY.text);
-        assert_eq!(with_timeout(keepalive.wait_for_status()).await, USER_EMPTY.text);
+        assert_eq!(with_timeout(watch.wait_for_status()).await, USER_EMPTY.message);
+        assert_eq!(with_timeout(keepalive.wait_for_status()).await, USER_EMPTY.message);
 
         // Once authentication is disabled again, no token is needed.
         call_auth(&client, &root_token, "AuthDisable", &pb::AuthDisableRequest {}).await;
@@ -224,7 +224,7 @@ fn lagging_member_rejects_changes_with_outdated_root_token() {
             let response =
                 send_with_token(&client, "old", &format!("/etcdserverpb.{method}"), Vec::new())
                     .await;
-            assert_eq!(response.text, INVALID_AUTH_TOKEN.text, "{method}");
+            assert_eq!(response.text, INVALID_AUTH_TOKEN.message, "{method}");
         }
     });
 }
@@ -245,7 +245,7 @@ fn member_lagging_auth_enable_rejects_anonymous_changes() {
             *state.committed_auth.lock() = Some(member.auth());
             let path = format!("/etcdserverpb.{method}");
             let response = client.call(&path, &pb::AlarmRequest::default()).await;
-            assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.text, "{method}");
+            assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.message, "{method}");
         }
     });
 }
@@ -268,12 +268,12 @@ fn member_lagging_auth_enable_rejects_anonymous_linearizable_reads() {
         reset_to_old_auth();
         let ttl_request = pb::LeaseTimeToLiveRequest { id: 1, keys: true };
         let response = client.call("/etcdserverpb.Lease/LeaseTimeToLive", &ttl_request).await;
-        assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.text);
+        assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.message);
 
         reset_to_old_auth();
         let list_request = pb::MemberListRequest { linearizable: true };
         let response = client.call("/etcdserverpb.Cluster/MemberList", &list_request).await;
-        assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.text);
+        assert_eq!(response.text, mainstay_grpc::errors::USER_EMPTY.message);
     });
 }
 
@@ -427,7 +427,7 @@ fn outdated_token_is_rejected_before_large_messages_complete() {
 
         let first_response =
             with_timeout(calls.join_next()).await.expect("a call").expect("no panic");
-        first_response.assert_status(INVALID_AUTH_TOKEN.code, INVALID_AUTH_TOKEN.text);
+        first_response.assert_status(INVALID_AUTH_TOKEN.code, INVALID_AUTH_TOKEN.message);
     });
 }
 
@@ -453,7 +453,7 @@ fn member_lagging_login_returns_timeout_instead_of_invalid_token() {
             let call = send_with_token(&client, "t.99999", path, Vec::new());
             with_timeout(lagging_server.member.with_short_timeout(call))
                 .await
-                .assert_status(error.code, error.text);
+                .assert_status(error.code, error.message);
         }
     });
 }

@@ -139,7 +139,7 @@ fn peer_listener_accepts_client_only_certificate_with_matching_san() {
                 flag_prefix: "peer-",
                 trusted_ca_file: Some(ca_file.clone()),
                 check_client_san,
-                servers_only,
+                restrict_client_only_certs: servers_only,
                 ..tls_settings
             }),
             shards: 1,
@@ -320,19 +320,19 @@ fn metrics_report_certificate_expiry_and_reload_failures() {
         // The file is reloaded even though no client connects.
         let renewed_expiry = 1_956_528_000;
         let is_certificate =
-            |entry: &mainstay_tls::ExpiryEntry| entry.material == TlsMaterial::Certificate;
+            |entry: &mainstay_tls::TlsFileExpiry| entry.material == TlsMaterial::Certificate;
         wait_until(|| {
             expiry
-                .all()
+                .entries()
                 .iter()
                 .any(|entry| is_certificate(entry) && entry.expires_at == renewed_expiry)
         })
         .await;
 
         // The server may have seen the new certificate before its key, which counts as a failure.
-        let failures_before = expiry.failures()[0].1;
+        let failures_before = expiry.reload_failures()[0].1;
         replace_file(&dir, "key.pem", "no key");
-        wait_until(|| expiry.failures() == [("client", failures_before + 1)]).await;
+        wait_until(|| expiry.reload_failures() == [("client", failures_before + 1)]).await;
         let line = format!(
             "mainstay_tls_reload_failures_total{{side=\"client\"}} {}\n",
             failures_before + 1

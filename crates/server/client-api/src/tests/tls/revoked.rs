@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mainstay_audit::{AuditLog, Policy, Settings};
-use mainstay_tls::{Expiry, TlsMaterial};
+use mainstay_audit::{AuditLog, AuditLogSettings, AuditPolicy};
+use mainstay_tls::{TlsExpiryTracker, TlsMaterial};
 use mainstay_types::base64;
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber};
 use rustls::HandshakeKind;
@@ -133,7 +133,7 @@ fn invalid_crl_keeps_last_valid_crl_in_effect() {
     fixture.revoke(&[0]);
     let server = start_tls_server(fixture.tls_settings.clone());
     let address = server.address();
-    let reload_failures = || fixture.tls_settings.expiry.failures();
+    let reload_failures = || fixture.tls_settings.expiry.reload_failures();
 
     run(async {
         assert_eq!(fixture.probe_rejections(&address).await, [true, false]);
@@ -346,7 +346,7 @@ fn ca_params() -> CertificateParams {
 fn overdue_crl_stays_in_effect() {
     let fixture = CrlFixture::new("crl-overdue");
     fixture.write_crl(&build_crl_until(&fixture.authority, &SERIALS[..1], 2021));
-    let expiry = Arc::<Expiry>::default();
+    let expiry = Arc::<TlsExpiryTracker>::default();
     let tls_settings = TlsSettings { expiry: Arc::clone(&expiry), ..fixture.tls_settings.clone() };
     let server = start_tls_server(tls_settings);
 
@@ -354,7 +354,7 @@ fn overdue_crl_stays_in_effect() {
         assert_eq!(fixture.probe_rejections(&server.address()).await, [true, false]);
     });
 
-    let entries = expiry.all();
+    let entries = expiry.entries();
     let crl_entry = entries
         .iter()
         .find(|entry| entry.material == TlsMaterial::Revocations)
@@ -376,9 +376,10 @@ fn audit_log_records_rejected_tls_handshakes() {
     let fixture = CrlFixture::new("tls-audited");
     fixture.revoke(&[0]);
     let path = fixture.dir.join("audit.log");
-    let policy = Policy::default();
+    let policy = AuditPolicy::default();
     let audit_log =
-        AuditLog::start(Settings { path: path.clone(), rotation: None, policy }).expect("started");
+        AuditLog::start(AuditLogSettings { path: path.clone(), rotation: None, policy })
+            .expect("started");
 
     let urls = || vec!["https://127.0.0.1:0".to_owned()];
     let config = ServerConfig {
@@ -411,7 +412,7 @@ fn audit_log_records_rejected_tls_handshakes() {
     let text = std::fs::read_to_string(&path).expect("the file");
     let records: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    for (listener_records, call) in records.chunks(3).zip(crate::HANDSHAKES) {
+    for (listener_records, call) in records.chunks(3).zip(crate::HANDSHAKE_CALL_NAMES) {
         let reasons = ["revoked", "didn't provide", "unknown authority"];
         for (record, reason) in listener_records.iter().zip(reasons) {
             assert_eq!(

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_mvcc::HashKv;
+use mainstay_mvcc::KvHash;
 use mainstay_types::MemberId;
 
 use super::PeerHashReport;
@@ -11,8 +11,8 @@ use super::PeerHashReport;
 /// second one follows a linearizable read, so no healthy follower can have been ahead of it.
 pub(super) struct PeriodicCheck {
     pub(super) local_id: MemberId,
-    pub(super) hash_before: HashKv,
-    pub(super) hash_after: HashKv,
+    pub(super) hash_before: KvHash,
+    pub(super) hash_after: KvHash,
 }
 
 impl PeriodicCheck {
@@ -69,7 +69,7 @@ pub(super) enum HashVerdict {
 impl HashTally {
     pub(super) fn from_reports(
         local_id: MemberId,
-        local_hash: &HashKv,
+        local_hash: &KvHash,
         peers: &[PeerHashReport],
     ) -> HashTally {
         let mut members_by_hash = BTreeMap::from([(local_hash.hash, vec![local_id])]);
@@ -110,8 +110,8 @@ mod tests {
     const PEER_A: MemberId = MemberId(2);
     const PEER_B: MemberId = MemberId(3);
 
-    fn local_hash(hash: u32, compact_revision: i64, revision: i64) -> HashKv {
-        HashKv { hash, compact_revision, revision }
+    fn local_hash(hash: u32, compact_revision: i64, revision: i64) -> KvHash {
+        KvHash { hash, compact_revision, revision }
     }
 
     fn report(peer: MemberId, hash: u32, compact_revision: i64, revision: i64) -> PeerHashReport {
@@ -119,8 +119,8 @@ mod tests {
     }
 
     fn find_corrupt(
-        hash_before: HashKv,
-        hash_after: HashKv,
+        hash_before: KvHash,
+        hash_after: KvHash,
         peers: &[PeerHashReport],
     ) -> Option<MemberId> {
         PeriodicCheck { local_id: LEADER, hash_before, hash_after }

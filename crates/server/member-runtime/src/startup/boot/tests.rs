@@ -6,24 +6,24 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mainstay_apply::Machine;
+use mainstay_apply::StateMachine;
 use mainstay_env::Disk;
-use mainstay_env_sim::{SimDisk, Unsynced};
-use mainstay_membership::{Change, Member};
+use mainstay_env_sim::{CrashEffect, SimDisk};
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::Message as _;
 use mainstay_raft::{ConfState, Entry, EntryKind, HardState, Snapshot};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
-use mainstay_wal::{Metadata, SnapshotMark, Wal, WalOptions, snap};
+use mainstay_wal::{SnapshotMark, Wal, WalMetadata, WalOptions, snap};
 
-use super::{BootError, BootHooks, Booted, boot};
-use crate::Options;
+use super::{BootError, BootHooks, BootedMember, boot};
+use crate::RuntimeOptions;
 use crate::startup::force_new_cluster::{LoadedLog, rewrite_log};
 use crate::startup::log::OpenedLog;
 use crate::startup::test_member::{SmallSegments, TestMember};
 use crate::storage::snapshot_receiver::received_db_path;
 
-fn options(data_dir: &str) -> Options {
-    Options {
+fn options(data_dir: &str) -> RuntimeOptions {
+    RuntimeOptions {
         data_dir: data_dir.into(),
         snapshot_count: 8,
         snapshot_catchup_entries: 2,
@@ -31,11 +31,11 @@ fn options(data_dir: &str) -> Options {
         max_wals: 1,
         backend_batch_interval: Duration::from_millis(5),
         backend_batch_interval_max: Duration::from_millis(5),
-        ..Options::default()
+        ..RuntimeOptions::default()
     }
 }
 
-fn boot_member(disk: &SimDisk, options: &Options) -> Booted {
+fn boot_member(disk: &SimDisk, options: &RuntimeOptions) -> BootedMember {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     boot(&disk, options, 1, &mut SmallSegments).expect("the member boots")
 }
@@ -46,12 +46,16 @@ struct CrashStates {
     step: String,
     /// Index of the last entry that was applied and acknowledged before the operation.
     acknowledged_index: u64,
-    /// One disk for each mode in [`Unsynced::ALL`].
+    /// One disk for each mode in [`CrashEffect::ALL`].
     disks: Vec<SimDisk>,
 }
 
 /// Runs `put_count` puts on a single member, and returns the crash states of every disk operation.
-fn collect_crash_states(disk: &SimDisk, options: &Options, put_count: usize) -> Vec<CrashStates> {
+fn collect_crash_states(
+    disk: &SimDisk,
+    options: &RuntimeOptions,
+    put_count: usize,
+) -> Vec<CrashStates> {
     let acknowledged_index = Arc::new(AtomicU64::new(0));
     let crash_states = Arc::new(Mutex::new(Vec::new()));
     let observer_index = Arc::clone(&acknowledged_index);
@@ -59,7 +63,7 @@ fn collect_crash_states(disk: &SimDisk, options: &Options, put_count: usize) -> 
     disk.observe(move |disk, step| {
         let acknowledged_index = observer_index.load(Ordering::Acquire);
         let crash = |crash_mode| disk.crash_with(crash_mode, step.number);
-        let disks = Unsynced::ALL.into_iter().map(crash).collect();
+        let disks = CrashEffect::ALL.into_iter().map(crash).collect();
         let step = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
         observer_states.lock().expect("the lock is not poisoned").push(CrashStates {
             step,
@@ -93,11 +97,11 @@ fn boot_keeps_acknowledged_writes_after_power_cut_at_any_step() {
     assert!(crash_states.len() > 150, "{} steps", crash_states.len());
 
     for CrashStates { step, acknowledged_index, disks } in &crash_states {
-        for (crash_mode, disk) in Unsynced::ALL.iter().zip(disks) {
+        for (crash_mode, disk) in CrashEffect::ALL.iter().zip(disks) {
             let disk: Arc<dyn Disk> = Arc::new(disk.clone());
             let booted = boot(&disk, &options, 1, &mut SmallSegments)
                 .unwrap_or_else(|error| panic!("cut at {step}, {crash_mode:?}: {error}"));
-            let last_index = booted.member.status().last.0;
+            let last_index = booted.raft_node.status().last.0;
             let context =
                 format!("cut at {step}, {crash_mode:?}: {acknowledged_index} was acknowledged");
             assert!(last_index >= *acknowledged_index, "{context}, the log ends at {last_index}");
@@ -111,8 +115,8 @@ fn boot_without_snap_files_uses_wal_snapshot_record() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     collect_crash_states(&disk, &options, 60);
-    let disk = disk.crash_with(Unsynced::Lost, 1);
-    let original = boot_member(&disk.crash_with(Unsynced::Lost, 1), &options);
+    let disk = disk.crash_with(CrashEffect::Lost, 1);
+    let original = boot_member(&disk.crash_with(CrashEffect::Lost, 1), &options);
 
     let snap_files = snap::list(&disk, &options.snap_path()).expect("the directory exists");
     assert!(!snap_files.is_empty(), "there is a snapshot");
@@ -122,10 +126,10 @@ fn boot_without_snap_files_uses_wal_snapshot_record() {
 
     let rebooted = boot_member(&disk, &options);
     assert_eq!(rebooted.identity, original.identity);
-    assert_eq!(rebooted.applied, original.applied);
+    assert_eq!(rebooted.applied_index, original.applied_index);
     assert_eq!(rebooted.machine.conf_state(), original.machine.conf_state());
-    let status = rebooted.member.status();
-    let expected = original.member.status();
+    let status = rebooted.raft_node.status();
+    let expected = original.raft_node.status();
     assert_eq!(
         (status.last, status.term, status.commit),
         (expected.last, expected.term, expected.commit)
@@ -139,7 +143,7 @@ fn open_log_uses_received_snapshot_record_without_snap_file() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let metadata = Metadata { member: MemberId(1), cluster: ClusterId(2) };
+    let metadata = WalMetadata { member: MemberId(1), cluster: ClusterId(2) };
     let mut wal = Wal::create(Arc::clone(&shared_disk), &options.wal_path(), metadata)
         .expect("the WAL is accessible");
     let entry = |index| Entry { index: Index(index), term: Term(1), ..Entry::default() };
@@ -150,7 +154,7 @@ fn open_log_uses_received_snapshot_record_without_snap_file() {
     let conf_state = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
     let mark =
         SnapshotMark { index: Index(9), term: Term(1), conf_state: Some(conf_state.clone()) };
-    wal.save_received(&mark, Some(hard_state(9))).expect("the save succeeds");
+    wal.save_received_snapshot(&mark, Some(hard_state(9))).expect("the save succeeds");
     wal.save(Some(&hard_state(10)), &[entry(10)], true).expect("the save succeeds");
     wal.save_snapshot(&SnapshotMark { index: Index(2), ..mark }).expect("the save succeeds");
     drop(wal);
@@ -167,7 +171,7 @@ fn open_log_uses_received_snapshot_record_without_snap_file() {
     assert_eq!(log.replay.entries, [entry(10)]);
 }
 
-fn empty_machine() -> Machine {
+fn empty_machine() -> StateMachine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("the member boots").machine
 }
@@ -178,18 +182,21 @@ fn force_new_cluster_respects_rejected_and_unapplied_conf_changes() {
     let local_id = MemberId(2);
     let add_member = |id: MemberId, is_learner| {
         let peer_urls = vec![format!("http://{id}:2380")];
-        Change::Add(Member { id, peer_urls, is_learner, ..Member::default() })
+        MembershipChange::Add(Member { id, peer_urls, is_learner, ..Member::default() })
     };
-    let to_entry = |(index, change): (u64, Change)| {
+    let to_entry = |(index, change): (u64, MembershipChange)| {
         let data = change.encode(0).encode_to_vec().into();
         Entry { index: Index(index), term: Term(1), kind: EntryKind::ConfChange, data }
     };
 
     // Removing the last voter is rejected, and the learner is not in the database yet.
-    let changes =
-        [add_member(voter_id, false), Change::Remove(voter_id), add_member(local_id, true)];
+    let changes = [
+        add_member(voter_id, false),
+        MembershipChange::Remove(voter_id),
+        add_member(local_id, true),
+    ];
     let mut entries: Vec<Entry> = (1..).zip(changes).map(to_entry).collect();
-    let metadata = Metadata { member: local_id, cluster: ClusterId(2) };
+    let metadata = WalMetadata { member: local_id, cluster: ClusterId(2) };
     let mut wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata)
         .expect("the WAL is created");
     let machine = empty_machine();
@@ -208,7 +215,7 @@ fn force_new_cluster_respects_rejected_and_unapplied_conf_changes() {
 fn force_new_cluster_rejects_log_missing_committed_entries() {
     let disk = SimDisk::new(1);
     let path = options("/m").wal_path();
-    let metadata = Metadata { member: MemberId(1), cluster: ClusterId(2) };
+    let metadata = WalMetadata { member: MemberId(1), cluster: ClusterId(2) };
     let mut wal =
         Wal::create(Arc::new(disk.clone()), &path, metadata).expect("the WAL is accessible");
     let mut entries = vec![Entry { index: Index(1), term: Term(1), ..Entry::default() }];
@@ -232,7 +239,7 @@ fn force_new_cluster_rejects_db_ahead_of_log() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     let crash_states = collect_crash_states(&disk, &options, 12);
-    let disk = disk.crash_with(Unsynced::Lost, 1);
+    let disk = disk.crash_with(CrashEffect::Lost, 1);
 
     // Roll the log back to an earlier state, but keep the database.
     let early_state = crash_states
@@ -252,7 +259,7 @@ fn force_new_cluster_rejects_db_ahead_of_log() {
     }
     let files_before = read_wal_files(&disk);
 
-    let forced_options = Options { force_new_cluster: true, ..options.clone() };
+    let forced_options = RuntimeOptions { force_new_cluster: true, ..options.clone() };
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let error = boot(&shared_disk, &forced_options, 1, &mut SmallSegments)
         .err()
@@ -268,13 +275,13 @@ fn boot_with_nonempty_wal_dir_survives_power_cut_at_any_step() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     let unrelated_file = Path::new("/log/notes.txt");
-    let options = Options { wal_dir: Some("/log".into()), ..options };
+    let options = RuntimeOptions { wal_dir: Some("/log".into()), ..options };
     disk.create_dir_all(Path::new("/log/lost+found")).expect("the directory is created");
     disk.install(unrelated_file, b"mine");
 
     for CrashStates { step, acknowledged_index, disks } in collect_crash_states(&disk, &options, 10)
     {
-        for (crash_mode, disk) in Unsynced::ALL.iter().zip(disks) {
+        for (crash_mode, disk) in CrashEffect::ALL.iter().zip(disks) {
             assert_eq!(
                 disk.contents(unrelated_file).as_deref(),
                 Some(b"mine".as_slice()),
@@ -284,7 +291,7 @@ fn boot_with_nonempty_wal_dir_survives_power_cut_at_any_step() {
             let booted = boot(&shared_disk, &options, 1, &mut SmallSegments)
                 .unwrap_or_else(|error| panic!("cut at {step}, {crash_mode:?}: {error}"));
             assert!(
-                booted.member.status().last.0 >= acknowledged_index,
+                booted.raft_node.status().last.0 >= acknowledged_index,
                 "cut at {step}, {crash_mode:?}"
             );
         }
@@ -295,8 +302,8 @@ fn boot_with_nonempty_wal_dir_survives_power_cut_at_any_step() {
 struct AlwaysDefragment;
 
 impl BootHooks for AlwaysDefragment {
-    fn wal_options(&mut self, options: &mut WalOptions) {
-        SmallSegments.wal_options(options);
+    fn adjust_wal_options(&mut self, options: &mut WalOptions) {
+        SmallSegments.adjust_wal_options(options);
     }
 
     fn defrag_threshold(&mut self, _: u64) -> u64 {
@@ -332,7 +339,7 @@ fn boot_skips_defragmentation_on_full_disk() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     collect_crash_states(&disk, &options, 60);
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(Some(disk.used_bytes()));
 
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     boot(&shared_disk, &options, 1, &mut AlwaysDefragment).expect("the member boots");
@@ -349,7 +356,7 @@ fn boot_removes_unused_received_dbs() {
     let options = options("/m");
     TestMember::start(&disk, &options).stop();
     let snap_dir = options.snap_path();
-    let applied_index = boot_member(&disk, &options).applied;
+    let applied_index = boot_member(&disk, &options).applied_index;
     let paths =
         [applied_index, Index(500), Index(600)].map(|index| received_db_path(&snap_dir, index));
     for path in &paths {
@@ -363,7 +370,7 @@ fn boot_removes_unused_received_dbs() {
     assert_eq!(paths.each_ref().map(|path| disk.contents(path).is_some()), [false, false, true]);
 
     // A forced new cluster will reach that index with a different history.
-    boot_member(&disk, &Options { force_new_cluster: true, ..options });
+    boot_member(&disk, &RuntimeOptions { force_new_cluster: true, ..options });
     assert!(disk.contents(&paths[2]).is_none());
     assert!(
         snap::list(&disk, &snap_dir)
@@ -378,10 +385,10 @@ fn boot_removes_unused_received_dbs() {
 fn new_data_dir_survives_power_cut() {
     let wal_dirs = [None, Some("/log/of/m"), Some("log")];
     for (data_dir, wal_dir) in ["/m", "/var/lib/etcd/m", "m"].into_iter().zip(wal_dirs) {
-        let options = Options { wal_dir: wal_dir.map(Into::into), ..options(data_dir) };
+        let options = RuntimeOptions { wal_dir: wal_dir.map(Into::into), ..options(data_dir) };
         let disk = SimDisk::new(1);
         let identity = boot_member(&disk, &options).identity;
-        let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+        let crashed_disk = disk.crash_with(CrashEffect::Lost, 1);
         assert!(
             mainstay_wal::exists(&crashed_disk, &options.wal_path()).expect("the read succeeds"),
             "{data_dir}"
@@ -392,7 +399,7 @@ fn new_data_dir_survives_power_cut() {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new(data_dir)).expect("the directory is created");
         boot_member(&disk, &options);
-        let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+        let crashed_disk = disk.crash_with(CrashEffect::Lost, 1);
         assert!(
             mainstay_wal::exists(&crashed_disk, &options.wal_path()).expect("the read succeeds"),
             "{data_dir}"
@@ -410,12 +417,12 @@ fn boot_succeeds_after_killed_first_boot_and_later_power_cut() {
 
     for step in 1..=reference_disk.steps() {
         let disk = SimDisk::new(1);
-        disk.cut_at(step);
+        disk.cut_power_at(step);
         drop(boot(&(Arc::new(disk.clone()) as Arc<dyn Disk>), &options, 1, &mut SmallSegments));
-        disk.revive();
+        disk.restore_power();
         boot_member(&disk, &options);
 
-        let crashed_disk: Arc<dyn Disk> = Arc::new(disk.crash_with(Unsynced::Lost, 1));
+        let crashed_disk: Arc<dyn Disk> = Arc::new(disk.crash_with(CrashEffect::Lost, 1));
         if let Err(error) = boot(&crashed_disk, &options, 1, &mut SmallSegments) {
             panic!("killed at step {step}: {error}");
         }
@@ -437,7 +444,7 @@ fn snapshot_install_notifies_auth_change_before_publishing_view() {
         scope.spawn(|| shared.publish_auth_with_view(&shared.auth.load(), Arc::clone(&other_view)));
         let is_published = || Arc::ptr_eq(&shared.view.load(), &other_view);
         mainstay_testing::until("the publisher to block", || {
-            shared.installing.is_locked() || is_published()
+            shared.snapshot_install_lock.is_locked() || is_published()
         });
         assert!(!is_published());
     });
@@ -448,7 +455,7 @@ fn resume_from_checkpoint_does_not_retry_failed_sync() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let Booted { machine, identity, .. } = boot_member(&disk.copy(), &options);
+    let BootedMember { machine, identity, .. } = boot_member(&disk.copy(), &options);
 
     let mut checkpoint = Vec::new();
     let mut append = |block: &[u8]| std::io::Write::write_all(&mut checkpoint, block);

@@ -1,16 +1,16 @@
 //! Tests of the damage marker under power cuts, bit flips and a full disk.
 
-use mainstay_env_sim::{SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, SimDisk};
 
 use super::*;
 
-fn sample_damage() -> Damage {
-    Damage {
+fn sample_damage() -> RecordedDamage {
+    RecordedDamage {
         cluster: ClusterId(0xc0ff_ee00),
         member: MemberId(u64::MAX),
         file: "/m/member/snap/db".to_owned(),
         offset: 8192,
-        what: "page 2: \"crc\" of another\npage".to_owned(),
+        description: "page 2: \"crc\" of another\npage".to_owned(),
     }
 }
 
@@ -19,23 +19,23 @@ fn damage_marker_write_and_clear_survive_power_cut() {
     let disk = SimDisk::new(1);
     let path = marker_path(Path::new("/m/member"));
     disk.create_dir_all(Path::new("/m/member")).expect("the directory exists");
-    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), Marker::None);
+    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), DamageMarker::None);
     clear_marker(&disk, &path).expect("a missing marker is not an error");
 
     write_marker(&disk, &path, &sample_damage()).expect("the write succeeds");
-    let second_damage = Damage { offset: 4096, ..sample_damage() };
+    let second_damage = RecordedDamage { offset: 4096, ..sample_damage() };
     write_marker(&disk, &path, &second_damage).expect("the marker is replaced");
     disk.sync_dir(Path::new("/")).expect("the sync succeeds");
     disk.sync_dir(Path::new("/m")).expect("the sync succeeds");
-    let disk = disk.crash_with(Unsynced::Lost, 1);
+    let disk = disk.crash_with(CrashEffect::Lost, 1);
     assert_eq!(
         read_marker(&disk, &path).expect("the read succeeds"),
-        Marker::Damage(second_damage)
+        DamageMarker::Damage(second_damage)
     );
 
     clear_marker(&disk, &path).expect("the marker is removed");
-    let disk = disk.crash_with(Unsynced::Lost, 1);
-    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), Marker::None);
+    let disk = disk.crash_with(CrashEffect::Lost, 1);
+    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), DamageMarker::None);
 }
 
 #[test]
@@ -47,9 +47,9 @@ fn damage_marker_with_flipped_bit_is_unreadable() {
 
     for offset in 0..marker_len - 1 {
         let corrupted_disk = disk.copy();
-        corrupted_disk.flip(&path, offset, 2);
+        corrupted_disk.flip_bit(&path, offset, 2);
         let marker = read_marker(&corrupted_disk, &path).expect("the read succeeds");
-        assert!(matches!(marker, Marker::Unreadable(_)), "offset {offset}: {marker:?}");
+        assert!(matches!(marker, DamageMarker::Unreadable(_)), "offset {offset}: {marker:?}");
     }
 }
 
@@ -61,5 +61,5 @@ fn write_marker_on_full_disk_leaves_unreadable_marker() {
     disk.set_capacity(Some(0));
 
     write_marker(&disk, &path, &sample_damage()).expect("the write succeeds");
-    assert!(matches!(read_marker(&disk, &path), Ok(Marker::Unreadable(_))));
+    assert!(matches!(read_marker(&disk, &path), Ok(DamageMarker::Unreadable(_))));
 }

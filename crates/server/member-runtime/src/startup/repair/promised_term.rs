@@ -23,7 +23,7 @@ use mainstay_types::{MemberId, Term};
 use super::Repair;
 use super::replacement_db::RETRY_INTERVAL;
 use super::surviving_log::SurvivingLog;
-use crate::peers::transport::{FetchError, TermQuery, TermReport};
+use crate::peers::transport::{PeerFetchError, TermQuery, TermReport};
 use crate::startup::error::BootError;
 use crate::startup::lost_log_marker;
 
@@ -49,7 +49,7 @@ impl Repair<'_> {
         let term = loop {
             let reason = match self.query_highest_term(log, &mut peers) {
                 Ok(term) => break term,
-                Err(FetchError::Never(reason)) => {
+                Err(PeerFetchError::Permanent(reason)) => {
                     return Err(self.not_repaired(damage, format_missing_terms_reason(&reason)));
                 }
                 Err(error) => error.to_string(),
@@ -75,13 +75,15 @@ impl Repair<'_> {
         &self,
         log: &SurvivingLog,
         peers: &mut UrlsByMember,
-    ) -> Result<Term, FetchError> {
+    ) -> Result<Term, PeerFetchError> {
         for _ in 0..DISCOVERY_ROUNDS_MAX {
             if let Some(term) = self.query_terms_once(log, peers)? {
                 return Ok(term);
             }
         }
-        Err(FetchError::NotYet("the other members keep reporting additional members".to_owned()))
+        Err(PeerFetchError::Temporary(
+            "the other members keep reporting additional members".to_owned(),
+        ))
     }
 
     /// Queries `peers` and returns their highest term.
@@ -92,10 +94,10 @@ impl Repair<'_> {
         &self,
         log: &SurvivingLog,
         peers: &mut UrlsByMember,
-    ) -> Result<Option<Term>, FetchError> {
+    ) -> Result<Option<Term>, PeerFetchError> {
         let local_id = log.identity.member;
         let recipients: Vec<_> = peers.iter().map(|(id, urls)| (*id, urls.clone())).collect();
-        let query = TermQuery { identity: log.identity, others: recipients };
+        let query = TermQuery { identity: log.identity, peers: recipients };
 
         let mut reported_peers = UrlsByMember::new();
         let mut highest_term = Term(0);
@@ -105,7 +107,7 @@ impl Repair<'_> {
                 Ok(TermReport { term, members }) => {
                     if !members.iter().any(|member| member.id == local_id) {
                         let reason = format!("member {local_id} is no longer in the cluster");
-                        return Err(FetchError::Never(reason));
+                        return Err(PeerFetchError::Permanent(reason));
                     }
                     highest_term = highest_term.max(term);
                     reported_peers.extend(collect_peer_urls(members.iter(), local_id));
@@ -127,7 +129,7 @@ impl Repair<'_> {
         errors.retain(|id, _| reported_peers.is_empty() || reported_peers.contains_key(id));
 
         // Prefer a permanent error, which stops the retries.
-        let is_permanent = |error: &FetchError| matches!(error, FetchError::Never(_));
+        let is_permanent = |error: &PeerFetchError| matches!(error, PeerFetchError::Permanent(_));
         match errors.into_values().max_by_key(is_permanent) {
             Some(error) => Err(error),
             None => Ok(Some(highest_term)),

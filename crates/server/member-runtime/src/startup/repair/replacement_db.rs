@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mainstay_apply::{LoadError, Machine};
+use mainstay_apply::{StateLoadError, StateMachine};
 use mainstay_env::OpenMode;
 use mainstay_membership::Member;
 use mainstay_raft::Snapshot;
@@ -13,7 +13,7 @@ use mainstay_types::{Index, MemberId, Term};
 
 use super::surviving_log::{LogMismatch, SurvivingLog};
 use super::{FETCHED_DB_FILE_NAME, Repair, min_replacement_index};
-use crate::peers::transport::{DbRequest, FetchError, FetchedDb};
+use crate::peers::transport::{DbRequest, FetchedDb, PeerFetchError};
 use crate::startup::boot::{open_machine, open_machine_at};
 use crate::startup::error::{BootError, disk_error};
 use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
@@ -27,11 +27,11 @@ const FORCE_NEW_CLUSTER_REASON: &str = "--force-new-cluster was given";
 #[derive(Debug, thiserror::Error)]
 enum VerifyError {
     #[error(transparent)]
-    Invalid(#[from] mainstay_snapshot_file::BackupError),
+    Invalid(#[from] mainstay_snapshot_file::SnapshotFileError),
     #[error(transparent)]
     Open(#[from] BootError),
     #[error(transparent)]
-    State(#[from] LoadError),
+    State(#[from] StateLoadError),
     #[error("member {0} is no longer in the cluster")]
     Removed(MemberId),
     #[error("etcd 3.5 or older may have left its member rows outdated")]
@@ -147,9 +147,9 @@ impl Repair<'_> {
     ) -> Result<VerifiedDb, BootError> {
         let mut request = DbRequest {
             identity: log.identity,
-            others: peers,
+            peers,
             min_index: min_replacement_index(log.min_index()),
-            unusable: Vec::new(),
+            unusable_donors: Vec::new(),
         };
         let deadline = Instant::now() + self.options.repair_timeout;
         let mut last_logged_reason = String::new();
@@ -160,17 +160,19 @@ impl Repair<'_> {
                 Ok(download) => match self.verify_fetched_db(log, path, download) {
                     Ok(db) => return Ok(db),
                     Err(error) => {
-                        request.unusable.push(download.from);
+                        request.unusable_donors.push(download.from);
                         error.to_string()
                     }
                 },
-                Err(FetchError::Sink(source)) => {
-                    return Err(BootError::Disk { doing: "write", path, source });
+                Err(PeerFetchError::Sink(source)) => {
+                    return Err(BootError::Disk { operation: "write", path, source });
                 }
-                Err(FetchError::Never(reason)) => return Err(self.not_repaired(damage, reason)),
-                Err(FetchError::NotYet(reason)) => reason,
-                Err(FetchError::Broken { from: donor, why: reason }) => {
-                    request.unusable.push(donor);
+                Err(PeerFetchError::Permanent(reason)) => {
+                    return Err(self.not_repaired(damage, reason));
+                }
+                Err(PeerFetchError::Temporary(reason)) => reason,
+                Err(PeerFetchError::Interrupted { from: donor, reason }) => {
+                    request.unusable_donors.push(donor);
                     format!("member {donor}: {reason}")
                 }
             };
@@ -191,7 +193,7 @@ impl Repair<'_> {
         &self,
         request: &DbRequest,
         path: &Path,
-    ) -> Result<Result<FetchedDb, FetchError>, BootError> {
+    ) -> Result<Result<FetchedDb, PeerFetchError>, BootError> {
         let disk = &**self.disk;
         if self.exists(path)? {
             disk.remove_file(path).map_err(disk_error("remove", path))?;
@@ -284,7 +286,11 @@ impl Repair<'_> {
     ///
     /// `confState` alone is not enough, because a restore by etcd 3.4 keeps both that row and the
     /// member rows of the old cluster.
-    fn confirms_members(&self, log: &SurvivingLog, machine: &Machine) -> Result<bool, LoadError> {
+    fn confirms_members(
+        &self,
+        log: &SurvivingLog,
+        machine: &StateMachine,
+    ) -> Result<bool, StateLoadError> {
         let peers = log.other_members(self);
         let is_known =
             |id| id == log.identity.member || peers.iter().any(|(peer_id, _)| *peer_id == id);
@@ -326,7 +332,7 @@ impl Repair<'_> {
 
         tracing::info!(
             path = %path.display(),
-            revision = summary.latest.main,
+            revision = summary.latest_revision.main,
             rows = summary.rows,
             "every page and row of the database is intact"
         );

@@ -1,14 +1,14 @@
 //! Recovers a member without peers from its own files.
 //!
 //! No other member relies on its vote or its entries, so its log can restart at its database
-//! ([`Continuation`]). A missing database counts as an empty one. The member recovers automatically
+//! ([`LogContinuation`]). A missing database counts as an empty one. The member recovers automatically
 //! if nothing is lost, or if upstream etcd would also start. Any other loss is left to the
 //! operator, who may have a better copy.
 
 use mainstay_raft::Snapshot;
 use mainstay_types::Index;
-use mainstay_wal::continuation::{Continuation, DbPosition};
-use mainstay_wal::{Metadata, snap};
+use mainstay_wal::continuation::{DbPosition, LogContinuation};
+use mainstay_wal::{WalMetadata, snap};
 
 use super::Repair;
 use super::surviving_log::{read_members_from_db, to_identity};
@@ -34,12 +34,12 @@ impl Repair<'_> {
         let _locks = mainstay_wal::lock_segments(disk, &wal_dir)?;
         let (index, term) = read_applied_position(disk, self.options);
         let db_position = DbPosition { index, term, is_only_voter: true };
-        let log = Continuation::read(disk, &wal_dir, &snap_dir, db_position)?;
+        let log = LogContinuation::read(disk, &wal_dir, &snap_dir, db_position)?;
         let Ok(owner) = log.check() else { return Ok(false) };
 
         let loss = log.loss();
         // Without a database, only a complete log proves that no member was ever added.
-        if log.names_other_members() || (index == Index(0) && loss.is_some()) {
+        if log.mentions_other_members() || (index == Index(0) && loss.is_some()) {
             return Ok(false);
         }
 
@@ -86,7 +86,7 @@ impl Repair<'_> {
 
     /// Verifies every page of the database, and returns its state if it is empty or proves that
     /// `owner` is the only member. Creates the file if it is missing.
-    fn load_single_member_state(&self, owner: Metadata) -> Result<Option<Snapshot>, BootError> {
+    fn load_single_member_state(&self, owner: WalMetadata) -> Result<Option<Snapshot>, BootError> {
         let machine = open_machine(self.disk, self.options, to_identity(owner), self.seed)?;
         let state = mainstay_apply::committed_state(machine.backend())?.snapshot;
         if state.index == Index(0) {

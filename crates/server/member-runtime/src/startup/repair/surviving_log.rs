@@ -7,19 +7,19 @@ use mainstay_env::Disk;
 use mainstay_membership::{Member, V2Snapshot};
 use mainstay_raft::{ConfChangeKind, ConfChangeV2, Entry, HardState, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
-use mainstay_wal::salvage::Salvage;
+use mainstay_wal::salvage::SalvagedLog;
 use mainstay_wal::snap::SnapName;
-use mainstay_wal::{Metadata, SnapshotMark, Wal, WalError, WalOptions, snap};
+use mainstay_wal::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, snap};
 
 use super::Repair;
 use super::replacement_db::PeerUrls;
 use crate::startup::error::BootError;
 use crate::startup::log::{OpenedLog, read_applied_position, to_snapshot_mark};
-use crate::{Identity, Options};
+use crate::{MemberIdentity, RuntimeOptions};
 
 /// The readable part of a member's log, which stays open and locked during the repair.
 pub(super) struct SurvivingLog {
-    pub(super) identity: Identity,
+    pub(super) identity: MemberIdentity,
     log: LogState,
     /// The snapshot from which the log continues.
     snapshot: Option<Snapshot>,
@@ -45,7 +45,7 @@ enum LogEnd {
 /// The open log files, either intact or damaged.
 enum LogState {
     Intact(Box<Wal>),
-    Damaged(Box<Salvage>),
+    Damaged(Box<SalvagedLog>),
     /// The files were consumed by [`SurvivingLog::restart_from`].
     Taken,
 }
@@ -114,7 +114,7 @@ impl SurvivingLog {
                 drop(wal);
                 SurvivingLog::open_without_newest_segment(repair)
             }
-            Err(BootError::Wal(WalError::BeginsLate { .. })) => {
+            Err(BootError::Wal(WalError::StartsAfterSnapshot { .. })) => {
                 SurvivingLog::open_without_newest_segment(repair)
             }
             result => result,
@@ -141,7 +141,7 @@ impl SurvivingLog {
 
     fn open_without_newest_segment(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
         tracing::warn!("the newest segment of the log may be missing");
-        let salvage = Salvage::open_without_end(repair.disk, &repair.options.wal_path())?;
+        let salvage = SalvagedLog::open_without_end(repair.disk, &repair.options.wal_path())?;
         SurvivingLog::from_salvage(repair, salvage, LogEnd::Missing)
     }
 
@@ -149,9 +149,9 @@ impl SurvivingLog {
         let wal_dir = repair.options.wal_path();
         let (applied_index, _) = read_applied_position(&**repair.disk, repair.options);
 
-        match Salvage::open(repair.disk, &wal_dir, applied_index) {
+        match SalvagedLog::open(repair.disk, &wal_dir, applied_index) {
             Err(error) if error.is_corrupt() => {
-                let salvage = match Salvage::open_without_end(repair.disk, &wal_dir) {
+                let salvage = match SalvagedLog::open_without_end(repair.disk, &wal_dir) {
                     Err(error) if error.is_corrupt() => {
                         let reason = "the damaged part names the member and its cluster";
                         return Err(repair.not_repaired(error.to_string(), reason));
@@ -166,7 +166,7 @@ impl SurvivingLog {
 
     fn from_salvage(
         repair: &Repair<'_>,
-        salvage: Salvage,
+        salvage: SalvagedLog,
         end: LogEnd,
     ) -> Result<SurvivingLog, BootError> {
         let is_end_known = end == LogEnd::Known;
@@ -175,7 +175,7 @@ impl SurvivingLog {
         // The record of the last snapshot may have been lost with the end of the log. Any `.snap`
         // file will do in that case, because it is only needed to find the other members.
         let marks = if is_end_known {
-            salvage.marks()
+            salvage.snapshot_marks()
         } else {
             marks_from_snap_files(&snap::list(&**repair.disk, &snap_dir)?)
         };
@@ -242,7 +242,7 @@ impl SurvivingLog {
     /// Returns the index of the last entry that the log is known to have contained.
     pub(super) fn last_index(&self) -> Index {
         match &self.log {
-            LogState::Damaged(salvage) => salvage.last(),
+            LogState::Damaged(salvage) => salvage.last_index(),
             LogState::Intact(wal) => wal.last_index(),
             LogState::Taken => Index(0),
         }
@@ -309,7 +309,7 @@ impl SurvivingLog {
 
         match std::mem::replace(&mut self.log, LogState::Taken) {
             LogState::Intact(mut wal) => {
-                wal.save_received(&mark, Some(hard_state))?;
+                wal.save_received_snapshot(&mark, Some(hard_state))?;
                 self.log = LogState::Intact(wal);
             }
             LogState::Damaged(salvage) => {
@@ -352,7 +352,7 @@ impl SurvivingLog {
         };
         let (snapshot_index, _) = self.snapshot_position();
         for entry in entries.iter().filter(|entry| entry.index > snapshot_index) {
-            let Ok(Some(conf_change)) = ConfChangeV2::of_entry(entry) else { continue };
+            let Ok(Some(conf_change)) = ConfChangeV2::from_entry(entry) else { continue };
             // A change that may never take effect must not hide a member or its URLs.
             let is_committed = entry.index <= self.hard_state.commit;
             for change in &conf_change.changes {
@@ -385,7 +385,7 @@ impl SurvivingLog {
 /// Returns the members stored in the database, if it is readable. The database need not be intact,
 /// because they are only used to find peers.
 pub(super) fn read_members_from_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
-    let reader = mainstay_bolt::Reader::open(&**repair.disk, &repair.options.db_path()).ok()?;
+    let reader = mainstay_bolt::BoltReader::open(&**repair.disk, &repair.options.db_path()).ok()?;
     let mut cursor = reader.cursor(Bucket::Members.name()).ok()?;
     let first_row = cursor.first().ok()?;
     let rows = std::iter::successors(first_row, |_| cursor.next().ok()?);
@@ -407,16 +407,16 @@ fn marks_from_snap_files(files: &[SnapName]) -> Vec<SnapshotMark> {
     files.iter().map(to_mark).collect()
 }
 
-pub(super) fn to_identity(metadata: Metadata) -> Identity {
-    Identity { cluster: metadata.cluster, member: metadata.member }
+pub(super) fn to_identity(metadata: WalMetadata) -> MemberIdentity {
+    MemberIdentity { cluster: metadata.cluster, member: metadata.member }
 }
 
 /// Returns the member that the log belongs to, or `None` if the log's metadata is corrupt.
 pub(super) fn read_owner(
     disk: &Arc<dyn Disk>,
-    options: &Options,
-) -> Result<Option<Identity>, BootError> {
-    match mainstay_wal::owner(&**disk, &options.wal_path()) {
+    options: &RuntimeOptions,
+) -> Result<Option<MemberIdentity>, BootError> {
+    match mainstay_wal::read_owner(&**disk, &options.wal_path()) {
         Ok(metadata) => Ok(Some(to_identity(metadata))),
         Err(error) if error.is_corrupt() => Ok(None),
         Err(error) => Err(error.into()),

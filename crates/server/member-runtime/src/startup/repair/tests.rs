@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mainstay_env::Disk;
-use mainstay_env_sim::{SimDisk, Unsynced};
-use mainstay_membership::{Change, Member, Membership};
+use mainstay_env_sim::{CrashEffect, SimDisk};
+use mainstay_membership::{Member, Membership, MembershipChange};
 use mainstay_raft::{ConfState, Entry, HardState, Message};
 use mainstay_types::{ClusterId, Index, MemberId, Term};
 use mainstay_wal::SnapshotMark;
@@ -15,9 +15,10 @@ use mainstay_wal::SnapshotMark;
 use super::*;
 use crate::NoPeers;
 use crate::peers::transport::{
-    DbCopy, DbRequest, FetchError, FetchedDb, PeerCall, PendingAnswer, TermQuery, TermReport,
+    DbCopy, DbRequest, FetchedDb, PeerCall, PeerFetchError, PendingPeerResponse, TermQuery,
+    TermReport,
 };
-use crate::startup::damage_marker::{Damage, write_marker};
+use crate::startup::damage_marker::{RecordedDamage, write_marker};
 use crate::startup::test_member::{SmallSegments, TestMember};
 
 /// A function that damages a disk.
@@ -43,7 +44,7 @@ impl Transport for Donor {
     fn connected_for(&self, _: MemberId) -> Option<Duration> {
         None
     }
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
         NoPeers.call(to, call)
     }
 
@@ -51,31 +52,34 @@ impl Transport for Donor {
         &self,
         request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    ) -> Result<FetchedDb, FetchError> {
+    ) -> Result<FetchedDb, PeerFetchError> {
         self.requests.lock().expect("the lock is not poisoned").push(request.clone());
         if request.min_index > self.index {
-            return Err(FetchError::NotYet(format!("only {} is applied", self.index)));
+            return Err(PeerFetchError::Temporary(format!("only {} is applied", self.index)));
         }
 
         for chunk in self.db.chunks(10_000) {
-            sink(chunk).map_err(FetchError::Sink)?;
+            sink(chunk).map_err(PeerFetchError::Sink)?;
         }
         let bytes = self.db.len() as u64;
         Ok(FetchedDb { from: MemberId(7), index: self.index, term: self.term, bytes })
     }
 
-    fn query_terms(&self, query: &TermQuery) -> Vec<(MemberId, Result<TermReport, FetchError>)> {
-        let no_quorum_error = || FetchError::NotYet("it has no quorum".to_owned());
+    fn query_terms(
+        &self,
+        query: &TermQuery,
+    ) -> Vec<(MemberId, Result<TermReport, PeerFetchError>)> {
+        let no_quorum_error = || PeerFetchError::Temporary("it has no quorum".to_owned());
         let respond = |(id, urls): &(MemberId, Vec<String>)| {
             let is_reachable = *id == MemberId(7) || *urls == [NEW_URL];
             (*id, self.term_report.clone().filter(|_| is_reachable).ok_or_else(no_quorum_error))
         };
-        query.others.iter().map(respond).collect()
+        query.peers.iter().map(respond).collect()
     }
 }
 
-fn options() -> Options {
-    Options {
+fn options() -> RuntimeOptions {
+    RuntimeOptions {
         data_dir: "/m".into(),
         // Chosen so that some entries follow the newest snapshot.
         snapshot_count: 17,
@@ -85,7 +89,7 @@ fn options() -> Options {
         backend_batch_interval: Duration::from_millis(5),
         backend_batch_interval_max: Duration::from_millis(5),
         repair_timeout: Duration::ZERO,
-        ..Options::default()
+        ..RuntimeOptions::default()
     }
 }
 
@@ -97,7 +101,7 @@ fn run_member_with_learner(disk: &SimDisk, put_count: usize) {
         let peer_urls = vec!["http://10.0.0.2:2380".to_owned()];
         let learner = Member { id: MemberId(7), peer_urls, is_learner: true, ..Member::default() };
         member
-            .block_on(handle.change_membership(&Change::Add(learner)))
+            .block_on(handle.change_membership(&MembershipChange::Add(learner)))
             .expect("the learner is added");
     }
 
@@ -160,7 +164,7 @@ fn read_disk_state(disk: &SimDisk) -> DiskState {
     DiskState {
         hard_state: booted.wal.hard_state(),
         last_index: booted.wal.last_index(),
-        applied_index: booted.applied,
+        applied_index: booted.applied_index,
         revision: booted.machine.view().revision(),
     }
 }
@@ -193,7 +197,10 @@ fn repair_fixture() -> RepairFixture {
     }
 }
 
-fn boot_with_donor(disk: &SimDisk, donor: &Donor) -> Result<(Booted, RepairCounts), BootError> {
+fn boot_with_donor(
+    disk: &SimDisk,
+    donor: &Donor,
+) -> Result<(BootedMember, RepairCounts), BootError> {
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     boot_with_repair(&shared_disk, &options(), donor, 1, &mut SmallSegments)
 }
@@ -213,7 +220,10 @@ fn repair_with_power_cuts(
         let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
         let crash =
             |crash_mode| (step_name.clone(), crash_mode, disk.crash_with(crash_mode, step.number));
-        observer_crashes.lock().expect("the lock is not poisoned").extend(Unsynced::ALL.map(crash));
+        observer_crashes
+            .lock()
+            .expect("the lock is not poisoned")
+            .extend(CrashEffect::ALL.map(crash));
     });
 
     let (booted, repairs) =
@@ -238,7 +248,7 @@ fn repair_with_power_cuts(
 }
 
 /// Asserts that the term, the vote, the log and the revision have not gone backward.
-fn assert_nothing_lost(case: &str, booted: &Booted, original_state: &DiskState) {
+fn assert_nothing_lost(case: &str, booted: &BootedMember, original_state: &DiskState) {
     let old_state = original_state.hard_state;
     let new_state = booted.wal.hard_state();
     assert!(
@@ -252,7 +262,7 @@ fn assert_nothing_lost(case: &str, booted: &Booted, original_state: &DiskState) 
         "{case}: the vote was lost"
     );
 
-    let last_index = booted.member.status().last;
+    let last_index = booted.raft_node.status().last;
     assert!(
         last_index >= original_state.last_index,
         "{case}: the log ended at {}, and now at {last_index}",
@@ -260,7 +270,7 @@ fn assert_nothing_lost(case: &str, booted: &Booted, original_state: &DiskState) 
     );
 
     // All entries were committed, and those that are not applied yet will be.
-    let unapplied_count = last_index.0 - booted.applied.0;
+    let unapplied_count = last_index.0 - booted.applied_index.0;
     let revision = booted.machine.view().revision()
         + i64::try_from(unapplied_count).expect("the value is in range");
     assert!(
@@ -278,7 +288,7 @@ fn remove_db(disk: &SimDisk) {
 
 fn corrupt_meta_pages(disk: &SimDisk) {
     for page in [0, 4096] {
-        disk.flip(options().db_path(), page + 24, 3);
+        disk.flip_bit(options().db_path(), page + 24, 3);
     }
 }
 
@@ -294,8 +304,8 @@ fn corrupt_log_entry(disk: &SimDisk, key: &str) {
             bytes.windows(needle.len()).rposition(|window| window == needle.as_bytes());
         if let Some(offset) = key_offset {
             // Flip two bits, because a single flipped bit would be corrected.
-            disk.flip(&path, offset as u64 + 100, 1);
-            disk.flip(&path, offset as u64 + 101, 2);
+            disk.flip_bit(&path, offset as u64 + 100, 1);
+            disk.flip_bit(&path, offset as u64 + 101, 2);
             return;
         }
     }
@@ -322,11 +332,17 @@ fn repair_fetches_lost_db_despite_power_cut_at_any_step() {
             ("an old db", &|disk| disk.install(options().db_path(), &fixture.old_db)),
             ("a damage marker", &|disk| {
                 let file = "/m/member/snap/db".to_owned();
-                let owner = mainstay_wal::owner(disk, &options().wal_path())
+                let owner = mainstay_wal::read_owner(disk, &options().wal_path())
                     .expect("the WAL is accessible");
                 let cluster = owner.cluster;
                 let member = owner.member;
-                let damage = Damage { cluster, member, file, offset: 0, what: "a page".into() };
+                let damage = RecordedDamage {
+                    cluster,
+                    member,
+                    file,
+                    offset: 0,
+                    description: "a page".into(),
+                };
                 let path = marker_path(&options().member_dir());
                 write_marker(disk, &path, &damage).expect("the write succeeds");
                 let member_dir = options().member_dir();
@@ -348,7 +364,7 @@ fn repair_fetches_lost_db_despite_power_cut_at_any_step() {
             let requests = donor.requests.lock().expect("the lock is not poisoned");
             let peers = requests
                 .last()
-                .map(|request| request.others.clone())
+                .map(|request| request.peers.clone())
                 .expect("the donor received a request");
             assert_eq!(peers, [(MemberId(7), vec!["http://10.0.0.2:2380".to_owned()])]);
         }
@@ -430,18 +446,18 @@ fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
     let mut unexpected_boots = Vec::new();
     for case in ["cut before its commit", "without its .snap file"] {
         let disk = disk.copy();
-        let (Booted { mut wal, .. }, _) =
+        let (BootedMember { mut wal, .. }, _) =
             boot_with_donor(&disk, &lagging_donor).expect("the member boots");
         match case {
             "cut before its commit" => wal.save_snapshot(&mark).expect("the save succeeds"),
-            _ => wal.save_received(&mark, None).expect("the save succeeds"),
+            _ => wal.save_received_snapshot(&mark, None).expect("the save succeeds"),
         }
         drop(wal);
         disk.install(options().db_path(), &old_db);
         corrupt_log_entry(&disk, "k0");
 
         match boot_with_donor(&disk, &lagging_donor) {
-            Ok((booted, _)) => unexpected_boots.push((case, booted.member.status().last)),
+            Ok((booted, _)) => unexpected_boots.push((case, booted.raft_node.status().last)),
             Err(error) => assert!(error.to_string().contains("is applied"), "{case}: {error}"),
         }
     }
@@ -476,7 +492,7 @@ fn repair_finds_peers_in_entries_before_damage_and_in_initial_cluster() {
         ..Member::default()
     };
     let initial_cluster = vec![new_member(20, 2), new_member(7, 9), new_member(30, 3)];
-    let options = Options { initial_cluster, ..options() };
+    let options = RuntimeOptions { initial_cluster, ..options() };
 
     let shared_disk: Arc<dyn Disk> = Arc::new(disk);
     boot_with_repair(&shared_disk, &options, &donor, 1, &mut SmallSegments)
@@ -488,7 +504,7 @@ fn repair_finds_peers_in_entries_before_damage_and_in_initial_cluster() {
         .pop()
         .expect("the donor received a request");
     assert_eq!(
-        request.others,
+        request.peers,
         [new_member(7, 2), new_member(30, 3)].map(|member| (member.id, member.peer_urls))
     );
 }
@@ -511,8 +527,8 @@ fn repair_without_term_reports_leaves_log_with_damaged_vote_unchanged() {
     let fixture = repair_fixture();
     let disk = fixture.disk.copy();
     let (path, record_offset) = find_last_hard_state(&disk);
-    disk.flip(&path, record_offset + 15, 0);
-    disk.flip(&path, record_offset + 16, 1);
+    disk.flip_bit(&path, record_offset + 15, 0);
+    disk.flip_bit(&path, record_offset + 16, 1);
 
     let wal_dir = options().wal_path();
     let read_wal_files = |disk: &SimDisk| -> Vec<Option<Vec<u8>>> {
@@ -533,7 +549,7 @@ fn repair_without_term_reports_leaves_log_with_damaged_vote_unchanged() {
 fn repair_of_lost_log_end_requires_all_terms_and_suspends_voting() {
     let fixture = repair_fixture();
     let original_state = read_disk_state(&fixture.disk);
-    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+    let local_id = mainstay_wal::read_owner(&fixture.disk, &options().wal_path())
         .expect("the WAL is accessible")
         .member;
     let member = |id| Member { id, ..Member::default() };
@@ -591,7 +607,7 @@ fn repair_of_lost_log_end_requires_all_terms_and_suspends_voting() {
 #[test]
 fn repair_finds_peers_in_db_if_snap_files_are_damaged() {
     let fixture = repair_fixture();
-    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+    let local_id = mainstay_wal::read_owner(&fixture.disk, &options().wal_path())
         .expect("the WAL is accessible")
         .member;
     let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).to_vec();
@@ -621,7 +637,10 @@ fn repair_lost_log_end_with_power_cuts(
     repaired_disk.observe(move |disk, step| {
         let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
         let crash = |crash_mode| (step_name.clone(), disk.crash_with(crash_mode, step.number));
-        observer_crashes.lock().expect("the lock is not poisoned").extend(Unsynced::ALL.map(crash));
+        observer_crashes
+            .lock()
+            .expect("the lock is not poisoned")
+            .extend(CrashEffect::ALL.map(crash));
     });
 
     let repair_and_catch_up = |case: &str, disk: &SimDisk| {
@@ -633,11 +652,14 @@ fn repair_lost_log_end_with_power_cuts(
             (Term(10), booted.identity.member),
             "{case}"
         );
-        assert!(booted.member.has_lost_promises(), "{case}: the member must not vote");
-        assert!(booted.applied.0 > 0 && booted.applied <= original_state.applied_index, "{case}");
+        assert!(booted.raft_node.has_lost_promises(), "{case}: the member must not vote");
+        assert!(
+            booted.applied_index.0 > 0 && booted.applied_index <= original_state.applied_index,
+            "{case}"
+        );
 
         // A leader that was elected without this member sends the lost entries.
-        let last_index = booted.member.status().last;
+        let last_index = booted.raft_node.status().last;
         let entry = |term, index| Entry { term, index, ..Entry::default() };
         let entries =
             [entry(Term(9), last_index.next()), entry(Term(11), last_index.next().next())];
@@ -651,7 +673,7 @@ fn repair_lost_log_end_with_power_cuts(
         let (booted, repairs) =
             boot_with_donor(disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
         assert_eq!(repairs, RepairCounts::default(), "{case}");
-        assert!(!booted.member.has_lost_promises(), "{case}");
+        assert!(!booted.raft_node.has_lost_promises(), "{case}");
     };
     assert_caught_up(case, &repaired_disk);
 
@@ -660,7 +682,7 @@ fn repair_lost_log_end_with_power_cuts(
         let case = format!("{case}, cut at {step}");
         // If the power was cut during the last steps, the member has already caught up.
         let has_lost_promises = boot_with_donor(&disk, donor)
-            .map(|(booted, _)| booted.member.has_lost_promises())
+            .map(|(booted, _)| booted.raft_node.has_lost_promises())
             .unwrap_or_else(|error| panic!("{case}: {error}"));
         if has_lost_promises {
             repair_and_catch_up(&case, &disk);
@@ -700,7 +722,7 @@ fn repair_corrects_single_flipped_bit_in_last_hard_state() {
         boot_with_donor(&fixture.disk.copy(), &fixture.newer_donor).expect("the member boots");
     let disk = fixture.disk.copy();
     let (path, record_offset) = find_last_hard_state(&disk);
-    disk.flip(&path, record_offset + 15, 0);
+    disk.flip_bit(&path, record_offset + 15, 0);
 
     let (booted, repairs) = boot_with_donor(&disk, &fixture.newer_donor).expect("the member boots");
     assert_eq!(repairs, RepairCounts { dbs: 0, logs: 1 });
@@ -711,7 +733,7 @@ fn repair_corrects_single_flipped_bit_in_last_hard_state() {
 #[test]
 fn repair_keeps_old_db_if_donor_db_is_invalid_or_fetching_is_disabled() {
     let fixture = repair_fixture();
-    let expect_repair_error = |donor: &Donor, options: &Options| {
+    let expect_repair_error = |donor: &Donor, options: &RuntimeOptions| {
         let disk = fixture.disk.copy();
         corrupt_meta_pages(&disk);
         let original_db = read_db(&disk);
@@ -741,13 +763,13 @@ fn repair_keeps_old_db_if_donor_db_is_invalid_or_fetching_is_disabled() {
     let outdated_donor = Donor { db: fixture.old_db.clone(), ..healthy_donor() };
     assert!(expect_repair_error(&outdated_donor, &options()).contains("announced"));
 
-    let disabled_options = Options { repair_from_peers: false, ..options() };
+    let disabled_options = RuntimeOptions { repair_from_peers: false, ..options() };
     assert!(
         expect_repair_error(&healthy_donor(), &disabled_options)
             .contains("--repair-from-peers is false")
     );
 
-    let forced_options = Options { force_new_cluster: true, ..options() };
+    let forced_options = RuntimeOptions { force_new_cluster: true, ..options() };
     assert!(expect_repair_error(&healthy_donor(), &forced_options).contains("--force-new-cluster"));
 }
 
@@ -764,7 +786,7 @@ impl Transport for TwoDonors {
     fn connected_for(&self, _: MemberId) -> Option<Duration> {
         None
     }
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
         NoPeers.call(to, call)
     }
 
@@ -772,8 +794,8 @@ impl Transport for TwoDonors {
         &self,
         request: &DbRequest,
         sink: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    ) -> Result<FetchedDb, FetchError> {
-        let donor = if request.unusable.is_empty() { &self.first } else { &self.second };
+    ) -> Result<FetchedDb, PeerFetchError> {
+        let donor = if request.unusable_donors.is_empty() { &self.first } else { &self.second };
         donor.fetch_db(request, sink)
     }
 }
@@ -786,7 +808,7 @@ fn repair_tries_next_donor_after_invalid_db() {
     let mut corrupt_donor = donor_from_disk(&fixture.disk);
     corrupt_donor.db.truncate(4096);
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let options = Options { repair_timeout: Duration::from_secs(10), ..options() };
+    let options = RuntimeOptions { repair_timeout: Duration::from_secs(10), ..options() };
     let donors = TwoDonors { first: corrupt_donor, second: donor_from_disk(&fixture.disk) };
 
     let (booted, repairs) =
@@ -803,18 +825,18 @@ fn boot_removes_damage_marker_of_another_member() {
     let fixture = repair_fixture();
     let disk = fixture.disk.copy();
     let path = marker_path(&options().member_dir());
-    let damage = Damage {
+    let damage = RecordedDamage {
         cluster: ClusterId(5),
         member: MemberId(6),
         file: "/other".to_owned(),
         offset: 1,
-        what: "a page".to_owned(),
+        description: "a page".to_owned(),
     };
     write_marker(&disk, &path, &damage).expect("the write succeeds");
 
     let (_, repairs) = boot_with_donor(&disk, &fixture.newer_donor).expect("the member boots");
     assert_eq!(repairs, RepairCounts::default());
-    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), Marker::None);
+    assert_eq!(read_marker(&disk, &path).expect("the read succeeds"), DamageMarker::None);
 }
 
 #[test]
@@ -839,9 +861,9 @@ fn repair_queries_term_at_updated_peer_url() {
         ..Member::default()
     };
 
-    let mut member = TestMember::start(&disk, &Options { learners_max: 2, ..options() });
+    let mut member = TestMember::start(&disk, &RuntimeOptions { learners_max: 2, ..options() });
     let handle = member.handle();
-    let change = Change::Add(learner_at(MemberId(8), "http://10.0.0.8:2380"));
+    let change = MembershipChange::Add(learner_at(MemberId(8), "http://10.0.0.8:2380"));
     member.block_on(handle.change_membership(&change)).expect("the learner is added");
     for number in 0..20 {
         member.put(number);
@@ -864,7 +886,7 @@ fn repair_queries_term_at_updated_peer_url() {
 #[test]
 fn repair_detects_truncated_log_that_ends_with_replaced_entries() {
     let fixture = repair_fixture();
-    let (Booted { mut wal, .. }, _) =
+    let (BootedMember { mut wal, .. }, _) =
         boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
     let term = wal.hard_state().term;
     let kind = mainstay_raft::EntryKind::Normal;
@@ -897,7 +919,7 @@ fn fixture_without_term() -> RepairFixture {
 #[test]
 fn boot_copies_missing_db_term_from_log() {
     let fixture = fixture_without_term();
-    let (Booted { backend, .. }, _) =
+    let (BootedMember { backend, .. }, _) =
         boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
     backend.commit().expect("the commit succeeds");
 
@@ -909,7 +931,7 @@ fn boot_copies_missing_db_term_from_log() {
 fn repair_fetches_db_if_local_db_has_no_term() {
     let fixture = fixture_without_term();
     corrupt_log_end(&fixture.disk);
-    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+    let local_id = mainstay_wal::read_owner(&fixture.disk, &options().wal_path())
         .expect("the WAL is accessible")
         .member;
     let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
@@ -926,7 +948,7 @@ fn repair_contacts_donor_despite_uncommitted_removal_or_url_update() {
 
     for kind in [ConfChangeKind::RemoveNode, ConfChangeKind::UpdateNode] {
         let fixture = repair_fixture();
-        let (Booted { mut wal, .. }, _) =
+        let (BootedMember { mut wal, .. }, _) =
             boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
         let context = format!(r#"{{"id":7,"peerURLs":["{NEW_URL}"]}}"#).into();
         let data = ConfChange { id: 1, kind, node: MemberId(7), context }.encode();
@@ -946,7 +968,7 @@ fn repair_contacts_donor_despite_uncommitted_removal_or_url_update() {
             .expect("the lock is not poisoned")
             .pop()
             .expect("the donor received a request");
-        let (_, peer_urls) = &request.others[0];
+        let (_, peer_urls) = &request.peers[0];
         assert!(peer_urls.iter().any(|url| url == "http://10.0.0.2:2380"), "{kind:?}");
     }
 }
@@ -954,7 +976,7 @@ fn repair_contacts_donor_despite_uncommitted_removal_or_url_update() {
 #[test]
 fn repair_fetches_db_if_local_member_rows_are_outdated() {
     let fixture = repair_fixture();
-    let local_id = mainstay_wal::owner(&fixture.disk, &options().wal_path())
+    let local_id = mainstay_wal::read_owner(&fixture.disk, &options().wal_path())
         .expect("the WAL is accessible")
         .member;
 

@@ -9,7 +9,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_backend::bolt::{Goal, ShrinkProgress};
+use mainstay_backend::bolt::{ShrinkGoal, ShrinkProgress};
 use mainstay_failpoints::{fail_point, fail_value};
 use mainstay_types::DataDir;
 use mainstay_types::format_bytes;
@@ -17,7 +17,7 @@ use mainstay_types::limits::DEFRAGMENTS_WAITING_MAX;
 
 use super::defrag_schedule::{DbUsage, DefragSchedule, LASTING_FREE_PERCENT, STEADY_TIME};
 use super::{Committer, CommitterError};
-use crate::hooks::Setting;
+use crate::hooks::Tunable;
 use crate::request::RequestError;
 use crate::storage::committer_handle::{CommitQueue, ReplySender};
 
@@ -306,12 +306,14 @@ impl Committer {
         let size = self.backend.size();
         let size_in_use = self.backend.size_in_use();
 
-        let slack_min = self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
+        let slack_min = self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let goal = match &request {
-            None => Goal { bytes: size_in_use + size_in_use / SLACK_DIVISOR, pack: false },
-            Some(request) => Goal {
+            None => {
+                ShrinkGoal { bytes: size_in_use + size_in_use / SLACK_DIVISOR, pack_leaves: false }
+            }
+            Some(request) => ShrinkGoal {
                 bytes: size_in_use + (size_in_use / REQUESTED_SLACK_DIVISOR).max(slack_min),
-                pack: request.pass_count == 1,
+                pack_leaves: request.pass_count == 1,
             },
         };
         self.backend.shrink(goal).map_err(CommitterError::from_backend)?;
@@ -348,7 +350,7 @@ impl Committer {
         let is_requested =
             self.online_defrag.running.as_ref().is_some_and(|defrag| defrag.request.is_some());
         let default_slice_bytes = if is_requested { REQUESTED_SLICE_BYTES } else { SLICE_BYTES };
-        let slice_bytes = self.hooks.tune(Setting::DefragSliceBytes, default_slice_bytes);
+        let slice_bytes = self.hooks.tune(Tunable::DefragSliceBytes, default_slice_bytes);
         let commit_result = self.commit_and_move_pages(commands, slice_bytes);
 
         let end = self.clock.now();
@@ -486,7 +488,7 @@ impl Committer {
 
         let size = self.backend.size();
         let needed_bytes = self.backend.size_in_use().saturating_sub(request.sparse_bytes);
-        let min_excess_bytes = 4 * self.hooks.tune(Setting::DefragSlackBytes, REQUESTED_SLACK_MIN);
+        let min_excess_bytes = 4 * self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let excess_bytes = size.saturating_sub(needed_bytes);
         if excess_bytes <= min_excess_bytes.max(size / EXCESS_DIVISOR) {
             self.reply_to_clients(Ok(()));

@@ -11,16 +11,15 @@ const LARGE_COMMIT_BYTES: u64 = 256 << 10;
 const BURST_COMMITS: u32 = 30;
 
 /// A token bucket that allows one small commit per `interval` on average.
-// RENAME SmallCommits=SmallCommitLimiter
-pub(crate) struct SmallCommits {
+pub(crate) struct SmallCommitLimiter {
     interval: Duration,
     /// The time at which the bucket is full again.
     full_at: Duration,
 }
 
-impl SmallCommits {
-    pub(crate) fn new(interval: Duration) -> SmallCommits {
-        SmallCommits { interval, full_at: Duration::ZERO }
+impl SmallCommitLimiter {
+    pub(crate) fn new(interval: Duration) -> SmallCommitLimiter {
+        SmallCommitLimiter { interval, full_at: Duration::ZERO }
     }
 
     /// Returns whether `pending_bytes` of rows may be committed now. A small commit uses a token.
@@ -42,7 +41,11 @@ mod tests {
     use super::*;
 
     /// Attempts ten commits per second during the given minute, and returns how many are allowed.
-    fn count_allowed_commits(limiter: &mut SmallCommits, minute: u64, pending_bytes: u64) -> usize {
+    fn count_allowed_commits(
+        limiter: &mut SmallCommitLimiter,
+        minute: u64,
+        pending_bytes: u64,
+    ) -> usize {
         let attempt_times =
             (0..600).map(|attempt| Duration::from_millis(60_000 * minute + 100 * attempt));
         attempt_times.filter(|now| limiter.try_acquire(*now, pending_bytes)).count()
@@ -50,13 +53,13 @@ mod tests {
 
     #[test]
     fn commit_rate_limit_applies_only_to_sustained_small_commits() {
-        let mut limiter = SmallCommits::new(Duration::from_secs(3));
+        let mut limiter = SmallCommitLimiter::new(Duration::from_secs(3));
         assert_eq!(count_allowed_commits(&mut limiter, 0, 1_000), 50);
         assert_eq!(count_allowed_commits(&mut limiter, 1, 1_000), 20);
         assert_eq!(count_allowed_commits(&mut limiter, 2, LARGE_COMMIT_BYTES), 600);
         assert_eq!(count_allowed_commits(&mut limiter, 9, 1_000), 50, "after an idle period");
         assert_eq!(
-            count_allowed_commits(&mut SmallCommits::new(Duration::from_millis(100)), 0, 1),
+            count_allowed_commits(&mut SmallCommitLimiter::new(Duration::from_millis(100)), 0, 1),
             600
         );
     }

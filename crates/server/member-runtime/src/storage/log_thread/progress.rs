@@ -62,8 +62,7 @@ impl SyncProgress {
     }
 
     /// Returns the duration of the current write so far, if the caller should warn about it now.
-    // RENAME slow_for=check_slow_write
-    pub(crate) fn slow_for(&self, now: Duration) -> Option<Duration> {
+    pub(crate) fn check_slow_write(&self, now: Duration) -> Option<Duration> {
         let (write_start, elapsed) = self.current_write(now)?;
         if elapsed <= SLOW_SYNC_THRESHOLD || !self.try_claim_warning(now, false) {
             return None;
@@ -109,8 +108,7 @@ impl SyncProgress {
     }
 
     /// Waits until all writes submitted so far are durable, or until `is_exempt` returns true.
-    // RENAME synced=wait_until_synced
-    pub(crate) async fn synced(&self, is_exempt: impl Fn() -> bool) {
+    pub(crate) async fn wait_until_synced(&self, is_exempt: impl Fn() -> bool) {
         let target_count = self.submitted_count.load(Ordering::Acquire);
         loop {
             let mut notification = std::pin::pin!(self.durable_notify.notified());
@@ -136,18 +134,18 @@ mod tests {
     #[test]
     fn slow_write_warnings_are_rate_limited_except_final_one() {
         let progress = SyncProgress::default();
-        assert_eq!(progress.slow_for(millis(5000)), None, "no write is running");
+        assert_eq!(progress.check_slow_write(millis(5000)), None, "no write is running");
 
         progress.begin_write(millis(0));
-        assert_eq!(progress.slow_for(millis(1000)), None, "not slow yet");
-        assert_eq!(progress.slow_for(millis(1200)), Some(millis(1200)));
-        assert_eq!(progress.slow_for(millis(1700)), None, "rate-limited");
-        assert_eq!(progress.slow_for(millis(11_200)), Some(millis(11_200)));
+        assert_eq!(progress.check_slow_write(millis(1000)), None, "not slow yet");
+        assert_eq!(progress.check_slow_write(millis(1200)), Some(millis(1200)));
+        assert_eq!(progress.check_slow_write(millis(1700)), None, "rate-limited");
+        assert_eq!(progress.check_slow_write(millis(11_200)), Some(millis(11_200)));
         assert!(
             progress.end_write(millis(12_000), millis(12_000)),
             "the total duration is reported"
         );
-        assert_eq!(progress.slow_for(millis(30_000)), None);
+        assert_eq!(progress.check_slow_write(millis(30_000)), None);
 
         // Consecutive slow writes share the rate limit.
         let mut warning_count = 0;

@@ -6,19 +6,19 @@ use bytes::Bytes;
 use mainstay_apply::{CommittedState, committed_state};
 use mainstay_env::Disk;
 use mainstay_env_os::OsClock;
-use mainstay_env_sim::{SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, SimDisk};
 use mainstay_membership::{self as membership, Member};
-use mainstay_raft::{Entry, EntryKind, HardState, Mark, Snapshot};
-use mainstay_raft_node::{Effect, Input};
+use mainstay_raft::{Entry, EntryKind, HardState, Snapshot, WriteId};
+use mainstay_raft_node::{Effect, RaftInput};
 use mainstay_types::{Index, MemberId, Term};
 
-use super::{LogWriter, Persist, PersistBatch};
-use crate::startup::boot::{Booted, boot};
+use super::{LogWriter, PersistBatch, PersistRequest};
+use crate::startup::boot::{BootedMember, boot};
 use crate::startup::test_member::SmallSegments;
 use crate::stats::Stats;
 use crate::storage::snapshot_receiver::SnapshotReceiver;
 use crate::storage::space_monitor::SpaceMonitor;
-use crate::{Bootstrap, Options};
+use crate::{Bootstrap, RuntimeOptions};
 
 fn members() -> Vec<Member> {
     let new_member = |id| Member {
@@ -30,24 +30,24 @@ fn members() -> Vec<Member> {
     [1, 2].map(new_member).into()
 }
 
-fn boot_member(disk: &SimDisk, options: &Options) -> Result<Booted, crate::BootError> {
+fn boot_member(disk: &SimDisk, options: &RuntimeOptions) -> Result<BootedMember, crate::BootError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     boot(&disk, options, 1, &mut SmallSegments)
 }
 
 /// Returns the snapshot and database of a member that has applied only the initial membership.
 fn leader_snapshot() -> (Snapshot, Vec<u8>) {
-    let bootstrap = Bootstrap::New { me: MemberId(1), members: members() };
-    let options = Options { data_dir: "/m".into(), bootstrap, ..Options::default() };
+    let bootstrap = Bootstrap::New { local_id: MemberId(1), members: members() };
+    let options = RuntimeOptions { data_dir: "/m".into(), bootstrap, ..RuntimeOptions::default() };
     let booted = boot_member(&SimDisk::new(1), &options).expect("the member is created");
-    let Booted { mut member, mut machine, .. } = booted;
+    let BootedMember { raft_node: mut member, mut machine, .. } = booted;
 
     let mut effects = Vec::new();
     member.flush(&mut effects);
     while !effects.is_empty() {
         for effect in std::mem::take(&mut effects) {
             match effect {
-                Effect::Persist { mark, .. } => member.feed(Input::Persisted(mark)),
+                Effect::Persist { mark, .. } => member.feed(RaftInput::Persisted(mark)),
                 Effect::Apply(entries) => {
                     for entry in &entries {
                         let batch =
@@ -80,7 +80,7 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
     };
 
     let mut batch = PersistBatch::default();
-    batch.add(Persist {
+    batch.add(PersistRequest {
         snapshot: Some(Box::new(snapshot.clone())),
         hard_state: Some(HardState {
             term: Term(snapshot.term.0 + 1),
@@ -89,7 +89,7 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
         }),
         entries: vec![entry(1), entry(2)],
         must_sync: true,
-        mark: Mark(1),
+        mark: WriteId(1),
         then_send: Vec::new(),
     });
     batch
@@ -101,10 +101,10 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
 fn saving_received_snapshot_is_atomic_under_power_cuts() {
     let (snapshot, db) = leader_snapshot();
     let cluster = membership::cluster_id(members().iter().map(|member| member.id));
-    let bootstrap = Bootstrap::Join { cluster, me: MemberId(2), members: members() };
-    let options = Options { data_dir: "/m".into(), bootstrap, ..Options::default() };
+    let bootstrap = Bootstrap::Join { cluster, local_id: MemberId(2), members: members() };
+    let options = RuntimeOptions { data_dir: "/m".into(), bootstrap, ..RuntimeOptions::default() };
     let disk = SimDisk::new(2);
-    let Booted { wal, .. } = boot_member(&disk, &options).expect("the member is created");
+    let BootedMember { wal, .. } = boot_member(&disk, &options).expect("the member is created");
 
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let mut receiver =
@@ -117,7 +117,7 @@ fn saving_received_snapshot_is_atomic_under_power_cuts() {
     let observer_crashes = Arc::clone(&crashes);
     disk.observe(move |disk, step| {
         for seed in 0..80 {
-            let crash_mode = Unsynced::ALL[seed as usize % 4];
+            let crash_mode = CrashEffect::ALL[seed as usize % 4];
             let crash_point = format!("{} {:?}, {crash_mode:?} {seed}", step.number, step.kind);
             observer_crashes
                 .lock()
@@ -137,8 +137,8 @@ fn saving_received_snapshot_is_atomic_under_power_cuts() {
     for (crash_point, disk) in crashes.into_iter().chain([("the end".to_owned(), disk.copy())]) {
         let booted = boot_member(&disk, &options)
             .unwrap_or_else(|error| panic!("cut at {crash_point}: {error}"));
-        let applied_index = booted.applied.0;
-        let last_index = booted.member.status().last.0;
+        let applied_index = booted.applied_index.0;
+        let last_index = booted.raft_node.status().last.0;
         let is_installed = applied_index == snapshot.index.0 && last_index >= applied_index;
         assert!(
             is_installed || (applied_index, last_index) == (0, 0),

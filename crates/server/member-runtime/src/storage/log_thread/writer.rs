@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_env::{Clock, Disk};
-use mainstay_events::Events;
+use mainstay_events::EventSink;
 use mainstay_failpoints::fail_point;
-use mainstay_raft::{Entry, HardState, Mark, Message, Snapshot};
+use mainstay_raft::{Entry, HardState, Message, Snapshot, WriteId};
 use mainstay_types::Index;
 use mainstay_types::limits::{KEPT_LOG_FREE_BYTES_MIN, LOG_RESERVE_BYTES};
-use mainstay_wal::{SnapshotMark, Step, Wal, WalError, snap};
+use mainstay_wal::{SnapshotMark, Wal, WalError, WritePhase, snap};
 
 use super::progress::{SLOW_SYNC_THRESHOLD, SyncProgress};
 use crate::archive::ArchiveLink;
-use crate::hooks::{self, Hooks};
+use crate::hooks::{self, RuntimeHooks};
 use crate::stats::Stats;
 use crate::storage::space_monitor::{DiskUser, SpaceMonitor};
 
@@ -29,19 +29,18 @@ const RECORD_OVERHEAD_BYTES: u64 = 256;
 
 /// A write requested by Raft. Once it is durable, `mark` is reported back.
 #[derive(Default)]
-// RENAME Persist=PersistRequest
-pub(crate) struct Persist {
+pub(crate) struct PersistRequest {
     /// Snapshot that replaces the log, stored before everything else.
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) must_sync: bool,
-    pub(crate) mark: Mark,
+    pub(crate) mark: WriteId,
     /// Messages to send once this write and all earlier ones are durable.
     pub(crate) then_send: Vec<Message>,
 }
 
-impl Persist {
+impl PersistRequest {
     /// Returns an upper bound on the size of this write in the WAL, in bytes.
     pub(super) fn max_encoded_len(&self) -> u64 {
         let record_len = |entry: &Entry| entry.data.len() as u64 + RECORD_OVERHEAD_BYTES;
@@ -65,15 +64,15 @@ pub(super) struct PersistBatch {
     /// Index up to which segments are released once the batch is durable.
     release_index: Option<Index>,
     pub(super) then_send: Vec<Message>,
-    pub(super) mark: Option<Mark>,
+    pub(super) mark: Option<WriteId>,
     /// Number of merged requests.
     pub(super) count: usize,
-    /// Sum of [`Persist::max_encoded_len`] over the merged requests.
+    /// Sum of [`PersistRequest::max_encoded_len`] over the merged requests.
     pub(super) bytes: u64,
 }
 
 impl PersistBatch {
-    pub(super) fn add(&mut self, persist: Persist) {
+    pub(super) fn add(&mut self, persist: PersistRequest) {
         self.bytes += persist.max_encoded_len();
         self.hard_state = persist.hard_state.or(self.hard_state.take());
         if self.entries.is_empty() {
@@ -104,7 +103,7 @@ pub(crate) struct LogWriter {
     pub(super) clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
     space: SpaceMonitor,
-    hooks: Arc<dyn Hooks>,
+    hooks: Arc<dyn RuntimeHooks>,
     /// When to retry preparing the next segment after a failure.
     segment_retry_at: Duration,
     /// Index of the newest snapshot received from a leader since startup.
@@ -122,10 +121,10 @@ impl LogWriter {
         disk: Arc<dyn Disk>,
         clock: &Arc<dyn Clock>,
         stats: &Arc<Stats>,
-        hooks: Arc<dyn Hooks>,
+        hooks: Arc<dyn RuntimeHooks>,
     ) -> LogWriter {
         let space_monitor = space.clone();
-        wal.when_full(Box::new(move |_| space_monitor.release_reserve(DiskUser::Log)));
+        wal.set_disk_full_handler(Box::new(move |_| space_monitor.release_reserve(DiskUser::Log)));
 
         let mut writer = LogWriter {
             wal,
@@ -157,7 +156,7 @@ impl LogWriter {
             return Err(WalError::Stopped);
         }
 
-        self.wal.grow_only(self.space.is_log_space_short());
+        self.wal.set_grow_only(self.space.is_log_space_short());
         let result = self.measure_write(|writer| writer.write_batch(batch));
         match &result {
             Ok(()) => {
@@ -203,7 +202,7 @@ impl LogWriter {
         // etcd starts from the last record rather than the highest.
         if let Some(mark) = batch.own_snapshot.take()
             && (mark.index > self.received_snapshot_index
-                || self.hooks.skips(hooks::Step::DropLateSnapshotRecord))
+                || self.hooks.has_planted_bug(hooks::SafetyStep::DropLateSnapshotRecord))
         {
             batch.release_index = batch.release_index.max(Some(mark.index));
             self.record_own_snapshot(&mark)?;
@@ -240,11 +239,11 @@ impl LogWriter {
             term: snapshot.term,
             conf_state: Some(snapshot.conf_state.clone()),
         };
-        if self.hooks.skips(hooks::Step::CommitReceivedSnapshot) {
+        if self.hooks.has_planted_bug(hooks::SafetyStep::CommitReceivedSnapshot) {
             return self.wal.save_snapshot(&mark);
         }
 
-        self.wal.save_received(&mark, hard_state)?;
+        self.wal.save_received_snapshot(&mark, hard_state)?;
         tracing::info!(
             snapshot.index = snapshot.index.0,
             snapshot.term = snapshot.term.0,
@@ -274,16 +273,17 @@ impl LogWriter {
             return Ok(());
         }
 
-        let has_free_space = self.space.free() >= KEPT_LOG_FREE_BYTES_MIN;
+        let has_free_space = self.space.free_bytes() >= KEPT_LOG_FREE_BYTES_MIN;
         let follower_index = Index(self.oldest_needed_index.load(Ordering::Relaxed));
-        let archive_retention = self.archive.as_ref().map(|archive| archive.kept_log());
+        let archive_retention = self.archive.as_ref().map(|archive| archive.log_retention());
         let mut keep_count = self.max_wals;
         if has_free_space {
             if let Some((archive_index, max_segments)) = archive_retention {
-                let archive_segments = self.wal.segments_from(archive_index)?.min(max_segments);
+                let archive_segments =
+                    self.wal.count_segments_from(archive_index)?.min(max_segments);
                 keep_count = keep_count.max(archive_segments);
             }
-            keep_count = keep_count.max(self.wal.segments_from(follower_index)?);
+            keep_count = keep_count.max(self.wal.count_segments_from(follower_index)?);
         }
 
         self.wal.purge(keep_count)?;
@@ -297,7 +297,7 @@ impl LogWriter {
                 Disk,
                 warn,
                 error = %error,
-                "free-bytes" = self.space.free(),
+                "free-bytes" = self.space.free_bytes(),
                 "no space on the disk for the log: nothing is acknowledged until there is"
             );
         }
@@ -315,7 +315,7 @@ impl LogWriter {
         let elapsed = end.saturating_sub(start);
         self.stats.log_delays.end(start, elapsed);
         if self.progress.end_write(end, elapsed) {
-            warn_of_slow_sync(&self.stats.cluster_events, elapsed, self.wal.dir());
+            warn_about_slow_sync(&self.stats.cluster_events, elapsed, self.wal.dir());
         }
         result
     }
@@ -325,19 +325,19 @@ impl LogWriter {
         let clock = Arc::clone(&self.clock);
         let stats = Arc::clone(&self.stats);
         let mut phase_start = Duration::ZERO;
-        self.wal.observe(Box::new(move |phase| {
+        self.wal.set_observer(Box::new(move |phase| {
             let now = clock.now();
             let elapsed = now.saturating_sub(phase_start);
             phase_start = now;
 
             match phase {
-                Step::Write => {}
-                Step::Sync(bytes) => {
+                WritePhase::Write => {}
+                WritePhase::Sync(bytes) => {
                     fail_point!("walBeforeSync");
                     stats.wal_write.observe(elapsed);
                     stats.wal_write_bytes.inc_by(i64::try_from(bytes).unwrap_or(i64::MAX));
                 }
-                Step::Done => {
+                WritePhase::Done => {
                     fail_point!("walAfterSync");
                     stats.wal_fsync.observe(elapsed);
                 }
@@ -361,15 +361,17 @@ impl LogWriter {
 
     /// Preallocates the next segment if that is due, so that a later write need not wait for it.
     pub(super) fn prepare_next_segment(&mut self) {
-        self.wal.grow_only(self.space.is_log_space_short());
+        self.wal.set_grow_only(self.space.is_log_space_short());
         if !self.is_segment_due() {
             return;
         }
 
-        let Err(error) = self.measure_write(|writer| writer.wal.prepare_next()) else { return };
+        let Err(error) = self.measure_write(|writer| writer.wal.prepare_next_segment()) else {
+            return;
+        };
         // This is not fatal, because switching to the next segment retries and reports any failure.
         self.segment_retry_at = self.clock.now() + SEGMENT_RETRY_INTERVAL;
-        if !error.is_full() {
+        if !error.is_disk_full() {
             tracing::warn!(error = %error, "failed to prepare the next WAL segment");
         } else if self.wal.spare_bytes() < LOG_RESERVE_BYTES {
             self.space.check_log_headroom();
@@ -378,8 +380,7 @@ impl LogWriter {
 }
 
 /// Logs etcd's "slow fdatasync" warning, whose text and fields alerts rely on, plus the path.
-// RENAME warn_of_slow_sync=warn_about_slow_sync
-pub(crate) fn warn_of_slow_sync(events: &Events, elapsed: Duration, path: &Path) {
+pub(crate) fn warn_about_slow_sync(events: &EventSink, elapsed: Duration, path: &Path) {
     mainstay_events::emit!(
         events,
         Stall,

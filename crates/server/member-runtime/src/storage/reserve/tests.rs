@@ -1,6 +1,6 @@
 //! Tests of filling, releasing and refilling the disk reserve.
 
-use mainstay_env_sim::{FailingCall, SimDisk, Unsynced};
+use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
 
 use super::*;
 
@@ -27,14 +27,14 @@ fn released_reserve_refills_only_if_allocation_succeeds() {
     assert_eq!((reserve.reserved_bytes(), reserve.is_used_up()), (64 * KIB, false));
 
     assert_eq!(reserve.release(), 64 * KIB);
-    assert_eq!((reserve.release(), reserve.is_used_up(), disk.used()), (0, true, 0));
+    assert_eq!((reserve.release(), reserve.is_used_up(), disk.used_bytes()), (0, true, 0));
 
     // Only the allocation matters, regardless of the file system statistics.
     disk.set_capacity(Some(128 * KIB - 1));
     assert!(reserve.fill(EMPTY_DISK_STATS).is_err() && reserve.is_used_up());
     disk.set_capacity(Some(128 * KIB));
     assert!(reserve.fill(FsStats { free: 0, ..EMPTY_DISK_STATS }).is_ok());
-    assert_eq!((disk.used(), reserve.is_used_up()), (64 * KIB, false));
+    assert_eq!((disk.used_bytes(), reserve.is_used_up()), (64 * KIB, false));
 }
 
 #[test]
@@ -42,7 +42,7 @@ fn reopening_reserve_shrinks_it_to_configured_size() {
     let disk = SimDisk::new(1);
     for size_kib in [64, 64, 16, 0] {
         assert_eq!(open_reserve_with_size(&disk, size_kib * KIB).reserved_bytes(), size_kib * KIB);
-        assert_eq!(disk.used(), size_kib * KIB);
+        assert_eq!(disk.used_bytes(), size_kib * KIB);
     }
     assert!(disk.contents(RESERVE_PATH).is_none());
 }
@@ -63,7 +63,7 @@ fn reserve_that_was_never_allocated_is_not_used_up() {
     assert!(!reserve.is_used_up() && reserve.release() == 0);
 
     // Simulate a quota: the statistics show free space, but the allocation fails.
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(Some(disk.used_bytes()));
     assert!(reserve.fill(EMPTY_DISK_STATS).is_err());
     assert!(!open_reserve(&disk).is_used_up());
 }
@@ -76,7 +76,7 @@ fn reserve_fill_frees_its_blocks_if_sync_fails() {
 
     disk.fail(FailingCall::Sync, 1);
     assert!(reserve.fill(EMPTY_DISK_STATS).is_err());
-    assert_eq!((reserve.reserved_bytes(), disk.used()), (0, 0));
+    assert_eq!((reserve.reserved_bytes(), disk.used_bytes()), (0, 0));
     assert!(reserve.fill(EMPTY_DISK_STATS).is_ok());
 }
 
@@ -89,7 +89,7 @@ fn reserve_stays_used_up_after_power_cut() {
     }
     reserve.release();
 
-    let crashed_disk = disk.crash_with(Unsynced::Lost, 1);
+    let crashed_disk = disk.crash_with(CrashEffect::Lost, 1);
     crashed_disk.install("/other", &[0; 1_900 * KIB as usize]);
     crashed_disk.set_capacity(Some(2_000 * KIB));
     assert!(open_reserve(&crashed_disk).is_used_up());
@@ -99,7 +99,7 @@ fn reserve_stays_used_up_after_power_cut() {
 fn released_reserve_refills_without_needing_extra_free_space() {
     let disk = SimDisk::new(1);
     let reserve = open_reserve_with_size(&disk, 4 * DISK_FULL_BYTES);
-    disk.set_capacity(Some(disk.used() + DISK_FULL_BYTES));
+    disk.set_capacity(Some(disk.used_bytes() + DISK_FULL_BYTES));
     assert_eq!(reserve.release(), 4 * DISK_FULL_BYTES);
 
     reserve.fill(FsStats { total: 1 << 30, ..EMPTY_DISK_STATS }).expect("the reserve fits again");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_apply::{CommittedState, committed_state};
-use mainstay_backend::{Backend, Batch, OpenOptions};
+use mainstay_backend::{Backend, BackendOptions, Batch};
 use mainstay_env::Disk as _;
 use mainstay_env_sim::SimDisk;
 use mainstay_membership::Member;
@@ -16,7 +16,7 @@ fn new_receiver(disk: &SimDisk) -> SnapshotReceiver {
     shared_disk.create_dir_all(Path::new("/snap")).expect("the directory exists");
     SnapshotReceiver::create(shared_disk, "/snap".into(), Index(9), 1)
         .expect("the file exists")
-        .expecting(Index(9))
+        .with_expected_index(Index(9))
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn snapshot_receiver_fails_on_full_disk_and_frees_space_on_drop() {
     assert_eq!(receiver.bytes_written, capacity);
 
     drop(receiver);
-    assert_eq!(disk.used(), 0);
+    assert_eq!(disk.used_bytes(), 0);
 }
 
 /// Returns a database with the applied index `index`, and a single member whose ID is also `index`.
@@ -85,7 +85,7 @@ fn db_at_index(index: u64) -> Vec<u8> {
 
 fn open_backend(disk: &SimDisk) -> Backend {
     let disk = Arc::new(disk.clone());
-    let options = OpenOptions::default();
+    let options = BackendOptions::default();
     Backend::open(disk, Path::new("/db"), options, &mut |_, _, _| {}).expect("opening succeeds")
 }
 

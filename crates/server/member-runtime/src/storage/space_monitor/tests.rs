@@ -16,8 +16,8 @@ fn new_monitor(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
     let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE_BYTES);
     let log_directory = log_directory.map(PathBuf::from);
     SpaceMonitor::new(
-        MemberDirs { disk, reserve, directory: "/m".into(), log_directory },
-        Events::default(),
+        MemberDirs { disk, reserve, db_directory: "/m".into(), log_directory },
+        EventSink::default(),
     )
 }
 
@@ -26,7 +26,7 @@ fn set_free_space(disk: &SimDisk, free_bytes: u64) {
     disk.set_capacity(None);
     disk.install("/ballast", &[]);
     let ballast = disk.open("/ballast".as_ref(), OpenMode::ReadWrite).expect("the file exists");
-    ballast.set_len(20 * MIB - disk.used() - free_bytes).expect("the ballast file grows");
+    ballast.set_len(20 * MIB - disk.used_bytes() - free_bytes).expect("the ballast file grows");
     disk.set_capacity(Some(20 * MIB));
 }
 
@@ -47,7 +47,7 @@ fn disk_becomes_full_and_recovers_at_same_threshold() {
 
     assert!(!is_full_with(DISK_FULL_BYTES));
     assert!(is_full_with(DISK_FULL_BYTES - 1));
-    assert_eq!(monitor.free(), DISK_FULL_BYTES - 1);
+    assert_eq!(monitor.free_bytes(), DISK_FULL_BYTES - 1);
     assert!(!is_full_with(DISK_FULL_BYTES));
     assert_eq!(monitor.reserved_bytes(), RESERVE_BYTES, "only a writer releases the reserve");
 }

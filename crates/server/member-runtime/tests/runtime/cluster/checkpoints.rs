@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mainstay_member_runtime::{Bootstrap, Handle, RequestField};
-use mainstay_membership::{Change, Member};
+use mainstay_member_runtime::{Bootstrap, MemberHandle, RequestField};
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 use mainstay_testing::until_some;
@@ -20,25 +20,25 @@ const TTL: i64 = 10 * STEP_SECS;
 const STEP_SECS: i64 = 3_600;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-fn grant_lease(handle: &Handle) {
+fn grant_lease(handle: &MemberHandle) {
     let request = pb::LeaseGrantRequest { id: LEASE_ID.0, ttl: TTL };
     block_on(handle.propose(RequestField::LeaseGrant, &request)).expect("grant succeeds");
 }
 
 /// Returns the remaining TTL in the member's checkpoint of the lease, or 0 if there is none.
-fn checkpointed_ttl(handle: &Handle) -> i64 {
+fn checkpointed_ttl(handle: &MemberHandle) -> i64 {
     until_some("the member has the lease", || {
-        handle.lease_table().lease(LEASE_ID).map(|lease| lease.remaining)
+        handle.lease_table().lease(LEASE_ID).map(|lease| lease.remaining_ttl)
     })
 }
 
 /// Returns the remaining TTL according to the leader's timer, once that is running.
-fn ttl_on_leader(handle: &Handle) -> i64 {
+fn ttl_on_leader(handle: &MemberHandle) -> i64 {
     until_some("the leader's lease timer is running", || handle.lease_times(LEASE_ID)).remaining
 }
 
-fn all_handles(cluster: &ThreadedCluster) -> Vec<Handle> {
-    cluster.runtimes.values().map(mainstay_member_runtime::Driver::handle).collect()
+fn all_handles(cluster: &ThreadedCluster) -> Vec<MemberHandle> {
+    cluster.runtimes.values().map(mainstay_member_runtime::MemberRuntime::handle).collect()
 }
 
 /// Waits until the checkpointed TTL satisfies `predicate` on every member.
@@ -62,7 +62,7 @@ fn advance_to_checkpoint(cluster: &ThreadedCluster) {
 
     until("all members have a checkpoint", || {
         // A leader elected before the checkpoint restarts from the full TTL, so advance again.
-        let has_restarted_countdown = |handle: &Handle| {
+        let has_restarted_countdown = |handle: &MemberHandle| {
             handle.lease_times(LEASE_ID).is_some_and(|times| times.remaining > TTL - STEP_SECS)
         };
         if handles.iter().any(has_restarted_countdown) {
@@ -78,7 +78,7 @@ fn start_with_checkpoints(name: &str) -> ThreadedCluster {
     })
 }
 
-fn leader_handle(cluster: &ThreadedCluster) -> Handle {
+fn leader_handle(cluster: &ThreadedCluster) -> MemberHandle {
     cluster.handle(cluster.index_of(cluster.wait_for_leader()))
 }
 
@@ -183,7 +183,7 @@ fn lease_checkpoints_are_disabled_while_peer_is_upstream_or_disconnected() {
     set_upstream(&cluster, follower_id, false);
     wait_for_checkpoints(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
     cluster.disconnect(follower_id);
-    let connected_handles: Vec<Handle> = all_handles(&cluster)
+    let connected_handles: Vec<MemberHandle> = all_handles(&cluster)
         .into_iter()
         .filter(|handle| handle.identity().member != follower_id)
         .collect();
@@ -226,11 +226,11 @@ fn lease_checkpoints_are_disabled_until_added_member_confirms_support() {
 
     let new_member = test_member(3);
     let learner = Member { name: String::new(), is_learner: true, ..new_member.clone() };
-    let members =
-        block_on(leader.change_membership(&Change::Add(learner))).expect("add request succeeds");
+    let members = block_on(leader.change_membership(&MembershipChange::Add(learner)))
+        .expect("add request succeeds");
     wait_for_checkpoints(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
 
-    let bootstrap = Bootstrap::Join { cluster: cluster.id(), me: new_member.id, members };
+    let bootstrap = Bootstrap::Join { cluster: cluster.id(), local_id: new_member.id, members };
     cluster.start_member(&new_member, bootstrap, false);
     cluster.wait_ready();
     wait_for_checkpoints(&cluster, "the learner has a checkpoint too", |ttl| ttl > 0);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backend::{Backend, Batch, KeyRow, OpenOptions};
+use mainstay_backend::{Backend, BackendOptions, Batch, KeyRow};
 use mainstay_env_os::OsDisk;
 use mainstay_member_runtime::RequestField;
 use mainstay_proto::etcdserverpb as pb;
@@ -20,7 +20,7 @@ fn corrupt_newest_row(cluster: &ThreadedCluster, index: usize) {
     let backend = Backend::open(
         Arc::new(OsDisk),
         &cluster.db_path(index),
-        OpenOptions::default(),
+        BackendOptions::default(),
         &mut |revision, tombstone, value| newest_row = Some((revision, tombstone, value.to_vec())),
     )
     .expect("database opens");
@@ -28,7 +28,7 @@ fn corrupt_newest_row(cluster: &ThreadedCluster, index: usize) {
     let (revision, tombstone, mut value) = newest_row.expect("database has rows");
     *value.last_mut().expect("value is not empty") ^= 1;
 
-    let mut batch = Batch::new(backend.applied());
+    let mut batch = Batch::new(backend.applied_position());
     batch.put_revision(KeyRow { revision, tombstone, value: value.into() });
     backend.append(batch);
     backend.commit().expect("commit succeeds");

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt as _;
 
 use mainstay_env_os::OsDisk;
-use mainstay_member_runtime::damage_marker::{Marker, marker_path, read_marker};
+use mainstay_member_runtime::damage_marker::{DamageMarker, marker_path, read_marker};
 use mainstay_testing::until;
 
 use crate::cluster::harness::{ThreadedCluster, put};
@@ -46,10 +46,10 @@ fn member_with_damaged_page_stops_and_writes_damage_marker() {
 
     let member_dir = db_path.ancestors().nth(2).expect("path ends in member/snap/db");
     let marker = read_marker(&OsDisk, &marker_path(member_dir)).expect("marker is readable");
-    let Marker::Damage(damage) = marker else { panic!("{marker:?}") };
+    let DamageMarker::Damage(damage) = marker else { panic!("{marker:?}") };
     assert_eq!(damage.member, handle.identity().member);
     assert_eq!(damage.offset % 4096, 0);
-    assert!(damage.what.contains("checksum"), "{}", damage.what);
+    assert!(damage.description.contains("checksum"), "{}", damage.description);
 
     // The remaining members still accept writes.
     block_on(put(&cluster.handle(leader), "more", "v")).expect("put succeeds");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_member_runtime::{Handle, RequestField};
+use mainstay_member_runtime::{MemberHandle, RequestField};
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::until;
 use mainstay_types::LeaseId;
@@ -13,10 +13,10 @@ use crate::support::block_on;
 const LEASE_ID: i64 = 77;
 
 /// Grants the lease and returns its actual TTL, which may be longer than requested.
-async fn grant_lease(handle: &Handle, ttl: i64) -> i64 {
+async fn grant_lease(handle: &MemberHandle, ttl: i64) -> i64 {
     let request = pb::LeaseGrantRequest { id: LEASE_ID, ttl };
     let reply = handle.propose(RequestField::LeaseGrant, &request).await.expect("grant succeeds");
-    let mainstay_apply::Reply::LeaseGrant(reply) = reply else { panic!("{reply:?}") };
+    let mainstay_apply::ApplyReply::LeaseGrant(reply) = reply else { panic!("{reply:?}") };
     reply.ttl
 }
 
@@ -43,7 +43,7 @@ fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
     // Make the transferee lag, so that the transfer has to wait for it.
     block_on(put(&old_leader, "ahead", "of it")).expect("put succeeds");
 
-    let expired_count = |handle: &Handle| handle.stats().leases_expired.get();
+    let expired_count = |handle: &MemberHandle| handle.stats().leases_expired.get();
     let initial_count = expired_count(&old_leader);
     let expire_lease = async {
         // This query is queued after the transfer, so the transfer has started when it returns.
@@ -58,7 +58,7 @@ fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
         tokio::join!(biased; old_leader.move_leader(new_leader_id), expire_lease)
     });
     transfer_result.expect("leadership transfer succeeds");
-    until("the transferee is the leader", || new_leader.leads());
+    until("the transferee is the leader", || new_leader.is_leader());
 
     // Anything that the old leader forwarded precedes these puts in the log.
     block_on(put(&old_leader, "behind", "it")).expect("put succeeds");

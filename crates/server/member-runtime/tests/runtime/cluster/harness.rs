@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use mainstay_env_os::{OsDisk, OsRng};
 use mainstay_member_runtime::{
-    Bootstrap, CallError, DbCopy, Driver, Handle, Options, PeerAnswer, PeerCall, PeerHash,
-    PendingAnswer, RequestError, RequestField, Transport,
+    Bootstrap, DbCopy, MemberHandle, MemberRuntime, PeerCall, PeerCallError, PeerCallResponse,
+    PeerHash, PendingPeerResponse, RequestError, RequestField, RuntimeOptions, Transport,
 };
 use mainstay_membership::{self as membership, Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
@@ -22,7 +22,7 @@ use crate::support::{block_on, wait_for_lock_release};
 /// An in-process network that tracks which members are running and connected.
 #[derive(Default)]
 pub(crate) struct InProcessNetwork {
-    handles: Mutex<BTreeMap<MemberId, Handle>>,
+    handles: Mutex<BTreeMap<MemberId, MemberHandle>>,
     /// When each member last started or reconnected.
     connected_since: Mutex<BTreeMap<MemberId, Instant>>,
     /// Members that reject the feature query, as upstream members do.
@@ -34,7 +34,7 @@ pub(crate) struct InProcessNetwork {
 
 impl InProcessNetwork {
     /// Returns the recipient's handle, unless it is stopped or either member is disconnected.
-    fn route(&self, from: MemberId, to: MemberId) -> Option<Handle> {
+    fn route(&self, from: MemberId, to: MemberId) -> Option<MemberHandle> {
         let disconnected_ids = self.disconnected.lock().expect("lock is not poisoned");
         if disconnected_ids.contains(&from) || disconnected_ids.contains(&to) {
             return None;
@@ -101,11 +101,13 @@ impl Transport for TestTransport {
         connection_ages.into_iter().flatten().min()
     }
 
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let peer = self.network.route(self.local_id, to).ok_or(CallError::Unknown(to));
+        let peer = self.network.route(self.local_id, to).ok_or(PeerCallError::Unknown(to));
         let response = peer.and_then(|handle| match call {
-            PeerCall::Version => Ok(PeerAnswer::Version { server: ETCD_VERSION, cluster: None }),
+            PeerCall::Version => {
+                Ok(PeerCallResponse::Version { server: ETCD_VERSION, cluster: None })
+            }
             PeerCall::HashKv { revision } => handle_hash_kv(&handle, revision),
             PeerCall::Features
                 if self
@@ -115,10 +117,10 @@ impl Transport for TestTransport {
                     .expect("lock is not poisoned")
                     .contains(&to) =>
             {
-                Err(CallError::Refused { status: 404, body: "404 page not found".to_owned() })
+                Err(PeerCallError::Refused { status: 404, body: "404 page not found".to_owned() })
             }
-            PeerCall::Features => Ok(PeerAnswer::Features(handle.features())),
-            other => Err(CallError::Malformed(format!(
+            PeerCall::Features => Ok(PeerCallResponse::Features(handle.features())),
+            other => Err(PeerCallError::Malformed(format!(
                 "{other:?} is not supported by the test transport"
             ))),
         });
@@ -128,10 +130,10 @@ impl Transport for TestTransport {
     }
 }
 
-fn handle_hash_kv(handle: &Handle, revision: i64) -> Result<PeerAnswer, CallError> {
-    let bad_request = |error: String| CallError::Refused { status: 400, body: error };
+fn handle_hash_kv(handle: &MemberHandle, revision: i64) -> Result<PeerCallResponse, PeerCallError> {
+    let bad_request = |error: String| PeerCallError::Refused { status: 400, body: error };
     let hash = handle.hash_kv(revision).map_err(|error| bad_request(error.to_string()))?;
-    Ok(PeerAnswer::HashKv(PeerHash {
+    Ok(PeerCallResponse::HashKv(PeerHash {
         hash: hash.hash,
         compact_revision: hash.compact_revision,
         hash_revision: hash.revision,
@@ -146,7 +148,7 @@ pub(crate) struct ThreadedCluster {
     pub(crate) network: Arc<InProcessNetwork>,
     root_dir: PathBuf,
     pub(crate) members: Vec<Member>,
-    pub(crate) runtimes: BTreeMap<MemberId, Driver>,
+    pub(crate) runtimes: BTreeMap<MemberId, MemberRuntime>,
     /// How often the leader compares the members' key space hashes.
     pub(crate) corrupt_check_interval: Option<Duration>,
     /// How often the leader compares the members' compaction hashes.
@@ -267,13 +269,13 @@ impl ThreadedCluster {
                 }
                 let vote_rejections =
                     self.network.vote_rejections.lock().expect("lock is not poisoned");
-                handle.leads()
+                handle.is_leader()
                     || vote_rejections
                         .get(&election_term)
                         .is_some_and(|voters| voters.len() + 1 == ids.len())
             });
 
-            if handle.leads() {
+            if handle.is_leader() {
                 return;
             }
         }
@@ -284,8 +286,8 @@ impl ThreadedCluster {
         membership::cluster_id(self.members.iter().map(|member| member.id))
     }
 
-    fn options(&self, member: &Member, bootstrap: Bootstrap) -> Options {
-        Options {
+    fn options(&self, member: &Member, bootstrap: Bootstrap) -> RuntimeOptions {
+        RuntimeOptions {
             name: member.name.clone(),
             data_dir: self.root_dir.join(&member.name),
             bootstrap,
@@ -301,14 +303,14 @@ impl ThreadedCluster {
             persist_lease_checkpoints: self.lease_checkpoint_interval.is_some(),
             snapshot_count: 50,
             snapshot_catchup_entries: 20,
-            ..Options::default()
+            ..RuntimeOptions::default()
         }
     }
 
     /// Starts or restarts one of the initial members.
     pub(crate) fn start(&mut self, index: usize) {
         let member = self.members[index].clone();
-        let bootstrap = Bootstrap::New { me: member.id, members: self.members.clone() };
+        let bootstrap = Bootstrap::New { local_id: member.id, members: self.members.clone() };
         self.start_member(&member, bootstrap, false);
     }
 
@@ -318,14 +320,14 @@ impl ThreadedCluster {
         bootstrap: Bootstrap,
         force_new_cluster: bool,
     ) {
-        let options = Options { force_new_cluster, ..self.options(member, bootstrap) };
+        let options = RuntimeOptions { force_new_cluster, ..self.options(member, bootstrap) };
         wait_for_lock_release(&options.data_dir);
 
         let transport = TestTransport { local_id: member.id, network: Arc::clone(&self.network) };
         let clock = Arc::clone(&self.clock);
         let mut rng = OsRng::new();
         let runtime =
-            Driver::start(options, Arc::new(OsDisk), clock, &mut rng, Arc::new(transport))
+            MemberRuntime::start(options, Arc::new(OsDisk), clock, &mut rng, Arc::new(transport))
                 .expect("member starts");
 
         self.network
@@ -367,7 +369,7 @@ impl ThreadedCluster {
         });
     }
 
-    pub(crate) fn handle(&self, index: usize) -> Handle {
+    pub(crate) fn handle(&self, index: usize) -> MemberHandle {
         self.runtimes[&self.members[index].id].handle()
     }
 
@@ -399,7 +401,8 @@ impl ThreadedCluster {
 
     /// Waits until all running members reach the same applied index, and compares their hashes.
     pub(crate) fn assert_consistent(&self) {
-        let handles: Vec<Handle> = self.runtimes.values().map(Driver::handle).collect();
+        let handles: Vec<MemberHandle> =
+            self.runtimes.values().map(MemberRuntime::handle).collect();
         until("all members have the same applied index", || {
             let applied_indexes: BTreeSet<u64> =
                 handles.iter().map(|handle| handle.raft_status().applied.0).collect();
@@ -414,7 +417,7 @@ impl ThreadedCluster {
     }
 }
 
-pub(crate) async fn put(handle: &Handle, key: &str, value: &str) -> Result<(), RequestError> {
+pub(crate) async fn put(handle: &MemberHandle, key: &str, value: &str) -> Result<(), RequestError> {
     let request = pb::PutRequest {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
@@ -424,8 +427,8 @@ pub(crate) async fn put(handle: &Handle, key: &str, value: &str) -> Result<(), R
 }
 
 /// Reads `key` linearizably. A leader change does not make the read fail.
-pub(crate) async fn get(handle: &Handle, key: &str) -> Option<String> {
-    handle.linearizable().await.expect("linearizable read succeeds");
+pub(crate) async fn get(handle: &MemberHandle, key: &str) -> Option<String> {
+    handle.read_barrier().await.expect("linearizable read succeeds");
     let kv = handle.view().get(key.as_bytes()).expect("read succeeds")?;
     Some(String::from_utf8(kv.value.to_vec()).expect("value is UTF-8"))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::support::block_on;
 use harness::{ThreadedCluster, get, put, test_member};
 use mainstay_member_runtime::{Bootstrap, RequestError, RequestField};
-use mainstay_membership::{Change, Member};
+use mainstay_membership::{Member, MembershipChange};
 use mainstay_proto::membershippb::DowngradeInfoSetRequest;
 use mainstay_testing::until;
 
@@ -41,7 +41,7 @@ fn disconnected_leader_is_replaced_after_election_timeout() {
 
     cluster.disconnect(old_leader);
     assert_ne!(cluster.wait_for_leader(), old_leader);
-    until("the old leader steps down", || !cluster.runtimes[&old_leader].handle().leads());
+    until("the old leader steps down", || !cluster.runtimes[&old_leader].handle().is_leader());
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn cluster_stays_consistent_through_member_add_promote_and_remove() {
     // Add a learner. Adding it a second time fails.
     let new_member = test_member(3);
     let learner = Member { name: String::new(), is_learner: true, ..new_member.clone() };
-    let add_learner = Change::Add(learner);
+    let add_learner = MembershipChange::Add(learner);
     let members = block_on(cluster.handle(leader).change_membership(&add_learner))
         .expect("add request succeeds");
     assert_eq!(members.len(), 4);
@@ -115,12 +115,12 @@ fn cluster_stays_consistent_through_member_add_promote_and_remove() {
     assert!(matches!(duplicate_result, Err(RequestError::Apply(_))), "{duplicate_result:?}");
 
     // Start the learner, and promote it once it has caught up.
-    let bootstrap = Bootstrap::Join { cluster: cluster.id(), me: new_member.id, members };
+    let bootstrap = Bootstrap::Join { cluster: cluster.id(), local_id: new_member.id, members };
     cluster.start_member(&new_member, bootstrap, false);
     cluster.wait_ready();
     let new_handle = cluster.runtimes[&new_member.id].handle();
     until("the learner has caught up", || new_handle.view().len() == 200);
-    let promotion = Change::Promote(new_member.id);
+    let promotion = MembershipChange::Promote(new_member.id);
     let members =
         block_on(cluster.handle(leader).change_membership(&promotion)).expect("promotion succeeds");
     assert!(members.iter().all(|member| !member.is_learner));
@@ -129,7 +129,7 @@ fn cluster_stays_consistent_through_member_add_promote_and_remove() {
     // Remove one of the original followers, which then stops itself.
     let removed_id = cluster.members[(leader + 1) % 3].id;
     let leader_handle = cluster.handle(leader);
-    block_on(leader_handle.change_membership(&Change::Remove(removed_id)))
+    block_on(leader_handle.change_membership(&MembershipChange::Remove(removed_id)))
         .expect("removal succeeds");
     let reason = block_on(cluster.runtimes[&removed_id].handle().stopped());
     assert_eq!(reason, mainstay_member_runtime::StopReason::Removed);
@@ -155,7 +155,7 @@ fn move_leader_and_transfer_leadership_change_leader() {
     // Unlike `move_leader`, `transfer_leadership` chooses the transferee itself.
     let new_leader = cluster.handle(cluster.index_of(cluster.wait_for_leader()));
     block_on(new_leader.transfer_leadership()).expect("leadership transfer succeeds");
-    assert!(!new_leader.leads());
+    assert!(!new_leader.is_leader());
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn partitioned_leader_does_not_serve_linearizable_reads() {
     let new_handle = cluster.handle(cluster.index_of(new_leader));
     block_on(async {
         put(&new_handle, "k", "after").await.expect("put succeeds");
-        let read = tokio::time::timeout(Duration::from_millis(500), old_handle.linearizable());
+        let read = tokio::time::timeout(Duration::from_millis(500), old_handle.read_barrier());
         assert!(!matches!(read.await, Ok(Ok(()))), "read succeeded without a quorum");
     });
 
@@ -193,7 +193,7 @@ fn force_new_cluster_turns_survivor_into_single_member_cluster() {
     }
 
     let survivor = cluster.members[(leader + 1) % 3].clone();
-    let bootstrap = Bootstrap::New { me: survivor.id, members: cluster.members.clone() };
+    let bootstrap = Bootstrap::New { local_id: survivor.id, members: cluster.members.clone() };
     cluster.start_member(&survivor, bootstrap.clone(), true);
     cluster.wait_ready();
 

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use mainstay_apply::Reply;
+use mainstay_apply::ApplyReply;
 use mainstay_env::Disk;
 use mainstay_env_sim::{SimClock, SimDisk};
 use mainstay_member_runtime::simulation::{
-    Environment, NextTurn, Part, PartName, Parts, SimulatedMember,
+    MemberEnvironment, MemberParts, NextTurn, Part, PartName, SimulatedMember,
 };
 use mainstay_member_runtime::{
-    BootHooks, Bootstrap, CallError, DbCopy, Handle, Options, PeerAnswer, PeerCall, PendingAnswer,
-    RequestError, RequestField, StopReason, Transport, boot,
+    BootHooks, Bootstrap, DbCopy, MemberHandle, PeerCall, PeerCallError, PeerCallResponse,
+    PendingPeerResponse, RequestError, RequestField, RuntimeOptions, StopReason, Transport, boot,
 };
 use mainstay_membership::{Member, Membership};
 use mainstay_proto::etcdserverpb as pb;
@@ -32,7 +32,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The running members and the messages in flight.
 #[derive(Default)]
 struct NetworkState {
-    handles: BTreeMap<MemberId, Handle>,
+    handles: BTreeMap<MemberId, MemberHandle>,
     messages: Vec<(Message, Option<Arc<dyn DbCopy>>)>,
     /// Whether every peer query fails.
     drops_queries: bool,
@@ -63,14 +63,15 @@ impl Transport for QueuedTransport {
         self.lock().handles.contains_key(&member).then_some(Duration::MAX)
     }
 
-    fn call(&self, to: MemberId, call: PeerCall) -> PendingAnswer {
+    fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
         assert_eq!(call, PeerCall::Features, "stepped members only query features");
         let network = self.lock();
         let features =
-            network.handles.get(&to).filter(|_| !network.drops_queries).map(Handle::features);
+            network.handles.get(&to).filter(|_| !network.drops_queries).map(MemberHandle::features);
 
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let _ = sender.send(features.map(PeerAnswer::Features).ok_or(CallError::Unknown(to)));
+        let _ =
+            sender.send(features.map(PeerCallResponse::Features).ok_or(PeerCallError::Unknown(to)));
         receiver
     }
 }
@@ -79,7 +80,7 @@ impl Transport for QueuedTransport {
 struct SmallSegments;
 
 impl BootHooks for SmallSegments {
-    fn wal_options(&mut self, options: &mut WalOptions) {
+    fn adjust_wal_options(&mut self, options: &mut WalOptions) {
         options.segment_bytes = 64 << 10;
     }
 }
@@ -93,9 +94,9 @@ pub(super) struct SteppedNode {
     /// Number of snapshots that were sent to this member.
     pub(super) snapshots_sent: usize,
     /// The options used the next time the member starts.
-    pub(super) options: Options,
+    pub(super) options: RuntimeOptions,
     /// `None` while the member is down.
-    process: Option<(SimulatedMember, Parts)>,
+    process: Option<(SimulatedMember, MemberParts)>,
 }
 
 /// A cluster that advances only when the test runs it. Members are addressed by index.
@@ -109,17 +110,17 @@ pub(super) struct SteppedCluster {
 
 impl SteppedCluster {
     /// Starts a new cluster. No part has had a turn yet.
-    pub(super) fn new(size: usize, options: &Options) -> SteppedCluster {
+    pub(super) fn new(size: usize, options: &RuntimeOptions) -> SteppedCluster {
         let members: Vec<Member> = (0..size).map(test_member).collect();
         let new_node = |member: &Member| SteppedNode {
             id: member.id,
             disk: SimDisk::new(1),
             stalled_parts: Vec::new(),
             snapshots_sent: 0,
-            options: Options {
+            options: RuntimeOptions {
                 name: member.name.clone(),
                 data_dir: "/m".into(),
-                bootstrap: Bootstrap::New { me: member.id, members: members.clone() },
+                bootstrap: Bootstrap::New { local_id: member.id, members: members.clone() },
                 disk_reserve_mib: options.disk_reserve_mib.min(1),
                 ..options.clone()
             },
@@ -144,7 +145,10 @@ impl SteppedCluster {
     }
 
     /// Starts a cluster and runs it until all members are ready. Also returns the leader's index.
-    pub(super) fn start_and_wait_ready(size: usize, options: &Options) -> (SteppedCluster, usize) {
+    pub(super) fn start_and_wait_ready(
+        size: usize,
+        options: &RuntimeOptions,
+    ) -> (SteppedCluster, usize) {
         let mut cluster = SteppedCluster::new(size, options);
         let leader = cluster.wait_for_leader();
 
@@ -165,7 +169,7 @@ impl SteppedCluster {
 
         let clock = self.clock.clone();
         let transport = self.transport.clone();
-        let env = Environment { disk, clock, transport, hooks: Arc::new(()), seed: 1 };
+        let env = MemberEnvironment { disk, clock, transport, hooks: Arc::new(()), seed: 1 };
         let (member, parts) = SimulatedMember::new(node.options.clone(), env, booted);
         self.transport.lock().handles.insert(node.id, member.handle.clone());
         node.process = Some((member, parts));
@@ -194,7 +198,7 @@ impl SteppedCluster {
         member
     }
 
-    pub(super) fn handle(&self, index: usize) -> Handle {
+    pub(super) fn handle(&self, index: usize) -> MemberHandle {
         self.member(index).handle.clone()
     }
 
@@ -208,7 +212,7 @@ impl SteppedCluster {
     /// Runs the cluster until it has a leader, and returns the leader's index.
     pub(super) fn wait_for_leader(&mut self) -> usize {
         let is_leader = |node: &SteppedNode| {
-            node.process.as_ref().is_some_and(|(member, _)| member.handle.leads())
+            node.process.as_ref().is_some_and(|(member, _)| member.handle.is_leader())
         };
         self.run_until("a leader is elected", |cluster| cluster.nodes.iter().any(is_leader));
         self.nodes.iter().position(is_leader).expect("`run_until` waited for this")
@@ -226,7 +230,11 @@ impl SteppedCluster {
     }
 
     /// Puts a value of `value_len` bytes through a member, and waits for the response.
-    pub(super) fn put(&mut self, index: usize, value_len: usize) -> Result<Reply, RequestError> {
+    pub(super) fn put(
+        &mut self,
+        index: usize,
+        value_len: usize,
+    ) -> Result<ApplyReply, RequestError> {
         self.block_on(self.propose_put(index, value_len))
     }
 
@@ -320,11 +328,11 @@ impl Drop for SteppedCluster {
 }
 
 /// A future that resolves to the result of a proposal.
-pub(super) trait PendingProposal: Future<Output = Result<Reply, RequestError>> {}
+pub(super) trait PendingProposal: Future<Output = Result<ApplyReply, RequestError>> {}
 
-impl<F: Future<Output = Result<Reply, RequestError>>> PendingProposal for F {}
+impl<F: Future<Output = Result<ApplyReply, RequestError>>> PendingProposal for F {}
 
-fn copy_db(receiver: &Handle, message: &Message, db: &dyn DbCopy) -> std::io::Result<()> {
+fn copy_db(receiver: &MemberHandle, message: &Message, db: &dyn DbCopy) -> std::io::Result<()> {
     let mut bytes = vec![0; db.len() as usize];
     db.read_at(0, &mut bytes)?;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_member_runtime::{Options, RequestField};
+use mainstay_member_runtime::{RequestField, RuntimeOptions};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::SteppedCluster;
@@ -18,7 +18,8 @@ fn overwrite_key(cluster: &mut SteppedCluster) {
 
 #[test]
 fn compaction_outpaces_writes_despite_long_pause_setting() {
-    let options = Options { compaction_pause: Duration::from_secs(2), ..Options::default() };
+    let options =
+        RuntimeOptions { compaction_pause: Duration::from_secs(2), ..RuntimeOptions::default() };
     let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &options);
     for _ in 0..100 {
         overwrite_key(&mut cluster);

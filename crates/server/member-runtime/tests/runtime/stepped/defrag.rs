@@ -4,14 +4,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_member_runtime::{Options, RequestField};
+use mainstay_member_runtime::{RequestField, RuntimeOptions};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::SteppedCluster;
 
 /// Starts a cluster whose databases hold 4 MB of old revisions. Also returns the leader's index.
 fn start_bloated_cluster() -> (SteppedCluster, usize) {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     for _ in 0..40 {
         cluster.put(leader, 100_000).expect("put succeeds");
     }
@@ -125,7 +125,7 @@ fn fragment_db(
 
 #[test]
 fn defragment_reclaims_small_gaps_before_large_values_or_reports_no_space() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     fragment_db(&mut cluster, &[(600, 7_000), (40, 100_000)], |n| n % 4 < 2);
     let handle = cluster.handle(0);
     let disk = cluster.nodes[0].disk.clone();
@@ -135,7 +135,7 @@ fn defragment_reclaims_small_gaps_before_large_values_or_reports_no_space() {
         disk.contents(cluster.nodes[0].options.db_path()).expect("database file exists").len()
             as u64;
     let unused_bytes = file_len - handle.backend().size_in_use();
-    disk.set_capacity(Some(disk.used() - unused_bytes + (4 << 20)));
+    disk.set_capacity(Some(disk.used_bytes() - unused_bytes + (4 << 20)));
     let error = cluster.block_on(handle.defragment()).expect_err("no space for a copy");
     assert!(error.to_string().contains("free disk space"), "{error}");
 
@@ -146,7 +146,7 @@ fn defragment_reclaims_small_gaps_before_large_values_or_reports_no_space() {
 
 #[test]
 fn defragment_repacks_leaves_that_are_just_over_half_full() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     fragment_db(&mut cluster, &[(5_000, 300)], |n| n % 5 < 2);
     let handle = cluster.handle(0);
     cluster.block_on(handle.defragment()).expect("defragmentation succeeds");
@@ -155,7 +155,7 @@ fn defragment_repacks_leaves_that_are_just_over_half_full() {
 
 #[test]
 fn db_file_does_not_shrink_while_member_is_idle() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     fragment_db(&mut cluster, &[(40, 500_000), (10, 500_000)], |_| true);
     cluster.run_for(Duration::from_millis(1_500));
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mainstay_apply::ApplyError;
 use mainstay_env::Disk as _;
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_member_runtime::{DiskState, Options, RequestError, RequestField};
+use mainstay_member_runtime::{DiskState, RequestError, RequestField, RuntimeOptions};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::SteppedCluster;
@@ -16,9 +16,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 
 fn fill_disk(cluster: &mut SteppedCluster, index: usize) {
     let disk = &cluster.nodes[index].disk;
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(Some(disk.used_bytes()));
     cluster.run_until("the member detects the full disk", |cluster| {
-        cluster.handle(index).disk_state() != DiskState::HasRoom
+        cluster.handle(index).disk_state() != DiskState::HasFreeSpace
     });
 }
 
@@ -28,13 +28,13 @@ fn has_alarm(cluster: &SteppedCluster, index: usize) -> bool {
 
 #[test]
 fn leader_with_full_disk_serves_until_it_lags_then_hands_over_and_exits() {
-    let options = Options { snapshot_catchup_entries: 10, ..Options::default() };
+    let options = RuntimeOptions { snapshot_catchup_entries: 10, ..RuntimeOptions::default() };
     let (mut cluster, full_member) = SteppedCluster::start_and_wait_ready(3, &options);
     let healthy_member = (full_member + 1) % 3;
 
     fill_disk(&mut cluster, full_member);
     cluster.run_for(SETTLE_TIME);
-    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::NotNeeded);
+    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::FullAndNotNeeded);
     cluster.put(full_member, 100).expect("member serves while its WAL has space");
 
     while cluster.is_running(full_member) {
@@ -58,13 +58,13 @@ fn leader_with_full_disk_serves_until_it_lags_then_hands_over_and_exits() {
         cluster.handle(healthy_member).view().revision()
     );
     cluster.run_until("the member detects the free space", |cluster| {
-        cluster.handle(full_member).disk_state() == DiskState::HasRoom
+        cluster.handle(full_member).disk_state() == DiskState::HasFreeSpace
     });
 }
 
 #[test]
 fn full_disk_alarm_clears_once_quorum_has_space_even_if_full_member_is_down() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let full_member = (leader + 1) % 3;
     let crashed_member = (leader + 2) % 3;
 
@@ -73,7 +73,7 @@ fn full_disk_alarm_clears_once_quorum_has_space_even_if_full_member_is_down() {
     cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, leader));
     cluster.run_for(SETTLE_TIME);
     assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
-    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::Needed);
+    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::FullAndNeeded);
 
     let request = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
     let proposal = cluster.handle(full_member).propose(RequestField::DeleteRange, &request);
@@ -87,7 +87,7 @@ fn full_disk_alarm_clears_once_quorum_has_space_even_if_full_member_is_down() {
 
 #[test]
 fn full_disk_rejects_writes_promptly_when_another_member_is_already_down() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     cluster.crash((leader + 1) % 3);
     cluster.run_for(SETTLE_TIME);
 
@@ -98,7 +98,7 @@ fn full_disk_rejects_writes_promptly_when_another_member_is_already_down() {
 
 #[test]
 fn follower_with_full_disk_does_not_raise_quota_alarm() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let full_member = (leader + 1) % 3;
     cluster.crash(full_member);
     cluster.nodes[full_member].options.quota_bytes = 1;
@@ -113,7 +113,7 @@ fn follower_with_full_disk_does_not_raise_quota_alarm() {
 
 #[test]
 fn third_full_disk_raises_alarm_in_five_member_cluster() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(5, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(5, &RuntimeOptions::default());
     for index in 0..2 {
         fill_disk(&mut cluster, index);
     }
@@ -129,7 +129,7 @@ fn third_full_disk_raises_alarm_in_five_member_cluster() {
 
 #[test]
 fn quota_alarm_remains_after_full_disk_alarm_clears() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     let handle = cluster.handle(0);
     let action = pb::alarm_request::AlarmAction::Activate;
     let member_id = handle.identity().member.0;
@@ -148,8 +148,11 @@ fn quota_alarm_remains_after_full_disk_alarm_clears() {
 
 #[test]
 fn leader_limits_snapshot_retries_to_follower_with_full_disk() {
-    let options =
-        Options { snapshot_catchup_entries: 10, disk_reserve_mib: 0, ..Options::default() };
+    let options = RuntimeOptions {
+        snapshot_catchup_entries: 10,
+        disk_reserve_mib: 0,
+        ..RuntimeOptions::default()
+    };
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &options);
     let full_member = (leader + 1) % 3;
     cluster.crash(full_member);
@@ -173,7 +176,7 @@ fn leader_limits_snapshot_retries_to_follower_with_full_disk() {
 
 #[test]
 fn members_with_full_disks_do_not_exit_because_of_applier_lag() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     for index in 0..3 {
         fill_disk(&mut cluster, index);
     }
@@ -199,13 +202,13 @@ fn members_with_full_disks_do_not_exit_because_of_applier_lag() {
 fn page_checksums_are_rewritten_once_space_is_available() {
     let (mut cluster, _) = SteppedCluster::start_and_wait_ready(
         1,
-        &Options { disk_reserve_mib: 0, ..Options::default() },
+        &RuntimeOptions { disk_reserve_mib: 0, ..RuntimeOptions::default() },
     );
     cluster.crash(0);
     let disk = cluster.nodes[0].disk.clone();
     let path = cluster.nodes[0].options.checksums_path();
     disk.remove_file(&path).expect("the member has stored checksums");
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(Some(disk.used_bytes()));
 
     cluster.start(0);
     cluster.run_for(SETTLE_TIME);
@@ -213,7 +216,7 @@ fn page_checksums_are_rewritten_once_space_is_available() {
     assert!(!is_stored());
 
     // This is enough space for the checksums, although the disk still counts as full.
-    disk.set_capacity(Some(disk.used() + (4 << 20)));
+    disk.set_capacity(Some(disk.used_bytes() + (4 << 20)));
     cluster.run_until("the checksums are stored without a client write", |_| is_stored());
 }
 
@@ -221,17 +224,17 @@ fn page_checksums_are_rewritten_once_space_is_available() {
 fn cluster_without_wal_space_serves_reads_and_delays_writes() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(
         3,
-        &Options { disk_reserve_mib: 0, ..Options::default() },
+        &RuntimeOptions { disk_reserve_mib: 0, ..RuntimeOptions::default() },
     );
     for node in &cluster.nodes {
-        node.disk.set_capacity(Some(node.disk.used()));
+        node.disk.set_capacity(Some(node.disk.used_bytes()));
     }
 
     let pending_put = cluster.propose_put(leader, 1 << 20);
     cluster.run_for(SETTLE_TIME);
-    assert_eq!(cluster.handle(leader).disk_state(), DiskState::Needed);
+    assert_eq!(cluster.handle(leader).disk_state(), DiskState::FullAndNeeded);
     for index in 0..3 {
-        cluster.block_on(cluster.handle(index).linearizable()).expect("read succeeds");
+        cluster.block_on(cluster.handle(index).read_barrier()).expect("read succeeds");
     }
 
     for node in &cluster.nodes {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_member_runtime::{Options, RequestField};
+use mainstay_member_runtime::{RequestField, RuntimeOptions};
 use mainstay_proto::etcdserverpb as pb;
 
 use super::cluster::SteppedCluster;
@@ -28,20 +28,20 @@ fn count_revocations_in_first_second(cluster: &mut SteppedCluster, leader: usize
 
 #[test]
 fn lease_revocation_batches_run_back_to_back() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     assert_eq!(count_revocations_in_first_second(&mut cluster, leader), LEASE_COUNT);
 }
 
 #[test]
 fn lease_revocation_uses_upstream_rate_when_peers_may_be_upstream() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     cluster.drop_queries();
     assert_eq!(count_revocations_in_first_second(&mut cluster, leader), 1_000);
 }
 
 #[test]
 fn stopping_member_does_not_revoke_expired_leases() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     let handle = cluster.handle(leader);
     let request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
     let mut grant = Box::pin(handle.propose(RequestField::LeaseGrant, &request));
@@ -55,7 +55,7 @@ fn stopping_member_does_not_revoke_expired_leases() {
 
 #[test]
 fn lease_countdown_starts_only_when_leader_accepts_clients() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     let request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
     cluster.block_on(cluster.handle(leader).propose(RequestField::LeaseGrant, &request)).unwrap();
 
@@ -74,7 +74,7 @@ fn lease_countdown_starts_only_when_leader_accepts_clients() {
 
 #[test]
 fn lease_grant_completes_before_later_slow_entry_is_applied() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let handle = cluster.handle(leader);
     let grant_request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
 

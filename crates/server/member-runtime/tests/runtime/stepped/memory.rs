@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_member_runtime::{ByteLimits, Options};
+use mainstay_member_runtime::{ByteLimits, RuntimeOptions};
 
 use super::cluster::SteppedCluster;
 
@@ -12,8 +12,10 @@ fn entries_loaded_at_startup_are_bounded_by_snapshot_byte_limit() {
     const LIMIT_BYTES: u64 = 200_000;
     const PUT_BYTES: usize = 20_000;
     let limits = ByteLimits { snapshot: LIMIT_BYTES, ..ByteLimits::default() };
-    let (mut cluster, _) =
-        SteppedCluster::start_and_wait_ready(1, &Options { limits, ..Options::default() });
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(
+        1,
+        &RuntimeOptions { limits, ..RuntimeOptions::default() },
+    );
 
     // The member writes less than the limit between restarts, but more in total.
     for _ in 0..8 {
@@ -22,7 +24,7 @@ fn entries_loaded_at_startup_are_bounded_by_snapshot_byte_limit() {
         }
         cluster.crash(0);
         cluster.start(0);
-        let memory = cluster.member(0).core().memory();
+        let memory = cluster.member(0).raft_node().memory();
         assert!(memory.applied + memory.unapplied < 2 * LIMIT_BYTES, "{memory:?}");
     }
 }
@@ -30,7 +32,7 @@ fn entries_loaded_at_startup_are_bounded_by_snapshot_byte_limit() {
 #[test]
 fn restart_with_long_log_bounds_memory_and_follower_still_catches_up() {
     const LIMIT_BYTES: u64 = 100_000;
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let lagging_follower = (leader + 1) % 3;
     cluster.crash(lagging_follower);
     for _ in 0..50 {
@@ -43,20 +45,22 @@ fn restart_with_long_log_bounds_memory_and_follower_still_catches_up() {
         cluster.crash(index);
         cluster.nodes[index].options.limits.snapshot = LIMIT_BYTES;
         cluster.start(index);
-        assert!(cluster.member(index).core().memory().applied < LIMIT_BYTES);
+        assert!(cluster.member(index).raft_node().memory().applied < LIMIT_BYTES);
     }
 
     cluster.start(lagging_follower);
     let handle = cluster.handle(lagging_follower);
-    cluster.block_on(handle.linearizable()).expect("follower catches up");
+    cluster.block_on(handle.read_barrier()).expect("follower catches up");
     assert_eq!(handle.view().hash_kv(0).expect("read succeeds").hash, expected_hash);
 }
 
 #[test]
 fn follower_catches_up_from_wal_after_entries_are_evicted_from_memory() {
     let limits = ByteLimits { catchup: 50_000, snapshot: 100_000, ..ByteLimits::default() };
-    let (mut cluster, leader) =
-        SteppedCluster::start_and_wait_ready(3, &Options { limits, ..Options::default() });
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(
+        3,
+        &RuntimeOptions { limits, ..RuntimeOptions::default() },
+    );
     let lagging_follower = (leader + 1) % 3;
     cluster.crash(lagging_follower);
 
@@ -64,12 +68,12 @@ fn follower_catches_up_from_wal_after_entries_are_evicted_from_memory() {
     for _ in 0..150 {
         cluster.put(leader, 20_000).expect("put succeeds");
     }
-    assert!(cluster.member(leader).core().memory().applied <= limits.catchup);
+    assert!(cluster.member(leader).raft_node().memory().applied <= limits.catchup);
 
     cluster.nodes[leader].stalled_parts = vec![PartName::Committer];
     cluster.start(lagging_follower);
     let handle = cluster.handle(lagging_follower);
-    cluster.block_on(handle.linearizable()).expect("follower catches up");
+    cluster.block_on(handle.read_barrier()).expect("follower catches up");
     assert_eq!(handle.view().hash_kv(0).ok(), cluster.handle(leader).view().hash_kv(0).ok());
     assert_eq!(cluster.nodes[lagging_follower].snapshots_sent, 0);
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use mainstay_member_runtime::Options;
+use mainstay_member_runtime::RuntimeOptions;
 use mainstay_member_runtime::simulation::PartName;
 
 use super::cluster::SteppedCluster;
 
 #[test]
 fn force_new_cluster_keeps_writes_whose_commit_was_postponed() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let mut is_postponed = false;
     for put_count in 150..200 {
         for _ in 0..put_count {
@@ -41,7 +41,8 @@ fn force_new_cluster_keeps_writes_whose_commit_was_postponed() {
 #[test]
 fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
     for size in [1, 3] {
-        let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(size, &Options::default());
+        let (mut cluster, leader) =
+            SteppedCluster::start_and_wait_ready(size, &RuntimeOptions::default());
         cluster.nodes[leader].stalled_parts = vec![PartName::Committer];
         cluster.put(leader, 10).expect("put succeeds");
         cluster.run_for(Duration::from_millis(400));
@@ -63,7 +64,7 @@ fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
 /// On a slow disk, a second sync would double the latency of the next write.
 #[test]
 fn isolated_write_causes_only_one_wal_sync() {
-    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &Options::default());
+    let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
     let handle = cluster.handle(0);
     let count_syncs = || handle.stats().wal_fsync.counts().iter().sum::<u64>();
 

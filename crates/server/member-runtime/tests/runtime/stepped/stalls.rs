@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mainstay_member_runtime::simulation::PartName;
-use mainstay_member_runtime::{ByteLimits, Options, RequestField, received_db_path};
+use mainstay_member_runtime::{ByteLimits, RequestField, RuntimeOptions, received_db_path};
 use mainstay_proto::{Message as _, authpb, etcdserverpb as pb, membershippb};
 use mainstay_raft::{Entry, Message, MessageKind, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -14,7 +14,7 @@ use super::cluster::SteppedCluster;
 /// Without the handover, the cluster would never get a version and startup would never finish.
 #[test]
 fn leader_hands_over_when_applier_stalls_during_startup() {
-    let mut cluster = SteppedCluster::new(3, &Options::default());
+    let mut cluster = SteppedCluster::new(3, &RuntimeOptions::default());
     let leader = cluster.wait_for_leader();
     cluster.nodes[leader].stalled_parts.push(PartName::Apply);
     drop(cluster.propose_put(leader, 100));
@@ -24,7 +24,8 @@ fn leader_hands_over_when_applier_stalls_during_startup() {
 #[test]
 fn cluster_wide_log_or_applier_stall_causes_no_election() {
     for part in [PartName::Log, PartName::Apply] {
-        let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+        let (mut cluster, leader) =
+            SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
         let term = cluster.handle(leader).raft_status().term;
 
         for node in &mut cluster.nodes {
@@ -45,7 +46,7 @@ fn cluster_wide_log_or_applier_stall_causes_no_election() {
 /// The transport enforces the version fence only some time after authentication is enabled.
 #[test]
 fn entries_from_old_etcd_version_are_dropped_once_auth_is_enabled() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let handle = cluster.handle(leader);
     let follower = cluster.handle((leader + 1) % 3);
     let old_version = "3.5.16".parse().expect("version is valid");
@@ -74,10 +75,10 @@ fn entries_from_old_etcd_version_are_dropped_once_auth_is_enabled() {
 
 #[test]
 fn auth_barrier_applies_to_unknown_leader_with_old_etcd_version() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower_index = (leader + 1) % 3;
     let follower = cluster.handle(follower_index);
-    let status = cluster.member(follower_index).core().status();
+    let status = cluster.member(follower_index).raft_node().status();
     let unknown_leader = MemberId(77);
     let term = Term(status.term.0 + 1);
     assert_eq!(
@@ -115,12 +116,12 @@ fn auth_barrier_applies_to_unknown_leader_with_old_etcd_version() {
     follower.receive(append).expect("message is queued");
     cluster.part(follower_index, PartName::Consensus).turn();
     // Only the `AuthEnable` entry was appended.
-    assert_eq!(cluster.member(follower_index).core().status().last, status.last.next());
+    assert_eq!(cluster.member(follower_index).raft_node().status().last, status.last.next());
 }
 
 #[test]
 fn db_of_ignored_snapshot_is_removed_unless_snap_file_exists() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let snap_dir = Path::new("/m/member/snap");
     let term = Term(1);
@@ -164,7 +165,7 @@ fn delete_is_applied_on_full_disk_despite_overlay_limit() {
         overlay: LIMIT_BYTES,
         ..Default::default()
     };
-    let options = Options { limits, disk_reserve_mib: 0, ..Options::default() };
+    let options = RuntimeOptions { limits, disk_reserve_mib: 0, ..RuntimeOptions::default() };
     let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &options);
 
     cluster.nodes[0].stalled_parts.push(PartName::Committer);
@@ -177,7 +178,7 @@ fn delete_is_applied_on_full_disk_despite_overlay_limit() {
     let disk = cluster.nodes[0].disk.clone();
     assert!(handle.raft_status().applied < handle.raft_status().committed);
 
-    disk.set_capacity(Some(disk.used()));
+    disk.set_capacity(Some(disk.used_bytes()));
     cluster.nodes[0].stalled_parts.clear();
     let request = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
     cluster.block_on(handle.propose(RequestField::DeleteRange, &request)).expect("delete succeeds");
@@ -188,7 +189,8 @@ fn delete_is_applied_on_full_disk_despite_overlay_limit() {
 fn leader_is_elected_when_wal_syncs_exceed_election_timeout() {
     const STEP: Duration = Duration::from_millis(100);
     for (slow_voters, sync_duration) in [(1, 15 * STEP), (2, 15 * STEP), (1, 40 * STEP)] {
-        let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+        let (mut cluster, leader) =
+            SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
         cluster.crash(leader);
         let voters = [1, 2].map(|n| (leader + n) % 3);
 
@@ -207,7 +209,7 @@ fn leader_is_elected_when_wal_syncs_exceed_election_timeout() {
             }
 
             cluster.run_for(STEP);
-            has_leader = voters.iter().any(|voter| cluster.handle(*voter).leads());
+            has_leader = voters.iter().any(|voter| cluster.handle(*voter).is_leader());
             if has_leader {
                 break;
             }
@@ -218,7 +220,7 @@ fn leader_is_elected_when_wal_syncs_exceed_election_timeout() {
 
 #[test]
 fn downgrade_lowers_storage_version_only_after_snapshot_even_across_crash() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let handle = cluster.handle(leader);
     let has_version = |cluster: &SteppedCluster, minor| {
@@ -258,7 +260,7 @@ fn downgrade_lowers_storage_version_only_after_snapshot_even_across_crash() {
 
 #[test]
 fn upgrade_takes_snapshot_after_v2_requests_even_if_interrupted() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let handle = cluster.handle(leader);
     let set_version = |cluster: &mut SteppedCluster, version: &str| {
@@ -304,7 +306,7 @@ fn upgrade_takes_snapshot_after_v2_requests_even_if_interrupted() {
 
 #[test]
 fn follower_with_stalled_log_receives_only_one_snapshot() {
-    let options = Options { snapshot_catchup_entries: 2, ..Options::default() };
+    let options = RuntimeOptions { snapshot_catchup_entries: 2, ..RuntimeOptions::default() };
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &options);
     let follower = (leader + 1) % 3;
     let write_batch = |cluster: &mut SteppedCluster| {
@@ -332,7 +334,7 @@ fn follower_with_stalled_log_receives_only_one_snapshot() {
 
 #[test]
 fn write_keeps_waiting_for_leader_with_short_tick_interval() {
-    let options = Options { tick: Duration::from_millis(10), ..Options::default() };
+    let options = RuntimeOptions { tick: Duration::from_millis(10), ..RuntimeOptions::default() };
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(2, &options);
     let follower = 1 - leader;
     cluster.crash(leader);
@@ -345,7 +347,7 @@ fn write_keeps_waiting_for_leader_with_short_tick_interval() {
 
 #[test]
 fn write_cancelled_while_waiting_for_leader_is_not_applied() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(2, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(2, &RuntimeOptions::default());
     let follower = 1 - leader;
     cluster.crash(leader);
     cluster.run_for(Duration::from_secs(3));
@@ -365,7 +367,7 @@ fn write_cancelled_while_waiting_for_leader_is_not_applied() {
 #[test]
 #[should_panic(expected = "LostEntries")]
 fn member_stops_on_detecting_lost_acknowledged_entries() {
-    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &Options::default());
+    let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let stale_disk = cluster.nodes[follower].disk.copy();
     cluster.put(follower, 100).expect("write succeeds");

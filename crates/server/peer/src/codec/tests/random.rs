@@ -8,7 +8,9 @@ use mainstay_types::{Index, MemberId, Term};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::super::{StreamItem, decode_message, encode_message, encode_plain, message_len};
+use super::super::{
+    PeerStreamItem, decode_message, encode_message, encode_stream_message, message_len,
+};
 use super::{decode_append_stream, decode_message_stream, encode_append_stream};
 
 fn arbitrary_u64() -> impl Strategy<Value = u64> {
@@ -164,7 +166,7 @@ proptest! {
         chunk_len in 1..200_usize,
     ) {
         let bytes = encode_append_stream(&messages);
-        let expected: Vec<StreamItem> = messages.into_iter().map(StreamItem::Message).collect();
+        let expected: Vec<PeerStreamItem> = messages.into_iter().map(PeerStreamItem::Message).collect();
         prop_assert_eq!(decode_append_stream(&bytes, chunk_len), Ok(expected));
     }
 
@@ -175,7 +177,7 @@ proptest! {
     ) {
         let mut bytes = BytesMut::new();
         for message in &messages {
-            encode_plain(message, &mut bytes);
+            encode_stream_message(message, &mut bytes);
         }
 
         let items = decode_message_stream(&bytes, chunk_len).expect("a valid stream");
@@ -211,7 +213,7 @@ proptest! {
         truncated_len in any::<prop::sample::Index>(),
     ) {
         let mut bytes = BytesMut::new();
-        encode_plain(&message, &mut bytes);
+        encode_stream_message(&message, &mut bytes);
         let truncated_len = truncated_len.index(bytes.len());
         prop_assert_eq!(decode_message_stream(&bytes[..truncated_len], 7), Ok(vec![]));
     }

@@ -6,8 +6,9 @@ use mainstay_types::limits::PEER_MESSAGE_ENTRIES_MAX;
 use mainstay_types::{Index, MemberId, Term};
 
 use super::super::{
-    AppDecoder, AppEncoder, ChunkQueue, PlainDecoder, StreamItem, decode_entry, decode_message,
-    encode_entry, encode_message, encode_plain, encode_plain_heartbeat, entry_len, message_len,
+    AppendStreamDecoder, AppendStreamEncoder, ChunkQueue, MessageStreamDecoder, PeerStreamItem,
+    decode_entry, decode_message, encode_entry, encode_message, encode_stream_heartbeat,
+    encode_stream_message, entry_len, message_len,
 };
 use super::{
     append_message, decode_append_stream, decode_message_stream, encode_append_stream, entry,
@@ -16,25 +17,25 @@ use super::{
 #[test]
 fn stream_heartbeats_match_upstream_encoding() {
     let mut message_stream = BytesMut::new();
-    encode_plain_heartbeat(&mut message_stream);
+    encode_stream_heartbeat(&mut message_stream);
     // etcd 3.5 sends a Raft heartbeat without a sender or recipient.
     let expected: &[u8] = &[
         0, 0, 0, 0, 0, 0, 0, 30, 8, 8, 16, 0, 24, 0, 32, 0, 40, 0, 48, 0, 64, 0, 0x4a, 10, 0x12, 8,
         0x0a, 2, 0x28, 0, 0x10, 0, 0x18, 0, 80, 0, 88, 0,
     ];
     assert_eq!(&message_stream[..], expected);
-    assert_eq!(decode_message_stream(expected, 1), Ok(vec![StreamItem::Heartbeat]));
+    assert_eq!(decode_message_stream(expected, 1), Ok(vec![PeerStreamItem::Heartbeat]));
 
     // etcd 3.7 omits all fields except the message kind.
     let etcd_3_7_heartbeat = [0, 0, 0, 0, 0, 0, 0, 2, 8, 8];
-    assert_eq!(decode_message_stream(&etcd_3_7_heartbeat, 3), Ok(vec![StreamItem::Heartbeat]));
+    assert_eq!(decode_message_stream(&etcd_3_7_heartbeat, 3), Ok(vec![PeerStreamItem::Heartbeat]));
 
     let mut append_stream = BytesMut::new();
-    AppEncoder::default().heartbeat(&mut append_stream);
+    AppendStreamEncoder::default().encode_heartbeat(&mut append_stream);
     assert_eq!(&append_stream[..], [0]);
     assert_eq!(
         decode_append_stream(&[0, 0], 2),
-        Ok(vec![StreamItem::Heartbeat, StreamItem::Heartbeat])
+        Ok(vec![PeerStreamItem::Heartbeat, PeerStreamItem::Heartbeat])
     );
 }
 
@@ -63,7 +64,7 @@ fn sequential_append_uses_compact_frame() {
 
     for chunk_len in [1, 2, 7, 9, 64, bytes.len()] {
         let items = decode_append_stream(&bytes, chunk_len).expect("a valid stream");
-        assert_eq!(items, messages.clone().map(StreamItem::Message), "in steps of {chunk_len}");
+        assert_eq!(items, messages.clone().map(PeerStreamItem::Message), "in steps of {chunk_len}");
     }
 }
 
@@ -84,12 +85,12 @@ fn out_of_sequence_append_uses_full_message_frame() {
     let bytes = encode_append_stream(&messages);
     assert_eq!(read_frame_types(&bytes), [2, 2, 1, 2, 1, 2]);
     let items = decode_append_stream(&bytes, 5).expect("a valid stream");
-    assert_eq!(items, messages.map(StreamItem::Message));
+    assert_eq!(items, messages.map(PeerStreamItem::Message));
 }
 
 /// Decodes an append stream and returns the type byte of each frame.
 fn read_frame_types(bytes: &[u8]) -> Vec<u8> {
-    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+    let mut decoder = AppendStreamDecoder::new(MemberId(2), MemberId(1));
     let mut input = ChunkQueue::default();
     input.push(Bytes::copy_from_slice(bytes));
 
@@ -114,17 +115,17 @@ fn message_stream_round_trips_messages_and_heartbeats() {
     };
 
     let mut bytes = BytesMut::new();
-    encode_plain(&vote, &mut bytes);
-    encode_plain_heartbeat(&mut bytes);
-    encode_plain(&response, &mut bytes);
+    encode_stream_message(&vote, &mut bytes);
+    encode_stream_heartbeat(&mut bytes);
+    encode_stream_message(&response, &mut bytes);
     assert_eq!(bytes[..8], (message_len(&vote) as u64).to_be_bytes());
 
     for chunk_len in [1, 8, 13, bytes.len()] {
         let items = decode_message_stream(&bytes, chunk_len);
         let expected = [
-            StreamItem::Message(vote.clone()),
-            StreamItem::Heartbeat,
-            StreamItem::Message(response.clone()),
+            PeerStreamItem::Message(vote.clone()),
+            PeerStreamItem::Heartbeat,
+            PeerStreamItem::Message(response.clone()),
         ];
         assert_eq!(items, Ok(expected.to_vec()), "in steps of {chunk_len}");
     }
@@ -138,11 +139,11 @@ fn append_decoder_does_not_copy_entry_data() {
     let bytes = encode_append_stream(&[large_append]).freeze();
     let input_range = bytes.as_ptr_range();
 
-    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+    let mut decoder = AppendStreamDecoder::new(MemberId(2), MemberId(1));
     let mut input = ChunkQueue::default();
     input.push(bytes);
 
-    let Ok(Some(StreamItem::Message(message))) = decoder.decode(&mut input) else {
+    let Ok(Some(PeerStreamItem::Message(message))) = decoder.decode(&mut input) else {
         panic!("expected a decoded message")
     };
     assert!(input_range.contains(&message.entries[0].data.as_ptr()), "the data was copied");
@@ -163,7 +164,7 @@ fn stream_decoders_reject_oversized_length_before_payload_arrives() {
     }
     assert!(decode_message_stream(&[0, 0, 0, 0, 0, 16, 0, 1], 8).is_err());
 
-    let mut decoder = PlainDecoder::new(3);
+    let mut decoder = MessageStreamDecoder::new(3);
     let mut input = ChunkQueue::default();
     input.push(Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 4, 8, 0, 16, 0]));
     let error = decoder.decode(&mut input).expect_err("the message exceeds the limit");
@@ -264,7 +265,7 @@ fn append_decoder_limits_total_size_of_entries() {
     encode_entry(&large_entry, &mut frame);
     let frame = frame.freeze();
 
-    let mut decoder = AppDecoder::new(MemberId(2), MemberId(1));
+    let mut decoder = AppendStreamDecoder::new(MemberId(2), MemberId(1));
     let mut input = ChunkQueue::default();
     input.push(Bytes::from_static(&[1, 0, 0, 0, 0, 0, 0, 4, 0]));
 

@@ -270,7 +270,11 @@ impl AuthModel {
     }
 }
 
-fn apply_to_store(auth: &mut Auth, change: AuthChange, batch: &mut Batch) -> Result<(), AuthError> {
+fn apply_to_store(
+    auth: &mut AuthStore,
+    change: AuthChange,
+    batch: &mut Batch,
+) -> Result<(), AuthError> {
     match change {
         AuthChange::Enable => auth.enable(batch).map(drop),
         AuthChange::Disable => {
@@ -356,7 +360,7 @@ struct AccessQuery {
 }
 
 impl AccessQuery {
-    fn caller(&self, auth: &Auth) -> AuthInfo {
+    fn caller(&self, auth: &AuthStore) -> AuthInfo {
         let revision = match self.revision {
             CallerRevision::Anonymous => 0,
             CallerRevision::Previous => auth.revision() - 1,
@@ -411,7 +415,7 @@ proptest! {
         steps in prop::collection::vec((any_change(), any_access_query()), 1..80),
         starts_enabled in any::<bool>(),
     ) {
-        let mut auth = Auth::default();
+        let mut auth = AuthStore::default();
         let mut model = AuthModel::default();
         let mut keys = BTreeSet::new();
         let setup_steps = if starts_enabled { steps_to_enable_auth() } else { Vec::new() };
@@ -431,7 +435,7 @@ proptest! {
 
             let user_sizes = auth.users.values().map(|account| user_memory_bytes(&account.user));
             let role_sizes = auth.roles.values().map(|role| role_memory_bytes(role));
-            prop_assert_eq!(auth.bytes(), user_sizes.chain(role_sizes).sum::<usize>());
+            prop_assert_eq!(auth.memory_bytes(), user_sizes.chain(role_sizes).sum::<usize>());
 
             let caller = query.caller(&auth);
             let (key, range_end) = &query.range;

@@ -1,6 +1,8 @@
 //! Rendering and key bindings of `etcdctl top`.
 
-use mainstay_diagnostics::{Cell, Error, Report, Table, View, one_line, time};
+use mainstay_diagnostics::{
+    DiagnosticReport, Error, ReportCell, ReportTable, TopView, format_local_time, sanitize_line,
+};
 use ratatui::Frame;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -16,8 +18,8 @@ const COLUMN_GAP: u16 = 2;
 
 /// The data fetched for a [`ScreenQuery`].
 pub(super) struct ScreenData {
-    pub(super) members: Report,
-    pub(super) list: Report,
+    pub(super) members: DiagnosticReport,
+    pub(super) list: DiagnosticReport,
     /// Requests per second, oldest first.
     pub(super) trend: Vec<u64>,
 }
@@ -38,14 +40,18 @@ pub(super) struct Screen {
 }
 
 /// Joins the cells that identify a row, leaving out measurements, which change on refresh.
-fn row_label(row: &[Cell]) -> String {
+fn row_label(row: &[ReportCell]) -> String {
     let identifying_cells = row.iter().filter(|cell| {
         matches!(
             cell,
-            Cell::Text(_) | Cell::Key(_) | Cell::Prefix(_) | Cell::Time(_) | Cell::Revision(_)
+            ReportCell::Text(_)
+                | ReportCell::Key(_)
+                | ReportCell::Prefix(_)
+                | ReportCell::Time(_)
+                | ReportCell::Revision(_)
         )
     });
-    identifying_cells.map(Cell::text).collect::<Vec<_>>().join(" ")
+    identifying_cells.map(ReportCell::to_text).collect::<Vec<_>>().join(" ")
 }
 
 impl Screen {
@@ -71,17 +77,18 @@ impl Screen {
                 self.data = data;
                 self.error = None;
             }
-            Err(error) => self.error = Some(one_line(&error.to_string())),
+            Err(error) => self.error = Some(sanitize_line(&error.to_string())),
         }
     }
 
     /// Returns the filtered and sorted table, and the index of the selected row.
-    fn visible_table(&self) -> (Table, usize) {
+    fn visible_table(&self) -> (ReportTable, usize) {
         let mut table = self.data.list.table.clone();
         table.rows.retain(|row| row_label(row).contains(&self.filter));
         if let Some(column) = self.sort_column {
-            let sort_value =
-                |row: &[Cell]| row.get(column).and_then(Cell::number).unwrap_or_default();
+            let sort_value = |row: &[ReportCell]| {
+                row.get(column).and_then(ReportCell::as_number).unwrap_or_default()
+            };
             table.rows.sort_by(|a, b| sort_value(b).total_cmp(&sort_value(a)));
         }
 
@@ -99,7 +106,7 @@ impl Screen {
             self.selected_label =
                 table.rows.get(index).or(table.rows.last()).map(|row| row_label(row));
         };
-        let views = View::ALL.map(|(view, _)| view);
+        let views = TopView::ALL.map(|(view, _)| view);
 
         match key.code {
             KeyCode::Char('c') if key.modifiers == KeyModifiers::CONTROL => return false,
@@ -140,8 +147,8 @@ impl Screen {
             KeyCode::Enter => {
                 let mut cells = table.rows.get(selected_index).into_iter().flatten();
                 let detail_view = cells.find_map(|cell| match cell {
-                    Cell::Key(key) => Some(DetailView::Key(key.clone())),
-                    Cell::Prefix(prefix) => Some(DetailView::Prefix(prefix.clone())),
+                    ReportCell::Key(key) => Some(DetailView::Key(key.clone())),
+                    ReportCell::Prefix(prefix) => Some(DetailView::Prefix(prefix.clone())),
                     _ => None,
                 });
                 self.query.detail_stack.extend(detail_view);
@@ -153,7 +160,7 @@ impl Screen {
             self.selected_label = None;
             self.sort_column = None;
             self.filter.clear();
-            self.data.list = Report::new("Reading...");
+            self.data.list = DiagnosticReport::new("Reading...");
         }
         true
     }
@@ -161,7 +168,7 @@ impl Screen {
     /// Moves the time span by `steps` times its length. Reaching the present resumes live mode.
     fn shift_time_span(&mut self, steps: i64) {
         let span = &mut self.query.span;
-        let now_ms = mainstay_insight::now();
+        let now_ms = mainstay_insight::unix_now_ms();
         let end_ms = if span.until == 0 { now_ms } else { span.until };
         let new_end_ms = end_ms + steps * i64::from(span.seconds) * 1000;
         span.until = if new_end_ms >= now_ms { 0 } else { new_end_ms };
@@ -174,7 +181,7 @@ impl Screen {
             .notes
             .iter()
             .take(3)
-            .map(|note| Line::from(one_line(note)).dim())
+            .map(|note| Line::from(sanitize_line(note)).dim())
             .collect();
 
         let members_height = self.data.members.table.rows.len().min(7) + 2;
@@ -195,7 +202,7 @@ impl Screen {
 
         let title = Line::from(vec![
             Span::styled("etcdctl top  ", self.accent_style.bold()),
-            one_line(&self.data.members.sentence).into(),
+            sanitize_line(&self.data.members.summary).into(),
         ]);
         frame.render_widget(title, title_area);
         self.draw_trend(frame, trend_area);
@@ -204,7 +211,8 @@ impl Screen {
         frame.render_widget(members_widget, members_area);
         frame.render_widget(self.tab_line(), tabs_area);
 
-        let summary = Paragraph::new(one_line(&self.data.list.sentence)).wrap(Wrap { trim: true });
+        let summary =
+            Paragraph::new(sanitize_line(&self.data.list.summary)).wrap(Wrap { trim: true });
         frame.render_widget(summary, summary_area);
 
         let (table, selected_index) = self.visible_table();
@@ -242,7 +250,7 @@ impl Screen {
             Some(error) => Line::from(format!("stale: {error}")).bold(),
             None if self.is_paused => Line::from("paused").bold(),
             None if self.query.span.until > 0 => {
-                Line::from(format!("at {}", time(self.query.span.until))).bold()
+                Line::from(format!("at {}", format_local_time(self.query.span.until))).bold()
             }
             None => Line::from("live").dim(),
         }
@@ -252,10 +260,13 @@ impl Screen {
         if let Some(DetailView::Key(name) | DetailView::Prefix(name)) =
             self.query.detail_stack.last()
         {
-            return Line::styled(Cell::Prefix(name.clone()).text(), self.accent_style.bold());
+            return Line::styled(
+                ReportCell::Prefix(name.clone()).to_text(),
+                self.accent_style.bold(),
+            );
         }
 
-        let render_tab = |(number, (view, name)): (u8, (View, &str))| {
+        let render_tab = |(number, (view, name)): (u8, (TopView, &str))| {
             Span::styled(
                 format!(" {number} {name} "),
                 if view == self.query.view {
@@ -265,19 +276,19 @@ impl Screen {
                 },
             )
         };
-        (1..).zip(View::ALL).map(render_tab).collect()
+        (1..).zip(TopView::ALL).map(render_tab).collect()
     }
 }
 
 /// Fits a table into `area`. If the table is too wide, every column but the last is limited to
 /// two fifths of the width, and trailing columns that still do not fit are dropped.
 fn build_table_widget(
-    table: &Table,
+    table: &ReportTable,
     area: Rect,
     sort_column: Option<usize>,
 ) -> widgets::Table<'static> {
     let mut columns: Vec<(usize, u16)> = table
-        .known_columns()
+        .populated_columns()
         .into_iter()
         .map(|column| (column, table.width(column) as u16 + u16::from(sort_column == Some(column))))
         .collect();
@@ -307,7 +318,7 @@ fn build_table_widget(
             table.heading(*column) + if sort_column == Some(*column) { "▼" } else { "" },
         )
     };
-    let render_row = |row: &Vec<Cell>| {
+    let render_row = |row: &Vec<ReportCell>| {
         Row::new(columns.iter().map(|(column, width)| {
             align_text(*column, truncate_key_cell(&row[*column], usize::from(*width)))
         }))
@@ -320,10 +331,10 @@ fn build_table_widget(
 }
 
 /// Returns the cell's text. A long key loses its beginning, which other keys usually share.
-fn truncate_key_cell(cell: &Cell, width: usize) -> String {
-    let text = cell.text();
+fn truncate_key_cell(cell: &ReportCell, width: usize) -> String {
+    let text = cell.to_text();
     match (cell, text.chars().count().saturating_sub(width)) {
-        (Cell::Key(_) | Cell::Prefix(_), excess_chars @ 1..) => {
+        (ReportCell::Key(_) | ReportCell::Prefix(_), excess_chars @ 1..) => {
             "…".chars().chain(text.chars().skip(excess_chars + 1)).collect()
         }
         _ => text,
@@ -340,19 +351,19 @@ mod tests {
     fn screen_data(rows: &[(&'static str, f64)]) -> ScreenData {
         let to_row = |(key, rate): &(&'static str, f64)| {
             vec![
-                Cell::Key((*key).into()),
-                Cell::Rate(*rate),
+                ReportCell::Key((*key).into()),
+                ReportCell::Rate(*rate),
                 "a client with a long name, at a long address".into(),
             ]
         };
-        let table = Table {
+        let table = ReportTable {
             columns: &["key", "requests/s", "client"],
             rows: rows.iter().map(to_row).collect(),
         };
 
         ScreenData {
-            members: Report::new("1 member is up."),
-            list: Report { table, ..Report::new("\x1b[2J") },
+            members: DiagnosticReport::new("1 member is up."),
+            list: DiagnosticReport { table, ..DiagnosticReport::new("\x1b[2J") },
             trend: vec![0, 5, 9],
         }
     }
@@ -360,8 +371,8 @@ mod tests {
     fn screen_with_rows(rows: &[(&'static str, f64)]) -> Screen {
         Screen::new(
             ScreenQuery {
-                view: View::Keys,
-                span: mainstay_diagnostics::Span::last(10, 1),
+                view: TopView::Keys,
+                span: mainstay_diagnostics::ReportSpan::ending_now(10, 1),
                 detail_stack: Vec::new(),
             },
             screen_data(rows),

@@ -28,8 +28,7 @@ struct SimulatedCluster {
     /// The one-byte key written at each revision, starting at revision 1.
     keys: Vec<u8>,
     /// Events before this revision are compacted.
-    // RENAME compacted=compact_revision
-    compacted: i64,
+    compact_revision: i64,
     /// The key range and next revision of each watch, by watch ID.
     watches: BTreeMap<i64, (KeyRange, i64)>,
     requests: VecDeque<pb::WatchRequest>,
@@ -41,8 +40,7 @@ impl SimulatedCluster {
         self.keys.len() as i64
     }
 
-    // RENAME head=empty_response
-    fn head(&self, watch_id: i64) -> pb::WatchResponse {
+    fn empty_response(&self, watch_id: i64) -> pb::WatchResponse {
         let header = pb::ResponseHeader { revision: self.revision(), ..Default::default() };
         pb::WatchResponse { header: Some(header), watch_id, ..Default::default() }
     }
@@ -65,13 +63,16 @@ impl SimulatedCluster {
                     start => start,
                 };
                 assert!(self.watches.insert(request.watch_id, (range, next_revision)).is_none());
-                let response = pb::WatchResponse { created: true, ..self.head(request.watch_id) };
+                let response =
+                    pb::WatchResponse { created: true, ..self.empty_response(request.watch_id) };
                 self.responses.push_back(response);
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 if self.watches.remove(&request.watch_id).is_some() {
-                    let response =
-                        pb::WatchResponse { canceled: true, ..self.head(request.watch_id) };
+                    let response = pb::WatchResponse {
+                        canceled: true,
+                        ..self.empty_response(request.watch_id)
+                    };
                     self.responses.push_back(response);
                 }
             }
@@ -82,9 +83,10 @@ impl SimulatedCluster {
     /// Sends up to three events to a watch, or a progress response.
     fn send_events(&mut self, id: i64) {
         let Some((range, next_revision)) = self.watches.get(&id).cloned() else { return };
-        if next_revision < self.compacted {
-            let compact_revision = self.compacted;
-            let response = pb::WatchResponse { canceled: true, compact_revision, ..self.head(id) };
+        if next_revision < self.compact_revision {
+            let compact_revision = self.compact_revision;
+            let response =
+                pb::WatchResponse { canceled: true, compact_revision, ..self.empty_response(id) };
             self.responses.push_back(response);
             self.watches.remove(&id);
             return;
@@ -104,7 +106,7 @@ impl SimulatedCluster {
         let next_revision = revisions
             .last()
             .map_or(next_revision.max(self.revision() + 1), |last_revision| last_revision + 1);
-        self.responses.push_back(pb::WatchResponse { events, ..self.head(id) });
+        self.responses.push_back(pb::WatchResponse { events, ..self.empty_response(id) });
         self.watches.insert(id, (range, next_revision));
     }
 }
@@ -131,17 +133,20 @@ struct CoalescerSimulation {
     cluster: SimulatedCluster,
     clients: BTreeMap<ClientId, SimulatedClient>,
     /// Number of watchers that were canceled because their revisions are compacted.
-    // RENAME compacted=compacted_watchers
-    compacted: usize,
+    compacted_watchers: usize,
 }
 
 impl CoalescerSimulation {
     fn deliver_output(&mut self) {
         for output in self.coalescer.take_output() {
             match output {
-                Output::RequestUpstream(request) => self.cluster.requests.push_back(request),
-                Output::Respond(client, response) => self.receive_response(client, &response),
-                Output::Disconnect(client) => panic!("client {client} was disconnected"),
+                CoalescerOutput::RequestUpstream(request) => {
+                    self.cluster.requests.push_back(request)
+                }
+                CoalescerOutput::Respond(client, response) => {
+                    self.receive_response(client, &response)
+                }
+                CoalescerOutput::Disconnect(client) => panic!("client {client} was disconnected"),
             }
         }
     }
@@ -164,13 +169,13 @@ impl CoalescerSimulation {
                 "canceled a watcher that needs no compacted revision"
             );
             client_state.watchers.remove(&response.head.watch_id);
-            self.compacted += 1;
+            self.compacted_watchers += 1;
             return;
         }
 
         let events =
             pb::WatchResponse::decode(response.events.clone()).expect("events are valid").events;
-        watcher.revisions.extend(events.iter().map(revision));
+        watcher.revisions.extend(events.iter().map(event_revision));
     }
 
     fn create_random_watcher(&mut self, client: ClientId) {
@@ -195,14 +200,14 @@ impl CoalescerSimulation {
         let range_end = range_end.into();
         let request =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
-        self.coalescer.create(client, request);
+        self.coalescer.create_watcher(client, request);
     }
 
     /// Cancels a client's first watcher, and checks that its events so far have no gaps.
     fn cancel_first_watcher(&mut self, client: ClientId) {
         let client_state = self.clients.get_mut(&client).expect("the client exists");
         let Some((&id, _)) = client_state.watchers.first_key_value() else { return };
-        self.coalescer.cancel(client, id);
+        self.coalescer.cancel_watcher(client, id);
         self.deliver_output();
 
         let watcher = self
@@ -257,7 +262,7 @@ impl CoalescerSimulation {
                 0 | 1 => self.reconnect(),
                 2 => {
                     let revision = self.rng.next_below(self.cluster.revision() as u64 + 1) as i64;
-                    self.cluster.compacted = self.cluster.compacted.max(revision);
+                    self.cluster.compact_revision = self.cluster.compact_revision.max(revision);
                 }
                 _ => {}
             },
@@ -268,9 +273,8 @@ impl CoalescerSimulation {
 
     fn reconnect(&mut self) {
         let keys = std::mem::take(&mut self.cluster.keys);
-        let compact_revision = self.cluster.compacted;
-        self.cluster =
-            SimulatedCluster { keys, compacted: compact_revision, ..SimulatedCluster::default() };
+        let compact_revision = self.cluster.compact_revision;
+        self.cluster = SimulatedCluster { keys, compact_revision, ..SimulatedCluster::default() };
         self.coalescer.resume_watches();
     }
 
@@ -309,7 +313,8 @@ fn coalesced_watchers_receive_events_exactly_once_and_in_order() {
         let coalescer = WatchCoalescer::default();
         let rng = XorShift64(seed);
         let cluster = SimulatedCluster::default();
-        let mut simulation = CoalescerSimulation { rng, coalescer, cluster, clients, compacted: 0 };
+        let mut simulation =
+            CoalescerSimulation { rng, coalescer, cluster, clients, compacted_watchers: 0 };
 
         for _ in 0..300 {
             simulation.run_random_step();
@@ -337,7 +342,7 @@ fn coalesced_watchers_receive_events_exactly_once_and_in_order() {
         assert_eq!(upstream_count, simulation.cluster.watches.len(), "seed {seed}");
 
         shared_count += watcher_count - upstream_count;
-        compacted_count += simulation.compacted;
+        compacted_count += simulation.compacted_watchers;
     }
 
     // Make sure that the random runs exercised both sharing and compaction.
@@ -354,8 +359,8 @@ fn create_request(key: &'static str, watch_id: i64) -> pb::WatchCreateRequest {
 
 fn take_responses(coalescer: &mut WatchCoalescer) -> Vec<(ClientId, ClientResponse)> {
     let into_response = |output| match output {
-        Output::Respond(client, response) => Some((client, response)),
-        Output::RequestUpstream(_) | Output::Disconnect(_) => None,
+        CoalescerOutput::Respond(client, response) => Some((client, response)),
+        CoalescerOutput::RequestUpstream(_) | CoalescerOutput::Disconnect(_) => None,
     };
     coalescer.take_output().into_iter().filter_map(into_response).collect()
 }
@@ -364,7 +369,7 @@ fn take_responses(coalescer: &mut WatchCoalescer) -> Vec<(ClientId, ClientRespon
 fn create_watcher_honors_requested_id_and_rejects_duplicate_id() {
     let mut coalescer = WatchCoalescer::default();
     for requested_id in [0, 1, 0, 7, 7] {
-        coalescer.create(5, create_request("a", requested_id));
+        coalescer.create_watcher(5, create_request("a", requested_id));
     }
     coalescer.handle_response(pb::WatchResponse {
         created: true,
@@ -383,8 +388,8 @@ fn create_watcher_honors_requested_id_and_rejects_duplicate_id() {
 #[test]
 fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_clients() {
     let mut coalescer = WatchCoalescer::default();
-    coalescer.create(1, create_request("a", 0));
-    coalescer.create(2, create_request("a", 0));
+    coalescer.create_watcher(1, create_request("a", 0));
+    coalescer.create_watcher(2, create_request("a", 0));
     let rejection = pb::WatchResponse {
         watch_id: INVALID_WATCH_ID,
         created: true,
@@ -402,7 +407,7 @@ fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_client
         )
     );
 
-    coalescer.create(1, create_request("a", 0));
+    coalescer.create_watcher(1, create_request("a", 0));
     coalescer.handle_response(pb::WatchResponse {
         created: true,
         watch_id: 2,
@@ -415,7 +420,7 @@ fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_client
     coalescer.handle_response(rejection);
     let output = coalescer.take_output();
     assert!(
-        matches!(output[..], [Output::RequestUpstream(_), Output::Disconnect(1)]),
+        matches!(output[..], [CoalescerOutput::RequestUpstream(_), CoalescerOutput::Disconnect(1)]),
         "{output:?}"
     );
     assert_eq!(coalescer.counts(), (0, 0));
@@ -425,12 +430,14 @@ fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_client
 fn new_watcher_is_authorized_by_cluster_even_if_identical_watch_exists() {
     let mut coalescer = WatchCoalescer::default();
     let created_response = pb::WatchResponse { watch_id: 1, created: true, ..Default::default() };
-    coalescer.create(1, create_request("secret", 0));
+    coalescer.create_watcher(1, create_request("secret", 0));
     coalescer.handle_response(created_response.clone());
     assert_eq!(take_responses(&mut coalescer).len(), 1);
 
-    coalescer
-        .create(2, pb::WatchCreateRequest { start_revision: 9, ..create_request("secret", 0) });
+    coalescer.create_watcher(
+        2,
+        pb::WatchCreateRequest { start_revision: 9, ..create_request("secret", 0) },
+    );
     assert!(take_responses(&mut coalescer).is_empty());
 
     coalescer.handle_response(pb::WatchResponse {
@@ -445,8 +452,9 @@ fn new_watcher_is_authorized_by_cluster_even_if_identical_watch_exists() {
 #[test]
 fn watch_response_is_fragmented_only_for_clients_that_allow_it() {
     let mut coalescer = WatchCoalescer::default();
-    coalescer.create(1, pb::WatchCreateRequest { fragment: true, ..create_request("a", 0) });
-    coalescer.create(2, create_request("a", 0));
+    coalescer
+        .create_watcher(1, pb::WatchCreateRequest { fragment: true, ..create_request("a", 0) });
+    coalescer.create_watcher(2, create_request("a", 0));
     coalescer.handle_response(pb::WatchResponse {
         created: true,
         watch_id: 1,
@@ -479,7 +487,8 @@ fn watch_response_is_fragmented_only_for_clients_that_allow_it() {
 #[test]
 fn compacted_upstream_watch_is_canceled_to_unblock_progress_requests() {
     let mut coalescer = WatchCoalescer::default();
-    coalescer.create(1, pb::WatchCreateRequest { start_revision: 2, ..create_request("a", 0) });
+    coalescer
+        .create_watcher(1, pb::WatchCreateRequest { start_revision: 2, ..create_request("a", 0) });
     let base_response = pb::WatchResponse { watch_id: 1, ..Default::default() };
     coalescer.handle_response(pb::WatchResponse { created: true, ..base_response.clone() });
 
@@ -489,7 +498,7 @@ fn compacted_upstream_watch_is_canceled_to_unblock_progress_requests() {
         ..base_response
     });
 
-    let Some(Output::RequestUpstream(last_request)) = coalescer.take_output().pop() else {
+    let Some(CoalescerOutput::RequestUpstream(last_request)) = coalescer.take_output().pop() else {
         panic!("expected a request to the cluster");
     };
     let cancel_request = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 });
@@ -500,7 +509,7 @@ fn compacted_upstream_watch_is_canceled_to_unblock_progress_requests() {
 fn resumed_watch_starts_one_revision_early_unless_compacted() {
     let take_start_revisions = |coalescer: &mut WatchCoalescer| -> Vec<i64> {
         let extract_start_revision = |output| match output {
-            Output::RequestUpstream(request) => match request.request_union? {
+            CoalescerOutput::RequestUpstream(request) => match request.request_union? {
                 RequestUnion::CreateRequest(create) => Some(create.start_revision),
                 _ => None,
             },
@@ -509,11 +518,12 @@ fn resumed_watch_starts_one_revision_early_unless_compacted() {
         coalescer.take_output().into_iter().filter_map(extract_start_revision).collect()
     };
     let response_at = |revision| {
-        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }.head(1)
+        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }
+            .empty_response(1)
     };
 
     let mut coalescer = WatchCoalescer::default();
-    coalescer.create(1, create_request("a", 0));
+    coalescer.create_watcher(1, create_request("a", 0));
     coalescer.handle_response(pb::WatchResponse { created: true, ..response_at(3) });
     coalescer.handle_response(response_at(5));
     coalescer.take_output();
@@ -533,7 +543,8 @@ fn resumed_watch_starts_one_revision_early_unless_compacted() {
 #[test]
 fn progress_from_lagging_member_does_not_rewind_watcher() {
     let response_at = |revision| {
-        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }.head(1)
+        SimulatedCluster { keys: vec![0; revision], ..SimulatedCluster::default() }
+            .empty_response(1)
     };
     let mut coalescer = WatchCoalescer::default();
     let request = pb::WatchCreateRequest {
@@ -541,7 +552,7 @@ fn progress_from_lagging_member_does_not_rewind_watcher() {
         progress_notify: true,
         ..create_request("a", 0)
     };
-    coalescer.create(1, request);
+    coalescer.create_watcher(1, request);
     coalescer.handle_response(pb::WatchResponse { created: true, ..response_at(6) });
     coalescer.take_output();
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_interop::Kind;
+use mainstay_interop::EtcdKind;
 use mainstay_proto::Message;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, http};
@@ -78,7 +78,7 @@ fn authenticated_calls() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(crate) fn call_without_permission(kind: Kind) -> Vulnerabilities {
+pub(crate) fn call_without_permission(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "calls", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -135,7 +135,7 @@ const PATH_VARIANTS: &[&str] = &[
     "/etcdserverpb.KV/Range",
 ];
 
-pub(crate) fn read_through_path_variants(kind: Kind) -> Vulnerabilities {
+pub(crate) fn read_through_path_variants(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "paths", &[]);
     let mut findings = Vec::new();
     let endpoint = target.member.endpoint();
@@ -225,7 +225,7 @@ enum Revocation {
     RevokePermission,
 }
 
-pub(crate) fn watch_after_revocation(kind: Kind) -> Vulnerabilities {
+pub(crate) fn watch_after_revocation(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "revoked", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -290,7 +290,7 @@ async fn revoke_access(root: &AttackClient, revocation: Revocation, name: &str) 
 }
 
 /// After a permission was revoked, an older token must no longer grant it.
-pub(crate) fn use_token_after_revocation(kind: Kind) -> Vulnerabilities {
+pub(crate) fn use_token_after_revocation(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "old-tokens", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -327,11 +327,11 @@ pub(crate) fn use_token_after_revocation(kind: Kind) -> Vulnerabilities {
 }
 
 /// Authentication must stay enabled after a crash, and after `--force-new-cluster`.
-pub(crate) fn read_after_restart(kind: Kind) -> Vulnerabilities {
+pub(crate) fn read_after_restart(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "restarts", &[]);
     let mut findings = Vec::new();
     let AttackTarget { member, directory } = target;
-    let mut spec = member.start().clone();
+    let mut spec = member.spec().clone();
     member.kill();
 
     for flag in ["", "--force-new-cluster"] {
@@ -360,7 +360,7 @@ pub(crate) fn read_after_restart(kind: Kind) -> Vulnerabilities {
 }
 
 /// DNS rebinding: a web page whose host name resolves to this machine (CVE-2018-5702).
-pub(crate) fn spoof_host_and_origin(kind: Kind) -> Vulnerabilities {
+pub(crate) fn spoof_host_and_origin(kind: EtcdKind) -> Vulnerabilities {
     let flags = ["--host-whitelist=good.example,127.0.0.1", "--cors=https://good.example:443"];
     let target = AttackTarget::without_auth(kind, "hosts", &flags);
     let mut findings = Vec::new();

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::Kind;
+use mainstay_interop::EtcdKind;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
 use mainstay_testing::gate_or_soak;
@@ -34,9 +34,10 @@ fn check_memory_growth(
 }
 
 /// Opens connections that never complete a request. The member must close them.
-pub(crate) fn hold_idle_connections(kind: Kind) -> Vulnerabilities {
+pub(crate) fn hold_idle_connections(kind: EtcdKind) -> Vulnerabilities {
     // Shorten the header timeout, which defaults to five minutes as it does upstream.
-    let flags: &[&str] = if kind == Kind::Ours { &["--limits=header-seconds=10"] } else { &[] };
+    let flags: &[&str] =
+        if kind == EtcdKind::Mainstay { &["--limits=header-seconds=10"] } else { &[] };
     let plain_target = AttackTarget::without_auth(kind, "half-open", flags);
     let tls_target = super::tls::start_tls_target(kind, "half-handshake");
     let plain_endpoint = plain_target.member.endpoint();
@@ -75,7 +76,7 @@ pub(crate) fn hold_idle_connections(kind: Kind) -> Vulnerabilities {
 }
 
 /// Sends oversized bodies to the JSON gateway, with a content length and in chunks.
-pub(crate) fn send_oversized_bodies(kind: Kind) -> Vulnerabilities {
+pub(crate) fn send_oversized_bodies(kind: EtcdKind) -> Vulnerabilities {
     const BODY_LEN: usize = 128 << 20;
 
     let target = AttackTarget::with_auth(kind, "bodies", &[]);
@@ -108,7 +109,7 @@ pub(crate) fn send_oversized_bodies(kind: Kind) -> Vulnerabilities {
 }
 
 /// Floods the member with HTTP/2 frames that are cheap to send.
-pub(crate) fn flood_http2_frames(kind: Kind) -> Vulnerabilities {
+pub(crate) fn flood_http2_frames(kind: EtcdKind) -> Vulnerabilities {
     let mut findings = Vec::new();
     let headers = raw::encode_grpc_headers("/etcdserverpb.KV/Range");
     let encode_resets = |first_stream_id: u32| -> Vec<u8> {
@@ -162,7 +163,7 @@ pub(crate) fn flood_http2_frames(kind: Kind) -> Vulnerabilities {
 }
 
 /// Grants thousands of leases that expire together, and measures the latency of puts.
-pub(crate) fn expire_many_leases(kind: Kind) -> Vulnerabilities {
+pub(crate) fn expire_many_leases(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "many-leases", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -234,7 +235,7 @@ fn send_without_reading(endpoint: &str, path: &str, message: &[u8]) -> TcpStream
 }
 
 /// Requests all keys on ten connections, and never reads the responses.
-pub(crate) fn stall_range_responses(kind: Kind) -> Vulnerabilities {
+pub(crate) fn stall_range_responses(kind: EtcdKind) -> Vulnerabilities {
     use mainstay_proto::Message as _;
     const DATA_SIZE_MIB: usize = 48;
     let target = AttackTarget::without_auth(kind, "readers", &[]);
@@ -269,7 +270,7 @@ pub(crate) fn stall_range_responses(kind: Kind) -> Vulnerabilities {
 }
 
 /// Sends gRPC prefixes that announce huge messages, and then gzip bombs.
-pub(crate) fn send_false_length_prefixes(kind: Kind) -> Vulnerabilities {
+pub(crate) fn send_false_length_prefixes(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "lies", &[]);
     let rss_before = target.rss_bytes();
     let endpoint = target.member.endpoint();
@@ -342,7 +343,7 @@ fn send_gzip_bombs(endpoint: &str) {
 }
 
 /// Requests ten snapshots without reading them. Writes must continue in bounded memory.
-pub(crate) fn stall_snapshot_streams(kind: Kind) -> Vulnerabilities {
+pub(crate) fn stall_snapshot_streams(kind: EtcdKind) -> Vulnerabilities {
     const DATA_SIZE_MIB: usize = 64;
     let target = AttackTarget::without_auth(kind, "slow-snapshot", &[]);
     fill_store(&target, DATA_SIZE_MIB);

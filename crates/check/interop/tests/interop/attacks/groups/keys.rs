@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_interop::Kind;
+use mainstay_interop::EtcdKind;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -90,7 +90,7 @@ fn ops_forbidden_to_carol() -> Vec<(&'static str, Op)> {
     ]
 }
 
-pub(crate) fn nest_forbidden_ops(kind: Kind) -> Vulnerabilities {
+pub(crate) fn nest_forbidden_ops(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "nested", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -167,7 +167,7 @@ const BOUNDARY_RANGES: &[(&str, &str)] = &[
     ("k9", "k1"),
 ];
 
-pub(crate) fn exceed_permitted_ranges(kind: Kind) -> Vulnerabilities {
+pub(crate) fn exceed_permitted_ranges(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "ranges", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -233,7 +233,7 @@ async fn watch_for_secret(
 }
 
 /// Sends forbidden requests during a NOSPACE alarm, when etcd 3.5 uses a different code path.
-pub(crate) fn bypass_auth_during_nospace(kind: Kind) -> Vulnerabilities {
+pub(crate) fn bypass_auth_during_nospace(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "nospace", &["--quota-backend-bytes=4194304"]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -288,7 +288,7 @@ pub(crate) fn bypass_auth_during_nospace(kind: Kind) -> Vulnerabilities {
     })
 }
 
-pub(crate) fn use_foreign_lease(kind: Kind) -> Vulnerabilities {
+pub(crate) fn use_foreign_lease(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "leases", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::Kind;
+use mainstay_interop::EtcdKind;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::{TIMEOUT, http, is_soak};
 use rcgen::KeyPair;
@@ -67,8 +67,8 @@ fn forge_jwts(public_pem: &str) -> Vec<(&'static str, String)> {
 }
 
 /// Sends forged and expired JWTs to a member that signs its tokens with ES256.
-pub(crate) fn use_invalid_jwts(kind: Kind) -> Vulnerabilities {
-    let directory = mainstay_interop::Directory::new("holes-keys");
+pub(crate) fn use_invalid_jwts(kind: EtcdKind) -> Vulnerabilities {
+    let directory = mainstay_interop::TestDirectory::new("holes-keys");
     let key_pair = KeyPair::generate().expect("a key");
     let public_key_path = directory.path().join("pub.pem");
     let private_key_path = directory.path().join("priv.pem");
@@ -120,7 +120,7 @@ const AUTH_REVISION: u64 = 12;
 const INVALID_TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tries guessed, truncated and invalidated simple tokens, and checks that tokens are unique.
-pub(crate) fn guess_simple_tokens(kind: Kind) -> Vulnerabilities {
+pub(crate) fn guess_simple_tokens(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "simple", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -221,7 +221,7 @@ struct LoginCost {
 
 /// The duration of a login must not reveal whether the user exists. The bcrypt cost
 /// determines the size of any difference, so this uses etcd's default.
-pub(crate) fn measure_login_timing(kind: Kind) -> Vulnerabilities {
+pub(crate) fn measure_login_timing(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "time", &["--bcrypt-cost=10"]);
     let mut findings = Vec::new();
     let mut costs = [LoginCost { cpu_ticks: 0, min_duration: Duration::MAX }; 3];
@@ -261,7 +261,7 @@ pub(crate) fn measure_login_timing(kind: Kind) -> Vulnerabilities {
 }
 
 /// Sends passwords, tokens and values, and searches the log and debug endpoints for them.
-pub(crate) fn search_outputs_for_secrets(kind: Kind) -> Vulnerabilities {
+pub(crate) fn search_outputs_for_secrets(kind: EtcdKind) -> Vulnerabilities {
     const PASSWORD: &str = "canary-password-41";
     const TOKEN: &str = "canarytokencanar.4";
     const VALUE: &str = "canary-value-41";

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_interop::Kind;
+use mainstay_interop::EtcdKind;
 use mainstay_proto::Message as _;
 use mainstay_proto::etcdserverpb as pb;
 use mainstay_testing::TIMEOUT;
@@ -26,7 +26,7 @@ fn request_op(op: Op) -> pb::RequestOp {
 }
 
 /// Sends requests that exceed the limits, at the top level and in nested transactions.
-pub(crate) fn exceed_request_limits(kind: Kind) -> Vulnerabilities {
+pub(crate) fn exceed_request_limits(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "large", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -91,9 +91,9 @@ pub(crate) fn exceed_request_limits(kind: Kind) -> Vulnerabilities {
 }
 
 /// Sends random data to the peer endpoints, with a wrong and with the correct cluster id.
-pub(crate) fn send_garbage_to_peer_port(kind: Kind) -> Vulnerabilities {
+pub(crate) fn send_garbage_to_peer_port(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "nonsense", &[]);
-    let endpoint = format!("127.0.0.1:{}", target.member.start().ports.1);
+    let endpoint = format!("127.0.0.1:{}", target.member.spec().ports.1);
     let members = target.member.http_get("/v3/cluster/member/list").unwrap_or_default();
     drop(members);
 
@@ -154,7 +154,7 @@ fn fetch_cluster_id(target: &AttackTarget) -> String {
 }
 
 /// Sends names that are not UTF-8, although protobuf requires it for string fields.
-pub(crate) fn send_invalid_utf8_names(kind: Kind) -> Vulnerabilities {
+pub(crate) fn send_invalid_utf8_names(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "text", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -187,7 +187,7 @@ pub(crate) fn send_invalid_utf8_names(kind: Kind) -> Vulnerabilities {
 }
 
 /// Sends extreme values as revisions, limits, TTLs and ids.
-pub(crate) fn send_extreme_integers(kind: Kind) -> Vulnerabilities {
+pub(crate) fn send_extreme_integers(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "numbers", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();
@@ -272,7 +272,7 @@ async fn watch_with_extreme_integer(client: &AttackClient, number: i64) -> Optio
 }
 
 /// Reports files in the data directory that other users of the machine can access.
-pub(crate) fn check_file_permissions(kind: Kind) -> Vulnerabilities {
+pub(crate) fn check_file_permissions(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::without_auth(kind, "files", &["--snapshot-count=5"]);
     block_on_with_timeout(async {
         let client = target.connect().await;
@@ -282,7 +282,7 @@ pub(crate) fn check_file_permissions(kind: Kind) -> Vulnerabilities {
     });
 
     let mut findings = Vec::new();
-    let data_dir = target.member.start().data_dir.clone();
+    let data_dir = target.member.spec().data_dir.clone();
     assert!(data_dir.join("member/snap/db").is_file());
     // Check the files too: a private directory protects them, but backups may copy their modes.
     record_exposed_files(&data_dir, &mut findings);

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mainstay_interop::{Directory, Kind, Member, Start, free_ports};
+use mainstay_interop::{EtcdKind, LaunchSpec, StandaloneMember, TestDirectory, free_ports};
 use mainstay_testing::TIMEOUT;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
@@ -112,8 +112,8 @@ impl CertificateAuthority {
 
 /// A member that requires TLS and a client certificate on its client port.
 struct TlsTarget {
-    member: Member,
-    directory: Directory,
+    member: StandaloneMember,
+    directory: TestDirectory,
     ca: CertificateAuthority,
     port: u16,
     /// The port offered to the [`ExtraFlagsFn`], for an HTTP or peer listener.
@@ -128,8 +128,8 @@ fn no_extra_flags(_directory: &Path, _port: u16) -> Vec<String> {
 }
 
 impl TlsTarget {
-    fn start(kind: Kind, name: &str, extra_flags: ExtraFlagsFn) -> TlsTarget {
-        let directory = Directory::new(&format!("holes-{name}"));
+    fn start(kind: EtcdKind, name: &str, extra_flags: ExtraFlagsFn) -> TlsTarget {
+        let directory = TestDirectory::new(&format!("holes-{name}"));
         let ca = CertificateAuthority::new("ca");
         fs::write(directory.path().join("ca.crt"), &ca.pem).expect("the file is accessible");
         ca.issue(directory.path(), &certificate_spec("server"));
@@ -141,7 +141,7 @@ impl TlsTarget {
         ca.write_crl(&directory.path().join("crl"));
 
         let (port, extra_port) = free_ports();
-        let spec = Start::new(kind, &directory.path().join("m.etcd"));
+        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
         let metrics_port = spec.ports.0;
         let path = |name: &str| directory.path().join(name).display().to_string();
         let mut flags = vec![
@@ -239,7 +239,7 @@ fn split_listener_crl_flags(directory: &Path, port: u16) -> Vec<String> {
     flags
 }
 
-pub(crate) fn use_revoked_certificate(kind: Kind) -> Vulnerabilities {
+pub(crate) fn use_revoked_certificate(kind: EtcdKind) -> Vulnerabilities {
     let mut findings = Vec::new();
     for (description, extra_flags) in [
         ("one listener", crl_flags as ExtraFlagsFn),
@@ -270,7 +270,7 @@ pub(crate) fn use_revoked_certificate(kind: Kind) -> Vulnerabilities {
     findings
 }
 
-pub(crate) fn use_invalid_certificates(kind: Kind) -> Vulnerabilities {
+pub(crate) fn use_invalid_certificates(kind: EtcdKind) -> Vulnerabilities {
     let target = TlsTarget::start(kind, "wrong-cert", no_extra_flags);
     let directory = target.directory.path();
     let server_usage = [ExtendedKeyUsagePurpose::ServerAuth];
@@ -306,7 +306,7 @@ fn tls12_only_flags(_directory: &Path, _port: u16) -> Vec<String> {
     vec!["--tls-min-version=TLS1.2".to_owned(), "--tls-max-version=TLS1.2".to_owned()]
 }
 
-pub(crate) fn use_disallowed_versions(kind: Kind) -> Vulnerabilities {
+pub(crate) fn use_disallowed_versions(kind: EtcdKind) -> Vulnerabilities {
     let mut findings = Vec::new();
     for (extra_flags, allowed_version, disallowed_version) in
         [(tls13_only_flags as ExtraFlagsFn, &TLS13, &TLS12), (tls12_only_flags, &TLS12, &TLS13)]
@@ -322,7 +322,7 @@ pub(crate) fn use_disallowed_versions(kind: Kind) -> Vulnerabilities {
     findings
 }
 
-pub(crate) fn replace_server_certificate(kind: Kind) -> Vulnerabilities {
+pub(crate) fn replace_server_certificate(kind: EtcdKind) -> Vulnerabilities {
     let target = TlsTarget::start(kind, "replaced-cert", no_extra_flags);
     // Use a new client each time, because a resumed session may not include the certificate.
     let fetch_certificate =
@@ -358,7 +358,7 @@ fn peer_tls_flags(directory: &Path, port: u16) -> Vec<String> {
 }
 
 /// A client's certificate must not be accepted on the peer port.
-pub(crate) fn connect_to_peer_port_as_client(kind: Kind) -> Vulnerabilities {
+pub(crate) fn connect_to_peer_port_as_client(kind: EtcdKind) -> Vulnerabilities {
     let target = TlsTarget::start(kind, "peer-port", peer_tls_flags);
     let directory = target.directory.path();
     // The client must trust the certificate of the peer port.
@@ -378,7 +378,7 @@ pub(crate) fn connect_to_peer_port_as_client(kind: Kind) -> Vulnerabilities {
 }
 
 /// Sends plaintext to the TLS port, and TLS to the plaintext metrics port.
-pub(crate) fn mix_plaintext_and_tls(kind: Kind) -> Vulnerabilities {
+pub(crate) fn mix_plaintext_and_tls(kind: EtcdKind) -> Vulnerabilities {
     let target = TlsTarget::start(kind, "plain", no_extra_flags);
     let mut findings = Vec::new();
     let endpoint = format!("127.0.0.1:{}", target.port);
@@ -396,7 +396,7 @@ pub(crate) fn mix_plaintext_and_tls(kind: Kind) -> Vulnerabilities {
     // An HTTP/2 server starts with a SETTINGS frame.
     report_if(&mut findings, response.get(3) == Some(&4), || "HTTP/2 in plain text".to_owned());
 
-    let plain_port = target.member.start().ports.0;
+    let plain_port = target.member.spec().ports.0;
     let accepts_tls = target.tls_client(Some("client")).is_accepted(plain_port);
     report_if(&mut findings, accepts_tls, || "TLS on a plain port".to_owned());
 
@@ -415,7 +415,7 @@ pub(crate) struct TlsEndpoint {
 }
 
 /// Starts a member with TLS on its client port.
-pub(crate) fn start_tls_target(kind: Kind, name: &str) -> TlsEndpoint {
+pub(crate) fn start_tls_target(kind: EtcdKind, name: &str) -> TlsEndpoint {
     let target = TlsTarget::start(kind, name, no_extra_flags);
     let endpoint = format!("127.0.0.1:{}", target.port);
     TlsEndpoint { _target: target, endpoint }

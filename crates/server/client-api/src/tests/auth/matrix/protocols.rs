@@ -19,8 +19,8 @@ use crate::tests::websocket::{FIN, TEXT, WebSocket};
 /// Converts a request to the gateway's JSON.
 fn request_to_json(path: &str, message: &[u8]) -> Vec<u8> {
     let mut json = Vec::new();
-    let descriptor = descriptors::call(path).expect("a call").input();
-    mainstay_proto_json::write(&descriptor, message, &mut json).expect("a message");
+    let descriptor = descriptors::method_descriptor(path).expect("a call").input();
+    mainstay_proto_json::proto_to_json(&descriptor, message, &mut json).expect("a message");
     json
 }
 

@@ -3,13 +3,13 @@
 use mainstay_env_sim::{SimClock, SimDisk};
 use mainstay_raft::ConfState;
 use mainstay_types::{ClusterId, MemberId, Term};
-use mainstay_wal::{Metadata, WalOptions};
+use mainstay_wal::{WalMetadata, WalOptions};
 
 use super::*;
 
 fn new_writer(disk: &SimDisk, space: &SpaceMonitor) -> LogWriter {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    let metadata = Metadata { member: MemberId(1), cluster: ClusterId(7) };
+    let metadata = WalMetadata { member: MemberId(1), cluster: ClusterId(7) };
     let options = WalOptions { segment_bytes: 4096, sync: true };
     let wal = Wal::create_with(Arc::clone(&disk), Path::new("/m/wal"), metadata, options)
         .expect("the WAL is created");
@@ -27,7 +27,8 @@ fn log_writer_skips_local_snapshot_older_than_received_snapshot() {
     let term = Term(2);
     let snapshot = Some(Box::new(Snapshot { index, term, ..Snapshot::default() }));
     let hard_state = Some(HardState { term, commit: index, ..HardState::default() });
-    let request = Persist { snapshot, hard_state, must_sync: true, ..Persist::default() };
+    let request =
+        PersistRequest { snapshot, hard_state, must_sync: true, ..PersistRequest::default() };
     let mut batch = PersistBatch::default();
     batch.add(request);
     writer.save(&mut batch).expect("the save succeeds");
