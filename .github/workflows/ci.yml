@@ -12,7 +12,7 @@ jobs:
     timeout-minutes: 90
     # The tests create network namespaces and mounts, and install Debian packages.
     container:
-      image: rust:trixie
+      image: rust:bookworm
       options: --privileged
     steps:
       - uses: actions/checkout@v5
