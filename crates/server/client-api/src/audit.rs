@@ -28,10 +28,11 @@ pub use handshake_refusals::HANDSHAKE_CALL_NAMES;
 pub(crate) use handshake_refusals::HandshakeRefusals;
 
 /// The audit record of a call in progress, which is written when the call finishes.
+// RENAME PendingRecord=PendingAuditRecord
 pub(crate) struct PendingRecord {
     audit_log: AuditLog,
     rpc: Rpc,
-    /// The encoded request. For a streaming call, [`FirstMessageTap`] fills it in.
+    /// The encoded request. For a streaming call, [`FirstMessageRecorder`] fills it in.
     request: Rc<RefCell<Option<Bytes>>>,
     /// `None` once the record has been written or discarded.
     record: Option<AuditRecord>,
@@ -60,9 +61,11 @@ impl PendingRecord {
         })
     }
 
-    /// Waits until the audit log has capacity, so that no call runs while records would be lost.
+    /// Waits until the audit log can accept a record, so that a call does not execute at a time
+    /// when its record would be dropped.
     pub(crate) async fn wait_for_capacity(&self) {
-        // Release the slot immediately: a call may run for hours and would block other records.
+        // Release the queue slot immediately. A call may run for hours, and holding the slot that
+        // long would block other records.
         drop(self.audit_log.reserve().await);
     }
 
@@ -110,7 +113,8 @@ impl Drop for PendingRecord {
     fn drop(&mut self) {
         if self.record.is_some() {
             let status = Status::new(Code::Canceled, "the caller went away");
-            // `drop` cannot wait for capacity in the audit log.
+            // `drop` cannot wait for capacity, so the record is lost if the audit log's queue is
+            // full.
             let slot = self.audit_log.try_reserve();
             self.write(slot, Err(&status), None);
         }
@@ -178,6 +182,7 @@ fn parse_header_revision(response: &[u8]) -> Option<i64> {
 }
 
 /// A request stream that keeps a copy of its first message for the audit log.
+// RENAME FirstMessageTap=FirstMessageRecorder
 pub(crate) struct FirstMessageTap<R> {
     requests: R,
     first_message: Option<Rc<RefCell<Option<Bytes>>>>,

@@ -1,7 +1,7 @@
 //! Authentication and authorization of all calls.
 //!
-//! **From the connection to the log.** Every entry point (gRPC, JSON gateway, WebSocket, lock
-//! service) creates a [`RpcCall`] for each request, with its metadata and the
+//! **From the connection to the Raft log.** Every entry point (gRPC, JSON gateway, WebSocket, lock
+//! service) creates an [`RpcCall`] for each request, with its metadata and the
 //! [`ClientConn`](crate::api::ClientConn) of its connection.
 //!
 //! 1. `Services` calls [`authenticate`] once per call. The result is a [`Caller`], identified by
@@ -15,8 +15,12 @@
 //! them, and their content cannot be changed afterwards. An `Authorized` request carries the
 //! identity into the log, where every member checks the permission again when it applies the entry.
 //!
-//! Methods without an access rule and requests without a check do not compile. While authentication
-//! is disabled, every call is allowed, and a check costs one atomic load.
+//! A method without an access level, or a request type without an [`AccessRule`], is a compile
+//! error. While authentication is disabled, every call is allowed, and a check costs one atomic
+//! load.
+//!
+//! The *auth revision* counts changes to users and roles. A *read barrier* waits until this member
+//! has applied all entries that were committed when the wait began.
 //!
 //! **Reads are checked twice:** before and after the read. The second check
 //! ([`Authorized::recheck`]) sees users and roles that are at least as new as the data. A read that
@@ -57,8 +61,8 @@ pub(crate) trait AccessRule {
     /// accepts. Such a member may not even know that authentication is enabled.
     const NEEDS_CONFIRMATION: bool = false;
 
-    /// Like `NEEDS_CONFIRMATION`, but only for authenticated callers. The apply-time check rejects
-    /// anonymous ones.
+    /// Like `NEEDS_CONFIRMATION`, but only for authenticated callers. Anonymous callers need no
+    /// confirmation, because their request is rejected when it is applied.
     const NEEDS_CONFIRMATION_FOR_USERS: bool = false;
 
     /// Checks whether `auth_info` may make the request. Returns etcd's error if not. Only called
@@ -181,7 +185,8 @@ macro_rules! impl_root_only {
     };
 }
 
-// Maintenance must work on a member that lags or has no quorum.
+// These requests skip the read barrier, because maintenance must work on a member that lags or has
+// no quorum.
 impl_root_only! {
     needs_confirmation: false;
     pb::DefragmentRequest,
@@ -220,8 +225,10 @@ pub(crate) async fn authenticate<M: MemberApi>(
     }
 
     if caller::must_catch_up(member, call) {
-        // A token issued before a restore also looks newer, and its call may not need a quorum.
-        // So wait only briefly, then decide with the users and roles that are known locally.
+        // The token is newer than this member's state. Either the member lags, or the token was
+        // issued before the cluster was restored from a snapshot. The call itself may not need a
+        // quorum, so wait only briefly, then decide with the users and roles that are known
+        // locally.
         let timeout = member.settings().election_timeout;
         let _ = Box::pin(tokio::time::timeout(timeout, member.read_barrier())).await;
     }
@@ -231,15 +238,16 @@ pub(crate) async fn authenticate<M: MemberApi>(
     }
 
     match caller::identify(member, call).await {
-        // Failing the stream makes the client reconnect; a denial would cancel its watchers.
+        // Return a temporary error even on a stream that is authorized per message, so that the
+        // client reconnects. Treating the client as anonymous would cancel its watchers.
         Err(status) if status.code == mainstay_grpc::Code::Unavailable => Err(status),
         Err(_) if call.method.access == AccessLevel::PerMessage => Ok(Caller::anonymous()),
-        caller => caller,
+        result => result,
     }
 }
 
-/// Waits until a read may be served, and returns the caller as of the current users and roles.
-/// A lagging member may have identified `caller` using outdated ones.
+/// Waits until a read may be served, then checks `caller` against the current users and roles and
+/// returns the updated caller. A lagging member may have identified `caller` using outdated data.
 ///
 /// # Errors
 /// Fails if the read barrier or [`Caller::refresh`] fails.
@@ -323,7 +331,8 @@ pub(crate) async fn authorize<M: MemberApi, T: AccessRule>(
         Ok(authorized)
             if T::NEEDS_CONFIRMATION || (T::NEEDS_CONFIRMATION_FOR_USERS && has_user) =>
         {
-            authorized.into_parts().0
+            let (request, _) = authorized.into_parts();
+            request
         }
         Ok(authorized) => return Ok(authorized),
         Err((_, request)) if T::IS_PROPOSAL && has_user => request,
@@ -357,8 +366,8 @@ pub(crate) fn authorize_now<M: MemberApi, T: AccessRule>(
             return Ok(Authorized::new(request, user.clone(), auth.is_enabled()));
         };
 
-        // Users or roles may have changed since the caller was identified. An unrelated change must
-        // not cancel a watcher.
+        // Users or roles may have changed since the caller was identified. Retry at the new auth
+        // revision, so that an unrelated change does not fail the request or cancel a watcher.
         match caller.refresh_if_outdated(member).filter(|_| error == AuthError::OldRevision) {
             Some(refreshed_caller) => caller = Cow::Owned(refreshed_caller),
             None => return Err((error.into_status(), request)),
@@ -400,7 +409,8 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
     let is_allowed = auth.check_admin(caller.identity()).is_ok()
         || (is_renewal && member.may_renew(caller.identity(), lease) == Some(true));
     if is_allowed && is_renewal && caller.identity().revision > auth.revision() {
-        // `recheck` would reject a token that is newer than this member's auth revision.
+        // Skip `recheck`, which would reject a token that is newer than this member's auth
+        // revision.
         return Ok(Authorized::new(request, caller.identity().clone(), auth.is_enabled()));
     }
 
@@ -410,7 +420,8 @@ pub(crate) async fn authorize_lease<M: MemberApi, T>(
             return Err(AuthError::OldRevision.into_status());
         }
 
-        // A lagging member may be missing keys of the lease, or a recently granted permission.
+        // Catch up first: a lagging member may not know all keys of the lease, or a recently
+        // granted permission.
         member.read_barrier().await?;
         caller = caller.refresh(member)?;
         auth = member.auth();
@@ -453,6 +464,7 @@ pub(crate) async fn authorize_lease_renewal<M: MemberApi>(
 ///
 /// # Errors
 /// Fails if the caller lacks permission, or if `keys_from_leader` fails.
+// RENAME authorize_renewal=authorize_renewal_with_leader_fallback
 pub(crate) async fn authorize_renewal<M: MemberApi>(
     member: &M,
     caller: &Caller,
@@ -503,8 +515,8 @@ async fn check_lease_keys<M: MemberApi>(
     pending_check.await
 }
 
-/// Checks read permission for the keys of a lease that were read, since some may have been attached
-/// after [`authorize_lease`] checked.
+/// Checks read permission for the lease keys that are about to be returned. Some of them may have
+/// been attached to the lease after the check in [`authorize_lease`].
 ///
 /// # Errors
 /// Fails for the same reasons as [`authorize`].

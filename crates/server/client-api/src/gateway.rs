@@ -54,7 +54,7 @@ impl<S: Clone> Clone for Gateway<S> {
 
 /// The response of a call that has started.
 enum StartedCall {
-    /// The complete JSON response, or its first part together with the remaining chunks.
+    /// The complete JSON response, or its beginning together with the remaining chunks.
     Unary(Bytes, Option<(ResponseChunks, MessageDescriptor)>),
     /// A stream of lines.
     Stream(JsonStream),
@@ -82,9 +82,9 @@ impl<S: Service> Gateway<S> {
     ) -> Response<ResponseBody> {
         let headers = request.head.headers();
         if websocket::is_upgrade_request(headers)
-            && let Some(slot) = request.upgrade.take()
+            && let Some(upgrade_slot) = request.upgrade.take()
         {
-            return websocket::handle_upgrade(self, request, path.to_owned(), &slot);
+            return websocket::handle_upgrade(self, request, path.to_owned(), &upgrade_slot);
         }
 
         let body = request.body.take();
@@ -135,7 +135,7 @@ impl<S: Service> Gateway<S> {
     {
         let method = route.method;
         let descriptor = route.descriptor;
-        let reservation = call.client.new_message_reservation();
+        let memory_reservation = call.client.new_message_reservation();
         if method.kind == RpcKind::BidiStream {
             let call_metrics = CallMetrics::start(&self.counters, method);
             let requests = JsonRequests::new(
@@ -144,11 +144,11 @@ impl<S: Service> Gateway<S> {
                 descriptor.input(),
                 &self.counters,
                 body,
-                reservation,
+                memory_reservation,
             );
-            let streaming =
+            let streaming_call =
                 grpc::start_streaming_call(self.services.clone(), call, requests, call_metrics);
-            return Ok(StartedCall::Stream(JsonStream::new(streaming, descriptor.output())));
+            return Ok(StartedCall::Stream(JsonStream::new(streaming_call, descriptor.output())));
         }
 
         let message = requests::read_single_message(
@@ -156,7 +156,7 @@ impl<S: Service> Gateway<S> {
             &descriptor.input(),
             body,
             waits_for_full_body,
-            reservation,
+            memory_reservation,
         )
         .await?;
         let message = call.retain_request(message)?;
@@ -164,9 +164,9 @@ impl<S: Service> Gateway<S> {
         call_metrics.record_received(message.len());
         if method.kind == RpcKind::ServerStream {
             let requests = SingleMessage(Some(message));
-            let streaming =
+            let streaming_call =
                 grpc::start_streaming_call(self.services.clone(), call, requests, call_metrics);
-            return Ok(StartedCall::Stream(JsonStream::new(streaming, descriptor.output())));
+            return Ok(StartedCall::Stream(JsonStream::new(streaming_call, descriptor.output())));
         }
 
         let mut encoded_response = BytesMut::new();

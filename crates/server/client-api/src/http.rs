@@ -41,8 +41,8 @@ pub(crate) struct HttpEndpoints<M> {
     pub(crate) accepts_clients: tokio::sync::watch::Receiver<bool>,
 }
 
-/// Response for `/debug/pprof`. An in-process profiler would have to unwind stacks in a signal
-/// handler, which can crash the member.
+/// Response for `/debug/pprof`. Mainstay has no built-in profiler, because one would have to unwind
+/// stacks in a signal handler, which can crash the member.
 const NO_PROFILER_MESSAGE: &str =
     "Mainstay has no profiler of its own. On the host of the member, run
   perf record --call-graph dwarf -F 99 -p \"$(pidof etcd)\" -- sleep 30 && perf report";
@@ -66,7 +66,7 @@ pub(crate) async fn handle<M: MemberApi>(
             } else if let Some(redirect) = redirect_to_clean_path(&request) {
                 redirect
             } else {
-                handle_client(http, &mut request).await
+                handle_client_request(http, &mut request).await
             };
             http.access.add_cors_headers(&request, response.headers_mut());
             response
@@ -131,7 +131,7 @@ fn reject_gateway_client_cert<M: MemberApi>(
     http.member.auth_enabled().then(|| plain_text_error(StatusCode::BAD_REQUEST, message))
 }
 
-async fn handle_client<M: MemberApi>(
+async fn handle_client_request<M: MemberApi>(
     http: &HttpEndpoints<M>,
     request: &mut HttpRequest,
 ) -> Response<ResponseBody> {
@@ -181,10 +181,11 @@ fn handle_version<M: MemberApi>(
     let format_version = |version: Option<mainstay_types::Version>, fallback: &str| {
         version.map_or_else(|| fallback.to_owned(), |version| version.to_string())
     };
-    let cluster = format_version(http.member.cluster_version(), "not_decided");
-    let storage = format_version(http.member.storage_version(), "unknown");
+    let cluster_version = format_version(http.member.cluster_version(), "not_decided");
+    let storage_version = format_version(http.member.storage_version(), "unknown");
     let body = format!(
-        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{cluster}","storage":"{storage}"}}"#
+        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{}","storage":"{}"}}"#,
+        cluster_version, storage_version
     );
     ok_response("application/json", body)
 }

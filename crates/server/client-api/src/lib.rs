@@ -1,6 +1,8 @@
 //! Client-facing server of a member: gRPC, the JSON gateway, HTTP endpoints and metrics.
 //!
-//! A few single-threaded shards serve the connections, and a connection never leaves its shard.
+//! Connections are served by a few *shards*: threads that each run a single-threaded async runtime.
+//! A connection stays on the same shard for its whole lifetime.
+//!
 //! A request passes through the modules in this order:
 //!
 //! 1. `serve` starts the shards and serves the connections that `mainstay-connections` accepts.

@@ -1,6 +1,6 @@
 //! The production implementation of [`MemberApi`], backed by the runtime's [`MemberHandle`].
 //!
-//! This module sits above both `member` and `services`, neither of which imports it.
+//! This module depends on both `member` and `services`, and neither of them depends on it.
 
 mod auth;
 mod cluster;
@@ -85,17 +85,18 @@ impl LocalMember {
         request.recheck(self.handle.auth_enabled(), || self.handle.auth().revision())
     }
 
-    /// Returns whether this member is a learner. A leader never is, which saves the membership
-    /// lookup on the leader.
+    /// Returns whether this member is a learner. The leader cannot be one, so it skips the
+    /// membership lookup.
     fn is_learner(&self, leader: MemberId) -> bool {
         let local_id = self.handle.identity().member;
         leader != local_id
             && self.membership().member(local_id).is_some_and(|member| member.is_learner)
     }
 
-    /// Returns `not_found` for a lease whose expiry this member is not tracking. If the lease does
-    /// exist, this member has just lost leadership, and the request must go to the new leader.
-    fn recheck_leadership<T>(&self, lease: LeaseId, not_found: T) -> LeaderOnlyResult<T> {
+    /// Decides the result for a lease whose expiry this member is not tracking. Normally that is
+    /// `not_found`. If the lease does exist, this member has just lost leadership, and the request
+    /// must go to the new leader.
+    fn untracked_lease_result<T>(&self, lease: LeaseId, not_found: T) -> LeaderOnlyResult<T> {
         let lease_exists = self.handle.lease_table().contains(lease);
         if lease_exists || !self.handle.is_leader() {
             LeaderOnlyResult::NotLeader
@@ -105,7 +106,7 @@ impl LocalMember {
     }
 
     /// Commits all applied entries to the database file.
-    async fn commit_applied(&self) -> Result<(), Status> {
+    async fn commit_applied_entries(&self) -> Result<(), Status> {
         self.handle.commit_backend().await.map_err(IntoStatus::into_status)
     }
 }
@@ -265,10 +266,10 @@ impl MemberApi for LocalMember {
         leases: Vec<i64>,
         check: impl Fn(&NextKeyFn<'_>) -> Result<(), AuthError> + Send + 'static,
     ) -> Result<(), Status> {
-        let table = self.handle.lease_table();
+        let lease_table = self.handle.lease_table();
         let check_all_leases = move || -> Result<(), AuthError> {
             for lease in leases {
-                check(&|start_key: &Bytes| table.first_key_from(LeaseId(lease), start_key))?;
+                check(&|start_key: &Bytes| lease_table.first_key_from(LeaseId(lease), start_key))?;
             }
             Ok(())
         };
@@ -311,10 +312,10 @@ impl MemberApi for LocalMember {
         &self,
         request: &Authorized<pb::RangeRequest>,
     ) -> Result<Option<(RangeResult, RangeChunks)>, Status> {
-        let plan =
+        let chunked_range =
             RangeChunks::plan(self.handle.view(), request).map_err(IntoStatus::into_status)?;
         self.recheck(request)?;
-        Ok(plan)
+        Ok(chunked_range)
     }
 
     fn move_to_newest_view(&self, chunks: &mut RangeChunks) -> bool {
@@ -376,7 +377,7 @@ impl MemberApi for LocalMember {
         };
 
         if request.physical {
-            self.commit_applied().await?;
+            self.commit_applied_entries().await?;
         }
         Ok(reply)
     }
@@ -411,7 +412,9 @@ impl MemberApi for LocalMember {
         let lease = request.id;
         match self.handle.lease_renew(LeaseId(lease)).await {
             Ok(ttl) => Ok(LeaderOnlyResult::Done(Some(ttl))),
-            Err(RequestError::LeaseNotFound) => Ok(self.recheck_leadership(LeaseId(lease), None)),
+            Err(RequestError::LeaseNotFound) => {
+                Ok(self.untracked_lease_result(LeaseId(lease), None))
+            }
             Err(RequestError::NoLeader) => Ok(LeaderOnlyResult::NotLeader),
             Err(error) => Err(error.into_status()),
         }
@@ -421,19 +424,19 @@ impl MemberApi for LocalMember {
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
     ) -> Result<LeaderOnlyResult<pb::LeaseTimeToLiveResponse>, Status> {
-        let id = LeaseId(request.id);
+        let lease_id = LeaseId(request.id);
         let mut response =
             pb::LeaseTimeToLiveResponse { id: request.id, ttl: -1, ..Default::default() };
-        let Some(times) = self.handle.lease_times(id) else {
-            return Ok(self.recheck_leadership(id, response));
+        let Some(lease_ttls) = self.handle.lease_times(lease_id) else {
+            return Ok(self.untracked_lease_result(lease_id, response));
         };
 
-        response.ttl = times.remaining;
-        response.granted_ttl = times.granted;
+        response.ttl = lease_ttls.remaining;
+        response.granted_ttl = lease_ttls.granted;
         if request.keys {
-            let table = self.handle.lease_table();
+            let lease_table = self.handle.lease_table();
             let pending_keys =
-                self.handle.run_on_read_pool(move || table.keys(id).cloned().collect());
+                self.handle.run_on_read_pool(move || lease_table.keys(lease_id).cloned().collect());
             response.keys = pending_keys.await.map_err(IntoStatus::into_status)?;
         }
 
@@ -477,7 +480,7 @@ impl MemberApi for LocalMember {
     }
 
     async fn hash(&self, _: &Authorized<pb::HashRequest>) -> Result<u32, Status> {
-        self.commit_applied().await?;
+        self.commit_applied_entries().await?;
         let hash_backend = |member: &Self| {
             mainstay_backend::hash_buckets(member.handle.backend().snapshot().reader())
         };
@@ -493,11 +496,11 @@ impl MemberApi for LocalMember {
 
         self.run_on_read_pool(move |member| {
             let view = member.handle.view();
-            let hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
+            let kv_hash = member.handle.hash_kv(revision).map_err(IntoStatus::into_status)?;
             Ok(HashKvCallResult {
-                hash: hash.hash,
-                compact_revision: hash.compact_revision,
-                hash_revision: hash.revision,
+                hash: kv_hash.hash,
+                compact_revision: kv_hash.compact_revision,
+                hash_revision: kv_hash.revision,
                 revision: view.revision(),
             })
         })
@@ -512,8 +515,8 @@ impl MemberApi for LocalMember {
         &self,
         _: &Authorized<pb::SnapshotRequest>,
     ) -> Result<Arc<dyn DbCopy>, Status> {
-        self.commit_applied().await?;
-        Ok(Arc::new(SnapshotImage(self.handle.backend().snapshot().reader().file_image())))
+        self.commit_applied_entries().await?;
+        Ok(Arc::new(DatabaseSnapshot(self.handle.backend().snapshot().reader().file_image())))
     }
 
     fn watch(
@@ -523,7 +526,7 @@ impl MemberApi for LocalMember {
         responses: impl ResponseSink,
     ) -> impl Future<Output = Result<(), Status>> {
         let member = self.clone();
-        let link = RuntimeWatchLink {
+        let hub_link = RuntimeWatchLink {
             stream: self.handle.watch_stream(authorizer.client()),
             handle: self.handle.clone(),
         };
@@ -537,14 +540,14 @@ impl MemberApi for LocalMember {
         };
 
         let fragment_bytes = (self.settings.max_request_bytes + GRPC_OVERHEAD_BYTES) as usize;
-        watch::serve(link, make_header, fragment_bytes, authorizer, requests, responses)
+        watch::serve(hub_link, make_header, fragment_bytes, authorizer, requests, responses)
     }
 }
 
-/// A consistent image of the database file, which the Snapshot RPC streams to the client.
-struct SnapshotImage(FileImage);
+/// The database file's contents at one point in time, which the Snapshot RPC streams to the client.
+struct DatabaseSnapshot(FileImage);
 
-impl DbCopy for SnapshotImage {
+impl DbCopy for DatabaseSnapshot {
     fn len(&self) -> u64 {
         self.0.len()
     }

@@ -2,6 +2,9 @@
 //!
 //! The services are written against the [`MemberApi`] trait, so that tests can substitute an
 //! in-memory fake. This module depends on neither the services nor the implementation.
+//!
+//! A *view* is an immutable snapshot of the key-value store at one revision. The *read pool* is the
+//! thread pool for reads that would block a shard for too long.
 
 mod cluster;
 
@@ -259,6 +262,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
     /// Checks access to all keys that are attached to these leases on this member. `check` is
     /// called for each lease, with a function that finds the lease's first key at or after a given
     /// key.
+    // RENAME check_leases=check_lease_key_access
     fn check_leases(
         &self,
         leases: Vec<i64>,
@@ -267,6 +271,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
 
     /// Returns whether a user may write all keys that this member knows to be attached to a lease,
     /// or `None` if it does not know the lease.
+    // RENAME may_renew=may_renew_lease
     fn may_renew(&self, user: &AuthInfo, lease: i64) -> Option<bool>;
 
     /// Returns the storage version. Databases in the etcd 3.5 format have none.
@@ -364,7 +369,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
 
     /// Renews a lease if this member is the leader. Returns its TTL in seconds, or `None` if the
     /// lease is unknown. To rule out a grant that has not been applied yet, call again after
-    /// [`MemberApi::linearizable`].
+    /// [`MemberApi::read_barrier`].
     fn lease_renew(
         &self,
         request: &Authorized<pb::LeaseKeepAliveRequest>,
@@ -372,7 +377,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
 
     /// Returns the TTLs of a lease and, if requested, its keys, if this member is the leader. A TTL
     /// of -1 with a granted TTL of 0 means that the lease does not exist. The header is left empty.
-    /// The caller must have awaited [`MemberApi::linearizable`].
+    /// The caller must have awaited [`MemberApi::read_barrier`].
     fn lease_time_to_live(
         &self,
         request: &Authorized<pb::LeaseTimeToLiveRequest>,
@@ -424,8 +429,8 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Arc<dyn DbCopy>, Status>>;
 
     /// Connects a stream to this member's watch hub, and runs the Watch service
-    /// (`services/watch.rs`) on it until the client cancels it. `authorizer` checks each watcher
-    /// when it is created and whenever users or roles change.
+    /// (`services/watch.rs`) until the client cancels the stream. `authorizer` checks each watcher
+    /// at its creation and whenever users or roles change.
     fn watch(
         &self,
         authorizer: impl WatchAuthorizer,

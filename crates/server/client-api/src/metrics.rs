@@ -44,7 +44,7 @@ pub(crate) struct MetricsRegistry {
     pub(crate) health: HealthCounters,
     /// State of the `grpc.health.v1` service.
     pub(crate) serving_state: ServingState,
-    /// `etcd_server_feature_enabled`.
+    /// The feature gates, exported as `etcd_server_feature_enabled`.
     features: Vec<FeatureGateStatus>,
     /// Sources of the `etcd_network_*` metrics about other members.
     network: Arc<NetworkStats>,
@@ -52,13 +52,16 @@ pub(crate) struct MetricsRegistry {
     expiry: Arc<TlsExpiryTracker>,
     /// The audit log, if it is enabled.
     audit_log: Option<AuditLog>,
-    /// `etcd_network_server_stream_failures_total{Type="receive"}`, by the value of `API`.
-    pub(crate) stream_failures: [(&'static str, Counter); 2],
-    /// `promhttp_metric_handler_requests_total{code="200"}`.
+    /// Watch streams that failed because a client message could not be decoded.
+    pub(crate) watch_receive_failures: Counter,
+    /// Lease keep-alive streams that failed because a client message could not be decoded.
+    pub(crate) keep_alive_receive_failures: Counter,
+    /// Number of scrapes, exported as `promhttp_metric_handler_requests_total{code="200"}`.
     scrapes: Counter,
     insight: Arc<InsightCollector>,
     pub(crate) budget: Arc<mainstay_limits::memory::MemoryBudget>,
-    /// `mainstay_prefix_quota_refusals_total`.
+    /// Writes rejected by a prefix quota, exported as `mainstay_prefix_quota_refusals_total`.
+    // RENAME prefix_refusals=prefix_quota_refusals
     pub(crate) prefix_refusals: Counter,
 }
 
@@ -86,7 +89,8 @@ impl MetricsRegistry {
             network,
             expiry: Arc::clone(&config.expiry),
             audit_log,
-            stream_failures: ["watch", "lease-keepalive"].map(|api| (api, Counter::default())),
+            watch_receive_failures: Counter::default(),
+            keep_alive_receive_failures: Counter::default(),
             scrapes: Counter::default(),
             insight: Arc::clone(&config.insight),
             budget: Arc::clone(&config.budget),

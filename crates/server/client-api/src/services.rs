@@ -60,15 +60,20 @@ struct ServicesInner<M> {
     registry: Arc<MetricsRegistry>,
     shutdown: ShutdownSignal,
     insight: Arc<InsightCollector>,
-    /// Index of this shard.
-    shard: usize,
-    /// Accumulates the sampling rate (per million). A call is traced when this reaches a million.
+    shard_index: usize,
+    /// Selects the calls to trace. Each call adds the sampling rate, in parts per million, and a
+    /// call is traced whenever the sum reaches one million.
     sampling_credit: Cell<u64>,
     /// The audit log, if enabled.
     audit_log: Option<AuditLog>,
     permits: BuildPermits,
-    /// API version of the last caller, and its counters.
-    last_api_version: RefCell<Option<(Option<HeaderValue>, Arc<VersionCalls>)>>,
+    last_api_version: RefCell<Option<CachedApiVersion>>,
+}
+
+/// The `client-api-version` header of the most recent call, and the counters for that version.
+struct CachedApiVersion {
+    header: Option<HeaderValue>,
+    counters: Arc<VersionCalls>,
 }
 
 impl<M> Clone for Services<M> {
@@ -86,7 +91,8 @@ impl<M: MemberApi> Services<M> {
         member: M,
         registry: Arc<MetricsRegistry>,
         shutdown: ShutdownSignal,
-        (insight, shard): (Arc<InsightCollector>, usize),
+        insight: Arc<InsightCollector>,
+        shard_index: usize,
         audit_log: Option<AuditLog>,
         permits: BuildPermits,
     ) -> Services<M> {
@@ -96,7 +102,7 @@ impl<M: MemberApi> Services<M> {
             registry,
             shutdown,
             insight,
-            shard,
+            shard_index,
             sampling_credit: Cell::new(0),
             audit_log,
             permits,
@@ -132,7 +138,7 @@ impl<M: MemberApi> Services<M> {
             }
         }
 
-        let counters = self.version_counters(call)?;
+        let counters = self.api_version_counters(call)?;
         let counter = if is_unary { &counters.unary } else { &counters.stream };
         counter.inc();
 
@@ -152,7 +158,8 @@ impl<M: MemberApi> Services<M> {
     async fn identify(&self, call: &RpcCall) -> Result<Caller, Status> {
         let caller = authz::authenticate(self.member(), call).await?;
         if !caller.identity().user.is_empty() {
-            // A lagging member may not have known the token when the request arrived.
+            // The token was already checked when the request arrived, but a lagging member may not
+            // have known it then.
             call.client.admission.mark_trusted();
         }
         Ok(caller)
@@ -174,16 +181,17 @@ impl<M: MemberApi> Services<M> {
 
     /// Returns the counters for the caller's API version. Caches the last one, because most callers
     /// of a shard use the same version.
-    fn version_counters(&self, call: &RpcCall) -> Result<Arc<VersionCalls>, Status> {
+    fn api_version_counters(&self, call: &RpcCall) -> Result<Arc<VersionCalls>, Status> {
         let version = call.metadata.get("client-api-version");
-        if let Some((cached_version, counters)) = &*self.0.last_api_version.borrow()
-            && cached_version.as_ref() == version
+        if let Some(cache) = &*self.0.last_api_version.borrow()
+            && cache.header.as_ref() == version
         {
-            return Ok(Arc::clone(counters));
+            return Ok(Arc::clone(&cache.counters));
         }
 
         let counters = self.registry().client_versions.get_or_insert(call.client_api_version()?);
-        *self.0.last_api_version.borrow_mut() = Some((version.cloned(), Arc::clone(&counters)));
+        *self.0.last_api_version.borrow_mut() =
+            Some(CachedApiVersion { header: version.cloned(), counters: Arc::clone(&counters) });
         Ok(counters)
     }
 
@@ -213,7 +221,7 @@ impl<M: MemberApi> Services<M> {
 
     /// Dispatches the less frequent unary calls. The caller boxes this future, so that it does not
     /// enlarge the futures of frequent calls.
-    async fn dispatch_infrequent(
+    async fn dispatch_infrequent_call(
         &self,
         caller: &Caller,
         call: &RpcCall,
@@ -367,8 +375,9 @@ impl<M: MemberApi> Services<M> {
         }
     }
 
-    /// Waits until a stream must close for shutdown, and returns its status. Keep-alives continue
-    /// while large responses delay the shutdown, because their client may know no other member.
+    /// Waits until a stream must close for shutdown, and returns the status to close it with. Lease
+    /// keep-alive streams stay open while large responses delay the shutdown, because a client that
+    /// knows no other member would lose its lease during that time.
     async fn wait_for_stream_shutdown(&self, rpc: Rpc) -> Status {
         self.0.shutdown.wait().await;
         while rpc == Rpc::LeaseKeepAlive
@@ -392,14 +401,13 @@ impl<M: MemberApi> Services<M> {
 
     /// Counts a stream that failed on an undecodable client message. Returns `result` unchanged.
     fn count_receive_failure(&self, rpc: Rpc, result: Result<(), Status>) -> Result<(), Status> {
-        let [(_, watch_failures), (_, keep_alive_failures)] = &self.registry().stream_failures;
         let is_decode_error = matches!(&result, Err(status) if status.code == Code::Internal);
         match rpc {
             Rpc::Watch if is_decode_error => {
-                watch_failures.inc();
+                self.registry().watch_receive_failures.inc();
             }
             Rpc::LeaseKeepAlive if is_decode_error => {
-                keep_alive_failures.inc();
+                self.registry().keep_alive_receive_failures.inc();
             }
             _ => {}
         }
@@ -506,7 +514,7 @@ impl<M: MemberApi> Services<M> {
             Rpc::DeleteRange => {
                 Box::pin(self.delete_range(caller, call, request, out, &mut observation)).await
             }
-            _ => Box::pin(self.dispatch_infrequent(caller, call, request, out)).await,
+            _ => Box::pin(self.dispatch_infrequent_call(caller, call, request, out)).await,
         };
 
         let response_len = out.len().saturating_sub(response_offset);

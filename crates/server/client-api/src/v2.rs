@@ -158,7 +158,7 @@ impl<S: Service> V2Api<S> {
                 );
             }
             KeysOperation::Get { recursive, quorum } => {
-                let view = read_view(&client, &path, true, !quorum).await?;
+                let view = read_tree_view(&client, &path, true, !quorum).await?;
                 let node = Some(view.get_with_children(&path, recursive)?);
                 (
                     V2Event { action: response::EventAction::Get, node, prev_node: None },
@@ -179,7 +179,8 @@ impl<S: Service> V2Api<S> {
             event.prev_node = None;
         }
 
-        // No reservation is passed: the read already waited for the memory budget and released it.
+        // There is no memory reservation to pass on, because the internal read has released its
+        // own.
         let json = request.client.charge_response(event.to_json_line(unix_time_now()).into(), None);
         let response = json_response(status, Vec::new());
         let mut response = response.map(|_| ResponseBody::Plain(Some(ResponseFrame::plain(json))));
@@ -260,7 +261,7 @@ fn internal_error(status: &Status) -> V2Error {
 }
 
 /// Reads a node, its ancestor directories and optionally its descendants at a single revision.
-async fn read_view<S: Service>(
+async fn read_tree_view<S: Service>(
     client: &InternalClient<S>,
     path: &str,
     includes_descendants: bool,
@@ -304,7 +305,7 @@ async fn apply_change<S: Service>(
     loop {
         let needs_empty_dir =
             matches!(operation, KeysOperation::Delete { dir: true, recursive: false, .. });
-        let view = read_view(client, path, needs_empty_dir, false).await?;
+        let view = read_tree_view(client, path, needs_empty_dir, false).await?;
         let plan = match operation {
             KeysOperation::Delete { dir, recursive, previous } => {
                 change::plan_delete(&view, path, *dir, *recursive, previous)?
@@ -316,7 +317,8 @@ async fn apply_change<S: Service>(
         };
 
         // Revoke overdue leases first, or watchers would miss the `expire` event of a node that the
-        // put overwrites. This may fail the transaction, and the retry no longer sees that node.
+        // put overwrites. A revocation may make the transaction fail, in which case the retry no
+        // longer sees the expired node.
         if matches!(operation, KeysOperation::Put(_)) {
             for lease in &view.overdue_leases {
                 revoke_lease(client, Some(*lease)).await;

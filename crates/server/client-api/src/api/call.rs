@@ -1,4 +1,7 @@
 //! The context of an RPC: its method, its metadata and the client that made it.
+//!
+//! A large request or response needs a *memory reservation*: a share of the member's memory budget
+//! that is returned when the reservation is dropped.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,7 +32,8 @@ pub struct ClientConn {
     /// Common name of the client's certificate. Only set with `--client-cert-auth`, which
     /// treats the common name as a user name.
     pub common_name: Option<String>,
-    /// Admission control state: the connection's memory budget and whether it is trusted.
+    /// Admission control state: the connection's memory budget, and whether the stricter limits for
+    /// clients that have not authenticated still apply.
     pub(crate) admission: Rc<ConnectionAdmission>,
     /// The user of the most recent call, and that user's client name in Insight reports.
     pub(crate) cached_insight_name: RefCell<Option<(String, Arc<str>)>>,
@@ -51,7 +55,7 @@ impl ClientConn {
         Arc::clone(cache.as_ref().map_or(insight.other_clients(), |(_, name)| name))
     }
 
-    /// Returns an empty reservation for the messages of one call.
+    /// Returns an empty memory reservation for the request messages of one call.
     pub(crate) fn new_message_reservation(&self) -> MessageReservation {
         MessageReservation::new(&self.admission)
     }
@@ -101,10 +105,13 @@ pub struct RpcCall {
     pub client: Rc<ClientConn>,
     /// The client's timeout, measured from the arrival of the call.
     pub timeout: Option<Duration>,
-    /// Whether a unary call executes even while the audit log is full. It is recorded later.
+    /// Whether a unary call executes even while the audit log's queue is full. The call is still
+    /// recorded afterwards.
+    // RENAME is_urgent=skips_audit_wait
     pub(crate) is_urgent: bool,
     pub(crate) protocol: Protocol,
     /// Memory reserved for the response.
+    // RENAME reservation=response_reservation
     pub(crate) reservation: Cell<Option<Reservation>>,
     /// The remaining chunks of a large response. Set by the handler, sent by the transport.
     pub(crate) response_chunks: RefCell<Option<ResponseChunks>>,
@@ -130,11 +137,11 @@ impl RpcCall {
         }
     }
 
-    /// Describes the client to the watch hub. `name` identifies it in Insight reports.
-    pub(crate) fn watch_client(&self, name: Arc<str>) -> WatchClient {
+    /// Describes the client to the watch hub. Insight reports list it under `insight_name`.
+    pub(crate) fn watch_client(&self, insight_name: Arc<str>) -> WatchClient {
         let memory = self.client.memory_budget().clone();
         let needs_copies = self.protocol != Protocol::Grpc;
-        WatchClient { name: Some(name), memory, needs_copies }
+        WatchClient { name: Some(insight_name), memory, needs_copies }
     }
 
     /// Prepares a call's single request message to be held for the duration of the call.
@@ -143,7 +150,7 @@ impl RpcCall {
     /// `MemoryAccount::Calls`, where they do not hold memory that other requests are waiting for.
     ///
     /// # Errors
-    /// Fails if that account is full.
+    /// Fails if `MemoryAccount::Calls` has no capacity left for the request.
     pub(crate) fn retain_request(&self, request: Bytes) -> Result<Bytes, Status> {
         let is_long_lived = self.method.kind != RpcKind::Unary
             || matches!(self.method.rpc, Rpc::Lock | Rpc::Campaign);
@@ -151,24 +158,26 @@ impl RpcCall {
             return Ok(request);
         }
 
-        let memory = self.client.memory_budget();
-        let reservation = memory
+        let memory_budget = self.client.memory_budget();
+        let reservation = memory_budget
             .try_reserve(MemoryAccount::Calls, 2 * request.len())
-            .ok_or_else(|| reject_excess_call(memory))?;
+            .ok_or_else(|| reject_excess_call(memory_budget))?;
         Ok(reservation.attach(Bytes::copy_from_slice(&request)))
     }
 
-    /// Returns the bytes needed to build a response from `row_bytes` of rows. This covers the
-    /// rows, the encoded message and, for protocols other than gRPC, its conversion.
+    /// Returns the memory needed to build a response from database rows that total `row_bytes`.
+    /// This covers the rows, the protobuf message and, for protocols other than gRPC, the converted
+    /// copy of that message.
     pub(crate) fn response_memory_bytes(&self, row_bytes: usize) -> usize {
         row_bytes.saturating_mul(if self.protocol == Protocol::Grpc { 2 } else { 4 })
     }
 
-    /// Waits until `bytes` are reserved for the response, releasing any earlier reservation.
-    /// Small responses need no reservation.
+    /// Waits until `bytes` of memory are reserved for the response, releasing any earlier
+    /// reservation. Small responses need no reservation.
     ///
     /// # Errors
     /// Fails if `bytes` can never fit in the memory budget.
+    // RENAME reserve=reserve_response_memory
     pub(crate) async fn reserve(&self, bytes: usize) -> Result<(), Status> {
         if !self.try_reserve(bytes) {
             // Boxed, so that this rarely needed future does not enlarge the future of every call.
@@ -179,7 +188,8 @@ impl RpcCall {
         Ok(())
     }
 
-    /// Like [`RpcCall::reserve`], but returns `false` instead of waiting.
+    /// Like [`RpcCall::reserve_response_memory`], but returns `false` instead of waiting.
+    // RENAME try_reserve=try_reserve_response_memory
     pub(crate) fn try_reserve(&self, bytes: usize) -> bool {
         self.reservation.take();
         if bytes <= self.response_memory_bytes(SMALL_MESSAGE_BYTES_MAX) {
@@ -202,9 +212,9 @@ impl RpcCall {
             return true;
         }
 
-        let empty_reservation =
+        let new_empty_reservation =
             || self.client.memory_budget().force_reserve(MemoryAccount::Responses, 0);
-        let mut reservation = self.reservation.take().unwrap_or_else(empty_reservation);
+        let mut reservation = self.reservation.take().unwrap_or_else(new_empty_reservation);
         let has_capacity = bytes <= reservation.bytes() || reservation.try_resize(bytes);
         self.reservation.set(Some(reservation));
         has_capacity

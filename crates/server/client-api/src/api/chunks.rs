@@ -1,4 +1,5 @@
-//! Chunked unary responses, whose later chunks are read while the client receives earlier ones.
+//! Large unary responses that are sent in chunks. Later chunks are read from the database while the
+//! client receives earlier ones.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -18,18 +19,21 @@ const CHUNK_BUILDS_MAX: usize = 4;
 pub(crate) struct BuildPermits {
     /// Permits for building a large response as a whole.
     pub(crate) responses: Arc<Semaphore>,
-    /// Chunks have their own permits, or each chunk would wait for an entire large response.
+    /// Permits for building one chunk. If chunks shared the permits in `responses`, each chunk
+    /// could have to wait until an entire large response is built.
     pub(crate) chunks: Arc<Semaphore>,
-    /// Only one report at a time may queue for the background thread, which also reads snapshots.
+    /// The single permit for building an Insight report. Reports run on the background thread,
+    /// where a long queue of them would delay the reading of snapshots.
     pub(crate) reports: Arc<Semaphore>,
 }
 
 impl Default for BuildPermits {
     fn default() -> BuildPermits {
-        let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1);
+        let usable_cores =
+            std::thread::available_parallelism().map_or(1, |cores| cores.get() - 1).max(1);
         BuildPermits {
-            responses: Arc::new(Semaphore::new(cores)),
-            chunks: Arc::new(Semaphore::new(cores.min(CHUNK_BUILDS_MAX))),
+            responses: Arc::new(Semaphore::new(usable_cores)),
+            chunks: Arc::new(Semaphore::new(usable_cores.min(CHUNK_BUILDS_MAX))),
             reports: Arc::new(Semaphore::new(1)),
         }
     }
@@ -51,10 +55,10 @@ impl ResponseChunks {
     pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         total_bytes: usize,
         reservation: Arc<Reservation>,
-        task: impl FnOnce(ChunkSender) -> F,
+        send_chunks: impl FnOnce(ChunkSender) -> F,
     ) -> ResponseChunks {
         let (sender, receiver) = mpsc::channel(1);
-        let task = AbortOnDropHandle::new(tokio::task::spawn_local(task(sender)));
+        let task = AbortOnDropHandle::new(tokio::task::spawn_local(send_chunks(sender)));
         ResponseChunks { remaining_bytes: total_bytes, reservation, receiver, _task: task }
     }
 

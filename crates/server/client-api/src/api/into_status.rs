@@ -1,7 +1,7 @@
 //! Conversion of the member's errors to gRPC statuses.
 //!
 //! Each `match` is exhaustive, so a new error variant does not compile until it has a status code.
-//! Errors that arrive as text from other members go through [`errors::from_text`].
+//! Errors that arrive as text from other members go through [`errors::status_from_message`].
 
 use mainstay_apply::check::InvalidRequestError;
 use mainstay_apply::{ApplyError, AuthError};
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn auth_error_status_matches_lookup_by_message() {
+    fn auth_errors_map_to_same_status_as_their_messages() {
         let auth_errors = [
             AuthError::RootUserNotExist,
             AuthError::RootRoleNotExist,
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_error_status_matches_lookup_by_message() {
+    fn membership_errors_map_to_same_status_as_their_messages() {
         assert_status_matches_message([
             MembershipChangeError::IdRemoved,
             MembershipChangeError::IdExists,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn downgrade_error_status_matches_lookup_by_message() {
+    fn downgrade_errors_map_to_same_status_as_their_messages() {
         assert_status_matches_message([
             DowngradeError::WrongFormat,
             DowngradeError::NoClusterVersion,
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn apply_error_status_matches_lookup_by_message() {
+    fn apply_errors_map_to_same_status_as_their_messages() {
         assert_status_matches_message([
             ApplyError::Compacted,
             ApplyError::FutureRevision,
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn request_error_status_matches_lookup_by_message() {
+    fn request_errors_map_to_same_status_as_their_messages() {
         assert_status_matches_message([
             RequestError::Apply(ApplyError::NoSpace),
             RequestError::TooLarge,

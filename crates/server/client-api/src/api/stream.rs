@@ -5,8 +5,9 @@
 //! future is dropped, so handlers must clean up in `Drop`. Handlers run on the thread of their
 //! connection and need not be `Send`.
 //!
-//! A slow reader holds at most as much memory as the sink allows. A client may never read at all,
-//! so while a handler waits for the sink, it must not hold anything that other calls need.
+//! The sink limits the memory that a slow client can occupy by making the handler wait. A client
+//! may never read at all, so a handler that waits for the sink must not hold any lock or permit
+//! that other calls need.
 
 use std::future::{Future, poll_fn};
 use std::task::{Context, Poll};

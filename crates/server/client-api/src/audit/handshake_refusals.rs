@@ -18,6 +18,7 @@ pub const HANDSHAKE_CALL_NAMES: [&str; 2] = ["tls.Client/Handshake", "tls.Peer/H
 
 /// Rate-limited recorder of refused handshakes. Clones share the limit.
 #[derive(Clone)]
+// RENAME HandshakeRefusals=HandshakeRefusalRecorder
 pub(crate) struct HandshakeRefusals {
     audit_log: AuditLog,
     rate_limit: Arc<Mutex<TokenBucket>>,

@@ -61,7 +61,7 @@ fn fill_summary(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> Summa
         | Rpc::Proclaim
         | Rpc::Leader
         | Rpc::Observe
-        | Rpc::Resign => summarize_locks_and_elections(summary, rpc, request),
+        | Rpc::Resign => summarize_lock_or_election_request(summary, rpc, request),
         Rpc::Usage | Rpc::Keys | Rpc::History | Rpc::ChangeSettings => {
             summarize_insight_request(summary, rpc, request)
         }
@@ -148,15 +148,15 @@ fn summarize_kv_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) 
         }
         Rpc::Txn => summarize_txn(summary, &nested::decode_txn(request)?),
         Rpc::Compact => {
-            let compact: pb::CompactionRequest = decode_request(request)?;
-            summary.detail = Some(format!("to revision {}", compact.revision));
+            let compaction_request: pb::CompactionRequest = decode_request(request)?;
+            summary.detail = Some(format!("to revision {}", compaction_request.revision));
         }
         _ => {
             // Only the first message of a stream is summarized here, and only when its messages are
             // not recorded one by one.
-            let watch: pb::WatchRequest = decode_request(request)?;
+            let watch_request: pb::WatchRequest = decode_request(request)?;
             if let Some(pb::watch_request::RequestUnion::CreateRequest(create)) =
-                &watch.request_union
+                &watch_request.request_union
             {
                 summary.push_item("watch", &create.key, &create.range_end);
             }
@@ -187,7 +187,7 @@ fn summarize_delete_range(
     summary.push_item(branch.select_label(labels), &delete.key, &delete.range_end);
 }
 
-/// Recursion depth is bounded by [`nested::decode_txn`].
+/// Summarizes a transaction recursively. [`nested::decode_txn`] has limited its nesting depth.
 fn summarize_txn(summary: &mut RequestSummary, request: &pb::TxnRequest) {
     for compare in &request.compare {
         summary.push_item("compare", &compare.key, &compare.range_end);
@@ -244,8 +244,8 @@ fn summarize_cluster_request(
     match rpc {
         Rpc::MemberAdd => {
             let add_request: pb::MemberAddRequest = decode_request(request)?;
-            let prefix = if add_request.is_learner { "learner at" } else { "at" };
-            summary.detail = Some(format!("{prefix} {}", add_request.peer_ur_ls.join(",")));
+            let detail_prefix = if add_request.is_learner { "learner at" } else { "at" };
+            summary.detail = Some(format!("{detail_prefix} {}", add_request.peer_ur_ls.join(",")));
         }
         Rpc::MemberRemove => {
             summary.member = Some(decode_request::<pb::MemberRemoveRequest>(request)?.id);
@@ -282,7 +282,7 @@ fn summarize_cluster_request(
 }
 
 fn summarize_user_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
-    let name = match rpc {
+    let user_name = match rpc {
         Rpc::Authenticate => decode_request::<pb::AuthenticateRequest>(request)?.name,
         Rpc::UserAdd => {
             let add_request: pb::AuthUserAddRequest = decode_request(request)?;
@@ -307,12 +307,12 @@ fn summarize_user_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes
         }
     };
 
-    summary.user = Some(name);
+    summary.user = Some(user_name);
     Ok(())
 }
 
 fn summarize_role_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes) -> SummaryResult {
-    let name = match rpc {
+    let role_name = match rpc {
         Rpc::RoleAdd => decode_request::<pb::AuthRoleAddRequest>(request)?.name,
         Rpc::RoleGet => decode_request::<pb::AuthRoleGetRequest>(request)?.role,
         Rpc::RoleDelete => decode_request::<pb::AuthRoleDeleteRequest>(request)?.role,
@@ -331,12 +331,12 @@ fn summarize_role_request(summary: &mut RequestSummary, rpc: Rpc, request: Bytes
         }
     };
 
-    summary.role = Some(name);
+    summary.role = Some(role_name);
     Ok(())
 }
 
 /// Summarizes a lock or election request. The name of a lock or election is a key prefix.
-fn summarize_locks_and_elections(
+fn summarize_lock_or_election_request(
     summary: &mut RequestSummary,
     rpc: Rpc,
     request: Bytes,

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 pub(super) struct AuthChanges {
     /// Tracks the last change that was reported.
     receiver: watch::Receiver<u64>,
-    /// Resolves at the next change. Each wakeup consumes its registration with the channel, so it
-    /// must be polled again afterwards.
+    /// Resolves at the next change. The channel forgets a waker once it has woken it, so this
+    /// future must be polled again after every wakeup.
     next_change: Pin<Box<dyn Future<Output = ()>>>,
     /// The waker that was given to `next_change`.
     waker: Option<Arc<ChangeWaker>>,

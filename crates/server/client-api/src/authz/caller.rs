@@ -32,9 +32,10 @@ enum Credential {
     Token {
         password: StoredPassword,
         /// Whether the token contains an auth revision. Simple tokens use the current one.
-        has_own_revision: bool,
-        /// Whether the token is known to have been issued for `password`. If not, only its revision
-        /// invalidates it when the password changes or the user is recreated.
+        has_auth_revision: bool,
+        /// Whether the token is known to have been issued for `password`. Otherwise, an outdated
+        /// auth revision in the token is the only sign that the password may have changed or that
+        /// the user may have been recreated.
         is_bound_to_password: bool,
     },
     /// A client certificate.
@@ -62,8 +63,8 @@ impl Caller {
         }
     }
 
-    /// Returns the caller as of the current users and roles. Does not check that the token still
-    /// exists: the next call does.
+    /// Checks the caller against the current users and roles, and returns the updated caller.
+    /// Whether the token still exists is not checked until the client's next call.
     ///
     /// # Errors
     /// Fails if the caller is anonymous and authentication is now enabled, or if the token's user
@@ -77,11 +78,11 @@ impl Caller {
         let mut caller = self.clone();
         match &self.credential {
             Credential::None => return Err(AuthError::UserEmpty.into_status()),
-            Credential::Token { password, has_own_revision, .. } => {
+            Credential::Token { password, has_auth_revision, .. } => {
                 if auth.stored_password(&self.identity.user) != *password {
                     return Err(errors::INVALID_AUTH_TOKEN.status());
                 }
-                if !has_own_revision {
+                if !has_auth_revision {
                     caller.identity.revision = auth.revision();
                 }
             }
@@ -99,18 +100,19 @@ impl Caller {
     /// revision is advanced to the current one.
     pub(super) fn refresh_for_stream<M: MemberApi>(&self, member: &M) -> Result<Caller, Status> {
         let mut caller = self.clone();
-        if let Credential::Token { has_own_revision, .. } = &mut caller.credential {
-            *has_own_revision = false;
+        if let Credential::Token { has_auth_revision, .. } = &mut caller.credential {
+            *has_auth_revision = false;
         }
         caller.refresh(member)
     }
 
     /// Returns whether the caller's token contains an auth revision and is bound to the user's
-    /// password. Its streams may then stay open until that password changes.
+    /// password. The caller's streams may then stay open until that password changes.
+    // RENAME may_outlive_revision=survives_auth_changes
     pub(super) fn may_outlive_revision(&self) -> bool {
         matches!(
             self.credential,
-            Credential::Token { has_own_revision: true, is_bound_to_password: true, .. }
+            Credential::Token { has_auth_revision: true, is_bound_to_password: true, .. }
         )
     }
 }
@@ -121,13 +123,14 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
     let rpc = call.method.rpc;
 
     if !member.auth_enabled() {
-        // Enabling auth keeps the auth revision and disabling it increments it, hence `>=`.
+        // Enabling auth does not increment the auth revision, so a JWT with this member's revision
+        // may already be newer. Older JWTs have a lower one, because disabling auth increments it.
         let is_token_newer = token_index(token)
             .is_some_and(|index| index > member.raft_status().applied_index.0)
             || member
                 .jwt_auth_revision(token)
                 .is_some_and(|revision| revision >= member.auth().revision());
-        // A lease could expire during the wait.
+        // Lease renewals never wait, because the lease could expire in the meantime.
         return is_token_newer && rpc != Rpc::LeaseKeepAlive;
     }
 
@@ -137,7 +140,8 @@ pub(super) fn must_catch_up<M: MemberApi>(member: &M, call: &RpcCall) -> bool {
             member.auth().stored_password(&owner.user) != StoredPassword::NoUser
         })
     };
-    // Lease reads require the token's auth revision, and check it without a read barrier.
+    // Lease reads fail unless the member has reached the token's auth revision, and they check
+    // this without a read barrier. Other calls only need the member to know the user.
     member.jwt_auth_revision(token).is_some_and(|revision| revision > member.auth().revision())
         && (matches!(rpc, Rpc::LeaseTimeToLive | Rpc::LeaseLeases) || !is_user_known())
 }
@@ -147,7 +151,8 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &RpcCall) -> Result
     if let Some(token) = call.token()
         && let Some(index) = token_index(token).filter(|_| member.has_simple_tokens())
     {
-        // A simple token contains the index just before its login, which may not be applied yet.
+        // A simple token contains the Raft index that precedes its login entry. This member may not
+        // have applied that entry yet.
         let timeout = member.settings().request_timeout;
         let wait_for_login = async {
             let mut interval = LOGIN_POLL_INTERVAL_MIN;
@@ -162,7 +167,8 @@ pub(super) async fn identify<M: MemberApi>(member: &M, call: &RpcCall) -> Result
             tokio::select! {
                 biased;
                 () = wait_for_login => {}
-                // A forged token, or one issued before a restore, refers to a nonexistent entry.
+                // A forged token, or one issued before a restore, may refer to an entry that does
+                // not exist. Stop waiting for it once the member has caught up.
                 Ok(_) = async { Box::pin(member.read_barrier()).await } => {}
             }
         };
@@ -204,10 +210,10 @@ pub(crate) fn identify_by_token<M: MemberApi>(member: &M, token: &str) -> Result
         return Err(reject_token());
     }
 
-    let has_own_revision = owner.revision.is_some();
+    let has_auth_revision = owner.revision.is_some();
     let revision = owner.revision.unwrap_or_else(|| auth.revision());
     let is_bound_to_password = matches!(password, StoredPassword::Hash(_))
         && (owner.is_bound_to_password || revision == auth.revision());
-    let credential = Credential::Token { password, has_own_revision, is_bound_to_password };
+    let credential = Credential::Token { password, has_auth_revision, is_bound_to_password };
     Ok(Caller { identity: AuthInfo { user: owner.user, revision }, credential })
 }

@@ -75,8 +75,8 @@ impl<M: MemberApi> StreamAuth<M> {
         if self.caller.may_outlive_revision() { self.refresh_caller() } else { Ok(caller) }
     }
 
-    /// Returns the caller as of the current users and roles, for a request that is already being
-    /// served.
+    /// Checks the caller against the current users and roles, and returns the updated caller. Used
+    /// for a request that is already being served.
     ///
     /// # Errors
     /// Fails if the user was deleted or changed its password, or if the caller is anonymous and

@@ -16,20 +16,20 @@ use crate::grpc::{HandlerOutput, LineSource, ResponseFrame, StreamingCall};
 /// The lines of a streaming call: `{"result":…}` for each message, and `{"error":…}` as the last
 /// line when the call fails.
 pub(crate) struct JsonStream {
-    streaming: StreamingCall,
+    call: StreamingCall,
     descriptor: MessageDescriptor,
     is_finished: bool,
 }
 
 impl JsonStream {
-    pub(crate) fn new(streaming: StreamingCall, descriptor: MessageDescriptor) -> JsonStream {
-        JsonStream { streaming, descriptor, is_finished: false }
+    pub(crate) fn new(call: StreamingCall, descriptor: MessageDescriptor) -> JsonStream {
+        JsonStream { call, descriptor, is_finished: false }
     }
 
     /// Runs the call until it has sent a message or finished. If it finished without a message,
     /// returns its result. An error is still sent as the last line.
     pub(crate) async fn wait_for_first_output(&mut self) -> Option<Result<(), Status>> {
-        self.streaming.wait_for_first_output().await
+        self.call.wait_for_first_output().await
     }
 
     /// Returns the next line, including its newline.
@@ -51,7 +51,7 @@ impl LineSource for JsonStream {
             return Poll::Ready(None);
         }
 
-        let line = match ready!(self.streaming.poll_next(cx)) {
+        let line = match ready!(self.call.poll_next(cx)) {
             Some(HandlerOutput::Message(frame)) => {
                 frame.convert(|message| self.format_result_line(message))
             }
@@ -145,7 +145,7 @@ pub(super) fn format_error_line(status: &Status) -> Vec<u8> {
     let mut line = b"{\"error\":{".to_vec();
     write_status_fields(status, &mut line);
 
-    let http_code = http_status_before_3_6(status.code);
+    let http_code = http_status_before_etcd_3_6(status.code);
     let reason_phrase = http_code.canonical_reason().unwrap_or_default();
     let legacy_fields = format!(
         ",\"grpc_code\":{},\"http_code\":{},\"http_status\":\"{reason_phrase}\"}}}}\n",
@@ -172,6 +172,6 @@ fn write_status_fields(status: &Status, out: &mut Vec<u8>) {
 }
 
 /// Returns the HTTP status for a gRPC code in grpc-gateway v1.
-fn http_status_before_3_6(code: Code) -> StatusCode {
+fn http_status_before_etcd_3_6(code: Code) -> StatusCode {
     if code == Code::Canceled { StatusCode::REQUEST_TIMEOUT } else { http_status(code) }
 }

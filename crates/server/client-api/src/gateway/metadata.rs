@@ -39,7 +39,7 @@ pub(crate) fn gateway_metadata() -> HeaderMap {
     metadata
 }
 
-/// The metadata key that identifies gateway calls, as in upstream.
+/// The metadata key that identifies gateway calls. Upstream uses the same key.
 pub(crate) const GATEWAY_MARKER_HEADER: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 fn is_printable(value: &HeaderValue) -> bool {

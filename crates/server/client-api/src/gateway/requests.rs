@@ -50,8 +50,8 @@ impl BodyLimits {
     }
 }
 
-/// Returns how many bytes to reserve for a body of unknown length. A small body needs no
-/// reservation. Once it is no longer small, assume that it may grow to `max_len`.
+/// Returns how much memory to reserve for a body of unknown length. A body needs no reservation
+/// while it is small. Beyond that, it is assumed to grow up to `max_len`.
 pub(crate) fn estimate_reservation_bytes(received_len: usize, max_len: usize) -> usize {
     const SMALL_BODY_BYTES_MAX: usize = 16 << 10;
     if received_len > SMALL_BODY_BYTES_MAX { max_len.min(UNKNOWN_LENGTH_BYTES_MAX) } else { 0 }
@@ -103,9 +103,9 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
     }
 
     let mut splitter = ObjectSplitter::default();
-    let mut object = None;
+    let mut json_object = None;
     let mut total_len = 0;
-    while waits_for_full_body || object.is_none() {
+    while waits_for_full_body || json_object.is_none() {
         let bytes_to_reserve = if declared_len > 0 {
             declared_len
         } else {
@@ -120,12 +120,12 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
             return Err(message_too_large_error(total_len, limits.max_json_bytes));
         }
 
-        if object.is_some() {
+        if json_object.is_some() {
             continue;
         }
         splitter.push_chunk(&chunk);
         match splitter.next_object() {
-            NextObject::Object(first_object) => object = Some(first_object),
+            NextObject::Object(first_object) => json_object = Some(first_object),
             NextObject::Incomplete { .. } => {}
             NextObject::NotAnObject => {
                 let message = "proto: syntax error (line 1:1): unexpected token, want an object";
@@ -134,9 +134,9 @@ pub(crate) async fn read_single_message<B: Body<Data = Bytes> + Unpin>(
         }
     }
 
-    match object {
-        Some(object) => {
-            let message = limits.json_to_protobuf(descriptor, &object)?;
+    match json_object {
+        Some(json_object) => {
+            let message = limits.json_to_protobuf(descriptor, &json_object)?;
             Ok(reservation.finish(message))
         }
         None if splitter.buffered_bytes() > 0 => {

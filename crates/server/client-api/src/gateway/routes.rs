@@ -102,7 +102,7 @@ mod tests {
     use mainstay_grpc::method::METHODS;
 
     #[test]
-    fn gateway_routes_all_methods_except_grpc_only_ones() {
+    fn every_method_has_gateway_route_unless_grpc_only() {
         for method in METHODS {
             let has_path = PATHS.iter().any(|(rpc, _)| *rpc == method.rpc);
             // Upstream has no paths for RangeStream, the health service or Mainstay's extensions.

@@ -41,10 +41,11 @@ use frames::{Buffers, DecodeOutcome};
 
 /// Returns whether a request asks for a websocket.
 pub(super) fn is_upgrade_request(headers: &HeaderMap) -> bool {
-    has_token(headers, CONNECTION, "upgrade") && has_token(headers, UPGRADE, "websocket")
+    header_contains_token(headers, CONNECTION, "upgrade")
+        && header_contains_token(headers, UPGRADE, "websocket")
 }
 
-fn has_token(headers: &HeaderMap, name: HeaderName, expected_token: &str) -> bool {
+fn header_contains_token(headers: &HeaderMap, name: HeaderName, expected_token: &str) -> bool {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     values
         .flat_map(|value| value.split(','))
@@ -59,8 +60,8 @@ pub(super) fn handle_upgrade<S: Service>(
     upgrade: &UpgradeSlot,
 ) -> Response<ResponseBody> {
     let headers = request.head.headers();
-    let key = match validate_handshake(request.head.method(), headers) {
-        Ok(key) => key,
+    let websocket_key = match validate_handshake(request.head.method(), headers) {
+        Ok(websocket_key) => websocket_key,
         Err(code) => {
             let mut refusal = plain_text_error(code, code.canonical_reason().unwrap_or_default());
             let version = HeaderValue::from_static("13");
@@ -83,7 +84,7 @@ pub(super) fn handle_upgrade<S: Service>(
     let gateway = gateway.clone();
     let max_message_bytes = gateway.limits.max_json_bytes;
     let reservation = request.client.new_message_reservation();
-    let session: UpgradeTask = Box::new(move |io, buffered_input| {
+    let session_task: UpgradeTask = Box::new(move |io, buffered_input| {
         let protocol = frames::new_server_protocol(&buffered_input, max_message_bytes);
         let socket = WebSocket { io, protocol, max_message_bytes, reservation };
         Box::pin(async move {
@@ -95,14 +96,14 @@ pub(super) fn handle_upgrade<S: Service>(
             serve_session(socket, &body_writer, call_start).await;
         })
     });
-    upgrade.set(session);
+    upgrade.set(session_task);
 
     let mut response = Response::new(ResponseBody::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let response_headers = response.headers_mut();
     response_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     response_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    let accept_key = HeaderValue::try_from(derive_accept_key(key.as_bytes()));
+    let accept_key = HeaderValue::try_from(derive_accept_key(websocket_key.as_bytes()));
     response_headers.insert(SEC_WEBSOCKET_ACCEPT, accept_key.expect("base64 is printable"));
     if has_bearer_subprotocol {
         response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
@@ -118,7 +119,7 @@ fn validate_handshake(
     if http_method != HttpMethod::GET {
         return Err(StatusCode::METHOD_NOT_ALLOWED);
     }
-    if !has_token(headers, SEC_WEBSOCKET_VERSION, "13") {
+    if !header_contains_token(headers, SEC_WEBSOCKET_VERSION, "13") {
         return Err(StatusCode::BAD_REQUEST);
     }
 
@@ -173,14 +174,15 @@ async fn serve_session(
         Ok(())
     };
 
-    let code = match send_responses.await {
+    let close_code = match send_responses.await {
         Ok(()) => CloseCode::Normal,
-        Err(SessionEnd::Aborted(code)) => code,
+        Err(SessionEnd::Aborted(close_code)) => close_code,
         // The close frame was already sent, or the connection is gone.
         Err(SessionEnd::Closed | SessionEnd::Disconnected) => return,
     };
 
-    let _ = socket.protocol.close(Some(CloseFrame { code, reason: Utf8Bytes::default() }));
+    let _ =
+        socket.protocol.close(Some(CloseFrame { code: close_code, reason: Utf8Bytes::default() }));
     let _ = socket.flush().await;
 
     // Give the client time to close the connection first.

@@ -129,9 +129,9 @@ type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 
 /// The handler of a streaming call, together with its unsent messages.
 ///
-/// The handler is polled only when the connection wants more of the response. It therefore needs no
-/// task or channel, and an exhausted flow control window pauses it. A handler that waits for a
-/// resource shared with other calls must use [`StreamingCall::detach`].
+/// The handler is polled only when the connection is ready to send more data. The handler therefore
+/// needs no task or channel, and pauses while the flow control window is exhausted. A handler that
+/// waits for a resource shared with other calls must use [`StreamingCall::detach`].
 pub(crate) struct StreamingCall {
     handler: HandlerFuture,
     queue: Rc<RefCell<ResponseQueue>>,
@@ -161,7 +161,7 @@ enum StreamPhase {
 #[derive(Default)]
 struct ResponseQueue {
     frames: VecDeque<ResponseFrame>,
-    /// Small messages after `frames`, which will be sent as one frame.
+    /// Small messages that were queued after those in `frames`. They will be sent as one frame.
     coalesced: Option<(BytesMut, UnsentReservation)>,
     /// Whether a frame may contain several messages.
     is_coalescing: bool,
@@ -182,9 +182,9 @@ impl ResponseQueue {
             waker.wake();
         }
 
-        let len = head.len() + tail.remaining();
-        let reservation = unsent_bytes.reserve(PREFIX_BYTES + len);
-        if !self.is_coalescing || len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
+        let message_len = head.len() + tail.remaining();
+        let reservation = unsent_bytes.reserve(PREFIX_BYTES + message_len);
+        if !self.is_coalescing || message_len > STREAM_COALESCED_MESSAGE_BYTES_MAX {
             self.flush_coalesced();
             self.frames.push_back(ResponseFrame::message(head, tail).with_unsent(reservation));
             return;
@@ -202,14 +202,14 @@ impl ResponseQueue {
             }
             empty_slot => {
                 // Most frames hold a single message, so allocate only enough for this one.
-                let new_buffer = BytesMut::with_capacity(PREFIX_BYTES + len);
+                let new_buffer = BytesMut::with_capacity(PREFIX_BYTES + message_len);
                 let (buffer, _) = empty_slot.insert((new_buffer, reservation));
                 buffer
             }
         };
 
-        buffer.reserve(PREFIX_BYTES + len);
-        buffer.put_slice(&encode_prefix(len));
+        buffer.reserve(PREFIX_BYTES + message_len);
+        buffer.put_slice(&encode_prefix(message_len));
         buffer.put_slice(&head);
         buffer.put(tail);
     }
@@ -398,14 +398,14 @@ mod tests {
         let handler = Box::pin(async move {
             sink.send(Bytes::new()).await;
             tokio::task::yield_now().await;
-            completion_tx.send(()).map_err(|()| Status::internal("nobody waits"))
+            completion_tx.send(()).map_err(|()| Status::internal("the receiver was dropped"))
         });
         let counters = GrpcCounters::new(ShardCounters::new(false).into());
         let metrics = CallMetrics::start(&counters, Rpc::Observe.method());
 
         let scenario = async {
-            let mut streaming = StreamingCall::new(handler, receiver, metrics).detach();
-            assert_eq!(streaming.wait_for_first_output().await, None);
+            let mut streaming_call = StreamingCall::new(handler, receiver, metrics).detach();
+            assert_eq!(streaming_call.wait_for_first_output().await, None);
             tokio::time::timeout(mainstay_testing::TIMEOUT, completion_rx).await.unwrap().unwrap();
         };
         tokio::task::LocalSet::new().run_until(scenario).await;

@@ -8,13 +8,13 @@ use mainstay_watch::MessageTail;
 
 use super::unsent::UnsentReservation;
 
-/// Up to three parts that are sent in one DATA frame: gRPC's prefix, the head of a message, and its
-/// shared tail.
+/// The content of one DATA frame: gRPC's length prefix, the head of a message, and a tail that
+/// other calls may share. Each of the three may be empty.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseFrame {
     prefix: [u8; PREFIX_BYTES],
     /// Number of bytes of `prefix` that have already been sent.
-    prefix_sent: usize,
+    prefix_bytes_sent: usize,
     head: Bytes,
     tail: MessageTail,
     /// Counts the frame as unsent until its last byte is written.
@@ -25,7 +25,7 @@ pub(crate) struct ResponseFrame {
 impl ResponseFrame {
     /// Creates a frame of raw bytes, without the gRPC length prefix.
     pub(crate) fn plain(bytes: Bytes) -> ResponseFrame {
-        ResponseFrame { prefix_sent: PREFIX_BYTES, head: bytes, ..ResponseFrame::default() }
+        ResponseFrame { prefix_bytes_sent: PREFIX_BYTES, head: bytes, ..ResponseFrame::default() }
     }
 
     /// Creates a frame that holds one uncompressed gRPC message.
@@ -39,6 +39,7 @@ impl ResponseFrame {
     }
 
     /// Counts the frame among the unsent bytes of its call.
+    // RENAME with_unsent=with_unsent_reservation
     pub(crate) fn with_unsent(self, reservation: UnsentReservation) -> ResponseFrame {
         ResponseFrame { unsent: Some(reservation), ..self }
     }
@@ -48,22 +49,22 @@ impl ResponseFrame {
         mut self,
         convert: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>,
     ) -> Result<ResponseFrame, E> {
-        let source = self.head.clone();
+        let original_head = self.head.clone();
         let mut message = (&mut self.head).chain(&mut self.tail);
         let converted_message = convert(&message.copy_to_bytes(message.remaining()))?;
-        let head = crate::api::bytes_with_source(converted_message, source);
-        Ok(ResponseFrame { prefix_sent: PREFIX_BYTES, head, ..self })
+        let head = crate::api::bytes_with_source(converted_message, original_head);
+        Ok(ResponseFrame { prefix_bytes_sent: PREFIX_BYTES, head, ..self })
     }
 }
 
 impl Buf for ResponseFrame {
     fn remaining(&self) -> usize {
-        PREFIX_BYTES - self.prefix_sent + self.head.len() + self.tail.remaining()
+        PREFIX_BYTES - self.prefix_bytes_sent + self.head.len() + self.tail.remaining()
     }
 
     fn chunk(&self) -> &[u8] {
-        if self.prefix_sent < PREFIX_BYTES {
-            &self.prefix[self.prefix_sent..]
+        if self.prefix_bytes_sent < PREFIX_BYTES {
+            &self.prefix[self.prefix_bytes_sent..]
         } else if !self.head.is_empty() {
             &self.head
         } else {
@@ -72,7 +73,7 @@ impl Buf for ResponseFrame {
     }
 
     fn chunks_vectored<'a>(&'a self, out: &mut [IoSlice<'a>]) -> usize {
-        let parts = [&self.prefix[self.prefix_sent..], &self.head];
+        let parts = [&self.prefix[self.prefix_bytes_sent..], &self.head];
         let mut slice_count = 0;
         for part in parts.into_iter().filter(|part| !part.is_empty()) {
             if slice_count == out.len() {
@@ -85,8 +86,8 @@ impl Buf for ResponseFrame {
     }
 
     fn advance(&mut self, mut count: usize) {
-        let prefix_len = count.min(PREFIX_BYTES - self.prefix_sent);
-        self.prefix_sent += prefix_len;
+        let prefix_len = count.min(PREFIX_BYTES - self.prefix_bytes_sent);
+        self.prefix_bytes_sent += prefix_len;
         count -= prefix_len;
 
         let head_len = count.min(self.head.len());
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frame_yields_same_bytes_for_any_read_size() {
+    fn response_frame_yields_same_bytes_for_any_read_size() {
         let new_frame = || {
             ResponseFrame::message(Bytes::from_static(b"head"), Bytes::from_static(b"tail!").into())
         };

@@ -71,12 +71,12 @@ where
     let call = RpcCall { timeout, ..RpcCall::new(method, parts.headers, client, Protocol::Grpc) };
 
     // A body error means that the client has reset the stream or the connection was lost.
-    let on_error = |_: &_| Status::new(Code::Canceled, "context canceled");
+    let map_body_error = |_: &_| Status::new(Code::Canceled, "context canceled");
     let messages = GrpcMessageReader::new(
         body,
         (encoding, max_message_bytes),
         client.new_message_reservation(),
-        on_error,
+        map_body_error,
     );
     if method.kind == RpcKind::BidiStream {
         // All futures that run a call are boxed, so that a call uses little memory while it is
@@ -96,13 +96,13 @@ where
         Ok(message) if method.kind == RpcKind::ServerStream => {
             let mut call_metrics = CallMetrics::start(counters, method);
             call_metrics.record_received(message.len());
-            let streaming = start_streaming_call(
+            let streaming_call = start_streaming_call(
                 service.clone(),
                 call,
                 SingleMessage(Some(message)),
                 call_metrics,
             );
-            Box::pin(start_streaming_response(streaming)).await
+            Box::pin(start_streaming_response(streaming_call)).await
         }
         Ok(message) => Box::pin(serve_unary(service, &call, message, counters)).await,
     }
@@ -110,9 +110,10 @@ where
 
 /// Reads the request message of a unary or server-streaming call.
 ///
-/// If an untrusted client sends many large messages concurrently, none of them may ever complete,
-/// and the client would just resend them on a new connection. Its credentials are therefore checked
-/// during the read: the client either becomes trusted or learns that it must authenticate.
+/// A connection has little memory for requests until its client has authenticated. If the client
+/// sends many large messages concurrently, they may all stay incomplete, and it would just resend
+/// them on a new connection. The credentials are therefore checked during the read: either the
+/// limit is lifted, or the client learns that it must authenticate.
 async fn read_request(
     service: &impl Service,
     call: &RpcCall,
@@ -193,13 +194,13 @@ async fn serve_unary<S: Service>(
         return error_response(StatusCode::OK, &status);
     }
 
-    let len = out.len() - PREFIX_BYTES + call.remaining_chunk_bytes();
-    if let Err(status) = check_response_len(len) {
+    let response_len = out.len() - PREFIX_BYTES + call.remaining_chunk_bytes();
+    if let Err(status) = check_response_len(response_len) {
         return error_response(StatusCode::OK, &status);
     }
-    out[..PREFIX_BYTES].copy_from_slice(&encode_prefix(len));
+    out[..PREFIX_BYTES].copy_from_slice(&encode_prefix(response_len));
     call_metrics.record_sent_messages(1);
-    call_metrics.record_sent_bytes(len as u64);
+    call_metrics.record_sent_bytes(response_len as u64);
 
     let frame =
         ResponseFrame::plain(call.client.charge_response(out.freeze(), call.reservation.take()));
@@ -271,17 +272,17 @@ pub(crate) fn start_streaming_call<S: Service>(
         with_timeout(timeout, service_future).await.and_then(|result| result)
     };
 
-    let streaming = StreamingCall::new(Box::pin(handler), receiver, call_metrics);
-    // Watches are not worth a task each: they are numerous, and after their first message they wait
-    // only for their own outbox, never for a shared resource.
-    if rpc == Rpc::Watch { streaming } else { streaming.detach() }
+    let streaming_call = StreamingCall::new(Box::pin(handler), receiver, call_metrics);
+    // Watch streams do not get their own task. They are numerous, and after their first message
+    // they wait only for their own events, so pausing one cannot block other calls.
+    if rpc == Rpc::Watch { streaming_call } else { streaming_call.detach() }
 }
 
-async fn start_streaming_response(mut streaming: StreamingCall) -> Response<ResponseBody> {
-    streaming.enable_coalescing();
-    match streaming.wait_for_first_output().await {
+async fn start_streaming_response(mut streaming_call: StreamingCall) -> Response<ResponseBody> {
+    streaming_call.enable_coalescing();
+    match streaming_call.wait_for_first_output().await {
         Some(result) => trailers_only_response(&result),
-        None => grpc_response(ResponseBody::Stream(Box::new(streaming))),
+        None => grpc_response(ResponseBody::Stream(Box::new(streaming_call))),
     }
 }
 
@@ -314,8 +315,8 @@ where
     }
 }
 
-/// Awaits `future`, subject to the client's timeout. The caller pins the future, because an async
-/// function that took it by value would store another copy of it in its own state.
+/// Awaits `future`, subject to the client's timeout. The caller pins the future, because passing it
+/// by value would store a second copy in the state of this async function.
 async fn with_timeout<T>(
     timeout: Option<Duration>,
     future: Pin<&mut impl Future<Output = T>>,

@@ -41,16 +41,16 @@ pub(crate) fn parse(text: &[u8]) -> Result<Duration, TimeoutError> {
         _ => return Err(TimeoutError::InvalidUnit(header_text())),
     };
 
-    let mut count = 0u64;
+    let mut unit_count = 0u64;
     for digit in digits {
         if !digit.is_ascii_digit() {
             return Err(TimeoutError::InvalidDigits(header_text()));
         }
-        count = count * 10 + u64::from(digit - b'0');
+        unit_count = unit_count * 10 + u64::from(digit - b'0');
     }
 
     // The largest timeouts overflow `u64` nanoseconds, so saturate at about 580 years.
-    Ok(Duration::from_nanos(count.saturating_mul(nanos_per_unit)))
+    Ok(Duration::from_nanos(unit_count.saturating_mul(nanos_per_unit)))
 }
 
 #[cfg(test)]

@@ -23,10 +23,10 @@ thread_local! {
 
 /// Counter for the unsent bytes of one call. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UnsentBytes(Rc<CallState>);
+pub(crate) struct UnsentBytes(Rc<UnsentBytesState>);
 
 #[derive(Default)]
-struct CallState {
+struct UnsentBytesState {
     bytes: Cell<usize>,
     /// Set while the handler waits for the unsent bytes to drop below the limit.
     handler_waker: Cell<Option<Waker>>,
@@ -42,7 +42,7 @@ pub(crate) struct UnsentReservation {
 impl UnsentBytes {
     /// Returns `Ready` if the call is below its limit and may send another message.
     pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
-        if self.0.bytes.get() < per_call_limit() {
+        if self.0.bytes.get() < unsent_byte_limit_per_call() {
             return Poll::Ready(());
         }
         self.0.handler_waker.set(Some(cx.waker().clone()));
@@ -70,7 +70,7 @@ impl UnsentReservation {
 }
 
 /// Returns the maximum number of unsent bytes per call at this thread's current load.
-fn per_call_limit() -> usize {
+fn unsent_byte_limit_per_call() -> usize {
     if THREAD_UNSENT_BYTES.get() < STREAMS_UNSENT_BYTES_THRESHOLD {
         STREAM_UNSENT_BYTES_MAX
     } else {
@@ -81,12 +81,12 @@ fn per_call_limit() -> usize {
 impl Drop for UnsentReservation {
     fn drop(&mut self) {
         THREAD_UNSENT_BYTES.set(THREAD_UNSENT_BYTES.get() - self.bytes);
-        let CallState { bytes, handler_waker } = &*self.call.0;
+        let UnsentBytesState { bytes, handler_waker } = &*self.call.0;
         bytes.set(bytes.get() - self.bytes);
 
         // The wakeup cannot be missed: a waiting handler always has unsent messages, and dropping
         // the last of them satisfies this condition.
-        if bytes.get() <= per_call_limit() / 2
+        if bytes.get() <= unsent_byte_limit_per_call() / 2
             && let Some(waker) = handler_waker.take()
         {
             waker.wake();
@@ -94,9 +94,9 @@ impl Drop for UnsentReservation {
     }
 }
 
-impl std::fmt::Debug for CallState {
+impl std::fmt::Debug for UnsentBytesState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("CallState").field("bytes", &self.bytes).finish_non_exhaustive()
+        f.debug_struct("UnsentBytesState").field("bytes", &self.bytes).finish_non_exhaustive()
     }
 }
 
@@ -104,35 +104,37 @@ impl std::fmt::Debug for CallState {
 mod tests {
     use super::*;
 
+    /// While the thread has little unsent data in total, each call gets the higher limit.
     #[test]
-    fn unsent_limit_is_high_and_per_call_when_thread_is_idle() {
+    fn call_at_unsent_byte_limit_does_not_block_other_calls() {
         let cx = Context::from_waker(Waker::noop());
-        let call = UnsentBytes::default();
-        let other_call = UnsentBytes::default();
+        let unsent_bytes = UnsentBytes::default();
+        let other_call_unsent_bytes = UnsentBytes::default();
 
         let mut reservations = Vec::new();
-        while call.poll_capacity(&cx).is_ready() {
-            reservations.push(call.reserve(1_000));
+        while unsent_bytes.poll_capacity(&cx).is_ready() {
+            reservations.push(unsent_bytes.reserve(1_000));
         }
         assert!(reservations.len() > STREAM_UNSENT_BYTES_MAX / 2_000, "{}", reservations.len());
-        assert!(other_call.poll_capacity(&cx).is_ready());
+        assert!(other_call_unsent_bytes.poll_capacity(&cx).is_ready());
 
         drop(reservations);
-        assert!(call.poll_capacity(&cx).is_ready());
+        assert!(unsent_bytes.poll_capacity(&cx).is_ready());
         assert_eq!(THREAD_UNSENT_BYTES.get(), 0);
     }
 
+    /// A handler that waits at the lowered limit must still be woken as its messages are sent.
     #[test]
-    fn unsent_limit_shrinks_under_load_and_handler_is_still_woken() {
+    fn unsent_byte_limit_is_lowered_under_load() {
         let wake_flag = std::sync::Arc::new(WakeFlag::default());
         let waker = Waker::from(std::sync::Arc::clone(&wake_flag));
         let cx = Context::from_waker(&waker);
         let background_load = UnsentBytes::default().reserve(STREAMS_UNSENT_BYTES_THRESHOLD);
-        let call = UnsentBytes::default();
+        let unsent_bytes = UnsentBytes::default();
 
         let mut reservations = Vec::new();
-        while call.poll_capacity(&cx).is_ready() {
-            reservations.push(call.reserve(100));
+        while unsent_bytes.poll_capacity(&cx).is_ready() {
+            reservations.push(unsent_bytes.reserve(100));
         }
         assert!(
             reservations.len() <= STREAM_UNSENT_BYTES_MAX_UNDER_LOAD / 100,
@@ -143,7 +145,7 @@ mod tests {
         while !wake_flag.0.load(std::sync::atomic::Ordering::Relaxed) {
             drop(reservations.pop().expect("handler is woken by the time the queue is empty"));
         }
-        assert!(call.poll_capacity(&cx).is_ready());
+        assert!(unsent_bytes.poll_capacity(&cx).is_ready());
         drop(background_load);
     }
 

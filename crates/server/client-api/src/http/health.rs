@@ -18,7 +18,8 @@ use crate::grpc::ResponseBody;
 use crate::member::{DISK_FULL_MESSAGE, MemberApi};
 use crate::metrics::health::{PROBE_ENDPOINTS, ProbeCheck};
 
-/// Name of the check for stuck threads. Upstream lacks it, so it is listed only when it fails.
+/// Name of the check for stuck threads. Upstream has no such check, so responses list it only when
+/// it fails.
 const PROGRESS_CHECK: &str = "progress";
 /// Name of the check for a full disk, which is listed only when it fails.
 const DISK_SPACE_CHECK: &str = "disk_space";
@@ -66,19 +67,19 @@ pub(super) async fn handle<M: MemberApi>(
             return Some(refusal);
         }
 
-        let is_enabled = |name: &str| {
+        let is_check_enabled = |name: &str| {
             path_suffix.is_empty()
                 && !request.query("exclude").any(|excluded_name| excluded_name == name)
         };
-        let is_liveness = *endpoint == "livez";
+        let is_liveness_probe = *endpoint == "livez";
         let problems = [
-            (DISK_SPACE_CHECK, diagnose_full_disk(&http.member, is_liveness)),
-            (PROGRESS_CHECK, diagnose_stuck_threads(&http.member, is_liveness)),
-            (STARTED_CHECK, diagnose_startup(http, is_liveness)),
+            (DISK_SPACE_CHECK, diagnose_full_disk(&http.member, is_liveness_probe)),
+            (PROGRESS_CHECK, diagnose_stuck_threads(&http.member, is_liveness_probe)),
+            (STARTED_CHECK, diagnose_startup(http, is_liveness_probe)),
         ];
         let failures: String = problems
             .into_iter()
-            .filter(|(name, _)| is_enabled(name))
+            .filter(|(name, _)| is_check_enabled(name))
             .filter_map(|(name, reason)| Some(format!("[-]{name} failed: {}\n", reason?)))
             .collect();
         // Respond immediately, because the other checks would wait for the disk or a stuck thread.
@@ -92,25 +93,31 @@ pub(super) async fn handle<M: MemberApi>(
 
 /// Returns a failure reason if a full disk makes the member unready. A member that the cluster
 /// needs stays ready, as it does during a NOSPACE alarm, so that deletions can still reach it.
-fn diagnose_full_disk<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
-    let is_full = member.disk_state() == DiskState::FullAndNotNeeded;
-    let is_failing = !is_liveness && is_full;
+fn diagnose_full_disk<M: MemberApi>(member: &M, is_liveness_probe: bool) -> Option<String> {
+    let is_disk_full = member.disk_state() == DiskState::FullAndNotNeeded;
+    let is_failing = !is_liveness_probe && is_disk_full;
     is_failing.then(|| DISK_FULL_MESSAGE.to_owned())
 }
 
 /// Returns a readiness failure reason until the member accepts clients, since startup may still
 /// fail, for example in the initial corruption check.
-fn diagnose_startup<M: MemberApi>(http: &HttpEndpoints<M>, is_liveness: bool) -> Option<String> {
-    let is_failing = !is_liveness && !*http.accepts_clients.borrow();
+fn diagnose_startup<M: MemberApi>(
+    http: &HttpEndpoints<M>,
+    is_liveness_probe: bool,
+) -> Option<String> {
+    let is_failing = !is_liveness_probe && !*http.accepts_clients.borrow();
     is_failing.then(|| "this member does not accept clients yet".to_owned())
 }
 
 /// Returns a failure reason that lists the stuck threads, if any. A liveness probe fails only after
 /// a minute, because most stalls resolve themselves.
-fn diagnose_stuck_threads<M: MemberApi>(member: &M, is_liveness: bool) -> Option<String> {
+fn diagnose_stuck_threads<M: MemberApi>(member: &M, is_liveness_probe: bool) -> Option<String> {
     let stuck_threads = member.stats().stuck.load();
-    let is_failing =
-        if is_liveness { stuck_threads.fails_liveness } else { !stuck_threads.names.is_empty() };
+    let is_failing = if is_liveness_probe {
+        stuck_threads.fails_liveness
+    } else {
+        !stuck_threads.names.is_empty()
+    };
     is_failing.then(|| format!("stuck threads: {}", stuck_threads.names.join(", ")))
 }
 
@@ -264,7 +271,8 @@ async fn find_health_problem<M: MemberApi>(
         return Some("RAFT NO LEADER".to_owned());
     }
 
-    // Older manifests use the serializable check as their liveness probe.
+    // Older pod manifests use `/health?serializable=true` as their liveness probe, so treat it as
+    // one.
     if let Some(reason) = diagnose_full_disk(member, is_serializable)
         .or_else(|| diagnose_startup(http, is_serializable))
     {

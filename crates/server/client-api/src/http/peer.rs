@@ -75,10 +75,10 @@ fn handle_members<M: MemberApi>(
     if let Some(refusal) = reject_unless_get(request) {
         return refusal;
     }
-    let cluster = http.member.membership();
+    let membership = http.member.membership();
     with_cluster_id(
         &http.member,
-        ok_response("application/json", encode_members_json(cluster.members())),
+        ok_response("application/json", encode_members_json(membership.members())),
     )
 }
 
@@ -172,7 +172,7 @@ fn promotion_error_response(message: &str) -> Response<ResponseBody> {
     response
 }
 
-fn hash_request(revision: i64) -> Authorized<HashKvRequest> {
+fn hash_kv_request(revision: i64) -> Authorized<HashKvRequest> {
     Authorized::from_member(HashKvRequest { revision })
 }
 
@@ -198,7 +198,7 @@ async fn handle_hash_kv<M: MemberApi>(
         return plain_text_error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
 
-    let kv_hash = match http.member.hash_kv(&hash_request(revision)).await {
+    let kv_hash = match http.member.hash_kv(&hash_kv_request(revision)).await {
         Ok(kv_hash) => kv_hash,
         Err(status) => {
             // Peers expect the MVCC store's error message, which has no `etcdserver: ` prefix.
@@ -254,8 +254,8 @@ async fn handle_downgrade_enabled<M: MemberApi>(
         );
     }
 
-    let is_enabled = http.member.membership().downgrade().enabled;
-    with_cluster_id(&http.member, ok_response("text/plain", is_enabled.to_string()))
+    let is_downgrade_enabled = http.member.membership().downgrade().enabled;
+    with_cluster_id(&http.member, ok_response("text/plain", is_downgrade_enabled.to_string()))
 }
 
 fn handle_probe() -> Response<ResponseBody> {

@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn query_returns_repeated_and_percent_encoded_parameters() {
+    fn http_request_decodes_repeated_and_percent_encoded_query_parameters() {
         let request = test_request("/health?exclude=A&x=1&exclude=%42%2B+c&verbose&ex%63lude=%zz");
         let exclude_values: Vec<String> = request.query("exclude").collect();
         assert_eq!(exclude_values, ["A", "B+ c", "%zz"]);

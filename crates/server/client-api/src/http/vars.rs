@@ -22,16 +22,16 @@ pub(super) fn handle<M: MemberApi>(
     let resident_bytes = process::read_stats().map_or(0, |process| process.resident_bytes);
 
     let raft_status = http.member.raft_status();
-    let id = http.member.identity().member.to_string();
+    let member_id = http.member.identity().member.to_string();
     let is_leader = http.member.identity().member == raft_status.leader;
-    let state = if is_leader { "StateLeader" } else { "StateFollower" };
+    let raft_state = if is_leader { "StateLeader" } else { "StateFollower" };
     let raft_json = json!({
-        "id": id,
+        "id": member_id,
         "term": raft_status.term.0,
         "vote": "0",
         "commit": raft_status.commit_index.0,
         "lead": raft_status.leader.to_string(),
-        "raftState": state,
+        "raftState": raft_state,
         "applied": raft_status.applied_index.0,
         "progress": {},
         "leadtransferee": "0",

@@ -24,15 +24,22 @@ pub struct LoginAuthenticator {
     hasher: PasswordHasher,
     token_provider: TokenProvider,
     start_time: Instant,
-    /// The auth revision at which the highest bcrypt cost was computed, and that cost.
-    highest_cost: Mutex<(u64, u32)>,
+    max_bcrypt_cost: Mutex<CachedBcryptCost>,
+}
+
+/// The highest bcrypt cost of any user's password, valid until users or roles change.
+#[derive(Clone, Copy, Debug)]
+struct CachedBcryptCost {
+    /// The auth revision at which `cost` was computed.
+    auth_revision: u64,
+    cost: u32,
 }
 
 /// The type of token issued to clients (`--auth-token`).
 #[derive(Debug)]
 enum TokenProvider {
     Simple,
-    Signed(Arc<JwtProvider>),
+    Jwt(Arc<JwtProvider>),
     None,
 }
 
@@ -50,14 +57,14 @@ impl LoginAuthenticator {
             hasher: PasswordHasher::new(bcrypt_cost),
             token_provider: TokenProvider::Simple,
             start_time: Instant::now(),
-            highest_cost: Mutex::new((0, bcrypt_cost)),
+            max_bcrypt_cost: Mutex::new(CachedBcryptCost { auth_revision: 0, cost: bcrypt_cost }),
         }
     }
 
     /// Issues JWTs instead of simple tokens.
     #[must_use]
     pub fn with_jwt(self, jwt: Arc<JwtProvider>) -> LoginAuthenticator {
-        LoginAuthenticator { token_provider: TokenProvider::Signed(jwt), ..self }
+        LoginAuthenticator { token_provider: TokenProvider::Jwt(jwt), ..self }
     }
 
     /// Disables tokens, so that no client can log in.
@@ -72,32 +79,34 @@ impl LoginAuthenticator {
                 let user = handle.user_of_token(token)?.as_ref().to_owned();
                 Some(TokenOwner { user, revision: None, is_bound_to_password: true })
             }
-            TokenProvider::Signed(jwt) => verify_jwt_owner(jwt, handle, token),
+            TokenProvider::Jwt(jwt) => verify_jwt_owner(jwt, handle, token),
             TokenProvider::None => None,
         }
     }
 
     /// Returns the auth revision of a token with a valid signature.
     pub(super) fn jwt_auth_revision(&self, token: &str) -> Option<u64> {
-        let TokenProvider::Signed(jwt) = &self.token_provider else { return None };
+        let TokenProvider::Jwt(jwt) = &self.token_provider else { return None };
         Some(jwt.verify(token, wall_clock()).ok()?.revision)
     }
 
     /// Returns the highest bcrypt cost of any user. Every failed login takes as long as a hash of
     /// this cost, so that timing does not reveal which users exist.
-    fn highest_cost(&self, auth: &AuthStore) -> u32 {
-        let (revision, cost) = *self.highest_cost.lock();
-        if revision == auth.revision() {
-            return cost;
+    fn max_bcrypt_cost(&self, auth: &AuthStore) -> u32 {
+        let cache = *self.max_bcrypt_cost.lock();
+        if cache.auth_revision == auth.revision() {
+            return cache.cost;
         }
 
-        let costs = auth.users().into_iter().filter_map(|user| match auth.stored_password(&user) {
-            StoredPassword::Hash(hash) => parse_bcrypt_cost(&hash),
-            StoredPassword::NoUser | StoredPassword::NoPassword => None,
-        });
-        let cost = costs.max().unwrap_or(BCRYPT_COST_DEFAULT);
-        *self.highest_cost.lock() = (auth.revision(), cost);
-        cost
+        let bcrypt_costs =
+            auth.users().into_iter().filter_map(|user| match auth.stored_password(&user) {
+                StoredPassword::Hash(hash) => parse_bcrypt_cost(&hash),
+                StoredPassword::NoUser | StoredPassword::NoPassword => None,
+            });
+        let max_cost = bcrypt_costs.max().unwrap_or(BCRYPT_COST_DEFAULT);
+        *self.max_bcrypt_cost.lock() =
+            CachedBcryptCost { auth_revision: auth.revision(), cost: max_cost };
+        max_cost
     }
 }
 
@@ -166,7 +175,8 @@ impl LocalMember {
         self.read_barrier().await?;
 
         let pb::AuthenticateRequest { name, password } = request;
-        // The password check would interpret escapes in such a name, but the applier would not.
+        // Reject a name that contains escape sequences. The password check would decode them but
+        // the applier would not, so the token could be issued for a different user.
         if mainstay_proto::name::escape_name(name.as_bytes()) != name {
             return Err(AuthError::Failed.into_status());
         }
@@ -178,7 +188,7 @@ impl LocalMember {
                 .inspect_err(|status| log_refused_login(&name, status))?;
             let reply = match &self.login.token_provider {
                 TokenProvider::Simple => self.issue_simple_token(&name).await?,
-                TokenProvider::Signed(jwt) => self.issue_jwt(jwt, &name, &verified_login).await?,
+                TokenProvider::Jwt(jwt) => self.issue_jwt(jwt, &name, &verified_login).await?,
                 TokenProvider::None => return Err(AuthError::Failed.into_status()),
             };
 
@@ -217,15 +227,15 @@ impl LocalMember {
     ) -> Result<pb::AuthenticateResponse, Status> {
         let jwt = Arc::clone(jwt);
         let name = name.to_owned();
-        let revision = verified_login.revision;
-        let hash = verified_login.hash.clone();
-        let is_slow = jwt.is_signing_slow();
-        let sign = move || jwt.sign(&name, revision, &hash, wall_clock());
+        let auth_revision = verified_login.revision;
+        let password_hash = verified_login.hash.clone();
+        let is_signing_slow = jwt.is_signing_slow();
+        let sign_token = move || jwt.sign(&name, auth_revision, &password_hash, wall_clock());
 
-        let sign_result = if is_slow {
-            self.login.hasher.run(sign).await.map_err(password_error_status)?
+        let sign_result = if is_signing_slow {
+            self.login.hasher.run(sign_token).await.map_err(password_error_status)?
         } else {
-            sign()
+            sign_token()
         };
         let token = sign_result.map_err(|error| Status::new(Code::Unknown, error.to_string()))?;
         Ok(pb::AuthenticateResponse { header: None, token })
@@ -251,7 +261,7 @@ impl LocalMember {
             user: name,
             password,
             stored_hash,
-            highest_cost: self.login.highest_cost(&auth),
+            highest_cost: self.login.max_bcrypt_cost(&auth),
             origin,
             now: self.login.start_time.elapsed(),
         });

@@ -57,8 +57,8 @@ impl MemberClusterApi for LocalMember {
         let members =
             self.handle.change_membership(&change).await.map_err(IntoStatus::into_status)?;
 
-        // If the WAL loses this entry, only the database prevents the member from restarting as
-        // a single-member cluster.
+        // Commit the database now. If the WAL lost this entry and the database did not have it
+        // either, the member would restart as a single-member cluster.
         if was_only_member && let Err(error) = self.handle.commit_backend().await {
             tracing::warn!(%error, "failed to commit the database after a membership change");
         }

@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 
 /// Call counters for one client API version.
 #[derive(Debug, Default)]
+// RENAME VersionCalls=ApiVersionCallCounters
 pub(crate) struct VersionCalls {
     pub(crate) unary: Counter,
     pub(crate) stream: Counter,
@@ -28,8 +29,8 @@ impl ClientVersions {
 
         let mut table = self.0.write();
         let is_full = table.len() >= CLIENT_API_VERSIONS_MAX;
-        let name = if is_full { "other" } else { version };
-        Arc::clone(table.entry(name.to_owned()).or_default())
+        let version_label = if is_full { "other" } else { version };
+        Arc::clone(table.entry(version_label.to_owned()).or_default())
     }
 
     /// Returns all versions and their counters.
@@ -44,13 +45,14 @@ mod tests {
 
     #[test]
     fn client_versions_table_stays_bounded_and_counts_all_calls() {
-        let clients = ClientVersions::default();
+        let client_versions = ClientVersions::default();
         for version in 0..10 * CLIENT_API_VERSIONS_MAX {
-            clients.get_or_insert(&version.to_string()).unary.inc();
+            client_versions.get_or_insert(&version.to_string()).unary.inc();
         }
 
-        assert!(clients.entries().len() <= CLIENT_API_VERSIONS_MAX + 1);
-        let total: u64 = clients.entries().iter().map(|(_, calls)| calls.unary.get()).sum();
-        assert_eq!(total, 10 * CLIENT_API_VERSIONS_MAX as u64);
+        assert!(client_versions.entries().len() <= CLIENT_API_VERSIONS_MAX + 1);
+        let total_calls: u64 =
+            client_versions.entries().iter().map(|(_, calls)| calls.unary.get()).sum();
+        assert_eq!(total_calls, 10 * CLIENT_API_VERSIONS_MAX as u64);
     }
 }

@@ -13,13 +13,13 @@ use mainstay_metrics::Histogram;
 /// The counters of one gRPC method.
 #[derive(Debug, Default)]
 pub(crate) struct MethodCounters {
-    /// `grpc_server_started_total`.
+    /// Calls started (`grpc_server_started_total`).
     pub(crate) started: AtomicU64,
-    /// `grpc_server_handled_total`, by code.
+    /// Calls completed, by status code (`grpc_server_handled_total`).
     pub(crate) handled: [AtomicU64; Code::ALL.len()],
-    /// `grpc_server_msg_received_total`.
+    /// Messages received (`grpc_server_msg_received_total`).
     pub(crate) received: AtomicU64,
-    /// `grpc_server_msg_sent_total`.
+    /// Messages sent (`grpc_server_msg_sent_total`).
     pub(crate) sent: AtomicU64,
 }
 
@@ -28,9 +28,9 @@ pub(crate) struct MethodCounters {
 pub(crate) struct ShardCounters {
     /// One entry per method, in the order of [`METHODS`].
     pub(crate) methods: Vec<MethodCounters>,
-    /// `etcd_network_client_grpc_received_bytes_total`.
+    /// Exported as `etcd_network_client_grpc_received_bytes_total`.
     pub(crate) received_bytes: AtomicU64,
-    /// `etcd_network_client_grpc_sent_bytes_total`.
+    /// Exported as `etcd_network_client_grpc_sent_bytes_total`.
     pub(crate) sent_bytes: AtomicU64,
     /// `grpc_server_handling_seconds`, in the order of [`METHODS`]. Only with
     /// `--metrics=extensive`.
@@ -38,14 +38,15 @@ pub(crate) struct ShardCounters {
 }
 
 impl ShardCounters {
-    /// Creates zeroed counters, plus histograms of call durations if `is_extensive` is set.
-    pub(crate) fn new(is_extensive: bool) -> ShardCounters {
+    /// Creates zeroed counters, plus histograms of call durations if `records_durations` is set.
+    pub(crate) fn new(records_durations: bool) -> ShardCounters {
         let new_histogram = |_| Histogram::with_bounds(HANDLING_SECONDS_BUCKETS.to_vec());
         ShardCounters {
             methods: METHODS.iter().map(|_| MethodCounters::default()).collect(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
-            handling_durations: is_extensive.then(|| METHODS.iter().map(new_histogram).collect()),
+            handling_durations: records_durations
+                .then(|| METHODS.iter().map(new_histogram).collect()),
         }
     }
 }

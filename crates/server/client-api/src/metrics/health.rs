@@ -42,9 +42,9 @@ pub(crate) const PROBE_ENDPOINTS: [(&str, &[ProbeCheck]); 2] = [
 /// Result counters of `/health`, `/livez` and `/readyz`.
 #[derive(Debug, Default)]
 pub(crate) struct HealthCounters {
-    /// `etcd_server_health_success`.
+    /// Successful `/health` checks (`etcd_server_health_success`).
     pub(crate) success: Counter,
-    /// `etcd_server_health_failures`.
+    /// Failed `/health` checks (`etcd_server_health_failures`).
     pub(crate) failures: Counter,
     /// Counters per endpoint and check, in the order of [`PROBE_ENDPOINTS`].
     pub(crate) checks: [[CheckCounters; 4]; 2],
@@ -133,7 +133,7 @@ impl ServingState {
     }
 
     /// Returns a receiver that is notified when the status may have changed. Pass its value to
-    /// [`status`] to obtain the new status.
+    /// [`status_from_blocker_count`] to obtain the new status.
     pub(crate) fn subscribe(&self) -> watch::Receiver<usize> {
         self.blocker_count.subscribe()
     }
@@ -141,9 +141,9 @@ impl ServingState {
 
 impl Drop for NotServingGuard<'_> {
     fn drop(&mut self) {
-        let Some(health) = self.0 else { return };
-        health.blocker_count.send_modify(|blocker_count| *blocker_count -= 1);
-        if health.status() == ServingStatus::Serving {
+        let Some(serving_state) = self.0 else { return };
+        serving_state.blocker_count.send_modify(|blocker_count| *blocker_count -= 1);
+        if serving_state.status() == ServingStatus::Serving {
             tracing::info!(
                 service = ALL_SERVICES,
                 status = "SERVING",

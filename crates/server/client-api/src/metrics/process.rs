@@ -34,7 +34,7 @@ pub(crate) fn read_stats() -> Option<ProcessStats> {
     let virtual_bytes = parse_field(23)?;
     let resident_pages = parse_field(24)?;
 
-    let (received_bytes, transmitted_bytes) = read_network_bytes().unwrap_or_default();
+    let traffic = read_network_traffic().unwrap_or_default();
     let address_space_limit = getrlimit(Resource::As).current;
     Some(ProcessStats {
         cpu_seconds: (user_ticks + system_ticks) as f64 / ticks_per_second,
@@ -44,8 +44,8 @@ pub(crate) fn read_stats() -> Option<ProcessStats> {
         virtual_bytes_max: address_space_limit.unwrap_or(u64::MAX) as f64,
         open_fds: mainstay_env_os::count_open_descriptors().unwrap_or(0),
         start_seconds: read_boot_time_seconds()? + start_ticks as f64 / ticks_per_second,
-        received_bytes,
-        transmitted_bytes,
+        received_bytes: traffic.received_bytes,
+        transmitted_bytes: traffic.transmitted_bytes,
     })
 }
 
@@ -54,8 +54,14 @@ fn read_boot_time_seconds() -> Option<f64> {
     stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Returns the bytes received and sent in the network namespace of the process.
-fn read_network_bytes() -> Option<(u64, u64)> {
+/// Total IP traffic in the network namespace of the process.
+#[derive(Default)]
+struct NetworkTraffic {
+    received_bytes: u64,
+    transmitted_bytes: u64,
+}
+
+fn read_network_traffic() -> Option<NetworkTraffic> {
     let netstat = fs::read_to_string("/proc/self/net/netstat").ok()?;
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt: "));
     let names = lines.next()?;
@@ -65,16 +71,19 @@ fn read_network_bytes() -> Option<(u64, u64)> {
         let position = names.split(' ').position(|name| name == counter_name)?;
         values.split(' ').nth(position)?.parse().ok()
     };
-    Some((parse_counter("InOctets")?, parse_counter("OutOctets")?))
+    Some(NetworkTraffic {
+        received_bytes: parse_counter("InOctets")?,
+        transmitted_bytes: parse_counter("OutOctets")?,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn process_stats_report_open_fds_memory_and_start_time() {
-        let process = super::read_stats().expect("Linux has /proc");
-        assert!(process.open_fds > 0 && process.open_fds <= super::fd_limit());
-        assert!(process.resident_bytes > 0);
-        assert!(process.start_seconds > 1e9);
+        let stats = super::read_stats().expect("Linux has /proc");
+        assert!(stats.open_fds > 0 && stats.open_fds <= super::fd_limit());
+        assert!(stats.resident_bytes > 0);
+        assert!(stats.start_seconds > 1e9);
     }
 }

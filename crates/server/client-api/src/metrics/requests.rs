@@ -1,4 +1,5 @@
-//! `etcd_server_request_duration_seconds` and `etcd_server_range_duration_seconds`.
+//! Latency histograms, exported as `etcd_server_request_duration_seconds` and
+//! `etcd_server_range_duration_seconds`.
 
 use std::time::Instant;
 
@@ -53,6 +54,13 @@ struct OutcomeHistograms {
     failure: Histogram,
 }
 
+/// A request latency histogram, with the values of its labels `type` and `success`.
+pub(crate) struct LabeledHistogram<'a> {
+    pub(crate) request_type: &'static str,
+    pub(crate) is_success: bool,
+    pub(crate) histogram: &'a Histogram,
+}
+
 /// Latency histograms for each kind of request.
 #[derive(Debug)]
 pub(crate) struct RequestDurations {
@@ -89,13 +97,13 @@ impl RequestDurations {
     }
 
     /// Returns each non-empty request histogram, with its `type` and `success` labels.
-    pub(crate) fn request_histograms(
-        &self,
-    ) -> impl Iterator<Item = (&'static str, bool, &Histogram)> {
+    pub(crate) fn request_histograms(&self) -> impl Iterator<Item = LabeledHistogram<'_>> {
         RequestKind::ALL.iter().zip(&self.kinds).flat_map(|(kind, outcomes)| {
-            outcomes
-                .non_empty_histograms()
-                .map(|(is_success, histogram)| (kind.label(), is_success, histogram))
+            outcomes.non_empty_histograms().map(|(is_success, histogram)| LabeledHistogram {
+                request_type: kind.label(),
+                is_success,
+                histogram,
+            })
         })
     }
 

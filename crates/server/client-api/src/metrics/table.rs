@@ -42,7 +42,7 @@ pub(super) fn collect_families<M: MemberApi>(
     mainstay_connections::add_limit_metrics(&mut table, &registry.budget);
     report_prefix_quotas(&mut table, registry, member);
     report_apply_durations(&mut table, member.stats());
-    report_queues(&mut table, member);
+    report_internal_health(&mut table, member);
     report_mvcc(&mut table, member);
     report_alarms(&mut table, alarms);
     report_health_checks(&mut table, registry);
@@ -82,13 +82,13 @@ fn report_server<M: MemberApi>(table: &mut MetricsTable, member: &M) {
         sizes.leader_changes,
     );
 
-    let failures = stats.learners_not_promoted.get();
+    let promotion_failures = stats.learners_not_promoted.get();
     let to_sample = |(reason, count)| MetricSample::Value(vec![("Reason", reason)], count as f64);
     table.add(
         Type::Counter,
         "etcd_server_learner_promote_failures",
         "Total number of failed learner promotions while this member was the leader.",
-        failures.into_iter().map(to_sample).collect(),
+        promotion_failures.into_iter().map(to_sample).collect(),
     );
 
     report_proposals(table, member);
@@ -129,8 +129,8 @@ fn report_proposals<M: MemberApi>(table: &mut MetricsTable, member: &M) {
 }
 
 fn report_disk_space<M: MemberApi>(table: &mut MetricsTable, member: &M) {
-    let quota = member.settings().quota_bytes.unwrap_or(0) as f64;
-    table.gauge("etcd_server_quota_backend_bytes", "Quota of the backend in bytes.", quota);
+    let quota_bytes = member.settings().quota_bytes.unwrap_or(0) as f64;
+    table.gauge("etcd_server_quota_backend_bytes", "Quota of the backend in bytes.", quota_bytes);
 
     let sizes = member.sizes();
     table.gauge(
@@ -150,8 +150,8 @@ fn report_disk_space<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     );
 }
 
-/// Reports the bytes queued for the database file, stuck threads, and contained panics.
-fn report_queues<M: MemberApi>(table: &mut MetricsTable, member: &M) {
+/// Reports the bytes queued for the database file, stuck threads, and panics that were caught.
+fn report_internal_health<M: MemberApi>(table: &mut MetricsTable, member: &M) {
     let sizes = member.sizes();
     table.gauge(
         "mainstay_db_pending_bytes",
@@ -213,7 +213,7 @@ fn report_prefix_quotas<M: MemberApi>(
         return;
     }
 
-    let index = member.key_index(&Authorized::from_member(pb::StatusRequest {}));
+    let key_index = member.key_index(&Authorized::from_member(pb::StatusRequest {}));
     let to_sample = |prefix: &str, bytes: u64| {
         MetricSample::Value(vec![("prefix", prefix.to_owned())], bytes as f64)
     };
@@ -228,7 +228,10 @@ fn report_prefix_quotas<M: MemberApi>(
     let usage_samples = quotas
         .iter()
         .map(|quota| {
-            to_sample(&quota.prefix, mainstay_insight::live_bytes(&index, quota.prefix.as_bytes()))
+            to_sample(
+                &quota.prefix,
+                mainstay_insight::live_bytes(&key_index, quota.prefix.as_bytes()),
+            )
         })
         .collect();
     table.add(
@@ -303,11 +306,13 @@ fn report_feature_gates(table: &mut MetricsTable, registry: &MetricsRegistry) {
 }
 
 fn report_requests(table: &mut MetricsTable, registry: &MetricsRegistry) {
-    let request_samples =
-        registry.requests.request_histograms().map(|(kind, success, histogram)| {
-            let labels = vec![("success", success.to_string()), ("type", kind.to_owned())];
-            MetricSample::from_metric(labels, histogram)
-        });
+    let request_samples = registry.requests.request_histograms().map(|series| {
+        let labels = vec![
+            ("success", series.is_success.to_string()),
+            ("type", series.request_type.to_owned()),
+        ];
+        MetricSample::from_metric(labels, series.histogram)
+    });
     table.add(
         Type::Histogram,
         "etcd_server_request_duration_seconds",
@@ -531,8 +536,12 @@ fn report_client_traffic(table: &mut MetricsTable, registry: &MetricsRegistry) {
         sum_over_shards(|shard| &shard.sent_bytes),
     );
 
-    let failures =
-        registry.stream_failures.iter().filter(|(_, count)| count.get() > 0).map(|(api, count)| {
+    let failures_by_api = [
+        ("watch", &registry.watch_receive_failures),
+        ("lease-keepalive", &registry.keep_alive_receive_failures),
+    ];
+    let failure_samples =
+        failures_by_api.iter().filter(|(_, count)| count.get() > 0).map(|(api, count)| {
             let labels = vec![("API", (*api).to_owned()), ("Type", "receive".to_owned())];
             MetricSample::Value(labels, count.get() as f64)
         });
@@ -540,7 +549,7 @@ fn report_client_traffic(table: &mut MetricsTable, registry: &MetricsRegistry) {
         Type::Counter,
         "etcd_network_server_stream_failures_total",
         "Streams that ended because a message could not be read.",
-        failures.collect(),
+        failure_samples.collect(),
     );
 
     table.gauge(
@@ -586,11 +595,11 @@ fn report_process(table: &mut MetricsTable) {
     table.gauge("os_fd_limit", "Maximum number of open file descriptors.", fd_limit);
     table.gauge("process_max_fds", "Maximum number of open file descriptors.", fd_limit);
 
-    let Some(process) = process::read_stats() else { return };
-    table.gauge("os_fd_used", "Number of open file descriptors.", process.open_fds as f64);
-    table.gauge("process_open_fds", "Number of open file descriptors.", process.open_fds as f64);
+    let Some(stats) = process::read_stats() else { return };
+    table.gauge("os_fd_used", "Number of open file descriptors.", stats.open_fds as f64);
+    table.gauge("process_open_fds", "Number of open file descriptors.", stats.open_fds as f64);
 
-    let cpu_sample = MetricSample::Value(Vec::new(), process.cpu_seconds);
+    let cpu_sample = MetricSample::Value(Vec::new(), stats.cpu_seconds);
     table.add(
         Type::Counter,
         "process_cpu_seconds_total",
@@ -600,31 +609,31 @@ fn report_process(table: &mut MetricsTable) {
     table.gauge(
         "process_resident_memory_bytes",
         "Resident memory in bytes.",
-        process.resident_bytes as f64,
+        stats.resident_bytes as f64,
     );
     table.gauge(
         "process_virtual_memory_bytes",
         "Virtual memory in bytes.",
-        process.virtual_bytes as f64,
+        stats.virtual_bytes as f64,
     );
     table.gauge(
         "process_virtual_memory_max_bytes",
         "Maximum virtual memory in bytes.",
-        process.virtual_bytes_max,
+        stats.virtual_bytes_max,
     );
     table.gauge(
         "process_start_time_seconds",
         "When the process started, in unix seconds.",
-        process.start_seconds,
+        stats.start_seconds,
     );
     table.counter(
         "process_network_receive_bytes_total",
         "Bytes received over the network.",
-        process.received_bytes,
+        stats.received_bytes,
     );
     table.counter(
         "process_network_transmit_bytes_total",
         "Bytes sent over the network.",
-        process.transmitted_bytes,
+        stats.transmitted_bytes,
     );
 }

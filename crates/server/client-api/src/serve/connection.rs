@@ -1,4 +1,9 @@
 //! Serves one accepted connection over HTTP/1 or HTTP/2 until it closes.
+//!
+//! A new connection is *untrusted*, which subjects it to stricter resource limits. It becomes
+//! *trusted* once its client authenticates or, while authentication is disabled, makes a successful
+//! request. A *spare* connection is one that is admitted beyond the connection limit, so that
+//! health probes still get through.
 
 use std::convert::Infallible;
 use std::error::Error as _;
@@ -35,9 +40,9 @@ use crate::member::MemberApi;
 
 /// Time limit for sending the last bytes to a client.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to keep the connection of a refused, untrusted client open without reading from it. A
-/// flooding client reconnects when its connection closes. Without this delay it would do so
-/// immediately, and each new connection costs as much as hundreds of requests.
+/// How long to keep an untrusted connection open, without reading from it, after rejecting its
+/// data. A client that floods the server reconnects as soon as its connection closes, and each new
+/// connection costs as much as hundreds of requests. The delay slows down that cycle.
 const REFUSED_CONNECTION_LINGER: Duration = Duration::from_secs(1);
 /// How long a health probe may occupy one of its listener's spare connection slots.
 const SPARE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -109,33 +114,34 @@ async fn run_http2<M: MemberApi>(
     io: ClientStream,
 ) -> hyper::Result<()> {
     let shutdown = context.shard.shutdown.clone();
-    let budget = context.admission.client().budget();
-    let builder = http2_builder(&context.shard, budget);
-    let window = stream_window(budget);
+    let memory_budget = context.admission.client().budget();
+    let builder = http2_builder(&context.shard, memory_budget);
+    let stream_window_bytes = stream_window(memory_budget);
     let goaway = PingGoAway::default();
 
     // Upstream limits pings only on connections that grpc-go serves directly. TLS connections that
     // also carry plain HTTP requests are served by Go's HTTP server, which has no limit.
-    let limits_pings = match context.listener {
+    let has_ping_rate_limit = match context.listener {
         ListenerKind::Client => !context.client.is_tls,
         ListenerKind::ClientGrpc => true,
         ListenerKind::ClientHttp | ListenerKind::Metrics | ListenerKind::Peer => false,
     };
     let min_ping_interval = context.shard.keepalive.min_time;
-    let ping_policy = limits_pings
+    let ping_policy = has_ping_rate_limit
         .then(|| PingPolicy::new(min_ping_interval, context.calls.clone(), goaway.clone()));
 
-    let tick = PollTick::default();
+    let poll_tick = PollTick::default();
     let admission = Rc::clone(&context.admission);
-    let guarded_io = FloodGuard::http2(io, Rc::clone(&admission), tick.clone(), ping_policy);
+    let guarded_io = FloodGuard::http2(io, Rc::clone(&admission), poll_tick.clone(), ping_policy);
     // Boxed, because hyper and tokio move the future of a call four times before its first poll.
     let service =
         service_fn(move |request| Box::pin(handle_http2_request(Rc::clone(&context), request)));
-    let mut coalesced_io = CoalescedWrites::new(AuthorityFilter::new(guarded_io), window);
+    let mut coalesced_io =
+        CoalescedWrites::new(AuthorityFilter::new(guarded_io), stream_window_bytes);
     let io = TokioIo::new(coalesced_io.clone());
     let result = {
         let connection = pin!(builder.serve_connection(io, service));
-        drive_connection(connection, &coalesced_io, &tick, &shutdown).await
+        drive_connection(connection, &coalesced_io, &poll_tick, &shutdown).await
     };
 
     let goaway_frame = goaway.frame();
@@ -147,7 +153,7 @@ async fn run_http2<M: MemberApi>(
         let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, send_goaway).await;
     }
 
-    if result.as_ref().is_err_and(is_refusal) && !admission.is_trusted() {
+    if result.as_ref().is_err_and(is_rejection_by_server) && !admission.is_trusted() {
         // The received data has been freed, so stop counting it while the connection lingers.
         admission.mark_idle();
         let _ = tokio::time::timeout(REFUSED_CONNECTION_LINGER, shutdown.wait()).await;
@@ -160,7 +166,7 @@ async fn run_http2<M: MemberApi>(
 
 /// Returns whether a connection closed because the server rejected the client's data, rather than
 /// because the client disconnected.
-fn is_refusal(error: &hyper::Error) -> bool {
+fn is_rejection_by_server(error: &hyper::Error) -> bool {
     let io_error = error.source().and_then(|source| source.downcast_ref::<io::Error>());
     io_error.is_none_or(|io_error| io_error.kind() == io::ErrorKind::Other)
 }
@@ -175,8 +181,8 @@ async fn run_http1<M: MemberApi>(
     let upgrade_slot = upgrade.clone();
     let admission = Rc::clone(&context.admission);
     let header_timeout = context.shard.header_timeout;
-    // Only peer connections have an idle timeout, as in upstream.
-    let allows_idle = context.listener != ListenerKind::Peer;
+    // Only peer connections have an idle timeout, which matches upstream.
+    let allows_idle_connection = context.listener != ListenerKind::Peer;
 
     let guarded_io = FloodGuard::http1(io, Rc::clone(&admission));
     let service = service_fn(move |request| {
@@ -187,7 +193,7 @@ async fn run_http1<M: MemberApi>(
         coalesced_io.clone(),
         service,
         header_timeout,
-        allows_idle,
+        allows_idle_connection,
         async |connection| {
             drive_connection(connection, &coalesced_io, &PollTick::default(), &shutdown).await
         },
@@ -201,9 +207,9 @@ async fn run_http1<M: MemberApi>(
             let close_socket = poll_fn(|cx| Pin::new(&mut io).poll_shutdown(cx));
             let _ = tokio::time::timeout(FINAL_WRITE_TIMEOUT, close_socket).await;
         }
-        Some(session) => {
+        Some(upgrade_task) => {
             if let Some(io) = io.into_inner() {
-                session(Box::new(io), buffered_input).await;
+                upgrade_task(Box::new(io), buffered_input).await;
             }
         }
     }
@@ -225,7 +231,7 @@ struct ConnectionContext<M> {
 impl<M: MemberApi> ConnectionContext<M> {
     /// Marks a client with a valid token as trusted before its request body is read. While
     /// authentication is disabled, a client must instead send a complete request.
-    fn check_access(&self, headers: &HeaderMap) {
+    fn trust_if_token_is_valid(&self, headers: &HeaderMap) {
         let member = &self.shard.http.member;
         self.admission.set_auth_disabled(!member.auth_enabled());
 
@@ -245,11 +251,12 @@ impl<M: MemberApi> ConnectionContext<M> {
     /// Checks the headers of a new request, and returns whether a successful response should make
     /// the client trusted.
     ///
-    /// With authentication enabled this requires a client certificate, because many requests
-    /// succeed for anyone. The services separately trust a client whose login or token they accept.
+    /// With authentication enabled, success counts only if the client has a certificate, because
+    /// many requests succeed for anyone. Independently, the services mark a client as trusted when
+    /// they accept its login or token.
     fn begin_request(&self, headers: &HeaderMap) -> bool {
         if !self.admission.is_trusted() {
-            self.check_access(headers);
+            self.trust_if_token_is_valid(headers);
         }
         !self.admission.is_trusted()
             && (!self.shard.http.member.auth_enabled() || self.client.common_name.is_some())
@@ -260,15 +267,14 @@ async fn handle_http2_request<M: MemberApi>(
     context: Rc<ConnectionContext<M>>,
     request: Request<Incoming>,
 ) -> Result<Response<TrackedResponse<ResponseBody>>, Infallible> {
-    let trusts_on_success = context.begin_request(request.headers());
+    let grants_trust_on_success = context.begin_request(request.headers());
     let open_request = match OpenRequest::begin(&context.admission, &request) {
         Ok(open_request) => Some(open_request),
         Err(status) => {
             let is_grpc = grpc::is_grpc(request.headers());
-            let code = if is_grpc { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
-            return Ok(
-                grpc::error_response(code, &status).map(|body| TrackedResponse::new(body, None))
-            );
+            let http_status = if is_grpc { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+            return Ok(grpc::error_response(http_status, &status)
+                .map(|body| TrackedResponse::new(body, None)));
         }
     };
 
@@ -295,11 +301,11 @@ async fn handle_http2_request<M: MemberApi>(
                 }
             };
 
-        if let ResponseBody::Stream(streaming) = response.body_mut() {
-            streaming.count_in_flight(in_flight_guard);
+        if let ResponseBody::Stream(streaming_call) = response.body_mut() {
+            streaming_call.count_in_flight(in_flight_guard);
         }
         // A rejected call gets a trailers-only response, which has its status in the headers.
-        if trusts_on_success && !response.headers().contains_key("grpc-status") {
+        if grants_trust_on_success && !response.headers().contains_key("grpc-status") {
             context.admission.mark_trusted();
         }
         return Ok(response.map(|body| TrackedResponse::new(body, open_request)));
@@ -316,7 +322,7 @@ async fn handle_http_request<M: MemberApi>(
     upgrade: Option<UpgradeSlot>,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
-    let trusts_on_success = context.begin_request(request.headers());
+    let grants_trust_on_success = context.begin_request(request.headers());
     let is_http1 = request.version() < Version::HTTP_2;
     let _open_request =
         if is_http1 { Some(OpenRequest::begin(&context.admission, &request)) } else { None };
@@ -330,7 +336,7 @@ async fn handle_http_request<M: MemberApi>(
         }
     }
 
-    if trusts_on_success && response.status().is_success() {
+    if grants_trust_on_success && response.status().is_success() {
         context.admission.mark_trusted();
     }
     Ok(response)
@@ -433,7 +439,7 @@ where
 async fn drive_connection<C, IO>(
     mut connection: Pin<&mut C>,
     io: &CoalescedWrites<IO>,
-    tick: &PollTick,
+    poll_tick: &PollTick,
     shutdown: &ShutdownSignal,
 ) -> hyper::Result<()>
 where
@@ -444,7 +450,7 @@ where
     let mut is_waker_registered = false;
     let mut is_shutting_down = false;
     let result = poll_fn(|cx| {
-        tick.begin();
+        poll_tick.begin();
         if !is_waker_registered || (shutdown.is_set() && !is_shutting_down) {
             // The first poll registers the shutdown waker. Later polls only check a cheaper flag.
             is_waker_registered = true;
@@ -493,7 +499,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread", start_paused = true)]
-    async fn slow_client_receives_full_response_with_connection_close() {
+    async fn slow_client_receives_full_response_despite_connection_close_header() {
         let (io, mut client) = tokio::io::duplex(256);
         let (_trigger, shutdown) = ShutdownSignal::pair();
         let body = "x".repeat(10_000);

@@ -160,7 +160,7 @@ pub enum BindError {
     Listen(#[from] io::Error),
 }
 
-/// Listeners that are bound but not served yet. Connections queue up until a [`ApiServer`] accepts
+/// Listeners that are bound but not served yet. Connections queue up until an [`ApiServer`] accepts
 /// them. Binding is a separate step, so that an address in use is detected before the member is
 /// created.
 pub struct BoundListeners {
@@ -174,7 +174,7 @@ impl BoundListeners {
     /// # Errors
     /// Fails if a URL is invalid, a certificate is missing or unusable, or binding fails.
     pub fn bind(config: ServerConfig) -> Result<BoundListeners, BindError> {
-        let listeners = bind_all(&config)?.into();
+        let listeners = bind_all_listeners(&config)?.into();
         Ok(BoundListeners { config, listeners })
     }
 }
@@ -280,8 +280,8 @@ impl<M: MemberApi> ApiServer<M> {
 
         let (mut running_server, shards) = self.prepare_shards(shard_count)?;
         for (shard_index, (shard, make_context)) in shards.into_iter().enumerate() {
-            let name = format!("shard-{shard_index}");
-            let thread = std::thread::Builder::new().name(name).spawn(move || {
+            let thread_name = format!("shard-{shard_index}");
+            let thread = std::thread::Builder::new().name(thread_name).spawn(move || {
                 if let Err(error) = shard.run(make_context) {
                     tracing::error!(error = %error, "a network shard could not run");
                 }
@@ -323,7 +323,7 @@ impl<M: MemberApi> ApiServer<M> {
             Arc::clone(&self.network),
             self.audit_log.clone(),
         ));
-        let access = Arc::new(self.config.access.clone());
+        let access_policy = Arc::new(self.config.access.clone());
         let (shutdown_trigger, shutdown) = ShutdownSignal::pair();
         let (drain_timeout, drain_timeout_receiver) = watch::channel(Duration::ZERO);
 
@@ -333,8 +333,13 @@ impl<M: MemberApi> ApiServer<M> {
         let permits = BuildPermits::default();
         for (shard_index, connections) in receivers.into_iter().enumerate() {
             let shard = Shard { connections, drain_timeout: drain_timeout_receiver.clone() };
-            let make_context =
-                self.shard_context_factory(&registry, &access, &shutdown, &permits, shard_index);
+            let make_context = self.shard_context_factory(
+                &registry,
+                &access_policy,
+                &shutdown,
+                &permits,
+                shard_index,
+            );
             shards.push((shard, make_context));
         }
 
@@ -390,21 +395,22 @@ impl<M: MemberApi> ApiServer<M> {
             acceptors.push((listener_index, listener.take_acceptor()?));
         }
 
-        let (negotiators, new_connections): (Vec<_>, Vec<_>) =
+        let (handshake_queues, new_connections): (Vec<_>, Vec<_>) =
             (0..thread_count).map(|_| mpsc::unbounded_channel()).unzip();
         let mut threads = Vec::with_capacity(thread_count);
         for (thread_index, new_connections) in new_connections.into_iter().enumerate() {
             let accept_loop = accept_loop.clone();
             let acceptors = std::mem::take(&mut acceptors);
-            let negotiators = if acceptors.is_empty() { Vec::new() } else { negotiators.clone() };
-            let name = format!("accept-{thread_index}");
+            let handshake_queues =
+                if acceptors.is_empty() { Vec::new() } else { handshake_queues.clone() };
+            let thread_name = format!("accept-{thread_index}");
             let member = self.member.clone();
-            let thread = std::thread::Builder::new().name(name).spawn(move || {
+            let thread = std::thread::Builder::new().name(thread_name).spawn(move || {
                 let progress_reporter = member.report_progress();
                 if let Err(error) = accept_loop.run(
                     thread_index,
                     acceptors,
-                    negotiators,
+                    handshake_queues,
                     new_connections,
                     progress_reporter,
                 ) {
@@ -421,17 +427,17 @@ impl<M: MemberApi> ApiServer<M> {
     fn shard_context_factory(
         &self,
         registry: &Arc<MetricsRegistry>,
-        access: &Arc<HttpAccessPolicy>,
+        access_policy: &Arc<HttpAccessPolicy>,
         shutdown: &ShutdownSignal,
         permits: &BuildPermits,
         shard_index: usize,
     ) -> impl FnOnce() -> ShardContext<M> + Send + use<M> {
         let registry = Arc::clone(registry);
-        let access = Arc::clone(access);
+        let access_policy = Arc::clone(access_policy);
         let member = self.member.clone();
         let shutdown = shutdown.clone();
         let config = self.config.clone();
-        let raft = self.raft.clone();
+        let raft_handler = self.raft.clone();
         let audit_log = self.audit_log.clone();
         let permits = permits.clone();
         let max_message_bytes = self.max_message_bytes();
@@ -443,7 +449,8 @@ impl<M: MemberApi> ApiServer<M> {
                 member.clone(),
                 Arc::clone(&registry),
                 shutdown.clone(),
-                (Arc::clone(&config.insight), shard_index),
+                Arc::clone(&config.insight),
+                shard_index,
                 audit_log,
                 permits,
             );
@@ -455,7 +462,7 @@ impl<M: MemberApi> ApiServer<M> {
             ShardContext {
                 http: HttpEndpoints {
                     member,
-                    access,
+                    access: access_policy,
                     registry,
                     gateway,
                     v2,
@@ -470,7 +477,7 @@ impl<M: MemberApi> ApiServer<M> {
                 header_timeout: config.header_timeout,
                 drain_timeout: config.drain_timeout,
                 shutdown,
-                raft,
+                raft: raft_handler,
                 raft_responses: InFlightCount::default(),
             }
         }
@@ -497,9 +504,10 @@ impl<M: MemberApi> ApiServer<M> {
             return usize::try_from(peer_fds).unwrap_or(usize::MAX);
         }
 
-        // Doubled, because after an election the connections to the former leader are still open.
-        let query_fds = 2 * limits::max_query_connections(fd_limit);
-        let member_fds = RESERVED_FDS - PEER_CONNECTIONS_MIN + peer_fds + query_fds;
+        // Connections for requests forwarded to the leader count twice, because after an election
+        // those to the former leader are still open.
+        let forwarding_fds = 2 * limits::max_query_connections(fd_limit);
+        let member_fds = RESERVED_FDS - PEER_CONNECTIONS_MIN + peer_fds + forwarding_fds;
         let client_fds = usize::try_from(fd_limit.saturating_sub(member_fds)).unwrap_or(usize::MAX);
 
         // `RESERVED_FDS` already includes the spare connections of the peer listener.
@@ -521,9 +529,9 @@ impl<M: MemberApi> ApiServer<M> {
 
 /// Returns a function that records refused handshakes in `audit_log`.
 fn audit_refusal_hook(audit_log: AuditLog) -> CertRejectionHook {
-    let refusals = HandshakeRefusals::new(audit_log);
+    let refusal_recorder = HandshakeRefusals::new(audit_log);
     Arc::new(move |listener, remote, reason| {
-        refusals.record(listener == ListenerKind::Peer, remote, reason);
+        refusal_recorder.record(listener == ListenerKind::Peer, remote, reason);
     })
 }
 
@@ -537,7 +545,7 @@ pub struct RunningServer {
     drain_timeout: watch::Sender<Duration>,
     budget: Arc<MemoryBudget>,
     threads: Vec<JoinHandle<()>>,
-    /// One channel per shard started by [`ApiServer::serve_on`], which closes when that shard exits.
+    /// One channel per shard started by [`ApiServer::serve_on`]. Each closes when its shard exits.
     local_shards: Vec<std::sync::mpsc::Receiver<Infallible>>,
     /// Reloads changed certificates.
     reload_thread: Option<TlsReloadThread>,
@@ -546,7 +554,7 @@ pub struct RunningServer {
 impl RunningServer {
     /// Stops accepting connections, terminates streaming calls, and gives unary calls up to
     /// `grace_period` to finish. If large responses are in flight, the grace period is at least
-    /// seven seconds, as in upstream. Blocks until every connection is closed.
+    /// seven seconds, which matches upstream. Blocks until every connection is closed.
     pub fn shutdown(self, mut grace_period: Duration) {
         if self.budget.used_bytes(MemoryAccount::Responses) > 0 {
             grace_period = grace_period.max(LARGE_RESPONSE_DRAIN_TIMEOUT);
@@ -578,7 +586,7 @@ struct ListenerGroup<'a> {
     tls: &'a Option<TlsSettings>,
 }
 
-fn bind_all(config: &ServerConfig) -> Result<Vec<ServerListener>, BindError> {
+fn bind_all_listeners(config: &ServerConfig) -> Result<Vec<ServerListener>, BindError> {
     let has_http_only_urls = !config.client_http_urls.is_empty();
     let groups = [
         ListenerGroup {
@@ -617,12 +625,12 @@ fn bind_all(config: &ServerConfig) -> Result<Vec<ServerListener>, BindError> {
     let mut peer_tls = None;
     for group in groups {
         let tls = if group.kind == ListenerKind::Peer { &mut peer_tls } else { &mut client_tls };
-        bind_group(&group, config.reuse_port, tls, &mut listeners)?;
+        bind_listener_group(&group, config.reuse_port, tls, &mut listeners)?;
     }
     Ok(listeners)
 }
 
-fn bind_group(
+fn bind_listener_group(
     group: &ListenerGroup<'_>,
     reuse_port: bool,
     tls: &mut Option<Arc<ServerTls>>,

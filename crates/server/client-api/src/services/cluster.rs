@@ -53,11 +53,18 @@ impl<M: MemberApi> Services<M> {
             ..membership::Member::default()
         };
 
-        let may_add = |cluster: &Membership, connections: PeerConnectivity<'_>| {
-            reconfigure::check_can_add(cluster, &new_member, connections)
+        let check_can_add = |membership: &Membership, connections: PeerConnectivity<'_>| {
+            reconfigure::check_can_add(membership, &new_member, connections)
         };
-        let request =
-            self.authorize_change(caller, request, "member add", new_member.id, may_add).await?;
+        let request = self
+            .authorize_membership_change(
+                caller,
+                request,
+                "member add",
+                new_member.id,
+                check_can_add,
+            )
+            .await?;
 
         let members = self
             .member()
@@ -79,11 +86,12 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         let request: pb::MemberRemoveRequest = decode(request)?;
         let id = MemberId(request.id);
-        let may_remove = |cluster: &Membership, connections: PeerConnectivity<'_>| {
-            reconfigure::check_can_remove(cluster, id, connections)
+        let check_can_remove = |membership: &Membership, connections: PeerConnectivity<'_>| {
+            reconfigure::check_can_remove(membership, id, connections)
         };
-        let request =
-            self.authorize_change(caller, request, "member remove", id, may_remove).await?;
+        let request = self
+            .authorize_membership_change(caller, request, "member remove", id, check_can_remove)
+            .await?;
 
         let change = request.with_request(MembershipChange::Remove(id));
         let members = self.member().change_membership(change).await?;
@@ -133,7 +141,7 @@ impl<M: MemberApi> Services<M> {
     }
 
     /// Authorizes a membership change and checks it against `rule`.
-    async fn authorize_change<T: AccessRule>(
+    async fn authorize_membership_change<T: AccessRule>(
         &self,
         caller: &Caller,
         request: T,
@@ -141,7 +149,8 @@ impl<M: MemberApi> Services<M> {
         id: MemberId,
         rule: impl Fn(&Membership, PeerConnectivity<'_>) -> Result<(), ReconfigCheckError>,
     ) -> Result<Authorized<T>, Status> {
-        // Check first: without a quorum, the rule reports why, while authorization would time out.
+        // Check the rule before authorizing. Without a quorum, the rule returns an informative
+        // error, whereas authorization would just time out.
         self.check_strict_reconfig(operation, id, &rule)?;
         let request = self.authorize(caller, request).await?;
         // Check again: authorization included a read barrier, so the member list is now current.
@@ -161,9 +170,11 @@ impl<M: MemberApi> Services<M> {
             return Ok(());
         }
 
-        let connected_for = |id| member.connection_uptime(id);
-        let connections =
-            PeerConnectivity { local_id: member.identity().member, connection_age: &connected_for };
+        let connection_age = |id| member.connection_uptime(id);
+        let connections = PeerConnectivity {
+            local_id: member.identity().member,
+            connection_age: &connection_age,
+        };
         let Err(refusal) = rule(&member.membership(), connections) else { return Ok(()) };
 
         let reason = match refusal {

@@ -35,8 +35,8 @@ impl<M: MemberApi> Services<M> {
         let request: CampaignRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
         let lease = request.lease;
-        let enqueue = Candidate::enqueue(client, request);
-        encode(out, &wait_in_queue(lease, enqueue, self.wait_for_shutdown()).await?)
+        let enqueue_future = Candidate::enqueue(client, request);
+        encode(out, &wait_in_queue(lease, enqueue_future, self.wait_for_shutdown()).await?)
     }
 
     pub(super) async fn proclaim(
@@ -46,10 +46,11 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: ProclaimRequest = decode(request)?;
-        let leader = request.leader.ok_or_else(missing_leader_key_error)?;
+        let leader_key = request.leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
-        let lease = client.ensure_lease(leader.lease).await?;
-        let header = proclaim(&client, leader.key, leader.rev, lease, request.value).await?;
+        let lease = client.ensure_lease(leader_key.lease).await?;
+        let header =
+            proclaim(&client, leader_key.key, leader_key.rev, lease, request.value).await?;
         encode(out, &ProclaimResponse { header })
     }
 
@@ -60,9 +61,9 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: ResignRequest = decode(request)?;
-        let leader = request.leader.ok_or_else(missing_leader_key_error)?;
+        let leader_key = request.leader.ok_or_else(missing_leader_key_error)?;
         let client = InternalClient::new(self.clone(), call);
-        let header = resign(&client, leader.key, leader.rev).await?;
+        let header = resign(&client, leader_key.key, leader_key.rev).await?;
         encode(out, &ResignResponse { header })
     }
 
@@ -106,7 +107,7 @@ fn missing_leader_key_error() -> Status {
 }
 
 /// Sends every value of every leader. `charge_response` charges the first message about each leader
-/// to the memory budget; later ones inherit the reservation of their watch response.
+/// to the memory budget. Later messages reuse the memory reservation of their watch response.
 async fn observe<S: Service>(
     client: &InternalClient<S>,
     prefix: &Bytes,
@@ -140,7 +141,8 @@ async fn observe<S: Service>(
     }
 }
 
-/// Encodes a response that keeps the reservation of the watch response `kv` came from.
+/// Encodes a `LeaderResponse`. The result keeps `kv` alive, and with it the memory reservation of
+/// the watch response that contained `kv`.
 fn encode_leader_response(header: OptionalHeader, kv: KeyValue) -> Bytes {
     let message = LeaderResponse { header, kv: Some(kv) };
     bytes_with_source(message.encode_to_vec(), message)
@@ -156,8 +158,8 @@ async fn wait_for_first_put<S: Service>(
     let mut watcher = client.watch(prefix.clone(), prefix_end(prefix), start_revision);
     loop {
         let response = watcher.next().await?;
-        let put = response.events.into_iter().find(|event| !is_delete(event));
-        if let Some(kv) = put.and_then(|event| event.kv) {
+        let put_event = response.events.into_iter().find(|event| !is_delete(event));
+        if let Some(kv) = put_event.and_then(|event| event.kv) {
             // A watch response may span several revisions, so use the revision of this key.
             let header = response
                 .header
@@ -225,18 +227,18 @@ impl<S: Service> Candidate<S> {
 
         let put =
             pb::PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
-        let get_own_key = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let own_key_request = pb::RangeRequest { key: key.clone(), ..Default::default() };
         let txn = pb::TxnRequest {
             compare: vec![compare_create_revision(key.clone(), 0)],
             success: vec![request_op(Op::RequestPut(put))],
-            failure: vec![request_op(Op::RequestRange(get_own_key))],
+            failure: vec![request_op(Op::RequestRange(own_key_request))],
         };
 
         let mut response = client.txn(&txn).await?;
         let header = response.header;
-        let is_new = response.succeeded;
+        let is_new_key = response.succeeded;
         let mut create_revision = header.map_or(0, |header| header.revision);
-        if !is_new {
+        if !is_new_key {
             let existing_kv = take_first_kv(&mut response, 0);
             create_revision = existing_kv.as_ref().map_or(0, |kv| kv.create_revision);
             if existing_kv.is_none_or(|kv| kv.value != value)

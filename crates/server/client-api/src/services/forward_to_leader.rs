@@ -51,7 +51,7 @@ pub(crate) async fn lease_time_to_live<M: MemberApi>(
     request: &Authorized<pb::LeaseTimeToLiveRequest>,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let id = request.id;
-    let keys = request.keys;
+    let includes_keys = request.keys;
     let not_found_response = || pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
     let handle_reply = |response| match response {
         Ok(PeerCallResponse::LeaseTimes { ttl, granted: granted_ttl, keys }) => {
@@ -71,7 +71,7 @@ pub(crate) async fn lease_time_to_live<M: MemberApi>(
         _ => ForwardOutcome::Retry,
     };
 
-    let peer_call = PeerCall::LeaseTimes { lease: LeaseId(id), keys };
+    let peer_call = PeerCall::LeaseTimes { lease: LeaseId(id), keys: includes_keys };
     let serve_locally = || async {
         wait_until_applied(member).await?;
         member.lease_time_to_live(request).await
@@ -97,11 +97,11 @@ pub(crate) async fn promote<M: MemberApi>(
             ForwardOutcome::Final(Err(errors::MEMBER_NOT_FOUND.status()))
         }
         Err(PeerCallError::Refused { status: 412, body }) => {
-            let final_errors = [
+            let non_retryable_errors = [
                 ReconfigCheckError::LearnerNotReady.to_string(),
                 MembershipChangeError::NotLearner.to_string(),
             ];
-            match final_errors.into_iter().find(|message| body.contains(message.as_str())) {
+            match non_retryable_errors.into_iter().find(|message| body.contains(message.as_str())) {
                 Some(message) => ForwardOutcome::Final(Err(errors::status_from_message(message))),
                 None => ForwardOutcome::Retry,
             }
@@ -222,15 +222,17 @@ where
     }
 }
 
-/// Returns the response from `leader`, or `None` once it is no longer the known leader. Waiting
-/// for a hung leader could take so long that its successor expires a short lease.
+/// Returns the response from `leader`, or `None` once another member has become the leader or no
+/// leader is known. If a renewal kept waiting for an unresponsive former leader, the new leader
+/// could expire the lease in the meantime.
 async fn call_until_leader_changes<M: MemberApi>(
     member: &M,
     leader: MemberId,
     peer_call: &PeerCall,
 ) -> Option<Result<PeerCallResponse, PeerCallError>> {
     let mut pending_response = std::pin::pin!(member.call_peer(leader, peer_call.clone()));
-    // A promotion may already have taken effect, in which case a retry would fail.
+    // A promotion is never abandoned: it may already have taken effect, and a retry would then
+    // fail.
     let is_idempotent = !matches!(peer_call, PeerCall::Promote { .. });
 
     loop {

@@ -50,12 +50,12 @@ pub(super) async fn watch(
     }
 
     let mut health_changes = health.subscribe();
-    let mut last_sent = None;
+    let mut last_sent_status = None;
     loop {
         let current_status = status_from_blocker_count(*health_changes.borrow_and_update());
-        if last_sent != Some(current_status) {
+        if last_sent_status != Some(current_status) {
             responses.send(Bytes::from(health_response(current_status).encode_to_vec())).await;
-            last_sent = Some(current_status);
+            last_sent_status = Some(current_status);
         }
         if health_changes.changed().await.is_err() {
             // The sender is dropped only with the server.

@@ -52,10 +52,13 @@ impl<M: MemberApi> Services<M> {
             Rpc::History => {
                 let request =
                     self.decode_and_authorize::<pb::HistoryRequest>(caller, request).await?;
-                let index = self.member().key_index(&request);
+                let key_index = self.member().key_index(&request);
                 let compact_revision = self.member().sizes().compact_revision;
                 self.recheck(&request)?;
-                encode(out, &mainstay_insight::list_key_history(&index, compact_revision, &request))
+                encode(
+                    out,
+                    &mainstay_insight::list_key_history(&key_index, compact_revision, &request),
+                )
             }
             Rpc::Writers => {
                 let request =
@@ -74,10 +77,10 @@ impl<M: MemberApi> Services<M> {
                 encode(out, &self.build_watchers_report(request).await?)
             }
             Rpc::LeaseGroups => {
-                let table =
+                let lease_table =
                     self.member().lease_table(&self.decode_and_authorize(caller, request).await?);
                 let group_leases =
-                    move || catch_panic(|| mainstay_insight::report_lease_groups(&table));
+                    move || catch_panic(|| mainstay_insight::report_lease_groups(&lease_table));
                 encode(out, &self.run_report_in_background(group_leases).await??)
             }
             // `ChangeSettings` is the only other method that is dispatched here.
@@ -161,7 +164,7 @@ impl<M: MemberApi> Services<M> {
         let budget = &self.registry().budget;
         let exhausted_accounts =
             MemoryAccount::ALL.into_iter().filter(|account| budget.is_under_pressure(*account));
-        let find_largest_holder = |account: MemoryAccount| {
+        let find_largest_memory_holder = |account: MemoryAccount| {
             let (client, bytes) = budget.largest_holder(account)?;
             Some(pb::MemoryHolder {
                 account: account.name().to_owned(),
@@ -169,7 +172,7 @@ impl<M: MemberApi> Services<M> {
                 bytes: bytes as u64,
             })
         };
-        let memory_holders = exhausted_accounts.filter_map(find_largest_holder).collect();
+        let memory_holders = exhausted_accounts.filter_map(find_largest_memory_holder).collect();
 
         Ok(pb::ActivityResponse { metrics, settings, counts_requests, memory_holders, ..activity })
     }
@@ -188,7 +191,8 @@ impl<M: MemberApi> Services<M> {
                 let prefix = Bytes::copy_from_slice(key_group(truncate_key(&watcher.key)));
                 let mut group_key = WatcherGroupKey { client, prefix };
 
-                // Bound the number of rows by merging prefixes first, and clients only later.
+                // Bound the number of rows. Past the limit, each client's further prefixes share
+                // one row. Past twice the limit, all further clients share one row too.
                 if groups.len() >= INSIGHT_ROWS_MAX && !groups.contains_key(&group_key) {
                     group_key.prefix.clear();
                 }

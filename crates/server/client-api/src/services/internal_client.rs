@@ -29,13 +29,14 @@ pub(crate) struct InternalClient<S> {
     services: S,
     metadata: HeaderMap,
     client: Rc<ClientConn>,
-    is_urgent: bool,
+    skips_audit_wait: bool,
 }
 
 impl<S: Service> InternalClient<S> {
     /// Creates a client that acts on behalf of the caller of `call`.
     pub(super) fn new(services: S, call: &RpcCall) -> InternalClient<S> {
-        // As in etcd, only the outer call requires a leader, so lock waiters survive an election.
+        // As in etcd, only the outer call requires a Raft leader, so a client that waits for a lock
+        // keeps waiting during a Raft election.
         let mut metadata = call.metadata.clone();
         metadata.remove("hasleader");
         InternalClient::with_metadata(services, metadata, &call.client)
@@ -47,19 +48,25 @@ impl<S: Service> InternalClient<S> {
         metadata: HeaderMap,
         connection: &Rc<ClientConn>,
     ) -> InternalClient<S> {
-        InternalClient { services, metadata, client: Rc::clone(connection), is_urgent: false }
+        InternalClient {
+            services,
+            metadata,
+            client: Rc::clone(connection),
+            skips_audit_wait: false,
+        }
     }
 
-    /// Returns a client whose calls execute without waiting for the audit log. Releasing a key
-    /// must not be delayed, because a retry of the call may own the key by then.
+    /// Returns a client whose calls execute without waiting for the audit log. It is used to delete
+    /// an abandoned queue key. If that deletion were delayed, the caller might have retried in the
+    /// meantime and would lose the key of its new attempt.
     pub(super) fn without_audit_wait(&self) -> InternalClient<S> {
-        InternalClient { is_urgent: true, ..self.clone() }
+        InternalClient { skips_audit_wait: true, ..self.clone() }
     }
 
     fn new_call(&self, rpc: Rpc) -> RpcCall {
         let call =
             RpcCall::new(rpc.method(), self.metadata.clone(), &self.client, Protocol::Converted);
-        RpcCall { is_urgent: self.is_urgent, ..call }
+        RpcCall { is_urgent: self.skips_audit_wait, ..call }
     }
 
     pub(crate) async fn call_unary<A: Message + Default>(
@@ -133,7 +140,7 @@ impl<S: Service> InternalClient<S> {
     ) -> Result<(), Status> {
         let predecessor_request = pb::RangeRequest {
             max_create_revision: revision,
-            // Otherwise, every waiting call would hold a copy of the value.
+            // Omit the value, or every waiting call would hold a copy of it.
             keys_only: true,
             ..range_by_create_revision(prefix, SortOrder::Descend)
         };
@@ -146,7 +153,8 @@ impl<S: Service> InternalClient<S> {
             let mut watcher = self.open_watch(pb::WatchCreateRequest {
                 key: kv.key,
                 start_revision,
-                // A large put event may have to wait for memory, delaying the delete event.
+                // Filter out puts: a large one may have to wait for memory, delaying the delete
+                // event.
                 filters: vec![pb::watch_create_request::FilterType::Noput.into()],
                 ..Default::default()
             });
@@ -231,7 +239,8 @@ pub(crate) struct WatchHandle {
 }
 
 impl WatchHandle {
-    /// Returns the next response. Its keys and values keep the memory of the response reserved.
+    /// Returns the next response. It counts against the memory budget until all of its keys and
+    /// values are dropped.
     ///
     /// # Errors
     /// Fails if the watcher was canceled or the stream has closed.
@@ -328,10 +337,12 @@ mod tests {
     async fn internal_calls_do_not_inherit_hasleader_metadata() {
         let mut metadata = HeaderMap::new();
         metadata.insert("hasleader", http::HeaderValue::from_static("true"));
-        let caller = InternalClient::with_metadata(LeaderlessService, metadata, &Rc::default());
-        let client = InternalClient::new(LeaderlessService, &caller.new_call(Rpc::Lock));
+        let outer_client =
+            InternalClient::with_metadata(LeaderlessService, metadata, &Rc::default());
+        let internal_client =
+            InternalClient::new(LeaderlessService, &outer_client.new_call(Rpc::Lock));
 
-        assert!(caller.delete("k".into()).await.is_err());
-        assert!(client.delete("k".into()).await.is_ok());
+        assert!(outer_client.delete("k".into()).await.is_err());
+        assert!(internal_client.delete("k".into()).await.is_ok());
     }
 }

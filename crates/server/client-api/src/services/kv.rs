@@ -35,9 +35,9 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 const CHUNK_KEYS_MAX: usize = 10_000;
 
 /// The result of a range read on the read pool, along with the values moved into the job.
-struct PooledRead {
+struct ReadPoolRangeResult {
     request: Authorized<pb::RangeRequest>,
-    /// The output buffer. The response was appended only if it fit in the reservation.
+    /// The output buffer. The response was appended only if it fit in the reserved memory.
     buffer: BytesMut,
     reservation: Option<Reservation>,
     response_len: usize,
@@ -124,8 +124,9 @@ impl<M: MemberApi> Services<M> {
             let reservation = call.reservation.take();
             let reserved_bytes =
                 reservation.as_ref().map_or(SMALL_MESSAGE_BYTES_MAX, Reservation::bytes);
-            let read_and_encode = move |member: &M| -> Result<PooledRead, Status> {
-                // The job owns the permit and reservation, so they outlive a canceled call.
+            let read_and_encode = move |member: &M| -> Result<ReadPoolRangeResult, Status> {
+                // The job keeps running if the call is canceled, so it owns the permit and the
+                // memory reservation.
                 let _permit = permit;
                 let start = Instant::now();
                 let result = member.range(&unchunked_request);
@@ -138,7 +139,7 @@ impl<M: MemberApi> Services<M> {
                     header.revision = range_result.revision;
                     encode_range(&mut buffer, Some(&header), &range_result);
                 }
-                Ok(PooledRead {
+                Ok(ReadPoolRangeResult {
                     request: unchunked_request,
                     buffer,
                     reservation,
@@ -149,18 +150,18 @@ impl<M: MemberApi> Services<M> {
             };
 
             observation.read_start = None;
-            let pooled_read = self.member().run_on_read_pool(read_and_encode).await??;
-            *out = pooled_read.buffer;
-            observation.key_count = pooled_read.key_count;
-            observation.read_start = Some(pooled_read.start);
-            call.reservation.set(pooled_read.reservation);
-            if pooled_read.response_len <= reserved_bytes {
+            let read_result = self.member().run_on_read_pool(read_and_encode).await??;
+            *out = read_result.buffer;
+            observation.key_count = read_result.key_count;
+            observation.read_start = Some(read_result.start);
+            call.reservation.set(read_result.reservation);
+            if read_result.response_len <= reserved_bytes {
                 return Ok(());
             }
 
             // The estimate was too low, so retry with the actual size.
-            request = pooled_read.request;
-            estimate.bytes = pooled_read.response_len as u64;
+            request = read_result.request;
+            estimate.bytes = read_result.response_len as u64;
         }
     }
 
@@ -185,9 +186,9 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<RangeResult, Status> {
         loop {
             call.reserve(estimate_read_memory(call, estimate)).await?;
-            let is_small = request.limit <= SHARD_RANGE_KEYS_MAX
+            let is_small_chunk = request.limit <= SHARD_RANGE_KEYS_MAX
                 && estimate.bytes <= SHARD_RANGE_BYTES_MAX as u64;
-            let range_result = if is_small {
+            let range_result = if is_small_chunk {
                 self.read_range_on_shard(request)?
             } else {
                 self.read_range_on_shard_or_pool(request).await?
@@ -397,7 +398,8 @@ impl<M: MemberApi> Services<M> {
         success_bytes.max(failure_bytes)
     }
 
-    /// Executes a read-only transaction, retrying with a larger reservation if necessary.
+    /// Executes a read-only transaction. Retries if the response needs more memory than is
+    /// reserved.
     async fn read_txn(
         &self,
         caller: &Caller,
@@ -413,7 +415,7 @@ impl<M: MemberApi> Services<M> {
         let compares_single_keys =
             request.compare.iter().all(|compare| compare.range_end.is_empty());
         let mut ops = request.success.iter().chain(&request.failure);
-        let is_small = compares_single_keys
+        let is_small_txn = compares_single_keys
             && ops.all(|op| match &op.request {
                 Some(Op::RequestRange(range)) => fits_on_shard(self.member(), &request, range),
                 _ => true,
@@ -422,7 +424,7 @@ impl<M: MemberApi> Services<M> {
         let mut estimated_bytes = self.estimate_txn_memory(call, &request, &request);
         loop {
             call.reserve(estimated_bytes).await?;
-            let response = if is_small
+            let response = if is_small_txn
                 && estimated_bytes <= call.response_memory_bytes(LARGE_RESPONSE_BYTES)
             {
                 self.member().read_txn(&request)?
@@ -473,8 +475,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<(), Status> {
         match self.member().disk_state() {
             DiskState::HasFreeSpace => {}
-            // A database on a full disk cannot shrink or commit its rows, so its size does not
-            // reflect the other members' databases.
+            // Skip the quota check. A database on a full disk cannot shrink or commit its rows, so
+            // its size says nothing about the other members' databases.
             DiskState::FullAndNotNeeded => return Ok(()),
             // The thread that detected the full disk raises the alarm.
             DiskState::FullAndNeeded if cost_bytes > 0 => {
@@ -484,7 +486,7 @@ impl<M: MemberApi> Services<M> {
         }
 
         let Some(quota_bytes) = self.member().settings().quota_bytes else { return Ok(()) };
-        // Requests without a cost always pass, because deletions are needed to free space.
+        // Requests that add no data always pass, because deletions are needed to free space.
         if cost_bytes == 0 || self.member().db_size() + cost_bytes < quota_bytes {
             return Ok(());
         }
@@ -554,7 +556,8 @@ impl<M: MemberApi> Services<M> {
         let target_bytes = max_request_bytes.min(4 * LARGE_RESPONSE_BYTES);
         let mut keys_per_chunk = FIRST_CHUNK_KEYS;
         let mut chunk_request = Arc::new(request);
-        let mut revision_and_count: Option<(i64, i64)> = None;
+        let mut first_chunk_revision = None;
+        let mut first_chunk_count = None;
 
         loop {
             let limit = remaining_keys.unwrap_or(keys_per_chunk).min(keys_per_chunk);
@@ -571,8 +574,8 @@ impl<M: MemberApi> Services<M> {
             *sent_bytes += encoded_range_len(None, &range_result);
             // The first chunk determines the revision of all further reads, and the count in the
             // last chunk.
-            let (revision, total_count) =
-                *revision_and_count.get_or_insert((range_result.revision, range_result.count));
+            let revision = *first_chunk_revision.get_or_insert(range_result.revision);
+            let total_count = *first_chunk_count.get_or_insert(range_result.count);
             if let Some(remaining_keys) = &mut remaining_keys {
                 *remaining_keys -= range_result.kvs.len() as i64;
             }
@@ -592,8 +595,9 @@ impl<M: MemberApi> Services<M> {
             range_result.more = false;
             range_result.count = 0;
             let message = encode_chunk(None, &range_result);
-            // etcd doubles the key count. Each chunk has a fixed overhead, so jump straight to
-            // the target size instead (semantics 2.15).
+            // Compute the number of keys that fills the target size. etcd only doubles the number
+            // from chunk to chunk, which is slower because of the overhead per chunk (semantics
+            // 2.15).
             keys_per_chunk = (range_result.kvs.len() * target_bytes / message.len())
                 .clamp(1, CHUNK_KEYS_MAX) as i64;
             drop(range_result);

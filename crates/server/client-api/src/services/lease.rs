@@ -63,7 +63,7 @@ impl<M: MemberApi> Services<M> {
         out: &mut BytesMut,
     ) -> Result<(), Status> {
         let request: pb::LeaseTimeToLiveRequest = decode(request)?;
-        // Without its keys, a lease reveals nothing about other users.
+        // Any user may read the TTL. Only the list of attached keys reveals other users' data.
         let request = if request.keys {
             authz::authorize_lease(
                 self.member(),
@@ -79,7 +79,8 @@ impl<M: MemberApi> Services<M> {
 
         let mut response = forward_to_leader::lease_time_to_live(self.member(), &request).await?;
         if request.keys {
-            // The keys from the leader may be newer than this member's users and roles.
+            // The keys from the leader may be newer than this member's users and roles, so catch up
+            // and check the permissions again.
             let caller = authz::confirm_read(self.member(), caller, false).await?;
             let request = authz::authorize_user(self.member(), &caller, *request)?;
             self.recheck(&request)?;
@@ -141,7 +142,8 @@ impl<M: MemberApi> Services<M> {
     ) -> Result<Bytes, Status> {
         let request = self.authorize_renewal(stream_auth, request).await?;
 
-        // Build the header first: by a later revision, the lease might already be revoked.
+        // Build the header before the renewal. A header built afterwards could report a revision at
+        // which the lease is already revoked.
         let header = Some(self.header());
         let ttl = forward_to_leader::renew_lease(self.member(), &request).await?;
         if ttl.is_some() {

@@ -29,8 +29,8 @@ impl<M: MemberApi> Services<M> {
         let request: LockRequest = decode(request)?;
         let client = InternalClient::new(self.clone(), call);
         let lease = request.lease;
-        let enqueue = LockEntry::enqueue(client, request);
-        encode(out, &wait_in_queue(lease, enqueue, self.wait_for_shutdown()).await?)
+        let enqueue_future = LockEntry::enqueue(client, request);
+        encode(out, &wait_in_queue(lease, enqueue_future, self.wait_for_shutdown()).await?)
     }
 
     pub(super) async fn unlock(
@@ -50,8 +50,8 @@ struct LockEntry<S> {
     client: InternalClient<S>,
     prefix: Bytes,
     key: Bytes,
-    /// Revision at which the key was created.
-    revision: i64,
+    /// Revision at which the key was created, which determines its position in the queue.
+    create_revision: i64,
     /// The header of the transaction that created the key, if it acquired the lock immediately.
     acquired_header: Option<Option<pb::ResponseHeader>>,
 }
@@ -67,25 +67,25 @@ impl<S: Service> LockEntry<S> {
         let key = queue_key(&prefix, lease);
 
         let put = pb::PutRequest { key: key.clone(), lease, ..Default::default() };
-        let get_own_key = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let get_owner =
+        let own_key_request = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let read_owner_op =
             || request_op(Op::RequestRange(range_by_create_revision(&prefix, SortOrder::Ascend)));
         let txn = pb::TxnRequest {
             compare: vec![compare_create_revision(key.clone(), 0)],
-            success: vec![request_op(Op::RequestPut(put)), get_owner()],
-            failure: vec![request_op(Op::RequestRange(get_own_key)), get_owner()],
+            success: vec![request_op(Op::RequestPut(put)), read_owner_op()],
+            failure: vec![request_op(Op::RequestRange(own_key_request)), read_owner_op()],
         };
         let mut response = client.txn(&txn).await?;
 
-        let revision = if response.succeeded {
+        let create_revision = if response.succeeded {
             response.header.as_ref().map_or(0, |header| header.revision)
         } else {
             take_first_kv(&mut response, 0).map_or(0, |kv| kv.create_revision)
         };
         let owner = take_first_kv(&mut response, 1);
-        let is_owner = owner.is_none_or(|owner| owner.create_revision == revision);
+        let is_owner = owner.is_none_or(|owner| owner.create_revision == create_revision);
         let acquired_header = is_owner.then_some(response.header);
-        Ok(LockEntry { client, prefix, key, revision, acquired_header })
+        Ok(LockEntry { client, prefix, key, create_revision, acquired_header })
     }
 }
 
@@ -96,10 +96,11 @@ impl<S: Service> QueueEntry for LockEntry<S> {
         let header = match self.acquired_header.take() {
             Some(header) => header,
             None => {
-                self.client.wait_for_deletes(&self.prefix, self.revision - 1).await?;
+                self.client.wait_for_deletes(&self.prefix, self.create_revision - 1).await?;
                 // The lease may have expired during the wait, which deletes the key.
-                let get_own_key = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
-                let response = self.client.range(&get_own_key).await?;
+                let own_key_request =
+                    pb::RangeRequest { key: self.key.clone(), ..Default::default() };
+                let response = self.client.range(&own_key_request).await?;
                 if response.kvs.is_empty() {
                     return Err(Status::new(Code::Unknown, "mutex: session is expired"));
                 }
@@ -111,7 +112,7 @@ impl<S: Service> QueueEntry for LockEntry<S> {
 
     async fn withdraw(&mut self, _: CallerState) {
         if let Err(status) = self.client.without_audit_wait().delete(self.key.clone()).await {
-            // The key is deleted when its lease expires.
+            // There is no need to retry, because the key is deleted when its lease expires.
             tracing::warn!(error = %status, "failed to remove a waiter from a lock");
         }
     }

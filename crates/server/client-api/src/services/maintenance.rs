@@ -197,12 +197,13 @@ impl<M: MemberApi> Services<M> {
                 self.validate_downgrade(&request.version).await?;
             }
             DowngradeAction::Enable => {
-                let target =
+                let target_version =
                     self.validate_downgrade(&request.version).await.inspect_err(|error| {
                         tracing::warn!(error = %error, "reject downgrade request");
                     })?;
-                let job = ClusterDowngrade { target: target.to_string(), enabled: true };
-                self.member().set_downgrade(request.with_request(job)).await?;
+                let downgrade =
+                    ClusterDowngrade { target: target_version.to_string(), enabled: true };
+                self.member().set_downgrade(request.with_request(downgrade)).await?;
             }
             // Succeeds even if no downgrade is in progress.
             DowngradeAction::Cancel => {
@@ -247,33 +248,36 @@ impl<M: MemberApi> Services<M> {
         mut responses: impl ResponseSink,
     ) -> Result<(), Status> {
         let request = self.authorize(caller, pb::SnapshotRequest {}).await?;
-        let version =
-            self.member().storage_version().map(|version| version.to_string()).unwrap_or_default();
+        let storage_version = self
+            .member()
+            .storage_version()
+            .map(|storage_version| storage_version.to_string())
+            .unwrap_or_default();
         let start = Instant::now();
 
         // Reserve memory for the blobs being read and for those buffered in the connection.
         call.reserve(3 * BLOBS_PER_READ * SNAPSHOT_BLOB_BYTES).await?;
         let reservation = call.reservation.take().expect("large sizes always get a reservation");
 
-        let source = self.member().snapshot(&request).await?;
-        let total_bytes = source.len();
-        let size = mainstay_types::format_bytes(total_bytes);
+        let db_snapshot = self.member().snapshot(&request).await?;
+        let total_bytes = db_snapshot.len();
+        let formatted_size = mainstay_types::format_bytes(total_bytes);
         mainstay_events::emit!(
             self.0.insight.events,
             Snapshot,
             info,
             "total-bytes" = total_bytes,
-            size = size,
-            "storage-version" = version,
+            size = formatted_size,
+            "storage-version" = storage_version,
             "sending database snapshot to client"
         );
 
         let mut hasher = Context::new(&SHA256);
         let mut sent_bytes = 0;
         while sent_bytes < total_bytes {
-            let source = Arc::clone(&source);
-            let read_batch = move || read_blobs(&*source, sent_bytes, total_bytes, hasher);
-            // During the read, the reservation is waiting for the disk rather than the client.
+            let db_snapshot = Arc::clone(&db_snapshot);
+            let read_batch = move || read_blobs(&*db_snapshot, sent_bytes, total_bytes, hasher);
+            // Time spent reading from the disk must not count as a stall of the client.
             reservation.set_awaiting_client(false);
             let read_result = self.member().run_on_background_thread(read_batch).await?;
             reservation.set_awaiting_client(true);
@@ -283,18 +287,18 @@ impl<M: MemberApi> Services<M> {
             while !batch.is_empty() {
                 let blob = batch.split_to(batch.len().min(SNAPSHOT_BLOB_BYTES));
                 sent_bytes += blob.len() as u64;
-                send_blob(&mut responses, total_bytes - sent_bytes, blob, &version).await;
+                send_blob(&mut responses, total_bytes - sent_bytes, blob, &storage_version).await;
             }
         }
 
         let checksum = Bytes::copy_from_slice(hasher.finish().as_ref());
-        send_blob(&mut responses, 0, checksum, &version).await;
+        send_blob(&mut responses, 0, checksum, &storage_version).await;
         self.member().stats().backend_snapshot.observe(start.elapsed());
         tracing::info!(
             "total-bytes" = total_bytes,
-            size,
+            size = formatted_size,
             took = ?start.elapsed(),
-            "storage-version" = version,
+            "storage-version" = storage_version,
             "successfully sent database snapshot to client"
         );
         Ok(())
@@ -303,7 +307,7 @@ impl<M: MemberApi> Services<M> {
 
 /// Reads and hashes up to [`BLOBS_PER_READ`] blobs, starting at `offset`.
 fn read_blobs(
-    source: &dyn DbCopy,
+    db_snapshot: &dyn DbCopy,
     offset: u64,
     total_bytes: u64,
     mut hasher: Context,
@@ -313,7 +317,7 @@ fn read_blobs(
 
     // Read one blob at a time, so that the thread can yield to others between reads.
     for (index, blob) in bytes.chunks_mut(SNAPSHOT_BLOB_BYTES).enumerate() {
-        source.read_at(offset + (index * SNAPSHOT_BLOB_BYTES) as u64, blob)?;
+        db_snapshot.read_at(offset + (index * SNAPSHOT_BLOB_BYTES) as u64, blob)?;
         hasher.update(blob);
     }
     Ok((Bytes::from(bytes), hasher))

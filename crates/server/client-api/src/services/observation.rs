@@ -1,6 +1,7 @@
 //! Per-call telemetry: Insight statistics, logging of slow requests, and sampled traces.
 //!
-//! An [`CallObservation`] reports when it is dropped, so calls canceled by the client are included.
+//! A [`CallObservation`] reports its data when it is dropped, so calls that the client cancels are
+//! reported too.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,7 +40,7 @@ pub(super) struct CallObservation<'a, M: MemberApi> {
     /// The operation's name in Insight reports. Empty if the call is not counted.
     operation: &'static str,
     key: Bytes,
-    is_one_key: bool,
+    is_single_key: bool,
     is_write: bool,
     /// Whether the comparisons of a transaction failed.
     is_conflict: bool,
@@ -72,8 +73,8 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
             Rpc::LeaseTimeToLive | Rpc::LeaseLeases => ("lease read", false),
             Rpc::Authenticate => ("login", true),
             _ if call.method.service() == "etcdserverpb.Auth" => ("auth", true),
-            // Locks block by design and are counted through their internal calls. Maintenance
-            // calls are not application traffic.
+            // Other calls are not counted. Locks block by design and appear through their internal
+            // calls, and maintenance calls are not application traffic.
             _ => ("", false),
         };
 
@@ -85,7 +86,7 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
             start: Instant::now(),
             operation,
             key: Bytes::new(),
-            is_one_key: false,
+            is_single_key: false,
             is_write,
             is_conflict: false,
             read_barrier_end: None,
@@ -97,10 +98,10 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         }
     }
 
-    pub(super) fn set_key(&mut self, operation: &'static str, key: &Bytes, is_one_key: bool) {
+    pub(super) fn set_key(&mut self, operation: &'static str, key: &Bytes, is_single_key: bool) {
         self.operation = operation;
         self.key = key.clone();
-        self.is_one_key = is_one_key;
+        self.is_single_key = is_single_key;
     }
 
     pub(super) fn set_range(&mut self, range: &pb::RangeRequest) {
@@ -146,8 +147,10 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
 
     pub(super) fn set_outcome(&mut self, response: &pb::TxnResponse) {
         self.is_conflict = !response.succeeded;
-        self.revision =
-            response.header.filter(|_| has_written(response)).map_or(0, |header| header.revision);
+        self.revision = response
+            .header
+            .filter(|_| txn_has_modified_keys(response))
+            .map_or(0, |header| header.revision);
     }
 
     /// Records that the read barrier has completed, so the read can start.
@@ -164,9 +167,10 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
 
     fn report_to_insight(&self, elapsed: Duration) {
         let insight = &self.services.0.insight;
-        let shard = self.services.0.shard;
+        let shard_index = self.services.0.shard_index;
         let client = self.call.client.insight_name(&self.caller.identity().user, insight);
-        let CallObservation { operation, is_one_key, is_write, is_conflict, revision, .. } = *self;
+        let CallObservation { operation, is_single_key, is_write, is_conflict, revision, .. } =
+            *self;
         let request_bytes = self.request.len() as u64;
         let response_bytes = self.response_bytes as u64;
         let elapsed_micros = elapsed.as_micros() as u64;
@@ -174,12 +178,12 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         let is_error = self.code != Code::Ok;
 
         insight.record_request(
-            shard,
+            shard_index,
             &CompletedRequest {
                 client: &client,
                 operation,
                 key,
-                is_single_key: is_one_key,
+                is_single_key,
                 is_write,
                 is_error,
                 is_conflict,
@@ -205,7 +209,7 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
                     .map(|parent| format!("{:032x}", parent.trace_id))
                     .unwrap_or_default(),
             };
-            insight.record_slow_request(shard, slow_request);
+            insight.record_slow_request(shard_index, slow_request);
         }
     }
 
@@ -287,12 +291,12 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         }
 
         if elapsed > self.services.0.insight.settings.slow_call_threshold() {
-            let content = self.format_request();
+            let request_text = self.format_request();
             let mut start_time = String::new();
             let start_since_epoch =
                 SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(elapsed);
             mainstay_logging::push_timestamp(&mut start_time, start_since_epoch.as_micros() as i64);
-            let value_or_unknown = |number: i64| if content.is_some() { number } else { -1 };
+            let value_or_unknown = |number: i64| if request_text.is_some() { number } else { -1 };
 
             tracing::warn!(
                 "start time" = start_time,
@@ -303,7 +307,7 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
                 "request size" = value_or_unknown(self.request.len() as i64),
                 "response count" = value_or_unknown(self.key_count),
                 "response size" = value_or_unknown(self.response_bytes as i64),
-                "request content" = content.as_deref().unwrap_or_default(),
+                "request content" = request_text.as_deref().unwrap_or_default(),
                 "request stats"
             );
         }
@@ -321,9 +325,10 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
             parent.is_sampled
         } else {
             let services = &self.services.0;
-            let credit = services.sampling_credit.get() + services.insight.settings.sampling_rate();
-            services.sampling_credit.set(credit % SAMPLING_RATE_SCALE);
-            credit >= SAMPLING_RATE_SCALE
+            let sampling_credit =
+                services.sampling_credit.get() + services.insight.settings.sampling_rate();
+            services.sampling_credit.set(sampling_credit % SAMPLING_RATE_SCALE);
+            sampling_credit >= SAMPLING_RATE_SCALE
         };
 
         is_sampled.then(|| CallTrace {
@@ -346,7 +351,7 @@ impl<M: MemberApi> Drop for CallObservation<'_, M> {
             contain_panic(|| self.report_to_insight(elapsed));
         }
 
-        // The duration of a stream depends on its client.
+        // A RangeStream is never logged as slow, because its duration depends on the client.
         if self.call.method.rpc != Rpc::RangeStream {
             self.log_if_slow(elapsed);
         }
@@ -361,11 +366,11 @@ impl<M: MemberApi> Drop for CallObservation<'_, M> {
     }
 }
 
-fn has_written(response: &pb::TxnResponse) -> bool {
+fn txn_has_modified_keys(response: &pb::TxnResponse) -> bool {
     response.responses.iter().any(|op| match &op.response {
         Some(OpResponse::ResponsePut(_)) => true,
         Some(OpResponse::ResponseDeleteRange(delete)) => delete.deleted > 0,
-        Some(OpResponse::ResponseTxn(nested)) => has_written(nested),
+        Some(OpResponse::ResponseTxn(nested)) => txn_has_modified_keys(nested),
         Some(OpResponse::ResponseRange(_)) | None => false,
     })
 }

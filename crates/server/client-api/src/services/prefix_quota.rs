@@ -28,10 +28,10 @@ impl<M: MemberApi> Services<M> {
                 .iter()
                 .filter(|quota| puts_matching_key(&|key| key.starts_with(quota.prefix.as_bytes())));
             let exceeded_quota = affected_quotas.find(|quota| {
-                let index = self.member().key_index(authorized);
+                let key_index = self.member().key_index(authorized);
                 let prefix = quota.prefix.as_bytes();
-                puts_matching_key(&|key| key.starts_with(prefix) && index.get(key).is_none())
-                    && live_bytes(&index, prefix) >= quota.bytes
+                puts_matching_key(&|key| key.starts_with(prefix) && key_index.get(key).is_none())
+                    && live_bytes(&key_index, prefix) >= quota.bytes
             });
             exceeded_quota.map(|quota| (quota.prefix.escape_debug().to_string(), quota.bytes))
         };
@@ -39,7 +39,8 @@ impl<M: MemberApi> Services<M> {
             return Ok(());
         }
 
-        // A lagging member may not have the key yet, or the deletions that freed up space.
+        // Catch up before rejecting the write. A lagging member may not have the key yet, or may
+        // not have applied the deletions that freed up space.
         Box::pin(self.member().read_barrier()).await?;
         let Some((prefix, quota_bytes)) = find_exceeded_quota() else { return Ok(()) };
 

@@ -75,13 +75,13 @@ pub(super) fn is_key_order_scan(request: &RangeRequest) -> bool {
 
 /// Returns whether the request filters by revision.
 pub(super) fn has_revision_filter(request: &RangeRequest) -> bool {
-    let bounds = [
+    let revision_bounds = [
         request.min_mod_revision,
         request.max_mod_revision,
         request.min_create_revision,
         request.max_create_revision,
     ];
-    bounds.iter().any(|bound| *bound != 0)
+    revision_bounds.iter().any(|bound| *bound != 0)
 }
 
 /// Returns whether a read is small enough to run on the shard's thread. The range must be part of
@@ -94,17 +94,17 @@ pub(super) fn fits_on_shard<M: MemberApi, T>(
     if request.range_end.is_empty() {
         return true;
     }
-    has_few_keys(member, authorized, request)
+    is_within_shard_key_limit(member, authorized, request)
         && member.estimate_range(authorized, request).bytes <= SHARD_RANGE_BYTES_MAX as u64
 }
 
-fn has_few_keys<M: MemberApi, T>(
+fn is_within_shard_key_limit<M: MemberApi, T>(
     member: &M,
     authorized: &Authorized<T>,
     request: &RangeRequest,
 ) -> bool {
-    let is_bounded = request.limit > 0 && is_key_order_scan(request);
-    if is_bounded && request.limit <= SHARD_RANGE_KEYS_MAX {
+    let is_bounded_by_limit = request.limit > 0 && is_key_order_scan(request);
+    if is_bounded_by_limit && request.limit <= SHARD_RANGE_KEYS_MAX {
         return true;
     }
 
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encode_range_matches_prost_encoding() {
+    fn range_response_encoding_matches_prost() {
         let make_kv = |index: u8| KeyValue {
             key: Bytes::from(vec![index; 3]),
             value: Bytes::from(vec![index; usize::from(index) * 50]),

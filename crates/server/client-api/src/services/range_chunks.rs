@@ -1,12 +1,16 @@
 //! Sends a large range response in chunks, so that memory usage does not depend on its size
 //! (docs/design/reads.md).
 //!
+//! The chunks are read from a *view*: an immutable snapshot of the store, which keeps the database
+//! from reusing the pages that it refers to.
+//!
 //! A response reserves memory for its chunks once, before it acquires a view. It never waits for
-//! the budget again, because it would be holding memory and pages that others need while it waits.
+//! the memory budget again, because it would meanwhile hold memory and pages that others need.
 //!
 //! A slow client must not pin old database pages. Nor should a compaction fail its read, since that
 //! does not happen in etcd. The read therefore keeps moving to newer views, at the same revision.
-//! Once that revision is compacted, the rest of the response is read into memory.
+//! Once that revision is compacted, the view is *stale* and cannot be replaced. The rest of the
+//! response is then read into memory, so that the view can be released.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,7 +35,7 @@ use crate::member::{MemberApi, RangeResult};
 const CHUNK_BYTES: usize = LARGE_RESPONSE_BYTES;
 /// How often a response moves to the newest view while it waits for its client.
 const VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a response keeps its view after a compaction before it tries to release it.
+/// How long a response keeps reading from a stale view before it tries to buffer the remainder.
 const STALE_VIEW_GRACE_PERIOD: Duration = Duration::from_secs(STALL_SECONDS_MAX);
 /// How long a client that keeps reading may pin a stale view, as a multiple of `stall-seconds`.
 /// The database cannot reuse the view's pages during that time.
@@ -63,9 +67,9 @@ impl<M: MemberApi> Services<M> {
 
         let start = Instant::now();
         let plan_read = move |member: &M| (member.start_chunked_range(&request), request);
-        let (plan, request) = self.member().run_on_read_pool(plan_read).await?;
-        let Some(plan) = plan.transpose() else { return Ok(Some(request)) };
-        if let Ok((_, chunks)) = &plan
+        let (read_plan, request) = self.member().run_on_read_pool(plan_read).await?;
+        let Some(read_plan) = read_plan.transpose() else { return Ok(Some(request)) };
+        if let Ok((_, chunks)) = &read_plan
             && (chunks.remaining_bytes() < CHUNK_BYTES || call.protocol == Protocol::Converted)
         {
             estimate.bytes = chunks.remaining_bytes() as u64;
@@ -73,25 +77,29 @@ impl<M: MemberApi> Services<M> {
         }
 
         self.member().stats().ranges.inc();
-        self.registry().requests.record_range(start, plan.is_ok());
-        let (range_result, chunks) = plan?;
+        self.registry().requests.record_range(start, read_plan.is_ok());
+        let (range_result, chunks) = read_plan?;
         observation.key_count = chunks.remaining_keys() as i64;
         // The header precedes the key-value pairs; the `more` and `count` fields follow them.
         encode_range(out, Some(&self.header_at(range_result.revision)), &RangeResult::default());
-        let mut suffix = BytesMut::new();
-        encode_range(&mut suffix, None, &range_result);
+        let mut trailing_fields = BytesMut::new();
+        encode_range(&mut trailing_fields, None, &range_result);
 
-        let total_bytes = chunks.remaining_bytes() + suffix.len();
+        let total_bytes = chunks.remaining_bytes() + trailing_fields.len();
         let reader = ChunkReader {
             member: self.member().clone(),
             permits: Arc::clone(&self.0.permits.chunks),
-            client: call.client.memory_budget().clone(),
+            memory_budget: call.client.memory_budget().clone(),
             memory_factor: call.response_memory_bytes(1) - 1,
             reservation: Arc::clone(&reservation),
             view_refresh_time: Instant::now(),
         };
-        let task = |sender| reader.run(chunks, suffix.freeze(), sender);
-        call.response_chunks.replace(Some(ResponseChunks::spawn(total_bytes, reservation, task)));
+        let send_chunks = |sender| reader.run(chunks, trailing_fields.freeze(), sender);
+        call.response_chunks.replace(Some(ResponseChunks::spawn(
+            total_bytes,
+            reservation,
+            send_chunks,
+        )));
         Ok(None)
     }
 }
@@ -100,7 +108,7 @@ impl<M: MemberApi> Services<M> {
 struct ChunkReader<M> {
     member: M,
     permits: Arc<Semaphore>,
-    client: ClientBudget,
+    memory_budget: ClientBudget,
     /// Memory needed to build a chunk, as a multiple of its length.
     memory_factor: usize,
     reservation: Arc<Reservation>,
@@ -109,8 +117,9 @@ struct ChunkReader<M> {
 }
 
 impl<M: MemberApi> ChunkReader<M> {
-    /// Sends all key-value pairs, then `suffix`. Stops early on error or if the client disconnects.
-    async fn run(mut self, chunks: RangeChunks, suffix: Bytes, sender: ChunkSender) {
+    /// Sends all key-value pairs, then `trailing_fields`. Stops early on error or if the client
+    /// disconnects.
+    async fn run(mut self, chunks: RangeChunks, trailing_fields: Bytes, sender: ChunkSender) {
         let mut unread_chunks = Some(chunks);
         while let Some(chunks) = unread_chunks.take() {
             let result = match self.read_next_chunk(chunks, &sender).await {
@@ -127,7 +136,7 @@ impl<M: MemberApi> ChunkReader<M> {
             }
         }
 
-        let _ = sender.send(Ok(suffix)).await;
+        let _ = sender.send(Ok(trailing_fields)).await;
     }
 
     /// Reads the next chunk once it can be sent. Also returns `chunks` if any keys remain.
@@ -161,25 +170,26 @@ impl<M: MemberApi> ChunkReader<M> {
         // Do not count this time as a client stall: the client may leave its other responses
         // unread while it waits for this chunk.
         self.reservation.set_awaiting_client(false);
-        let _guard = MarkAwaitedOnDrop(&self.reservation);
+        let _guard = SetAwaitingClientOnDrop(&self.reservation);
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let read_with_permit = move || {
             let _permit = permit;
             read_chunk()
         };
 
-        // Skip the queue, or the response would wait for all other reads once per chunk.
+        // Run ahead of the queued jobs. Otherwise, every chunk would wait for all other reads.
         self.member.run_first_on_read_pool(read_with_permit).await?
     }
 
     /// Waits until the connection has taken the previous chunk, moving to the newest view
-    /// meanwhile. If the view is stale, returns a reservation for the entire rest of the response.
+    /// meanwhile. If the view is stale, returns a memory reservation for the rest of the response.
     async fn wait_for_send_capacity(
         &mut self,
         chunks: &mut RangeChunks,
         sender: &ChunkSender,
     ) -> Result<Option<Reservation>, Status> {
-        // Time spent reading a chunk is not the client's fault, so only fail after a real wait.
+        // Time spent reading a chunk from disk is not the client's fault, so fail only after having
+        // waited for the client at least once.
         let mut has_waited = false;
         loop {
             if self.member.move_to_newest_view(chunks) {
@@ -190,7 +200,7 @@ impl<M: MemberApi> ChunkReader<M> {
             let remainder_bytes = chunks.remaining_bytes().saturating_mul(self.memory_factor);
             if view_age > STALE_VIEW_GRACE_PERIOD
                 && let Some(remainder_reservation) =
-                    self.client.try_reserve_urgent(MemoryAccount::Responses, remainder_bytes)
+                    self.memory_budget.try_reserve_urgent(MemoryAccount::Responses, remainder_bytes)
             {
                 return Ok(Some(remainder_reservation));
             }
@@ -212,11 +222,11 @@ impl<M: MemberApi> ChunkReader<M> {
     }
 }
 
-/// Marks a reservation as waiting for the client when dropped. This also covers a canceled call,
-/// which may still hold the reservation through an unsent chunk.
-struct MarkAwaitedOnDrop<'a>(&'a Reservation);
+/// Marks a memory reservation as waiting for the client when dropped. A guard is needed because the
+/// call may be canceled during a read, while an unsent chunk still holds the reservation.
+struct SetAwaitingClientOnDrop<'a>(&'a Reservation);
 
-impl Drop for MarkAwaitedOnDrop<'_> {
+impl Drop for SetAwaitingClientOnDrop<'_> {
     fn drop(&mut self) {
         self.0.set_awaiting_client(true);
     }

@@ -34,21 +34,21 @@ impl<M: MemberApi> Services<M> {
         self.member().read_barrier().await?;
 
         let reports = self.fetch_member_versions().await;
-        let members: Vec<MemberVersion> =
+        let member_versions: Vec<MemberVersion> =
             reports.iter().map(|report| report.member.clone()).collect();
         let membership = self.member().membership();
-        let target = versions::finalized_version(&membership, &members).ok();
+        let target_version = versions::finalized_version(&membership, &member_versions).ok();
 
         let response = mainstaypb::StatusResponse {
             header: Some(self.header()),
             cluster_version: format_version(membership.version()),
             storage_version: format_version(self.member().storage_version()),
             members: reports.into_iter().map(report_to_proto).collect(),
-            holds: versions::upgrade_blockers(&membership, &members)
+            holds: versions::upgrade_blockers(&membership, &member_versions)
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            target_version: format_version(target),
+            target_version: format_version(target_version),
         };
         encode(out, &response)
     }
@@ -64,26 +64,29 @@ impl<M: MemberApi> Services<M> {
         self.member().read_barrier().await?;
 
         let reports = self.fetch_member_versions().await;
-        let members: Vec<MemberVersion> = reports.into_iter().map(|report| report.member).collect();
+        let member_versions: Vec<MemberVersion> =
+            reports.into_iter().map(|report| report.member).collect();
         let membership = self.member().membership();
-        let target = versions::finalized_version(&membership, &members).map_err(|blocker| {
-            let message = format!("mainstay: the cluster version cannot be finalized: {blocker}");
-            Status::new(Code::FailedPrecondition, message)
-        })?;
+        let target_version =
+            versions::finalized_version(&membership, &member_versions).map_err(|blocker| {
+                let message =
+                    format!("mainstay: the cluster version cannot be finalized: {blocker}");
+                Status::new(Code::FailedPrecondition, message)
+            })?;
 
         let previous_version = membership.version();
-        if previous_version != Some(target) {
+        if previous_version != Some(target_version) {
             tracing::info!(
                 from = format_version(previous_version),
-                to = %target,
+                to = %target_version,
                 "setting the cluster version, as requested"
             );
-            self.member().set_cluster_version(request.with_request(target)).await?;
+            self.member().set_cluster_version(request.with_request(target_version)).await?;
         }
 
         let response = mainstaypb::FinalizeResponse {
             header: Some(self.header()),
-            cluster_version: target.to_string(),
+            cluster_version: target_version.to_string(),
             previous_version: format_version(previous_version),
         };
         encode(out, &response)

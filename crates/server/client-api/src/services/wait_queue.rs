@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[derive(PartialEq)]
-    enum Disconnect {
+    enum DisconnectTime {
         BeforeEnqueue,
         AfterEnqueue,
     }
@@ -134,13 +134,17 @@ mod tests {
     }
 
     #[derive(Debug, PartialEq)]
-    struct KeyOutcome {
+    struct QueueKeyOutcome {
         is_created: bool,
         is_withdrawn: bool,
     }
 
     /// Drops a call after polling it once, and returns what happened to its key.
-    fn abandon_call(lease: i64, disconnect: Disconnect, position: QueuePosition) -> KeyOutcome {
+    fn abandon_call(
+        lease: i64,
+        disconnect: DisconnectTime,
+        position: QueuePosition,
+    ) -> QueueKeyOutcome {
         let is_created = Rc::new(Cell::new(false));
         let is_withdrawn = Rc::new(Cell::new(false));
         let entry = FakeQueueEntry {
@@ -149,7 +153,7 @@ mod tests {
         };
         let created_flag = Rc::clone(&is_created);
         let enqueue = async move {
-            if disconnect == Disconnect::BeforeEnqueue {
+            if disconnect == DisconnectTime::BeforeEnqueue {
                 tokio::task::yield_now().await;
             }
             created_flag.set(true);
@@ -167,32 +171,32 @@ mod tests {
         });
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(tasks);
 
-        KeyOutcome { is_created: is_created.get(), is_withdrawn: is_withdrawn.get() }
+        QueueKeyOutcome { is_created: is_created.get(), is_withdrawn: is_withdrawn.get() }
     }
 
     /// A retry with the same lease may already hold the lock through this key.
     #[test]
     fn disconnect_after_acquiring_lock_keeps_key() {
-        let outcome = abandon_call(7, Disconnect::AfterEnqueue, QueuePosition::First);
-        assert_eq!(outcome, KeyOutcome { is_created: true, is_withdrawn: false });
+        let outcome = abandon_call(7, DisconnectTime::AfterEnqueue, QueuePosition::First);
+        assert_eq!(outcome, QueueKeyOutcome { is_created: true, is_withdrawn: false });
     }
 
     #[test]
     fn disconnect_before_enqueue_creates_no_lock_key() {
-        let outcome = abandon_call(7, Disconnect::BeforeEnqueue, QueuePosition::First);
-        assert_eq!(outcome, KeyOutcome { is_created: false, is_withdrawn: false });
+        let outcome = abandon_call(7, DisconnectTime::BeforeEnqueue, QueuePosition::First);
+        assert_eq!(outcome, QueueKeyOutcome { is_created: false, is_withdrawn: false });
     }
 
     #[test]
     fn disconnect_while_waiting_for_lock_withdraws_key() {
-        let outcome = abandon_call(7, Disconnect::AfterEnqueue, QueuePosition::Waiting);
-        assert_eq!(outcome, KeyOutcome { is_created: true, is_withdrawn: true });
+        let outcome = abandon_call(7, DisconnectTime::AfterEnqueue, QueuePosition::Waiting);
+        assert_eq!(outcome, QueueKeyOutcome { is_created: true, is_withdrawn: true });
     }
 
     /// The client does not know the lease that was granted for it, so no retry can reuse the key.
     #[test]
-    fn disconnect_without_lease_withdraws_lock_key() {
-        let outcome = abandon_call(0, Disconnect::BeforeEnqueue, QueuePosition::First);
-        assert_eq!(outcome, KeyOutcome { is_created: true, is_withdrawn: true });
+    fn disconnect_withdraws_lock_key_if_request_had_no_lease() {
+        let outcome = abandon_call(0, DisconnectTime::BeforeEnqueue, QueuePosition::First);
+        assert_eq!(outcome, QueueKeyOutcome { is_created: true, is_withdrawn: true });
     }
 }

@@ -1,8 +1,9 @@
 //! The Watch service: passes a client's requests to the member's watch hub, and the hub's responses
 //! to the client.
 //!
-//! Each stream is one future, which reads requests only while the hub's outbox has space. This
-//! applies backpressure to a client that sends requests without reading the responses.
+//! The *watch hub* tracks all watchers of the member, and queues the responses for each stream in
+//! an *outbox*. Each stream is one future, which reads requests only while its outbox has space.
+//! This applies backpressure to a client that sends requests without reading the responses.
 //!
 //! `Services` dispatches a stream to `MemberApi::watch`, whose implementation in `local_member.rs`
 //! opens a [`WatchLink`] to the hub and calls [`serve`].
@@ -84,9 +85,9 @@ pub(crate) async fn serve(
     mut responses: impl ResponseSink,
 ) -> Result<(), Status> {
     let mut encoder = MessageEncoder::default();
-    let mut poller = FairPoller { response_streak: 0, is_request_side_open: true };
+    let mut poller = FairPoller { consecutive_responses: 0, is_request_side_open: true };
     let mut permissions = WatcherPermissions::default();
-    let memory = authorizer.client().map(|client| client.memory).unwrap_or_default();
+    let memory_budget = authorizer.client().map(|client| client.memory).unwrap_or_default();
 
     loop {
         match poll_fn(|cx| poller.poll(cx, &mut link, &mut authorizer, &mut requests)).await {
@@ -97,14 +98,15 @@ pub(crate) async fn serve(
             StreamEvent::Request(None) => poller.is_request_side_open = false,
             StreamEvent::Request(Some(request)) => {
                 if let Some(command) =
-                    parse_request(request?, &mut authorizer, &mut permissions, &memory)?
+                    parse_request(request?, &mut authorizer, &mut permissions, &memory_budget)?
                 {
                     link.send(command);
                 }
             }
             StreamEvent::Response(None) => return Err(errors::WATCH_CANCELED.status()),
             StreamEvent::Response(Some(mut response)) => {
-                // A revocation and this event may both have been applied since the last check.
+                // Poll for auth changes again: since the last poll, the member may have applied
+                // both a permission revocation and the write that caused this event.
                 if let Poll::Ready(outcome) =
                     poll_fn(|cx| Poll::Ready(authorizer.poll_changed(cx))).await
                 {
@@ -116,7 +118,7 @@ pub(crate) async fn serve(
                     continue;
                 }
                 if permissions.needs_recheck && response.body == WatchResponseBody::Created {
-                    permissions.recheck_ids(
+                    permissions.recheck_watchers(
                         response.watch_id..=response.watch_id,
                         &authorizer,
                         &mut link,
@@ -152,7 +154,7 @@ const RESPONSES_PER_REQUEST_POLL: u32 = 16;
 /// Alternates between requests and responses, so that neither starves the other.
 struct FairPoller {
     /// Number of responses since the last check for requests.
-    response_streak: u32,
+    consecutive_responses: u32,
     /// Whether the client's side is still open.
     is_request_side_open: bool,
 }
@@ -171,10 +173,11 @@ impl FairPoller {
             return Poll::Ready(StreamEvent::AuthChanged(outcome));
         }
 
-        let requests_have_priority = self.response_streak >= RESPONSES_PER_REQUEST_POLL;
-        for is_request_turn in [requests_have_priority, !requests_have_priority] {
-            self.response_streak = if is_request_turn { 0 } else { self.response_streak + 1 };
-            let event = if !is_request_turn {
+        let requests_have_priority = self.consecutive_responses >= RESPONSES_PER_REQUEST_POLL;
+        for should_poll_requests in [requests_have_priority, !requests_have_priority] {
+            self.consecutive_responses =
+                if should_poll_requests { 0 } else { self.consecutive_responses + 1 };
+            let event = if !should_poll_requests {
                 link.poll_next(cx).map(StreamEvent::Response)
             } else if self.is_request_side_open && link.poll_ready(cx).is_ready() {
                 requests.poll_next(cx).map(StreamEvent::Request)
@@ -189,8 +192,8 @@ impl FairPoller {
     }
 }
 
-/// Encodes the heads of messages into one growing buffer. Events are shared and not copied.
-/// Otherwise, ten thousand watchers that read the same history would each hold a copy.
+/// Encodes the per-watcher part of each message into one growing buffer. The events are shared
+/// rather than copied, or ten thousand watchers of the same history would each hold a copy.
 #[derive(Default)]
 struct MessageEncoder {
     buffer: BytesMut,
@@ -210,14 +213,21 @@ struct WatcherPermissions {
     /// The ranges of pending create requests, in the order in which the hub will respond. `None`
     /// stands for a request that is going to be rejected.
     pending_ranges: VecDeque<Option<WatchedRange>>,
-    /// The ordinal and the range of each watcher. See [`WatchCommand::Revoke`].
-    watchers: BTreeMap<i64, (u64, WatchedRange)>,
+    /// The watchers that the hub has created, by watch ID.
+    watchers: BTreeMap<i64, ActiveWatcher>,
     /// Total number of watchers created on this stream, which is also the next ordinal.
     created_count: u64,
     /// The cancel reason of each revoked watcher whose cancellation the hub has yet to confirm.
     revocations: BTreeMap<i64, Cow<'static, str>>,
     /// Whether any pending watcher was authorized before the last permission change.
     needs_recheck: bool,
+}
+
+struct ActiveWatcher {
+    /// Number of watchers created on the stream before this one. Unlike a watch ID, it is never
+    /// reused. See [`WatchCommand::Revoke`].
+    ordinal: u64,
+    range: WatchedRange,
 }
 
 struct WatchedRange {
@@ -230,22 +240,23 @@ struct WatchedRange {
 impl WatcherPermissions {
     /// Checks the permission of every watcher, and cancels those that have lost it.
     fn recheck(&mut self, authorizer: &impl WatchAuthorizer, link: &mut impl WatchLink) {
-        self.recheck_ids(i64::MIN..=i64::MAX, authorizer, link);
+        self.recheck_watchers(i64::MIN..=i64::MAX, authorizer, link);
     }
 
-    fn recheck_ids(
+    fn recheck_watchers(
         &mut self,
         ids: RangeInclusive<i64>,
         authorizer: &impl WatchAuthorizer,
         link: &mut impl WatchLink,
     ) {
-        let revoked_watchers = self.watchers.extract_if(ids, |&watch_id, (_, range)| {
+        let revoked_watchers = self.watchers.extract_if(ids, |&watch_id, watcher| {
+            let range = &watcher.range;
             let Err(reason) = authorizer.recheck(&range.key, &range.end) else { return false };
             self.revocations.insert(watch_id, reason);
             true
         });
-        for (watch_id, (ordinal, _)) in revoked_watchers {
-            link.send(WatchCommand::Revoke { watch_id, ordinal });
+        for (watch_id, watcher) in revoked_watchers {
+            link.send(WatchCommand::Revoke { watch_id, ordinal: watcher.ordinal });
         }
 
         // Pending watchers are checked once the hub has created them.
@@ -258,7 +269,8 @@ impl WatcherPermissions {
         match &response.body {
             WatchResponseBody::Created => {
                 if let Some(Some(range)) = self.pending_ranges.pop_front() {
-                    self.watchers.insert(response.watch_id, (self.created_count, range));
+                    let watcher = ActiveWatcher { ordinal: self.created_count, range };
+                    self.watchers.insert(response.watch_id, watcher);
                 }
                 self.created_count += 1;
             }
@@ -273,8 +285,9 @@ impl WatcherPermissions {
                     response.body = WatchResponseBody::Failed(reason);
                 }
             }
-            // This notification would imply that a revoked watcher's withheld events were sent.
-            // Request a new one, which the hub handles after it has removed that watcher.
+            // A stream-wide progress notification claims that all watchers have received their
+            // events, but those of a revoked watcher were withheld. Drop it and request a new one,
+            // which the hub handles after it has removed that watcher.
             WatchResponseBody::Progress
                 if response.watch_id == NO_WATCHER && !self.revocations.is_empty() =>
             {
@@ -294,7 +307,7 @@ fn parse_request(
     request: Bytes,
     authorizer: &mut impl WatchAuthorizer,
     permissions: &mut WatcherPermissions,
-    memory: &ClientBudget,
+    memory_budget: &ClientBudget,
 ) -> Result<Option<WatchCommand>, Status> {
     let request = pb::WatchRequest::decode(request).map_err(|error| {
         Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
@@ -316,13 +329,17 @@ fn parse_request(
             Ok(create) => {
                 let (mut create, _) = create.into_parts();
                 let watcher_bytes = WATCHER_BYTES + create.key.len() + create.range_end.len();
-                let Some(reservation) = memory.try_reserve(MemoryAccount::Calls, watcher_bytes)
+                let Some(reservation) =
+                    memory_budget.try_reserve(MemoryAccount::Calls, watcher_bytes)
                 else {
                     permissions.pending_ranges.push_back(None);
-                    return Ok(Some(WatchCommand::Refuse(reject_excess_call(memory).message)));
+                    return Ok(Some(WatchCommand::Refuse(
+                        reject_excess_call(memory_budget).message,
+                    )));
                 };
 
-                // A slice would keep the whole request in memory as long as the watcher lives.
+                // Copy the keys, or they would keep the whole request in memory for the lifetime of
+                // the watcher.
                 create.key = Bytes::copy_from_slice(&create.key);
                 create.range_end = Bytes::copy_from_slice(&create.range_end);
                 let key = create.key.clone();

@@ -1,7 +1,7 @@
 //! Planning of v2 changes as transactions of the v3 store.
 //!
-//! A change is planned on a [`TreeView`]. Its transaction succeeds only if none of the keys in the plan
-//! has changed since. Otherwise the caller reads a new view and plans again.
+//! A change is planned on a [`TreeView`]. Its transaction succeeds only if none of the keys in the
+//! plan has changed since. Otherwise the caller reads a new view and plans again.
 
 use std::time::Duration;
 
@@ -127,9 +127,9 @@ fn plan_write(
 ) -> ChangePlan {
     let inherited_lease = find_inherited_lease(view, &path);
     // A node needs its own lease only if it expires before its directory does.
-    let dir_expiry = inherited_lease.map_or(Duration::MAX, |(expiry, _)| expiry);
+    let dir_expiry = inherited_lease.map_or(Duration::MAX, |lease| lease.expires_at);
     let own_ttl = put.ttl.filter(|_| record.expires_at < Some(dir_expiry));
-    let lease = inherited_lease.map_or(0, |(_, lease)| lease);
+    let lease = inherited_lease.map_or(0, |lease| lease.id);
 
     let mut operations = vec![put_op(path_to_key(&path), record.encode(), lease)];
     for missing_dir in ancestors(&path).filter(|ancestor| view.find(ancestor).is_none()) {
@@ -215,7 +215,7 @@ pub(super) fn plan_delete(
         ..V2Node::default()
     };
     let event = V2Event { action, node: Some(node), prev_node: Some(stored_node.node.clone()) };
-    let inherited_lease = find_inherited_lease(view, path).map_or(0, |(_, lease)| lease);
+    let inherited_lease = find_inherited_lease(view, path).map_or(0, |lease| lease.id);
     let own_lease = find_own_lease(Some(stored_node), inherited_lease);
     Ok(ChangePlan { compare, operations, ttl: None, lease_to_revoke: own_lease, event })
 }
@@ -244,12 +244,20 @@ fn check_precondition(
     }
 }
 
-/// Returns the expiry time and lease ID of the nearest ancestor directory that has a TTL.
-fn find_inherited_lease(view: &TreeView, path: &str) -> Option<(Duration, i64)> {
+/// The lease of a directory with a TTL, which the directory's descendants share.
+#[derive(Clone, Copy)]
+struct InheritedLease {
+    id: i64,
+    /// Expiry time as a duration since the Unix epoch.
+    expires_at: Duration,
+}
+
+/// Returns the lease of the nearest ancestor directory that has a TTL.
+fn find_inherited_lease(view: &TreeView, path: &str) -> Option<InheritedLease> {
     let dirs: Vec<_> = ancestors(path).filter_map(|ancestor| view.find(ancestor)).collect();
     dirs.iter()
         .rev()
-        .find_map(|stored_node| Some((stored_node.node.expires_at?, stored_node.lease)))
+        .find_map(|dir| Some(InheritedLease { id: dir.lease, expires_at: dir.node.expires_at? }))
 }
 
 /// Returns the lease of a node, unless it has none or shares the lease of a directory.
@@ -282,7 +290,7 @@ fn delete_op(key: Bytes, range_end: Bytes) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestDeleteRange(delete)) }
 }
 
-/// Builds the put that describes the change to watchers in the event key.
+/// Builds the put that stores a description of the change in [`tree::EVENT_KEY`], for watchers.
 fn event_put_op(action: EventAction, path: &str, refresh: bool) -> pb::RequestOp {
     let event_json = json!({ "action": action.name(), "key": path, "refresh": refresh });
     put_op(tree::EVENT_KEY.into(), event_json.to_string().into(), 0)

@@ -113,14 +113,14 @@ fn error_response(status: StatusCode, message: &str) -> Response<ResponseBody> {
 /// Converts an error of the v3 API to a v2 response.
 fn status_to_response(status: &Status) -> Response<ResponseBody> {
     let message = status.message.as_ref();
-    let code = if message == errors::MEMBER_NOT_FOUND.message {
+    let http_status = if message == errors::MEMBER_NOT_FOUND.message {
         StatusCode::NOT_FOUND
     } else if [errors::MEMBER_EXIST.message, errors::PEER_URL_EXIST.message].contains(&message) {
         StatusCode::CONFLICT
     } else {
         StatusCode::INTERNAL_SERVER_ERROR
     };
-    error_response(code, message)
+    error_response(http_status, message)
 }
 
 fn member_json(member: &membership::Member) -> Value {
@@ -139,14 +139,14 @@ fn added_member_json(response: pb::MemberAddResponse) -> Value {
 }
 
 fn handle_get_members<M: MemberApi>(member: &M, name: &str) -> Response<ResponseBody> {
-    let cluster = member.membership();
+    let membership = member.membership();
     let leader = member.raft_status().leader;
     match name {
         "" => {
-            let members: Vec<_> = cluster.members().map(member_json).collect();
+            let members: Vec<_> = membership.members().map(member_json).collect();
             json_response(StatusCode::OK, to_json_line(&json!({ "members": members })))
         }
-        "leader" => match cluster.members().find(|member| member.id == leader) {
+        "leader" => match membership.members().find(|member| member.id == leader) {
             Some(leader) => json_response(StatusCode::OK, to_json_line(&member_json(leader))),
             None => error_response(StatusCode::SERVICE_UNAVAILABLE, "During election"),
         },
@@ -164,21 +164,23 @@ pub(super) fn handle_info_request<M: MemberApi>(
         return plain_text_error(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
     }
 
-    let cluster = member.membership();
+    let membership = member.membership();
     let local_id = member.identity().member;
     let leader = member.raft_status().leader;
     match path {
         "/v2/machines" => {
             let mut text = String::new();
-            for url in cluster.members().flat_map(|member| &member.client_urls) {
+            for url in membership.members().flat_map(|member| &member.client_urls) {
                 let separator = if text.is_empty() { "" } else { ", " };
                 let _ = write!(text, "{separator}{url}");
             }
             ok_response("text/plain; charset=utf-8", text)
         }
         "/v2/stats/self" => {
-            let name =
-                cluster.members().find(|member| member.id == local_id).map(|member| &member.name);
+            let name = membership
+                .members()
+                .find(|member| member.id == local_id)
+                .map(|member| &member.name);
             let state = if leader == local_id { "StateLeader" } else { "StateFollower" };
             let stats = json!({
                 "name": name, "id": local_id.to_string(), "state": state,

@@ -160,7 +160,7 @@ impl KeysRequest {
         let wait_index =
             form.parse_u64("waitIndex", V2ErrorCode::IndexNaN)?.filter(|index| *index > 0);
         let is_recursive = form.parse_bool("recursive")?;
-        let is_wait = form.parse_bool("wait")?;
+        let is_watch_request = form.parse_bool("wait")?;
         let is_dir = form.parse_bool("dir")?;
         let is_stream = form.parse_bool("stream")?;
         let needs_quorum = form.parse_bool("quorum")?;
@@ -168,7 +168,7 @@ impl KeysRequest {
         form.parse_bool("sorted")?;
 
         let is_read = [Method::GET, Method::HEAD].contains(method);
-        if is_wait && method != Method::GET {
+        if is_watch_request && method != Method::GET {
             let cause = "\"wait\" can only be used with GET requests";
             return Err(V2Error::new(V2ErrorCode::InvalidField, cause));
         }
@@ -180,7 +180,7 @@ impl KeysRequest {
         }
 
         let mut put = PutOperation::parse(form)?;
-        let operation = if is_wait {
+        let operation = if is_watch_request {
             KeysOperation::Wait { recursive: is_recursive, stream: is_stream, since: wait_index }
         } else if is_read {
             KeysOperation::Get { recursive: is_recursive, quorum: needs_quorum }

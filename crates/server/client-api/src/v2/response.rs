@@ -80,9 +80,9 @@ impl V2Node {
         if self.is_dir {
             object.begin_field("dir").extend_from_slice(b"true");
         }
-        if let Some(expires) = self.expires_at {
-            json::write_json_string(&format_rfc3339(expires), object.begin_field("expiration"));
-            let remaining_ttl = expires.saturating_sub(now);
+        if let Some(expires_at) = self.expires_at {
+            json::write_json_string(&format_rfc3339(expires_at), object.begin_field("expiration"));
+            let remaining_ttl = expires_at.saturating_sub(now);
             object.write_nonzero(
                 "ttl",
                 remaining_ttl.as_secs() + u64::from(remaining_ttl.subsec_nanos() > 0),

@@ -1,8 +1,8 @@
 //! Storage of the v2 tree in keys of the v3 store.
 //!
-//! A node's key is [`PREFIX`] followed by its path, and its value is a [`NodeRecord`]. The descendants
-//! of a directory therefore form one key range. Each write also stores a description of itself in
-//! [`EVENT_KEY`]. When a lease expires, its keys are deleted without such a description.
+//! A node's key is [`PREFIX`] followed by its path, and its value is a [`NodeRecord`]. The
+//! descendants of a directory therefore form one key range. Each write also stores a description of
+//! itself in [`EVENT_KEY`]. When a lease expires, its keys are deleted without such a description.
 //!
 //! A directory's record never changes. A node that is older than its directory belonged to an
 //! earlier directory that has expired, so it counts as deleted.
@@ -22,7 +22,7 @@ pub(super) const PREFIX: &str = "etcd-v2";
 /// The key that holds a description of the latest write. It is not part of the tree.
 pub(super) const EVENT_KEY: &str = "etcd-v2:event";
 
-/// Returns the key range that covers all nodes and [`EVENT_KEY`].
+/// Returns the start and the exclusive end of the key range with all nodes and [`EVENT_KEY`].
 pub(super) fn full_range() -> (Bytes, Bytes) {
     // `;` is the character after the colon in the event key.
     (format!("{PREFIX}/").into(), format!("{PREFIX};").into())
@@ -38,7 +38,7 @@ pub(super) fn key_to_path(key: &[u8]) -> Option<&str> {
     path.starts_with('/').then_some(path)
 }
 
-/// Returns the key range of all descendants of a path.
+/// Returns the start and the exclusive end of the key range with all descendants of a path.
 pub(super) fn descendant_range(path: &str) -> (Bytes, Bytes) {
     // `0` is the character after the slash.
     (format!("{PREFIX}{path}/").into(), format!("{PREFIX}{path}0").into())
@@ -65,11 +65,12 @@ impl NodeRecord {
             Some(value) => json!({ "value": value }),
             None => json!({ "dir": true }),
         };
-        if let Some(created) = self.create_revision {
-            fields["createdIndex"] = created.into();
+        if let Some(create_revision) = self.create_revision {
+            fields["createdIndex"] = create_revision.into();
         }
-        if let Some(expires) = self.expires_at {
-            fields["expiresMillis"] = u64::try_from(expires.as_millis()).unwrap_or(u64::MAX).into();
+        if let Some(expires_at) = self.expires_at {
+            fields["expiresMillis"] =
+                u64::try_from(expires_at.as_millis()).unwrap_or(u64::MAX).into();
         }
         fields.to_string().into()
     }
@@ -82,12 +83,8 @@ impl NodeRecord {
             None if fields["dir"] == true => None,
             None => return None,
         };
-        let expires = fields["expiresMillis"].as_u64().map(Duration::from_millis);
-        Some(NodeRecord {
-            value,
-            create_revision: fields["createdIndex"].as_i64(),
-            expires_at: expires,
-        })
+        let expires_at = fields["expiresMillis"].as_u64().map(Duration::from_millis);
+        Some(NodeRecord { value, create_revision: fields["createdIndex"].as_i64(), expires_at })
     }
 }
 

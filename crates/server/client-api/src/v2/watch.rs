@@ -34,8 +34,9 @@ impl EventFilter {
     pub(super) fn matching_events(&self, changes: &[mvccpb::Event]) -> Vec<V2Event> {
         let mut events = Vec::new();
         for revision_changes in changes.chunk_by(|a, b| mod_revision(a) == mod_revision(b)) {
-            let event_key_change =
-                revision_changes.iter().find(|change| key(change) == tree::EVENT_KEY.as_bytes());
+            let event_key_change = revision_changes
+                .iter()
+                .find(|change| changed_key(change) == tree::EVENT_KEY.as_bytes());
             match event_key_change {
                 Some(event_key_change) => {
                     events.extend(build_write_event(event_key_change, revision_changes))
@@ -57,7 +58,7 @@ fn mod_revision(change: &mvccpb::Event) -> i64 {
     change.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-fn key(change: &mvccpb::Event) -> &[u8] {
+fn changed_key(change: &mvccpb::Event) -> &[u8] {
     change.kv.as_ref().map_or(&[], |kv| &kv.key)
 }
 
@@ -73,7 +74,8 @@ fn build_write_event(
         return None;
     }
 
-    let change = revision_changes.iter().find(|change| key_to_path(key(change)) == Some(path))?;
+    let change =
+        revision_changes.iter().find(|change| key_to_path(changed_key(change)) == Some(path))?;
     Some(build_event(action, path, change))
 }
 
@@ -83,7 +85,7 @@ fn build_expire_events(revision_changes: &[mvccpb::Event]) -> Vec<V2Event> {
     let mut deletions: Vec<_> = revision_changes
         .iter()
         .filter(|change| change.r#type() == EventType::Delete)
-        .filter_map(|change| Some((key_to_path(key(change))?, change)))
+        .filter_map(|change| Some((key_to_path(changed_key(change))?, change)))
         .collect();
     deletions.sort_by_key(|(path, _)| *path);
 

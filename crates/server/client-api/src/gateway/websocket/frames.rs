@@ -14,6 +14,7 @@ use tungstenite::{Error, Message, WebSocket};
 pub(super) const READ_BYTES: usize = 4096;
 
 /// Input that has not been decoded yet, and output frames that have not been sent yet.
+// RENAME Buffers=SocketBuffers
 pub(crate) struct Buffers {
     pub(crate) inbox: BytesMut,
     pub(crate) outbox: BytesMut,

@@ -54,24 +54,24 @@ pub(super) fn report_peers<M: MemberApi>(
         &peers,
         "To",
         |stats| &stats.snapshots_sent,
-        [
-            "etcd_network_snapshot_send_success",
-            "etcd_network_snapshot_send_failures",
-            "etcd_network_snapshot_send_inflights_total",
-            "etcd_network_snapshot_send_total_duration_seconds",
-        ],
+        &SnapshotMetricNames {
+            successes: "etcd_network_snapshot_send_success",
+            failures: "etcd_network_snapshot_send_failures",
+            in_flight: "etcd_network_snapshot_send_inflights_total",
+            duration: "etcd_network_snapshot_send_total_duration_seconds",
+        },
     );
     report_snapshots(
         table,
         &peers,
         "From",
         |stats| &stats.snapshots_received,
-        [
-            "etcd_network_snapshot_receive_success",
-            "etcd_network_snapshot_receive_failures",
-            "etcd_network_snapshot_receive_inflights_total",
-            "etcd_network_snapshot_receive_total_duration_seconds",
-        ],
+        &SnapshotMetricNames {
+            successes: "etcd_network_snapshot_receive_success",
+            failures: "etcd_network_snapshot_receive_failures",
+            in_flight: "etcd_network_snapshot_receive_inflights_total",
+            duration: "etcd_network_snapshot_receive_total_duration_seconds",
+        },
     );
 }
 
@@ -108,24 +108,31 @@ fn report_traffic(table: &mut MetricsTable, peers: &Peers) {
     );
 }
 
-/// Reports the snapshot transfers in one direction: successes, failures, in flight, and duration.
+/// Names of the metrics about snapshot transfers in one direction.
+struct SnapshotMetricNames {
+    successes: &'static str,
+    failures: &'static str,
+    in_flight: &'static str,
+    duration: &'static str,
+}
+
+/// Reports the snapshot transfers in one direction.
 fn report_snapshots(
     table: &mut MetricsTable,
     peers: &Peers,
     label: &'static str,
     select: fn(&PeerStats) -> &SnapshotTransferStats,
-    names: [&'static str; 4],
+    names: &SnapshotMetricNames,
 ) {
-    let [success_name, failure_name, in_flight_name, duration_name] = names;
     table.add(
         Type::Counter,
-        success_name,
+        names.successes,
         "Total number of successful snapshot transfers.",
         counter_samples(peers, label, |stats| select(stats).successes.get()),
     );
     table.add(
         Type::Counter,
-        failure_name,
+        names.failures,
         "Total number of failed snapshot transfers.",
         counter_samples(peers, label, |stats| select(stats).failures.get()),
     );
@@ -140,7 +147,7 @@ fn report_snapshots(
     });
     table.add(
         Type::Gauge,
-        in_flight_name,
+        names.in_flight,
         "Number of snapshot transfers in progress.",
         in_flight_samples.collect(),
     );
@@ -148,7 +155,7 @@ fn report_snapshots(
     let duration_samples = histogram_samples(peers, label, |stats| &select(stats).duration);
     table.add(
         Type::Histogram,
-        duration_name,
+        names.duration,
         "Duration of complete snapshot transfers.",
         duration_samples,
     );

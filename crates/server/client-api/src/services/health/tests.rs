@@ -18,14 +18,14 @@ fn check_serving_status(health: &ServingState) -> i32 {
 }
 
 #[test]
-fn health_is_serving_during_defrag_without_feature_gate() {
+fn health_status_stays_serving_during_defrag_by_default() {
     let health = ServingState::new(false);
     let _defrag_guard = health.begin_defrag();
     assert_eq!(check_serving_status(&health), SERVING);
 }
 
 #[test]
-fn health_is_not_serving_during_defrag_with_feature_gate() {
+fn health_status_is_not_serving_during_defrag_if_feature_gate_is_enabled() {
     let health = ServingState::new(true);
     let mut changes = health.subscribe();
 

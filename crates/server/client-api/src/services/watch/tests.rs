@@ -146,8 +146,9 @@ fn watch_stream_stops_reading_requests_when_hub_is_full() {
     assert_eq!(stream.0.borrow().requests.len(), 1);
 }
 
+/// The responses that were queued before the stop are still sent, each with a complete header.
 #[test]
-fn watch_responses_have_header_and_stream_is_canceled_on_member_stop() {
+fn watch_stream_is_canceled_when_member_stops() {
     let stream = FakeStream::default();
     let hub_response =
         |watch_id, body| Some(WatchReply { watch_id, revision: 9, fragment: false, body });
@@ -187,8 +188,9 @@ fn create_request(key: &'static str) -> Option<Result<Bytes, Status>> {
     encode_request(RequestUnion::CreateRequest(create))
 }
 
+/// The rejection goes through the hub, so that it cannot overtake an earlier create response.
 #[test]
-fn denied_watch_is_rejected_through_hub_in_request_order() {
+fn denied_watch_is_rejected_in_request_order() {
     let stream = FakeStream::default();
     stream.0.borrow_mut().capacity = 9;
     stream.0.borrow_mut().denied_keys.push("theirs".into());
