@@ -15,6 +15,7 @@ use http_body::Frame;
 struct PipeState {
     chunks: VecDeque<Bytes>,
     is_writer_closed: bool,
+    is_reader_closed: bool,
     reader_waker: Option<Waker>,
     writer_waker: Option<Waker>,
 }
@@ -45,8 +46,15 @@ impl BodyWriter {
         .await;
     }
 
+    /// Queues `chunk` for the reader, or discards it if the reader has been dropped.
     pub(super) fn write(&self, chunk: Bytes) {
         let mut state = self.0.borrow_mut();
+        // A call with a single request message drops the reader but may run for much longer. A
+        // chunk queued now would never drain, and the session would stop reading its socket.
+        if state.is_reader_closed {
+            return;
+        }
+
         state.chunks.push_back(chunk);
         wake(&mut state.reader_waker);
     }
@@ -70,6 +78,7 @@ impl Drop for BodyReader {
     fn drop(&mut self) {
         // Discard the unread data, so that a waiting writer can continue.
         let mut state = self.0.borrow_mut();
+        state.is_reader_closed = true;
         state.chunks.clear();
         wake(&mut state.writer_waker);
     }
@@ -94,5 +103,29 @@ impl http_body::Body for BodyReader {
 
         state.reader_waker = Some(cx.waker().clone());
         Poll::Pending
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+
+    fn is_drained(writer: &BodyWriter) -> bool {
+        pin!(writer.wait_until_drained()).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[test]
+    fn body_pipe_discards_writes_after_reader_is_dropped() {
+        let (writer, reader) = pair();
+        writer.write(Bytes::from_static(b"request"));
+        assert!(!is_drained(&writer), "unread data must apply backpressure");
+
+        drop(reader);
+        assert!(is_drained(&writer));
+
+        writer.write(Bytes::from_static(b"extra message"));
+        assert!(is_drained(&writer), "the session must keep reading pings and close frames");
     }
 }
