@@ -57,7 +57,8 @@ impl AltNames {
                 general_name::DNS => names.dns.push(decode_ascii()?),
                 general_name::URI => {
                     let uri_text = decode_ascii()?;
-                    let host = uri::parse_host(&uri_text).filter(|host| is_domain(host, false));
+                    let host =
+                        uri::parse_host(&uri_text).filter(|host| is_valid_domain(host, false));
                     names
                         .uri_hosts
                         .push(host.ok_or_else(|| CertificateParseError::Uri(uri_text.clone()))?);
@@ -65,7 +66,7 @@ impl AltNames {
                 general_name::ADDRESS => names
                     .addresses
                     .push(EncodedIp::parse(name.value()).ok_or_else(malformed_error)?),
-                // Go only supports single-byte tags.
+                // Tag numbers above 30 need several bytes, and Go only supports single-byte tags.
                 tag if tag.number().value() > 30 => return Err(malformed_error()),
                 _ => {}
             }
@@ -86,11 +87,11 @@ impl AltNames {
             let address = address.to_canonical();
             return self.addresses.iter().any(|entry| entry.to_ip() == address);
         }
-        let relative_host = host.strip_suffix('.').unwrap_or(host);
-        let is_valid_host = is_hostname(relative_host, false);
+        let host_without_trailing_dot = host.strip_suffix('.').unwrap_or(host);
+        let is_valid_host = is_valid_hostname(host_without_trailing_dot, false);
         self.dns.iter().any(|name| {
-            if is_valid_host && is_hostname(name, true) {
-                matches_pattern(name, relative_host)
+            if is_valid_host && is_valid_hostname(name, true) {
+                matches_host_pattern(name, host_without_trailing_dot)
             } else {
                 // A name that is not a valid host name must match exactly.
                 !matches!(host, "" | ".") && name.eq_ignore_ascii_case(host)
@@ -98,7 +99,7 @@ impl AltNames {
         })
     }
 
-    /// Formats the names for messages.
+    /// Formats the DNS names and IP addresses as a list for error messages.
     pub(crate) fn format_names(&self) -> String {
         const LISTED_NAMES_MAX: usize = 20;
         let addresses = self.addresses.iter().map(|address| address.to_ip().to_string());
@@ -113,7 +114,7 @@ impl AltNames {
 }
 
 /// Returns whether a name is a valid host name. The first label of a pattern may be `*`.
-fn is_hostname(name: &str, is_pattern: bool) -> bool {
+fn is_valid_hostname(name: &str, is_pattern: bool) -> bool {
     let is_valid_label = |(index, label): (usize, &str)| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         (is_pattern && index == 0 && label == "*")
@@ -122,7 +123,7 @@ fn is_hostname(name: &str, is_pattern: bool) -> bool {
     name != "*" && name.split('.').enumerate().all(is_valid_label)
 }
 
-fn matches_pattern(pattern: &str, host: &str) -> bool {
+fn matches_host_pattern(pattern: &str, host: &str) -> bool {
     let mut pattern_labels = pattern.split('.');
     let mut host_labels = host.split('.');
     let mut is_first = true;
@@ -142,7 +143,7 @@ fn matches_pattern(pattern: &str, host: &str) -> bool {
 }
 
 /// Returns whether `text` is a domain under Go's lenient rules. A constraint may begin with a dot.
-pub(crate) fn is_domain(text: &str, is_constraint: bool) -> bool {
+pub(crate) fn is_valid_domain(text: &str, is_constraint: bool) -> bool {
     if text.is_empty() {
         return true;
     }
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn alt_names_match_hosts_like_go() {
+    fn subject_alt_names_match_hosts_by_go_rules() {
         let names = alt_names(&["a.example", "*.b.example", "odd name", "*"], &[&[10, 0, 0, 1]]);
         for host in ["a.example", "A.Example.", "x.b.example", "odd name", "10.0.0.1", "[10.0.0.1]"]
         {

@@ -9,7 +9,7 @@ use der::asn1::{AnyRef, BitStringRef, IntRef, OctetStringRef, UintRef};
 use der::oid::ObjectIdentifierRef;
 use der::{Decode, DecodeValue, FixedTag, Header, Reader, SliceReader, Tag, TagNumber};
 
-use crate::time::Date;
+use crate::time::CertificateTime;
 
 /// Declares structures that are encoded as a `SEQUENCE`.
 macro_rules! sequences {
@@ -56,8 +56,8 @@ sequences! {
 
     /// The validity period of a certificate (RFC 5280, 4.1.2.5).
     struct Validity {
-        not_before: Date,
-        not_after: Date,
+        not_before: CertificateTime,
+        not_after: CertificateTime,
     }
 
     /// `AlgorithmIdentifier` (RFC 5280, 4.1.1.2).
@@ -172,8 +172,8 @@ sequences! {
         _version: Option<u8>,
         _algorithm: Algorithm<'a>,
         _issuer: AnyRef<'a>,
-        this_update: Date,
-        next_update: Option<Date>,
+        this_update: CertificateTime,
+        next_update: Option<CertificateTime>,
         revoked: Option<Vec<RevokedCertificate<'a>>>,
         #[asn1(context_specific = "0", optional = "true")]
         _extensions: Option<AnyRef<'a>>,
@@ -182,7 +182,7 @@ sequences! {
     /// One entry of a revocation list.
     struct RevokedCertificate<'a> {
         serial: IntRef<'a>,
-        _date: Date,
+        _date: CertificateTime,
         _extensions: Option<AnyRef<'a>>,
     }
 }
@@ -245,6 +245,7 @@ fn split_oid_components(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Decodes the first value in `bytes`, ignoring trailing data as Go does for most extensions.
+// RENAME decode_first=decode_first_value
 pub(crate) fn decode_first<'a, T: Decode<'a, Error = der::Error>>(bytes: &'a [u8]) -> Option<T> {
     T::decode(&mut SliceReader::new(bytes).ok()?).ok()
 }

@@ -16,6 +16,7 @@ use crate::errors::{PemFileError, SignatureError};
 use crate::extensions::CertificatePurpose;
 use crate::policies;
 use crate::signature::{PublicKey, RSA_BITS_MAX};
+use crate::time::ValidityPeriod;
 use crate::{distinguished_name, time, weakness};
 
 /// Certificates that may be issuers, indexed by their subjects.
@@ -82,7 +83,7 @@ impl CaPool {
         for (position, der) in certificates.iter().enumerate() {
             let certificate = Certificate::from_der(der)
                 .map_err(|error| PemFileError::Certificate(position + 1, error))?;
-            weakness::warn_if_file_weak(&certificate, file);
+            weakness::warn_if_loaded_cert_is_weak(&certificate, file);
             ca_pool.pool.add(certificate);
         }
         Ok(ca_pool)
@@ -139,13 +140,13 @@ impl CaPool {
             ChainSearch { roots: self, purpose, now, candidates_tried: 0, first_chain_error: None };
         search
             .verify(&leaf, &intermediates, host)
-            .map_err(|error| error.with_certificate(|| self.describe(&leaf)))?;
-        weakness::warn_if_peer_weak(&leaf);
+            .map_err(|error| error.with_certificate(|| self.describe_certificate(&leaf)))?;
+        weakness::warn_if_peer_cert_is_weak(&leaf);
         Ok(leaf)
     }
 
     /// Returns the description of a certificate for error messages, with its file if it is trusted.
-    fn describe(&self, certificate: &Certificate) -> String {
+    fn describe_certificate(&self, certificate: &Certificate) -> String {
         match &self.file {
             Some(file) if self.pool.contains(certificate) => {
                 format!("{certificate} in {}", file.display())
@@ -208,7 +209,7 @@ impl<'a> ChainSearch<'a> {
         }
 
         if self.roots.pool.contains(leaf) {
-            return self.check_chain(&[leaf]);
+            return self.check_chain_and_record_error(&[leaf]);
         }
         self.extend_chain(intermediates, &mut vec![leaf], leaf)
             .map_err(|error| self.first_chain_error.take().unwrap_or(error))
@@ -246,13 +247,14 @@ impl<'a> ChainSearch<'a> {
                 }
 
                 if let Err(error) = self.check_certificate(candidate, position, chain.len() - 1) {
-                    last_error = Some(error.with_certificate(|| roots.describe(candidate)));
+                    last_error =
+                        Some(error.with_certificate(|| roots.describe_certificate(candidate)));
                     continue;
                 }
 
                 chain.push(candidate);
                 let result = match position {
-                    ChainPosition::Root => self.check_chain(chain),
+                    ChainPosition::Root => self.check_chain_and_record_error(chain),
                     _ => self.extend_chain(intermediates, chain, candidate),
                 };
                 chain.pop();
@@ -260,7 +262,7 @@ impl<'a> ChainSearch<'a> {
                 match result {
                     Ok(()) if position == ChainPosition::Root => return Ok(()),
                     Ok(()) => {
-                        weakness::warn_if_peer_weak(candidate);
+                        weakness::warn_if_peer_cert_is_weak(candidate);
                         return Ok(());
                     }
                     Err(error) => last_error = Some(error),
@@ -286,26 +288,27 @@ impl<'a> ChainSearch<'a> {
             return Err(CertificateChainError::new(CertificateChainErrorKind::Invalid, reason));
         }
 
-        let (not_before, not_after) = certificate.validity();
+        let ValidityPeriod { not_before, not_after } = certificate.validity();
         if self.now < not_before || self.now > not_after {
-            let (relation, limit) =
+            let (relation, validity_bound) =
                 if self.now < not_before { ("before", not_before) } else { ("after", not_after) };
             let now = time::format_rfc3339(self.now);
-            let limit = time::format_rfc3339(limit);
+            let validity_bound = time::format_rfc3339(validity_bound);
             let reason = format!(
-                "certificate has expired or is not yet valid: current time {now} is {relation} {limit}"
+                "certificate has expired or is not yet valid: current time {now} is {relation} {validity_bound}"
             );
             return Err(CertificateChainError::new(CertificateChainErrorKind::Expired, reason));
         }
 
         if position == ChainPosition::Intermediate
-            && !extensions.basic_constraints.is_some_and(|basic| basic.is_ca)
+            && !extensions.basic_constraints.is_some_and(|constraints| constraints.is_ca)
         {
             let reason = "certificate is not authorized to sign other certificates";
             return Err(CertificateChainError::new(CertificateChainErrorKind::Invalid, reason));
         }
 
-        let max_path_length = extensions.basic_constraints.and_then(|basic| basic.path_length);
+        let max_path_length =
+            extensions.basic_constraints.and_then(|constraints| constraints.path_length);
         if position != ChainPosition::Leaf
             && max_path_length
                 .is_some_and(|max_path_length| intermediate_count as u64 > max_path_length)
@@ -316,19 +319,23 @@ impl<'a> ChainSearch<'a> {
         Ok(())
     }
 
-    /// Checks a complete chain: policies, purposes and name constraints.
-    fn check_chain(&mut self, chain: &[&Certificate]) -> Result<(), CertificateChainError> {
-        let result = self.evaluate_chain(chain);
+    /// Checks a complete chain, and remembers the error if it is the first to be rejected.
+    fn check_chain_and_record_error(
+        &mut self,
+        chain: &[&Certificate],
+    ) -> Result<(), CertificateChainError> {
+        let result = self.check_complete_chain(chain);
         if let Err(error) = &result {
             self.first_chain_error.get_or_insert_with(|| error.clone());
         }
         result
     }
 
-    fn evaluate_chain(&self, chain: &[&Certificate]) -> Result<(), CertificateChainError> {
+    /// Checks the policies, extended key usages and name constraints of a chain.
+    fn check_complete_chain(&self, chain: &[&Certificate]) -> Result<(), CertificateChainError> {
         let reject = |kind, reason: String, certificate: &Certificate| {
             Err(CertificateChainError::new(kind, reason)
-                .with_certificate(|| self.roots.describe(certificate)))
+                .with_certificate(|| self.roots.describe_certificate(certificate)))
         };
 
         if !policies::satisfies_policy_constraints(chain) {
@@ -374,14 +381,14 @@ fn unknown_authority_error(
     let mut message = "certificate signed by unknown authority".to_owned();
     match signature_error {
         Some((reason, candidate)) => {
-            let candidate = roots.describe(candidate);
+            let candidate = roots.describe_certificate(candidate);
             message +=
                 &format!(" (possibly because of \"{reason}\" with the authority {candidate})");
         }
         None => message += &format!(" {:?}", distinguished_name::format_name(&child.issuer)),
     }
     CertificateChainError::new(CertificateChainErrorKind::UnknownAuthority, message)
-        .with_certificate(|| roots.describe(child))
+        .with_certificate(|| roots.describe_certificate(child))
 }
 
 fn check_host(leaf: &Certificate, host: &str) -> Result<(), CertificateChainError> {
@@ -404,7 +411,7 @@ fn check_host(leaf: &Certificate, host: &str) -> Result<(), CertificateChainErro
 /// Checks that `parent` may sign certificates, and that it has signed `child`.
 fn check_signature(child: &Certificate, parent: &Certificate) -> Result<(), SignatureError> {
     let extensions = &parent.extensions;
-    // Certificates before version 3 cannot declare that they are CAs.
+    // Certificates before version 3 cannot declare that they are CAs, so all count as CAs.
     let is_ca = extensions.basic_constraints.map_or(parent.version < 3, |basic| basic.is_ca);
     if !is_ca || extensions.may_sign_certificates == Some(false) {
         return Err(SignatureError::IssuerNotCa);
@@ -421,7 +428,7 @@ fn chain_contains(chain: &[&Certificate], candidate: &Certificate) -> bool {
         }
         match (&certificate.extensions.alt_names_der, &candidate.extensions.alt_names_der) {
             (None, None) => return true,
-            // Like Go, skip the rest of the chain if only one of the two has alternative names.
+            // Like Go, stop searching if only one of the two certificates has alternative names.
             (None, Some(_)) | (Some(_), None) => return false,
             (Some(names), Some(candidate_names)) if names == candidate_names => return true,
             _ => {}

@@ -12,6 +12,7 @@ use crate::distinguished_name;
 use crate::errors::CertificateParseError;
 use crate::extensions::Extensions;
 use crate::signature::{PublicKey, Scheme};
+use crate::time::ValidityPeriod;
 
 /// A parsed certificate that has not necessarily been verified.
 #[derive(Clone, Debug)]
@@ -41,25 +42,26 @@ impl Certificate {
     /// Fails at the first part of the certificate that is malformed or unsupported.
     pub fn from_der(der: &CertificateDer<'_>) -> Result<Certificate, CertificateParseError> {
         let to_parse_error = |error: der::Error| CertificateParseError::Der("certificate", error);
-        let encode = |part: AnyRef<'_>| part.to_der().map_err(to_parse_error);
+        let encode_der = |field: AnyRef<'_>| field.to_der().map_err(to_parse_error);
         let envelope = SignedEnvelope::from_der(der).map_err(to_parse_error)?;
-        let content: TbsCertificate<'_> = envelope.content.decode_as().map_err(to_parse_error)?;
+        let tbs_certificate: TbsCertificate<'_> =
+            envelope.content.decode_as().map_err(to_parse_error)?;
         // The version is encoded zero-based.
-        let encoded_version = content.version.unwrap_or(0);
+        let encoded_version = tbs_certificate.version.unwrap_or(0);
         if encoded_version >= 3 {
             return Err(CertificateParseError::Malformed("version"));
         }
         let version = encoded_version + 1;
-        let serial = match content.serial.as_bytes() {
+        let serial = match tbs_certificate.serial.as_bytes() {
             [0x80..=0xff, ..] => return Err(CertificateParseError::NegativeSerial),
             [0, serial @ ..] | serial => serial.to_vec(),
         };
-        if content.algorithm != envelope.algorithm {
+        if tbs_certificate.algorithm != envelope.algorithm {
             return Err(CertificateParseError::AlgorithmsDiffer);
         }
 
-        let issuer = encode(content.issuer)?;
-        let subject = encode(content.subject)?;
+        let issuer = encode_der(tbs_certificate.issuer)?;
+        let subject = encode_der(tbs_certificate.subject)?;
         distinguished_name::parse_attributes(&issuer)
             .ok_or(CertificateParseError::Malformed("issuer"))?;
         distinguished_name::parse_attributes(&subject)
@@ -67,24 +69,24 @@ impl Certificate {
 
         let to_key_error =
             |error| CertificateParseError::Key(error, distinguished_name::format_name(&subject));
-        // Only version 3 has extensions. Go ignores this part in other versions.
-        let extensions = content.extensions.filter(|_| version == 3).map(Extensions::parse);
+        // Only version 3 has extensions. Go ignores the extensions field in other versions.
+        let extensions = tbs_certificate.extensions.filter(|_| version == 3).map(Extensions::parse);
         Ok(Certificate {
             der: der.clone().into_owned(),
             version,
             serial,
-            signed_bytes: encode(envelope.content)?,
-            scheme: Scheme::parse(content.algorithm)
+            signed_bytes: encode_der(envelope.content)?,
+            scheme: Scheme::parse(tbs_certificate.algorithm)
                 .ok_or(CertificateParseError::Malformed("signature algorithm"))?,
             signature: envelope
                 .signature
                 .as_bytes()
                 .ok_or(CertificateParseError::Malformed("signature"))?
                 .to_vec(),
-            not_before: content.validity.not_before.0,
-            not_after: content.validity.not_after.0,
-            key_info: encode(content.key_info)?,
-            key: PublicKey::parse(content.key_info).map_err(to_key_error)?,
+            not_before: tbs_certificate.validity.not_before.0,
+            not_after: tbs_certificate.validity.not_after.0,
+            key_info: encode_der(tbs_certificate.key_info)?,
+            key: PublicKey::parse(tbs_certificate.key_info).map_err(to_key_error)?,
             extensions: extensions.transpose()?.unwrap_or_default(),
             issuer,
             subject,
@@ -106,9 +108,9 @@ impl Certificate {
         &self.serial
     }
 
-    /// Returns the start and end of the validity period, in Unix seconds.
-    pub fn validity(&self) -> (i64, i64) {
-        (self.not_before, self.not_after)
+    /// Returns the period during which the certificate is valid.
+    pub fn validity(&self) -> ValidityPeriod {
+        ValidityPeriod { not_before: self.not_before, not_after: self.not_after }
     }
 
     /// Returns the DNS names of the certificate.

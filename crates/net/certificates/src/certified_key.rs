@@ -38,6 +38,6 @@ pub fn certified_key(
         return Err(PemFileError::KeyMismatch);
     }
 
-    weakness::warn_if_file_weak(&leaf, file);
+    weakness::warn_if_loaded_cert_is_weak(&leaf, file);
     Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
 }

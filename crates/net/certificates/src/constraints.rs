@@ -10,23 +10,23 @@ use std::net::IpAddr;
 
 use der::{Decode as _, Tagged as _};
 
-use crate::alt_names::{AltNames, EncodedIp, is_domain};
+use crate::alt_names::{AltNames, EncodedIp, is_valid_domain};
 use crate::asn1::{NameConstraints, Subtree, general_name};
 use crate::errors::{CertificateParseError, ConstraintError};
 
 /// Permitted and excluded names of a CA.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Constraints {
-    permitted: Subtrees,
-    excluded: Subtrees,
+    permitted: ConstraintSet,
+    excluded: ConstraintSet,
 }
 
 /// Constraints grouped by kind of name. A kind that has no constraints is unrestricted.
 #[derive(Clone, Debug, Default)]
-struct Subtrees {
+struct ConstraintSet {
     dns: DomainSet,
-    networks_v4: Vec<Network>,
-    networks_v6: Vec<Network>,
+    networks_v4: Vec<IpNetwork>,
+    networks_v6: Vec<IpNetwork>,
     /// Domains of email addresses.
     emails: DomainSet,
     mailboxes: Vec<EmailAddress>,
@@ -44,7 +44,7 @@ struct DomainSet {
 }
 
 #[derive(Clone, Debug)]
-struct Network {
+struct IpNetwork {
     address: EncodedIp,
     mask: Vec<u8>,
 }
@@ -69,9 +69,9 @@ impl Constraints {
 
         let mut is_fully_supported = true;
         let permitted =
-            Subtrees::parse(permitted, &mut is_fully_supported).ok_or_else(malformed_error)?;
+            ConstraintSet::parse(permitted, &mut is_fully_supported).ok_or_else(malformed_error)?;
         let excluded =
-            Subtrees::parse(excluded, &mut is_fully_supported).ok_or_else(malformed_error)?;
+            ConstraintSet::parse(excluded, &mut is_fully_supported).ok_or_else(malformed_error)?;
         Ok((Constraints { permitted, excluded }, is_fully_supported))
     }
 
@@ -94,7 +94,7 @@ impl Constraints {
         let Constraints { permitted, excluded } = self;
         for address in &names.addresses {
             let is_permitted = !permitted.has_networks() || permitted.contains_address(*address);
-            check_name(
+            require_allowed_name(
                 "IP address",
                 &address.to_ip(),
                 is_permitted,
@@ -104,11 +104,11 @@ impl Constraints {
 
         let check_domain =
             |kind: &'static str, name: &str, permitted: &DomainSet, excluded: &DomainSet| {
-                if !is_domain(name, false) {
+                if !is_valid_domain(name, false) {
                     return Err(ConstraintError::Malformed(kind, name.to_owned()));
                 }
                 let is_permitted = permitted.is_empty() || permitted.contains(name);
-                check_name(kind, &name, is_permitted, excluded.overlaps(name))
+                require_allowed_name(kind, &name, is_permitted, excluded.overlaps(name))
             };
         for name in &names.dns {
             check_domain("DNS name", name, &permitted.dns, &excluded.dns)?;
@@ -119,12 +119,12 @@ impl Constraints {
 
         for mailbox in &mailboxes {
             let email = format!("{}@{}", mailbox.local, mailbox.domain);
-            if !is_domain(&mailbox.domain, false) {
+            if !is_valid_domain(&mailbox.domain, false) {
                 return Err(ConstraintError::Malformed("email address", email));
             }
             let is_permitted =
                 !permitted.has_emails() || permitted.contains_mailbox(mailbox, false);
-            check_name(
+            require_allowed_name(
                 "email address",
                 &email,
                 is_permitted,
@@ -135,7 +135,7 @@ impl Constraints {
     }
 }
 
-fn check_name(
+fn require_allowed_name(
     kind: &'static str,
     name: &dyn std::fmt::Display,
     is_permitted: bool,
@@ -148,22 +148,25 @@ fn check_name(
     if is_excluded { Err(ConstraintError::Excluded(kind, name)) } else { Ok(()) }
 }
 
-impl Subtrees {
+impl ConstraintSet {
     /// Returns `None` if a constraint is malformed. Clears `is_fully_supported` if one is of a kind
     /// that cannot be checked.
-    fn parse(list: Vec<Subtree<'_>>, is_fully_supported: &mut bool) -> Option<Subtrees> {
-        let mut subtrees = Subtrees::default();
+    fn parse(
+        encoded_subtrees: Vec<Subtree<'_>>,
+        is_fully_supported: &mut bool,
+    ) -> Option<ConstraintSet> {
+        let mut constraints = ConstraintSet::default();
         let mut dns_domains = Vec::new();
         let mut email_domains = Vec::new();
         let mut uri_domains = Vec::new();
 
-        for Subtree { base, .. } in list {
+        for Subtree { base, .. } in encoded_subtrees {
             let text = str::from_utf8(base.value()).ok().filter(|text| text.is_ascii());
-            let domain = text.filter(|text| is_domain(text, true)).map(str::to_owned);
+            let domain = text.filter(|text| is_valid_domain(text, true)).map(str::to_owned);
             match base.tag() {
                 general_name::EMAIL => match text? {
                     mailbox if mailbox.contains('@') => {
-                        subtrees.mailboxes.push(EmailAddress::parse(mailbox)?);
+                        constraints.mailboxes.push(EmailAddress::parse(mailbox)?);
                     }
                     _ => email_domains.push(domain?),
                 },
@@ -172,28 +175,28 @@ impl Subtrees {
                     uri_domains.push(domain.filter(|domain| domain.parse::<IpAddr>().is_err())?)
                 }
                 general_name::ADDRESS => {
-                    let network = Network::parse(base.value())?;
+                    let network = IpNetwork::parse(base.value())?;
                     match network.address {
-                        EncodedIp::V4(_) => subtrees.networks_v4.push(network),
-                        EncodedIp::V6(_) => subtrees.networks_v6.push(network),
+                        EncodedIp::V4(_) => constraints.networks_v4.push(network),
+                        EncodedIp::V6(_) => constraints.networks_v6.push(network),
                     }
                 }
-                // Go only supports single-byte tags.
+                // Tag numbers above 30 need several bytes, and Go only supports single-byte tags.
                 tag if tag.number().value() > 30 => return None,
                 _ => *is_fully_supported = false,
             }
         }
 
-        subtrees.dns = DomainSet::new(dns_domains);
-        subtrees.emails = DomainSet::new(email_domains);
-        subtrees.uris = DomainSet::new(uri_domains);
-        for networks in [&mut subtrees.networks_v4, &mut subtrees.networks_v6] {
+        constraints.dns = DomainSet::new(dns_domains);
+        constraints.emails = DomainSet::new(email_domains);
+        constraints.uris = DomainSet::new(uri_domains);
+        for networks in [&mut constraints.networks_v4, &mut constraints.networks_v6] {
             networks.sort_by(|a, b| (a.bytes(), &a.mask).cmp(&(b.bytes(), &b.mask)));
             networks.dedup_by(|next, previous| {
                 previous.contains(next.address) && previous.contains(next.last_address())
             });
         }
-        Some(subtrees)
+        Some(constraints)
     }
 
     fn has_networks(&self) -> bool {
@@ -229,8 +232,8 @@ impl Subtrees {
     }
 }
 
-impl Network {
-    fn parse(value: &[u8]) -> Option<Network> {
+impl IpNetwork {
+    fn parse(value: &[u8]) -> Option<IpNetwork> {
         let (address, mask) = value.split_at(value.len() / 2);
         // A valid mask consists of ones, followed by zeros.
         let mut mask_tail = mask.iter().skip_while(|byte| **byte == 0xff);
@@ -238,7 +241,7 @@ impl Network {
         let is_valid_mask = boundary_byte.leading_ones() == boundary_byte.count_ones()
             && mask_tail.all(|byte| *byte == 0);
 
-        let network = Network { address: EncodedIp::parse(address)?, mask: mask.to_vec() };
+        let network = IpNetwork { address: EncodedIp::parse(address)?, mask: mask.to_vec() };
         (address.len() == mask.len() && is_valid_mask).then_some(network)
     }
 
@@ -308,9 +311,9 @@ impl DomainSet {
 
     /// Returns whether the set contains `name` or, for a wildcard, any name that it covers.
     fn overlaps(&self, name: &str) -> bool {
-        let covers_entry = name.starts_with('*')
+        let wildcard_covers_domain = name.starts_with('*')
             && parent_domain(name).is_some_and(|parent| self.parents.contains(&parent));
-        self.contains(name) || covers_entry
+        self.contains(name) || wildcard_covers_domain
     }
 }
 
@@ -344,7 +347,7 @@ impl EmailAddress {
         let is_valid_local_part =
             local.bytes().all(is_allowed) && local.split('.').all(|part| !part.is_empty());
         let domain = domain.to_ascii_lowercase();
-        (is_valid_local_part && is_domain(&domain, false))
+        (is_valid_local_part && is_valid_domain(&domain, false))
             .then(|| EmailAddress { local: local.to_owned(), domain })
     }
 }
@@ -393,14 +396,14 @@ mod tests {
 
     #[test]
     fn network_constraint_rejects_invalid_mask() {
-        assert!(Network::parse(&[10, 0, 0, 0, 255, 0, 255, 0]).is_none());
-        assert!(Network::parse(&[10, 0, 0, 0, 255, 0x90, 0, 0]).is_none());
-        assert!(Network::parse(&[10, 0, 0, 0, 255, 0, 0]).is_none());
+        assert!(IpNetwork::parse(&[10, 0, 0, 0, 255, 0, 255, 0]).is_none());
+        assert!(IpNetwork::parse(&[10, 0, 0, 0, 255, 0x90, 0, 0]).is_none());
+        assert!(IpNetwork::parse(&[10, 0, 0, 0, 255, 0, 0]).is_none());
     }
 
     #[test]
-    fn network_constraint_matches_addresses_under_mask() {
-        let network = Network::parse(&[10, 0, 0, 0, 255, 0x80, 0, 0]).unwrap();
+    fn ip_name_constraint_matches_only_addresses_in_its_subnet() {
+        let network = IpNetwork::parse(&[10, 0, 0, 0, 255, 0x80, 0, 0]).unwrap();
         assert!(network.contains(EncodedIp::V4([10, 127, 0, 1])));
         assert!(!network.contains(EncodedIp::V4([10, 128, 0, 1])));
     }

@@ -5,7 +5,7 @@ use der::{Decode as _, Tag, Tagged as _};
 
 use crate::asn1::{Attribute, decode_items};
 
-/// Maximum length of a name in messages. An untrusted issuer can make names arbitrarily long.
+/// Maximum length of a name in error messages. An attacker can make names arbitrarily long.
 const FORMATTED_CHARS_MAX: usize = 200;
 
 /// OID of the attribute `CN`.
@@ -33,9 +33,9 @@ pub(crate) fn common_name(name: &[u8]) -> Option<String> {
 /// truncates long names.
 pub(crate) fn format_name(name: &[u8]) -> String {
     let attributes = parse_attributes(name).unwrap_or_default();
-    let parts =
+    let formatted_attributes =
         attributes.iter().rev().map(|(oid, text)| format!("{}={text}", attribute_label(oid)));
-    let full_name = parts.collect::<Vec<_>>().join(",");
+    let full_name = formatted_attributes.collect::<Vec<_>>().join(",");
 
     let mut output: String =
         full_name.chars().take(FORMATTED_CHARS_MAX).flat_map(char::escape_debug).collect();

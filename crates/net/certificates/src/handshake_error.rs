@@ -1,8 +1,8 @@
 //! Error messages for failed handshakes. They match upstream's, which operators search logs for.
 //!
 //! The rustls errors that map to the right alerts cannot carry a message, so the message is stored
-//! in a thread-local variable from which [`reason`] retrieves it. This works because the verifier
-//! and the task that awaits the handshake run in the same poll.
+//! in a thread-local variable from which [`describe_handshake_error`] retrieves it. This works
+//! because the verifier and the task that awaits the handshake run in the same poll.
 
 use std::cell::RefCell;
 use std::io;
@@ -23,7 +23,7 @@ pub(crate) fn reject_client(error: &CertificateChainError) -> Error {
         CertificateChainErrorKind::Expired => CertificateError::Expired,
         _ => CertificateError::NotValidForName,
     };
-    store_reason(format_chain_error(error), alert)
+    reject_with_stored_reason(format_chain_error(error), alert)
 }
 
 /// Returns the error for a rejected server. Go's client sends the same alert for every reason.
@@ -32,15 +32,15 @@ pub(crate) fn reject_server(error: &CertificateChainError) -> Error {
 }
 
 /// Returns an error with the alert `bad certificate`, for valid certificates that are not allowed.
-/// [`reason`] will report `message` for this error.
+/// [`describe_handshake_error`] will report `message` for this error.
 pub fn reject_certificate(message: String) -> Error {
-    store_reason(message, CertificateError::NotValidForName)
+    reject_with_stored_reason(message, CertificateError::NotValidForName)
 }
 
 /// Returns the error for a handshake whose signature does not match the key of the certificate.
 pub(crate) fn reject_signature(cause: &str) -> Error {
     let message = format!("tls: the handshake's signature does not match the certificate: {cause}");
-    store_reason(message, CertificateError::BadSignature)
+    reject_with_stored_reason(message, CertificateError::BadSignature)
 }
 
 fn format_chain_error(error: &CertificateChainError) -> String {
@@ -52,7 +52,7 @@ fn format_chain_error(error: &CertificateChainError) -> String {
     }
 }
 
-fn store_reason(message: String, alert: CertificateError) -> Error {
+fn reject_with_stored_reason(message: String, alert: CertificateError) -> Error {
     LAST_REJECTION_REASON.set(Some(message));
     Error::InvalidCertificate(alert)
 }
@@ -84,7 +84,7 @@ pub fn describe_handshake_error(error: &io::Error) -> String {
     }
 }
 
-/// Replaces the message of `error` with the result of [`reason`], keeping its kind.
+/// Replaces the message of `error` using [`describe_handshake_error`], and keeps its kind.
 pub fn with_handshake_reason(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), describe_handshake_error(&error))
 }

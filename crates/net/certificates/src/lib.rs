@@ -7,7 +7,7 @@
 //!
 //! - [`CaPool::verify`] verifies a chain, and is the place to start reading. [`ClientVerifier`] and
 //!   [`ServerVerifier`] adapt it to rustls.
-//! - [`reason`] explains why a handshake failed.
+//! - [`describe_handshake_error`] explains why a handshake failed.
 //! - [`certified_key`] pairs the local certificate with its private key.
 //!
 //! A chain that Go rejects is never accepted. This crate also rejects a few rare inputs that Go
@@ -49,4 +49,5 @@ pub use handshake_error::{
 };
 pub use pem::{first_key_block, read_certificates, read_private_key};
 pub use revocation::RevokedSerials;
+pub use time::ValidityPeriod;
 pub use verifiers::{AcceptAnyServer, ClientVerifier, ServerVerifier};

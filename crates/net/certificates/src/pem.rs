@@ -80,7 +80,7 @@ fn extract_private_key(blocks: Vec<PemBlock>) -> Result<PrivateKeyDer<'static>, 
 /// Returns the complete blocks in `text` and the number of damaged ones.
 fn parse_blocks(text: &str) -> (Vec<PemBlock>, usize) {
     let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
-    // A marker only counts at the start of a line, so a commented-out certificate stays untrusted.
+    // `BEGIN` only counts at the start of a line, so a commented-out certificate is not loaded.
     let sections = lines.chunk_by(|_, next| !next.starts_with("-----BEGIN "));
 
     let mut blocks = Vec::new();
@@ -103,7 +103,8 @@ fn decode_block(label: &str, lines: &[&str]) -> Option<PemBlock> {
     let header_count = block_lines.iter().position(|line| !line.contains(':'))?;
     let (headers, body) = block_lines.split_at(header_count);
 
-    // rustls decodes base64 in constant time, but only in blocks labeled as private keys.
+    // rustls decodes base64 in constant time only in blocks labeled as private keys, so give
+    // every block that label.
     let key_label = "PRIVATE KEY";
     let relabeled_pem =
         format!("-----BEGIN {key_label}-----\n{}\n-----END {key_label}-----\n", body.concat());

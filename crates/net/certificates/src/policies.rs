@@ -81,19 +81,21 @@ type PolicyLevel = BTreeMap<Policy, BTreeSet<Policy>>;
 /// constraints.
 pub(crate) fn satisfies_policy_constraints(chain: &[&Certificate]) -> bool {
     // The policy extensions of the trusted CA do not count.
-    let Some((_, path)) = chain.split_last().filter(|(_, path)| !path.is_empty()) else {
+    let Some((_, issued_certificates)) =
+        chain.split_last().filter(|(_, issued_certificates)| !issued_certificates.is_empty())
+    else {
         return true;
     };
 
-    let path_len = i64::try_from(path.len()).unwrap_or(i64::MAX - 1);
+    let certificate_count = i64::try_from(issued_certificates.len()).unwrap_or(i64::MAX - 1);
     let mut counters = PolicyCounters {
-        explicit_policy: path_len + 1,
-        policy_mapping: path_len + 1,
-        any_policy: path_len + 1,
+        explicit_policy: certificate_count + 1,
+        policy_mapping: certificate_count + 1,
+        any_policy: certificate_count + 1,
     };
     let mut level =
         Some(PolicyLevel::from([(ANY_POLICY.to_vec(), BTreeSet::from([ANY_POLICY.to_vec()]))]));
-    for (position, certificate) in path.iter().enumerate().rev() {
+    for (position, certificate) in issued_certificates.iter().enumerate().rev() {
         let policy_extensions = &certificate.extensions.policies;
         let is_leaf = position == 0;
         let is_self_issued = certificate.issuer == certificate.subject;
@@ -117,7 +119,7 @@ pub(crate) fn satisfies_policy_constraints(chain: &[&Certificate]) -> bool {
         counters.advance(policy_extensions, is_self_issued);
     }
 
-    let leaf_requirement = path[0].extensions.policies.require_explicit;
+    let leaf_requirement = issued_certificates[0].extensions.policies.require_explicit;
     let requires_explicit_policy = counters.explicit_policy <= 1 || leaf_requirement == Some(0);
     !requires_explicit_policy || level.is_some_and(|level| !level.is_empty())
 }
@@ -142,7 +144,7 @@ impl PolicyCounters {
             if !is_self_issued && *counter > 0 {
                 *counter -= 1;
             }
-            // Go ignores negative numbers.
+            // Like Go, ignore a negative limit.
             if let Some(limit) = limit.filter(|limit| *limit >= 0) {
                 *counter = limit.min(*counter);
             }
@@ -150,7 +152,7 @@ impl PolicyCounters {
     }
 }
 
-/// Returns the policies of a certificate that the level above allows.
+/// Returns those policies of a certificate that its issuer's policies (`parent_level`) allow.
 fn next_policy_level(
     parent_level: &PolicyLevel,
     policy_extensions: &PolicyExtensions,

@@ -3,14 +3,15 @@
 use der::Decode as _;
 
 use crate::asn1::{SignedEnvelope, TbsRevocationList};
+use crate::time::ValidityPeriod;
 
 /// The content of a revocation list. As in etcd, its signature is not verified.
 #[derive(Clone, Debug)]
 pub struct RevokedSerials {
     /// Serial numbers, big-endian.
     pub serials: Vec<Vec<u8>>,
-    /// When the list was issued and when the next one is due, in Unix seconds.
-    pub validity: Option<(i64, i64)>,
+    /// The period from when the list was issued until the next list is due, if it says so.
+    pub validity: Option<ValidityPeriod>,
 }
 
 impl RevokedSerials {
@@ -23,7 +24,10 @@ impl RevokedSerials {
         let entries = list.revoked.unwrap_or_default();
         Ok(RevokedSerials {
             serials: entries.iter().map(|entry| entry.serial.as_bytes().to_vec()).collect(),
-            validity: list.next_update.map(|next_update| (list.this_update.0, next_update.0)),
+            validity: list.next_update.map(|next_update| ValidityPeriod {
+                not_before: list.this_update.0,
+                not_after: next_update.0,
+            }),
         })
     }
 }

@@ -16,6 +16,7 @@ pub(crate) const RSA_BITS_MAX: u64 = 8192;
 
 /// A hash function that signatures may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Hash=HashAlgorithm
 pub(crate) enum Hash {
     Sha256,
     Sha384,
@@ -50,6 +51,7 @@ pub(crate) enum PublicKey {
 
 /// A signature algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME Scheme=SignatureAlgorithm
 pub(crate) enum Scheme {
     RsaPkcs1(Hash),
     RsaPss(Hash),

@@ -18,7 +18,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 
 /// A certificate and its key.
-struct Identity {
+struct TlsIdentity {
     chain: Vec<CertificateDer<'static>>,
     key: KeyPair,
 }
@@ -29,18 +29,20 @@ fn certificate_params(common_name: &str) -> CertificateParams {
     params
 }
 
-fn self_signed_identity(customize: impl FnOnce(&mut CertificateParams)) -> Identity {
+fn self_signed_identity(customize: impl FnOnce(&mut CertificateParams)) -> TlsIdentity {
     let key = KeyPair::generate().unwrap();
     let mut params = certificate_params("own");
     customize(&mut params);
-    Identity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
+    TlsIdentity { chain: vec![params.self_signed(&key).unwrap().der().clone()], key }
 }
 
 fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-fn try_certified_key(identity: &Identity) -> anyhow::Result<Arc<rustls::sign::SingleCertAndKey>> {
+fn build_certified_key(
+    identity: &TlsIdentity,
+) -> anyhow::Result<Arc<rustls::sign::SingleCertAndKey>> {
     let key = PrivateKeyDer::from_pem_slice(identity.key.serialize_pem().as_bytes()).unwrap();
     Ok(certified_key(&crypto_provider(), Path::new("own.crt"), identity.chain.clone(), key)?)
 }
@@ -51,22 +53,22 @@ fn ca_pool(certificates: &[CertificateDer<'_>]) -> CaPool {
 
 /// Runs a mutual TLS handshake in memory. The error says which side rejected the other, and why.
 fn run_handshake(
-    server: &Identity,
+    server: &TlsIdentity,
     trusted_clients: CaPool,
-    client: &Identity,
+    client: &TlsIdentity,
     trusted_servers: CaPool,
 ) -> anyhow::Result<()> {
     let server_config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_client_cert_verifier(Arc::new(ClientVerifier::new(trusted_clients)))
-        .with_cert_resolver(try_certified_key(server)?);
+        .with_cert_resolver(build_certified_key(server)?);
     let client_config = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .dangerous()
         .with_custom_certificate_verifier(ServerVerifier::new(trusted_servers))
-        .with_client_cert_resolver(try_certified_key(client)?);
+        .with_client_cert_resolver(build_certified_key(client)?);
 
     let mut server = ServerConnection::new(Arc::new(server_config)).unwrap();
     let mut client =
@@ -124,7 +126,7 @@ fn handshake_rejects_certificate_from_expired_ca() {
     let issuer = Issuer::new(ca_params, ca_key);
     let leaf_key = KeyPair::generate().unwrap();
     let leaf = certificate_params("leaf").signed_by(&leaf_key, &issuer).unwrap().der().clone();
-    let identity = Identity { chain: vec![leaf], key: leaf_key };
+    let identity = TlsIdentity { chain: vec![leaf], key: leaf_key };
 
     let valid_pool = || ca_pool(slice::from_ref(&valid_ca));
     let expired_pool = || ca_pool(slice::from_ref(&expired_ca));
@@ -157,9 +159,10 @@ fn handshake_rejects_unknown_critical_extension() {
 fn certified_key_rejects_mismatched_private_key() {
     let identity = self_signed_identity(|_| {});
     let other_identity = self_signed_identity(|_| {});
-    let message = try_certified_key(&Identity { chain: identity.chain, key: other_identity.key })
-        .unwrap_err()
-        .to_string();
+    let message =
+        build_certified_key(&TlsIdentity { chain: identity.chain, key: other_identity.key })
+            .unwrap_err()
+            .to_string();
     assert!(message.contains("does not belong"), "{message}");
 }
 
@@ -197,7 +200,7 @@ fn x509_v1_certificate_is_accepted_for_client_but_not_server() {
         .signed_by(&leaf_key, &Issuer::from_params(&ca_params, &ca_key))
         .unwrap();
     let v1_identity =
-        Identity { chain: vec![convert_to_version_1(leaf.der(), &ca_key)], key: leaf_key };
+        TlsIdentity { chain: vec![convert_to_version_1(leaf.der(), &ca_key)], key: leaf_key };
     let certificate = Certificate::from_der(&v1_identity.chain[0]).unwrap();
     assert_eq!(certificate.version, 1);
     assert_eq!(certificate.common_name().as_deref(), Some("root"));

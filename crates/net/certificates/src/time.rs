@@ -9,29 +9,38 @@ use jiff::civil::DateTime;
 /// certificates use to mean "never expires".
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
+/// The time span during which a certificate or a revocation list is valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValidityPeriod {
+    /// Start of the period, in Unix seconds.
+    pub not_before: i64,
+    /// End of the period, in Unix seconds.
+    pub not_after: i64,
+}
+
 /// A `UTCTime` or `GeneralizedTime`, in Unix seconds. The types in `der` reject years before 1970,
 /// and two forms that Go accepts: a `UTCTime` without seconds, and an offset in place of the `Z`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Date(pub(crate) i64);
+pub(crate) struct CertificateTime(pub(crate) i64);
 
-impl<'a> Decode<'a> for Date {
+impl<'a> Decode<'a> for CertificateTime {
     type Error = der::Error;
 
-    fn decode<R: Reader<'a>>(reader: &mut R) -> der::Result<Date> {
+    fn decode<R: Reader<'a>>(reader: &mut R) -> der::Result<CertificateTime> {
         let element = AnyRef::decode(reader)?;
         parse_unix_seconds(element.tag(), element.value())
-            .map(Date)
+            .map(CertificateTime)
             .ok_or_else(|| element.tag().value_error().into())
     }
 }
 
-impl Choice<'_> for Date {
+impl Choice<'_> for CertificateTime {
     fn can_decode(tag: Tag) -> bool {
         matches!(tag, Tag::UtcTime | Tag::GeneralizedTime)
     }
 }
 
-impl Tagged for Date {
+impl Tagged for CertificateTime {
     fn tag(&self) -> Tag {
         Tag::GeneralizedTime
     }

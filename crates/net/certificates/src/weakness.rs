@@ -26,12 +26,12 @@ fn describe_weaknesses(certificate: &Certificate) -> Vec<String> {
 }
 
 /// Logs a warning if a certificate loaded from `file` is weak.
-pub(crate) fn warn_if_file_weak(certificate: &Certificate, file: &Path) {
+pub(crate) fn warn_if_loaded_cert_is_weak(certificate: &Certificate, file: &Path) {
     warn_if_weak(certificate, Some(file));
 }
 
 /// Logs a warning if a certificate accepted from a peer is weak.
-pub(crate) fn warn_if_peer_weak(certificate: &Certificate) {
+pub(crate) fn warn_if_peer_cert_is_weak(certificate: &Certificate) {
     warn_if_weak(certificate, None);
 }
 
@@ -48,8 +48,8 @@ fn warn_if_weak(certificate: &Certificate, file: Option<&Path>) {
     if logged_certificates.len() >= WEAK_CERTIFICATES_LOGGED_MAX {
         return;
     }
-    let is_new = logged_certificates.insert((path.clone(), certificate.serial.clone()));
-    if !is_new {
+    let is_first_warning = logged_certificates.insert((path.clone(), certificate.serial.clone()));
+    if !is_first_warning {
         return;
     }
     drop(logged_certificates);

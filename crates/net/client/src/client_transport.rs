@@ -9,10 +9,10 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower_service::Service;
 
+use crate::ClientOptions;
 use crate::cluster::{CallError, ClusterChannel};
 use crate::connect::{self, ConnectError};
 use crate::login::{TokenCell, authenticate};
-use crate::{ClientCredentials, ClientOptions};
 
 /// Transport to which the generated clients send their calls.
 #[derive(Clone, Debug)]
@@ -34,9 +34,8 @@ impl ClientTransport {
         let channel = connect::open_channel(endpoint, options).await?;
 
         let token_cell = TokenCell::default();
-        let login: Option<&ClientCredentials> = options.login.as_ref();
-        if let Some(login) = login
-            && let Some(token) = authenticate(channel.clone(), login).await?
+        if let Some(credentials) = &options.login
+            && let Some(token) = authenticate(channel.clone(), credentials).await?
         {
             token_cell.set(&token)?;
         }

@@ -1,8 +1,8 @@
 //! Failover between the endpoints of a cluster.
 //!
 //! Endpoints are dialed in order. The next attempt starts as soon as one fails, or after
-//! [`ClientOptions::attempt_delay`]. The first connection to receive the server's HTTP/2 SETTINGS frame
-//! is used until it fails.
+//! [`ClientOptions::attempt_delay`]. The first connection to receive the server's HTTP/2 SETTINGS
+//! frame is used until it fails.
 //!
 //! - A call fails over to the next endpoint if no member can have received it. A read also fails
 //!   over if its response is lost.
@@ -26,7 +26,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower_service::Service as _;
 
-use crate::connect::{ConnectError, connect_ready};
+use crate::connect::{ConnectError, connect_and_await_settings};
 use crate::first_frame::format_error_chain;
 use crate::login::{TokenCell, authenticate};
 use crate::{ClientCredentials, ClientOptions};
@@ -44,9 +44,9 @@ type CallResult = Result<Response<Body>, CallError>;
 
 /// A connection to a cluster that fails over between its members. Shared by all clones.
 #[derive(Clone)]
-pub(crate) struct ClusterChannel(Arc<ClusterInner>);
+pub(crate) struct ClusterChannel(Arc<ClusterChannelInner>);
 
-struct ClusterInner {
+struct ClusterChannelInner {
     endpoints: Vec<String>,
     options: ClientOptions,
     /// Time limit for finding a reachable member, and for the retries of one call.
@@ -84,7 +84,7 @@ impl fmt::Debug for ClusterChannel {
 /// Returns whether the connection broke, or its member cannot serve now. A retry on another member,
 /// or later on this one, may succeed.
 pub fn is_transient(status: &Status) -> bool {
-    // Only local errors have a source: a status from a server has none.
+    // A status has a source only if the local transport failed. One from a server has none.
     std::error::Error::source(status).is_some()
         || matches!(status.code(), Code::Unavailable | Code::Internal)
 }
@@ -99,7 +99,7 @@ impl ClusterChannel {
         options: &ClientOptions,
         timeout: Duration,
     ) -> Result<ClusterChannel, ConnectError> {
-        let cluster = ClusterChannel(Arc::new(ClusterInner {
+        let cluster = ClusterChannel(Arc::new(ClusterChannelInner {
             endpoints: endpoints.to_vec(),
             options: options.clone(),
             timeout,
@@ -174,7 +174,7 @@ impl ClusterChannel {
                 let endpoint = self.0.endpoints[index].clone();
                 let options = self.0.options.clone();
                 attempts.spawn(async move {
-                    (index, connect_ready(&endpoint, &options, deadline).await)
+                    (index, connect_and_await_settings(&endpoint, &options, deadline).await)
                 });
             }
 
@@ -206,15 +206,16 @@ impl ClusterChannel {
         }
     }
 
-    /// Requests a token if the login has a password. Some members accept a connection but never
-    /// reply, so each endpoint gets only a share of the time.
+    /// Requests a token if the credentials contain a password. A member may accept a connection
+    /// but never reply, so the remaining time is divided among the endpoints.
     async fn log_in(&self, channel: &Channel, deadline: Instant) -> Result<(), Status> {
-        let Some(login) = &self.0.options.login else { return Ok(()) };
+        let Some(credentials) = &self.0.options.login else { return Ok(()) };
 
         let endpoint_count = u32::try_from(self.0.endpoints.len()).unwrap_or(u32::MAX);
         let remaining_time = deadline.saturating_duration_since(Instant::now());
         let login_timeout = remaining_time / endpoint_count.max(1);
-        let Ok(result) = timeout(login_timeout, authenticate(channel.clone(), login)).await else {
+        let Ok(result) = timeout(login_timeout, authenticate(channel.clone(), credentials)).await
+        else {
             let message = "the member did not respond to the authentication request";
             return Err(Status::unavailable(message));
         };
@@ -238,12 +239,15 @@ impl ClusterChannel {
         }
     }
 
-    /// Makes the next call log in again if that can fix the error `status`, and returns whether
-    /// it can. `login_id` identifies the login whose token was rejected, if known.
+    /// Makes the next call log in again if a new token can fix the error `status`, and returns
+    /// whether that is so. `login_id` identifies the login whose token was rejected, if known.
     async fn try_schedule_login(&self, status: &Status, login_id: Option<u64>) -> bool {
         // A new token can only be obtained with both a user name and a password.
-        let has_password = matches!(&self.0.options.login, Some(ClientCredentials::Password { user, password })
-            if !user.is_empty() && !password.is_empty());
+        let has_password = matches!(
+            &self.0.options.login,
+            Some(ClientCredentials::Password { user, password })
+                if !user.is_empty() && !password.is_empty()
+        );
         match status.message() {
             INVALID_TOKEN | USER_EMPTY if has_password => {}
             // Users authenticated by certificate have no token, but their requests can
@@ -254,7 +258,7 @@ impl ClusterChannel {
         }
 
         let mut state = self.0.state.lock().await;
-        // Another call may have logged in meanwhile.
+        // If another call has logged in meanwhile, the token has already been replaced.
         state.must_log_in |= login_id.is_none_or(|login_id| login_id == state.login_count);
         true
     }
@@ -302,7 +306,7 @@ impl ClusterChannel {
 
     /// Retries a call until it succeeds, fails permanently or runs out of time.
     async fn call_with_retries(&self, parts: &Parts, message: &Bytes) -> CallResult {
-        let is_read_only = is_read(parts.uri.path(), message);
+        let is_read_only = is_read_only_call(parts.uri.path(), message);
         let mut attempt_count = 0;
         // The retry timeout starts at the first failure, because some calls run for a long time
         // before they fail.
@@ -409,7 +413,7 @@ fn is_client_stream(path: &str) -> bool {
 }
 
 /// Returns whether a call is a read, which may be repeated.
-fn is_read(path: &str, message: &[u8]) -> bool {
+fn is_read_only_call(path: &str, message: &[u8]) -> bool {
     /// An empty gRPC message: just the prefix of one flag byte and four length bytes.
     const EMPTY_MESSAGE: [u8; 5] = [0; 5];
 

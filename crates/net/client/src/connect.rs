@@ -28,8 +28,8 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::ClientOptions;
 use crate::cluster::CallError;
-use crate::encrypted::{EncryptedStream, explain_tls_error};
 use crate::first_frame::{SettingsDetector, SettingsResult, format_error_chain};
+use crate::tls_stream::{EncryptedStream, explain_tls_error};
 
 /// Minimum interval of HTTP/2 pings, as in Go's client. etcd closes connections that ping too often
 /// (`--grpc-keepalive-min-time`, 5 s by default).
@@ -78,12 +78,13 @@ fn format_endpoint_errors(errors: &[(String, String)]) -> String {
 /// A parsed endpoint: the address to dial, and whether to use TLS.
 #[derive(Clone, Debug)]
 struct DialTarget {
-    address: Address,
+    address: DialAddress,
+    // RENAME tls=uses_tls
     tls: bool,
 }
 
 #[derive(Clone, Debug)]
-enum Address {
+enum DialAddress {
     Tcp { host: String, port: u16 },
     Unix(PathBuf),
 }
@@ -93,8 +94,8 @@ impl DialTarget {
     /// Go's client, or `localhost` if the file name is not a valid host.
     fn authority(&self) -> String {
         match &self.address {
-            Address::Tcp { host, port } => format!("{host}:{port}"),
-            Address::Unix(path) => {
+            DialAddress::Tcp { host, port } => format!("{host}:{port}"),
+            DialAddress::Unix(path) => {
                 let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
                 let is_valid_host = name.parse::<http::uri::Authority>().is_ok();
                 if is_valid_host { name } else { "localhost" }.to_owned()
@@ -106,10 +107,10 @@ impl DialTarget {
     /// unix socket this is the last part of its path, as in Go's client.
     fn host(&self) -> String {
         match &self.address {
-            Address::Tcp { host, .. } => {
+            DialAddress::Tcp { host, .. } => {
                 host.trim_start_matches('[').trim_end_matches(']').to_owned()
             }
-            Address::Unix(_) => {
+            DialAddress::Unix(_) => {
                 let authority = self.authority();
                 let name = authority.rsplit_once(':').map_or(&*authority, |(name, _)| name);
                 name.to_owned()
@@ -127,7 +128,7 @@ fn parse_unix_endpoint(endpoint: &str) -> Option<DialTarget> {
         _ => return None,
     };
     let path = path.strip_prefix("//").unwrap_or(path);
-    (!path.is_empty()).then(|| DialTarget { address: Address::Unix(PathBuf::from(path)), tls })
+    (!path.is_empty()).then(|| DialTarget { address: DialAddress::Unix(PathBuf::from(path)), tls })
 }
 
 /// Opens a channel that reconnects automatically.
@@ -143,7 +144,7 @@ pub(crate) async fn open_channel(
 /// Opens a channel and waits for the server's HTTP/2 SETTINGS frame, giving up after the dial
 /// timeout or at `overall_deadline`. The channel does not reconnect: once the connection is lost,
 /// calls fail with [`ConnectionClosed`].
-pub(crate) async fn connect_ready(
+pub(crate) async fn connect_and_await_settings(
     endpoint: &str,
     options: &ClientOptions,
     overall_deadline: Instant,
@@ -254,8 +255,8 @@ pub async fn http_get(
         .body(String::new())
         .map_err(std::io::Error::other)?;
 
-    // The `connection` future completes once `exchange` drops `sender`.
-    let exchange = async move {
+    // The `connection` future completes once `fetch_body` drops `sender`.
+    let fetch_body = async move {
         let response = sender.send_request(request).await.map_err(std::io::Error::other)?;
         if response.status() != hyper::StatusCode::OK {
             return Err(std::io::Error::other(response.status().to_string()));
@@ -264,7 +265,7 @@ pub async fn http_get(
         let body_bytes = body.collect().await.map_err(std::io::Error::other)?.to_bytes();
         Ok(String::from_utf8_lossy(&body_bytes).into_owned())
     };
-    let (result, _) = tokio::join!(exchange, connection);
+    let (result, _) = tokio::join!(fetch_body, connection);
     result
 }
 
@@ -272,6 +273,7 @@ pub async fn http_get(
 ///
 /// # Errors
 /// Fails if the endpoint is unreachable or the server's certificate cannot be verified.
+// RENAME probe=probe_endpoint
 pub async fn probe(endpoint: &str, options: &ClientOptions) -> std::io::Result<()> {
     let connector = Connector::new(endpoint, options, b"h2").map_err(std::io::Error::other)?;
     connector.open(deadline_after(options.dial_timeout)).await.map(drop)
@@ -292,6 +294,7 @@ impl Dialer {
     }
 
     /// Returns the `:scheme` and `:authority` to use in requests to this endpoint.
+    // RENAME origin=scheme_and_authority
     pub fn origin(&self) -> (&'static str, String) {
         let scheme = if self.0.tls.is_some() { "https" } else { "http" };
         (scheme, self.0.target.authority())
@@ -339,7 +342,7 @@ fn parse_endpoint(endpoint: &str, wants_tls: bool) -> Option<DialTarget> {
     // Go treats an empty host, as in `:2379`, as the local machine.
     let host = if host.is_empty() { "localhost" } else { host };
     Some(DialTarget {
-        address: Address::Tcp { host: host.to_owned(), port: port.parse().ok()? },
+        address: DialAddress::Tcp { host: host.to_owned(), port: port.parse().ok()? },
         tls,
     })
 }
@@ -470,7 +473,7 @@ impl Connector {
 
         let server_name = options.server_name.clone().unwrap_or_else(|| target.host());
         let proxy = match &target.address {
-            Address::Tcp { port, .. } if options.uses_proxy_variables => {
+            DialAddress::Tcp { port, .. } if options.uses_proxy_variables => {
                 HttpProxy::for_grpc(&target.host(), *port)
             }
             _ => None,
@@ -484,14 +487,14 @@ impl Connector {
         let server_name = &self.server_name;
         let dialer = TcpDialer::default();
         let socket = match (&self.target.address, &self.proxy) {
-            (Address::Unix(path), _) => {
+            (DialAddress::Unix(path), _) => {
                 let socket = UnixStream::connect(path).await?;
                 return timeout_at(deadline, tls_handshake(socket, server_name, self.tls)).await?;
             }
-            (Address::Tcp { .. }, Some(proxy)) => {
+            (DialAddress::Tcp { .. }, Some(proxy)) => {
                 proxy.dial(dialer, Some(&self.target.authority()), deadline).await?
             }
-            (Address::Tcp { port, .. }, None) => {
+            (DialAddress::Tcp { port, .. }, None) => {
                 dialer.dial(&self.target.host(), *port, deadline).await?
             }
         };
@@ -551,7 +554,7 @@ mod tests {
         ] {
             let target = parse_endpoint(endpoint, false).expect(endpoint);
             assert!(
-                matches!(&target.address, Address::Unix(actual) if actual == Path::new(path)),
+                matches!(&target.address, DialAddress::Unix(actual) if actual == Path::new(path)),
                 "{target:?}"
             );
             assert_eq!((target.authority().as_str(), target.tls), (authority, tls));
@@ -579,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn requires_tls_rejects_plaintext_endpoint() {
+    fn dialer_rejects_plaintext_endpoint_when_tls_is_required() {
         let options =
             ClientOptions { skip_verify: true, requires_tls: true, ..ClientOptions::default() };
         assert!(options.uses_tls_for_all(&["https://a:1".into(), "b:1".into()]));

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn check_first_bytes_accepts_only_settings_frame() {
+    fn first_frame_from_server_must_be_http2_settings() {
         let check_bytes = |bytes: &[u8]| {
             check_first_bytes(bytes).map(|result| result.map_err(|error| error.to_string()))
         };

@@ -10,9 +10,9 @@
 mod client_transport;
 mod cluster;
 mod connect;
-mod encrypted;
 mod first_frame;
 mod login;
+mod tls_stream;
 
 /// Service stubs generated from the `.proto` files.
 pub mod stubs {
@@ -72,7 +72,7 @@ pub struct ClientOptions {
     /// Maximum size of an incoming message, in bytes.
     pub receive_bytes_max: usize,
     /// Whether to use TLS for `host:port` and `unix` endpoints. Implied by `ca_file`,
-    /// `identity` and `skip_verify`.
+    /// `cert_and_key_files` and `skip_verify`.
     pub wants_tls: bool,
     /// Whether to reject plaintext endpoints, which would expose the credentials.
     pub requires_tls: bool,
@@ -80,12 +80,14 @@ pub struct ClientOptions {
     /// trust store.
     pub ca_file: Option<PathBuf>,
     /// Paths of the client certificate and its private key, both in PEM format.
+    // RENAME identity=cert_and_key_files
     pub identity: Option<(PathBuf, PathBuf)>,
     /// Whether to accept any server certificate without verifying it.
     pub skip_verify: bool,
     /// Name that the server's certificate must be valid for, if it is not the endpoint's host.
     pub server_name: Option<String>,
     /// Credentials for all calls.
+    // RENAME login=credentials
     pub login: Option<ClientCredentials>,
     /// Whether `HTTPS_PROXY` and `NO_PROXY` apply, as in Go's client.
     pub uses_proxy_variables: bool,

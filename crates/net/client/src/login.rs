@@ -26,7 +26,7 @@ pub enum ClientCredentials {
     Token(String),
 }
 
-/// Formats a login without its secrets.
+/// Formats the credentials without the password or token.
 impl fmt::Debug for ClientCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -36,16 +36,16 @@ impl fmt::Debug for ClientCredentials {
     }
 }
 
-/// Returns the auth token for `login`, requesting one from the server if `login` is a password.
+/// Returns the auth token for `credentials`. For a password, requests one from the server.
 /// Returns `None` if authentication is disabled, or if the user name or password is empty.
 ///
 /// # Errors
 /// Fails if the server rejects the password or does not respond.
 pub(crate) async fn authenticate(
     channel: Channel,
-    login: &ClientCredentials,
+    credentials: &ClientCredentials,
 ) -> Result<Option<String>, Status> {
-    let (name, password) = match login {
+    let (name, password) = match credentials {
         ClientCredentials::Token(token) => return Ok(Some(token.clone())),
         // Like Go's client, do not log in without both a name and a password.
         ClientCredentials::Password { user, password }

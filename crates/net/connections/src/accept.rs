@@ -2,6 +2,10 @@
 //!
 //! A connection is only handed to a shard once its first request starts to arrive. This keeps a
 //! burst of new connections from delaying the shards, which serve requests and carry Raft messages.
+//!
+//! *Negotiating* a connection means detecting its protocol and completing its TLS handshake. Each
+//! connection occupies a *slot* within the connection limit. Every listener also has a few *spare*
+//! slots, so that a *probe* (a request for health or metrics) is served even at the limit.
 
 use std::io;
 use std::pin::pin;
@@ -41,9 +45,10 @@ pub struct AcceptedConnection {
     pub revocation_guard: Option<RevocationGuard>,
     /// The connection's slot within the connection limit, or a spare slot.
     pub permit: OwnedSemaphorePermit,
-    /// Whether this is a probe admitted over the limit, which must close after one request.
+    /// Whether this is a health or metrics probe that was admitted over the connection limit.
+    /// Such a connection must close after one request.
     pub is_spare: bool,
-    /// Limits for the connection while its client is untrusted.
+    /// The connection's memory accounting, and its limits until the client authenticates.
     pub admission: ConnectionAdmission,
 }
 
@@ -60,7 +65,7 @@ pub struct NewConnection {
 /// The slot that a connection occupies while it is being negotiated.
 struct ConnectionSlot {
     permit: OwnedSemaphorePermit,
-    /// Whether `permit` is one of the listener's spares, which only probes may keep.
+    /// Whether `permit` is a spare slot, on which only health and metrics probes are served.
     is_spare: bool,
 }
 
@@ -242,9 +247,9 @@ async fn negotiate_connection(
         Some(Ok(None)) | None => return,
         Some(Err(error)) => {
             if error.kind() == io::ErrorKind::PermissionDenied
-                && let Some(on_refusal) = &accept_loop.on_cert_rejected
+                && let Some(on_cert_rejected) = &accept_loop.on_cert_rejected
             {
-                on_refusal(listener.kind, &remote, &error.to_string());
+                on_cert_rejected(listener.kind, &remote, &error.to_string());
             }
             log_rejected_connection(listener.kind, &remote, &error);
             return;
@@ -286,26 +291,26 @@ async fn detect_protocol_and_admit(
     admission: &ConnectionAdmission,
     slot: &mut ConnectionSlot,
 ) -> io::Result<Option<NegotiatedStream>> {
-    let detection = async {
+    let protocol_detection = async {
         let result = detect_protocol(accept_loop, listener, socket, admission).await;
         let Ok(Some(stream)) = &result else { return (result, false) };
         let is_probe = listener.kind == ListenerKind::Metrics || stream.io.is_probe();
         (result, !is_probe)
     };
-    let mut detection = pin!(detection);
+    let mut protocol_detection = pin!(protocol_detection);
 
-    // Boxed so that it can be freed early: thousands of silent connections may already have a
-    // slot and still be waiting in this function.
+    // Box the future, so that its memory is freed as soon as it completes. Thousands of silent
+    // connections may already have a slot and still be waiting in this function.
     let mut pending_permit = Box::pin(admission.acquire_slot());
     tokio::select! {
         biased;
         permit = &mut pending_permit => {
             *slot = ConnectionSlot { permit, is_spare: false };
             drop(pending_permit);
-            let (result, _) = detection.await;
+            let (result, _) = protocol_detection.await;
             result
         }
-        (result, needs_regular_slot) = &mut detection => {
+        (result, needs_regular_slot) = &mut protocol_detection => {
             if needs_regular_slot {
                 *slot = ConnectionSlot { permit: pending_permit.await, is_spare: false };
             }
@@ -355,14 +360,14 @@ async fn detect_protocol(
     }
 
     let allows_plaintext = listener.allows_plaintext;
-    let (timeout, limit) = if allows_plaintext {
+    let (timeout, timeout_limit) = if allows_plaintext {
         (accept_loop.header_timeout, Limit::HeaderSeconds)
     } else {
         (accept_loop.handshake_timeout, Limit::HandshakeSeconds)
     };
     let Ok(peek_result) = tokio::time::timeout(timeout, RewindStream::peek_protocol(socket)).await
     else {
-        limit.record_refusal(admission.remote());
+        timeout_limit.record_refusal(admission.remote());
         return Ok(None);
     };
     // A client that resets the connection without sending anything was only probing the port.

@@ -2,8 +2,9 @@
 //!
 //! A connection is untrusted until it presents a certificate or a valid token, or logs in. If
 //! authentication is disabled, one complete request is enough. The calls of an untrusted connection
-//! are charged to [`MemoryAccount::Untrusted`] until they complete, and so is its data if authentication
-//! is enabled. Reading pauses while that account is full. See `docs/design/memory.md`.
+//! are charged to [`MemoryAccount::Untrusted`] until they complete, and so is its data if
+//! authentication is enabled. Such a connection is *throttled*: reading pauses while that account
+//! is full. A connection is *idle* when it has no open request. See `docs/design/memory.md`.
 
 mod open_request;
 #[cfg(test)]
@@ -98,7 +99,7 @@ impl AdmissionControl {
 
     /// Closes the oldest untrusted connection, unless it is younger than the stall timeout.
     /// Returns whether a connection was closed.
-    fn evict_oldest(&self) -> bool {
+    fn evict_oldest_connection(&self) -> bool {
         let mut untrusted_connections = self.untrusted_connections.lock();
         let Some(oldest_entry) = untrusted_connections.first_entry() else { return false };
         if oldest_entry.get().admitted_at.elapsed() < self.stall_timeout {
@@ -117,15 +118,16 @@ pub struct ConnectionAdmission {
     control: Arc<AdmissionControl>,
     connection_id: u64,
     client: ClientBudget,
-    /// Covers the fixed overhead of an open connection.
+    /// Memory reserved for the fixed overhead of an open connection.
     connection_memory: Cell<Option<Reservation>>,
     is_trusted: Cell<bool>,
-    /// Whether another component limits the received data.
+    /// Whether received data is exempt from accounting, because another component limits it.
+    // RENAME is_exempt=is_exempt_from_accounting
     is_exempt: Cell<bool>,
     is_auth_disabled: Cell<bool>,
     /// Bytes charged to the connection since it was last idle.
     received_bytes: Cell<usize>,
-    /// Covers the part of `received_bytes` that exceeds [`UNTRUSTED_GUARANTEED_BYTES`].
+    /// Memory reserved for the part of `received_bytes` above [`UNTRUSTED_GUARANTEED_BYTES`].
     reservation: RefCell<Option<Reservation>>,
     /// Memory that must be granted before reading can resume.
     pending_reservation: RefCell<Option<PendingReservation>>,
@@ -193,6 +195,7 @@ impl ConnectionAdmission {
     }
 
     /// Returns whether all received data is also charged to [`MemoryAccount::Untrusted`].
+    // RENAME charges_all_data=counts_data_as_untrusted
     pub(crate) fn charges_all_data(&self) -> bool {
         self.is_throttled() && !self.is_auth_disabled.get()
     }
@@ -212,6 +215,7 @@ impl ConnectionAdmission {
 
     /// Sets whether received data is exempt from accounting because another component limits
     /// it. A snapshot from a peer that is not yet trusted may exceed the memory limit.
+    // RENAME set_exempt=set_exempt_from_accounting
     pub fn set_exempt(&self, is_exempt: bool) {
         self.is_exempt.set(is_exempt);
         self.mark_idle();
@@ -223,15 +227,17 @@ impl ConnectionAdmission {
         self.is_auth_disabled.set(is_auth_disabled);
     }
 
-    /// Called after a complete request, which earns trust if authentication is disabled.
+    /// Marks the connection as trusted if authentication is disabled. Call this after a
+    /// complete request.
     pub(crate) fn trust_if_auth_disabled(&self) {
         if self.is_auth_disabled.get() {
             self.mark_trusted();
         }
     }
 
-    /// Records the start of a large message. If it is interleaved with other calls, the
-    /// untrusted account could fill up before any request completes, so it counts as complete.
+    /// Records the start of a large message. If other calls are open, their data could fill the
+    /// untrusted account before any request completes, and the connection would never become
+    /// trusted. To prevent that, the message is treated like a complete request.
     pub(crate) fn begin_large_message(&self) {
         if self.open_requests.get() > 1 {
             self.trust_if_auth_disabled();
@@ -253,7 +259,7 @@ impl ConnectionAdmission {
         let eviction_loop = async {
             loop {
                 sleep(EVICTION_INTERVAL).await;
-                if control.evict_oldest() {
+                if control.evict_oldest_connection() {
                     // A busy shard may be slow to drop the evicted connection. Give it time,
                     // so that no further connections are evicted needlessly.
                     sleep(control.stall_timeout).await;
@@ -261,7 +267,7 @@ impl ConnectionAdmission {
             }
         };
 
-        let acquisition = async {
+        let acquire_memory_and_descriptor = async {
             let pending_memory = self.client.reserve(MemoryAccount::Connections, CONNECTION_BYTES);
             if control.budget.waiter_count(MemoryAccount::Connections) == 1 {
                 tracing::warn!(
@@ -277,7 +283,7 @@ impl ConnectionAdmission {
 
         let permit = tokio::select! {
             biased;
-            permit = acquisition => permit,
+            permit = acquire_memory_and_descriptor => permit,
             never = eviction_loop => never,
         };
 
@@ -290,14 +296,17 @@ impl ConnectionAdmission {
         permit
     }
 
-    /// Drives `work`, the connection's main future. Returns `None` if the connection stalled or
-    /// was evicted, and must be closed.
+    /// Drives the connection's main future. Returns `None` if the connection stalled or was
+    /// evicted, and must be closed.
     ///
     /// Stalls are detected on the connection's own task, in ticks rather than elapsed time. A
-    /// thread that pauses for a minute sees one tick, so a client is never blamed for the pause.
-    pub async fn run<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+    /// thread that pauses for a minute sees one tick, so the pause never counts as a client stall.
+    pub async fn run<T>(
+        &self,
+        mut connection_future: Pin<&mut impl Future<Output = T>>,
+    ) -> Option<T> {
         let client = &self.client;
-        let mut timer = None::<Pin<Box<Sleep>>>;
+        let mut stall_timer = None::<Pin<Box<Sleep>>>;
         let mut is_waker_registered = false;
 
         poll_fn(|cx| {
@@ -307,16 +316,16 @@ impl ConnectionAdmission {
             }
 
             while !client.is_closed() {
-                if let Poll::Ready(outcome) = work.as_mut().poll(cx) {
+                if let Poll::Ready(outcome) = connection_future.as_mut().poll(cx) {
                     return Poll::Ready(Some(outcome));
                 }
-                if timer.is_none() && !client.is_awaiting_client() {
+                if stall_timer.is_none() && !client.is_awaiting_client() {
                     return Poll::Pending;
                 }
 
                 let start_tick_timer = || Box::pin(sleep(self.control.stall_timeout / STALL_TICKS));
-                ready!(timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
-                timer = None;
+                ready!(stall_timer.get_or_insert_with(start_tick_timer).as_mut().poll(cx));
+                stall_timer = None;
                 if client.tick_stall_detector() {
                     client.close(Limit::StallSeconds);
                 }
@@ -327,6 +336,7 @@ impl ConnectionAdmission {
     }
 
     /// Returns `Ready` once an untrusted connection has enough memory to continue reading.
+    // RENAME poll_read=poll_read_capacity
     pub(crate) fn poll_read(&self, cx: &mut Context<'_>) -> Poll<()> {
         let reserved_bytes = self.reservation.borrow().as_ref().map_or(0, Reservation::bytes);
         let unreserved_bytes =
@@ -353,13 +363,14 @@ impl ConnectionAdmission {
     }
 
     /// Adds `extra_memory` to the reservation for received data, and resumes reading.
+    // RENAME hold_until_idle=keep_reserved_until_idle
     pub(crate) fn hold_until_idle(&self, extra_memory: Reservation) {
         match &mut *self.reservation.borrow_mut() {
             Some(reservation) => reservation.merge(extra_memory),
             empty_slot => empty_slot.insert(extra_memory).set_awaiting_client(true),
         }
 
-        // The borrow fails when called from `poll_read`, which needs no wakeup.
+        // The borrow fails when called from `poll_read_capacity`, which needs no wakeup.
         let Ok(mut pending_reservation) = self.pending_reservation.try_borrow_mut() else { return };
         let was_waiting = pending_reservation.take().is_some();
         drop(pending_reservation);
@@ -368,7 +379,8 @@ impl ConnectionAdmission {
         }
     }
 
-    /// Counts received bytes, which may be held in memory.
+    /// Charges buffered data to an untrusted connection, unless authentication is disabled.
+    // RENAME count_received=charge_buffered_bytes
     pub(crate) fn count_received(&self, bytes: usize) {
         if !self.is_auth_disabled.get() {
             self.count_call_memory(bytes);
@@ -376,6 +388,7 @@ impl ConnectionAdmission {
     }
 
     /// Charges the memory used by new calls, if the connection is throttled.
+    // RENAME count_call_memory=charge_call_memory
     pub(crate) fn count_call_memory(&self, bytes: usize) {
         if self.is_throttled() {
             self.received_bytes.set(self.received_bytes.get().saturating_add(bytes));

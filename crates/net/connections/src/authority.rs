@@ -176,10 +176,10 @@ impl HeaderRewriter {
                 continue;
             }
 
-            let copy_len = self.missing_bytes().min(bytes.len());
+            let copy_len = self.missing_frame_bytes().min(bytes.len());
             self.buffered_frames.extend_from_slice(&bytes[..copy_len]);
             bytes = &bytes[copy_len..];
-            if self.missing_bytes() > 0 {
+            if self.missing_frame_bytes() > 0 {
                 continue;
             }
 
@@ -197,13 +197,13 @@ impl HeaderRewriter {
 
     /// Returns how many more bytes are needed to process the current frame. The payload is only
     /// needed for frames that carry headers.
-    fn missing_bytes(&self) -> usize {
+    fn missing_frame_bytes(&self) -> usize {
         let frame = &self.buffered_frames[self.frame_start..];
         let Some(header) = frame.first_chunk::<FRAME_HEADER_BYTES>() else {
             return FRAME_HEADER_BYTES - frame.len();
         };
         let required_len =
-            FRAME_HEADER_BYTES + if should_buffer(header) { payload_len(header) } else { 0 };
+            FRAME_HEADER_BYTES + if should_buffer_frame(header) { payload_len(header) } else { 0 };
         required_len.saturating_sub(frame.len())
     }
 
@@ -214,23 +214,25 @@ impl HeaderRewriter {
             frame.split_first_chunk::<FRAME_HEADER_BYTES>().ok_or(MalformedHeaders)?;
         let frame_type = header[3];
         let flags = header[4];
-        let is_inside_block = self.frame_start > 0;
+        let is_inside_header_block = self.frame_start > 0;
         // No other frame may come between the frames of a header block.
-        if is_inside_block != (frame_type == CONTINUATION) {
+        if is_inside_header_block != (frame_type == CONTINUATION) {
             return Err(MalformedHeaders);
         }
 
-        if !should_buffer(header) && !is_inside_block {
+        if !should_buffer_frame(header) && !is_inside_header_block {
             self.skip_bytes = payload_len(header);
             output.append(&mut std::mem::take(&mut self.buffered_frames));
             return Ok(());
         }
-        if !should_buffer(header) || self.buffered_frames.len() > Limit::HeaderBytes.as_usize() {
+        if !should_buffer_frame(header)
+            || self.buffered_frames.len() > Limit::HeaderBytes.as_usize()
+        {
             return Err(MalformedHeaders);
         }
 
         let fragment =
-            if is_inside_block { payload } else { extract_header_fragment(payload, flags)? };
+            if is_inside_header_block { payload } else { extract_header_fragment(payload, flags)? };
         self.header_block.extend_from_slice(fragment);
         self.frame_start = self.buffered_frames.len();
         if flags & END_HEADERS == 0 {
@@ -259,7 +261,7 @@ fn payload_len(header: &[u8; FRAME_HEADER_BYTES]) -> usize {
 
 /// Returns whether a frame carries headers and must be buffered. Oversized frames are left for h2
 /// to reject.
-fn should_buffer(header: &[u8; FRAME_HEADER_BYTES]) -> bool {
+fn should_buffer_frame(header: &[u8; FRAME_HEADER_BYTES]) -> bool {
     matches!(header[3], HEADERS | CONTINUATION) && payload_len(header) <= PAYLOAD_BYTES_MAX
 }
 

@@ -29,6 +29,7 @@ impl ClientStream {
     }
 
     /// Returns whether the first request is for a health or metrics endpoint.
+    // RENAME is_probe=is_health_or_metrics_request
     pub(crate) fn is_probe(&self) -> bool {
         match self {
             ClientStream::Plain(io) => io.is_probe(),

@@ -26,7 +26,7 @@ struct WriteBuffer<IO> {
     is_flushing: bool,
 }
 
-/// A larger buffer is freed once it is empty, so that idle connections use little memory.
+/// A write buffer above this capacity is freed once empty, so that idle connections stay small.
 const RETAINED_CAPACITY_MAX: usize = 8 * 1024;
 
 impl<IO> Clone for CoalescedWrites<IO> {
@@ -63,11 +63,11 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> WriteBuffer<IO> {
 
         while self.written_len < self.buffer.len() {
             let unwritten_data = &self.buffer[self.written_len..];
-            let count = ready!(Pin::new(&mut self.io).poll_write(cx, unwritten_data))?;
-            if count == 0 {
+            let bytes_written = ready!(Pin::new(&mut self.io).poll_write(cx, unwritten_data))?;
+            if bytes_written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.written_len += count;
+            self.written_len += bytes_written;
         }
 
         self.written_len = 0;
@@ -123,7 +123,8 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CoalescedWrites<IO> {
 
         let mut accepted_len = 0;
         for buf in bufs {
-            // The excess of a large body stays with the caller, where it remains accounted for.
+            // Accept only what fits. The rest stays with the caller, where the memory budget
+            // still accounts for it.
             let chunk = &buf[..buf.len().min(inner.max_len - inner.buffer.len())];
             inner.buffer.extend_from_slice(chunk);
             accepted_len += chunk.len();

@@ -26,6 +26,7 @@ use super::ping_policy::PingPolicy;
 /// Notifies a [`FloodGuard`] when a new poll of its task starts. The guard cannot infer this,
 /// because hyper reads again after each new call, even if the last read returned `Pending`.
 #[derive(Clone, Default)]
+// RENAME PollTick=PollStartSignal
 pub struct PollTick(Rc<Cell<bool>>);
 
 impl PollTick {
@@ -41,7 +42,7 @@ pub struct FloodGuard<IO> {
     admission: Rc<ConnectionAdmission>,
     /// The call count at the time when writes started to block. `None` while they succeed.
     calls_when_blocked: Option<u64>,
-    tick: PollTick,
+    poll_start: PollTick,
     /// `None` for HTTP/1.
     frame_counter: Option<FrameCounter>,
 }
@@ -49,8 +50,8 @@ pub struct FloodGuard<IO> {
 impl<IO> FloodGuard<IO> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(io: IO, admission: Rc<ConnectionAdmission>) -> FloodGuard<IO> {
-        let tick = PollTick::default();
-        FloodGuard { io, admission, calls_when_blocked: None, tick, frame_counter: None }
+        let poll_start = PollTick::default();
+        FloodGuard { io, admission, calls_when_blocked: None, poll_start, frame_counter: None }
     }
 
     /// Wraps an HTTP/2 connection whose client preface has not been consumed yet. `ping_policy`
@@ -58,11 +59,11 @@ impl<IO> FloodGuard<IO> {
     pub fn http2(
         io: IO,
         admission: Rc<ConnectionAdmission>,
-        tick: PollTick,
+        poll_start: PollTick,
         ping_policy: Option<PingPolicy>,
     ) -> FloodGuard<IO> {
         FloodGuard {
-            tick,
+            poll_start,
             frame_counter: Some(FrameCounter::new(ping_policy)),
             ..FloodGuard::http1(io, admission)
         }
@@ -71,7 +72,7 @@ impl<IO> FloodGuard<IO> {
     /// Returns whether the connection has reached its frame limit for the current poll.
     fn should_yield(&mut self) -> bool {
         let Some(frame_counter) = &mut self.frame_counter else { return false };
-        if self.tick.0.take() {
+        if self.poll_start.0.take() {
             frame_counter.frames_in_poll = 0;
         }
         frame_counter.frames_in_poll >= FRAMES_PER_POLL_MAX
@@ -79,7 +80,7 @@ impl<IO> FloodGuard<IO> {
 
     /// Returns whether the client has started too many calls since it stopped reading. h2
     /// queues response headers for every call, even a rejected one.
-    fn has_unread_responses(&self) -> bool {
+    fn has_too_many_unread_responses(&self) -> bool {
         let Some(frame_counter) = &self.frame_counter else { return false };
         let Some(calls_when_blocked) = self.calls_when_blocked else { return false };
 
@@ -122,7 +123,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for FloodGuard<IO> {
             wake_after_io(cx);
             return Poll::Pending;
         }
-        if this.has_unread_responses() {
+        if this.has_too_many_unread_responses() {
             return Poll::Pending;
         }
 
@@ -164,8 +165,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for FloodGuard<IO> {
 
         let written_len = ready!(write_poll)?;
         match &mut self.frame_counter {
-            Some(frame_counter) => frame_counter.count_written(written_len),
-            // HTTP/1 has one call at a time, so every written byte is progress for it.
+            Some(frame_counter) => frame_counter.record_written_bytes(written_len),
+            // HTTP/1 has one call at a time, so every written byte advances that call's response.
             None => self.admission.client().record_progress(MemoryAccount::Responses, written_len),
         }
         Poll::Ready(Ok(written_len))
@@ -326,7 +327,7 @@ impl FrameCounter {
 
     /// Records written bytes. Anything beyond acknowledgments is a response, which permits the
     /// client to ping again.
-    fn count_written(&mut self, bytes: usize) {
+    fn record_written_bytes(&mut self, bytes: usize) {
         let ack_bytes = self.unsent_ack_bytes.min(bytes);
         self.unsent_ack_bytes -= ack_bytes;
         if bytes > ack_bytes

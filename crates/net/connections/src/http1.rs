@@ -44,7 +44,8 @@ where
     <S::ResBody as Body>::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let mut builder = Builder::new();
-    // A head that starts on an idle connection may span two timeouts, so halve each of them.
+    // A request head that starts on an idle connection may span two of hyper's timeouts, so
+    // each must be half as long as `head_timeout`.
     let read_timeout = if allows_idle { head_timeout / 2 } else { head_timeout };
     builder
         .timer(TokioTimer::new())
@@ -64,9 +65,10 @@ where
         io = parts.io;
 
         let is_timeout = result.as_ref().is_err_and(hyper::Error::is_timeout);
-        let is_same_head = !partial_head.is_empty() && parts.read_buf.starts_with(&partial_head);
-        if !is_timeout || !allows_idle || is_same_head {
-            if is_timeout && is_same_head {
+        let has_head_timed_out_before =
+            !partial_head.is_empty() && parts.read_buf.starts_with(&partial_head);
+        if !is_timeout || !allows_idle || has_head_timed_out_before {
+            if is_timeout && has_head_timed_out_before {
                 Limit::HeaderSeconds.record_refusal("");
             } else if result.as_ref().is_err_and(hyper::Error::is_parse_too_large) {
                 Limit::HeaderBytes.record_refusal("");

@@ -11,6 +11,14 @@
 //! 5. [`AuthorityFilter`] corrects invalid `:authority` headers for hyper, and [`CoalescedWrites`]
 //!    batches the output of each poll into a single write.
 //! 6. [`GrpcMessageReader`] reads the gRPC messages of a call within the memory budget.
+//!
+//! The modules use these terms:
+//!
+//! - A connection is *untrusted* until its client presents a certificate or a valid token, or logs
+//!   in. If authentication is disabled, one complete request makes it *trusted*.
+//! - A *reservation* is a number of bytes taken from one *account* of the memory budget (see
+//!   [`mainstay_limits::memory`]).
+//! - A *shard* is a server thread that serves a subset of the connections.
 
 mod accept;
 mod admission;
@@ -64,6 +72,7 @@ pub type LocalTask = Box<dyn FnOnce() -> Pin<Box<dyn Future<Output = ()>>> + Sen
 /// Fuzzer entry point: runs an HTTP/2 client's bytes through the filters in chunks of `chunk_len`.
 /// Returns the bytes that h2 would read.
 #[doc(hidden)]
+// RENAME filter_http2=fuzz_http2_filters
 pub fn filter_http2(bytes: &[u8], chunk_len: usize) -> Vec<u8> {
     let admission = ConnectionAdmission::default();
     let mut frame_counter = flood_guard::FrameCounter::new(None);

@@ -21,7 +21,7 @@ use mainstay_types::limits::{SMALL_MESSAGE_BYTES_MAX, UNKNOWN_LENGTH_BYTES_MAX};
 
 use crate::admission::{ConnectionAdmission, stream_window};
 
-/// Number of copies of a message to reserve memory for. A request is copied into its log entry.
+/// Memory is reserved for this many copies of a message, as a request is copied into a log entry.
 const MESSAGE_COPIES: usize = 2;
 
 /// Records the rejection of a call that cannot wait for memory, and returns its status.
@@ -54,7 +54,7 @@ pub struct MessageReservation {
 /// A message that is waiting for its memory.
 struct QueuedMessage {
     pending_reservation: PendingReservation,
-    /// Covers the data that flow control lets through in the meantime.
+    /// Memory reserved for the data that flow control lets through while the message waits.
     _window_memory: Option<Reservation>,
 }
 
@@ -78,11 +78,17 @@ impl MessageReservation {
         reservation
     }
 
-    fn select_account(&self, admission: &ConnectionAdmission, bytes: usize) -> MemoryAccount {
-        // Without authentication, a first request may be as large as any other.
-        let is_large =
+    fn select_memory_account(
+        &self,
+        admission: &ConnectionAdmission,
+        bytes: usize,
+    ) -> MemoryAccount {
+        // With authentication disabled, the untrusted account must not limit the size of a
+        // connection's first request.
+        let exceeds_untrusted_account =
             || bytes > admission.client().budget().max_reservation_bytes(MemoryAccount::Untrusted);
-        let is_trusted = admission.is_trusted() || (!admission.charges_all_data() && is_large());
+        let is_trusted = admission.is_trusted()
+            || (!admission.charges_all_data() && exceeds_untrusted_account());
         self.account.unwrap_or(if is_trusted {
             MemoryAccount::Requests
         } else {
@@ -107,22 +113,22 @@ impl MessageReservation {
 
         admission.begin_large_message();
         let client = admission.client();
-        let mut bytes = length.saturating_mul(MESSAGE_COPIES);
-        let account = self.select_account(&admission, bytes);
+        let mut required_bytes = length.saturating_mul(MESSAGE_COPIES);
+        let account = self.select_memory_account(&admission, required_bytes);
         if admission.charges_all_data() {
             // Do not reject the message for its size, because the client may need to learn that
             // its token has expired. Everything that it sends is charged anyway.
-            bytes = bytes.min(client.budget().max_reservation_bytes(account));
+            required_bytes = required_bytes.min(client.budget().max_reservation_bytes(account));
         }
 
         let mut immediate_grant = None;
         if self.queued_message.is_none() {
-            immediate_grant = client.try_reserve(account, bytes);
+            immediate_grant = client.try_reserve(account, required_bytes);
             if immediate_grant.is_none() {
                 let window_memory = reserve_stream_window(&admission, length)?;
                 admission.waiting_messages.update(|count| count + 1);
                 self.queued_message = Some(QueuedMessage {
-                    pending_reservation: client.reserve(account, bytes),
+                    pending_reservation: client.reserve(account, required_bytes),
                     _window_memory: window_memory,
                 });
             }
@@ -156,16 +162,17 @@ impl MessageReservation {
     }
 
     /// Records that part of the message has arrived, which counts as progress by the client.
+    // RENAME count_received=record_received_bytes
     pub fn count_received(&self, bytes: usize) {
         if let Some(reservation) = &self.reservation {
             reservation.record_progress(bytes);
         }
     }
 
-    /// Attaches the reservation to the complete `message`, which holds it until it is dropped.
+    /// Attaches the memory reservation to the complete `message`. Dropping the message frees it.
     pub fn finish(&mut self, message: Bytes) -> Bytes {
         let reservation = self.reservation.take();
-        let bytes = message.len() * MESSAGE_COPIES;
+        let required_bytes = message.len() * MESSAGE_COPIES;
         self.release();
 
         let Some(admission) = &self.admission else { return message };
@@ -174,16 +181,18 @@ impl MessageReservation {
             return message;
         }
         if admission.charges_all_data() {
-            // A few compressed bytes can become megabytes.
+            // Charge the decompressed size, because a few received bytes can expand to megabytes.
             admission.count_received(message.len());
             return message;
         }
 
         let mut reservation = reservation.unwrap_or_else(|| {
-            admission.client().force_reserve(self.select_account(admission, bytes), 0)
+            admission
+                .client()
+                .force_reserve(self.select_memory_account(admission, required_bytes), 0)
         });
         reservation.set_awaiting_client(false);
-        reservation.resize(bytes);
+        reservation.resize(required_bytes);
         reservation.attach(message)
     }
 
@@ -255,7 +264,8 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
     /// Creates a reader that limits messages to `max_bytes`, before and after decompression.
     pub fn new(
         body: B,
-        (encoding, max_bytes): (MessageEncoding, usize),
+        encoding: MessageEncoding,
+        max_bytes: usize,
         reservation: MessageReservation,
         on_error: fn(&B::Error) -> Status,
     ) -> GrpcMessageReader<B> {
@@ -289,7 +299,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
     /// The poll-based version of [`GrpcMessageReader::next`].
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         if self.compressed_message.is_none() {
-            let Some(framed_message) = ready!(self.poll_framed(cx))? else {
+            let Some(framed_message) = ready!(self.poll_framed_message(cx))? else {
                 return Poll::Ready(Ok(None));
             };
 
@@ -316,7 +326,7 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> GrpcMessageReader<B> {
     }
 
     /// Returns the next message with its prefix.
-    fn poll_framed(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
+    fn poll_framed_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         loop {
             let unread_bytes = if self.partial_message.is_empty() {
                 &self.chunk[..]

@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(find_rejected_ping(&mut new_policy(), &[0, 10, 20, 30, 35, 40]), None);
         assert_eq!(find_rejected_ping(&mut new_policy(), &[0, 4, 8, 13, 17, 18]), Some(17));
 
-        // A response resets the count, and the next ping is accepted.
+        // A response resets the number of strikes, and the next ping is accepted.
         let mut policy = new_policy();
         assert_eq!(find_rejected_ping(&mut policy, &[0, 1, 2]), None);
         policy.on_response();

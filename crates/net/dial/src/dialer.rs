@@ -69,7 +69,7 @@ impl TcpDialer {
         let mut addresses = lookup_result
             .map_err(|error| io::Error::new(error.kind(), format!("dial tcp: {error}")))?;
 
-        // Some machines can listen on `::`, but not connect to it.
+        // Some machines can listen on `::` but not connect to it, so also try 0.0.0.0.
         if matches!(addresses[..], [address] if address.ip() == Ipv6Addr::UNSPECIFIED) {
             addresses.push((Ipv4Addr::UNSPECIFIED, port).into());
         }
@@ -82,7 +82,7 @@ impl TcpDialer {
             }
         }
 
-        self.race_connections(alternate_families(addresses), deadline).await
+        self.race_connections(interleave_ip_families(addresses), deadline).await
     }
 
     /// Starts the next attempt whenever one fails or [`ATTEMPT_DELAY`] elapses. Earlier attempts
@@ -97,8 +97,8 @@ impl TcpDialer {
         let mut failures = Vec::new();
 
         loop {
-            let has_time = failures.is_empty() || Instant::now() < deadline;
-            if let Some(address) = untried_addresses.next().filter(|_| has_time) {
+            let may_start_attempt = failures.is_empty() || Instant::now() < deadline;
+            if let Some(address) = untried_addresses.next().filter(|_| may_start_attempt) {
                 let attempt = timeout_at(deadline, self.connect(address));
                 attempts.push(async move { (address, attempt.await) });
             }
@@ -141,7 +141,7 @@ fn reject_self_connection(socket: TcpStream) -> io::Result<TcpStream> {
 }
 
 /// Interleaves IPv4 and IPv6 addresses, starting with the family of the first address.
-fn alternate_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
+fn interleave_ip_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let is_first_ipv4 = addresses.first().map(SocketAddr::is_ipv4);
     let (primaries, fallbacks): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| Some(address.is_ipv4()) == is_first_ipv4);

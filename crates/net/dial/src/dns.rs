@@ -129,7 +129,7 @@ impl DnsClient {
     pub async fn lookup_names(&self, address: IpAddr) -> Result<Vec<String>, DnsLookupError> {
         let mut names = HostsFile::from_system().names(address);
         if names.is_empty() {
-            let full_name = reverse_name(address);
+            let full_name = reverse_lookup_name(address);
             let reply = self.query_servers(&full_name, Rtype::PTR).await;
             names = reply.map_err(|failure| lookup_error(&full_name, failure))?.names;
             names.retain(|name| is_valid_hostname(name));
@@ -151,10 +151,10 @@ impl DnsClient {
         Ok(endpoints.into_iter().map(|(endpoint, _)| endpoint).collect())
     }
 
-    /// Returns the client endpoints of `domain` like [`DnsClient::endpoints`], each with its record.
+    /// Like [`DnsClient::lookup_client_endpoints`], but also returns each endpoint's SRV record.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`DnsClient::endpoints`].
+    /// Fails under the same conditions as [`DnsClient::lookup_client_endpoints`].
     pub async fn lookup_client_srv(
         &self,
         domain: &str,
@@ -180,7 +180,8 @@ impl DnsClient {
         Ok(endpoints)
     }
 
-    /// Queries all servers in turn, in several rounds, until one gives a definite result.
+    /// Queries the servers in order, up to `attempts` times each, until one gives a definite
+    /// result.
     async fn query_servers(
         &self,
         full_name: &str,
@@ -208,7 +209,7 @@ impl DnsClient {
         full_name: &str,
         record_type: Rtype,
     ) -> Result<DnsReply, QueryError> {
-        // A forged reply must guess this random id and the port that the system chose.
+        // To forge a reply, an attacker must guess both this random ID and the source port.
         let id = (RandomState::new().build_hasher().finish() & 0xffff) as u16;
         let query = message::encode_query(id, full_name, record_type)?;
 
@@ -236,7 +237,7 @@ fn lookup_error(name: &str, failure: QueryFailure) -> DnsLookupError {
 }
 
 /// Returns the domain name that holds the PTR records of `address` (RFC 3596, 2.5).
-fn reverse_name(address: IpAddr) -> String {
+fn reverse_lookup_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
             let [a, b, c, d] = address.octets();

@@ -38,7 +38,7 @@ impl HttpProxy {
         HttpProxy::from_variables(host, port, uses_tunnel, |name| std::env::var(name).ok())
     }
 
-    /// Returns the proxy for a gRPC server. Like Go's gRPC, this ignores the scheme `https`.
+    /// Returns the proxy for a gRPC server. Like grpc-go, treats an `https` proxy URL as `http`.
     pub fn for_grpc(host: &str, port: u16) -> Option<HttpProxy> {
         let mut proxy = HttpProxy::from_environment(host, port, true)?;
         if proxy.scheme == "https" {
@@ -96,12 +96,14 @@ impl HttpProxy {
         uses_tunnel: bool,
         read_variable: impl Fn(&str) -> Option<String>,
     ) -> Option<HttpProxy> {
-        let first_non_empty = |names: [&str; 2]| {
-            names.iter().find_map(|name| read_variable(name).filter(|value| !value.is_empty()))
+        let first_non_empty = |variable_names: [&str; 2]| {
+            variable_names
+                .iter()
+                .find_map(|name| read_variable(name).filter(|value| !value.is_empty()))
         };
-        let names =
+        let variable_names =
             if uses_tunnel { ["HTTPS_PROXY", "https_proxy"] } else { ["HTTP_PROXY", "http_proxy"] };
-        let proxy = HttpProxy::parse(&first_non_empty(names)?)?;
+        let proxy = HttpProxy::parse(&first_non_empty(variable_names)?)?;
 
         let no_proxy = first_non_empty(["NO_PROXY", "no_proxy"]).unwrap_or_default();
         if bypasses_proxy(host, port, &no_proxy) { None } else { Some(proxy) }
@@ -292,7 +294,7 @@ mod tests {
 
     /// The rules that Go's `httpproxy.Config` documents.
     #[test]
-    fn no_proxy_rules_match_domains_addresses_and_networks() {
+    fn proxy_bypass_list_matches_domains_addresses_and_networks() {
         for (rules, host, expects_bypass) in [
             ("", "localhost", true),
             ("", "127.8.8.8", true),

@@ -153,8 +153,9 @@ mod tests {
         assert_eq!(ALL.len(), 63);
     }
 
+    /// For these two errors, upstream sends `Unknown` although `rpctypes` lists other codes.
     #[test]
-    fn too_many_requests_and_not_enough_started_use_code_unknown() {
+    fn error_table_uses_status_codes_that_upstream_sends() {
         assert_eq!(TOO_MANY_REQUESTS.code, Code::Unknown);
         assert_eq!(MEMBER_NOT_ENOUGH_STARTED.code, Code::Unknown);
     }

@@ -5,8 +5,9 @@
 //!
 //! - [`method`] lists all gRPC methods with their access rules.
 //! - [`errors`] lists etcd's named errors. A failed call returns a [`Status`].
-//! - [`first_message_len`] and [`prefix`] frame messages, which may be [compressed](Encoding).
-//! - [`trailers`] encodes the result of a call.
+//! - [`first_message_len`] and [`encode_prefix`] frame messages, which may be
+//!   [compressed](MessageEncoding).
+//! - [`encode_trailers`] encodes the result of a call.
 
 mod encoding;
 pub mod errors;

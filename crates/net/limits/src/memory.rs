@@ -1,9 +1,13 @@
 //! The memory budget: accounts, reservations, fair queueing and stall detection.
 //!
-//! A [`ClientBudget`] reserves bytes in an [`MemoryAccount`] before it allocates them, and drops the
-//! [`Reservation`] when it frees them. A reservation that fits immediately takes no lock. The
-//! module uses no clock and no thread. `docs/design/memory.md` explains the design, including why
-//! waiting cannot deadlock.
+//! The budget is divided into *accounts*, one for each kind of memory use. A [`ClientBudget`]
+//! reserves bytes in a [`MemoryAccount`] before it allocates them, and drops the
+//! [`MemoryReservation`] when it frees them. A client is *light* if it uses only a small fraction
+//! of an account, and *heavy* otherwise. It is *stalled* if it stops sending or reading while
+//! others wait for its memory.
+//!
+//! A reservation that fits immediately takes no lock. The module uses no clock and no thread.
+//! `docs/design/memory.md` explains the design, including why waiting cannot deadlock.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -20,7 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::Limit;
 
-/// How many times to call [`ClientBudget::is_stalled`] per `stall-seconds` period.
+/// How many times to call [`ClientBudget::tick_stall_detector`] within `stall-seconds`.
 pub const STALL_TICKS: u32 = 10;
 /// How much longer a client may take to read than to send. The kernel frees socket buffer space
 /// in steps of up to a few megabytes, so a reader's progress is only visible occasionally.
@@ -98,8 +102,8 @@ pub struct MemoryBudget {
 /// each client's reservations are granted in order.
 #[derive(Debug, Default)]
 struct FairQueue {
-    waiters: BTreeMap<QueuePosition, Waiter>,
-    /// The finish tag of the last grant.
+    waiters: BTreeMap<QueuePosition, MemoryWaiter>,
+    /// The [`QueuePosition::finish_tag`] of the most recently served waiter.
     virtual_time: usize,
     arrival_count: usize,
 }
@@ -115,7 +119,7 @@ struct QueuePosition {
 type GrantResult = Result<Reservation, ReservationTooLarge>;
 
 #[derive(Debug)]
-struct Waiter {
+struct MemoryWaiter {
     client: ClientBudget,
     bytes: usize,
     sender: oneshot::Sender<GrantResult>,
@@ -181,6 +185,7 @@ impl MemoryBudget {
     }
 
     /// Returns the name of the client with the most memory in `account`, and its usage in bytes.
+    // RENAME largest_holder=largest_consumer
     pub fn largest_holder(&self, account: MemoryAccount) -> Option<(String, usize)> {
         let clients: Vec<_> = self.clients.lock().values().filter_map(Weak::upgrade).collect();
         let top_client = clients
@@ -192,7 +197,7 @@ impl MemoryBudget {
 
     /// Returns the bytes guaranteed to each client account: an eighth of the memory for clients.
     /// However large the index grows, clients keep at least a quarter of the shared memory.
-    fn guaranteed_share(&self) -> usize {
+    fn guaranteed_account_bytes(&self) -> usize {
         let client_bytes = self.shared_bytes.saturating_sub(self.used_bytes(MemoryAccount::Index));
         client_bytes.max(self.shared_bytes / 4) / 8
     }
@@ -202,33 +207,36 @@ impl MemoryBudget {
     fn capacity(&self, account: MemoryAccount) -> usize {
         use MemoryAccount::*;
 
-        let share = self.guaranteed_share();
+        let guaranteed_bytes = self.guaranteed_account_bytes();
         match account {
             // A follower must be able to receive any entry that its leader has accepted.
             Index | Replication => (self.limit / 2).min(1 << 30),
-            Untrusted => share.min(64 << 20),
+            Untrusted => guaranteed_bytes.min(64 << 20),
             Connections | Calls | Requests | Responses => {
-                let claimed_bytes: usize = [Connections, Calls, Requests, Responses]
+                let other_accounts_bytes: usize = [Connections, Calls, Requests, Responses]
                     .into_iter()
                     .filter(|other| *other != account)
-                    .map(|other| self.used_bytes(other).max(share))
+                    .map(|other| self.used_bytes(other).max(guaranteed_bytes))
                     .sum();
-                (8 * share).saturating_sub(claimed_bytes + self.used_bytes(Untrusted)).max(share)
+                (8 * guaranteed_bytes)
+                    .saturating_sub(other_accounts_bytes + self.used_bytes(Untrusted))
+                    .max(guaranteed_bytes)
             }
         }
     }
 
-    /// Charges `bytes` to `account` if it stays within `allowed_eighths` of its capacity.
-    fn try_charge(&self, account: MemoryAccount, bytes: usize, allowed_eighths: usize) -> bool {
+    /// Charges `bytes` to `account`, unless that fills it beyond `max_fill_eighths` of its
+    /// capacity.
+    fn try_charge(&self, account: MemoryAccount, bytes: usize, max_fill_eighths: usize) -> bool {
         // Beyond this amount, more memory would not serve clients any faster. It is a soft limit,
         // which the last reservation may cross.
-        let useful_bytes = match account {
-            MemoryAccount::Requests => self.guaranteed_share().min(256 << 20),
+        let max_useful_bytes = match account {
+            MemoryAccount::Requests => self.guaranteed_account_bytes().min(256 << 20),
             MemoryAccount::Responses => 1 << 30,
             _ => usize::MAX,
         };
-        let soft_limit = useful_bytes / 8 * allowed_eighths;
-        let hard_limit = self.capacity(account) / 8 * allowed_eighths;
+        let soft_limit = max_useful_bytes / 8 * max_fill_eighths;
+        let hard_limit = self.capacity(account) / 8 * max_fill_eighths;
 
         let try_add = |used_bytes: usize| {
             let total_bytes = used_bytes.checked_add(bytes)?;
@@ -237,18 +245,18 @@ impl MemoryBudget {
         self.used_bytes[account as usize].fetch_update(SeqCst, SeqCst, try_add).is_ok()
     }
 
-    /// Returns whether freeing memory in `account` could help a waiter: either one in its own
-    /// queue, or one in any queue if `used_bytes` includes borrowed memory.
+    /// Returns whether freeing memory in `account` could help a waiter. That is so if the account
+    /// has waiters, or if it uses more than its guaranteed share while any account has waiters.
     fn is_contended(&self, account: MemoryAccount, used_bytes: usize) -> bool {
         if self.waiter_count(account) > 0 {
             return true;
         }
         let has_waiters = MemoryAccount::ALL.iter().any(|other| self.waiter_count(*other) > 0);
-        has_waiters && used_bytes > self.guaranteed_share()
+        has_waiters && used_bytes > self.guaranteed_account_bytes()
     }
 
     /// Grants queued reservations in order while they fit, and fails any that are now too large.
-    fn serve_waiters(&self) {
+    fn grant_queued_reservations(&self) {
         let mut queues = self.queues.lock();
         let mut results = Vec::new();
 
@@ -257,8 +265,8 @@ impl MemoryBudget {
                 let client = &head.get().client;
                 let bytes = head.get().bytes;
                 let max_bytes = self.max_reservation_bytes(account);
-                let allowed_eighths = client.allowed_eighths(account, bytes);
-                let result = if self.try_charge(account, bytes, allowed_eighths) {
+                let max_fill_eighths = client.max_fill_eighths(account, bytes);
+                let result = if self.try_charge(account, bytes, max_fill_eighths) {
                     Ok(client.create_reservation(account, bytes))
                 } else if bytes > max_bytes {
                     Err(ReservationTooLarge { bytes, limit: self.limit, max_bytes })
@@ -350,11 +358,12 @@ impl ClientBudget {
         self.usage(account).bytes.load(Relaxed)
     }
 
-    /// Returns how many eighths of an account a reservation may fill. The last two are for small
-    /// reservations and light clients, so that heavy clients cannot block either of them.
-    fn allowed_eighths(&self, account: MemoryAccount, bytes: usize) -> usize {
+    /// Returns how full a reservation of `bytes` may make `account`, in eighths of its capacity.
+    /// The seventh eighth is kept for small reservations and the last for light clients, so that
+    /// heavy clients cannot block either of them.
+    fn max_fill_eighths(&self, account: MemoryAccount, bytes: usize) -> usize {
         let total_bytes = self.reserved_bytes(account).saturating_add(bytes);
-        let is_light_client = total_bytes <= self.budget().guaranteed_share() / 32;
+        let is_light_client = total_bytes <= self.budget().guaranteed_account_bytes() / 32;
         if is_light_client {
             8
         } else if bytes <= SMALL_RESERVATION_BYTES_MAX {
@@ -381,26 +390,26 @@ impl ClientBudget {
     /// bypass queued reservations.
     pub fn try_reserve(&self, account: MemoryAccount, bytes: usize) -> Option<Reservation> {
         let budget = self.budget();
-        let allowed_eighths = self.allowed_eighths(account, bytes);
-        let may_proceed = allowed_eighths > 6 || budget.waiter_count(account) == 0;
+        let max_fill_eighths = self.max_fill_eighths(account, bytes);
+        let may_proceed = max_fill_eighths > 6 || budget.waiter_count(account) == 0;
         if !may_proceed {
             return None;
         }
-        self.try_reserve_within(account, bytes, allowed_eighths)
+        self.try_reserve_with_fill_limit(account, bytes, max_fill_eighths)
     }
 
     /// Reserves `bytes` for work that cannot wait. Bypasses the queue, and may fill the account.
     pub fn try_reserve_urgent(&self, account: MemoryAccount, bytes: usize) -> Option<Reservation> {
-        self.try_reserve_within(account, bytes, 8)
+        self.try_reserve_with_fill_limit(account, bytes, 8)
     }
 
-    fn try_reserve_within(
+    fn try_reserve_with_fill_limit(
         &self,
         account: MemoryAccount,
         bytes: usize,
-        allowed_eighths: usize,
+        max_fill_eighths: usize,
     ) -> Option<Reservation> {
-        if self.budget().try_charge(account, bytes, allowed_eighths) {
+        if self.budget().try_charge(account, bytes, max_fill_eighths) {
             Some(self.create_reservation(account, bytes))
         } else {
             None
@@ -443,12 +452,14 @@ impl ClientBudget {
                 queue.arrival_count += 1;
                 let position = QueuePosition { finish_tag, arrival_number: queue.arrival_count };
                 future.position = Some(position);
-                queue.waiters.insert(position, Waiter { client: self.clone(), bytes, sender });
+                queue
+                    .waiters
+                    .insert(position, MemoryWaiter { client: self.clone(), bytes, sender });
                 budget.queue_lengths[account as usize].store(queue.waiters.len(), SeqCst);
                 drop(queues);
 
                 // Memory may have been released after `try_reserve` but before we were queued.
-                budget.serve_waiters();
+                budget.grant_queued_reservations();
             }
         }
         future
@@ -468,7 +479,7 @@ impl ClientBudget {
     /// because it makes no progress while holding memory that others are waiting for.
     pub fn tick_stall_detector(&self) -> bool {
         for account in MemoryAccount::ALL {
-            if self.tick_account(account) {
+            if self.tick_stall_detector_for_account(account) {
                 return true;
             }
         }
@@ -476,7 +487,7 @@ impl ClientBudget {
     }
 
     /// Advances stall detection for one account, and returns whether the client is stalled in it.
-    fn tick_account(&self, account: MemoryAccount) -> bool {
+    fn tick_stall_detector_for_account(&self, account: MemoryAccount) -> bool {
         let usage = self.usage(account);
         let timeout_factor =
             if account == MemoryAccount::Responses { READ_TIMEOUT_FACTOR as usize } else { 1 };
@@ -490,7 +501,8 @@ impl ClientBudget {
             return false;
         }
 
-        // Time during which the server is still working on one of the reservations does not count.
+        // While the server is still working on one of the client's calls, the client may be
+        // waiting for that call, so this tick does not count as a stall.
         if awaiting_client_count != usage.reservation_count.load(Relaxed) {
             return false;
         }
@@ -506,7 +518,7 @@ impl ClientBudget {
         *self.0.waker.lock() = Some(waker.clone());
     }
 
-    /// Wakes the task registered with [`ClientBudget::set_task`].
+    /// Wakes the task registered with [`ClientBudget::set_waker`].
     pub fn wake(&self) {
         if let Some(waker) = &*self.0.waker.lock() {
             waker.wake_by_ref();
@@ -563,13 +575,14 @@ impl Drop for PendingReservation {
             let waiter = budget.queues.lock()[self.account as usize].waiters.remove(&position);
             drop(waiter);
             // The reservations queued after this one may fit.
-            budget.serve_waiters();
+            budget.grant_queued_reservations();
         }
     }
 }
 
 /// Reserved memory, which is returned to its account when dropped.
 #[derive(Debug)]
+// RENAME Reservation=MemoryReservation
 pub struct Reservation {
     client: ClientBudget,
     account: MemoryAccount,
@@ -595,7 +608,7 @@ impl Reservation {
         self.client.usage(account).bytes.fetch_add(delta, Relaxed);
         let old_used_bytes = budget.used_bytes[account as usize].fetch_add(delta, SeqCst);
         if bytes < old_bytes && budget.is_contended(account, old_used_bytes) {
-            budget.serve_waiters();
+            budget.grant_queued_reservations();
         }
     }
 
@@ -668,20 +681,21 @@ impl Drop for Reservation {
     }
 }
 
-/// Converts `copy` to [`Bytes`] that keep `source` alive, along with any reservation it holds.
-pub fn bytes_with_source(copy: impl Into<Bytes>, source: impl Send + 'static) -> Bytes {
-    struct BytesWithSource<S> {
+/// Converts `data` to [`Bytes`] that keep `owner` alive, along with any memory reservation in it.
+// RENAME bytes_with_source=bytes_with_owner
+pub fn bytes_with_source(data: impl Into<Bytes>, owner: impl Send + 'static) -> Bytes {
+    struct BytesWithOwner<S> {
         bytes: Bytes,
-        _source: S,
+        _owner: S,
     }
 
-    impl<S> AsRef<[u8]> for BytesWithSource<S> {
+    impl<S> AsRef<[u8]> for BytesWithOwner<S> {
         fn as_ref(&self) -> &[u8] {
             &self.bytes
         }
     }
 
-    Bytes::from_owner(BytesWithSource { bytes: copy.into(), _source: source })
+    Bytes::from_owner(BytesWithOwner { bytes: data.into(), _owner: owner })
 }
 
 #[cfg(test)]

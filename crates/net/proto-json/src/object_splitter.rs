@@ -97,14 +97,14 @@ impl ObjectSplitter {
             return;
         }
 
-        let is_special = |byte: u8| byte == b'"' || byte == b'\\';
-        // Unlike `any`, `fold` does not branch on each byte.
-        let has_special_byte = |block: &[u8]| {
-            block.iter().fold(false, |has_match, byte| has_match | is_special(*byte))
+        let is_quote_or_backslash = |byte: u8| byte == b'"' || byte == b'\\';
+        // `fold` is faster than `any` here, because it does not branch on each byte.
+        let has_quote_or_backslash = |block: &[u8]| {
+            block.iter().fold(false, |has_match, byte| has_match | is_quote_or_backslash(*byte))
         };
 
         let blocks = self.buffer[self.scanned_len..].chunks_exact(BLOCK_BYTES);
-        let plain_block_count = blocks.take_while(|block| !has_special_byte(block)).count();
+        let plain_block_count = blocks.take_while(|block| !has_quote_or_backslash(block)).count();
         self.scanned_len += plain_block_count * BLOCK_BYTES;
     }
 

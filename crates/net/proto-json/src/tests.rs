@@ -374,7 +374,7 @@ fn object_splitter_discards_whitespace_and_reports_partial_object() {
 }
 
 #[test]
-fn object_splitter_reassembles_objects_spanning_segments() {
+fn object_splitter_reassembles_large_objects_from_chunks() {
     let long_object = format!("{{\"a\":\"{}\\\"}}\",\"b\":[{{}}]}}", "x}{".repeat(60_000));
     let json = format!("{long_object} {{}}{long_object}");
 

@@ -24,7 +24,7 @@ impl ClientTls {
     /// # Errors
     /// Fails if a file or setting is invalid. The error names the flag.
     pub fn load(settings: TlsSettings) -> Result<ClientTls, TlsError> {
-        ClientTls::load_with(settings, false)
+        ClientTls::load_files(settings, false)
     }
 
     /// Loads the files for `--peer-auto-tls`, where every server is trusted.
@@ -32,10 +32,10 @@ impl ClientTls {
     /// # Errors
     /// Fails under the same conditions as [`ClientTls::load`].
     pub fn load_trusting_any_server(settings: TlsSettings) -> Result<ClientTls, TlsError> {
-        ClientTls::load_with(settings, true)
+        ClientTls::load_files(settings, true)
     }
 
-    fn load_with(settings: TlsSettings, trust_any_server: bool) -> Result<ClientTls, TlsError> {
+    fn load_files(settings: TlsSettings, trust_any_server: bool) -> Result<ClientTls, TlsError> {
         let crl = settings.load_crl()?;
         let verifier_crl = crl.clone();
         let build_config = move |settings: &TlsSettings| {

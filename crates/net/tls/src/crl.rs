@@ -15,14 +15,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 
-use mainstay_certificates::{Certificate, RevokedSerials};
+use mainstay_certificates::{Certificate, RevokedSerials, ValidityPeriod};
 use mainstay_env_os::FileReloader;
 use parking_lot::Mutex;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::errors::{CertificateRejection, CrlError};
-use super::expiry::{TlsExpiryTracker, TlsMaterial, Validity};
+use super::expiry::{TlsExpiryTracker, TlsMaterial, first_to_expire};
 
 /// The revocation file, which is reloaded when it changes, and the open connections to check.
 #[derive(Debug)]
@@ -182,7 +182,7 @@ impl RevocationList {
     /// Fails with upstream's message if a certificate is revoked or malformed.
     pub(super) fn check(&self, chain: &[&CertificateDer<'_>]) -> Result<(), CertificateRejection> {
         let serials = parse_serials(chain)?;
-        check_serials(&self.state.lock(), &serials)
+        reject_revoked_serials(&self.state.lock(), &serials)
     }
 
     /// Registers a connection with these certificates, unless one of them is revoked.
@@ -195,7 +195,7 @@ impl RevocationList {
     ) -> Result<RevocationGuard, CertificateRejection> {
         let serials = parse_serials(&chain.iter().collect::<Vec<_>>())?;
         let mut state = self.state.lock();
-        check_serials(&state, &serials)?;
+        reject_revoked_serials(&state, &serials)?;
 
         // The check and the registration share one lock, so that a later reload finds this
         // connection.
@@ -210,7 +210,10 @@ impl RevocationList {
     }
 }
 
-fn check_serials(state: &RevocationState, serials: &[Vec<u8>]) -> Result<(), CertificateRejection> {
+fn reject_revoked_serials(
+    state: &RevocationState,
+    serials: &[Vec<u8>],
+) -> Result<(), CertificateRejection> {
     let Some(serial) = serials.iter().find(|serial| state.serials.contains(*serial)) else {
         return Ok(());
     };
@@ -228,7 +231,7 @@ fn parse_serials(chain: &[&CertificateDer<'_>]) -> Result<Vec<Vec<u8>>, Certific
 struct CrlFile {
     serials: BTreeSet<Vec<u8>>,
     /// Validity of the list whose update is due first, or `None` if no list has a `nextUpdate`.
-    validity: Option<Validity>,
+    validity: Option<ValidityPeriod>,
 }
 
 impl CrlFile {
@@ -253,9 +256,8 @@ impl CrlFile {
         let list =
             RevokedSerials::from_der(der).map_err(|error| CrlError::Malformed(error.into()))?;
         self.serials.extend(list.serials.iter().map(|serial| strip_leading_zeros(serial).to_vec()));
-        if let Some((not_before, not_after)) = list.validity {
-            self.validity =
-                Validity::first_to_expire(self.validity, Validity { not_before, not_after });
+        if let Some(validity) = list.validity {
+            self.validity = first_to_expire(self.validity, validity);
         }
         Ok(())
     }
@@ -292,7 +294,8 @@ mod tests {
 
         std::thread::scope(|scope| {
             scope.spawn(|| list.reload_if_changed());
-            // Opening the FIFO returns once the reload has opened it too. Its read then blocks.
+            // Opening the FIFO returns once the reload thread has opened it too. That thread then
+            // blocks on reading, because nothing is written.
             let _writer = std::fs::File::create(&list.path).unwrap();
             let connection = scope.spawn(|| drop(list.register_connection(&[]).unwrap()));
             until("the connection is registered and dropped", || connection.is_finished());

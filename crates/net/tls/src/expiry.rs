@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use mainstay_certificates::Certificate;
+use mainstay_certificates::{Certificate, ValidityPeriod};
 use mainstay_events::EventSink;
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -20,6 +20,7 @@ const SECS_PER_DAY: i64 = 24 * 3600;
 
 /// Kinds of files that expire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+// RENAME TlsMaterial=TlsFileKind
 pub enum TlsMaterial {
     /// The certificate of this member, with its chain.
     Certificate,
@@ -40,51 +41,37 @@ impl TlsMaterial {
     }
 }
 
-/// Validity period, in Unix seconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Validity {
-    pub(super) not_before: i64,
-    pub(super) not_after: i64,
+/// Returns whichever validity period ends first.
+pub(super) fn first_to_expire(
+    current: Option<ValidityPeriod>,
+    candidate: ValidityPeriod,
+) -> Option<ValidityPeriod> {
+    Some(current.filter(|current| current.not_after <= candidate.not_after).unwrap_or(candidate))
 }
 
-impl Validity {
-    /// Returns the period that ends first.
-    pub(super) fn first_to_expire(
-        current: Option<Validity>,
-        candidate: Validity,
-    ) -> Option<Validity> {
-        Some(
-            current.filter(|current| current.not_after <= candidate.not_after).unwrap_or(candidate),
-        )
+/// Returns the validity of the certificate that expires first. Expired CAs are ignored as long as
+/// another one is valid, because CA files often keep old entries after a rotation.
+pub(super) fn certificate_file_validity(
+    certs: &[CertificateDer<'_>],
+    file_kind: TlsMaterial,
+) -> Option<ValidityPeriod> {
+    let now = unix_now();
+    let mut validity_periods: Vec<ValidityPeriod> = certs
+        .iter()
+        .filter_map(|cert| Some(Certificate::from_der(cert).ok()?.validity()))
+        .collect();
+    if file_kind == TlsMaterial::Authority
+        && validity_periods.iter().any(|validity| validity.not_after > now)
+    {
+        validity_periods.retain(|validity| validity.not_after > now);
     }
+    validity_periods.into_iter().fold(None, first_to_expire)
+}
 
-    /// Returns the validity of the certificate that expires first. Expired CAs are ignored as long
-    /// as another one is valid, because CA files often keep old entries after a rotation.
-    pub(super) fn from_certificates(
-        certs: &[CertificateDer<'_>],
-        material: TlsMaterial,
-    ) -> Option<Validity> {
-        let now = unix_now();
-        let mut periods: Vec<Validity> =
-            certs.iter().filter_map(Validity::from_certificate).collect();
-        if material == TlsMaterial::Authority
-            && periods.iter().any(|validity| validity.not_after > now)
-        {
-            periods.retain(|validity| validity.not_after > now);
-        }
-        periods.into_iter().fold(None, Validity::first_to_expire)
-    }
-
-    fn from_certificate(cert: &CertificateDer<'_>) -> Option<Validity> {
-        let (not_before, not_after) = Certificate::from_der(cert).ok()?.validity();
-        Some(Validity { not_before, not_after })
-    }
-
-    /// Returns how many seconds before expiry the first warning is due.
-    fn warning_period_secs(self) -> i64 {
-        WARNING_PERIOD_SECS_MAX
-            .min(self.not_after.saturating_sub(self.not_before) / WARNING_LIFETIME_DIVISOR)
-    }
+/// Returns how many seconds before expiry the first warning is due.
+fn warning_lead_time_secs(validity: ValidityPeriod) -> i64 {
+    let lifetime_secs = validity.not_after.saturating_sub(validity.not_before);
+    WARNING_PERIOD_SECS_MAX.min(lifetime_secs / WARNING_LIFETIME_DIVISOR)
 }
 
 /// Identifies a tracked file and what it is used for.
@@ -92,6 +79,7 @@ impl Validity {
 struct FileKey {
     /// `client` or `peer`.
     side: &'static str,
+    // RENAME material=kind
     material: TlsMaterial,
     path: PathBuf,
 }
@@ -106,7 +94,7 @@ struct ExpiryWarning {
 /// Validity of one file, and the time of its last warning.
 #[derive(Clone, Copy, Debug)]
 struct TrackedFile {
-    validity: Validity,
+    validity: ValidityPeriod,
     last_warned_at: Option<i64>,
 }
 
@@ -125,6 +113,7 @@ pub struct TlsFileExpiry {
     /// `client` or `peer`.
     pub side: &'static str,
     /// Content of the file.
+    // RENAME material=kind
     pub material: TlsMaterial,
     /// Path of the file.
     pub path: PathBuf,
@@ -142,17 +131,18 @@ impl TlsExpiryTracker {
     pub(super) fn update(
         &self,
         side: &'static str,
-        material: TlsMaterial,
+        file_kind: TlsMaterial,
         path: &Path,
-        validity: Option<Validity>,
+        validity: Option<ValidityPeriod>,
     ) {
         let mut files = self.files.lock();
-        let key = FileKey { side, material, path: path.to_owned() };
+        let key = FileKey { side, material: file_kind, path: path.to_owned() };
         match validity {
             None => {
                 files.remove(&key);
             }
-            // If another listener has loaded the same file, its last warning still counts.
+            // Another listener has loaded the same file. Keep the entry, so that the warning is
+            // not repeated.
             Some(validity) if files.get(&key).is_some_and(|file| file.validity == validity) => {}
             Some(validity) => {
                 files.insert(key, TrackedFile { validity, last_warned_at: None });
@@ -164,6 +154,7 @@ impl TlsExpiryTracker {
     }
 
     /// Counts a failed reload.
+    // RENAME count_failure=record_reload_failure
     pub(super) fn count_failure(&self, side: &'static str) {
         *self.failures.lock().entry(side).or_default() += 1;
     }
@@ -188,12 +179,12 @@ impl TlsExpiryTracker {
     /// an additional one as soon as the file expires.
     pub fn warn_if_expiring(&self) {
         for ExpiryWarning { file, remaining_secs } in self.take_due_warnings(unix_now()) {
-            let FileKey { side, material, path } = file;
+            let FileKey { side, material: file_kind, path } = file;
             let display_path = path.display();
             let seconds = remaining_secs.max(0);
             let days = seconds / SECS_PER_DAY;
 
-            match (material, remaining_secs > 0) {
+            match (file_kind, remaining_secs > 0) {
                 (TlsMaterial::Revocations, true) => mainstay_events::emit!(
                     self.events,
                     Certificate,
@@ -218,7 +209,7 @@ impl TlsExpiryTracker {
                     warn,
                     side = side,
                     path = %display_path,
-                    kind = material.name(),
+                    kind = file_kind.name(),
                     days = days,
                     seconds = seconds,
                     "certificate expires soon"
@@ -229,7 +220,7 @@ impl TlsExpiryTracker {
                     warn,
                     side = side,
                     path = %display_path,
-                    kind = material.name(),
+                    kind = file_kind.name(),
                     "certificate has expired"
                 ),
             }
@@ -241,7 +232,7 @@ impl TlsExpiryTracker {
         let mut warnings = Vec::new();
         for (key, TrackedFile { validity, last_warned_at }) in self.files.lock().iter_mut() {
             let remaining_secs = validity.not_after.saturating_sub(now);
-            let is_expiring = remaining_secs < validity.warning_period_secs().max(1);
+            let is_expiring = remaining_secs < warning_lead_time_secs(*validity).max(1);
             let may_warn_again = last_warned_at.is_none_or(|warned_at| {
                 let has_expired_since = warned_at < validity.not_after && now >= validity.not_after;
                 now.saturating_sub(warned_at) >= SECS_PER_DAY || has_expired_since
@@ -269,7 +260,7 @@ mod tests {
     #[test]
     fn certificate_warning_repeats_daily_and_at_expiry() {
         let expiry = TlsExpiryTracker::default();
-        let one_year = Validity { not_before: 0, not_after: 365 * SECS_PER_DAY };
+        let one_year = ValidityPeriod { not_before: 0, not_after: 365 * SECS_PER_DAY };
         expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_year));
         let warnings_at = |now: i64| -> Vec<i64> {
             expiry.take_due_warnings(now).iter().map(|warning| warning.remaining_secs).collect()
@@ -293,7 +284,8 @@ mod tests {
         assert_eq!(warnings_at(expires_at + 2), [0_i64; 0]);
 
         // A new certificate has its own warning period.
-        let one_day = Validity { not_before: expires_at, not_after: expires_at + SECS_PER_DAY };
+        let one_day =
+            ValidityPeriod { not_before: expires_at, not_after: expires_at + SECS_PER_DAY };
         expiry.update("client", TlsMaterial::Certificate, Path::new("a"), Some(one_day));
         assert_eq!(
             warnings_at(expires_at + SECS_PER_DAY / 2),
@@ -304,11 +296,11 @@ mod tests {
     }
 
     #[test]
-    fn first_to_expire_returns_period_with_earliest_end() {
-        let early_period = Validity { not_before: 0, not_after: 5 };
-        let late_period = Validity { not_before: 1, not_after: 7 };
-        assert_eq!(Validity::first_to_expire(None, late_period), Some(late_period));
-        assert_eq!(Validity::first_to_expire(Some(late_period), early_period), Some(early_period));
-        assert_eq!(Validity::first_to_expire(Some(early_period), late_period), Some(early_period));
+    fn validity_period_with_earliest_end_is_selected() {
+        let early_period = ValidityPeriod { not_before: 0, not_after: 5 };
+        let late_period = ValidityPeriod { not_before: 1, not_after: 7 };
+        assert_eq!(first_to_expire(None, late_period), Some(late_period));
+        assert_eq!(first_to_expire(Some(late_period), early_period), Some(early_period));
+        assert_eq!(first_to_expire(Some(early_period), late_period), Some(early_period));
     }
 }

@@ -98,9 +98,9 @@ impl TlsSettings {
         }
     }
 
-    /// Returns the prefix of the flag for revocation lists. Unlike other client flags,
-    /// `--client-crl-file` has one.
-    fn crl_prefix(&self) -> &'static str {
+    /// Returns the prefix of the revocation list flag. Most client flags have no prefix, but
+    /// `--client-crl-file` does.
+    fn crl_flag_prefix(&self) -> &'static str {
         if self.flag_prefix.is_empty() { "client-" } else { self.flag_prefix }
     }
 
@@ -114,7 +114,7 @@ impl TlsSettings {
         let Some(path) = &self.crl_file else { return Ok(None) };
         let result = RevocationList::load(self.side(), path, &self.expiry);
         result.map(Some).map_err(|error| TlsError::File {
-            flag: format!("{}crl-file", self.crl_prefix()),
+            flag: format!("{}crl-file", self.crl_flag_prefix()),
             path: path.clone(),
             problem: error.to_string(),
         })

@@ -18,7 +18,7 @@ use rustls_pki_types::CertificateDer;
 
 use super::allowlist::{AllowListClientVerifier, AllowListServerVerifier};
 use super::crl::RevocationList;
-use super::expiry::{TlsMaterial, Validity};
+use super::expiry::{TlsMaterial, certificate_file_validity};
 use super::{TlsSettings, TlsVersion};
 
 /// Reasons why TLS cannot be configured. Each names the flag and the file.
@@ -100,21 +100,21 @@ pub(super) fn warn_if_key_readable_by_others(settings: &TlsSettings) {
 }
 
 /// Stores the expiry times of the loaded certificates.
-fn publish_expiry(
+fn record_expiry_times(
     settings: &TlsSettings,
     certs: &[CertificateDer<'_>],
     ca_certs: &[CertificateDer<'_>],
 ) {
     let side = settings.side();
     let expiry = &settings.expiry;
-    let validity = Validity::from_certificates(certs, TlsMaterial::Certificate);
+    let validity = certificate_file_validity(certs, TlsMaterial::Certificate);
     expiry.update(side, TlsMaterial::Certificate, &settings.cert_file, validity);
     if let Some(path) = &settings.trusted_ca_file {
         expiry.update(
             side,
             TlsMaterial::Authority,
             path,
-            Validity::from_certificates(ca_certs, TlsMaterial::Authority),
+            certificate_file_validity(ca_certs, TlsMaterial::Authority),
         );
     }
 }
@@ -150,7 +150,7 @@ fn key_pair_error(settings: &TlsSettings, problem: String) -> TlsError {
 }
 
 /// Loads `--trusted-ca-file`, if it is set. Returns the pool and the raw certificates.
-fn load_cas(
+fn load_trusted_cas(
     settings: &TlsSettings,
 ) -> Result<Option<(CaPool, Vec<CertificateDer<'static>>)>, TlsError> {
     let Some(path) = &settings.trusted_ca_file else { return Ok(None) };
@@ -168,7 +168,7 @@ pub(super) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>,
         .with_protocol_versions(&protocol_versions(settings)?)
         .map_err(|error| key_pair_error(settings, error.to_string()))?;
 
-    let (builder, ca_certs) = match load_cas(settings)? {
+    let (builder, ca_certs) = match load_trusted_cas(settings)? {
         None if settings.client_cert_auth => {
             return Err(TlsError::MissingCaFile(settings.flag_prefix));
         }
@@ -188,7 +188,7 @@ pub(super) fn server_config(settings: &TlsSettings) -> Result<Arc<ServerConfig>,
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
 
-    publish_expiry(settings, &identity.chain, &ca_certs);
+    record_expiry_times(settings, &identity.chain, &ca_certs);
     Ok(Arc::new(config))
 }
 
@@ -206,7 +206,7 @@ pub(super) fn client_config(
         .map_err(|error| key_pair_error(settings, error.to_string()))?
         .dangerous();
 
-    let (ca_pool, ca_certs) = match load_cas(settings)? {
+    let (ca_pool, ca_certs) = match load_trusted_cas(settings)? {
         Some((ca_pool, ca_certs)) => (Some(ca_pool), ca_certs),
         None => (None, Vec::new()),
     };
@@ -222,7 +222,7 @@ pub(super) fn client_config(
         .with_client_cert_resolver(identity.certified_key);
     config.resumption = Resumption::disabled();
 
-    publish_expiry(settings, &identity.chain, &ca_certs);
+    record_expiry_times(settings, &identity.chain, &ca_certs);
     Ok(Arc::new(config))
 }
 

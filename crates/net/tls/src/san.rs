@@ -23,7 +23,7 @@ pub(crate) async fn check_client_address(
     if addresses.is_empty() && hosts.is_empty() {
         return Ok(());
     }
-    let Err(lookup_error) = find_address(cert, remote).await else { return Ok(()) };
+    let Err(lookup_error) = find_address_in_cert(cert, remote).await else { return Ok(()) };
 
     if hosts.is_empty() {
         let valid_addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
@@ -41,8 +41,8 @@ pub(crate) async fn check_client_address(
     })
 }
 
-/// Requires a client-only certificate to name the client's address. A member's certificate does,
-/// whereas certificates of API servers and health checks name no address or are used from another.
+/// Requires a client-only certificate to list the client's address. A member's certificate does.
+/// Certificates of API servers and health checks list no address, or not the one they connect from.
 ///
 /// # Errors
 /// Returns `ClientOnly`, whose message explains how to admit a member with this certificate.
@@ -51,7 +51,7 @@ pub(crate) async fn check_client_only_cert(
     remote: Option<IpAddr>,
 ) -> Result<(), CertificateRejection> {
     if let Some(remote) = remote
-        && find_address(cert, remote).await.is_ok()
+        && find_address_in_cert(cert, remote).await.is_ok()
     {
         return Ok(());
     }
@@ -60,11 +60,11 @@ pub(crate) async fn check_client_only_cert(
 }
 
 /// Result of a search for an address. The error holds the last lookup that failed, if any did.
-type SearchResult = Result<(), Option<String>>;
+type AddressSearchResult = Result<(), Option<String>>;
 
 /// Looks for `remote` among the certificate's IP addresses, and then matches it against the
 /// certificate's DNS names by reverse and forward lookups.
-async fn find_address(cert: &Certificate, remote: IpAddr) -> SearchResult {
+async fn find_address_in_cert(cert: &Certificate, remote: IpAddr) -> AddressSearchResult {
     let remote = remote.to_canonical();
     let hosts = cert.dns_names();
     if cert.addresses().contains(&remote) {
@@ -93,7 +93,7 @@ async fn find_address(cert: &Certificate, remote: IpAddr) -> SearchResult {
     }
 }
 
-async fn search_by_reverse_lookup(hosts: &[String], remote: IpAddr) -> SearchResult {
+async fn search_by_reverse_lookup(hosts: &[String], remote: IpAddr) -> AddressSearchResult {
     let names =
         DnsClient::from_system().lookup_names(remote).await.map_err(|error| error.to_string())?;
     let has_match = names.iter().any(|name| hosts.iter().any(|host| matches_dns_name(host, name)));
@@ -109,7 +109,7 @@ fn matches_dns_name(pattern: &str, name: &str) -> bool {
     }
 }
 
-async fn search_by_forward_lookup(hosts: &[String], remote: IpAddr) -> SearchResult {
+async fn search_by_forward_lookup(hosts: &[String], remote: IpAddr) -> AddressSearchResult {
     let mut last_error = None;
     // Skip empty hosts, which `resolve` would treat as the local machine.
     for host in hosts.iter().filter(|host| !host.is_empty() && !host.starts_with("*.")) {

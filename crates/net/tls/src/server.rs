@@ -18,7 +18,8 @@ use super::{ReloadableConfig, RevocationGuard, TlsError, TlsSettings, common_nam
 
 use crate::errors::CertificateRejection;
 
-/// Maximum number of reloads queued in blocking pools. A reload outlives an abandoned handshake.
+/// Maximum number of reloads queued in blocking pools. The limit is needed because a reload stays
+/// queued even if its handshake is abandoned.
 const QUEUED_RELOADS_MAX: usize = 1024;
 /// Maximum time that a handshake waits for a reload. It is short because a follower may need a new
 /// connection to renew a lease.
@@ -126,16 +127,15 @@ impl ServerTls {
         chain: Option<&[CertificateDer<'static>]>,
         remote: &str,
     ) -> Result<(), CertificateRejection> {
-        let TlsSettings { restrict_client_only_certs: servers_only, check_client_san, .. } =
-            self.config.settings;
-        if !servers_only && !check_client_san {
+        let TlsSettings { restrict_client_only_certs, check_client_san, .. } = self.config.settings;
+        if !restrict_client_only_certs && !check_client_san {
             return Ok(());
         }
         let Some(cert) = chain.and_then(<[_]>::first) else { return Ok(()) };
 
         let cert = Certificate::from_der(cert)?;
         let remote = remote.parse::<SocketAddr>().ok().map(|remote| remote.ip());
-        if servers_only && !cert.allows_server_auth() {
+        if restrict_client_only_certs && !cert.allows_server_auth() {
             san::check_client_only_cert(&cert, remote).await?;
         }
         match remote.filter(|_| check_client_san) {

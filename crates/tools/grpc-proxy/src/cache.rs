@@ -36,8 +36,8 @@ pub(crate) struct CacheKey {
 }
 
 impl CacheKey {
-    /// Estimates the memory used by this key. The request is stored twice, and the keys in it
-    /// are also part of the entry's range.
+    /// Estimates the memory used by this cache key. The request counts four times: it is stored
+    /// twice, and so is the key range that it contains.
     fn size(&self) -> usize {
         4 * self.request.len() + self.token.as_ref().map_or(0, Bytes::len)
     }
@@ -131,9 +131,9 @@ impl RangeCache {
         };
         let Some(response) = response else { return };
         // A write cannot change the result of a read at a fixed revision.
-        let is_valid = revision != 0 || !is_stale;
+        let is_cacheable = revision != 0 || !is_stale;
         let entry_bytes = response.len() + cache_key.size();
-        if !is_valid || entry_bytes > ENTRY_BYTES_MAX {
+        if !is_cacheable || entry_bytes > ENTRY_BYTES_MAX {
             return;
         }
 

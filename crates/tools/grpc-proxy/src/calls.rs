@@ -15,13 +15,13 @@ use mainstay_types::limits::GRPC_OVERHEAD_BYTES;
 use tokio::task::spawn_local;
 
 use crate::GrpcProxy;
+use crate::backend::extract_trailers;
 use crate::grpc::{
-    ErrorTrailers, Messages, ProxyBody, decode_message, error_response, frame_message,
+    ErrorTrailers, IncomingMessages, ProxyBody, decode_message, error_response, frame_message,
     message_reader, streaming_response, unary_response,
 };
 use crate::lease::forward_renewals;
 use crate::metrics::CallMetrics;
-use crate::upstream::extract_trailers;
 
 /// Maximum size of a `LeaseKeepAlive` request, with a generous margin.
 const RENEWAL_BYTES_MAX: usize = 1 << 10;
@@ -73,13 +73,13 @@ impl GrpcProxy {
         // `LeaseKeepAlive` is the only other bidirectional stream.
         if method.kind == RpcKind::BidiStream {
             let outbox = self.watches.new_outbox();
-            let upstream = Rc::clone(&self.upstream);
+            let backend = Rc::clone(&self.backend);
             let requests = request_reader(RENEWAL_BYTES_MAX);
-            spawn_local(forward_renewals(upstream, headers, requests, Rc::clone(&outbox)));
+            spawn_local(forward_renewals(backend, headers, requests, Rc::clone(&outbox)));
             return streaming_response(&outbox, call_metrics);
         }
 
-        let bytes_max = self.upstream.options().send_bytes_max + GRPC_OVERHEAD_BYTES as usize;
+        let bytes_max = self.backend.options().send_bytes_max + GRPC_OVERHEAD_BYTES as usize;
         match read_single_message(request_reader(bytes_max)).await {
             Ok(message) => {
                 self.handle_single_request_call(
@@ -109,8 +109,8 @@ impl GrpcProxy {
                 let reason = "RangeStream is not supported by the gRPC proxy";
                 error_response(&Status::unimplemented(reason).into(), Some(call_metrics))
             }
-            // Insight calls would reveal keys outside the namespace, and would describe an
-            // arbitrary member.
+            // Reject Mainstay's diagnostic service. Its reports would reveal keys outside the
+            // namespace, and would describe an arbitrary member.
             _ if method.is_insight() => {
                 let reason = "the gRPC proxy does not serve reports about members";
                 error_response(&Status::unimplemented(reason).into(), Some(call_metrics))
@@ -145,7 +145,7 @@ impl GrpcProxy {
         headers: &HeaderMap,
         message: &Bytes,
     ) -> Result<Bytes, ErrorTrailers> {
-        let response_bytes = self.upstream.send_unary(method.path, headers, message, true).await?;
+        let response_bytes = self.backend.send_unary(method.path, headers, message, true).await?;
         let mut response: pb::LeaseTimeToLiveResponse = decode_message(response_bytes)?;
         self.namespace.strip_keys(&mut response.keys);
         Ok(response.encode_to_vec().into())
@@ -159,7 +159,7 @@ impl GrpcProxy {
         body: ProxyBody,
         call_metrics: CallMetrics,
     ) -> Response<ProxyBody> {
-        match self.upstream.send(method.path, headers, body).await {
+        match self.backend.send(method.path, headers, body).await {
             Ok(response) if response.headers().contains_key("grpc-status") => {
                 error_response(&extract_trailers(response.headers()), Some(call_metrics))
             }
@@ -182,7 +182,7 @@ fn into_http_response(
 
 /// Reads the only message of a request, and waits for the end of the stream. In HTTP/2,
 /// responding any earlier would look like an aborted call.
-async fn read_single_message(mut messages: Messages) -> Result<Bytes, ErrorTrailers> {
+async fn read_single_message(mut messages: IncomingMessages) -> Result<Bytes, ErrorTrailers> {
     let message = messages.next().await?.ok_or_else(|| Status::internal("unexpected EOF"))?;
     let end_of_stream = async {
         while messages.next().await?.is_some() {}

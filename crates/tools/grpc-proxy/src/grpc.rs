@@ -191,7 +191,7 @@ fn grpc_response(body: ProxyBody) -> Response<ProxyBody> {
 }
 
 /// Reads the gRPC messages of an HTTP body one at a time.
-pub(crate) type Messages = mainstay_connections::GrpcMessageReader<Incoming>;
+pub(crate) type IncomingMessages = mainstay_connections::GrpcMessageReader<Incoming>;
 
 /// Returns a reader for the messages in `body`, which rejects any larger than `bytes_max`.
 pub(crate) fn message_reader(
@@ -199,8 +199,10 @@ pub(crate) fn message_reader(
     encoding: MessageEncoding,
     bytes_max: usize,
     reservation: MessageReservation,
-) -> Messages {
-    Messages::new(body, (encoding, bytes_max), reservation, |error| connection_lost_status(error))
+) -> IncomingMessages {
+    IncomingMessages::new(body, encoding, bytes_max, reservation, |error| {
+        connection_lost_status(error)
+    })
 }
 
 /// Returns the headers for calls that the proxy makes on its own behalf.

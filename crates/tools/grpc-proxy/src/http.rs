@@ -118,9 +118,9 @@ impl GrpcProxy {
 
     /// Fetches the metrics of the member that is next in round-robin order.
     async fn fetch_member_metrics(&self) -> Option<String> {
-        let endpoints = self.upstream.endpoints();
-        let endpoint = endpoints.get(self.upstream.next_member_index() % endpoints.len().max(1))?;
-        let request = http_get(endpoint, self.upstream.options(), "/metrics");
+        let endpoints = self.backend.endpoints();
+        let endpoint = endpoints.get(self.backend.next_member_index() % endpoints.len().max(1))?;
+        let request = http_get(endpoint, self.backend.options(), "/metrics");
         tokio::time::timeout(METRICS_TIMEOUT, request).await.ok()?.ok()
     }
 }

@@ -13,11 +13,11 @@ use mainstay_types::limits::TXN_OPS_DEFAULT;
 use mainstay_types::{KeyRange, RangeEnd};
 use pb::request_op::Request;
 
+use crate::backend::BackendCluster;
 use crate::cache::{CacheKey, RangeCache};
 use crate::grpc::{ErrorTrailers, decode_message};
 use crate::metrics::ProxyMetrics;
 use crate::namespace::Namespace;
-use crate::upstream::UpstreamCluster;
 
 /// Error message for when no member has reached the last seen revision (`clientv3/ordering`).
 const NO_GREATER_REVISION: &str = "etcdclient: no cluster members have a revision higher than the \
@@ -25,7 +25,7 @@ const NO_GREATER_REVISION: &str = "etcdclient: no cluster members have a revisio
 
 /// Handles the calls of the `KV` service.
 pub(crate) struct KvProxy {
-    upstream: Rc<UpstreamCluster>,
+    backend: Rc<BackendCluster>,
     namespace: Namespace,
     metrics: Rc<ProxyMetrics>,
     cache: RefCell<RangeCache>,
@@ -39,13 +39,13 @@ pub(crate) struct KvProxy {
 
 impl KvProxy {
     pub(crate) fn new(
-        upstream: Rc<UpstreamCluster>,
+        backend: Rc<BackendCluster>,
         namespace: Namespace,
         metrics: Rc<ProxyMetrics>,
         enforces_read_order: bool,
     ) -> KvProxy {
         KvProxy {
-            upstream,
+            backend,
             namespace,
             metrics,
             cache: RefCell::default(),
@@ -78,12 +78,7 @@ impl KvProxy {
 
                 let written_ranges = vec![KeyRange::single(request.key.clone())];
                 let response = self
-                    .write(
-                        rpc,
-                        headers,
-                        self.encode_for_upstream(message, &request),
-                        written_ranges,
-                    )
+                    .write(rpc, headers, self.encode_for_backend(message, &request), written_ranges)
                     .await?;
                 self.strip_namespace(response, |put: &mut pb::PutResponse, namespace| {
                     namespace.strip_kvs(&mut put.prev_kv);
@@ -97,12 +92,7 @@ impl KvProxy {
                 let written_ranges =
                     vec![KeyRange::from_wire(request.key.clone(), request.range_end.clone())];
                 let response = self
-                    .write(
-                        rpc,
-                        headers,
-                        self.encode_for_upstream(message, &request),
-                        written_ranges,
-                    )
+                    .write(rpc, headers, self.encode_for_backend(message, &request), written_ranges)
                     .await?;
                 self.strip_namespace(
                     response,
@@ -118,12 +108,7 @@ impl KvProxy {
                 let mut written_ranges = Vec::new();
                 collect_written_ranges(&request, &mut written_ranges);
                 let response = self
-                    .write(
-                        rpc,
-                        headers,
-                        self.encode_for_upstream(message, &request),
-                        written_ranges,
-                    )
+                    .write(rpc, headers, self.encode_for_backend(message, &request), written_ranges)
                     .await?;
                 self.strip_namespace(response, |txn: &mut pb::TxnResponse, namespace| {
                     namespace.strip_txn(txn)
@@ -133,7 +118,7 @@ impl KvProxy {
             _ => {
                 let request: pb::CompactionRequest = decode_message(message.clone())?;
                 let path = rpc.method().path;
-                let response = self.upstream.send_unary(path, headers, &message, false).await?;
+                let response = self.backend.send_unary(path, headers, &message, false).await?;
                 self.cache.borrow_mut().remove_compacted(request.revision);
                 self.update_cache_size_metric();
                 Ok(response)
@@ -149,7 +134,7 @@ impl KvProxy {
         // from the cache key, so such a request bypasses the cache.
         let has_unknown_fields = request.encoded_len() != message.len();
         self.namespace.prefix_range(&mut request.key, &mut request.range_end);
-        let upstream_request = self.encode_for_upstream(message, &request);
+        let backend_request = self.encode_for_backend(message, &request);
 
         let has_fixed_revision = request.revision != 0;
         let min_revision = if self.enforces_read_order && !has_fixed_revision {
@@ -158,10 +143,11 @@ impl KvProxy {
             0
         };
         if has_unknown_fields {
-            return self.read_with_min_revision(min_revision, headers, &upstream_request).await;
+            return self.read_with_min_revision(min_revision, headers, &backend_request).await;
         }
 
-        // Normalize the flag, so that a linearizable read also fills the cache.
+        // Always set `serializable` in the cache key, so that a linearizable read fills the cache
+        // for later serializable ones.
         let is_serializable = std::mem::replace(&mut request.serializable, true);
         let token = headers.get("token").or_else(|| headers.get(http::header::AUTHORIZATION));
         let cache_key = CacheKey {
@@ -183,8 +169,7 @@ impl KvProxy {
         let range = KeyRange::from_wire(copy_key(request.key), copy_key(request.range_end));
         let read_id = self.cache.borrow_mut().begin_read(range);
         let read_guard = PendingReadGuard { cache: &self.cache, read_id };
-        let response =
-            self.read_with_min_revision(min_revision, headers, &upstream_request).await?;
+        let response = self.read_with_min_revision(min_revision, headers, &backend_request).await?;
 
         // Do not cache a response from a member that has not applied this proxy's latest write.
         let is_up_to_date =
@@ -208,11 +193,11 @@ impl KvProxy {
         &self,
         min_revision: i64,
         headers: &HeaderMap,
-        upstream_request: &Bytes,
+        backend_request: &Bytes,
     ) -> Result<Bytes, ErrorTrailers> {
         let path = Rpc::Range.method().path;
-        for _ in 0..self.upstream.endpoints().len().max(1) * 2 {
-            let response = self.upstream.send_unary(path, headers, upstream_request, true).await?;
+        for _ in 0..self.backend.endpoints().len().max(1) * 2 {
+            let response = self.backend.send_unary(path, headers, backend_request, true).await?;
             let revision = header_revision(&response);
             if revision >= min_revision {
                 self.max_seen_revision.set(self.max_seen_revision.get().max(revision));
@@ -248,8 +233,7 @@ impl KvProxy {
         let write_guard = WriteGuard { kv: self, ranges };
         write_guard.invalidate_cache();
 
-        let response =
-            self.upstream.send_unary(rpc.method().path, headers, &message, false).await?;
+        let response = self.backend.send_unary(rpc.method().path, headers, &message, false).await?;
         let revision = header_revision(&response);
         self.max_seen_revision.set(self.max_seen_revision.get().max(revision));
         if !write_guard.ranges.is_empty() {
@@ -260,7 +244,7 @@ impl KvProxy {
 
     /// Returns the request for the cluster: the original bytes, unless a namespace changes the
     /// keys.
-    fn encode_for_upstream(&self, message: Bytes, request: &impl Message) -> Bytes {
+    fn encode_for_backend(&self, message: Bytes, request: &impl Message) -> Bytes {
         if self.namespace.is_empty() { message } else { request.encode_to_vec().into() }
     }
 

@@ -8,9 +8,9 @@ use http::HeaderMap;
 use mainstay_grpc::MessageEncoding;
 use mainstay_grpc::method::Rpc;
 
-use crate::grpc::{Messages, ProxyBody, frame_message, message_reader};
+use crate::backend::{BackendCluster, extract_trailers};
+use crate::grpc::{IncomingMessages, ProxyBody, frame_message, message_reader};
 use crate::outbox::{Outbox, OutboxReader};
-use crate::upstream::{UpstreamCluster, extract_trailers};
 
 /// Maximum number of renewals per stream that await a response. At the limit, the proxy stops
 /// reading from that client. Otherwise a client that ignores its responses would make the member
@@ -19,15 +19,15 @@ const PENDING_RENEWALS_MAX: usize = 256;
 
 /// Forwards renewals to the cluster and responses to the client, until the call finishes.
 pub(crate) async fn forward_renewals(
-    upstream: Rc<UpstreamCluster>,
+    backend: Rc<BackendCluster>,
     headers: HeaderMap,
-    mut requests: Messages,
+    mut requests: IncomingMessages,
     outbox: Rc<Outbox>,
 ) {
-    let upstream_requests = Rc::<Outbox>::default();
-    let body = ProxyBody::Requests(OutboxReader::new(&upstream_requests));
-    let mut upstream_call = pin!(upstream.send(Rpc::LeaseKeepAlive.method().path, headers, body));
-    let mut responses = None::<Messages>;
+    let backend_requests = Rc::<Outbox>::default();
+    let body = ProxyBody::Requests(OutboxReader::new(&backend_requests));
+    let mut backend_call = pin!(backend.send(Rpc::LeaseKeepAlive.method().path, headers, body));
+    let mut responses = None::<IncomingMessages>;
     let mut pending_renewals = 0;
     let mut is_client_sending = true;
 
@@ -47,14 +47,15 @@ pub(crate) async fn forward_renewals(
 
         tokio::select! {
             () = outbox.wait_until_drained() => {}
-            result = &mut upstream_call, if !has_response_stream => match result {
+            result = &mut backend_call, if !has_response_stream => match result {
                 Ok(response) if response.headers().contains_key("grpc-status") => {
                     break Some(extract_trailers(response.headers()));
                 }
                 Ok(response) => {
-                    let bytes_max = upstream.options().receive_bytes_max;
+                    let bytes_max = backend.options().receive_bytes_max;
                     let body = response.into_body();
-                    let reader = message_reader(body, MessageEncoding::Identity, bytes_max, Default::default());
+                    let encoding = MessageEncoding::Identity;
+                    let reader = message_reader(body, encoding, bytes_max, Default::default());
                     responses = Some(reader);
                 }
                 Err(status) => break Some(status.into()),
@@ -65,7 +66,7 @@ pub(crate) async fn forward_renewals(
                     outbox.push(frame_message(&[&message]));
                 }
                 Ok(None) => {
-                    let trailers = responses.as_mut().and_then(Messages::take_trailers);
+                    let trailers = responses.as_mut().and_then(IncomingMessages::take_trailers);
                     break Some(extract_trailers(&trailers.unwrap_or_default()));
                 }
                 Err(status) => break Some(status.into()),
@@ -73,11 +74,11 @@ pub(crate) async fn forward_renewals(
             result = requests.next(), if can_read_request => match result {
                 Ok(Some(request)) => {
                     pending_renewals += 1;
-                    upstream_requests.push(frame_message(&[&request]));
+                    backend_requests.push(frame_message(&[&request]));
                 }
                 Ok(None) => {
                     is_client_sending = false;
-                    upstream_requests.close(HeaderMap::new());
+                    backend_requests.close(HeaderMap::new());
                 }
                 Err(status) => break Some(status.into()),
             },
@@ -87,5 +88,5 @@ pub(crate) async fn forward_renewals(
     if let Some(trailers) = final_trailers {
         outbox.close(trailers.0);
     }
-    upstream_requests.abort();
+    backend_requests.abort();
 }

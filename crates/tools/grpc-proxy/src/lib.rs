@@ -8,12 +8,13 @@
 //! - The member list can name the proxies instead of the members (module `registry`).
 //!
 //! Behavior and error messages match etcd's `server/proxy/grpcproxy`, except where a module
-//! documents a difference. In this crate, *upstream* means the cluster that calls are forwarded to.
+//! documents a difference. The *backend* is the cluster that calls are forwarded to.
 //!
 //! The proxy is an ordinary client of that cluster, and knows nothing about Raft or storage.
-//! Everything runs on one thread, so there are no locks. Start reading at [`GrpcProxy::serve`], then
-//! follow a request through the module `calls`.
+//! Everything runs on one thread, so there are no locks. Start reading at [`GrpcProxy::serve`],
+//! then follow a request through the module `calls`.
 
+mod backend;
 mod cache;
 mod calls;
 mod grpc;
@@ -25,7 +26,6 @@ mod namespace;
 mod outbox;
 mod registry;
 mod serve;
-mod upstream;
 mod watch;
 
 use std::rc::Rc;
@@ -38,11 +38,11 @@ use mainstay_limits::memory::MemoryBudget;
 use mainstay_proto::etcdserverpb as pb;
 use tokio::task::spawn_local;
 
+use backend::BackendCluster;
 use kv::KvProxy;
 use metrics::ProxyMetrics;
 use namespace::Namespace;
 use registry::ProxyRegistry;
-use upstream::UpstreamCluster;
 use watch::WatchProxy;
 
 pub use registry::ProxyRegistrySettings;
@@ -53,6 +53,7 @@ pub struct GrpcProxySettings {
     /// `--endpoints`: the client URLs of the cluster's members.
     pub endpoints: Vec<String>,
     /// Connection options and message limits for the members.
+    // RENAME upstream=backend_options
     pub upstream: ClientOptions,
     /// `None` disables keepalive pings to members; `Some(true)` pings idle connections too
     /// (`--dial-keepalive-time`, `--permit-without-stream`).
@@ -76,7 +77,7 @@ pub struct GrpcProxySettings {
 
 /// The state that all client connections of a gRPC proxy share.
 pub struct GrpcProxy {
-    upstream: Rc<UpstreamCluster>,
+    backend: Rc<BackendCluster>,
     namespace: Namespace,
     metrics: Rc<ProxyMetrics>,
     kv: Rc<KvProxy>,
@@ -101,37 +102,38 @@ impl GrpcProxy {
     ) -> Result<Rc<GrpcProxy>, ConnectError> {
         let GrpcProxySettings {
             endpoints,
-            upstream,
-            keepalive_pings: pings,
+            upstream: backend_options,
+            keepalive_pings,
             health_check_options,
             logs_calls,
             ..
         } = settings;
-        let upstream = Rc::new(UpstreamCluster::start(&endpoints, upstream, pings, &budget)?);
+        let backend =
+            Rc::new(BackendCluster::start(&endpoints, backend_options, keepalive_pings, &budget)?);
         if let Some(interval) = settings.sync_interval {
-            let requires_tls = upstream.options().uses_tls_for_all(&endpoints);
-            spawn_local(sync_endpoints(Rc::clone(&upstream), interval, requires_tls));
+            let requires_tls = backend.options().uses_tls_for_all(&endpoints);
+            spawn_local(sync_endpoints(Rc::clone(&backend), interval, requires_tls));
         }
 
         let namespace = Namespace(settings.namespace.into());
         let metrics = Rc::<ProxyMetrics>::default();
         let kv = KvProxy::new(
-            Rc::clone(&upstream),
+            Rc::clone(&backend),
             namespace.clone(),
             Rc::clone(&metrics),
             settings.enforces_read_order,
         );
         let kv = Rc::new(kv);
-        let watches = WatchProxy::new(Rc::clone(&upstream), namespace.clone(), Rc::clone(&metrics));
+        let watches = WatchProxy::new(Rc::clone(&backend), namespace.clone(), Rc::clone(&metrics));
         let registry = ProxyRegistry {
-            upstream: Rc::clone(&upstream),
+            backend: Rc::clone(&backend),
             kv: Rc::clone(&kv),
             address: settings.advertise_client_url,
             resolver: settings.resolver,
         };
 
         Ok(Rc::new(GrpcProxy {
-            upstream,
+            backend,
             namespace,
             metrics,
             kv,
@@ -146,12 +148,12 @@ impl GrpcProxy {
 
 /// Periodically updates the endpoints from the member list. If `requires_tls` is set, plaintext
 /// URLs are ignored, so that client credentials are never sent unencrypted.
-async fn sync_endpoints(upstream: Rc<UpstreamCluster>, interval: Duration, requires_tls: bool) {
+async fn sync_endpoints(backend: Rc<BackendCluster>, interval: Duration, requires_tls: bool) {
     loop {
         tokio::time::sleep(interval).await;
 
         let request = pb::MemberListRequest { linearizable: true };
-        let result = upstream
+        let result = backend
             .send_internal_request::<pb::MemberListResponse>(Rpc::MemberList, &request)
             .await;
         let endpoints: Vec<String> = match result {
@@ -162,7 +164,7 @@ async fn sync_endpoints(upstream: Rc<UpstreamCluster>, interval: Duration, requi
                 .filter(|member| !member.name.is_empty() && !member.is_learner)
                 .flat_map(|member| member.client_ur_ls)
                 .filter(|url| {
-                    !requires_tls || upstream.options().uses_tls_for_all(std::slice::from_ref(url))
+                    !requires_tls || backend.options().uses_tls_for_all(std::slice::from_ref(url))
                 })
                 .collect(),
             Err(trailers) => {
@@ -172,7 +174,7 @@ async fn sync_endpoints(upstream: Rc<UpstreamCluster>, interval: Duration, requi
         };
 
         if !endpoints.is_empty()
-            && let Err(error) = upstream.set_endpoints(&endpoints)
+            && let Err(error) = backend.set_endpoints(&endpoints)
         {
             tracing::warn!(%error, "the cluster advertises an unusable endpoint");
         }

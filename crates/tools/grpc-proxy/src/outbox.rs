@@ -103,7 +103,7 @@ impl Outbox {
         self.state.borrow().is_reader_dropped
     }
 
-    /// Wakes all tasks that are waiting in [`Outbox::drained`].
+    /// Wakes all tasks that are waiting in [`Outbox::wait_until_drained`].
     pub(crate) fn wake_writers(&self) {
         self.drained.notify_waiters();
     }

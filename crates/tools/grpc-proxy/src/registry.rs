@@ -8,9 +8,9 @@ use mainstay_grpc::method::Rpc;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
 use serde_json::{Value, json};
 
+use crate::backend::BackendCluster;
 use crate::grpc::{ErrorTrailers, decode_message, default_grpc_headers};
 use crate::kv::KvProxy;
-use crate::upstream::UpstreamCluster;
 
 /// Delay after a failed registration (etcd, `registerRetryRate`).
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub struct ProxyRegistrySettings {
 
 /// Registers this proxy, and lists all proxies in response to `MemberList`.
 pub(crate) struct ProxyRegistry {
-    pub(crate) upstream: Rc<UpstreamCluster>,
+    pub(crate) backend: Rc<BackendCluster>,
     pub(crate) kv: Rc<KvProxy>,
     /// `--advertise-client-url`.
     pub(crate) address: String,
@@ -95,7 +95,7 @@ impl ProxyRegistry {
         if lease_id.get() != 0 {
             let request = pb::LeaseRevokeRequest { id: lease_id.get() };
             let revoke_call = self
-                .upstream
+                .backend
                 .send_internal_request::<pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &request);
             let error = match tokio::time::timeout(REVOKE_TIMEOUT, revoke_call).await {
                 Ok(Ok(_)) => return,
@@ -120,7 +120,7 @@ impl ProxyRegistry {
         let ttl = resolver.ttl_seconds;
         let grant_request = pb::LeaseGrantRequest { ttl, id: 0 };
         let lease: pb::LeaseGrantResponse =
-            self.upstream.send_internal_request(Rpc::LeaseGrant, &grant_request).await?;
+            self.backend.send_internal_request(Rpc::LeaseGrant, &grant_request).await?;
         lease_id.set(lease.id);
 
         let endpoint = json!({
@@ -137,7 +137,7 @@ impl ProxyRegistry {
             lease: lease.id,
             ..pb::PutRequest::default()
         };
-        self.upstream.send_internal_request::<pb::PutResponse>(Rpc::Put, &put_request).await?;
+        self.backend.send_internal_request::<pb::PutResponse>(Rpc::Put, &put_request).await?;
         tracing::info!(addr = self.address, "lease-ttl" = ttl, "registered session with lease");
 
         let renewal_request = pb::LeaseKeepAliveRequest { id: lease.id };
@@ -146,7 +146,7 @@ impl ProxyRegistry {
         loop {
             tokio::time::sleep(renewal_interval).await;
             let response: pb::LeaseKeepAliveResponse =
-                self.upstream.send_internal_request(Rpc::LeaseKeepAlive, &renewal_request).await?;
+                self.backend.send_internal_request(Rpc::LeaseKeepAlive, &renewal_request).await?;
             if response.ttl <= 0 {
                 return Err(mainstay_grpc::errors::LEASE_NOT_FOUND.status().into());
             }

@@ -26,8 +26,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 
 use crate::GrpcProxy;
+use crate::backend::LocalExecutor;
 use crate::grpc::{ProxyBody, error_response};
-use crate::upstream::LocalExecutor;
 
 /// Timeout for closing an encrypted connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,19 +67,20 @@ impl GrpcProxy {
         let new_admission_control = |budget, connections| {
             Arc::new(AdmissionControl::new(budget, connections, Limit::StallSeconds.as_duration()))
         };
-        let client_control = new_admission_control(Arc::clone(&self.budget), connections_max());
+        let client_admission_control =
+            new_admission_control(Arc::clone(&self.budget), connections_max());
 
         for listener in listeners {
             // A metrics listener has its own memory and file descriptors, so that health probes
             // still work when clients have used up their limits.
-            let control = if listener.metrics_only {
+            let admission_control = if listener.metrics_only {
                 let budget = Arc::new(MemoryBudget::new(self.budget.limit() / 4));
                 new_admission_control(budget, RESERVED_FDS as usize / 2)
             } else {
-                Arc::clone(&client_control)
+                Arc::clone(&client_admission_control)
             };
             let proxy = Rc::clone(&self);
-            spawn_local(accept_connections(proxy, Rc::new(listener), settings, control));
+            spawn_local(accept_connections(proxy, Rc::new(listener), settings, admission_control));
         }
 
         self.registry.keep_registered(stop).await;
@@ -128,13 +129,14 @@ async fn accept_connections(
     proxy: Rc<GrpcProxy>,
     listener: Rc<GrpcProxyListener>,
     settings: ProxyConnectionSettings,
-    control: Arc<AdmissionControl>,
+    admission_control: Arc<AdmissionControl>,
 ) {
     loop {
         match listener.socket.accept().await {
             Ok((socket, remote)) => {
                 // Only the members check credentials, so the proxy trusts all clients equally.
-                let admission = Rc::new(ConnectionAdmission::new(&control, &remote.to_string()));
+                let admission =
+                    Rc::new(ConnectionAdmission::new(&admission_control, &remote.to_string()));
                 admission.mark_trusted();
 
                 // At the limit, further connections wait in the kernel's accept queue.

@@ -1,8 +1,9 @@
 //! Multiplexes the watch streams of many clients onto a few streams to the cluster.
 //!
-//! Clients with the same token share an [`UpstreamStream`], on which identical watches share one
-//! upstream watch (see [`coalesce`]). A broken stream resumes where it left off, without clients
+//! Clients with the same token share a [`BackendStream`], on which identical watches share one
+//! backend watch (see [`coalesce`]). A broken stream resumes where it left off, without clients
 //! noticing. A client that reads too slowly is detached until its outbox has drained.
+//! Its watchers receive no events while detached, and afterwards resume where they stopped.
 //!
 //! A client that requests progress (as Kubernetes does) gets a dedicated stream. The progress
 //! response applies to the whole stream, which therefore must not carry other clients' watchers.
@@ -26,17 +27,17 @@ use tokio::sync::Notify;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
+use crate::backend::{BackendCluster, extract_trailers};
 use crate::grpc::{
-    ErrorTrailers, Messages, ProxyBody, decode_message, frame_message, frame_message_head,
+    ErrorTrailers, IncomingMessages, ProxyBody, decode_message, frame_message, frame_message_head,
     message_reader,
 };
 use crate::metrics::ProxyMetrics;
 use crate::namespace::Namespace;
 use crate::outbox::{Outbox, OutboxReader};
-use crate::upstream::{UpstreamCluster, extract_trailers};
 use coalesce::{ClientId, ClientWatchers, CoalescerOutput, INVALID_WATCH_ID, WatchCoalescer};
 
-/// Delay before a broken upstream stream is reopened.
+/// Delay before a broken backend stream is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
 /// How long to keep retrying before clients that require a leader get a `NO_LEADER` error.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,16 +54,16 @@ const FORWARDED_HEADERS: [&str; 3] = ["token", "authorization", "hasleader"];
 
 /// Handles the `Watch` service, and owns all watch streams to the cluster.
 pub(crate) struct WatchProxy {
-    upstream: Rc<UpstreamCluster>,
+    backend: Rc<BackendCluster>,
     namespace: Namespace,
     metrics: Rc<ProxyMetrics>,
-    upstream_streams: RefCell<BTreeMap<StreamKey, Rc<UpstreamStream>>>,
+    backend_streams: RefCell<BTreeMap<StreamKey, Rc<BackendStream>>>,
     last_client_id: Cell<ClientId>,
     /// Total bytes queued in the outboxes of all clients.
     queued_bytes: Rc<Cell<usize>>,
 }
 
-/// Identifies an upstream stream. Clients with the same `StreamKey` share the stream.
+/// Identifies a backend stream. Clients with the same `StreamKey` share the stream.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct StreamKey {
     /// The values of [`FORWARDED_HEADERS`], in the same order.
@@ -98,7 +99,7 @@ impl StreamKey {
 }
 
 /// A watch stream to the cluster, and the clients that it serves.
-struct UpstreamStream {
+struct BackendStream {
     key: StreamKey,
     coalescer: RefCell<WatchCoalescer>,
     /// The queue of requests to the cluster, which is replaced when the stream is reopened.
@@ -116,30 +117,34 @@ struct UpstreamStream {
 
 impl WatchProxy {
     pub(crate) fn new(
-        upstream: Rc<UpstreamCluster>,
+        backend: Rc<BackendCluster>,
         namespace: Namespace,
         metrics: Rc<ProxyMetrics>,
     ) -> Rc<WatchProxy> {
         Rc::new(WatchProxy {
-            upstream,
+            backend,
             namespace,
             metrics,
-            upstream_streams: RefCell::default(),
+            backend_streams: RefCell::default(),
             last_client_id: Cell::new(0),
             queued_bytes: Rc::default(),
         })
     }
 
     /// Spawns a task that serves a client's `requests`, and returns the outbox for its responses.
-    pub(crate) fn serve(self: &Rc<Self>, headers: &HeaderMap, requests: Messages) -> Rc<Outbox> {
+    pub(crate) fn serve(
+        self: &Rc<Self>,
+        headers: &HeaderMap,
+        requests: IncomingMessages,
+    ) -> Rc<Outbox> {
         let outbox = self.new_outbox();
         let client = self.last_client_id.get() + 1;
         self.last_client_id.set(client);
 
-        let upstream_stream = self.get_or_open_stream(StreamKey::from_headers(headers));
-        let subscriber = Subscriber {
+        let backend_stream = self.get_or_open_stream(StreamKey::from_headers(headers));
+        let subscriber = WatchSubscriber {
             watches: Rc::clone(self),
-            upstream_stream,
+            backend_stream,
             client,
             outbox: Rc::clone(&outbox),
         };
@@ -153,13 +158,13 @@ impl WatchProxy {
         Rc::new(Outbox::with_shared_limit(&self.queued_bytes))
     }
 
-    /// Returns the upstream stream for this key, and opens one if there is none.
-    fn get_or_open_stream(self: &Rc<Self>, key: StreamKey) -> Rc<UpstreamStream> {
-        if let Some(upstream_stream) = self.upstream_streams.borrow().get(&key) {
-            return Rc::clone(upstream_stream);
+    /// Returns the backend stream for this key, and opens one if there is none.
+    fn get_or_open_stream(self: &Rc<Self>, key: StreamKey) -> Rc<BackendStream> {
+        if let Some(backend_stream) = self.backend_streams.borrow().get(&key) {
+            return Rc::clone(backend_stream);
         }
 
-        let upstream_stream = Rc::new(UpstreamStream {
+        let backend_stream = Rc::new(BackendStream {
             key: key.clone(),
             coalescer: RefCell::default(),
             requests: RefCell::default(),
@@ -169,18 +174,18 @@ impl WatchProxy {
             reopen_requested: Notify::new(),
             is_progress_pending: Cell::new(false),
         });
-        self.upstream_streams.borrow_mut().insert(key, Rc::clone(&upstream_stream));
-        spawn_local(Rc::clone(self).keep_stream_open(Rc::clone(&upstream_stream)));
-        upstream_stream
+        self.backend_streams.borrow_mut().insert(key, Rc::clone(&backend_stream));
+        spawn_local(Rc::clone(self).keep_stream_open(Rc::clone(&backend_stream)));
+        backend_stream
     }
 
-    /// Keeps an upstream stream open as long as it has clients.
-    async fn keep_stream_open(self: Rc<Self>, upstream_stream: Rc<UpstreamStream>) {
+    /// Keeps a backend stream open as long as it has clients.
+    async fn keep_stream_open(self: Rc<Self>, backend_stream: Rc<BackendStream>) {
         // When the current series of failures began. Any response resets it.
         let mut first_failure_at: Option<Instant> = None;
-        while !upstream_stream.clients.borrow().is_empty() {
+        while !backend_stream.clients.borrow().is_empty() {
             let has_response = Cell::new(false);
-            let Some(trailers) = self.run_stream(&upstream_stream, &has_response).await else {
+            let Some(trailers) = self.run_stream(&backend_stream, &has_response).await else {
                 continue;
             };
 
@@ -190,11 +195,11 @@ impl WatchProxy {
             let outage_start = *first_failure_at.get_or_insert_with(Instant::now);
             let status = trailers.status();
             let has_timed_out =
-                upstream_stream.key.requires_leader() && outage_start.elapsed() >= LEADER_TIMEOUT;
+                backend_stream.key.requires_leader() && outage_start.elapsed() >= LEADER_TIMEOUT;
             if is_fatal_status(&status) || has_timed_out {
                 let trailers =
                     if has_timed_out { errors::NO_LEADER.status().into() } else { trailers };
-                for outbox in upstream_stream.clients.borrow().values() {
+                for outbox in backend_stream.clients.borrow().values() {
                     outbox.close(trailers.0.clone());
                 }
                 break;
@@ -204,30 +209,30 @@ impl WatchProxy {
             tokio::time::sleep(REOPEN_DELAY).await;
         }
 
-        // There is no await point since the check for clients, so none can have been added.
-        self.upstream_streams.borrow_mut().remove(&upstream_stream.key);
+        // No client can have joined since the last check, because nothing was awaited in between.
+        self.backend_streams.borrow_mut().remove(&backend_stream.key);
     }
 
     /// Opens one stream and runs it until it closes. Returns its trailers, or `None` if the stream
     /// must be reopened or is no longer needed.
     async fn run_stream(
         &self,
-        upstream_stream: &UpstreamStream,
+        backend_stream: &BackendStream,
         has_response: &Cell<bool>,
     ) -> Option<ErrorTrailers> {
-        let upstream_requests = Rc::<Outbox>::default();
-        *upstream_stream.requests.borrow_mut() = Rc::clone(&upstream_requests);
-        let body = ProxyBody::Requests(OutboxReader::new(&upstream_requests));
-        self.with_coalescer(upstream_stream, WatchCoalescer::resume_watches);
+        let backend_requests = Rc::<Outbox>::default();
+        *backend_stream.requests.borrow_mut() = Rc::clone(&backend_requests);
+        let body = ProxyBody::Requests(OutboxReader::new(&backend_requests));
+        self.with_coalescer(backend_stream, WatchCoalescer::resume_watches);
 
         let path = Rpc::Watch.method().path;
         let receive_responses = async {
-            let response = self.upstream.send(path, upstream_stream.key.headers(), body).await?;
+            let response = self.backend.send(path, backend_stream.key.headers(), body).await?;
             if response.headers().contains_key("grpc-status") {
                 return Ok(extract_trailers(response.headers()));
             }
 
-            let bytes_max = self.upstream.options().receive_bytes_max;
+            let bytes_max = self.backend.options().receive_bytes_max;
             let mut messages = message_reader(
                 response.into_body(),
                 MessageEncoding::Identity,
@@ -242,7 +247,7 @@ impl WatchProxy {
                     .iter_mut()
                     .flat_map(|event| event.kv.iter_mut().chain(&mut event.prev_kv));
                 self.namespace.strip_kvs(kvs);
-                self.with_coalescer(upstream_stream, |coalescer| {
+                self.with_coalescer(backend_stream, |coalescer| {
                     coalescer.handle_response(response)
                 });
             }
@@ -252,8 +257,8 @@ impl WatchProxy {
         let repeat_progress = async {
             loop {
                 tokio::time::sleep(PROGRESS_RETRY_INTERVAL).await;
-                if upstream_stream.is_progress_pending.get() {
-                    self.with_coalescer(upstream_stream, WatchCoalescer::request_progress);
+                if backend_stream.is_progress_pending.get() {
+                    self.with_coalescer(backend_stream, WatchCoalescer::request_progress);
                 }
             }
         };
@@ -261,15 +266,15 @@ impl WatchProxy {
         let trailers = tokio::select! {
             // Once the stream is unused or due to be reopened, deliver no further responses.
             biased;
-            () = upstream_stream.no_clients.notified() => None,
-            () = upstream_stream.reopen_requested.notified() => None,
+            () = backend_stream.no_clients.notified() => None,
+            () = backend_stream.reopen_requested.notified() => None,
             result = receive_responses => Some(result.unwrap_or_else(|error: ErrorTrailers| error)),
-            () = repeat_progress, if upstream_stream.key.dedicated_client.is_some() => None,
+            () = repeat_progress, if backend_stream.key.dedicated_client.is_some() => None,
         };
 
         // HTTP/2 closes a stream only when both sides have finished. A member that is waiting
         // for its responses to be read would not notice otherwise, so close the request side.
-        upstream_requests.abort();
+        backend_requests.abort();
         trailers
     }
 
@@ -277,16 +282,16 @@ impl WatchProxy {
     /// and the clients.
     fn with_coalescer<T>(
         &self,
-        upstream_stream: &UpstreamStream,
+        backend_stream: &BackendStream,
         update: impl FnOnce(&mut WatchCoalescer) -> T,
     ) -> T {
-        let mut coalescer = upstream_stream.coalescer.borrow_mut();
-        let counts_before = coalescer.counts();
+        let mut coalescer = backend_stream.coalescer.borrow_mut();
+        let previous_coalesced_count = coalescer.coalesced_watcher_count();
         let result = update(&mut coalescer);
 
-        let upstream_requests = upstream_stream.requests.borrow();
-        let clients = upstream_stream.clients.borrow();
-        let mut event_responses = 0;
+        let backend_requests = backend_stream.requests.borrow();
+        let clients = backend_stream.clients.borrow();
+        let mut event_response_count = 0;
         // Detaching a slow client can produce more output, so repeat until there is none.
         loop {
             let outputs = coalescer.take_output();
@@ -297,12 +302,12 @@ impl WatchProxy {
             let mut slow_clients = Vec::new();
             for output in outputs {
                 match output {
-                    CoalescerOutput::RequestUpstream(request) => {
-                        upstream_requests.push(frame_message(&[&request.encode_to_vec()]))
+                    CoalescerOutput::SendToBackend(request) => {
+                        backend_requests.push(frame_message(&[&request.encode_to_vec()]))
                     }
                     CoalescerOutput::Respond(client, response) => {
                         let Some(outbox) = clients.get(&client) else { continue };
-                        event_responses += u64::from(!response.events.is_empty());
+                        event_response_count += u64::from(!response.events.is_empty());
                         let head = response.head.encode_to_vec();
                         if response.events.len() < ZERO_COPY_BYTES_MIN {
                             outbox.push(frame_message(&[&head, &response.events]));
@@ -315,7 +320,7 @@ impl WatchProxy {
                             // The client's next request may be waiting for this response.
                             outbox.wake_writers();
                         } else if response.head.watch_id == INVALID_WATCH_ID {
-                            upstream_stream.is_progress_pending.set(false);
+                            backend_stream.is_progress_pending.set(false);
                         }
                         if outbox.is_full() {
                             slow_clients.push(client);
@@ -332,15 +337,14 @@ impl WatchProxy {
             }
 
             for client in slow_clients {
-                let mut detached_watchers = upstream_stream.detached_watchers.borrow_mut();
+                let mut detached_watchers = backend_stream.detached_watchers.borrow_mut();
                 detached_watchers.entry(client).or_insert_with(|| coalescer.remove_client(client));
             }
         }
 
-        self.metrics.events_coalescing.inc_by(event_responses.saturating_sub(1));
-        let count_coalesced =
-            |(watchers, upstream_watches): (usize, usize)| (watchers - upstream_watches) as i64;
-        let coalesced_delta = count_coalesced(coalescer.counts()) - count_coalesced(counts_before);
+        self.metrics.events_coalescing.inc_by(event_response_count.saturating_sub(1));
+        let coalesced_delta =
+            coalescer.coalesced_watcher_count() as i64 - previous_coalesced_count as i64;
         self.metrics.watchers_coalescing.inc_by(coalesced_delta);
         result
     }
@@ -353,60 +357,61 @@ fn is_fatal_status(status: &Status) -> bool {
     !retryable_codes.contains(&status.code)
 }
 
-/// A client's subscription to an upstream stream, which is removed when dropped.
-struct Subscriber {
+/// A client's subscription to a backend stream, which is removed when dropped.
+struct WatchSubscriber {
     watches: Rc<WatchProxy>,
-    upstream_stream: Rc<UpstreamStream>,
+    backend_stream: Rc<BackendStream>,
     client: ClientId,
     outbox: Rc<Outbox>,
 }
 
-impl Drop for Subscriber {
+impl Drop for WatchSubscriber {
     fn drop(&mut self) {
         self.unsubscribe();
     }
 }
 
-impl Subscriber {
+impl WatchSubscriber {
     fn subscribe(&self, watchers: ClientWatchers) {
-        self.upstream_stream.clients.borrow_mut().insert(self.client, Rc::clone(&self.outbox));
-        self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+        self.backend_stream.clients.borrow_mut().insert(self.client, Rc::clone(&self.outbox));
+        self.watches.with_coalescer(&self.backend_stream, |coalescer| {
             coalescer.add_client(self.client, watchers)
         });
     }
 
     fn unsubscribe(&self) -> ClientWatchers {
-        let watchers = self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
-            coalescer.remove_client(self.client)
-        });
+        let watchers = self
+            .watches
+            .with_coalescer(&self.backend_stream, |coalescer| coalescer.remove_client(self.client));
         let detached_watchers =
-            self.upstream_stream.detached_watchers.borrow_mut().remove(&self.client);
+            self.backend_stream.detached_watchers.borrow_mut().remove(&self.client);
 
-        let mut clients = self.upstream_stream.clients.borrow_mut();
+        let mut clients = self.backend_stream.clients.borrow_mut();
         clients.remove(&self.client);
         if clients.is_empty() {
-            self.upstream_stream.no_clients.notify_one();
+            self.backend_stream.no_clients.notify_one();
         }
         detached_watchers.unwrap_or(watchers)
     }
 
     /// Handles the client's requests until it disconnects.
-    async fn serve_client(mut self, mut requests: Messages) {
+    async fn serve_client(mut self, mut requests: IncomingMessages) {
         let mut is_client_sending = true;
         let mut pending_request = None;
         while !self.outbox.is_reader_dropped() {
             if !self.outbox.is_full() {
-                self.reattach();
+                self.reattach_watchers();
             }
 
             let is_detached =
-                self.upstream_stream.detached_watchers.borrow().contains_key(&self.client);
-            let upstream_requests = Rc::clone(&self.upstream_stream.requests.borrow());
-            let is_upstream_full = upstream_requests.is_full();
-            let is_creating = self.upstream_stream.coalescer.borrow().is_creating(self.client);
+                self.backend_stream.detached_watchers.borrow().contains_key(&self.client);
+            let backend_requests = Rc::clone(&self.backend_stream.requests.borrow());
+            let is_backend_queue_full = backend_requests.is_full();
+            let has_pending_create =
+                self.backend_stream.coalescer.borrow().has_pending_create(self.client);
             if !is_detached
-                && !is_creating
-                && !is_upstream_full
+                && !has_pending_create
+                && !is_backend_queue_full
                 && let Some(request) = pending_request.take()
             {
                 if let Err(trailers) = self.handle_request(request) {
@@ -419,7 +424,7 @@ impl Subscriber {
             let can_read_request = is_client_sending && pending_request.is_none();
             tokio::select! {
                 () = self.outbox.wait_until_drained() => {}
-                () = upstream_requests.wait_until_drained(), if is_upstream_full => {}
+                () = backend_requests.wait_until_drained(), if is_backend_queue_full => {}
                 result = requests.next(), if can_read_request => match result {
                     Ok(Some(request)) => pending_request = Some(request),
                     // The client has half-closed the stream, but still reads responses.
@@ -434,19 +439,20 @@ impl Subscriber {
     }
 
     /// Attaches the client's watchers again if they were detached.
-    fn reattach(&self) {
+    fn reattach_watchers(&self) {
         let Some(watchers) =
-            self.upstream_stream.detached_watchers.borrow_mut().remove(&self.client)
+            self.backend_stream.detached_watchers.borrow_mut().remove(&self.client)
         else {
             return;
         };
 
-        self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+        self.watches.with_coalescer(&self.backend_stream, |coalescer| {
             coalescer.add_client(self.client, watchers)
         });
-        if self.upstream_stream.key.dedicated_client.is_some() {
-            // A progress response that is in transit does not apply to these watchers.
-            self.upstream_stream.reopen_requested.notify_one();
+        if self.backend_stream.key.dedicated_client.is_some() {
+            // A progress response in transit does not cover the reattached watchers, so reopen
+            // the stream to discard it.
+            self.backend_stream.reopen_requested.notify_one();
         }
     }
 
@@ -457,35 +463,34 @@ impl Subscriber {
             Some(RequestUnion::CreateRequest(mut create_request)) => {
                 let namespace = &self.watches.namespace;
                 namespace.prefix_range(&mut create_request.key, &mut create_request.range_end);
-                self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+                self.watches.with_coalescer(&self.backend_stream, |coalescer| {
                     coalescer.create_watcher(client, create_request)
                 });
             }
             Some(RequestUnion::CancelRequest(cancel_request)) => {
-                self.watches.with_coalescer(&self.upstream_stream, |coalescer| {
+                self.watches.with_coalescer(&self.backend_stream, |coalescer| {
                     coalescer.cancel_watcher(client, cancel_request.watch_id)
                 });
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                if self.upstream_stream.key.dedicated_client.is_none() {
+                if self.backend_stream.key.dedicated_client.is_none() {
                     self.move_to_dedicated_stream();
                 }
-                self.upstream_stream.is_progress_pending.set(true);
-                self.watches
-                    .with_coalescer(&self.upstream_stream, WatchCoalescer::request_progress);
+                self.backend_stream.is_progress_pending.set(true);
+                self.watches.with_coalescer(&self.backend_stream, WatchCoalescer::request_progress);
             }
             None => {}
         }
         Ok(())
     }
 
-    /// Moves the client to an upstream stream of its own.
+    /// Moves the client to a backend stream of its own.
     fn move_to_dedicated_stream(&mut self) {
         let key =
-            StreamKey { dedicated_client: Some(self.client), ..self.upstream_stream.key.clone() };
-        let upstream_stream = self.watches.get_or_open_stream(key);
+            StreamKey { dedicated_client: Some(self.client), ..self.backend_stream.key.clone() };
+        let backend_stream = self.watches.get_or_open_stream(key);
         let watchers = self.unsubscribe();
-        self.upstream_stream = upstream_stream;
+        self.backend_stream = backend_stream;
         self.subscribe(watchers);
     }
 }

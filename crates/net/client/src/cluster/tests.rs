@@ -20,7 +20,7 @@ use crate::Client;
 const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Chooses the reply to a call from its path and its headers, which contain the token.
-type Handler = Box<dyn Fn(&str, &HeaderMap) -> FakeReply + Send + Sync>;
+type FakeCallHandler = Box<dyn Fn(&str, &HeaderMap) -> FakeReply + Send + Sync>;
 
 #[derive(Clone, Debug)]
 enum FakeReply {
@@ -37,11 +37,11 @@ async fn bind_local_port() -> (TcpListener, String) {
 }
 
 /// Starts a fake gRPC server. Returns its address and a counter of the calls it received.
-async fn start_server(handler: Handler) -> (String, Arc<AtomicUsize>) {
+async fn start_server(handler: FakeCallHandler) -> (String, Arc<AtomicUsize>) {
     let (listener, address) = bind_local_port().await;
     let call_count = Arc::new(AtomicUsize::new(0));
     let server_call_count = Arc::clone(&call_count);
-    let handler: Arc<Handler> = Arc::new(handler);
+    let handler: Arc<FakeCallHandler> = Arc::new(handler);
 
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
@@ -55,7 +55,11 @@ async fn start_server(handler: Handler) -> (String, Arc<AtomicUsize>) {
     (address, call_count)
 }
 
-async fn serve_connection(socket: TcpStream, handler: Arc<Handler>, call_count: Arc<AtomicUsize>) {
+async fn serve_connection(
+    socket: TcpStream,
+    handler: Arc<FakeCallHandler>,
+    call_count: Arc<AtomicUsize>,
+) {
     let disconnect_trigger = Arc::new(tokio::sync::Notify::new());
     let disconnect_signal = Arc::clone(&disconnect_trigger);
 
@@ -167,7 +171,7 @@ async fn connect_to_any_skips_unresponsive_endpoints() {
 }
 
 #[tokio::test]
-async fn lost_response_retries_read_but_not_write() {
+async fn client_retries_read_but_not_write_after_lost_response() {
     let (broken_endpoint, broken_call_count) =
         start_server(Box::new(|_, _| FakeReply::Disconnect)).await;
     let (healthy_endpoint, healthy_call_count) =
@@ -206,7 +210,7 @@ async fn read_fails_over_when_member_is_unavailable() {
 }
 
 /// Returns a handler that issues tokens that are valid for one call each.
-fn single_use_token_handler() -> Handler {
+fn single_use_token_handler() -> FakeCallHandler {
     let last_issued_token = AtomicUsize::new(0);
     let last_used_token = AtomicUsize::new(0);
     Box::new(move |path, headers| {
@@ -255,7 +259,7 @@ async fn expired_token_is_renewed_only_with_password() {
 }
 
 #[tokio::test]
-async fn connect_to_any_reports_error_per_endpoint() {
+async fn connection_failure_lists_error_of_each_endpoint() {
     let endpoints = [closed_port_address()];
     let options = sequential_dial_options();
 

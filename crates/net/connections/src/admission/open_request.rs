@@ -18,7 +18,7 @@ use mainstay_types::limits::{CALL_BYTES, SMALL_MESSAGE_BYTES_MAX, UNTRUSTED_HEAD
 use super::ConnectionAdmission;
 use crate::messages::reject_excess_call;
 
-/// Number of calls that the connection's own reservation covers. These are never rejected.
+/// Number of calls covered by the memory reserved for each connection. These are never rejected.
 const GUARANTEED_CALLS: usize = 4;
 
 /// A guard for a request in progress. The connection becomes idle when the last one is dropped.
@@ -38,29 +38,30 @@ impl OpenRequest {
         admission: &Rc<ConnectionAdmission>,
         request: &Request<B>,
     ) -> Result<Rc<OpenRequest>, Status> {
-        let open_count = admission.open_requests.get() + 1;
-        // An earlier request from the same socket read may have completed and reset the count.
+        let open_request_count = admission.open_requests.get() + 1;
+        // An earlier request from the same socket read may have completed and reset
+        // `received_bytes`, so make sure that all open requests are still charged.
         admission.count_call_memory(
-            (open_count * CALL_BYTES).saturating_sub(admission.received_bytes.get()),
+            (open_request_count * CALL_BYTES).saturating_sub(admission.received_bytes.get()),
         );
 
-        let mut memory = None;
+        let mut call_memory = None;
         if !admission.charges_all_data() && request.version() == Version::HTTP_2 {
             let header_bytes: usize = request
                 .headers()
                 .values()
                 .map(|value| value.len() + UNTRUSTED_HEADERS_FACTOR)
                 .sum();
-            let bytes = CALL_BYTES + header_bytes.saturating_sub(SMALL_MESSAGE_BYTES_MAX);
-            let reservation = admission.client.try_reserve(MemoryAccount::Calls, bytes);
-            if reservation.is_none() && open_count > GUARANTEED_CALLS {
+            let call_bytes = CALL_BYTES + header_bytes.saturating_sub(SMALL_MESSAGE_BYTES_MAX);
+            let reservation = admission.client.try_reserve(MemoryAccount::Calls, call_bytes);
+            if reservation.is_none() && open_request_count > GUARANTEED_CALLS {
                 return Err(reject_excess_call(&admission.client));
             }
-            memory = reservation;
+            call_memory = reservation;
         }
 
-        admission.open_requests.set(open_count);
-        Ok(Rc::new(OpenRequest { admission: Rc::clone(admission), _memory: memory }))
+        admission.open_requests.set(open_request_count);
+        Ok(Rc::new(OpenRequest { admission: Rc::clone(admission), _memory: call_memory }))
     }
 }
 

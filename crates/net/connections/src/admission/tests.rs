@@ -1,4 +1,4 @@
-//! Tests for what a connection and its messages reserve, and for which connections are closed.
+//! Tests of the memory accounting for connections and messages, and of closing stalled connections.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -29,7 +29,7 @@ fn noop_context() -> Context<'static> {
     Context::from_waker(Waker::noop())
 }
 
-fn try_reserve_large(message: &mut MessageReservation) -> bool {
+fn try_reserve_large_message(message: &mut MessageReservation) -> bool {
     message.poll_reserve(LARGE_MESSAGE_BYTES, &mut noop_context()) == Poll::Ready(Ok(()))
 }
 
@@ -52,20 +52,20 @@ async fn is_closed_as_stalled(admission: &ConnectionAdmission, on_tick: impl Fn(
 }
 
 #[test]
-fn login_is_read_while_untrusted_account_is_full() {
-    let [flooder, login_connection] = new_connections();
-    flooder.count_received(ACCOUNT_SHARE_BYTES);
-    assert!(flooder.poll_read(&mut noop_context()).is_pending());
+fn login_request_is_read_during_unauthenticated_flood() {
+    let [flooding_connection, login_connection] = new_connections();
+    flooding_connection.count_received(ACCOUNT_SHARE_BYTES);
+    assert!(flooding_connection.poll_read(&mut noop_context()).is_pending());
 
     login_connection.count_received(UNTRUSTED_GUARANTEED_BYTES);
     assert!(login_connection.poll_read(&mut noop_context()).is_ready());
 
-    flooder.mark_trusted();
-    assert_eq!(flooder.client.budget().used_bytes(MemoryAccount::Untrusted), 0);
+    flooding_connection.mark_trusted();
+    assert_eq!(flooding_connection.client.budget().used_bytes(MemoryAccount::Untrusted), 0);
 }
 
 #[test]
-fn calls_opened_after_idle_reset_are_charged() {
+fn calls_count_against_memory_budget_after_connection_was_idle() {
     let [connection] = new_connections();
     drop(open_request(&connection));
     let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
@@ -73,7 +73,7 @@ fn calls_opened_after_idle_reset_are_charged() {
 }
 
 #[test]
-fn response_is_charged_until_its_data_is_dropped() {
+fn response_counts_against_memory_budget_until_its_data_is_dropped() {
     let [connection] = new_connections();
     let mut body = TrackedResponse::new("x".repeat(ACCOUNT_SHARE_BYTES), open_request(&connection));
     let data = Pin::new(&mut body).poll_frame(&mut noop_context());
@@ -85,7 +85,7 @@ fn response_is_charged_until_its_data_is_dropped() {
 }
 
 #[test]
-fn call_limit_rejects_heavy_client_but_admits_light_client() {
+fn client_with_many_open_calls_does_not_lock_out_other_clients() {
     let [heavy_client, light_client] = new_connections();
     heavy_client.mark_trusted();
     light_client.mark_trusted();
@@ -96,74 +96,84 @@ fn call_limit_rejects_heavy_client_but_admits_light_client() {
 }
 
 #[test]
-fn message_holds_reservation_until_last_slice_is_dropped() {
+fn message_memory_stays_reserved_while_its_bytes_are_referenced() {
     let [connection] = new_connections();
     connection.mark_trusted();
     let mut first_message = MessageReservation::new(&connection);
     let mut second_message = MessageReservation::new(&connection);
     let mut third_message = MessageReservation::new(&connection);
-    assert!(try_reserve_large(&mut first_message));
-    assert!(try_reserve_large(&mut second_message));
-    assert!(!try_reserve_large(&mut third_message));
+    assert!(try_reserve_large_message(&mut first_message));
+    assert!(try_reserve_large_message(&mut second_message));
+    assert!(!try_reserve_large_message(&mut third_message));
 
     let slice = first_message.finish(Bytes::from(vec![0; LARGE_MESSAGE_BYTES])).slice(..1);
-    assert!(!try_reserve_large(&mut third_message));
+    assert!(!try_reserve_large_message(&mut third_message));
     assert!(connection.client.reserved_bytes(MemoryAccount::Calls) > 0);
 
     drop(slice);
-    assert!(try_reserve_large(&mut third_message));
+    assert!(try_reserve_large_message(&mut third_message));
     assert_eq!(connection.client.reserved_bytes(MemoryAccount::Calls), 0);
 }
 
 #[test]
-fn untrusted_message_with_reservation_is_read_while_others_wait() {
-    let [holder, waiter] = new_connections();
-    let [mut first_message, mut second_message] = [&holder, &waiter].map(MessageReservation::new);
-    assert!(try_reserve_large(&mut first_message));
-    assert!(!try_reserve_large(&mut second_message));
+fn unauthenticated_message_is_read_once_its_memory_is_reserved() {
+    let [sending_connection, waiting_connection] = new_connections();
+    let [mut first_message, mut second_message] =
+        [&sending_connection, &waiting_connection].map(MessageReservation::new);
+    assert!(try_reserve_large_message(&mut first_message));
+    assert!(!try_reserve_large_message(&mut second_message));
 
-    holder.count_received(LARGE_MESSAGE_BYTES);
-    assert!(holder.poll_read(&mut noop_context()).is_ready());
+    sending_connection.count_received(LARGE_MESSAGE_BYTES);
+    assert!(sending_connection.poll_read(&mut noop_context()).is_ready());
 
     drop(first_message);
     assert!(
-        !try_reserve_large(&mut second_message),
+        !try_reserve_large_message(&mut second_message),
         "the data of a reset call may still be in memory"
     );
 
-    holder.mark_idle();
-    assert!(try_reserve_large(&mut second_message));
+    sending_connection.mark_idle();
+    assert!(try_reserve_large_message(&mut second_message));
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_connection_is_closed_only_if_others_wait_for_memory() {
-    let [holder, waiter] = new_connections();
-    holder.set_auth_disabled(true);
-    waiter.set_auth_disabled(true);
-    let mut reserved_message = MessageReservation::new(&holder);
-    let mut waiting_message = MessageReservation::new(&waiter);
+    let [sending_connection, waiting_connection] = new_connections();
+    sending_connection.set_auth_disabled(true);
+    waiting_connection.set_auth_disabled(true);
+    let mut reserved_message = MessageReservation::new(&sending_connection);
+    let mut waiting_message = MessageReservation::new(&waiting_connection);
 
-    assert!(try_reserve_large(&mut reserved_message));
-    assert!(!is_closed_as_stalled(&holder, || ()).await, "no other connection is waiting");
+    assert!(try_reserve_large_message(&mut reserved_message));
+    assert!(
+        !is_closed_as_stalled(&sending_connection, || ()).await,
+        "no other connection is waiting"
+    );
 
     reserved_message.count_received(PROGRESS_BYTES);
-    assert!(!try_reserve_large(&mut waiting_message));
+    assert!(!try_reserve_large_message(&mut waiting_message));
     let receive_slowly = || reserved_message.count_received(1 << 10);
-    assert!(!is_closed_as_stalled(&holder, receive_slowly).await, "a slow link is not a stall");
-    assert!(!is_closed_as_stalled(&waiter, || ()).await, "waiting for memory is not a stall");
-    assert!(is_closed_as_stalled(&holder, || reserved_message.count_received(1)).await);
+    assert!(
+        !is_closed_as_stalled(&sending_connection, receive_slowly).await,
+        "a slow link is not a stall"
+    );
+    assert!(
+        !is_closed_as_stalled(&waiting_connection, || ()).await,
+        "waiting for memory is not a stall"
+    );
+    assert!(is_closed_as_stalled(&sending_connection, || reserved_message.count_received(1)).await);
 }
 
 #[tokio::test(start_paused = true)]
-async fn untrusted_connection_over_budget_is_paused_then_closed() {
-    let [flooder] = new_connections();
-    flooder.count_received(ACCOUNT_SHARE_BYTES);
-    assert!(flooder.poll_read(&mut noop_context()).is_pending());
-    assert!(is_closed_as_stalled(&flooder, || ()).await);
+async fn unauthenticated_connection_over_memory_budget_is_paused_then_closed() {
+    let [flooding_connection] = new_connections();
+    flooding_connection.count_received(ACCOUNT_SHARE_BYTES);
+    assert!(flooding_connection.poll_read(&mut noop_context()).is_pending());
+    assert!(is_closed_as_stalled(&flooding_connection, || ()).await);
 }
 
 #[test]
-fn first_request_may_exceed_untrusted_account_when_auth_is_disabled() {
+fn large_first_request_is_accepted_when_auth_is_disabled() {
     let [connection] = new_connections();
     connection.set_auth_disabled(true);
     assert_eq!(
@@ -173,18 +183,18 @@ fn first_request_may_exceed_untrusted_account_when_auth_is_disabled() {
 }
 
 #[test]
-fn large_message_lifts_call_throttling_when_auth_is_disabled() {
+fn large_message_unthrottles_connection_when_auth_is_disabled() {
     let [connection] = new_connections();
     connection.set_auth_disabled(true);
     let _calls: Vec<_> = (0..200).map(|_| open_request(&connection)).collect();
     assert!(connection.poll_read(&mut noop_context()).is_pending());
 
-    assert!(try_reserve_large(&mut MessageReservation::new(&connection)));
+    assert!(try_reserve_large_message(&mut MessageReservation::new(&connection)));
     assert!(connection.is_trusted());
 }
 
 #[test]
-fn exempt_connection_is_not_throttled() {
+fn connection_exempt_from_memory_accounting_is_not_throttled() {
     let [peer] = new_connections();
     peer.set_exempt(true);
     peer.count_received(100 * ACCOUNT_SHARE_BYTES);

@@ -46,8 +46,8 @@ pub(super) struct RewrittenHeaders {
 impl RewrittenHeaders {
     /// Writes [`UNNAMED_FIELD`] for an invalid `:authority`.
     fn replace_authority(&mut self) -> Result<(), MalformedHeaders> {
-        // A second invalid `:authority` is an error. Otherwise a client could send many, and each
-        // takes time to check.
+        // Reject a second invalid `:authority`. Otherwise a client could waste CPU time by
+        // sending many of them.
         if !self.has_valid_authority {
             return Err(MalformedHeaders);
         }
@@ -115,7 +115,7 @@ impl DynamicTable {
                     if max_bytes > TABLE_BYTES_MAX {
                         return Err(MalformedHeaders);
                     }
-                    self.resize(max_bytes);
+                    self.set_max_bytes(max_bytes);
                     continue;
                 }
                 // A literal field that is not indexed.
@@ -156,7 +156,7 @@ impl DynamicTable {
     fn insert(&mut self, field: HeaderField) -> Result<(), MalformedHeaders> {
         let size = field.size()?;
         let max_bytes = self.max_bytes.unwrap_or(TABLE_BYTES_MAX);
-        self.evict(max_bytes.saturating_sub(size));
+        self.evict_oldest_entries(max_bytes.saturating_sub(size));
         if size <= max_bytes {
             self.bytes += size;
             self.entries.push_front((field, size));
@@ -164,13 +164,13 @@ impl DynamicTable {
         Ok(())
     }
 
-    fn resize(&mut self, max_bytes: usize) {
+    fn set_max_bytes(&mut self, max_bytes: usize) {
         self.max_bytes = Some(max_bytes);
-        self.evict(max_bytes);
+        self.evict_oldest_entries(max_bytes);
     }
 
     /// Removes the oldest entries until at most `max_bytes` bytes are left.
-    fn evict(&mut self, max_bytes: usize) {
+    fn evict_oldest_entries(&mut self, max_bytes: usize) {
         while self.bytes > max_bytes
             && let Some((_, size)) = self.entries.pop_back()
         {

@@ -172,7 +172,7 @@ fn headers_are_rewritten_only_if_first_authority_is_invalid() {
 }
 
 #[test]
-fn header_rewrite_strips_padding_and_priority_and_joins_continuations() {
+fn header_rewrite_merges_padded_frames_into_one_plain_frame() {
     let preface = [b'P'; PREFACE_BYTES];
     // The pad length, five priority bytes, the start of the header block, and the padding.
     let payload = [b"\x07\x41\x81#\x41\x81\x83\x41\x02/".as_slice(), &[b'p'; 7]].concat();
@@ -191,7 +191,7 @@ fn header_rewrite_strips_padding_and_priority_and_joins_continuations() {
     assert_eq!(filter_in_chunks(&stream, 3), Some(expected));
 }
 
-/// One byte may refer to an entry of thousands of bytes.
+/// A one-byte HPACK index can refer to a table entry of thousands of bytes.
 #[test]
 fn header_rewrite_rejects_block_that_expands_beyond_limit() {
     let value = [&b"\x7f\xa1\x1e"[..], &[b'v'; 4_000]].concat();

@@ -19,7 +19,7 @@ fn untrusted_admission() -> ConnectionAdmission {
 }
 
 #[test]
-fn untrusted_headers_are_charged_at_decompressed_size() {
+fn unauthenticated_headers_count_against_memory_at_decompressed_size() {
     let admission = untrusted_admission();
     let mut frame_counter = FrameCounter::new(None);
     frame_counter.count_frames(&[0; PREFACE_BYTES], &admission).expect("the preface is accepted");
@@ -51,8 +51,8 @@ fn flood_guard_yields_after_frame_limit_for_any_frame_type() {
         let admission = Rc::new(untrusted_admission());
         admission.mark_trusted();
         let input = [vec![0; PREFACE_BYTES], frame.repeat(3 * FRAMES_PER_POLL_MAX)].concat();
-        let tick = PollTick::default();
-        let mut guard = FloodGuard::http2(&input[..], admission, tick.clone(), None);
+        let poll_start = PollTick::default();
+        let mut guard = FloodGuard::http2(&input[..], admission, poll_start.clone(), None);
         let mut try_read_frames = |frame_count: usize| {
             let mut buffer = vec![0; frame_count * frame.len()];
             let mut cx = Context::from_waker(Waker::noop());
@@ -64,7 +64,7 @@ fn flood_guard_yields_after_frame_limit_for_any_frame_type() {
         assert!(!try_read_frames(1));
         assert!(!try_read_frames(1), "reads stay pending for the rest of the poll");
 
-        tick.begin();
+        poll_start.begin();
         assert!(try_read_frames(1));
     }
 }

@@ -50,8 +50,8 @@ fn port_sharing_requires_reuse_port_on_both_listeners() {
     }
 }
 
-/// With a queue of 128, the kernel drops the packets of further clients, which then wait for
-/// seconds.
+/// With a backlog of only 128, the kernel would drop the SYN packets of further clients, which
+/// would then wait for seconds.
 #[tokio::test(flavor = "current_thread")]
 async fn accept_queue_holds_burst_of_connections() {
     let somaxconn =

@@ -48,8 +48,9 @@ async fn dialer_skips_unresponsive_and_refusing_addresses() {
     assert_eq!(sockopt::tcp_keepintvl(&socket), Ok(TCP_KEEPALIVE));
 }
 
+/// If one attempt times out and another is refused, the error's kind is `TimedOut`.
 #[tokio::test]
-async fn dial_error_lists_all_addresses_and_prefers_timeout_kind() {
+async fn dial_error_lists_all_attempted_addresses() {
     let (_socket, closed_address) = bind_without_listening();
     let (_listener, unresponsive_address) = start_unresponsive_listener().await;
     let dialer = TcpDialer::default();
@@ -102,11 +103,11 @@ async fn self_connected_socket_is_rejected_and_frees_port() {
 }
 
 #[test]
-fn alternate_families_interleaves_ipv6_and_ipv4() {
+fn dial_order_alternates_between_ipv6_and_ipv4() {
     let parse_addresses = |text: &str| {
         text.split(' ').map(|address| address.parse().expect(address)).collect::<Vec<_>>()
     };
     let addresses =
-        alternate_families(parse_addresses("[::1]:1 [::2]:1 [::3]:1 10.0.0.1:1 10.0.0.2:1"));
+        interleave_ip_families(parse_addresses("[::1]:1 [::2]:1 [::3]:1 10.0.0.1:1 10.0.0.2:1"));
     assert_eq!(addresses, parse_addresses("[::1]:1 10.0.0.1:1 [::2]:1 10.0.0.2:1 [::3]:1"));
 }

@@ -16,7 +16,7 @@ pub(super) struct ResolvConf {
     pub(super) ndots: usize,
     /// Timeout of one query.
     pub(super) timeout: Duration,
-    /// Number of rounds over all servers.
+    /// Maximum number of times that each server is queried.
     pub(super) attempts: u32,
 }
 
@@ -75,6 +75,7 @@ impl ResolvConf {
     }
 
     /// Returns the fully qualified names to query for `name`, in order.
+    // RENAME full_names=qualified_names
     pub(super) fn full_names(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];

@@ -87,10 +87,13 @@ fn lookup_targets(
     search: &[&str],
     name: &str,
 ) -> Result<Vec<String>, DnsLookupError> {
-    lookup_targets_with(&DnsClient::with_servers(servers.to_vec(), search, HANG_TIMEOUT), name)
+    lookup_targets_with_client(
+        &DnsClient::with_servers(servers.to_vec(), search, HANG_TIMEOUT),
+        name,
+    )
 }
 
-fn lookup_targets_with(dns: &DnsClient, name: &str) -> Result<Vec<String>, DnsLookupError> {
+fn lookup_targets_with_client(dns: &DnsClient, name: &str) -> Result<Vec<String>, DnsLookupError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let records = runtime.expect("build runtime").block_on(dns.lookup_srv(name))?;
     Ok(records.iter().map(|record| format!("{}:{}", record.target, record.port)).collect())
@@ -141,7 +144,7 @@ async fn reverse_lookup_returns_all_valid_ptr_names() {
         expected_error
     );
 
-    let ipv6_name = reverse_name("2001:db8::1f".parse().expect("valid address"));
+    let ipv6_name = reverse_lookup_name("2001:db8::1f".parse().expect("valid address"));
     assert_eq!(ipv6_name, format!("f.1.{}8.b.d.0.1.0.0.2.ip6.arpa.", "0.".repeat(22)));
 }
 
@@ -196,9 +199,9 @@ fn lookup_srv_tries_next_server_after_failure() {
         malformed_server,
         healthy_server,
     ]);
-    // The healthy server may miss the short timeout too, and is then retried in the next round.
+    // On a busy machine, the healthy server may miss the short timeout too, so allow many retries.
     dns.conf.attempts = 1_000;
-    assert_eq!(lookup_targets_with(&dns, SERVICE_NAME).unwrap(), vec!["g.:1".to_owned()]);
+    assert_eq!(lookup_targets_with_client(&dns, SERVICE_NAME).unwrap(), vec!["g.:1".to_owned()]);
 
     let expected_error =
         |reason: &str, server: SocketAddr| format!("lookup {SERVICE_NAME} on {server}: {reason}");
@@ -207,7 +210,7 @@ fn lookup_srv_tries_next_server_after_failure() {
         expected_error("server misbehaving", failing_server)
     );
     assert_eq!(
-        lookup_targets_with(&client_with_short_timeout(vec![silent_server]), SERVICE_NAME)
+        lookup_targets_with_client(&client_with_short_timeout(vec![silent_server]), SERVICE_NAME)
             .unwrap_err()
             .to_string(),
         expected_error("i/o timeout", silent_server)

@@ -23,7 +23,7 @@ fn fill_account(client: &ClientBudget, account: MemoryAccount, bytes: usize) -> 
 }
 
 #[test]
-fn account_borrows_unused_memory_but_not_guaranteed_shares() {
+fn memory_account_cannot_borrow_memory_guaranteed_to_other_accounts() {
     let [client, other_client] = new_clients();
     let responses = fill_account(&client, Responses, MIB);
     assert_eq!(responses.len(), 30);
@@ -40,7 +40,7 @@ fn account_borrows_unused_memory_but_not_guaranteed_shares() {
 }
 
 #[test]
-fn small_reservations_and_light_clients_bypass_queue() {
+fn small_memory_reservations_bypass_wait_queue() {
     let [heavy_client, light_client] = new_clients();
     let _large_reservations = fill_account(&heavy_client, Responses, MIB);
     let mut waiter = heavy_client.reserve(Responses, MIB);
@@ -71,7 +71,7 @@ fn memory_queue_is_fair_across_clients_and_fifo_per_client() {
 }
 
 #[test]
-fn dropped_waiter_unblocks_queue_and_releases_its_grant() {
+fn canceled_memory_reservation_unblocks_wait_queue() {
     let [client, other_client] = new_clients();
     let _reservation = client.try_reserve(Responses, 20 * MIB).unwrap();
     let large_waiter = client.reserve(Responses, 20 * MIB);
@@ -84,8 +84,9 @@ fn dropped_waiter_unblocks_queue_and_releases_its_grant() {
     assert_eq!(client.reserved_bytes(Responses), 20 * MIB);
 }
 
+/// The reservation fails immediately, or while it is queued if its account shrinks.
 #[test]
-fn oversized_reservation_fails_immediately_or_when_account_shrinks() {
+fn memory_reservation_larger_than_budget_fails() {
     let [client] = new_clients();
     let error = poll_once(&mut client.reserve(Responses, 31 * MIB)).unwrap().unwrap_err();
     assert!(error.to_string().contains("--limits=memory-bytes"), "{error}");
@@ -98,7 +99,7 @@ fn oversized_reservation_fails_immediately_or_when_account_shrinks() {
 }
 
 #[test]
-fn client_is_stalled_only_when_blocking_others_without_progress() {
+fn client_counts_as_stalled_only_if_others_wait_for_its_memory() {
     let [client, other_client] = new_clients();
     let stalls_at_rate = |bytes_per_tick| {
         (0..100).any(|_| {
@@ -125,7 +126,7 @@ fn client_is_stalled_only_when_blocking_others_without_progress() {
 }
 
 #[test]
-fn concurrent_reservations_all_complete_within_capacity() {
+fn concurrent_memory_reservations_never_exceed_capacity() {
     let clients: [_; 4] = new_clients();
     std::thread::scope(|scope| {
         for (index, client) in clients.iter().enumerate() {

@@ -74,7 +74,8 @@ where
     let map_body_error = |_: &_| Status::new(Code::Canceled, "context canceled");
     let messages = GrpcMessageReader::new(
         body,
-        (encoding, max_message_bytes),
+        encoding,
+        max_message_bytes,
         client.new_message_reservation(),
         map_body_error,
     );

@@ -1,15 +1,18 @@
-//! State of one upstream stream: the watchers of its clients, and the upstream watches that they
+//! State of one backend stream: the watchers of its clients, and the backend watches that they
 //! share.
 //!
-//! Identical watchers share an [`UpstreamWatch`] once they have reached the same revision. The
+//! Identical watchers share a [`BackendWatch`] once they have reached the same revision. The
 //! module has no clock and does no I/O: requests and responses go in and messages come out, so
 //! tests can play both the clients and the cluster.
 //!
-//! An upstream watch has received all events up to its `received_revision`, and a watcher needs
+//! A backend watch has received all events up to its `received_revision`, and a watcher needs
 //! the events from its `next_revision` on. A watcher may join any watch for which
 //! `received_revision < next_revision`, and skips the events that it has already seen. When one
 //! watch catches up with another, its watchers move over and it is canceled. No watcher joins an
 //! unsynced watch, because it would have to wait for past events that it does not need.
+//!
+//! A backend watch is *confirmed* once its `created` response has arrived, and *synced* once it has
+//! received all events from before its creation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,8 +25,8 @@ use pb::watch_request::RequestUnion;
 
 /// Identifies a client's watch stream.
 pub(super) type ClientId = u64;
-/// Identifies an upstream watch. The proxy assigns these IDs, starting at 1.
-type UpstreamWatchId = i64;
+/// Identifies a backend watch. The proxy assigns these IDs, starting at 1.
+type BackendWatchId = i64;
 
 /// The watch ID in the response to a rejected create request or to a progress request (clientv3,
 /// `InvalidWatchID`).
@@ -33,15 +36,15 @@ pub(super) const INVALID_WATCH_ID: i64 = -1;
 const FRAGMENT_BYTES: usize = (REQUEST_BYTES_DEFAULT + GRPC_OVERHEAD_BYTES) as usize;
 /// The protobuf field number of `events` in `WatchResponse`.
 const EVENTS_FIELD_NUMBER: u32 = 11;
-/// Maximum number of identical upstream watches that are considered for sharing. There are few,
+/// Maximum number of identical backend watches that are considered for sharing. There are few,
 /// unless clients watch the same keys from many different revisions.
 const CANDIDATES_MAX: usize = 16;
 /// etcd's error message for a watch ID that is already in use.
 const DUPLICATE_ID_MESSAGE: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// The options that must match for watchers to share an upstream watch.
+/// The options that must match for watchers to share a backend watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct SharingKey {
+struct WatchSharingKey {
     key: Bytes,
     range_end: Bytes,
     prev_kv: bool,
@@ -51,7 +54,7 @@ struct SharingKey {
 /// A watch as its client sees it.
 #[derive(Clone, Debug)]
 struct Watcher {
-    sharing_key: SharingKey,
+    sharing_key: WatchSharingKey,
     /// The first revision whose events the watcher still needs. For a watcher without a start
     /// revision, this is 0 until the cluster reports its current revision.
     next_revision: i64,
@@ -59,7 +62,7 @@ struct Watcher {
     is_created: bool,
     progress_notify: bool,
     fragment: bool,
-    upstream_watch_id: UpstreamWatchId,
+    backend_watch_id: BackendWatchId,
 }
 
 impl Watcher {
@@ -98,18 +101,19 @@ impl ClientWatchers {
 
 /// A watch on the cluster that serves one or more watchers.
 #[derive(Debug)]
-struct UpstreamWatch {
-    sharing_key: SharingKey,
+struct BackendWatch {
+    sharing_key: WatchSharingKey,
     /// The first revision to watch, or 0 for future events only.
     start_revision: i64,
     /// All events up to this revision have arrived. `None` until the cluster confirms the watch.
     received_revision: Option<i64>,
-    /// The store's revision when the cluster confirmed the watch. Events up to it are history.
+    /// The store's revision when the cluster confirmed the watch. The watch is synced once it
+    /// has received the events up to this revision.
     revision_at_creation: i64,
     watchers: BTreeSet<(ClientId, i64)>,
 }
 
-impl UpstreamWatch {
+impl BackendWatch {
     /// Returns whether all past events have arrived.
     fn is_synced(&self) -> bool {
         self.received_revision.is_some_and(|revision| revision >= self.revision_at_creation)
@@ -120,10 +124,10 @@ impl UpstreamWatch {
 #[derive(Debug)]
 pub(super) enum CoalescerOutput {
     /// Send a request to the cluster.
-    RequestUpstream(pb::WatchRequest),
+    SendToBackend(pb::WatchRequest),
     /// Send a response to a client.
     Respond(ClientId, ClientResponse),
-    /// Close a client's stream, because the cluster rejected one of its watchers on a new upstream
+    /// Close a client's stream, because the cluster rejected one of its watchers on a new backend
     /// stream. On reconnecting, the client either uses a new token or learns the reason.
     Disconnect(ClientId),
 }
@@ -137,16 +141,16 @@ pub(super) struct ClientResponse {
     pub(super) events: Bytes,
 }
 
-/// Maps the watchers of all clients on one upstream stream to shared upstream watches.
+/// Maps the watchers of all clients on one backend stream to shared backend watches.
 #[derive(Debug, Default)]
 pub(super) struct WatchCoalescer {
     clients: BTreeMap<ClientId, ClientWatchers>,
-    upstream_watches: BTreeMap<UpstreamWatchId, UpstreamWatch>,
-    by_sharing_key: BTreeMap<SharingKey, BTreeSet<UpstreamWatchId>>,
-    /// Upstream watches that await their `created` response, which arrive in request order.
-    unconfirmed_watches: VecDeque<UpstreamWatchId>,
-    last_upstream_watch_id: UpstreamWatchId,
-    /// Number of watchers on all upstream watches.
+    backend_watches: BTreeMap<BackendWatchId, BackendWatch>,
+    by_sharing_key: BTreeMap<WatchSharingKey, BTreeSet<BackendWatchId>>,
+    /// Backend watches that await their `created` response, which arrive in request order.
+    unconfirmed_watches: VecDeque<BackendWatchId>,
+    last_backend_watch_id: BackendWatchId,
+    /// Number of watchers on all backend watches.
     watcher_count: usize,
     /// Header of the last response.
     header: pb::ResponseHeader,
@@ -161,9 +165,9 @@ impl WatchCoalescer {
         std::mem::take(&mut self.output)
     }
 
-    /// Returns the number of watchers and of upstream watches.
-    pub(super) fn counts(&self) -> (usize, usize) {
-        (self.watcher_count, self.upstream_watches.len())
+    /// Returns how many watchers need no backend watch of their own, because they share one.
+    pub(super) fn coalesced_watcher_count(&self) -> usize {
+        self.watcher_count - self.backend_watches.len()
     }
 
     /// Adds a client, with the watchers from its previous stream.
@@ -174,7 +178,7 @@ impl WatchCoalescer {
             ClientWatchers { by_id: BTreeMap::new(), next_auto_id, last_requested_id },
         );
         for (id, watcher) in by_id {
-            self.attach(client, id, watcher);
+            self.attach_watcher(client, id, watcher);
         }
     }
 
@@ -182,25 +186,25 @@ impl WatchCoalescer {
     pub(super) fn remove_client(&mut self, client: ClientId) -> ClientWatchers {
         let mut watchers = self.clients.remove(&client).unwrap_or_default();
         for (&id, watcher) in &mut watchers.by_id {
-            if let Some(upstream) =
-                self.upstream_watches.get(&watcher.upstream_watch_id).filter(|_| watcher.is_created)
+            if let Some(backend_watch) =
+                self.backend_watches.get(&watcher.backend_watch_id).filter(|_| watcher.is_created)
             {
-                // Skip the revisions that the upstream watch has passed: they have no events for
+                // Skip the revisions that the backend watch has passed: they have no events for
                 // this watcher, and may have been compacted by the time it resumes.
                 watcher.next_revision = watcher.next_revision.max(
-                    upstream
+                    backend_watch
                         .received_revision
-                        .map_or(upstream.start_revision, |revision| revision + 1),
+                        .map_or(backend_watch.start_revision, |revision| revision + 1),
                 );
             }
-            self.detach(watcher.upstream_watch_id, client, id);
+            self.detach_watcher(watcher.backend_watch_id, client, id);
         }
         watchers
     }
 
     /// Returns whether the client's last create request awaits its response. If so, its next
     /// request must wait, because clients match `created` responses to requests by order alone.
-    pub(super) fn is_creating(&self, client: ClientId) -> bool {
+    pub(super) fn has_pending_create(&self, client: ClientId) -> bool {
         let last_watcher = self
             .clients
             .get(&client)
@@ -230,7 +234,7 @@ impl WatchCoalescer {
         filters.sort_unstable();
         filters.dedup();
         let watcher = Watcher {
-            sharing_key: SharingKey {
+            sharing_key: WatchSharingKey {
                 key: copy_key(request.key),
                 range_end: copy_key(request.range_end),
                 prev_kv: request.prev_kv,
@@ -240,9 +244,9 @@ impl WatchCoalescer {
             is_created: false,
             progress_notify: request.progress_notify,
             fragment: request.fragment,
-            upstream_watch_id: 0,
+            backend_watch_id: 0,
         };
-        self.attach(client, id, watcher);
+        self.attach_watcher(client, id, watcher);
     }
 
     /// Handles a client's cancel request. An unknown ID is ignored.
@@ -251,37 +255,37 @@ impl WatchCoalescer {
         let Some(watcher) = watchers.and_then(|watchers| watchers.by_id.remove(&id)) else {
             return;
         };
-        self.detach(watcher.upstream_watch_id, client, id);
+        self.detach_watcher(watcher.backend_watch_id, client, id);
         let response = pb::WatchResponse { watch_id: id, canceled: true, ..self.empty_response() };
         self.respond(client, response);
     }
 
     /// Requests progress for the whole stream, which must have only one client.
     pub(super) fn request_progress(&mut self) {
-        self.send_upstream(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        self.send_to_backend(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     }
 
-    /// Recreates all upstream watches on a new stream, each from where it left off.
+    /// Recreates all backend watches on a new stream, each from where it left off.
     pub(super) fn resume_watches(&mut self) {
         self.unconfirmed_watches.clear();
         self.output.retain(|output| matches!(output, CoalescerOutput::Respond(..)));
 
-        let upstream_ids: Vec<UpstreamWatchId> = self.upstream_watches.keys().copied().collect();
-        for id in upstream_ids {
-            if let Some(upstream) = self.upstream_watches.get_mut(&id)
-                && let Some(received_revision) = upstream.received_revision.take()
+        let backend_watch_ids: Vec<BackendWatchId> = self.backend_watches.keys().copied().collect();
+        for id in backend_watch_ids {
+            if let Some(backend_watch) = self.backend_watches.get_mut(&id)
+                && let Some(received_revision) = backend_watch.received_revision.take()
             {
                 let clients = &self.clients;
-                let min_needed_revision = upstream
+                let min_needed_revision = backend_watch
                     .watchers
                     .iter()
                     .filter_map(|(client, watcher_id)| clients.get(client)?.by_id.get(watcher_id))
                     .map(|watcher| watcher.next_revision)
                     .min()
                     .unwrap_or(0);
-                upstream.start_revision = min_needed_revision.max(received_revision + 1);
+                backend_watch.start_revision = min_needed_revision.max(received_revision + 1);
             }
-            self.request_watch(id, true);
+            self.send_create_request(id, true);
         }
     }
 
@@ -300,14 +304,14 @@ impl WatchCoalescer {
         } else if !response.events.is_empty() {
             self.handle_events(response.watch_id, response);
         } else if response.watch_id == INVALID_WATCH_ID {
-            // The response to a progress request applies to all upstream watches.
-            for upstream in self
-                .upstream_watches
+            // The response to a progress request applies to all backend watches.
+            for backend_watch in self
+                .backend_watches
                 .values_mut()
-                .filter(|upstream| upstream.received_revision.is_some())
+                .filter(|backend_watch| backend_watch.received_revision.is_some())
             {
-                upstream.received_revision =
-                    upstream.received_revision.max(Some(self.header.revision));
+                backend_watch.received_revision =
+                    backend_watch.received_revision.max(Some(self.header.revision));
             }
             for (&client, watchers) in &self.clients {
                 if !watchers.by_id.values().any(|watcher| watcher.is_ahead_of(self.header.revision))
@@ -321,70 +325,71 @@ impl WatchCoalescer {
         }
     }
 
-    /// Adds a watcher to a matching upstream watch, or to a new one.
-    fn attach(&mut self, client: ClientId, id: i64, mut watcher: Watcher) {
+    /// Adds a watcher to a matching backend watch, or to a new one.
+    fn attach_watcher(&mut self, client: ClientId, id: i64, mut watcher: Watcher) {
         let candidate_ids = self
             .by_sharing_key
             .get(&watcher.sharing_key)
             .into_iter()
             .flatten()
             .take(CANDIDATES_MAX);
-        let can_join = |upstream: &UpstreamWatch| match upstream.received_revision {
+        let can_join = |backend_watch: &BackendWatch| match backend_watch.received_revision {
             // A new watcher cannot join a confirmed watch, because only the cluster can check
             // that its token still has permission.
             Some(revision) => {
-                watcher.is_created && revision < watcher.next_revision && upstream.is_synced()
+                watcher.is_created && revision < watcher.next_revision && backend_watch.is_synced()
             }
-            None => upstream.start_revision == watcher.next_revision,
+            None => backend_watch.start_revision == watcher.next_revision,
         };
-        let shared_id = candidate_ids
-            .copied()
-            .find(|upstream_id| self.upstream_watches.get(upstream_id).is_some_and(can_join));
-        watcher.upstream_watch_id = match shared_id {
-            Some(upstream_id) => upstream_id,
-            None => self.create_upstream_watch(&watcher),
+        let shared_watch_id = candidate_ids.copied().find(|backend_watch_id| {
+            self.backend_watches.get(backend_watch_id).is_some_and(can_join)
+        });
+        watcher.backend_watch_id = match shared_watch_id {
+            Some(backend_watch_id) => backend_watch_id,
+            None => self.create_backend_watch(&watcher),
         };
 
-        let Some(upstream) = self.upstream_watches.get_mut(&watcher.upstream_watch_id) else {
+        let Some(backend_watch) = self.backend_watches.get_mut(&watcher.backend_watch_id) else {
             return;
         };
-        upstream.watchers.insert((client, id));
+        backend_watch.watchers.insert((client, id));
         self.watcher_count += 1;
         self.clients.entry(client).or_default().by_id.insert(id, watcher);
     }
 
-    /// Creates an upstream watch that starts where the watcher does.
-    fn create_upstream_watch(&mut self, watcher: &Watcher) -> UpstreamWatchId {
-        self.last_upstream_watch_id += 1;
-        let id = self.last_upstream_watch_id;
+    /// Creates a backend watch that starts where the watcher does.
+    fn create_backend_watch(&mut self, watcher: &Watcher) -> BackendWatchId {
+        self.last_backend_watch_id += 1;
+        let id = self.last_backend_watch_id;
         let sharing_key = watcher.sharing_key.clone();
         self.by_sharing_key.entry(sharing_key.clone()).or_default().insert(id);
 
         let start_revision = watcher.next_revision;
         let watchers = BTreeSet::new();
-        let upstream = UpstreamWatch {
+        let backend_watch = BackendWatch {
             sharing_key,
             start_revision,
             received_revision: None,
             revision_at_creation: 0,
             watchers,
         };
-        self.upstream_watches.insert(id, upstream);
-        self.request_watch(id, watcher.is_created);
+        self.backend_watches.insert(id, backend_watch);
+        self.send_create_request(id, watcher.is_created);
         id
     }
 
-    fn request_watch(&mut self, id: UpstreamWatchId, is_resumed: bool) {
-        let Some(upstream) = self.upstream_watches.get(&id) else { return };
+    fn send_create_request(&mut self, id: BackendWatchId, is_resumed: bool) {
+        let Some(backend_watch) = self.backend_watches.get(&id) else { return };
 
         // A member ignores progress requests while any watch starts at a future revision. A
         // resumed watch therefore starts one revision early, and its watchers skip those events.
-        let starts_early = is_resumed && upstream.start_revision > self.compact_revision.max(1);
-        let sharing_key = upstream.sharing_key.clone();
+        let starts_early =
+            is_resumed && backend_watch.start_revision > self.compact_revision.max(1);
+        let sharing_key = backend_watch.sharing_key.clone();
         let create_request = pb::WatchCreateRequest {
             key: sharing_key.key,
             range_end: sharing_key.range_end,
-            start_revision: upstream.start_revision - i64::from(starts_early),
+            start_revision: backend_watch.start_revision - i64::from(starts_early),
             // Progress responses move the start revision forward while no events arrive. Otherwise
             // it might be compacted before the stream is reopened.
             progress_notify: true,
@@ -395,51 +400,51 @@ impl WatchCoalescer {
         };
 
         self.unconfirmed_watches.push_back(id);
-        self.send_upstream(RequestUnion::CreateRequest(create_request));
+        self.send_to_backend(RequestUnion::CreateRequest(create_request));
     }
 
-    /// Removes a watcher from its upstream watch, which is canceled when it has no watchers left.
-    fn detach(&mut self, id: UpstreamWatchId, client: ClientId, watcher_id: i64) {
-        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        if upstream.watchers.remove(&(client, watcher_id)) {
+    /// Removes a watcher from its backend watch, which is canceled when it has no watchers left.
+    fn detach_watcher(&mut self, id: BackendWatchId, client: ClientId, watcher_id: i64) {
+        let Some(backend_watch) = self.backend_watches.get_mut(&id) else { return };
+        if backend_watch.watchers.remove(&(client, watcher_id)) {
             self.watcher_count -= 1;
         }
-        if upstream.watchers.is_empty() {
-            self.remove_upstream_watch(id);
-            self.send_upstream(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+        if backend_watch.watchers.is_empty() {
+            self.remove_backend_watch(id);
+            self.send_to_backend(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: id,
             }));
         }
     }
 
-    fn remove_upstream_watch(&mut self, id: UpstreamWatchId) -> Option<UpstreamWatch> {
-        let upstream = self.upstream_watches.remove(&id)?;
-        if let Some(upstream_ids) = self.by_sharing_key.get_mut(&upstream.sharing_key) {
-            upstream_ids.remove(&id);
-            if upstream_ids.is_empty() {
-                self.by_sharing_key.remove(&upstream.sharing_key);
+    fn remove_backend_watch(&mut self, id: BackendWatchId) -> Option<BackendWatch> {
+        let backend_watch = self.backend_watches.remove(&id)?;
+        if let Some(backend_watch_ids) = self.by_sharing_key.get_mut(&backend_watch.sharing_key) {
+            backend_watch_ids.remove(&id);
+            if backend_watch_ids.is_empty() {
+                self.by_sharing_key.remove(&backend_watch.sharing_key);
             }
         }
-        Some(upstream)
+        Some(backend_watch)
     }
 
-    /// Handles the `created` response of an upstream watch, which may also be a rejection.
-    fn handle_created(&mut self, id: UpstreamWatchId, response: pb::WatchResponse) {
+    /// Handles the `created` response of a backend watch, which may also be a rejection.
+    fn handle_created(&mut self, id: BackendWatchId, response: pb::WatchResponse) {
         if response.canceled {
             return self.handle_canceled(id, response);
         }
 
         // An unknown ID belongs to a watch whose cancel request has already been sent.
-        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        let received_revision = if upstream.start_revision == 0 {
+        let Some(backend_watch) = self.backend_watches.get_mut(&id) else { return };
+        let received_revision = if backend_watch.start_revision == 0 {
             self.header.revision
         } else {
-            upstream.start_revision.saturating_sub(1)
+            backend_watch.start_revision.saturating_sub(1)
         };
-        upstream.received_revision = Some(received_revision);
-        upstream.revision_at_creation = self.header.revision;
+        backend_watch.received_revision = Some(received_revision);
+        backend_watch.revision_at_creation = self.header.revision;
 
-        for &(client, watcher_id) in &upstream.watchers {
+        for &(client, watcher_id) in &backend_watch.watchers {
             let Some(watcher) = find_watcher_mut(&mut self.clients, client, watcher_id) else {
                 continue;
             };
@@ -459,20 +464,20 @@ impl WatchCoalescer {
         self.try_merge_watch(id);
     }
 
-    /// Removes an upstream watch that the cluster has canceled or rejected.
-    fn handle_canceled(&mut self, id: UpstreamWatchId, response: pb::WatchResponse) {
-        let Some(upstream) = self.remove_upstream_watch(id) else { return };
-        self.watcher_count -= upstream.watchers.len();
+    /// Removes a backend watch that the cluster has canceled or rejected.
+    fn handle_canceled(&mut self, id: BackendWatchId, response: pb::WatchResponse) {
+        let Some(backend_watch) = self.remove_backend_watch(id) else { return };
+        self.watcher_count -= backend_watch.watchers.len();
         self.compact_revision = self.compact_revision.max(response.compact_revision);
 
-        for (client, watcher_id) in upstream.watchers {
+        for (client, watcher_id) in backend_watch.watchers {
             let watchers = self.clients.get_mut(&client);
             let removed_watcher = watchers.and_then(|watchers| watchers.by_id.remove(&watcher_id));
             let Some(mut watcher) = removed_watcher else { continue };
-            watcher.next_revision = watcher.next_revision.max(upstream.start_revision);
+            watcher.next_revision = watcher.next_revision.max(backend_watch.start_revision);
             if response.compact_revision > 0 && watcher.next_revision >= response.compact_revision {
                 // This watcher needs no compacted revision, so it can move to another watch.
-                self.attach(client, watcher_id, watcher);
+                self.attach_watcher(client, watcher_id, watcher);
             } else if response.created && watcher.is_created {
                 self.output.push(CoalescerOutput::Disconnect(client));
             } else {
@@ -485,34 +490,35 @@ impl WatchCoalescer {
         }
 
         // A member keeps a terminated watch until it is canceled, and ignores progress requests
-        // until then. Cancel last, so that progress cannot overtake the watchers that moved.
+        // until then. Send the cancel request after the create requests for the moved watchers,
+        // so that the member cannot report progress before those watchers have caught up.
         if !response.created {
-            self.send_upstream(RequestUnion::CancelRequest(pb::WatchCancelRequest {
+            self.send_to_backend(RequestUnion::CancelRequest(pb::WatchCancelRequest {
                 watch_id: id,
             }));
         }
     }
 
     /// Forwards events to the watchers that have not seen them yet.
-    fn handle_events(&mut self, id: UpstreamWatchId, mut response: pb::WatchResponse) {
-        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
+    fn handle_events(&mut self, id: BackendWatchId, mut response: pb::WatchResponse) {
+        let Some(backend_watch) = self.backend_watches.get_mut(&id) else { return };
         let events = std::mem::take(&mut response.events);
         let last_revision = events.last().map_or(0, event_revision);
-        upstream.received_revision = upstream.received_revision.max(Some(last_revision));
+        backend_watch.received_revision = backend_watch.received_revision.max(Some(last_revision));
 
         let encoded_events = EncodedEvents::from_events(&events);
-        for &(client, watcher_id) in &upstream.watchers {
+        for &(client, watcher_id) in &backend_watch.watchers {
             let Some(watcher) = find_watcher_mut(&mut self.clients, client, watcher_id) else {
                 continue;
             };
-            let seen_count =
+            let delivered_event_count =
                 events.partition_point(|event| event_revision(event) < watcher.next_revision);
-            if seen_count == events.len() {
+            if delivered_event_count == events.len() {
                 continue;
             }
 
             watcher.next_revision = last_revision + 1;
-            let fragments = encoded_events.fragments(seen_count, watcher.fragment);
+            let fragments = encoded_events.fragments(delivered_event_count, watcher.fragment);
             let fragment_count = fragments.len();
             for (index, events) in fragments.into_iter().enumerate() {
                 let has_more_fragments = index + 1 < fragment_count;
@@ -529,11 +535,12 @@ impl WatchCoalescer {
     }
 
     /// Handles a progress notification, which means that all events up to its revision were sent.
-    fn handle_progress(&mut self, id: UpstreamWatchId, response: &pb::WatchResponse) {
-        let Some(upstream) = self.upstream_watches.get_mut(&id) else { return };
-        upstream.received_revision = upstream.received_revision.max(Some(self.header.revision));
+    fn handle_progress(&mut self, id: BackendWatchId, response: &pb::WatchResponse) {
+        let Some(backend_watch) = self.backend_watches.get_mut(&id) else { return };
+        backend_watch.received_revision =
+            backend_watch.received_revision.max(Some(self.header.revision));
 
-        for &(client, watcher_id) in &upstream.watchers {
+        for &(client, watcher_id) in &backend_watch.watchers {
             let watcher = find_watcher_mut(&mut self.clients, client, watcher_id);
             if watcher.is_some_and(|watcher| {
                 watcher.progress_notify && !watcher.is_ahead_of(self.header.revision)
@@ -551,37 +558,38 @@ impl WatchCoalescer {
 
     /// Merges watch `id` into an identical synced watch that is not ahead of it, if there is one:
     /// moves its watchers over and cancels it.
-    fn try_merge_watch(&mut self, id: UpstreamWatchId) {
-        let Some(upstream) = self.upstream_watches.get(&id) else { return };
-        let can_merge_into = |target_id: &UpstreamWatchId| {
-            let target = self.upstream_watches.get(target_id);
+    fn try_merge_watch(&mut self, id: BackendWatchId) {
+        let Some(backend_watch) = self.backend_watches.get(&id) else { return };
+        let can_merge_into = |target_id: &BackendWatchId| {
+            let target = self.backend_watches.get(target_id);
             *target_id != id
                 && target.is_some_and(|target| {
-                    target.is_synced() && target.received_revision <= upstream.received_revision
+                    target.is_synced()
+                        && target.received_revision <= backend_watch.received_revision
                 })
         };
         let candidate_ids = self
             .by_sharing_key
-            .get(&upstream.sharing_key)
+            .get(&backend_watch.sharing_key)
             .into_iter()
             .flatten()
             .take(CANDIDATES_MAX);
         let Some(target_id) = candidate_ids.copied().find(can_merge_into) else { return };
 
-        let Some(UpstreamWatch { watchers, received_revision: Some(received_revision), .. }) =
-            self.remove_upstream_watch(id)
+        let Some(BackendWatch { watchers, received_revision: Some(received_revision), .. }) =
+            self.remove_backend_watch(id)
         else {
             return;
         };
-        self.send_upstream(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
+        self.send_to_backend(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: id }));
 
         for &(client, watcher_id) in &watchers {
             if let Some(watcher) = find_watcher_mut(&mut self.clients, client, watcher_id) {
-                watcher.upstream_watch_id = target_id;
+                watcher.backend_watch_id = target_id;
                 watcher.next_revision = watcher.next_revision.max(received_revision + 1);
             }
         }
-        if let Some(target) = self.upstream_watches.get_mut(&target_id) {
+        if let Some(target) = self.backend_watches.get_mut(&target_id) {
             target.watchers.extend(watchers);
         }
     }
@@ -595,8 +603,8 @@ impl WatchCoalescer {
             .push(CoalescerOutput::Respond(client, ClientResponse { head, events: Bytes::new() }));
     }
 
-    fn send_upstream(&mut self, request: RequestUnion) {
-        self.output.push(CoalescerOutput::RequestUpstream(pb::WatchRequest {
+    fn send_to_backend(&mut self, request: RequestUnion) {
+        self.output.push(CoalescerOutput::SendToBackend(pb::WatchRequest {
             request_union: Some(request),
         }));
     }

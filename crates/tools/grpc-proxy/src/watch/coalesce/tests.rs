@@ -140,9 +140,7 @@ impl CoalescerSimulation {
     fn deliver_output(&mut self) {
         for output in self.coalescer.take_output() {
             match output {
-                CoalescerOutput::RequestUpstream(request) => {
-                    self.cluster.requests.push_back(request)
-                }
+                CoalescerOutput::SendToBackend(request) => self.cluster.requests.push_back(request),
                 CoalescerOutput::Respond(client, response) => {
                     self.receive_response(client, &response)
                 }
@@ -233,8 +231,7 @@ impl CoalescerSimulation {
             4..8 => self.cluster.handle_request(),
             8..10 => {
                 let watch_id =
-                    1 + self.rng.next_below(self.coalescer.last_upstream_watch_id as u64 + 1)
-                        as i64;
+                    1 + self.rng.next_below(self.coalescer.last_backend_watch_id as u64 + 1) as i64;
                 self.cluster.send_events(watch_id);
             }
             10..12 => {
@@ -286,7 +283,8 @@ impl CoalescerSimulation {
             }
         }
 
-        // Each round sends one batch to every watch, so this suffices for the longest history.
+        // Each iteration sends every watch at least one of its remaining events, so this many
+        // iterations deliver the whole history.
         for _ in 0..self.cluster.keys.len() + 8 {
             self.deliver_output();
             while !self.cluster.requests.is_empty() {
@@ -333,15 +331,16 @@ fn coalesced_watchers_receive_events_exactly_once_and_in_order() {
             }
         }
 
-        // All watchers have caught up, so identical watchers share one upstream watch.
-        let (watcher_count, upstream_count) = simulation.coalescer.counts();
+        // All watchers have caught up, so identical watchers share one backend watch.
+        let watcher_count = simulation.coalescer.watcher_count;
+        let backend_watch_count = simulation.coalescer.backend_watches.len();
         let attached_count: usize =
-            simulation.coalescer.upstream_watches.values().map(|watch| watch.watchers.len()).sum();
+            simulation.coalescer.backend_watches.values().map(|watch| watch.watchers.len()).sum();
         assert_eq!(watcher_count, attached_count, "seed {seed}");
-        assert_eq!(upstream_count, simulation.coalescer.by_sharing_key.len(), "seed {seed}");
-        assert_eq!(upstream_count, simulation.cluster.watches.len(), "seed {seed}");
+        assert_eq!(backend_watch_count, simulation.coalescer.by_sharing_key.len(), "seed {seed}");
+        assert_eq!(backend_watch_count, simulation.cluster.watches.len(), "seed {seed}");
 
-        shared_count += watcher_count - upstream_count;
+        shared_count += watcher_count - backend_watch_count;
         compacted_count += simulation.compacted_watchers;
     }
 
@@ -360,7 +359,7 @@ fn create_request(key: &'static str, watch_id: i64) -> pb::WatchCreateRequest {
 fn take_responses(coalescer: &mut WatchCoalescer) -> Vec<(ClientId, ClientResponse)> {
     let into_response = |output| match output {
         CoalescerOutput::Respond(client, response) => Some((client, response)),
-        CoalescerOutput::RequestUpstream(_) | CoalescerOutput::Disconnect(_) => None,
+        CoalescerOutput::SendToBackend(_) | CoalescerOutput::Disconnect(_) => None,
     };
     coalescer.take_output().into_iter().filter_map(into_response).collect()
 }
@@ -385,8 +384,9 @@ fn create_watcher_honors_requested_id_and_rejects_duplicate_id() {
     assert_eq!(rejection.head.cancel_reason, DUPLICATE_ID_MESSAGE);
 }
 
+/// A new watcher receives the rejection. The client of an established watcher is disconnected.
 #[test]
-fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_clients() {
+fn watch_rejection_by_backend_is_propagated_to_clients() {
     let mut coalescer = WatchCoalescer::default();
     coalescer.create_watcher(1, create_request("a", 0));
     coalescer.create_watcher(2, create_request("a", 0));
@@ -420,10 +420,11 @@ fn rejected_upstream_watch_fails_new_watchers_and_disconnects_established_client
     coalescer.handle_response(rejection);
     let output = coalescer.take_output();
     assert!(
-        matches!(output[..], [CoalescerOutput::RequestUpstream(_), CoalescerOutput::Disconnect(1)]),
+        matches!(output[..], [CoalescerOutput::SendToBackend(_), CoalescerOutput::Disconnect(1)]),
         "{output:?}"
     );
-    assert_eq!(coalescer.counts(), (0, 0));
+    assert_eq!(coalescer.watcher_count, 0);
+    assert!(coalescer.backend_watches.is_empty());
 }
 
 #[test]
@@ -485,20 +486,20 @@ fn watch_response_is_fragmented_only_for_clients_that_allow_it() {
 }
 
 #[test]
-fn compacted_upstream_watch_is_canceled_to_unblock_progress_requests() {
+fn compacted_backend_watch_is_canceled_to_unblock_progress_requests() {
     let mut coalescer = WatchCoalescer::default();
     coalescer
         .create_watcher(1, pb::WatchCreateRequest { start_revision: 2, ..create_request("a", 0) });
-    let base_response = pb::WatchResponse { watch_id: 1, ..Default::default() };
-    coalescer.handle_response(pb::WatchResponse { created: true, ..base_response.clone() });
+    let empty_response = pb::WatchResponse { watch_id: 1, ..Default::default() };
+    coalescer.handle_response(pb::WatchResponse { created: true, ..empty_response.clone() });
 
     coalescer.handle_response(pb::WatchResponse {
         canceled: true,
         compact_revision: 5,
-        ..base_response
+        ..empty_response
     });
 
-    let Some(CoalescerOutput::RequestUpstream(last_request)) = coalescer.take_output().pop() else {
+    let Some(CoalescerOutput::SendToBackend(last_request)) = coalescer.take_output().pop() else {
         panic!("expected a request to the cluster");
     };
     let cancel_request = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 });
@@ -509,7 +510,7 @@ fn compacted_upstream_watch_is_canceled_to_unblock_progress_requests() {
 fn resumed_watch_starts_one_revision_early_unless_compacted() {
     let take_start_revisions = |coalescer: &mut WatchCoalescer| -> Vec<i64> {
         let extract_start_revision = |output| match output {
-            CoalescerOutput::RequestUpstream(request) => match request.request_union? {
+            CoalescerOutput::SendToBackend(request) => match request.request_union? {
                 RequestUnion::CreateRequest(create) => Some(create.start_revision),
                 _ => None,
             },

@@ -42,9 +42,10 @@ const REDIAL_DELAY_MAX: Duration = Duration::from_secs(3);
 /// The connection's flow control window. It is effectively unlimited, because otherwise one client
 /// that does not read its response would block all others.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
-/// How long a call continues after its client has canceled it. Members throttle untrusted
-/// connections that reset many unprocessed calls, and all clients share the connection. The delay
-/// is short, because a canceled lock request must not acquire the lock.
+/// How long a call continues after its client has canceled it. Canceling immediately could slow
+/// down all clients: they share one connection, and members throttle an unauthenticated connection
+/// that resets many unprocessed calls. The delay is short, because a canceled lock request must not
+/// acquire the lock.
 const CANCEL_DELAY: Duration = Duration::from_millis(100);
 /// Replaces [`CANCEL_DELAY`] for small `KV` calls, which always finish on their own. A member that
 /// stalls for less than this time does not find a burst of stream resets when it resumes.
@@ -58,17 +59,17 @@ static CANCELED_KV_CALLS: Semaphore = Semaphore::const_new(RESET_CALLS_MAX / 8);
 const INTERNAL_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connections to all members, which reconnect automatically.
-pub(crate) struct UpstreamCluster {
+pub(crate) struct BackendCluster {
     options: ClientOptions,
     /// `None` disables keepalive pings; `Some(true)` pings idle connections too.
     keepalive_pings: Option<bool>,
-    members: RefCell<Vec<Rc<UpstreamMember>>>,
+    members: RefCell<Vec<Rc<BackendMember>>>,
     next_index: Cell<usize>,
     /// Accounts for the memory of responses until they have been copied for their clients.
     admission: Rc<ConnectionAdmission>,
 }
 
-struct UpstreamMember {
+struct BackendMember {
     endpoint: String,
     dialer: Dialer,
     state: RefCell<ConnectionState>,
@@ -78,7 +79,7 @@ struct UpstreamMember {
 }
 
 /// A member and its connection.
-type SelectedMember = (Rc<UpstreamMember>, SendRequest<ProxyBody>);
+type SelectedMember = (Rc<BackendMember>, SendRequest<ProxyBody>);
 
 enum ConnectionState {
     Dialing,
@@ -87,7 +88,7 @@ enum ConnectionState {
     Failed(String),
 }
 
-impl Drop for UpstreamCluster {
+impl Drop for BackendCluster {
     fn drop(&mut self) {
         for member in self.members.borrow().iter() {
             member.disconnect();
@@ -95,7 +96,7 @@ impl Drop for UpstreamCluster {
     }
 }
 
-impl UpstreamCluster {
+impl BackendCluster {
     /// Starts connecting to all `endpoints`. If `keepalive_pings` is set, members are pinged at
     /// the interval in `options`; `Some(true)` pings idle connections too.
     ///
@@ -106,20 +107,20 @@ impl UpstreamCluster {
         options: ClientOptions,
         keepalive_pings: Option<bool>,
         budget: &Arc<MemoryBudget>,
-    ) -> Result<UpstreamCluster, ConnectError> {
+    ) -> Result<BackendCluster, ConnectError> {
         let control = AdmissionControl::new(Arc::clone(budget), 1, Duration::ZERO);
         let admission = Rc::new(ConnectionAdmission::new(&Arc::new(control), ""));
         admission.mark_trusted();
 
-        let upstream = UpstreamCluster {
+        let backend = BackendCluster {
             options,
             keepalive_pings,
             members: RefCell::default(),
             next_index: Cell::new(0),
             admission,
         };
-        upstream.set_endpoints(endpoints)?;
-        Ok(upstream)
+        backend.set_endpoints(endpoints)?;
+        Ok(backend)
     }
 
     /// Returns the endpoints of the members.
@@ -153,7 +154,7 @@ impl UpstreamCluster {
                 self.members.borrow().iter().find(|member| member.endpoint == *endpoint).cloned();
             members.push(match existing_member {
                 Some(existing_member) => existing_member,
-                None => Rc::new(UpstreamMember {
+                None => Rc::new(BackendMember {
                     endpoint: endpoint.clone(),
                     dialer: Dialer::new(endpoint, &self.options)?,
                     state: RefCell::new(ConnectionState::Dialing),
@@ -246,8 +247,11 @@ impl UpstreamCluster {
         headers: HeaderMap,
         body: ProxyBody,
     ) -> Result<Response<Incoming>, Status> {
-        let is_small_kv = path.starts_with("/etcdserverpb.KV/")
-            && matches!(&body, ProxyBody::Buffered(Some(bytes), _) if bytes.len() <= CANCELED_KV_BYTES_MAX);
+        let has_small_body = matches!(
+            &body,
+            ProxyBody::Buffered(Some(bytes), _) if bytes.len() <= CANCELED_KV_BYTES_MAX
+        );
+        let is_small_kv_call = path.starts_with("/etcdserverpb.KV/") && has_small_body;
         let mut request = Request::new(body);
         *request.method_mut() = http::Method::POST;
         *request.headers_mut() = headers;
@@ -258,7 +262,7 @@ impl UpstreamCluster {
                 .map_err(|error| Status::internal(error.to_string()))?;
 
             let response_future = Box::pin(sender.try_send_request(request));
-            let call = PendingCall { response: Some(response_future), is_small_kv };
+            let call = PendingCall { response: Some(response_future), is_small_kv_call };
             match call.await {
                 Ok(response) => return Ok(response),
                 Err(mut error) => match error.take_message() {
@@ -365,7 +369,7 @@ type SendError = TrySendError<Request<ProxyBody>>;
 struct PendingCall {
     response: Option<ResponseFuture>,
     /// Whether the call may continue for [`KV_CANCEL_DELAY`] instead.
-    is_small_kv: bool,
+    is_small_kv_call: bool,
 }
 
 impl Future for PendingCall {
@@ -384,7 +388,7 @@ impl Future for PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         if let Some(response_future) = self.response.take() {
-            let permit = CANCELED_KV_CALLS.try_acquire().ok().filter(|_| self.is_small_kv);
+            let permit = CANCELED_KV_CALLS.try_acquire().ok().filter(|_| self.is_small_kv_call);
             let delay = if permit.is_some() { KV_CANCEL_DELAY } else { CANCEL_DELAY };
             spawn_local(async move {
                 // The client is gone, so the response is discarded.
@@ -409,7 +413,7 @@ pub(crate) fn extract_trailers(headers: &HeaderMap) -> ErrorTrailers {
     ErrorTrailers(trailers)
 }
 
-impl UpstreamMember {
+impl BackendMember {
     fn set_state(&self, state: ConnectionState) {
         *self.state.borrow_mut() = state;
         self.state_changed.notify_waiters();
@@ -425,7 +429,7 @@ impl UpstreamMember {
 
 /// Keeps a member connected until it is removed.
 async fn keep_connected(
-    member: Rc<UpstreamMember>,
+    member: Rc<BackendMember>,
     options: ClientOptions,
     keepalive_pings: Option<bool>,
     stream_window_bytes: u32,
@@ -433,13 +437,13 @@ async fn keep_connected(
     let mut redial_delay = REDIAL_DELAY_MIN;
     loop {
         let started_at = Instant::now();
-        let mut was_stable = false;
+        let mut was_connection_stable = false;
         let error =
             match connect(&member.dialer, &options, keepalive_pings, stream_window_bytes).await {
                 Ok((sender, connection)) => {
                     member.set_state(ConnectionState::Connected(sender));
                     let result = connection.await;
-                    was_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
+                    was_connection_stable = started_at.elapsed() > REDIAL_DELAY_MAX;
                     let error = result
                         .err()
                         .map_or("the connection was closed".to_owned(), |error| error.to_string());
@@ -455,7 +459,7 @@ async fn keep_connected(
             };
 
         // Redial immediately if the connection had been working for a while.
-        if was_stable {
+        if was_connection_stable {
             redial_delay = REDIAL_DELAY_MIN;
             member.set_state(ConnectionState::Dialing);
         } else {
