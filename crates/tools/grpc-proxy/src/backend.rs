@@ -128,9 +128,15 @@ impl BackendCluster {
         self.members.borrow().iter().map(|member| member.endpoint.clone()).collect()
     }
 
-    /// Returns the index of the member to try next, to be taken modulo the number of members.
-    pub(crate) fn next_member_index(&self) -> usize {
-        self.next_index.get()
+    /// Returns the endpoint whose metrics the proxy serves: the first connected member, or the
+    /// first member if none is connected.
+    ///
+    /// This ignores the round-robin order, because counters would jump if consecutive scrapes
+    /// reached different members. etcd's proxy also keeps to one member.
+    pub(crate) fn metrics_endpoint(&self) -> Option<String> {
+        let members = self.members.borrow();
+        let member = members.iter().find(|member| member.is_connected()).or(members.first())?;
+        Some(member.endpoint.clone())
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {
@@ -414,6 +420,10 @@ pub(crate) fn extract_trailers(headers: &HeaderMap) -> ErrorTrailers {
 }
 
 impl BackendMember {
+    fn is_connected(&self) -> bool {
+        matches!(&*self.state.borrow(), ConnectionState::Connected(sender) if !sender.is_closed())
+    }
+
     fn set_state(&self, state: ConnectionState) {
         *self.state.borrow_mut() = state;
         self.state_changed.notify_waiters();
@@ -547,5 +557,39 @@ impl<F: Future + 'static> Executor<F> for LocalExecutor {
         spawn_local(async move {
             future.await;
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn proxy_serves_metrics_of_first_connected_member() {
+        let test = async {
+            // The client's side of the handshake completes without a response from the server.
+            let (client_io, _server_io) = tokio::io::duplex(1 << 16);
+            let handshake = http2::handshake(LocalExecutor, TokioIo::new(client_io));
+            let (sender, _connection) = handshake.await.expect("the preface fits in the buffer");
+
+            // Nothing below awaits, so the tasks that dial the members never change their state.
+            let endpoints = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"].map(str::to_owned);
+            let options = ClientOptions::default();
+            let backend = BackendCluster::start(&endpoints, options, None, &Arc::default())
+                .expect("the endpoints are valid");
+            assert_eq!(backend.metrics_endpoint().as_ref(), Some(&endpoints[0]));
+
+            let members = backend.members.borrow().clone();
+            members[0].set_state(ConnectionState::Failed("connection refused".to_owned()));
+            members[1].set_state(ConnectionState::Connected(sender.clone()));
+            members[2].set_state(ConnectionState::Connected(sender));
+
+            // Calls advance the round-robin order, which must not affect the choice.
+            for _ in 0..endpoints.len() {
+                assert_eq!(backend.metrics_endpoint().as_ref(), Some(&endpoints[1]));
+                assert!(matches!(backend.try_select_member(), Ok(Some(_))));
+            }
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
     }
 }

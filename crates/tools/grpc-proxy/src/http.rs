@@ -116,11 +116,10 @@ impl GrpcProxy {
             .unwrap_or(Err(HealthCheckError::WatchTimeout))
     }
 
-    /// Fetches the metrics of the member that is next in round-robin order.
+    /// Fetches the metrics of the first connected member.
     async fn fetch_member_metrics(&self) -> Option<String> {
-        let endpoints = self.backend.endpoints();
-        let endpoint = endpoints.get(self.backend.next_member_index() % endpoints.len().max(1))?;
-        let request = http_get(endpoint, self.backend.options(), "/metrics");
+        let endpoint = self.backend.metrics_endpoint()?;
+        let request = http_get(&endpoint, self.backend.options(), "/metrics");
         tokio::time::timeout(METRICS_TIMEOUT, request).await.ok()?.ok()
     }
 }
