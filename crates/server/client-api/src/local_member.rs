@@ -18,8 +18,8 @@ use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::{Code, Status};
 use mainstay_lease::LeaseTable;
 use mainstay_member_runtime::{
-    DbCopy, DiskState, MemberHandle, MemberIdentity, RequestError, RequestField, WatchCommand,
-    WatchStream, WatcherPage,
+    DbCopy, DiskState, MemberHandle, MemberIdentity, RecentDelays, RequestError, RequestField,
+    WatchCommand, WatchStream, WatcherPage,
 };
 use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
@@ -188,7 +188,7 @@ impl MemberApi for LocalMember {
         self.handle.list_watchers(batch_index).await.map_err(IntoStatus::into_status)
     }
 
-    fn recent_delays(&self, period: Duration) -> [Duration; 2] {
+    fn recent_delays(&self, period: Duration) -> RecentDelays {
         self.handle.recent_delays(period)
     }
 
@@ -203,7 +203,8 @@ impl MemberApi for LocalMember {
     fn sizes(&self) -> StoreSizes {
         let view = self.handle.view();
         let backend = self.handle.backend();
-        let (disk_free, disk_reserve) = self.handle.disk_space();
+        let disk_free = self.handle.disk_free_bytes();
+        let disk_reserve = self.handle.disk_reserve_bytes();
         StoreSizes {
             db_bytes: backend.size(),
             db_in_use_bytes: backend.size_in_use(),

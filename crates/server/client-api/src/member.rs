@@ -19,7 +19,9 @@ use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::Status;
 use mainstay_lease::LeaseTable;
-use mainstay_member_runtime::{DbCopy, DiskState, MemberIdentity, WatchClient, WatcherPage};
+use mainstay_member_runtime::{
+    DbCopy, DiskState, MemberIdentity, RecentDelays, WatchClient, WatcherPage,
+};
 use mainstay_mvcc::{KeyIndex, RangeChunks, RangeEstimate};
 use mainstay_proto::{etcdserverpb as pb, mainstaypb};
 use mainstay_types::{Index, MemberId, Term, Version};
@@ -206,7 +208,7 @@ pub trait MemberApi: MemberClusterApi + Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<WatcherPage>, Status>>;
 
     /// Returns the time spent in slow WAL writes and in slow applies during the last `period`.
-    fn recent_delays(&self, period: Duration) -> [Duration; 2];
+    fn recent_delays(&self, period: Duration) -> RecentDelays;
 
     /// Returns the database size in bytes, including pending rows. Called for every write.
     fn db_size(&self) -> u64;

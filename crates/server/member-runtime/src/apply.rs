@@ -1,8 +1,8 @@
 //! Applies committed entries to the replicated state.
 //!
-//! Each turn applies committed entries in order, appends their rows to the backend, publishes the
-//! new view and queues the events for the watch thread. Replies are sent last, so a client that has
-//! received its reply sees the change in every view that it loads afterwards.
+//! The applier works in batches. It applies committed entries in order, appends their rows to the
+//! backend, publishes the new view and queues the events for the watch thread. Replies are sent
+//! last, so a client that has received its reply sees the change in every view it loads afterwards.
 
 mod changes;
 mod compaction;
@@ -40,9 +40,9 @@ use compaction::RunningCompaction;
 use handle::ApplyCommand;
 use membership::complete_membership;
 
-/// Maximum number of entries per turn, so that early replies are not held up by a long batch.
+/// Maximum number of entries applied per batch, which limits how long the first reply is delayed.
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
-/// Time after which a turn stops applying entries and sends its replies.
+/// Time after which the applier ends the current batch and sends its replies.
 const APPLY_BATCH_TIME_MAX: Duration = Duration::from_millis(20);
 /// How often a blocked applier checks whether the committer has caught up.
 const COMMITTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -50,11 +50,11 @@ const COMMITTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Owns the state machine, applies entries to it and publishes the results.
 pub(crate) struct Applier {
     shared: Arc<Shared>,
-    pub(crate) machine: StateMachine,
+    pub(crate) state_machine: StateMachine,
     applied_index: Index,
     applied_term: Term,
-    /// When the next slice of a compaction is due.
-    next_slice_at: Option<Duration>,
+    /// When the next step of the running compaction is due.
+    next_compaction_step_at: Option<Duration>,
     compaction: Option<RunningCompaction>,
     /// Whether an entry failed to apply. If so, no later entry may be applied.
     has_failed: bool,
@@ -62,7 +62,7 @@ pub(crate) struct Applier {
     compact_revision: i64,
 }
 
-/// Results of a turn, delivered once its view is published.
+/// Results of applying a batch of entries, delivered after the new view is published.
 #[derive(Default)]
 struct ApplyResults {
     replies: Vec<(u64, ProposalResult)>,
@@ -71,21 +71,21 @@ struct ApplyResults {
     has_granted_lease: bool,
 }
 
-/// The part that runs on the apply thread. It exits when stopped or when an entry fails to apply.
-pub(crate) struct ApplyPart {
+/// The apply thread's [`Part`]. It exits when stopped or when an entry fails to apply.
+pub(crate) struct ApplyLoop {
     pub(crate) shared: Arc<Shared>,
-    /// The lock lets the simulator inspect the state between turns.
+    /// In a mutex so that the simulator can inspect the state machine.
     pub(crate) applier: Arc<Mutex<Applier>>,
     pub(crate) commands: Receiver<ApplyCommand>,
     /// Remaining entries of the current [`ApplyCommand::Apply`].
     pub(crate) entries: std::vec::IntoIter<Entry>,
 }
 
-impl Part for ApplyPart {
+impl Part for ApplyLoop {
     fn turn(&mut self) -> NextTurn {
-        let ApplyPart { shared, applier, commands, entries } = self;
+        let ApplyLoop { shared, applier, commands, entries } = self;
         if must_wait_for_committer(shared) {
-            // A stale view would pin pages that the commit may need if the disk is full.
+            // Refresh the view, because a stale one pins pages that a commit on a full disk needs.
             applier.lock().publish_view();
             return NextTurn::At(shared.clock.now() + COMMITTER_POLL_INTERVAL);
         }
@@ -95,7 +95,7 @@ impl Part for ApplyPart {
             Some(ApplyCommand::Apply(new_entries)) => *entries = new_entries.into_iter(),
             Some(ApplyCommand::InstallSnapshot(snapshot)) => {
                 applier.lock().install_snapshot(&snapshot);
-                shared.consensus.run_pending();
+                shared.consensus.process_pending_work();
             }
             Some(ApplyCommand::TakeSnapshot) => applier.lock().take_snapshot(),
             Some(ApplyCommand::TakeIndexCheckpoint) => applier.lock().take_index_checkpoint(),
@@ -110,15 +110,19 @@ impl Part for ApplyPart {
             for _ in 0..applied_count {
                 entries.next();
             }
-            shared.consensus.run_pending();
+            shared.consensus.process_pending_work();
         }
 
         let mut applier = applier.lock();
         if applier.has_failed {
             return NextTurn::Never;
         }
-        applier.compact_when_due();
-        if entries.len() > 0 { NextTurn::Now } else { NextTurn::OnInput(applier.next_slice_at) }
+        applier.run_compaction_step_if_due();
+        if entries.len() > 0 {
+            NextTurn::Now
+        } else {
+            NextTurn::OnInput(applier.next_compaction_step_at)
+        }
     }
 
     fn inbox(&self) -> &dyn Inbox {
@@ -130,10 +134,10 @@ impl Part for ApplyPart {
     }
 }
 
-/// Returns whether the overlay is so large that the applier must wait for the committer.
+/// Returns whether so many rows are buffered that the applier must wait for a database commit.
 ///
-/// Raft's backlog then fills up, which slows down the writers. The limit is higher on a full disk,
-/// so that the alarm and deletions can still be applied.
+/// While the applier waits, unapplied entries pile up in Raft, which slows down writing clients.
+/// The limit is higher on a full disk, so that the NOSPACE alarm and deletions are still applied.
 pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
     let pending_bytes = shared.backend.pending_bytes();
     let limits = shared.options.limits;
@@ -144,30 +148,31 @@ pub(crate) fn must_wait_for_committer(shared: &Shared) -> bool {
 }
 
 impl Applier {
-    pub(crate) fn new(shared: Arc<Shared>, machine: StateMachine) -> Applier {
-        let (applied_index, applied_term) = machine.last_applied();
-        let compact_revision = machine.view().compact_revision();
+    pub(crate) fn new(shared: Arc<Shared>, state_machine: StateMachine) -> Applier {
+        let (applied_index, applied_term) = state_machine.last_applied();
+        let compact_revision = state_machine.view().compact_revision();
         let mut applier = Applier {
             compact_revision,
             shared,
-            machine,
+            state_machine,
             applied_index,
             applied_term,
-            next_slice_at: None,
+            next_compaction_step_at: None,
             compaction: None,
             has_failed: false,
         };
-        if applier.machine.is_compacting() {
+        if applier.state_machine.is_compacting() {
             applier.begin_compaction(None);
         }
 
-        let membership = applier.machine.membership();
+        let membership = applier.state_machine.membership();
         let downgrade_target = &membership.downgrade().target;
         if applied_index > Index(0)
             && membership.version().is_some_and(|version| version.to_string() == *downgrade_target)
         {
-            // The member may have crashed between committing the lower version and the snapshot.
-            applier.snapshot_for_downgrade();
+            // The member may have crashed after lowering the cluster version but before saving
+            // the snapshot that a downgrade needs, so request that snapshot again.
+            applier.take_downgrade_snapshot();
         }
 
         applier.publish_archive_checkpoint();
@@ -177,12 +182,12 @@ impl Applier {
 
     /// Notifies the committer of rows corrected during startup or snapshot installation.
     ///
-    /// Applying the next entry would also do that, but an idle cluster has no next entry, and none
-    /// can be applied while the overlay is full.
+    /// Applying the next entry would notify it too, but an idle cluster has no next entry, and if
+    /// the corrected rows fill the write buffer, no entry can be applied until they are committed.
     fn report_corrected_rows(&self) {
         let Shared { backend, committer, hooks, .. } = &*self.shared;
         if backend.pending_ops() > 0 && !hooks.has_planted_bug(SafetyStep::ReportCorrectedRows) {
-            committer.report_pending(backend);
+            committer.report_pending_rows(backend);
         }
     }
 
@@ -199,7 +204,7 @@ impl Applier {
         let mut applied_count = 0;
         for entry in entries.iter().take(APPLY_BATCH_ENTRIES_MAX) {
             // A new lease is already counting down, so its reply must not wait for a slow entry.
-            if results.has_granted_lease && may_be_slow(entry) {
+            if results.has_granted_lease && may_be_slow_to_apply(entry) {
                 break;
             }
             if let Err(reason) = self.apply_entry(entry, &mut results) {
@@ -234,27 +239,19 @@ impl Applier {
         let start = self.shared.clock.now();
         self.shared.stats.apply_delays.begin(start);
         let pending_proposals = &self.shared.pending_proposals;
-        let is_local = |id: u64| pending_proposals.is_pending(id);
-        let applied = self.machine.apply(entry, is_local)?;
+        let has_local_caller = |id: u64| pending_proposals.is_pending(id);
+        let applied_entry = self.state_machine.apply(entry, has_local_caller)?;
         self.applied_index = entry.index;
         self.applied_term = entry.term;
-        self.shared.hooks.before_append_rows(&self.machine, entry, &applied);
-        let AppliedEntry {
-            request_id,
-            batch,
-            outcome,
-            events,
-            lease_changes: leases,
-            op,
-            counts,
-            effects,
-        } = applied;
+        self.shared.hooks.before_append_rows(&self.state_machine, entry, &applied_entry);
+        let AppliedEntry { request_id, batch, outcome, events, lease_changes, op, counts, effects } =
+            applied_entry;
 
         let elapsed = self.shared.clock.now().saturating_sub(start);
         self.shared.stats.apply_delays.end(start, elapsed);
-        self.shared.stats.record_applied(op, &outcome, counts, &leases, elapsed);
+        self.shared.stats.record_applied(op, &outcome, counts, &lease_changes, elapsed);
         if elapsed > self.shared.options.warning_apply_duration {
-            self.warn_of_slow_entry(entry, outcome.as_ref().ok(), elapsed);
+            self.warn_about_slow_entry(entry, outcome.as_ref().ok(), elapsed);
         }
         if let Some(compaction) = &mut self.compaction {
             compaction.put_count += counts.puts;
@@ -270,11 +267,11 @@ impl Applier {
         if is_compaction {
             fail_point!("compactAfterCommitScheduledCompact");
         }
-        self.shared.hooks.after_append_rows(&self.machine);
+        self.shared.hooks.after_append_rows(&self.state_machine);
 
-        self.shared.leases.apply(&leases);
+        self.shared.leases.apply(&lease_changes);
         results.has_granted_lease |=
-            leases.iter().any(|change| matches!(change, LeaseChange::Granted(_)));
+            lease_changes.iter().any(|change| matches!(change, LeaseChange::Granted(_)));
         if let Some(batch) = to_event_batch(events) {
             results.events.push(Arc::new(batch));
         }
@@ -294,24 +291,30 @@ impl Applier {
         if effects.first_of_term {
             // On a new leader, leases start counting down with the first entry of its term.
             let extension = shared.options.election_timeout;
-            shared.leases.promote(self.applied_term, self.machine.leases().leases(), extension);
+            shared.leases.promote(
+                self.applied_term,
+                self.state_machine.leases().leases(),
+                extension,
+            );
         }
 
         if effects.needs_snapshot {
-            if self.machine.membership().version() < shared.membership.load().version() {
-                self.snapshot_for_downgrade();
+            if self.state_machine.membership().version() < shared.membership.load().version() {
+                self.take_downgrade_snapshot();
             } else {
-                // etcd 3.7 cannot replay the v2 requests that etcd 3.5 has logged.
+                // etcd 3.7 cannot replay the v2 requests that etcd 3.5 has logged, so cover them
+                // with a snapshot.
                 self.take_snapshot();
             }
         }
 
         if effects.membership_changed {
-            let old_membership = shared.membership.swap(Arc::clone(self.machine.membership()));
-            changes::log_version(
+            let old_membership =
+                shared.membership.swap(Arc::clone(self.state_machine.membership()));
+            changes::log_cluster_version_change(
                 &shared.options.events,
                 old_membership.version(),
-                self.machine.membership().version(),
+                self.state_machine.membership().version(),
             );
         }
         if let Some(change) = effects.conf_change {
@@ -319,9 +322,13 @@ impl Applier {
         }
 
         if effects.alarms_changed {
-            let old_alarms = shared.alarms.swap(Arc::clone(self.machine.alarms()));
-            changes::log_alarms(&shared.options.events, &old_alarms, self.machine.alarms());
-            // Alarms are risky with peers of some etcd versions, so recheck the peers.
+            let old_alarms = shared.alarms.swap(Arc::clone(self.state_machine.alarms()));
+            changes::log_alarm_changes(
+                &shared.options.events,
+                &old_alarms,
+                self.state_machine.alarms(),
+            );
+            // Some old etcd versions may diverge during an alarm, so recheck the peers' versions.
             shared.update_transport();
         }
 
@@ -336,11 +343,12 @@ impl Applier {
         }
 
         if effects.auth_changed {
-            // A new permission must not expose an older view, which may contain since-deleted keys.
+            // Publish the view first. Otherwise a user with a new permission could read the older
+            // view, and see keys that were deleted before the permission was granted.
             if !shared.hooks.has_planted_bug(SafetyStep::PublishViewBeforeUsers) {
-                shared.view.store(self.machine.view());
+                shared.view.store(self.state_machine.view());
             }
-            shared.publish_auth(self.machine.auth());
+            shared.publish_auth(self.state_machine.auth());
         }
     }
 
@@ -358,7 +366,7 @@ impl Applier {
                     "removed member"
                 );
                 if id == shared.identity.member {
-                    shared.stop.fail_removed();
+                    shared.stop.set_member_removed();
                 }
             }
             Ok(MemberChange::Added(member)) => mainstay_events::emit!(
@@ -397,7 +405,7 @@ impl Applier {
     }
 
     /// Logs a slow entry with the same message and fields as upstream.
-    fn warn_of_slow_entry(&self, entry: &Entry, reply: Option<&ApplyReply>, elapsed: Duration) {
+    fn warn_about_slow_entry(&self, entry: &Entry, reply: Option<&ApplyReply>, elapsed: Duration) {
         self.shared.stats.slow_apply.inc();
         tracing::warn!(
             took = ?elapsed,
@@ -409,12 +417,12 @@ impl Applier {
         );
     }
 
-    /// Publishes the results of a turn in this order: view, leases, events, applied index, replies.
+    /// Publishes a batch's results in this order: view, leases, events, applied index, replies.
     /// Replies come last because a client that has received one may rely on everything else.
     fn publish(&mut self, results: ApplyResults) {
         let shared = &*self.shared;
-        shared.view.store(self.machine.view());
-        let leases = self.machine.leases();
+        shared.view.store(self.state_machine.view());
+        let leases = self.state_machine.leases();
         if leases.change_count() != shared.lease_table.load().change_count() {
             shared.lease_table.store(Arc::new(leases.clone()));
         }
@@ -429,7 +437,7 @@ impl Applier {
 
         shared.status.applied.store(self.applied_index.0, Ordering::Release);
         shared.pending_proposals.complete_all(results.replies);
-        shared.committer.report_pending(&shared.backend);
+        shared.committer.report_pending_rows(&shared.backend);
     }
 
     /// Reports the index and revision of the published view to the archive. Must be called before
@@ -437,14 +445,15 @@ impl Applier {
     fn publish_archive_checkpoint(&self) {
         if let Some(archive) = &self.shared.options.archive {
             let revision = self.shared.view.load().revision();
-            archive.publish(self.machine.last_applied(), revision, self.shared.clock.wall());
+            let (index, term) = self.state_machine.last_applied();
+            archive.publish(index, term, revision, self.shared.clock.wall());
         }
     }
 
     /// Republishes the current state as a view of the latest database commit.
     fn publish_view(&self) {
         if !self.has_failed {
-            self.shared.view.store(self.machine.view());
+            self.shared.view.store(self.state_machine.view());
         }
     }
 
@@ -464,7 +473,7 @@ impl Applier {
         let db_path = received_db_path(&shared.options.snap_path(), snapshot.index);
         fail_point!("applyBeforeOpenSnapshot");
         shared.stats.snapshots_applying.inc();
-        let install_result = self.machine.install_snapshot(&db_path);
+        let install_result = self.state_machine.install_snapshot(&db_path);
         shared.stats.snapshots_applying.dec();
         fail_point!("applyAfterOpenSnapshot");
         if let Err(error) = install_result {
@@ -476,13 +485,13 @@ impl Applier {
             return;
         }
 
-        if let Err(error) = complete_membership(&mut self.machine, Some(snapshot), &[]) {
+        if let Err(error) = complete_membership(&mut self.state_machine, Some(snapshot), &[]) {
             shared.stop.fail(format!("failed to install the leader's snapshot: {error}"));
             self.has_failed = true;
             return;
         }
 
-        (self.applied_index, self.applied_term) = self.machine.last_applied();
+        (self.applied_index, self.applied_term) = self.state_machine.last_applied();
         if self.applied_index != snapshot.index {
             let reason = format!(
                 "the leader's snapshot has index {}, but its database has index {}",
@@ -507,31 +516,31 @@ impl Applier {
 
     fn publish_installed_snapshot(&mut self) {
         let shared = Arc::clone(&self.shared);
-        self.next_slice_at = None;
+        self.next_compaction_step_at = None;
         shared.committer.set_compacting(false);
         if let Some(compaction) = self.compaction.take() {
             // The compaction may be unfinished in the leader's database, so clients must retry.
-            let timeouts = compaction
+            let timeout_replies = compaction
                 .deferred_replies
                 .into_iter()
                 .map(|(id, _)| (id, Err(RequestError::Timeout)))
                 .collect();
-            shared.pending_proposals.complete_all(timeouts);
+            shared.pending_proposals.complete_all(timeout_replies);
         }
-        if self.machine.is_compacting() {
+        if self.state_machine.is_compacting() {
             self.begin_compaction(None);
         }
 
-        shared.membership.store(Arc::clone(self.machine.membership()));
-        shared.alarms.store(Arc::clone(self.machine.alarms()));
-        let view = self.machine.view();
+        shared.membership.store(Arc::clone(self.state_machine.membership()));
+        shared.alarms.store(Arc::clone(self.state_machine.alarms()));
+        let view = self.state_machine.view();
         let revision = view.revision();
         let compact_revision = view.compact_revision();
         self.compact_revision = compact_revision;
         shared.hashes.clear();
-        shared.revoke_stale_tokens(self.machine.auth());
-        shared.publish_auth_with_view(self.machine.auth(), view);
-        shared.lease_table.store(Arc::new(self.machine.leases().clone()));
+        shared.revoke_stale_tokens(self.state_machine.auth());
+        shared.publish_auth_with_view(self.state_machine.auth(), view);
+        shared.lease_table.store(Arc::new(self.state_machine.leases().clone()));
         self.publish_archive_checkpoint();
 
         shared.watch.skip_to(revision);
@@ -546,16 +555,16 @@ impl Applier {
     /// Hands a checkpoint of the key index to the index writer. Does nothing during a compaction;
     /// the writer will ask again.
     fn take_index_checkpoint(&self) {
-        let must_postpone = self.machine.is_compacting()
+        let must_postpone = self.state_machine.is_compacting()
             && !self.shared.hooks.has_planted_bug(SafetyStep::CheckpointAfterCompaction);
         if !must_postpone && !self.has_failed {
-            *self.shared.index_checkpoint.lock() = Some(self.machine.index_checkpoint());
+            *self.shared.index_checkpoint.lock() = Some(self.state_machine.index_checkpoint());
         }
     }
 
     /// Requests the snapshot that keeps an older etcd from replaying entries of a newer version.
     /// Must be called before the lower cluster version is published.
-    fn snapshot_for_downgrade(&self) {
+    fn take_downgrade_snapshot(&self) {
         self.shared.status.downgrade_index.store(self.applied_index.0, Ordering::Release);
         self.take_snapshot();
     }
@@ -565,14 +574,14 @@ impl Applier {
         self.shared.committer.request_snapshot(SnapshotRequest {
             index: self.applied_index,
             term: self.applied_term,
-            conf_state: self.machine.conf_state(),
-            data: Bytes::from(self.machine.snapshot_v2_json()),
+            conf_state: self.state_machine.conf_state(),
+            data: Bytes::from(self.state_machine.snapshot_v2_json()),
         });
     }
 }
 
-/// Returns `false` only for puts and lease grants, which always apply quickly.
-fn may_be_slow(entry: &Entry) -> bool {
+/// Returns whether `entry` may be slow to apply. Only puts and lease grants are always fast.
+fn may_be_slow_to_apply(entry: &Entry) -> bool {
     // An encoded `InternalRaftRequest` starts with its id, which is followed by the request.
     let mut data = &entry.data[..];
     let _id_key = decode_key(&mut data);

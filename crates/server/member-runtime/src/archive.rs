@@ -2,6 +2,9 @@
 //!
 //! The archiver reads entries from the WAL on disk, so no member thread ever waits for it. The
 //! applier only publishes checkpoints, and the log thread only retains additional segments.
+//!
+//! An [`ArchiveCheckpoint`] records which log index and revision had been applied at a given time.
+//! A *timeline* is one continuous history in the archive, and a *base* is a snapshot in it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,9 +47,9 @@ pub struct ArchiveLink {
     segments_max: usize,
     /// The applier's latest checkpoint, and the term of the entry at its index.
     pub(crate) applied: ArcSwap<(ArchiveCheckpoint, Term)>,
-    /// A queue of superseded checkpoints, which holds the last one from each millisecond.
-    pub(crate) checkpoint_queue:
-        (SyncSender<ArchiveCheckpoint>, Mutex<Receiver<ArchiveCheckpoint>>),
+    /// Queues superseded checkpoints for the archiver: the last one from each millisecond.
+    checkpoint_sender: SyncSender<ArchiveCheckpoint>,
+    pub(crate) checkpoint_receiver: Mutex<Receiver<ArchiveCheckpoint>>,
     /// The first log index that the archiver still needs. Zero until the archiver has a
     /// position, so that the whole log is retained.
     first_needed_index: AtomicU64,
@@ -58,6 +61,14 @@ pub struct ArchiveLink {
     restorable_max: Mutex<TimelinePoint>,
     /// The `mainstay_archive_*` metrics.
     pub stats: ArchiveStats,
+}
+
+/// The WAL segments that must be retained for the archive.
+pub(crate) struct ArchiveLogRetention {
+    /// The first log index that the archiver still needs.
+    pub(crate) first_index: Index,
+    /// Maximum number of segments to retain for that purpose.
+    pub(crate) max_segments: usize,
 }
 
 /// A point in time on a specific timeline.
@@ -74,7 +85,8 @@ impl ArchiveLink {
         ArchiveLink {
             segments_max: usize::try_from(log_bytes / WAL_SEGMENT_BYTES).unwrap_or(usize::MAX),
             applied: ArcSwap::default(),
-            checkpoint_queue: (sender, Mutex::new(receiver)),
+            checkpoint_sender: sender,
+            checkpoint_receiver: Mutex::new(receiver),
             first_needed_index: AtomicU64::new(0),
             confirmed_until_ms: AtomicU64::new(0),
             complete_until: Mutex::default(),
@@ -83,33 +95,35 @@ impl ArchiveLink {
         }
     }
 
-    /// Publishes a checkpoint after a turn of the applier. Never blocks.
-    pub(crate) fn publish(&self, (index, term): (Index, Term), revision: i64, wall_time: Duration) {
+    /// Publishes an archive checkpoint after a batch of entries has been applied. Never blocks.
+    pub(crate) fn publish(&self, index: Index, term: Term, revision: i64, wall_time: Duration) {
         let unix_ms = wall_time.as_millis() as u64;
-        let current =
+        let new_checkpoint =
             ArchiveCheckpoint { index: index.0, revision, time: unix_ms, complete_until: 0 };
-        let (previous, _) = **self.applied.load();
-        if current.index == previous.index {
+        let (old_checkpoint, _) = **self.applied.load();
+        if new_checkpoint.index == old_checkpoint.index {
             return;
         }
 
-        if previous.index != 0 && previous.time != current.time {
-            // No completed confirmation has waited for the new entries, so the previous
-            // checkpoint already covers the confirmed time.
+        if old_checkpoint.index != 0 && old_checkpoint.time != new_checkpoint.time {
+            // The new applied index is not published yet, so no finished linearizable read can have
+            // needed the new entries. The old checkpoint thus has all writes up to the last read.
             let complete_until = self.confirmed_until_ms.load(Ordering::SeqCst);
             // If the archiver hangs and the queue is full, the checkpoint is dropped. Its
             // entries then get the timestamp of a later checkpoint.
-            let _ =
-                self.checkpoint_queue.0.try_send(ArchiveCheckpoint { complete_until, ..previous });
+            let _ = self
+                .checkpoint_sender
+                .try_send(ArchiveCheckpoint { complete_until, ..old_checkpoint });
         }
 
-        self.applied.store(Arc::new((current, term)));
+        self.applied.store(Arc::new((new_checkpoint, term)));
     }
 
-    /// Returns the first index that the WAL should retain, and the maximum number of segments
-    /// to retain for that purpose.
-    pub(crate) fn log_retention(&self) -> (Index, usize) {
-        (Index(self.first_needed_index.load(Ordering::Relaxed)), self.segments_max)
+    pub(crate) fn log_retention(&self) -> ArchiveLogRetention {
+        ArchiveLogRetention {
+            first_index: Index(self.first_needed_index.load(Ordering::Relaxed)),
+            max_segments: self.segments_max,
+        }
     }
 
     /// Records the success of a linearizable read that began at the Unix time `started_at`.
@@ -134,6 +148,7 @@ impl ArchiveLink {
     }
 
     /// Updates the metrics from the most recent listing of the archive store.
+    // RENAME update_bases=update_base_snapshot_metrics
     pub fn update_bases(&self, keeper: &ArchiveKeeper) {
         let (timeline_id, unix_ms) = keeper.restorable_max();
         *self.restorable_max.lock() = TimelinePoint { timeline_id, unix_ms };

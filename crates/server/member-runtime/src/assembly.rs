@@ -1,4 +1,4 @@
-//! Creates and connects the parts of a booted member, without starting any threads.
+//! Creates and connects the [`Part`]s of a booted member, without starting any threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::{ApplyCommand, ApplyHandle};
-use crate::apply::{Applier, ApplyPart};
+use crate::apply::{Applier, ApplyLoop};
 use crate::consensus::Consensus;
-use crate::consensus::combiner::{Combiner, ConsensusPart};
 use crate::consensus::command::Command;
 use crate::consensus::events::EventQueue;
+use crate::consensus::raft_lock::{ConsensusLoop, RaftLock};
 use crate::hooks::RuntimeHooks;
 use crate::leader::background::BackgroundTasks;
 use crate::leader::leases::LeaseTimers;
@@ -28,14 +28,14 @@ use crate::options::RuntimeOptions;
 use crate::peers::transport::Transport;
 use crate::proposal_window::ProposalWindow;
 use crate::replies::pending_proposals::PendingProposals;
-use crate::shared::{AtomicStatus, RequestIds, Shared};
+use crate::shared::{AtomicStatus, RequestIdGenerator, Shared};
 use crate::startup::boot::BootedMember;
 use crate::stats::Stats;
 use crate::storage::committer::{Committer, OnlineDefrag, SmallCommitLimiter};
 use crate::storage::committer_handle::{BatchLimit, CommitterHandle};
 use crate::storage::index_writer::IndexWriter;
 use crate::storage::log_reader::LogReader;
-use crate::storage::log_thread::{LogPart, LogWriter};
+use crate::storage::log_thread::{LogStorage, LogWriteLoop, LogWriter};
 use crate::storage::space_monitor::{MemberDirs, SpaceMonitor};
 use crate::storage::{page_damage, reserve};
 use crate::threads::part::Part;
@@ -96,7 +96,7 @@ impl PartName {
 pub type MemberParts = Vec<(PartName, Box<dyn Part>)>;
 
 /// A fully connected member whose parts have not run yet.
-pub(crate) struct Assembly {
+pub(crate) struct AssembledMember {
     pub(crate) shared: Arc<Shared>,
     pub(crate) applier: Arc<Mutex<Applier>>,
     pub(crate) parts: MemberParts,
@@ -107,36 +107,36 @@ pub(crate) struct Assembly {
     pub(crate) shutdown: Receiver<()>,
 }
 
-impl Assembly {
+impl AssembledMember {
     #[expect(clippy::too_many_lines, reason = "initializes every field of `Shared`")]
     pub(crate) fn new(
         options: RuntimeOptions,
         env: MemberEnvironment,
         booted: BootedMember,
         read_pool: ReadPool,
-    ) -> Assembly {
+    ) -> AssembledMember {
         let MemberEnvironment { disk, clock, transport, hooks, seed } = env;
         let BootedMember {
             identity,
             wal,
             backend,
-            machine,
-            raft_node: member,
-            applied_index: applied,
+            machine: state_machine,
+            raft_node,
+            applied_index,
             is_new,
             ..
         } = booted;
         let stats = Arc::new(new_stats(&options));
-        let stop = StopSignal::default();
-        let space = new_space_monitor(&options, &disk);
+        let stop_signal = StopSignal::default();
+        let space_monitor = new_space_monitor(&options, &disk);
 
-        let (combiner, commands) = new_combiner();
+        let (raft_lock, commands) = new_raft_lock();
         let (apply, apply_queue) = ApplyHandle::new();
         let (committer, commit_queue) = CommitterHandle::new(batch_limit(&options));
-        let (hashes, hash_part) = CompactionHashes::new();
+        let (hashes, hasher) = CompactionHashes::new();
         let (log_reads, log_read_queue) = bounded(1);
 
-        let view = Arc::new(ArcSwap::new(machine.view()));
+        let view = Arc::new(ArcSwap::new(state_machine.view()));
         let watch_deps = WatchDeps {
             history: Arc::new(ViewHistory(Arc::clone(&view))),
             clock: Arc::clone(&clock),
@@ -146,23 +146,27 @@ impl Assembly {
             hooks: Arc::clone(&hooks),
             limits: options.limits,
         };
-        let (watch, watch_part, history_part) = watch::new(watch_deps);
+        let (watch, watch_loop, history_reader) = watch::new(watch_deps);
 
-        let log_files = (space.clone(), options.snap_path(), options.max_wals);
-        let mut writer =
-            LogWriter::new(wal, log_files, disk.clone(), &clock, &stats, hooks.clone());
+        let log_storage = LogStorage {
+            disk: disk.clone(),
+            space: space_monitor.clone(),
+            snap_dir: options.snap_path(),
+            max_wals: options.max_wals,
+        };
+        let mut writer = LogWriter::new(wal, log_storage, &clock, &stats, hooks.clone());
         writer.archive = options.archive.clone();
-        let (log, log_part) =
-            LogPart::new(writer, stop.clone(), combiner.clone(), transport.clone());
+        let (log, log_loop) =
+            LogWriteLoop::new(writer, stop_signal.clone(), raft_lock.clone(), transport.clone());
 
         let shared = Arc::new(Shared {
             identity,
             status: AtomicStatus::default(),
             view,
-            lease_table: ArcSwap::from_pointee(machine.leases().clone()),
-            membership: ArcSwap::new(Arc::clone(machine.membership())),
-            alarms: ArcSwap::new(Arc::clone(machine.alarms())),
-            auth: ArcSwap::new(Arc::clone(machine.auth())),
+            lease_table: ArcSwap::from_pointee(state_machine.leases().clone()),
+            membership: ArcSwap::new(Arc::clone(state_machine.membership())),
+            alarms: ArcSwap::new(Arc::clone(state_machine.alarms())),
+            auth: ArcSwap::new(Arc::clone(state_machine.auth())),
             snapshot_install_lock: Mutex::default(),
             tokens: options.simple_token_ttl.map(SimpleTokens::new),
             auth_changes: tokio::sync::watch::channel(0).0,
@@ -170,7 +174,7 @@ impl Assembly {
             pending_proposals: PendingProposals::new(),
             proposal_window: ProposalWindow::new(options.limits.proposals),
             read_permits: tokio::sync::Semaphore::new(PROPOSALS_WAITING_MAX / 4),
-            consensus: combiner,
+            consensus: raft_lock,
             log,
             apply,
             committer,
@@ -180,10 +184,10 @@ impl Assembly {
             watch,
             stats,
             watched_threads: Arc::default(),
-            stop,
-            space,
-            needs_full_disk: Mutex::default(),
-            request_ids: RequestIds::new(identity.member, clock.wall()),
+            stop: stop_signal,
+            space: space_monitor,
+            quorum_depends_on_full_disk: Mutex::default(),
+            request_ids: RequestIdGenerator::new(identity.member, clock.wall()),
             clock,
             events: EventQueue::default(),
             hashes,
@@ -192,46 +196,53 @@ impl Assembly {
             disk,
             hooks,
             incompatible_peers: Mutex::default(),
-            old_peers: Mutex::default(),
+            outdated_peers: Mutex::default(),
             warned_peers: Mutex::default(),
             initial_members: if is_new { options.bootstrap.members() } else { &[] }.to_vec(),
             options,
         });
-        init_shared(&shared, applied, booted.needs_snapshot);
+        init_shared(&shared, applied_index, booted.needs_snapshot);
 
         let parts: MemberParts = vec![
-            (PartName::Log, Box::new(log_part)),
+            (PartName::Log, Box::new(log_loop)),
             (PartName::LogRead, Box::new(LogReader::new(Arc::downgrade(&shared), log_read_queue))),
-            (PartName::Committer, Box::new(new_committer(&shared).into_part(commit_queue))),
-            (PartName::Watch, Box::new(watch_part)),
-            (PartName::WatchRead, Box::new(history_part)),
-            (PartName::CompactHash, Box::new(hash_part)),
+            (PartName::Committer, Box::new(new_committer(&shared).into_loop(commit_queue))),
+            (PartName::Watch, Box::new(watch_loop)),
+            (PartName::WatchRead, Box::new(history_reader)),
+            (PartName::CompactHash, Box::new(hasher)),
         ];
-        Assembly::add_remaining_parts(shared, parts, machine, apply_queue, member, commands)
+        AssembledMember::add_remaining_parts(
+            shared,
+            parts,
+            state_machine,
+            apply_queue,
+            raft_node,
+            commands,
+        )
     }
 
     /// Completes the assembly with the apply, consensus, background and index parts.
     fn add_remaining_parts(
         shared: Arc<Shared>,
         mut parts: MemberParts,
-        machine: StateMachine,
+        state_machine: StateMachine,
         apply_queue: Receiver<ApplyCommand>,
         raft_node: RaftNode,
         commands: Receiver<Command>,
-    ) -> Assembly {
-        let applier = Arc::new(Mutex::new(Applier::new(shared.clone(), machine)));
-        let apply_part = ApplyPart {
+    ) -> AssembledMember {
+        let applier = Arc::new(Mutex::new(Applier::new(shared.clone(), state_machine)));
+        let apply_loop = ApplyLoop {
             shared: shared.clone(),
             applier: applier.clone(),
             commands: apply_queue,
             entries: Default::default(),
         };
-        parts.push((PartName::Apply, Box::new(apply_part)));
+        parts.push((PartName::Apply, Box::new(apply_loop)));
 
         let consensus = Consensus::new(shared.clone(), raft_node, commands.clone());
-        let combiner = Arc::clone(&shared.consensus);
-        combiner.install(Box::new(consensus));
-        parts.push((PartName::Consensus, Box::new(ConsensusPart { combiner, commands })));
+        let raft_lock = Arc::clone(&shared.consensus);
+        raft_lock.install(Box::new(consensus));
+        parts.push((PartName::Consensus, Box::new(ConsensusLoop { raft_lock, commands })));
 
         let (ready_sender, ready) = tokio::sync::watch::channel(false);
         let (shutdown_sender, shutdown) = bounded(1);
@@ -240,7 +251,7 @@ impl Assembly {
         let index_writer = IndexWriter::new(shared.clone(), shutdown.clone());
         parts.push((PartName::Index, Box::new(index_writer)));
 
-        Assembly { shared, applier, parts, ready, shutdown_sender, shutdown }
+        AssembledMember { shared, applier, parts, ready, shutdown_sender, shutdown }
     }
 }
 
@@ -255,9 +266,9 @@ fn init_shared(shared: &Arc<Shared>, applied_index: Index, needs_snapshot: bool)
     page_damage::register_handler(shared);
 }
 
-fn new_combiner() -> (Arc<Combiner>, Receiver<Command>) {
+fn new_raft_lock() -> (Arc<RaftLock>, Receiver<Command>) {
     let (sender, commands) = bounded(PROPOSALS_WAITING_MAX);
-    (Arc::new(Combiner::new(sender)), commands)
+    (Arc::new(RaftLock::new(sender)), commands)
 }
 
 fn new_stats(options: &RuntimeOptions) -> Stats {
@@ -270,12 +281,12 @@ fn new_stats(options: &RuntimeOptions) -> Stats {
 
 /// Opens the reserve file and creates the disk space monitor.
 fn new_space_monitor(options: &RuntimeOptions, disk: &Arc<dyn Disk>) -> SpaceMonitor {
-    let reserve_bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
-    let reserve = reserve::Reserve::open(disk, &options.member_dir(), reserve_bytes);
-    let directory = options.snap_path();
+    let disk_reserve_bytes = options.disk_reserve_mib.saturating_mul(1 << 20);
+    let reserve = reserve::DiskReserve::open(disk, &options.member_dir(), disk_reserve_bytes);
+    let db_directory = options.snap_path();
     let log_directory = options.wal_dir.is_some().then(|| options.wal_path());
     SpaceMonitor::new(
-        MemberDirs { disk: Arc::clone(disk), reserve, db_directory: directory, log_directory },
+        MemberDirs { disk: Arc::clone(disk), reserve, db_directory, log_directory },
         options.events.clone(),
     )
 }
@@ -288,8 +299,8 @@ fn new_lease_timers(options: &RuntimeOptions, clock: &Arc<dyn Clock>) -> LeaseTi
     LeaseTimers::new(Arc::clone(clock), timer_options)
 }
 
-/// Returns the batch size that triggers a commit. It is well below the overlay limit, so a commit
-/// starts long before the applier would have to wait for it.
+/// Returns the batch size that triggers a commit. It is well below the limit on buffered rows, so
+/// a commit starts long before the applier would have to wait for one.
 fn batch_limit(options: &RuntimeOptions) -> BatchLimit {
     BatchLimit { ops: options.backend_batch_ops, bytes: options.limits.overlay / 4 }
 }
@@ -301,7 +312,7 @@ fn new_committer(shared: &Arc<Shared>) -> Committer {
     let shared_for_alarms = Arc::clone(shared);
 
     Committer {
-        awaits_disarm: Box::new(move || {
+        can_auto_disarm_alarm: Box::new(move || {
             shared_for_alarms.options.quota_auto_disarm_percent > 0
                 && shared_for_alarms.has_quota_alarm()
         }),

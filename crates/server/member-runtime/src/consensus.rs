@@ -2,19 +2,20 @@
 //!
 //! A put passes through this file from top to bottom:
 //!
-//! 1. `process_commands` dequeues the proposal, and defers it if the next round is not due yet.
+//! 1. `process_commands` dequeues the proposal, and may defer it to the next replication round.
 //! 2. `execute_command` passes the proposal to Raft, which appends an entry.
 //! 3. `execute_effects` sends the entry to the followers.
 //! 4. `persist` gives the entry to the log thread.
 //! 5. `apply` gives the committed entry to the apply thread.
 //!
-//! A turn usually runs on whichever thread has new input; see `combiner`. It never writes to a disk
-//! or socket and applies no entries, so that heartbeats and their responses are sent on time.
+//! One pass through these steps is a *turn*. It usually runs on whichever thread has new input; see
+//! `raft_lock`. It never writes to a disk or socket and applies no entries, so that heartbeats and
+//! their responses are sent on time. `rounds` explains why proposals are deferred.
 
-pub(crate) mod combiner;
 pub(crate) mod command;
 pub(crate) mod events;
 mod peers;
+pub(crate) mod raft_lock;
 mod reads;
 mod rounds;
 
@@ -37,14 +38,14 @@ use crate::storage::log_thread::{LogHandle, PersistRequest};
 use crate::threads::part::NextTurn;
 use crate::threads::queue::Receiver;
 use crate::threads::stop::StopReason;
-use combiner::CombinerState;
-use command::{Command, Flow, ReadReplySender};
+use command::{Command, LoopControl, ReadReplySender};
+use raft_lock::CommandProcessor;
 use reads::CommitWaiter;
-use rounds::RoundPacer;
+use rounds::ReplicationPacer;
 
-/// Maximum number of commands processed in one turn. A single `Persist` covers all of them.
-const TURN_COMMANDS_MAX: usize = 4096;
-/// Maximum number of proposals deferred to the next round. One more starts the round immediately.
+/// Maximum number of commands processed per batch. A single WAL write covers all of them.
+const COMMANDS_PER_BATCH_MAX: usize = 4096;
+/// Maximum number of proposals deferred to the next replication round. One more starts it early.
 const DEFERRED_PROPOSALS_MAX: usize = 1024;
 /// Number of queued WAL writes at which other threads leave Raft to the consensus thread.
 const QUEUED_WRITES_MAX: usize = 256;
@@ -54,7 +55,7 @@ const FULL_LOG_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// writes pause. It avoids an unnecessary WAL sync, which would delay the next write.
 const DB_COMMIT_MARGIN: Duration = Duration::from_millis(100);
 
-/// The state protected by the combiner: the Raft node and everything waiting on its progress.
+/// The state protected by the Raft lock: the Raft node and everything waiting on its progress.
 pub(crate) struct Consensus {
     shared: Arc<Shared>,
     pub(crate) raft_node: RaftNode,
@@ -62,12 +63,12 @@ pub(crate) struct Consensus {
     commands: Receiver<Command>,
     effects: Vec<Effect>,
     next_tick: Duration,
-    pacer: RoundPacer,
+    pacer: ReplicationPacer,
     auth_barrier: AuthBarrier,
-    /// Earliest start of the next replication round. The log thread runs a turn at that time.
-    pub(crate) next_round: Option<Duration>,
-    /// Proposals that wait for the next round. Raft has not seen them, so a change of leader
-    /// affects them like proposals that arrive later.
+    /// Earliest start of the next replication round. The log thread runs Raft at that time.
+    pub(crate) next_round_at: Option<Duration>,
+    /// Proposals that wait for the next replication round. Raft has not seen them yet, so if the
+    /// leader changes, they are treated as if they had arrived after the change.
     pub(crate) deferred_proposals: Vec<Command>,
     /// Ids of proposals that still had a caller when the Raft node queued them internally.
     waiting_proposal_ids: Vec<u64>,
@@ -75,7 +76,8 @@ pub(crate) struct Consensus {
     applied_index: Index,
     /// Highest index that was both committed and locally durable at the last tick.
     commit_at_last_tick: Index,
-    /// When to sync that commit index, unless it advances or the database catches up first.
+    /// When to sync `commit_at_last_tick` to the WAL, unless the commit index advances or the
+    /// database catches up first.
     commit_sync_due: Option<Duration>,
     /// Time of the last warning about late heartbeats.
     last_heartbeat_warning: Option<Duration>,
@@ -89,7 +91,7 @@ pub(crate) struct Consensus {
     read_ctx: u64,
     /// Time since which reads have been waiting without a confirmation or a warning.
     reads_waiting_since: Option<Duration>,
-    /// Reads that arrived during the current turn.
+    /// Reads for which no ReadIndex request has been made yet.
     new_reads: Vec<ReadReplySender>,
     /// Reads that wait for Raft to confirm the leader, by context.
     unconfirmed_reads: BTreeMap<u64, Vec<ReadReplySender>>,
@@ -101,12 +103,12 @@ pub(crate) struct Consensus {
     pending_install: Option<(WriteId, Box<Snapshot>)>,
     /// Database copies for the snapshot messages that Raft is about to send, by follower.
     outgoing_snapshots: BTreeMap<MemberId, Arc<dyn DbCopy>>,
-    /// Whether the next peer message fast-forwards the election ticks; see `advance_ticks`.
+    /// Whether the next peer message triggers `advance_election_ticks`.
     should_advance_ticks: bool,
     /// Leader and term last logged.
     last_logged_leader: (MemberId, Term),
     last_logged_role: Option<(Role, Term)>,
-    /// Whether the last turn was skipped because the log thread's queue was full.
+    /// Whether Raft was last skipped because the log thread's queue was full.
     was_log_queue_full: bool,
     is_stopping: bool,
 }
@@ -122,7 +124,7 @@ impl Consensus {
         let should_advance_ticks = shared.options.initial_election_tick_advance;
 
         Consensus {
-            pacer: RoundPacer::new(shared.options.round_interval_max),
+            pacer: ReplicationPacer::new(shared.options.round_interval_max),
             auth_barrier: AuthBarrier::default(),
             log: shared.log.clone(),
             shared,
@@ -130,7 +132,7 @@ impl Consensus {
             commands,
             effects: Vec::new(),
             next_tick,
-            next_round: None,
+            next_round_at: None,
             deferred_proposals: Vec::new(),
             waiting_proposal_ids: Vec::new(),
             applied_index,
@@ -156,16 +158,16 @@ impl Consensus {
         }
     }
 
-    /// Processes all queued commands, a due tick, and the progress of other parts.
+    /// Processes all queued commands, a due tick, and the progress of the log and apply threads.
     fn turn(&mut self) {
         let now = self.shared.clock.now();
         if now >= self.next_tick + self.shared.options.election_timeout {
             self.feed(RaftInput::Resumed);
         }
-        self.poll_applied();
+        self.poll_applied_index();
 
-        if self.next_round.is_some_and(|deadline| deadline <= now) {
-            self.propose_deferred();
+        if self.next_round_at.is_some_and(|deadline| deadline <= now) {
+            self.submit_deferred_proposals();
         }
         self.process_commands();
         self.request_read_index();
@@ -178,30 +180,30 @@ impl Consensus {
     }
 
     fn process_commands(&mut self) {
-        for _ in 0..TURN_COMMANDS_MAX {
+        for _ in 0..COMMANDS_PER_BATCH_MAX {
             let Some(command) = self.commands.try_recv() else { return };
-            if self.next_round.is_some() && command.is_proposal() {
+            if self.next_round_at.is_some() && command.is_proposal() {
                 self.deferred_proposals.push(command);
             } else {
                 self.execute_command(command);
             }
 
             if self.is_stopping {
-                self.propose_deferred();
+                self.submit_deferred_proposals();
                 return;
             }
             if self.deferred_proposals.len() > DEFERRED_PROPOSALS_MAX {
-                self.propose_deferred();
+                self.submit_deferred_proposals();
             }
         }
         // The limit was reached, so more commands may be queued.
-        self.shared.consensus.request_pass();
+        self.shared.consensus.request_queue_recheck();
     }
 
-    /// Stops waiting for the next round and passes the deferred proposals to Raft. The caller must
+    /// Starts the next replication round by passing the deferred proposals to Raft. The caller must
     /// drain the queue afterwards, because proposals were queued without a wake-up until now.
-    fn propose_deferred(&mut self) {
-        self.next_round = None;
+    fn submit_deferred_proposals(&mut self) {
+        self.next_round_at = None;
         self.shared.status.is_waiting_for_round.store(false, Ordering::SeqCst);
         for command in std::mem::take(&mut self.deferred_proposals) {
             self.execute_command(command);
@@ -221,9 +223,9 @@ impl Consensus {
                 }
             }
             Command::ProposeChange { id, change } => {
-                // The previous change may have been acknowledged since this turn started. Raft
-                // drops a change unless it knows that the previous one has been applied.
-                self.poll_applied();
+                // Raft drops a configuration change unless it knows that the previous one has been
+                // applied. That may have just happened, so report the latest applied index first.
+                self.poll_applied_index();
                 self.propose(id, RaftInput::ProposeConfChange { id, change });
             }
             Command::Read { reply_sender } => self.new_reads.push(reply_sender),
@@ -295,9 +297,16 @@ impl Consensus {
 
     fn execute_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Persist { snapshot, hard_state, entries, must_sync, mark, then_send } => {
+            Effect::Persist {
+                snapshot,
+                hard_state,
+                entries,
+                must_sync,
+                mark: write_id,
+                then_send,
+            } => {
                 if let Some(snapshot) = &snapshot {
-                    self.pending_install = Some((mark, snapshot.clone()));
+                    self.pending_install = Some((write_id, snapshot.clone()));
                 }
                 let then_send = self.extract_and_send_snapshots(then_send);
                 self.persist(PersistRequest {
@@ -305,7 +314,7 @@ impl Consensus {
                     hard_state,
                     entries,
                     must_sync,
-                    mark,
+                    write_id,
                     then_send,
                 });
             }
@@ -334,32 +343,32 @@ impl Consensus {
             Effect::ReadLog(read) => {
                 self.shared.log_reads.send_replacing(read, |queued_read| queued_read.to == read.to);
             }
-            Effect::HandingOver { to } => self.log_handover(to),
+            Effect::HandingOver { to } => self.log_leadership_transfer(to),
             Effect::LeaderChanged { role, leader, term } => {
                 self.on_leader_changed(role, leader.unwrap_or(MemberId::NONE), term);
             }
         }
     }
 
-    fn persist(&mut self, persist: PersistRequest) {
-        self.last_submitted_write = persist.mark;
-        let next_round = self.schedule_next_round(&persist.entries);
-        let round_timer = next_round
+    fn persist(&mut self, request: PersistRequest) {
+        self.last_submitted_write = request.write_id;
+        let next_round_at = self.schedule_next_replication_round(&request.entries);
+        let round_timer = next_round_at
             .filter(|_| !self.shared.hooks.has_planted_bug(SafetyStep::HandOverRoundTimer));
-        self.log.persist(persist, round_timer);
+        self.log.persist(request, round_timer);
     }
 
-    /// Records that a leader with followers starts a round with `entries`. Returns when the next
-    /// round may start, if proposals must wait for it.
-    fn schedule_next_round(&mut self, entries: &[Entry]) -> Option<Duration> {
+    /// Records the start of a replication round, if this member is a leader with followers. Returns
+    /// when the next round may start, if proposals must wait for it.
+    fn schedule_next_replication_round(&mut self, entries: &[Entry]) -> Option<Duration> {
         let has_followers = self.shared.is_leader() && !self.raft_node.is_lone_leader();
-        if !has_followers || self.next_round.is_some() {
+        if !has_followers || self.next_round_at.is_some() {
             return None;
         }
         let last_entry = entries.last()?;
 
         let now = self.shared.clock.now();
-        let interval = self.pacer.record_round(now, entries.len(), last_entry.index);
+        let interval = self.pacer.record_replication_round(now, entries.len(), last_entry.index);
         let interval_micros =
             self.shared.hooks.tune(Tunable::RoundIntervalMicros, interval.as_micros() as u64);
         let interval = Duration::from_micros(interval_micros);
@@ -368,9 +377,9 @@ impl Consensus {
             return None;
         }
 
-        self.next_round = Some(now + interval);
+        self.next_round_at = Some(now + interval);
         self.shared.status.is_waiting_for_round.store(true, Ordering::SeqCst);
-        self.next_round
+        self.next_round_at
     }
 
     fn apply(&mut self, entries: Vec<Entry>) {
@@ -381,17 +390,17 @@ impl Consensus {
     }
 
     fn poll_progress(&mut self) {
-        if let Some(write_id) = self.log.take_persisted() {
+        if let Some(write_id) = self.log.take_persisted_write_id() {
             self.last_persisted_write = write_id;
-            self.install_when_durable(write_id);
+            self.install_snapshot_if_durable(write_id);
             self.feed(RaftInput::Persisted(write_id));
         }
-        self.poll_applied();
+        self.poll_applied_index();
     }
 
-    fn poll_applied(&mut self) {
-        // The applied index is loaded before the events: the applier adds the event of a
-        // configuration change before it counts the entry as applied.
+    fn poll_applied_index(&mut self) {
+        // Load the applied index before draining the events. The applier queues a configuration
+        // change's event before it advances the index, so Raft always sees the event first.
         let applied_index = Index(self.shared.status.applied.load(Ordering::Acquire));
         self.drain_events();
         if applied_index > self.applied_index {
@@ -405,13 +414,14 @@ impl Consensus {
         self.count_late_heartbeats(now);
         self.feed(RaftInput::DiskFull(self.shared.space.is_full()));
         self.feed(RaftInput::Tick);
-        *self.shared.needs_full_disk.lock() = self.raft_node.quorum_depends_on_full_disk();
+        *self.shared.quorum_depends_on_full_disk.lock() =
+            self.raft_node.quorum_depends_on_full_disk();
         self.log.retain_entries_from(self.raft_node.oldest_entry_for_followers());
 
         self.drop_cancelled_reads();
         self.drop_abandoned_proposals();
-        self.sync_commit_after_pause(now);
-        self.warn_of_slow_reads(now);
+        self.sync_commit_index_when_idle(now);
+        self.warn_about_slow_reads(now);
         self.shared.stats.unapplied_bytes.set(self.raft_node.memory().unapplied as i64);
 
         // Ticks missed during a pause (SIGSTOP, a stalled machine) are skipped, because replaying
@@ -425,20 +435,21 @@ impl Consensus {
     /// `--force-new-cluster` drops entries that neither the database nor the WAL records as
     /// committed. While writes continue, each one also persists the commit index of earlier ones.
     /// This decision cannot be left to the committer, which may itself be stalled.
-    fn sync_commit_after_pause(&mut self, now: Duration) {
+    fn sync_commit_index_when_idle(&mut self, now: Duration) {
         // Only entries that are locally durable reach the applier.
         let status = self.raft_node.status();
-        let commit = status.commit.min(status.durable);
-        if commit != self.commit_at_last_tick {
-            self.commit_at_last_tick = commit;
-            let pause = self.shared.options.backend_batch_interval.saturating_add(DB_COMMIT_MARGIN);
-            self.commit_sync_due = Some(now.saturating_add(pause));
+        let commit_index = status.commit.min(status.durable);
+        if commit_index != self.commit_at_last_tick {
+            self.commit_at_last_tick = commit_index;
+            let sync_delay =
+                self.shared.options.backend_batch_interval.saturating_add(DB_COMMIT_MARGIN);
+            self.commit_sync_due = Some(now.saturating_add(sync_delay));
             return;
         }
 
         let expired_deadline = self.commit_sync_due.take_if(|deadline| *deadline <= now);
         if expired_deadline.is_some()
-            && (self.applied_index < commit || self.shared.backend.pending_bytes() > 0)
+            && (self.applied_index < commit_index || self.shared.backend.pending_bytes() > 0)
             && !self.shared.hooks.has_planted_bug(SafetyStep::SyncCommitAfterPause)
         {
             self.log.sync_commit_index();
@@ -479,13 +490,13 @@ impl Consensus {
     }
 }
 
-impl CombinerState for Consensus {
-    fn run_turn(&mut self) -> Flow {
+impl CommandProcessor for Consensus {
+    fn run_turn(&mut self) -> LoopControl {
         self.was_log_queue_full = self.is_log_queue_full();
         if !self.is_stopping && !self.was_log_queue_full {
             self.turn();
         }
-        if self.is_stopping { Flow::Stop } else { Flow::Continue }
+        if self.is_stopping { LoopControl::Stop } else { LoopControl::Continue }
     }
 
     fn next_turn(&self) -> NextTurn {
@@ -500,8 +511,8 @@ impl CombinerState for Consensus {
     }
 
     /// Waits until the log has persisted everything sent to it, and executes the resulting effects.
-    /// A final tick then makes Raft persist its commit index (see `Output`), so that the index is
-    /// known immediately after a restart.
+    /// A final tick then makes Raft persist its commit index (see `RaftOutput`), so that the index
+    /// is known immediately after a restart.
     fn drain_before_stop(&mut self) {
         loop {
             self.poll_progress();

@@ -1,9 +1,10 @@
-//! Records the periods during which a part was busy with a single slow operation.
+//! Records the time spans during which a thread was busy with a single slow operation.
 //!
-//! A slow request is matched against these periods afterwards to find its cause, so fast requests
-//! do not need to carry timestamps.
+//! A slow request is matched against these spans afterwards to find its cause, so fast requests do
+//! not need to carry timestamps.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,13 +15,22 @@ const DELAY_MIN: Duration = Duration::from_millis(10);
 /// Maximum number of past delays to remember.
 const DELAYS_MAX: usize = 1_024;
 
-/// The recent delays of one part, measured on the member's clock. None of the methods block.
+/// The time that a member has recently spent in slow operations.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecentDelays {
+    /// Time spent in slow WAL writes.
+    pub disk: Duration,
+    /// Time spent on entries that were slow to apply.
+    pub apply: Duration,
+}
+
+/// The recent delays of one thread, measured on the member's clock. None of the methods block.
 #[derive(Debug, Default)]
 pub struct DelayHistory {
     /// Start time of the current operation in microseconds plus one, or 0 when idle.
     current_start: AtomicU64,
     /// Start and end times of past delays, newest first.
-    past_delays: Mutex<VecDeque<(Duration, Duration)>>,
+    past_delays: Mutex<VecDeque<Range<Duration>>>,
 }
 
 impl DelayHistory {
@@ -34,23 +44,23 @@ impl DelayHistory {
             && let Some(mut past_delays) = self.past_delays.try_lock()
         {
             past_delays.truncate(DELAYS_MAX - 1);
-            past_delays.push_front((start, start + elapsed));
+            past_delays.push_front(start..start + elapsed);
         }
     }
 
-    /// Returns how much of the period from `period_start` to `now` overlaps with delays.
-    pub(crate) fn total_since(&self, period_start: Duration, now: Duration) -> Duration {
+    /// Returns how much of the time from `window_start` to `now` overlaps with delays.
+    pub(crate) fn total_since(&self, window_start: Duration, now: Duration) -> Duration {
         let current_start =
             self.current_start.load(Ordering::Relaxed).checked_sub(1).map(Duration::from_micros);
         let current_delay =
-            current_start.filter(|start| *start + DELAY_MIN <= now).map(|start| (start, now));
+            current_start.filter(|start| *start + DELAY_MIN <= now).map(|start| start..now);
         let past_delays = self.past_delays.try_lock();
 
         current_delay
             .iter()
             .chain(past_delays.iter().flat_map(|delays| delays.iter()))
-            .take_while(|(_, end)| *end > period_start)
-            .map(|(start, end)| end.saturating_sub(period_start.max(*start)))
+            .take_while(|delay| delay.end > window_start)
+            .map(|delay| delay.end.saturating_sub(window_start.max(delay.start)))
             .sum()
     }
 }

@@ -1,8 +1,8 @@
 //! Requests to a running member.
 //!
-//! A [`MemberHandle`] is a shared reference to the member. Reads of the current view run on the caller's
-//! thread. Other requests are queued for the part that owns the state, which replies through a
-//! channel.
+//! A [`MemberHandle`] is a shared reference to the member. Reads of the current view run on the
+//! caller's thread. Other requests are queued for the thread that owns the state, which replies
+//! through a channel.
 
 mod archive;
 mod auth;
@@ -25,8 +25,9 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::consensus::command::{Command, ReadReplySender};
+use crate::delays::RecentDelays;
 use crate::replies::mailbox;
-use crate::replies::pending_proposals::PendingGuard;
+use crate::replies::pending_proposals::PendingProposalGuard;
 use crate::request::{
     DiskState, MemberIdentity, ProposalResult, RequestError, RequestField, to_request_error,
 };
@@ -134,10 +135,14 @@ impl MemberHandle {
         self.shared.disk_state()
     }
 
-    /// Returns the free disk space and the size of this member's reserve, both in bytes. The free
-    /// space is at most half a second out of date.
-    pub fn disk_space(&self) -> (u64, u64) {
-        (self.shared.space.free_bytes(), self.shared.space.reserved_bytes())
+    /// Returns the free disk space in bytes. The value is at most half a second out of date.
+    pub fn disk_free_bytes(&self) -> u64 {
+        self.shared.space.free_bytes()
+    }
+
+    /// Returns the size of the file that this member releases when the disk is full, in bytes.
+    pub fn disk_reserve_bytes(&self) -> u64 {
+        self.shared.space.reserved_bytes()
     }
 
     /// Returns the database backend, for reading sizes, hashes and snapshots.
@@ -150,8 +155,8 @@ impl MemberHandle {
         &self.shared.stats
     }
 
-    /// Returns once [`MemberHandle::view`] reflects every write acknowledged anywhere in the cluster
-    /// before this call.
+    /// Returns once [`MemberHandle::view`] reflects every write acknowledged anywhere in the
+    /// cluster before this call.
     ///
     /// If the leader changes, the request is retried with the new one. (Upstream fails with "leader
     /// changed" instead, and its clients retry.)
@@ -184,13 +189,13 @@ impl MemberHandle {
         let result = self.recv_with_timeout(start, reply_receiver).await;
         if result == Err(RequestError::Timeout) {
             self.shared.stats.slow_read_indexes.inc();
-            self.warn_of_read_timeout();
+            self.warn_about_read_timeout();
         }
         result?
     }
 
-    /// Logs etcd's warning, at most once per second. Thousands of reads may time out together.
-    fn warn_of_read_timeout(&self) {
+    /// Warns about a read timeout at most once per second, since thousands may occur together.
+    fn warn_about_read_timeout(&self) {
         let now_secs = self.shared.clock.now().as_secs();
         let last_logged_secs =
             self.shared.status.read_timeout_logged_at.swap(now_secs, Ordering::Relaxed);
@@ -256,7 +261,7 @@ impl MemberHandle {
             let start = handle.shared.clock.now();
             let QueuedProposal { id, reply_receiver, _permit } =
                 handle.wait_until_queued(proposal?).await?;
-            let guard = PendingGuard::new(&handle.shared.pending_proposals, id);
+            let guard = PendingProposalGuard::new(&handle.shared.pending_proposals, id);
             let reply = handle.recv_with_timeout(start, reply_receiver).await;
             match reply {
                 Ok(_) => guard.disarm(),
@@ -281,7 +286,7 @@ impl MemberHandle {
         let proposal = self.start_proposal(auth_info, RequestField::Compaction, request)?;
         let QueuedProposal { id, mut reply_receiver, _permit } =
             self.wait_until_queued(proposal).await?;
-        let guard = PendingGuard::new(&self.shared.pending_proposals, id);
+        let guard = PendingProposalGuard::new(&self.shared.pending_proposals, id);
 
         let start = self.shared.clock.now();
         let reply = loop {
@@ -356,8 +361,8 @@ impl MemberHandle {
         data: Bytes,
         permit: OwnedSemaphorePermit,
     ) -> Result<QueuedProposal, RequestError> {
-        // The queue can outgrow the window: callers that give up while Raft is stalled release
-        // their permits, but their proposals stay queued.
+        // The queue needs its own limit, because it can outgrow the proposal window: callers that
+        // give up while Raft is stalled release their permits, but their proposals stay queued.
         if self.shared.consensus.proposal_bytes() > 2 * self.shared.options.limits.proposals {
             Limit::Memory.record_refusal("");
             self.shared.status.proposals_failed.fetch_add(1, Ordering::Relaxed);
@@ -377,7 +382,7 @@ impl MemberHandle {
     ///
     /// Spawn it once on each single-threaded runtime that serves clients. It never completes.
     pub async fn run_mailbox(&self) {
-        mailbox::run_mailbox(|| self.shared.consensus.run_pending()).await;
+        mailbox::run_mailbox(|| self.shared.consensus.process_pending_work()).await;
     }
 
     /// Periodically signals to the watchdog that the calling thread is still running its tasks.
@@ -386,7 +391,7 @@ impl MemberHandle {
     pub async fn report_progress(&self) {
         let activity = self.shared.watched_threads.register_current_thread(Arc::default());
         loop {
-            activity.begin_turn(false);
+            activity.record_work_start(false);
             tokio::time::sleep(2 * SAMPLE_INTERVAL).await;
         }
     }
@@ -398,7 +403,7 @@ impl MemberHandle {
 
     /// Returns the hash of the key space up to `revision`, where 0 means the newest. The hash of a
     /// compacted revision was stored before its rows were deleted (upstream's `HashByRev`). Reads
-    /// the whole history, so call it on the read pool, after [`MemberHandle::until_compaction_hashed`].
+    /// the whole history, so call it on the read pool, after [`Self::wait_for_compaction_hash`].
     ///
     /// # Errors
     /// Fails if `revision` is compacted or in the future, or if reading from disk fails.
@@ -424,19 +429,18 @@ impl MemberHandle {
         self.recv_with_timeout(self.shared.clock.now(), reply_receiver).await
     }
 
-    /// Returns how much of the last `period` was spent in slow WAL writes and in applying slow
-    /// entries, in that order.
-    pub fn recent_delays(&self, period: Duration) -> [Duration; 2] {
+    /// Returns how much time slow WAL writes and slow entries took within the last `window`.
+    pub fn recent_delays(&self, window: Duration) -> RecentDelays {
         let stats = self.stats();
         let now = self.shared.clock.now();
-        let period_start = now.saturating_sub(period);
-        [
-            stats.log_delays.total_since(period_start, now),
-            stats.apply_delays.total_since(period_start, now),
-        ]
+        let window_start = now.saturating_sub(window);
+        RecentDelays {
+            disk: stats.log_delays.total_since(window_start, now),
+            apply: stats.apply_delays.total_since(window_start, now),
+        }
     }
 
-    /// Runs `work` on the read pool, so that disk reads and long scans do not block a shard.
+    /// Runs `work` on the read pool, so that disk reads and long scans do not block other clients.
     ///
     /// # Errors
     /// Returns `Stopped` if the pool has shut down.
@@ -576,13 +580,13 @@ impl MemberHandle {
 
     /// Queues a command for Raft. It is then processed in one of three ways:
     ///
-    /// 1. If it is a proposal and the leader is waiting for its next round, no thread is woken. The
-    ///    log thread runs Raft when the round is due.
+    /// 1. If it is a proposal and the leader is waiting for its next replication round, no thread
+    ///    is woken. The log thread runs Raft when the round is due.
     /// 2. Otherwise, if the calling thread has a mailbox, its [`MemberHandle::run_mailbox`] task is
     ///    scheduled. That task runs Raft on this thread, once for all commands queued by then.
     /// 3. Otherwise, the consensus thread is woken to run Raft.
     ///
-    /// Any thread that runs Raft sooner also picks up the command; see `consensus::combiner`.
+    /// Any thread that runs Raft sooner also picks up the command; see `consensus::raft_lock`.
     fn send_batched(&self, command: Command) -> Result<(), RequestError> {
         let is_proposal = matches!(command, Command::Propose { .. });
         let result =
@@ -593,8 +597,8 @@ impl MemberHandle {
         }
         result?;
 
-        // The flag is loaded after queuing, and a new round clears it before draining the queue. So
-        // if the flag is still set, that round will see this proposal.
+        // A replication round clears this flag before draining the queue, and the proposal is
+        // already queued. So if the flag is still set, the next round will see the proposal.
         if is_proposal && self.shared.status.is_waiting_for_round.load(Ordering::SeqCst) {
             return Ok(());
         }
@@ -626,7 +630,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encode_request_matches_generated_protobuf_encoding() {
+    fn handwritten_request_encoding_matches_generated_protobuf_encoding() {
         let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let expected =
             pb::InternalRaftRequest { id: 1 << 60, put: Some(put.clone()), ..Default::default() };

@@ -2,16 +2,16 @@
 //!
 //! In production the hooks are `()`, which does nothing.
 //!
-//! A *planted bug* omits one [`SafetyStep`], to verify that the simulator detects the resulting failure.
-//! When reading the rest of this crate, treat every `has_planted_bug(..)` call as `false`: without
-//! the `simulation` feature it is a constant.
+//! A *planted bug* omits one [`SafetyStep`], to verify that the simulator detects the resulting
+//! failure. When reading the rest of this crate, treat every `has_planted_bug(..)` call as `false`:
+//! without the `simulation` feature it is a constant.
 
 use mainstay_apply::{AppliedEntry, StateMachine};
 use mainstay_raft::Entry;
 use mainstay_raft_node::{Effect, RaftInput, RaftNode};
 use mainstay_watch::{HistoryError, HistorySlice};
 
-/// Callbacks that a running member invokes, each during the turn of a part.
+/// Callbacks through which the simulator observes and alters a running member.
 pub trait RuntimeHooks: Send + Sync {
     /// Intercepts an input to Raft. Returns the input to deliver, or `None` to drop it.
     fn intercept_input(&self, _raft_node: &mut RaftNode, input: RaftInput) -> Option<RaftInput> {
@@ -22,18 +22,23 @@ pub trait RuntimeHooks: Send + Sync {
     fn intercept_effects(&self, _raft_node: &mut RaftNode, _effects: &mut Vec<Effect>) {}
 
     /// Called with the result of an entry, before its rows are appended to the backend.
-    fn before_append_rows(&self, _machine: &StateMachine, _entry: &Entry, _applied: &AppliedEntry) {
+    fn before_append_rows(
+        &self,
+        _state_machine: &StateMachine,
+        _entry: &Entry,
+        _applied: &AppliedEntry,
+    ) {
     }
 
     /// Called after the rows of an entry have been appended to the backend.
-    fn after_append_rows(&self, _machine: &StateMachine) {}
+    fn after_append_rows(&self, _state_machine: &StateMachine) {}
 
     /// Inspects or modifies the result of a history read before the watch hub receives it.
     fn intercept_history(&self, _result: &mut Result<HistorySlice, HistoryError>) {}
 
     /// Returns the value to use instead of `default`. Simulated members have little data and few
     /// clients, so they would never reach the default limits.
-    fn tune(&self, _setting: Tunable, default: u64) -> u64 {
+    fn tune(&self, _tunable: Tunable, default: u64) -> u64 {
         default
     }
 
@@ -53,7 +58,7 @@ impl dyn RuntimeHooks + '_ {
 
     /// Always returns `false`, so that released binaries contain no planted bugs.
     #[cfg(not(feature = "simulation"))]
-    pub(crate) fn has_planted_bug(&self, _step: Step) -> bool {
+    pub(crate) fn has_planted_bug(&self, _step: SafetyStep) -> bool {
         false
     }
 }
@@ -71,9 +76,9 @@ pub enum Tunable {
     WatchQueueBytes,
     /// Maximum bytes of unread large watch responses. Read once at startup.
     WatchResponseBytes,
-    /// Maximum size of a watch response that needs no reservation. Read once at startup.
+    /// Maximum size of a watch response that needs no memory reservation. Read once at startup.
     SmallWatchResponseBytes,
-    /// Maximum number of inputs per turn of the watch thread.
+    /// Maximum number of inputs that the watch thread handles per batch.
     WatchInputs,
     /// Maximum number of revisions per history read.
     HistoryRevisions,
@@ -92,7 +97,7 @@ pub enum Tunable {
 /// A step that is required for correctness. The simulator plants a bug by omitting one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SafetyStep {
-    /// Tell the log thread when the next round is due.
+    /// Tell the log thread when the next replication round is due.
     HandOverRoundTimer,
     /// Commit a received snapshot before writing the entries that follow it.
     CommitReceivedSnapshot,
@@ -106,7 +111,7 @@ pub enum SafetyStep {
     ReportFullOutbox,
     /// Notify the watch hub that a stream that was waiting for memory can resume.
     ResumeWaitingStream,
-    /// Read through Raft while a lone voter has learners.
+    /// Use ReadIndex for linearizable reads if the only voter has learners.
     CountLearners,
     /// Confirm the leadership before renewing a lease.
     ConfirmLeader,
@@ -118,9 +123,9 @@ pub enum SafetyStep {
     CatchUpForUnknownLease,
     /// Check the permissions for a lease renewal without waiting for the applier.
     CheckRenewalImmediately,
-    /// Clear a checkpoint that is proposed but not applied, before renewing its lease.
+    /// When renewing a lease, also clear a lease checkpoint that is proposed but not yet applied.
     ClearProposedCheckpoint,
-    /// Wait for the committer while the overlay is full.
+    /// Pause the applier while too many rows are waiting for a database commit.
     WaitForDb,
     /// Drop the queued entries that a leader's snapshot covers.
     DropCoveredEntries,

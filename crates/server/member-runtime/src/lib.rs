@@ -8,8 +8,18 @@
 //! thread (ARCHITECTURE.md lists them). No thread ever blocks on another thread's full queue. The
 //! simulator runs the same parts without threads; see [`simulation`].
 //!
-//! Start reading at [`MemberRuntime::start`]. To follow a put, read [`MemberHandle::propose_as`] and then
-//! `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read `watch.rs`.
+//! Other terms that this crate uses (docs/glossary.md has more):
+//!
+//! - The *applier* applies committed entries. It publishes each new state as a *view*, an immutable
+//!   version of the key space.
+//! - The *overlay* is the in-memory buffer of applied rows, which the *committer* writes to the
+//!   database file.
+//! - A *shard* is a thread that serves a subset of the client connections.
+//! - A *replication round* replicates one batch of entries to a quorum.
+//!
+//! Start reading at [`MemberRuntime::start`]. To follow a put, read [`MemberHandle::propose_as`]
+//! and then `consensus.rs`, `storage/log_thread.rs` and `apply.rs`. To follow a watch, read
+//! `watch.rs`.
 
 mod apply;
 mod archive;
@@ -39,7 +49,7 @@ use std::thread::JoinHandle;
 
 use mainstay_env::{Clock, Disk, Rng};
 
-use assembly::{Assembly, MemberEnvironment, PartName};
+use assembly::{AssembledMember, MemberEnvironment, PartName};
 use leader::corruption::CorruptionChecker;
 use leader::version_monitor::VersionMonitor;
 use shared::Shared;
@@ -51,6 +61,7 @@ use threads::read_pool::ReadPool;
 use threads::watchdog::{QUEUED_REPORTS_MAX, SAMPLE_INTERVAL, Watchdog, WatchdogReport};
 
 pub use archive::ArchiveLink;
+pub use delays::RecentDelays;
 pub use handle::{MemberHandle, PublishedRaftStatus};
 pub use options::{Bootstrap, ByteLimits, CompactionRetention, RuntimeOptions};
 pub use peers::transport::{
@@ -156,11 +167,11 @@ impl MemberRuntime {
 
         // Each thread hands its remaining work to the next one before it exits.
         shared.consensus.stop();
-        self.join_part(PartName::Consensus);
+        self.join_part_thread(PartName::Consensus);
         shared.apply.stop();
-        self.join_part(PartName::Apply);
+        self.join_part_thread(PartName::Apply);
         shared.committer.stop();
-        self.join_part(PartName::Committer);
+        self.join_part_thread(PartName::Committer);
 
         shared.log.stop();
         shared.watch.stop();
@@ -173,7 +184,7 @@ impl MemberRuntime {
         }
     }
 
-    fn join_part(&mut self, name: PartName) {
+    fn join_part_thread(&mut self, name: PartName) {
         for (_, thread) in self.part_threads.extract_if(.., |(part_name, _)| *part_name == name) {
             join_thread(thread);
         }
@@ -192,14 +203,14 @@ fn start_threads(
     booted: BootedMember,
 ) -> std::io::Result<MemberRuntime> {
     let is_new = booted.is_new;
-    let (pool, workers) = ReadPool::new(read_thread_count());
-    let mut helper_threads = workers.start()?;
-    let Assembly { shared, parts, ready, shutdown_sender, shutdown, .. } =
-        Assembly::new(options, env, booted, pool);
+    let (read_pool, read_workers) = ReadPool::new(read_thread_count());
+    let mut helper_threads = read_workers.start()?;
+    let AssembledMember { shared, parts, ready, shutdown_sender, shutdown, .. } =
+        AssembledMember::new(options, env, booted, read_pool);
 
     let mut part_threads = Vec::new();
     for (name, part) in parts {
-        let thread = spawn_part(name, part, &shared)?;
+        let thread = spawn_part_thread(name, part, &shared)?;
         // Two threads are never joined: hashing a large store takes seconds, and the log reader
         // exits only when the last handle is dropped.
         if !matches!(name, PartName::CompactHash | PartName::LogRead) {
@@ -220,8 +231,8 @@ fn start_threads(
     })
 }
 
-/// Spawns the thread that runs the turns of `part`.
-fn spawn_part(
+/// Spawns a thread that runs `part` until the part finishes.
+fn spawn_part_thread(
     name: PartName,
     mut part: Box<dyn Part>,
     shared: &Shared,
@@ -230,8 +241,8 @@ fn spawn_part(
     let watched_threads = Arc::clone(&shared.watched_threads);
     spawn(name.thread_name(), move || {
         let activity = match name {
-            // The watchdog ignores these parts: one turn reads the whole store or index, and no
-            // request waits for it.
+            // The watchdog ignores these threads. They read the whole store or index in one
+            // step, which may take a long time, and no request waits for them.
             PartName::CompactHash | PartName::Index => None,
             _ => Some(watched_threads.register_current_thread(part.inbox().wakeup_flag())),
         };
@@ -263,7 +274,7 @@ fn start_watchdog(
         let mut watchdog = Watchdog::default();
         while shutdown.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
             let mut threads = shared.watched_threads.activities();
-            // During startup, the background thread may be waiting for hashes from peers.
+            // Ignore the background thread during startup, when it may wait for peers' hashes.
             let background_name = PartName::Background.thread_name();
             threads.retain(|thread| *ready.borrow() || thread.name != background_name);
             let stuck_threads = watchdog.sample(&threads, shared.clock.now());
@@ -277,7 +288,8 @@ fn start_watchdog(
     })
 }
 
-/// Starts the threads that check versions, pages and hashes until `shutdown` is closed.
+/// Starts the version monitor, the scrubber and the corruption checker. They run until `shutdown`
+/// is closed.
 fn start_monitors(
     shared: &Arc<Shared>,
     shutdown: &Receiver<()>,
@@ -290,9 +302,9 @@ fn start_monitors(
 
     let options = &shared.options;
     if !options.scrub_period.is_zero() && options.scrub_bytes_per_second > 0 {
-        let scrub = Scrubber { shared: Arc::clone(shared) };
+        let scrubber = Scrubber { shared: Arc::clone(shared) };
         let shutdown = shutdown.clone();
-        helper_threads.push(spawn("scrub", move || scrub.run(&shutdown))?);
+        helper_threads.push(spawn("scrub", move || scrubber.run(&shutdown))?);
     }
 
     if options.corrupt_check_every.or(options.compact_hash_check_every).is_some() {

@@ -33,7 +33,7 @@ pub struct RuntimeOptions {
     pub tick: Duration,
     /// `--election-timeout`.
     pub election_timeout: Duration,
-    /// `--max-round-interval`: how long a leader may defer a proposal to its next round.
+    /// `--max-round-interval`: how long a leader may defer a proposal to batch it with others.
     pub round_interval_max: Duration,
     /// `--pre-vote`.
     pub pre_vote: bool,
@@ -60,7 +60,7 @@ pub struct RuntimeOptions {
     /// `--max-request-bytes`.
     pub max_request_bytes: u64,
     /// `--compaction-batch-limit`: revisions deleted per `compaction_pause`. Both the batch and the
-    /// pause are split into smaller slices.
+    /// pause are split into smaller steps.
     pub compaction_batch: usize,
     /// `--compaction-sleep-interval`.
     pub compaction_pause: Duration,
@@ -73,8 +73,8 @@ pub struct RuntimeOptions {
     pub compact_hash_check_every: Option<Duration>,
     /// Feature gate `InitialCorruptCheck`: compare hashes with peers before serving.
     pub initial_corrupt_check: bool,
-    /// Whether the lease countdown waits for `Handle::start_lease_countdown`, instead of starting
-    /// as soon as the member is ready.
+    /// Whether the lease countdown waits for `MemberHandle::start_lease_countdown`, instead of
+    /// starting as soon as the member is ready.
     pub defers_lease_countdown: bool,
     /// `--downgrade-check-time`: how often a leader checks whether a downgrade is complete.
     pub downgrade_check_every: Option<Duration>,
@@ -135,7 +135,7 @@ pub struct ByteLimits {
     pub catchup: u64,
     /// Limit on rows not yet written to the database; see [`limits::OVERLAY_BYTES_MAX`].
     pub overlay: u64,
-    /// Amount of applied entries that triggers a snapshot; see [`limits::SNAPSHOT_BYTES`].
+    /// Size of the applied entries that triggers a snapshot; see [`limits::SNAPSHOT_BYTES`].
     pub snapshot: u64,
     /// Limit on events queued for the watch thread; see [`limits::WATCH_QUEUE_BYTES_MAX`].
     pub watch_queue: u64,
@@ -167,11 +167,12 @@ impl ByteLimits {
         }
     }
 
-    /// Returns the overlay limit for when the cluster needs a member whose database cannot grow.
-    /// The overlay must hold every write that precedes the alarm, or no deletion could ever be
-    /// applied.
+    /// Returns the limit on buffered rows while the database cannot grow. The buffer must hold
+    /// every write that precedes the NOSPACE alarm, or no deletion could ever be applied.
+    // RENAME overlay_on_full_disk=buffered_rows_limit_on_full_disk
     pub fn overlay_on_full_disk(&self) -> u64 {
-        // Eight windows: two in the command queue, two in the Raft node, and four from followers.
+        // Up to eight times the proposal limit may be in flight: two in the command queue, two in
+        // the Raft node, and four from followers.
         2 * self.overlay + self.backlog + 8 * self.proposals
     }
 }

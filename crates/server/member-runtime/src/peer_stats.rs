@@ -49,7 +49,7 @@ pub struct SnapshotTransferStats {
 
 impl SnapshotTransferStats {
     /// Counts a transfer as in progress until the returned guard is dropped. The transfer
-    /// counts as failed unless [`SnapshotTransferGuard::done`] is called.
+    /// counts as failed unless [`SnapshotTransferGuard::record_success`] is called.
     pub fn begin_transfer(&self) -> SnapshotTransferGuard<'_> {
         self.in_flight.inc();
         SnapshotTransferGuard { stats: self, has_succeeded: false }

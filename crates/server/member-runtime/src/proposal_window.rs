@@ -23,25 +23,25 @@ impl ProposalWindow {
 
     /// Reserves capacity for a proposal, if enough is free and no other proposal is waiting.
     pub(crate) fn try_acquire(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.permits).try_acquire_many_owned(self.cost(bytes)).ok()
+        Arc::clone(&self.permits).try_acquire_many_owned(self.required_permits(bytes)).ok()
     }
 
     /// Waits for capacity in order of arrival. Waiting requests count towards the memory budget.
     pub(crate) async fn acquire(&self, bytes: usize) -> OwnedSemaphorePermit {
         Arc::clone(&self.permits)
-            .acquire_many_owned(self.cost(bytes))
+            .acquire_many_owned(self.required_permits(bytes))
             .await
             .expect("the semaphore is never closed")
     }
 
     /// Returns the number of permits that a proposal needs.
     ///
-    /// A proposal larger than the window takes all of it. Small proposals have a minimum cost, so
-    /// that a full window fills at most half of Raft's command queue.
-    fn cost(&self, bytes: usize) -> u32 {
+    /// A proposal larger than the window takes all permits. Small proposals take a minimum number,
+    /// so that a full window fills at most half of Raft's command queue.
+    fn required_permits(&self, bytes: usize) -> u32 {
         let bytes = u32::try_from(bytes as u64 + ITEM_OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        let min_cost = self.capacity_bytes / (PROPOSALS_WAITING_MAX as u32 / 2);
-        bytes.clamp(min_cost, self.capacity_bytes)
+        let min_permits = self.capacity_bytes / (PROPOSALS_WAITING_MAX as u32 / 2);
+        bytes.clamp(min_permits, self.capacity_bytes)
     }
 }
 

@@ -1,4 +1,4 @@
-//! State shared by the member's threads and every [`Handle`](crate::Handle).
+//! State shared by the member's threads and every [`MemberHandle`](crate::MemberHandle).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,9 +25,9 @@ use tokio::sync::watch;
 use crate::RuntimeOptions;
 use crate::apply::compaction_hashes::CompactionHashes;
 use crate::apply::handle::ApplyHandle;
-use crate::consensus::combiner::Combiner;
 use crate::consensus::command::{Command, PendingRead, ReadReplySender};
 use crate::consensus::events::{EventQueue, MemberEvent};
+use crate::consensus::raft_lock::RaftLock;
 use crate::hooks::RuntimeHooks;
 use crate::incompatible_peer::IncompatiblePeer;
 use crate::leader::leases::LeaseTimers;
@@ -68,7 +68,7 @@ pub(crate) struct Shared {
     pub(crate) proposal_window: ProposalWindow,
     /// Keeps linearizable reads from filling the queue of the consensus thread. Further reads wait.
     pub(crate) read_permits: tokio::sync::Semaphore,
-    pub(crate) consensus: Arc<Combiner>,
+    pub(crate) consensus: Arc<RaftLock>,
     pub(crate) log: LogHandle,
     pub(crate) apply: ApplyHandle,
     pub(crate) committer: CommitterHandle,
@@ -81,9 +81,9 @@ pub(crate) struct Shared {
     pub(crate) watched_threads: Arc<WatchedThreads>,
     pub(crate) stop: StopSignal,
     pub(crate) space: SpaceMonitor,
-    /// The result of `MemberCore::needs_full_disk` at the last tick.
-    pub(crate) needs_full_disk: Mutex<Option<bool>>,
-    pub(crate) request_ids: RequestIds,
+    /// The result of `RaftNode::quorum_depends_on_full_disk` at the last tick.
+    pub(crate) quorum_depends_on_full_disk: Mutex<Option<bool>>,
+    pub(crate) request_ids: RequestIdGenerator,
     pub(crate) events: EventQueue,
     pub(crate) hashes: CompactionHashes,
     /// An index checkpoint that the applier has taken and the index writer has not yet collected.
@@ -94,7 +94,7 @@ pub(crate) struct Shared {
     /// Members that this one refuses to talk to, with the reasons.
     pub(crate) incompatible_peers: Mutex<BTreeMap<MemberId, IncompatiblePeer>>,
     /// Peers that this member would refuse if authentication were on.
-    pub(crate) old_peers: Mutex<BTreeSet<MemberId>>,
+    pub(crate) outdated_peers: Mutex<BTreeSet<MemberId>>,
     /// Peers whose version has already been logged in a warning.
     pub(crate) warned_peers: Mutex<BTreeSet<MemberId>>,
     /// Initial members of a new cluster. The transport connects to them until the log has added
@@ -141,7 +141,7 @@ impl Shared {
     /// # Errors
     /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
     pub(crate) fn catch_up(&self) -> Result<(), RequestError> {
-        self.begin_read()?.blocking_recv().unwrap_or(Err(RequestError::Stopped))
+        self.begin_linearizable_read()?.blocking_recv().unwrap_or(Err(RequestError::Stopped))
     }
 
     /// Begins a linearizable read. The response comes when this member has applied everything that
@@ -149,14 +149,14 @@ impl Shared {
     ///
     /// # Errors
     /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
-    pub(crate) fn begin_read(&self) -> Result<PendingRead, RequestError> {
+    pub(crate) fn begin_linearizable_read(&self) -> Result<PendingRead, RequestError> {
         let (reply_sender, reply_receiver) = ReadReplySender::new();
         self.consensus.try_send(Command::Read { reply_sender }).map_err(to_request_error)?;
         Ok(reply_receiver)
     }
 
     /// Proposes without waiting for the outcome. If the queue is full, the proposal is dropped.
-    pub(crate) fn propose_unacknowledged(&self, mut request: pb::InternalRaftRequest) {
+    pub(crate) fn propose_without_waiting(&self, mut request: pb::InternalRaftRequest) {
         request.id = self.next_request_id();
         let data = Bytes::from(request.encode_to_vec());
         // Callers retry on their next tick, so a dropped proposal is harmless.
@@ -176,8 +176,8 @@ impl Shared {
         }
     }
 
-    /// Publishes the users and the view of a snapshot in one step. New users must not read the old
-    /// view, and old users must not read the new one. The caller updates the transport.
+    /// Publishes the auth state and the view of a snapshot atomically, so that each view is only
+    /// read under its own permissions. The caller updates the transport.
     pub(crate) fn publish_auth_with_view(&self, auth: &Arc<AuthStore>, view: Arc<View>) {
         let _guard = self.snapshot_install_lock.lock();
         // Signal the change first, because an unsynced watcher may read the new view immediately.
@@ -225,9 +225,8 @@ impl Shared {
         }
     }
 
-    /// Proposes like [`Shared::propose_unacknowledged`], but only if this member still leads in
-    /// `term` when Raft processes the proposal. Proposals that only a leader may make
-    /// are never forwarded.
+    /// Proposes like [`Shared::propose_without_waiting`], but only if this member still leads in
+    /// `term` when Raft processes the proposal. It is never forwarded to another leader.
     pub(crate) fn propose_as_leader(&self, term: Term, mut request: pb::InternalRaftRequest) {
         request.id = self.next_request_id();
         let data = Bytes::from(request.encode_to_vec());
@@ -249,10 +248,10 @@ impl Shared {
         self.alarms.load().contains(self.quota_alarm())
     }
 
-    /// Proposes to raise or disarm an alarm, like [`Shared::propose_unacknowledged`].
+    /// Proposes to raise or disarm an alarm, like [`Shared::propose_without_waiting`].
     pub(crate) fn propose_alarm(&self, action: AlarmAction, alarm: pb::AlarmMember) {
         let pb::AlarmMember { member_id, alarm } = alarm;
-        self.propose_unacknowledged(pb::InternalRaftRequest {
+        self.propose_without_waiting(pb::InternalRaftRequest {
             alarm: Some(pb::AlarmRequest { action: action as i32, member_id, alarm }),
             ..Default::default()
         });
@@ -264,7 +263,7 @@ impl Shared {
         }
 
         // A leader may not have enough space to log its own alarm, so check its local state too.
-        let is_needed_as_leader = *self.needs_full_disk.lock() == Some(true);
+        let is_needed_as_leader = *self.quorum_depends_on_full_disk.lock() == Some(true);
         if is_needed_as_leader || self.alarms.load().has_full_disk() {
             DiskState::FullAndNeeded
         } else {
@@ -293,8 +292,8 @@ pub(crate) struct AtomicStatus {
     pub(crate) auth_enabled: AtomicBool,
     /// When the leader was elected, in milliseconds of the member's clock.
     pub(crate) leader_since_ms: AtomicU64,
-    /// Whether this leader is waiting for its next round. If so, proposals need no wake-up, because
-    /// the round timer will process them.
+    /// Whether this leader is waiting for its next replication round. If so, proposals need no
+    /// wake-up, because the log thread processes them when the round is due.
     pub(crate) is_waiting_for_round: AtomicBool,
     /// Total size of the peer messages queued for Raft.
     pub(crate) inbox_bytes: AtomicUsize,
@@ -308,15 +307,15 @@ pub(crate) struct AtomicStatus {
 
 /// Request ids (semantics 10.13): 2 bytes of the member id, 5 bytes of the start
 /// time in milliseconds, then a counter that overflows into the time.
-pub(crate) struct RequestIds {
+pub(crate) struct RequestIdGenerator {
     last_id: AtomicU64,
 }
 
-impl RequestIds {
-    pub(crate) fn new(member: MemberId, wall_time: Duration) -> RequestIds {
+impl RequestIdGenerator {
+    pub(crate) fn new(member: MemberId, wall_time: Duration) -> RequestIdGenerator {
         let member_prefix = (member.0 & 0xffff) << 48;
         let timestamp_ms = (wall_time.as_millis() as u64) & ((1 << 40) - 1);
-        RequestIds { last_id: AtomicU64::new(member_prefix | (timestamp_ms << 8)) }
+        RequestIdGenerator { last_id: AtomicU64::new(member_prefix | (timestamp_ms << 8)) }
     }
 
     /// Returns the most recently issued id.

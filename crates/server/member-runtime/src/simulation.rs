@@ -1,4 +1,4 @@
-//! A member without threads, whose turns the simulator runs.
+//! A member without threads. The simulator runs its [`Part`]s one step at a time.
 
 use std::any::Any;
 use std::ops::Deref;
@@ -10,7 +10,7 @@ use mainstay_raft_node::RaftNode;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::apply::Applier;
-use crate::assembly::Assembly;
+use crate::assembly::AssembledMember;
 pub use crate::assembly::{MemberEnvironment, MemberParts, PartName};
 use crate::consensus::Consensus;
 use crate::handle::MemberHandle;
@@ -55,16 +55,16 @@ pub struct QueueSizes {
 }
 
 impl SimulatedMember {
-    /// Assembles a member as [`Driver::start`](crate::Driver::start) does, and returns
-    /// its parts for the caller to run.
+    /// Assembles a member as [`crate::MemberRuntime::start`] does, and returns its [`Part`]s for
+    /// the caller to run.
     pub fn new(
         options: RuntimeOptions,
         env: MemberEnvironment,
         booted: BootedMember,
     ) -> (SimulatedMember, MemberParts) {
         let (pool, _) = ReadPool::new(0);
-        let Assembly { shared, applier, parts, ready, .. } =
-            Assembly::new(options, env, booted, pool);
+        let AssembledMember { shared, applier, parts, ready, .. } =
+            AssembledMember::new(options, env, booted, pool);
         (SimulatedMember { handle: MemberHandle { shared }, applier, ready }, parts)
     }
 
@@ -73,12 +73,13 @@ impl SimulatedMember {
         *self.ready.borrow()
     }
 
-    /// Processes queued requests, as a shard does after its tasks have run.
+    /// Processes queued requests, as a client-serving thread does after its tasks have run.
+    // RENAME run_on_shard=process_queued_requests
     pub fn run_on_shard(&self) {
-        self.handle.shared.consensus.run_pending();
+        self.handle.shared.consensus.process_pending_work();
     }
 
-    /// Prevents other threads from running Raft until the consensus thread's next turn, as if that
+    /// Prevents other threads from running Raft until the consensus thread next runs, as if that
     /// thread were holding the Raft lock.
     pub fn hold_raft_lock(&self) {
         self.handle.shared.consensus.restrict_to_consensus_thread(true);
@@ -90,18 +91,23 @@ impl SimulatedMember {
     }
 
     /// Locks the state machine for inspection.
+    // RENAME machine=state_machine
     pub fn machine(&self) -> impl Deref<Target = StateMachine> {
-        MutexGuard::map(self.applier.lock(), |applier| &mut applier.machine)
+        MutexGuard::map(self.applier.lock(), |applier| &mut applier.state_machine)
     }
 
-    /// Returns when the next round is due, if one is scheduled, and the number of deferred
-    /// proposals.
-    pub fn next_round(&self) -> (Option<Duration>, usize) {
-        let consensus = self.consensus();
-        (consensus.next_round, consensus.deferred_proposals.len())
+    /// Returns when the next replication round is due, if one is scheduled.
+    pub fn next_replication_round(&self) -> Option<Duration> {
+        self.consensus().next_round_at
+    }
+
+    /// Returns the number of proposals that are waiting for the next replication round.
+    pub fn deferred_proposal_count(&self) -> usize {
+        self.consensus().deferred_proposals.len()
     }
 
     /// Returns the current sizes of the queues outside Raft.
+    // RENAME queues=queue_sizes
     pub fn queues(&self) -> QueueSizes {
         let shared = &self.handle.shared;
         QueueSizes {
@@ -113,6 +119,7 @@ impl SimulatedMember {
     }
 
     /// Returns the revision that the watch hub has reached, if no watcher lags behind it.
+    // RENAME watched_revision=synced_watch_revision
     pub fn watched_revision(&self) -> Option<i64> {
         self.handle.shared.watch.synced_revision()
     }
@@ -128,12 +135,13 @@ impl SimulatedMember {
     }
 
     /// Returns how the member is currently affected by a full disk.
+    // RENAME space=disk_space_status
     pub fn space(&self) -> DiskSpaceStatus {
-        let space = &self.handle.shared.space;
+        let space_monitor = &self.handle.shared.space;
         DiskSpaceStatus {
-            is_log_waiting: space.is_log_waiting(),
-            is_db_full: space.is_db_full(),
-            is_reserve_used_up: space.is_reserve_used_up(),
+            is_log_waiting: space_monitor.is_log_waiting(),
+            is_db_full: space_monitor.is_db_full(),
+            is_reserve_used_up: space_monitor.is_reserve_used_up(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Runs the watch hub, which passes events to the watch streams.
+//! Runs the watch hub ([`WatchHub`]), which matches events to watchers.
 //!
 //! Only the watch thread runs the hub. Events from the applier and commands from streams reach it
 //! in order through a single queue. It puts responses into one bounded outbox per stream, which the
@@ -150,8 +150,9 @@ struct SharedWatchState {
     outbox_bytes: Arc<AtomicUsize>,
 }
 
-/// Creates the watch handle and the two parts, which run until [`WatchHandle::stop`] is called.
-pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
+/// Creates the watch handle and both watch threads' [`Part`]s, which run until
+/// [`WatchHandle::stop`] is called.
+pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchLoop, WatchHistoryReader) {
     let WatchDeps { history, clock, stats, progress_interval, seed, hooks, limits } = deps;
     // The senders keep both queues bounded: batches, commands and reads each have their own limit.
     let (inputs, input_queue) = bounded(usize::MAX);
@@ -161,18 +162,18 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
     let revision = history.revision();
     let compact_revision = history.compact_revision();
     let internal_budget_bytes = hooks.tune(Tunable::WatchResponseBytes, 1 << 30) as usize;
-    let memory = ClientBudget::new(
+    let client_budget = ClientBudget::new(
         &Arc::new(MemoryBudget::with_shared_bytes(internal_budget_bytes, internal_budget_bytes)),
         "",
     );
-    let internal_client = WatchClient { name: None, memory, needs_copies: false };
+    let internal_client = WatchClient { name: None, memory: client_budget, needs_copies: false };
     let small_response_bytes =
         hooks.tune(Tunable::SmallWatchResponseBytes, SMALL_MESSAGE_BYTES_MAX as u64);
     let prev_value_limiter = PrevValueLimiter::new(limits.previous_values as usize);
 
     let worker = Arc::new(Mutex::new(HubWorker {
         hub: WatchHub::new(WatchHubConfig { revision, compact_revision, progress_interval, seed }),
-        port: HubPort {
+        host: HubHost {
             memory: ResponseMemory::new(small_response_bytes as usize),
             prev_value_limiter,
             outboxes: BTreeMap::new(),
@@ -202,13 +203,13 @@ pub(crate) fn new(deps: WatchDeps) -> (WatchHandle, WatchPart, HistoryPart) {
     };
 
     let handle = WatchHandle { inner: Arc::new(inner) };
-    let history_part = HistoryPart {
+    let history_reader = WatchHistoryReader {
         history,
         reads: read_queue,
         prev_value_limiter,
         watch_handle: handle.clone(),
     };
-    (handle, WatchPart { worker, inputs: input_queue }, history_part)
+    (handle, WatchLoop { worker, inputs: input_queue }, history_reader)
 }
 
 impl WatchHandle {
@@ -250,10 +251,10 @@ impl WatchHandle {
     pub(crate) fn skip_to(&self, revision: i64) {
         let shared = &self.inner.state;
         shared.skipped_to.fetch_max(revision, Ordering::SeqCst);
-        // The watch thread checks the value stored above after it has seen a new stream. So either
-        // this load sees the stream, or the thread sees the value.
+        // The watch thread reads `skipped_to` after it has seen a new stream. So if this load
+        // misses a stream that is just opening, the thread still sees the revision stored above.
         if shared.streams.load(Ordering::SeqCst) > 0 {
-            self.request_check();
+            self.queue_store_check();
         }
     }
 
@@ -261,11 +262,11 @@ impl WatchHandle {
     pub(crate) fn report_compaction(&self, revision: i64) {
         if !self.inner.hooks.has_planted_bug(SafetyStep::ReportCompaction) {
             self.inner.state.pending_compaction.fetch_max(revision, Ordering::SeqCst);
-            self.request_check();
+            self.queue_store_check();
         }
     }
 
-    fn request_check(&self) {
+    fn queue_store_check(&self) {
         if !self.inner.state.is_check_queued.swap(true, Ordering::SeqCst) {
             self.send(WatchInput::Check);
         }
@@ -299,9 +300,9 @@ impl WatchHandle {
         &self,
         page: usize,
     ) -> Option<oneshot::Receiver<Option<WatcherPage>>> {
-        let memory = &self.inner.internal_client.memory;
+        let client_budget = &self.inner.internal_client.memory;
         let reservation =
-            memory.try_reserve(MemoryAccount::Calls, WATCHERS_PER_PAGE * WATCHER_BYTES)?;
+            client_budget.try_reserve(MemoryAccount::Calls, WATCHERS_PER_PAGE * WATCHER_BYTES)?;
         let (reply_sender, reply_receiver) = oneshot::channel();
         self.send(WatchInput::ListWatchers(page * WATCHERS_PER_PAGE, reply_sender, reservation));
         Some(reply_receiver)
@@ -332,7 +333,7 @@ impl WatchStream {
     /// backpressure to a client that sends faster than it reads.
     pub fn send(&self, command: WatchCommand) {
         self.outbox.record_command_sent();
-        // The command needs its own reservation, because it can outlive its stream in the queue.
+        // Reserve memory for the command itself, which may stay queued after its stream closes.
         let reservation = self
             .outbox
             .client
@@ -363,10 +364,10 @@ impl WatchStream {
     }
 
     fn record_delivered_events(&self) {
-        let events: u64 = self.buffered_responses.iter().map(event_count).sum();
+        let delivered_count: u64 = self.buffered_responses.iter().map(event_count).sum();
         let stats = &self.handle.inner.stats;
-        stats.events.inc_by(events);
-        stats.pending_events.dec_by(events as i64);
+        stats.events.inc_by(delivered_count);
+        stats.pending_events.dec_by(delivered_count as i64);
     }
 }
 
@@ -379,7 +380,7 @@ impl Drop for WatchStream {
 }
 
 /// Connects the watch hub to the outboxes, the store and the metrics.
-struct HubPort {
+struct HubHost {
     outboxes: BTreeMap<WatchStreamId, OutboxSender>,
     memory: ResponseMemory,
     prev_value_limiter: PrevValueLimiter,
@@ -389,7 +390,7 @@ struct HubPort {
     hooks: Arc<dyn RuntimeHooks>,
 }
 
-impl HubPort {
+impl HubHost {
     /// Adjusts the gauge of events in outboxes. Events must be added before they are queued,
     /// because the stream's task may subtract them immediately afterwards.
     fn adjust_pending_events(&self, events: u64, sign: i64) {
@@ -412,7 +413,7 @@ fn event_count(response: &WatchReply) -> u64 {
     response.events().len() as u64
 }
 
-impl WatchHost for HubPort {
+impl WatchHost for HubHost {
     fn try_send(&mut self, stream: WatchStreamId, mut response: WatchReply) -> bool {
         let Some(outbox) = self.outboxes.get(&stream) else { return true };
         if let WatchResponseBody::Events(events) = &mut response.body
@@ -421,11 +422,11 @@ impl WatchHost for HubPort {
             return false;
         }
 
-        let events = event_count(&response);
-        self.adjust_pending_events(events, 1);
+        let new_event_count = event_count(&response);
+        self.adjust_pending_events(new_event_count, 1);
         let is_queued = outbox.try_push(response);
         if !is_queued {
-            self.adjust_pending_events(events, -1);
+            self.adjust_pending_events(new_event_count, -1);
         }
         is_queued || self.hooks.has_planted_bug(SafetyStep::ReportFullOutbox)
     }
@@ -438,7 +439,7 @@ impl WatchHost for HubPort {
     }
 
     fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError> {
-        let value = self.history.previous(key, revision)?;
+        let value = self.history.read_kv_at(key, revision)?;
         Ok(self.prev_value_limiter.add(revision, value)?)
     }
 
@@ -451,21 +452,21 @@ impl WatchHost for HubPort {
 /// The hub, together with everything that the watch thread needs to run it.
 struct HubWorker {
     hub: WatchHub,
-    port: HubPort,
+    host: HubHost,
     clock: Arc<dyn Clock>,
     stats: Arc<Stats>,
     shared: Arc<SharedWatchState>,
 }
 
-/// The part that reads old revisions for unsynced watchers, on its own thread.
-pub(crate) struct HistoryPart {
+/// The [`Part`] that reads old revisions for unsynced watchers, on its own thread.
+pub(crate) struct WatchHistoryReader {
     history: Arc<dyn HistorySource>,
     reads: Receiver<HistoryRead>,
     prev_value_limiter: PrevValueLimiter,
     watch_handle: WatchHandle,
 }
 
-impl Part for HistoryPart {
+impl Part for WatchHistoryReader {
     fn turn(&mut self) -> NextTurn {
         if let Some(mut read) = self.reads.try_recv() {
             let hooks = &self.watch_handle.inner.hooks;
@@ -483,47 +484,47 @@ impl Part for HistoryPart {
     }
 }
 
-/// The part that runs the hub on the watch thread.
-pub(crate) struct WatchPart {
+/// The [`Part`] that runs the watch hub on the watch thread.
+pub(crate) struct WatchLoop {
     worker: Arc<Mutex<HubWorker>>,
     inputs: Receiver<WatchInput>,
 }
 
-/// Maximum number of inputs per turn, so that timers and unsynced watchers are not starved.
-const INPUTS_PER_TURN: u64 = 256;
+/// Maximum number of inputs handled in a row, so that timers and unsynced watchers are not starved.
+const INPUTS_PER_BATCH: u64 = 256;
 
-impl Part for WatchPart {
+impl Part for WatchLoop {
     fn turn(&mut self) -> NextTurn {
         let worker = &mut *self.worker.lock();
-        let inputs_max = worker.port.hooks.tune(Tunable::WatchInputs, INPUTS_PER_TURN) as usize;
+        let inputs_max = worker.host.hooks.tune(Tunable::WatchInputs, INPUTS_PER_BATCH) as usize;
         for input in std::iter::from_fn(|| self.inputs.try_recv()).take(inputs_max) {
             if !worker.handle_input(input) {
                 return NextTurn::Never;
             }
         }
 
-        let HubWorker { hub, port, shared, clock, .. } = worker;
+        let HubWorker { hub, host, shared, clock, .. } = worker;
         // Skip ahead only when no batches are queued, or their events would be read from history.
         // Do not wait for an empty queue, because commands may keep arriving.
         if shared.batch_bytes.load(Ordering::Relaxed) == 0 {
-            hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), port);
+            hub.skip_to(shared.skipped_to.load(Ordering::SeqCst), host);
         }
 
         let now = clock.now();
-        port.prev_value_limiter.reset();
-        for stream in port.memory.poll_grants(now) {
-            if !port.hooks.has_planted_bug(SafetyStep::ResumeWaitingStream) {
+        host.prev_value_limiter.reset();
+        for stream in host.memory.poll_grants(now) {
+            if !host.hooks.has_planted_bug(SafetyStep::ResumeWaitingStream) {
                 hub.on_outbox_drained(stream);
             }
         }
 
-        hub.tick(now, port);
-        let has_more_work = hub.run_catch_up_step(port);
+        hub.tick(now, host);
+        let has_more_work = hub.run_catch_up_step(host);
         let next_turn = if has_more_work {
             NextTurn::Now
         } else {
             NextTurn::OnInput(
-                hub.next_deadline().into_iter().chain(port.memory.next_deadline()).min(),
+                hub.next_deadline().into_iter().chain(host.memory.next_deadline()).min(),
             )
         };
         worker.update_gauges();
@@ -541,18 +542,18 @@ impl HubWorker {
         match input {
             WatchInput::Batch(batch) => {
                 self.shared.batch_bytes.fetch_sub(batch.memory_bytes(), Ordering::Relaxed);
-                self.hub.publish(batch, &mut self.port);
+                self.hub.publish(batch, &mut self.host);
             }
             WatchInput::Check => {
                 // Cleared first, so that a later change queues another check.
                 self.shared.is_check_queued.store(false, Ordering::SeqCst);
                 let compact_revision = self.shared.pending_compaction.swap(0, Ordering::SeqCst);
                 if compact_revision > 0 {
-                    self.hub.on_compaction(compact_revision, &mut self.port);
+                    self.hub.on_compaction(compact_revision, &mut self.host);
                 }
             }
             WatchInput::Open(stream, outbox, _reservation) => {
-                self.port.outboxes.insert(stream, outbox);
+                self.host.outboxes.insert(stream, outbox);
                 self.hub.open_stream(stream, self.clock.now());
             }
             WatchInput::Command(stream, command, _reservation) => {
@@ -561,13 +562,13 @@ impl HubWorker {
             WatchInput::Drained(stream) => self.hub.on_outbox_drained(stream),
             WatchInput::Close(stream) => {
                 self.hub.close_stream(stream);
-                self.port.close(stream);
+                self.host.close(stream);
             }
             WatchInput::History(id, result) => {
-                self.hub.complete_history_read(id, result, &mut self.port)
+                self.hub.complete_history_read(id, result, &mut self.host)
             }
             WatchInput::ListWatchers(first_slot, reply_sender, _reservation) => {
-                let client_name = |stream| self.port.outboxes.get(&stream)?.client.name.clone();
+                let client_name = |stream| self.host.outboxes.get(&stream)?.client.name.clone();
                 let with_client_name =
                     |watcher: WatcherState| (client_name(watcher.stream), watcher);
                 let watchers =
@@ -584,24 +585,24 @@ impl HubWorker {
     fn handle_command(&mut self, stream: WatchStreamId, command: WatchCommand) {
         // Clients may already have read revisions whose batches are still queued, so the hub must
         // treat those revisions as past.
-        self.hub.observe_store(self.port.history.revision());
+        self.hub.observe_store(self.host.history.revision());
 
         match command {
-            WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.port),
-            WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.port),
-            WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.port),
+            WatchCommand::Create(create) => self.hub.create(stream, create, &mut self.host),
+            WatchCommand::Refuse(reason) => self.hub.refuse(stream, reason, &mut self.host),
+            WatchCommand::Cancel(id) => self.hub.cancel(stream, id, &mut self.host),
             WatchCommand::Revoke { watch_id, ordinal } => {
-                self.hub.revoke(stream, watch_id, ordinal, &mut self.port);
+                self.hub.revoke(stream, watch_id, ordinal, &mut self.host);
             }
             WatchCommand::Progress => {
-                if self.port.hooks.has_planted_bug(SafetyStep::KeepOldestProgressRequest) {
+                if self.host.hooks.has_planted_bug(SafetyStep::KeepOldestProgressRequest) {
                     self.hub.drop_progress_requests(stream);
                 }
-                self.hub.request_progress(stream, &mut self.port);
+                self.hub.request_progress(stream, &mut self.host);
             }
         }
 
-        if let Some(outbox) = self.port.outboxes.get(&stream) {
+        if let Some(outbox) = self.host.outboxes.get(&stream) {
             outbox.record_command_handled();
         }
     }

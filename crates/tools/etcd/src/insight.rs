@@ -181,14 +181,14 @@ impl PeriodSampler {
         } else {
             Duration::ZERO
         };
-        let [disk_delay, apply_delay] = self.handle.recent_delays(period_length);
+        let recent_delays = self.handle.recent_delays(period_length);
 
         let end_ms = unix_now_ms();
         let backend = self.handle.backend();
         let start_ms = end_ms - period_length.as_millis() as i64;
         let delays = [
-            (Kind::Disk, disk_delay),
-            (Kind::Apply, apply_delay),
+            (Kind::Disk, recent_delays.disk),
+            (Kind::Apply, recent_delays.apply),
             (Kind::Throttled, throttled_time),
             (Kind::CpuWait, cpu_wait),
             (Kind::Paused, wakeup_delay),
@@ -257,7 +257,7 @@ impl PeriodSampler {
 
     fn save_history(&self, bytes: &[u8]) -> io::Result<()> {
         let has_free_space = self.handle.disk_state() == DiskState::HasFreeSpace
-            && self.handle.disk_space().0 >= HISTORY_FILE_BYTES_MAX;
+            && self.handle.disk_free_bytes() >= HISTORY_FILE_BYTES_MAX;
         if !has_free_space || !self.insight.counts_requests() {
             return Ok(());
         }

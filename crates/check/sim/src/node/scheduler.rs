@@ -251,7 +251,8 @@ impl RunningNode {
     /// wake-up, so it would otherwise show only as higher latency.
     pub(super) fn check_no_lost_wakeups(&self, ctx: &SimContext) {
         let id = self.id;
-        let (next_round, deferred_proposals) = self.member.next_round();
+        let next_round = self.member.next_replication_round();
+        let deferred_proposals = self.member.deferred_proposal_count();
         let mut wakes_for_round = false;
 
         for thread in &self.threads {

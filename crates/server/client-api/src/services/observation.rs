@@ -223,9 +223,9 @@ impl<'a, M: MemberApi> CallObservation<'a, M> {
         let read_start = self.read_start.unwrap_or(end);
 
         let wait_time = read_barrier_end - self.start;
-        let [disk_time, apply_time] =
-            member.recent_delays(elapsed).map(|delay| delay.min(wait_time));
-        let apply_time = apply_time.min(wait_time - disk_time);
+        let recent_delays = member.recent_delays(elapsed);
+        let disk_time = recent_delays.disk.min(wait_time);
+        let apply_time = recent_delays.apply.min(wait_time - disk_time);
         let remainder_kind = if waits_for_quorum && member.membership().members().count() > 1 {
             Kind::Quorum
         } else {

@@ -11,7 +11,7 @@ use mainstay_apply::{ApplyReply, AuthError, AuthInfo, AuthRequest, AuthStore};
 use mainstay_credentials::ClientOrigin;
 use mainstay_grpc::{Status, errors};
 use mainstay_member_runtime::stats::Stats;
-use mainstay_member_runtime::{DbCopy, DiskState, MemberIdentity};
+use mainstay_member_runtime::{DbCopy, DiskState, MemberIdentity, RecentDelays};
 use mainstay_mvcc::RangeChunks;
 use mainstay_proto::mvccpb::KeyValue;
 use mainstay_proto::{Message as _, etcdserverpb as pb};
@@ -249,7 +249,7 @@ impl MemberApi for FakeMember {
         Ok(None)
     }
 
-    fn recent_delays(&self, _: std::time::Duration) -> [std::time::Duration; 2] {
+    fn recent_delays(&self, _: std::time::Duration) -> RecentDelays {
         Default::default()
     }
 

@@ -6,19 +6,19 @@ use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 use mainstay_types::{MemberId, Version};
 
 /// Logs the alarms that an entry has raised or disarmed.
-pub(super) fn log_alarms(events: &EventSink, old_alarms: &Alarms, new_alarms: &Alarms) {
+pub(super) fn log_alarm_changes(events: &EventSink, old_alarms: &Alarms, new_alarms: &Alarms) {
     let old_alarms = old_alarms.list(AlarmType::None as i32);
     let new_alarms = new_alarms.list(AlarmType::None as i32);
-    let log_alarm = |alarm: &AlarmMember, verb| {
-        let name = alarm.alarm().as_str_name();
+    let log_alarm = |alarm: &AlarmMember, action| {
+        let alarm_name = alarm.alarm().as_str_name();
         let member = MemberId(alarm.member_id);
         mainstay_events::emit!(
             events,
             Alarm(member),
             warn,
-            alarm = name,
+            alarm = alarm_name,
             from = %member,
-            "alarm {verb}"
+            "alarm {action}"
         );
     };
 
@@ -31,7 +31,7 @@ pub(super) fn log_alarms(events: &EventSink, old_alarms: &Alarms, new_alarms: &A
 }
 
 /// Logs the cluster version if it was set or changed.
-pub(super) fn log_version(
+pub(super) fn log_cluster_version_change(
     events: &EventSink,
     old_version: Option<Version>,
     new_version: Option<Version>,

@@ -1,4 +1,4 @@
-//! Deletes compacted rows in small slices, so that entries can be applied in between.
+//! Deletes compacted rows in small steps, so that entries can be applied in between.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ const COMMIT_TIME_FACTOR: u32 = 2;
 /// Maximum time allotted to each deleted row, so that compaction resumes soon after a slow commit.
 const ROW_TIME_MAX: Duration = Duration::from_micros(500);
 /// Minimum number of rows to delete for each row that clients write during the compaction. At a
-/// lower rate, it would still be running when the next one starts, and the database would keep
-/// growing.
+/// lower rate, the compaction would still be running when the next one starts, and the database
+/// would keep growing.
 const DELETIONS_PER_PUT: u64 = 2;
 /// How often to check whether the compaction's hash has been computed.
 const HASH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -33,7 +33,7 @@ pub(super) struct RunningCompaction {
     deleted_rows: u64,
     /// Number of puts since the compaction started.
     pub(super) put_count: u64,
-    /// Total time spent in slices that only worked on the index and deleted no rows.
+    /// Total time spent in steps that only compacted the key index and deleted no rows.
     index_time: Duration,
     /// Replies to `physical` compaction requests, which are sent once all rows are deleted.
     pub(super) deferred_replies: Vec<(u64, ProposalResult)>,
@@ -52,7 +52,11 @@ impl Applier {
 
         // The current view still contains the compacted rows, which the hash covers.
         let previous_revision = std::mem::replace(&mut self.compact_revision, compaction.revision);
-        self.shared.hashes.compute(self.machine.view(), previous_revision, compaction.revision);
+        self.shared.hashes.compute(
+            self.state_machine.view(),
+            previous_revision,
+            compaction.revision,
+        );
         self.begin_compaction(Some(compaction.revision));
 
         match &mut self.compaction {
@@ -63,12 +67,12 @@ impl Applier {
         }
     }
 
-    /// Schedules the first slice of a compaction. `hashing_revision` is its revision if it was just
-    /// applied, or `None` if it is being resumed.
+    /// Schedules the first step of a compaction. `hashing_revision` is the compaction's revision if
+    /// it was just applied, or `None` if it is being resumed.
     pub(super) fn begin_compaction(&mut self, hashing_revision: Option<i64>) {
         let now = self.shared.clock.now();
         self.shared.committer.set_compacting(true);
-        self.next_slice_at = Some(now);
+        self.next_compaction_step_at = Some(now);
         self.compaction.get_or_insert(RunningCompaction {
             start_time: now,
             hashing_revision,
@@ -79,46 +83,47 @@ impl Applier {
         });
     }
 
-    /// Runs the next slice of the current compaction if it is due.
-    pub(super) fn compact_when_due(&mut self) {
+    /// Runs the next step of the current compaction if it is due.
+    pub(super) fn run_compaction_step_if_due(&mut self) {
         let now = self.shared.clock.now();
-        if self.next_slice_at.is_none_or(|deadline| deadline > now) {
+        if self.next_compaction_step_at.is_none_or(|deadline| deadline > now) {
             return;
         }
 
         let hashing_revision =
             self.compaction.as_ref().and_then(|progress| progress.hashing_revision);
         if hashing_revision.is_some_and(|revision| self.shared.hashes.is_computing(revision)) {
-            self.next_slice_at = Some(now + HASH_CHECK_INTERVAL);
+            self.next_compaction_step_at = Some(now + HASH_CHECK_INTERVAL);
             return;
         }
 
         fail_point!("compactAfterAcquiredBatchTxLock");
-        let limit = self.shared.options.compaction_batch;
-        let Some((batch, slice)) = self.machine.compaction_slice(limit) else {
-            self.next_slice_at = None;
+        let max_rows = self.shared.options.compaction_batch;
+        let Some((batch, step)) = self.state_machine.compaction_slice(max_rows) else {
+            self.next_compaction_step_at = None;
             self.shared.committer.set_compacting(false);
             return;
         };
-        self.append_slice(batch, slice.is_finished);
+        self.append_compaction_batch(batch, step.is_finished);
 
         let elapsed = self.shared.clock.now().saturating_sub(now);
         if let Some(progress) = &mut self.compaction {
-            progress.deleted_rows += slice.deleted_rows as u64;
-            if slice.deleted_rows == 0 && !slice.is_finished {
+            progress.deleted_rows += step.deleted_rows as u64;
+            if step.deleted_rows == 0 && !step.is_finished {
                 progress.index_time += elapsed;
             } else {
                 self.shared.stats.compaction_pause_ms.observe_value(to_millis(elapsed));
             }
         }
 
-        if slice.is_finished {
-            self.finish_compaction(slice.revision);
-        } else if slice.deleted_rows == 0 || self.is_compaction_urgent() {
+        if step.is_finished {
+            self.finish_compaction(step.revision);
+        } else if step.deleted_rows == 0 || self.is_compaction_urgent() {
             // Run as fast as possible while leaving half of the time for applying entries.
-            self.next_slice_at = Some(now + 2 * elapsed);
+            self.next_compaction_step_at = Some(now + 2 * elapsed);
         } else {
-            self.next_slice_at = Some(now + self.slice_interval(slice.deleted_rows));
+            self.next_compaction_step_at =
+                Some(now + self.compaction_step_interval(step.deleted_rows));
         }
     }
 
@@ -132,19 +137,19 @@ impl Applier {
             || self.shared.committer.has_waiting_defrag()
     }
 
-    /// Returns the time from the start of a slice to the start of the next: its share of
-    /// `--compaction-sleep-interval`, but at least the time allotted to its deleted rows.
-    fn slice_interval(&self, deleted_rows: usize) -> Duration {
+    /// Returns the time between the starts of two compaction steps: one step's share of
+    /// `--compaction-sleep-interval`, but at least the time allotted to the rows that it deleted.
+    fn compaction_step_interval(&self, deleted_rows: usize) -> Duration {
         let options = &self.shared.options;
-        let slices_per_batch = options.compaction_batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
-        let pause_per_slice =
-            options.compaction_pause / u32::try_from(slices_per_batch).unwrap_or(u32::MAX);
+        let steps_per_batch = options.compaction_batch.div_ceil(COMPACTION_SLICE_ROWS).max(1);
+        let pause_per_step =
+            options.compaction_pause / u32::try_from(steps_per_batch).unwrap_or(u32::MAX);
         let time_per_row =
             (COMMIT_TIME_FACTOR * self.shared.committer.time_per_op()).min(ROW_TIME_MAX);
-        pause_per_slice.max(time_per_row * deleted_rows as u32)
+        pause_per_step.max(time_per_row * deleted_rows as u32)
     }
 
-    fn append_slice(&self, batch: Batch, is_last: bool) {
+    fn append_compaction_batch(&self, batch: Batch, is_last: bool) {
         // No `else` here: with failpoints disabled, clippy would see two identical branches.
         if is_last {
             fail_point!("compactBeforeSetFinishedCompact");
@@ -154,7 +159,7 @@ impl Applier {
         }
 
         self.shared.backend.append(batch);
-        self.shared.committer.report_pending(&self.shared.backend);
+        self.shared.committer.report_pending_rows(&self.shared.backend);
 
         if is_last {
             fail_point!("compactAfterSetFinishedCompact");
@@ -165,10 +170,10 @@ impl Applier {
     }
 
     fn finish_compaction(&mut self, revision: i64) {
-        self.next_slice_at = None;
+        self.next_compaction_step_at = None;
         self.shared.committer.set_compacting(false);
-        // New views no longer hold the compacted rows.
-        self.shared.view.store(self.machine.view());
+        // Publish a new view, because the old one still pins the compacted rows.
+        self.shared.view.store(self.state_machine.view());
 
         let Some(progress) = self.compaction.take() else { return };
         let elapsed = self.shared.clock.now().saturating_sub(progress.start_time);

@@ -17,7 +17,7 @@ use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 const HASHES_MAX: usize = 10;
 /// Maximum number of compactions waiting to be hashed, each of which pins a view. Compactions
 /// beyond this limit are not hashed.
-const COMPUTATIONS_MAX: usize = HASHES_MAX;
+const PENDING_JOBS_MAX: usize = HASHES_MAX;
 
 #[derive(Clone, Copy)]
 enum HashState {
@@ -27,7 +27,7 @@ enum HashState {
 
 /// The stored hashes, keyed by compaction revision.
 pub(crate) struct CompactionHashes {
-    inner: Arc<SharedHashTable>,
+    inner: Arc<SharedCompactionHashes>,
     jobs: Sender<HashJob>,
 }
 
@@ -39,13 +39,13 @@ struct HashJob {
     revision: i64,
 }
 
-/// The part that computes compaction hashes on its own thread.
-pub(crate) struct HashPart {
-    inner: Arc<SharedHashTable>,
+/// The [`Part`] that computes compaction hashes on its own thread.
+pub(crate) struct CompactionHasher {
+    inner: Arc<SharedCompactionHashes>,
     jobs: Receiver<HashJob>,
 }
 
-impl Part for HashPart {
+impl Part for CompactionHasher {
     fn turn(&mut self) -> NextTurn {
         if let Some(HashJob { generation, view, previous_revision, revision }) =
             self.jobs.try_recv()
@@ -65,13 +65,13 @@ impl Part for HashPart {
 }
 
 #[derive(Default)]
-struct SharedHashTable {
-    table: Mutex<HashTable>,
+struct SharedCompactionHashes {
+    table: Mutex<CompactionHashTable>,
     table_changed: Notify,
 }
 
 #[derive(Default)]
-struct HashTable {
+struct CompactionHashTable {
     by_revision: BTreeMap<i64, HashState>,
     /// Number of computations under way.
     pending_jobs: usize,
@@ -80,11 +80,14 @@ struct HashTable {
 }
 
 impl CompactionHashes {
-    /// Creates an empty table and the part that fills it.
-    pub(crate) fn new() -> (CompactionHashes, HashPart) {
-        let inner = Arc::<SharedHashTable>::default();
-        let (sender, jobs) = bounded(COMPUTATIONS_MAX);
-        (CompactionHashes { inner: Arc::clone(&inner), jobs: sender }, HashPart { inner, jobs })
+    /// Creates an empty table and the hasher that fills it.
+    pub(crate) fn new() -> (CompactionHashes, CompactionHasher) {
+        let inner = Arc::<SharedCompactionHashes>::default();
+        let (sender, jobs) = bounded(PENDING_JOBS_MAX);
+        (
+            CompactionHashes { inner: Arc::clone(&inner), jobs: sender },
+            CompactionHasher { inner, jobs },
+        )
     }
 
     /// Hashes the compaction at `revision` in the background. `view` must include that compaction,
@@ -92,7 +95,7 @@ impl CompactionHashes {
     pub(crate) fn compute(&self, view: Arc<View>, previous_revision: i64, revision: i64) {
         let generation = {
             let mut table = self.inner.table.lock();
-            if table.pending_jobs >= COMPUTATIONS_MAX {
+            if table.pending_jobs >= PENDING_JOBS_MAX {
                 tracing::info!(
                     revision,
                     "compactions are too frequent; the hash of this one is not stored"
@@ -158,7 +161,7 @@ impl CompactionHashes {
     }
 }
 
-impl SharedHashTable {
+impl SharedCompactionHashes {
     fn finish_job(&self, generation: u64, revision: i64, result: Result<KvHash, MvccError>) {
         let hash = match result {
             Ok(hash) => hash,
@@ -202,7 +205,7 @@ impl SharedHashTable {
     }
 }
 
-impl HashTable {
+impl CompactionHashTable {
     fn evict_oldest(&mut self) {
         while self.by_revision.len() > HASHES_MAX {
             self.by_revision.pop_first();

@@ -1,8 +1,8 @@
 //! Commands for the apply thread.
 //!
 //! Sending never blocks, because the sender may hold the Raft lock or be the apply thread itself.
-//! The queue is still bounded: its entries count towards Raft's backlog, and it holds at most one
-//! command of each other kind.
+//! The queue is still bounded: Raft limits the size of the unapplied entries, and the queue holds
+//! at most one command of each other kind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

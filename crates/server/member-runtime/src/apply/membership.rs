@@ -10,21 +10,21 @@ use crate::startup::error::BootError;
 /// Corrects the member rows and the `confState` row, which must agree for the database to be usable
 /// in a repair. `entries` are the log entries after `snapshot`.
 pub(crate) fn complete_membership(
-    machine: &mut StateMachine,
+    state_machine: &mut StateMachine,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
 ) -> Result<(), BootError> {
-    adopt_v2_store(machine, snapshot, entries)?;
-    if let Some(batch) = machine.conf_state_repair_batch()? {
-        machine.backend().append(batch);
+    adopt_v2_store(state_machine, snapshot, entries)?;
+    if let Some(batch) = state_machine.conf_state_repair_batch()? {
+        state_machine.backend().append(batch);
     }
     Ok(())
 }
 
 /// Completes the membership of a directory from etcd 3.5, which does not keep the members' rows up
-/// to date. 3.5 boots from the v2 store in `.snap` and the log after it.
+/// to date. That version boots from the v2 store in the `.snap` file and the later log entries.
 fn adopt_v2_store(
-    machine: &mut StateMachine,
+    state_machine: &mut StateMachine,
     snapshot: Option<&Snapshot>,
     entries: &[Entry],
 ) -> Result<(), BootError> {
@@ -51,11 +51,11 @@ fn adopt_v2_store(
         None => Membership::default(),
     };
 
-    let stale_members = machine.adopt_v2_membership(members, entries)?;
-    if let Some(batch) = machine.take_repair_batch() {
+    let stale_members = state_machine.adopt_v2_membership(members, entries)?;
+    if let Some(batch) = state_machine.take_repair_batch() {
         let ids: Vec<String> = stale_members.iter().map(MemberId::to_string).collect();
         tracing::info!(members = ids.join(", "), "repaired stale member rows left by etcd 3.5");
-        machine.backend().append(batch);
+        state_machine.backend().append(batch);
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The commands in the combiner's queue, and their reply channels.
+//! The commands that are queued for Raft, and their reply channels.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::replies::mailbox::{self, Mailbox, QueuedReply, ReplyBatch};
 use crate::request::RequestError;
 
-/// A command for Raft, processed by whichever thread holds the combiner.
+/// A command for Raft, processed by whichever thread holds the Raft lock.
 pub(crate) enum Command {
     /// Append an encoded `InternalRaftRequest`. The reply goes through `PendingProposals`.
     Propose { id: u64, data: Bytes },
@@ -97,9 +97,9 @@ pub(super) fn reply_all(
     }
 }
 
-/// Whether the consensus thread continues after a turn.
+/// Whether the consensus thread keeps running after a batch of commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flow {
+pub(crate) enum LoopControl {
     Continue,
     Stop,
 }

@@ -22,7 +22,7 @@ impl Consensus {
     pub(super) fn receive_message(&mut self, message: Message, bytes: usize) {
         self.shared.status.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if std::mem::take(&mut self.should_advance_ticks) {
-            self.advance_ticks();
+            self.advance_election_ticks();
         }
 
         match message.snapshot.as_ref().filter(|_| message.kind == MessageKind::Snap) {
@@ -58,8 +58,8 @@ impl Consensus {
     }
 
     fn feed_peer_message(&mut self, mut message: Message) {
-        let carries_state = matches!(message.kind, MessageKind::App | MessageKind::Snap);
-        if carries_state && self.shared.old_peers.lock().contains(&message.from) {
+        let carries_replicated_data = matches!(message.kind, MessageKind::App | MessageKind::Snap);
+        if carries_replicated_data && self.shared.outdated_peers.lock().contains(&message.from) {
             // The message may have passed the version check just before auth was enabled.
             if self.shared.status.auth_enabled.load(Ordering::Acquire) {
                 return;
@@ -72,7 +72,7 @@ impl Consensus {
     /// Fast-forwards the first election timeout once a peer is connected (upstream's
     /// `--initial-election-tick-advance`). Two ticks remain, which gives an existing leader time to
     /// send a heartbeat.
-    fn advance_ticks(&mut self) {
+    fn advance_election_ticks(&mut self) {
         let status = self.raft_node.status();
         if status.leader.is_some() || status.role == Role::Leader {
             return;
@@ -171,7 +171,7 @@ impl Consensus {
 
     /// Installs a leader's snapshot once the log has persisted it, and before Raft returns later
     /// entries.
-    pub(super) fn install_when_durable(&mut self, persisted_write: WriteId) {
+    pub(super) fn install_snapshot_if_durable(&mut self, persisted_write: WriteId) {
         if self
             .pending_install
             .as_ref()
@@ -190,7 +190,7 @@ impl Consensus {
         }
     }
 
-    pub(super) fn log_handover(&self, transferee: MemberId) {
+    pub(super) fn log_leadership_transfer(&self, transferee: MemberId) {
         let status = self.raft_node.status();
         mainstay_events::emit!(
             self.shared.options.events,
@@ -206,8 +206,8 @@ impl Consensus {
 
     /// Logs a change of role or term, with the same messages as upstream's Raft.
     pub(super) fn log_role(&mut self, role: Role, term: Term) {
-        let previous_state = self.last_logged_role.replace((role, term));
-        if previous_state == Some((role, term)) {
+        let previous_role_and_term = self.last_logged_role.replace((role, term));
+        if previous_role_and_term == Some((role, term)) {
             return;
         }
 
@@ -219,13 +219,13 @@ impl Consensus {
             Role::Leader => "leader",
         };
 
-        if let Some((Role::Follower, previous_term)) = previous_state
+        if let Some((Role::Follower, previous_term)) = previous_role_and_term
             && role != Role::Follower
         {
             tracing::info!("{local_id} is starting a new election at term {previous_term}");
         }
         // A leader steps down within its term only if it lost the quorum or was removed.
-        if previous_state == Some((Role::Leader, term))
+        if previous_role_and_term == Some((Role::Leader, term))
             && self.shared.membership.load().voters().contains(&local_id)
         {
             mainstay_events::emit!(
@@ -267,7 +267,7 @@ impl Consensus {
     }
 
     /// Counts and logs heartbeats that are sent more than one interval late, once per follower. The
-    /// metric and the message match upstream, which blames the disk whatever the cause.
+    /// metric and the message match upstream, whose message names a slow disk whatever the cause.
     pub(super) fn count_late_heartbeats(&mut self, now: Duration) {
         let interval = self.shared.options.tick;
         let excess_delay = now.saturating_sub(self.next_tick).saturating_sub(interval);

@@ -21,7 +21,7 @@ pub(super) struct CommitWaiter {
 }
 
 impl Consensus {
-    /// Asks Raft to confirm the leader, once for all reads of this turn.
+    /// Asks Raft to confirm the leader, with one ReadIndex request for all new reads.
     pub(super) fn request_read_index(&mut self) {
         if !self.new_reads.is_empty() {
             self.read_ctx += 1;
@@ -91,7 +91,7 @@ impl Consensus {
     }
 
     /// Logs upstream's warning while reads remain unconfirmed. The Raft node does the retrying.
-    pub(super) fn warn_of_slow_reads(&mut self, now: Duration) {
+    pub(super) fn warn_about_slow_reads(&mut self, now: Duration) {
         let Some(&oldest_ctx) = self.unconfirmed_reads.keys().next() else {
             self.reads_waiting_since = None;
             return;

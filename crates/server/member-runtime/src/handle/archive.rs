@@ -21,7 +21,8 @@ use crate::peers::transport::DbCopy;
 use crate::shared::Shared;
 
 impl MemberHandle {
-    /// Returns the archive's data source and settings, or `None` if `Options::archive` is not set.
+    /// Returns the archive's data source and settings, or `None` if no archive is configured.
+    // RENAME for_archive=archive_source
     pub fn for_archive(
         &self,
         interval: Duration,
@@ -37,11 +38,11 @@ impl MemberHandle {
             retention,
         };
         let wal_reader = Mutex::new(TailReader::new(&shared.options.wal_path()));
-        Some((Arc::new(ArchivedMember { shared, link, wal_reader }), settings))
+        Some((Arc::new(MemberArchiveSource { shared, link, wal_reader }), settings))
     }
 }
 
-struct ArchivedMember {
+struct MemberArchiveSource {
     shared: Arc<Shared>,
     link: Arc<ArchiveLink>,
     wal_reader: Mutex<TailReader>,
@@ -53,17 +54,16 @@ fn unavailable_error(
     ArchiveSourceError::Unavailable(reason.into())
 }
 
-impl ArchiveSource for ArchivedMember {
+impl ArchiveSource for MemberArchiveSource {
     fn latest_checkpoint(&self) -> ArchiveCheckpoint {
-        // Load the confirmation first, so that the checkpoint includes everything it covers.
+        // Load the time first, so that the checkpoint includes all writes acknowledged before it.
         let complete_until = self.link.confirmed_until_ms.load(Ordering::SeqCst);
         let (checkpoint, _) = **self.link.applied.load();
         ArchiveCheckpoint { complete_until, ..checkpoint }
     }
 
     fn take_checkpoints(&self) -> Vec<ArchiveCheckpoint> {
-        let (_, receiver) = &self.link.checkpoint_queue;
-        receiver.lock().try_iter().take(ARCHIVE_CHECKPOINTS_MAX).collect()
+        self.link.checkpoint_receiver.lock().try_iter().take(ARCHIVE_CHECKPOINTS_MAX).collect()
     }
 
     fn entries(
@@ -95,7 +95,7 @@ impl ArchiveSource for ArchivedMember {
         Ok(DatabaseImage {
             index,
             len,
-            reader: Box::new(DbReader { copy: export.copy, offset: 0 }),
+            reader: Box::new(DbCopyReader { copy: export.copy, offset: 0 }),
         })
     }
 
@@ -107,12 +107,12 @@ impl ArchiveSource for ArchivedMember {
     }
 }
 
-struct DbReader {
+struct DbCopyReader {
     copy: Arc<dyn DbCopy>,
     offset: u64,
 }
 
-impl Read for DbReader {
+impl Read for DbCopyReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read_len = (self.copy.len() - self.offset).min(buffer.len() as u64) as usize;
         self.copy.read_at(self.offset, &mut buffer[..read_len])?;

@@ -18,7 +18,7 @@ use crate::consensus::command::Command;
 use crate::consensus::events::MemberEvent;
 use crate::peers::transport::{DbExport, PeerFeatures, Transport};
 use crate::peers::version_fence;
-use crate::replies::pending_proposals::PendingGuard;
+use crate::replies::pending_proposals::PendingProposalGuard;
 use crate::request::{RequestError, to_request_error};
 use crate::storage::snapshot_receiver::{SnapshotReceiver, received_db_path};
 
@@ -69,7 +69,7 @@ impl MemberHandle {
     /// Processes the messages queued by [`MemberHandle::enqueue_message`], on the calling thread if
     /// possible.
     pub fn process_enqueued(&self) {
-        self.shared.consensus.run_pending();
+        self.shared.consensus.process_pending_work();
     }
 
     fn check_snapshot_db(&self, message: &Message) -> Result<(), RequestError> {
@@ -90,13 +90,13 @@ impl MemberHandle {
     /// # Errors
     /// Fails if the file cannot be created.
     pub fn snapshot_receiver(&self, message: &Message) -> io::Result<SnapshotReceiver> {
-        static SERIAL: AtomicU64 = AtomicU64::new(0);
+        static NEXT_TRANSFER_ID: AtomicU64 = AtomicU64::new(0);
         let index = message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index);
         let disk = Arc::clone(&self.shared.disk);
-        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
+        let transfer_id = NEXT_TRANSFER_ID.fetch_add(1, Ordering::Relaxed);
 
         let receiver =
-            SnapshotReceiver::create(disk, self.shared.options.snap_path(), index, serial)?
+            SnapshotReceiver::create(disk, self.shared.options.snap_path(), index, transfer_id)?
                 .with_expected_index(index)
                 .with_metrics(Arc::clone(&self.shared.clock), Arc::clone(&self.shared.stats));
         Ok(receiver)
@@ -132,6 +132,7 @@ impl MemberHandle {
     }
 
     /// Reports that a message or the connection to `peer` was lost.
+    // RENAME unreachable=report_unreachable
     pub fn unreachable(&self, peer: MemberId) {
         // If the queue is full, the report is dropped; the next loss triggers another one.
         let _ = self.send(Command::Unreachable(peer));
@@ -139,19 +140,22 @@ impl MemberHandle {
 
     /// Reports that the process of `peer` has exited: its host refuses connections and its streams
     /// have closed. If it was the leader, a new one is elected early.
+    // RENAME peer_exited=report_peer_exited
     pub fn peer_exited(&self, peer: MemberId) {
         // If the queue is full, the election timeout detects the loss as well.
         let _ = self.send(Command::PeerExited(peer));
     }
 
     /// Reports whether a snapshot was delivered to the follower `to`.
+    // RENAME snapshot_sent=report_snapshot_sent
     pub fn snapshot_sent(&self, to: MemberId, ok: bool) {
-        // A lost report would keep Raft from ever sending to this member again.
+        // Use an event, which is never dropped: Raft sends nothing more to the follower until then.
         self.shared.report_event(MemberEvent::SnapshotSent { to, ok });
     }
 
     /// Returns why this member must not talk to a member of this version, or `None` if it may. A
     /// member that cannot serve without that peer stops with the returned reason.
+    // RENAME version_refusal=peer_rejection_reason
     pub fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
         version_fence::check_peer_version(&self.shared, member, version)
     }
@@ -167,8 +171,9 @@ impl MemberHandle {
     }
 
     /// Stops this member, because a peer reported that it was removed from the cluster.
+    // RENAME stop_removed=stop_after_removal
     pub fn stop_removed(&self) {
-        self.shared.stop.fail_removed();
+        self.shared.stop.set_member_removed();
     }
 
     /// Returns the transport, for queries to other members.
@@ -195,7 +200,7 @@ impl MemberHandle {
         let mut is_learner = false;
         match change {
             // The new member may not support lease checkpoints.
-            MembershipChange::Add(_) => self.clear_checkpoints().await?,
+            MembershipChange::Add(_) => self.clear_lease_checkpoints().await?,
             MembershipChange::UpdatePeerUrls(member_id, _) => {
                 self.read_barrier().await?;
                 is_learner =
@@ -206,7 +211,7 @@ impl MemberHandle {
 
         let id = self.shared.next_request_id();
         let reply_receiver = self.shared.pending_proposals.register(id);
-        let guard = PendingGuard::new(&self.shared.pending_proposals, id);
+        let guard = PendingProposalGuard::new(&self.shared.pending_proposals, id);
         self.send(Command::ProposeChange { id, change: to_conf_change(change, id, is_learner) })?;
 
         match self.recv_with_timeout(start, reply_receiver).await?? {
@@ -223,6 +228,7 @@ impl MemberHandle {
     ///
     /// # Errors
     /// Returns `TooManyRequests` if Raft's queue is full, or `Stopped` if the member is stopping.
+    // RENAME progress=replication_progress
     pub async fn progress(&self) -> Result<Vec<PeerStatus>, RequestError> {
         let (reply_sender, reply_receiver) = oneshot::channel();
         self.send(Command::Peers { reply_sender })?;
@@ -245,18 +251,18 @@ impl MemberHandle {
         );
 
         if !self.shared.status.can_checkpoint_leases.load(Ordering::Acquire)
-            && let Err(error) = self.clear_checkpoints().await
+            && let Err(error) = self.clear_lease_checkpoints().await
         {
             tracing::warn!(%error, "cannot clear lease checkpoints for the next leader");
         }
 
         self.send(Command::TransferLeader(transferee))?;
-        let leader_change = async {
+        let wait_for_new_leader = async {
             while self.raft_status().leader != transferee {
                 tokio::time::sleep(self.shared.options.tick / 10).await;
             }
         };
-        tokio::time::timeout(self.request_timeout(), leader_change)
+        tokio::time::timeout(self.request_timeout(), wait_for_new_leader)
             .await
             .map_err(|_| RequestError::LeaderTransferTimeout)?;
 
@@ -351,8 +357,8 @@ impl MemberHandle {
 
 /// Converts a membership change into a Raft configuration change, including its context.
 ///
-/// `is_learner` is true when the peer URLs of a learner are updated. A 3.5 member reads from the
-/// context whether the member is still a learner, although its own proposals never record that.
+/// `is_learner` is true when the peer URLs of a learner are updated. The context must then say so,
+/// or etcd 3.5 would record the learner as a voter. (Its own proposals omit that flag.)
 fn to_conf_change(change: &MembershipChange, id: u64, is_learner: bool) -> ConfChange {
     let mut encoded_change = change.encode(id);
     if is_learner && let MembershipChange::UpdatePeerUrls(member_id, urls) = change {

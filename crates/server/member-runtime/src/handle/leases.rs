@@ -30,7 +30,7 @@ impl MemberHandle {
 
     /// Returns whether `user` may write all keys attached to `lease`, or `None` if this member does
     /// not know the lease. Like upstream, this uses local state without waiting for the applier,
-    /// because the leader's countdown keeps running.
+    /// because the lease could expire during such a wait.
     pub fn may_renew(&self, user: &AuthInfo, lease: LeaseId) -> Option<bool> {
         let leases = self.lease_table();
         let check_write_access = || {
@@ -48,7 +48,7 @@ impl MemberHandle {
     /// Returns `LeaseNotFound` if the lease does not exist or has expired, and `NoLeader` if this
     /// member is not running the lease countdown.
     pub async fn lease_renew(&self, lease: LeaseId) -> Result<i64, RequestError> {
-        let Shared { leases: timers, hooks, .. } = &*self.shared;
+        let Shared { leases: lease_timers, hooks, .. } = &*self.shared;
         let mut has_caught_up = hooks.has_planted_bug(SafetyStep::CatchUpForUnknownLease);
         if hooks.has_planted_bug(SafetyStep::RenewBeforeApplied) {
             Box::pin(self.read_barrier()).await?;
@@ -59,23 +59,29 @@ impl MemberHandle {
             if !self.shared.is_leader() {
                 return Err(RequestError::NoLeader);
             }
-            if self.may_be_deposed() {
-                // Only the response needs a quorum. The lease must not expire during the wait.
+            if self.may_have_lost_leadership() {
+                // Renew now, so that the lease cannot expire while a quorum confirms this leader.
+                // Only the response has to wait for the confirmation.
                 if !hooks.has_planted_bug(SafetyStep::RenewOnArrival) {
-                    timers.renew(lease);
+                    lease_timers.renew(lease);
                 }
                 Box::pin(self.confirm_leader()).await?;
             }
 
-            let (renewal, term) = timers.renew(lease).ok_or(RequestError::NoLeader)?;
+            let (renewal, term) = lease_timers.renew(lease).ok_or(RequestError::NoLeader)?;
             match renewal {
                 LeaseRenewal::Renewed(ttl) => return Ok(ttl),
                 LeaseRenewal::ClearCheckpoint(proposed_checkpoints) => {
-                    return Box::pin(self.clear_checkpoint(lease, term, proposed_checkpoints))
-                        .await;
+                    return Box::pin(self.clear_lease_checkpoint(
+                        lease,
+                        term,
+                        proposed_checkpoints,
+                    ))
+                    .await;
                 }
                 LeaseRenewal::Missing if has_caught_up => return Err(RequestError::LeaseNotFound),
-                // Another member may already have acknowledged the grant (semantics 7.7).
+                // Another member may already have acknowledged the grant, so catch up before
+                // reporting the lease as missing (semantics 7.7).
                 LeaseRenewal::Missing => {
                     Box::pin(self.read_barrier()).await?;
                     has_caught_up = true;
@@ -115,7 +121,7 @@ impl MemberHandle {
     ///
     /// A new leader adds an election timeout to every lease. So a renewal is safe for that long
     /// after a quorum has confirmed this leader. Half of the time is a margin for inexact clocks.
-    fn may_be_deposed(&self) -> bool {
+    fn may_have_lost_leadership(&self) -> bool {
         let shared = &self.shared;
         !shared.status.is_lone_leader.load(Ordering::Acquire)
             && !shared.leases.is_confirmed_within(shared.options.election_timeout / 2)
@@ -128,7 +134,7 @@ impl MemberHandle {
         let start = self.shared.clock.now();
         let wall_time = self.shared.clock.wall();
         let (mut reply_sender, reply_receiver) = ReadReplySender::new();
-        // Leases must stay alive while the applier lags.
+        // Do not wait for the applier, because leases must stay alive while it lags.
         reply_sender.needs_view = false;
         self.send_batched(Command::Read { reply_sender })?;
         self.recv_with_timeout(start, reply_receiver).await??;
@@ -147,13 +153,13 @@ impl MemberHandle {
     /// Clears the checkpoint of a lease that was just renewed in `term`, and returns its TTL once
     /// the entry is committed. Later checkpoints include the renewal. `proposed_checkpoints` is the
     /// value from [`LeaseRenewal::ClearCheckpoint`].
-    async fn clear_checkpoint(
+    async fn clear_lease_checkpoint(
         &self,
         lease: LeaseId,
         term: Term,
         proposed_checkpoints: u32,
     ) -> Result<i64, RequestError> {
-        let Shared { leases: timers, hooks, clock, .. } = &*self.shared;
+        let Shared { leases: lease_timers, hooks, clock, .. } = &*self.shared;
         let is_checkpoint_applied =
             || self.lease_table().lease(lease).is_none_or(|lease| lease.remaining_ttl > 0);
         if !hooks.has_planted_bug(SafetyStep::ClearProposedCheckpoint) || is_checkpoint_applied() {
@@ -175,8 +181,8 @@ impl MemberHandle {
             self.recv_with_timeout(clock.now(), commit_receiver).await??;
         }
 
-        let granted_ttl = timers.with_timer(|timer, now, timer_term| {
-            // A later term's timer knows neither this renewal nor these checkpoints.
+        let granted_ttl = lease_timers.with_timer(|timer, now, timer_term| {
+            // Fail if the term has changed, because the new timer has not seen this renewal.
             let (granted_ttl, _) = timer.time_to_live(now, lease).filter(|_| timer_term == term)?;
             timer.on_checkpoint_cleared(lease, proposed_checkpoints);
             Some(granted_ttl)
@@ -185,7 +191,7 @@ impl MemberHandle {
     }
 
     /// Clears all lease checkpoints, before a member that does not support them can become leader.
-    pub(crate) async fn clear_checkpoints(&self) -> Result<(), RequestError> {
+    pub(crate) async fn clear_lease_checkpoints(&self) -> Result<(), RequestError> {
         let checkpointed_leases: Vec<LeaseId> = self.lease_table().checkpointed().collect();
         for ids in checkpointed_leases.chunks(LEASE_CHECKPOINTS_PER_ENTRY) {
             self.propose(RequestField::LeaseCheckpoint, &clear_checkpoints_request(ids)).await?;

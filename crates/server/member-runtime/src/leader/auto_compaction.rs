@@ -49,37 +49,47 @@ impl AutoCompactor {
             return None;
         }
 
-        let target = match self.mode {
-            CompactionRetention::Periodic(period) => self.sample_revision(now, revision, period),
+        let target_revision = match self.mode {
+            CompactionRetention::Periodic(retention) => {
+                self.sample_revision(now, revision, retention)
+            }
             CompactionRetention::Revision(retained_revisions) => {
                 let is_first_run = self.next_sample_at.replace(now + REVISION_INTERVAL).is_none();
                 (!is_first_run).then_some(revision - retained_revisions)
             }
         };
-        let target = target
-            .filter(|target| is_leader && *target > self.last_compacted_revision && *target > 0)?;
+        let target_revision = target_revision.filter(|target_revision| {
+            is_leader && *target_revision > self.last_compacted_revision && *target_revision > 0
+        })?;
 
-        self.last_compacted_revision = target;
+        self.last_compacted_revision = target_revision;
         self.next_compaction_at = now + self.periodic_interval();
-        Some(target)
+        Some(target_revision)
     }
 
     /// Records a sample. If a compaction is due, returns the revision that was current one
     /// retention period ago.
-    fn sample_revision(&mut self, now: Duration, revision: i64, period: Duration) -> Option<i64> {
+    fn sample_revision(
+        &mut self,
+        now: Duration,
+        revision: i64,
+        retention: Duration,
+    ) -> Option<i64> {
         let sample_interval = self.periodic_interval() / SAMPLES_PER_INTERVAL;
         if self.next_sample_at.replace(now + sample_interval).is_none() {
-            self.next_compaction_at = now + period;
+            self.next_compaction_at = now + retention;
         }
 
-        let target = self.samples.front().copied().filter(|_| now >= self.next_compaction_at);
+        let target_revision =
+            self.samples.front().copied().filter(|_| now >= self.next_compaction_at);
 
-        let max_samples = (period.as_nanos() / sample_interval.as_nanos().max(1)).max(1) as usize;
+        let max_samples =
+            (retention.as_nanos() / sample_interval.as_nanos().max(1)).max(1) as usize;
         while self.samples.len() >= max_samples {
             self.samples.pop_front();
         }
         self.samples.push_back(revision);
-        target
+        target_revision
     }
 
     fn periodic_interval(&self) -> Duration {
@@ -115,13 +125,13 @@ mod tests {
     }
 
     #[test]
-    fn periodic_mode_with_short_retention_compacts_once_per_period() {
+    fn periodic_compaction_with_short_retention_runs_once_per_retention_period() {
         let mode = CompactionRetention::Periodic(10 * MINUTE);
         assert_eq!(simulate_compactions(mode, 35, |_| true), [(10, 1), (20, 11), (30, 21)]);
     }
 
     #[test]
-    fn periodic_mode_with_long_retention_compacts_hourly() {
+    fn periodic_compaction_with_long_retention_runs_hourly() {
         let mode = CompactionRetention::Periodic(180 * MINUTE);
         let compactions = simulate_compactions(mode, 320, |_| true);
         assert_eq!(compactions, [(180, 1), (240, 61), (300, 121)]);
@@ -134,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_mode_retains_newest_revisions() {
+    fn revision_based_compaction_retains_newest_revisions() {
         let mode = CompactionRetention::Revision(4);
         assert_eq!(simulate_compactions(mode, 16, |_| true), [(5, 2), (10, 7), (15, 12)]);
     }

@@ -56,8 +56,8 @@ pub(crate) struct BackgroundTasks {
     startup_read: Option<PendingRead>,
     compactor: Option<AutoCompactor>,
     full_disk: FullDiskMonitor,
-    checkpoints: LeaseCheckpoints,
-    expiry: LeaseExpiry,
+    lease_checkpoints: LeaseCheckpoints,
+    lease_expiry: LeaseExpiry,
     next_run_at: Duration,
 }
 
@@ -65,7 +65,7 @@ impl Part for BackgroundTasks {
     fn turn(&mut self) -> NextTurn {
         let is_ready = *self.ready.borrow();
         if is_ready {
-            return NextTurn::OnInput(Some(self.run_when_due()));
+            return NextTurn::OnInput(Some(self.run_due_tasks()));
         }
 
         if let Err(reason) = self.advance_startup() {
@@ -106,21 +106,21 @@ impl BackgroundTasks {
             startup_read: None,
             compactor: shared.options.auto_compaction.map(AutoCompactor::new),
             full_disk: FullDiskMonitor::default(),
-            checkpoints: LeaseCheckpoints::default(),
-            expiry: LeaseExpiry::default(),
+            lease_checkpoints: LeaseCheckpoints::default(),
+            lease_expiry: LeaseExpiry::default(),
             next_run_at: now,
             shared,
         }
     }
 
-    /// Does the work that is due, and returns the time of the next turn.
-    fn run_when_due(&mut self) -> Duration {
+    /// Runs the tasks that are due, and returns when the next one will be.
+    fn run_due_tasks(&mut self) -> Duration {
         let now = self.shared.clock.now();
         if now >= self.next_run_at {
             self.run_tasks();
             self.next_run_at = now + TASK_INTERVAL;
         }
-        self.expiry.run(&self.shared, now).min(self.next_run_at)
+        self.lease_expiry.run(&self.shared, now).min(self.next_run_at)
     }
 
     fn run_tasks(&mut self) {
@@ -134,9 +134,9 @@ impl BackgroundTasks {
         let is_leader = self.shared.is_leader();
         self.compact_if_due(is_leader);
         if is_leader {
-            self.checkpoints.run(&self.shared);
+            self.lease_checkpoints.run(&self.shared);
         } else {
-            self.checkpoints.reset(&self.shared);
+            self.lease_checkpoints.reset(&self.shared);
         }
     }
 
@@ -149,7 +149,7 @@ impl BackgroundTasks {
         let Some(revision) = compactor.run(now, current_revision, is_leader) else { return };
 
         tracing::info!(revision, "starting auto {} compaction", compactor.mode_name());
-        self.shared.propose_unacknowledged(pb::InternalRaftRequest {
+        self.shared.propose_without_waiting(pb::InternalRaftRequest {
             compaction: Some(pb::CompactionRequest { revision, physical: false }),
             ..Default::default()
         });
@@ -161,9 +161,9 @@ impl BackgroundTasks {
     /// # Errors
     /// Fails if the initial corruption check fails, or if an incompatible peer blocks startup.
     fn advance_startup(&mut self) -> Result<(), StartupCheckError> {
-        let is_published = self.is_published();
-        let has_version = self.shared.membership.load().version().is_some();
-        if is_published && has_version && self.poll_caught_up() {
+        let has_published_attributes = self.has_published_attributes();
+        let has_cluster_version = self.shared.membership.load().version().is_some();
+        if has_published_attributes && has_cluster_version && self.poll_caught_up() {
             if self.shared.options.initial_corrupt_check {
                 // This blocks until the peers respond, which is safe because no other
                 // background task needs to run before then.
@@ -186,7 +186,7 @@ impl BackgroundTasks {
         let is_proposal_due = self
             .attributes_proposed_at
             .is_none_or(|proposed_at| now >= proposed_at + PUBLISH_RETRY_INTERVAL);
-        if !is_published && is_proposal_due && self.is_in_membership() {
+        if !has_published_attributes && is_proposal_due && self.can_publish_attributes() {
             self.attributes_proposed_at = Some(now);
             fail_point!("beforePublishing");
             self.propose_attributes();
@@ -208,20 +208,20 @@ impl BackgroundTasks {
             // The read failed. The next call retries it.
             Some(_) => self.startup_read = None,
             None if shared.status.leader.load(Ordering::Acquire) == 0 => {}
-            None => self.startup_read = shared.begin_read().ok(),
+            None => self.startup_read = shared.begin_linearizable_read().ok(),
         }
         false
     }
 
     /// Returns whether there is a leader and the membership contains this member. Publishing
     /// earlier is unsafe: applying the attributes of an unknown member is a fatal error.
-    fn is_in_membership(&self) -> bool {
+    fn can_publish_attributes(&self) -> bool {
         let shared = &self.shared;
         let leader = shared.status.leader.load(Ordering::Acquire);
         leader != 0 && shared.membership.load().member(shared.identity.member).is_some()
     }
 
-    fn is_published(&self) -> bool {
+    fn has_published_attributes(&self) -> bool {
         let options = &self.shared.options;
         let membership = self.shared.membership.load();
         membership.member(self.shared.identity.member).is_some_and(|member| {
@@ -236,7 +236,7 @@ impl BackgroundTasks {
             client_urls: options.client_urls.clone(),
         };
 
-        self.shared.propose_unacknowledged(pb::InternalRaftRequest {
+        self.shared.propose_without_waiting(pb::InternalRaftRequest {
             cluster_member_attr_set: Some(membershippb::ClusterMemberAttrSetRequest {
                 member_id: self.shared.identity.member.0,
                 member_attributes: Some(attributes),
@@ -269,9 +269,9 @@ impl BackgroundTasks {
 
     /// Returns whether the database size is at most `--quota-auto-disarm-percent` of the quota.
     fn is_far_below_quota(&self) -> bool {
-        let percent = self.shared.options.quota_auto_disarm_percent;
+        let disarm_percent = self.shared.options.quota_auto_disarm_percent;
         let quota = Quota::from_flag(self.shared.options.quota_bytes).limit();
-        let size = self.shared.backend.size();
-        percent > 0 && quota.is_none_or(|quota| size <= quota / 100 * percent)
+        let db_size = self.shared.backend.size();
+        disarm_percent > 0 && quota.is_none_or(|quota| db_size <= quota / 100 * disarm_percent)
     }
 }

@@ -16,7 +16,7 @@ use crate::peers::transport::{PeerCall, PeerCallResponse, PeerHash};
 use crate::request::RequestError;
 use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
-use hash_comparison::{HashTally, HashVerdict, PeriodicCheck};
+use hash_comparison::{HashTally, HashVerdict, PeriodicHashCheck};
 
 /// Interval at which the thread wakes up to see whether a check is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -144,8 +144,8 @@ impl CorruptionChecker {
         let hash_after = compute_hash()?;
 
         let local_id = shared.identity.member;
-        let check = PeriodicCheck { local_id, hash_before, hash_after };
-        if let Some((member, reason)) = check.find_corrupt(&reports) {
+        let check = PeriodicHashCheck { local_id, hash_before, hash_after };
+        if let Some((member, reason)) = check.find_corrupt_member(&reports) {
             mainstay_events::emit!(
                 self.shared.options.events,
                 Damage(member),
@@ -156,8 +156,11 @@ impl CorruptionChecker {
             self.raise_alarm(member);
         }
 
-        let checked_peers = reports.iter().filter(|(_, report)| report.is_some()).count();
-        tracing::info!("number-of-peers-checked" = checked_peers, "finished peer corruption check");
+        let checked_peer_count = reports.iter().filter(|(_, report)| report.is_some()).count();
+        tracing::info!(
+            "number-of-peers-checked" = checked_peer_count,
+            "finished peer corruption check"
+        );
         Ok(())
     }
 
@@ -171,14 +174,14 @@ impl CorruptionChecker {
         let mut hashes = shared.hashes.computed_hashes();
         hashes.retain(|hash| hash.revision > self.verified_revision);
 
-        let mut checked_hashes = 0;
+        let mut checked_hash_count = 0;
         for local_hash in hashes.iter().rev() {
             let reports = fetch_peer_hashes(&shared, local_hash.revision);
             if reports.is_empty() {
                 continue;
             }
 
-            checked_hashes += 1;
+            checked_hash_count += 1;
             match HashTally::from_reports(local_id, local_hash, &reports).verdict() {
                 HashVerdict::AllMatch => {
                     self.verified_revision = local_hash.revision;
@@ -203,7 +206,7 @@ impl CorruptionChecker {
             }
         }
         tracing::info!(
-            "number-of-hashes-checked" = checked_hashes,
+            "number-of-hashes-checked" = checked_hash_count,
             "finished compaction hash check"
         );
     }
@@ -211,7 +214,7 @@ impl CorruptionChecker {
     /// Raises the CORRUPT alarm for `member`. [`MemberId::NONE`] means that the corrupt member
     /// could not be identified.
     fn raise_alarm(&self, member: MemberId) {
-        self.shared.propose_unacknowledged(pb::InternalRaftRequest {
+        self.shared.propose_without_waiting(pb::InternalRaftRequest {
             alarm: Some(pb::AlarmRequest {
                 action: pb::alarm_request::AlarmAction::Activate as i32,
                 member_id: member.0,

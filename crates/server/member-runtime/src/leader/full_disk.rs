@@ -37,7 +37,7 @@ impl FullDiskMonitor {
         shared.space.refresh();
 
         let has_alarm = shared.alarms.load().has_full_disk();
-        let needs_alarm = *shared.needs_full_disk.lock();
+        let needs_alarm = *shared.quorum_depends_on_full_disk.lock();
         match needs_alarm {
             Some(true) if !has_alarm => {
                 shared.propose_alarm(AlarmAction::Activate, FULL_DISK_ALARM)
@@ -71,9 +71,9 @@ impl FullDiskMonitor {
     fn has_lagged_too_long(&mut self, shared: &Shared) -> bool {
         let now = shared.clock.now();
         let status = &shared.status;
-        let space = &shared.space;
-        let is_waiting_for_space =
-            space.is_log_waiting() || (space.is_db_full() && must_wait_for_committer(shared));
+        let space_monitor = &shared.space;
+        let is_waiting_for_space = space_monitor.is_log_waiting()
+            || (space_monitor.is_db_full() && must_wait_for_committer(shared));
         let is_lagging = is_waiting_for_space
             && status.applied.load(Ordering::Acquire) < status.committed.load(Ordering::Acquire);
         self.lagging_since = is_lagging.then(|| self.lagging_since.unwrap_or(now));

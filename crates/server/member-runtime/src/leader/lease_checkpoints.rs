@@ -5,7 +5,7 @@
 //! TTL, but reports the full TTL. A client that schedules its keep-alives from that response loses
 //! the lease. The leader therefore creates checkpoints only while every peer, including learners,
 //! has confirmed that it clears them on renewal. A confirmation is valid only for the current
-//! connection. Upstream members never confirm, and disconnected or new members have yet to.
+//! connection. Upstream members never confirm, and disconnected or new members are unconfirmed.
 //!
 //! Until all peers have confirmed, the leader clears existing checkpoints, including any that an
 //! upstream leader created. It also clears them when the feature gate is off.
@@ -18,7 +18,7 @@ use mainstay_proto::etcdserverpb as pb;
 use mainstay_types::LeaseId;
 use mainstay_types::limits::{LEASE_CHECKPOINT_ENTRIES_PER_RUN, LEASE_CHECKPOINTS_PER_ENTRY};
 
-use crate::leader::peer_support::{ClusterSupport, PeerSupport};
+use crate::leader::peer_support::{PeerFeatureSupport, PeerFeatureTracker};
 use crate::shared::Shared;
 
 /// How long to wait for a peer to confirm support before clearing existing checkpoints. This
@@ -30,11 +30,11 @@ const CLEAR_INTERVAL: Duration = Duration::from_secs(2);
 /// Creates and clears lease checkpoints while this member is the leader.
 #[derive(Default)]
 pub(crate) struct LeaseCheckpoints {
-    peers: PeerSupport,
-    /// Since when at least one peer has not confirmed support.
+    peers: PeerFeatureTracker,
+    /// The time since which at least one peer's support has been unconfirmed.
     unconfirmed_since: Option<Duration>,
     cleared_at: Option<Duration>,
-    last_logged_support: Option<ClusterSupport>,
+    last_logged_support: Option<PeerFeatureSupport>,
 }
 
 impl LeaseCheckpoints {
@@ -46,52 +46,52 @@ impl LeaseCheckpoints {
         shared.status.can_checkpoint_leases.store(false, Ordering::Release);
     }
 
-    /// Creates checkpoints if all peers support them, and otherwise clears existing ones.
+    /// Creates lease checkpoints if all peers support them, and otherwise clears existing ones.
     /// Called periodically on the leader.
     pub(crate) fn run(&mut self, shared: &Shared) {
         let now = shared.clock.now();
         let is_enabled = shared.options.lease_checkpoint_every.is_some();
         if !is_enabled {
-            self.clear(shared, now);
+            self.clear_existing_checkpoints(shared, now);
             return;
         }
 
-        let support = self.peers.check(shared, |features| features.lease_checkpoints);
-        self.log_support_change(support);
+        let peer_support = self.peers.check(shared, |features| features.lease_checkpoints);
+        self.log_support_change(peer_support);
         shared
             .status
             .can_checkpoint_leases
-            .store(support == ClusterSupport::All, Ordering::Release);
-        if support == ClusterSupport::All {
+            .store(peer_support == PeerFeatureSupport::All, Ordering::Release);
+        if peer_support == PeerFeatureSupport::All {
             self.unconfirmed_since = None;
-            propose_due_checkpoints(shared);
+            propose_due_lease_checkpoints(shared);
             return;
         }
 
         let unconfirmed_since = *self.unconfirmed_since.get_or_insert(now);
-        if matches!(support, ClusterSupport::Unsupported(_))
+        if matches!(peer_support, PeerFeatureSupport::Unsupported(_))
             || now >= unconfirmed_since + CONFIRMATION_TIMEOUT
         {
-            self.clear(shared, now);
+            self.clear_existing_checkpoints(shared, now);
         }
     }
 
-    fn log_support_change(&mut self, support: ClusterSupport) {
+    fn log_support_change(&mut self, support: PeerFeatureSupport) {
         if self.last_logged_support.replace(support) == Some(support) {
             return;
         }
 
         match support {
-            ClusterSupport::All => {
+            PeerFeatureSupport::All => {
                 tracing::info!(
                     "all members support clearing lease checkpoints: enabling checkpoints"
                 )
             }
-            ClusterSupport::Unknown(id) => tracing::info!(
+            PeerFeatureSupport::Unknown(id) => tracing::info!(
                 "remote-peer-id" = %id,
                 "lease checkpoints are disabled until this member is known to support them"
             ),
-            ClusterSupport::Unsupported(id) => tracing::warn!(
+            PeerFeatureSupport::Unsupported(id) => tracing::warn!(
                 "remote-peer-id" = %id,
                 "lease checkpoints are disabled: this member would not clear them if it became \
                  the leader"
@@ -99,8 +99,8 @@ impl LeaseCheckpoints {
         }
     }
 
-    /// Proposes clearing the existing checkpoints, at most once per [`CLEAR_INTERVAL`].
-    fn clear(&mut self, shared: &Shared, now: Duration) {
+    /// Proposes clearing the existing lease checkpoints, at most once per [`CLEAR_INTERVAL`].
+    fn clear_existing_checkpoints(&mut self, shared: &Shared, now: Duration) {
         if self.cleared_at.is_some_and(|cleared_at| now < cleared_at + CLEAR_INTERVAL) {
             return;
         }
@@ -124,25 +124,28 @@ impl LeaseCheckpoints {
     }
 }
 
-fn propose_due_checkpoints(shared: &Shared) {
+fn propose_due_lease_checkpoints(shared: &Shared) {
     for _ in 0..LEASE_CHECKPOINT_ENTRIES_PER_RUN {
         // Propose while holding the timer lock. Otherwise a concurrent renewal could get its
         // request to clear the checkpoint into the log before the checkpoint itself.
-        let count = shared.leases.with_timer(|timer, now, term| {
+        let checkpoint_count = shared.leases.with_timer(|timer, now, term| {
             let checkpoints = timer.poll_due_checkpoints(now, LEASE_CHECKPOINTS_PER_ENTRY);
-            let count = checkpoints.len();
-            if count > 0 {
-                shared.propose_as_leader(term, to_raft_request(checkpoint_request(checkpoints)));
+            let checkpoint_count = checkpoints.len();
+            if checkpoint_count > 0 {
+                shared.propose_as_leader(
+                    term,
+                    to_raft_request(lease_checkpoint_request(checkpoints)),
+                );
             }
-            count
+            checkpoint_count
         });
-        if count != Some(LEASE_CHECKPOINTS_PER_ENTRY) {
+        if checkpoint_count != Some(LEASE_CHECKPOINTS_PER_ENTRY) {
             return;
         }
     }
 }
 
-fn checkpoint_request(
+fn lease_checkpoint_request(
     checkpoints: impl IntoIterator<Item = TtlCheckpoint>,
 ) -> pb::LeaseCheckpointRequest {
     let to_proto = |checkpoint: TtlCheckpoint| pb::LeaseCheckpoint {
@@ -154,7 +157,7 @@ fn checkpoint_request(
 
 /// Builds a request that clears the checkpoints of these leases, restoring their full TTL.
 pub(crate) fn clear_checkpoints_request(ids: &[LeaseId]) -> pb::LeaseCheckpointRequest {
-    checkpoint_request(ids.iter().map(|id| TtlCheckpoint { id: *id, remaining_ttl: 0 }))
+    lease_checkpoint_request(ids.iter().map(|id| TtlCheckpoint { id: *id, remaining_ttl: 0 }))
 }
 
 fn to_raft_request(request: pb::LeaseCheckpointRequest) -> pb::InternalRaftRequest {

@@ -18,7 +18,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::consensus::command::PendingRead;
 use crate::hooks::Tunable;
-use crate::leader::peer_support::{ClusterSupport, PeerSupport};
+use crate::leader::peer_support::{PeerFeatureSupport, PeerFeatureTracker};
 use crate::shared::Shared;
 
 /// Interval between scans for expired leases when there is no backlog (as in etcd's lessor).
@@ -33,7 +33,7 @@ const ROOT_USER: &str = "root";
 pub(crate) struct LeaseExpiry {
     batch: Option<RevocationBatch>,
     next_scan_at: Duration,
-    peers: PeerSupport,
+    peers: PeerFeatureTracker,
 }
 
 /// Expired leases that are revoked together. The timer reports them again if anything fails.
@@ -42,7 +42,7 @@ struct RevocationBatch {
     ids: Vec<LeaseId>,
     started_at: Duration,
     /// Whether the next batch should start as soon as this one completes.
-    has_successor: bool,
+    has_next_batch: bool,
     /// The linearizable read that precedes the revocations. `None` once they are proposed.
     pending_read: Option<PendingRead>,
 }
@@ -53,7 +53,7 @@ impl LeaseExpiry {
         if let Some(batch) = &mut self.batch {
             let is_pending = batch.advance(shared);
             if !is_pending {
-                if batch.has_successor {
+                if batch.has_next_batch {
                     self.next_scan_at = now;
                 }
                 self.batch = None;
@@ -78,20 +78,21 @@ impl LeaseExpiry {
         // Avoid querying the peers unless this member is the leader and has leases.
         shared.leases.with_timer(|timer, _, _| timer.next_expiry())??;
 
-        let is_mainstay_only = self.peers.check(shared, |_| true) == ClusterSupport::All;
-        let limit = shared.hooks.tune(Tunable::Revocations, LEASE_REVOKES_PER_RUN as u64) as usize;
+        let is_mainstay_only = self.peers.check(shared, |_| true) == PeerFeatureSupport::All;
+        let max_batch_len =
+            shared.hooks.tune(Tunable::Revocations, LEASE_REVOKES_PER_RUN as u64) as usize;
         let (ids, term) = shared
             .leases
-            .with_timer(|timer, now, term| (timer.poll_expired(now, limit), term))
+            .with_timer(|timer, now, term| (timer.poll_expired(now, max_batch_len), term))
             .filter(|(ids, _)| !ids.is_empty() && !shared.leases.has_stopped_expiry())?;
 
-        let has_successor = is_mainstay_only && ids.len() == limit;
-        let pending_read = shared.begin_read().ok()?;
+        let has_next_batch = is_mainstay_only && ids.len() == max_batch_len;
+        let pending_read = shared.begin_linearizable_read().ok()?;
         Some(RevocationBatch {
             term,
             ids,
             started_at,
-            has_successor,
+            has_next_batch,
             pending_read: Some(pending_read),
         })
     }
@@ -104,14 +105,14 @@ impl RevocationBatch {
         match self.pending_read.as_mut().map(PendingRead::try_recv) {
             Some(Ok(Ok(()))) => self.propose_revocations(shared),
             Some(Err(TryRecvError::Empty)) if shared.is_leader() => return true,
-            Some(_) => self.has_successor = false,
+            Some(_) => self.has_next_batch = false,
             None => {}
         }
 
         // The wait is bounded because a proposal can be dropped. If the applier is merely
         // lagging, the next batch's read waits for it.
         let is_pending = shared.leases.with_timer(|timer, now, _| {
-            self.has_successor
+            self.has_next_batch
                 && shared.clock.now() < self.started_at + SCAN_INTERVAL
                 && self.ids.last().is_some_and(|id| timer.is_expired(now, *id))
         });
@@ -131,7 +132,7 @@ impl RevocationBatch {
             return;
         }
 
-        let header = root_header(shared);
+        let header = root_user_header(shared);
         for id in ids {
             shared.stats.leases_expired.inc();
             let request = pb::InternalRaftRequest {
@@ -146,7 +147,7 @@ impl RevocationBatch {
 
 /// Returns a header that authorizes a proposal as root, or `None` if authentication is
 /// disabled (etcd, `WithRoot`).
-fn root_header(shared: &Shared) -> Option<pb::RequestHeader> {
+fn root_user_header(shared: &Shared) -> Option<pb::RequestHeader> {
     let auth = shared.auth.load();
     let build_header = || pb::RequestHeader {
         id: 0,

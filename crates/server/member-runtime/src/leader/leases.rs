@@ -21,18 +21,25 @@ const LOCK_WAIT_MAX: Duration = Duration::from_millis(100);
 pub(crate) struct LeaseTimers {
     clock: Arc<dyn Clock>,
     options: LeaseTimerOptions,
-    leadership: Mutex<Leadership>,
-    /// The monotonic and wall-clock start times of the last successful leadership check.
-    confirmed_at: Mutex<Option<(Duration, Duration)>>,
+    leadership: Mutex<LeaderTimerState>,
+    /// When the last successful leadership check started.
+    confirmed_at: Mutex<Option<ClockReadings>>,
     /// Set when the member is shutting down and no longer accepts renewals.
     has_stopped_expiry: AtomicBool,
     /// Set while the member is starting and does not accept renewals yet.
     is_starting: AtomicBool,
 }
 
+/// One instant, as shown by both clocks.
+#[derive(Clone, Copy)]
+struct ClockReadings {
+    monotonic: Duration,
+    wall: Duration,
+}
+
 /// The timer state for one term of leadership.
 #[derive(Default)]
-struct Leadership {
+struct LeaderTimerState {
     /// The current term if this member is the leader, and otherwise `None`.
     term: Option<Term>,
     /// The timer, once the first entry of that term is applied.
@@ -43,7 +50,7 @@ struct Leadership {
     last_used_at: Duration,
 }
 
-impl Leadership {
+impl LeaderTimerState {
     /// Returns the timer's current time for a thread that waited for the lock from `wait_start`
     /// until `now`. A long wait is excluded, because no lease could be renewed during it. The
     /// result never decreases, so an expired lease stays expired.
@@ -70,7 +77,7 @@ impl LeaseTimers {
         }
     }
 
-    /// Pauses the lease countdown during startup, or resumes it. The setting outlasts the term.
+    /// Pauses the lease countdown during startup, or resumes it. This also applies to later terms.
     pub(crate) fn set_starting(&self, is_starting: bool) {
         // If there is a timer, account for the elapsed time under the old setting first.
         self.with_timer(|_, _, _| self.is_starting.store(is_starting, Ordering::SeqCst));
@@ -88,21 +95,21 @@ impl LeaseTimers {
 
     /// Records that a quorum confirmed this member's leadership after the given instant.
     pub(crate) fn record_confirmation(&self, now: Duration, wall_time: Duration) {
-        *self.confirmed_at.lock() = Some((now, wall_time));
+        *self.confirmed_at.lock() = Some(ClockReadings { monotonic: now, wall: wall_time });
     }
 
     /// Returns whether leadership was confirmed less than `max_age` ago. The wall clock is
     /// checked too, because the monotonic clock stops while the machine is suspended.
     pub(crate) fn is_confirmed_within(&self, max_age: Duration) -> bool {
-        let Some((monotonic_time, wall_time)) = *self.confirmed_at.lock() else { return false };
-        self.clock.now() < monotonic_time + max_age
-            && self.clock.wall().abs_diff(wall_time) < max_age
+        let Some(confirmed_at) = *self.confirmed_at.lock() else { return false };
+        self.clock.now() < confirmed_at.monotonic + max_age
+            && self.clock.wall().abs_diff(confirmed_at.wall) < max_age
     }
 
     /// Records the term in which this member is the leader, or `None` if it is not the leader.
     /// Discards the timer of the previous term.
     pub(crate) fn set_leader_term(&self, term: Option<Term>) {
-        let new_state = Leadership { term, ..Leadership::default() };
+        let new_state = LeaderTimerState { term, ..LeaderTimerState::default() };
         let old_state = std::mem::replace(&mut *self.leadership.lock(), new_state);
         // Freeing a million leases takes time, so the lock is released first.
         drop(old_state);
@@ -118,7 +125,8 @@ impl LeaseTimers {
         leases: impl IntoIterator<Item = Lease>,
         extension: Duration,
     ) {
-        let needs_timer = |state: &Leadership| state.term == Some(term) && state.timer.is_none();
+        let needs_timer =
+            |state: &LeaderTimerState| state.term == Some(term) && state.timer.is_none();
         if !needs_timer(&self.leadership.lock()) {
             return;
         }
@@ -146,7 +154,7 @@ impl LeaseTimers {
         operation: impl FnOnce(&mut LeaseTimer, Duration, Term) -> T,
     ) -> Option<T> {
         let wait_start = self.clock.now();
-        // After a long hold, parking_lot gives the lock to the thread that has waited longest.
+        // No thread starves here: parking_lot hands a long-held lock to the longest waiter.
         let mut state = self.leadership.lock();
         let term = state.term?;
 
@@ -206,7 +214,7 @@ mod tests {
 
     #[test]
     fn lease_timer_pauses_during_long_lock_wait() {
-        let mut state = Leadership::default();
+        let mut state = LeaderTimerState::default();
         let mut timer_ms_after_wait = |wait_start_ms, now_ms| {
             state
                 .advance_timer_time(
@@ -234,14 +242,14 @@ mod tests {
         timers.set_leader_term(Some(Term(1)));
 
         let lease = Lease { id: LeaseId(1), ttl: 3, remaining_ttl: 0 };
-        let stall = |_: &Lease| clock.advance(Duration::from_secs(60));
-        timers.promote(Term(1), [lease].into_iter().inspect(stall), Duration::ZERO);
+        let advance_one_minute = |_: &Lease| clock.advance(Duration::from_secs(60));
+        timers.promote(Term(1), [lease].into_iter().inspect(advance_one_minute), Duration::ZERO);
 
         assert_eq!(timers.renew(lease.id), Some((LeaseRenewal::Renewed(3), Term(1))));
     }
 
     #[test]
-    fn promote_starts_lease_timer_only_for_current_leader_term() {
+    fn lease_timer_starts_only_in_current_leader_term() {
         let options =
             LeaseTimerOptions { retry_interval: Duration::ZERO, checkpoint_interval: None };
         let timers = LeaseTimers::new(Arc::new(OsClock::new()), options);

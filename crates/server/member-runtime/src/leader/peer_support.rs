@@ -16,7 +16,7 @@ use crate::shared::Shared;
 
 /// Whether all peers support a feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClusterSupport {
+pub(crate) enum PeerFeatureSupport {
     All,
     /// This peer has not responded on the current connection.
     Unknown(MemberId),
@@ -24,22 +24,33 @@ pub(crate) enum ClusterSupport {
     Unsupported(MemberId),
 }
 
-/// Tracks feature queries and their responses, each with the time at which the query was sent.
-#[derive(Default)]
-pub(crate) struct PeerSupport {
-    /// The features are `None` if the peer rejected the query, as upstream members do.
-    responses: BTreeMap<MemberId, (Duration, Option<PeerFeatures>)>,
-    pending_queries: BTreeMap<MemberId, (Duration, PendingPeerResponse)>,
+/// A query for a peer's features that has not completed yet.
+struct PendingFeatureQuery {
+    queried_at: Duration,
+    response: PendingPeerResponse,
 }
 
-impl PeerSupport {
+struct FeatureResponse {
+    queried_at: Duration,
+    /// `None` if the peer rejected the query, as upstream members do.
+    features: Option<PeerFeatures>,
+}
+
+/// Queries the features of peers and caches their responses.
+#[derive(Default)]
+pub(crate) struct PeerFeatureTracker {
+    responses: BTreeMap<MemberId, FeatureResponse>,
+    pending_queries: BTreeMap<MemberId, PendingFeatureQuery>,
+}
+
+impl PeerFeatureTracker {
     /// Checks `has_feature` against the known features of all peers. Does not block: connected
     /// peers without a valid response are queried, and a later call picks up the results.
     pub(crate) fn check(
         &mut self,
         shared: &Shared,
         has_feature: fn(PeerFeatures) -> bool,
-    ) -> ClusterSupport {
+    ) -> PeerFeatureSupport {
         self.collect_responses();
 
         let membership = shared.membership.load_full();
@@ -48,23 +59,26 @@ impl PeerSupport {
         let peer_ids = || membership.members().map(|member| member.id).filter(|id| *id != local_id);
         self.responses.retain(|id, _| peer_ids().any(|peer_id| peer_id == *id));
 
-        let mut support = ClusterSupport::All;
+        let mut support = PeerFeatureSupport::All;
         for id in peer_ids() {
             let connection_age = shared.transport.connected_for(id);
             let response = self
                 .responses
                 .get(&id)
-                .filter(|(queried_at, _)| is_response_current(*queried_at, connection_age, now));
+                .filter(|response| is_response_current(response.queried_at, connection_age, now));
             match response {
-                Some((_, features)) if features.is_some_and(has_feature) => {}
-                Some(_) => support = ClusterSupport::Unsupported(id),
+                Some(response) if response.features.is_some_and(has_feature) => {}
+                Some(_) => support = PeerFeatureSupport::Unsupported(id),
                 None => {
                     if connection_age.is_some() {
-                        let send_query = || (now, shared.transport.call(id, PeerCall::Features));
+                        let send_query = || PendingFeatureQuery {
+                            queried_at: now,
+                            response: shared.transport.call(id, PeerCall::Features),
+                        };
                         self.pending_queries.entry(id).or_insert_with(send_query);
                     }
-                    if support == ClusterSupport::All {
-                        support = ClusterSupport::Unknown(id);
+                    if support == PeerFeatureSupport::All {
+                        support = PeerFeatureSupport::Unknown(id);
                     }
                 }
             }
@@ -74,14 +88,14 @@ impl PeerSupport {
 
     /// Removes completed queries from `pending_queries` and records their responses.
     fn collect_responses(&mut self) {
-        self.pending_queries.retain(|id, (queried_at, response)| {
-            let features = match response.try_recv() {
+        self.pending_queries.retain(|id, query| {
+            let features = match query.response.try_recv() {
                 Err(TryRecvError::Empty) => return true,
                 Ok(Ok(PeerCallResponse::Features(features))) => Some(features),
                 Ok(Err(PeerCallError::Refused { .. })) => None,
                 Ok(_) | Err(TryRecvError::Closed) => return false,
             };
-            self.responses.insert(*id, (*queried_at, features));
+            self.responses.insert(*id, FeatureResponse { queried_at: query.queried_at, features });
             false
         });
     }

@@ -27,8 +27,8 @@ const UNKNOWN_VERSION: Version = Version::major_minor(3, 0);
 #[derive(Clone, Copy)]
 struct VersionCheckTimes {
     term: Term,
-    first_at: Duration,
-    last_at: Duration,
+    first_check_at: Duration,
+    last_check_at: Duration,
 }
 
 /// Keeps the cluster version up to date, on a dedicated thread.
@@ -48,23 +48,24 @@ impl VersionMonitor {
             let timeout =
                 if version.is_none() { STARTUP_POLL_INTERVAL } else { CHECK_INTERVAL / 8 };
             let Err(RecvError::Timeout) = stop.recv_timeout(timeout) else { return };
-            if !self.is_published_leader() {
+            if !self.is_leader_with_published_attributes() {
                 check_times = None;
                 continue;
             }
 
             let term = Term(self.shared.status.term.load(Ordering::Acquire));
             let now = clock.now();
-            let times_in_term = check_times.filter(|times| times.term == term);
-            let first_at = times_in_term.map_or(now, |times| times.first_at);
+            let current_term_checks = check_times.filter(|times| times.term == term);
+            let first_check_at = current_term_checks.map_or(now, |times| times.first_check_at);
             let version_interval = match version {
                 None => CHECK_INTERVAL / 40,
                 Some(UNKNOWN_VERSION) => CHECK_INTERVAL / 8,
                 Some(_) => CHECK_INTERVAL,
             };
-            if times_in_term.is_none_or(|times| now >= times.last_at + version_interval) {
-                check_times = Some(VersionCheckTimes { term, first_at, last_at: now });
-                self.update_version(term, now >= first_at + INITIAL_VERSION_TIMEOUT);
+            if current_term_checks.is_none_or(|times| now >= times.last_check_at + version_interval)
+            {
+                check_times = Some(VersionCheckTimes { term, first_check_at, last_check_at: now });
+                self.update_version(term, now >= first_check_at + INITIAL_VERSION_TIMEOUT);
             }
 
             let downgrade_interval = self.shared.options.downgrade_check_every;
@@ -77,7 +78,7 @@ impl VersionMonitor {
 
     /// Returns whether this member is the leader and has published its attributes. As in etcd,
     /// the attributes are published before the cluster version is set.
-    fn is_published_leader(&self) -> bool {
+    fn is_leader_with_published_attributes(&self) -> bool {
         let options = &self.shared.options;
         let membership = self.shared.membership.load();
         let local_member = membership.member(self.shared.identity.member);
@@ -98,7 +99,7 @@ impl VersionMonitor {
         let options = &self.shared.options;
         let policy = ClusterVersionPolicy {
             initial_version: options.initial_cluster_version,
-            is_held: options.hold_cluster_version,
+            is_pinned: options.hold_cluster_version,
             downgrade: membership.downgrade(),
         };
         let Some(version) = policy.next_version(membership.version(), lowest_version) else {
@@ -189,14 +190,14 @@ impl VersionMonitor {
 }
 
 /// Cluster versions below this are raised to it even with `--hold-cluster-version`.
-const HOLD_VERSION_MIN: Version = Version::major_minor(3, 5);
+const PINNED_VERSION_MIN: Version = Version::major_minor(3, 5);
 
 /// The settings that determine the cluster version.
 struct ClusterVersionPolicy<'a> {
     /// `--initial-cluster-version`.
     initial_version: Version,
-    /// `--hold-cluster-version`.
-    is_held: bool,
+    /// Whether automatic upgrades of the cluster version are off (`--hold-cluster-version`).
+    is_pinned: bool,
     downgrade: &'a ClusterDowngrade,
 }
 
@@ -205,35 +206,35 @@ impl ClusterVersionPolicy<'_> {
     /// lowest server version among the members, and is known only if all of them responded.
     fn next_version(
         &self,
-        current: Option<Version>,
+        current_version: Option<Version>,
         lowest_version: Option<Version>,
     ) -> Option<Version> {
-        let Some(current) = current.map(Version::without_patch) else {
+        let Some(current_version) = current_version.map(Version::without_patch) else {
             return Some(lowest_version.map_or(UNKNOWN_VERSION, |lowest_version| {
                 lowest_version.min(self.initial_version)
             }));
         };
 
         let lowest_version = lowest_version?;
-        if current == UNKNOWN_VERSION {
+        if current_version == UNKNOWN_VERSION {
             return Some(lowest_version.min(self.initial_version))
-                .filter(|version| *version > current);
+                .filter(|version| *version > current_version);
         }
 
         if let Some(target) = self.target() {
             let source_version = Version::major_minor(target.major, target.minor + 1);
-            return (current == source_version && lowest_version == source_version)
+            return (current_version == source_version && lowest_version == source_version)
                 .then_some(target);
         }
 
-        if !self.is_held {
-            return (lowest_version > current).then_some(lowest_version);
+        if !self.is_pinned {
+            return (lowest_version > current_version).then_some(lowest_version);
         }
 
         // A version below the minimum comes from restoring an old snapshot. Raising it is safe,
         // because no member that can share a cluster with Mainstay runs an older version.
-        (current < HOLD_VERSION_MIN && lowest_version >= HOLD_VERSION_MIN)
-            .then_some(HOLD_VERSION_MIN)
+        (current_version < PINNED_VERSION_MIN && lowest_version >= PINNED_VERSION_MIN)
+            .then_some(PINNED_VERSION_MIN)
     }
 
     fn target(&self) -> Option<Version> {
@@ -274,10 +275,10 @@ mod tests {
     fn next_version(
         current: Option<Version>,
         lowest_version: Option<Version>,
-        is_held: bool,
+        is_pinned: bool,
     ) -> Option<Version> {
         let no_downgrade = ClusterDowngrade::default();
-        ClusterVersionPolicy { initial_version: V37, is_held, downgrade: &no_downgrade }
+        ClusterVersionPolicy { initial_version: V37, is_pinned, downgrade: &no_downgrade }
             .next_version(current, lowest_version)
     }
 
@@ -294,13 +295,16 @@ mod tests {
         assert_eq!(next_version(Some(UNKNOWN_VERSION), Some(V36), true), Some(V36));
 
         let no_downgrade = ClusterDowngrade::default();
-        let policy =
-            ClusterVersionPolicy { initial_version: V35, is_held: true, downgrade: &no_downgrade };
+        let policy = ClusterVersionPolicy {
+            initial_version: V35,
+            is_pinned: true,
+            downgrade: &no_downgrade,
+        };
         assert_eq!(policy.next_version(None, Some(V37)), Some(V35), "--initial-cluster-version");
     }
 
     #[test]
-    fn cluster_version_rises_above_3_5_only_when_not_held() {
+    fn pinned_cluster_version_does_not_rise_above_3_5() {
         assert_eq!(next_version(Some(V35), Some(V37), true), None);
         assert_eq!(next_version(Some(V35), Some(V37), false), Some(V37));
         assert_eq!(next_version(Some(V37), Some(V36), false), None, "no automatic downgrade");
@@ -317,7 +321,7 @@ mod tests {
     fn downgrade_lowers_one_minor_version_and_completes_when_all_members_run_it() {
         let downgrade = ClusterDowngrade { target: "3.6.0".into(), enabled: true };
         let policy =
-            ClusterVersionPolicy { initial_version: V37, is_held: true, downgrade: &downgrade };
+            ClusterVersionPolicy { initial_version: V37, is_pinned: true, downgrade: &downgrade };
         assert_eq!(policy.next_version(Some(V37), Some(V37)), Some(V36));
         assert_eq!(
             policy.next_version(Some(V37), Some(V36)),
@@ -334,7 +338,7 @@ mod tests {
         let multi_version_downgrade = ClusterDowngrade { target: "3.4.0".into(), enabled: true };
         let policy = ClusterVersionPolicy {
             initial_version: V37,
-            is_held: true,
+            is_pinned: true,
             downgrade: &multi_version_downgrade,
         };
         assert_eq!(policy.next_version(Some(V37), Some(V37)), None);

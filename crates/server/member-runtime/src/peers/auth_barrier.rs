@@ -1,9 +1,9 @@
 //! Holds back entries from a leader that runs an old etcd version while authentication may be
 //! about to be enabled.
 //!
-//! The version fence takes effect only once this member has applied `AuthEnable`. Without the
-//! barrier, a lagging member would have accepted later entries by then, and would apply some of
-//! them differently from its peers.
+//! Such a leader is rejected (see `version_fence`) only once this member has applied `AuthEnable`.
+//! A lagging member could have accepted later entries by then, and would apply some of them
+//! differently from its peers. The *barrier* is the log index after which such entries must wait.
 
 use std::collections::BTreeSet;
 
@@ -83,7 +83,7 @@ fn may_apply_differently(entry: &Entry) -> bool {
     };
 
     if request.header.as_ref().is_some_and(|header| header.username == "root") {
-        // These requests are rejected even for root if the token is outdated.
+        // Root needs no permissions, but these requests can still fail on an outdated token.
         return request.txn.is_some() || request.put.is_some() || request.delete_range.is_some();
     }
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn barrier_holds_back_entries_until_committed_auth_enable_is_applied() {
+    fn auth_barrier_delays_entries_until_auth_enable_is_applied() {
         let barrier = &mut AuthBarrier::default();
         assert_eq!(admit_entries(barrier, &[4, 5, 6], 6, 3), [4, 5]);
         assert_eq!(admit_entries(barrier, &[6, 7], 6, 4), [0; 0]);
@@ -153,13 +153,13 @@ mod tests {
     }
 
     #[test]
-    fn barrier_admits_safe_entries_up_to_first_risky_entry() {
+    fn auth_barrier_admits_entries_that_all_versions_apply_identically() {
         assert_eq!(admit_entries(&mut AuthBarrier::default(), &[5, 10, 11], 11, 4), [5, 10, 11]);
         assert_eq!(admit_entries(&mut AuthBarrier::default(), &[5, 10, 6, 11], 11, 4), [5, 10]);
     }
 
     #[test]
-    fn deeply_nested_txn_may_apply_differently_but_v2_request_does_not() {
+    fn auth_barrier_treats_deeply_nested_txn_as_unsafe_and_v2_request_as_safe() {
         let nest_txn = |txn, _| {
             let request = Some(pb::request_op::Request::RequestTxn(txn));
             pb::TxnRequest { success: vec![pb::RequestOp { request }], ..Default::default() }
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn barrier_holds_back_new_leader_until_earlier_committed_entries_are_applied() {
+    fn auth_barrier_delays_entries_from_new_leader_until_member_catches_up() {
         let barrier = &mut AuthBarrier::default();
         assert_eq!(admit_entries(barrier, &[7], 5, 4), [0; 0]);
         assert_eq!(admit_entries(barrier, &[7], 5, 5), [7], "entry 6 is committed by entry 7");

@@ -1,7 +1,7 @@
 //! The interface between the runtime and the peer network.
 //!
 //! The runtime decides what to send, and a [`Transport`] (see the `peer` crate) decides how.
-//! Incoming messages arrive through the [`Handle`](crate::Handle).
+//! Incoming messages arrive through the [`MemberHandle`](crate::MemberHandle).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::request::MemberIdentity;
 
-/// A consistent image of the database file, as seen by one read transaction. It is sent to a
+/// A consistent copy of the database file, as seen by one read transaction. It is sent to a
 /// follower after the snapshot message (http.md 3.3, `/raft/snapshot`).
 pub trait DbCopy: Send + Sync {
     /// Returns the length in bytes.
@@ -39,13 +39,13 @@ pub type PendingPeerResponse = oneshot::Receiver<Result<PeerCallResponse, PeerCa
 pub trait Transport: Send + Sync + 'static {
     /// Sends each message to its recipient. A message is dropped if the recipient is unknown or
     /// disconnected, or if its queue is full. Each drop is reported through
-    /// [`Handle::unreachable`](crate::Handle::unreachable). Called by the threads that drive
-    /// Raft and by the log thread.
+    /// [`crate::MemberHandle::report_unreachable`]. Called by the threads that drive Raft and by
+    /// the log thread.
     fn send(&self, messages: Vec<Message>);
 
     /// Sends a snapshot: `message` is a `Snap` whose snapshot holds the v2 store, and `db` is the
     /// matching database file. The outcome is reported with exactly one call to
-    /// [`Handle::snapshot_sent`](crate::Handle::snapshot_sent).
+    /// [`crate::MemberHandle::report_snapshot_sent`].
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>);
 
     /// Sets the members and their peer URLs, as of the last applied entry. The transport connects
@@ -117,6 +117,7 @@ pub struct DbRequest {
     /// The peers known to the querying member, with their peer URLs.
     pub peers: Vec<(MemberId, Vec<String>)>,
     /// The minimum applied index that the database must have.
+    // RENAME min_index=min_applied_index
     pub min_index: Index,
     /// Peers that have sent an unusable database. They are tried only as a last resort.
     pub unusable_donors: Vec<MemberId>,
@@ -168,7 +169,7 @@ pub struct DbExport {
 }
 
 /// Marks a [`PeerCall::Promote`] whose sender has already authorized the client against the
-/// latest users and roles. The leader then skips the token, which may have expired there.
+/// latest users and roles. The leader then does not check the token, which may have expired there.
 pub const AUTHORIZED_HEADER: &str = "x-mainstay-authorized";
 
 /// A non-Raft request to a peer (http.md 3.3).

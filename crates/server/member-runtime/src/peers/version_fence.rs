@@ -30,12 +30,12 @@ const ALARM_AUTH_FIX_VERSION: Version = Version { major: 3, minor: 5, patch: 36 
 
 /// Returns whether a member of this version applies every entry like 3.7.1 as long as no alarm is
 /// raised, even with authentication enabled.
-fn applies_like_3_7_1(server: ServerVersion) -> bool {
+fn applies_entries_like_3_7_1(server: ServerVersion) -> bool {
     let version = server.version;
     let min_version =
         MIN_COMPATIBLE_VERSIONS.iter().find(|min_version| min_version.minor == version.minor);
     match min_version {
-        // 3.8.0-alpha.0 is older than the fixes.
+        // Reject all prereleases, because even 3.8.0-alpha.0 predates the fixes.
         _ if server.is_prerelease => false,
         Some(min_version) if version.major == 3 => version >= *min_version,
         _ => version > MIN_COMPATIBLE_VERSIONS[2],
@@ -63,7 +63,7 @@ fn describe_divergence_risk(
     }
 
     let has_nospace_alarm = alarms.iter().any(|alarm| alarm.alarm == AlarmType::Nospace as i32);
-    if has_nospace_alarm && !applies_like_3_7_1(server) {
+    if has_nospace_alarm && !applies_entries_like_3_7_1(server) {
         return Some(format!(
             "the peer applies puts in nested transactions while a NOSPACE alarm is raised, which \
              other members reject: send none until it runs at least {min_3_5}, {min_3_6} or \
@@ -82,19 +82,19 @@ pub(crate) fn check_peer_version(
     version: ServerVersion,
 ) -> Option<String> {
     let is_auth_enabled = shared.status.auth_enabled.load(Ordering::Acquire);
-    let is_outdated = !shared.options.old_members_with_auth && !applies_like_3_7_1(version);
+    let is_outdated = !shared.options.old_members_with_auth && !applies_entries_like_3_7_1(version);
 
     // Unknown peers are tracked too, because the leader may have joined after this member
     // last applied an entry. Their number is limited, because any client of the peer port can
     // claim an arbitrary member ID.
-    let is_known = shared.membership.load().member(member).is_some()
+    let is_known_member = shared.membership.load().member(member).is_some()
         || shared.initial_members.iter().any(|initial| initial.id == member);
     let should_track =
-        is_outdated && (is_known || shared.old_peers.lock().len() < PEER_REMOTES_MAX);
+        is_outdated && (is_known_member || shared.outdated_peers.lock().len() < PEER_REMOTES_MAX);
     if should_track {
-        shared.old_peers.lock().insert(member);
+        shared.outdated_peers.lock().insert(member);
     } else if !is_outdated {
-        shared.old_peers.lock().remove(&member);
+        shared.outdated_peers.lock().remove(&member);
     }
 
     if !is_auth_enabled || !is_outdated {
@@ -145,18 +145,24 @@ mod tests {
     fn only_patched_stable_releases_apply_entries_like_3_7_1() {
         for compatible_version in ["3.5.33", "3.5.40", "3.6.14", "3.7.1", "3.7.2", "3.8.0", "4.0.0"]
         {
-            assert!(applies_like_3_7_1(parse_version(compatible_version)), "{compatible_version}");
+            assert!(
+                applies_entries_like_3_7_1(parse_version(compatible_version)),
+                "{compatible_version}"
+            );
         }
 
         let old_releases = ["3.4.44", "3.5.16", "3.5.32", "3.6.0", "3.6.13", "3.7.0", "2.3.8"];
         for incompatible_version in old_releases.into_iter().chain(["3.7.0-rc.0", "3.8.0-alpha.0"])
         {
             assert!(
-                !applies_like_3_7_1(parse_version(incompatible_version)),
+                !applies_entries_like_3_7_1(parse_version(incompatible_version)),
                 "{incompatible_version}"
             );
         }
-        assert!(applies_like_3_7_1(mainstay_types::ETCD_VERSION.into()), "Mainstay's own version");
+        assert!(
+            applies_entries_like_3_7_1(mainstay_types::ETCD_VERSION.into()),
+            "Mainstay's own version"
+        );
     }
 
     #[test]

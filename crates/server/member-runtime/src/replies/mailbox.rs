@@ -2,9 +2,8 @@
 //!
 //! Waking a sleeping thread costs a system call on one side and a context switch on the other. With
 //! a thousand puts in flight, unbatched wake-ups were a third of the cost of each put. A thread
-//! that runs a *mailbox task* ([`Handle::run_mailbox`](crate::Handle::run_mailbox)) passes the
-//! proposals of all its tasks to Raft together, and receives the replies of an apply turn with one
-//! wake-up.
+//! that runs a *mailbox task* ([`crate::MemberHandle::run_mailbox`]) passes the proposals of all
+//! its tasks to Raft together, and receives the replies to a batch of entries with one wake-up.
 //!
 //! The mailbox task also wakes the tasks of watch streams, a batch at a time. One write may affect
 //! ten thousand of them, and the next reply must not have to wait for them all.
@@ -49,7 +48,7 @@ impl QueuedReply {
 /// for each thread.
 #[derive(Default)]
 pub(crate) struct ReplyBatch {
-    /// Holds at most one group per server shard.
+    /// Holds at most one group per client-serving thread.
     by_mailbox: Vec<(Arc<Mailbox>, Vec<QueuedReply>)>,
 }
 
@@ -255,7 +254,7 @@ impl Drop for MailboxGuard {
 /// `process_commands` once for each batch of commands that those tasks have queued.
 pub(crate) async fn run_mailbox(process_commands: impl Fn()) {
     let mailbox = Arc::<Mailbox>::default();
-    // The guard is dropped before `process_commands`. The next tick handles leftover commands.
+    // Commands that are still queued when this task is dropped are handled at the next Raft tick.
     let _guard = MailboxGuard::install(&mailbox);
     let mut early_timer = pin!(sleep(Duration::ZERO));
 

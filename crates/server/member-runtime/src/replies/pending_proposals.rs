@@ -76,23 +76,23 @@ impl PendingProposals {
 }
 
 /// Unregisters a proposal if its caller gives up before the reply arrives.
-pub(crate) struct PendingGuard<'a> {
+pub(crate) struct PendingProposalGuard<'a> {
     proposals: &'a PendingProposals,
     id: Option<u64>,
 }
 
-impl<'a> PendingGuard<'a> {
-    pub(crate) fn new(proposals: &'a PendingProposals, id: u64) -> PendingGuard<'a> {
-        PendingGuard { proposals, id: Some(id) }
+impl<'a> PendingProposalGuard<'a> {
+    pub(crate) fn new(proposals: &'a PendingProposals, id: u64) -> PendingProposalGuard<'a> {
+        PendingProposalGuard { proposals, id: Some(id) }
     }
 
-    /// Disarms the guard: the reply has arrived.
+    /// Skips the cleanup, because sending the reply has already unregistered the proposal.
     pub(crate) fn disarm(mut self) {
         self.id = None;
     }
 }
 
-impl Drop for PendingGuard<'_> {
+impl Drop for PendingProposalGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             self.proposals.remove(id);

@@ -36,8 +36,8 @@ mod defrag_schedule;
 mod online_defrag;
 mod small_commits;
 
+use online_defrag::CommitterStepOutcome;
 pub(crate) use online_defrag::OnlineDefrag;
-use online_defrag::StepOutcome;
 pub(crate) use small_commits::SmallCommitLimiter;
 
 /// Callback that reports an event to the consensus thread.
@@ -76,20 +76,20 @@ pub(crate) struct Committer {
     /// The quota in bytes; `None` means no quota.
     pub(crate) quota: Option<u64>,
     /// Returns whether shrinking could disarm a NOSPACE alarm (`--quota-auto-disarm-percent`).
-    pub(crate) awaits_disarm: Box<dyn Fn() -> bool + Send>,
+    pub(crate) can_auto_disarm_alarm: Box<dyn Fn() -> bool + Send>,
 }
 
 /// The [`Part`] that runs on the committer thread.
-pub(crate) struct CommitPart {
+pub(crate) struct CommitterLoop {
     committer: Committer,
     commands: CommitQueue,
     /// When the pending rows should be committed, if there are any.
     commit_due: Option<Duration>,
 }
 
-impl Part for CommitPart {
+impl Part for CommitterLoop {
     fn turn(&mut self) -> NextTurn {
-        let CommitPart { committer, commands, commit_due } = self;
+        let CommitterLoop { committer, commands, commit_due } = self;
         let outcome = match commands.try_recv() {
             Some(CommitCommand::Stop) => {
                 committer.shut_down(commands);
@@ -99,14 +99,14 @@ impl Part for CommitPart {
         };
 
         match outcome {
-            // Pending rows keep their due time.
-            StepOutcome::NothingCommitted => {}
-            StepOutcome::Committed(Ok(())) => {
+            // Any pending rows are still committed at the time already scheduled.
+            CommitterStepOutcome::NothingCommitted => {}
+            CommitterStepOutcome::Committed(Ok(())) => {
                 committer.schedule_defrag();
                 committer.space.set_db_full(false);
                 *commit_due = None;
             }
-            StepOutcome::Committed(Err(CommitterError::DiskFull(error))) => {
+            CommitterStepOutcome::Committed(Err(CommitterError::DiskFull(error))) => {
                 if committer.space.set_db_full(true) {
                     mainstay_events::emit!(
                         committer.stats.cluster_events,
@@ -122,7 +122,7 @@ impl Part for CommitPart {
                 let delay = if has_freed_space { Duration::ZERO } else { FULL_DISK_RETRY_INTERVAL };
                 *commit_due = Some(committer.clock.now() + delay);
             }
-            StepOutcome::Committed(Err(CommitterError::Fatal { message, error })) => {
+            CommitterStepOutcome::Committed(Err(CommitterError::Fatal { message, error })) => {
                 tracing::error!(%error, "{message}");
                 committer.stop.fail(format!("{message}: {error}"));
                 return NextTurn::Never;
@@ -130,9 +130,11 @@ impl Part for CommitPart {
         }
 
         committer.retry_failed_checksums();
-        let defrag_due =
-            earliest_deadline(committer.defrag_due(), committer.online_defrag.next_client_check);
-        let maintenance_due = earliest_deadline(committer.checksums_due, defrag_due);
+        let next_defrag_step_at = earliest_deadline(
+            committer.next_defrag_step_at(),
+            committer.online_defrag.next_client_check,
+        );
+        let maintenance_due = earliest_deadline(committer.checksums_due, next_defrag_step_at);
         NextTurn::OnInput(earliest_deadline(*commit_due, maintenance_due))
     }
 
@@ -143,9 +145,9 @@ impl Part for CommitPart {
 
 impl Committer {
     /// Wraps this committer in a [`Part`] that executes `commands`.
-    pub(crate) fn into_part(mut self, commands: CommitQueue) -> CommitPart {
+    pub(crate) fn into_loop(mut self, commands: CommitQueue) -> CommitterLoop {
         self.schedule_defrag();
-        CommitPart { committer: self, commands, commit_due: None }
+        CommitterLoop { committer: self, commands, commit_due: None }
     }
 
     /// Executes `command`, or any work that is due if there is no command.
@@ -154,7 +156,7 @@ impl Committer {
         command: Option<CommitCommand>,
         commands: &CommitQueue,
         commit_due: &mut Option<Duration>,
-    ) -> StepOutcome {
+    ) -> CommitterStepOutcome {
         let now = self.clock.now();
         let result = match command {
             Some(CommitCommand::RowsPending) => {
@@ -164,7 +166,7 @@ impl Committer {
                 commands.flags.is_limit_reported.store(false, Ordering::SeqCst);
                 if !self.limit.is_reached(&self.backend, &commands.flags) || self.space.is_db_full()
                 {
-                    return StepOutcome::NothingCommitted;
+                    return CommitterStepOutcome::NothingCommitted;
                 }
                 self.commit(commands)
             }
@@ -173,7 +175,7 @@ impl Committer {
             }
             Some(CommitCommand::Defragment(compact_revision, reply_sender)) => {
                 self.online_defrag.queue(compact_revision, reply_sender, now);
-                return StepOutcome::NothingCommitted;
+                return CommitterStepOutcome::NothingCommitted;
             }
             Some(CommitCommand::Snapshot(request)) => {
                 self.requested_snapshot = Some(request);
@@ -185,29 +187,34 @@ impl Committer {
             Some(CommitCommand::ExportDb(reply_sender)) => self.export_db(commands, reply_sender),
             None if self.online_defrag.next_client_check.is_some_and(|due| due <= now) => {
                 match self.begin_requested_defrag(commands) {
-                    Ok(()) => return StepOutcome::NothingCommitted,
+                    Ok(()) => return CommitterStepOutcome::NothingCommitted,
                     Err(error) => Err(error),
                 }
             }
             None if self.is_defrag_due(commands) => match self.run_defrag_step(commands) {
-                StepOutcome::Committed(result) => result,
-                StepOutcome::NothingCommitted => return StepOutcome::NothingCommitted,
+                CommitterStepOutcome::Committed(result) => result,
+                CommitterStepOutcome::NothingCommitted => {
+                    return CommitterStepOutcome::NothingCommitted;
+                }
             },
             None if commit_due.is_some_and(|due| due <= now) => {
                 if self.should_postpone_commit(now) {
                     *commit_due = Some(now + self.interval);
-                    return StepOutcome::NothingCommitted;
+                    return CommitterStepOutcome::NothingCommitted;
                 }
                 self.commit(commands)
             }
-            Some(CommitCommand::Stop) | None => return StepOutcome::NothingCommitted,
+            Some(CommitCommand::Stop) | None => return CommitterStepOutcome::NothingCommitted,
         };
 
         // This also retries a snapshot that failed earlier on a full disk.
-        StepOutcome::Committed(result.and_then(|()| self.save_requested_snapshot(commands)))
+        CommitterStepOutcome::Committed(
+            result.and_then(|()| self.save_requested_snapshot(commands)),
+        )
     }
 
-    /// Returns whether the rate limit on small commits delays this one. If not, uses up a token.
+    /// Returns whether the rate limit on small commits delays this commit. If not, the commit is
+    /// counted against that limit.
     fn should_postpone_commit(&mut self, now: Duration) -> bool {
         if self.space.is_db_full() {
             return false;
@@ -223,9 +230,9 @@ impl Committer {
             tracing::warn!(why = reason, "failed to save the database page checksums");
             self.checksums_due = Some(now + CHECKSUMS_RETRY_INTERVAL);
         } else if self.checksums_due.is_some_and(|due| due <= now) {
-            let is_stored = self.backend.retry_checksums();
+            let has_saved_checksums = self.backend.retry_checksums();
             self.checksums_due =
-                if is_stored { None } else { Some(now + CHECKSUMS_RETRY_INTERVAL) };
+                if has_saved_checksums { None } else { Some(now + CHECKSUMS_RETRY_INTERVAL) };
         }
     }
 
@@ -284,7 +291,7 @@ impl Committer {
 
         self.commit(commands)?;
         let start = self.clock.now();
-        let mark = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
+        let snapshot_record = SnapshotMark { index, term, conf_state: Some(conf_state.clone()) };
         let snapshot = Snapshot { data, index, term, conf_state };
         if !self.hooks.has_planted_bug(SafetyStep::SaveSnapFile) {
             snap::save(&*self.disk, &self.snap_dir, &snapshot).map_err(CommitterError::from_wal)?;
@@ -311,7 +318,7 @@ impl Committer {
         let snap_dir = self.snap_dir.clone();
         let max_snapshots = self.max_snapshots;
         let on_recorded = move || {
-            // Older snapshots are the only valid ones until the log has recorded the new one.
+            // Purge only now, because the new snapshot is not valid until the WAL has recorded it.
             if max_snapshots > 0
                 && let Err(error) = snap::purge(&*disk, &snap_dir, index, max_snapshots)
             {
@@ -319,7 +326,7 @@ impl Committer {
             }
             notify(MemberEvent::SnapshotTaken { index });
         };
-        self.log.record_snapshot(mark, Box::new(on_recorded));
+        self.log.record_snapshot(snapshot_record, Box::new(on_recorded));
         Ok(())
     }
 

@@ -116,8 +116,8 @@ impl CommitterHandle {
         self.flags.has_waiting_defrag.load(Ordering::Acquire)
     }
 
-    /// Reports that rows are pending. Called by the applier after each turn; never blocks.
-    pub(crate) fn report_pending(&self, backend: &Backend) {
+    /// Reports that rows are pending. Called by the applier after each batch; never blocks.
+    pub(crate) fn report_pending_rows(&self, backend: &Backend) {
         let mut needs_wakeup = !self.flags.is_pending_reported.swap(true, Ordering::AcqRel);
         if self.limit.is_reached(backend, &self.flags) {
             let was_limit_reported = self.flags.is_limit_reported.swap(true, Ordering::AcqRel);

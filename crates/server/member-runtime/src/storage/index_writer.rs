@@ -17,20 +17,21 @@ use crate::shared::Shared;
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver};
 
-/// How often to check whether a checkpoint is due.
+/// How often to check whether a key index checkpoint is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Polling interval while a checkpoint is waiting for the applier or for a commit.
 const PENDING_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum delay before a failed write is retried, or before a checkpoint is replaced because of a
 /// compaction.
 const COOLDOWN: Duration = Duration::from_secs(30);
-/// Minimum number of new rows that triggers a checkpoint. Startup reads this many in 0.2 s.
+/// Minimum number of new rows that triggers an index checkpoint. Startup reads this many in 0.2 s.
 const ROWS_MIN: u64 = 200_000;
-/// A large index also waits for 1/16 of its rows to be new, so the cost per write stays constant.
+/// A large index is checkpointed only once 1/16 of its rows are new, so that the average cost per
+/// write stays constant.
 const ROWS_DIVISOR: u64 = 16;
 /// Number of bytes that take as long to read at startup as one additional row.
 const BYTES_PER_ROW: u64 = 2 << 10;
-/// Free disk space that a checkpoint must leave, as a multiple of the reserve size.
+/// Free disk space that an index checkpoint must leave, as a multiple of the disk reserve's size.
 const FREE_SPACE_RESERVE_FACTOR: u64 = 4;
 
 /// The [`Part`] that runs on the `index` thread.
@@ -40,7 +41,7 @@ pub(crate) struct IndexWriter {
     stop: Receiver<()>,
     /// A checkpoint that includes changes not yet committed to the database.
     pending_checkpoint: Option<IndexCheckpoint>,
-    last_checkpoint: Option<WrittenCheckpoint>,
+    last_checkpoint: Option<WrittenIndexCheckpoint>,
     /// Whether a checkpoint or a temporary file may exist.
     may_have_files: bool,
     paused_until: Duration,
@@ -48,8 +49,8 @@ pub(crate) struct IndexWriter {
 
 /// Summary of the checkpoint that was last written to disk.
 #[derive(Clone, Copy)]
-struct WrittenCheckpoint {
-    /// See [`weighted_rows`].
+struct WrittenIndexCheckpoint {
+    /// See [`load_cost_in_rows`].
     rows: u64,
     compact_revision: i64,
     lineage: mainstay_bolt::Lineage,
@@ -58,19 +59,19 @@ struct WrittenCheckpoint {
 impl Part for IndexWriter {
     fn turn(&mut self) -> NextTurn {
         let new_checkpoint = self.shared.index_checkpoint.lock().take();
-        let is_pending = match self.pending_checkpoint.take().or(new_checkpoint) {
-            Some(checkpoint) => self.write_when_committed(checkpoint),
-            None if self.is_due() => {
+        let is_checkpoint_pending = match self.pending_checkpoint.take().or(new_checkpoint) {
+            Some(checkpoint) => self.write_checkpoint_if_committed(checkpoint),
+            None if self.is_index_checkpoint_due() => {
                 self.shared.apply.take_index_checkpoint();
                 true
             }
             None => {
-                self.remove_if_unneeded();
+                self.remove_checkpoint_if_unneeded();
                 false
             }
         };
 
-        let interval = if is_pending { PENDING_INTERVAL } else { CHECK_INTERVAL };
+        let interval = if is_checkpoint_pending { PENDING_INTERVAL } else { CHECK_INTERVAL };
         NextTurn::OnInput(Some(self.shared.clock.now() + interval))
     }
 
@@ -91,13 +92,14 @@ impl IndexWriter {
         }
     }
 
-    fn is_due(&self) -> bool {
+    fn is_index_checkpoint_due(&self) -> bool {
         let shared = &self.shared;
         let view = shared.view.load();
         let compact_revision = view.compact_revision();
         let lineage = shared.backend.lineage();
 
-        // A checkpoint may survive one compaction, but the next would invalidate it.
+        // Replace the checkpoint after each compaction. It may still be usable after one
+        // compaction, but a second one would invalidate it.
         let current_checkpoint = self.last_checkpoint.filter(|checkpoint| {
             checkpoint.compact_revision == compact_revision && checkpoint.lineage == lineage
         });
@@ -108,19 +110,20 @@ impl IndexWriter {
         };
 
         let index = view.key_index();
-        let new_rows = weighted_rows(index).saturating_sub(covered_rows);
-        new_rows >= self.rows_min().max(index.change_count() / ROWS_DIVISOR)
+        let new_rows = load_cost_in_rows(index).saturating_sub(covered_rows);
+        new_rows >= self.min_rows_for_checkpoint().max(index.change_count() / ROWS_DIVISOR)
     }
 
-    fn rows_min(&self) -> u64 {
+    fn min_rows_for_checkpoint(&self) -> u64 {
         self.shared.hooks.tune(Tunable::CheckpointRows, ROWS_MIN)
     }
 
     /// Removes the checkpoint once the database is too small to need one, because it still contains
     /// the names of deleted keys.
-    fn remove_if_unneeded(&mut self) {
+    fn remove_checkpoint_if_unneeded(&mut self) {
         if self.may_have_files
-            && weighted_rows(self.shared.view.load().key_index()) < self.rows_min()
+            && load_cost_in_rows(self.shared.view.load().key_index())
+                < self.min_rows_for_checkpoint()
         {
             let path = self.shared.options.index_path();
             let result = self
@@ -133,7 +136,7 @@ impl IndexWriter {
 
     /// Writes `checkpoint` if all of its changes are committed, and returns whether it has to keep
     /// waiting. Until they are committed, startup can only use the previous file.
-    fn write_when_committed(&mut self, checkpoint: IndexCheckpoint) -> bool {
+    fn write_checkpoint_if_committed(&mut self, checkpoint: IndexCheckpoint) -> bool {
         let lineage = self.shared.backend.lineage();
         match checkpoint.check(&self.shared.backend) {
             Ok(()) => {}
@@ -152,9 +155,9 @@ impl IndexWriter {
             Ok(bytes) => {
                 let elapsed = self.shared.clock.now().saturating_sub(start);
                 tracing::info!(bytes, took = ?elapsed, "wrote a key index checkpoint");
-                let rows = weighted_rows(checkpoint.index());
+                let rows = load_cost_in_rows(checkpoint.index());
                 let compact_revision = checkpoint.compact_revision();
-                Some(WrittenCheckpoint { rows, compact_revision, lineage })
+                Some(WrittenIndexCheckpoint { rows, compact_revision, lineage })
             }
             Err(error) => {
                 if !self.shared.apply.is_stopping() {
@@ -214,6 +217,6 @@ impl IndexWriter {
 }
 
 /// Estimates the cost of loading the index, in rows. A large row counts as several.
-fn weighted_rows(index: &KeyIndex) -> u64 {
+fn load_cost_in_rows(index: &KeyIndex) -> u64 {
     index.change_count() + index.stored_bytes() / BYTES_PER_ROW
 }

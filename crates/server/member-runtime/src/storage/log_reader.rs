@@ -18,7 +18,7 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// The [`Part`] that runs on the `log-read` thread, so that reads never wait for a sync.
 pub(crate) struct LogReader {
-    /// Weak, because `Shared` owns the sender of `reads`, and dropping that stops this part.
+    /// Weak, because this thread exits only when `Shared`, which owns the sender, is dropped.
     shared: Weak<Shared>,
     reads: Receiver<LogRead>,
     /// One reader per follower, which remembers that follower's position in the WAL.

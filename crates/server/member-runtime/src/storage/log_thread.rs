@@ -17,14 +17,14 @@ use mainstay_types::Index;
 use mainstay_wal::{SnapshotMark, WalError};
 use parking_lot::Mutex;
 
-use crate::consensus::combiner::Combiner;
+use crate::consensus::raft_lock::RaftLock;
 use crate::peers::transport::Transport;
 use crate::threads::part::{NextTurn, Part, earliest_deadline};
 use crate::threads::queue::{Inbox, Receiver, Sender, bounded};
 use crate::threads::stop::StopSignal;
 use progress::SyncProgress;
 use writer::PersistBatch;
-pub(crate) use writer::{LogWriter, PersistRequest, warn_about_slow_sync};
+pub(crate) use writer::{LogStorage, LogWriter, PersistRequest, warn_about_slow_sync};
 
 /// Maximum number of queued writes. Raft pauses while the queue is full.
 const QUEUE_MAX: usize = 4096;
@@ -32,8 +32,8 @@ const QUEUE_MAX: usize = 4096;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 enum LogCommand {
-    Persist { persist: PersistRequest, next_round: Option<Duration> },
-    Snapshot { mark: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send> },
+    Persist { persist: PersistRequest, next_round_at: Option<Duration> },
+    Snapshot { record: SnapshotMark, on_recorded: Box<dyn FnOnce() + Send> },
     SyncCommitIndex,
     Stop,
 }
@@ -42,11 +42,11 @@ enum LogCommand {
 #[derive(Clone)]
 pub(crate) struct LogHandle {
     commands: Sender<LogCommand>,
-    log: Arc<SharedLog>,
+    log: Arc<SharedLogState>,
 }
 
 /// State that the log thread shares with its handles.
-struct SharedLog {
+struct SharedLogState {
     /// Number of writes that are queued but not yet durable.
     queued_count: AtomicUsize,
     queued_bytes: AtomicU64,
@@ -54,20 +54,20 @@ struct SharedLog {
     /// Index of the oldest entry that a follower needs, or `u64::MAX`.
     oldest_needed_index: Arc<AtomicU64>,
     /// Identifies the newest durable write, until Raft takes it.
-    persisted_mark: Mutex<Option<WriteId>>,
+    persisted_write_id: Mutex<Option<WriteId>>,
     /// Whether the member is stopping, so that writes no longer wait for disk space.
     is_stopping: AtomicBool,
 }
 
 impl LogHandle {
-    /// Queues a write, and asks the log thread to run Raft at `next_round`.
+    /// Queues a write, and asks the log thread to run Raft at `next_round_at`.
     ///
-    /// That thread wakes up for every replication round anyway, so its timer costs nothing extra.
-    pub(crate) fn persist(&self, persist: PersistRequest, next_round: Option<Duration>) {
+    /// The log thread wakes up for every replication round anyway, so this timer costs nothing.
+    pub(crate) fn persist(&self, persist: PersistRequest, next_round_at: Option<Duration>) {
         self.log.queued_count.fetch_add(1, Ordering::AcqRel);
         self.log.queued_bytes.fetch_add(persist.max_encoded_len(), Ordering::Relaxed);
         self.log.progress.record_submitted();
-        self.commands.force_send(LogCommand::Persist { persist, next_round });
+        self.commands.force_send(LogCommand::Persist { persist, next_round_at });
     }
 
     /// Returns the number of writes that are queued but not yet durable.
@@ -99,11 +99,11 @@ impl LogHandle {
     /// covers, and then calls `on_recorded`.
     pub(crate) fn record_snapshot(
         &self,
-        mark: SnapshotMark,
+        record: SnapshotMark,
         on_recorded: Box<dyn FnOnce() + Send>,
     ) {
         // Snapshots require newly applied entries, so they cannot pile up while the log hangs.
-        self.commands.force_send(LogCommand::Snapshot { mark, on_recorded });
+        self.commands.force_send(LogCommand::Snapshot { record, on_recorded });
     }
 
     /// Keeps the segments with entries from `index` on, as long as the disk has enough space.
@@ -120,8 +120,8 @@ impl LogHandle {
     }
 
     /// Returns the ID of the newest write that became durable since the last call, if any.
-    pub(crate) fn take_persisted(&self) -> Option<WriteId> {
-        self.log.persisted_mark.lock().take()
+    pub(crate) fn take_persisted_write_id(&self) -> Option<WriteId> {
+        self.log.persisted_write_id.lock().take()
     }
 
     /// Abandons writes that fail on a full disk from now on, because the member is stopping.
@@ -147,43 +147,43 @@ fn report_save_failure(error: &WalError) -> String {
 }
 
 /// The [`Part`] that runs on the log thread.
-pub(crate) struct LogPart {
+pub(crate) struct LogWriteLoop {
     writer: LogWriter,
     stop: StopSignal,
     transport: Arc<dyn Transport>,
-    log: Arc<SharedLog>,
+    log: Arc<SharedLogState>,
     commands: Receiver<LogCommand>,
-    consensus: Arc<Combiner>,
-    /// The next write. It is kept across turns only while the disk is full.
+    consensus: Arc<RaftLock>,
+    /// The batch being written. It stays here for a retry if the disk is full.
     batch: Option<PersistBatch>,
     /// Called when the snapshot record of the batch is durable.
     on_recorded: Option<Box<dyn FnOnce() + Send>>,
     /// A dequeued command that cannot join the batch, and must run after it.
     postponed_command: Option<LogCommand>,
     /// When to run Raft for the next replication round.
-    next_round: Option<Duration>,
+    next_round_at: Option<Duration>,
 }
 
-impl LogPart {
+impl LogWriteLoop {
     /// Creates the log thread's state and a handle to it.
     pub(crate) fn new(
         writer: LogWriter,
         stop: StopSignal,
-        consensus: Arc<Combiner>,
+        consensus: Arc<RaftLock>,
         transport: Arc<dyn Transport>,
-    ) -> (LogHandle, LogPart) {
+    ) -> (LogHandle, LogWriteLoop) {
         let (sender, commands) = bounded(QUEUE_MAX);
-        let log = Arc::new(SharedLog {
+        let log = Arc::new(SharedLogState {
             progress: Arc::clone(&writer.progress),
             oldest_needed_index: Arc::clone(&writer.oldest_needed_index),
             queued_count: AtomicUsize::new(0),
             queued_bytes: AtomicU64::new(0),
-            persisted_mark: Mutex::new(None),
+            persisted_write_id: Mutex::new(None),
             is_stopping: AtomicBool::new(false),
         });
 
         let handle = LogHandle { commands: sender, log: Arc::clone(&log) };
-        let part = LogPart {
+        let part = LogWriteLoop {
             writer,
             stop,
             transport,
@@ -193,14 +193,14 @@ impl LogPart {
             batch: None,
             on_recorded: None,
             postponed_command: None,
-            next_round: None,
+            next_round_at: None,
         };
         (handle, part)
     }
 
     fn try_turn(&mut self) -> Result<NextTurn, WalError> {
-        if self.next_round.take_if(|due| *due <= self.writer.clock.now()).is_some() {
-            self.consensus.run_pending();
+        if self.next_round_at.take_if(|due| *due <= self.writer.clock.now()).is_some() {
+            self.consensus.process_pending_work();
         }
 
         if self.batch.is_none() {
@@ -213,7 +213,10 @@ impl LogPart {
             None if self.commands.is_empty() => {
                 // The next segment is prepared while the thread is idle.
                 self.writer.prepare_next_segment();
-                Ok(NextTurn::OnInput(earliest_deadline(self.next_round, self.writer.segment_due())))
+                Ok(NextTurn::OnInput(earliest_deadline(
+                    self.next_round_at,
+                    self.writer.segment_preallocation_time(),
+                )))
             }
             _ => Ok(NextTurn::Now),
         }
@@ -225,14 +228,14 @@ impl LogPart {
         while let Some(command) = self.postponed_command.take().or_else(|| self.commands.try_recv())
         {
             match command {
-                LogCommand::Persist { persist, next_round }
+                LogCommand::Persist { persist, next_round_at }
                     if persist.snapshot.is_none() || self.batch.is_none() =>
                 {
                     self.batch.get_or_insert_default().add(persist);
-                    self.next_round = next_round.or(self.next_round);
+                    self.next_round_at = next_round_at.or(self.next_round_at);
                 }
-                LogCommand::Snapshot { mark, on_recorded } if self.batch.is_none() => {
-                    self.batch.get_or_insert_default().own_snapshot = Some(mark);
+                LogCommand::Snapshot { record, on_recorded } if self.batch.is_none() => {
+                    self.batch.get_or_insert_default().local_snapshot = Some(record);
                     self.on_recorded = Some(on_recorded);
                     return;
                 }
@@ -255,7 +258,7 @@ impl LogPart {
             on_recorded();
         }
 
-        let Some(PersistBatch { then_send, mark: Some(mark), count, bytes, .. }) =
+        let Some(PersistBatch { then_send, last_write_id: Some(write_id), count, bytes, .. }) =
             self.batch.take()
         else {
             return Ok(());
@@ -265,16 +268,16 @@ impl LogPart {
             self.transport.send(then_send);
         }
 
-        *log.persisted_mark.lock() = Some(mark);
+        *log.persisted_write_id.lock() = Some(write_id);
         log.queued_count.fetch_sub(count, Ordering::AcqRel);
         log.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
         log.progress.record_durable(count);
-        self.consensus.run_pending();
+        self.consensus.process_pending_work();
         Ok(())
     }
 }
 
-impl Part for LogPart {
+impl Part for LogWriteLoop {
     fn turn(&mut self) -> NextTurn {
         match self.try_turn() {
             Ok(next_turn) => next_turn,

@@ -10,7 +10,7 @@
 //!   the cluster, which would make the readable data unavailable too.
 //!
 //! No marker is written for an I/O error. All members may share a device that fails briefly, and
-//! none would be left to act as a donor. The next startup reads every page instead.
+//! none would be left to copy a database from. The next startup reads every page instead.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -33,17 +33,17 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
     let reported_pages = Mutex::new(BTreeSet::new());
     shared.backend.on_damage(Arc::new(move |error| {
         let Some(shared) = weak_shared.upgrade() else { return };
-        if let Error::Damaged { path, page, offset, reason: expected } = error {
+        if let Error::Damaged { path, page, offset, reason } = error {
             let mut reported_pages = reported_pages.lock();
             if reported_pages.len() >= LOGGED_PAGES_MAX {
                 return;
             }
 
-            let is_new = reported_pages.insert(*page);
-            if is_new {
+            let is_first_report = reported_pages.insert(*page);
+            if is_first_report {
                 shared.stats.damaged_pages.inc();
                 drop(reported_pages);
-                report_damage(&shared, path, *page, *offset, expected);
+                report_damaged_page(&shared, path, *page, *offset, reason);
             }
         } else {
             report_bad_sector(&shared, error);
@@ -51,14 +51,14 @@ pub(crate) fn register_handler(shared: &Arc<Shared>) {
     }));
 }
 
-fn can_repair(shared: &Shared) -> bool {
+fn can_repair_from_peers(shared: &Shared) -> bool {
     let has_other_voters =
         shared.membership.load().voters().iter().any(|id| *id != shared.identity.member);
     has_other_voters && shared.options.repair_from_peers
 }
 
 fn report_bad_sector(shared: &Shared, error: &Error) {
-    if !can_repair(shared) || shared.stop.reason().is_some() {
+    if !can_repair_from_peers(shared) || shared.stop.reason().is_some() {
         return;
     }
 
@@ -71,7 +71,7 @@ fn report_bad_sector(shared: &Shared, error: &Error) {
         _ => {}
     }
 
-    // Evict the file from the OS cache, which the scrub bypasses but startup does not.
+    // Evict the file from the OS cache, or startup could read a cached copy and miss the damage.
     if let Ok(db) = shared.disk.open(&shared.options.db_path(), OpenMode::Read) {
         db.drop_cache(0, 0);
     }
@@ -82,7 +82,7 @@ fn report_bad_sector(shared: &Shared, error: &Error) {
     ));
 }
 
-fn report_damage(shared: &Shared, path: &Path, page: u64, offset: u64, description: &str) {
+fn report_damaged_page(shared: &Shared, path: &Path, page: u64, offset: u64, description: &str) {
     mainstay_events::emit!(
         shared.options.events,
         Damage,
@@ -94,7 +94,7 @@ fn report_damage(shared: &Shared, path: &Path, page: u64, offset: u64, descripti
         "found a damaged database page; its contents are not served"
     );
 
-    if !can_repair(shared) {
+    if !can_repair_from_peers(shared) {
         tracing::warn!(
             "intact pages are still served; try `etcdctl snapshot save` now, while the system's \
              cache may hold a good copy; otherwise `etcdutl repair` reports what can be recovered"
@@ -109,9 +109,9 @@ fn report_damage(shared: &Shared, path: &Path, page: u64, offset: u64, descripti
         offset,
         description: description.to_owned(),
     };
-    let marker = marker_path(&shared.options.member_dir());
-    if let Err(error) = write_marker(&*shared.disk, &marker, &damage) {
-        tracing::error!(path = %marker.display(), %error, "failed to write a marker for the next start");
+    let marker_file = marker_path(&shared.options.member_dir());
+    if let Err(error) = write_marker(&*shared.disk, &marker_file, &damage) {
+        tracing::error!(path = %marker_file.display(), %error, "failed to write a marker for the next start");
     }
 
     shared.stop.fail(format!(

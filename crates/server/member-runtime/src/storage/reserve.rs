@@ -18,7 +18,7 @@ use mainstay_types::limits::{DISK_FULL_BYTES, RESERVE_DISK_DIVISOR};
 use parking_lot::Mutex;
 
 /// A preallocated file that can be truncated to free space on a full disk.
-pub(crate) struct Reserve {
+pub(crate) struct DiskReserve {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     /// `--disk-reserve-megabytes` in bytes; 0 means no reserve.
@@ -29,11 +29,15 @@ pub(crate) struct Reserve {
     is_used_up: AtomicBool,
 }
 
-impl Reserve {
+impl DiskReserve {
     /// Opens the reserve in `member_dir`, and fills it if there is enough space. Errors are only
     /// logged, because a member can run without a reserve.
-    pub(crate) fn open(disk: &Arc<dyn Disk>, member_dir: &Path, configured_bytes: u64) -> Reserve {
-        let reserve = Reserve {
+    pub(crate) fn open(
+        disk: &Arc<dyn Disk>,
+        member_dir: &Path,
+        configured_bytes: u64,
+    ) -> DiskReserve {
+        let reserve = DiskReserve {
             disk: Arc::clone(disk),
             path: DataDir::from_member_dir(member_dir).reserve(),
             configured_bytes,
@@ -71,7 +75,7 @@ impl Reserve {
         &self.path
     }
 
-    /// Returns how many bytes [`Reserve::release`] would free.
+    /// Returns how many bytes [`DiskReserve::release`] would free.
     pub(crate) fn reserved_bytes(&self) -> u64 {
         self.len.load(Ordering::Acquire)
     }
@@ -96,10 +100,10 @@ impl Reserve {
         freed_bytes
     }
 
-    /// Returns the free space that [`Reserve::fill`] requires.
+    /// Returns the free space that [`DiskReserve::fill`] requires.
     ///
-    /// The disk counts as full while the reserve is used up, so refilling requires only a small
-    /// margin. Creating or growing it requires a large one, so that it does not cause a shortage.
+    /// Refilling a released reserve requires only a small margin, because the disk counts as full
+    /// until then. Creating or growing it requires a large margin, so as not to cause a shortage.
     pub(crate) fn needed_bytes(&self, fs_stats: FsStats) -> u64 {
         let target_size = self.target_size(fs_stats);
         if self.is_used_up() {
@@ -112,7 +116,7 @@ impl Reserve {
     /// Fills the reserve, unless it is filled already.
     ///
     /// # Errors
-    /// Returns `StorageFull` if less than [`Reserve::needed_bytes`] is free. Also fails on an I/O
+    /// Returns `StorageFull` if less than [`Self::needed_bytes`] is free. Also fails on an I/O
     /// error.
     pub(crate) fn fill(&self, fs_stats: FsStats) -> io::Result<()> {
         let mut file_slot = self.file.lock();

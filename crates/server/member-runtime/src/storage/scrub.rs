@@ -1,7 +1,7 @@
 //! Scrub thread: checks every page of the database periodically, so that damage is found while
 //! other members can still repair it.
 //!
-//! A pass reads the file in slices, and pauses after each one to keep to the configured rate.
+//! A pass reads the file in chunks, and pauses after each one to keep to the configured rate.
 //! Damage is handled in the same way as when any other read finds it.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::shared::Shared;
 use crate::threads::queue::{Receiver, RecvError};
 
 /// Number of bytes verified between pauses.
-const SLICE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Delay between startup and the first pass.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
 
@@ -26,23 +26,23 @@ pub(crate) struct Scrubber {
 impl Scrubber {
     /// Runs scrub passes until the `stop` channel closes.
     pub(crate) fn run(self, stop: &Receiver<()>) {
-        let period = self.shared.options.scrub_period;
-        let mut delay = FIRST_PASS_DELAY.min(period);
+        let scrub_interval = self.shared.options.scrub_period;
+        let mut delay = FIRST_PASS_DELAY.min(scrub_interval);
         while let Err(RecvError::Timeout) = stop.recv_timeout(delay) {
             let start = self.shared.clock.now();
-            if !self.run_pass(stop) {
+            if !self.verify_all_pages(stop) {
                 return;
             }
             let elapsed = self.shared.clock.now().saturating_sub(start);
-            delay = period.saturating_sub(elapsed).max(Duration::from_secs(1));
+            delay = scrub_interval.saturating_sub(elapsed).max(Duration::from_secs(1));
         }
     }
 
     /// Verifies the whole file once. Returns `false` if the member is stopping.
-    fn run_pass(&self, stop: &Receiver<()>) -> bool {
+    fn verify_all_pages(&self, stop: &Receiver<()>) -> bool {
         let shared = &self.shared;
         let page_bytes = shared.backend.page_bytes();
-        let slice_pages = (SLICE_BYTES / page_bytes).max(1);
+        let pages_per_chunk = (CHUNK_BYTES / page_bytes).max(1);
         let bytes_per_second = shared.options.scrub_bytes_per_second.max(1);
 
         let mut next_page = 0;
@@ -50,7 +50,7 @@ impl Scrubber {
         let mut damaged_count = 0;
         let start = shared.clock.now();
         loop {
-            let pages_read = match shared.backend.scrub(next_page, slice_pages) {
+            let pages_read = match shared.backend.scrub(next_page, pages_per_chunk) {
                 Ok(progress) => {
                     page_count += progress.verified_pages;
                     shared.stats.scrubbed_pages.inc_by(progress.verified_pages);
@@ -62,13 +62,13 @@ impl Scrubber {
                     // The backend has already passed this page to the damage handler.
                     damaged_count += 1;
                     next_page = page + 1;
-                    slice_pages
+                    pages_per_chunk
                 }
                 Err(BackendError::Bolt(error)) if error.is_bad_sector() => {
                     tracing::warn!(%error, "failed to verify some pages of the database");
                     damaged_count += 1;
-                    next_page += slice_pages;
-                    slice_pages
+                    next_page += pages_per_chunk;
+                    pages_per_chunk
                 }
                 Err(error) => {
                     tracing::warn!(%error, "failed to verify the pages of the database");

@@ -36,7 +36,8 @@ pub(crate) fn list_received_dbs(disk: &dyn Disk, snap_dir: &Path) -> io::Result<
 /// database must be kept.
 ///
 /// A crash can leave the record without its hard state. Raft is then unaware of the snapshot, but a
-/// later startup continues from it once `index` is committed. Every record has a `.snap` file.
+/// later startup continues from it once `index` is committed. Every record has a `.snap` file, so
+/// this function looks for that file.
 pub(crate) fn may_be_in_log(disk: &dyn Disk, snap_dir: &Path, index: Index) -> bool {
     match snap::list(disk, snap_dir) {
         Ok(names) => names.iter().any(|name| name.index == index),
@@ -120,9 +121,9 @@ impl SnapshotReceiver {
         let file = self.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
         file.write_at(self.bytes_written, bytes)?;
 
-        let previous_interval = self.bytes_written / SYNC_INTERVAL_BYTES;
+        let previous_sync_count = self.bytes_written / SYNC_INTERVAL_BYTES;
         self.bytes_written += bytes.len() as u64;
-        if self.bytes_written / SYNC_INTERVAL_BYTES > previous_interval {
+        if self.bytes_written / SYNC_INTERVAL_BYTES > previous_sync_count {
             file.sync()?;
         }
         Ok(())

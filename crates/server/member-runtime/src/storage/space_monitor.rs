@@ -19,11 +19,11 @@ use mainstay_events::EventSink;
 use mainstay_types::limits::{DISK_FULL_BYTES, DISK_HEADROOM_BYTES};
 use parking_lot::Mutex;
 
-use crate::storage::reserve::Reserve;
+use crate::storage::reserve::DiskReserve;
 
 /// Name of the temporary file that is allocated to test for free space.
 const PROBE_FILE: &str = "tmp.room";
-/// Once in this many checks, an allocation is tried even if the statistics show too little space.
+/// Every Nth check tries an allocation even if the statistics show too little space.
 /// This must be rare, because a failed allocation briefly uses up the last blocks.
 const CHECKS_PER_FORCED_PROBE: u64 = 10;
 
@@ -51,7 +51,7 @@ struct SpaceState {
 /// The member's directories to monitor, with their disk and reserve.
 pub(crate) struct MemberDirs {
     pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) reserve: Reserve,
+    pub(crate) reserve: DiskReserve,
     /// The directory of the database, on the reserve's file system.
     pub(crate) db_directory: PathBuf,
     /// The directory of the log, if it may be on another file system.
@@ -74,9 +74,9 @@ impl SpaceMonitor {
         }
 
         let state = SpaceState { dirs: Some(dirs), events, ..SpaceState::default() };
-        let space = SpaceMonitor(Arc::new(state));
-        space.refresh();
-        space
+        let monitor = SpaceMonitor(Arc::new(state));
+        monitor.refresh();
+        monitor
     }
 
     /// Records whether the last commit ran out of space. Returns whether the value changed.
@@ -117,11 +117,11 @@ impl SpaceMonitor {
     }
 
     /// Returns whether a new log segment would consume the space freed by releasing the reserve.
-    pub(crate) fn is_log_space_short(&self) -> bool {
+    pub(crate) fn is_wal_low_on_space(&self) -> bool {
         let shares_disk = |dirs: &MemberDirs| {
             let Some(log_directory) = &dirs.log_directory else { return true };
 
-            // Compare sizes, because subvolumes that share space have different device numbers.
+            // Compare sizes rather than device numbers, which differ between subvolumes of a disk.
             let db_stats = dirs.disk.fs_stats(&dirs.db_directory).ok();
             let log_stats = dirs.disk.fs_stats(log_directory).ok();
             db_stats.zip(log_stats).is_none_or(|(db_stats, log_stats)| {
@@ -186,7 +186,11 @@ impl SpaceMonitor {
         let has_reserve = dirs.log_directory.is_none()
             && (dirs.reserve.reserved_bytes() > 0 || dirs.reserve.is_used_up());
         if !has_reserve && self.needed_bytes() < DISK_HEADROOM_BYTES {
-            self.mark_full_if_probe_fails(dirs, dirs.log_or_db_directory(), DISK_HEADROOM_BYTES);
+            self.mark_full_if_allocation_fails(
+                dirs,
+                dirs.log_or_db_directory(),
+                DISK_HEADROOM_BYTES,
+            );
         }
     }
 
@@ -211,7 +215,7 @@ impl SpaceMonitor {
                     DISK_FULL_BYTES
                 };
                 (is_forced_probe || read_free_bytes(directory) >= bytes)
-                    && !self.probe_fails(dirs, directory, bytes)
+                    && !self.allocation_fails(dirs, directory, bytes)
             };
             if !dirs.directories().all(has_space) {
                 return;
@@ -227,7 +231,7 @@ impl SpaceMonitor {
         } else {
             for directory in dirs.directories() {
                 if read_free_bytes(directory) < DISK_FULL_BYTES {
-                    self.mark_full_if_probe_fails(dirs, directory, DISK_FULL_BYTES);
+                    self.mark_full_if_allocation_fails(dirs, directory, DISK_FULL_BYTES);
                 }
             }
         }
@@ -252,8 +256,8 @@ impl SpaceMonitor {
         }
     }
 
-    fn mark_full_if_probe_fails(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
-        if self.probe_fails(dirs, directory, bytes) {
+    fn mark_full_if_allocation_fails(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) {
+        if self.allocation_fails(dirs, directory, bytes) {
             self.0.needed_bytes.fetch_max(bytes, Ordering::AcqRel);
             mainstay_events::emit!(
                 self.0.events,
@@ -268,7 +272,7 @@ impl SpaceMonitor {
 
     /// Tries to allocate `bytes` in `directory`, and returns whether that fails for lack of space.
     /// Other errors, such as running out of file descriptors, are ignored.
-    fn probe_fails(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) -> bool {
+    fn allocation_fails(&self, dirs: &MemberDirs, directory: &Path, bytes: u64) -> bool {
         let _probe_guard = self.0.probe_lock.lock();
         let path = directory.join(PROBE_FILE);
         let result =
@@ -294,7 +298,8 @@ impl MemberDirs {
             .map(PathBuf::as_path)
     }
 
-    /// Returns the file system statistics, or zeros if unavailable, so that every check probes.
+    /// Returns the file system statistics. If they are unavailable, returns zeros, which makes
+    /// every check try an allocation.
     fn fs_stats(&self, directory: &Path) -> FsStats {
         self.disk.fs_stats(directory).unwrap_or_default()
     }

@@ -15,7 +15,7 @@ pub trait Part: Send {
     /// Does a bounded amount of the work that is queued or due.
     fn turn(&mut self) -> NextTurn;
 
-    /// Returns the input queue. A new item in it triggers a turn.
+    /// Returns the input queue. A new item in it triggers a call to [`Part::turn`].
     fn inbox(&self) -> &dyn Inbox;
 
     /// Returns whether this part is waiting for another part. The watchdog does not count the
@@ -25,7 +25,7 @@ pub trait Part: Send {
     }
 }
 
-/// When a part needs its next turn. All times come from the member's monotonic clock.
+/// When [`Part::turn`] must next be called. All times come from the member's monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextTurn {
     /// Immediately, because more work is pending.
@@ -44,7 +44,7 @@ pub(crate) fn run(part: &mut dyn Part, clock: &dyn Clock, activity: Option<&Thre
     let time_until = |time: Duration| time.saturating_sub(clock.now());
     loop {
         if let Some(activity) = activity {
-            activity.begin_turn(part.is_blocked());
+            activity.record_work_start(part.is_blocked());
         }
 
         match part.turn() {

@@ -265,7 +265,7 @@ impl<T> Receiver<T> {
     }
 }
 
-/// A type-erased receiver, which lets a thread or the simulator wait for a part's input.
+/// A type-erased receiver, which lets a thread or the simulator wait for input.
 pub trait Inbox {
     /// Sleeps until the queue has an item, or for `timeout`. The item stays in the queue. Returns
     /// `false` if the queue is empty and all senders have been dropped.

@@ -1,4 +1,4 @@
-//! Thread pool for disk reads and long scans, so that a shard never blocks.
+//! Thread pool for disk reads and long scans, so that client-serving threads never block.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -35,12 +35,12 @@ pub(crate) fn cancellable_job<T: Send + 'static>(
         }
     };
 
-    let result = async move {
+    let result_future = async move {
         // The future owns the only strong reference to the work.
         let _work = work;
         receiver.await
     };
-    (Box::new(job), result)
+    (Box::new(job), result_future)
 }
 
 /// Maximum number of queued jobs, beyond which callers wait. etcd has no equivalent limit.
@@ -167,7 +167,7 @@ mod tests {
     #[tokio::test(flavor = "current_thread")]
     async fn priority_job_runs_first_and_uses_no_queue_capacity() {
         let (pool, workers) = ReadPool::new(0);
-        let (priority_job, result) = cancellable_job(|| ());
+        let (priority_job, result_future) = cancellable_job(|| ());
         pool.run_with_priority(priority_job);
         for _ in 0..QUEUED_JOBS_MAX {
             pool.run(Box::new(|| panic!("a normal job ran before a priority job")))
@@ -179,17 +179,17 @@ mod tests {
         for _ in 0..2 {
             run_next_job(&workers);
         }
-        assert_eq!(result.await, Ok(()));
+        assert_eq!(result_future.await, Ok(()));
     }
 
     #[test]
     fn cancelled_job_is_freed_without_running() {
         let request = Arc::new(());
         let captured_request = Arc::clone(&request);
-        let (job, result) =
+        let (job, result_future) =
             cancellable_job::<()>(move || panic!("cancelled job ran with {captured_request:?}"));
 
-        drop(result);
+        drop(result_future);
         assert_eq!(Arc::strong_count(&request), 1);
         job();
     }

@@ -75,7 +75,7 @@ impl StopSignal {
     }
 
     /// Stops the member because it was removed from the cluster.
-    pub(crate) fn fail_removed(&self) {
+    pub(crate) fn set_member_removed(&self) {
         self.set(StopReason::Removed);
     }
 

@@ -29,7 +29,7 @@ pub(crate) struct ThreadActivity {
     pub(crate) name: String,
     /// Distinguishes threads that have the same name.
     id: u64,
-    turns: AtomicU64,
+    progress_count: AtomicU64,
     /// When the thread next has work, in milliseconds on the member's clock.
     work_due_at_ms: AtomicU64,
     /// Whether the thread was woken for input, and has not gone to sleep since.
@@ -37,10 +37,10 @@ pub(crate) struct ThreadActivity {
 }
 
 impl ThreadActivity {
-    /// Records the start of a turn, which counts as progress unless the part is blocked.
-    pub(crate) fn begin_turn(&self, is_blocked: bool) {
+    /// Records the start of a unit of work, which counts as progress unless the thread is blocked.
+    pub(crate) fn record_work_start(&self, is_blocked: bool) {
         self.work_due_at_ms.store(0, Ordering::Relaxed);
-        self.turns.fetch_add(u64::from(!is_blocked), Ordering::Relaxed);
+        self.progress_count.fetch_add(u64::from(!is_blocked), Ordering::Relaxed);
     }
 
     /// Records that the thread is idle until input arrives or `deadline` passes.
@@ -72,7 +72,7 @@ impl WatchedThreads {
         let activity = Arc::new(ThreadActivity {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             name: std::thread::current().name().unwrap_or("unnamed").to_owned(),
-            turns: AtomicU64::new(0),
+            progress_count: AtomicU64::new(0),
             work_due_at_ms: AtomicU64::new(0),
             wakeup_flag,
         });
@@ -116,7 +116,7 @@ impl WatchdogReport {
 /// The progress of one thread as of the last sample.
 #[derive(Default)]
 struct SampledProgress {
-    turns: u64,
+    progress_count: u64,
     /// Number of consecutive samples in which the thread had work but made no progress.
     stalled_samples: u64,
 }
@@ -150,11 +150,11 @@ impl Watchdog {
 
     /// Samples one thread, and returns for how many samples it has made no progress.
     fn sample_thread(&mut self, activity: &ThreadActivity, now: Duration) -> u64 {
-        let turns = activity.turns.load(Ordering::Relaxed);
+        let progress_count = activity.progress_count.load(Ordering::Relaxed);
         let thread = activity.name.clone();
-        let SampledProgress { turns: previous_turns, stalled_samples } =
+        let SampledProgress { progress_count: previous_count, stalled_samples } =
             self.progress.entry(activity.id).or_default();
-        let has_progressed = std::mem::replace(previous_turns, turns) != turns;
+        let has_progressed = std::mem::replace(previous_count, progress_count) != progress_count;
         let duration = SAMPLE_INTERVAL * u32::try_from(*stalled_samples + 1).unwrap_or(u32::MAX);
 
         if has_progressed || !activity.has_work(now) {
@@ -195,21 +195,21 @@ mod tests {
     #[test]
     fn watchdog_reports_only_threads_with_pending_work() {
         let applier = register_thread("apply");
-        let stuck_after =
+        let stuck_threads_after =
             |sample_count| run_watchdog(sample_count, std::slice::from_ref(&applier)).names;
-        assert_eq!(stuck_after(STUCK_SAMPLES - 1), [""; 0]);
-        assert_eq!(stuck_after(STUCK_SAMPLES), ["apply"]);
+        assert_eq!(stuck_threads_after(STUCK_SAMPLES - 1), [""; 0]);
+        assert_eq!(stuck_threads_after(STUCK_SAMPLES), ["apply"]);
 
         applier.mark_idle_until(None);
-        assert_eq!(stuck_after(100), [""; 0]);
+        assert_eq!(stuck_threads_after(100), [""; 0]);
 
         applier.mark_idle_until(Some(Duration::from_secs(50)));
-        assert_eq!(stuck_after(50).len(), 0, "the deadline has not passed yet");
-        assert_eq!(stuck_after(60).len(), 1, "the deadline has passed");
+        assert_eq!(stuck_threads_after(50).len(), 0, "the deadline has not passed yet");
+        assert_eq!(stuck_threads_after(60).len(), 1, "the deadline has passed");
 
         applier.mark_idle_until(None);
         applier.wakeup_flag.store(true, Ordering::Relaxed);
-        assert_eq!(stuck_after(10), ["apply"], "the thread was woken for input");
+        assert_eq!(stuck_threads_after(10), ["apply"], "the thread was woken for input");
     }
 
     #[test]
@@ -222,9 +222,9 @@ mod tests {
     }
 
     #[test]
-    fn blocked_part_is_reported_stuck_and_fails_liveness_after_one_minute() {
+    fn blocked_thread_fails_liveness_check_after_one_minute() {
         let threads = [register_thread("apply")];
-        threads[0].begin_turn(true);
+        threads[0].record_work_start(true);
         let stuck_threads = run_watchdog(LIVENESS_FAILURE_SAMPLES - 1, &threads);
         assert!(stuck_threads.names == ["apply"] && !stuck_threads.fails_liveness);
         assert!(run_watchdog(LIVENESS_FAILURE_SAMPLES, &threads).fails_liveness);

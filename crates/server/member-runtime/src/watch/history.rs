@@ -68,10 +68,10 @@ pub(crate) trait HistorySource: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if the disk cannot be read or the data is damaged.
-    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError>;
+    fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError>;
 
-    /// Reads a slice of history. Previous values are filled in for the keys of `read.prev`, except
-    /// for creates.
+    /// Reads a chunk of history. Previous values are filled in for the keys in
+    /// `read.prev_kv_range`, except for events that create a key.
     ///
     /// # Errors
     /// Fails if the first revision is compacted, the disk cannot be read, or the previous values
@@ -95,7 +95,7 @@ impl HistorySource for ViewHistory {
         self.0.load().compact_revision()
     }
 
-    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+    fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
         self.0.load_full().get_encoded_at(key, revision)
     }
 
@@ -109,18 +109,18 @@ impl HistorySource for ViewHistory {
             MvccError::Compacted => HistoryError::Compacted(view.compact_revision()),
             error => HistoryError::Failed(error.to_string()),
         };
-        let EventHistory { events, next_revision: next } = view
+        let EventHistory { events, next_revision } = view
             .history(&read.range, read.start_revision, read.revisions_max, read.bytes_max)
             .map_err(to_history_error)?;
 
-        let read_previous = |key: &[u8], revision| {
+        let read_prev_kv = |key: &[u8], revision| {
             let value = view.get_encoded_at(key, revision).map_err(to_history_error)?;
             limiter.add(revision, value).map_err(|error| HistoryError::Failed(error.to_string()))
         };
-        let (batches, first_omitted_revision) = group_into_batches(events, read, read_previous)?;
+        let (batches, first_omitted_revision) = group_into_batches(events, read, read_prev_kv)?;
         Ok(HistorySlice {
             batches: batches.into_iter().map(Arc::new).collect(),
-            next_revision: first_omitted_revision.unwrap_or(next),
+            next_revision: first_omitted_revision.unwrap_or(next_revision),
             view_revision: view.revision(),
         })
     }
@@ -131,7 +131,7 @@ impl HistorySource for ViewHistory {
 pub(super) fn group_into_batches(
     events: Vec<HistoricalEvent>,
     read: &HistoryRead,
-    mut read_previous: impl FnMut(&[u8], i64) -> Result<Option<Bytes>, HistoryError>,
+    mut read_prev_kv: impl FnMut(&[u8], i64) -> Result<Option<Bytes>, HistoryError>,
 ) -> Result<(Vec<EventBatch>, Option<i64>), HistoryError> {
     let mut batches = Vec::<EventBatch>::new();
     let mut total_bytes = 0;
@@ -148,7 +148,7 @@ pub(super) fn group_into_batches(
         let needs_prev_value =
             read.prev_kv_range.as_ref().is_some_and(|range| range.contains(&event.key));
         if needs_prev_value && !event.is_create() {
-            event.prev_kv = read_previous(&event.key, revision - 1)?;
+            event.prev_kv = read_prev_kv(&event.key, revision - 1)?;
         }
 
         total_bytes += event.memory_bytes();

@@ -71,9 +71,9 @@ impl Outbox {
     }
 
     fn enqueue_and_wake(&self, mut state: MutexGuard<'_, OutboxState>, response: WatchReply) {
-        let cost = response.outbox_bytes();
-        state.bytes += cost;
-        self.total_bytes.fetch_add(cost, Ordering::Relaxed);
+        let response_bytes = response.outbox_bytes();
+        state.bytes += response_bytes;
+        self.total_bytes.fetch_add(response_bytes, Ordering::Relaxed);
         state.queue.push_back(response);
 
         let waker = state.waker.take();

@@ -16,9 +16,9 @@ use mainstay_limits::memory::{ClientBudget, PendingReservation, Reservation};
 use mainstay_types::limits::ITEM_OVERHEAD_BYTES;
 use mainstay_watch::{EncodedEvents, ReservedEvents, WatchStreamId};
 
-/// Interval at which waiting streams are checked for their grants.
+/// How often to check whether waiting streams have been granted memory.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Time after which an unused grant is released, since its watcher may have been cancelled.
+/// Time after which granted but unused memory is released, since its watcher may be cancelled.
 const GRANT_LIFETIME: Duration = Duration::from_secs(2);
 /// Memory needed for events plus their JSON copy, as a multiple of the events' size.
 const COPY_FACTOR: usize = 3;
@@ -37,14 +37,20 @@ pub struct WatchClient {
 /// Tracks the streams that are waiting for memory or have just been granted some.
 #[derive(Default)]
 pub(super) struct ResponseMemory {
-    /// Size of the largest response that needs no reservation.
+    /// Size of the largest response that needs no memory reservation.
     small_bytes_max: usize,
-    /// For each waiting stream, the id of the watcher whose response did not fit, and its request.
-    waiting_streams: BTreeMap<WatchStreamId, (i64, PendingReservation)>,
+    waiting_streams: BTreeMap<WatchStreamId, PendingMemoryGrant>,
     grants: BTreeMap<WatchStreamId, MemoryGrant>,
-    /// Events reserved in this turn, by address, so that streams can share one reservation.
+    /// Events reserved since the last [`Self::poll_grants`], by address, so that streams with the
+    /// same events can share one memory reservation.
     shared_events: BTreeMap<usize, Weak<EventsWithReservation>>,
     next_check: Duration,
+}
+
+/// A request for memory on behalf of a watcher whose response did not fit in the budget.
+struct PendingMemoryGrant {
+    watch_id: i64,
+    reservation: PendingReservation,
 }
 
 /// Memory set aside for the next response of a watcher that had to wait.
@@ -54,7 +60,7 @@ struct MemoryGrant {
     expires_at: Duration,
 }
 
-/// Events together with a reservation that is released when they are dropped.
+/// Events together with a memory reservation that is released when they are dropped.
 #[derive(Debug)]
 struct EventsWithReservation {
     events: EncodedEvents,
@@ -72,7 +78,7 @@ impl ResponseMemory {
         ResponseMemory { small_bytes_max, ..ResponseMemory::default() }
     }
 
-    /// Attaches a reservation to a watcher's `events`, unless they are small. Returns `false` if
+    /// Reserves memory for a watcher's `events`, unless they are small. Returns `false` if
     /// the stream must wait until [`ResponseMemory::poll_grants`] returns it.
     pub(super) fn reserve(
         &mut self,
@@ -89,31 +95,32 @@ impl ResponseMemory {
             return true;
         }
 
-        let memory = &client.memory;
+        let client_budget = &client.memory;
         let size_factor = if client.needs_copies { COPY_FACTOR } else { 1 };
-        let address = match events.as_slice() {
+        let events_address = match events.as_slice() {
             [event] => event.as_ptr().addr(),
             list => list.as_ptr().addr(),
         };
         let mut reserved_events = if client.needs_copies {
             None
         } else {
-            self.shared_events.get(&address).and_then(Weak::upgrade)
+            self.shared_events.get(&events_address).and_then(Weak::upgrade)
         };
         // Cap the reservation instead of failing: the events are already in memory, and a revision
         // cannot be split.
-        let bytes =
-            bytes.saturating_mul(size_factor).min(memory.budget().max_reservation_bytes(Responses));
+        let bytes = bytes
+            .saturating_mul(size_factor)
+            .min(client_budget.budget().max_reservation_bytes(Responses));
 
         if reserved_events.is_none() {
             let reservation = match watcher_grant {
                 Some((_, MemoryGrant { mut reservation, .. })) => {
                     reservation.try_resize(bytes).then_some(reservation)
                 }
-                // Skip the queue, or a busy watcher would starve the one that has the stream's
-                // grant.
-                None if stream_has_grant => memory.try_reserve_urgent(Responses, bytes),
-                None => memory.try_reserve(Responses, bytes),
+                // Another watcher of this stream has been granted memory. Bypass the budget's
+                // queue, because waiting would discard that grant and could starve that watcher.
+                None if stream_has_grant => client_budget.try_reserve_urgent(Responses, bytes),
+                None => client_budget.try_reserve(Responses, bytes),
             };
             if let Some(mut reservation) = reservation {
                 reservation.mark_shared();
@@ -121,24 +128,25 @@ impl ResponseMemory {
                     events: events.clone(),
                     _reservation: reservation,
                 });
-                self.shared_events.insert(address, Arc::downgrade(&new_events));
+                self.shared_events.insert(events_address, Arc::downgrade(&new_events));
                 reserved_events = Some(new_events);
             }
         } else {
-            // The events are already paid for, so release the grant.
+            // Another stream has already reserved memory for these events, so release the grant.
             drop(watcher_grant);
         }
 
         let Some(reserved_events) = reserved_events else {
             self.grants.remove(&stream);
-            self.waiting_streams
-                .entry(stream)
-                .or_insert_with(|| (watch_id, memory.reserve(Responses, bytes)));
+            self.waiting_streams.entry(stream).or_insert_with(|| PendingMemoryGrant {
+                watch_id,
+                reservation: client_budget.reserve(Responses, bytes),
+            });
             return false;
         };
 
         // Each stream adds an empty reservation, which marks its client as having unread data.
-        let unread_marker = memory.force_reserve(Responses, 0);
+        let unread_marker = client_budget.force_reserve(Responses, 0);
         unread_marker.set_awaiting_client(true);
         *events = EncodedEvents::Reserved(Arc::new(EventsWithReservation {
             events: EncodedEvents::Reserved(reserved_events),
@@ -158,7 +166,7 @@ impl ResponseMemory {
         (!self.waiting_streams.is_empty() || !self.grants.is_empty()).then_some(self.next_check)
     }
 
-    /// Expires unused grants, and returns the streams that can resume. Called in every hub turn.
+    /// Expires unused grants, and returns the streams that can resume. Called on each hub run.
     pub(super) fn poll_grants(&mut self, now: Duration) -> Vec<WatchStreamId> {
         self.shared_events.clear();
         let mut resumed_streams = Vec::new();
@@ -170,8 +178,8 @@ impl ResponseMemory {
         self.grants.retain(|_, grant| now < grant.expires_at);
 
         let mut cx = Context::from_waker(Waker::noop());
-        self.waiting_streams.retain(|stream, (watch_id, wait)| {
-            let Poll::Ready(result) = Pin::new(wait).poll(&mut cx) else { return true };
+        self.waiting_streams.retain(|stream, PendingMemoryGrant { watch_id, reservation }| {
+            let Poll::Ready(result) = Pin::new(reservation).poll(&mut cx) else { return true };
             if let Ok(reservation) = result {
                 let grant = MemoryGrant {
                     watch_id: *watch_id,
@@ -220,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_events_are_charged_once_if_shared_and_per_stream_if_copied() {
+    fn watch_streams_share_event_memory_unless_they_need_copies() {
         for (needs_copies, expected_count) in [(false, 99), (true, 1)] {
             let mut memory = ResponseMemory::new(0);
             let client = new_client(needs_copies);
@@ -238,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_watch_events_await_only_clients_that_have_not_read_them() {
+    fn shared_watch_events_count_as_unread_only_for_slow_client() {
         let mut memory = ResponseMemory::new(0);
         let fast_client = new_client(false);
         let slow_client = WatchClient {
@@ -257,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_watcher_is_granted_memory_and_unused_grant_expires() {
+    fn unused_memory_grant_passes_to_next_waiting_watcher() {
         let mut memory = ResponseMemory::new(0);
         let client = new_client(false);
         let mut responses = [(); 5].map(|()| large_events());

@@ -58,7 +58,7 @@ impl HistorySource for FakeStore {
         -1
     }
 
-    fn previous(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
+    fn read_kv_at(&self, key: &[u8], revision: i64) -> Result<Option<Bytes>, MvccError> {
         let batches = self.batches.lock();
         let mut earlier_batches = batches.iter().rev().filter(|batch| batch.revision <= revision);
         let latest_write = earlier_batches.find(|batch| batch.events[0].key == key);
@@ -67,18 +67,18 @@ impl HistorySource for FakeStore {
 
     fn read(&self, read: &HistoryRead, _: PrevValueLimiter) -> Result<HistorySlice, HistoryError> {
         let batches = self.batches.lock();
-        let at_revision = batches.len() as i64 + 1;
-        let is_requested = |batch: &&Arc<EventBatch>| {
+        let current_revision = batches.len() as i64 + 1;
+        let matches_read = |batch: &&Arc<EventBatch>| {
             batch.revision >= read.start_revision && read.range.contains(&batch.events[0].key)
         };
         let mut batches: Vec<_> =
-            batches.iter().filter(is_requested).take(read.revisions_max + 1).cloned().collect();
+            batches.iter().filter(matches_read).take(read.revisions_max + 1).cloned().collect();
 
-        let mut next_revision = at_revision + 1;
+        let mut next_revision = current_revision + 1;
         if batches.len() > read.revisions_max {
             next_revision = batches.pop().unwrap().revision;
         }
-        Ok(HistorySlice { batches, next_revision, view_revision: at_revision })
+        Ok(HistorySlice { batches, next_revision, view_revision: current_revision })
     }
 }
 
@@ -130,23 +130,23 @@ struct WatchFixture {
     handle: WatchHandle,
 }
 
-/// The two watch parts, which do nothing until the test runs a turn or spawns their threads.
-struct WatchParts {
-    watch: WatchPart,
-    history: HistoryPart,
+/// The state of both watch threads, which do nothing until the test steps or spawns them.
+struct WatchWorkers {
+    watch: WatchLoop,
+    history: WatchHistoryReader,
 }
 
-impl WatchParts {
+impl WatchWorkers {
     fn spawn_threads(self) -> [JoinHandle<()>; 2] {
-        [spawn_part(Box::new(self.watch)), spawn_part(Box::new(self.history))]
+        [spawn_worker(Box::new(self.watch)), spawn_worker(Box::new(self.history))]
     }
 }
 
-fn spawn_part(mut part: Box<dyn Part>) -> JoinHandle<()> {
+fn spawn_worker(mut part: Box<dyn Part>) -> JoinHandle<()> {
     std::thread::spawn(move || part::run(&mut *part, &FrozenClock, None))
 }
 
-fn set_up_without_threads() -> (WatchFixture, WatchParts) {
+fn set_up_without_threads() -> (WatchFixture, WatchWorkers) {
     let store = Arc::new(FakeStore::default());
     let stats = Arc::new(Stats::default());
     let deps = WatchDeps {
@@ -160,16 +160,20 @@ fn set_up_without_threads() -> (WatchFixture, WatchParts) {
     };
 
     let (handle, watch, history) = new(deps);
-    (WatchFixture { store, stats, handle }, WatchParts { watch, history })
+    (WatchFixture { store, stats, handle }, WatchWorkers { watch, history })
 }
 
 fn set_up_with_threads() -> WatchFixture {
-    let (fixture, parts) = set_up_without_threads();
-    parts.spawn_threads();
+    let (fixture, workers) = set_up_without_threads();
+    workers.spawn_threads();
     fixture
 }
 
-fn create_command(key: &'static str, end: &'static str, start_revision: i64) -> WatchCommand {
+fn create_watcher_command(
+    key: &'static str,
+    end: &'static str,
+    start_revision: i64,
+) -> WatchCommand {
     WatchCommand::Create(CreateWatcher {
         range: KeyRange::from_wire(key.into(), end.into()),
         start_revision,
@@ -199,10 +203,10 @@ fn read_revisions_until(stream: &mut WatchStream, last_revision: i64) -> Vec<i64
 
 #[test]
 fn slow_watch_stream_receives_all_events() {
-    let (WatchFixture { store, stats, handle }, parts) = set_up_without_threads();
-    let threads = parts.spawn_threads();
+    let (WatchFixture { store, stats, handle }, workers) = set_up_without_threads();
+    let threads = workers.spawn_threads();
     let mut stream = handle.open_stream(None);
-    stream.send(create_command("k", "l", 0));
+    stream.send(create_watcher_command("k", "l", 0));
     assert_eq!(next_response(&mut stream).unwrap().body, WatchResponseBody::Created);
 
     for _ in 0..5_000 {
@@ -231,7 +235,7 @@ fn events_published_without_streams_are_read_from_history() {
     }
 
     let mut stream = handle.open_stream(None);
-    stream.send(create_command("k3", "", 1_500));
+    stream.send(create_watcher_command("k3", "", 1_500));
     stream.send(WatchCommand::Progress);
     let revisions = read_revisions_until(&mut stream, 2_993);
     assert_eq!(revisions, (1_503..3_000).step_by(10).collect::<Vec<_>>());
@@ -257,12 +261,13 @@ fn events_published_without_streams_are_read_from_history() {
     assert_eq!(stats.pending_events.get(), 0);
 }
 
+/// This includes revisions whose events were never queued and must be read from history.
 #[test]
-fn watch_omits_revisions_before_creation_and_delivers_skipped_revisions() {
+fn watcher_receives_exactly_the_revisions_after_its_creation() {
     let WatchFixture { store, handle, .. } = set_up_with_threads();
     let mut stream = handle.open_stream(None);
     let visible_batch = store.write();
-    stream.send(create_command("k", "l", 0));
+    stream.send(create_watcher_command("k", "l", 0));
     let response = next_response(&mut stream).unwrap();
     assert_eq!((response.revision, response.body), (2, WatchResponseBody::Created));
 
@@ -288,7 +293,7 @@ fn fast_and_slow_watchers_receive_all_events_during_concurrent_writes() {
             let store = &store;
             scope.spawn(move || {
                 let start_revision = if reader_index == 0 { 1 } else { store.revision() + 1 };
-                stream.send(create_command("k", "l", start_revision));
+                stream.send(create_watcher_command("k", "l", start_revision));
 
                 let revisions_per_read = [1, 1_000, 3_000, 7_000][reader_index];
                 let mut next_revision = start_revision.max(2);
@@ -314,7 +319,7 @@ fn event_is_delivered_to_each_of_1000_watch_streams() {
     let WatchFixture { store, handle, .. } = set_up_with_threads();
     let mut streams: Vec<WatchStream> = (0..1_000).map(|_| handle.open_stream(None)).collect();
     for stream in &mut streams {
-        stream.send(create_command("k", "l", 0));
+        stream.send(create_watcher_command("k", "l", 0));
         assert_eq!(next_response(stream).unwrap().body, WatchResponseBody::Created);
     }
 
@@ -361,7 +366,7 @@ fn outboxes_share_byte_limit_without_losing_events() {
     let outbox_bytes = Arc::clone(&handle.inner.state.outbox_bytes);
     let mut streams = [handle.open_stream(None), handle.open_stream(None)];
     for stream in &mut streams {
-        stream.send(create_command("k", "l", 0));
+        stream.send(create_watcher_command("k", "l", 0));
         assert_eq!(next_response(stream).unwrap().body, WatchResponseBody::Created);
     }
     assert_eq!(outbox_bytes.load(Ordering::Relaxed), 0, "delivered responses are not counted");
@@ -384,16 +389,16 @@ fn outboxes_share_byte_limit_without_losing_events() {
     assert_eq!(outbox_bytes.load(Ordering::Relaxed), WATCH_OUTBOXES_BYTES_MAX);
 }
 
-fn drain_and_count_inputs(watch_part: &WatchPart) -> usize {
-    std::iter::from_fn(|| watch_part.inputs.try_recv()).count()
+fn drain_and_count_inputs(watch_loop: &WatchLoop) -> usize {
+    std::iter::from_fn(|| watch_loop.inputs.try_recv()).count()
 }
 
 #[test]
 fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
-    let (WatchFixture { store, handle, .. }, mut parts) = set_up_without_threads();
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
     let mut stream = handle.open_stream(None);
-    stream.send(create_command("k", "l", 0));
-    parts.watch.turn();
+    stream.send(create_watcher_command("k", "l", 0));
+    workers.watch.turn();
 
     let value = Bytes::from(vec![0; 1 << 20]);
     for _ in 0..(WATCH_QUEUE_BYTES_MAX >> 20) + 3 {
@@ -401,7 +406,7 @@ fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
         assert!(handle.queued_bytes() <= WATCH_QUEUE_BYTES_MAX);
     }
 
-    let _threads = parts.spawn_threads();
+    let _threads = workers.spawn_threads();
     let last_revision = store.revision();
     assert_eq!(
         read_revisions_until(&mut stream, last_revision),
@@ -412,52 +417,52 @@ fn stalled_watch_hub_limits_queued_bytes_without_losing_events() {
 }
 
 #[test]
-fn skipped_revisions_and_compactions_coalesce_into_one_watch_input() {
-    let (WatchFixture { handle, .. }, mut parts) = set_up_without_threads();
+fn repeated_revision_and_compaction_notifications_queue_one_watch_input() {
+    let (WatchFixture { handle, .. }, mut workers) = set_up_without_threads();
     let _stream = handle.open_stream(None);
-    parts.watch.turn();
+    workers.watch.turn();
 
     for revision in 2..100 {
         handle.skip_to(revision);
         handle.report_compaction(revision);
     }
-    assert_eq!(drain_and_count_inputs(&parts.watch), 1);
+    assert_eq!(drain_and_count_inputs(&workers.watch), 1);
 }
 
 #[test]
-fn watch_hub_advances_to_skipped_revision_despite_queued_commands() {
-    let (WatchFixture { store, handle, .. }, mut parts) = set_up_without_threads();
+fn watch_hub_catches_up_with_store_despite_queued_commands() {
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
     let stream = handle.open_stream(None);
     handle.skip_to(store.write().revision);
-    for _ in 0..2 * INPUTS_PER_TURN {
+    for _ in 0..2 * INPUTS_PER_BATCH {
         stream.send(WatchCommand::Progress);
     }
 
-    parts.watch.turn();
-    assert_eq!(parts.watch.worker.lock().hub.revision(), 2);
+    workers.watch.turn();
+    assert_eq!(workers.watch.worker.lock().hub.revision(), 2);
 }
 
 #[test]
 fn command_of_closed_watch_stream_holds_memory_until_handled() {
-    let (WatchFixture { handle, .. }, mut parts) = set_up_without_threads();
+    let (WatchFixture { handle, .. }, mut workers) = set_up_without_threads();
     let key: &'static str = "k".repeat(1 << 20).leak();
-    handle.open_stream(None).send(create_command(key, "", 0));
+    handle.open_stream(None).send(create_watcher_command(key, "", 0));
     let reserved_bytes =
         || handle.inner.internal_client.memory.reserved_bytes(MemoryAccount::Calls);
     assert!(reserved_bytes() > key.len());
 
-    parts.watch.turn();
+    workers.watch.turn();
     assert_eq!(reserved_bytes(), 0);
 }
 
 #[test]
 fn previous_values_count_towards_history_read_byte_limit() {
-    let (WatchFixture { store, handle, .. }, mut parts) = set_up_without_threads();
+    let (WatchFixture { store, handle, .. }, mut workers) = set_up_without_threads();
     handle.skip_to(store.write().revision);
     let stream = handle.open_stream(None);
-    stream.send(create_command("k3", "", 1));
-    parts.watch.turn();
-    let read = parts.history.reads.try_recv().expect("the watcher needs history");
+    stream.send(create_watcher_command("k3", "", 1));
+    workers.watch.turn();
+    let read = workers.history.reads.try_recv().expect("the watcher needs history");
 
     let delete_event = |revision| mainstay_mvcc::HistoricalEvent {
         deleted: true,

@@ -1,4 +1,4 @@
-//! Tests the round pacer against modeled clients in simulated time.
+//! Tests the replication pacer against modeled clients in simulated time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,29 +13,29 @@ const INTERVAL_MAX: Duration = Duration::from_millis(4);
 const RUN_DURATION: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-struct RunStats {
+struct ReplicationStats {
     writes: usize,
     rounds: usize,
     longest_wait: Duration,
 }
 
-/// Simulates a leader whose rounds take one millisecond. If `think_time` is set, each response
-/// triggers another write after roughly that delay.
+/// Simulates a leader that replicates each batch in one millisecond. If `think_time` is set, each
+/// response triggers another write after roughly that delay.
 fn simulate_leader(
     interval_max: Duration,
     arrivals: Vec<Duration>,
     think_time: Option<Duration>,
-) -> RunStats {
+) -> ReplicationStats {
     let mut rng = SimRng::new(1);
     let mut arrivals: BinaryHeap<_> = arrivals.into_iter().map(Reverse).collect();
-    let mut pacer = RoundPacer::new(interval_max);
-    let mut stats = RunStats::default();
-    let mut next_round = Duration::ZERO;
+    let mut pacer = ReplicationPacer::new(interval_max);
+    let mut stats = ReplicationStats::default();
+    let mut next_round_at = Duration::ZERO;
 
     while let Some(&Reverse(first_arrival)) =
         arrivals.peek().filter(|first_arrival| first_arrival.0 < RUN_DURATION)
     {
-        let now = first_arrival.max(next_round);
+        let now = first_arrival.max(next_round_at);
         let mut write_count = 0;
         while arrivals.peek().is_some_and(|arrival| arrival.0 <= now) {
             arrivals.pop();
@@ -51,7 +51,7 @@ fn simulate_leader(
         stats.longest_wait = stats.longest_wait.max(now - first_arrival);
 
         let last_index = Index(stats.writes as u64);
-        next_round = now + pacer.record_round(now, write_count, last_index);
+        next_round_at = now + pacer.record_replication_round(now, write_count, last_index);
         pacer.record_commit(now + MS, last_index);
     }
     stats
@@ -67,7 +67,7 @@ fn random_arrivals(rate: u64) -> Vec<Duration> {
 }
 
 #[test]
-fn pacer_batches_independent_writes_into_shared_rounds() {
+fn replication_pacer_batches_independent_writes() {
     for rate in [1_000, 5_000] {
         let stats = simulate_leader(INTERVAL_MAX, random_arrivals(rate), None);
         assert!(stats.writes > 3 * stats.rounds, "{rate}: {stats:?}");
@@ -76,7 +76,7 @@ fn pacer_batches_independent_writes_into_shared_rounds() {
 }
 
 #[test]
-fn pacer_does_not_delay_infrequent_writes() {
+fn replication_pacer_does_not_delay_infrequent_writes() {
     assert_eq!(
         simulate_leader(INTERVAL_MAX, random_arrivals(100), None).longest_wait,
         Duration::ZERO
@@ -84,7 +84,7 @@ fn pacer_does_not_delay_infrequent_writes() {
 }
 
 #[test]
-fn zero_max_round_interval_disables_pacing() {
+fn replication_pacing_is_disabled_when_max_interval_is_zero() {
     assert_eq!(
         simulate_leader(Duration::ZERO, random_arrivals(5_000), None).longest_wait,
         Duration::ZERO
@@ -92,7 +92,7 @@ fn zero_max_round_interval_disables_pacing() {
 }
 
 #[test]
-fn pacer_preserves_throughput_of_closed_loop_clients() {
+fn replication_pacer_preserves_throughput_of_closed_loop_clients() {
     for clients in [1, 2, 8, 64] {
         for think_time in [Duration::ZERO, MS, 4 * MS] {
             let count_writes = |interval_max| {

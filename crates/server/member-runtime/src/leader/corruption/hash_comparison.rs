@@ -9,20 +9,20 @@ use super::PeerHashReport;
 
 /// The leader's own hashes, computed before and after it requested the followers' hashes. The
 /// second one follows a linearizable read, so no healthy follower can have been ahead of it.
-pub(super) struct PeriodicCheck {
+pub(super) struct PeriodicHashCheck {
     pub(super) local_id: MemberId,
     pub(super) hash_before: KvHash,
     pub(super) hash_after: KvHash,
 }
 
-impl PeriodicCheck {
+impl PeriodicHashCheck {
     /// Returns the first member that is found to be corrupt, and the reason. As in etcd, each
     /// check reports at most one member.
-    pub(super) fn find_corrupt(
+    pub(super) fn find_corrupt_member(
         &self,
         peers: &[PeerHashReport],
     ) -> Option<(MemberId, &'static str)> {
-        let PeriodicCheck { local_id, hash_before, hash_after } = self;
+        let PeriodicHashCheck { local_id, hash_before, hash_after } = self;
         let has_same_revisions = hash_before.revision == hash_after.revision
             && hash_before.compact_revision == hash_after.compact_revision;
         if has_same_revisions && hash_before.hash != hash_after.hash {
@@ -118,61 +118,65 @@ mod tests {
         (peer, Some(PeerHash { hash, compact_revision, hash_revision: revision, revision }))
     }
 
-    fn find_corrupt(
+    fn find_corrupt_member(
         hash_before: KvHash,
         hash_after: KvHash,
         peers: &[PeerHashReport],
     ) -> Option<MemberId> {
-        PeriodicCheck { local_id: LEADER, hash_before, hash_after }
-            .find_corrupt(peers)
+        PeriodicHashCheck { local_id: LEADER, hash_before, hash_after }
+            .find_corrupt_member(peers)
             .map(|(member, _)| member)
     }
 
     #[test]
-    fn periodic_check_identifies_corrupt_leader_or_first_corrupt_follower() {
+    fn periodic_hash_check_identifies_first_corrupt_member() {
         let baseline = local_hash(7, 5, 10);
         assert_eq!(
-            find_corrupt(baseline, baseline, &[report(PEER_A, 7, 5, 10), (PEER_B, None)]),
+            find_corrupt_member(baseline, baseline, &[report(PEER_A, 7, 5, 10), (PEER_B, None)]),
             None
         );
         assert_eq!(
-            find_corrupt(baseline, local_hash(8, 5, 10), &[]),
+            find_corrupt_member(baseline, local_hash(8, 5, 10), &[]),
             Some(LEADER),
             "the hash changed without a write"
         );
         assert_eq!(
-            find_corrupt(baseline, local_hash(8, 5, 11), &[]),
+            find_corrupt_member(baseline, local_hash(8, 5, 11), &[]),
             None,
             "a write explains the new hash"
         );
         assert_eq!(
-            find_corrupt(baseline, baseline, &[report(PEER_A, 8, 5, 10), report(PEER_B, 9, 5, 10)]),
+            find_corrupt_member(
+                baseline,
+                baseline,
+                &[report(PEER_A, 8, 5, 10), report(PEER_B, 9, 5, 10)]
+            ),
             Some(PEER_A)
         );
         assert_eq!(
-            find_corrupt(baseline, baseline, &[report(PEER_A, 8, 4, 10)]),
+            find_corrupt_member(baseline, baseline, &[report(PEER_A, 8, 4, 10)]),
             None,
             "different compaction revision"
         );
         assert_eq!(
-            find_corrupt(baseline, baseline, &[report(PEER_A, 7, 5, 11)]),
+            find_corrupt_member(baseline, baseline, &[report(PEER_A, 7, 5, 11)]),
             Some(PEER_A),
             "ahead of the leader"
         );
         assert_eq!(
-            find_corrupt(baseline, baseline, &[report(PEER_A, 7, 6, 10)]),
+            find_corrupt_member(baseline, baseline, &[report(PEER_A, 7, 6, 10)]),
             Some(PEER_A),
             "compacted further than the leader"
         );
         assert_eq!(
-            find_corrupt(baseline, local_hash(9, 6, 12), &[report(PEER_A, 1, 6, 12)]),
+            find_corrupt_member(baseline, local_hash(9, 6, 12), &[report(PEER_A, 1, 6, 12)]),
             None,
             "the leader advanced during the check"
         );
     }
 
     #[test]
-    fn compaction_hash_check_blames_members_outside_majority() {
+    fn compaction_hash_check_reports_members_that_differ_from_majority() {
         let leader_hash = local_hash(7, 5, 10);
         let verdict_for = |peers: &[PeerHashReport]| {
             HashTally::from_reports(LEADER, &leader_hash, peers).verdict()

@@ -1,6 +1,7 @@
 //! Decides when a background pass of online defragmentation begins.
 //!
-//! The rules are in docs/design/online-defragmentation.md. The caller supplies the time.
+//! A *pass* moves pages from the end of the database file into free space, and then truncates the
+//! file. The rules are in docs/design/online-defragmentation.md. The caller supplies the time.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ const LASTING_FREE_TIME: Duration = Duration::from_secs(600);
 const URGENT_FREE_PERCENT: u64 = 10;
 /// Minimum free space in the file that justifies an urgent pass.
 const URGENT_FREE_BYTES_MIN: u64 = 256 << 10;
-/// Minimum time between a drop of the size in use and a pass. A drop indicates that a compaction is
-/// running.
+/// How long defragmentation waits after the size in use has dropped, because a drop indicates that
+/// a compaction is running.
 pub(super) const STEADY_TIME: Duration = Duration::from_secs(2);
 /// Initial delay after a pass that freed little space; it doubles with each such pass. It starts
 /// short because the cause may be transient, and writes may be waiting for the space.
@@ -35,9 +36,9 @@ pub(super) struct DbUsage {
     pub(super) is_urgent: bool,
 }
 
-/// A period during which no pass starts.
+/// A time span during which no background defragmentation starts.
 #[derive(Clone, Copy)]
-struct Cooldown {
+struct DefragCooldown {
     start: Duration,
     duration: Duration,
     /// The cooldown ends early when the size in use drops below this, since a pass can then free
@@ -54,7 +55,7 @@ pub(super) struct DefragSchedule {
     peak_size_in_use: u64,
     /// When the size in use last dropped by more than 1%.
     last_drop_at: Duration,
-    cooldown: Option<Cooldown>,
+    cooldown: Option<DefragCooldown>,
 }
 
 impl DefragSchedule {
@@ -71,8 +72,8 @@ impl DefragSchedule {
         }
         let eligible_since = *self.eligible_since.get_or_insert(now);
 
-        let has_dropped = size_in_use + size_in_use / 100 < self.peak_size_in_use;
-        if has_dropped || self.peak_size_in_use == 0 {
+        let has_usage_dropped = size_in_use + size_in_use / 100 < self.peak_size_in_use;
+        if has_usage_dropped || self.peak_size_in_use == 0 {
             self.peak_size_in_use = size_in_use;
             self.last_drop_at = now;
         }
@@ -85,8 +86,8 @@ impl DefragSchedule {
 
         let can_start_early = is_urgent || free_bytes * 100 > size * HIGH_FREE_PERCENT;
         let delay = if can_start_early { Duration::ZERO } else { LASTING_FREE_TIME };
-        let steady_at = self.last_drop_at + STEADY_TIME;
-        Some((eligible_since + delay).max(steady_at).max(cooldown_end))
+        let usage_stable_at = self.last_drop_at + STEADY_TIME;
+        Some((eligible_since + delay).max(usage_stable_at).max(cooldown_end))
     }
 
     pub(super) fn record_pass_start(&mut self) {
@@ -103,7 +104,7 @@ impl DefragSchedule {
         let duration = self
             .cooldown
             .map_or(COOLDOWN_MIN, |cooldown| (cooldown.duration * 2).min(COOLDOWN_MAX));
-        self.cooldown = Some(Cooldown {
+        self.cooldown = Some(DefragCooldown {
             start: now,
             duration,
             ends_below_bytes: Some(size_in_use - size_in_use / 10),
@@ -113,7 +114,7 @@ impl DefragSchedule {
     /// Starts the longest cooldown after a pass was aborted by a damaged page.
     pub(super) fn record_failed_pass(&mut self, now: Duration) {
         self.cooldown =
-            Some(Cooldown { start: now, duration: COOLDOWN_MAX, ends_below_bytes: None });
+            Some(DefragCooldown { start: now, duration: COOLDOWN_MAX, ends_below_bytes: None });
     }
 }
 
@@ -124,7 +125,7 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1_000);
 
     /// Returns the number of seconds until the next pass, if one is scheduled.
-    fn secs_until_pass(
+    fn secs_until_defrag(
         schedule: &mut DefragSchedule,
         size_mib: u64,
         in_use_mib: u64,
@@ -146,7 +147,7 @@ mod tests {
             (1000, 900, true, None),
         ] {
             let delay_secs =
-                secs_until_pass(&mut DefragSchedule::default(), size, size_in_use, is_urgent);
+                secs_until_defrag(&mut DefragSchedule::default(), size, size_in_use, is_urgent);
             assert_eq!(
                 delay_secs, expected_secs,
                 "{size_in_use} of {size} MiB, urgent: {is_urgent}"
@@ -159,12 +160,12 @@ mod tests {
         let mut schedule = DefragSchedule::default();
         for expected_secs in [2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
             schedule.record_ineffective_pass(NOW, 800 << 20);
-            assert_eq!(secs_until_pass(&mut schedule, 1000, 800, true), Some(expected_secs));
+            assert_eq!(secs_until_defrag(&mut schedule, 1000, 800, true), Some(expected_secs));
         }
 
         schedule.record_effective_pass();
         schedule.record_ineffective_pass(NOW, 800 << 20);
-        assert_eq!(secs_until_pass(&mut schedule, 1000, 800, true), Some(2));
+        assert_eq!(secs_until_defrag(&mut schedule, 1000, 800, true), Some(2));
     }
 
     #[test]
@@ -172,9 +173,9 @@ mod tests {
         let mut schedule = DefragSchedule::default();
         for _ in 0..10 {
             schedule.record_ineffective_pass(NOW, 880 << 20);
-            assert_eq!(secs_until_pass(&mut schedule, 968, 880, true), None);
+            assert_eq!(secs_until_defrag(&mut schedule, 968, 880, true), None);
         }
-        assert_eq!(secs_until_pass(&mut schedule, 968, 860, true), Some(2));
+        assert_eq!(secs_until_defrag(&mut schedule, 968, 860, true), Some(2));
     }
 
     #[test]
@@ -183,11 +184,11 @@ mod tests {
         for _ in 0..10 {
             schedule.record_ineffective_pass(NOW, 800 << 20);
         }
-        assert_eq!(secs_until_pass(&mut schedule, 1000, 720, true), Some(600));
-        assert_eq!(secs_until_pass(&mut schedule, 1000, 719, true), Some(2));
+        assert_eq!(secs_until_defrag(&mut schedule, 1000, 720, true), Some(600));
+        assert_eq!(secs_until_defrag(&mut schedule, 1000, 719, true), Some(2));
 
         schedule.record_failed_pass(NOW);
-        assert_eq!(secs_until_pass(&mut schedule, 1000, 950, true), None);
-        assert_eq!(secs_until_pass(&mut schedule, 1000, 100, true), Some(600));
+        assert_eq!(secs_until_defrag(&mut schedule, 1000, 950, true), None);
+        assert_eq!(secs_until_defrag(&mut schedule, 1000, 100, true), Some(600));
     }
 }

@@ -1,10 +1,11 @@
 //! Online defragmentation: shrinks the database file in rate-limited passes.
 //!
 //! The file is shrunk slowly in the background, and faster while a client waits for a `Defragment`
-//! request. The backend moves one slice of pages with each commit, which makes the commit a few
+//! request. A *pass* moves pages from the end of the file into free space, and then truncates the
+//! file. The backend moves one batch of pages with each commit, which makes the commit a few
 //! milliseconds slower. Other requests are not blocked, because they only need the log and the
-//! views. If a requested defragmentation leaves the file much larger than etcd's would, the file is
-//! rewritten.
+//! views. If a requested defragmentation leaves the file much larger than upstream would, the file
+//! is rewritten.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,15 +22,15 @@ use crate::hooks::Tunable;
 use crate::request::RequestError;
 use crate::storage::committer_handle::{CommitQueue, ReplySender};
 
-/// Bytes moved per commit in the background. Ten slices per second make 10 MiB/s, a tenth of a slow
-/// disk's throughput. A 2 GB file with 200 MB in use is shrunk in half a minute.
-const SLICE_BYTES: u64 = 1 << 20;
-const SLICE_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes moved per commit while a client waits. These slices are smaller because they are more
+/// Bytes moved per commit in the background. Ten batches per second make 10 MiB/s, a tenth of a
+/// slow disk's throughput. A 2 GB file with 200 MB in use is shrunk in half a minute.
+const BATCH_BYTES: u64 = 1 << 20;
+const BATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// Bytes moved per commit while a client waits. These batches are smaller because they are more
 /// frequent, and each one delays the log's syncs.
-const REQUESTED_SLICE_BYTES: u64 = 512 << 10;
-/// Minimum pause after a slice while a client waits. The pause also lasts at least as long as the
-/// slice did, which leaves half of the disk's time to the log.
+const REQUESTED_BATCH_BYTES: u64 = 512 << 10;
+/// Minimum pause after moving a batch of pages while a client waits. The pause also lasts at least
+/// as long as the batch took, which leaves half of the disk's time to the WAL.
 const REQUESTED_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Percentage of the quota above which shrinking is urgent.
 const NEAR_QUOTA_PERCENT: u64 = 80;
@@ -45,28 +46,35 @@ const REQUESTED_PASSES_MAX: u32 = 4;
 const EXCESS_DIVISOR: u64 = 10;
 /// Polling interval while a reader pins pages at the end of the file.
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a client waits for such a reader before the file is rewritten instead.
+/// How long a client waits for a reader to release its pages before the file is rewritten instead.
 const REQUESTED_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Polling interval while a requested defragmentation is waiting to begin.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Outcome of one step of the committer.
-pub(super) enum StepOutcome {
+pub(super) enum CommitterStepOutcome {
     /// No commit was attempted.
     NothingCommitted,
     /// A commit was attempted, or the step failed.
     Committed(Result<(), CommitterError>),
 }
 
-impl StepOutcome {
+impl CommitterStepOutcome {
     /// Converts the result of a step that commits nothing. An error is handled as a failed commit.
-    fn without_commit(result: Result<(), CommitterError>) -> StepOutcome {
+    fn without_commit(result: Result<(), CommitterError>) -> CommitterStepOutcome {
         match result {
-            Ok(()) => StepOutcome::NothingCommitted,
-            Err(error) => StepOutcome::Committed(Err(error)),
+            Ok(()) => CommitterStepOutcome::NothingCommitted,
+            Err(error) => CommitterStepOutcome::Committed(Err(error)),
         }
     }
+}
+
+/// A client whose defragmentation has not started.
+struct WaitingDefragClient {
+    /// The revision of the compaction that must finish first.
+    compact_revision: i64,
+    reply_sender: ReplySender,
 }
 
 /// A defragmentation that clients wait for.
@@ -74,7 +82,7 @@ struct DefragRequest {
     clients: Vec<ReplySender>,
     pass_count: u32,
     /// Bytes in use that rewriting the file would save, as estimated by the first pass.
-    sparse_bytes: u64,
+    rewrite_savings_bytes: u64,
 }
 
 /// A running attempt to shrink the file.
@@ -103,8 +111,7 @@ pub(crate) struct OnlineDefrag {
     /// When the next defragmentation step is due.
     pub(super) due: Option<Duration>,
     schedule: DefragSchedule,
-    /// Clients whose defragmentation has not started, each with the compaction revision it awaits.
-    waiting_clients: Vec<(i64, ReplySender)>,
+    waiting_clients: Vec<WaitingDefragClient>,
     /// When to check again whether `waiting_clients` can be served.
     pub(super) next_client_check: Option<Duration>,
 }
@@ -119,7 +126,7 @@ impl OnlineDefrag {
         now: Duration,
     ) {
         if self.waiting_clients.len() < DEFRAGMENTS_WAITING_MAX {
-            self.waiting_clients.push((compact_revision, reply_sender));
+            self.waiting_clients.push(WaitingDefragClient { compact_revision, reply_sender });
             self.next_client_check = Some(now);
         } else {
             // The client may have disconnected.
@@ -153,19 +160,19 @@ impl Committer {
                 has_failed: false,
                 request: None,
             });
-            self.online_defrag.due = Some(now + SLICE_INTERVAL);
+            self.online_defrag.due = Some(now + BATCH_INTERVAL);
             return;
         }
 
-        let is_urgent = self.is_space_short();
+        let is_urgent = self.is_low_on_space();
         let defrag = &mut self.online_defrag;
         defrag.due = defrag.schedule.next_pass_time(now, DbUsage { size, size_in_use, is_urgent });
     }
 
     /// Returns whether writes are refused, or soon will be, unless the file shrinks.
-    fn is_space_short(&self) -> bool {
+    fn is_low_on_space(&self) -> bool {
         self.quota.is_some_and(|quota| self.backend.size() >= quota / 100 * NEAR_QUOTA_PERCENT)
-            || (self.awaits_disarm)()
+            || (self.can_auto_disarm_alarm)()
             || self.space.is_full()
     }
 
@@ -173,12 +180,12 @@ impl Committer {
     ///
     /// Unless a client is waiting or space is short, steps only run while rows are pending. The
     /// file of an idle member must not change, because some runbooks copy it.
-    pub(super) fn defrag_due(&self) -> Option<Duration> {
+    pub(super) fn next_defrag_step_at(&self) -> Option<Duration> {
         let defrag = self.online_defrag.running.as_ref();
         self.online_defrag.due.filter(|_| {
             defrag.is_some_and(|defrag| defrag.request.is_some())
                 || self.backend.pending_ops() > 0
-                || self.is_space_short()
+                || self.is_low_on_space()
         })
     }
 
@@ -186,19 +193,19 @@ impl Committer {
     /// pages that the compaction will rewrite need not be moved.
     pub(super) fn is_defrag_due(&mut self, commands: &CommitQueue) -> bool {
         let now = self.clock.now();
-        let is_due = self.defrag_due().is_some_and(|due| due <= now);
+        let is_step_due = self.next_defrag_step_at().is_some_and(|due| due <= now);
         let defrag = self.online_defrag.running.as_ref();
         let yields_to_compaction =
             defrag.is_none_or(|defrag| defrag.request.is_none() && !defrag.only_truncates);
-        if is_due && yields_to_compaction && commands.is_compacting() {
+        if is_step_due && yields_to_compaction && commands.is_compacting() {
             self.online_defrag.due = Some(now + STEADY_TIME);
             return false;
         }
-        is_due
+        is_step_due
     }
 
-    /// Starts, continues or finishes a pass.
-    pub(super) fn run_defrag_step(&mut self, commands: &CommitQueue) -> StepOutcome {
+    /// Starts, continues or finishes a defragmentation pass.
+    pub(super) fn run_defrag_step(&mut self, commands: &CommitQueue) -> CommitterStepOutcome {
         let now = self.clock.now();
         if self.online_defrag.running.is_none() {
             self.online_defrag.schedule.record_pass_start();
@@ -213,20 +220,20 @@ impl Committer {
                 "current-db-size-in-use-bytes" = size_in_use,
                 "releasing unused space"
             );
-            return StepOutcome::without_commit(self.begin_pass(None));
+            return CommitterStepOutcome::without_commit(self.begin_defrag_pass(None));
         }
 
         match self.backend.shrink_progress() {
-            Err(error) => StepOutcome::Committed(Err(CommitterError::from_backend(error))),
-            Ok(ShrinkProgress::Inactive) => self.finish_pass(),
+            Err(error) => CommitterStepOutcome::Committed(Err(CommitterError::from_backend(error))),
+            Ok(ShrinkProgress::Inactive) => self.finish_defrag_pass(),
             Ok(ShrinkProgress::Blocked) => {
-                // The blocking reader may be the published view.
+                // The published view may be what pins the pages, so replace it.
                 (self.publish_view)();
                 self.wait_for_readers(now);
-                StepOutcome::NothingCommitted
+                CommitterStepOutcome::NothingCommitted
             }
             Ok(ShrinkProgress::Moving | ShrinkProgress::Finishing) => {
-                StepOutcome::Committed(self.commit_slice(commands, now))
+                CommitterStepOutcome::Committed(self.commit_defrag_batch(commands, now))
             }
         }
     }
@@ -268,7 +275,11 @@ impl Committer {
 
         fail_point!("defragBeforeCopy");
         self.stats.defrag_inflight.set(1);
-        self.begin_pass(Some(DefragRequest { clients, pass_count: 1, sparse_bytes: 0 }))
+        self.begin_defrag_pass(Some(DefragRequest {
+            clients,
+            pass_count: 1,
+            rewrite_savings_bytes: 0,
+        }))
     }
 
     fn take_ready_clients(&mut self, commands: &CommitQueue) -> Vec<ReplySender> {
@@ -285,8 +296,8 @@ impl Committer {
         };
         self.online_defrag
             .waiting_clients
-            .extract_if(.., |(compact_revision, _)| *compact_revision <= finished_revision)
-            .map(|(_, reply_sender)| reply_sender)
+            .extract_if(.., |client| client.compact_revision <= finished_revision)
+            .map(|client| client.reply_sender)
             .collect()
     }
 
@@ -301,18 +312,18 @@ impl Committer {
         DataDir::from_snap_dir(&self.snap_dir).db
     }
 
-    fn begin_pass(&mut self, request: Option<DefragRequest>) -> Result<(), CommitterError> {
+    fn begin_defrag_pass(&mut self, request: Option<DefragRequest>) -> Result<(), CommitterError> {
         let now = self.clock.now();
         let size = self.backend.size();
         let size_in_use = self.backend.size_in_use();
 
-        let slack_min = self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
+        let min_free_bytes = self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let goal = match &request {
             None => {
                 ShrinkGoal { bytes: size_in_use + size_in_use / SLACK_DIVISOR, pack_leaves: false }
             }
             Some(request) => ShrinkGoal {
-                bytes: size_in_use + (size_in_use / REQUESTED_SLACK_DIVISOR).max(slack_min),
+                bytes: size_in_use + (size_in_use / REQUESTED_SLACK_DIVISOR).max(min_free_bytes),
                 pack_leaves: request.pass_count == 1,
             },
         };
@@ -341,35 +352,37 @@ impl Committer {
         Ok(())
     }
 
-    /// Commits pending rows together with one slice of moved pages, and schedules the next slice.
-    fn commit_slice(
+    /// Commits pending rows together with one batch of moved pages, and schedules the next batch.
+    fn commit_defrag_batch(
         &mut self,
         commands: &CommitQueue,
         now: Duration,
     ) -> Result<(), CommitterError> {
-        let is_requested =
+        let is_client_waiting =
             self.online_defrag.running.as_ref().is_some_and(|defrag| defrag.request.is_some());
-        let default_slice_bytes = if is_requested { REQUESTED_SLICE_BYTES } else { SLICE_BYTES };
-        let slice_bytes = self.hooks.tune(Tunable::DefragSliceBytes, default_slice_bytes);
-        let commit_result = self.commit_and_move_pages(commands, slice_bytes);
+        let default_batch_bytes =
+            if is_client_waiting { REQUESTED_BATCH_BYTES } else { BATCH_BYTES };
+        let batch_bytes = self.hooks.tune(Tunable::DefragSliceBytes, default_batch_bytes);
+        let commit_result = self.commit_and_move_pages(commands, batch_bytes);
 
         let end = self.clock.now();
         let elapsed = end.saturating_sub(now);
-        let due = if commit_result.is_err() {
+        let next_step_at = if commit_result.is_err() {
             end + super::FULL_DISK_RETRY_INTERVAL
-        } else if is_requested {
+        } else if is_client_waiting {
             end + elapsed.max(REQUESTED_PAUSE_MIN)
         } else {
-            (now + SLICE_INTERVAL).max(end + elapsed)
+            (now + BATCH_INTERVAL).max(end + elapsed)
         };
-        self.online_defrag.due = Some(due);
+        self.online_defrag.due = Some(next_step_at);
 
         if let Some(defrag) = &mut self.online_defrag.running {
             defrag.blocked_since = None;
             if let Some(request) = &mut defrag.request
                 && let Some(rewritten_size) = self.backend.rewritten_size()
             {
-                request.sparse_bytes = self.backend.size_in_use().saturating_sub(rewritten_size);
+                request.rewrite_savings_bytes =
+                    self.backend.size_in_use().saturating_sub(rewritten_size);
             }
         }
         self.report_unreadable_page(end);
@@ -382,7 +395,7 @@ impl Committer {
         Ok(())
     }
 
-    /// Fails the clients' request if the last slice could not read a page. This does not wait for
+    /// Fails the clients' request if the last batch could not read a page. This does not wait for
     /// the end of the pass, which a reader may block.
     fn report_unreadable_page(&mut self, now: Duration) {
         let Some(error) = self.backend.take_shrink_error() else { return };
@@ -402,32 +415,33 @@ impl Committer {
     }
 
     /// Schedules another check for blocking readers. After [`REQUESTED_WAIT_MAX`], finishes the
-    /// clients' request without waiting for them.
+    /// clients' request without waiting for the readers any longer.
     fn wait_for_readers(&mut self, now: Duration) {
         let Some(defrag) = &mut self.online_defrag.running else { return };
         self.online_defrag.due = Some(now + READER_CHECK_INTERVAL);
         let blocked_since = *defrag.blocked_since.get_or_insert(now);
         if defrag.request.is_some() && now >= blocked_since + REQUESTED_WAIT_MAX {
-            self.finish_request();
+            self.finish_defrag_request();
         }
     }
 
     /// Finishes a pass that has moved all movable pages or failed. Starts another if worthwhile.
-    fn finish_pass(&mut self) -> StepOutcome {
+    fn finish_defrag_pass(&mut self) -> CommitterStepOutcome {
         let now = self.clock.now();
         let Some(mut defrag) = self.online_defrag.running.take() else {
-            return StepOutcome::NothingCommitted;
+            return CommitterStepOutcome::NothingCommitted;
         };
         let size = self.backend.size();
         let size_in_use = self.backend.size_in_use();
         if defrag.has_failed {
             self.schedule_defrag();
-            return StepOutcome::NothingCommitted;
+            return CommitterStepOutcome::NothingCommitted;
         }
 
         let has_shrunk = size + size / 16 < defrag.size_before_pass;
-        let max_slack = (size_in_use / REQUESTED_SLACK_DIVISOR * 2).max(2 * REQUESTED_SLACK_MIN);
-        let has_excess_space = size_in_use + max_slack < size;
+        let max_free_bytes =
+            (size_in_use / REQUESTED_SLACK_DIVISOR * 2).max(2 * REQUESTED_SLACK_MIN);
+        let has_excess_space = size_in_use + max_free_bytes < size;
         let needs_another_pass = |request: &mut DefragRequest| {
             has_excess_space
                 && request.pass_count < REQUESTED_PASSES_MAX
@@ -436,7 +450,7 @@ impl Committer {
         if let Some(mut request) = defrag.request.take_if(needs_another_pass) {
             request.pass_count += 1;
             self.online_defrag.running = Some(defrag);
-            return StepOutcome::without_commit(self.begin_pass(Some(request)));
+            return CommitterStepOutcome::without_commit(self.begin_defrag_pass(Some(request)));
         }
 
         if defrag.request.is_none() && !defrag.only_truncates {
@@ -463,31 +477,31 @@ impl Committer {
         }
 
         self.online_defrag.running = Some(defrag);
-        self.finish_request();
+        self.finish_defrag_request();
 
         // Read the sizes again, because finishing the request may have rewritten the file.
         let size = self.backend.size();
         let size_in_use = self.backend.size_in_use();
         if has_shrunk && size.saturating_sub(size_in_use) * 100 > size * LASTING_FREE_PERCENT {
-            // Readers have released their pages, or more space was freed during the pass.
-            return StepOutcome::without_commit(self.begin_pass(None));
+            // Run again: readers have released their pages, or more space was freed meanwhile.
+            return CommitterStepOutcome::without_commit(self.begin_defrag_pass(None));
         }
 
         self.online_defrag.running = None;
         self.schedule_defrag();
-        StepOutcome::NothingCommitted
+        CommitterStepOutcome::NothingCommitted
     }
 
     /// Finishes a requested defragmentation and replies to its clients.
     ///
     /// Passes neither merge short runs of free pages nor fill leaves completely, so a file that is
     /// still too large is rewritten, as in etcd. Commits are blocked during the rewrite.
-    fn finish_request(&mut self) {
+    fn finish_defrag_request(&mut self) {
         let defrag = self.online_defrag.running.as_ref();
         let Some(request) = defrag.and_then(|defrag| defrag.request.as_ref()) else { return };
 
         let size = self.backend.size();
-        let needed_bytes = self.backend.size_in_use().saturating_sub(request.sparse_bytes);
+        let needed_bytes = self.backend.size_in_use().saturating_sub(request.rewrite_savings_bytes);
         let min_excess_bytes = 4 * self.hooks.tune(Tunable::DefragSlackBytes, REQUESTED_SLACK_MIN);
         let excess_bytes = size.saturating_sub(needed_bytes);
         if excess_bytes <= min_excess_bytes.max(size / EXCESS_DIVISOR) {

@@ -15,7 +15,7 @@ use super::to_millis;
 pub(crate) const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 /// Minimum time between warnings. The final warning about an already reported write is exempt.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// How often [`SyncProgress::synced`] checks its conditions if it is not notified.
+/// How often [`SyncProgress::wait_until_synced`] checks its conditions if it is not notified.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Write progress, shared between the log thread and its observers.
@@ -77,13 +77,13 @@ impl SyncProgress {
         let interval_ms = to_millis(WARN_INTERVAL);
         let last_warning_time = self.last_warning_time.load(Ordering::Relaxed);
 
-        let is_allowed = skips_rate_limit
+        let may_warn = skips_rate_limit
             || last_warning_time == 0
             || timestamp >= last_warning_time.saturating_add(interval_ms);
-        if is_allowed {
+        if may_warn {
             self.last_warning_time.store(timestamp, Ordering::Relaxed);
         }
-        is_allowed
+        may_warn
     }
 
     /// Returns the start of the current write, and its duration so far.
@@ -107,17 +107,17 @@ impl SyncProgress {
             && self.current_write(now()).is_some_and(|(_, elapsed)| elapsed > SLOW_SYNC_THRESHOLD)
     }
 
-    /// Waits until all writes submitted so far are durable, or until `is_exempt` returns true.
-    pub(crate) async fn wait_until_synced(&self, is_exempt: impl Fn() -> bool) {
+    /// Waits until all writes submitted so far are durable, or until `should_give_up` returns true.
+    pub(crate) async fn wait_until_synced(&self, should_give_up: impl Fn() -> bool) {
         let target_count = self.submitted_count.load(Ordering::Acquire);
         loop {
             let mut notification = std::pin::pin!(self.durable_notify.notified());
             // Register before checking the count, so that no notification is missed.
             notification.as_mut().enable();
-            if self.durable_count.load(Ordering::Acquire) >= target_count || is_exempt() {
+            if self.durable_count.load(Ordering::Acquire) >= target_count || should_give_up() {
                 return;
             }
-            // `is_exempt` may change without a notification.
+            // `should_give_up` may change without a notification.
             let _ = tokio::time::timeout(RECHECK_INTERVAL, notification).await;
         }
     }

@@ -12,7 +12,7 @@ use mainstay_raft::{Entry, EntryKind, HardState, Snapshot, WriteId};
 use mainstay_raft_node::{Effect, RaftInput};
 use mainstay_types::{Index, MemberId, Term};
 
-use super::{LogWriter, PersistBatch, PersistRequest};
+use super::{LogStorage, LogWriter, PersistBatch, PersistRequest};
 use crate::startup::boot::{BootedMember, boot};
 use crate::startup::test_member::SmallSegments;
 use crate::stats::Stats;
@@ -40,38 +40,44 @@ fn leader_snapshot() -> (Snapshot, Vec<u8>) {
     let bootstrap = Bootstrap::New { local_id: MemberId(1), members: members() };
     let options = RuntimeOptions { data_dir: "/m".into(), bootstrap, ..RuntimeOptions::default() };
     let booted = boot_member(&SimDisk::new(1), &options).expect("the member is created");
-    let BootedMember { raft_node: mut member, mut machine, .. } = booted;
+    let BootedMember { mut raft_node, machine: mut state_machine, .. } = booted;
 
     let mut effects = Vec::new();
-    member.flush(&mut effects);
+    raft_node.flush(&mut effects);
     while !effects.is_empty() {
         for effect in std::mem::take(&mut effects) {
             match effect {
-                Effect::Persist { mark, .. } => member.feed(RaftInput::Persisted(mark)),
+                Effect::Persist { mark: write_id, .. } => {
+                    raft_node.feed(RaftInput::Persisted(write_id))
+                }
                 Effect::Apply(entries) => {
                     for entry in &entries {
-                        let batch =
-                            machine.apply(entry, |_| false).expect("the entry is applied").batch;
-                        machine.backend().append(batch.expect("adding a member writes a row"));
+                        let batch = state_machine
+                            .apply(entry, |_| false)
+                            .expect("the entry is applied")
+                            .batch;
+                        state_machine
+                            .backend()
+                            .append(batch.expect("adding a member writes a row"));
                     }
                 }
                 _ => {}
             }
         }
-        member.flush(&mut effects);
+        raft_node.flush(&mut effects);
     }
 
-    machine.backend().commit().expect("the commit succeeds");
+    state_machine.backend().commit().expect("the commit succeeds");
     let CommittedState { snapshot, reader } =
-        committed_state(machine.backend()).expect("the read succeeds");
-    let image = reader.file_image();
-    let mut db = vec![0; usize::try_from(image.len()).expect("the value is in range")];
-    image.read_at(0, &mut db).expect("the read succeeds");
+        committed_state(state_machine.backend()).expect("the read succeeds");
+    let db_file = reader.file_image();
+    let mut db = vec![0; usize::try_from(db_file.len()).expect("the value is in range")];
+    db_file.read_at(0, &mut db).expect("the read succeeds");
     (snapshot, db)
 }
 
 /// Returns a batch with a received snapshot and the two entries that follow it.
-fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
+fn batch_with_snapshot(snapshot: &Snapshot) -> PersistBatch {
     let entry = |offset| Entry {
         term: snapshot.term,
         index: Index(snapshot.index.0 + offset),
@@ -89,7 +95,7 @@ fn persist_batch(snapshot: &Snapshot) -> PersistBatch {
         }),
         entries: vec![entry(1), entry(2)],
         must_sync: true,
-        mark: WriteId(1),
+        write_id: WriteId(1),
         then_send: Vec::new(),
     });
     batch
@@ -126,11 +132,16 @@ fn saving_received_snapshot_is_atomic_under_power_cuts() {
         }
     });
 
-    let storage = (SpaceMonitor::default(), options.snap_path(), 0);
+    let storage = LogStorage {
+        disk: shared_disk,
+        space: SpaceMonitor::default(),
+        snap_dir: options.snap_path(),
+        max_wals: 0,
+    };
     let stats = Arc::new(Stats::default());
     let clock: Arc<dyn mainstay_env::Clock> = Arc::new(OsClock::new());
-    let mut writer = LogWriter::new(wal, storage, shared_disk, &clock, &stats, Arc::new(()));
-    writer.save(&mut persist_batch(&snapshot)).expect("the save succeeds");
+    let mut writer = LogWriter::new(wal, storage, &clock, &stats, Arc::new(()));
+    writer.save(&mut batch_with_snapshot(&snapshot)).expect("the save succeeds");
 
     let crashes = std::mem::take(&mut *crashes.lock().expect("the lock is not poisoned"));
     let mut last_indexes = std::collections::BTreeSet::new();

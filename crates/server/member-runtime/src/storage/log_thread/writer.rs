@@ -27,7 +27,7 @@ const SEGMENT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Upper bound on the bytes that a WAL record adds to an entry's data.
 const RECORD_OVERHEAD_BYTES: u64 = 256;
 
-/// A write requested by Raft. Once it is durable, `mark` is reported back.
+/// A write requested by Raft. Once it is durable, `write_id` is reported back.
 #[derive(Default)]
 pub(crate) struct PersistRequest {
     /// Snapshot that replaces the log, stored before everything else.
@@ -35,7 +35,7 @@ pub(crate) struct PersistRequest {
     pub(crate) hard_state: Option<HardState>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) must_sync: bool,
-    pub(crate) mark: WriteId,
+    pub(crate) write_id: WriteId,
     /// Messages to send once this write and all earlier ones are durable.
     pub(crate) then_send: Vec<Message>,
 }
@@ -60,11 +60,11 @@ pub(super) struct PersistBatch {
     entries: Vec<Entry>,
     pub(super) must_sync: bool,
     /// Record of this member's own snapshot, written last.
-    pub(super) own_snapshot: Option<SnapshotMark>,
+    pub(super) local_snapshot: Option<SnapshotMark>,
     /// Index up to which segments are released once the batch is durable.
     release_index: Option<Index>,
     pub(super) then_send: Vec<Message>,
-    pub(super) mark: Option<WriteId>,
+    pub(super) last_write_id: Option<WriteId>,
     /// Number of merged requests.
     pub(super) count: usize,
     /// Sum of [`PersistRequest::max_encoded_len`] over the merged requests.
@@ -72,22 +72,31 @@ pub(super) struct PersistBatch {
 }
 
 impl PersistBatch {
-    pub(super) fn add(&mut self, persist: PersistRequest) {
-        self.bytes += persist.max_encoded_len();
-        self.hard_state = persist.hard_state.or(self.hard_state.take());
+    pub(super) fn add(&mut self, request: PersistRequest) {
+        self.bytes += request.max_encoded_len();
+        self.hard_state = request.hard_state.or(self.hard_state.take());
         if self.entries.is_empty() {
-            self.entries = persist.entries;
+            self.entries = request.entries;
         } else {
-            self.entries.extend(persist.entries);
+            self.entries.extend(request.entries);
         }
 
         // A request with a snapshot always starts a batch, so this never replaces another snapshot.
-        self.snapshot = persist.snapshot.or(self.snapshot.take());
-        self.then_send.extend(persist.then_send);
-        self.must_sync |= persist.must_sync;
-        self.mark = Some(persist.mark);
+        self.snapshot = request.snapshot.or(self.snapshot.take());
+        self.then_send.extend(request.then_send);
+        self.must_sync |= request.must_sync;
+        self.last_write_id = Some(request.write_id);
         self.count += 1;
     }
+}
+
+/// Where a [`LogWriter`] stores its files, and how many it keeps.
+pub(crate) struct LogStorage {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) space: SpaceMonitor,
+    pub(crate) snap_dir: PathBuf,
+    /// Number of WAL segments to keep; 0 keeps all.
+    pub(crate) max_wals: usize,
 }
 
 /// Owns the WAL, measures its writes, and reports a full disk to the [`SpaceMonitor`].
@@ -114,15 +123,14 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Creates a writer for `wal`. `max_wals` is the number of segments to keep; 0 keeps all.
     pub(crate) fn new(
         mut wal: Wal,
-        (space, snap_dir, max_wals): (SpaceMonitor, PathBuf, usize),
-        disk: Arc<dyn Disk>,
+        storage: LogStorage,
         clock: &Arc<dyn Clock>,
         stats: &Arc<Stats>,
         hooks: Arc<dyn RuntimeHooks>,
     ) -> LogWriter {
+        let LogStorage { disk, space, snap_dir, max_wals } = storage;
         let space_monitor = space.clone();
         wal.set_disk_full_handler(Box::new(move |_| space_monitor.release_reserve(DiskUser::Log)));
 
@@ -156,7 +164,7 @@ impl LogWriter {
             return Err(WalError::Stopped);
         }
 
-        self.wal.set_grow_only(self.space.is_log_space_short());
+        self.wal.set_grow_only(self.space.is_wal_low_on_space());
         let result = self.measure_write(|writer| writer.write_batch(batch));
         match &result {
             Ok(()) => {
@@ -199,13 +207,13 @@ impl LogWriter {
         fail_point!("raftAfterSave");
 
         // A slow committer may deliver a snapshot older than the received one. Skip it, because
-        // etcd starts from the last record rather than the highest.
-        if let Some(mark) = batch.own_snapshot.take()
-            && (mark.index > self.received_snapshot_index
+        // etcd starts from the last snapshot record rather than the one with the highest index.
+        if let Some(snapshot_record) = batch.local_snapshot.take()
+            && (snapshot_record.index > self.received_snapshot_index
                 || self.hooks.has_planted_bug(hooks::SafetyStep::DropLateSnapshotRecord))
         {
-            batch.release_index = batch.release_index.max(Some(mark.index));
-            self.record_own_snapshot(&mark)?;
+            batch.release_index = batch.release_index.max(Some(snapshot_record.index));
+            self.record_local_snapshot(&snapshot_record)?;
         }
 
         if let Some(index) = batch.release_index {
@@ -234,16 +242,16 @@ impl LogWriter {
         snapshot: &Snapshot,
         hard_state: Option<HardState>,
     ) -> Result<(), WalError> {
-        let mark = SnapshotMark {
+        let snapshot_record = SnapshotMark {
             index: snapshot.index,
             term: snapshot.term,
             conf_state: Some(snapshot.conf_state.clone()),
         };
         if self.hooks.has_planted_bug(hooks::SafetyStep::CommitReceivedSnapshot) {
-            return self.wal.save_snapshot(&mark);
+            return self.wal.save_snapshot(&snapshot_record);
         }
 
-        self.wal.save_received_snapshot(&mark, hard_state)?;
+        self.wal.save_received_snapshot(&snapshot_record, hard_state)?;
         tracing::info!(
             snapshot.index = snapshot.index.0,
             snapshot.term = snapshot.term.0,
@@ -252,17 +260,17 @@ impl LogWriter {
         Ok(())
     }
 
-    fn record_own_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
+    fn record_local_snapshot(&mut self, snapshot_record: &SnapshotMark) -> Result<(), WalError> {
         let hard_state = self.wal.hard_state();
-        if hard_state.commit < mark.index {
+        if hard_state.commit < snapshot_record.index {
             // Applied entries are committed. Unless the log records that, startup after a crash
             // would skip this snapshot (disk.md 2.5).
-            let hard_state = HardState { commit: mark.index, ..hard_state };
+            let hard_state = HardState { commit: snapshot_record.index, ..hard_state };
             self.wal.save(Some(&hard_state), &[], false)?;
         }
 
         fail_point!("raftBeforeWALSaveSnaphot");
-        self.wal.save_snapshot(mark)
+        self.wal.save_snapshot(snapshot_record)
     }
 
     /// Releases the segments before `index` and purges old ones. Segments that the archive or a
@@ -276,17 +284,19 @@ impl LogWriter {
         let has_free_space = self.space.free_bytes() >= KEPT_LOG_FREE_BYTES_MIN;
         let follower_index = Index(self.oldest_needed_index.load(Ordering::Relaxed));
         let archive_retention = self.archive.as_ref().map(|archive| archive.log_retention());
-        let mut keep_count = self.max_wals;
+        let mut segments_to_keep = self.max_wals;
         if has_free_space {
-            if let Some((archive_index, max_segments)) = archive_retention {
-                let archive_segments =
-                    self.wal.count_segments_from(archive_index)?.min(max_segments);
-                keep_count = keep_count.max(archive_segments);
+            if let Some(retention) = archive_retention {
+                let archive_segments = self
+                    .wal
+                    .count_segments_from(retention.first_index)?
+                    .min(retention.max_segments);
+                segments_to_keep = segments_to_keep.max(archive_segments);
             }
-            keep_count = keep_count.max(self.wal.count_segments_from(follower_index)?);
+            segments_to_keep = segments_to_keep.max(self.wal.count_segments_from(follower_index)?);
         }
 
-        self.wal.purge(keep_count)?;
+        self.wal.purge(segments_to_keep)?;
         Ok(())
     }
 
@@ -346,23 +356,23 @@ impl LogWriter {
     }
 
     /// Returns when to prepare the next segment, or `None` if one is already prepared.
-    pub(super) fn segment_due(&self) -> Option<Duration> {
+    pub(super) fn segment_preallocation_time(&self) -> Option<Duration> {
         (!self.wal.has_prepared_segment()).then_some(self.segment_retry_at)
     }
 
-    fn is_segment_due(&self) -> bool {
-        self.segment_due().is_some_and(|due| due <= self.clock.now())
+    fn should_preallocate_segment(&self) -> bool {
+        self.segment_preallocation_time().is_some_and(|due| due <= self.clock.now())
     }
 
-    /// Syncs the WAL, so that a commit index that no entry has followed is durable too.
+    /// Syncs the WAL, so that the latest commit index is durable even if no entry came after it.
     pub(super) fn sync_at_shutdown(&mut self) -> Result<(), WalError> {
         self.wal.save(None, &[], true)
     }
 
     /// Preallocates the next segment if that is due, so that a later write need not wait for it.
     pub(super) fn prepare_next_segment(&mut self) {
-        self.wal.set_grow_only(self.space.is_log_space_short());
-        if !self.is_segment_due() {
+        self.wal.set_grow_only(self.space.is_wal_low_on_space());
+        if !self.should_preallocate_segment() {
             return;
         }
 
@@ -379,7 +389,7 @@ impl LogWriter {
     }
 }
 
-/// Logs etcd's "slow fdatasync" warning, whose text and fields alerts rely on, plus the path.
+/// Logs etcd's "slow fdatasync" warning with an added path. Alert rules match its text and fields.
 pub(crate) fn warn_about_slow_sync(events: &EventSink, elapsed: Duration, path: &Path) {
     mainstay_events::emit!(
         events,

@@ -7,12 +7,12 @@ use super::*;
 const KIB: u64 = 1 << 10;
 const RESERVE_PATH: &str = "/m/mainstay/reserve";
 
-fn open_reserve_with_size(disk: &SimDisk, bytes: u64) -> Reserve {
+fn open_reserve_with_size(disk: &SimDisk, bytes: u64) -> DiskReserve {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-    Reserve::open(&disk, Path::new("/m"), bytes)
+    DiskReserve::open(&disk, Path::new("/m"), bytes)
 }
 
-fn open_reserve(disk: &SimDisk) -> Reserve {
+fn open_reserve(disk: &SimDisk) -> DiskReserve {
     open_reserve_with_size(disk, 64 * KIB)
 }
 
@@ -21,7 +21,7 @@ const EMPTY_DISK_STATS: FsStats =
     FsStats { total: 10_000 * KIB, free: 10_000 * KIB, is_in_memory: false };
 
 #[test]
-fn released_reserve_refills_only_if_allocation_succeeds() {
+fn disk_reserve_refills_only_if_allocation_succeeds() {
     let disk = SimDisk::new(1);
     let reserve = open_reserve(&disk);
     assert_eq!((reserve.reserved_bytes(), reserve.is_used_up()), (64 * KIB, false));
@@ -38,7 +38,7 @@ fn released_reserve_refills_only_if_allocation_succeeds() {
 }
 
 #[test]
-fn reopening_reserve_shrinks_it_to_configured_size() {
+fn disk_reserve_shrinks_to_configured_size_when_reopened() {
     let disk = SimDisk::new(1);
     for size_kib in [64, 64, 16, 0] {
         assert_eq!(open_reserve_with_size(&disk, size_kib * KIB).reserved_bytes(), size_kib * KIB);
@@ -48,14 +48,14 @@ fn reopening_reserve_shrinks_it_to_configured_size() {
 }
 
 #[test]
-fn reserve_is_capped_at_one_sixteenth_of_disk() {
+fn disk_reserve_is_capped_at_one_sixteenth_of_disk() {
     let disk = SimDisk::new(1);
     disk.set_capacity(Some(160 * KIB));
     assert_eq!(open_reserve(&disk).reserved_bytes(), 10 * KIB);
 }
 
 #[test]
-fn reserve_that_was_never_allocated_is_not_used_up() {
+fn unallocated_disk_reserve_does_not_count_as_used_up() {
     let disk = SimDisk::new(1);
     disk.install("/other", &[0; 1_900 * KIB as usize]);
     disk.set_capacity(Some(2_000 * KIB));
@@ -69,7 +69,7 @@ fn reserve_that_was_never_allocated_is_not_used_up() {
 }
 
 #[test]
-fn reserve_fill_frees_its_blocks_if_sync_fails() {
+fn disk_reserve_frees_new_blocks_if_sync_fails() {
     let disk = SimDisk::new(1);
     let reserve = open_reserve(&disk);
     reserve.release();
@@ -81,7 +81,7 @@ fn reserve_fill_frees_its_blocks_if_sync_fails() {
 }
 
 #[test]
-fn reserve_stays_used_up_after_power_cut() {
+fn disk_reserve_stays_used_up_after_power_cut() {
     let disk = SimDisk::new(1);
     let reserve = open_reserve(&disk);
     for dir in ["/", "/m"] {
@@ -96,7 +96,7 @@ fn reserve_stays_used_up_after_power_cut() {
 }
 
 #[test]
-fn released_reserve_refills_without_needing_extra_free_space() {
+fn disk_reserve_refills_with_only_small_free_space_margin() {
     let disk = SimDisk::new(1);
     let reserve = open_reserve_with_size(&disk, 4 * DISK_FULL_BYTES);
     disk.set_capacity(Some(disk.used_bytes() + DISK_FULL_BYTES));

@@ -13,7 +13,7 @@ fn new_monitor(disk: &SimDisk, log_directory: Option<&str>) -> SpaceMonitor {
         disk.create_dir_all(dir.as_ref()).expect("the directory is created");
     }
 
-    let reserve = Reserve::open(&disk, Path::new("/m"), RESERVE_BYTES);
+    let reserve = DiskReserve::open(&disk, Path::new("/m"), RESERVE_BYTES);
     let log_directory = log_directory.map(PathBuf::from);
     SpaceMonitor::new(
         MemberDirs { disk, reserve, db_directory: "/m".into(), log_directory },
@@ -54,7 +54,7 @@ fn disk_becomes_full_and_recovers_at_same_threshold() {
 
 /// Only the blocks reserved for root are left, and the member runs as root.
 #[test]
-fn disk_reporting_no_free_space_is_not_full_while_allocations_succeed() {
+fn disk_is_not_full_while_allocations_succeed_despite_zero_free_bytes() {
     let disk = SimDisk::new(1);
     let monitor = new_monitor(&disk, None);
     disk.hide_free_space();
@@ -66,7 +66,7 @@ fn disk_reporting_no_free_space_is_not_full_while_allocations_succeed() {
 }
 
 #[test]
-fn used_up_reserve_keeps_disk_full_across_restart() {
+fn disk_counts_as_full_until_reserve_is_refilled_even_after_restart() {
     let disk = SimDisk::new(1);
     let monitor = new_monitor(&disk, None);
     set_free_space(&disk, 0);
@@ -81,7 +81,7 @@ fn used_up_reserve_keeps_disk_full_across_restart() {
 }
 
 #[test]
-fn blocked_writer_keeps_disk_full_despite_free_space() {
+fn disk_counts_as_full_while_database_commit_is_blocked() {
     let disk = SimDisk::new(1);
     let monitor = new_monitor(&disk, None);
     assert!(monitor.set_db_full(true));
@@ -94,7 +94,7 @@ fn blocked_writer_keeps_disk_full_despite_free_space() {
 }
 
 #[test]
-fn low_log_headroom_marks_disk_full_only_with_separate_wal_dir() {
+fn low_wal_space_counts_as_full_disk_only_with_separate_wal_dir() {
     for log_directory in [None, Some("/log")] {
         let disk = SimDisk::new(1);
         let monitor = new_monitor(&disk, log_directory);
@@ -113,6 +113,6 @@ fn low_log_headroom_marks_disk_full_only_with_separate_wal_dir() {
 
         assert_eq!(monitor.release_reserve(DiskUser::Log), log_directory.is_none());
         while monitor.release_reserve(DiskUser::Db) {}
-        assert!(monitor.is_log_space_short(), "both directories are on one disk");
+        assert!(monitor.is_wal_low_on_space(), "both directories are on one disk");
     }
 }

@@ -14,8 +14,8 @@ fn new_writer(disk: &SimDisk, space: &SpaceMonitor) -> LogWriter {
     let wal = Wal::create_with(Arc::clone(&disk), Path::new("/m/wal"), metadata, options)
         .expect("the WAL is created");
     let clock: Arc<dyn Clock> = Arc::new(SimClock::new(Duration::ZERO));
-    let storage = (space.clone(), "/m".into(), 0);
-    LogWriter::new(wal, storage, disk, &clock, &Arc::default(), Arc::new(()))
+    let storage = LogStorage { disk, space: space.clone(), snap_dir: "/m".into(), max_wals: 0 };
+    LogWriter::new(wal, storage, &clock, &Arc::default(), Arc::new(()))
 }
 
 /// etcd 3.7 starts from the last snapshot record, not from the one with the highest index.
@@ -33,12 +33,13 @@ fn log_writer_skips_local_snapshot_older_than_received_snapshot() {
     batch.add(request);
     writer.save(&mut batch).expect("the save succeeds");
 
-    let own_mark = SnapshotMark { index: Index(21), term, conf_state: Some(ConfState::default()) };
+    let local_snapshot =
+        SnapshotMark { index: Index(21), term, conf_state: Some(ConfState::default()) };
     writer
-        .save(&mut PersistBatch { own_snapshot: Some(own_mark), ..PersistBatch::default() })
+        .save(&mut PersistBatch { local_snapshot: Some(local_snapshot), ..PersistBatch::default() })
         .expect("the save succeeds");
 
-    let marks =
+    let snapshot_records =
         mainstay_wal::valid_snapshots(&disk, Path::new("/m/wal")).expect("the WAL is accessible");
-    assert_eq!(marks.iter().map(|mark| mark.index.0).collect::<Vec<_>>(), [0, 971]);
+    assert_eq!(snapshot_records.iter().map(|record| record.index.0).collect::<Vec<_>>(), [0, 971]);
 }

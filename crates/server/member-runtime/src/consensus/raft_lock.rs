@@ -5,15 +5,15 @@
 //! again. This avoids wake-ups, which cost more than most of the work itself: a small put would
 //! otherwise need three of them on every member.
 //!
-//! These threads run Raft by calling [`Combiner::run_pending`]:
+//! These threads run Raft by calling [`RaftLock::process_pending_work`]:
 //!
-//! - A shard, after its tasks have queued proposals or reads (`Handle::run_mailbox`).
-//! - The peer transport, after it has queued incoming messages (`Handle::process_enqueued`).
+//! - A client-serving thread, after it has queued proposals or reads (`MemberHandle::run_mailbox`).
+//! - The peer transport, after it has queued incoming messages (`MemberHandle::process_enqueued`).
 //! - The log thread, after it has persisted a batch, and when the next replication round is due.
 //! - The apply thread, after it has applied entries or installed a snapshot.
 //!
-//! The consensus thread ([`ConsensusPart`]) wakes up for ticks, for commands sent with a wake-up,
-//! and for the work that `run_pending` leaves to it.
+//! The consensus thread ([`ConsensusLoop`]) wakes up for ticks, for commands sent with a wake-up,
+//! and for the work that `process_pending_work` leaves to it.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -21,27 +21,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use crate::consensus::command::{Command, Flow};
+use crate::consensus::command::{Command, LoopControl};
 use crate::threads::part::{NextTurn, Part};
 use crate::threads::queue::{Inbox, Receiver, Sender, TrySendError};
 
-/// Maximum number of passes over the queue in [`Combiner::run_pending`]. The rest is left to the
-/// consensus thread, because the caller has its own work to do.
+/// Maximum number of passes over the queue in [`RaftLock::process_pending_work`]. The rest is
+/// left to the consensus thread, because the caller has its own work to do.
 const PASSES_MAX: usize = 4;
 
-/// The state that a [`Combiner`] protects, which processes the queued commands.
-pub(crate) trait CombinerState: Any + Send {
+/// The state that a [`RaftLock`] protects, which processes the queued commands.
+pub(crate) trait CommandProcessor: Any + Send {
     /// Processes the queued commands and any expired timers.
-    fn run_turn(&mut self) -> Flow;
+    fn run_turn(&mut self) -> LoopControl;
 
-    /// Returns when the consensus thread needs its next turn.
+    /// Returns when the consensus thread must next call [`Self::run_turn`].
     fn next_turn(&self) -> NextTurn;
 
-    /// Returns whether the log thread is keeping up, in which case any thread may run a turn.
+    /// Returns whether the log thread is keeping up, in which case any thread may run Raft.
     fn has_capacity(&self) -> bool;
 
-    /// Finishes the work that earlier turns started. Called on the consensus thread after a turn
-    /// has returned [`Flow::Stop`].
+    /// Finishes the work in progress. Called on the consensus thread after [`Self::run_turn`] has
+    /// returned [`LoopControl::Stop`].
     fn drain_before_stop(&mut self);
 
     /// Fails all requests that are still waiting. Called last, without holding the lock.
@@ -49,30 +49,30 @@ pub(crate) trait CombinerState: Any + Send {
 }
 
 /// The lock around Raft's state, together with its command queue.
-pub(crate) struct Combiner {
+pub(crate) struct RaftLock {
     commands: Sender<Command>,
     proposal_bytes: AtomicU64,
-    state: Mutex<Option<Box<dyn CombinerState>>>,
+    state: Mutex<Option<Box<dyn CommandProcessor>>>,
     /// Whether input has arrived that the lock holder may have missed.
-    pass_requested: AtomicBool,
+    needs_queue_recheck: AtomicBool,
     /// Whether only the consensus thread may take the lock.
     consensus_thread_only: AtomicBool,
 }
 
-impl Combiner {
-    /// Creates a lock without state. No thread can run Raft before [`Combiner::install`].
-    pub(crate) fn new(commands: Sender<Command>) -> Combiner {
-        Combiner {
+impl RaftLock {
+    /// Creates a lock without state. No thread can run Raft before [`RaftLock::install`].
+    pub(crate) fn new(commands: Sender<Command>) -> RaftLock {
+        RaftLock {
             commands,
             proposal_bytes: AtomicU64::new(0),
             state: Mutex::new(None),
-            pass_requested: AtomicBool::new(false),
+            needs_queue_recheck: AtomicBool::new(false),
             consensus_thread_only: AtomicBool::new(true),
         }
     }
 
     /// Sets the state that the lock protects.
-    pub(crate) fn install(&self, state: Box<dyn CombinerState>) {
+    pub(crate) fn install(&self, state: Box<dyn CommandProcessor>) {
         *self.state.lock() = Some(state);
     }
 
@@ -115,42 +115,41 @@ impl Combiner {
     /// Wakes the consensus thread to process the progress of other threads.
     pub(crate) fn wake(&self) {
         if self.commands.try_send(Command::Wake).is_err() {
-            // The queue may be full of commands sent without a wake-up, with the thread asleep.
+            // The thread may be asleep despite the full queue, if no command came with a wake-up.
             self.commands.wake_if_queued();
         }
     }
 
-    /// Sets whether only the consensus thread may take the lock. A stopping member accepts no more
-    /// work.
+    /// Sets whether only the consensus thread may take the lock, as during startup and shutdown.
     pub(crate) fn restrict_to_consensus_thread(&self, is_restricted: bool) {
         self.consensus_thread_only.store(is_restricted, Ordering::Release);
     }
 
     /// Makes the lock holder check the queue again.
-    pub(crate) fn request_pass(&self) {
-        self.pass_requested.store(true, Ordering::SeqCst);
+    pub(crate) fn request_queue_recheck(&self) {
+        self.needs_queue_recheck.store(true, Ordering::SeqCst);
         // `try_lock` may read the lock without a memory barrier. The fence orders the store before
         // that read, so a holder that is releasing the lock cannot miss the flag.
         fence(Ordering::SeqCst);
     }
 
-    /// Returns whether another pass was requested. Must be called after releasing the lock.
-    fn is_pass_requested(&self) -> bool {
+    /// Returns whether the queue must be checked again. Must be called after releasing the lock.
+    fn needs_queue_recheck(&self) -> bool {
         fence(Ordering::SeqCst);
-        self.pass_requested.load(Ordering::SeqCst)
+        self.needs_queue_recheck.load(Ordering::SeqCst)
     }
 
     /// Processes the queue on the calling thread, without ever waiting for the lock.
     ///
     /// If the lock is taken, its holder does the work instead. The consensus thread takes over if
     /// the member is starting or stopping, if the log thread lags, or after [`PASSES_MAX`] passes.
-    pub(crate) fn run_pending(&self) {
+    pub(crate) fn process_pending_work(&self) {
         if self.consensus_thread_only.load(Ordering::Acquire) {
             self.wake();
             return;
         }
 
-        self.request_pass();
+        self.request_queue_recheck();
         for _ in 0..PASSES_MAX {
             // If the lock is taken, its holder sees the flag.
             let Some(mut guard) = self.state.try_lock() else { return };
@@ -159,15 +158,15 @@ impl Combiner {
                 break;
             }
 
-            self.pass_requested.swap(false, Ordering::SeqCst);
-            if state.run_turn() == Flow::Stop {
+            self.needs_queue_recheck.swap(false, Ordering::SeqCst);
+            if state.run_turn() == LoopControl::Stop {
                 // The consensus thread completes the shutdown.
                 self.restrict_to_consensus_thread(true);
                 break;
             }
 
             drop(guard);
-            if !self.is_pass_requested() {
+            if !self.needs_queue_recheck() {
                 return;
             }
         }
@@ -175,8 +174,8 @@ impl Combiner {
         self.wake();
     }
 
-    /// Locks the state. Panics if called after [`Combiner::shut_down`].
-    pub(crate) fn lock(&self) -> MappedMutexGuard<'_, dyn CombinerState> {
+    /// Locks the state. Panics if called after [`RaftLock::shut_down`].
+    pub(crate) fn lock(&self) -> MappedMutexGuard<'_, dyn CommandProcessor> {
         MutexGuard::map(self.state.lock(), |state| {
             &mut **state.as_mut().expect("the state exists until the consensus thread exits")
         })
@@ -191,28 +190,28 @@ impl Combiner {
     }
 }
 
-/// The part that runs on the consensus thread. It handles ticks and work left by other threads.
-pub(crate) struct ConsensusPart {
-    pub(crate) combiner: Arc<Combiner>,
+/// The consensus thread's [`Part`]. It handles ticks and work left by other threads.
+pub(crate) struct ConsensusLoop {
+    pub(crate) raft_lock: Arc<RaftLock>,
     pub(crate) commands: Receiver<Command>,
 }
 
-impl Part for ConsensusPart {
+impl Part for ConsensusLoop {
     fn turn(&mut self) -> NextTurn {
-        let combiner = &self.combiner;
-        combiner.pass_requested.swap(false, Ordering::SeqCst);
+        let raft_lock = &self.raft_lock;
+        raft_lock.needs_queue_recheck.swap(false, Ordering::SeqCst);
 
-        let mut state = combiner.lock();
-        if state.run_turn() == Flow::Stop {
+        let mut state = raft_lock.lock();
+        if state.run_turn() == LoopControl::Stop {
             state.drain_before_stop();
             drop(state);
-            combiner.shut_down();
+            raft_lock.shut_down();
             return NextTurn::Never;
         }
 
         let next_turn = state.next_turn();
         drop(state);
-        if combiner.is_pass_requested() { NextTurn::Now } else { next_turn }
+        if raft_lock.needs_queue_recheck() { NextTurn::Now } else { next_turn }
     }
 
     fn inbox(&self) -> &dyn Inbox {

@@ -1,4 +1,4 @@
-//! Tests the combiner with a command counter in place of Raft, to detect commands that are lost or
+//! Tests the Raft lock with a command counter in place of Raft, to detect commands that are lost or
 //! run on the wrong thread.
 
 use std::sync::Arc;
@@ -9,29 +9,29 @@ use mainstay_testing::TIMEOUT;
 use mainstay_types::MemberId;
 use parking_lot::{Condvar, Mutex};
 
-use super::{Combiner, CombinerState, ConsensusPart};
-use crate::consensus::command::{Command, Flow};
+use super::{CommandProcessor, ConsensusLoop, RaftLock};
+use crate::consensus::command::{Command, LoopControl};
 use crate::threads::part::{self, NextTurn};
 use crate::threads::queue::{Receiver, bounded};
 
-/// Records what the turns did. It outlives the [`CommandCounter`].
+/// Records which commands were processed, and where. It outlives the [`CommandCounter`].
 #[derive(Default)]
-struct TurnRecorder {
-    state: Mutex<TurnStats>,
+struct CommandRecorder {
+    state: Mutex<CommandStats>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct TurnStats {
+struct CommandStats {
     /// Number of commands from each thread.
     commands: [u64; 4],
-    /// Threads that have run a turn with a command, in order.
-    turn_threads: Vec<thread::ThreadId>,
+    /// The thread that processed each non-empty batch of commands, in order.
+    processing_threads: Vec<thread::ThreadId>,
     is_drained: bool,
     is_shut_down: bool,
 }
 
-impl TurnRecorder {
+impl CommandRecorder {
     /// Waits until `count` commands from the given thread have been processed.
     fn wait_for_commands(&self, thread_index: usize, count: u64) {
         let mut stats = self.state.lock();
@@ -49,14 +49,14 @@ impl TurnRecorder {
 
 /// Counts commands per thread. Thread `n` identifies itself by sending `Unreachable(n)`.
 struct CommandCounter {
-    recorder: Arc<TurnRecorder>,
+    recorder: Arc<CommandRecorder>,
     commands: Receiver<Command>,
     has_capacity: bool,
     is_stopping: bool,
 }
 
-impl CombinerState for CommandCounter {
-    fn run_turn(&mut self) -> Flow {
+impl CommandProcessor for CommandCounter {
+    fn run_turn(&mut self) -> LoopControl {
         let mut stats = self.recorder.state.lock();
         let mut is_idle = true;
         while let Some(command) = self.commands.try_recv() {
@@ -69,10 +69,10 @@ impl CombinerState for CommandCounter {
         }
 
         if !is_idle {
-            stats.turn_threads.push(thread::current().id());
+            stats.processing_threads.push(thread::current().id());
             self.recorder.changed.notify_all();
         }
-        if self.is_stopping { Flow::Stop } else { Flow::Continue }
+        if self.is_stopping { LoopControl::Stop } else { LoopControl::Continue }
     }
 
     fn next_turn(&self) -> NextTurn {
@@ -94,7 +94,7 @@ impl CombinerState for CommandCounter {
 }
 
 /// Stops the consensus thread when dropped, even if the test panics.
-struct StopGuard<'a>(&'a Combiner);
+struct StopGuard<'a>(&'a RaftLock);
 
 impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
@@ -106,78 +106,78 @@ impl Drop for StopGuard<'_> {
 /// Runs `test` while a consensus thread is running, and then stops that thread.
 fn run_with_command_counter(
     has_capacity: bool,
-    test: impl FnOnce(&Combiner, &TurnRecorder),
-) -> TurnStats {
+    test: impl FnOnce(&RaftLock, &CommandRecorder),
+) -> CommandStats {
     let (sender, commands) = bounded(64);
-    let combiner = Arc::new(Combiner::new(sender));
-    let recorder = Arc::new(TurnRecorder::default());
-    combiner.install(Box::new(CommandCounter {
+    let raft_lock = Arc::new(RaftLock::new(sender));
+    let recorder = Arc::new(CommandRecorder::default());
+    raft_lock.install(Box::new(CommandCounter {
         recorder: Arc::clone(&recorder),
         commands: commands.clone(),
         has_capacity,
         is_stopping: false,
     }));
 
-    let mut consensus_part = ConsensusPart { combiner: Arc::clone(&combiner), commands };
+    let mut consensus_loop = ConsensusLoop { raft_lock: Arc::clone(&raft_lock), commands };
     thread::scope(|scope| {
-        scope.spawn(|| part::run(&mut consensus_part, &OsClock::new(), None));
-        let _stop_guard = StopGuard(&combiner);
-        test(&combiner, &recorder);
+        scope.spawn(|| part::run(&mut consensus_loop, &OsClock::new(), None));
+        let _stop_guard = StopGuard(&raft_lock);
+        test(&raft_lock, &recorder);
     });
     std::mem::take(&mut *recorder.state.lock())
 }
 
-fn queue_command(combiner: &Combiner, thread_index: usize) {
+fn queue_command(raft_lock: &RaftLock, thread_index: usize) {
     let command = Command::Unreachable(MemberId(thread_index as u64));
-    combiner.try_send_without_wakeup(command).expect("each thread has one command in the queue");
+    raft_lock.try_send_without_wakeup(command).expect("each thread has one command in the queue");
 }
 
 /// Each thread waits for its command before it queues the next one. A command that the lock holder
 /// misses would stay in the queue forever.
 #[test]
-fn combiner_loses_no_commands_under_contention() {
-    const ROUNDS: u64 = 2000;
-    let stats = run_with_command_counter(true, |combiner, recorder| {
-        combiner.restrict_to_consensus_thread(false);
+fn raft_lock_loses_no_commands_under_contention() {
+    const COMMANDS_PER_THREAD: u64 = 2000;
+    let stats = run_with_command_counter(true, |raft_lock, recorder| {
+        raft_lock.restrict_to_consensus_thread(false);
         thread::scope(|scope| {
             for thread_index in 0..4 {
                 scope.spawn(move || {
-                    for round in 1..=ROUNDS {
-                        queue_command(combiner, thread_index);
-                        combiner.run_pending();
-                        recorder.wait_for_commands(thread_index, round);
+                    for sent_count in 1..=COMMANDS_PER_THREAD {
+                        queue_command(raft_lock, thread_index);
+                        raft_lock.process_pending_work();
+                        recorder.wait_for_commands(thread_index, sent_count);
                     }
                 });
             }
         });
     });
 
-    assert_eq!(stats.commands, [ROUNDS; 4]);
-    assert!(stats.turn_threads.iter().any(|thread| *thread != stats.turn_threads[0]));
+    assert_eq!(stats.commands, [COMMANDS_PER_THREAD; 4]);
+    assert!(stats.processing_threads.iter().any(|thread| *thread != stats.processing_threads[0]));
     assert!(stats.is_drained && stats.is_shut_down);
 }
 
 #[test]
-fn run_pending_defers_to_consensus_thread_when_log_lags_or_member_stops() {
+fn only_consensus_thread_runs_raft_when_wal_lags_or_member_stops() {
     for (has_capacity, consensus_thread_only) in [(false, false), (true, true)] {
-        let stats = run_with_command_counter(has_capacity, |combiner, recorder| {
-            combiner.restrict_to_consensus_thread(consensus_thread_only);
-            for round in 1..=100 {
-                queue_command(combiner, 0);
-                combiner.run_pending();
-                recorder.wait_for_commands(0, round);
+        let stats = run_with_command_counter(has_capacity, |raft_lock, recorder| {
+            raft_lock.restrict_to_consensus_thread(consensus_thread_only);
+            for sent_count in 1..=100 {
+                queue_command(raft_lock, 0);
+                raft_lock.process_pending_work();
+                recorder.wait_for_commands(0, sent_count);
             }
         });
-        assert!(stats.turn_threads.iter().all(|thread| *thread != thread::current().id()));
+        assert!(stats.processing_threads.iter().all(|thread| *thread != thread::current().id()));
     }
 }
 
 #[test]
-fn stop_processed_by_other_thread_shuts_down_consensus_thread() {
-    let stats = run_with_command_counter(true, |combiner, recorder| {
-        combiner.restrict_to_consensus_thread(false);
-        combiner.try_send_without_wakeup(Command::Stop).expect("the queue is open");
-        combiner.run_pending();
+fn consensus_thread_exits_when_another_thread_processes_stop_command() {
+    let stats = run_with_command_counter(true, |raft_lock, recorder| {
+        raft_lock.restrict_to_consensus_thread(false);
+        raft_lock.try_send_without_wakeup(Command::Stop).expect("the queue is open");
+        raft_lock.process_pending_work();
 
         let mut stats = recorder.state.lock();
         let wait_result =
