@@ -35,6 +35,7 @@ struct SharedQueue<T> {
     not_full: Condvar,
     capacity: usize,
     sender_count: AtomicUsize,
+    receiver_count: AtomicUsize,
     /// See [`Inbox::take_wakeup`].
     wakeup_flag: Arc<AtomicBool>,
 }
@@ -70,6 +71,7 @@ pub(crate) fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         not_full: Condvar::new(),
         capacity,
         sender_count: AtomicUsize::new(1),
+        receiver_count: AtomicUsize::new(1),
         wakeup_flag: Arc::default(),
     });
     (Sender(Arc::clone(&queue)), Receiver(queue))
@@ -315,15 +317,14 @@ impl<T> Inbox for Receiver<T> {
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Receiver<T> {
+        self.0.receiver_count.fetch_add(1, Ordering::Relaxed);
         Receiver(Arc::clone(&self.0))
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        // This is the last receiver if senders hold all the other references.
-        let handle_count = self.0.sender_count.load(Ordering::Acquire) + 1;
-        if Arc::strong_count(&self.0) <= handle_count {
+        if self.0.receiver_count.fetch_sub(1, Ordering::AcqRel) == 1 {
             let mut state = self.0.state.lock();
             state.is_closed = true;
             let unreceived_items = std::mem::take(&mut state.items);
@@ -366,6 +367,27 @@ mod tests {
         drop(receiver);
         assert_eq!(sender.send(1), Err(TrySendError::Closed));
         assert_eq!(sender.try_send(1), Err(TrySendError::Closed));
+    }
+
+    #[test]
+    fn last_receiver_closes_queue_during_concurrent_drop() {
+        let (sender, receiver) = bounded(1);
+        // Simulate a sender or receiver whose `drop` has run, but whose `Arc` is not released yet.
+        let _unreleased_reference = Arc::clone(&sender.0);
+
+        drop(receiver);
+        assert_eq!(sender.try_send(1), Err(TrySendError::Closed));
+    }
+
+    #[test]
+    fn remaining_receiver_keeps_queue_open_during_sender_clone() {
+        let (sender, receiver) = bounded(1);
+        // Simulate a `Sender::clone` that has updated the count, but not yet cloned the `Arc`.
+        sender.0.sender_count.fetch_add(1, Ordering::Relaxed);
+
+        drop(receiver.clone());
+        assert_eq!(sender.try_send(1), Ok(()));
+        assert_eq!(receiver.try_recv(), Some(1));
     }
 
     #[test]
