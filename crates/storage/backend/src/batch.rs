@@ -17,8 +17,8 @@ pub struct KeyRow {
     pub value: Bytes,
 }
 
-/// A write that bypasses the overlay: a put to a bucket other than `key`, or, if `value` is `None`,
-/// a deletion from any bucket.
+/// A write that readers see only after it is committed: a put to a bucket other than `key`, or, if
+/// `value` is `None`, a deletion from any bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RowMutation {
     pub(crate) bucket: Bucket,

@@ -15,8 +15,8 @@ pub struct InvalidRevisionKey {
     key_prefix: Vec<u8>,
 }
 
-/// Encodes a revision as `main`, `_`, `sub`, with big-endian numbers. A tombstone has `t` at the
-/// end.
+/// Encodes a revision as a row key: the main revision, an underscore and the sub-revision, with
+/// both numbers in big-endian order. The key of a tombstone has an additional `t` at the end.
 pub fn encode_revision(revision: Revision, is_tombstone: bool) -> Bytes {
     let mut out = BytesMut::with_capacity(REVISION_BYTES + 1);
     out.put_i64(revision.main);
@@ -28,7 +28,7 @@ pub fn encode_revision(revision: Revision, is_tombstone: bool) -> Bytes {
     out.freeze()
 }
 
-/// Encodes the key of a put like [`encode_revision`], without an allocation.
+/// Like [`encode_revision`] for a row that is not a tombstone, but does not allocate.
 pub fn revision_key(revision: Revision) -> [u8; REVISION_BYTES] {
     let mut key = [b'_'; REVISION_BYTES];
     key[..8].copy_from_slice(&revision.main.to_be_bytes());

@@ -5,9 +5,10 @@
 //! writes all appended batches in one bolt transaction, together with the index and term of the
 //! last entry.
 //!
-//! Until then, rows of the `key` bucket live in the *overlay*, a list of append-only chunks.
-//! Readers can share these chunks because the row of a revision never changes. The other buckets
-//! are read only at startup, so their rows become visible only once they are committed.
+//! Until then, rows of the `key` bucket live in the *overlay*, an in-memory write buffer that
+//! readers consult in addition to the file. It is a list of append-only chunks, which readers can
+//! share because the row of a revision never changes. The other buckets are read only at startup,
+//! so their rows become visible only once they are committed.
 //!
 //! Start with [`Backend`] for writing and [`BackendView`] for reading. This crate must not know
 //! about Raft, the key index or the meaning of requests. It does all I/O through
@@ -18,12 +19,13 @@
 //! ```
 //! use std::{path::Path, sync::Arc};
 //!
-//! use mainstay_backend::{Backend, Batch, KeyRow, OpenOptions};
+//! use mainstay_backend::{Backend, BackendOptions, Batch, KeyRow};
 //! use mainstay_env_sim::SimDisk;
 //! use mainstay_types::{Index, Revision, Term};
 //!
 //! let disk = Arc::new(SimDisk::new(1));
-//! let backend = Backend::open(disk, Path::new("/db"), OpenOptions::default(), &mut |_, _, _| {})?;
+//! let options = BackendOptions::default();
+//! let backend = Backend::open(disk, Path::new("/db"), options, &mut |_, _, _| {})?;
 //!
 //! let revision = Revision::new(2, 0);
 //! let mut batch = Batch::new((Index(1), Term(1)));

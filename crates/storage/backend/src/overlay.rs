@@ -1,4 +1,5 @@
-//! The overlay: rows of the `key` bucket that are not committed to the file yet.
+//! The overlay: an in-memory buffer for the rows of the `key` bucket that are not committed to the
+//! file yet. Readers consult it in addition to the file, so they never wait for a commit.
 
 use std::sync::Arc;
 
@@ -8,19 +9,19 @@ use parking_lot::RwLock;
 
 use crate::batch::KeyRow;
 
-/// Target number of rows per chunk. Smaller chunks make snapshots slower, and larger chunks make
-/// lookups slower.
+/// Target number of rows per chunk. Smaller chunks make the list of chunks more expensive to copy,
+/// and larger chunks make the search within a chunk slower.
 const ROWS_PER_CHUNK: usize = 1024;
 
 /// Rows in ascending order. Only the newest chunk of an overlay grows, and existing rows never
 /// change, so chunks can be read at any time.
 #[derive(Debug)]
-pub(crate) struct Chunk {
+pub(crate) struct RowChunk {
     first_revision: Revision,
     rows: RwLock<Vec<KeyRow>>,
 }
 
-impl Chunk {
+impl RowChunk {
     /// Returns the value that was put at exactly this revision.
     fn value(&self, revision: Revision) -> Option<Bytes> {
         let rows = self.rows.read();
@@ -42,10 +43,10 @@ impl Chunk {
     }
 }
 
-/// The uncommitted chunks, oldest first. Cheap to clone.
+/// The uncommitted rows of the `key` bucket, in chunks from oldest to newest. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Overlay {
-    chunks: Arc<Vec<Arc<Chunk>>>,
+    chunks: Arc<Vec<Arc<RowChunk>>>,
 }
 
 impl Overlay {
@@ -55,13 +56,13 @@ impl Overlay {
         self.chunks[..end_index].last()?.value(revision)
     }
 
-    /// Returns the oldest revision of the overlay.
+    /// Returns the revision of the oldest uncommitted row.
     pub(crate) fn first_revision(&self) -> Option<Revision> {
         self.chunks.first().map(|chunk| chunk.first_revision)
     }
 
     /// Returns the chunks that may contain revisions from `start` onward, oldest first.
-    pub(crate) fn chunks_from(&self, start: Revision) -> &[Arc<Chunk>] {
+    pub(crate) fn chunks_from(&self, start: Revision) -> &[Arc<RowChunk>] {
         let end_index = self.chunks.partition_point(|chunk| chunk.first_revision <= start);
         &self.chunks[end_index.saturating_sub(1)..]
     }
@@ -82,16 +83,16 @@ impl Overlay {
             }
         }
 
-        let chunk = Arc::new(Chunk { first_revision, rows: RwLock::new(rows) });
+        let chunk = Arc::new(RowChunk { first_revision, rows: RwLock::new(rows) });
         Arc::make_mut(&mut self.chunks).push(chunk);
     }
 
     /// Removes the oldest `count` chunks once their rows have been committed.
-    pub(crate) fn drop_oldest(&mut self, count: usize) {
+    pub(crate) fn drop_oldest_chunks(&mut self, count: usize) {
         Arc::make_mut(&mut self.chunks).drain(..count);
     }
 
-    pub(crate) fn chunks(&self) -> &[Arc<Chunk>] {
+    pub(crate) fn chunks(&self) -> &[Arc<RowChunk>] {
         &self.chunks
     }
 }

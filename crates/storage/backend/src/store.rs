@@ -1,4 +1,7 @@
 //! The backend, which buffers batches in memory and commits them to the database file.
+//!
+//! Uncommitted rows of the `key` bucket are buffered in the [`Overlay`], where readers can see
+//! them. All other writes are queued as [`RowMutation`]s, which only the next commit reads.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +17,7 @@ use parking_lot::Mutex;
 use crate::batch::{Batch, RowMutation};
 use crate::bucket::{Bucket, meta};
 use crate::codec::{InvalidRevisionKey, decode_revision, encode_revision};
-use crate::overlay::{Chunk, Overlay};
+use crate::overlay::{Overlay, RowChunk};
 use crate::view::BackendView;
 
 mod checksums;
@@ -62,8 +65,8 @@ pub enum BackendError {
 pub struct BackendOptions {
     /// Disables syncs (`--unsafe-no-fsync`).
     pub no_sync: bool,
-    /// Location of the page checksums. Without it, damage is detected only if it happens after the
-    /// file was opened.
+    /// Where the page checksums are stored. If `None`, they are computed when the file is opened,
+    /// so they detect only damage that happens afterwards.
     pub checksums: Option<ChecksumConfig>,
 }
 
@@ -116,7 +119,7 @@ struct BackendInner {
     options: BackendOptions,
     shared: Mutex<SharedState>,
     /// Callback for damaged pages, which is registered again whenever the file is replaced.
-    on_damage: OnceLock<DamageCallback>,
+    damage_callback: OnceLock<DamageCallback>,
     /// Kept outside the `shared` lock, because every write request reads the sizes.
     sizes: FileSizes,
     /// See [`Backend::pending_bytes`]. Appends and commits update this while holding `shared`.
@@ -163,9 +166,10 @@ struct SharedState {
     /// The `key` bucket of `reader`, looked up once per commit instead of once per read.
     key_bucket: mainstay_bolt::BucketReader,
     overlay: Overlay,
-    /// Whether the overlay's last chunk may still grow. A commit closes it when it starts.
+    /// Whether rows may be added to the last chunk of `overlay`. A commit clears this flag, so
+    /// that the chunks it is writing do not change.
     is_last_chunk_open: bool,
-    /// Uncommitted writes that bypass the overlay, in order.
+    /// Uncommitted deletions, and puts to buckets other than `key`, in order.
     mutations: Vec<RowMutation>,
     /// Index and term of the last appended entry.
     applied_position: (Index, Term),
@@ -176,7 +180,7 @@ struct SharedState {
 
 /// The buffered writes that go into one commit.
 struct PendingWrites {
-    chunks: Vec<Arc<Chunk>>,
+    chunks: Vec<Arc<RowChunk>>,
     mutations: Vec<RowMutation>,
     applied_position: (Index, Term),
     op_count: usize,
@@ -201,11 +205,12 @@ impl Backend {
         Ok(Backend::new(disk, path, options, bolt, state))
     }
 
-    /// Opens the database without reading its rows. Returns `None` unless it has valid page
-    /// checksums that belong to `lineage`.
+    /// Opens the database without reading its rows. Returns `None` if the page checksums are
+    /// invalid or have a different [`Lineage`], because the file may then have changed.
     ///
     /// # Errors
     /// Fails in the same cases as [`Backend::open`].
+    // RENAME resume=open_without_scan
     pub fn resume(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -237,7 +242,7 @@ impl Backend {
             options,
             sizes: FileSizes::new(&state.reader),
             shared: Mutex::new(state),
-            on_damage: OnceLock::new(),
+            damage_callback: OnceLock::new(),
             pending_bytes: AtomicU64::new(0),
             growth_bytes: AtomicU64::new(0),
             writer: Mutex::new(Some(bolt)),
@@ -245,7 +250,7 @@ impl Backend {
         Backend { inner: Arc::new(inner) }
     }
 
-    /// Returns the lineage of the database file, which changes whenever the file is replaced.
+    /// Returns the [`Lineage`] of the database file, which changes whenever the file is replaced.
     pub fn lineage(&self) -> Lineage {
         self.inner.shared.lock().lineage
     }
@@ -313,6 +318,7 @@ impl Backend {
 
     /// Returns the number of open read transactions: the current one, which new views share, plus
     /// any older ones that are still in use.
+    // RENAME open_readers=open_reader_count
     pub fn open_readers(&self) -> usize {
         self.inner.shared.lock().reader.open_snapshots()
     }
@@ -328,7 +334,7 @@ impl Backend {
     }
 
     /// Commits everything appended so far as one transaction, with the index and term of the last
-    /// entry. New views then read it from the file.
+    /// entry. Views that are created afterwards read these rows from the file.
     ///
     /// # Errors
     /// Returns [`mainstay_bolt::Error::Full`] if the disk is full. The writes then stay queued for
@@ -405,7 +411,7 @@ impl Backend {
         self.inner.sizes.update(&reader);
 
         let old_reader = std::mem::replace(&mut state.reader, reader);
-        state.overlay.drop_oldest(writes.chunks.len());
+        state.overlay.drop_oldest_chunks(writes.chunks.len());
         let (committed_index, _) = writes.applied_position;
         state.committed_index = committed_index;
         drop(state);
@@ -489,7 +495,7 @@ impl Backend {
     }
 }
 
-/// Opens the file, or creates it with etcd's buckets. The returned state has an empty overlay.
+/// Opens the database file, or creates it with etcd's buckets.
 fn open_file(
     disk: &Arc<dyn Disk>,
     path: &Path,
@@ -591,7 +597,7 @@ fn build_write_batch(writes: &PendingWrites) -> WriteBatch {
         });
     }
 
-    // Mutations come second, because a compaction may delete rows from the same commit.
+    // Mutations are added after the new rows, because a compaction may delete one of those rows.
     for RowMutation { bucket, key, value } in &writes.mutations {
         match value {
             Some(value) => batch.put(bucket.name(), key.clone(), value.clone()),

@@ -1,4 +1,5 @@
-//! Read view of the `key` bucket: a snapshot of the file and the overlay.
+//! Read view of the `key` bucket, which combines a snapshot of the file with the uncommitted rows
+//! in memory (the [`Overlay`]).
 
 use std::collections::VecDeque;
 
@@ -12,9 +13,9 @@ use crate::codec::{decode_revision, encode_revision, revision_key};
 use crate::overlay::Overlay;
 use crate::store::{BackendError, BackendMeta, read_meta};
 
-/// A read view of the `key` bucket. Every row appended before the view was created is either in its
-/// file snapshot or in its overlay. Later rows may also appear in the overlay, so callers must
-/// limit their reads to a known revision.
+/// A read view of the `key` bucket that contains every row appended before its creation, whether
+/// committed or not. Rows appended later may also be visible, so callers must limit their reads to
+/// a known revision.
 #[derive(Clone)]
 pub struct BackendView {
     pub(crate) reader: BoltReader,
@@ -41,10 +42,10 @@ impl BackendView {
     /// Fails on an I/O error or a damaged page.
     pub fn values(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>, BackendError> {
         let mut values = vec![None; revisions.len()];
-        let overlay_start = self.overlay.first_revision();
+        let first_uncommitted_revision = self.overlay.first_revision();
         let mut file_lookups = Vec::with_capacity(revisions.len());
         for (position, revision) in revisions.iter().enumerate() {
-            if overlay_start.is_some_and(|start| *revision >= start) {
+            if first_uncommitted_revision.is_some_and(|start| *revision >= start) {
                 values[position] = self.overlay.value(*revision);
             }
             if values[position].is_none() {
@@ -74,7 +75,7 @@ impl BackendView {
             max_revision,
             position: start,
             is_at_start: true,
-            overlay_buffer: VecDeque::new(),
+            uncommitted_rows: VecDeque::new(),
         })
     }
 
@@ -102,8 +103,8 @@ impl BackendView {
             return Err(error.into());
         }
 
-        let mut overlay_rows = self.rows(next_revision, max_revision)?;
-        while let Some(row) = overlay_rows.next()? {
+        let mut uncommitted_rows = self.rows(next_revision, max_revision)?;
+        while let Some(row) = uncommitted_rows.next()? {
             visit(row.revision, row.tombstone, &row.value);
         }
         Ok(())
@@ -146,18 +147,19 @@ impl BackendView {
 pub struct KeyRowIter {
     view: BackendView,
     cursor: BucketCursor,
-    /// The cursor's current row. Once this is `None`, iteration continues in the overlay.
+    /// The cursor's current row. Once this is `None`, iteration continues with uncommitted rows.
     next_file_row: Option<(Bytes, Bytes)>,
     max_revision: i64,
     /// The revision of the last returned row, or the starting revision if `is_at_start` is set.
     position: Revision,
     /// Whether no row has been returned yet.
     is_at_start: bool,
-    overlay_buffer: VecDeque<KeyRow>,
+    uncommitted_rows: VecDeque<KeyRow>,
 }
 
-/// Maximum number of overlay rows to buffer. Copying them avoids holding a lock between calls.
-const OVERLAY_READ_ROWS_MAX: usize = 256;
+/// Maximum number of uncommitted rows that an iterator copies at a time. The copy avoids holding a
+/// lock between calls to `next`.
+const BUFFERED_ROWS_MAX: usize = 256;
 
 impl KeyRowIter {
     /// Returns the next row, or `None` at the end of the range.
@@ -172,7 +174,7 @@ impl KeyRowIter {
                 self.next_file_row = self.cursor.next()?;
                 Some(KeyRow { revision, tombstone: is_tombstone, value })
             }
-            None => self.next_in_overlay(),
+            None => self.next_uncommitted_row(),
         };
         let Some(row) = row.filter(|row| row.revision.main <= self.max_revision) else {
             return Ok(None);
@@ -183,21 +185,21 @@ impl KeyRowIter {
         Ok(Some(row))
     }
 
-    fn next_in_overlay(&mut self) -> Option<KeyRow> {
-        if self.overlay_buffer.is_empty() {
+    fn next_uncommitted_row(&mut self) -> Option<KeyRow> {
+        if self.uncommitted_rows.is_empty() {
             let start = if self.is_at_start {
                 self.position
             } else {
                 Revision::new(self.position.main, self.position.sub + 1)
             };
             for chunk in self.view.overlay.chunks_from(start) {
-                self.overlay_buffer.extend(chunk.rows_from(start, OVERLAY_READ_ROWS_MAX));
-                if !self.overlay_buffer.is_empty() {
+                self.uncommitted_rows.extend(chunk.rows_from(start, BUFFERED_ROWS_MAX));
+                if !self.uncommitted_rows.is_empty() {
                     break;
                 }
             }
         }
 
-        self.overlay_buffer.pop_front()
+        self.uncommitted_rows.pop_front()
     }
 }

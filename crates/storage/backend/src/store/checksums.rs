@@ -1,4 +1,4 @@
-//! Management and scrubbing of the database's page checksums.
+//! Manages the database's page checksums, and verifies pages against them (scrubbing).
 
 use std::sync::Arc;
 
@@ -37,9 +37,10 @@ impl BackendInner {
         let directory = parent_directory(path);
         self.disk.sync_dir(directory).map_err(|error| disk_error("sync", directory, error))
     }
-    /// Passes the callback from [`Backend::on_damage`], if any, to the open file.
+
+    /// Passes the callback from [`Backend::set_damage_callback`], if any, to the open file.
     pub(super) fn register_damage_callback(&self, bolt: &Bolt) {
-        if let Some(callback) = self.on_damage.get() {
+        if let Some(callback) = self.damage_callback.get() {
             bolt.on_damage(Arc::clone(callback));
         }
     }
@@ -48,9 +49,10 @@ impl BackendInner {
 impl Backend {
     /// Sets the callback for damaged pages, unless one is already set. It runs on the thread that
     /// read the page, receives the same error as that reader, and must not call into the backend.
+    // RENAME on_damage=set_damage_callback
     pub fn on_damage(&self, callback: DamageCallback) {
         // An error means that a callback is already set.
-        let _ = self.inner.on_damage.set(callback);
+        let _ = self.inner.damage_callback.set(callback);
         if let Some(bolt) = self.inner.writer.lock().as_ref() {
             self.inner.register_damage_callback(bolt);
         }
@@ -63,12 +65,14 @@ impl Backend {
     }
 
     /// Takes the last error from writing the checksums. Such an error does not affect the database,
-    /// but the checksums are lost on a restart unless [`Backend::retry_checksums`] succeeds first.
+    /// but the checksums are lost on a restart unless [`Backend::retry_checksum_write`] succeeds
+    /// first.
     pub fn take_checksum_error(&self) -> Option<String> {
         self.inner.writer.lock().as_mut()?.take_checksum_error()
     }
 
     /// Retries a failed write of the checksums. Returns whether they are now stored.
+    // RENAME retry_checksums=retry_checksum_write
     pub fn retry_checksums(&self) -> bool {
         self.inner.writer.lock().as_mut().is_none_or(|bolt| bolt.retry_checksums())
     }

@@ -1,4 +1,7 @@
 //! Defragmentation, either by shrinking the database file in place or by rewriting it.
+//!
+//! A *shrink pass* is one traversal of the tree that moves pages toward the start of the file, a
+//! few with each commit, so that the end of the file can be truncated.
 
 use std::io;
 
@@ -14,10 +17,11 @@ const DEFRAG_TEMP_FILE: &str = "db.tmp.0";
 
 impl Backend {
     /// Starts a pass that shrinks the file while it is in use, replacing any earlier pass. Each
-    /// call to [`Backend::commit_moving`] advances it.
+    /// call to [`Backend::commit_and_shrink`] advances it.
     ///
     /// # Errors
     /// Returns `ReplaceFailed` if the database was replaced by a file that could not be opened.
+    // RENAME shrink=start_shrinking
     pub fn shrink(&self, goal: ShrinkGoal) -> Result<(), BackendError> {
         self.require_writer(&mut self.inner.writer.lock())?.shrink(goal);
         Ok(())
@@ -32,7 +36,8 @@ impl Backend {
     }
 
     /// Estimates the file size in bytes after [`Backend::defragment`]. The estimate is available
-    /// only during a shrink pass that packs leaves, once that pass has traversed the whole tree.
+    /// only during a shrink pass that merges sparse leaves, once it has traversed the whole tree.
+    // RENAME rewritten_size=estimated_defragmented_size
     pub fn rewritten_size(&self) -> Option<u64> {
         self.inner.writer.lock().as_ref()?.rewritten_size()
     }
@@ -55,7 +60,7 @@ impl Backend {
 
     /// Rewrites the file without its free pages and switches to the new file. Existing views keep
     /// reading the old one. Appends and reads continue in the meantime, but commits are blocked, so
-    /// [shrinking](Backend::shrink) is preferable under load.
+    /// [shrinking](Backend::start_shrinking) is preferable under load.
     ///
     /// # Errors
     /// Fails on an I/O error. If that happens before the rename, the old file stays in use.
@@ -91,7 +96,7 @@ impl Backend {
         fail_point!("defragBeforeCopy");
         let options = BoltOptions { page_size: reader.page_size(), ..bolt_options(&inner.options) };
         if let Err(error) = write_compacted(&reader, &*inner.disk, &temp_path, options) {
-            // Best effort: otherwise the file takes up space until the next startup.
+            // Ignore a failure to remove the temporary file, because the next startup removes it.
             let _ = inner.disk.remove_file(&temp_path);
             return Err(error.into());
         }

@@ -22,15 +22,15 @@ struct CrashChecker {
     acknowledged_commit: Option<(Index, DbContents)>,
     /// The state after the commit in flight.
     in_flight_commit: Option<(Index, DbContents)>,
-    cut_count: u64,
+    power_cut_count: u64,
     /// Number of power cuts that the commit in flight survived.
     in_flight_recoveries: u64,
     violations: Vec<String>,
 }
 
 impl CrashChecker {
-    fn check_after_cut(&mut self, crashed_disk: &SimDisk, no_sync: bool, context: &str) {
-        self.cut_count += 1;
+    fn check_after_power_cut(&mut self, crashed_disk: &SimDisk, no_sync: bool, context: &str) {
+        self.power_cut_count += 1;
         if let Err(violation) = self.verify_recovery(crashed_disk, no_sync) {
             self.violations.push(format!("{context}: {violation}"));
         }
@@ -84,17 +84,19 @@ fn run_with_power_cuts(seed: u64, operation_count: usize, no_sync: bool) -> Cras
     let observer_checker = checker.clone();
     disk.observe(move |disk, step| {
         let step_number = step.number;
-        let crash_mode = CrashEffect::ALL[(step_number % 4) as usize];
-        let context =
-            format!("seed {seed}, cut before step {step_number} ({:?}), {crash_mode:?}", step.kind);
+        let crash_effect = CrashEffect::ALL[(step_number % 4) as usize];
+        let context = format!(
+            "seed {seed}, cut before step {step_number} ({:?}), {crash_effect:?}",
+            step.kind
+        );
         let mut checker = observer_checker.lock().unwrap();
-        checker.check_after_cut(
-            &disk.crash_with(crash_mode, seed ^ step_number),
+        checker.check_after_power_cut(
+            &disk.crash_with(crash_effect, seed ^ step_number),
             no_sync,
             &context,
         );
         let context = context + ", second crash with scattered writes";
-        checker.check_after_cut(
+        checker.check_after_power_cut(
             &disk.crash_with(CrashEffect::Scattered, !step_number),
             no_sync,
             &context,
@@ -154,19 +156,19 @@ fn commit_and_record<T>(
 
 #[test]
 fn power_cut_at_any_step_preserves_acknowledged_commits() {
-    let mut cut_count = 0;
+    let mut power_cut_count = 0;
     let mut in_flight_recoveries = 0;
     for seed in 0..gate_or_soak(1, 3) {
         let checker = run_with_power_cuts(seed, 1000, false);
         let violation_count = checker.violations.len();
         assert_eq!(checker.violations.first(), None, "first of {violation_count} violations");
-        cut_count += checker.cut_count;
+        power_cut_count += checker.power_cut_count;
         in_flight_recoveries += checker.in_flight_recoveries;
     }
 
     assert!(
-        cut_count > gate_or_soak(900, 3000) && in_flight_recoveries > gate_or_soak(25, 100),
-        "{cut_count} power cuts, {in_flight_recoveries} of which kept the commit in flight"
+        power_cut_count > gate_or_soak(900, 3000) && in_flight_recoveries > gate_or_soak(25, 100),
+        "{power_cut_count} power cuts, {in_flight_recoveries} of which kept the commit in flight"
     );
 }
 
@@ -176,7 +178,7 @@ fn crash_checker_detects_data_loss_without_fsync() {
     assert!(run_with_power_cuts(1, 300, true).violations.len() > 10);
 }
 
-/// After a failed commit, or a rename whose durability is unknown, nothing more is acknowledged.
+/// After a failed commit, or a rename that may not be durable, every later commit must fail.
 #[test]
 fn commit_fails_permanently_after_io_error() {
     for (call, call_number, fails_in_defragment) in [

@@ -18,6 +18,13 @@ pub(crate) const DB_PATH: &str = "/db";
 /// The value of every row, keyed by bucket and key.
 pub(crate) type DbContents = BTreeMap<(Bucket, Bytes), Bytes>;
 
+/// The expected content of a row of the `key` bucket.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ModelRow {
+    pub(crate) is_tombstone: bool,
+    pub(crate) value: Bytes,
+}
+
 /// Path of the page checksums.
 pub(crate) const CHECKSUM_PATH: &str = "/mainstay/pages";
 
@@ -49,7 +56,7 @@ pub(crate) struct BatchGenerator {
     pub(crate) rng: SimRng,
     pub(crate) contents: DbContents,
     /// Every row of the `key` bucket that ever existed.
-    pub(crate) all_rows: BTreeMap<Revision, (bool, Bytes)>,
+    pub(crate) all_rows: BTreeMap<Revision, ModelRow>,
     log_index: u64,
     main_revision: i64,
 }
@@ -71,13 +78,13 @@ impl BatchGenerator {
     }
 
     /// Returns the rows of the `key` bucket.
-    pub(crate) fn rows(&self) -> BTreeMap<Revision, (bool, Bytes)> {
+    pub(crate) fn rows(&self) -> BTreeMap<Revision, ModelRow> {
         self.contents
             .iter()
             .filter(|((bucket, _), _)| *bucket == Bucket::Key)
             .map(|((_, key), value)| {
                 let (revision, is_tombstone) = decode_revision(key).unwrap();
-                (revision, (is_tombstone, value.clone()))
+                (revision, ModelRow { is_tombstone, value: value.clone() })
             })
             .collect()
     }
@@ -124,7 +131,7 @@ impl BatchGenerator {
             let value = encode_key_value(&kv);
 
             self.record_row(Bucket::Key, &encode_revision(revision, is_tombstone), value.clone());
-            self.all_rows.insert(revision, (is_tombstone, value.clone()));
+            self.all_rows.insert(revision, ModelRow { is_tombstone, value: value.clone() });
             batch.put_revision(KeyRow { revision, tombstone: is_tombstone, value });
         }
     }
@@ -152,10 +159,9 @@ impl BatchGenerator {
     pub(crate) fn delete_old_revisions(&mut self, batch: &mut Batch) {
         let rows: Vec<_> = self.rows().into_iter().collect();
         let start_offset = self.rng.below(rows.len().max(1) as u64) as usize;
-        for (revision, (is_tombstone, _)) in rows.into_iter().skip(start_offset).step_by(3).take(12)
-        {
-            batch.delete_revision(revision, is_tombstone);
-            self.contents.remove(&(Bucket::Key, encode_revision(revision, is_tombstone)));
+        for (revision, row) in rows.into_iter().skip(start_offset).step_by(3).take(12) {
+            batch.delete_revision(revision, row.is_tombstone);
+            self.contents.remove(&(Bucket::Key, encode_revision(revision, row.is_tombstone)));
         }
     }
 }

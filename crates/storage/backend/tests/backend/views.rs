@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
 use mainstay_backend::bolt::ShrinkGoal;
 use mainstay_backend::{Backend, BackendView, Batch, KeyRow, KeyRowIter};
 use mainstay_env::Rng;
@@ -12,10 +11,10 @@ use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{Index, Revision, Term};
 
-use crate::support::{BatchGenerator, try_open};
+use crate::support::{BatchGenerator, ModelRow, try_open};
 
 /// Maps each revision to its tombstone flag and value.
-type KeyRows = BTreeMap<Revision, (bool, Bytes)>;
+type KeyRows = BTreeMap<Revision, ModelRow>;
 
 /// A view with its expected content.
 struct PinnedView {
@@ -33,9 +32,9 @@ impl PinnedView {
         let mut rows = self.view.rows(Revision::default(), self.max_revision).unwrap();
         self.assert_yields_expected_rows(|| rows.next().unwrap(), Revision::default());
 
-        let puts = self.required_rows.iter().rev().filter(|(_, (is_tombstone, _))| !is_tombstone);
+        let puts = self.required_rows.iter().rev().filter(|(_, row)| !row.is_tombstone);
         let (revisions, expected_values): (Vec<_>, Vec<_>) =
-            puts.map(|(revision, (_, value))| (*revision, Some(value.clone()))).unzip();
+            puts.map(|(revision, row)| (*revision, Some(row.value.clone()))).unzip();
         let individual_values: Vec<_> =
             revisions.iter().map(|revision| self.view.value(*revision).unwrap()).collect();
         assert_eq!(individual_values, expected_values);
@@ -63,7 +62,7 @@ impl PinnedView {
             assert!(previous_revision < Some(row.revision), "revisions must strictly increase");
             previous_revision = Some(row.revision);
 
-            let actual_row = (row.tombstone, row.value);
+            let actual_row = ModelRow { is_tombstone: row.tombstone, value: row.value };
             assert_eq!(
                 self.allowed_rows.get(&row.revision),
                 Some(&actual_row),
@@ -81,7 +80,7 @@ impl PinnedView {
     }
 }
 
-/// The expected state, for views that are created between any two disk operations.
+/// The expected rows. The disk observer shares them, to check views created during a commit.
 #[derive(Default)]
 struct ExpectedState {
     backend: Option<Backend>,
@@ -109,6 +108,7 @@ impl ExpectedState {
         self.view_count += 1;
         self.pinned_views.push(pinned_view);
     }
+
     fn verify_pinned_views(&self) {
         for view in &self.pinned_views {
             view.verify();
@@ -154,7 +154,7 @@ impl InterleavedScan {
     }
 
     /// Reads up to `count` more rows. Returns `false` if the scan reached the end first.
-    fn read_more(&mut self, count: u64) -> bool {
+    fn read_next_rows(&mut self, count: u64) -> bool {
         for _ in 0..count {
             let Some(row) = self.rows.next().unwrap() else { return false };
             self.scanned_rows.push(row);
@@ -163,7 +163,7 @@ impl InterleavedScan {
     }
 
     fn finish(mut self) {
-        while self.read_more(1000) {}
+        while self.read_next_rows(1000) {}
         assert!(self.scanned_rows.iter().all(|row| row.revision >= self.start));
         let mut scanned_rows = self.scanned_rows.into_iter();
         self.pinned_view.assert_yields_expected_rows(|| scanned_rows.next(), self.start);
@@ -227,7 +227,7 @@ fn check_views_under_random_operations(seed: u64) {
         }
 
         for scan in &mut scans {
-            scan.read_more(generator.rng.below(5));
+            scan.read_next_rows(generator.rng.below(5));
         }
     }
 
@@ -247,7 +247,7 @@ fn check_views_under_random_operations(seed: u64) {
 }
 
 #[test]
-fn row_scan_crosses_overlay_chunks_during_appends() {
+fn scan_returns_all_uncommitted_rows_despite_concurrent_appends() {
     let disk = SimDisk::new(9);
     let backend = try_open(&disk, false).unwrap();
     let mut generator = BatchGenerator::new(9);
@@ -264,7 +264,7 @@ fn row_scan_crosses_overlay_chunks_during_appends() {
 
     let view = backend.snapshot();
     let mut scan = InterleavedScan::new(&backend, &expected_state, &mut generator.rng);
-    scan.read_more(100);
+    scan.read_next_rows(100);
     for _ in 0..500 {
         backend.append(generator.next_batch());
     }
@@ -274,7 +274,7 @@ fn row_scan_crosses_overlay_chunks_during_appends() {
         .range(scan.start..)
         .filter(|(revision, _)| revision.main <= scan.pinned_view.max_revision)
         .count();
-    while scan.read_more(1) {}
+    while scan.read_next_rows(1) {}
     assert!(
         scan.scanned_rows.len() >= expected_count,
         "{} of {expected_count}",
@@ -300,7 +300,7 @@ fn row_scan_crosses_overlay_chunks_during_appends() {
 }
 
 #[test]
-fn size_with_pending_counts_puts_but_not_deletions() {
+fn quota_size_counts_uncommitted_puts_but_not_deletions() {
     let backend = try_open(&SimDisk::new(1), false).unwrap();
     let revisions = (2..1_000).map(|main| Revision::new(main, 0));
 
