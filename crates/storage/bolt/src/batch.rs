@@ -15,7 +15,7 @@ pub(crate) enum KeyChange {
     /// Deletes the key.
     Delete,
     /// Leaves all rows unchanged, but forces the key's leaf to be rewritten to a new page.
-    Touch,
+    RewriteLeaf,
 }
 
 /// A key and the change to apply to it.
@@ -35,8 +35,9 @@ pub(crate) struct BucketOps {
 }
 
 impl BucketOps {
-    /// Merges a [`KeyChange::Touch`] for each key into the sorted changes. `keys` must be sorted.
-    pub(crate) fn add_touches(&mut self, keys: Vec<Bytes>) {
+    /// Merges a [`KeyChange::RewriteLeaf`] for each key into the sorted changes. `keys` must be
+    /// sorted.
+    pub(crate) fn force_leaf_rewrites(&mut self, keys: Vec<Bytes>) {
         if self.should_delete {
             return;
         }
@@ -48,7 +49,7 @@ impl BucketOps {
             while let Some(op) = changes.next_if(|op| op.key < key) {
                 self.ops.push(op);
             }
-            self.ops.push(KeyOp { key, change: KeyChange::Touch });
+            self.ops.push(KeyOp { key, change: KeyChange::RewriteLeaf });
         }
         self.ops.extend(changes);
     }
@@ -128,9 +129,9 @@ impl WriteBatch {
     pub(crate) fn into_sorted(self) -> Result<BTreeMap<Bytes, BucketOps>> {
         let mut buckets = self.buckets;
         for (name, bucket) in &mut buckets {
-            check_key(name, name)?;
+            check_key_len(name, name)?;
             for op in &bucket.ops {
-                check_key(name, &op.key)?;
+                check_key_len(name, &op.key)?;
                 if let KeyChange::Put(value) = &op.change
                     && value.len() > BOLT_VALUE_BYTES_MAX
                 {
@@ -142,7 +143,7 @@ impl WriteBatch {
             }
 
             if bucket.needs_sort {
-                sort_last_wins(&mut bucket.ops);
+                sort_and_keep_last_op_per_key(&mut bucket.ops);
                 bucket.needs_sort = false;
             }
         }
@@ -150,7 +151,7 @@ impl WriteBatch {
     }
 }
 
-fn check_key(bucket: &[u8], key: &[u8]) -> Result<()> {
+fn check_key_len(bucket: &[u8], key: &[u8]) -> Result<()> {
     match key.len() {
         0 => Err(Error::KeyEmpty { bucket: lossy_string(bucket) }),
         bytes if bytes > BOLT_KEY_BYTES_MAX => {
@@ -160,7 +161,7 @@ fn check_key(bucket: &[u8], key: &[u8]) -> Result<()> {
     }
 }
 
-fn sort_last_wins(ops: &mut Vec<KeyOp>) {
+fn sort_and_keep_last_op_per_key(ops: &mut Vec<KeyOp>) {
     // The sort is stable, so changes to the same key stay in insertion order.
     ops.sort_by(|a, b| a.key.cmp(&b.key));
     // `dedup_by` removes the later duplicate, so swap its change into the entry that is kept.

@@ -77,22 +77,24 @@ impl BatchGet<'_> {
                 continue;
             }
 
-            let mut run = &remaining_groups[..self.count_adjacent_children(remaining_groups)];
-            let bytes = match self.read_run(run) {
-                // The bad sector may be in a free page between the children.
-                Err(error) if error.is_bad_sector() && run.len() > 1 => {
-                    run = &run[..1];
-                    self.read_run(run)?
+            let mut adjacent_children =
+                &remaining_groups[..self.count_adjacent_children(remaining_groups)];
+            let bytes = match self.read_adjacent_children(adjacent_children) {
+                // The bad sector may be in an unneeded page between the children, so retry with
+                // only the first child.
+                Err(error) if error.is_bad_sector() && adjacent_children.len() > 1 => {
+                    adjacent_children = &adjacent_children[..1];
+                    self.read_adjacent_children(adjacent_children)?
                 }
                 result => result?,
             };
 
-            for group in run {
-                let child = self.parse_child(page, group, &bytes, run[0].id)?;
+            for group in adjacent_children {
+                let child = self.parse_child(page, group, &bytes, adjacent_children[0].id)?;
                 let range = group.keys.clone();
                 self.search_subtree(&child, &keys[range.clone()], &mut values[range], depth + 1)?;
             }
-            remaining_groups = &remaining_groups[run.len()..];
+            remaining_groups = &remaining_groups[adjacent_children.len()..];
         }
         Ok(())
     }
@@ -111,11 +113,11 @@ impl BatchGet<'_> {
         1 + groups.windows(2).take_while(|pair| are_adjacent(pair)).count()
     }
 
-    /// Reads all pages from the first child in `run` to the last, without verifying them.
-    fn read_run(&self, run: &[ChildKeys]) -> Result<Bytes> {
-        let first_page = run[0].id;
-        let last_page = run[run.len() - 1].id;
-        self.pager.check_span(first_page, 0, self.high_water)?;
+    /// Reads all pages from the first child in `children` to the last, without verifying them.
+    fn read_adjacent_children(&self, children: &[ChildKeys]) -> Result<Bytes> {
+        let first_page = children[0].id;
+        let last_page = children[children.len() - 1].id;
+        self.pager.check_page_bounds(first_page, 0, self.high_water)?;
 
         let mut bytes = vec![0; (last_page - first_page + 1) as usize * self.pager.page_size];
         self.pager.read_raw(first_page, &mut bytes)?;
@@ -162,7 +164,7 @@ fn group_keys_by_child<K: AsRef<[u8]>>(branch: &PageView<'_>, keys: &[K]) -> Vec
     let mut groups = Vec::new();
     let mut start = 0;
     while start < keys.len() {
-        let child_index = branch.child_for(keys[start].as_ref());
+        let child_index = branch.child_index_for_key(keys[start].as_ref());
         let end = if child_index + 1 < branch.count {
             let next_child_key = branch.key(child_index + 1);
             start + keys[start..].partition_point(|key| key.as_ref() < next_child_key)

@@ -15,12 +15,12 @@ use crate::checksum_file::{
 };
 use crate::checksums::NO_CHECKSUM;
 use crate::error::{Error, Result, lossy_string};
-use crate::freelist::FreeList;
+use crate::freelist::{FreeList, PageRun};
 use crate::meta::{self, BoltMeta, NO_FREELIST};
 use crate::page::{FLAG_BUCKET, FREELIST, NodeKind, Page, PageHeader, encode_node};
-use crate::page_writer::PageWriter;
+use crate::page_writer::{PageRunChecksums, PageWriter};
 use crate::pager::{DamageCallback, Pager};
-use crate::reader::find_element;
+use crate::reader::{FoundElement, find_element};
 use crate::shrink::{PREALLOCATED_BYTES_MAX, ShrinkPass};
 use crate::tx::{BucketChange, WriteTx};
 use crate::walk::{TreeWalk, read_freelist_page_count};
@@ -42,8 +42,8 @@ impl Default for BoltOptions {
     }
 }
 
-/// An open db file with its single writer, and the source of its [`BoltReader`]s. The file stays open
-/// and locked until the `Bolt` and the last of its readers are dropped.
+/// An open db file with its single writer, and the source of its [`BoltReader`]s. The file stays
+/// open and locked until the `Bolt` and the last of its readers are dropped.
 pub struct Bolt {
     pub(crate) pager: Arc<Pager>,
     pub(crate) free_list: FreeList,
@@ -51,14 +51,14 @@ pub struct Bolt {
     pub(crate) current_snapshot: BoltReader,
     /// Length of the file in bytes.
     pub(crate) file_len: u64,
-    /// First page and page count of a free list that upstream bbolt stored. The meta page refers
-    /// to these pages until the first commit is durable.
-    stored_freelist: Option<(u64, u64)>,
+    /// The pages of a free list that upstream bbolt stored in the file. The meta page refers to
+    /// them until the first commit is durable.
+    stored_freelist: Option<PageRun>,
     no_sync: bool,
     /// Whether a write or sync failed.
     pub(crate) is_stopped: bool,
     /// The pass that shrinks the file, if one is active.
-    pub(crate) pass: Option<ShrinkPass>,
+    pub(crate) shrink_pass: Option<ShrinkPass>,
     /// The read error that aborted the last shrink pass.
     pub(crate) shrink_error: Option<Error>,
     /// High water mark of the previous meta, to which a crash may fall back. `None` until this
@@ -66,7 +66,7 @@ pub struct Bolt {
     pub(crate) previous_high_water: Option<u64>,
     /// Whether the file has an unused tail that should be truncated.
     pub(crate) has_unused_tail: bool,
-    /// Identifies the two metas in the file.
+    /// Identifies the current state of the file by its two meta pages.
     identity: DbIdentity,
     lineage: Lineage,
     checksum_file: Option<ChecksumFile>,
@@ -94,6 +94,7 @@ impl Bolt {
     ///
     /// # Errors
     /// Fails like [`Bolt::open`]. Some rows may have been visited before the failure.
+    // RENAME open_visiting=open_and_scan_bucket
     pub fn open_visiting(
         disk: &dyn Disk,
         path: &Path,
@@ -104,8 +105,8 @@ impl Bolt {
         Self::open_with_checksums(disk, path, options, None, bucket, visit)
     }
 
-    /// Opens a file like [`Bolt::open_visiting`], and verifies every page against the checksums
-    /// at `checksum_location`. Commits keep the stored checksums up to date.
+    /// Opens a file like [`Bolt::open_and_scan_bucket`], and verifies every page against the
+    /// checksums at `checksum_location`. Commits keep the stored checksums up to date.
     ///
     /// If the checksums are missing or belong to another file or state, pages are accepted
     /// unverified. [`Bolt::checksum_state`] reports which case applied.
@@ -139,11 +140,12 @@ impl Bolt {
 
     /// Opens a file without walking its tree, by deriving the free pages from the checksum file.
     ///
-    /// Returns `None` if the checksums are invalid or belong to another lineage, or if the file
+    /// Returns `None` if the checksums are invalid or have a different [`Lineage`], or if the file
     /// has a stored free list.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or locked, or if its meta pages are unusable.
+    // RENAME resume=open_without_scan
     pub fn resume(
         disk: &dyn Disk,
         path: &Path,
@@ -152,7 +154,8 @@ impl Bolt {
         lineage: Lineage,
     ) -> Result<Option<Self>> {
         let opened_file = OpenedFile::open(disk, path, options, Some(checksum_location))?;
-        // The pages of a stored free list are in use, and have no checksums.
+        // The pages of a stored free list have no checksums, so they would be mistaken for free
+        // pages below.
         if opened_file.stored_checksums.lineage != Some(lineage)
             || opened_file.meta.freelist != NO_FREELIST
         {
@@ -183,7 +186,7 @@ impl Bolt {
             opened_file;
         let stored_freelist = match meta.freelist {
             NO_FREELIST => None,
-            id => Some((id, read_freelist_page_count(&pager, &meta)?)),
+            first_page => Some(PageRun::new(first_page, read_freelist_page_count(&pager, &meta)?)),
         };
         let current_snapshot =
             BoltReader::new(pager.clone(), meta, meta.high_water - free_list.page_count());
@@ -200,7 +203,7 @@ impl Bolt {
             stored_freelist,
             no_sync: options.no_sync,
             is_stopped: false,
-            pass: None,
+            shrink_pass: None,
             shrink_error: None,
             previous_high_water: None,
             identity,
@@ -230,8 +233,10 @@ impl Bolt {
     }
 
     /// Retries writing the checksum file after a failure. Returns `false` if it failed again.
+    // RENAME retry_checksums=retry_checksum_write
     pub fn retry_checksums(&mut self) -> bool {
-        // After a failed sync, the checksum table may no longer describe the db file.
+        // After a failed sync, the checksums in memory may not match the db file, so they must
+        // not be stored.
         if self.is_stopped {
             return true;
         }
@@ -244,9 +249,10 @@ impl Bolt {
     }
 
     /// Sets the callback for damaged pages. Only the first call has an effect.
+    // RENAME on_damage=set_damage_callback
     pub fn on_damage(&self, callback: DamageCallback) {
         // An error means that a callback is already set.
-        let _ = self.pager.on_damage.set(callback);
+        let _ = self.pager.damage_callback.set(callback);
     }
 
     /// Rewrites the checksum file if it is missing, outdated or too large.
@@ -258,9 +264,12 @@ impl Bolt {
         };
 
         let mut table: Vec<u32> = (0..page_count).map(|id| self.pager.checksums.get(id)).collect();
-        // Store pages that only older snapshots use as free, although they still have checksums.
-        for (first_page, run_len) in self.free_list.runs() {
-            for checksum in table.iter_mut().skip(first_page as usize).take(run_len as usize) {
+        // Pages that only older snapshots use still have checksums in memory. No snapshot
+        // survives a restart, so record those pages as free.
+        for run in self.free_list.runs() {
+            for checksum in
+                table.iter_mut().skip(run.first_page as usize).take(run.page_count as usize)
+            {
                 *checksum = NO_CHECKSUM;
             }
         }
@@ -274,8 +283,8 @@ impl Bolt {
         self.current_snapshot.clone()
     }
 
-    /// Returns the runs that the current state does not use, as (first page, page count).
-    pub(crate) fn free_runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    /// Returns the runs of pages that the current state does not use.
+    pub(crate) fn free_runs(&self) -> impl Iterator<Item = PageRun> + '_ {
         self.free_list.runs()
     }
 
@@ -304,13 +313,14 @@ impl Bolt {
         }
 
         if let Some(checksum_file) = &mut self.checksum_file
-            && let Err(source) = checksum_file.remove_outdated()
+            && let Err(source) = checksum_file.remove_outdated_file()
         {
             return Err(self
                 .pager
                 .disk_error("remove page sums that do not belong to this file", source));
         }
-        // Refresh before writing any page, so that the table describes a single committed state.
+        // Rewrite the checksum file before any page is written, while the checksums in memory
+        // still describe a single committed state.
         self.refresh_checksum_file();
 
         let mut changes = batch.into_sorted()?;
@@ -318,12 +328,12 @@ impl Bolt {
         let pager = self.pager.clone();
         self.free_list
             .release(&live_snapshots, |first_page, page_count| pager.evict(first_page, page_count));
-        let top_level_touches = self.plan_moves(&mut changes, move_bytes);
+        let top_level_keys_to_move = self.plan_leaf_moves(&mut changes, move_bytes);
 
-        let base_meta = *self.current_snapshot.meta();
+        let old_meta = *self.current_snapshot.meta();
         let mut tx = WriteTx {
             pager: &pager,
-            base_meta,
+            old_meta,
             free_list: &mut self.free_list,
             writer: PageWriter::new(
                 &pager,
@@ -331,42 +341,42 @@ impl Bolt {
                 &mut self.is_stopped,
                 !self.no_sync,
             ),
-            high_water: base_meta.high_water,
-            prefer_low_pages: self.pass.is_some(),
+            high_water: old_meta.high_water,
+            prefer_low_pages: self.shrink_pass.is_some(),
             written_runs: Vec::new(),
             freed_runs: Vec::new(),
             branches: Vec::new(),
             bucket: Bytes::new(),
         };
         let write_result =
-            write_changes(&mut tx, &self.current_snapshot, &changes, top_level_touches);
+            write_changes(&mut tx, &self.current_snapshot, &changes, top_level_keys_to_move);
         let WriteTx { writer, high_water, written_runs, mut freed_runs, branches, .. } = tx;
         let checksums = writer.checksums;
-        self.free_list.return_unused_run();
+        self.free_list.return_unallocated_pages();
 
         let root = match write_result {
             Ok(Some(root)) => root,
-            Ok(None) if move_bytes > 0 && self.can_lower_high_water() => base_meta.root,
+            Ok(None) if move_bytes > 0 && self.can_lower_high_water() => old_meta.root,
             // The transaction failed or changed nothing, so no meta page is written.
             result => {
-                self.release_pages(&written_runs, base_meta.high_water);
+                self.release_pages(&written_runs, old_meta.high_water);
                 result?;
-                self.truncate()?;
+                self.truncate_unused_tail()?;
                 return Ok(());
             }
         };
 
         freed_runs.extend(self.stored_freelist);
         let new_high_water = self.lowered_high_water(high_water);
-        let txid = base_meta.txid + 1;
-        let sequence = chain_checksums(base_meta.sequence, &checksums);
+        let txid = old_meta.txid + 1;
+        let sequence = extend_commit_hash(old_meta.sequence, &checksums);
         let new_meta = BoltMeta {
             root,
             sequence,
             freelist: NO_FREELIST,
             high_water: new_high_water,
             txid,
-            ..base_meta
+            ..old_meta
         };
         self.make_durable(&new_meta, &checksums, &freed_runs)?;
 
@@ -376,14 +386,14 @@ impl Bolt {
             self.free_list.truncate(new_high_water);
             self.has_unused_tail = true;
         }
-        self.previous_high_water = Some(base_meta.high_water);
+        self.previous_high_water = Some(old_meta.high_water);
         self.free_list.record_commit(new_meta.txid, &live_snapshots, &written_runs, &freed_runs);
         for page in branches {
             pager.cache_new_branch(page);
         }
         self.current_snapshot =
             BoltReader::new(pager, new_meta, new_high_water - self.free_list.page_count());
-        self.truncate()?;
+        self.truncate_unused_tail()?;
         Ok(())
     }
 
@@ -399,8 +409,8 @@ impl Bolt {
     }
 
     /// Frees the pages of a failed transaction.
-    fn release_pages(&mut self, written_runs: &[(u64, u64)], high_water: u64) {
-        for &(first_page, page_count) in written_runs {
+    fn release_pages(&mut self, written_runs: &[PageRun], high_water: u64) {
+        for &PageRun { first_page, page_count } in written_runs {
             self.pager.checksums.clear(first_page, page_count);
             if first_page < high_water {
                 self.free_list.add(first_page, page_count);
@@ -413,10 +423,10 @@ impl Bolt {
     pub(crate) fn make_durable(
         &mut self,
         meta: &BoltMeta,
-        checksums: &[(u64, Vec<u32>)],
-        freed_runs: &[(u64, u64)],
+        written_runs: &[PageRunChecksums],
+        freed_runs: &[PageRun],
     ) -> Result<()> {
-        let previous_meta = if self.identity.is_overwritten_next() {
+        let previous_meta = if self.identity.next_commit_overwrites_current_meta() {
             None
         } else {
             Some(self.current_snapshot.meta())
@@ -424,11 +434,11 @@ impl Bolt {
         let identity = DbIdentity::new(meta, previous_meta);
         if let Some(checksum_file) = &mut self.checksum_file {
             let mut record = ChecksumRecord::new(identity, self.lineage);
-            for (first_page, run_checksums) in checksums {
-                record.add_run(*first_page, run_checksums);
+            for run in written_runs {
+                record.add_page_checksums(run.first_page, &run.checksums);
             }
-            for &(first_page, page_count) in freed_runs {
-                record.add_freed(first_page, page_count);
+            for &PageRun { first_page, page_count } in freed_runs {
+                record.add_freed_pages(first_page, page_count);
             }
             checksum_file.append(record);
         }
@@ -487,7 +497,7 @@ impl OpenedFile {
                 // A killed process may have left its last meta page only in the page cache. Make
                 // it durable, because the next commit overwrites pages of the preceding state.
                 if !options.no_sync {
-                    meta::rewrite(&*file, &meta::read_current(&*file, path)?)
+                    meta::mark_page_dirty(&*file, &meta::read_current(&*file, path)?)
                         .map_err(|e| to_disk_error("write the meta page", e))?;
                     file.sync().map_err(|e| to_disk_error("sync", e))?;
                 }
@@ -498,7 +508,7 @@ impl OpenedFile {
 
         let meta = meta::read_current(&*file, path)?;
         let file_len = file.len().map_err(|e| to_disk_error("length", e))?;
-        let identity = DbIdentity::new(&meta, meta::read_other_slot(&*file, &meta).as_ref());
+        let identity = DbIdentity::new(&meta, meta::read_other_meta(&*file, &meta).as_ref());
         let page_size = meta.page_size as usize;
 
         let mut stored_checksums =
@@ -523,14 +533,14 @@ fn write_changes(
     tx: &mut WriteTx<'_>,
     current_snapshot: &BoltReader,
     changes: &BTreeMap<Bytes, BucketOps>,
-    top_level_touches: Vec<Bytes>,
+    top_level_keys_to_move: Vec<Bytes>,
 ) -> Result<Option<u64>> {
     let mut top_level = BucketOps::default();
-    let root = tx.pager.load_page(tx.base_meta.root, tx.base_meta.high_water)?;
+    let root = tx.pager.load_page(tx.old_meta.root, tx.old_meta.high_water)?;
     for (name, ops) in changes {
         let value =
-            match find_element(current_snapshot.pager(), tx.base_meta.high_water, &root, name)? {
-                Some((FLAG_BUCKET, value)) => Some(value),
+            match find_element(current_snapshot.pager(), tx.old_meta.high_water, &root, name)? {
+                Some(FoundElement { flags: FLAG_BUCKET, value }) => Some(value),
                 Some(_) => return Err(Error::Incompatible { bucket: lossy_string(name) }),
                 None => None,
             };
@@ -545,7 +555,7 @@ fn write_changes(
         }
     }
 
-    top_level.add_touches(top_level_touches);
+    top_level.force_leaf_rewrites(top_level_keys_to_move);
     if top_level.ops.is_empty() {
         return Ok(None);
     }
@@ -558,12 +568,12 @@ fn write_changes(
 
 /// Folds the checksums of a transaction's pages into the running hash of all earlier transactions.
 ///
-/// The result is stored in [`BoltMeta::sequence`], so that two dbs with different rows have different
-/// meta pages even if their trees have the same shape. It is never 0.
-fn chain_checksums(previous_hash: u64, runs: &[(u64, Vec<u32>)]) -> u64 {
+/// The result is stored in [`BoltMeta::sequence`], so that two dbs with different rows have
+/// different meta pages even if their trees have the same shape. It is never 0.
+fn extend_commit_hash(previous_hash: u64, runs: &[PageRunChecksums]) -> u64 {
     let tx_crc = runs
         .iter()
-        .flat_map(|(_, checksums)| checksums)
+        .flat_map(|run| &run.checksums)
         .fold(0, |crc, checksum| crc32c::crc32c_append(crc, &checksum.to_le_bytes()));
     (previous_hash.rotate_left(33) ^ (u64::from(tx_crc) << 1)) | 1
 }
@@ -573,8 +583,8 @@ fn chain_checksums(previous_hash: u64, runs: &[(u64, Vec<u32>)]) -> u64 {
 fn check_no_double_free(tx: &mut WriteTx<'_>) -> Result<()> {
     tx.freed_runs.sort_unstable();
     for pair in tx.freed_runs.windows(2) {
-        let (first_page, page_count) = pair[0];
-        let (next_run_start, _) = pair[1];
+        let PageRun { first_page, page_count } = pair[0];
+        let next_run_start = pair[1].first_page;
         if first_page + page_count > next_run_start {
             return Err(tx
                 .pager
@@ -601,7 +611,7 @@ fn create_file(disk: &dyn Disk, path: &Path, options: BoltOptions) -> Result<Box
         "page size {page_size}"
     );
 
-    // etcd removes `db.tmp.*` at startup.
+    // The name matches `db.tmp.*`, so that etcd removes a leftover file at startup.
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".tmp.new");
     let temp_path = PathBuf::from(temp_path);

@@ -1,6 +1,7 @@
 //! Consistency checks: bbolt's checks of the tree, plus a check of the in-memory free list.
 
 use crate::error::{ConsistencyProblem, Result};
+use crate::freelist::PageRun;
 use crate::meta::NO_FREELIST;
 use crate::page::{PageHeader, read_freelist};
 use crate::walk::{TreeWalk, read_freelist_page_count};
@@ -28,7 +29,8 @@ impl BoltReader {
         let reachable_pages = walk.page_count;
         let counted_pages = self.pages_used();
         let mut problems = walk.into_problems();
-        // `BoltReader::open` does not count free pages, so a file opened by it may have any number.
+        // A reader from `BoltReader::open` counts every page as used, so a count that equals the
+        // high water mark is not a problem.
         if problems.is_empty()
             && reachable_pages != counted_pages
             && counted_pages != meta.high_water
@@ -50,7 +52,7 @@ impl BoltReader {
     ) -> Result<()> {
         let pager = self.pager();
         let meta = self.meta();
-        // The walk has already reported a bad header.
+        // Ignore an invalid page header here, because the tree walk has already reported it.
         let Ok(page_count) = read_freelist_page_count(pager, meta) else { return Ok(()) };
         let mut buf = vec![0; page_count as usize * pager.page_size];
         pager.read_raw(meta.freelist, &mut buf)?;
@@ -87,8 +89,8 @@ impl BoltReader {
 }
 
 impl Bolt {
-    /// Runs [`BoltReader::check`] on the current state, and compares every page with the writer's free
-    /// list.
+    /// Runs [`BoltReader::check`] on the current state, and compares every page with the writer's
+    /// free list.
     ///
     /// # Errors
     /// Fails only on an I/O error. Damage is reported in the returned list.
@@ -98,10 +100,10 @@ impl Bolt {
         let mut walk = TreeWalk::new(reader.pager(), *reader.meta(), true);
         walk.run(b"", &mut |_, _| {})?;
 
-        let mut free_runs: Vec<(u64, u64)> = self.free_runs().collect();
+        let mut free_runs: Vec<PageRun> = self.free_runs().collect();
         free_runs.sort_unstable();
         let mut previous_run_end = 2;
-        for (first_page, page_count) in free_runs {
+        for PageRun { first_page, page_count } in free_runs {
             let mut report_problem = |description: &str| {
                 problems
                     .push(ConsistencyProblem { page: first_page, description: description.into() })

@@ -15,8 +15,8 @@
 //!
 //! Commits do not sync the checksum file, so a power cut may lose its last records. The pages of
 //! those transactions would then look damaged, so all checksums are discarded. The same happens
-//! whenever the file does not match the db, which requires a record that identifies both of the
-//! db's meta pages.
+//! whenever the file does not match the db. It matches only if one of its records identifies both
+//! of the db's meta pages.
 //!
 //! A db that another program has modified is therefore accepted unverified. So is a db that another
 //! program has created, until Mainstay first commits to it: its meta pages do not depend on its
@@ -38,9 +38,9 @@ const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 36;
 /// Size of the length and checksum before a record's body, in bytes.
 const FRAME_HEADER_BYTES: usize = 8;
-/// Size of the fixed part of a body, in bytes.
+/// Size in bytes of the fields that precede the page checksums in a record's body.
 const IDENTITY_BYTES: usize = 32;
-/// Size of the fixed part of a run, in bytes.
+/// Size in bytes of the first page id and page count that precede a run of checksums.
 const RUN_HEADER_BYTES: usize = 12;
 /// The file is rewritten once the appended records exceed both this size and the size of the full
 /// checksum table.
@@ -128,7 +128,7 @@ impl Lineage {
     }
 }
 
-/// Identifies a state of a db file by its two metas.
+/// Identifies a state of a db file by its two meta pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DbIdentity {
     txid: u64,
@@ -146,13 +146,15 @@ impl DbIdentity {
         }
     }
 
-    /// Returns whether the next commit overwrites the current meta. This happens in a file image,
-    /// whose newest meta is in slot 0 even if its transaction id is odd.
-    pub(crate) fn is_overwritten_next(&self) -> bool {
+    /// Returns whether the next commit overwrites the current meta page. This happens in a file
+    /// written from a [`crate::ExportedDbFile`], whose newest meta is on page 0 even if its
+    /// transaction id is odd.
+    pub(crate) fn next_commit_overwrites_current_meta(&self) -> bool {
         self.previous_meta_checksum == self.meta_checksum
     }
 
-    /// Returns whether both describe the same state. An unknown previous meta matches any other.
+    /// Returns whether both identities describe the same state. The previous meta pages are
+    /// compared only if both are known.
     fn matches(&self, other: &DbIdentity) -> bool {
         let previous_meta_matches = self.previous_meta_checksum == other.previous_meta_checksum
             || self.previous_meta_checksum == 0
@@ -178,7 +180,7 @@ impl ChecksumRecord {
         Self { body }
     }
 
-    pub(crate) fn add_run(&mut self, first_page: u64, checksums: &[u32]) {
+    pub(crate) fn add_page_checksums(&mut self, first_page: u64, checksums: &[u32]) {
         self.body.put_u64_le(first_page);
         self.body.put_u32_le(checksums.len() as u32);
         for checksum in checksums {
@@ -186,9 +188,10 @@ impl ChecksumRecord {
         }
     }
 
-    /// Marks pages as free. Add written runs first, because a transaction may free its own pages.
-    pub(crate) fn add_freed(&mut self, first_page: u64, page_count: u64) {
-        self.add_run(first_page, &vec![NO_CHECKSUM; page_count as usize]);
+    /// Marks pages as free. Call this after adding the written pages: a transaction may free a page
+    /// that it wrote, and the last checksum for a page wins.
+    pub(crate) fn add_freed_pages(&mut self, first_page: u64, page_count: u64) {
+        self.add_page_checksums(first_page, &vec![NO_CHECKSUM; page_count as usize]);
     }
 
     fn into_frame(self) -> Vec<u8> {
@@ -207,7 +210,7 @@ pub(crate) struct LoadedChecksums {
     /// Checksums that do not match the db, used only to count differences.
     pub(crate) discarded_checksums: Option<PageChecksums>,
     /// The position for further records, if any may be appended.
-    pub(crate) append_at: Option<RecordsEnd>,
+    pub(crate) append_at: Option<AppendPosition>,
     pub(crate) state: ChecksumState,
     /// Set if the checksums are valid.
     pub(crate) lineage: Option<Lineage>,
@@ -215,22 +218,22 @@ pub(crate) struct LoadedChecksums {
 
 /// The position at which the next record is appended.
 #[derive(Clone, Copy)]
-pub(crate) struct RecordsEnd {
+pub(crate) struct AppendPosition {
     offset: u64,
     /// Number of bytes after the first record.
     appended_bytes: u64,
 }
 
 /// The content of a checksum file that matches the db.
-struct MatchingFile {
+struct MatchingChecksumFile {
     checksums: PageChecksums,
     lineage: Lineage,
     /// `None` when no record may be appended.
-    end: Option<RecordsEnd>,
+    end: Option<AppendPosition>,
 }
 
 /// The content of a checksum file that does not match the db, with the reason.
-struct MismatchedFile {
+struct MismatchedChecksumFile {
     reason: String,
     checksums: PageChecksums,
     /// Whether the db's newest meta page is lost. The pages of the older state may have been
@@ -251,9 +254,9 @@ pub(crate) fn load_checksums(
     let Some(location) = location else { return Ok(LoadedChecksums::default()) };
     let page_size = meta.page_size as usize;
 
-    Ok(match read_and_match(location, page_size, meta.high_water, identity) {
+    Ok(match read_and_match_to_db(location, page_size, meta.high_water, identity) {
         None => LoadedChecksums { state: ChecksumState::Missing, ..LoadedChecksums::default() },
-        Some(Ok(MatchingFile { checksums, .. })) if meta.sequence == 0 => {
+        Some(Ok(MatchingChecksumFile { checksums, .. })) if meta.sequence == 0 => {
             let reason = "another program created the database".to_owned();
             let state = ChecksumState::Discarded { reason, mismatched_pages: 0 };
             LoadedChecksums {
@@ -262,7 +265,7 @@ pub(crate) fn load_checksums(
                 ..LoadedChecksums::default()
             }
         }
-        Some(Ok(MatchingFile { checksums, lineage, end })) => LoadedChecksums {
+        Some(Ok(MatchingChecksumFile { checksums, lineage, end })) => LoadedChecksums {
             checksums,
             lineage: Some(lineage),
             append_at: end,
@@ -281,7 +284,7 @@ pub(crate) fn load_checksums(
             });
         }
         Some(Err(mismatch)) => {
-            let MismatchedFile { reason, checksums, .. } = *mismatch;
+            let MismatchedChecksumFile { reason, checksums, .. } = *mismatch;
             let state = ChecksumState::Discarded { reason, mismatched_pages: 0 };
             LoadedChecksums {
                 discarded_checksums: Some(checksums),
@@ -293,14 +296,14 @@ pub(crate) fn load_checksums(
 }
 
 /// Reads the checksum file and matches it against the db. Returns `None` if it does not exist.
-fn read_and_match(
+fn read_and_match_to_db(
     location: &ChecksumLocation,
     page_size: usize,
     page_count: u64,
     db_identity: DbIdentity,
-) -> Option<std::result::Result<MatchingFile, Box<MismatchedFile>>> {
+) -> Option<std::result::Result<MatchingChecksumFile, Box<MismatchedChecksumFile>>> {
     let mismatch_error = |reason: String| {
-        Box::new(MismatchedFile {
+        Box::new(MismatchedChecksumFile {
             reason,
             checksums: PageChecksums::default(),
             is_newest_meta_lost: false,
@@ -317,7 +320,8 @@ fn read_and_match(
     Some(replay_records(&bytes, page_count, db_identity))
 }
 
-/// Number of pages that a db is assumed to have had before it shrank (16 GiB with 4 KiB pages).
+/// Assumed maximum size of a db before it was shrunk, in pages (16 GiB with 4 KiB pages). It limits
+/// the size of the checksum file that is accepted for a small db.
 const PAGES_BEFORE_SHRINKING: u64 = 4 << 20;
 
 /// Reads the whole file, unless it is implausibly large. Returns `None` if it does not exist.
@@ -357,7 +361,7 @@ enum HeaderError {
     #[error("the header is damaged")]
     Damaged,
     #[error("the file is of another version, page size, cluster or member")]
-    Foreign,
+    Incompatible,
 }
 
 fn check_header(
@@ -376,7 +380,7 @@ fn check_header(
     if !fields.starts_with(MAGIC) || crc32c::crc32c(fields) != checksum.get_u32_le() {
         return Err(HeaderError::Damaged);
     }
-    Err(HeaderError::Foreign)
+    Err(HeaderError::Incompatible)
 }
 
 /// Builds the checksum table from the records. Any record after the one that matches the db must
@@ -385,7 +389,7 @@ fn replay_records(
     bytes: &[u8],
     page_count: u64,
     db_identity: DbIdentity,
-) -> std::result::Result<MatchingFile, Box<MismatchedFile>> {
+) -> std::result::Result<MatchingChecksumFile, Box<MismatchedChecksumFile>> {
     let checksums = PageChecksums::default();
     let mut unread_bytes = &bytes[HEADER_BYTES..];
     let mut first_record_end = 0;
@@ -402,10 +406,11 @@ fn replay_records(
         let identity = DbIdentity { txid, meta_checksum, previous_meta_checksum };
         lineage = Lineage(body.get_u64_le());
 
-        // The db still uses the pages that the next transaction would have freed.
-        let is_ahead = is_usable && txid == db_identity.txid.wrapping_add(1);
-        if !is_ahead {
-            let is_malformed = apply_runs(body, page_count, &checksums).is_none();
+        // Skip the record of a transaction that was never committed, because the db still uses
+        // the pages that it would have freed.
+        let is_uncommitted_record = is_usable && txid == db_identity.txid.wrapping_add(1);
+        if !is_uncommitted_record {
+            let is_malformed = load_record_checksums(body, page_count, &checksums).is_none();
             if is_malformed {
                 is_usable = false;
                 break;
@@ -413,7 +418,7 @@ fn replay_records(
         }
 
         last_record_matches = identity.matches(&db_identity);
-        is_usable = last_record_matches || is_ahead;
+        is_usable = last_record_matches || is_uncommitted_record;
         last_txid = Some(identity.txid);
         unread_bytes = following_bytes;
         if first_record_end == 0 {
@@ -423,14 +428,14 @@ fn replay_records(
 
     if last_record_matches && unread_bytes.is_empty() {
         let offset = bytes.len() as u64;
-        let end = RecordsEnd { offset, appended_bytes: offset - first_record_end as u64 };
-        return Ok(MatchingFile { checksums, lineage, end: Some(end) });
+        let end = AppendPosition { offset, appended_bytes: offset - first_record_end as u64 };
+        return Ok(MatchingChecksumFile { checksums, lineage, end: Some(end) });
     }
     if is_usable {
         // The trailing data belongs to an uncommitted transaction, so force a rewrite. The next
         // transaction has the same id and may have the same meta page. If its own record were
         // lost, the stale record would be mistaken for it.
-        return Ok(MatchingFile { checksums, lineage, end: None });
+        return Ok(MatchingChecksumFile { checksums, lineage, end: None });
     }
 
     let DbIdentity { txid, previous_meta_checksum, .. } = db_identity;
@@ -446,7 +451,7 @@ fn replay_records(
     // other meta page is invalid, that page held a committed transaction.
     let is_newest_meta_lost = previous_meta_checksum == 0
         && last_txid.is_some_and(|last_txid| last_txid > txid.saturating_add(1));
-    Err(Box::new(MismatchedFile { reason, checksums, is_newest_meta_lost }))
+    Err(Box::new(MismatchedChecksumFile { reason, checksums, is_newest_meta_lost }))
 }
 
 /// Returns the body of the next record and the bytes after it, if the record is complete.
@@ -459,7 +464,11 @@ fn split_first_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Stores a record's checksums in the table. Returns `None` when the record is malformed.
-fn apply_runs(mut body: &[u8], page_count: u64, checksums: &PageChecksums) -> Option<()> {
+fn load_record_checksums(
+    mut body: &[u8],
+    page_count: u64,
+    checksums: &PageChecksums,
+) -> Option<()> {
     while !body.is_empty() {
         let (mut run_header, tail) = body.split_at_checked(RUN_HEADER_BYTES)?;
         let first_page = run_header.get_u64_le();
@@ -498,7 +507,7 @@ impl ChecksumFile {
     pub(crate) fn new(
         location: ChecksumLocation,
         page_size: usize,
-        append_at: Option<RecordsEnd>,
+        append_at: Option<AppendPosition>,
     ) -> Self {
         let mut checksum_file = Self {
             location,
@@ -511,7 +520,7 @@ impl ChecksumFile {
             last_error: None,
         };
 
-        if let Some(RecordsEnd { offset, appended_bytes }) = append_at {
+        if let Some(AppendPosition { offset, appended_bytes }) = append_at {
             match checksum_file
                 .location
                 .disk
@@ -540,7 +549,7 @@ impl ChecksumFile {
         let mut first_page = 0;
         for run in table.chunk_by(|a, b| (*a == NO_CHECKSUM) == (*b == NO_CHECKSUM)) {
             if run[0] != NO_CHECKSUM {
-                record.add_run(first_page, run);
+                record.add_page_checksums(first_page, run);
             }
             first_page += run.len() as u64;
         }
@@ -558,7 +567,7 @@ impl ChecksumFile {
             Err(error) => {
                 // Best effort: the next attempt also removes a leftover temporary file.
                 let _ = self.location.disk.remove_file(&self.location.path.with_extension("tmp"));
-                // The old file may contain a transaction that is not in the db.
+                // Remove the old checksum file, which may describe an uncommitted transaction.
                 self.is_removal_pending = self.remove().is_err();
                 self.record_failure(&error);
             }
@@ -570,7 +579,7 @@ impl ChecksumFile {
     ///
     /// # Errors
     /// Fails if the file still cannot be removed durably.
-    pub(crate) fn remove_outdated(&mut self) -> io::Result<()> {
+    pub(crate) fn remove_outdated_file(&mut self) -> io::Result<()> {
         if self.is_removal_pending {
             self.remove()?;
             self.is_removal_pending = false;

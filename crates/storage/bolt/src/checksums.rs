@@ -7,9 +7,9 @@
 //!   the page can be overwritten.
 //! - *Known* from the moment the page's bytes are in the file, before any snapshot uses the page.
 //!
-//! A page in use therefore always has the checksum of its content, in every snapshot. Copies and
-//! scrubs also read free pages. For them, a changed entry shows that the page was overwritten
-//! concurrently.
+//! A page in use therefore always has the checksum of its content, in every snapshot. Exports and
+//! scrubs also read pages outside their own snapshot. If the entry of such a page changes during
+//! the read, the page was overwritten concurrently, and a mismatch does not indicate damage.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -44,7 +44,7 @@ struct EntryPosition {
 impl PageChecksums {
     /// Returns the position of a page's entry, or `None` if the id is beyond the table.
     fn locate(id: u64) -> Option<EntryPosition> {
-        // After the shift, the chunk of length `n` holds the ids in `n..2 * n`.
+        // Offset the id, so that the chunk of length `n` holds exactly the values in `n..2 * n`.
         let shifted_id = id.checked_add(FIRST_CHUNK_ENTRIES)?;
         let chunk_len = 1 << shifted_id.ilog2();
         let chunk_index = (chunk_len / FIRST_CHUNK_ENTRIES).ilog2() as usize;

@@ -116,7 +116,7 @@ impl BucketCursor {
 
     fn seek_element(&mut self, key: &[u8]) -> Result<Option<LeafElement>> {
         self.descend_from_root(|page| match page.kind {
-            NodeKind::Branch => page.view().child_for(key),
+            NodeKind::Branch => page.view().child_index_for_key(key),
             NodeKind::Leaf => page.view().search(key).unwrap_or_else(|i| i),
         })?;
 

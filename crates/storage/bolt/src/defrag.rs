@@ -12,9 +12,9 @@ use crate::meta::BoltMeta;
 use crate::page::FLAG_BUCKET;
 use crate::{Bolt, BoltOptions, BoltReader, WriteBatch};
 
-/// Maximum number of rows in one commit of the copy (etcd, `defragLimit`).
+/// Maximum number of rows copied per commit, which matches etcd's `defragLimit`.
 const COMMIT_ROWS_MAX: usize = 10_000;
-/// Maximum number of bytes in one commit of the copy, which are held in memory.
+/// Maximum number of bytes copied per commit. This bounds the memory that the copy needs.
 const COMMIT_BYTES_MAX: usize = 16 << 20;
 
 /// Writes every row of `reader` into a new file at `destination`, bucket by bucket in key order
@@ -22,8 +22,8 @@ const COMMIT_BYTES_MAX: usize = 16 << 20;
 /// numbers are not copied. `options.page_size` applies to the new file.
 ///
 /// # Errors
-/// Returns [`Error::Nested`] if the source has nested buckets. Also fails if `destination` already
-/// exists, a source page is damaged, or I/O fails.
+/// Returns [`Error::NestedBuckets`] if the source has nested buckets. Also fails if `destination`
+/// already exists, a source page is damaged, or I/O fails.
 pub fn write_compacted(
     reader: &BoltReader,
     disk: &dyn Disk,

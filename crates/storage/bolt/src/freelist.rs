@@ -1,4 +1,6 @@
-//! Free list: runs of reusable pages, and pages that live snapshots still use.
+//! The free list, which tracks reusable pages and freed pages that live snapshots still use.
+//!
+//! Pages are managed in *runs* of consecutive pages ([`PageRun`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +9,35 @@ use crate::pager::LiveSnapshots;
 /// Maximum number of distinct run lengths examined when searching for a run with a low page id.
 const SEARCHED_LENGTHS_MAX: usize = 64;
 
+/// A range of consecutive pages. Runs are ordered by their position in the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PageRun {
+    pub(crate) first_page: u64,
+    pub(crate) page_count: u64,
+}
+
+impl PageRun {
+    pub(crate) fn new(first_page: u64, page_count: u64) -> Self {
+        Self { first_page, page_count }
+    }
+}
+
+/// Like [`PageRun`], but ordered by length first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PageRunByLength {
+    page_count: u64,
+    first_page: u64,
+}
+
+impl From<&PageRunByLength> for PageRun {
+    fn from(run: &PageRunByLength) -> Self {
+        Self::new(run.first_page, run.page_count)
+    }
+}
+
 /// A run of pages that a commit has freed, but that a live snapshot may still read.
 #[derive(Clone, Copy, Debug)]
-struct PendingRun {
+struct PendingPageRun {
     first_page: u64,
     page_count: u64,
     /// The transaction that wrote the run; 0 when that was before every live snapshot.
@@ -20,21 +48,21 @@ struct PendingRun {
 
 /// The free pages of the file.
 ///
-/// A page written by transaction A and freed by F is used by exactly the snapshots of A to F-1.
-/// While one of these is live, the page is *pending* on that snapshot. Afterwards it may be reused
-/// (bbolt, `ReleasePendingPages`).
+/// A page that transaction A wrote and transaction F freed is used by exactly the snapshots of
+/// transactions A to F-1. While one of these is live, the page is *pending* on that snapshot.
+/// Afterwards it may be reused, as in bbolt's `ReleasePendingPages`.
 #[derive(Default)]
 pub(crate) struct FreeList {
     /// Free runs by first page, with their number of pages. Adjacent runs are always merged.
     runs_by_start: BTreeMap<u64, u64>,
-    /// The runs of `runs_by_start` as (number of pages, first page).
-    runs_by_len: BTreeSet<(u64, u64)>,
-    /// The run being allocated from, as (first page, page count). Neither index contains it.
-    current_run: Option<(u64, u64)>,
+    /// The same runs as in `runs_by_start`, ordered by length.
+    runs_by_len: BTreeSet<PageRunByLength>,
+    /// The run from which pages are being allocated. It is in neither of the two indexes above.
+    current_run: Option<PageRun>,
     /// Number of pages that can be allocated immediately.
     free_pages: u64,
     /// Pending runs, keyed by the transaction id of the oldest live snapshot that uses them.
-    pending_runs: BTreeMap<u64, Vec<PendingRun>>,
+    pending_runs: BTreeMap<u64, Vec<PendingPageRun>>,
     pending_pages: u64,
     /// The transaction that wrote each node newer than the oldest live snapshot, by page id.
     allocation_txids: BTreeMap<u64, u64>,
@@ -48,12 +76,12 @@ impl FreeList {
         self.free_pages + self.pending_pages
     }
 
-    /// Returns the transaction id of the oldest snapshot that has pending pages.
+    /// Returns the transaction id of the oldest snapshot that keeps freed pages from being reused.
     pub(crate) fn oldest_blocking_txid(&self) -> Option<u64> {
         self.pending_runs.keys().next().copied()
     }
 
-    /// Returns the transaction id of the newest snapshot that has pending pages.
+    /// Returns the transaction id of the newest snapshot that keeps freed pages from being reused.
     pub(crate) fn newest_blocking_txid(&self) -> Option<u64> {
         self.pending_runs.keys().next_back().copied()
     }
@@ -85,12 +113,12 @@ impl FreeList {
         }
 
         self.runs_by_start.insert(first_page, page_count);
-        self.runs_by_len.insert((page_count, first_page));
+        self.runs_by_len.insert(PageRunByLength { page_count, first_page });
     }
 
     fn remove(&mut self, first_page: u64, page_count: u64) {
         self.runs_by_start.remove(&first_page);
-        self.runs_by_len.remove(&(page_count, first_page));
+        self.runs_by_len.remove(&PageRunByLength { page_count, first_page });
     }
 
     /// Allocates `page_count` contiguous pages and returns the first id, or `None` if the file must
@@ -104,71 +132,71 @@ impl FreeList {
             let lowest_run = self
                 .runs_by_start
                 .first_key_value()
-                .map(|(&first_page, &run_len)| (run_len, first_page));
-            let longest_run = self.runs_by_len.last().copied();
-            if let Some((run_len, first_page)) =
-                if prefer_low_pages { lowest_run } else { longest_run }
-            {
-                self.remove(first_page, run_len);
-                self.current_run = Some((first_page, run_len));
+                .map(|(&first_page, &run_len)| PageRun::new(first_page, run_len));
+            let longest_run = self.runs_by_len.last().map(PageRun::from);
+            self.current_run = if prefer_low_pages { lowest_run } else { longest_run };
+            if let Some(run) = self.current_run {
+                self.remove(run.first_page, run.page_count);
             }
         }
 
-        let (first_page, run_len) = self.current_run?;
+        let PageRun { first_page, page_count: run_len } = self.current_run?;
         if run_len >= page_count {
-            self.current_run =
-                (run_len > page_count).then_some((first_page + page_count, run_len - page_count));
+            let remainder = PageRun::new(first_page + page_count, run_len - page_count);
+            self.current_run = (remainder.page_count > 0).then_some(remainder);
             self.free_pages -= page_count;
             return Some(first_page);
         }
 
-        let (run_len, first_page) = if prefer_low_pages {
-            self.find_low_run(page_count)?
+        let PageRun { first_page, page_count: run_len } = if prefer_low_pages {
+            self.find_run_near_file_start(page_count)?
         } else {
             self.find_shortest_run(page_count)?
         };
         self.remove(first_page, run_len);
         if run_len > page_count {
-            self.runs_by_start.insert(first_page + page_count, run_len - page_count);
-            self.runs_by_len.insert((run_len - page_count, first_page + page_count));
+            let remainder = PageRunByLength {
+                page_count: run_len - page_count,
+                first_page: first_page + page_count,
+            };
+            self.runs_by_start.insert(remainder.first_page, remainder.page_count);
+            self.runs_by_len.insert(remainder);
         }
         self.free_pages -= page_count;
         Some(first_page)
     }
 
-    /// Returns the shortest run of at least `page_count` pages, as (length, first page).
-    fn find_shortest_run(&self, page_count: u64) -> Option<(u64, u64)> {
-        self.runs_by_len.range((page_count, 0)..).next().copied()
+    /// Returns the shortest free run of at least `page_count` pages.
+    fn find_shortest_run(&self, page_count: u64) -> Option<PageRun> {
+        let lower_bound = PageRunByLength { page_count, first_page: 0 };
+        self.runs_by_len.range(lower_bound..).next().map(PageRun::from)
     }
 
     /// Like `find_shortest_run`, but prefers a low page id. The search is not exhaustive.
-    fn find_low_run(&self, page_count: u64) -> Option<(u64, u64)> {
-        let (mut best_len, mut best_start) = self.find_shortest_run(page_count)?;
-        let mut searched_len = best_len;
+    fn find_run_near_file_start(&self, page_count: u64) -> Option<PageRun> {
+        let mut lowest_run = self.find_shortest_run(page_count)?;
+        let mut searched_len = lowest_run.page_count;
         for _ in 0..SEARCHED_LENGTHS_MAX {
-            let Some((run_len, first_page)) = self.find_shortest_run(searched_len + 1) else {
-                break;
-            };
-            if first_page < best_start {
-                best_len = run_len;
-                best_start = first_page;
+            let Some(run) = self.find_shortest_run(searched_len + 1) else { break };
+            if run.first_page < lowest_run.first_page {
+                lowest_run = run;
             }
-            searched_len = run_len;
+            searched_len = run.page_count;
         }
-        Some((best_len, best_start))
+        Some(lowest_run)
     }
 
     /// Returns the start of the free run that ends at `high_water`, or `high_water` if there is
     /// none.
-    pub(crate) fn tail_start(&self, high_water: u64) -> u64 {
+    pub(crate) fn free_tail_start(&self, high_water: u64) -> u64 {
         match self.runs_by_start.range(..high_water).next_back() {
             Some((&first_page, &page_count)) if first_page + page_count == high_water => first_page,
             _ => high_water,
         }
     }
 
-    /// Returns [`FreeList::tail_start`] as it will be when the live snapshots are dropped.
-    pub(crate) fn tail_start_after_release(&self, high_water: u64) -> u64 {
+    /// Returns [`FreeList::free_tail_start`] as it will be when the live snapshots are dropped.
+    pub(crate) fn free_tail_start_after_release(&self, high_water: u64) -> u64 {
         let pending_start_by_end: BTreeMap<u64, u64> = self
             .pending_runs
             .values()
@@ -179,7 +207,7 @@ impl FreeList {
         let mut end = high_water;
         loop {
             let previous_end = end;
-            end = self.tail_start(pending_start_by_end.get(&end).copied().unwrap_or(end));
+            end = self.free_tail_start(pending_start_by_end.get(&end).copied().unwrap_or(end));
             if end == previous_end {
                 return end;
             }
@@ -198,9 +226,9 @@ impl FreeList {
         }
     }
 
-    /// Returns the remainder of the current run to the list. Called at the end of each commit.
-    pub(crate) fn return_unused_run(&mut self) {
-        if let Some((first_page, page_count)) = self.current_run.take() {
+    /// Puts the unallocated rest of `current_run` back into the list, at the end of each commit.
+    pub(crate) fn return_unallocated_pages(&mut self) {
+        if let Some(PageRun { first_page, page_count }) = self.current_run.take() {
             self.insert(first_page, page_count);
         }
     }
@@ -237,47 +265,49 @@ impl FreeList {
         let oldest_txid = live_snapshots.keys().next().copied().unwrap_or(u64::MAX);
         if self.allocation_txids.len() >= self.prune_threshold {
             self.allocation_txids.retain(|_, txid| *txid > oldest_txid);
-            // Doubling keeps the total work linear while an old snapshot keeps entries alive.
+            // An old snapshot can prevent any entry from being pruned. Waiting until the map has
+            // doubled in size avoids scanning it again on every commit.
             self.prune_threshold = self.allocation_txids.len() * 2;
         }
     }
 
-    /// Records the runs that the durable transaction `txid` wrote and freed, as (first page,
-    /// page count).
+    /// Records the pages that the durable transaction `txid` wrote and freed.
     pub(crate) fn record_commit(
         &mut self,
         txid: u64,
         live_snapshots: &LiveSnapshots,
-        written_runs: &[(u64, u64)],
-        freed_runs: &[(u64, u64)],
+        written_runs: &[PageRun],
+        freed_runs: &[PageRun],
     ) {
-        for &(first_page, page_count) in freed_runs {
+        for &PageRun { first_page, page_count } in freed_runs {
             let allocated_txid = self.allocation_txids.remove(&first_page).unwrap_or(0);
-            let run = PendingRun { first_page, page_count, allocated_txid, freed_txid: txid };
-            // The snapshot from before this commit is still live, so the run is pending on that
-            // one if no older snapshot uses it.
+            let run = PendingPageRun { first_page, page_count, allocated_txid, freed_txid: txid };
+            // If no older snapshot uses these pages, they wait for the snapshot from just before
+            // this commit, which is still live.
             let blocking_txid = oldest_snapshot_using(live_snapshots, run).unwrap_or(txid - 1);
             self.pending_runs.entry(blocking_txid).or_default().push(run);
             self.pending_pages += page_count;
         }
 
-        self.allocation_txids
-            .extend(written_runs.iter().map(|&(first_page, _)| (first_page, txid)));
+        self.allocation_txids.extend(written_runs.iter().map(|run| (run.first_page, txid)));
     }
 
-    /// Returns all free and pending runs, as (first page, page count).
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        let pending_runs =
-            self.pending_runs.values().flatten().map(|run| (run.first_page, run.page_count));
+    /// Returns all free pages, including those that live snapshots still use.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = PageRun> + '_ {
+        let pending_runs = self
+            .pending_runs
+            .values()
+            .flatten()
+            .map(|run| PageRun::new(run.first_page, run.page_count));
         self.runs_by_start
             .iter()
-            .map(|(&first_page, &page_count)| (first_page, page_count))
+            .map(|(&first_page, &page_count)| PageRun::new(first_page, page_count))
             .chain(pending_runs)
     }
 }
 
 /// Returns the oldest live snapshot that uses the run.
-fn oldest_snapshot_using(live_snapshots: &LiveSnapshots, run: PendingRun) -> Option<u64> {
+fn oldest_snapshot_using(live_snapshots: &LiveSnapshots, run: PendingPageRun) -> Option<u64> {
     live_snapshots.range(run.allocated_txid..run.freed_txid).next().map(|(&txid, _)| txid)
 }
 

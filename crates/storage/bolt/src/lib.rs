@@ -1,9 +1,9 @@
 //! Storage engine with bbolt's file format: a copy-on-write B+ tree with one writer and snapshot
 //! readers.
 //!
-//! A [`Bolt`] writes, and any number of [`BoltReader`]s read. Files are interchangeable with upstream
-//! bbolt and etcd. The format is described in disk.md 4. This crate knows nothing about etcd's
-//! buckets or the meaning of their rows, and does all I/O through [`mainstay_env::Disk`].
+//! A [`Bolt`] writes, and any number of [`BoltReader`]s read. Files are interchangeable with
+//! upstream bbolt and etcd. The format is described in disk.md 4. This crate knows nothing about
+//! etcd's buckets or the meaning of their rows, and does all I/O through [`mainstay_env::Disk`].
 //!
 //! - A [`WriteBatch`] is merged into copy-on-write pages from the leaves up. Only changed subtrees
 //!   are read, so the cost of an append depends only on the new rows and the depth of the tree.
@@ -12,13 +12,20 @@
 //!   use, and only branch pages are cached.
 //! - The data of a commit is synced before the meta page that refers to it is written. After a
 //!   failed write or sync, the [`Bolt`] rejects further commits.
-//! - While the file is being [shrunk](Bolt::shrink), commits also move pages from the end of the
-//!   file to free pages near its start, and truncate the unused tail.
+//! - While the file is being [shrunk](Bolt::start_shrinking), commits also move pages from the end
+//!   of the file to free pages near its start, and truncate the unused tail.
 //! - Every page that is read is verified against its checksum. The format has no page checksums,
 //!   so they are stored in a separate file ([`ChecksumLocation`]).
-//! - As in etcd, the free list is not stored. Opening the file finds the free pages by walking the
-//!   tree, and the caller can read all rows of one bucket in the same pass. [`Bolt::resume`]
-//!   derives the free pages from the checksum file instead.
+//! - Like etcd, this crate stores no free list. Opening a file finds the free pages by walking the
+//!   tree, and the caller can read all rows of one bucket in the same pass.
+//!   [`Bolt::open_without_scan`] derives the free pages from the checksum file instead.
+//!
+//! # Terms
+//!
+//! - A *node* is a branch or leaf of the tree. It occupies one page plus any overflow pages.
+//! - A *run* is a range of consecutive pages.
+//! - A *meta* is the content of one of the two meta pages, and describes one committed state.
+//! - The *high water mark* is the number of pages in a state. All its page ids are lower.
 //!
 //! Start with `bolt.rs` (open and commit), then read `tx.rs` (tree updates) and `reader.rs`.
 //!

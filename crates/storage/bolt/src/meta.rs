@@ -1,4 +1,5 @@
-//! The two meta pages, of which the newer valid one describes the current state.
+//! The two meta pages at the start of the file. Commits write them alternately, and the newer valid
+//! one describes the current state. A *slot* is the position of a meta page: page 0 or page 1.
 
 use std::io;
 use std::path::Path;
@@ -9,17 +10,17 @@ use mainstay_env::File;
 use crate::error::{Error, MetaFault, Result};
 use crate::page::{META, PAGE_HEADER_BYTES, PageHeader, u32_at, u64_at};
 
-/// The first four bytes of a meta (bbolt, `Magic`).
+/// The first four bytes of a meta (bbolt's `Magic`).
 const MAGIC: u32 = 0xED0C_DAED;
-/// The format version (bbolt, `Version`).
+/// The format version (bbolt's `Version`).
 const VERSION: u32 = 2;
 /// Size of a meta in bytes, checksum included.
 const META_BYTES: usize = 64;
-/// The free list's page id when the list is not stored (bbolt, `PgidNoFreelist`).
+/// The free list's page id when the list is not stored (bbolt's `PgidNoFreelist`).
 pub const NO_FREELIST: u64 = u64::MAX;
 
-/// Returns the page sizes that a file can have (bbolt).
-fn page_sizes() -> impl Iterator<Item = u32> {
+/// Returns the page sizes that bbolt supports.
+fn supported_page_sizes() -> impl Iterator<Item = u32> {
     (0..=14).map(|shift| 1024 << shift)
 }
 
@@ -92,7 +93,7 @@ impl BoltMeta {
         if stored_meta.checksum != fnv1a(&page[PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + 56]) {
             return Err(MetaFault::Checksum);
         }
-        if !page_sizes().any(|page_size| page_size == stored_meta.meta.page_size) {
+        if !supported_page_sizes().any(|page_size| page_size == stored_meta.meta.page_size) {
             return Err(MetaFault::PageSize);
         }
         Ok(stored_meta.meta)
@@ -174,15 +175,16 @@ fn fnv1a(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Writes a meta back unchanged to mark it dirty. After a failed sync the page cache still holds
-/// the meta, but no later sync would write it.
-pub(crate) fn rewrite(file: &dyn File, meta: &BoltMeta) -> io::Result<()> {
+/// Writes a meta page back unchanged to mark it dirty. After a failed sync, the page cache still
+/// holds the page but considers it clean, so no later sync would write it.
+pub(crate) fn mark_page_dirty(file: &dyn File, meta: &BoltMeta) -> io::Result<()> {
     let mut buf = [0; PAGE_HEADER_BYTES + META_BYTES];
     let offset = meta.slot() * u64::from(meta.page_size);
     let len = file.read_at(offset, &mut buf)?;
 
     match file.write_at(offset, &buf[..len]) {
-        // A copy-on-write file system may be too full even for this, and the db must still open.
+        // Ignore a full disk, because the db must still open. On a copy-on-write file system,
+        // even an overwrite needs free space.
         Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
             Ok(())
         }
@@ -190,12 +192,12 @@ pub(crate) fn rewrite(file: &dyn File, meta: &BoltMeta) -> io::Result<()> {
     }
 }
 
-/// Reads the meta in the other slot, if it is valid.
-pub(crate) fn read_other_slot(file: &dyn File, meta: &BoltMeta) -> Option<BoltMeta> {
+/// Reads the meta page to which `meta` does not belong. Returns `None` if it is invalid.
+pub(crate) fn read_other_meta(file: &dyn File, meta: &BoltMeta) -> Option<BoltMeta> {
     let mut buf = [0; PAGE_HEADER_BYTES + META_BYTES];
     let offset = (1 - meta.slot()) * u64::from(meta.page_size);
     let len = file.read_at(offset, &mut buf).ok()?;
-    // Reject a different page size, which would otherwise control the size of an allocation.
+    // Reject a different page size: encoding this meta later allocates a page of that size.
     BoltMeta::read(&buf[..len]).ok().filter(|other| other.page_size == meta.page_size)
 }
 
@@ -203,7 +205,7 @@ pub(crate) fn read_other_slot(file: &dyn File, meta: &BoltMeta) -> Option<BoltMe
 pub(crate) fn read_previous(file: &dyn File, path: &Path) -> Result<Option<BoltMeta>> {
     let to_disk_error =
         |source| Error::Disk { path: path.to_owned(), operation: "read metas".into(), source };
-    let [Ok(meta0), Ok(meta1)] = read_both_slots(file).map_err(to_disk_error)? else {
+    let [Ok(meta0), Ok(meta1)] = read_both_metas(file).map_err(to_disk_error)? else {
         return Ok(None);
     };
 
@@ -213,7 +215,7 @@ pub(crate) fn read_previous(file: &dyn File, path: &Path) -> Result<Option<BoltM
 }
 
 /// Reads both meta pages. If the first is invalid, looks for the second at every page size.
-pub(crate) fn read_both_slots(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
+pub(crate) fn read_both_metas(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
     let read_slot_at = |offset: u32| -> io::Result<MetaSlot> {
         let mut buf = [0; PAGE_HEADER_BYTES + META_BYTES];
         let len = file.read_at(offset.into(), &mut buf)?;
@@ -222,8 +224,8 @@ pub(crate) fn read_both_slots(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
     let meta0 = read_slot_at(0)?;
 
     let mut fault = MetaFault::Invalid;
-    for page_size in
-        page_sizes().filter(|page_size| meta0.ok().is_none_or(|meta| meta.page_size == *page_size))
+    for page_size in supported_page_sizes()
+        .filter(|page_size| meta0.ok().is_none_or(|meta| meta.page_size == *page_size))
     {
         match read_slot_at(page_size)? {
             // A data page could contain the bytes of a meta, so the position must agree with the
@@ -237,12 +239,12 @@ pub(crate) fn read_both_slots(file: &dyn File) -> io::Result<[MetaSlot; 2]> {
     Ok([meta0, Err(fault)])
 }
 
-/// Reads both metas and returns the valid one with the larger transaction id (disk.md 4.2).
+/// Reads both meta pages and returns the valid one with the larger transaction id (disk.md 4.2).
 pub(crate) fn read_current(file: &dyn File, path: &Path) -> Result<BoltMeta> {
     let to_disk_error =
         |source| Error::Disk { path: path.to_owned(), operation: "read metas".into(), source };
     let file_len = file.len().map_err(to_disk_error)?;
-    let [meta0, meta1] = read_both_slots(file).map_err(to_disk_error)?;
+    let [meta0, meta1] = read_both_metas(file).map_err(to_disk_error)?;
 
     let meta = match (meta0, meta1) {
         (Ok(meta0), Ok(meta1)) if meta1.txid > meta0.txid => meta1,

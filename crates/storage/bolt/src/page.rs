@@ -29,7 +29,7 @@ pub const FREELIST: u16 = 0x10;
 pub const META: u16 = 0x04;
 /// Maximum number of elements in a node. bbolt panics at 0xFFFF.
 pub(crate) const ELEMENTS_MAX: usize = 0xFFFE;
-/// Maximum depth of a tree. With two keys per branch, 2^63 pages fit.
+/// Maximum depth of a tree. Even with only two children per branch, this allows 2^63 leaves.
 pub const DEPTH_MAX: usize = 64;
 
 /// The kinds of tree pages.
@@ -50,9 +50,9 @@ impl NodeKind {
         }
     }
 
-    /// Returns the minimum number of elements of a page that is not a root. bbolt panics on a
-    /// branch with one.
-    pub(crate) fn elements_min(self) -> usize {
+    /// Returns the minimum number of elements in a non-root page. A branch needs two, because
+    /// bbolt panics on a branch with a single child.
+    pub(crate) fn min_element_count(self) -> usize {
         match self {
             Self::Branch => 2,
             Self::Leaf => 1,
@@ -98,7 +98,7 @@ impl PageHeader {
 pub(crate) fn read_freelist(header: PageHeader, bytes: &[u8]) -> (u64, Vec<u64>) {
     let mut ids = bytes[PAGE_HEADER_BYTES..].chunks_exact(8).map(|id| u64_at(id, 0));
     let count = match header.count {
-        // A count that does not fit into the header is stored before the ids (bbolt).
+        // bbolt stores a count that is too large for the header in front of the page ids.
         u16::MAX => ids.next().unwrap_or(0),
         count => u64::from(count),
     };
@@ -210,7 +210,7 @@ impl<'a> PageView<'a> {
             return None;
         }
 
-        let ElementExtent { start, key_len, value_len } = view.extent(i);
+        let ElementExtent { start, key_len, value_len } = view.element_extent(i);
         let end = start + key_len as u64 + value_len as u64;
         (end <= bytes.len() as u64).then_some(view)
     }
@@ -223,7 +223,7 @@ impl<'a> PageView<'a> {
 
         let mut previous_key: &[u8] = &[];
         for i in 0..self.count {
-            let ElementExtent { start, key_len, value_len } = self.extent(i);
+            let ElementExtent { start, key_len, value_len } = self.element_extent(i);
             // The sum of a few u32 and a small offset cannot overflow 64 bits.
             let end = start + key_len as u64 + value_len as u64;
             if start < data_start as u64 || end > self.bytes.len() as u64 {
@@ -255,7 +255,7 @@ impl<'a> PageView<'a> {
     }
 
     /// Returns the position of element `i`'s key and value, without checking it against the page.
-    fn extent(&self, i: usize) -> ElementExtent {
+    fn element_extent(&self, i: usize) -> ElementExtent {
         let element_offset = PAGE_HEADER_BYTES + ELEMENT_BYTES * i;
         let read_field = |field_offset: usize| u32_at(self.bytes, element_offset + field_offset);
         match self.kind {
@@ -274,13 +274,13 @@ impl<'a> PageView<'a> {
 
     /// Returns the byte range of element `i`'s key.
     fn key_range(&self, i: usize) -> std::ops::Range<usize> {
-        let ElementExtent { start, key_len, .. } = self.extent(i);
+        let ElementExtent { start, key_len, .. } = self.element_extent(i);
         start as usize..start as usize + key_len
     }
 
     /// Returns the byte range of element `i`'s value, which is empty in a branch.
     pub(crate) fn value_range(&self, i: usize) -> std::ops::Range<usize> {
-        let ElementExtent { start, key_len, value_len } = self.extent(i);
+        let ElementExtent { start, key_len, value_len } = self.element_extent(i);
         let value_start = start as usize + key_len;
         value_start..value_start + value_len
     }
@@ -322,7 +322,7 @@ impl<'a> PageView<'a> {
 
     /// Returns the index of the child whose range contains `key`. The first child also covers
     /// smaller keys.
-    pub(crate) fn child_for(&self, key: &[u8]) -> usize {
+    pub(crate) fn child_index_for_key(&self, key: &[u8]) -> usize {
         match self.search(key) {
             Ok(i) => i,
             Err(i) => i.saturating_sub(1),

@@ -1,7 +1,7 @@
 //! Access to individual pages of a file that may be damaged, for inspection and repair.
 //!
-//! Pages are decoded by the same code as in a [`Reader`](crate::Reader). Unlike a reader, this
-//! module does not verify page checksums, and allows invalid pages to be inspected.
+//! Pages are decoded by the same code as in a [`BoltReader`](crate::BoltReader). Unlike a reader,
+//! this module does not verify page checksums, and allows invalid pages to be inspected.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ pub enum BucketValue<'a> {
     },
     /// The bucket is a single page within the value.
     Inline {
-        /// The encoded leaf, which [`RawPage::inline`] parses.
+        /// The encoded leaf, which can be passed to [`RawPage::parse_inline`].
         page: &'a [u8],
         /// The bucket's sequence number.
         sequence: u64,
@@ -98,13 +98,13 @@ impl PageFile {
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<PageFile> {
         let file = disk.open(path, OpenMode::Read).map_err(|e| disk_error(path, "open", e))?;
         let len = file.len().map_err(|e| disk_error(path, "stat", e))?;
-        let metas = meta::read_both_slots(&*file).map_err(|e| disk_error(path, "read metas", e))?;
+        let metas = meta::read_both_metas(&*file).map_err(|e| disk_error(path, "read metas", e))?;
         let page_size = metas[0].or(metas[1]).map_or(FALLBACK_PAGE_SIZE, |meta| meta.page_size);
 
         Ok(PageFile { path: path.to_owned(), file, len, page_size: page_size.into(), metas })
     }
 
-    /// Returns the valid metas, the current one first.
+    /// Returns the valid meta pages, the current one first.
     pub fn valid_metas(&self) -> Vec<BoltMeta> {
         let mut metas: Vec<BoltMeta> = self.metas.into_iter().flatten().collect();
         metas.sort_by_key(|meta| std::cmp::Reverse(meta.txid));
@@ -156,6 +156,7 @@ impl PageFile {
 
 impl RawPage {
     /// Parses the inline page in a bucket's value. Returns `None` unless it is a leaf.
+    // RENAME inline=parse_inline
     pub fn inline(bytes: &[u8]) -> Option<RawPage> {
         let header = PageHeader::read(bytes).filter(|header| header.flags == LEAF)?;
         Some(RawPage { header, bytes: bytes.to_vec() })
@@ -202,6 +203,7 @@ impl RawPage {
     }
 
     /// Returns the page ids on a free list page.
+    // RENAME free_ids=free_page_ids
     pub fn free_ids(&self) -> Vec<u64> {
         let (_, ids) = read_freelist(self.header, &self.bytes);
         ids

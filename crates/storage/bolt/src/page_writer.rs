@@ -15,12 +15,18 @@ const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// a WAL sync waits for all requests queued before it. With 350 pages per commit, the p99 of WAL
 /// syncs was 7 ms. With a sync after every 32 writes it is 2.5 ms (ext4 on a virtual disk).
 const WRITES_PER_SYNC: u32 = 32;
-/// Step by which a large file grows (bbolt, `DefaultAllocSize`).
+/// Step by which a large file grows (bbolt's `DefaultAllocSize`).
 const GROWTH_STEP_BYTES: u64 = 16 << 20;
 /// Limits the growth step to a fraction of the file's length, so that a shrunk file stays small.
 const GROWTH_STEP_DIVISOR: u64 = 16;
 /// Minimum length of a file in bytes (bbolt's smallest mmap size).
 const FILE_BYTES_MIN: u64 = 32 << 10;
+
+/// The checksums of consecutive pages.
+pub(crate) struct PageRunChecksums {
+    pub(crate) first_page: u64,
+    pub(crate) checksums: Vec<u32>,
+}
 
 /// Writer for the pages of one commit.
 pub(crate) struct PageWriter<'a> {
@@ -34,8 +40,8 @@ pub(crate) struct PageWriter<'a> {
     first_page: u64,
     /// Number of writes since the last sync. `None` if syncs are disabled.
     unsynced_writes: Option<u32>,
-    /// The first page id and the page checksums of each written run.
-    pub(crate) checksums: Vec<(u64, Vec<u32>)>,
+    /// The checksums of all pages written so far.
+    pub(crate) checksums: Vec<PageRunChecksums>,
 }
 
 impl<'a> PageWriter<'a> {
@@ -93,7 +99,7 @@ impl<'a> PageWriter<'a> {
         }
 
         let offset = self.pager.offset(self.first_page);
-        self.grow(offset + self.buf.len() as u64)?;
+        self.grow_file(offset + self.buf.len() as u64)?;
         // A file written by bbolt is sparse, so the write itself can also run out of space.
         if let Err(source) = self.pager.file.write_at(offset, &self.buf) {
             let operation = format!("write of {} bytes at offset {offset}", self.buf.len());
@@ -107,14 +113,14 @@ impl<'a> PageWriter<'a> {
         for (id, checksum) in (self.first_page..).zip(&checksums) {
             self.pager.checksums.set(id, *checksum);
         }
-        self.checksums.push((self.first_page, checksums));
+        self.checksums.push(PageRunChecksums { first_page: self.first_page, checksums });
 
         self.buf.clear();
-        self.sync_if_due()
+        self.count_write_and_maybe_sync()
     }
 
     /// Syncs after every [`WRITES_PER_SYNC`] writes.
-    fn sync_if_due(&mut self) -> Result<()> {
+    fn count_write_and_maybe_sync(&mut self) -> Result<()> {
         let Some(unsynced_writes) = &mut self.unsynced_writes else { return Ok(()) };
         *unsynced_writes += 1;
         if *unsynced_writes < WRITES_PER_SYNC {
@@ -129,7 +135,7 @@ impl<'a> PageWriter<'a> {
     }
 
     /// Preallocates the file to at least `end` bytes, rounding up so that it rarely has to grow.
-    fn grow(&mut self, end: u64) -> Result<()> {
+    fn grow_file(&mut self, end: u64) -> Result<()> {
         if end <= *self.file_len {
             return Ok(());
         }

@@ -35,7 +35,7 @@ pub(crate) struct Pager {
     pub(crate) readers: Mutex<LiveSnapshots>,
     /// Checksums of all pages that any snapshot uses.
     pub(crate) checksums: PageChecksums,
-    pub(crate) on_damage: OnceLock<DamageCallback>,
+    pub(crate) damage_callback: OnceLock<DamageCallback>,
 }
 
 /// Live snapshots by transaction id.
@@ -64,32 +64,32 @@ impl Pager {
             branch_cache: Default::default(),
             readers: Mutex::new(BTreeMap::new()),
             checksums,
-            on_damage: OnceLock::new(),
+            damage_callback: OnceLock::new(),
         }
     }
 
-    fn shard(&self, id: u64) -> &RwLock<BTreeMap<u64, Page>> {
+    fn cache_shard(&self, id: u64) -> &RwLock<BTreeMap<u64, Page>> {
         &self.branch_cache[(id % CACHE_SHARDS as u64) as usize]
     }
 
     /// Caches a branch page that was just written.
     pub(crate) fn cache_new_branch(&self, page: Page) {
         assert!(page.kind == NodeKind::Branch, "only branch pages are kept");
-        self.shard(page.id).write().insert(page.id, page);
+        self.cache_shard(page.id).write().insert(page.id, page);
     }
 
     /// Removes free pages from the cache and the checksums, before they can be overwritten.
     pub(crate) fn evict(&self, first_page: u64, page_count: u64) {
         self.checksums.clear(first_page, page_count);
         for id in first_page..first_page + page_count {
-            self.shard(id).write().remove(&id);
+            self.cache_shard(id).write().remove(&id);
         }
     }
 
     /// Returns the byte offset of a page.
     pub(crate) fn offset(&self, id: u64) -> u64 {
-        // Valid ids are below the high water mark, whose offset fits. An invalid id in an error
-        // message may overflow.
+        // Saturate, because error messages also need the offset of an invalid id, which may be
+        // huge. The offset of a valid id cannot overflow.
         id.saturating_mul(self.page_size as u64)
     }
 
@@ -101,7 +101,7 @@ impl Pager {
             offset: self.offset(page),
             reason: reason.to_string(),
         };
-        if let Some(callback) = self.on_damage.get() {
+        if let Some(callback) = self.damage_callback.get() {
             callback(&error);
         }
         error
@@ -132,7 +132,7 @@ impl Pager {
     /// Reports the first of these pages that is in use and has a bad sector. A long read also
     /// covers free pages, which are ignored because startup would neither detect nor repair them.
     fn report_bad_sector(&self, read: ReadAt, page_ids: Range<u64>) {
-        let Some(callback) = self.on_damage.get() else { return };
+        let Some(callback) = self.damage_callback.get() else { return };
 
         let mut page = vec![0; self.page_size];
         for id in page_ids.filter(|id| self.checksums.get(*id) != NO_CHECKSUM) {
@@ -211,8 +211,8 @@ impl Pager {
                 continue;
             }
 
-            // If this thread stalled, the page may have been reused twice and have its old content
-            // and checksum again. Read it once more to rule that out.
+            // The mismatch may be a race: the writer may have reused the page twice during the
+            // read, restoring its old content and checksum. Read it again to rule that out.
             self.read_with(read, id, page)?;
             if is_mismatch(page) {
                 let actual_checksum = page_checksum(id, page);
@@ -225,7 +225,7 @@ impl Pager {
     }
 
     /// Checks that a node is located after the meta pages and below the high water mark.
-    pub(crate) fn check_span(&self, id: u64, overflow: u32, high_water: u64) -> Result<()> {
+    pub(crate) fn check_page_bounds(&self, id: u64, overflow: u32, high_water: u64) -> Result<()> {
         let last_page = id.saturating_add(u64::from(overflow));
         if id < 2 || last_page >= high_water {
             let reason = format!("pages 2 to {high_water} expected, {id} to {last_page} named");
@@ -236,7 +236,7 @@ impl Pager {
 
     /// Returns a branch page from the cache.
     pub(crate) fn cached_branch(&self, id: u64) -> Option<Page> {
-        self.shard(id).read().get(&id).cloned()
+        self.cache_shard(id).read().get(&id).cloned()
     }
 
     /// Returns the validated node `id`, from the cache if possible.
@@ -252,13 +252,13 @@ impl Pager {
 
     fn cache_branch(&self, page: &Page) {
         if page.kind == NodeKind::Branch {
-            self.shard(page.id).write().insert(page.id, page.clone());
+            self.cache_shard(page.id).write().insert(page.id, page.clone());
         }
     }
 
     /// Reads and validates node `id`, without the cache.
     pub(crate) fn read_page_from_disk(&self, id: u64, high_water: u64) -> Result<Page> {
-        self.check_span(id, 0, high_water)?;
+        self.check_page_bounds(id, 0, high_water)?;
         let mut buf = vec![0; self.page_size];
         self.read_raw(id, &mut buf)?;
         self.verify(id, &buf)?;
@@ -280,7 +280,7 @@ impl Pager {
                 self.damage_error(id, format!("page id {id} expected, {} found", header.id))
             );
         }
-        self.check_span(id, header.overflow, high_water)?;
+        self.check_page_bounds(id, header.overflow, high_water)?;
 
         buf.resize(self.page_size * (header.overflow as usize + 1), 0);
         self.read_raw(id + 1, &mut buf[self.page_size..])?;
@@ -290,7 +290,8 @@ impl Pager {
     /// Returns child `i` of a branch, checked against the branch's keys.
     pub(crate) fn load_child(&self, parent: &Page, i: usize, high_water: u64) -> Result<Page> {
         let id = parent.view().child(i);
-        // A cached branch was checked when it was read, or was written by this process.
+        // A cached branch needs no check: it was either checked when it was read, or written by
+        // this process.
         if let Some(page) = self.cached_branch(id) {
             return Ok(page);
         }

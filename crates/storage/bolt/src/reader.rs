@@ -18,7 +18,7 @@ use crate::pager::{Pager, SnapshotPins};
 struct SnapshotState {
     pager: Arc<Pager>,
     meta: BoltMeta,
-    /// Number of pages in use, metas included.
+    /// Number of pages in use, meta pages included.
     pages_used: u64,
     /// The root page of the top-level tree, where every lookup starts.
     root: OnceLock<Page>,
@@ -50,13 +50,14 @@ impl BoltReader {
     }
 
     /// Returns the number of open snapshots of this file, including the one that the writer holds.
+    // RENAME open_snapshots=open_snapshot_count
     pub fn open_snapshots(&self) -> usize {
         self.0.pager.readers.lock().values().map(|pins| pins.count).sum()
     }
 
-    /// Opens a file for reading without locking it, so it must not have a writer (as in `etcdutl`).
-    /// Bytes after the last page (the SHA-256 of a snapshot file) are ignored. Free pages are not
-    /// counted, so [`BoltReader::in_use`] returns the whole size.
+    /// Opens a file for reading without locking it, for offline tools such as `etcdutl`. No process
+    /// may be writing to the file. Bytes after the last page (the SHA-256 of a snapshot file) are
+    /// ignored. Free pages are not determined, so [`BoltReader::bytes_in_use`] includes them.
     ///
     /// # Errors
     /// Returns [`Error::NotBolt`] if neither meta page is valid, [`Error::Damaged`] if the current
@@ -118,7 +119,7 @@ impl BoltReader {
         self.pager().offset(self.0.meta.high_water)
     }
 
-    /// Returns the size in bytes of the pages that this snapshot uses, both metas included.
+    /// Returns the size in bytes of the pages that this snapshot uses, both meta pages included.
     #[must_use]
     pub fn bytes_in_use(&self) -> u64 {
         self.pager().offset(self.0.pages_used)
@@ -163,8 +164,9 @@ impl BoltReader {
         })
     }
 
-    /// Returns the snapshot as a file image, with the bytes of bbolt's `WriteTo` (disk.md 4.4).
+    /// Exports the snapshot as a standalone db file, like bbolt's `Tx.WriteTo` (disk.md 4.4).
     #[must_use]
+    // RENAME file_image=export_db
     pub fn file_image(&self) -> FileImage {
         let meta = *self.meta();
         let previous_meta = BoltMeta { txid: meta.txid.wrapping_sub(1), ..meta };
@@ -224,7 +226,7 @@ impl BucketReader {
     /// Fails if a page cannot be read or is damaged.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         Ok(match self.find_element(key)? {
-            Some((0, value)) => Some(value),
+            Some(FoundElement { flags: 0, value }) => Some(value),
             _ => None,
         })
     }
@@ -240,7 +242,9 @@ impl BucketReader {
     /// # Errors
     /// Fails if a page cannot be read or is damaged.
     pub fn bucket(&self, name: &[u8]) -> Result<Option<BucketReader>> {
-        let Some((FLAG_BUCKET, value)) = self.find_element(name)? else { return Ok(None) };
+        let Some(FoundElement { flags: FLAG_BUCKET, value }) = self.find_element(name)? else {
+            return Ok(None);
+        };
         let header = BucketHeader::read(&value);
         let root = match header.root {
             0 => Page::parse_inline(&value)
@@ -268,9 +272,15 @@ impl BucketReader {
     }
 
     /// Returns the flags and value of an element.
-    fn find_element(&self, key: &[u8]) -> Result<Option<(u32, Bytes)>> {
+    fn find_element(&self, key: &[u8]) -> Result<Option<FoundElement>> {
         find_element(self.reader.pager(), self.reader.meta().high_water, &self.root, key)
     }
+}
+
+/// The result of looking up a key: a row, or a nested bucket if `flags` is [`FLAG_BUCKET`].
+pub(crate) struct FoundElement {
+    pub(crate) flags: u32,
+    pub(crate) value: Bytes,
 }
 
 /// Returns the flags and value of the element `key` in the tree below `root`.
@@ -279,21 +289,26 @@ pub(crate) fn find_element(
     high_water: u64,
     root: &Page,
     key: &[u8],
-) -> Result<Option<(u32, Bytes)>> {
+) -> Result<Option<FoundElement>> {
     let mut page = root.clone();
     for _ in 0..DEPTH_MAX {
         let view = page.view();
         match view.kind {
-            NodeKind::Branch => page = pager.load_child(&page, view.child_for(key), high_water)?,
+            NodeKind::Branch => {
+                page = pager.load_child(&page, view.child_index_for_key(key), high_water)?
+            }
             NodeKind::Leaf => {
-                return Ok(view.search(key).ok().map(|i| (view.flags(i), page.value(i))));
+                let Ok(i) = view.search(key) else { return Ok(None) };
+                return Ok(Some(FoundElement { flags: view.flags(i), value: page.value(i) }));
             }
         }
     }
     Err(pager.damage_error(root.id, format!("a tree at most {DEPTH_MAX} pages deep")))
 }
 
-/// A snapshot as a file image: see [`BoltReader::file_image`].
+/// The bytes of a standalone db file that contains one snapshot. They are read on demand from the
+/// original file. Created by [`BoltReader::export_db`].
+// RENAME FileImage=ExportedDbFile
 pub struct FileImage {
     reader: BoltReader,
     metas: Vec<u8>,
@@ -306,14 +321,14 @@ impl FileImage {
         self.reader.size()
     }
 
-    /// Always `false`: the image contains at least the two meta pages.
+    /// Always returns `false`, because a db file contains at least the two meta pages.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Fills `buf` starting at `offset` and returns the number of bytes read, which is short only
-    /// at the end of the image. Pages that any snapshot uses are verified. If the snapshot comes
+    /// at the end of the file. Pages that any snapshot uses are verified. If the snapshot comes
     /// from a writer, free pages read as zeros.
     ///
     /// # Errors
@@ -343,8 +358,9 @@ impl FileImage {
         let page_size = pager.page_size;
 
         // Free pages contain deleted values, even after online defragmentation, so zero them.
-        // That is safe only if every page in use has a checksum, which requires a writer (the only
-        // kind of snapshot that counts free pages) and no free list stored by bbolt.
+        // Free pages are recognized by having no checksum, so every page in use must have one.
+        // That holds if bbolt stored no free list and the snapshot comes from a writer. Only such
+        // a snapshot reports fewer used pages than its high water mark.
         let meta = self.reader.meta();
         let zero_free_pages =
             self.reader.pages_used() < meta.high_water && meta.freelist == NO_FREELIST;

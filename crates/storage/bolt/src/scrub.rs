@@ -42,19 +42,19 @@ impl BoltReader {
             let Some(first_page) = (next_page..high_water).find(has_checksum) else {
                 return Ok(ScrubProgress { verified_pages, next_page: None });
             };
-            let run_limit =
+            let read_end_page =
                 high_water.min(first_page + READ_PAGES_MAX.min(max_pages - verified_pages));
-            let run_len = (first_page..run_limit).take_while(has_checksum).count();
-            if run_len == 0 {
+            let page_count = (first_page..read_end_page).take_while(has_checksum).count();
+            if page_count == 0 {
                 // The writer freed the page between the two lookups.
                 next_page = first_page + 1;
                 continue;
             }
 
-            buf.resize(run_len * pager.page_size, 0);
+            buf.resize(page_count * pager.page_size, 0);
             pager.read_uncached(first_page, &mut buf)?;
-            verified_pages += run_len as u64;
-            next_page = first_page + run_len as u64;
+            verified_pages += page_count as u64;
+            next_page = first_page + page_count as u64;
         }
         Ok(ScrubProgress { verified_pages, next_page: Some(next_page) })
     }
@@ -76,8 +76,8 @@ impl BoltReader {
         }
     }
 
-    /// Opens a file like [`BoltReader::open`], with the page checksums that a member stores for it, if
-    /// they match.
+    /// Opens a file like [`BoltReader::open`], with the page checksums that a member stores for it,
+    /// if they match.
     ///
     /// # Errors
     /// Fails like [`BoltReader::open`], and also if the newest meta page is lost.
@@ -93,7 +93,7 @@ impl BoltReader {
         })?;
         let meta = meta::read_current(&*file, path)?;
 
-        let identity = DbIdentity::new(&meta, meta::read_other_slot(&*file, &meta).as_ref());
+        let identity = DbIdentity::new(&meta, meta::read_other_meta(&*file, &meta).as_ref());
         let stored_checksums =
             checksum_file::load_checksums(Some(checksum_location), &meta, identity, path)?;
         Ok((Self::from_file(path, file, meta, stored_checksums.checksums), stored_checksums.state))
@@ -103,8 +103,9 @@ impl BoltReader {
     /// unfinished later commit may have reused its pages, so the caller must check them.
     ///
     /// # Errors
-    /// Fails like [`BoltReader::open`], and also if the checksum file shows that an unfinished later
-    /// commit has already written its pages.
+    /// Fails like [`BoltReader::open`], and also if the checksum file shows that an unfinished
+    /// later commit has already written its pages.
+    // RENAME open_previous=open_previous_commit
     pub fn open_previous(
         disk: &dyn Disk,
         path: &Path,
@@ -123,8 +124,9 @@ impl BoltReader {
             path,
         )?;
 
-        // The checksum file may start at the newest commit. It still covers the shared pages.
-        let checksums = match meta::read_other_slot(&*file, &meta) {
+        // The checksum file may have no record of the previous commit. In that case, use the
+        // checksums of the newest commit, which cover the pages that both commits share.
+        let checksums = match meta::read_other_meta(&*file, &meta) {
             Some(newest_meta) if stored_checksums.state != ChecksumState::Valid => {
                 let identity = DbIdentity::new(&newest_meta, Some(&meta));
                 checksum_file::load_checksums(checksum_location, &newest_meta, identity, path)?

@@ -1,10 +1,12 @@
 //! Online defragmentation: shrinks the file while it is in use.
 //!
-//! A *pass* walks the tree once, in key order and in slices. Each slice selects leaves at or after
-//! a *goal* page, and the next commit rewrites them. During a pass every write goes to the lowest
-//! free pages, so the leaves move before the goal. When the last pages are free, a commit lowers
-//! the high water mark. The file is truncated only when both metas on disk and every live snapshot
-//! fit into the new length.
+//! A *pass* walks the tree once, in key order and in bounded *steps*. Its *goal page* is the
+//! intended end of the file. Each step selects leaves at or after that page, and the next commit
+//! rewrites them. During a pass, every write goes to the lowest free pages, so the leaves move in
+//! front of the goal page. A pass may also *pack* leaves, which means merging sparse neighbours.
+//!
+//! When the last pages are free, a commit lowers the high water mark. The file is truncated only
+//! when the states of both meta pages and of every live snapshot fit into the new length.
 //!
 //! No row can be lost. A move is a copy-on-write like any change, the pages of live snapshots are
 //! not free, and no meta to which a crash could fall back refers to the removed part.
@@ -15,22 +17,23 @@ use bytes::Bytes;
 
 use crate::batch::BucketOps;
 use crate::error::{Error, Result};
-use crate::freelist::FreeList;
+use crate::freelist::{FreeList, PageRun};
 use crate::page::{NodeKind, Page};
 use crate::{Bolt, BoltReader};
 
-/// Maximum number of branches examined per slice, which bounds a slice that finds nothing to move.
-const SLICE_BRANCHES_MAX: usize = 2048;
-/// Maximum number of leaves read in one slice when leaves are packed.
-const SLICE_LEAVES_MAX: usize = 2048;
+/// Maximum number of branches that one shrink step examines, even if it finds nothing to move.
+const STEP_BRANCHES_MAX: usize = 2048;
+/// Maximum number of leaves that one shrink step reads.
+const STEP_LEAVES_MAX: usize = 2048;
 /// Leaves that fill less than `1 / SPARSE_DIVISOR` of a page are merged with their neighbours.
 const SPARSE_DIVISOR: usize = 2;
 
 /// Maximum number of bytes removed by one truncation. Freeing blocks takes time and stalls WAL
 /// writes (up to 30 ms for 64 MiB on a busy ext4).
 const TRUNCATE_BYTES_MAX: u64 = 16 << 20;
-/// Outside a pass, the free tail of the file is truncated only if it has at least this many bytes
-/// and makes up at least 1/[`TAIL_DIVISOR`] of the file. A smaller tail would soon be needed again.
+/// Without a shrink pass, free space at the end of the file is truncated only if it has at least
+/// this many bytes and makes up at least 1/[`TAIL_DIVISOR`] of the file. A smaller amount would
+/// soon be needed again.
 const TAIL_BYTES_MIN: u64 = 16 << 20;
 const TAIL_DIVISOR: u64 = 10;
 /// Upper bound on preallocated space. If a file exceeds the size in its meta by more than this when
@@ -50,7 +53,7 @@ pub struct ShrinkGoal {
 /// The state of a pass that shrinks the db file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShrinkProgress {
-    /// No pass is active.
+    /// No shrink pass is active.
     Inactive,
     /// Pages are being moved.
     Moving,
@@ -62,36 +65,37 @@ pub enum ShrinkProgress {
 
 /// The leaves that the next commit rewrites, each identified by one of its keys.
 #[derive(Default)]
-pub(crate) struct PlannedMoves {
+pub(crate) struct PlannedLeafMoves {
     /// Keys by top-level bucket.
     pub(crate) buckets: BTreeMap<Bytes, Vec<Bytes>>,
     /// Keys of the top-level tree.
     pub(crate) top_level: Vec<Bytes>,
 }
 
-/// Tracks a pass's wait for pages that live snapshots hold. A pass waits at most once: every commit
-/// creates new pending pages, so repeated waits would make it very slow under concurrent writes.
+/// Whether a shrink pass has had to wait for live snapshots to release freed pages. It waits at
+/// most once: every commit frees more pages that snapshots still use, so repeated waits would make
+/// the pass very slow under concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SnapshotWait {
-    /// Every leaf so far has fit into free pages before the goal.
+enum PageReleaseWait {
+    /// There was no need to wait, because every leaf so far has fit before the goal page.
     NotStarted,
     /// The pass continues when the snapshots up to this transaction have released their pages.
     /// Afterwards a leaf may move to any lower page, even one past the goal.
     UntilReleased(u64),
 }
 
-/// An active pass over the tree.
+/// One traversal of the tree that moves leaves toward the start of the file.
 pub(crate) struct ShrinkPass {
     /// Nodes at or after this page are moved.
     pub(crate) goal_page: u64,
     pack_leaves: bool,
-    /// The bucket in which the next slice starts.
+    /// The bucket in which the next shrink step starts.
     resume_bucket: Bytes,
-    /// The key at which the next slice starts.
+    /// The key at which the next shrink step starts.
     resume_key: Bytes,
     /// Whether the whole tree has been walked.
     pub(crate) is_finished: bool,
-    wait: SnapshotWait,
+    wait: PageReleaseWait,
     /// Estimated size of the visited leaves in a rewritten file. Counted only when packing leaves.
     rewritten_bytes: u64,
 }
@@ -104,27 +108,27 @@ impl ShrinkPass {
             resume_bucket: Bytes::new(),
             resume_key: Bytes::new(),
             is_finished: false,
-            wait: SnapshotWait::NotStarted,
+            wait: PageReleaseWait::NotStarted,
             rewritten_bytes: 0,
         }
     }
 
     /// Selects about `page_budget` pages of leaves for the next commit to move. An unreadable page
     /// aborts the pass with an error, but the moves planned for earlier buckets remain valid.
-    fn plan_slice(
+    fn plan_next_step(
         &mut self,
         reader: &BoltReader,
         free_list: &mut FreeList,
         page_budget: u64,
-        moves: &mut PlannedMoves,
+        moves: &mut PlannedLeafMoves,
     ) -> Result<()> {
-        if self.is_finished || self.is_blocked(free_list) {
+        if self.is_finished || self.is_blocked_by_snapshot(free_list) {
             return Ok(());
         }
 
         let blocking_txid =
-            free_list.newest_blocking_txid().filter(|_| self.wait == SnapshotWait::NotStarted);
-        let mut slice = ShrinkSlice {
+            free_list.newest_blocking_txid().filter(|_| self.wait == PageReleaseWait::NotStarted);
+        let mut step = ShrinkStep {
             reader,
             free_list,
             reserved_runs: Vec::new(),
@@ -134,39 +138,39 @@ impl ShrinkPass {
             goal_page: self.goal_page,
             pack_leaves: self.pack_leaves,
             page_budget,
-            branch_budget: SLICE_BRANCHES_MAX,
-            leaf_budget: SLICE_LEAVES_MAX,
+            branch_budget: STEP_BRANCHES_MAX,
+            leaf_budget: STEP_LEAVES_MAX,
             start_key: Bytes::new(),
             previous_leaf: None,
             selected_keys: Vec::new(),
             rewritten_bytes: 0,
         };
 
-        let walk_result = self.walk_slice(&mut slice, moves);
-        self.rewritten_bytes += slice.rewritten_bytes;
+        let walk_result = self.select_leaves_to_move(&mut step, moves);
+        self.rewritten_bytes += step.rewritten_bytes;
         self.is_finished = !matches!(walk_result, Ok(false));
-        if slice.must_wait
+        if step.must_wait
             && let Some(txid) = blocking_txid
         {
-            self.wait = SnapshotWait::UntilReleased(txid);
+            self.wait = PageReleaseWait::UntilReleased(txid);
         }
-        slice.release_reserved();
+        step.release_reserved_pages();
         walk_result.map(drop)
     }
 
-    /// Whether the next slice needs pages that live snapshots hold.
-    fn is_blocked(&self, free_list: &FreeList) -> bool {
-        let SnapshotWait::UntilReleased(txid) = self.wait else { return false };
+    /// Whether the next shrink step needs pages that live snapshots hold.
+    fn is_blocked_by_snapshot(&self, free_list: &FreeList) -> bool {
+        let PageReleaseWait::UntilReleased(txid) = self.wait else { return false };
         free_list.oldest_blocking_txid().is_some_and(|oldest| oldest <= txid)
     }
 
-    /// Walks the next slice. Returns whether the end of the tree was reached.
-    fn walk_slice(
+    /// Walks the tree until `step` stops. Returns whether the end of the tree was reached.
+    fn select_leaves_to_move(
         &mut self,
-        slice: &mut ShrinkSlice<'_>,
-        moves: &mut PlannedMoves,
+        step: &mut ShrinkStep<'_>,
+        moves: &mut PlannedLeafMoves,
     ) -> Result<bool> {
-        let top_level = slice.reader.root_bucket()?;
+        let top_level = step.reader.root_bucket()?;
         for name in top_level.buckets()? {
             if name < self.resume_bucket {
                 continue;
@@ -174,10 +178,10 @@ impl ShrinkPass {
             let Some(bucket) = top_level.bucket(&name)? else { continue };
 
             let resume_key = std::mem::take(&mut self.resume_key);
-            slice.start_key = if name == self.resume_bucket { resume_key } else { Bytes::new() };
-            let next_key = slice.walk_bucket(bucket.root())?;
-            if !slice.selected_keys.is_empty() {
-                moves.buckets.insert(name.clone(), std::mem::take(&mut slice.selected_keys));
+            step.start_key = if name == self.resume_bucket { resume_key } else { Bytes::new() };
+            let next_key = step.walk_bucket(bucket.root())?;
+            if !step.selected_keys.is_empty() {
+                moves.buckets.insert(name.clone(), std::mem::take(&mut step.selected_keys));
             }
 
             if let Some(key) = next_key {
@@ -185,18 +189,18 @@ impl ShrinkPass {
                 self.resume_key = key;
                 return Ok(false);
             }
-            slice.previous_leaf = None;
+            step.previous_leaf = None;
         }
 
-        // All buckets are done. Walk the whole top-level tree in this slice, without limits.
-        slice.pack_leaves = false;
-        slice.may_wait = false;
-        slice.start_key = Bytes::new();
-        slice.page_budget = u64::MAX;
-        slice.branch_budget = usize::MAX;
-        slice.leaf_budget = usize::MAX;
-        slice.walk_bucket(top_level.root())?;
-        moves.top_level = std::mem::take(&mut slice.selected_keys);
+        // All buckets are done. Walk the whole top-level tree in this step, without limits.
+        step.pack_leaves = false;
+        step.may_wait = false;
+        step.start_key = Bytes::new();
+        step.page_budget = u64::MAX;
+        step.branch_budget = usize::MAX;
+        step.leaf_budget = usize::MAX;
+        step.walk_bucket(top_level.root())?;
+        moves.top_level = std::mem::take(&mut step.selected_keys);
         Ok(true)
     }
 }
@@ -210,16 +214,17 @@ struct MergeCandidate {
 }
 
 /// The bounded part of a shrink pass that plans the moves of one commit.
-struct ShrinkSlice<'a> {
+struct ShrinkStep<'a> {
     reader: &'a BoltReader,
     free_list: &'a mut FreeList,
-    /// Runs allocated temporarily, as the commit will do, so that no two leaves rely on one run.
-    reserved_runs: Vec<(u64, u64)>,
-    /// Page id of the last branch for which a run was reserved.
+    /// Destination pages for the selected leaves. They are removed from the free list during
+    /// planning, so that no two leaves count on the same pages.
+    reserved_runs: Vec<PageRun>,
+    /// Page id of the last branch for which destination pages were reserved.
     reserved_branch: u64,
-    /// Whether the slice stops at a leaf that does not fit before the goal.
+    /// Whether the step stops at a leaf that does not fit before the goal.
     may_wait: bool,
-    /// Whether the slice has stopped at such a leaf, to wait for pending pages.
+    /// Whether the step has stopped to wait until live snapshots release more pages.
     must_wait: bool,
     goal_page: u64,
     pack_leaves: bool,
@@ -229,7 +234,7 @@ struct ShrinkSlice<'a> {
     branch_budget: usize,
     /// Number of leaves that may still be read.
     leaf_budget: usize,
-    /// The first key of the slice in the bucket.
+    /// The key in the current bucket at which this step starts.
     start_key: Bytes,
     previous_leaf: Option<MergeCandidate>,
     /// One key for each leaf of the current bucket that will be rewritten.
@@ -237,11 +242,11 @@ struct ShrinkSlice<'a> {
     rewritten_bytes: u64,
 }
 
-impl ShrinkSlice<'_> {
-    /// Walks one bucket. Returns the key to resume at if the slice stopped before the bucket's end.
+impl ShrinkStep<'_> {
+    /// Walks one bucket. Returns the key to resume at if the step stopped before the bucket's end.
     fn walk_bucket(&mut self, root: &Page) -> Result<Option<Bytes>> {
         if root.kind == NodeKind::Leaf {
-            // The page of an inline bucket has id 0.
+            // An inline bucket has page id 0, so it is before any nonzero goal page.
             if root.id >= self.goal_page {
                 let key = if root.count > 0 { root.key(0) } else { Bytes::from_static(b"\0") };
                 self.selected_keys.push(key);
@@ -250,28 +255,28 @@ impl ShrinkSlice<'_> {
         }
 
         let high_water = self.reader.meta().high_water;
-        let mut levels = 0;
+        let mut branch_levels = 0;
         let mut page = root.clone();
         while page.kind == NodeKind::Branch {
-            levels += 1;
+            branch_levels += 1;
             page = self.reader.pager().load_child(&page, 0, high_water)?;
         }
-        self.walk_branch(root, levels)
+        self.walk_branch(root, branch_levels)
     }
 
-    /// Walks a branch with `levels` levels of branches, itself included. All leaves of a valid tree
-    /// have the same depth. If they do not, rewriting the wrong leaf is still harmless.
-    fn walk_branch(&mut self, page: &Page, levels: usize) -> Result<Option<Bytes>> {
+    /// Walks a branch that is `branch_levels` levels above the leaves. This assumes that all leaves
+    /// have the same depth. In an invalid tree, the wrong leaf may be rewritten, which is harmless.
+    fn walk_branch(&mut self, page: &Page, branch_levels: usize) -> Result<Option<Bytes>> {
         let view = page.view();
         let initial_selected_count = self.selected_keys.len();
         self.branch_budget = self.branch_budget.saturating_sub(1);
 
-        let start = view.child_for(&self.start_key);
+        let start = view.child_index_for_key(&self.start_key);
         for i in start..view.count {
             if self.page_budget == 0 || self.branch_budget == 0 || self.leaf_budget == 0 {
                 return Ok(Some(page.key(i)));
             }
-            if levels == 1 {
+            if branch_levels == 1 {
                 self.visit_leaf(page, i)?;
                 if self.must_wait {
                     return Ok(Some(page.key(i)));
@@ -281,7 +286,7 @@ impl ShrinkSlice<'_> {
 
             let child = self.reader.pager().load_child(page, i, self.reader.meta().high_water)?;
             if child.kind == NodeKind::Branch
-                && let Some(key) = self.walk_branch(&child, levels - 1)?
+                && let Some(key) = self.walk_branch(&child, branch_levels - 1)?
             {
                 return Ok(Some(key));
             }
@@ -297,8 +302,8 @@ impl ShrinkSlice<'_> {
     /// Selects child `i` of `parent` if it should be moved, or merged with the previous leaf.
     fn visit_leaf(&mut self, parent: &Page, i: usize) -> Result<()> {
         let id = parent.view().child(i);
-        let is_past_goal = id >= self.goal_page;
-        if !is_past_goal && !self.pack_leaves {
+        let is_past_goal_page = id >= self.goal_page;
+        if !is_past_goal_page && !self.pack_leaves {
             return Ok(());
         }
 
@@ -308,9 +313,12 @@ impl ShrinkSlice<'_> {
         let leaf = pager.load_child(parent, i, self.reader.meta().high_water)?;
         let page_count = leaf.page_count(pager.page_size);
 
-        let will_move =
-            if is_past_goal { self.reserve_destination(parent, id, page_count) } else { false };
-        self.must_wait = is_past_goal && !will_move && self.may_wait;
+        let will_move = if is_past_goal_page {
+            self.reserve_destination(parent, id, page_count)
+        } else {
+            false
+        };
+        self.must_wait = is_past_goal_page && !will_move && self.may_wait;
         if self.must_wait || !self.pack_leaves {
             if will_move {
                 self.select_leaf(parent.key(i), page_count);
@@ -352,29 +360,29 @@ impl ShrinkSlice<'_> {
         let limit = if self.may_wait { self.goal_page } else { id };
         if self.reserved_branch != parent.id {
             let parent_pages = parent.page_count(self.reader.pager().page_size);
-            let is_parent_reserved = self.reserve(parent_pages, limit);
+            let is_parent_reserved = self.reserve_pages_before(parent_pages, limit);
             if !is_parent_reserved && self.may_wait {
                 return false;
             }
             self.reserved_branch = parent.id;
         }
-        self.reserve(page_count, limit)
+        self.reserve_pages_before(page_count, limit)
     }
 
     /// Reserves a run of `page_count` pages that starts before page `limit`, if there is one.
-    fn reserve(&mut self, page_count: u64, limit: u64) -> bool {
+    fn reserve_pages_before(&mut self, page_count: u64, limit: u64) -> bool {
         let Some(first_page) = self.free_list.allocate(page_count, true) else { return false };
         if first_page < limit {
-            self.reserved_runs.push((first_page, page_count));
+            self.reserved_runs.push(PageRun::new(first_page, page_count));
         } else {
             self.free_list.add(first_page, page_count);
         }
         first_page < limit
     }
 
-    fn release_reserved(self) {
-        self.free_list.return_unused_run();
-        for (first_page, page_count) in self.reserved_runs {
+    fn release_reserved_pages(self) {
+        self.free_list.return_unallocated_pages();
+        for PageRun { first_page, page_count } in self.reserved_runs {
             self.free_list.add(first_page, page_count);
         }
     }
@@ -396,27 +404,29 @@ fn estimate_rewritten_bytes(leaf_bytes: usize, row_count: usize, page_size: usiz
 }
 
 impl Bolt {
-    /// Returns the estimated size in bytes of a rewritten file. It is available only after a pass
-    /// that packs leaves has read all of them.
+    /// Estimates the file size in bytes after a full defragmentation. The estimate is available
+    /// only after a shrink pass with [`ShrinkGoal::pack_leaves`] has read all leaves.
     #[must_use]
+    // RENAME rewritten_size=estimated_defragmented_size
     pub fn rewritten_size(&self) -> Option<u64> {
-        self.pass
+        self.shrink_pass
             .as_ref()
-            .filter(|pass| pass.pack_leaves && pass.is_finished)
-            .map(|pass| pass.rewritten_bytes)
+            .filter(|shrink_pass| shrink_pass.pack_leaves && shrink_pass.is_finished)
+            .map(|shrink_pass| shrink_pass.rewritten_bytes)
     }
 
     /// Starts a pass that shrinks the file, replacing any active pass. Every
-    /// [`Bolt::commit_moving`] continues the pass.
+    /// [`Bolt::commit_and_shrink`] continues the pass.
+    // RENAME shrink=start_shrinking
     pub fn shrink(&mut self, goal: ShrinkGoal) {
         let goal_page = goal.bytes.div_ceil(self.pager.page_size as u64);
-        self.pass = Some(ShrinkPass::new(goal_page, goal.pack_leaves));
+        self.shrink_pass = Some(ShrinkPass::new(goal_page, goal.pack_leaves));
         self.shrink_error = None;
     }
 
-    /// Stops the active pass.
+    /// Stops the active shrink pass.
     pub fn stop_shrinking(&mut self) {
-        self.pass = None;
+        self.shrink_pass = None;
     }
 
     /// Continues truncating the unused tail of the file, and returns the progress of the pass.
@@ -424,7 +434,7 @@ impl Bolt {
     /// # Errors
     /// Returns [`Error::Disk`] if the truncation fails. All later commits are then rejected.
     pub fn shrink_progress(&mut self) -> Result<ShrinkProgress> {
-        if self.is_stopped || (self.pass.is_none() && !self.has_unused_tail) {
+        if self.is_stopped || (self.shrink_pass.is_none() && !self.has_unused_tail) {
             return Ok(ShrinkProgress::Inactive);
         }
 
@@ -432,11 +442,17 @@ impl Bolt {
         let pager = self.pager.clone();
         self.free_list
             .release(&live_snapshots, |first_page, page_count| pager.evict(first_page, page_count));
-        self.truncate()?;
+        self.truncate_unused_tail()?;
 
-        if let Some(pass) = self.pass.as_ref().filter(|pass| !pass.is_finished) {
-            let is_blocked = pass.is_blocked(&self.free_list);
-            return Ok(if is_blocked { ShrinkProgress::Blocked } else { ShrinkProgress::Moving });
+        if let Some(shrink_pass) =
+            self.shrink_pass.as_ref().filter(|shrink_pass| !shrink_pass.is_finished)
+        {
+            let is_blocked_by_snapshot = shrink_pass.is_blocked_by_snapshot(&self.free_list);
+            return Ok(if is_blocked_by_snapshot {
+                ShrinkProgress::Blocked
+            } else {
+                ShrinkProgress::Moving
+            });
         }
 
         let high_water = self.current_snapshot.meta().high_water;
@@ -446,40 +462,46 @@ impl Bolt {
             return Ok(ShrinkProgress::Finishing);
         }
 
-        let goal_page = self.pass.as_ref().map_or(high_water, |pass| pass.goal_page);
+        let goal_page =
+            self.shrink_pass.as_ref().map_or(high_water, |shrink_pass| shrink_pass.goal_page);
         if self.has_unused_tail
-            || self.free_list.tail_start_after_release(high_water).max(goal_page) < high_water
+            || self.free_list.free_tail_start_after_release(high_water).max(goal_page) < high_water
         {
             return Ok(ShrinkProgress::Blocked);
         }
 
-        self.pass = None;
+        self.shrink_pass = None;
         Ok(ShrinkProgress::Inactive)
     }
 
-    /// Returns and clears the read error that aborted the last pass.
+    /// Returns and clears the read error that aborted the last shrink pass.
     pub fn take_shrink_error(&mut self) -> Option<Error> {
         self.shrink_error.take()
     }
 
-    /// Adds the moves of the next slice to the changes of a commit. Returns the keys to touch in
-    /// the top-level tree.
-    pub(crate) fn plan_moves(
+    /// Plans the next shrink step, and adds its leaf moves to the changes of a commit. Returns the
+    /// keys whose leaves must be moved in the top-level tree.
+    pub(crate) fn plan_leaf_moves(
         &mut self,
         changes: &mut BTreeMap<Bytes, BucketOps>,
         move_bytes: u64,
     ) -> Vec<Bytes> {
-        let Some(pass) = self.pass.as_mut().filter(|_| move_bytes > 0) else { return Vec::new() };
+        let Some(shrink_pass) = self.shrink_pass.as_mut().filter(|_| move_bytes > 0) else {
+            return Vec::new();
+        };
         let page_budget = (move_bytes / self.pager.page_size as u64).max(1);
-        let mut moves = PlannedMoves::default();
-        if let Err(error) =
-            pass.plan_slice(&self.current_snapshot, &mut self.free_list, page_budget, &mut moves)
-        {
+        let mut moves = PlannedLeafMoves::default();
+        if let Err(error) = shrink_pass.plan_next_step(
+            &self.current_snapshot,
+            &mut self.free_list,
+            page_budget,
+            &mut moves,
+        ) {
             self.shrink_error = Some(error);
         }
 
         for (name, keys) in moves.buckets {
-            changes.entry(name).or_default().add_touches(keys);
+            changes.entry(name).or_default().force_leaf_rewrites(keys);
         }
         moves.top_level
     }
@@ -497,18 +519,18 @@ impl Bolt {
     /// Returns the high water mark for a commit that has used pages up to `high_water`. The mark
     /// is lower if the last pages are free for the current state and every live snapshot.
     pub(crate) fn lowered_high_water(&self, high_water: u64) -> u64 {
-        let tail_start = self.free_list.tail_start(high_water);
+        let free_tail_start = self.free_list.free_tail_start(high_water);
         let page_size = self.pager.page_size as u64;
-        match &self.pass {
-            Some(pass) => tail_start.max(pass.goal_page.min(high_water)),
-            None if (high_water - tail_start) * page_size < TAIL_BYTES_MIN => high_water,
-            None if (high_water - tail_start) * TAIL_DIVISOR < high_water => high_water,
-            None => tail_start,
+        match &self.shrink_pass {
+            Some(shrink_pass) => free_tail_start.max(shrink_pass.goal_page.min(high_water)),
+            None if (high_water - free_tail_start) * page_size < TAIL_BYTES_MIN => high_water,
+            None if (high_water - free_tail_start) * TAIL_DIVISOR < high_water => high_water,
+            None => free_tail_start,
         }
     }
 
-    /// Returns the minimum length of the file in bytes. Both metas need their pages, because a
-    /// crash may fall back to the older one. The pages of live snapshots must stay too.
+    /// Returns the minimum length of the file in bytes. It must cover every live snapshot, and the
+    /// states of both meta pages, because recovery from a crash may fall back to the older one.
     fn required_file_len(&self) -> u64 {
         let Some(previous_high_water) = self.previous_high_water else { return self.file_len };
         let readers = self.pager.readers.lock();
@@ -520,8 +542,8 @@ impl Bolt {
         )
     }
 
-    /// Truncates the unused tail of the file. Both metas must be durable.
-    pub(crate) fn truncate(&mut self) -> Result<()> {
+    /// Truncates the unused tail of the file. Both meta pages must be durable.
+    pub(crate) fn truncate_unused_tail(&mut self) -> Result<()> {
         if !self.has_unused_tail {
             return Ok(());
         }

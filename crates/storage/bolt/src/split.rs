@@ -37,7 +37,7 @@ pub(crate) fn split_points(
             total_bytes / page_count
         }
     };
-    let min_elements = kind.elements_min();
+    let min_elements = kind.min_element_count();
 
     let mut chunk_ends = Vec::new();
     let mut start = 0;
@@ -86,7 +86,7 @@ fn chunk_bytes_max(
 
 /// If the last chunk is too short, moves elements to it from the previous chunk, or merges the two.
 fn rebalance_last_chunk(kind: NodeKind, chunk_ends: &mut Vec<usize>) {
-    let min_elements = kind.elements_min();
+    let min_elements = kind.min_element_count();
     let [.., last_start, end] = chunk_ends[..] else { return };
     if end - last_start >= min_elements {
         return;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::batch::{BucketOps, KeyChange, KeyOp};
 use crate::error::{Error, Result, lossy_string};
-use crate::freelist::FreeList;
+use crate::freelist::{FreeList, PageRun};
 use crate::meta::BoltMeta;
 use crate::page::{
     BUCKET_HEADER_BYTES, BucketHeader, DEPTH_MAX, FLAG_BUCKET, NodeElement, NodeKind,
@@ -87,17 +87,17 @@ enum BucketRoot {
 pub(crate) struct WriteTx<'a> {
     pub(crate) pager: &'a Pager,
     /// The state before the transaction.
-    pub(crate) base_meta: BoltMeta,
+    pub(crate) old_meta: BoltMeta,
     pub(crate) free_list: &'a mut FreeList,
     pub(crate) writer: PageWriter<'a>,
     /// The first unused page id.
     pub(crate) high_water: u64,
     /// Whether to write to the lowest free pages.
     pub(crate) prefer_low_pages: bool,
-    /// The runs that were written, as (first page, page count).
-    pub(crate) written_runs: Vec<(u64, u64)>,
-    /// The runs that the new state no longer uses, as (first page, page count).
-    pub(crate) freed_runs: Vec<(u64, u64)>,
+    /// The pages that this transaction has written.
+    pub(crate) written_runs: Vec<PageRun>,
+    /// The pages that the new state no longer uses.
+    pub(crate) freed_runs: Vec<PageRun>,
     /// The written branches, which are cached once the commit is durable.
     pub(crate) branches: Vec<Page>,
     /// The name of the current bucket, for errors.
@@ -114,7 +114,7 @@ impl WriteTx<'_> {
         mut stored_value: Option<Bytes>,
     ) -> Result<BucketChange> {
         self.bucket = name.clone();
-        let did_exist = stored_value.is_some();
+        let bucket_existed = stored_value.is_some();
         if changes.should_delete
             && let Some(value) = stored_value.take()
         {
@@ -126,7 +126,11 @@ impl WriteTx<'_> {
                 if !changes.ops.is_empty() {
                     return Err(Error::NoBucket { bucket: lossy_string(name) });
                 }
-                return Ok(if did_exist { BucketChange::Deleted } else { BucketChange::Unchanged });
+                return Ok(if bucket_existed {
+                    BucketChange::Deleted
+                } else {
+                    BucketChange::Unchanged
+                });
             }
             let elements = changes.ops.iter().filter_map(|op| element_for_put(op, 0)).collect();
             let root = self
@@ -149,9 +153,9 @@ impl WriteTx<'_> {
     /// Applies the changed elements of the top-level tree. Returns the new root page.
     pub(crate) fn apply_top_level_ops(&mut self, ops: &[KeyOp]) -> Result<u64> {
         self.bucket = Bytes::new();
-        let page = self.pager.load_page(self.base_meta.root, self.base_meta.high_water)?;
+        let page = self.pager.load_page(self.old_meta.root, self.old_meta.high_water)?;
         let Some(node) = self.apply(&page, ops, FLAG_BUCKET, false, 0)? else {
-            return Ok(self.base_meta.root);
+            return Ok(self.old_meta.root);
         };
 
         self.free_page(&page);
@@ -164,8 +168,8 @@ impl WriteTx<'_> {
     fn load_bucket_root(&self, header: BucketHeader, value: &Bytes) -> Result<Page> {
         match header.root {
             0 => Page::parse_inline(value)
-                .map_err(|reason| self.pager.damage_error(self.base_meta.root, reason)),
-            id => self.pager.load_page(id, self.base_meta.high_water),
+                .map_err(|reason| self.pager.damage_error(self.old_meta.root, reason)),
+            id => self.pager.load_page(id, self.old_meta.high_water),
         }
     }
 
@@ -214,10 +218,11 @@ impl WriteTx<'_> {
         is_rightmost: bool,
     ) -> Result<Option<DirtyNode>> {
         let view = page.view();
-        let mut row_ops = ops.iter().filter(|op| !matches!(op.change, KeyChange::Touch)).peekable();
+        let mut row_ops =
+            ops.iter().filter(|op| !matches!(op.change, KeyChange::RewriteLeaf)).peekable();
         let is_append =
             view.count == 0 || row_ops.peek().is_none_or(|op| *op.key > *view.key(view.count - 1));
-        // A leaf that only moves keeps its density, because no key is inserted.
+        // A leaf that is only being moved receives no new keys, so it needs no spare space.
         let is_move_only = row_ops.peek().is_none();
         let fill = if is_move_only || (is_rightmost && is_append) {
             FillPolicy::Append
@@ -226,7 +231,7 @@ impl WriteTx<'_> {
         };
 
         // Merge the sorted changes with the sorted elements of the page.
-        let mut has_changed = ops.iter().any(|op| matches!(op.change, KeyChange::Touch));
+        let mut has_changed = ops.iter().any(|op| matches!(op.change, KeyChange::RewriteLeaf));
         let mut has_shrunk = false;
         let mut elements = Vec::with_capacity(view.count + ops.len());
         let mut i = 0;
@@ -241,7 +246,7 @@ impl WriteTx<'_> {
                 }
                 has_shrunk |= match &op.change {
                     KeyChange::Put(value) => value.len() < view.value(i).len(),
-                    KeyChange::Delete | KeyChange::Touch => true,
+                    KeyChange::Delete | KeyChange::RewriteLeaf => true,
                 };
                 has_changed = true;
                 i += 1;
@@ -284,7 +289,7 @@ impl WriteTx<'_> {
             remaining_ops = later_ops;
 
             if !child_ops.is_empty() {
-                let child = self.pager.load_child(page, i, self.base_meta.high_water)?;
+                let child = self.pager.load_child(page, i, self.old_meta.high_water)?;
                 if let Some(node) =
                     self.apply(&child, child_ops, flags, is_rightmost && is_last_child, depth + 1)?
                 {
@@ -311,8 +316,11 @@ impl WriteTx<'_> {
         for child in self.rebalance(children)? {
             match child {
                 BranchChild::Unchanged(element) => branch.elements.push(element),
-                // `rebalance` leaves such a child only if it has no neighbour.
-                BranchChild::Rewritten(node) if node.elements.len() < node.kind.elements_min() => {
+                // `rebalance` leaves a node with too few elements only if it has no neighbour.
+                // Defer writing it until this branch is merged.
+                BranchChild::Rewritten(node)
+                    if node.elements.len() < node.kind.min_element_count() =>
+                {
                     branch.only_child = Some(Box::new(node));
                 }
                 BranchChild::Rewritten(node) => {
@@ -324,8 +332,8 @@ impl WriteTx<'_> {
         Ok(branch)
     }
 
-    /// Removes empty nodes, and merges nodes that became too small with a neighbour: the right one
-    /// if it was rewritten, else the left one, else the right one.
+    /// Removes empty nodes, and merges each node that became too small with a neighbour. The right
+    /// neighbour is used if it was rewritten too, or if there is no left neighbour.
     ///
     /// Rewritten neighbours are also merged if they fit into one page. Leaves that both lost
     /// elements are merged even if they do not fit. All of them are written anyway, so merging is
@@ -399,10 +407,10 @@ impl WriteTx<'_> {
         (node.may_merge || right.may_merge) && merged_bytes <= max_pages * self.pager.page_size
     }
 
-    /// Whether a node must be merged. As in bbolt: less than a quarter of a page after a deletion,
-    /// or a branch with one child.
+    /// Whether a node must be merged. By bbolt's rule, that applies to a node that fills less than
+    /// a quarter of a page after a deletion, and to a branch with one child.
     fn is_too_small(&self, node: &DirtyNode) -> bool {
-        node.elements.len() < node.kind.elements_min()
+        node.elements.len() < node.kind.min_element_count()
             || (node.has_shrunk && node_size(&node.elements) < self.pager.page_size / 4)
     }
 
@@ -416,7 +424,7 @@ impl WriteTx<'_> {
         // The neighbour of an only child may be a branch that this transaction has just written.
         let page = match self.branches.iter().rposition(|page| page.id == element.child) {
             Some(index) => self.branches.swap_remove(index),
-            None => self.pager.load_page(element.child, self.base_meta.high_water)?,
+            None => self.pager.load_page(element.child, self.old_meta.high_water)?,
         };
         if page.kind != kind {
             let reason = "a page as deep as its neighbour, so of the same kind";
@@ -465,7 +473,7 @@ impl WriteTx<'_> {
             return Err(self.pager.damage_error(id, "no reference to the page, there is one"));
         }
 
-        self.written_runs.push((id, page_count));
+        self.written_runs.push(PageRun::new(id, page_count));
         let branch = self.writer.write_node(kind, id, page_count, elements)?;
         self.branches.extend(branch);
         Ok(id)
@@ -497,8 +505,8 @@ impl WriteTx<'_> {
         }
     }
 
-    /// Whether the bucket can be stored inline. As in bbolt: one leaf without nested buckets, at
-    /// most a quarter of a page.
+    /// Whether the bucket can be stored inline. By bbolt's rule, it must be a single leaf that has
+    /// no nested buckets and fills at most a quarter of a page.
     fn fits_inline(&self, node: &DirtyNode) -> bool {
         node.kind == NodeKind::Leaf
             && node_size(&node.elements) <= self.pager.page_size / 4
@@ -506,7 +514,7 @@ impl WriteTx<'_> {
     }
 
     fn free_page(&mut self, page: &Page) {
-        self.freed_runs.push((page.id, page.page_count(self.pager.page_size)));
+        self.freed_runs.push(PageRun::new(page.id, page.page_count(self.pager.page_size)));
     }
 
     /// Frees every page of a bucket and of the buckets nested in it.
@@ -514,7 +522,7 @@ impl WriteTx<'_> {
         match BucketHeader::read(value).root {
             0 => Ok(()),
             id => {
-                let page = self.pager.load_page(id, self.base_meta.high_water)?;
+                let page = self.pager.load_page(id, self.old_meta.high_water)?;
                 self.free_subtree(&page, depth)
             }
         }
@@ -529,7 +537,7 @@ impl WriteTx<'_> {
         let view = page.view();
         for i in 0..view.count {
             if view.kind == NodeKind::Branch {
-                let child = self.pager.load_child(page, i, self.base_meta.high_water)?;
+                let child = self.pager.load_child(page, i, self.old_meta.high_water)?;
                 self.free_subtree(&child, depth + 1)?;
             } else if view.flags(i) == FLAG_BUCKET {
                 self.free_bucket(view.value(i), depth + 1)?;

@@ -1,5 +1,7 @@
 //! Traversal of all pages that a state uses. When a file is opened, the walk finds the free pages
 //! and passes the rows of one bucket to the caller. During a check, it collects all problems.
+//!
+//! Adjacent leaves are read together into a read-ahead buffer, called the *window*.
 
 use crate::checksums::{NO_CHECKSUM, PageChecksums, page_checksum};
 use crate::error::{ConsistencyProblem, Error, Result};
@@ -60,8 +62,8 @@ impl LeafSink<'_> {
 }
 
 /// A buffer aligned to a cache line. The allocator places a large buffer 16 bytes after a page
-/// boundary, where copies from the page cache take twice as long. Each load then seems to depend on
-/// the store just made, because both have the same low address bits.
+/// boundary, where copies from the page cache take twice as long. The cause is 4K aliasing: each
+/// load has the same low address bits as the preceding store, so the CPU assumes a dependency.
 #[derive(Default)]
 struct AlignedBuffer {
     buf: Vec<u8>,
@@ -199,7 +201,7 @@ impl<'a> TreeWalk<'a> {
         self.reached_bitmap.get((id / 64) as usize).is_some_and(|word| word >> (id % 64) & 1 == 1)
     }
 
-    /// Computes the missing checksums of pages in the window.
+    /// Computes the missing checksums of pages in the read-ahead buffer.
     fn fill_window_checksums(&mut self, first_page: u64, range: std::ops::Range<usize>) {
         if self.backfill.is_some() {
             let window = std::mem::take(&mut self.window);
@@ -339,7 +341,7 @@ impl<'a> TreeWalk<'a> {
         Ok(())
     }
 
-    /// Walks child `i` of a branch: a leaf in the window, or another branch.
+    /// Walks child `i` of a branch. A leaf is visited directly in the read-ahead buffer.
     fn walk_child(
         &mut self,
         parent: &Page,
@@ -352,7 +354,8 @@ impl<'a> TreeWalk<'a> {
         let header = self.load_child_into_window(parent, i)?;
         if header.flags == BRANCH {
             let page = self.pager.load_child(parent, i, self.meta.high_water)?;
-            // A cached page may have been checked below another parent.
+            // Check the keys again, because a cached page may have been checked against a
+            // different parent.
             self.pager.check_keys_in_parent(&page.view(), id, &parent.view(), i)?;
             self.check_upper_bound(&page.view(), id, upper_bound)?;
             return self.walk_node(&page, upper_bound, depth + 1, sink);
@@ -395,18 +398,21 @@ impl<'a> TreeWalk<'a> {
         Ok(())
     }
 
-    /// Makes sure that the window contains the whole node of child `i`. Returns the node's header.
+    /// Ensures that the read-ahead buffer contains all of child `i`, and returns its page header.
     fn load_child_into_window(&mut self, parent: &Page, i: usize) -> Result<PageHeader> {
         let id = parent.view().child(i);
-        self.pager.check_span(id, 0, self.meta.high_water)?;
+        self.pager.check_page_bounds(id, 0, self.meta.high_water)?;
 
         let page_size = self.pager.page_size;
         let window_pages = (self.window.bytes().len() / page_size) as u64;
         if id < self.window_first_page || id >= self.window_first_page + window_pages {
-            let page_count = self.read_ahead_pages(parent, i);
-            match self.fill_window(id, page_count) {
-                // The bad sector may be in a free page between the children.
-                Err(error) if error.is_bad_sector() && page_count > 1 => self.fill_window(id, 1)?,
+            let page_count = self.read_ahead_page_count(parent, i);
+            match self.read_pages_into_window(id, page_count) {
+                // The bad sector may be in an unneeded page between the children, so retry
+                // without reading ahead.
+                Err(error) if error.is_bad_sector() && page_count > 1 => {
+                    self.read_pages_into_window(id, 1)?
+                }
                 result => result?,
             }
         }
@@ -422,14 +428,14 @@ impl<'a> TreeWalk<'a> {
 
         let end = start + (header.overflow as usize + 1) * page_size;
         if end > self.window.bytes().len() && header.flags != BRANCH {
-            self.pager.check_span(id, header.overflow, self.meta.high_water)?;
-            self.fill_window(id, u64::from(header.overflow) + 1)?;
+            self.pager.check_page_bounds(id, header.overflow, self.meta.high_water)?;
+            self.read_pages_into_window(id, u64::from(header.overflow) + 1)?;
         }
         Ok(header)
     }
 
     /// Returns the number of pages to read to cover child `i` and the children closely after it.
-    fn read_ahead_pages(&self, parent: &Page, i: usize) -> u64 {
+    fn read_ahead_page_count(&self, parent: &Page, i: usize) -> u64 {
         let view = parent.view();
         let first_page = view.child(i);
         let max_pages = ((WINDOW_BYTES / self.pager.page_size) as u64).max(1);
@@ -447,9 +453,9 @@ impl<'a> TreeWalk<'a> {
         last_page - first_page + 1
     }
 
-    fn fill_window(&mut self, first_page: u64, page_count: u64) -> Result<()> {
-        // The window stays empty until the read succeeds. After an error it must not contain other
-        // pages' bytes.
+    fn read_pages_into_window(&mut self, first_page: u64, page_count: u64) -> Result<()> {
+        // Take the buffer out during the read. After an error it is then empty, instead of
+        // holding bytes that do not belong to `window_first_page`.
         let mut window = std::mem::take(&mut self.window);
         window.resize(page_count as usize * self.pager.page_size);
         self.pager.read_raw(first_page, window.bytes_mut())?;
@@ -473,7 +479,7 @@ impl crate::BucketReader {
 /// Returns the number of pages of the stored free list, after checking its header.
 pub(crate) fn read_freelist_page_count(pager: &Pager, meta: &BoltMeta) -> Result<u64> {
     let id = meta.freelist;
-    pager.check_span(id, 0, meta.high_water)?;
+    pager.check_page_bounds(id, 0, meta.high_water)?;
     let mut buf = vec![0; PAGE_HEADER_BYTES];
     pager.read_raw(id, &mut buf)?;
 
@@ -484,6 +490,6 @@ pub(crate) fn read_freelist_page_count(pager: &Pager, meta: &BoltMeta) -> Result
         return Err(pager.damage_error(id, reason));
     }
 
-    pager.check_span(id, header.overflow, meta.high_water)?;
+    pager.check_page_bounds(id, header.overflow, meta.high_water)?;
     Ok(u64::from(header.overflow) + 1)
 }

@@ -1,6 +1,6 @@
 //! A page is reused exactly when no snapshot can read it any more.
 
-use super::FreeList;
+use super::{FreeList, PageRun};
 use crate::pager::{LiveSnapshots, SnapshotPins};
 
 fn live_snapshots(txids: &[u64]) -> LiveSnapshots {
@@ -10,7 +10,7 @@ fn live_snapshots(txids: &[u64]) -> LiveSnapshots {
 #[test]
 fn freed_page_is_not_reused_while_snapshot_can_read_it() {
     let mut free_list = FreeList::default();
-    free_list.record_commit(5, &live_snapshots(&[2, 4]), &[], &[(10, 3)]);
+    free_list.record_commit(5, &live_snapshots(&[2, 4]), &[], &[PageRun::new(10, 3)]);
     assert_eq!(free_list.page_count(), 3);
 
     free_list.release(&live_snapshots(&[2, 5]), |_, _| panic!("snapshot 2 still uses the run"));
@@ -18,19 +18,19 @@ fn freed_page_is_not_reused_while_snapshot_can_read_it() {
 
     let mut evicted_runs = Vec::new();
     free_list.release(&live_snapshots(&[5]), |first_page, page_count| {
-        evicted_runs.push((first_page, page_count))
+        evicted_runs.push(PageRun::new(first_page, page_count))
     });
-    assert_eq!(evicted_runs, [(10, 3)]);
+    assert_eq!(evicted_runs, [PageRun::new(10, 3)]);
     assert_eq!(free_list.allocate(3, false), Some(10));
     assert_eq!(free_list.page_count(), 0);
 }
 
 #[test]
-fn freed_page_is_reused_if_written_after_old_snapshot() {
+fn old_snapshot_does_not_block_reuse_of_newer_page() {
     let mut free_list = FreeList::default();
-    free_list.record_commit(5, &live_snapshots(&[2, 4]), &[(20, 2)], &[]);
+    free_list.record_commit(5, &live_snapshots(&[2, 4]), &[PageRun::new(20, 2)], &[]);
     free_list.release(&live_snapshots(&[2, 5]), |_, _| ());
-    free_list.record_commit(6, &live_snapshots(&[2, 5]), &[], &[(20, 2)]);
+    free_list.record_commit(6, &live_snapshots(&[2, 5]), &[], &[PageRun::new(20, 2)]);
 
     free_list.release(&live_snapshots(&[2, 5, 6]), |_, _| panic!("snapshot 5 still uses the run"));
     free_list.release(&live_snapshots(&[2, 6]), |_, _| ());
@@ -43,7 +43,8 @@ fn free_list_merges_adjacent_runs_and_allocates_longest_first() {
     for (first_page, page_count) in [(30, 2), (10, 1), (12, 3), (11, 1), (40, 4)] {
         free_list.add(first_page, page_count);
     }
-    assert_eq!(free_list.runs().collect::<Vec<_>>(), [(10, 5), (30, 2), (40, 4)]);
+    let merged_runs = [PageRun::new(10, 5), PageRun::new(30, 2), PageRun::new(40, 4)];
+    assert_eq!(free_list.runs().collect::<Vec<_>>(), merged_runs);
 
     assert_eq!(free_list.allocate(1, false), Some(10));
     assert_eq!(free_list.allocate(1, false), Some(11));
@@ -53,7 +54,7 @@ fn free_list_merges_adjacent_runs_and_allocates_longest_first() {
     assert_eq!(free_list.allocate(5, false), None);
     assert_eq!(free_list.allocate(1, false), Some(40));
 
-    free_list.return_unused_run();
-    assert_eq!(free_list.runs().collect::<Vec<_>>(), [(41, 3)]);
+    free_list.return_unallocated_pages();
+    assert_eq!(free_list.runs().collect::<Vec<_>>(), [PageRun::new(41, 3)]);
     assert_eq!(free_list.page_count(), 3);
 }

@@ -24,15 +24,16 @@ fn random_elements(
 #[test]
 fn node_split_covers_all_elements_within_size_limits() {
     let mut rng = SimRng::new(1);
-    for round in 0..3000 {
-        let kind = if round % 2 == 0 { NodeKind::Leaf } else { NodeKind::Branch };
-        let fill = if round % 3 == 0 { FillPolicy::Append } else { FillPolicy::Even };
+    for iteration in 0..3000 {
+        let kind = if iteration % 2 == 0 { NodeKind::Leaf } else { NodeKind::Branch };
+        let fill = if iteration % 3 == 0 { FillPolicy::Append } else { FillPolicy::Even };
         let count = 2 + rng.below(300);
         let max_key_len = [20, 400, 5000][rng.below(3) as usize];
-        let max_value_len = if kind == NodeKind::Leaf { [30, 900, 9000][round % 3] } else { 1 };
+        let max_value_len = if kind == NodeKind::Leaf { [30, 900, 9000][iteration % 3] } else { 1 };
         let elements = random_elements(&mut rng, count, max_key_len, max_value_len);
 
-        // Deliberately independent of `elements_min`: bbolt panics on a branch with one child.
+        // bbolt panics on a branch with one child. The limit is hard-coded, so that this test
+        // also catches a mistake in `min_element_count`.
         let min_elements = if kind == NodeKind::Branch { 2 } else { 1 };
         let chunk_ends = split_points(kind, &elements, 4096, fill);
         assert_eq!(chunk_ends.last(), Some(&elements.len()));
@@ -53,7 +54,7 @@ fn node_split_covers_all_elements_within_size_limits() {
 }
 
 #[test]
-fn append_split_fills_pages_above_70_percent() {
+fn splitting_appended_rows_fills_pages_above_70_percent() {
     let mut rng = SimRng::new(2);
     for value_len in [10, 100, 500, 1100, 1500, 2100, 3000, 5000, 9000, 100_000] {
         let rows: Vec<_> = (0..400)

@@ -47,11 +47,11 @@ fn create_sample_db(seed: u64, commits: usize) -> (SimDisk, DbModel) {
     let disk = SimDisk::new(seed);
     let mut bolt = open(&disk);
     let mut generator = BatchGenerator::new(seed);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     for _ in 0..commits {
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
     }
-    (disk, state)
+    (disk, model)
 }
 
 fn read_file(disk: &SimDisk, path: &str) -> Vec<u8> {
@@ -68,15 +68,15 @@ fn are_checksums_discarded(bolt: &Bolt) -> bool {
 
 #[test]
 fn checksums_stay_valid_across_restarts() {
-    let (disk, mut state) = create_sample_db(1, 20);
+    let (disk, mut model) = create_sample_db(1, 20);
     let mut generator = BatchGenerator::new(99);
     for _ in 0..5 {
         let mut bolt = open(&disk);
         assert_eq!(*bolt.checksum_state(), ChecksumState::Valid);
         for _ in 0..5 {
-            bolt.commit(generator.next_batch(&mut state)).unwrap();
+            bolt.commit(generator.next_batch(&mut model)).unwrap();
         }
-        assert_eq!(read_all_rows(&bolt.reader()), state);
+        assert_eq!(read_all_rows(&bolt.reader()), model);
         assert_eq!(bolt.take_checksum_error(), None);
     }
 }
@@ -126,7 +126,7 @@ fn open_removes_checksum_record_of_interrupted_commit() {
 /// fail for as long as the old file cannot be removed.
 #[test]
 fn stale_checksum_record_does_not_reappear_after_power_cut() {
-    for crash_mode in CrashEffect::ALL {
+    for crash_effect in CrashEffect::ALL {
         for failing_syncs in 0..4 {
             let disk = disk_with_interrupted_commit();
             // The first sync is for the db, and the second for the checksum file.
@@ -145,25 +145,25 @@ fn stale_checksum_record_does_not_reappear_after_power_cut() {
             assert_eq!(attempts, failing_syncs.max(1), "open makes the first removal attempt");
             drop(bolt);
 
-            let disk = disk.crash_with(crash_mode, 3);
+            let disk = disk.crash_with(crash_effect, 3);
             let bolt = open(&disk);
             let value = bolt.reader().get(b"key", b"k").unwrap();
-            assert_eq!(value.as_deref(), Some(&b"six"[..]), "{crash_mode:?}");
+            assert_eq!(value.as_deref(), Some(&b"six"[..]), "{crash_effect:?}");
         }
     }
 }
 
-/// A flipped bit in a page in use is detected at the next open, which reports the page. In a free
-/// page or a meta page it is harmless.
+/// The next open detects a flipped bit in a used page, and reports that page. A flipped bit in a
+/// free page or a meta page is harmless.
 #[test]
-fn bit_flip_is_detected_at_open_or_harmless() {
-    let (disk, state) = create_sample_db(3, 25);
+fn flipped_bit_is_either_detected_on_open_or_harmless() {
+    let (disk, model) = create_sample_db(3, 25);
     let len = open(&disk).reader().size();
     let mut rng = SimRng::new(17);
     let mut detected_flips = 0;
     let mut harmless_flips = 0;
 
-    for round in 0..600 {
+    for iteration in 0..600 {
         let disk = disk.copy();
         let flip_offset = rng.below(len);
         let bit = rng.below(8) as u8;
@@ -173,8 +173,8 @@ fn bit_flip_is_detected_at_open_or_harmless() {
             Ok(bolt) => {
                 assert_eq!(
                     read_all_rows(&bolt.reader()),
-                    state,
-                    "round {round}, byte {flip_offset} bit {bit}"
+                    model,
+                    "iteration {iteration}, byte {flip_offset} bit {bit}"
                 );
                 assert!(
                     !are_checksums_discarded(&bolt) || flip_offset < 2048,
@@ -199,8 +199,8 @@ fn bit_flip_is_detected_at_open_or_harmless() {
 /// Damage to an open file is detected by lookups, batched lookups, copies, and commits that move
 /// or merge pages. Damaged data is never returned, or rewritten with a valid checksum.
 #[test]
-fn damage_after_open_is_never_returned_or_rewritten() {
-    let (disk, state) = create_sample_db(4, 25);
+fn page_damaged_while_db_is_open_is_never_returned_or_rewritten() {
+    let (disk, model) = create_sample_db(4, 25);
     let mut rng = SimRng::new(18);
     let mut get_failures = 0;
     let mut get_many_failures = 0;
@@ -208,7 +208,7 @@ fn damage_after_open_is_never_returned_or_rewritten() {
     let mut shrink_failures = 0;
     let mut reopen_failures = 0;
 
-    for round in 0..gate_or_soak(30, 100) {
+    for iteration in 0..gate_or_soak(30, 100) {
         let disk = disk.copy();
         let mut bolt = open(&disk);
         let reader = bolt.reader();
@@ -217,12 +217,12 @@ fn damage_after_open_is_never_returned_or_rewritten() {
             disk.flip_bit(DB_PATH, 2048 + rng.below(len - 2048), rng.below(8) as u8);
         }
 
-        for (name, rows) in &state {
+        for (name, rows) in &model {
             let keys: Vec<&[u8]> = rows.keys().map(|key| &key[..]).collect();
             for (key, value) in rows.iter().step_by(7) {
                 match reader.get(name, key) {
                     Ok(actual_value) => {
-                        assert_eq!(actual_value.as_ref(), Some(value), "round {round}")
+                        assert_eq!(actual_value.as_ref(), Some(value), "iteration {iteration}")
                     }
                     Err(Error::Damaged { .. }) => get_failures += 1,
                     Err(error) => panic!("{error}"),
@@ -230,25 +230,28 @@ fn damage_after_open_is_never_returned_or_rewritten() {
             }
             match reader.bucket(name).and_then(|bucket| bucket.unwrap().get_many(&keys)) {
                 Ok(actual_values) => {
-                    assert!(actual_values.iter().flatten().eq(rows.values()), "round {round}")
+                    assert!(
+                        actual_values.iter().flatten().eq(rows.values()),
+                        "iteration {iteration}"
+                    )
                 }
                 Err(Error::Damaged { .. }) => get_many_failures += 1,
                 Err(error) => panic!("{error}"),
             }
         }
 
-        match read_image_in_chunks(&reader) {
-            Ok(image_bytes) => {
+        match read_export_in_chunks(&reader) {
+            Ok(exported_bytes) => {
                 let copy_disk = SimDisk::new(1);
-                copy_disk.install(DB_PATH, &image_bytes);
-                assert_eq!(read_all_rows(&crate::support::open(&copy_disk, 1024).reader()), state);
+                copy_disk.install(DB_PATH, &exported_bytes);
+                assert_eq!(read_all_rows(&crate::support::open(&copy_disk, 1024).reader()), model);
             }
             Err(Error::Damaged { .. }) => copy_failures += 1,
             Err(error) => panic!("{error}"),
         }
         drop(reader);
 
-        let saw_damage = shrink_and_delete(&disk, &mut bolt, &state, round);
+        let saw_damage = shrink_and_delete(&disk, &mut bolt, &model, iteration);
         shrink_failures += usize::from(saw_damage);
         drop(bolt);
 
@@ -264,8 +267,8 @@ fn damage_after_open_is_never_returned_or_rewritten() {
     assert!(failure_counts.iter().all(|count| *count > gate_or_soak(5, 20)), "{failure_counts:?}");
 }
 
-/// Reads a snapshot's file image in chunks that are not aligned to pages.
-fn read_image_in_chunks(reader: &BoltReader) -> Result<Vec<u8>> {
+/// Exports a snapshot as a db file, reading it in chunks that are not aligned to pages.
+fn read_export_in_chunks(reader: &BoltReader) -> Result<Vec<u8>> {
     let len = reader.size();
     let mut bytes = vec![0; len as usize];
     for offset in (0..len).step_by(700) {
@@ -277,16 +280,16 @@ fn read_image_in_chunks(reader: &BoltReader) -> Result<Vec<u8>> {
 
 /// Shrinks a damaged file and deletes rows. Damaged rows stay detectable, or are deleted. Returns
 /// whether any call failed.
-fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &DbModel, round: u64) -> bool {
-    let mut state = state.clone();
+fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, model: &DbModel, iteration: u64) -> bool {
+    let mut model = model.clone();
     bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
-    let mut rng = SimRng::new(round);
+    let mut rng = SimRng::new(iteration);
     let mut saw_damage = false;
 
     for _ in 0..6 {
         let mut batch = WriteBatch::new();
-        let previous_state = state.clone();
-        for (name, rows) in &mut state {
+        let previous_state = model.clone();
+        for (name, rows) in &mut model {
             let skip_count = rng.below(7) as usize;
             let keys: Vec<Vec<u8>> = rows.keys().skip(skip_count).step_by(9).cloned().collect();
             for key in keys {
@@ -298,17 +301,17 @@ fn shrink_and_delete(disk: &SimDisk, bolt: &mut Bolt, state: &DbModel, round: u6
         match bolt.commit_and_shrink(batch, 64 << 10) {
             Ok(_) => {}
             Err(Error::Damaged { .. }) => {
-                state = previous_state;
+                model = previous_state;
                 saw_damage = true;
             }
             Err(error) => panic!("{error}"),
         }
 
-        for (name, rows) in &state {
+        for (name, rows) in &model {
             for (key, value) in rows {
                 match bolt.reader().get(name, key) {
                     Ok(actual_value) => {
-                        assert_eq!(actual_value.as_ref(), Some(value), "round {round}")
+                        assert_eq!(actual_value.as_ref(), Some(value), "iteration {iteration}")
                     }
                     Err(Error::Damaged { .. }) => saw_damage = true,
                     Err(error) => panic!("{error}"),
@@ -350,7 +353,7 @@ fn scrub_whole_file(reader: &BoltReader) -> ScrubSummary {
 
 #[test]
 fn scrub_detects_damage_in_unread_pages() {
-    let (disk, mut state) = create_sample_db(9, 25);
+    let (disk, mut model) = create_sample_db(9, 25);
     let mut bolt = open(&disk);
     let reader = bolt.reader();
     let verified_pages = reader.bytes_in_use() / 1024 - 2;
@@ -359,12 +362,12 @@ fn scrub_detects_damage_in_unread_pages() {
     // Commits between scrubs cause no false alarms, even for an older snapshot.
     let mut generator = BatchGenerator::new(5);
     for _ in 0..10 {
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
         assert!(scrub_whole_file(&reader).damaged_pages.is_empty());
         assert!(scrub_whole_file(&bolt.reader()).damaged_pages.is_empty());
     }
     drop(reader);
-    bolt.commit(generator.next_batch(&mut state)).unwrap();
+    bolt.commit(generator.next_batch(&mut model)).unwrap();
 
     let reader = bolt.reader();
     let mut rng = SimRng::new(1);
@@ -394,7 +397,7 @@ fn scrub_detects_damage_in_unread_pages() {
 }
 
 #[test]
-fn file_image_contains_no_deleted_values() {
+fn exported_db_contains_no_deleted_values() {
     static SECRET: [[u8; 8]; 6000] = [*b"password"; 6000];
     let has_secret = |bytes: &[u8]| bytes.windows(8).any(|window| window == SECRET[0]);
     let (disk, _) = create_sample_db(5, 15);
@@ -420,19 +423,19 @@ fn file_image_contains_no_deleted_values() {
 
 /// Commits overwrite free pages during a copy, which must not be reported as damage.
 #[test]
-fn file_image_reports_no_damage_during_concurrent_commits() {
-    let (disk, mut state) = create_sample_db(5, 15);
+fn db_export_reports_no_damage_during_concurrent_commits() {
+    let (disk, mut model) = create_sample_db(5, 15);
     let mut bolt = open(&disk);
     let mut generator = BatchGenerator::new(55);
     for _ in 0..gate_or_soak(3, 10) {
         let reader = bolt.reader();
-        let expected_state = state.clone();
-        let image = reader.file_image();
-        let mut bytes = vec![0; image.len() as usize];
-        for offset in (0..image.len()).step_by(9000) {
-            let end = (offset + 9000).min(image.len());
-            image.read_at(offset, &mut bytes[offset as usize..end as usize]).unwrap();
-            bolt.commit(generator.next_batch(&mut state)).unwrap();
+        let expected_state = model.clone();
+        let export = reader.file_image();
+        let mut bytes = vec![0; export.len() as usize];
+        for offset in (0..export.len()).step_by(9000) {
+            let end = (offset + 9000).min(export.len());
+            export.read_at(offset, &mut bytes[offset as usize..end as usize]).unwrap();
+            bolt.commit(generator.next_batch(&mut model)).unwrap();
         }
 
         let copy_disk = SimDisk::new(1);
@@ -452,7 +455,7 @@ struct CrashCounts {
 /// Killing the process loses no checksums. A power cut may lose them, but an intact page is never
 /// reported as damaged.
 #[test]
-fn power_cut_or_kill_at_any_step_causes_no_false_damage_report() {
+fn crash_at_any_step_causes_no_false_damage_report() {
     let mut kills = 0;
     let mut checksum_discards = 0;
     for seed in 0..gate_or_soak(1, 2) {
@@ -477,19 +480,19 @@ fn power_cut_or_kill_at_any_step_causes_no_false_damage_report() {
 
             let mut counts = counts.lock().unwrap();
             counts.kills += 1;
-            for crash_mode in CrashEffect::ALL {
-                let crashed_disk = disk.crash_with(crash_mode, seed ^ step.number);
+            for crash_effect in CrashEffect::ALL {
+                let crashed_disk = disk.crash_with(crash_effect, seed ^ step.number);
                 let bolt = try_open(&crashed_disk, options(1024))
                     .unwrap_or_else(|e| panic!("{context}: {e}"));
-                assert_eq!(bolt.check().unwrap(), [], "{context}, {crash_mode:?}");
+                assert_eq!(bolt.check().unwrap(), [], "{context}, {crash_effect:?}");
                 counts.checksum_discards += usize::from(are_checksums_discarded(&bolt));
             }
         });
 
         let mut bolt = open(&disk);
         let mut generator = BatchGenerator::new(seed);
-        let mut state = DbModel::new();
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        let mut model = DbModel::new();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
         *faults_enabled.lock().unwrap() = true;
 
         for _ in 0..25 {
@@ -497,7 +500,7 @@ fn power_cut_or_kill_at_any_step_causes_no_false_damage_report() {
                 let pack_leaves = generator.rng.one_in(2);
                 bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves });
             }
-            bolt.commit_and_shrink(generator.next_batch(&mut state), 8 << 10).unwrap();
+            bolt.commit_and_shrink(generator.next_batch(&mut model), 8 << 10).unwrap();
             if generator.rng.one_in(8) {
                 drop(bolt);
                 bolt = open(&disk);
@@ -562,8 +565,8 @@ fn open_replaces_checksums_that_do_not_match_db() {
 }
 
 #[test]
-fn open_discards_damaged_or_foreign_checksum_file() {
-    let (disk, state) = create_sample_db(7, 12);
+fn checksum_file_is_discarded_if_damaged_or_from_another_member() {
+    let (disk, model) = create_sample_db(7, 12);
     let bytes = disk.contents(CHECKSUM_PATH).unwrap();
     let mut rng = SimRng::new(3);
     for _ in 0..300 {
@@ -575,18 +578,18 @@ fn open_discards_damaged_or_foreign_checksum_file() {
 
         let bolt = open(&disk);
         assert!(are_checksums_discarded(&bolt), "{:?}", bolt.checksum_state());
-        assert_eq!(read_all_rows(&bolt.reader()), state);
+        assert_eq!(read_all_rows(&bolt.reader()), model);
         drop(bolt);
         assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
     }
 
-    let foreign_location = ChecksumLocation { member_id: 9, ..checksum_location(&disk) };
+    let other_member_location = ChecksumLocation { member_id: 9, ..checksum_location(&disk) };
     let path = Path::new(DB_PATH);
     let bolt = Bolt::open_with_checksums(
         &disk,
         path,
         options(1024),
-        Some(foreign_location),
+        Some(other_member_location),
         b"",
         &mut |_, _| {},
     )
@@ -597,22 +600,22 @@ fn open_discards_damaged_or_foreign_checksum_file() {
 /// A failure to write checksums does not affect the db, and they are stored again later.
 #[test]
 fn commit_succeeds_when_checksum_write_fails() {
-    let (disk, mut state) = create_sample_db(8, 12);
+    let (disk, mut model) = create_sample_db(8, 12);
     let mut bolt = open(&disk);
     let mut generator = BatchGenerator::new(5);
 
     // The commit's first write is for its pages, and the second for their checksums.
     let mut batch = WriteBatch::new();
     batch.create_bucket(b"z");
-    state.insert(b"z".to_vec(), Default::default());
+    model.insert(b"z".to_vec(), Default::default());
     disk.fail(FailingCall::Write, 2);
     bolt.commit(batch).unwrap();
     assert!(bolt.take_checksum_error().is_some_and(|message| message.contains(CHECKSUM_PATH)));
     assert!(are_checksums_discarded(&open_copy(&disk)), "the checksum file is out of date");
 
-    bolt.commit(generator.next_batch(&mut state)).unwrap();
+    bolt.commit(generator.next_batch(&mut model)).unwrap();
     assert!(bolt.retry_checksums());
-    bolt.commit(generator.next_batch(&mut state)).unwrap();
+    bolt.commit(generator.next_batch(&mut model)).unwrap();
     assert_eq!(bolt.take_checksum_error(), None);
     drop(bolt);
     assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid);
@@ -652,30 +655,30 @@ fn checksum_file_stays_bounded_over_many_commits() {
 }
 
 #[test]
-fn checksums_stay_valid_after_first_commit_to_file_image() {
+fn checksums_stay_valid_after_first_commit_to_exported_db() {
     for commits in [4, 5] {
-        let (disk, mut state) = create_sample_db(1, commits);
-        let image = open(&disk).reader().file_image();
-        let mut bytes = vec![0; image.len() as usize];
-        image.read_at(0, &mut bytes).unwrap();
+        let (disk, mut model) = create_sample_db(1, commits);
+        let export = open(&disk).reader().file_image();
+        let mut bytes = vec![0; export.len() as usize];
+        export.read_at(0, &mut bytes).unwrap();
 
         let disk = SimDisk::new(1);
         disk.install(DB_PATH, &bytes);
-        open(&disk).commit(BatchGenerator::new(2).next_batch(&mut state)).unwrap();
+        open(&disk).commit(BatchGenerator::new(2).next_batch(&mut model)).unwrap();
         assert_eq!(*open(&disk).checksum_state(), ChecksumState::Valid, "{commits} commits");
     }
 }
 
-fn resume(disk: &SimDisk, lineage: Lineage) -> Option<Bolt> {
+fn open_without_scan(disk: &SimDisk, lineage: Lineage) -> Option<Bolt> {
     Bolt::resume(disk, Path::new(DB_PATH), options(1024), checksum_location(disk), lineage).unwrap()
 }
 
 /// After a kill at any step, exactly the pages in use have checksums. This also holds while old
 /// snapshots are open and the file is shrinking.
 #[test]
-fn resume_recovers_free_list_after_kill_at_any_step() {
+fn free_list_is_rebuilt_from_checksums_after_kill_at_any_step() {
     for seed in 0..gate_or_soak(3, 100) {
-        let (disk, mut state) = create_sample_db(seed, 5);
+        let (disk, mut model) = create_sample_db(seed, 5);
         let mut bolt = open(&disk);
         let lineage = bolt.lineage();
         let killed_disks = Arc::new(Mutex::new(Vec::new()));
@@ -684,37 +687,39 @@ fn resume_recovers_free_list_after_kill_at_any_step() {
 
         let mut generator = BatchGenerator::new(!seed);
         let mut snapshots = Vec::new();
-        for round in 0..12 {
+        for iteration in 0..12 {
             snapshots.push(bolt.reader());
-            snapshots.retain(|snapshot| (snapshot.txid() + round) % 5 != 0);
-            if round == 6 {
+            snapshots.retain(|snapshot| (snapshot.txid() + iteration) % 5 != 0);
+            if iteration == 6 {
                 bolt.shrink(ShrinkGoal { bytes: bolt.reader().bytes_in_use(), pack_leaves: true });
             }
-            bolt.commit_and_shrink(generator.next_batch(&mut state), 8 << 10).unwrap();
+            bolt.commit_and_shrink(generator.next_batch(&mut model), 8 << 10).unwrap();
         }
 
         for killed_disk in killed_disks.lock().unwrap().iter() {
             // The second open reads the checksum file that the first one has rewritten.
             for _ in 0..2 {
-                let resumed_db = resume(killed_disk, lineage).expect("the lineage is unchanged");
-                assert_eq!(resumed_db.check().unwrap(), [], "seed {seed}");
+                let reopened_db =
+                    open_without_scan(killed_disk, lineage).expect("the lineage is unchanged");
+                assert_eq!(reopened_db.check().unwrap(), [], "seed {seed}");
             }
         }
     }
 }
 
 #[test]
-fn commit_without_checksums_starts_new_lineage() {
+fn commit_that_bypasses_checksums_forces_full_scan_on_next_open() {
     let (disk, _) = create_sample_db(1, 5);
     let old_lineage = open(&disk).lineage();
     Bolt::open(&disk, Path::new(DB_PATH), options(1024))
         .unwrap()
         .commit(single_row_batch(b"other"))
         .unwrap();
-    assert!(resume(&disk, old_lineage).is_none());
+    assert!(open_without_scan(&disk, old_lineage).is_none());
 
     let new_lineage = open(&disk).lineage();
-    assert!(resume(&disk, old_lineage).is_none() && resume(&disk, new_lineage).is_some());
+    assert!(open_without_scan(&disk, old_lineage).is_none());
+    assert!(open_without_scan(&disk, new_lineage).is_some());
 }
 
 fn open_with_seed(disk: &SimDisk, seed: u64) -> Bolt {
@@ -731,14 +736,15 @@ fn open_with_seed(disk: &SimDisk, seed: u64) -> Bolt {
 }
 
 #[test]
-fn empty_dbs_have_different_lineages() {
+fn two_empty_dbs_get_different_lineage_ids() {
     let [first_lineage, second_lineage] =
         [1, 2].map(|seed| open_with_seed(&SimDisk::new(1), seed).lineage());
     assert_ne!(first_lineage, second_lineage);
 }
 
+/// Both dbs have the same transaction id and the same tree shape, and differ only in one value.
 #[test]
-fn open_discards_checksums_of_same_shaped_db_with_different_rows() {
+fn checksums_of_db_with_different_rows_are_discarded() {
     let [first_disk, second_disk] = [b"one", b"two"].map(|value| {
         let disk = SimDisk::new(1);
         open(&disk).commit(single_row_batch(value)).unwrap();
@@ -751,14 +757,14 @@ fn open_discards_checksums_of_same_shaped_db_with_different_rows() {
 
 /// Two different files written by upstream `etcdutl defrag` may have identical meta pages.
 #[test]
-fn checksums_of_foreign_db_are_trusted_only_after_first_commit() {
+fn checksums_are_trusted_only_after_first_commit_by_mainstay() {
     let disk = SimDisk::new(1);
     drop(open(&disk));
-    let foreign_db = disk.contents(DB_PATH).unwrap();
+    let db_without_commits = disk.contents(DB_PATH).unwrap();
     open(&disk).commit(single_row_batch(b"ours")).unwrap();
     assert_eq!(open(&disk).checksum_state(), &ChecksumState::Valid);
 
-    disk.install(DB_PATH, &foreign_db);
+    disk.install(DB_PATH, &db_without_commits);
     assert!(matches!(open(&disk).checksum_state(), ChecksumState::Discarded { .. }));
 }
 
@@ -779,12 +785,12 @@ fn bad_sector_is_reported_only_for_pages_in_use() {
     }
     drop(bolt);
 
-    let image = open(&disk).reader().file_image();
-    let mut bytes = vec![0; image.len() as usize];
-    image.read_at(0, &mut bytes).unwrap();
-    drop(image);
+    let export = open(&disk).reader().file_image();
+    let mut bytes = vec![0; export.len() as usize];
+    export.read_at(0, &mut bytes).unwrap();
+    drop(export);
 
-    // Break the sectors of the free pages, which are zeroed in the image.
+    // Make the free pages unreadable. They can be recognized because the export zeroes them.
     let pages_with_offsets = || (0..).step_by(1024).zip(bytes.chunks(1024));
     for (offset, page) in pages_with_offsets() {
         if *page == [0; 1024] {
@@ -809,7 +815,8 @@ fn bad_sector_is_reported_only_for_pages_in_use() {
     assert!(*report_count.lock().unwrap() > 0);
 }
 
-/// A power cut empties the page cache and may lose the checksums, so only a scrub can find this.
+/// Normal reads are served from the page cache. A power cut would expose the damage, but may also
+/// lose the checksums, so only a scrub that bypasses the cache finds it reliably.
 #[test]
 fn scrub_detects_damage_hidden_by_page_cache() {
     let (disk, _) = create_sample_db(9, 25);
@@ -824,8 +831,10 @@ fn scrub_detects_damage_hidden_by_page_cache() {
     );
 }
 
+/// A failed write schedules the outdated checksum file for removal. A successful retry must cancel
+/// that removal.
 #[test]
-fn successful_checksum_retry_cancels_pending_file_removal() {
+fn checksum_file_is_kept_after_successful_write_retry() {
     let disk = disk_with_interrupted_commit();
     disk.fail(FailingCall::Sync, 2);
     disk.fail(FailingCall::SyncDir, 1);

@@ -91,7 +91,7 @@ fn find_problems(disk: &SimDisk) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn check_visits_self_referencing_page_once() {
+fn consistency_check_visits_self_referencing_page_once() {
     let root_page = leaf_page(2, &[("key", Some(3))]);
     let problems = find_problems(&disk_with_pages(
         9,
@@ -106,7 +106,7 @@ fn check_visits_self_referencing_page_once() {
 }
 
 #[test]
-fn check_detects_key_beyond_branch_upper_bound() {
+fn consistency_check_detects_key_beyond_branch_upper_bound() {
     let build_pages = |last_key: &str| {
         [
             leaf_page(2, &[("key", Some(3))]),
@@ -141,21 +141,21 @@ fn open_rejects_txid_close_to_overflow() {
 }
 
 #[test]
-fn page_file_and_reader_report_same_faults_after_bit_flips() {
+fn raw_page_inspection_agrees_with_consistency_check_after_bit_flips() {
     let root_page = leaf_page(2, &[("key", Some(3))]);
     let mut fault_count = 0;
-    // All bits after the page id, up to the end of the keys.
+    // Flip each bit between the page id and the end of the keys.
     for bit in 8 * 8..50 * 8 {
         let mut page = leaf_page(3, &[("a", None), ("b", None)]);
         page[bit / 8] ^= 1 << (bit % 8);
         let disk = disk_with_pages(5, &[root_page.clone(), page]);
 
         let page_file = PageFile::open(&disk, DB_PATH.as_ref()).unwrap();
-        let Ok(node) = page_file.read_page(3).unwrap() else { continue };
-        let count = usize::from(node.header.count);
-        let readable_rows = (0..count).filter_map(|i| node.row(i)).count();
+        let Ok(raw_page) = page_file.read_page(3).unwrap() else { continue };
+        let count = usize::from(raw_page.header.count);
+        let readable_rows = (0..count).filter_map(|i| raw_page.row(i)).count();
 
-        if let Some(fault) = node.layout_error() {
+        if let Some(fault) = raw_page.layout_error() {
             assert!(find_problems(&disk).contains(&(3, fault)), "bit {bit}");
             fault_count += 1;
         } else {

@@ -47,19 +47,22 @@ impl AllowedStates {
 fn run_with_power_cuts(seed: u64, commits: usize) -> u64 {
     let disk = SimDisk::new(seed);
     let allowed_states = Arc::new(Mutex::new(AllowedStates::default()));
-    let checker = allowed_states.clone();
+    let observer_states = allowed_states.clone();
     let mut step_seed = seed;
 
     disk.observe(move |disk, step| {
         step_seed += 1;
-        let crash_mode = CrashEffect::ALL[(step_seed % 4) as usize];
+        let crash_effect = CrashEffect::ALL[(step_seed % 4) as usize];
         let context = format!(
-            "seed {seed}, cut before step {} ({:?}), {crash_mode:?}",
+            "seed {seed}, cut before step {} ({:?}), {crash_effect:?}",
             step.number, step.kind
         );
-        checker.lock().unwrap().assert_recovers(&disk.crash_with(crash_mode, step_seed), &context);
+        observer_states
+            .lock()
+            .unwrap()
+            .assert_recovers(&disk.crash_with(crash_effect, step_seed), &context);
         let context = context + ", second crash";
-        checker
+        observer_states
             .lock()
             .unwrap()
             .assert_recovers(&disk.crash_with(CrashEffect::Scattered, !step_seed), &context);
@@ -67,13 +70,13 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> u64 {
 
     let mut bolt = open(&disk, 1024);
     let mut generator = BatchGenerator::new(seed);
-    let mut state = DbModel::new();
-    allowed_states.lock().unwrap().acknowledged = Some(state.clone());
+    let mut model = DbModel::new();
+    allowed_states.lock().unwrap().acknowledged = Some(model.clone());
     for _ in 0..commits {
-        let batch = generator.next_batch(&mut state);
-        allowed_states.lock().unwrap().in_flight = Some(state.clone());
+        let batch = generator.next_batch(&mut model);
+        allowed_states.lock().unwrap().in_flight = Some(model.clone());
         bolt.commit(batch).unwrap();
-        allowed_states.lock().unwrap().acknowledged = Some(state.clone());
+        allowed_states.lock().unwrap().acknowledged = Some(model.clone());
         if generator.rng.one_in(8) {
             drop(bolt);
             bolt = open(&disk, 1024);
@@ -92,18 +95,18 @@ fn power_cut_at_any_commit_step_preserves_acknowledged_state() {
 /// A process that is killed before the last sync of a commit leaves its meta page only in the page
 /// cache. The next process must not overwrite the pages of the preceding state.
 #[test]
-fn power_cut_after_killed_commit_leaves_consistent_db() {
+fn db_stays_consistent_if_power_cut_follows_process_kill() {
     let run_commits =
-        |kill_at: Option<u64>, generator: &mut BatchGenerator, state: &mut DbModel| {
+        |kill_at: Option<u64>, generator: &mut BatchGenerator, model: &mut DbModel| {
             let disk = SimDisk::new(1);
             let mut bolt = open(&disk, 1024);
             for _ in 0..5 {
-                bolt.commit(generator.next_batch(state)).unwrap();
+                bolt.commit(generator.next_batch(model)).unwrap();
             }
             if let Some(step) = kill_at {
                 disk.cut_power_at(step);
             }
-            assert_eq!(bolt.commit(generator.next_batch(state)).is_err(), kill_at.is_some());
+            assert_eq!(bolt.commit(generator.next_batch(model)).is_err(), kill_at.is_some());
             disk
         };
 
@@ -111,8 +114,8 @@ fn power_cut_after_killed_commit_leaves_consistent_db() {
     let last_sync_step =
         run_commits(None, &mut BatchGenerator::new(5), &mut DbModel::new()).steps();
     let mut generator = BatchGenerator::new(5);
-    let mut state = DbModel::new();
-    let disk = run_commits(Some(last_sync_step), &mut generator, &mut state);
+    let mut model = DbModel::new();
+    let disk = run_commits(Some(last_sync_step), &mut generator, &mut model);
 
     disk.restore_power();
     let mut bolt = open(&disk, 1024);
@@ -127,26 +130,26 @@ fn power_cut_after_killed_commit_leaves_consistent_db() {
             );
         }
     });
-    bolt.commit(generator.next_batch(&mut state)).unwrap();
+    bolt.commit(generator.next_batch(&mut model)).unwrap();
 }
 
 #[test]
 fn reopen_persists_meta_page_after_failed_sync() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
-        let mut state = DbModel::new();
+        let mut model = DbModel::new();
         let mut bolt = open(&disk, 1024);
         disk.fail(FailingCall::Sync, 2);
-        bolt.commit(BatchGenerator::new(3).next_batch(&mut state)).unwrap_err();
+        bolt.commit(BatchGenerator::new(3).next_batch(&mut model)).unwrap_err();
         drop(bolt);
 
-        assert_eq!(read_all_rows(&open(&disk, 1024).reader()), state);
-        assert_eq!(read_all_rows(&open(&disk.crash(), 1024).reader()), state);
+        assert_eq!(read_all_rows(&open(&disk, 1024).reader()), model);
+        assert_eq!(read_all_rows(&open(&disk.crash(), 1024).reader()), model);
     }
 }
 
 #[test]
-fn failed_write_or_sync_rejects_later_commits() {
+fn commits_are_rejected_after_failed_write_or_sync() {
     for (call, nth) in [
         (FailingCall::Sync, 1),
         (FailingCall::Sync, 2),
@@ -156,14 +159,14 @@ fn failed_write_or_sync_rejects_later_commits() {
         let disk = SimDisk::new(1);
         let mut bolt = open(&disk, 4096);
         let mut generator = BatchGenerator::new(3);
-        let mut state = DbModel::new();
+        let mut model = DbModel::new();
         for _ in 0..5 {
-            bolt.commit(generator.next_batch(&mut state)).unwrap();
+            bolt.commit(generator.next_batch(&mut model)).unwrap();
         }
 
-        let previous_state = state.clone();
+        let previous_state = model.clone();
         disk.fail(call, nth);
-        let batch = generator.next_batch(&mut state);
+        let batch = generator.next_batch(&mut model);
         let error = bolt.commit(batch).unwrap_err();
         assert!(matches!(error, Error::Disk { .. }), "{error}");
         assert_eq!(
@@ -172,7 +175,7 @@ fn failed_write_or_sync_rejects_later_commits() {
             "readers still see the old state"
         );
 
-        let error = bolt.commit(generator.next_batch(&mut state.clone())).unwrap_err();
+        let error = bolt.commit(generator.next_batch(&mut model.clone())).unwrap_err();
         assert!(matches!(error, Error::Stopped { .. }), "{error}");
     }
 }
@@ -182,14 +185,14 @@ fn commit_on_full_disk_changes_nothing_and_can_be_retried() {
     let disk = SimDisk::new(1);
     let mut bolt = open(&disk, 4096);
     let mut generator = BatchGenerator::new(4);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     let mut rejected_commits = 0;
 
     for _ in 0..150 {
         let len = disk.contents(DB_PATH).unwrap().len() as u64;
         disk.set_capacity(Some(len));
-        let previous_state = state.clone();
-        let batch = generator.next_batch(&mut state);
+        let previous_state = model.clone();
+        let batch = generator.next_batch(&mut model);
         if generator.rng.one_in(6) {
             bolt.shrink(ShrinkGoal {
                 bytes: bolt.reader().bytes_in_use(),
@@ -208,7 +211,7 @@ fn commit_on_full_disk_changes_nothing_and_can_be_retried() {
             }
             Err(error) => panic!("{error}"),
         }
-        assert_eq!(read_all_rows(&bolt.reader()), state);
+        assert_eq!(read_all_rows(&bolt.reader()), model);
     }
 
     assert!(rejected_commits > 2, "{rejected_commits} commits did not fit");

@@ -12,18 +12,18 @@ fn create_sample_file(seed: u64) -> (Vec<u8>, DbModel) {
     let disk = SimDisk::new(seed);
     let mut bolt = open(&disk, 1024);
     let mut generator = BatchGenerator::new(seed);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     for _ in 0..25 {
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
     }
 
     let size = bolt.reader().size() as usize;
     let mut bytes = disk.contents(DB_PATH).unwrap();
     bytes.truncate(size);
-    (bytes, state)
+    (bytes, model)
 }
 
-/// Reads and writes everything. Any error is acceptable, a panic is not.
+/// Reads and then rewrites every bucket. This may return any error, but must not panic.
 fn exercise_db(disk: &SimDisk) -> Result<()> {
     let reader = BoltReader::open(disk, DB_PATH.as_ref())?;
     let problems = reader.check()?;
@@ -39,10 +39,10 @@ fn exercise_db(disk: &SimDisk) -> Result<()> {
     let mut bolt = Bolt::open(disk, DB_PATH.as_ref(), options(1024))?;
     assert_eq!(problems, [], "a file that opens for writing must pass the check");
 
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     let mut generator = BatchGenerator::new(1);
     for _ in 0..3 {
-        let mut batch = generator.next_batch(&mut state);
+        let mut batch = generator.next_batch(&mut model);
         for name in bolt.reader().buckets()? {
             batch.delete_bucket(&name);
             batch.create_bucket(&name);
@@ -59,8 +59,8 @@ fn bit_flips_before_open_never_cause_panic() {
     let mut detected_count = 0;
     let mut undetected_count = 0;
 
-    for round in 0..gate_or_soak(500, 1500) {
-        let disk = SimDisk::new(round);
+    for iteration in 0..gate_or_soak(500, 1500) {
+        let disk = SimDisk::new(iteration);
         disk.install(DB_PATH, &bytes);
         for _ in 0..1 + rng.below(3) {
             // Headers and elements are at the start of a page, so half of the flips go there.
@@ -72,8 +72,8 @@ fn bit_flips_before_open_never_cause_panic() {
         match exercise_db(&disk) {
             // The flip hit a value, padding or a free page, for which the format has no checksum.
             Ok(()) => undetected_count += 1,
-            Err(Error::Damaged { page, offset, reason: expected, .. }) => {
-                assert_eq!(offset, page.saturating_mul(1024), "{expected}");
+            Err(Error::Damaged { page, offset, reason, .. }) => {
+                assert_eq!(offset, page.saturating_mul(1024), "{reason}");
                 detected_count += 1;
             }
             Err(Error::NotBolt { .. } | Error::Disk { .. }) => detected_count += 1,
@@ -91,11 +91,11 @@ fn bit_flips_before_open_never_cause_panic() {
 fn bit_flips_after_open_never_cause_commit_panic() {
     let (bytes, _) = create_sample_file(4);
     let mut rng = SimRng::new(10);
-    for round in 0..300 {
-        let disk = SimDisk::new(round);
+    for iteration in 0..300 {
+        let disk = SimDisk::new(iteration);
         disk.install(DB_PATH, &bytes);
         let mut bolt = open(&disk, 1024);
-        let mut generator = BatchGenerator::new(round);
+        let mut generator = BatchGenerator::new(iteration);
         for _ in 0..4 {
             let page = rng.below(bytes.len() as u64 / 1024);
             disk.flip_bit(DB_PATH, page * 1024 + rng.below(64), rng.below(8) as u8);
@@ -121,7 +121,7 @@ fn bit_flips_after_open_never_cause_commit_panic() {
 }
 
 #[test]
-fn open_falls_back_to_valid_meta_or_reports_fault() {
+fn open_succeeds_only_if_at_least_one_meta_page_is_valid() {
     let (bytes, _) = create_sample_file(5);
     let read_txid =
         |disk: &SimDisk| BoltReader::open(disk, DB_PATH.as_ref()).map(|reader| reader.txid());

@@ -5,7 +5,7 @@ mod checksums;
 mod crafted;
 mod crash;
 mod damage;
-mod go;
 mod model;
 mod shrink;
 mod support;
+mod upstream_bbolt;

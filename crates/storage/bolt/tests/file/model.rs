@@ -12,8 +12,8 @@ use mainstay_env_sim::SimDisk;
 use mainstay_testing::gate_or_soak;
 
 /// Compares lookups, seeks and backward iteration with the model.
-fn check_reads(reader: &BoltReader, state: &DbModel, generator: &mut BatchGenerator) {
-    for (name, rows) in state {
+fn check_reads(reader: &BoltReader, model: &DbModel, generator: &mut BatchGenerator) {
+    for (name, rows) in model {
         let mut reverse_cursor = reader.cursor(name).unwrap();
         let mut row = reverse_cursor.last().unwrap();
         for (key, value) in rows.iter().rev() {
@@ -77,24 +77,24 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) {
     let disk = SimDisk::new(seed);
     let mut generator = BatchGenerator::new(seed);
     let mut bolt = open(&disk, page_size);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     let mut snapshots: Vec<(BoltReader, DbModel)> = Vec::new();
 
     for i in 0..batches {
-        let batch = generator.next_batch(&mut state);
+        let batch = generator.next_batch(&mut model);
         bolt.commit(batch).unwrap();
         let reader = bolt.reader();
-        assert_eq!(read_all_rows(&reader), state, "seed {seed}, batch {i}");
+        assert_eq!(read_all_rows(&reader), model, "seed {seed}, batch {i}");
 
         if generator.rng.one_in(4) {
-            check_reads(&reader, &state, &mut generator);
+            check_reads(&reader, &model, &mut generator);
         }
         if generator.rng.one_in(5) {
             assert_eq!(bolt.check().unwrap(), [], "seed {seed}, batch {i}");
         }
 
         if generator.rng.one_in(6) {
-            snapshots.push((reader, state.clone()));
+            snapshots.push((reader, model.clone()));
         } else {
             drop(reader);
         }
@@ -132,13 +132,13 @@ fn reads_match_model_after_random_batches() {
 }
 
 #[test]
-fn open_visiting_yields_all_rows_of_bucket() {
+fn bucket_scan_during_open_yields_all_rows() {
     let disk = SimDisk::new(5);
     let mut generator = BatchGenerator::new(5);
     let mut bolt = open(&disk, 1024);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     for _ in 0..30 {
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
         drop(bolt);
 
         let mut rows = Vec::new();
@@ -149,7 +149,7 @@ fn open_visiting_yields_all_rows_of_bucket() {
             })
             .unwrap();
 
-        let expected_rows: Vec<_> = state
+        let expected_rows: Vec<_> = model
             .get(name)
             .into_iter()
             .flatten()
@@ -160,35 +160,35 @@ fn open_visiting_yields_all_rows_of_bucket() {
 }
 
 #[test]
-fn file_image_and_compacted_copy_match_snapshot() {
+fn exported_and_compacted_copies_match_snapshot() {
     let disk = SimDisk::new(6);
     let mut generator = BatchGenerator::new(6);
     let mut bolt = open(&disk, 4096);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     for _ in 0..40 {
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
     }
 
     let reader = bolt.reader();
-    let snapshot_state = state.clone();
+    let snapshot_state = model.clone();
     for _ in 0..10 {
-        bolt.commit(generator.next_batch(&mut state)).unwrap();
+        bolt.commit(generator.next_batch(&mut model)).unwrap();
     }
 
-    let image = reader.file_image();
-    let mut bytes = vec![0; image.len() as usize + 100];
+    let export = reader.file_image();
+    let mut bytes = vec![0; export.len() as usize + 100];
     let mut offset = 0;
-    while offset < image.len() as usize {
+    while offset < export.len() as usize {
         let chunk_len = 1 + generator.rng.below(9000) as usize;
         let end = (offset + chunk_len).min(bytes.len());
-        let bytes_read = image.read_at(offset as u64, &mut bytes[offset..end]).unwrap();
+        let bytes_read = export.read_at(offset as u64, &mut bytes[offset..end]).unwrap();
         assert!(bytes_read > 0);
         offset += bytes_read;
     }
     assert_eq!(offset as u64, reader.size());
     bytes.truncate(offset);
 
-    // A snapshot file has its hash after the pages.
+    // Append 32 bytes in place of the SHA-256 hash that ends an etcd snapshot file.
     bytes.extend([7; 32]);
     disk.install("/copy", &bytes);
 
@@ -222,9 +222,9 @@ fn sparse_leaves_are_merged_after_deletes() {
     bolt.commit(batch).unwrap();
 
     let initial_bytes = bolt.reader().bytes_in_use();
-    for round in 0..6 {
+    for iteration in 0..6 {
         let mut batch = WriteBatch::new();
-        for n in (0..30_000).filter(|n| n % 30 != 0 && n % 6 == round) {
+        for n in (0..30_000).filter(|n| n % 30 != 0 && n % 6 == iteration) {
             batch.delete(b"key", encode_key(n));
         }
         bolt.commit(batch).unwrap();

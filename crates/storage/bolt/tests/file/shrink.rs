@@ -33,7 +33,7 @@ fn randomize_shrink_state(bolt: &mut Bolt, generator: &mut BatchGenerator) -> u6
     move_bytes
 }
 
-/// Returns the high water marks, in bytes, of the valid metas in `file`, the newest first.
+/// Returns the high water marks, in bytes, of the valid meta pages in `file`, the newest first.
 fn meta_high_water_marks(file: &[u8], page_size: usize) -> Vec<u64> {
     let read_u64 = |offset: usize| u64::from_le_bytes(file[offset..offset + 8].try_into().unwrap());
 
@@ -73,7 +73,7 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
     let disk = SimDisk::new(seed);
     let mut generator = BatchGenerator::new(seed);
     let mut bolt = open(&disk, page_size);
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     let mut snapshots: Vec<(BoltReader, DbModel)> = Vec::new();
     let mut truncations = 0;
     let mut previous_len = 0;
@@ -82,14 +82,14 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
         let context = format!("seed {seed}, batch {i}");
         let move_bytes = randomize_shrink_state(&mut bolt, &mut generator);
         let previous_txid = bolt.reader().txid();
-        let previous_state = state.clone();
+        let previous_state = model.clone();
         let is_empty_batch = generator.rng.one_in(3);
         let batch =
-            if is_empty_batch { WriteBatch::new() } else { generator.next_batch(&mut state) };
+            if is_empty_batch { WriteBatch::new() } else { generator.next_batch(&mut model) };
         bolt.commit_and_shrink(batch, move_bytes).unwrap();
 
         let reader = bolt.reader();
-        assert_eq!(read_all_rows(&reader), state, "{context}");
+        assert_eq!(read_all_rows(&reader), model, "{context}");
         assert_eq!(bolt.check().unwrap(), [], "{context}");
 
         let file = disk.contents(DB_PATH).unwrap();
@@ -111,7 +111,7 @@ fn run_random_batches(seed: u64, page_size: usize, batches: usize) -> u64 {
         previous_len = file.len();
 
         if generator.rng.one_in(6) {
-            snapshots.push((reader, state.clone()));
+            snapshots.push((reader, model.clone()));
         } else {
             drop(reader);
         }
@@ -152,12 +152,18 @@ fn shrink_preserves_rows_and_snapshots() {
     assert!(truncations > gate_or_soak(4, 12), "{truncations} truncations");
 }
 
+/// Counts the events that a crash test has exercised.
+struct CrashCoverage {
+    power_cuts: u64,
+    truncations: u64,
+}
+
 /// Runs random commits, and simulates a power cut before every disk operation, also with torn
-/// writes. Returns the number of power cuts and the number of truncations.
-fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
+/// writes.
+fn run_with_power_cuts(seed: u64, commits: usize) -> CrashCoverage {
     let disk = SimDisk::new(seed);
     let allowed_states = Arc::new(Mutex::new(AllowedStates::default()));
-    let checker = allowed_states.clone();
+    let observer_states = allowed_states.clone();
     let mut step_seed = seed;
     let truncation_count = Arc::new(Mutex::new(0));
     let observer_count = truncation_count.clone();
@@ -165,14 +171,17 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
     disk.observe(move |disk, step| {
         step_seed += 1;
         *observer_count.lock().unwrap() += u64::from(format!("{:?}", step.kind) == "SetLen");
-        let crash_mode = CrashEffect::ALL[(step_seed % 4) as usize];
+        let crash_effect = CrashEffect::ALL[(step_seed % 4) as usize];
         let context = format!(
-            "seed {seed}, cut before step {} ({:?}), {crash_mode:?}",
+            "seed {seed}, cut before step {} ({:?}), {crash_effect:?}",
             step.number, step.kind
         );
-        checker.lock().unwrap().assert_recovers(&disk.crash_with(crash_mode, step_seed), &context);
+        observer_states
+            .lock()
+            .unwrap()
+            .assert_recovers(&disk.crash_with(crash_effect, step_seed), &context);
         let context = context + ", second crash";
-        checker
+        observer_states
             .lock()
             .unwrap()
             .assert_recovers(&disk.crash_with(CrashEffect::Scattered, !step_seed), &context);
@@ -180,16 +189,16 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
 
     let mut bolt = open(&disk, 1024);
     let mut generator = BatchGenerator::new(seed);
-    let mut state = DbModel::new();
-    allowed_states.lock().unwrap().acknowledged = Some(state.clone());
+    let mut model = DbModel::new();
+    allowed_states.lock().unwrap().acknowledged = Some(model.clone());
     for _ in 0..commits {
         let move_bytes = randomize_shrink_state(&mut bolt, &mut generator);
         let is_empty_batch = generator.rng.one_in(3);
         let batch =
-            if is_empty_batch { WriteBatch::new() } else { generator.next_batch(&mut state) };
-        allowed_states.lock().unwrap().in_flight = Some(state.clone());
+            if is_empty_batch { WriteBatch::new() } else { generator.next_batch(&mut model) };
+        allowed_states.lock().unwrap().in_flight = Some(model.clone());
         bolt.commit_and_shrink(batch, move_bytes).unwrap();
-        allowed_states.lock().unwrap().acknowledged = Some(state.clone());
+        allowed_states.lock().unwrap().acknowledged = Some(model.clone());
         if generator.rng.one_in(8) {
             drop(bolt);
             bolt = open(&disk, 1024);
@@ -197,15 +206,15 @@ fn run_with_power_cuts(seed: u64, commits: usize) -> (u64, u64) {
     }
 
     let truncations = *truncation_count.lock().unwrap();
-    (allowed_states.lock().unwrap().power_cuts, truncations)
+    CrashCoverage { power_cuts: allowed_states.lock().unwrap().power_cuts, truncations }
 }
 
 #[test]
 fn power_cut_at_any_shrink_step_preserves_acknowledged_state() {
-    let counts: Vec<_> =
+    let coverage_by_seed: Vec<_> =
         (20..gate_or_soak(21, 23)).map(|seed| run_with_power_cuts(seed, 40)).collect();
-    let power_cuts: u64 = counts.iter().map(|(power_cuts, _)| power_cuts).sum();
-    let truncations: u64 = counts.iter().map(|(_, truncations)| truncations).sum();
+    let power_cuts: u64 = coverage_by_seed.iter().map(|coverage| coverage.power_cuts).sum();
+    let truncations: u64 = coverage_by_seed.iter().map(|coverage| coverage.truncations).sum();
     assert!(
         power_cuts > gate_or_soak(300, 1000) && truncations > gate_or_soak(0, 5),
         "{power_cuts} power cuts, {truncations} truncations"
@@ -257,8 +266,8 @@ fn shrink_reclaims_space_of_deleted_rows() {
     let disk = SimDisk::new(1);
     let mut bolt = create_filled_db(&disk, 12_000, 1000);
     let initial_len = disk.contents(DB_PATH).unwrap().len() as u64;
-    for round in 0..6 {
-        delete_rows(&mut bolt, (round * 2000..(round + 1) * 2000).filter(|n| n % 10 != 0));
+    for iteration in 0..6 {
+        delete_rows(&mut bolt, (iteration * 2000..(iteration + 1) * 2000).filter(|n| n % 10 != 0));
     }
     let used_bytes = bolt.reader().bytes_in_use();
     assert!(used_bytes < initial_len / 9, "leaves are too sparse: {used_bytes} of {initial_len}");
@@ -287,9 +296,9 @@ fn shrink_with_packing_merges_sparse_leaves() {
     let mut bolt = create_filled_db(&disk, 8_000, 900);
     // Every leaf loses three of its four rows. Neighbours lose them in separate commits, so
     // bbolt's rule merges none of them.
-    for round in 0..40 {
-        delete_rows(&mut bolt, (round * 200..(round + 1) * 200).filter(|n| n % 8 > 4));
-        delete_rows(&mut bolt, (round * 200..(round + 1) * 200).filter(|n| n % 8 < 3));
+    for iteration in 0..40 {
+        delete_rows(&mut bolt, (iteration * 200..(iteration + 1) * 200).filter(|n| n % 8 > 4));
+        delete_rows(&mut bolt, (iteration * 200..(iteration + 1) * 200).filter(|n| n % 8 < 3));
     }
 
     let used_bytes = bolt.reader().bytes_in_use();
@@ -304,7 +313,7 @@ fn shrink_with_packing_merges_sparse_leaves() {
 }
 
 #[test]
-fn open_snapshot_blocks_truncation_but_not_commits() {
+fn live_snapshot_blocks_file_truncation_but_not_commits() {
     let disk = SimDisk::new(3);
     let mut bolt = create_filled_db(&disk, 4_000, 1000);
     let reader = bolt.reader();
@@ -349,7 +358,7 @@ fn shrink_with_live_snapshot(bolt: &mut Bolt, snapshot: &mut BoltReader) -> u64 
 }
 
 #[test]
-fn shrink_waits_for_pending_pages_instead_of_growing_file() {
+fn shrink_waits_for_snapshot_release_instead_of_growing_file() {
     for seed in 0..gate_or_soak(40, 1_000) {
         let disk = SimDisk::new(seed);
         let mut rng = BatchGenerator::new(seed).rng;
@@ -357,7 +366,8 @@ fn shrink_waits_for_pending_pages_instead_of_growing_file() {
         let row_count = (4 << 20) / value_len as u64;
         let mut bolt = create_filled_db(&disk, row_count as u32, value_len);
 
-        // The first deletion frees its pages. The snapshot pins the pages of the second.
+        // Pages freed by the first deletion can be reused. Those freed by the second cannot,
+        // because the snapshot still uses them.
         let start = rng.below(row_count / 20) as u32;
         delete_rows(&mut bolt, 0..start);
         let mut snapshot = bolt.reader();
@@ -395,7 +405,8 @@ fn shrink_finishes_during_writes_despite_unmovable_leaf() {
     bolt.commit(batch).unwrap();
     delete_rows(&mut bolt, (0..2_000).filter(|n| n % 400 < 200));
 
-    // The large leaf is past the goal, and each free run is only a fifth of its length.
+    // The large leaf is beyond the target size, but cannot move: each range of free pages is
+    // only a fifth of its length.
     bolt.shrink(ShrinkGoal { bytes: 3 << 19, pack_leaves: false });
     let mut is_finished = false;
     for _ in 0..100 {
@@ -414,7 +425,7 @@ fn shrink_finishes_during_writes_despite_unmovable_leaf() {
 }
 
 #[test]
-fn shrink_uses_free_pages_past_goal_after_waiting() {
+fn shrink_falls_back_to_free_pages_beyond_target_size() {
     let disk = SimDisk::new(7);
     let mut bolt = create_filled_db(&disk, 4_000, 1000);
     let snapshot = bolt.reader();
@@ -425,7 +436,7 @@ fn shrink_uses_free_pages_past_goal_after_waiting() {
     assert_eq!(bolt.shrink_progress().unwrap(), ShrinkProgress::Blocked);
     drop(snapshot);
 
-    // New rows occupy every page before the goal.
+    // Fill every free page below the target size with new rows.
     let mut batch = WriteBatch::new();
     for n in 0..800 {
         batch.put(b"key", encode_key(n), Bytes::from(vec![7; 1000]));
@@ -453,7 +464,7 @@ fn shrink_aborts_with_error_on_damaged_leaf() {
 }
 
 #[test]
-fn commit_truncates_large_free_tail_without_shrink_pass() {
+fn ordinary_commits_truncate_large_free_space_at_end_of_file() {
     let disk = SimDisk::new(4);
     let mut bolt = create_filled_db(&disk, 1_000, 1000);
     let mut batch = WriteBatch::new();

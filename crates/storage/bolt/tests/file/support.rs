@@ -24,7 +24,7 @@ pub(crate) fn open(disk: &dyn Disk, page_size: usize) -> Bolt {
 
 /// Returns all rows of a snapshot.
 pub(crate) fn read_all_rows(reader: &BoltReader) -> DbModel {
-    let mut state = DbModel::new();
+    let mut model = DbModel::new();
     for name in reader.buckets().unwrap() {
         let mut rows = BTreeMap::new();
         let mut cursor = reader.cursor(&name).unwrap();
@@ -32,9 +32,9 @@ pub(crate) fn read_all_rows(reader: &BoltReader) -> DbModel {
             let previous_value = rows.insert(key.to_vec(), value);
             assert!(previous_value.is_none(), "the cursor returned a key twice");
         }
-        state.insert(name.to_vec(), rows);
+        model.insert(name.to_vec(), rows);
     }
-    state
+    model
 }
 
 /// Generates random batches that exercise every shape of the tree.
@@ -67,71 +67,71 @@ impl BatchGenerator {
         Bytes::from(vec![fill_byte; len as usize])
     }
 
-    fn put(&mut self, state: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8], key: Vec<u8>) {
+    fn put(&mut self, model: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8], key: Vec<u8>) {
         let value = self.random_value();
         batch.put(bucket, Bytes::from(key.clone()), value.clone());
-        state.get_mut(bucket).unwrap().insert(key, value);
+        model.get_mut(bucket).unwrap().insert(key, value);
     }
 
-    fn delete(&mut self, state: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8], key: Vec<u8>) {
-        state.get_mut(bucket).unwrap().remove(&key);
+    fn delete(&mut self, model: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8], key: Vec<u8>) {
+        model.get_mut(bucket).unwrap().remove(&key);
         batch.delete(bucket, Bytes::from(key));
     }
 
-    /// Adds rows at the right edge, as etcd does in the bucket `key`.
-    fn append_rows(&mut self, state: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8]) {
+    /// Adds rows with increasing keys, as etcd does in the `key` bucket.
+    fn append_rows(&mut self, model: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8]) {
         for _ in 0..self.rng.below(200) {
             self.revision += 1;
             let key = [&b"z"[..], &self.revision.to_be_bytes(), b"_00000000"].concat();
-            self.put(state, batch, bucket, key);
+            self.put(model, batch, bucket, key);
         }
     }
 
     /// Deletes most rows of a range, as a compaction does.
-    fn delete_most_of_range(&mut self, state: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8]) {
-        let row_count = state[bucket].len() as u64;
+    fn delete_most_of_range(&mut self, model: &mut DbModel, batch: &mut WriteBatch, bucket: &[u8]) {
+        let row_count = model[bucket].len() as u64;
         let range_start = self.rng.below(row_count + 1) as usize;
         let range_len = self.rng.below(row_count + 1) as usize;
         let keep_one_in = 1 + self.rng.below(20);
 
         let keys: Vec<_> =
-            state[bucket].keys().skip(range_start).take(range_len).cloned().collect();
+            model[bucket].keys().skip(range_start).take(range_len).cloned().collect();
         for key in keys {
             if keep_one_in == 1 || !self.rng.one_in(keep_one_in) {
-                self.delete(state, batch, bucket, key);
+                self.delete(model, batch, bucket, key);
             }
         }
     }
 
-    /// Returns the next batch, and applies it to `state`.
-    pub(crate) fn next_batch(&mut self, state: &mut DbModel) -> WriteBatch {
+    /// Returns the next batch, and applies it to `model`.
+    pub(crate) fn next_batch(&mut self, model: &mut DbModel) -> WriteBatch {
         let mut batch = WriteBatch::new();
         let bucket_names: [&[u8]; 4] = [b"key", b"meta", b"a", b"lease"];
         for _ in 0..1 + self.rng.below(4) {
             let bucket = bucket_names[self.rng.below(4) as usize];
-            if !state.contains_key(bucket) {
+            if !model.contains_key(bucket) {
                 batch.create_bucket(bucket);
-                state.insert(bucket.to_vec(), BTreeMap::new());
+                model.insert(bucket.to_vec(), BTreeMap::new());
             }
 
             match self.rng.below(12) {
                 0 if self.rng.one_in(6) => {
                     batch.delete_bucket(bucket);
-                    state.remove(bucket);
+                    model.remove(bucket);
                 }
-                0..4 => self.append_rows(state, &mut batch, bucket),
-                4..6 => self.delete_most_of_range(state, &mut batch, bucket),
+                0..4 => self.append_rows(model, &mut batch, bucket),
+                4..6 => self.delete_most_of_range(model, &mut batch, bucket),
                 6..8 => {
                     let key = self.random_key();
-                    self.put(state, &mut batch, bucket, key);
+                    self.put(model, &mut batch, bucket, key);
                 }
                 _ => {
                     for _ in 0..self.rng.below(150) {
                         let key = self.random_key();
                         if self.rng.one_in(3) {
-                            self.delete(state, &mut batch, bucket, key);
+                            self.delete(model, &mut batch, bucket, key);
                         } else {
-                            self.put(state, &mut batch, bucket, key);
+                            self.put(model, &mut batch, bucket, key);
                         }
                     }
                 }

@@ -13,11 +13,11 @@ use mainstay_testing::{find_tool, report_missing};
 use crate::support::{BatchGenerator, DB_PATH, DbModel, open, options, read_all_rows};
 
 /// The compiled `gobolt` helper, which accesses files through upstream bbolt.
-struct GoBolt {
+struct UpstreamBboltTool {
     dir: PathBuf,
 }
 
-impl GoBolt {
+impl UpstreamBboltTool {
     fn build() -> Option<Self> {
         let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("gobolt");
         std::fs::create_dir_all(&dir).unwrap();
@@ -60,9 +60,9 @@ impl GoBolt {
 }
 
 /// Returns the expected output of `gobolt check`.
-fn expected_listing(state: &DbModel) -> String {
+fn expected_listing(model: &DbModel) -> String {
     let mut text = String::new();
-    for (name, rows) in state {
+    for (name, rows) in model {
         writeln!(text, "{}", to_hex(name)).unwrap();
         for (key, value) in rows {
             writeln!(text, "{} {} {:016x}", to_hex(name), to_hex(key), fnv1a(value)).unwrap();
@@ -86,30 +86,30 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 
 #[test]
 fn db_files_round_trip_through_upstream_bbolt() {
-    let Some(gobolt) = GoBolt::build() else { return };
+    let Some(gobolt) = UpstreamBboltTool::build() else { return };
     for seed in 0..6 {
         let disk = SimDisk::new(seed);
         let mut generator = BatchGenerator::new(seed);
-        let mut state = DbModel::new();
-        for round in 0..4 {
+        let mut model = DbModel::new();
+        for iteration in 0..4 {
             let mut bolt = open(&disk, 4096);
             for i in 0..12 {
                 if seed % 2 == 1 && i % 4 == 0 {
                     let bytes = bolt.reader().bytes_in_use();
                     bolt.shrink(ShrinkGoal { bytes, pack_leaves: i == 4 });
                 }
-                bolt.commit_and_shrink(generator.next_batch(&mut state), 64 << 10).unwrap();
+                bolt.commit_and_shrink(generator.next_batch(&mut model), 64 << 10).unwrap();
             }
             drop(bolt);
 
             let name = format!("db-{seed}");
             let mainstay_file = disk.contents(DB_PATH).unwrap();
             let (listing, _) = gobolt.run(&name, &mainstay_file, "check", &[]);
-            assert!(listing == expected_listing(&state), "seed {seed}, round {round}");
+            assert!(listing == expected_listing(&model), "seed {seed}, iteration {iteration}");
 
-            let round = format!("{round}");
+            let iteration = format!("{iteration}");
             let (_, mut upstream_file) =
-                gobolt.run(&name, &mainstay_file, "change", &[&round, "20"]);
+                gobolt.run(&name, &mainstay_file, "change", &[&iteration, "20"]);
             if seed % 2 == 0 {
                 (_, upstream_file) = gobolt.run(&name, &upstream_file, "freelist", &[]);
                 disk.install("/stored", &upstream_file);
@@ -121,15 +121,15 @@ fn db_files_round_trip_through_upstream_bbolt() {
             disk.install(DB_PATH, &upstream_file);
             let bolt = Bolt::open(&disk, DB_PATH.as_ref(), options(4096)).unwrap();
             assert_eq!(bolt.check().unwrap(), []);
-            state = read_all_rows(&bolt.reader());
-            assert!(listing == expected_listing(&state), "seed {seed}, round {round}");
+            model = read_all_rows(&bolt.reader());
+            assert!(listing == expected_listing(&model), "seed {seed}, iteration {iteration}");
         }
     }
 }
 
 #[test]
 fn upstream_nested_buckets_survive_commits_and_shrinking() {
-    let Some(gobolt) = GoBolt::build() else { return };
+    let Some(gobolt) = UpstreamBboltTool::build() else { return };
     let disk = SimDisk::new(1);
     drop(open(&disk, 4096));
     let (_, upstream_file) = gobolt.run("nested", &disk.contents(DB_PATH).unwrap(), "nest", &[]);
