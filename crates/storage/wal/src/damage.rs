@@ -11,9 +11,9 @@
 //! - any number of hard states that only advance the commit index, then entries, then a hard state;
 //! - any number of such hard states, then a snapshot record.
 //!
-//! If a valid record follows after that form is complete, the bad position was synced, and its
-//! bytes were lost later. Every save of entries ends with a hard state, so that the end of the form
-//! is visible. etcd nearly always writes one, too.
+//! If such a sequence is complete and another valid record follows it, the invalid record was
+//! synced, and its bytes were lost later. Mainstay ends every save of entries with a hard state, so
+//! that the end of the sequence is visible. Upstream nearly always does so, too.
 //!
 //! **The diagnosis** applies these rules in order:
 //! 1. Only zeros follow: the log ends. A single set bit among the zeros is ignored.
@@ -61,9 +61,9 @@ pub(crate) enum RecordDiagnosis {
     Corrupt { offset: u64, expected: String, found: String, correction: Option<Vec<u8>> },
 }
 
-/// Maximum length of a record whose checksum identifies a flipped bit reliably. Up to 655 bytes,
-/// five flipped bits can look like a single other one, with a chance of one in a million. In longer
-/// records, three are enough.
+/// Maximum length of a record whose checksum identifies a flipped bit reliably. In a record of up
+/// to 655 bytes, it takes five flipped bits to imitate a single different one, and the chance is
+/// one in a million. In longer records, three flipped bits can be enough.
 const CORRECTABLE_RECORD_BYTES_MAX: u64 = 512;
 
 /// Maximum number of consecutive bytes in which a CRC-32 detects every change.
@@ -78,7 +78,7 @@ struct FlippedBit {
 }
 
 /// A position in a segment at which no valid record could be read.
-pub(crate) struct SuspectPosition<'a> {
+pub(crate) struct InvalidRecord<'a> {
     /// The whole segment.
     pub(crate) bytes: &'a [u8],
     /// The end of the last valid record.
@@ -89,7 +89,7 @@ pub(crate) struct SuspectPosition<'a> {
     pub(crate) is_last_segment: bool,
 }
 
-impl SuspectPosition<'_> {
+impl InvalidRecord<'_> {
     /// Diagnoses the position, which must be a multiple of eight.
     pub(crate) fn diagnose(&self) -> RecordDiagnosis {
         let remaining_bytes = &self.bytes[self.offset..];
@@ -101,8 +101,8 @@ impl SuspectPosition<'_> {
             return RecordDiagnosis::End;
         }
 
-        let field = self.length_field_bytes();
-        let length = LengthField::parse(field);
+        let length_field = self.length_field_bytes();
+        let length = LengthField::parse(length_field);
         let record = remaining_bytes.get(LENGTH_BYTES..).and_then(Record::parse);
         let has_consistent_length = length
             .zip(record)
@@ -115,7 +115,7 @@ impl SuspectPosition<'_> {
 
         if let Some(record) = record.filter(|record| record.has_valid_crc(self.crc)) {
             if !has_consistent_length {
-                return self.diagnose_wrong_length(record.len, field, &later_records);
+                return self.diagnose_wrong_length(record.len, length_field, &later_records);
             }
             // The record is complete, but the file ends within its padding.
             let record_end = self.offset + LENGTH_BYTES + record.len;
@@ -137,13 +137,14 @@ impl SuspectPosition<'_> {
                 return self.diagnose_flipped_bit(flip, &later_records);
             };
 
-            // For one in 400 torn entries of 1.4 MB, the checksum suggests a flipped bit by chance.
-            // If in doubt, treat the entry as damaged, because it may have been acknowledged.
-            let is_cut_off =
+            // For one in 400 torn entries of 1.4 MB, the checksum suggests a flipped bit by chance,
+            // so the bit is not corrected. Unless the entry is clearly torn, report it as damaged,
+            // because it may have been acknowledged.
+            let is_end_missing =
                 later_records.count == 0 && used_end + CRC_BURST_BYTES < lost_range.end;
             let sector_start = flip.offset - flip.offset % SECTOR_BYTES;
             let is_in_lost_sector = self.sector_zeros_start(flip.offset) == sector_start;
-            if !is_cut_off && !is_in_lost_sector {
+            if !is_end_missing && !is_in_lost_sector {
                 return self.describe_damage(length, record);
             }
         }
@@ -152,9 +153,11 @@ impl SuspectPosition<'_> {
             return self.describe_damage(length, record);
         }
         match later_records.sync_proof_offset {
-            Some(proof) => RecordDiagnosis::Corrupt {
+            Some(proof_offset) => RecordDiagnosis::Corrupt {
                 offset: self.offset as u64,
-                expected: format!("a record that was synced before the one at offset {proof}"),
+                expected: format!(
+                    "a record that was synced before the one at offset {proof_offset}"
+                ),
                 found: "bytes that read as zeros".into(),
                 correction: None,
             },
@@ -173,9 +176,10 @@ impl SuspectPosition<'_> {
             && self.may_have_lost_bytes(LengthField::parse(self.length_field_bytes()), record)
     }
 
-    /// Whether dropped writes, even synced ones, explain this position. This is upstream's rule:
-    /// the length field is invalid or exceeds the file, or the record is all zeros within one of
-    /// its sectors. [`Self::may_be_torn`] needs only a single zero byte, which many values have.
+    /// Whether a disk that dropped writes, even synced ones, can explain the invalid record. This
+    /// is upstream's rule: the length field is invalid or exceeds the file, or the record is all
+    /// zeros within one of its sectors. It is stricter than [`Self::may_be_torn`], which a single
+    /// zero byte at the end of a sector satisfies.
     pub(crate) fn looks_like_lost_write(&self) -> bool {
         let start = self.offset + LENGTH_BYTES;
         let record = LengthField::parse(self.length_field_bytes())
@@ -193,29 +197,29 @@ impl SuspectPosition<'_> {
 
     /// Returns the length field, with zeros for bytes beyond the end of the file.
     fn length_field_bytes(&self) -> [u8; 8] {
-        let mut field = [0; 8];
+        let mut length_field = [0; 8];
         let available_bytes =
             &self.bytes[self.offset..self.bytes.len().min(self.offset + LENGTH_BYTES)];
-        field[..available_bytes.len()].copy_from_slice(available_bytes);
-        field
+        length_field[..available_bytes.len()].copy_from_slice(available_bytes);
+        length_field
     }
 
     /// Diagnoses a complete record with a wrong length field.
     fn diagnose_wrong_length(
         &self,
         len: usize,
-        field: [u8; 8],
+        length_field: [u8; 8],
         later_records: &FollowingRecords,
     ) -> RecordDiagnosis {
         let expected_field = LengthField::for_record(len).to_bytes();
         // Whether the wrong bytes are zeros up to the end of a sector.
-        let is_zeroed = field
+        let is_zeroed = length_field
             .iter()
             .zip(expected_field)
             .all(|(actual, expected)| *actual == expected || *actual == 0)
             && self.sector_zeros_start(self.offset) < self.offset + LENGTH_BYTES;
 
-        if self.may_complete(is_zeroed, later_records) {
+        if self.may_be_torn_write(is_zeroed, later_records) {
             return RecordDiagnosis::Completable {
                 offset: self.offset as u64,
                 bytes: expected_field.to_vec(),
@@ -227,7 +231,7 @@ impl SuspectPosition<'_> {
                 "a length field {} for a record of {len} bytes",
                 hex::encode(expected_field)
             ),
-            found: format!("a damaged length field {}", hex::encode(field)),
+            found: format!("a damaged length field {}", hex::encode(length_field)),
             correction: Some(expected_field.to_vec()),
         }
     }
@@ -242,7 +246,7 @@ impl SuspectPosition<'_> {
         let actual_byte = self.bytes[offset];
         let original_byte = actual_byte ^ (1 << bit);
         let is_zeroed = actual_byte == 0 && self.sector_zeros_start(offset) <= offset;
-        if self.may_complete(is_zeroed, later_records) {
+        if self.may_be_torn_write(is_zeroed, later_records) {
             return RecordDiagnosis::Completable {
                 offset: offset as u64,
                 bytes: vec![original_byte],
@@ -250,11 +254,11 @@ impl SuspectPosition<'_> {
         }
 
         let start = self.offset;
-        let part = self.record_part_name(offset);
+        let part_name = self.record_part_name(offset);
         RecordDiagnosis::Corrupt {
             offset: offset as u64,
             expected: format!(
-                "byte {original_byte:#04x} in the {part} of the record at offset {start}"
+                "byte {original_byte:#04x} in the {part_name} of the record at offset {start}"
             ),
             found: format!("{actual_byte:#04x}: bit {bit} is flipped"),
             correction: self.is_correction_reliable().then(|| vec![original_byte]),
@@ -269,7 +273,7 @@ impl SuspectPosition<'_> {
 
     /// Whether the wrong bytes may be a torn write. `is_zeroed` means that they read as zeros up
     /// to the end of their sector.
-    fn may_complete(&self, is_zeroed: bool, later_records: &FollowingRecords) -> bool {
+    fn may_be_torn_write(&self, is_zeroed: bool, later_records: &FollowingRecords) -> bool {
         self.is_last_segment && is_zeroed && later_records.sync_proof_offset.is_none()
     }
 
@@ -328,7 +332,7 @@ impl SuspectPosition<'_> {
             // field is damaged and the record is not torn.
             return record.is_none();
         }
-        // The padding is always zero, so it is no evidence of a loss.
+        // Exclude the padding: it is always zero, so it does not indicate lost bytes.
         let record_end = frame_end as usize - length.padding_len as usize;
         self.zeroed_ranges(record_end).next().is_some()
     }
@@ -356,7 +360,8 @@ impl SuspectPosition<'_> {
     /// Collects the well-formed records from offset `start` to the end of the segment.
     fn scan_following_records(&self, start: usize) -> FollowingRecords {
         let mut later_records = FollowingRecords::default();
-        // The invalid record is not counted, but its kind, if readable, shows where its save ends.
+        // Add the invalid record if its kind is readable, because that helps to find the end of
+        // the interrupted write. It must not be counted as a valid record.
         let kind_offset = self.offset + LENGTH_BYTES;
         if let Some([tag, kind]) = self.bytes.get(kind_offset..kind_offset + 2)
             && *tag == TAG_KIND
@@ -382,7 +387,7 @@ impl SuspectPosition<'_> {
 
     /// Finds the single bit that, if flipped back, makes the record valid.
     fn find_flipped_bit(&self, length: Option<LengthField>) -> Option<FlippedBit> {
-        // The checksum does not cover the framing, so try each of its bits.
+        // The checksum does not cover the length field and header, so try flipping each bit there.
         let end = self.bytes.len().min(self.offset + FRAMING_BYTES_MAX);
         let mut framing = self.bytes[self.offset..end].to_vec();
         for offset in 0..framing.len() {
@@ -411,10 +416,11 @@ impl SuspectPosition<'_> {
 
     /// Whether the record is valid when it starts with `framing`.
     fn is_valid_with_framing(&self, framing: &[u8]) -> bool {
-        let Some((field, record_prefix)) = framing.split_first_chunk::<LENGTH_BYTES>() else {
+        let Some((length_field, record_prefix)) = framing.split_first_chunk::<LENGTH_BYTES>()
+        else {
             return false;
         };
-        let Some(length) = LengthField::parse(*field) else { return false };
+        let Some(length) = LengthField::parse(*length_field) else { return false };
         let Some(end) =
             usize::try_from(length.frame_len()).ok().and_then(|len| self.offset.checked_add(len))
         else {
@@ -484,7 +490,7 @@ impl FollowingRecords {
             WalRecordKind::State => {
                 self.is_save_complete |= self.has_entry;
                 if let Ok(WalRecordContent::State(state)) = WalRecordContent::decode(kind, data) {
-                    // A new term or vote is synced immediately.
+                    // A new term or vote is synced immediately, so it also ends a write.
                     let previous_state = self.hard_state.replace(state);
                     self.is_save_complete |= previous_state.is_some_and(|previous| {
                         previous.term != state.term || previous.vote != state.vote
@@ -499,8 +505,8 @@ impl FollowingRecords {
 /// Parses the entry, hard state or snapshot record at `offset` without verifying its checksum.
 /// Returns the record and the end of its frame.
 pub(crate) fn parse_frame(bytes: &[u8], offset: usize) -> Option<(Record<'_>, usize)> {
-    let field = bytes.get(offset..offset + LENGTH_BYTES)?;
-    let length = LengthField::parse(field.try_into().expect("the slice has eight bytes"))?;
+    let length_field = bytes.get(offset..offset + LENGTH_BYTES)?;
+    let length = LengthField::parse(length_field.try_into().expect("the slice has eight bytes"))?;
     let end = offset.checked_add(usize::try_from(length.frame_len()).ok()?)?;
     let frame = bytes.get(offset..end)?;
     let record = Record::parse(&frame[LENGTH_BYTES..])?;

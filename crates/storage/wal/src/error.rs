@@ -145,7 +145,7 @@ impl WalError {
         self.is_disk_full() && !matches!(self, WalError::Disk { operation: "sync", .. })
     }
 
-    /// Whether synced bytes have changed.
+    /// Whether the file is damaged, as opposed to missing, locked or inaccessible.
     pub fn is_corrupt(&self) -> bool {
         matches!(self, WalError::Corrupt { .. })
     }

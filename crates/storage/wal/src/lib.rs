@@ -4,13 +4,20 @@
 //! made durable with one `fdatasync`. [`read`], [`valid_snapshots`] and [`Wal::open`] read.
 //! Upstream etcd and this crate can use the same directory alternately.
 //!
-//! This crate is the only parser of the format. [`salvage`] and [`continuation`] read damaged logs,
+//! This crate is the only parser of the format. [`salvage`] and [`recovery`] read damaged logs,
 //! and [`read_raw`] serves tools that display records. The crate knows nothing about the requests
 //! inside entries, the database format or the network, and does all I/O through
 //! [`mainstay_env::Disk`].
 //!
 //! Start reading at [`Wal::save`], then see the modules `record` for the format and `replay` for
 //! how a log is read back.
+//!
+//! # Terms
+//!
+//! - A *segment* is one file of the log. Its *head* consists of its first two records: the running
+//!   checksum, and the metadata that identifies the log's *owner* (a member and its cluster).
+//! - A *save* is the group of records that one call writes and syncs together.
+//! - A *torn tail* is an incomplete save that a crash has left at the end of the log.
 //!
 //! # Example
 //!
@@ -21,11 +28,11 @@
 //! use mainstay_env_sim::SimDisk;
 //! use mainstay_raft::{Entry, EntryKind, HardState};
 //! use mainstay_types::{ClusterId, Index, MemberId, Term};
-//! use mainstay_wal::{Metadata, SnapshotMark, Wal};
+//! use mainstay_wal::{SnapshotRecord, Wal, WalMetadata};
 //!
 //! let disk = Arc::new(SimDisk::new(1));
 //! let dir = Path::new("/data/member/wal");
-//! let owner = Metadata { member: MemberId(1), cluster: ClusterId(7) };
+//! let owner = WalMetadata { member: MemberId(1), cluster: ClusterId(7) };
 //! let mut wal = Wal::create(disk.clone(), dir, owner)?;
 //!
 //! let hard_state = HardState { term: Term(2), vote: MemberId(1), commit: Index(0) };
@@ -34,8 +41,8 @@
 //! wal.save(Some(&hard_state), &entries, true)?;
 //! wal.close()?;
 //!
-//! // The default snapshot mark replays the log from the beginning.
-//! let (_wal, replay) = Wal::open(disk, dir, &SnapshotMark::default())?;
+//! // Starting from the default (empty) snapshot replays the whole log.
+//! let (_wal, replay) = Wal::open(disk, dir, &SnapshotRecord::default())?;
 //! assert_eq!(replay.hard_state, hard_state);
 //! assert_eq!(replay.entries, entries);
 //! # Ok::<(), mainstay_wal::WalError>(())
@@ -63,15 +70,15 @@
 //! Every save of entries ends with a hard state, even an unchanged one. A hard state that only
 //! advances the commit index is written with the next record. Neither affects compatibility.
 
-pub mod continuation;
 pub mod convert;
 mod damage;
 mod error;
 mod name;
 mod raw;
 mod record;
+pub mod recovery;
+mod replacement;
 mod replay;
-mod restart;
 mod resync;
 pub mod salvage;
 mod segment;
@@ -84,11 +91,11 @@ pub use error::WalError;
 pub use name::{SegmentName, list_segments};
 pub use raw::{RawRecord, read_raw};
 pub use record::{SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
+pub use replacement::ReplacementLog;
 pub use replay::{
     WalReplay, exists, has_replaced_entry, lock_segments, read, read_owner, scan_live,
     valid_snapshots,
 };
-pub use restart::ReplacementLog;
 pub use segment::TornTail;
 pub use tail::TailReader;
 pub use wal::{DiskFullHandler, Wal, WalOptions, WritePhase, WritePhaseObserver};

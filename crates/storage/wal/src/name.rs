@@ -73,12 +73,15 @@ pub(crate) fn list_segments_from(
     };
 
     names.drain(..start);
-    check_sequence(dir, &names)?;
+    check_segments_are_consecutive(dir, &names)?;
     Ok(names)
 }
 
 /// Checks that the sequence numbers of `segments` are consecutive.
-pub(crate) fn check_sequence(dir: &Path, segments: &[SegmentName]) -> Result<(), WalError> {
+pub(crate) fn check_segments_are_consecutive(
+    dir: &Path,
+    segments: &[SegmentName],
+) -> Result<(), WalError> {
     for pair in segments.windows(2) {
         if pair[1].seq != pair[0].seq + 1 {
             let detail = format!("no segment follows {}; the next is {}", pair[0], pair[1]);

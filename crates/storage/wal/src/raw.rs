@@ -62,7 +62,8 @@ pub fn read_raw(
         offset = end;
     }
 
-    // A running member may have written the next record since its position was read.
+    // Nonzero bytes after the last record are not always damage: a running member may have just
+    // appended another record. Read the position again to find out.
     if reader.is_zero_from(offset)? || SegmentReader::new(&segment)?.read_frame(offset)?.is_some() {
         return Ok(());
     }

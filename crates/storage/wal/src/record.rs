@@ -60,6 +60,7 @@ pub struct WalMetadata {
 
 /// The log record that refers to a snapshot on disk (`walpb.Snapshot`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+// RENAME SnapshotMark=SnapshotRecord
 pub struct SnapshotMark {
     /// The last index that the snapshot covers.
     pub index: Index,
@@ -70,12 +71,12 @@ pub struct SnapshotMark {
     pub conf_state: Option<ConfState>,
 }
 
-/// The term of the entries that add the initial members. The first leader has a later one.
+/// The term of the entries that add the initial members. The first leader has a higher term.
 pub(crate) const BOOTSTRAP_TERM: Term = Term(1);
 
 impl SnapshotMark {
-    /// Returns whether this may be the snapshot with which a restore starts a cluster. Its database
-    /// has data that no entry contains, so replaying the log from the start cannot replace it.
+    /// Returns whether this may be the initial snapshot of a cluster restored from a backup. The
+    /// restored data is not in any entry, so replaying the whole log cannot rebuild the database.
     pub fn may_be_from_restore(&self) -> bool {
         self.term == BOOTSTRAP_TERM
     }
@@ -187,8 +188,8 @@ impl<'a> Record<'a> {
         Some(Record { kind, crc, data, len: decoder.offset })
     }
 
-    /// Whether the stored checksum is correct, given the previous record's. A [`WalRecordKind::Crc`] record
-    /// is always valid, because it sets the running checksum.
+    /// Whether the stored checksum is correct, given the previous record's. A
+    /// [`WalRecordKind::Crc`] record is always valid, because it sets the running checksum.
     pub(crate) fn has_valid_crc(&self, previous_crc: u32) -> bool {
         self.computed_crc(previous_crc) == self.crc
     }
@@ -299,8 +300,8 @@ impl WalRecordContent {
         }
     }
 
-    /// Decodes verified data whose stored kind is damaged, if it is an entry or a hard state. No
-    /// data is valid as both, or as one of them and as another kind.
+    /// Decodes an entry or hard state whose checksum is valid but whose stored kind is damaged. The
+    /// result is unambiguous, because such data is not valid for any other kind of record.
     pub(crate) fn decode_without_kind(data: &[u8]) -> Option<WalRecordContent> {
         WalRecordContent::decode(WalRecordKind::Entry, data)
             .or_else(|_| WalRecordContent::decode(WalRecordKind::State, data))
@@ -351,7 +352,7 @@ struct EntryHeader {
 }
 
 fn read_entry_header(decoder: &mut StrictDecoder<'_>) -> Option<EntryHeader> {
-    // Since 3.7, upstream omits a kind of 0, but no other field.
+    // Since etcd 3.7, the kind is omitted if it is 0. The other fields are always present.
     let has_kind = decoder.bytes.first() == Some(&TAG_ENTRY_KIND);
     let kind = if has_kind { decoder.read_field(TAG_ENTRY_KIND)? } else { 0 };
     let term = decoder.read_field(TAG_ENTRY_TERM)?;
@@ -464,11 +465,11 @@ impl RecordEncoder {
         self.encode_frame(KIND_STATE, data.bytes(), &[]);
     }
 
-    pub(crate) fn encode_snapshot(&mut self, mark: &SnapshotMark) {
+    pub(crate) fn encode_snapshot(&mut self, snapshot_record: &SnapshotMark) {
         let message = walpb::Snapshot {
-            index: Some(mark.index.0),
-            term: Some(mark.term.0),
-            conf_state: mark.conf_state.as_ref().map(convert::conf_state_to_pb),
+            index: Some(snapshot_record.index.0),
+            term: Some(snapshot_record.term.0),
+            conf_state: snapshot_record.conf_state.as_ref().map(convert::conf_state_to_pb),
         };
         self.encode_frame(KIND_SNAPSHOT, &message.encode_to_vec(), &[]);
     }

@@ -10,11 +10,11 @@ use mainstay_raft::{Entry, HardState};
 use mainstay_types::{Index, Term};
 
 use crate::error::{IoContext, WalError};
-use crate::name::{SegmentName, check_sequence, list_segments, list_segments_from};
+use crate::name::{SegmentName, check_segments_are_consecutive, list_segments, list_segments_from};
 use crate::record::{SnapshotMark, WalMetadata, WalRecordContent};
 use crate::segment::{
-    ReadCursor, RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_head,
-    read_live_segment, read_segment,
+    ReadCursor, RecordPosition, RecordVisitor, Segment, SegmentEnd, TornTail, read_live_segment,
+    read_segment, read_segment_head,
 };
 
 /// The content of a log after a snapshot.
@@ -30,8 +30,8 @@ pub struct WalReplay {
     /// The incomplete last save, if a crash interrupted it. None of it was acknowledged. Opening
     /// the log for writing removes it.
     pub torn_tail: Option<TornTail>,
-    /// Number of records with missing bytes that could be completed. If not zero, a crash or the
-    /// disk has lost single bytes.
+    /// Number of torn records whose few missing bytes could be reconstructed. A nonzero value means
+    /// that a crash or the disk has lost those bytes.
     pub completed_records: u64,
 }
 
@@ -44,7 +44,7 @@ pub fn read(disk: &dyn Disk, dir: &Path, start: &SnapshotMark) -> Result<WalRepl
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
     let mut builder = ReplayBuilder::new(start);
     let end = read_segments(&segments, &mut |position: &RecordPosition<'_>, content| {
-        builder.add_content(position, content)
+        builder.add_record(position, content)
     })?;
     builder.finish(dir, &end)
 }
@@ -73,11 +73,11 @@ pub fn scan_live(
             if let WalRecordContent::Entry(entry) = &content {
                 on_entry(entry);
             }
-            visitor.on_content(position, content)
+            visitor.on_record(position, content)
         });
 
-        // Records that are appended while the end is examined look like data after a hole. Unlike
-        // real damage, that hole is gone when the segment is read again.
+        // A concurrent append can look like damage: zeros, followed by more records. Unlike real
+        // damage, the zeros are gone when the segment is read again.
         if let Err(WalError::Corrupt { file, offset: offset @ 1.., .. }) = &result
             && let Some(segment) = segments.last().filter(|segment| segment.path == *file)
         {
@@ -103,53 +103,58 @@ fn collect_snapshots(
         // This returns the error for a directory without segments.
         return list_segments_from(disk, dir, Index(0)).map(|_| Vec::new());
     }
-    check_sequence(dir, &names)?;
+    check_segments_are_consecutive(dir, &names)?;
     let segments = open_segments(disk, dir, &names, OpenMode::Read)?;
 
-    let mut marks = Vec::new();
-    let mut commit = Index(0);
+    let mut snapshot_records = Vec::new();
+    let mut commit_index = Index(0);
     // For each snapshot index, the term in the latest entry or snapshot record at that index.
-    let mut later_terms = BTreeMap::new();
+    let mut latest_term_by_index = BTreeMap::new();
     scan_segments(&segments, &mut |position: &RecordPosition<'_>, content| {
         match content {
-            WalRecordContent::Snapshot(mark) => {
-                later_terms.insert(mark.index, mark.term);
+            WalRecordContent::Snapshot(snapshot_record) => {
+                latest_term_by_index.insert(snapshot_record.index, snapshot_record.term);
                 let segment_position =
                     segments.iter().position(|segment| segment.path == position.file);
-                marks.push((mark, segment_position));
+                snapshot_records.push((snapshot_record, segment_position));
             }
-            WalRecordContent::State(state) => commit = state.commit,
+            WalRecordContent::State(state) => commit_index = state.commit,
             WalRecordContent::Entry(entry) => {
-                later_terms.entry(entry.index).and_modify(|term| *term = entry.term);
+                latest_term_by_index.entry(entry.index).and_modify(|term| *term = entry.term);
             }
             WalRecordContent::Metadata(_) | WalRecordContent::Crc => {}
         }
         Ok(())
     })?;
 
-    // `--force-new-cluster` can commit a different entry at the index of an uncommitted snapshot.
-    marks.retain(|(mark, _)| later_terms.get(&mark.index) == Some(&mark.term));
-    Ok(select_valid_marks(marks, &names, commit))
+    // Drop snapshots whose index later got a different term. `--force-new-cluster` causes this
+    // when it commits a new entry at the index of an uncommitted snapshot.
+    snapshot_records.retain(|(snapshot_record, _)| {
+        latest_term_by_index.get(&snapshot_record.index) == Some(&snapshot_record.term)
+    });
+    Ok(select_valid_snapshots(snapshot_records, &names, commit_index))
 }
 
-/// Returns the snapshot records that took effect, ordered by index. Each of `marks` is paired with
-/// the position of its segment in `names`.
-pub(crate) fn select_valid_marks(
-    mut marks: Vec<(SnapshotMark, Option<usize>)>,
+/// Returns the snapshot records that took effect, ordered by index. Each of `snapshot_records` is
+/// paired with the position of its segment in `names`.
+pub(crate) fn select_valid_snapshots(
+    mut snapshot_records: Vec<(SnapshotMark, Option<usize>)>,
     names: &[SegmentName],
     commit: Index,
 ) -> Vec<SnapshotMark> {
     // The record must not precede the segment where a replay from the snapshot would start. If it
     // does, the snapshot never took effect, and the log later reached its index through ordinary
     // appends (sim seed 201794).
-    marks.retain(|(mark, record_segment)| {
-        let start_segment = names.iter().rposition(|name| name.first_index <= mark.index);
-        mark.index <= commit && (start_segment.is_none() || start_segment <= *record_segment)
+    snapshot_records.retain(|(snapshot_record, record_segment)| {
+        let start_segment =
+            names.iter().rposition(|name| name.first_index <= snapshot_record.index);
+        snapshot_record.index <= commit
+            && (start_segment.is_none() || start_segment <= *record_segment)
     });
 
-    // A delayed local snapshot may be recorded after a newer one from the leader.
-    marks.sort_by_key(|(mark, _)| mark.index);
-    marks.into_iter().map(|(mark, _)| mark).collect()
+    // Sort, because a delayed local snapshot may be recorded after a newer one from the leader.
+    snapshot_records.sort_by_key(|(snapshot_record, _)| snapshot_record.index);
+    snapshot_records.into_iter().map(|(snapshot_record, _)| snapshot_record).collect()
 }
 
 /// Returns whether `dir` contains at least one log segment.
@@ -173,7 +178,7 @@ pub fn read_owner(disk: &dyn Disk, dir: &Path) -> Result<WalMetadata, WalError> 
         return Err(WalError::Missing { dir: dir.to_owned(), detail });
     };
     let segment = Segment::open(disk, dir, newest_name, OpenMode::Read)?;
-    Ok(read_head(&segment)?.owner)
+    Ok(read_segment_head(&segment)?.owner)
 }
 
 /// Locks all segments, so that no member can open the log until the result is dropped.
@@ -223,15 +228,15 @@ pub(crate) fn read_segments(
 
 /// How the records read so far relate to the snapshot from which the replay starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SnapshotLink {
+enum StartSnapshotRelation {
     /// The log contains the snapshot's entry, or a valid record of the snapshot. Later entries
     /// continue the snapshot.
     Linked,
     /// The entries so far do not lead to the snapshot.
     Unlinked,
-    /// Like `Unlinked`, but the snapshot was just recorded, so it came from a leader. Once a hard
-    /// state commits its index, all entries read before are obsolete. (Upstream keeps those after
-    /// that index, despite their older term.)
+    /// The entries so far do not lead to the snapshot, but its record was just read, so it came
+    /// from a leader. Once a hard state commits its index, all entries read before are obsolete.
+    /// (Upstream keeps the entries after that index, despite their older term.)
     Received,
 }
 
@@ -251,9 +256,9 @@ pub(crate) struct ReplayBuilder {
     /// Set if a snapshot record has the index of `start` but a different term. The error is
     /// returned only if no record matches.
     term_mismatch_error: Option<WalError>,
-    link: SnapshotLink,
-    /// A leader's snapshot after `start`. Once committed, it has replaced the entries collected
-    /// here. (Upstream uses them anyway.)
+    start_relation: StartSnapshotRelation,
+    /// A leader's snapshot that is newer than `start`. Once it is committed, `entries` is obsolete
+    /// and the replay fails. (Upstream uses the obsolete entries anyway.)
     leader_snapshot: Option<LeaderSnapshot>,
     metadata: Option<WalMetadata>,
     hard_state: HardState,
@@ -268,10 +273,10 @@ impl ReplayBuilder {
             start: start.clone(),
             has_start_record: false,
             term_mismatch_error: None,
-            link: if start.index == Index(0) {
-                SnapshotLink::Linked
+            start_relation: if start.index == Index(0) {
+                StartSnapshotRelation::Linked
             } else {
-                SnapshotLink::Unlinked
+                StartSnapshotRelation::Unlinked
             },
             leader_snapshot: None,
             metadata: None,
@@ -281,7 +286,7 @@ impl ReplayBuilder {
         }
     }
 
-    pub(crate) fn add_content(
+    pub(crate) fn add_record(
         &mut self,
         position: &RecordPosition<'_>,
         content: WalRecordContent,
@@ -297,17 +302,21 @@ impl ReplayBuilder {
                 }
             }
             WalRecordContent::State(state) => self.add_hard_state(state),
-            WalRecordContent::Snapshot(mark) => self.add_snapshot(position, &mark),
+            WalRecordContent::Snapshot(snapshot_record) => {
+                self.add_snapshot(position, &snapshot_record)
+            }
             WalRecordContent::Entry(entry) => self.add_entry(position, entry)?,
         }
         Ok(())
     }
 
     fn add_hard_state(&mut self, state: HardState) {
-        if self.link == SnapshotLink::Received && state.commit >= self.start.index {
+        if self.start_relation == StartSnapshotRelation::Received
+            && state.commit >= self.start.index
+        {
             self.entries.clear();
             self.last_index = self.start.index;
-            self.link = SnapshotLink::Linked;
+            self.start_relation = StartSnapshotRelation::Linked;
         }
         if let Some(snapshot) = &mut self.leader_snapshot {
             snapshot.is_committed |= state.commit >= snapshot.index;
@@ -315,25 +324,32 @@ impl ReplayBuilder {
         self.hard_state = state;
     }
 
-    fn add_snapshot(&mut self, position: &RecordPosition<'_>, mark: &SnapshotMark) {
-        if mark.index == self.start.index && mark.term != self.start.term {
+    fn add_snapshot(&mut self, position: &RecordPosition<'_>, snapshot_record: &SnapshotMark) {
+        if snapshot_record.index == self.start.index && snapshot_record.term != self.start.term {
             let expected = format!("a snapshot of term {}", self.start.term);
-            let actual = format!("term {} at index {}", mark.term, mark.index);
+            let actual =
+                format!("term {} at index {}", snapshot_record.term, snapshot_record.index);
             self.term_mismatch_error = Some(position.corruption_error(&expected, &actual));
-        } else if mark.index == self.start.index {
+        } else if snapshot_record.index == self.start.index {
             self.has_start_record = true;
-            if self.link == SnapshotLink::Unlinked {
-                self.link = SnapshotLink::Received;
+            if self.start_relation == StartSnapshotRelation::Unlinked {
+                self.start_relation = StartSnapshotRelation::Received;
             }
         }
 
         let is_log_replaced = self.leader_snapshot.is_some_and(|snapshot| snapshot.is_committed);
-        let is_after_start = mark.index > self.start.index;
-        if is_after_start && !is_log_replaced && self.term_at(mark.index) != Some(mark.term) {
-            self.leader_snapshot =
-                Some(LeaderSnapshot { index: mark.index, term: mark.term, is_committed: false });
+        let is_after_start = snapshot_record.index > self.start.index;
+        if is_after_start
+            && !is_log_replaced
+            && self.term_at(snapshot_record.index) != Some(snapshot_record.term)
+        {
+            self.leader_snapshot = Some(LeaderSnapshot {
+                index: snapshot_record.index,
+                term: snapshot_record.term,
+                is_committed: false,
+            });
         }
-        self.last_index = self.last_index.max(mark.index);
+        self.last_index = self.last_index.max(snapshot_record.index);
     }
 
     fn add_entry(&mut self, position: &RecordPosition<'_>, entry: Entry) -> Result<(), WalError> {
@@ -346,7 +362,7 @@ impl ReplayBuilder {
         }
 
         self.last_index = entry.index;
-        self.link = self.link_after(&entry);
+        self.start_relation = self.start_relation_after(&entry);
         if entry.index > self.start.index {
             self.truncate_and_append(position, entry)?;
         } else {
@@ -364,14 +380,16 @@ impl ReplayBuilder {
     }
 
     /// Returns how the log relates to `start` once `entry` has been appended.
-    fn link_after(&self, entry: &Entry) -> SnapshotLink {
+    fn start_relation_after(&self, entry: &Entry) -> StartSnapshotRelation {
         let SnapshotMark { index, term, .. } = self.start;
         match entry.index.cmp(&index) {
-            Ordering::Equal if entry.term == term => SnapshotLink::Linked,
-            Ordering::Less | Ordering::Equal => SnapshotLink::Unlinked,
+            Ordering::Equal if entry.term == term => StartSnapshotRelation::Linked,
+            Ordering::Less | Ordering::Equal => StartSnapshotRelation::Unlinked,
             // The snapshot was not committed before this entry, so it has no effect.
-            Ordering::Greater if self.link == SnapshotLink::Received => SnapshotLink::Unlinked,
-            Ordering::Greater => self.link,
+            Ordering::Greater if self.start_relation == StartSnapshotRelation::Received => {
+                StartSnapshotRelation::Unlinked
+            }
+            Ordering::Greater => self.start_relation,
         }
     }
 
@@ -447,7 +465,7 @@ pub(crate) fn open(
         {
             trim(entry);
         }
-        builder.add_content(position, content)
+        builder.add_record(position, content)
     })?;
 
     let last_index = builder.last_index;
@@ -455,11 +473,12 @@ pub(crate) fn open(
     Ok(OpenedLog { segments, replay, end, last_index })
 }
 
-/// Returns whether the log holds an entry of an older term at the index that the database has
-/// `applied` last. If so, the log is long enough, but has lost the saves that replaced its
-/// uncommitted entries.
+/// Returns whether the log's entry at the database's `applied` index has an older term than the
+/// entry that the database applied. If so, the log is long enough, but has lost the writes that
+/// replaced its uncommitted entries.
 ///
-/// A lower term in the database proves nothing, because etcd 3.4 does not write that term.
+/// The opposite mismatch is ignored, because etcd 3.4 does not update the term in the database.
+// RENAME has_replaced_entry=has_stale_entry_at_applied_index
 pub fn has_replaced_entry(entries: &[Entry], commit: Index, applied: (Index, Term)) -> bool {
     let (index, term) = applied;
     index > commit && entries.iter().any(|entry| entry.index == index && entry.term < term)

@@ -12,7 +12,7 @@
 
 use mainstay_types::Index;
 
-use crate::damage::{SuspectPosition, parse_frame};
+use crate::damage::{InvalidRecord, parse_frame};
 use crate::record::{LENGTH_BYTES, LengthField, Record, WalRecordContent, WalRecordKind};
 use crate::zeros::used_len;
 
@@ -34,8 +34,8 @@ pub(crate) struct ResyncPoint {
     pub(crate) end: usize,
     /// The running checksum at the end of the segment. Set only for [`RecordGap::Many`].
     pub(crate) final_crc: Option<u32>,
-    /// If the search skipped another gap that may be a torn write, the last entry before it. The
-    /// caller needs the same evidence for that gap as for the first one.
+    /// The index of the last entry before a second damaged region that the search skipped, if that
+    /// region may be a torn write. The caller must verify that both regions were synced.
     pub(crate) index_before_later_gap: Option<Index>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct ResyncPoint {
 const STATE_BYTES_MAX: usize = 20;
 
 /// Finds the next valid record after a damaged position.
-pub(crate) fn resync(damage: &SuspectPosition<'_>) -> Option<ResyncPoint> {
+pub(crate) fn resync(damage: &InvalidRecord<'_>) -> Option<ResyncPoint> {
     resync_after_one_record(damage.bytes, damage.offset, damage.crc)
         .or_else(|| resync_after_many_records(damage))
 }
@@ -74,7 +74,8 @@ fn resync_after_one_record(bytes: &[u8], offset: usize, previous_crc: u32) -> Op
             let is_hard_state = |record: &Record<'_>| {
                 record.kind == WalRecordKind::State && record.data.len() <= STATE_BYTES_MAX
             };
-            // If the checksum matches, the damaged part may be the kind itself.
+            // Trust the stored kind only if the checksum is wrong. If the checksum matches, the
+            // damage may be in the kind itself.
             let state_record =
                 record.filter(is_hard_state).filter(|record| !record.has_valid_crc(previous_crc));
             let gap = RecordGap::One(state_record.map(|record| record.kind));
@@ -91,7 +92,7 @@ fn resync_after_one_record(bytes: &[u8], offset: usize, previous_crc: u32) -> Op
 }
 
 /// Searches for a chain of at least two records that reaches the end of the segment.
-fn resync_after_many_records(damage: &SuspectPosition<'_>) -> Option<ResyncPoint> {
+fn resync_after_many_records(damage: &InvalidRecord<'_>) -> Option<ResyncPoint> {
     let bytes = damage.bytes;
     let used_end = used_len(bytes);
     let mut index_before_later_gap = None;
@@ -102,11 +103,12 @@ fn resync_after_many_records(damage: &SuspectPosition<'_>) -> Option<ResyncPoint
             continue;
         };
 
-        let chain = follow_chain(bytes, &record, end);
+        let chain = follow_checksum_chain(bytes, &record, end);
         let may_be_torn =
-            SuspectPosition { offset: chain.end, crc: chain.crc, ..*damage }.may_be_torn();
+            InvalidRecord { offset: chain.end, crc: chain.crc, ..*damage }.may_be_torn();
         offset = skip_damaged_record(bytes, chain.end);
-        // A value can imitate a torn record, but the genuine records after it would be visible.
+        // A client's value can imitate a torn last record, but genuine records would follow it.
+        // Accept a torn end only if no later frame is well formed.
         let has_frame = |frame_offset| parse_frame(bytes, frame_offset).is_some();
         let has_torn_end = may_be_torn
             && offset >= used_end
@@ -151,7 +153,7 @@ struct RecordChain {
 }
 
 /// Follows the checksum chain from `first_record`, whose frame ends at offset `end`.
-fn follow_chain(bytes: &[u8], first_record: &Record<'_>, end: usize) -> RecordChain {
+fn follow_checksum_chain(bytes: &[u8], first_record: &Record<'_>, end: usize) -> RecordChain {
     let entry_index = |record: &Record<'_>| match WalRecordContent::decode(record.kind, record.data)
     {
         Ok(WalRecordContent::Entry(entry)) => Some(entry.index),

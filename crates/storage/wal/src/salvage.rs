@@ -1,9 +1,9 @@
 //! Recovery of a log with damaged records: finds the intact entries and starts a new log from them.
 //!
-//! The last hard state contains the member's term and vote. If one follows the damage, only the
-//! entries of the damaged records are lost. The entries around them bound the lost indexes, because
-//! entries leave no gaps and each replaces everything after it. If another member supplies a state
-//! that includes the lost indexes, and all of that state is committed, nothing is lost.
+//! The last hard state contains the member's term and vote. If a hard state follows the damage,
+//! only the entries in the damaged records are lost. The surrounding entries show which indexes
+//! those can be, because entries leave no gaps and each replaces everything after it. If another
+//! member supplies a committed snapshot that covers these indexes, nothing is lost.
 //!
 //! The new log is a single segment that continues the checksum of the last one. The segment
 //! contains a record of the supplied snapshot, a hard state that commits the snapshot, and the
@@ -15,8 +15,8 @@
 //! if the database proves that the hole was synced. Otherwise the end of the log is unknown.
 //!
 //! If the end of a log cannot be read, its last hard state is unknown
-//! ([`SalvagedLog::open_without_end`]). Such a log can also be restarted, but the member must first
-//! learn from its peers what it may have promised.
+//! ([`SalvagedLog::open_with_lost_end`]). Such a log can also be replaced, but the member must
+//! first learn from its peers which votes and acknowledgements it may have sent.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,13 +26,13 @@ use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, Term};
 
 use crate::error::WalError;
-use crate::name::{SegmentName, check_sequence, list_segments};
+use crate::name::{SegmentName, check_segments_are_consecutive, list_segments};
 use crate::record::{SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
-use crate::replay::{open_segments, read_segments, select_valid_marks};
-use crate::restart::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
+use crate::replacement::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
+use crate::replay::{open_segments, read_segments, select_valid_snapshots};
 use crate::resync::{RecordGap, ResyncPoint};
-use crate::segment::{RecordPosition, RecordVisitor, Segment, read_head};
-use crate::wal::clean_tail;
+use crate::segment::{RecordPosition, RecordVisitor, Segment, read_segment_head};
+use crate::wal::repair_segment_tail;
 
 /// A damaged log, opened and locked.
 pub struct SalvagedLog {
@@ -50,10 +50,10 @@ struct IntactLog {
     metadata: Option<WalMetadata>,
     hard_state: HardState,
     /// Snapshot records, with the path of their segment.
-    marks: Vec<(SnapshotMark, PathBuf)>,
+    snapshot_records: Vec<(SnapshotMark, PathBuf)>,
     /// The errors, one for each damaged position.
     damage: Vec<WalError>,
-    /// The entries after the last one that may be lost, without a gap.
+    /// The consecutive entries that follow the last possibly lost entry.
     entries: Vec<Entry>,
     /// All intact configuration changes that no later entry has replaced.
     conf_changes: Vec<Entry>,
@@ -86,8 +86,8 @@ impl SalvagedLog {
         intact_log.finish(dir)?;
 
         let last_segment = segments.last().expect("a log has at least one segment");
-        clean_tail(&**disk, dir, last_segment, &end)?;
-        intact_log.keep_valid_marks(&segments);
+        repair_segment_tail(&**disk, dir, last_segment, &end)?;
+        intact_log.retain_valid_snapshots(&segments);
         Ok(SalvagedLog { dir: dir.to_owned(), _segments: segments, crc: end.crc, intact_log })
     }
 
@@ -96,6 +96,7 @@ impl SalvagedLog {
     ///
     /// # Errors
     /// Fails if the head of every segment is damaged, if the log is locked, or on an I/O error.
+    // RENAME open_without_end=open_with_lost_end
     pub fn open_without_end(disk: &Arc<dyn Disk>, dir: &Path) -> Result<SalvagedLog, WalError> {
         let (segments, mut intact_log) = open_all_segments(disk, dir)?;
         // Read up to the damage, or up to the end of the newest remaining segment.
@@ -104,15 +105,16 @@ impl SalvagedLog {
             result => result.err(),
         };
 
-        // Each segment begins with the metadata.
-        let find_owner =
-            || segments.iter().rev().find_map(|segment| Some(read_head(segment).ok()?.owner));
+        // If the first metadata record is damaged, use the copy at the start of another segment.
+        let find_owner = || {
+            segments.iter().rev().find_map(|segment| Some(read_segment_head(segment).ok()?.owner))
+        };
         intact_log.metadata = intact_log.metadata.or_else(find_owner);
         if intact_log.metadata.is_none() {
             return Err(damage.unwrap_or_else(|| missing_owner_error(dir)));
         }
 
-        intact_log.keep_valid_marks(&segments);
+        intact_log.retain_valid_snapshots(&segments);
         // The new segment must not continue the checksum chain of the old ones, so that it cannot
         // be mistaken for their lost end while they still exist.
         let crc = 0;
@@ -130,19 +132,27 @@ impl SalvagedLog {
     }
 
     /// Returns the committed snapshots that the log records, oldest first.
+    // RENAME snapshot_marks=snapshot_records
     pub fn snapshot_marks(&self) -> Vec<SnapshotMark> {
-        self.intact_log.marks.iter().map(|(mark, _)| mark.clone()).collect()
+        self.intact_log
+            .snapshot_records
+            .iter()
+            .map(|(snapshot_record, _)| snapshot_record.clone())
+            .collect()
     }
 
     /// Returns the errors, one for each damaged position.
+    // RENAME damage=damage_errors
     pub fn damage(&self) -> &[WalError] {
         &self.intact_log.damage
     }
 
-    /// Returns the index that a supplied state must include, so that no entry is lost. If intact
-    /// entries follow the damage, the state must include the first of them, whose term shows
-    /// whether they continue the state. Otherwise the state must reach the end of the log, which
-    /// may be the record of a leader's snapshot.
+    /// Returns the index that a peer's snapshot must cover, so that no entry is lost.
+    ///
+    /// If intact entries follow the damage, the snapshot must cover the first of them. Comparing
+    /// the terms then shows whether these entries continue the snapshot. Otherwise the snapshot
+    /// must reach the last index of the log, which may come from a snapshot record.
+    // RENAME min_index=required_snapshot_index
     pub fn min_index(&self) -> Index {
         self.intact_log.entries.first().map_or(self.last_index(), |entry| entry.index)
     }
@@ -163,22 +173,27 @@ impl SalvagedLog {
         &self.intact_log.conf_changes
     }
 
-    /// Starts a new log after the snapshot `mark`, whose `.snap` file and database are on disk.
-    /// `entries` is the part of [`SalvagedLog::entries`] that follows the snapshot. `hard_state` must
-    /// not be older than the damaged log's hard state.
+    /// Starts a new log after `snapshot_record`, whose `.snap` file and database are on disk.
+    /// `entries` is the part of [`SalvagedLog::entries`] that follows the snapshot. `hard_state`
+    /// must not be older than the damaged log's hard state.
     ///
     /// # Errors
     /// Fails on an I/O error. The log can then be salvaged again.
+    // RENAME restart=restart_from_snapshot
     pub fn restart(
         self,
         disk: &Arc<dyn Disk>,
-        mark: &SnapshotMark,
+        snapshot_record: &SnapshotMark,
         hard_state: HardState,
         entries: &[Entry],
     ) -> Result<(), WalError> {
         let metadata = self.metadata();
-        let new_log =
-            ReplacementLog { metadata, mark: mark.clone(), hard_state, entries: entries.to_vec() };
+        let new_log = ReplacementLog {
+            metadata,
+            mark: snapshot_record.clone(),
+            hard_state,
+            entries: entries.to_vec(),
+        };
 
         remove_old_broken_segments(&**disk, &self.dir)?;
         let old_segments = new_log.write_with_initial_crc(&**disk, &self.dir, self.crc)?;
@@ -196,9 +211,9 @@ fn open_all_segments(
         let detail = "there is no segment (a file named SEQ-INDEX.wal)".to_owned();
         return Err(WalError::Missing { dir: dir.to_owned(), detail });
     };
-    check_sequence(dir, &names)?;
+    check_segments_are_consecutive(dir, &names)?;
     let segments = open_segments(&**disk, dir, &names, OpenMode::ReadWrite)?;
-    Ok((segments, IntactLog::before_segment(*oldest_name)))
+    Ok((segments, IntactLog::starting_at_segment(*oldest_name)))
 }
 
 fn missing_owner_error(dir: &Path) -> WalError {
@@ -207,7 +222,7 @@ fn missing_owner_error(dir: &Path) -> WalError {
 }
 
 impl RecordVisitor for IntactLog {
-    fn on_content(
+    fn on_record(
         &mut self,
         position: &RecordPosition<'_>,
         content: WalRecordContent,
@@ -226,46 +241,46 @@ impl RecordVisitor for IntactLog {
                 self.hard_state = state;
                 self.has_state_after_damage = true;
             }
-            WalRecordContent::Snapshot(mark) => {
-                let term = self.term_at(mark.index);
-                if let Some(term) = term.filter(|term| *term != mark.term) {
+            WalRecordContent::Snapshot(snapshot_record) => {
+                let term = self.term_at(snapshot_record.index);
+                if let Some(term) = term.filter(|term| *term != snapshot_record.term) {
                     // A leader's snapshot may have replaced the log here. Salvage does not handle
                     // this case.
-                    let actual = format!("a snapshot of term {}", mark.term);
+                    let actual = format!("a snapshot of term {}", snapshot_record.term);
                     let expected = format!("one of term {term}, as the entry");
                     return Err(position.corruption_error(&expected, &actual));
                 }
 
-                if self.last_index.is_none_or(|last_index| mark.index > last_index) {
+                if self.last_index.is_none_or(|last_index| snapshot_record.index > last_index) {
                     // Later entries continue the snapshot.
                     self.entries.clear();
-                    self.last_index = Some(mark.index);
-                    // The snapshot covers the one entry that may be lost. An interrupted restart
-                    // leaves such a record.
+                    self.last_index = Some(snapshot_record.index);
+                    // A single damaged record hides at most one entry, which this snapshot covers.
+                    // This case occurs when an earlier salvage was interrupted.
                     self.pending_gap.take_if(|gap| *gap != RecordGap::Many);
                 }
-                self.marks.push((mark, position.file.to_owned()));
+                self.snapshot_records.push((snapshot_record, position.file.to_owned()));
             }
             WalRecordContent::Entry(entry) => self.add_entry(position, entry)?,
         }
         Ok(())
     }
 
-    fn continues_after_damage(&self, is_in_head: bool) -> bool {
-        !is_in_head
+    fn continues_after_damage(&self, is_in_segment_head: bool) -> bool {
+        !is_in_segment_head
     }
 
     fn trusts_records_after(&self, resync_point: &ResyncPoint, may_be_torn: bool) -> bool {
-        let was_next_synced = |index: Index| index < self.applied_index;
-        (!may_be_torn || self.last_index.is_some_and(was_next_synced))
-            && resync_point.index_before_later_gap.is_none_or(was_next_synced)
+        let was_next_entry_synced = |index: Index| index < self.applied_index;
+        (!may_be_torn || self.last_index.is_some_and(was_next_entry_synced))
+            && resync_point.index_before_later_gap.is_none_or(was_next_entry_synced)
     }
 
     fn on_corrected_record(&mut self, error: WalError) {
         self.damage.push(error);
     }
 
-    fn on_damage(
+    fn on_damaged_records(
         &mut self,
         _: &RecordPosition<'_>,
         gap: RecordGap,
@@ -274,7 +289,7 @@ impl RecordVisitor for IntactLog {
         self.damage.push(error);
         self.has_state_after_damage = false;
         match (gap, self.pending_gap) {
-            // A later hard state replaces the damaged one.
+            // A damaged hard state hides no entry, and a later hard state replaces it.
             (RecordGap::One(Some(WalRecordKind::State)), _) => {}
             (RecordGap::One(_), None) => self.pending_gap = Some(gap),
             (RecordGap::Many, _) | (RecordGap::One(_), Some(_)) => {
@@ -286,9 +301,9 @@ impl RecordVisitor for IntactLog {
 }
 
 impl IntactLog {
-    /// Creates the state before the first record of the oldest segment. Earlier segments were
-    /// released, and the segment may contain a record of an older snapshot.
-    fn before_segment(name: SegmentName) -> IntactLog {
+    /// Creates the state for reading from the oldest segment. The last index is derived from the
+    /// segment's name, so that the record of an older snapshot is not mistaken for the log's end.
+    fn starting_at_segment(name: SegmentName) -> IntactLog {
         IntactLog {
             last_index: name.first_index.0.checked_sub(1).map(Index),
             ..IntactLog::default()
@@ -296,14 +311,21 @@ impl IntactLog {
     }
 
     /// Removes the records of snapshots that never took effect.
-    fn keep_valid_marks(&mut self, segments: &[Segment]) {
+    fn retain_valid_snapshots(&mut self, segments: &[Segment]) {
         let names: Vec<SegmentName> = segments.iter().map(|segment| segment.name).collect();
-        let located_marks = std::mem::take(&mut self.marks).into_iter().map(|(mark, path)| {
-            let segment_position = segments.iter().position(|segment| segment.path == path);
-            (mark, segment_position)
-        });
-        let marks = select_valid_marks(located_marks.collect(), &names, self.hard_state.commit);
-        self.marks = marks.into_iter().map(|mark| (mark, PathBuf::new())).collect();
+        let snapshots_with_segment = std::mem::take(&mut self.snapshot_records).into_iter().map(
+            |(snapshot_record, path)| {
+                let segment_position = segments.iter().position(|segment| segment.path == path);
+                (snapshot_record, segment_position)
+            },
+        );
+        let snapshot_records = select_valid_snapshots(
+            snapshots_with_segment.collect(),
+            &names,
+            self.hard_state.commit,
+        );
+        self.snapshot_records =
+            snapshot_records.into_iter().map(|record| (record, PathBuf::new())).collect();
     }
 
     fn term_at(&self, index: Index) -> Option<Term> {
@@ -327,7 +349,7 @@ impl IntactLog {
             return Err(position.corruption_error(&expected, &format!("one at index {index}")));
         }
 
-        // Lost records may have replaced any earlier entry.
+        // After a gap, keep no earlier entry, because the lost records may have replaced it.
         let retained_count = match self.entries.first() {
             Some(first) if gap.is_none() && index >= first.index => index.0 - first.index.0,
             _ => 0,
@@ -359,8 +381,8 @@ impl IntactLog {
         }
 
         if self.pending_gap.take().is_some() {
-            // One damaged record without an entry after it: at most the next entry is lost, or a
-            // leader's snapshot, which the hard state has then committed.
+            // No entry follows the one damaged record. That record held at most the next entry, or
+            // a leader's snapshot, whose index the last hard state has committed. Allow for both.
             self.last_index =
                 Some(self.last_index.unwrap_or_default().next().max(self.hard_state.commit));
             self.entries.clear();

@@ -1,4 +1,7 @@
-//! Reads one segment, record by record, through a window of bounded size.
+//! Reads one segment, record by record, through a buffer of bounded size (the *window*).
+//!
+//! The reader can patch an invalid record in two ways. A *completion* supplies the missing bytes of
+//! a torn record, and a *correction* restores the original bytes of a damaged one.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -6,7 +9,7 @@ use std::path::{Path, PathBuf};
 use mainstay_env::{Disk, File, OpenMode};
 use mainstay_types::limits::WAL_RECORD_BYTES_MAX;
 
-use crate::damage::{RecordDiagnosis, SECTOR_BYTES, SuspectPosition};
+use crate::damage::{InvalidRecord, RecordDiagnosis, SECTOR_BYTES};
 use crate::error::{IoContext, WalError};
 use crate::name::SegmentName;
 use crate::record::{
@@ -35,7 +38,7 @@ pub struct TornTail {
 }
 
 impl TornTail {
-    /// Returns whether the file, which has `remaining_bytes` after `offset`, ends within this
+    /// Returns whether the file, which has `remaining_bytes` after `offset`, ends within the torn
     /// write. Segments are preallocated, so such a file was probably truncated.
     pub fn reaches_end_of_file(&self, remaining_bytes: u64) -> bool {
         remaining_bytes < self.bytes + SECTOR_BYTES as u64
@@ -87,14 +90,14 @@ pub(crate) struct SegmentEnd {
 /// Callbacks for the records of a segment.
 pub(crate) trait RecordVisitor {
     /// Called with the content of each valid record.
-    fn on_content(
+    fn on_record(
         &mut self,
         position: &RecordPosition<'_>,
         content: WalRecordContent,
     ) -> Result<(), WalError>;
 
     /// Whether reading may continue after damage. The head is the first two records of a segment.
-    fn continues_after_damage(&self, _is_in_head: bool) -> bool {
+    fn continues_after_damage(&self, _is_in_segment_head: bool) -> bool {
         false
     }
 
@@ -109,8 +112,8 @@ pub(crate) trait RecordVisitor {
     /// Called when a damaged record has been corrected using its checksum.
     fn on_corrected_record(&mut self, _: WalError) {}
 
-    /// Called for damage that valid records follow. Returning an error stops the scan.
-    fn on_damage(
+    /// Called for damaged records that are followed by valid ones. An error stops the scan.
+    fn on_damaged_records(
         &mut self,
         _: &RecordPosition<'_>,
         _: RecordGap,
@@ -121,7 +124,7 @@ pub(crate) trait RecordVisitor {
 }
 
 impl<F: FnMut(&RecordPosition<'_>, WalRecordContent) -> Result<(), WalError>> RecordVisitor for F {
-    fn on_content(
+    fn on_record(
         &mut self,
         position: &RecordPosition<'_>,
         content: WalRecordContent,
@@ -157,7 +160,12 @@ pub(crate) fn read_segment(
         }
         if let Some(tail) = scan.handle_invalid_record(visitor)? {
             let completions = scan.reader.completions;
-            return Ok(tail.into_end(&scan.position, scan.last_save_offset, scan.crc, completions));
+            return Ok(tail.into_segment_end(
+                &scan.position,
+                scan.last_save_offset,
+                scan.crc,
+                completions,
+            ));
         }
     }
 }
@@ -183,13 +191,13 @@ struct SegmentScan<'a> {
 }
 
 impl SegmentScan<'_> {
-    fn is_in_head(&self) -> bool {
+    fn is_in_segment_head(&self) -> bool {
         self.record_count < HEAD_RECORDS
     }
 
     /// Passes the next record to `visitor`. Returns false if no valid record follows.
     fn read_valid_record(&mut self, visitor: &mut dyn RecordVisitor) -> Result<bool, WalError> {
-        let may_continue = visitor.continues_after_damage(self.is_in_head());
+        let may_continue = visitor.continues_after_damage(self.is_in_segment_head());
         let position = &self.position;
         let frame = self.reader.read_frame(position.offset)?;
         let Some((record, end)) = frame.filter(|(record, _)| record.has_valid_crc(self.crc)) else {
@@ -209,8 +217,9 @@ impl SegmentScan<'_> {
         });
         match content {
             Ok(WalRecordContent::Crc) => self.check_first_crc(end, visitor)?,
-            Ok(content) => visitor.on_content(position, content)?,
-            // A checksum record is valid with any value, so nothing after a misplaced one verifies.
+            Ok(content) => visitor.on_record(position, content)?,
+            // Recover from a damaged kind, unless the record claims to be a checksum record. Such
+            // a record is accepted with any checksum, so the running checksum cannot be trusted.
             Err(error)
                 if error.is_corrupt() && may_continue && record.kind != WalRecordKind::Crc =>
             {
@@ -220,9 +229,9 @@ impl SegmentScan<'_> {
                 };
                 if let Some(content) = corrected_content {
                     visitor.on_corrected_record(error);
-                    visitor.on_content(position, content)?;
+                    visitor.on_record(position, content)?;
                 } else {
-                    visitor.on_damage(position, RecordGap::One(None), error)?;
+                    visitor.on_damaged_records(position, RecordGap::One(None), error)?;
                 }
             }
             Err(error) => return Err(error),
@@ -259,7 +268,7 @@ impl SegmentScan<'_> {
             visitor.on_corrected_record(error);
             return Ok(());
         }
-        visitor.on_damage(&self.position, RecordGap::Many, error)
+        visitor.on_damaged_records(&self.position, RecordGap::Many, error)
     }
 
     /// Corrects or skips the record at the current position. Returns the tail if the segment ends
@@ -268,9 +277,9 @@ impl SegmentScan<'_> {
         &mut self,
         visitor: &mut dyn RecordVisitor,
     ) -> Result<Option<SegmentTail>, WalError> {
-        let may_continue = visitor.continues_after_damage(self.is_in_head());
+        let may_continue = visitor.continues_after_damage(self.is_in_segment_head());
         // A wrong starting checksum looks like a flipped bit in the first four data bytes of the
-        // next record, which must not be "corrected".
+        // second record. Correct that record only if the previous segment confirms the checksum.
         let is_crc_confirmed = self.record_count != 1 || self.crc_before_segment == Some(self.crc);
         let may_correct = may_continue && is_crc_confirmed;
 
@@ -282,8 +291,9 @@ impl SegmentScan<'_> {
         ) {
             Ok(InvalidRecordOutcome::Completed) => {}
             Ok(InvalidRecordOutcome::Corrected(error)) => visitor.on_corrected_record(error),
-            // The head is synced before the segment is renamed, so a crash cannot tear it.
-            Ok(InvalidRecordOutcome::Tail(tail)) if self.is_in_head() => {
+            // This is damage: a segment's first records are synced before it gets its name, so
+            // a crash cannot tear them.
+            Ok(InvalidRecordOutcome::Tail(tail)) if self.is_in_segment_head() => {
                 if self.is_last_segment {
                     visitor.on_lost_write();
                 }
@@ -304,24 +314,24 @@ impl SegmentScan<'_> {
         error: WalError,
         visitor: &mut dyn RecordVisitor,
     ) -> Result<(), WalError> {
-        let bytes = self.reader.load(0..self.reader.len)?;
-        let suspect = SuspectPosition {
+        let bytes = self.reader.read_patched_range(0..self.reader.len)?;
+        let invalid_record = InvalidRecord {
             bytes: &bytes,
             offset: self.position.offset as usize,
             crc: self.crc,
             is_last_segment: self.is_last_segment,
         };
-        if suspect.looks_like_lost_write() {
+        if invalid_record.looks_like_lost_write() {
             visitor.on_lost_write();
         }
 
-        let Some(resync_point) = resync(&suspect) else { return Err(error) };
+        let Some(resync_point) = resync(&invalid_record) else { return Err(error) };
         if resync_point.gap == RecordGap::Many
-            && !visitor.trusts_records_after(&resync_point, suspect.may_be_torn())
+            && !visitor.trusts_records_after(&resync_point, invalid_record.may_be_torn())
         {
             return Err(error);
         }
-        visitor.on_damage(&self.position, resync_point.gap, error)?;
+        visitor.on_damaged_records(&self.position, resync_point.gap, error)?;
 
         self.crc = resync_point.crc;
         self.position.offset = resync_point.end as u64;
@@ -367,7 +377,8 @@ pub(crate) fn read_live_segment(
         *cursor = ReadCursor { offset: end, crc: Some(crc) };
     }
 
-    // The writer bypasses the cache, so cached zeros at the end could hide its next records.
+    // Evict the cached pages. The writer bypasses the page cache, so cached zeros at the end of
+    // the segment could hide the records that it appends next.
     segment.file.drop_cache(start_offset, reader.len.saturating_sub(start_offset));
     Ok(should_continue)
 }
@@ -380,7 +391,7 @@ pub(crate) struct SegmentHead {
 }
 
 /// Reads and verifies the head of a segment.
-pub(crate) fn read_head(segment: &Segment) -> Result<SegmentHead, WalError> {
+pub(crate) fn read_segment_head(segment: &Segment) -> Result<SegmentHead, WalError> {
     let mut reader = SegmentReader::new(segment)?;
     let mut offset = 0;
     let mut crc = 0;
@@ -471,7 +482,7 @@ impl RecordPosition<'_> {
 enum InvalidRecordOutcome {
     /// The records of the segment end here.
     Tail(SegmentTail),
-    /// The record was completed and must be read again.
+    /// The missing bytes of a torn record were reconstructed, and the record must be read again.
     Completed,
     /// A flipped bit of the record was corrected, and the record must be read again.
     Corrected(WalError),
@@ -495,7 +506,7 @@ impl std::fmt::Display for SegmentTail {
 }
 
 impl SegmentTail {
-    fn into_end(
+    fn into_segment_end(
         self,
         position: &RecordPosition<'_>,
         last_save_offset: u64,
@@ -554,7 +565,8 @@ impl<'a> SegmentReader<'a> {
         let window_range = self.window_start..self.window_start + self.window.len() as u64;
         if range.start < window_range.start || range.end > window_range.end {
             let read_len = (range.end - range.start).max(WINDOW_BYTES as u64);
-            self.window = self.load(range.start..self.len.min(range.start + read_len))?;
+            self.window =
+                self.read_patched_range(range.start..self.len.min(range.start + read_len))?;
             self.window_start = range.start;
         }
         let start = (range.start - self.window_start) as usize;
@@ -562,10 +574,10 @@ impl<'a> SegmentReader<'a> {
     }
 
     /// Reads a range from the file, bypassing the window, and applies all patches to it.
-    fn load(&self, range: Range<u64>) -> Result<Vec<u8>, WalError> {
+    fn read_patched_range(&self, range: Range<u64>) -> Result<Vec<u8>, WalError> {
         let Segment { file, path, .. } = self.segment;
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        // Completed records may extend beyond the end of the file.
+        // Read only what exists, because the patch for a torn record may extend beyond the file.
         let file_len = file.len().context("measure", path)?;
         let available_len = file_len.min(range.end).saturating_sub(range.start);
         file.read_exact_at(range.start, &mut bytes[..available_len as usize])
@@ -631,14 +643,10 @@ impl<'a> SegmentReader<'a> {
             return Ok(InvalidRecordOutcome::Tail(SegmentTail::Zeros));
         }
 
-        let bytes = self.load(0..self.len)?;
-        let suspect = SuspectPosition {
-            bytes: &bytes,
-            offset: position.offset as usize,
-            crc,
-            is_last_segment,
-        };
-        match suspect.diagnose() {
+        let bytes = self.read_patched_range(0..self.len)?;
+        let invalid_record =
+            InvalidRecord { bytes: &bytes, offset: position.offset as usize, crc, is_last_segment };
+        match invalid_record.diagnose() {
             RecordDiagnosis::End => Ok(InvalidRecordOutcome::Tail(SegmentTail::StrayBytes)),
             RecordDiagnosis::Torn { end, following_records } => {
                 Ok(InvalidRecordOutcome::Tail(SegmentTail::Torn { end, following_records }))
@@ -682,5 +690,5 @@ impl<'a> SegmentReader<'a> {
     }
 }
 
-// Record lengths are cast to `usize` and added to offsets.
+// Record lengths are cast to `usize` and added to offsets, which must not overflow.
 const _: () = assert!(WAL_RECORD_BYTES_MAX < usize::MAX as u64 / 2);

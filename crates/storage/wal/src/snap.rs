@@ -163,24 +163,26 @@ pub fn load(disk: &dyn Disk, dir: &Path, name: SnapName) -> Result<Snapshot, Wal
     Ok(snapshot)
 }
 
-/// Loads the newest readable `.snap` file among `marks`, which [`crate::valid_snapshots`] returns.
-/// Damaged newer files are renamed to `NAME.snap.broken` and returned as well.
+/// Loads the newest readable `.snap` file among `snapshot_records`, which
+/// [`crate::valid_snapshots`] returns. Damaged newer files are renamed to `NAME.snap.broken` and
+/// returned as well.
 ///
 /// # Errors
 /// Fails on an I/O error.
 pub fn load_newest(
     disk: &dyn Disk,
     dir: &Path,
-    marks: &[SnapshotMark],
+    snapshot_records: &[SnapshotMark],
 ) -> Result<(Option<Snapshot>, Vec<BrokenSnapFile>), WalError> {
     let mut broken_files = Vec::new();
     let mut newest_snapshot = None;
     for name in list(disk, dir)?.into_iter().rev() {
         match load(disk, dir, name) {
             Ok(snapshot) => {
-                let matches_file =
-                    |mark: &SnapshotMark| (mark.index, mark.term) == (name.index, name.term);
-                if marks.iter().any(matches_file) {
+                let matches_file = |snapshot_record: &SnapshotMark| {
+                    (snapshot_record.index, snapshot_record.term) == (name.index, name.term)
+                };
+                if snapshot_records.iter().any(matches_file) {
                     newest_snapshot = Some(snapshot);
                     break;
                 }
@@ -206,6 +208,7 @@ pub fn load_newest(
 ///
 /// # Errors
 /// Fails on an I/O error.
+// RENAME restart_at=reset_to_snapshot
 pub fn restart_at(disk: &dyn Disk, dir: &Path, snapshot: &Snapshot) -> Result<(), WalError> {
     let name = SnapName { term: snapshot.term, index: snapshot.index };
     if snapshot.index > Index(0) && load(disk, dir, name).is_err() {
@@ -280,7 +283,7 @@ fn remove_received_dbs(
         if DataDir::received_db_index(&name).is_some_and(&should_remove) {
             let path = dir.join(name);
             match disk.remove_in_background(&path) {
-                // Raft also removes the database of a superseded snapshot, and may be first.
+                // Raft also removes the databases of superseded snapshots, so it may be gone.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
                 result => result.context("remove", &path)?,
             }

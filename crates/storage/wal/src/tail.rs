@@ -1,8 +1,9 @@
 //! Reads the committed entries of a log while its member writes it.
 //!
 //! A log also contains entries that have been or will be replaced. An entry is known to be
-//! committed if a later hard state covers it, or if the member has applied that entry or a later
-//! one in the log (Raft paper 5.3, Log Matching).
+//! committed if a later hard state covers it, or if the member has applied it or a later entry of
+//! this log. The latter follows from Log Matching (Raft paper 5.3): two logs that share an entry
+//! also share all earlier ones.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -50,16 +51,17 @@ impl TailReader {
         TailReader { dir: dir.to_owned(), cursor: None }
     }
 
-    /// Returns the committed entries in an inclusive range of indexes, up to about `max_bytes`.
-    /// `applied` is any entry that the member has applied.
+    /// Returns the committed entries from `first_index` through `last_index`, up to about
+    /// `max_bytes`. `applied` is the index and term of any entry that the member has applied.
     ///
     /// # Errors
-    /// Returns [`WalError::BeginsLate`] or [`WalError::Missing`] if the first entry was purged or
-    /// replaced by a snapshot. Also fails if the log is damaged, or on an I/O error.
+    /// Returns [`WalError::StartsAfterSnapshot`] or [`WalError::Missing`] if the first entry was
+    /// purged or replaced by a snapshot. Also fails if the log is damaged, or on an I/O error.
     pub fn read(
         &mut self,
         disk: &dyn Disk,
-        (first_index, last_index): (Index, Index),
+        first_index: Index,
+        last_index: Index,
         applied: (Index, Term),
         max_bytes: usize,
     ) -> Result<Vec<Entry>, WalError> {
@@ -78,14 +80,14 @@ impl TailReader {
 
         if cursor.segment < start_segment && self.open_segment(disk, cursor.segment).is_err() {
             // The cursor's segment may have been purged. Retry without the cursor.
-            return self.read(disk, (first_index, last_index), applied, max_bytes);
+            return self.read(disk, first_index, last_index, applied, max_bytes);
         }
 
-        let has_enough = |log: &LogSuffix| {
+        let has_enough_entries = |log: &LogSuffix| {
             let first_uncommitted_index = log.next_index.0 + log.committed_count as u64;
             log.committed_bytes >= max_bytes || first_uncommitted_index > last_index.0
         };
-        let result = self.read_records(disk, &mut cursor, applied, &has_enough);
+        let result = self.read_records(disk, &mut cursor, applied, &has_enough_entries);
         let entries = cursor.log.take_committed(last_index, max_bytes);
         match result {
             Ok(()) => self.cursor = Some(cursor),
@@ -104,9 +106,9 @@ impl TailReader {
         disk: &dyn Disk,
         cursor: &mut TailCursor,
         applied: (Index, Term),
-        has_enough: &dyn Fn(&LogSuffix) -> bool,
+        has_enough_entries: &dyn Fn(&LogSuffix) -> bool,
     ) -> Result<(), WalError> {
-        while !has_enough(&cursor.log) {
+        while !has_enough_entries(&cursor.log) {
             // List the directory before reading: if the next segment exists now, the current one
             // is complete, and no record can be missed by moving on.
             let next_segment =
@@ -120,7 +122,7 @@ impl TailReader {
                     return Err(WalError::Missing { dir: self.dir.clone(), detail });
                 }
                 log.commit_applied(applied);
-                Ok(!has_enough(log))
+                Ok(!has_enough_entries(log))
             })?;
 
             match next_segment {
@@ -140,7 +142,7 @@ impl LogSuffix {
         usize::try_from(index.0.checked_sub(self.next_index.0)?).ok()
     }
 
-    fn contains(&self, (index, term): (Index, Term)) -> bool {
+    fn contains(&self, index: Index, term: Term) -> bool {
         self.position(index)
             .and_then(|position| self.entries.get(position))
             .is_some_and(|entry| entry.term == term)
@@ -157,9 +159,9 @@ impl LogSuffix {
                     return false;
                 }
 
-                // The snapshot was never committed, and the old log has continued.
+                // The old log continues, so any pending leader snapshot was never committed.
                 self.leader_snapshot = None;
-                // Raft never replaces a committed entry, but may write it again.
+                // Ignore an entry at a committed index. Raft may write it again, but unchanged.
                 if position.unwrap_or(0) >= self.committed_count {
                     self.entries.truncate(position.unwrap_or(0));
                     if position.is_some() {
@@ -173,9 +175,11 @@ impl LogSuffix {
                 }
                 self.commit(state.commit);
             }
-            WalRecordContent::Snapshot(mark) => {
-                if mark.index >= self.next_index && !self.contains((mark.index, mark.term)) {
-                    self.leader_snapshot = Some((mark.index, mark.term));
+            WalRecordContent::Snapshot(snapshot_record) => {
+                if snapshot_record.index >= self.next_index
+                    && !self.contains(snapshot_record.index, snapshot_record.term)
+                {
+                    self.leader_snapshot = Some((snapshot_record.index, snapshot_record.term));
                 }
             }
             WalRecordContent::Metadata(_) | WalRecordContent::Crc => {}
@@ -183,10 +187,11 @@ impl LogSuffix {
         true
     }
 
-    /// Marks the entries up to `applied` as committed, if the log contains that entry.
+    /// Marks the entries up to `applied` as committed, if the log has that index with that term.
     fn commit_applied(&mut self, applied: (Index, Term)) {
-        if self.contains(applied) {
-            self.commit(applied.0);
+        let (index, term) = applied;
+        if self.contains(index, term) {
+            self.commit(index);
         }
     }
 

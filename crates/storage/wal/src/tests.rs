@@ -1,11 +1,11 @@
 //! Tests of the log as a whole.
 
-mod continuation;
 mod crashes;
 mod damage;
 mod golden;
 mod model;
+mod recovery;
 mod salvage;
-mod snaps;
+mod snap_files;
 mod support;
 mod writing;

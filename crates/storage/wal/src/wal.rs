@@ -41,7 +41,7 @@ impl Default for WalOptions {
 /// A write-ahead log opened for writing, owned by the log thread.
 ///
 /// After a failed write or sync, the log accepts no further records, because the content of the
-/// disk is unknown. A full disk is not such a failure: see [`Wal::when_full`].
+/// disk is unknown. A full disk is not such a failure: see [`Wal::set_disk_full_handler`].
 pub struct Wal {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -49,7 +49,7 @@ pub struct Wal {
     metadata: WalMetadata,
     /// The newest hard state from the caller.
     hard_state: HardState,
-    /// The newest hard state in the log. Only its commit index may lag.
+    /// The newest hard state in the log. It can differ from `hard_state` only in its commit index.
     written_state: HardState,
     last_index: Index,
     /// Locked segments, oldest first. Records are written to the last one.
@@ -65,12 +65,12 @@ pub struct Wal {
     /// gets its own sync, which readers rely on to distinguish damage from a torn tail.
     pending_write_ends: VecDeque<usize>,
     prepared_segment: Option<PreparedSegment>,
-    /// Number of temporary files created so far. Their names alternate between two values.
+    /// Number of temporary files created so far. They are named `0.tmp` and `1.tmp` alternately.
     temp_file_count: u64,
     has_failed: bool,
     observer: Option<WritePhaseObserver>,
     disk_full_handler: Option<DiskFullHandler>,
-    /// Whether the last segment grows instead of being cut.
+    /// Whether the last segment keeps growing when it is full, instead of a new one being started.
     is_grow_only: bool,
 }
 
@@ -158,7 +158,7 @@ impl Wal {
     }
 
     /// Opens a log for writing and reads its content after the snapshot `start`
-    /// ([`SnapshotMark::default`] for the beginning). A torn tail is copied to `NAME.wal.broken`
+    /// ([`SnapshotRecord::default`] for the beginning). A torn tail is copied to `NAME.wal.broken`
     /// and then truncated.
     ///
     /// # Errors
@@ -190,6 +190,7 @@ impl Wal {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Wal::open`].
+    // RENAME open_trimming=open_and_trim_entries
     pub fn open_trimming(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -200,7 +201,7 @@ impl Wal {
         let OpenedLog { segments, mut replay, end, last_index } =
             replay::open(&disk, dir, start, trim)?;
         let last_segment = segments.last().expect("a log has at least one segment");
-        let backup_path = clean_tail(&*disk, dir, last_segment, &end)?;
+        let backup_path = repair_segment_tail(&*disk, dir, last_segment, &end)?;
         if let Some(torn_tail) = &mut replay.torn_tail {
             torn_tail.backup_path = backup_path;
         }
@@ -238,7 +239,7 @@ impl Wal {
     /// the write is retried.
     ///
     /// If it returns `false`, or no callback is set, the save fails with an error for which
-    /// [`WalError::is_full`] is true. The records stay queued, and the next call writes them
+    /// [`WalError::is_disk_full`] is true. The records stay queued, and the next call writes them
     /// first. A retry is safe because no sync has failed.
     pub fn set_disk_full_handler(&mut self, handler: DiskFullHandler) {
         self.disk_full_handler = Some(handler);
@@ -290,7 +291,7 @@ impl Wal {
         entries: &[Entry],
         sync: bool,
     ) -> Result<(), WalError> {
-        self.check_running()?;
+        self.check_not_stopped()?;
         check_entries(entries)?;
 
         let previous_state = self.hard_state;
@@ -322,26 +323,27 @@ impl Wal {
         }
 
         self.flush()?;
-        if self.offset >= self.options.segment_bytes { self.cut_segment() } else { Ok(()) }
+        if self.offset >= self.options.segment_bytes { self.rotate_segment() } else { Ok(()) }
     }
 
     /// Records a snapshot. Its `.snap` file and database must already be durable.
     ///
     /// # Errors
-    /// Returns [`WalError::Invalid`] if the mark lacks its configuration. Otherwise fails like
+    /// Returns [`WalError::Invalid`] if the record lacks its configuration. Otherwise fails like
     /// [`Wal::save`].
-    pub fn save_snapshot(&mut self, mark: &SnapshotMark) -> Result<(), WalError> {
-        self.check_running()?;
-        if mark.index.0 > 0 && mark.conf_state.is_none() {
-            let reason = format!("the snapshot at index {} has no configuration", mark.index);
+    pub fn save_snapshot(&mut self, snapshot_record: &SnapshotMark) -> Result<(), WalError> {
+        self.check_not_stopped()?;
+        if snapshot_record.index.0 > 0 && snapshot_record.conf_state.is_none() {
+            let reason =
+                format!("the snapshot at index {} has no configuration", snapshot_record.index);
             return Err(WalError::Invalid(reason));
         }
 
         if self.hard_state != self.written_state {
             self.encode_state();
         }
-        self.encoder.encode_snapshot(mark);
-        self.last_index = self.last_index.max(mark.index);
+        self.encoder.encode_snapshot(snapshot_record);
+        self.last_index = self.last_index.max(snapshot_record.index);
         self.flush()
     }
 
@@ -360,17 +362,18 @@ impl Wal {
     /// Fails under the same conditions as [`Wal::save_snapshot`].
     pub fn save_received_snapshot(
         &mut self,
-        mark: &SnapshotMark,
+        snapshot_record: &SnapshotMark,
         state: Option<HardState>,
     ) -> Result<(), WalError> {
-        // On a full disk both records are queued, and each still gets its own sync.
-        match self.save_snapshot(mark) {
+        // Continue if the disk is full, so that both records are queued for the retry. Each still
+        // gets its own sync.
+        match self.save_snapshot(snapshot_record) {
             Err(error) if error.may_retry() => {}
             result => result?,
         }
 
         let state = state.unwrap_or(self.hard_state);
-        self.save(Some(&HardState { commit: mark.index, ..state }), &[], true)
+        self.save(Some(&HardState { commit: snapshot_record.index, ..state }), &[], true)
     }
 
     /// Unlocks the segments that contain nothing after `index`, so that they can be purged. The
@@ -378,6 +381,7 @@ impl Wal {
     ///
     /// # Errors
     /// Currently never fails.
+    // RENAME release_to=release_segments_before
     pub fn release_to(&mut self, index: Index) -> Result<(), WalError> {
         while self.segments.get(1).is_some_and(|next| next.name.first_index < index) {
             self.segments.pop_front();
@@ -473,13 +477,15 @@ impl Wal {
     }
 
     /// Whether the last segment ends exactly at its last record. A segment is truncated there when
-    /// the next one is created, so the next segment may be missing. It may also never have existed,
-    /// after a crash during the cut or on a full disk.
+    /// the next one is created, so the next segment may have been lost. This is not certain: a full
+    /// disk, or a crash while switching segments, has the same effect.
+    // RENAME may_lack_end=may_be_missing_last_segment
     pub fn may_lack_end(&self) -> bool {
         self.offset == self.allocated_bytes
     }
 
-    /// Whether [`Wal::prepare_next`] would do nothing.
+    /// Whether the next segment is already prepared, or none is needed because the log has failed
+    /// or only grows its last segment.
     pub fn has_prepared_segment(&self) -> bool {
         self.prepared_segment.is_some() || self.has_failed || self.is_grow_only
     }
@@ -504,7 +510,7 @@ impl Wal {
         Ok(())
     }
 
-    fn check_running(&self) -> Result<(), WalError> {
+    fn check_not_stopped(&self) -> Result<(), WalError> {
         if self.has_failed { Err(WalError::Stopped) } else { Ok(()) }
     }
 
@@ -583,7 +589,7 @@ impl Wal {
             self.allocated_bytes =
                 match file.allocate(rounded_end).context("reserve space for", path) {
                     Ok(()) => rounded_end,
-                    // The records alone may still fit.
+                    // Retry without rounding up, because the records alone may still fit.
                     Err(error) if error.is_disk_full() => {
                         file.allocate(end).context("reserve space for", path)?;
                         end
@@ -597,7 +603,7 @@ impl Wal {
     }
 
     /// Finishes the current segment and starts the next one.
-    fn cut_segment(&mut self) -> Result<(), WalError> {
+    fn rotate_segment(&mut self) -> Result<(), WalError> {
         if self.is_grow_only && self.prepared_segment.is_none() {
             return Ok(());
         }
@@ -705,7 +711,7 @@ const COPY_CHUNK_BYTES: u64 = 1 << 20;
 /// Zeroing keeps the leftovers of two crashes from mixing. The sync is needed because after a
 /// process crash the records may be only in the page cache, while the caller treats them as
 /// durable.
-pub(crate) fn clean_tail(
+pub(crate) fn repair_segment_tail(
     disk: &dyn Disk,
     dir: &Path,
     last_segment: &Segment,
@@ -734,7 +740,8 @@ pub(crate) fn clean_tail(
         file.write_at(patch.offset, &patch.bytes).context("write", path)?;
     }
     match rewrite_range(last_segment, end.last_save_offset..end.offset) {
-        // A copy-on-write file system may have no free space, but the member must still start.
+        // Ignore a full disk, because the member must still start. On a copy-on-write file system,
+        // even an overwrite needs free space.
         Err(error) if error.is_disk_full() => {}
         result => result?,
     }

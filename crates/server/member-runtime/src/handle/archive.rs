@@ -74,7 +74,7 @@ impl ArchiveSource for MemberArchiveSource {
     ) -> Result<Vec<Entry>, ArchiveSourceError> {
         let (checkpoint, term) = **self.link.applied.load();
         let last_applied = (Index(checkpoint.index), term);
-        Ok(self.wal_reader.lock().read(&*self.shared.disk, (from, to), last_applied, max_bytes)?)
+        Ok(self.wal_reader.lock().read(&*self.shared.disk, from, to, last_applied, max_bytes)?)
     }
 
     fn catch_up(&self) -> Result<(), ArchiveSourceError> {

@@ -12,7 +12,7 @@ use mainstay_backend::{Bucket, meta};
 use mainstay_env::Disk;
 use mainstay_raft::{Entry, Snapshot};
 use mainstay_types::{Index, Term};
-use mainstay_wal::continuation::LostEntries;
+use mainstay_wal::recovery::LostEntries;
 use mainstay_wal::snap::{self, BrokenSnapFile};
 use mainstay_wal::{SnapshotMark, Wal, WalError, WalOptions, WalReplay};
 

@@ -37,7 +37,7 @@ impl LogReader {
         let max_bytes = shared.hooks.tune(Tunable::LogReadBytes, READ_BYTES_MAX) as usize;
 
         let entries = reader
-            .read(&*shared.disk, (first_index, last_entry.0), last_entry, max_bytes)
+            .read(&*shared.disk, first_index, last_entry.0, last_entry, max_bytes)
             .unwrap_or_else(|error| {
                 tracing::warn!(
                     "remote-peer-id" = %follower,

@@ -169,7 +169,8 @@ impl ArchiveSource for SimMember {
         // A small size limit makes some log objects end between checkpoints.
         let entries = state.reader.read(
             &*self.disk,
-            (first, last),
+            first,
+            last,
             state.machine.last_applied(),
             max_bytes.min(2000),
         )?;

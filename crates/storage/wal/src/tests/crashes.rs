@@ -11,8 +11,8 @@ use mainstay_testing::gate_or_soak;
 use mainstay_types::Index;
 
 use super::support::{
-    create_wal, entry, hard_state, open_wal, random_data, shared_disk, small_segments,
-    snapshot_mark, wal_dir,
+    create_wal, entry, hard_state, open_wal, random_data, segment_size_options, shared_disk,
+    snapshot_record, wal_dir,
 };
 use crate::{SnapshotMark, Wal, WalError, WalOptions, exists, valid_snapshots};
 
@@ -34,56 +34,59 @@ struct ExpectedLog {
     synced_state: HardState,
     /// The hard state of the last save.
     newest_state: HardState,
-    marks: Vec<SnapshotMark>,
+    snapshot_records: Vec<SnapshotMark>,
     pending_entries: Vec<Entry>,
-    pending_mark: Option<SnapshotMark>,
+    pending_snapshot: Option<SnapshotMark>,
 }
 
 impl ExpectedLog {
-    /// Checks that the log on disk contains everything acknowledged. If `second_cut_step` is
+    /// Checks that the log on disk contains everything acknowledged. If `second_power_cut_step` is
     /// nonzero, the power fails again at that disk operation while the log is being opened.
-    fn check(&self, disk: &SimDisk, second_cut_step: u64) {
+    fn check(&self, disk: &SimDisk, second_power_cut_step: u64) {
         if !exists(disk, wal_dir()).unwrap() {
             assert!(!self.is_created, "the log is gone");
             return;
         }
 
-        let marks = valid_snapshots(disk, wal_dir()).unwrap_or_else(|error| panic!("{error}"));
-        let newest_mark = marks.last().expect("a log records its initial snapshot").clone();
-        if let Some(acknowledged_mark) = self.marks.last() {
-            let pending_mark = self.pending_mark.as_ref();
+        let snapshot_records =
+            valid_snapshots(disk, wal_dir()).unwrap_or_else(|error| panic!("{error}"));
+        let newest_snapshot =
+            snapshot_records.last().expect("a log records its initial snapshot").clone();
+        if let Some(acknowledged_snapshot) = self.snapshot_records.last() {
+            let pending_snapshot = self.pending_snapshot.as_ref();
             assert!(
-                &newest_mark == acknowledged_mark || Some(&newest_mark) == pending_mark,
-                "found {newest_mark:?}, expected {acknowledged_mark:?}"
+                &newest_snapshot == acknowledged_snapshot
+                    || Some(&newest_snapshot) == pending_snapshot,
+                "found {newest_snapshot:?}, expected {acknowledged_snapshot:?}"
             );
         }
-        if second_cut_step > 0 {
+        if second_power_cut_step > 0 {
             let was_interrupted =
-                self.check_power_cut_during_open(disk, &newest_mark, second_cut_step);
+                self.check_power_cut_during_open(disk, &newest_snapshot, second_power_cut_step);
             if was_interrupted {
                 return;
             }
         }
 
         let (mut wal, replay) =
-            open_wal(disk, &newest_mark, OPTIONS).unwrap_or_else(|error| panic!("{error}"));
+            open_wal(disk, &newest_snapshot, OPTIONS).unwrap_or_else(|error| panic!("{error}"));
         if let Some(torn_tail) = &replay.torn_tail {
             TORN_TAILS.fetch_add(1, Ordering::Relaxed);
             TORN_TAILS_WITH_VALID_RECORDS
                 .fetch_add(u64::from(torn_tail.following_records > 0), Ordering::Relaxed);
         }
-        self.check_state(replay.hard_state);
-        self.check_entries(newest_mark.index, &replay.entries);
+        self.check_hard_state(replay.hard_state);
+        self.check_entries(newest_snapshot.index, &replay.entries);
 
         // The recovered log accepts new records.
         let next_index =
-            replay.entries.last().map_or(newest_mark.index, |entry| entry.index).next();
+            replay.entries.last().map_or(newest_snapshot.index, |entry| entry.index).next();
         let new_entry = entry(1000, next_index.0, vec![1; 100]);
         wal.save(Some(&hard_state(1000, 1, 0)), std::slice::from_ref(&new_entry), true).unwrap();
         drop(wal);
 
         let crashed_disk = disk.crash_with(CrashEffect::Lost, 0);
-        let (_, replay) = open_wal(&crashed_disk, &newest_mark, OPTIONS)
+        let (_, replay) = open_wal(&crashed_disk, &newest_snapshot, OPTIONS)
             .unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(replay.torn_tail, None);
         assert_eq!(replay.entries.last(), Some(&new_entry));
@@ -104,13 +107,13 @@ impl ExpectedLog {
         }
     }
 
-    fn check_state(&self, actual: HardState) {
+    fn check_hard_state(&self, actual: HardState) {
         let synced_state = self.synced_state;
         let newest_state = self.newest_state;
-        let votes =
+        let allowed_votes =
             [(synced_state.term, synced_state.vote), (newest_state.term, newest_state.vote)];
         assert!(
-            votes.contains(&(actual.term, actual.vote)),
+            allowed_votes.contains(&(actual.term, actual.vote)),
             "{actual:?}, {synced_state:?} to {newest_state:?}"
         );
         assert!(synced_state.commit <= actual.commit && actual.commit <= newest_state.commit);
@@ -180,10 +183,11 @@ impl CrashTest {
             crash_count.fetch_add(1, Ordering::Relaxed);
             let expected = expected_log.lock().unwrap().clone();
             for _ in 0..2 {
-                let second_cut_step = if rng.one_in(3) { 1 + rng.below(6) } else { 0 };
+                let second_power_cut_step = if rng.one_in(3) { 1 + rng.below(6) } else { 0 };
                 let crashed_disk = disk.crash();
-                let check =
-                    std::panic::AssertUnwindSafe(|| expected.check(&crashed_disk, second_cut_step));
+                let check = std::panic::AssertUnwindSafe(|| {
+                    expected.check(&crashed_disk, second_power_cut_step)
+                });
                 if std::panic::catch_unwind(check).is_err() {
                     panic!("after a crash before step {step:?}");
                 }
@@ -193,9 +197,9 @@ impl CrashTest {
 
     fn run_operations(&mut self, operation_count: u64) {
         let mut wal = create_wal(&self.disk, OPTIONS);
-        self.with_expected(|expected| {
+        self.with_expected_log(|expected| {
             expected.is_created = true;
-            expected.marks = vec![SnapshotMark::default()];
+            expected.snapshot_records = vec![SnapshotMark::default()];
         });
 
         for _ in 0..operation_count {
@@ -239,16 +243,16 @@ impl CrashTest {
             self.install_crash_checks();
         }
 
-        let expected = self.with_expected(|expected| expected.clone());
+        let expected = self.with_expected_log(|expected| expected.clone());
         expected.check(&self.disk.copy(), 0);
-        let marks = valid_snapshots(&self.disk, wal_dir()).unwrap();
-        let start = marks.last().unwrap();
+        let snapshot_records = valid_snapshots(&self.disk, wal_dir()).unwrap();
+        let start = snapshot_records.last().unwrap();
         let (wal, replay) =
             Wal::open_with(shared_disk(&self.disk), wal_dir(), start, OPTIONS).unwrap();
 
-        self.with_expected(|expected| {
-            if expected.pending_mark.take().as_ref() == Some(start) {
-                expected.marks.push(start.clone());
+        self.with_expected_log(|expected| {
+            if expected.pending_snapshot.take().as_ref() == Some(start) {
+                expected.snapshot_records.push(start.clone());
             }
             expected.pending_entries.clear();
             expected.entries.truncate(start.index.0 as usize);
@@ -259,13 +263,13 @@ impl CrashTest {
         wal
     }
 
-    fn with_expected<T>(&self, change: impl FnOnce(&mut ExpectedLog) -> T) -> T {
+    fn with_expected_log<T>(&self, change: impl FnOnce(&mut ExpectedLog) -> T) -> T {
         change(&mut self.expected_log.lock().unwrap())
     }
 
     /// Saves new entries, which sometimes replace uncommitted ones.
     fn save_entries(&mut self, wal: &mut Wal) -> Result<(), WalError> {
-        let old_log = self.with_expected(|expected| expected.clone());
+        let old_log = self.with_expected_log(|expected| expected.clone());
         let mut last_index = old_log.entries.len() as u64;
         let commit_index = old_log.newest_state.commit.0;
         if self.rng.one_in(10) && last_index > commit_index {
@@ -282,7 +286,7 @@ impl CrashTest {
         let new_state = HardState { term: mainstay_types::Term(self.term), ..old_log.newest_state };
         let state_to_save =
             (new_state != old_log.newest_state || self.rng.one_in(2)).then_some(&new_state);
-        self.with_expected(|expected| {
+        self.with_expected_log(|expected| {
             expected.newest_state = new_state;
             expected.pending_entries = entries.clone();
         });
@@ -293,7 +297,7 @@ impl CrashTest {
 
     /// Marks the pending entries and the newest hard state as durable.
     fn acknowledge_save(&self) {
-        self.with_expected(|expected| {
+        self.with_expected_log(|expected| {
             expected.synced_state = expected.newest_state;
             for entry in std::mem::take(&mut expected.pending_entries) {
                 expected.entries.truncate(entry.index.0 as usize - 1);
@@ -303,17 +307,17 @@ impl CrashTest {
     }
 
     fn advance_commit(&mut self, wal: &mut Wal) -> Result<(), WalError> {
-        let old_log = self.with_expected(|expected| expected.clone());
+        let old_log = self.with_expected_log(|expected| expected.clone());
         let uncommitted_count = old_log.entries.len() as u64 - old_log.newest_state.commit.0;
         let commit = Index(old_log.newest_state.commit.0 + self.rng.below(uncommitted_count + 1));
         let new_state = HardState { commit, ..old_log.newest_state };
-        self.with_expected(|expected| expected.newest_state = new_state);
+        self.with_expected_log(|expected| expected.newest_state = new_state);
         wal.save(Some(&new_state), &[], false)
     }
 
     fn save_vote(&mut self, wal: &mut Wal) -> Result<(), WalError> {
         self.term += 1;
-        let new_state = self.with_expected(|expected| {
+        let new_state = self.with_expected_log(|expected| {
             let commit = expected.newest_state.commit.0;
             expected.newest_state = hard_state(self.term, 1 + self.term % 3, commit);
             expected.newest_state
@@ -324,29 +328,31 @@ impl CrashTest {
     }
 
     fn save_snapshot(&mut self, wal: &mut Wal) -> Result<(), WalError> {
-        let old_log = self.with_expected(|expected| expected.clone());
-        let previous_index = old_log.marks.last().unwrap().index;
+        let old_log = self.with_expected_log(|expected| expected.clone());
+        let previous_index = old_log.snapshot_records.last().unwrap().index;
         if old_log.newest_state.commit <= previous_index {
             return Ok(());
         }
 
         let index =
             previous_index.0 + 1 + self.rng.below(old_log.newest_state.commit.0 - previous_index.0);
-        let mark = snapshot_mark(old_log.entries[index as usize - 1].term.0, index);
-        self.with_expected(|expected| expected.pending_mark = Some(mark.clone()));
-        wal.save_snapshot(&mark)?;
-        self.with_expected(|expected| expected.pending_mark = None);
+        let snapshot_record = snapshot_record(old_log.entries[index as usize - 1].term.0, index);
+        self.with_expected_log(|expected| {
+            expected.pending_snapshot = Some(snapshot_record.clone())
+        });
+        wal.save_snapshot(&snapshot_record)?;
+        self.with_expected_log(|expected| expected.pending_snapshot = None);
         self.acknowledge_save();
-        self.with_expected(|expected| expected.marks.push(mark.clone()));
-        wal.release_to(mark.index)
+        self.with_expected_log(|expected| expected.snapshot_records.push(snapshot_record.clone()));
+        wal.release_to(snapshot_record.index)
     }
 
     fn restart(&mut self, wal: Wal) -> Result<Wal, WalError> {
         wal.close()?;
         self.acknowledge_save();
 
-        let old_log = self.with_expected(|expected| expected.clone());
-        let start = old_log.marks.last().unwrap();
+        let old_log = self.with_expected_log(|expected| expected.clone());
+        let start = old_log.snapshot_records.last().unwrap();
         let (wal, replay) = Wal::open_with(shared_disk(&self.disk), wal_dir(), start, OPTIONS)?;
         assert_eq!(replay.hard_state, old_log.newest_state);
         assert_eq!(replay.entries, old_log.entries[start.index.0 as usize..]);
@@ -398,7 +404,7 @@ fn wal_creation_is_atomic_under_power_cut() {
                 if exists(&crashed_disk, wal_dir()).unwrap() {
                     drop(open_wal(&crashed_disk, &SnapshotMark::default(), OPTIONS).unwrap());
                 } else {
-                    drop(create_wal(&crashed_disk, small_segments(4096)));
+                    drop(create_wal(&crashed_disk, segment_size_options(4096)));
                 }
                 let notes = crashed_disk.contents(&notes_path);
                 assert_eq!(notes.as_deref(), has_unrelated_file.then_some(b"mine".as_slice()));
@@ -410,12 +416,12 @@ fn wal_creation_is_atomic_under_power_cut() {
     }
 }
 
-/// Several saves wait for disk space, and the next save writes them all. A crash during that write
-/// leaves a torn tail, never apparent damage, and loses no earlier record.
+/// Several saves wait for disk space, and the next save writes them all. A crash at that point must
+/// look like a torn tail rather than damage, and must not lose any earlier record.
 #[test]
 fn crash_while_flushing_queued_saves_leaves_torn_tail() {
     let disk = SimDisk::new(4);
-    let mut wal = create_wal(&disk, small_segments(1 << 20));
+    let mut wal = create_wal(&disk, segment_size_options(1 << 20));
     for ancestor in ["/", "/data"] {
         disk.sync_dir(ancestor.as_ref()).unwrap();
     }
@@ -434,7 +440,7 @@ fn crash_while_flushing_queued_saves_leaves_torn_tail() {
     for queue_position in 2..6 {
         assert!(save(&mut wal, saved_count + queue_position).unwrap_err().is_disk_full());
     }
-    wal.save_snapshot(&snapshot_mark(1, saved_count)).unwrap_err();
+    wal.save_snapshot(&snapshot_record(1, saved_count)).unwrap_err();
     disk.set_capacity(None);
 
     // Simulate crashes at every step of the save that flushes the queue.
@@ -442,11 +448,11 @@ fn crash_while_flushing_queued_saves_leaves_torn_tail() {
     let observer_disks = Arc::clone(&crashed_disks);
     disk.observe(move |disk, step| {
         let fixed_cases = [CrashEffect::Kept, CrashEffect::Lost, CrashEffect::Ordered]
-            .map(|unsynced| (unsynced, 1));
+            .map(|crash_effect| (crash_effect, 1));
         let scattered_cases = (0..gate_or_soak(20, 60)).map(|seed| (CrashEffect::Scattered, seed));
-        for (unsynced, seed) in fixed_cases.into_iter().chain(scattered_cases) {
-            let context = format!("step {}, {unsynced:?}, seed {seed}", step.number);
-            observer_disks.lock().unwrap().push((context, disk.crash_with(unsynced, seed)));
+        for (crash_effect, seed) in fixed_cases.into_iter().chain(scattered_cases) {
+            let context = format!("step {}, {crash_effect:?}, seed {seed}", step.number);
+            observer_disks.lock().unwrap().push((context, disk.crash_with(crash_effect, seed)));
         }
     });
     save(&mut wal, saved_count + 6).unwrap();

@@ -5,8 +5,8 @@ use mainstay_env_sim::{SimDisk, SimRng};
 use mainstay_raft::{Entry, HardState};
 
 use super::support::{
-    create_wal, entry, hard_state, last_segment_path, open_wal, random_data, small_segments,
-    snapshot_mark, wal_dir,
+    create_wal, entry, hard_state, last_segment_path, open_wal, random_data, segment_size_options,
+    snapshot_record, wal_dir,
 };
 use crate::record::{LENGTH_BYTES, LengthField, Record, WalRecordContent};
 use crate::{SnapshotMark, WalError, WalOptions, WalReplay, read};
@@ -30,10 +30,10 @@ struct LogFixture {
 
 impl LogFixture {
     /// Creates a log of one segment with all kinds of records, without preallocated zeros.
-    fn with_saves(save_count: u64, max_data_len: u64) -> LogFixture {
+    fn with_random_entries(save_count: u64, max_data_len: u64) -> LogFixture {
         let disk = SimDisk::new(save_count);
         let mut rng = SimRng::new(save_count);
-        let options = small_segments(1 << 20);
+        let options = segment_size_options(1 << 20);
         let mut wal = create_wal(&disk, options);
 
         for index in 1..=save_count {
@@ -41,7 +41,7 @@ impl LogFixture {
             let entries = [entry(term, index, random_data(&mut rng, max_data_len))];
             wal.save(Some(&hard_state(term, index % 3, index - 1)), &entries, true).unwrap();
             if index % 4 == 0 {
-                wal.save_snapshot(&snapshot_mark(1 + (index - 1) / 3, index - 1)).unwrap();
+                wal.save_snapshot(&snapshot_record(1 + (index - 1) / 3, index - 1)).unwrap();
             }
         }
 
@@ -127,14 +127,14 @@ impl LogFixture {
     }
 
     /// Returns the end of the initial records, which are synced before the segment is renamed.
-    fn head_end(&self) -> usize {
+    fn initial_records_end(&self) -> usize {
         self.record_offsets[3]
     }
 }
 
 #[test]
 fn replay_detects_or_repairs_every_flipped_bit() {
-    let log = LogFixture::with_saves(9, 40);
+    let log = LogFixture::with_random_entries(9, 40);
     let trailing_zeros = vec![0; 1024];
     let mut corrupt_count = 0;
     let mut repaired_count = 0;
@@ -180,7 +180,7 @@ fn replay_detects_or_repairs_every_flipped_bit() {
 
 #[test]
 fn replay_ignores_flipped_bit_in_preallocated_space() {
-    let log = LogFixture::with_saves(5, 40);
+    let log = LogFixture::with_random_entries(5, 40);
     let zeros_len = 700;
     for offset in log.bytes.len()..log.bytes.len() + zeros_len {
         for bit in 0..8 {
@@ -196,7 +196,7 @@ fn replay_ignores_flipped_bit_in_preallocated_space() {
 #[test]
 fn replay_detects_bit_flip_or_truncation_in_earlier_segment() {
     let disk = SimDisk::new(3);
-    let mut wal = create_wal(&disk, small_segments(600));
+    let mut wal = create_wal(&disk, segment_size_options(600));
     for index in 1..=12 {
         wal.save(Some(&hard_state(1, 1, index - 1)), &[entry(1, index, vec![9; 60])], true)
             .unwrap();
@@ -231,7 +231,7 @@ fn replay_detects_bit_flip_or_truncation_in_earlier_segment() {
 
 #[test]
 fn replay_keeps_complete_records_after_truncation_at_any_byte() {
-    let log = LogFixture::with_saves(9, 300);
+    let log = LogFixture::with_random_entries(9, 300);
     for len in 0..log.bytes.len() {
         let result = log.replay_bytes(&log.bytes[..len]);
         if len < log.record_offsets[2] {
@@ -240,7 +240,7 @@ fn replay_keeps_complete_records_after_truncation_at_any_byte() {
         }
 
         let LogPrefix { entries, state, end } = log.prefix_before(len);
-        if end < log.head_end() {
+        if end < log.initial_records_end() {
             // The first snapshot record is part of the head. Without it, the start of the log is
             // unknown.
             assert!(matches!(result, Err(WalError::SnapshotMissing { .. })));
@@ -250,7 +250,8 @@ fn replay_keeps_complete_records_after_truncation_at_any_byte() {
         let replay = result.unwrap();
         assert_eq!((&replay.entries, replay.hard_state), (&entries, state), "{len}");
         let torn_offset = replay.torn_tail.map(|tail| tail.offset as usize);
-        // A length that is a power of two has one set bit, like a stray bit.
+        // If only one set bit of the length field remains, it may be ignored as a stray bit
+        // instead of being reported as a torn tail.
         let set_bits: u32 = log.bytes[end.min(len)..len].iter().map(|byte| byte.count_ones()).sum();
         assert!(set_bits == 1 || torn_offset.is_some() == (set_bits > 1), "{len}: {torn_offset:?}");
     }
@@ -259,8 +260,8 @@ fn replay_keeps_complete_records_after_truncation_at_any_byte() {
 #[test]
 fn replay_treats_zeros_from_any_offset_as_torn_tail() {
     for (save_count, max_data_len) in [(9, 300), (12, 40), (3, 5000)] {
-        let log = LogFixture::with_saves(save_count, max_data_len);
-        for offset in log.head_end()..log.bytes.len() {
+        let log = LogFixture::with_random_entries(save_count, max_data_len);
+        for offset in log.initial_records_end()..log.bytes.len() {
             let mut bytes = [&log.bytes[..], &[0; 600]].concat();
             bytes[offset..].fill(0);
 
@@ -302,7 +303,7 @@ fn torn_entry_is_not_repaired_when_crc_suggests_bit_flip() {
         (1024..2048, 700, false),
     ] {
         let disk = SimDisk::new(1);
-        let mut wal = create_wal(&disk, small_segments(1 << 20));
+        let mut wal = create_wal(&disk, segment_size_options(1 << 20));
         wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, 1, vec![7; 3000])], true).unwrap();
         wal.close().unwrap();
 
@@ -335,7 +336,7 @@ fn torn_entry_is_not_repaired_when_crc_suggests_bit_flip() {
 #[test]
 fn replay_reports_garbage_in_any_record_as_corrupt() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(1 << 20));
+    let mut wal = create_wal(&disk, segment_size_options(1 << 20));
     for index in 1..=6 {
         let entries = [entry(1, index, vec![0xaa; 400])];
         wal.save(Some(&hard_state(1, 1, index)), &entries, true).unwrap();
@@ -362,8 +363,8 @@ fn replay_reports_garbage_in_any_record_as_corrupt() {
 }
 
 #[test]
-fn replay_reports_zeroed_sector_before_later_save_as_corrupt() {
-    let log = LogFixture::with_saves(30, 300);
+fn replay_reports_zeroed_sector_in_synced_data_as_corrupt() {
+    let log = LogFixture::with_random_entries(30, 300);
     // Fills whole sectors with zeros. The last few saves are excluded, because damage there looks
     // like a torn write.
     let sector_count = log.bytes.len() / 512;
@@ -376,9 +377,9 @@ fn replay_reports_zeroed_sector_before_later_save_as_corrupt() {
 }
 
 #[test]
-fn replay_treats_missing_page_in_last_save_as_torn_tail() {
+fn replay_treats_missing_page_in_last_write_as_torn_tail() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(1 << 20));
+    let mut wal = create_wal(&disk, segment_size_options(1 << 20));
     wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, 1, "safe")], true).unwrap();
     let path = last_segment_path(&disk);
     let old_bytes = disk.contents(&path).unwrap();
@@ -416,7 +417,7 @@ fn replay_segment(bytes: &[u8]) -> WalReplay {
 
 #[test]
 fn bit_flip_error_names_damaged_part_of_record() {
-    let log = LogFixture::with_saves(9, 40);
+    let log = LogFixture::with_random_entries(9, 40);
     let start = log.record_offsets[6];
     let assert_flip_error = |offset: usize, bit: u8, expected: &str| {
         let mut bytes = log.bytes.clone();
@@ -435,8 +436,9 @@ fn bit_flip_error_names_damaged_part_of_record() {
 #[test]
 fn replay_detects_changed_record_kind() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(1 << 20));
-    // The empty entry of an election and hard states of low terms have the same fields.
+    let mut wal = create_wal(&disk, segment_size_options(1 << 20));
+    // Write the records that are easiest to confuse: a new leader's empty entry has the same
+    // protobuf fields as a hard state with a low term.
     for term in 1..=4 {
         wal.save(Some(&hard_state(term, 1, term)), &[entry(term, term, "")], true).unwrap();
     }

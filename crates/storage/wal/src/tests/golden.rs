@@ -14,7 +14,7 @@ use mainstay_proto::{Message, etcdserverpb};
 use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 use mainstay_types::{Index, MemberId, Term};
 
-use super::support::{create_wal, open_wal, small_segments, wal_dir};
+use super::support::{create_wal, open_wal, segment_size_options, wal_dir};
 use crate::record::{
     LENGTH_BYTES, LengthField, Record, RecordEncoder, WalRecordContent, WalRecordKind,
 };
@@ -60,9 +60,10 @@ fn describe_record(content: &WalRecordContent) -> String {
             let kind = crate::convert::entry_kind_number(entry.kind);
             format!("entry {kind} {} {} {data}", entry.term, entry.index).trim().to_owned()
         }
-        WalRecordContent::Snapshot(mark) => {
-            let mut description = format!("snapshot {} {}", mark.index, mark.term);
-            if let Some(conf_state) = &mark.conf_state {
+        WalRecordContent::Snapshot(snapshot_record) => {
+            let mut description =
+                format!("snapshot {} {}", snapshot_record.index, snapshot_record.term);
+            if let Some(conf_state) = &snapshot_record.conf_state {
                 let voters: Vec<String> =
                     conf_state.voters.iter().map(|id| id.to_string()).collect();
                 description += &format!(" voters {}", voters.join(" "));
@@ -80,7 +81,7 @@ fn encode_records(records: &[DecodedRecord]) -> Vec<u8> {
             WalRecordContent::Metadata(metadata) => encoder.encode_metadata(*metadata),
             WalRecordContent::State(state) => encoder.encode_state(state),
             WalRecordContent::Entry(entry) => encoder.encode_entry(entry),
-            WalRecordContent::Snapshot(mark) => encoder.encode_snapshot(mark),
+            WalRecordContent::Snapshot(snapshot_record) => encoder.encode_snapshot(snapshot_record),
         }
     }
     encoder.buffer
@@ -105,12 +106,12 @@ fn upstream_log_can_be_opened_and_appended_to() {
     let path = wal_dir().join("0000000000000000-0000000000000000.wal");
     disk.install(&path, &[UPSTREAM_SEGMENT, &[0; 5000]].concat());
 
-    let marks = valid_snapshots(&disk, wal_dir()).unwrap();
+    let snapshot_records = valid_snapshots(&disk, wal_dir()).unwrap();
     let terms_and_indexes: Vec<(u64, u64)> =
-        marks.iter().map(|mark| (mark.term.0, mark.index.0)).collect();
+        snapshot_records.iter().map(|record| (record.term.0, record.index.0)).collect();
     assert_eq!(terms_and_indexes, [(0, 0), (2, 11)]);
 
-    let (mut wal, replay) = open_wal(&disk, &marks[1], WalOptions::default()).unwrap();
+    let (mut wal, replay) = open_wal(&disk, &snapshot_records[1], WalOptions::default()).unwrap();
     assert_eq!(replay.entries.len(), 10);
     assert_eq!(replay.hard_state.commit, Index(21));
     assert_eq!(replay.metadata.member, MemberId(0x6678_8015_7b88_12c8));
@@ -241,7 +242,7 @@ fn rewrite_log(source_disk: &SimDisk) -> SimDisk {
 }
 
 fn copy_record(target_disk: &SimDisk, wal: &mut Option<Wal>, content: WalRecordContent) {
-    let options = small_segments(1000);
+    let options = segment_size_options(1000);
     match (content, wal) {
         (WalRecordContent::Metadata(metadata), wal @ None) => {
             let disk = super::support::shared_disk(target_disk);
@@ -249,8 +250,8 @@ fn copy_record(target_disk: &SimDisk, wal: &mut Option<Wal>, content: WalRecordC
         }
         (WalRecordContent::Entry(entry), Some(wal)) => wal.save(None, &[entry], true).unwrap(),
         (WalRecordContent::State(state), Some(wal)) => wal.save(Some(&state), &[], false).unwrap(),
-        (WalRecordContent::Snapshot(mark), Some(wal)) if mark.index.0 > 0 => {
-            wal.save_snapshot(&mark).unwrap();
+        (WalRecordContent::Snapshot(snapshot_record), Some(wal)) if snapshot_record.index.0 > 0 => {
+            wal.save_snapshot(&snapshot_record).unwrap();
         }
         _ => {}
     }
@@ -309,12 +310,17 @@ fn upstream_restarts_from_log_rewritten_by_mainstay() {
     // Upstream may have purged the oldest of the many small segments, so start at the oldest
     // snapshot from which the log is still readable.
     let final_disk = etcd.copy_log();
-    let marks = valid_snapshots(&final_disk, wal_dir()).unwrap();
-    let oldest_readable =
-        marks.iter().find_map(|mark| Some((mark, read(&final_disk, wal_dir(), mark).ok()?)));
-    let (mark, final_replay) = oldest_readable.unwrap();
-    assert!(mark.index.0 < 28, "{mark:?}");
-    assert!(final_replay.entries.starts_with(&original_replay.entries[mark.index.0 as usize..]));
+    let snapshot_records = valid_snapshots(&final_disk, wal_dir()).unwrap();
+    let oldest_readable_snapshot = snapshot_records.iter().find_map(|snapshot_record| {
+        Some((snapshot_record, read(&final_disk, wal_dir(), snapshot_record).ok()?))
+    });
+    let (snapshot_record, final_replay) = oldest_readable_snapshot.unwrap();
+    assert!(snapshot_record.index.0 < 28, "{snapshot_record:?}");
+    assert!(
+        final_replay
+            .entries
+            .starts_with(&original_replay.entries[snapshot_record.index.0 as usize..])
+    );
     assert!(
         final_replay
             .entries

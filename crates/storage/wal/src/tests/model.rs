@@ -6,7 +6,7 @@ use mainstay_types::{Index, MemberId, Term};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::support::{create_wal, open_wal, small_segments, snapshot_mark};
+use super::support::{create_wal, open_wal, segment_size_options, snapshot_record};
 use crate::{SnapshotMark, Wal};
 
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ fn build_entries(last_index: u64, term: u64, specs: &[EntrySpec]) -> Vec<Entry> 
 
 fn check_against_model(operations: &[WalOperation]) {
     let disk = SimDisk::new(1);
-    let options = small_segments(3000);
+    let options = segment_size_options(3000);
     let mut wal: Wal = create_wal(&disk, options);
     let mut expected_entries = Vec::<Entry>::new();
     let mut expected_state = HardState::default();
@@ -95,7 +95,8 @@ fn check_against_model(operations: &[WalOperation]) {
                 let previous_index = snapshot.index.0 as usize;
                 let new_index =
                     previous_index + 1 + choice.index(expected_entries.len() - previous_index);
-                snapshot = snapshot_mark(expected_entries[new_index - 1].term.0, new_index as u64);
+                snapshot =
+                    snapshot_record(expected_entries[new_index - 1].term.0, new_index as u64);
                 wal.save_snapshot(&snapshot).unwrap();
                 wal.release_to(snapshot.index).unwrap();
                 wal.purge(1).unwrap();

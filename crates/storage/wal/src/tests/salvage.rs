@@ -15,7 +15,7 @@ use crate::{SnapshotMark, WalError};
 /// Writes a log of three terms, in which some entries replace others. Returns its final content.
 fn write_random_log(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
     let mut rng = SimRng::new(seed);
-    let mut wal = create_wal(disk, small_segments(6000));
+    let mut wal = create_wal(disk, segment_size_options(6000));
     let mut entries = Vec::<Entry>::new();
     let mut term = 1;
     let mut last_state = hard_state(term, 1, 0);
@@ -32,7 +32,7 @@ fn write_random_log(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
             let payload = random_data(&mut rng, 200);
             entries.push(entry(term, entries.len() as u64 + 1, payload));
         }
-        // Committed entries are never replaced.
+        // Keep the last four entries uncommitted, because a later term may replace some of them.
         let commit = entries.len().saturating_sub(4) as u64;
         last_state = hard_state(term, 1 + term % 2, commit);
         wal.save(Some(&last_state), &entries[batch_start..], true).unwrap();
@@ -44,7 +44,7 @@ fn write_random_log(disk: &SimDisk, seed: u64) -> (Vec<Entry>, HardState) {
 
 /// Checks the content read from a damaged log. Returns whether the log can be salvaged.
 fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, context: &str) -> bool {
-    match open_wal(disk, &SnapshotMark::default(), small_segments(6000)) {
+    match open_wal(disk, &SnapshotMark::default(), segment_size_options(6000)) {
         Ok((_, replay)) => {
             // The damage is harmless, or looks like a torn tail.
             let is_prefix = replay.entries == entries[..replay.entries.len()];
@@ -55,45 +55,57 @@ fn check_salvage(disk: &SimDisk, entries: &[Entry], last_state: HardState, conte
         Err(error) => panic!("{context}: {error}"),
     }
 
-    let Ok(salvage) = SalvagedLog::open(&shared_disk(disk), wal_dir(), last_state.commit) else {
+    let Ok(salvaged_log) = SalvagedLog::open(&shared_disk(disk), wal_dir(), last_state.commit)
+    else {
         return false;
     };
-    assert_eq!(salvage.hard_state(), last_state, "{context}");
-    assert!(!salvage.damage().is_empty(), "{context}");
+    assert_eq!(salvaged_log.hard_state(), last_state, "{context}");
+    assert!(!salvaged_log.damage().is_empty(), "{context}");
     let last_index = entries.last().expect("the log is not empty").index;
     assert!(
-        salvage.last_index() >= last_index,
+        salvaged_log.last_index() >= last_index,
         "{context}: the log ends at {}, expected {last_index}",
-        salvage.last_index()
+        salvaged_log.last_index()
     );
 
-    let last_lost_index = match salvage.entries().first() {
+    let last_lost_index = match salvaged_log.entries().first() {
         Some(first_entry) => first_entry.index.0 as usize - 1,
         None => entries.len(),
     };
-    assert_eq!(salvage.entries(), &entries[last_lost_index..], "{context}");
-    assert!(salvage.min_index() >= Index(last_lost_index as u64), "{context}");
+    assert_eq!(salvaged_log.entries(), &entries[last_lost_index..], "{context}");
+    assert!(salvaged_log.min_index() >= Index(last_lost_index as u64), "{context}");
 
-    check_restart(disk, salvage, entries, context);
+    check_restart_from_snapshot(disk, salvaged_log, entries, context);
     true
 }
 
 /// Restarts the log from a peer's snapshot, and checks that the intact entries follow it.
-fn check_restart(disk: &SimDisk, salvage: SalvagedLog, entries: &[Entry], context: &str) {
-    let snapshot_index = salvage.min_index();
+fn check_restart_from_snapshot(
+    disk: &SimDisk,
+    salvaged_log: SalvagedLog,
+    entries: &[Entry],
+    context: &str,
+) {
+    let snapshot_index = salvaged_log.min_index();
     let term = entries.get(snapshot_index.0 as usize - 1).map_or(3, |entry| entry.term.0);
-    let mark = snapshot_mark(term, snapshot_index.0);
-    let retained_entries: Vec<Entry> =
-        salvage.entries().iter().filter(|entry| entry.index > snapshot_index).cloned().collect();
+    let snapshot_record = snapshot_record(term, snapshot_index.0);
+    let retained_entries: Vec<Entry> = salvaged_log
+        .entries()
+        .iter()
+        .filter(|entry| entry.index > snapshot_index)
+        .cloned()
+        .collect();
     let last_index = retained_entries.last().map_or(snapshot_index, |entry| entry.index);
-    let old_state = salvage.hard_state();
+    let old_state = salvaged_log.hard_state();
     let new_state =
         HardState { commit: old_state.commit.clamp(snapshot_index, last_index), ..old_state };
-    salvage.restart(&shared_disk(disk), &mark, new_state, &retained_entries).unwrap();
+    salvaged_log
+        .restart(&shared_disk(disk), &snapshot_record, new_state, &retained_entries)
+        .unwrap();
 
-    let marks = crate::valid_snapshots(disk, wal_dir()).unwrap();
-    assert_eq!(marks.last(), Some(&mark), "{context}");
-    let (wal, replay) = open_wal(disk, &mark, small_segments(6000)).unwrap();
+    let snapshot_records = crate::valid_snapshots(disk, wal_dir()).unwrap();
+    assert_eq!(snapshot_records.last(), Some(&snapshot_record), "{context}");
+    let (wal, replay) = open_wal(disk, &snapshot_record, segment_size_options(6000)).unwrap();
     assert_eq!((replay.hard_state, replay.entries), (new_state, retained_entries), "{context}");
     assert_eq!(wal.metadata(), METADATA);
     let broken_count = disk.paths().iter().filter(|path| path.ends_with(".wal.broken")).count();
@@ -134,8 +146,8 @@ fn salvage_recovers_from_almost_every_bit_flip() {
     );
 }
 
-/// No later hard state replaces the last one, which contains this member's vote. The record's
-/// checksum identifies the flipped bit.
+/// The last hard state contains the member's vote, and no later record repeats it. It must
+/// therefore be corrected, using its checksum to locate the flipped bit.
 #[test]
 fn salvage_corrects_bit_flip_in_last_hard_state() {
     let disk = SimDisk::new(5);
@@ -152,7 +164,7 @@ fn salvage_corrects_bit_flip_in_last_hard_state() {
             damaged_disk.flip_bit(&path, offset, bit);
             let context = format!("offset {offset}, bit {bit}");
             if let Ok((_, replay)) =
-                open_wal(&damaged_disk.copy(), &SnapshotMark::default(), small_segments(6000))
+                open_wal(&damaged_disk.copy(), &SnapshotMark::default(), segment_size_options(6000))
             {
                 assert_eq!(replay.hard_state, last_state, "{context}: mistaken for a torn tail");
             }
@@ -162,8 +174,8 @@ fn salvage_corrects_bit_flip_in_last_hard_state() {
         }
     }
 
-    // The checksum does not cover the kind, so the record may have been an entry. A length that
-    // extends into the data may belong to a torn record.
+    // A few flips are ambiguous and must be rejected. With a damaged kind, the record may have
+    // been an entry. With a damaged length, it may be a torn record.
     assert!(rejected_flips.len() <= 3, "{rejected_flips:?}");
 }
 
@@ -172,14 +184,14 @@ fn salvage_corrects_bit_flip_in_last_hard_state() {
 #[test]
 fn salvage_accepts_old_snapshot_record_at_start_of_log() {
     let disk = SimDisk::new(9);
-    let mut wal = create_wal(&disk, small_segments(4000));
+    let mut wal = create_wal(&disk, segment_size_options(4000));
     let mut snapshot_count = 0;
     for index in 1..=60 {
         let segment_count = segment_paths(&disk).len();
         let entries = [entry(1, index, vec![7; 300])];
         wal.save(Some(&hard_state(1, 1, index - 1)), &entries, true).unwrap();
         if segment_paths(&disk).len() > segment_count && index > 15 {
-            wal.save_snapshot(&snapshot_mark(1, index - 15)).unwrap();
+            wal.save_snapshot(&snapshot_record(1, index - 15)).unwrap();
             snapshot_count += 1;
         }
     }
@@ -193,9 +205,10 @@ fn salvage_accepts_old_snapshot_record_at_start_of_log() {
     for offset in 400..1200 {
         let damaged_disk = disk.copy();
         damaged_disk.flip_bit(&path, offset, 2);
-        let salvage = SalvagedLog::open(&shared_disk(&damaged_disk), wal_dir(), Index(0)).unwrap();
+        let salvaged_log =
+            SalvagedLog::open(&shared_disk(&damaged_disk), wal_dir(), Index(0)).unwrap();
         assert_eq!(
-            (salvage.last_index(), salvage.snapshot_marks().len()),
+            (salvaged_log.last_index(), salvaged_log.snapshot_marks().len()),
             (Index(60), 2),
             "offset {offset}"
         );
@@ -210,19 +223,19 @@ fn salvage_skips_or_rejects_overwritten_sector() {
     let (entries, last_state) = write_random_log(&disk, 2);
     let mut salvaged_count = 0;
 
-    for round in 0..400 {
+    for iteration in 0..400 {
         let damaged_disk = disk.copy();
         let paths = segment_paths(&damaged_disk);
         let path = &paths[rng.below(paths.len() as u64) as usize];
         let mut bytes = damaged_disk.contents(path).expect("the segment exists");
-        let damage_len = [64, 512, 4096][round % 3];
+        let damage_len = [64, 512, 4096][iteration % 3];
         let offset = rng.below(bytes.len() as u64) as usize / damage_len * damage_len;
         let end = bytes.len().min(offset + damage_len);
         let should_zero = rng.one_in(2);
         bytes[offset..end].fill_with(|| if should_zero { 0 } else { rng.next_u64() as u8 });
         damaged_disk.install(path, &bytes);
 
-        let context = format!("round {round}: {path}, {damage_len} bytes at {offset}");
+        let context = format!("iteration {iteration}: {path}, {damage_len} bytes at {offset}");
         salvaged_count += u32::from(check_salvage(&damaged_disk, &entries, last_state, &context));
     }
 
@@ -239,7 +252,7 @@ fn salvage_ignores_records_embedded_in_value() {
     let inner_segment = inner_disk.contents(&path).expect("the segment exists");
 
     let disk = SimDisk::new(4);
-    let mut wal = create_wal(&disk, small_segments(1 << 20));
+    let mut wal = create_wal(&disk, segment_size_options(1 << 20));
     let mut entries = Vec::new();
     for index in 1..=8_u64 {
         // Embed the inner segment at every alignment modulo eight.
@@ -282,94 +295,100 @@ fn salvage_ignores_forged_records_in_torn_value() {
     encoder.encode_state(&hard_state(1, 1, 4));
 
     // Find the padding that aligns the forged records like genuine frames.
-    let (path, mut bytes, start) = (0..8)
-        .find_map(|shift| {
+    let (path, mut bytes, record_offset) = (0..8)
+        .find_map(|padding_len| {
             let disk = disk.copy();
-            let mut wal = create_wal(&disk, small_segments(20_000));
+            let mut wal = create_wal(&disk, segment_size_options(20_000));
             wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"true".to_vec())], true).unwrap();
             let path = segment_paths(&disk).remove(0);
-            let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
+            let record_offset = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
             let value =
-                [vec![b'x'; 2_000 + shift], encoder.buffer.to_vec(), vec![0; 2_000]].concat();
+                [vec![b'x'; 2_000 + padding_len], encoder.buffer.to_vec(), vec![0; 2_000]].concat();
             wal.save(None, &[entry(1, 2, value)], true).unwrap();
             let bytes = disk.contents(&path).unwrap();
-            let offset =
-                bytes.windows(encoder.buffer.len()).position(|part| *part == encoder.buffer[..])?;
-            offset.is_multiple_of(8).then_some((path, bytes, start))
+            let offset = bytes
+                .windows(encoder.buffer.len())
+                .position(|window| *window == encoder.buffer[..])?;
+            offset.is_multiple_of(8).then_some((path, bytes, record_offset))
         })
         .expect("one shift aligns the records");
 
     // Simulate a power cut that preserves only the middle of the value.
-    bytes[start..1_024].fill(0);
+    bytes[record_offset..1_024].fill(0);
     bytes[3_072..].fill(0);
-    drop(create_wal(&disk, small_segments(20_000)));
+    drop(create_wal(&disk, segment_size_options(20_000)));
     disk.install(&path, &bytes);
 
     assert!(
         SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(1))
             .is_err_and(|error| error.is_corrupt())
     );
-    let salvage = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).unwrap();
-    assert_eq!((salvage.last_index(), salvage.hard_state().commit), (Index(1), Index(1)));
-    drop(salvage);
+    let salvaged_log = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).unwrap();
+    assert_eq!((salvaged_log.last_index(), salvaged_log.hard_state().commit), (Index(1), Index(1)));
+    drop(salvaged_log);
 
-    // The same records are trusted if the database proves that the hole was synced.
+    // The same records are trusted if the applied index proves that the zeroed range was synced.
     assert_eq!(
         SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap().last_index(),
         Index(4)
     );
 }
 
-/// With an older database, a repair would drop acknowledged entries. The damaged record could also
-/// have been the next entry, so at least that index is required.
+/// A repair from a database older than the damaged snapshot record would drop acknowledged
+/// entries. The record could also have been the next entry, so at least that index is required.
 #[test]
-fn salvage_min_index_covers_damaged_last_snapshot_record() {
-    for (index, expected_min_index) in [(1, 2), (100, 100)] {
+fn salvage_requires_peer_data_to_cover_damaged_snapshot_record() {
+    for (index, expected_index) in [(1, 2), (100, 100)] {
         let disk = SimDisk::new(1);
-        let mut wal = create_wal(&disk, small_segments(20_000));
+        let mut wal = create_wal(&disk, segment_size_options(20_000));
         wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
         let path = last_segment_path(&disk);
-        let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
-        wal.save_received_snapshot(&snapshot_mark(1, index), Some(hard_state(2, 1, index)))
+        let record_offset = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
+        wal.save_received_snapshot(&snapshot_record(1, index), Some(hard_state(2, 1, index)))
             .unwrap();
         wal.close().unwrap();
 
         let mut bytes = disk.contents(&path).unwrap();
-        bytes[start + FRAMING_BYTES_MAX] ^= 0x55;
+        bytes[record_offset + FRAMING_BYTES_MAX] ^= 0x55;
         disk.install(&path, &bytes);
 
-        let salvage = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
-        assert_eq!((salvage.damage().len(), salvage.min_index()), (1, Index(expected_min_index)));
+        let salvaged_log = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
+        assert_eq!(
+            (salvaged_log.damage().len(), salvaged_log.min_index()),
+            (1, Index(expected_index))
+        );
     }
 }
 
+/// This holds whichever kind the damaged record claims to have.
 #[test]
-fn salvage_min_index_covers_damaged_last_entry_with_any_stored_kind() {
+fn salvage_requires_peer_data_to_cover_damaged_last_entry() {
     for kind in [1, 2, 3, 5] {
         let disk = SimDisk::new(1);
-        let mut wal = create_wal(&disk, small_segments(20_000));
+        let mut wal = create_wal(&disk, segment_size_options(20_000));
         wal.save(Some(&hard_state(1, 1, 1)), &[entry(1, 1, b"value".to_vec())], true).unwrap();
         let path = last_segment_path(&disk);
-        let start = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
+        let record_offset = used_len(&disk.contents(&path).unwrap()).next_multiple_of(8);
         wal.save(Some(&hard_state(2, 1, 1)), &[entry(1, 2, vec![b'v'; 16])], true).unwrap();
         wal.close().unwrap();
 
         let mut bytes = disk.contents(&path).unwrap();
-        bytes[start + LENGTH_BYTES + 1] = kind;
+        bytes[record_offset + LENGTH_BYTES + 1] = kind;
         // Damage the first byte of the checksum.
-        bytes[start + LENGTH_BYTES + 3] ^= 0x15;
+        bytes[record_offset + LENGTH_BYTES + 3] ^= 0x15;
         disk.install(&path, &bytes);
 
-        let salvage = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
-        assert_eq!(salvage.min_index(), Index(2), "kind {kind}");
+        let salvaged_log = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(0)).unwrap();
+        assert_eq!(salvaged_log.min_index(), Index(2), "kind {kind}");
     }
 }
 
-/// The cluster may be unable to commit another entry, so the second attempt must not require one.
+/// The second attempt must not require a higher index, because the cluster may be unable to commit
+/// another entry without this member.
 #[test]
-fn salvage_min_index_is_unchanged_after_interrupted_restart() {
+fn interrupted_salvage_requires_same_snapshot_index_on_retry() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(20_000));
+    let mut wal = create_wal(&disk, segment_size_options(20_000));
     let entries = [entry(1, 1, b"value".to_vec()), entry(1, 2, vec![b'v'; 1_000])];
     wal.save(Some(&hard_state(1, 1, 2)), &entries, true).unwrap();
     wal.close().unwrap();
@@ -380,18 +399,18 @@ fn salvage_min_index_is_unchanged_after_interrupted_restart() {
 
     for _ in 0..2 {
         disk.install(&path, &damaged_bytes);
-        let salvage = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap();
-        assert_eq!(salvage.min_index(), Index(2));
-        salvage
-            .restart(&shared_disk(&disk), &snapshot_mark(1, 2), hard_state(1, 1, 2), &[])
+        let salvaged_log = SalvagedLog::open(&shared_disk(&disk), wal_dir(), Index(2)).unwrap();
+        assert_eq!(salvaged_log.min_index(), Index(2));
+        salvaged_log
+            .restart(&shared_disk(&disk), &snapshot_record(1, 2), hard_state(1, 1, 2), &[])
             .unwrap();
     }
 }
 
 #[test]
-fn salvage_reports_damaged_head_of_only_segment_as_corrupt() {
+fn salvage_fails_if_only_segment_has_damaged_header() {
     let disk = SimDisk::new(1);
-    create_wal(&disk, small_segments(20_000)).close().unwrap();
+    create_wal(&disk, segment_size_options(20_000)).close().unwrap();
     disk.flip_bit(last_segment_path(&disk), 38, 1);
     let error = SalvagedLog::open_without_end(&shared_disk(&disk), wal_dir()).err();
     assert!(matches!(error, Some(WalError::Corrupt { .. })), "{error:?}");

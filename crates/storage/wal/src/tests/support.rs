@@ -28,13 +28,13 @@ pub(super) fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     HardState { term: Term(term), vote: MemberId(vote), commit: Index(commit) }
 }
 
-pub(super) fn snapshot_mark(term: u64, index: u64) -> SnapshotMark {
+pub(super) fn snapshot_record(term: u64, index: u64) -> SnapshotMark {
     let voters = vec![MemberId(1), MemberId(u64::MAX)];
     let conf_state = Some(ConfState { voters, ..ConfState::default() });
     SnapshotMark { index: Index(index), term: Term(term), conf_state }
 }
 
-pub(super) fn small_segments(segment_bytes: u64) -> WalOptions {
+pub(super) fn segment_size_options(segment_bytes: u64) -> WalOptions {
     WalOptions { segment_bytes, sync: true }
 }
 

@@ -9,8 +9,8 @@ use mainstay_raft::{Entry, EntryKind, HardState};
 use mainstay_types::{Index, Term};
 
 use super::support::{
-    METADATA, create_wal, entry, hard_state, last_segment_path, open_wal, small_segments,
-    snapshot_mark, wal_dir,
+    METADATA, create_wal, entry, hard_state, last_segment_path, open_wal, segment_size_options,
+    snapshot_record, wal_dir,
 };
 use crate::{SnapshotMark, Wal, WalError, WalOptions, WritePhase, exists, read, valid_snapshots};
 
@@ -82,7 +82,7 @@ fn observer_receives_each_write_phase() {
 }
 
 #[test]
-fn save_issues_one_write_and_one_sync() {
+fn saving_entries_takes_one_write_and_one_sync() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions::default());
     let steps = Arc::new(Mutex::new(Vec::new()));
@@ -99,9 +99,9 @@ fn save_issues_one_write_and_one_sync() {
 }
 
 #[test]
-fn segments_are_cut_released_and_purged() {
+fn wal_rotates_segments_and_purges_only_released_ones() {
     let disk = SimDisk::new(1);
-    let options = small_segments(1000);
+    let options = segment_size_options(1000);
     let mut wal = create_wal(&disk, options);
     let mut index = 0;
     for term in 1..=20 {
@@ -119,17 +119,20 @@ fn segments_are_cut_released_and_purged() {
             .unwrap();
         }
         wal.save(Some(&hard_state(term, 1, index)), &[], false).unwrap();
-        wal.save_snapshot(&snapshot_mark(term, index)).unwrap();
+        wal.save_snapshot(&snapshot_record(term, index)).unwrap();
     }
 
     // The log spans several segments, and can be replayed from any snapshot.
     let names = crate::list_segments(&disk, wal_dir()).unwrap();
     assert!(names.len() > 5);
-    let marks = valid_snapshots(&disk, wal_dir()).unwrap();
-    assert_eq!(marks.len(), 21);
-    assert_eq!((marks[0].clone(), marks[20].clone()), (LOG_START, snapshot_mark(20, 100)));
+    let snapshot_records = valid_snapshots(&disk, wal_dir()).unwrap();
+    assert_eq!(snapshot_records.len(), 21);
+    assert_eq!(
+        (snapshot_records[0].clone(), snapshot_records[20].clone()),
+        (LOG_START, snapshot_record(20, 100))
+    );
     for term in [0, 1, 13, 20] {
-        let start = if term == 0 { LOG_START } else { snapshot_mark(term, term * 5) };
+        let start = if term == 0 { LOG_START } else { snapshot_record(term, term * 5) };
         let replay = read(&disk, wal_dir(), &start).unwrap();
         assert_eq!(replay.entries.len() as u64, 100 - term * 5);
         assert_eq!(replay.hard_state, hard_state(20, 1, 100));
@@ -144,36 +147,37 @@ fn segments_are_cut_released_and_purged() {
     assert!(
         remaining_names[0].first_index < Index(50) && remaining_names[1].first_index >= Index(50)
     );
-    assert_eq!(read(&disk, wal_dir(), &snapshot_mark(10, 50)).unwrap().entries.len(), 50);
+    assert_eq!(read(&disk, wal_dir(), &snapshot_record(10, 50)).unwrap().entries.len(), 50);
     assert!(matches!(
         read(&disk, wal_dir(), &LOG_START),
         Err(WalError::StartsAfterSnapshot { .. })
     ));
-    assert_eq!(valid_snapshots(&disk, wal_dir()).unwrap().last(), Some(&snapshot_mark(20, 100)));
+    assert_eq!(valid_snapshots(&disk, wal_dir()).unwrap().last(), Some(&snapshot_record(20, 100)));
 
     // The purged log can be reopened and appended to.
     wal.close().unwrap();
-    let (mut wal, _) = open_wal(&disk, &snapshot_mark(20, 100), options).unwrap();
+    let (mut wal, _) = open_wal(&disk, &snapshot_record(20, 100), options).unwrap();
     wal.save(Some(&hard_state(21, 1, 100)), &[entry(21, 101, "more")], true).unwrap();
     assert_eq!(
-        read(&disk, wal_dir(), &snapshot_mark(20, 100)).unwrap().entries,
+        read(&disk, wal_dir(), &snapshot_record(20, 100)).unwrap().entries,
         [entry(21, 101, "more")]
     );
 }
 
+/// Covers a snapshot with the wrong index or term, an existing log, and a missing segment.
 #[test]
-fn wal_errors_identify_wrong_snapshot_existing_log_and_missing_segment() {
+fn wal_returns_specific_error_for_each_open_or_create_failure() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(500));
+    let mut wal = create_wal(&disk, segment_size_options(500));
     for index in 1..=50 {
         wal.save(Some(&hard_state(1, 1, index)), &[entry(1, index, vec![1; 30])], true).unwrap();
     }
-    wal.save_snapshot(&snapshot_mark(1, 30)).unwrap();
+    wal.save_snapshot(&snapshot_record(1, 30)).unwrap();
     drop(wal);
 
-    let index_error = read(&disk, wal_dir(), &snapshot_mark(1, 31)).unwrap_err();
+    let index_error = read(&disk, wal_dir(), &snapshot_record(1, 31)).unwrap_err();
     assert!(matches!(index_error, WalError::SnapshotMissing { .. }), "{index_error}");
-    let term_error = read(&disk, wal_dir(), &snapshot_mark(2, 30)).unwrap_err();
+    let term_error = read(&disk, wal_dir(), &snapshot_record(2, 30)).unwrap_err();
     assert!(term_error.is_corrupt(), "{term_error}");
 
     assert!(matches!(
@@ -206,7 +210,7 @@ fn create_fails_while_another_process_is_creating_log() {
 }
 
 #[test]
-fn save_returns_stopped_after_failed_write_or_sync() {
+fn wal_rejects_further_records_after_failed_write_or_sync() {
     for call in [FailingCall::Write, FailingCall::Sync] {
         let disk = SimDisk::new(1);
         let mut wal = create_wal(&disk, WalOptions::default());
@@ -219,8 +223,8 @@ fn save_returns_stopped_after_failed_write_or_sync() {
         assert!(matches!(error, WalError::Stopped), "{error}");
 
         wal.close().unwrap();
-        let entries = open_wal(&disk, &LOG_START, WalOptions::default()).unwrap().1.entries;
-        assert!(entries.len() <= 2 && entries[0] == entry(1, 1, "a"));
+        let (_, replay) = open_wal(&disk, &LOG_START, WalOptions::default()).unwrap();
+        assert!(replay.entries.len() <= 2 && replay.entries[0] == entry(1, 1, "a"));
     }
 }
 
@@ -263,8 +267,8 @@ fn save_rejects_invalid_records_without_writing() {
         assert!(matches!(wal.save(None, &[invalid_entry], true), Err(WalError::Invalid(_))));
     }
 
-    let incomplete_mark = SnapshotMark { conf_state: None, ..snapshot_mark(1, 1) };
-    assert!(matches!(wal.save_snapshot(&incomplete_mark), Err(WalError::Invalid(_))));
+    let incomplete_snapshot = SnapshotMark { conf_state: None, ..snapshot_record(1, 1) };
+    assert!(matches!(wal.save_snapshot(&incomplete_snapshot), Err(WalError::Invalid(_))));
     assert!(matches!(wal.save(Some(&hard_state(0, 1, 1)), &[], true), Err(WalError::Invalid(_))));
     wal.save(Some(&HardState::default()), &[], true).unwrap();
     assert_eq!(disk.steps(), steps_before);
@@ -273,7 +277,7 @@ fn save_rejects_invalid_records_without_writing() {
 #[test]
 fn segment_grows_when_next_segment_does_not_fit_on_disk() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(1000));
+    let mut wal = create_wal(&disk, segment_size_options(1000));
     disk.set_capacity(Some(1500));
     for index in 1..=15 {
         wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, index, vec![1; 20])], true).unwrap();
@@ -288,11 +292,11 @@ fn segment_grows_when_next_segment_does_not_fit_on_disk() {
 }
 
 /// Records that do not fit on a full disk stay queued, and the next save writes them first. A crash
-/// before that leaves the earlier records.
+/// before then loses only the queued records.
 #[test]
-fn saves_queued_on_full_disk_are_written_once_space_is_free() {
+fn records_queued_on_full_disk_are_written_once_space_is_free() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(1000));
+    let mut wal = create_wal(&disk, segment_size_options(1000));
     for ancestor in ["/", "/data"] {
         disk.sync_dir(ancestor.as_ref()).unwrap();
     }
@@ -374,34 +378,34 @@ fn committed_leader_snapshot_discards_diverged_entries() {
     let mut wal = create_wal(&disk, WalOptions::default());
     let old_entries: Vec<Entry> = (1..=12).map(|index| entry(1, index, "old")).collect();
     wal.save(Some(&hard_state(1, 1, 5)), &old_entries, true).unwrap();
-    let leader_mark = snapshot_mark(2, 8);
+    let leader_snapshot = snapshot_record(2, 8);
 
     // After a crash before the snapshot is committed, the old log continues.
-    wal.save_snapshot(&leader_mark).unwrap();
+    wal.save_snapshot(&leader_snapshot).unwrap();
     wal.save(Some(&hard_state(1, 1, 6)), &[entry(1, 13, "old")], true).unwrap();
     assert_eq!(read(&disk, wal_dir(), &LOG_START).unwrap().entries.len(), 13);
 
     // The snapshot is received again and committed.
-    wal.save_snapshot(&leader_mark).unwrap();
+    wal.save_snapshot(&leader_snapshot).unwrap();
     wal.save(Some(&hard_state(2, 0, 8)), &[], true).unwrap();
-    let replay = read(&disk, wal_dir(), &leader_mark).unwrap();
+    let replay = read(&disk, wal_dir(), &leader_snapshot).unwrap();
     assert_eq!((replay.entries, replay.hard_state), (Vec::new(), hard_state(2, 0, 8)));
     drop(wal);
-    let (mut wal, replay) = open_wal(&disk, &leader_mark, WalOptions::default()).unwrap();
+    let (mut wal, replay) = open_wal(&disk, &leader_snapshot, WalOptions::default()).unwrap();
     assert_eq!((replay.entries.len(), wal.last_index()), (0, Index(8)));
 
-    // Reading from before the snapshot fails, because the older entries were never committed (sim
-    // seed 501160).
+    // Replaying from before the snapshot must fail, because it would return old entries that were
+    // never committed (sim seed 501160).
     let message = read(&disk, wal_dir(), &LOG_START).unwrap_err().to_string();
     assert!(message.contains("snapshot at index 8 of term 2 replaced the entries"), "{message}");
 
     // Later entries stay, even if the snapshot is recorded again.
     let new_entries = [entry(2, 9, "new"), entry(2, 10, "new")];
     wal.save(Some(&hard_state(2, 0, 9)), &new_entries, true).unwrap();
-    wal.save_snapshot(&leader_mark).unwrap();
+    wal.save_snapshot(&leader_snapshot).unwrap();
     wal.save(Some(&hard_state(2, 0, 10)), &[], true).unwrap();
     wal.close().unwrap();
-    let (_, replay) = open_wal(&disk, &leader_mark, WalOptions::default()).unwrap();
+    let (_, replay) = open_wal(&disk, &leader_snapshot, WalOptions::default()).unwrap();
     assert_eq!(replay.entries, new_entries);
     assert!(matches!(
         read(&disk, wal_dir(), &LOG_START),
@@ -417,19 +421,19 @@ fn saving_leader_snapshot_limits_commit_to_snapshot_index() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions::default());
     wal.save(Some(&hard_state(1, 1, 0)), &[], true).unwrap();
-    wal.save_received_snapshot(&snapshot_mark(2, 8), Some(hard_state(3, 1, 10))).unwrap();
-    let replay = read(&disk, wal_dir(), &snapshot_mark(2, 8)).unwrap();
+    wal.save_received_snapshot(&snapshot_record(2, 8), Some(hard_state(3, 1, 10))).unwrap();
+    let replay = read(&disk, wal_dir(), &snapshot_record(2, 8)).unwrap();
     assert_eq!((replay.entries, replay.hard_state), (Vec::new(), hard_state(3, 1, 8)));
 
     wal.save(Some(&hard_state(3, 1, 10)), &[entry(2, 9, "new"), entry(3, 10, "new")], true)
         .unwrap();
-    let replay = read(&disk, wal_dir(), &snapshot_mark(2, 8)).unwrap();
+    let replay = read(&disk, wal_dir(), &snapshot_record(2, 8)).unwrap();
     assert_eq!((replay.entries.len(), replay.hard_state), (2, hard_state(3, 1, 10)));
 
     // Without a new hard state, the previous one is used.
-    wal.save_received_snapshot(&snapshot_mark(3, 12), None).unwrap();
+    wal.save_received_snapshot(&snapshot_record(3, 12), None).unwrap();
     assert_eq!(
-        read(&disk, wal_dir(), &snapshot_mark(3, 12)).unwrap().hard_state,
+        read(&disk, wal_dir(), &snapshot_record(3, 12)).unwrap().hard_state,
         hard_state(3, 1, 12)
     );
 }
@@ -440,15 +444,18 @@ fn local_snapshot_keeps_later_entries() {
     let mut wal = create_wal(&disk, WalOptions::default());
     let entries: Vec<Entry> = (1..=12).map(|index| entry(1, index, "kept")).collect();
     wal.save(Some(&hard_state(1, 1, 8)), &entries, true).unwrap();
-    wal.save_snapshot(&snapshot_mark(1, 8)).unwrap();
+    wal.save_snapshot(&snapshot_record(1, 8)).unwrap();
     wal.save(Some(&hard_state(2, 1, 9)), &[], true).unwrap();
-    assert_eq!(read(&disk, wal_dir(), &snapshot_mark(1, 8)).unwrap().entries, entries[8..]);
+    assert_eq!(read(&disk, wal_dir(), &snapshot_record(1, 8)).unwrap().entries, entries[8..]);
 
-    // The entry at the snapshot's index may have been written twice.
+    // Later entries are also kept if the entry at the snapshot's index replaced an older one.
     wal.save(Some(&hard_state(3, 1, 9)), &[entry(3, 10, "a"), entry(3, 11, "b")], true).unwrap();
-    wal.save_snapshot(&snapshot_mark(3, 10)).unwrap();
+    wal.save_snapshot(&snapshot_record(3, 10)).unwrap();
     wal.save(Some(&hard_state(4, 1, 10)), &[], true).unwrap();
-    assert_eq!(read(&disk, wal_dir(), &snapshot_mark(3, 10)).unwrap().entries, [entry(3, 11, "b")]);
+    assert_eq!(
+        read(&disk, wal_dir(), &snapshot_record(3, 10)).unwrap().entries,
+        [entry(3, 11, "b")]
+    );
     assert_eq!(
         read(&disk, wal_dir(), &LOG_START).unwrap().entries.len(),
         11,
@@ -460,22 +467,22 @@ fn local_snapshot_keeps_later_entries() {
 /// reaches that index through ordinary appends in later segments, the record must not become valid
 /// (sim seed 201794).
 #[test]
-fn valid_snapshots_excludes_stale_record_in_earlier_segment() {
+fn uncommitted_snapshot_stays_invalid_when_log_later_reaches_its_index() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(4096));
+    let mut wal = create_wal(&disk, segment_size_options(4096));
     wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, 1, "old")], true).unwrap();
-    wal.save_snapshot(&snapshot_mark(1, 30)).unwrap();
+    wal.save_snapshot(&snapshot_record(1, 30)).unwrap();
     for index in 2..=40 {
         wal.save(Some(&hard_state(1, 1, index)), &[entry(1, index, vec![7; 400])], true).unwrap();
     }
-    wal.save_snapshot(&snapshot_mark(1, 35)).unwrap();
+    wal.save_snapshot(&snapshot_record(1, 35)).unwrap();
     wal.close().unwrap();
 
-    let marks = valid_snapshots(&disk, wal_dir()).unwrap();
-    let indexes: Vec<u64> = marks.iter().map(|mark| mark.index.0).collect();
+    let snapshot_records = valid_snapshots(&disk, wal_dir()).unwrap();
+    let indexes: Vec<u64> = snapshot_records.iter().map(|record| record.index.0).collect();
     assert_eq!(indexes, [0, 35]);
-    for mark in &marks {
-        open_wal(&disk, mark, small_segments(4096)).unwrap();
+    for snapshot_record in &snapshot_records {
+        open_wal(&disk, snapshot_record, segment_size_options(4096)).unwrap();
     }
 }
 
@@ -500,26 +507,26 @@ fn retries_on_full_disk_result_in_one_write_and_one_sync() {
 }
 
 #[test]
-fn valid_snapshots_excludes_uncommitted_snapshot_replaced_by_entry() {
+fn uncommitted_snapshot_is_invalid_once_entry_replaces_it() {
     let disk = SimDisk::new(1);
     let mut wal = create_wal(&disk, WalOptions::default());
     let old_entries = [1, 2, 3].map(|index| entry(1, index, "old"));
     wal.save(Some(&hard_state(1, 1, 1)), &old_entries, true).unwrap();
-    wal.save_snapshot(&snapshot_mark(2, 2)).unwrap();
+    wal.save_snapshot(&snapshot_record(2, 2)).unwrap();
     wal.save(Some(&hard_state(3, 1, 3)), &old_entries[1..], true).unwrap();
 
     assert_eq!(valid_snapshots(&disk, wal_dir()).unwrap(), [LOG_START]);
     assert_eq!(read(&disk, wal_dir(), &LOG_START).unwrap().entries, old_entries);
 
-    wal.save_snapshot(&snapshot_mark(1, 2)).unwrap();
-    assert_eq!(valid_snapshots(&disk, wal_dir()).unwrap(), [LOG_START, snapshot_mark(1, 2)]);
-    assert_eq!(read(&disk, wal_dir(), &snapshot_mark(1, 2)).unwrap().entries, old_entries[2..]);
+    wal.save_snapshot(&snapshot_record(1, 2)).unwrap();
+    assert_eq!(valid_snapshots(&disk, wal_dir()).unwrap(), [LOG_START, snapshot_record(1, 2)]);
+    assert_eq!(read(&disk, wal_dir(), &snapshot_record(1, 2)).unwrap().entries, old_entries[2..]);
 }
 
 #[test]
 fn torn_tail_backup_is_skipped_on_nearly_full_disk() {
     let disk = SimDisk::new(1);
-    let mut wal = create_wal(&disk, small_segments(100_000));
+    let mut wal = create_wal(&disk, segment_size_options(100_000));
     wal.save(Some(&hard_state(1, 1, 0)), &[entry(1, 1, vec![1; 20_000])], true).unwrap();
     wal.save(None, &[entry(1, 2, vec![2; 20_000])], true).unwrap();
     drop(wal);
@@ -531,7 +538,7 @@ fn torn_tail_backup_is_skipped_on_nearly_full_disk() {
     for (free_bytes, expected_backups) in [(10_000, 0), (100_000, 0), (100 << 20, 1)] {
         let disk = disk.copy();
         disk.set_capacity(Some(disk.used_bytes() + free_bytes));
-        let (_, replay) = open_wal(&disk, &LOG_START, small_segments(100_000)).unwrap();
+        let (_, replay) = open_wal(&disk, &LOG_START, segment_size_options(100_000)).unwrap();
         assert!(replay.torn_tail.is_some());
         assert_eq!(
             disk.paths().iter().filter(|path| path.ends_with(".broken")).count(),
@@ -541,8 +548,8 @@ fn torn_tail_backup_is_skipped_on_nearly_full_disk() {
 }
 
 #[test]
-fn has_replaced_entry_requires_newer_term_in_db() {
-    let is_replaced =
+fn log_entry_is_stale_only_if_db_applied_newer_term() {
+    let is_stale_for_db_term =
         |term| crate::has_replaced_entry(&[entry(2, 5, "")], Index(4), (Index(5), Term(term)));
-    assert_eq!([0, 1, 2, 3].map(is_replaced), [false, false, false, true]);
+    assert_eq!([0, 1, 2, 3].map(is_stale_for_db_term), [false, false, false, true]);
 }

@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use mainstay_membership::{Member, Membership, V2Snapshot};
 use mainstay_raft::{ConfState, Snapshot};
 use mainstay_types::{Index, MemberId, Term, Version};
-use mainstay_wal::continuation::{DbPosition, LogContinuation};
+use mainstay_wal::recovery::{DbPosition, LogContinuation};
 use mainstay_wal::{ReplacementLog, snap};
 
 use super::db::{DbState, reused_revisions_warning};

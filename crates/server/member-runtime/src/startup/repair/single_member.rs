@@ -7,7 +7,7 @@
 
 use mainstay_raft::Snapshot;
 use mainstay_types::Index;
-use mainstay_wal::continuation::{DbPosition, LogContinuation};
+use mainstay_wal::recovery::{DbPosition, LogContinuation};
 use mainstay_wal::{WalMetadata, snap};
 
 use super::Repair;

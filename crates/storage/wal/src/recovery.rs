@@ -21,10 +21,10 @@ use mainstay_types::{Index, MemberId, Term};
 use crate::error::{IoContext, WalError};
 use crate::name::list_segments;
 use crate::record::{BOOTSTRAP_TERM, SnapshotMark, WalMetadata, WalRecordContent, WalRecordKind};
+use crate::replacement::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
 use crate::replay::open_segments;
-use crate::restart::{ReplacementLog, remove_old_broken_segments, set_segments_aside};
 use crate::resync::{RecordGap, ResyncPoint};
-use crate::segment::{RecordPosition, RecordVisitor, Segment, read_head, read_segment};
+use crate::segment::{RecordPosition, RecordVisitor, Segment, read_segment, read_segment_head};
 use crate::snap;
 
 /// The position in the Raft log up to which a database has applied entries.
@@ -32,7 +32,7 @@ use crate::snap;
 pub struct DbPosition {
     /// The last applied entry, or 0 for an empty database.
     pub index: Index,
-    /// The term of that entry, or 0 if the database does not record it.
+    /// The term of the last applied entry, or 0 if the database does not record it.
     pub term: Term,
     /// Whether the member is the only voter, so that no other leader replaces its entries.
     pub is_only_voter: bool,
@@ -82,6 +82,7 @@ pub enum LogDbMismatch {
 
 /// The part of a log that follows a database's applied index. Earlier entries are not kept.
 #[derive(Debug)]
+// RENAME LogContinuation=RecoverableLog
 pub struct LogContinuation {
     db: DbPosition,
     metadata: Option<WalMetadata>,
@@ -96,17 +97,17 @@ pub struct LogContinuation {
     newest_snapshot_index: Index,
     /// The members in snapshots and configuration changes after `db.index`.
     later_members: BTreeSet<MemberId>,
-    /// Whether the cluster may have started with data that no entry contains.
-    may_be_restored: bool,
+    /// Whether the cluster may have been restored from a backup, whose data is not in any entry.
+    may_be_restored_cluster: bool,
     /// Whether damage follows the last readable entry, and may hide further ones.
     may_lack_entries: bool,
     /// Whether damage follows the last readable hard state.
     may_lack_hard_state: bool,
-    /// Whether the first damage after the recovered entries is of a kind that lost writes cannot
-    /// cause. `None` without such damage.
+    /// The cause of the first damage after the recovered entries: `true` for corruption, `false`
+    /// if dropped writes can explain it, and `None` if there is no such damage.
     is_stopped_by_corruption: Option<bool>,
     corrected_records: u64,
-    /// Whether an interrupted recovery has left old segments before its new one.
+    /// Whether an earlier recovery wrote its new segment, but crashed before renaming the old ones.
     is_resumed_recovery: bool,
 }
 
@@ -125,7 +126,8 @@ impl LogContinuation {
         let segments =
             open_segments(disk, wal_dir, &list_segments(disk, wal_dir)?, OpenMode::Read)?;
         let head_crcs = segments.iter().map(read_head_crc).collect::<Result<Vec<_>, _>>()?;
-        // Only the first segment of a log starts with checksum 0.
+        // Only the first segment of a log starts with checksum 0. Skip any segments before it,
+        // which an interrupted recovery has left over from the old log.
         let first_segment = head_crcs.iter().rposition(|crc| *crc == Some(0)).unwrap_or(0);
 
         let mut log = LogContinuation {
@@ -137,7 +139,7 @@ impl LogContinuation {
             last_known_index: Index(0),
             newest_snapshot_index: Index(0),
             later_members: BTreeSet::new(),
-            may_be_restored: false,
+            may_be_restored_cluster: false,
             may_lack_entries: false,
             may_lack_hard_state: false,
             is_stopped_by_corruption: None,
@@ -156,19 +158,21 @@ impl LogContinuation {
             crc = visitor.read(segment, crc)?;
         }
 
-        log.compare_with_db();
+        log.detect_lost_log_end();
         log.add_snap_files(disk, snap_dir)?;
         Ok(log)
     }
 
-    /// Returns the owner of the log, if a new log can be built on the database.
+    /// Checks that the log and the database can be combined, and returns the owner of the log.
     ///
     /// # Errors
     /// Fails if the owner is unknown, the log cannot rebuild an empty database, or the two have
     /// different histories.
+    // RENAME check=check_matches_db
     pub fn check(&self) -> Result<WalMetadata, LogDbMismatch> {
         let metadata = self.metadata.ok_or(LogDbMismatch::UnknownOwner)?;
-        if self.db.index == Index(0) && (self.may_be_restored || self.last_term() <= BOOTSTRAP_TERM)
+        if self.db.index == Index(0)
+            && (self.may_be_restored_cluster || self.last_term() <= BOOTSTRAP_TERM)
         {
             return Err(LogDbMismatch::IncompleteHistory);
         }
@@ -185,11 +189,12 @@ impl LogContinuation {
     }
 
     /// Returns what is or may be lost, or `None` if the log is complete after the database.
+    // RENAME loss=lost_entries
     pub fn loss(&self) -> Option<LostEntries> {
         let first_lost_index = self.last_index().next();
         let last_lost_index =
             Some(self.last_known_index).filter(|index| *index >= first_lost_index);
-        // In a cluster with a single voter, no other member depends on its vote.
+        // A lost vote is harmless for the only voter, because no other member depends on it.
         let may_lack_vote = self.may_lack_hard_state && !self.db.is_only_voter;
         let is_end_unknown = self.may_lack_entries || may_lack_vote;
         (last_lost_index.is_some() || is_end_unknown).then_some(LostEntries {
@@ -199,8 +204,8 @@ impl LogContinuation {
         })
     }
 
-    /// Returns whether a disk that dropped the latest writes to the log explains the loss. Upstream
-    /// etcd starts on such a log, and exits on other damage.
+    /// Returns whether the loss can be explained by a disk that dropped the latest writes. Upstream
+    /// etcd starts normally with such a log, but exits if the log has any other damage.
     pub fn is_loss_from_dropped_writes(&self) -> bool {
         self.is_stopped_by_corruption == Some(false)
     }
@@ -218,6 +223,7 @@ impl LogContinuation {
     }
 
     /// Returns the number of damaged records that were corrected using their checksums.
+    // RENAME corrected_records=corrected_record_count
     pub fn corrected_records(&self) -> u64 {
         self.corrected_records
     }
@@ -226,10 +232,11 @@ impl LogContinuation {
     /// configuration at that index.
     ///
     /// # Errors
-    /// Fails under the same conditions as [`LogContinuation::check`].
+    /// Fails under the same conditions as [`Self::check_matches_db`].
+    // RENAME new_log=build_replacement_log
     pub fn new_log(&self, conf_state: ConfState) -> Result<ReplacementLog, LogDbMismatch> {
         let metadata = self.check()?;
-        let mark = if self.db.index == Index(0) {
+        let snapshot_record = if self.db.index == Index(0) {
             SnapshotMark::default()
         } else {
             let term = self.db_term();
@@ -238,17 +245,22 @@ impl LogContinuation {
 
         let mut hard_state = self.hard_state;
         hard_state.commit = hard_state.commit.clamp(self.db.index, self.last_index());
-        let last_term = self.last_term().max(mark.term);
+        let last_term = self.last_term().max(snapshot_record.term);
         if hard_state.term < last_term {
             hard_state.term = last_term;
             hard_state.vote = MemberId::NONE;
         }
-        Ok(ReplacementLog { metadata, mark, hard_state, entries: self.entries.clone() })
+        Ok(ReplacementLog {
+            metadata,
+            mark: snapshot_record,
+            hard_state,
+            entries: self.entries.clone(),
+        })
     }
 
     /// Replaces the log that was read with `new_log`, and keeps its segments as `NAME.wal.broken`.
-    /// If the newest one may have entries that were not recovered, it becomes `NAME.wal.lost`,
-    /// which no later recovery removes.
+    /// If entries may have been lost, the newest segment becomes `NAME.wal.lost` instead, which no
+    /// later recovery removes.
     ///
     /// # Errors
     /// Fails on an I/O error. The recovery can then be repeated.
@@ -263,9 +275,9 @@ impl LogContinuation {
         }
         let old_segments = new_log.write(disk, dir)?;
 
-        let lost_count = usize::from(self.loss().is_some());
+        let lost_segment_count = usize::from(self.loss().is_some());
         let (recovered_segments, lost_segments) =
-            old_segments.split_at(old_segments.len().saturating_sub(lost_count));
+            old_segments.split_at(old_segments.len().saturating_sub(lost_segment_count));
         set_segments_aside(disk, dir, recovered_segments, "broken")?;
         set_segments_aside(disk, dir, lost_segments, "lost")
     }
@@ -313,22 +325,24 @@ impl LogContinuation {
         }
     }
 
-    fn add_snapshot(&mut self, mark: &SnapshotMark) {
-        self.last_known_index = self.last_known_index.max(mark.index);
-        self.newest_snapshot_index = self.newest_snapshot_index.max(mark.index);
-        self.may_be_restored |= mark.may_be_from_restore();
-        if mark.index == self.db.index {
-            self.applied_term = Some(mark.term);
+    fn add_snapshot(&mut self, snapshot_record: &SnapshotMark) {
+        self.last_known_index = self.last_known_index.max(snapshot_record.index);
+        self.newest_snapshot_index = self.newest_snapshot_index.max(snapshot_record.index);
+        self.may_be_restored_cluster |= snapshot_record.may_be_from_restore();
+        if snapshot_record.index == self.db.index {
+            self.applied_term = Some(snapshot_record.term);
         }
-        if mark.index <= self.db.index {
+        if snapshot_record.index <= self.db.index {
             return;
         }
 
-        if let Some(conf_state) = &mark.conf_state {
+        if let Some(conf_state) = &snapshot_record.conf_state {
             self.later_members.extend(conf_state.voters.iter().chain(&conf_state.learners));
         }
-        let position = self.entries.binary_search_by_key(&mark.index, |entry| entry.index);
-        let matches_log = position.is_ok_and(|position| self.entries[position].term == mark.term);
+        let position =
+            self.entries.binary_search_by_key(&snapshot_record.index, |entry| entry.index);
+        let matches_log =
+            position.is_ok_and(|position| self.entries[position].term == snapshot_record.term);
         if !matches_log && !self.db.is_only_voter {
             // A leader's snapshot has replaced the uncommitted entries.
             self.truncate_after(self.hard_state.commit);
@@ -343,7 +357,8 @@ impl LogContinuation {
         }
 
         if gap != RecordGap::Many && self.last_known_index < self.db.index {
-            // A single record can hold at most the next entry, which is already applied.
+            // One damaged record hides at most the next entry. The database has already applied
+            // that index, so nothing is lost.
             self.last_known_index = self.last_known_index.next();
             return;
         }
@@ -351,8 +366,9 @@ impl LogContinuation {
         self.may_lack_entries = true;
         self.is_stopped_by_corruption.get_or_insert(!looks_like_lost_write);
 
-        // The gap may hide the snapshot record of a restore, or entries of another leader.
-        self.may_be_restored |= self.last_term() <= BOOTSTRAP_TERM;
+        // The gap may hide the snapshot record of a restore. It may also hide entries of another
+        // leader, which would have replaced the uncommitted entries read so far.
+        self.may_be_restored_cluster |= self.last_term() <= BOOTSTRAP_TERM;
         if !self.db.is_only_voter {
             self.truncate_after(self.hard_state.commit);
         }
@@ -361,9 +377,9 @@ impl LogContinuation {
         }
     }
 
-    /// Detects a log that looks intact but has lost its end, which shows in the database having
-    /// applied an entry that the log lacks.
-    fn compare_with_db(&mut self) {
+    /// Detects a log that looks intact but has lost its end. The evidence is that the database has
+    /// applied an entry that is not in the log.
+    fn detect_lost_log_end(&mut self) {
         let was_replaced = self.hard_state.commit < self.db.index
             && self.applied_term.is_some_and(|term| term < self.db.term);
         if was_replaced || self.last_known_index < self.db.index {
@@ -397,14 +413,14 @@ impl LogContinuation {
 
 /// Returns the checksum with which a segment starts, or `None` if its head is damaged.
 fn read_head_crc(segment: &Segment) -> Result<Option<u32>, WalError> {
-    match read_head(segment) {
+    match read_segment_head(segment) {
         Ok(head) => Ok(Some(head.crc)),
         Err(error) if error.is_corrupt() => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// Adds the records of one segment to a [`LogContinuation`].
+/// Adds the records of one segment to a [`RecoverableLog`].
 struct SegmentVisitor<'a> {
     log: &'a mut LogContinuation,
     is_last: bool,
@@ -443,7 +459,7 @@ impl SegmentVisitor<'_> {
 }
 
 impl RecordVisitor for SegmentVisitor<'_> {
-    fn on_content(
+    fn on_record(
         &mut self,
         position: &RecordPosition<'_>,
         content: WalRecordContent,
@@ -463,20 +479,21 @@ impl RecordVisitor for SegmentVisitor<'_> {
                 log.may_lack_hard_state = false;
                 log.last_known_index = log.last_known_index.max(hard_state.commit);
             }
-            WalRecordContent::Snapshot(mark) => log.add_snapshot(&mark),
+            WalRecordContent::Snapshot(snapshot_record) => log.add_snapshot(&snapshot_record),
             WalRecordContent::Entry(entry) => log.add_entry(entry),
         }
         Ok(())
     }
 
-    fn continues_after_damage(&self, _is_in_head: bool) -> bool {
+    fn continues_after_damage(&self, _is_in_segment_head: bool) -> bool {
         true
     }
 
     fn trusts_records_after(&self, resync_point: &ResyncPoint, _may_be_torn: bool) -> bool {
         if self.is_last {
-            // Entries are applied only after they are synced. If the database is ahead of the
-            // damage, it is therefore not a torn write that exposes a forged value.
+            // Entries are applied only after they are synced. If the database has applied an entry
+            // after the damage, the damage is not a torn write, so the records that follow it
+            // cannot be the middle of a client's value.
             let index_before_later_gap = resync_point.index_before_later_gap.unwrap_or_default();
             self.log.last_known_index.max(index_before_later_gap) < self.log.db.index
         } else {
@@ -492,7 +509,7 @@ impl RecordVisitor for SegmentVisitor<'_> {
         self.log.corrected_records += 1;
     }
 
-    fn on_damage(
+    fn on_damaged_records(
         &mut self,
         _: &RecordPosition<'_>,
         gap: RecordGap,

@@ -8,7 +8,7 @@ use mainstay_env_sim::{CrashEffect, SimDisk};
 use mainstay_raft::Snapshot;
 use mainstay_types::{Index, Term};
 
-use super::support::snapshot_mark;
+use super::support::snapshot_record;
 use crate::{SnapshotMark, WalError, snap};
 
 fn snap_dir() -> &'static Path {
@@ -16,7 +16,7 @@ fn snap_dir() -> &'static Path {
 }
 
 fn snapshot(term: u64, index: u64) -> Snapshot {
-    let conf_state = snapshot_mark(term, index).conf_state.unwrap();
+    let conf_state = snapshot_record(term, index).conf_state.unwrap();
     let data = Bytes::from(format!("the state at {index}"));
     Snapshot { data, index: Index(index), term: Term(term), conf_state }
 }
@@ -28,22 +28,27 @@ fn disk_with_snapshots(count: u64) -> (SimDisk, Vec<SnapshotMark>) {
     for number in 1..=count {
         snap::save(&disk, snap_dir(), &snapshot(number, number * 10)).unwrap();
     }
-    (disk, (1..=count).map(|number| snapshot_mark(number, number * 10)).collect())
+    (disk, (1..=count).map(|number| snapshot_record(number, number * 10)).collect())
 }
 
 #[test]
-fn load_newest_returns_newest_snapshot_recorded_in_log() {
-    let (disk, marks) = disk_with_snapshots(3);
-    let load = |marks: &[SnapshotMark]| snap::load_newest(&disk, snap_dir(), marks).unwrap();
-    assert_eq!(load(&marks).0, Some(snapshot(3, 30)));
-    assert_eq!(load(&marks[..2]).0, Some(snapshot(2, 20)));
-    assert_eq!(load(&[snapshot_mark(9, 30)]).0, None);
-    assert!(load(&marks).1.is_empty());
+fn newest_snap_file_recorded_in_log_is_loaded() {
+    let (disk, snapshot_records) = disk_with_snapshots(3);
+    let load_snapshot = |snapshot_records: &[SnapshotMark]| {
+        let (snapshot, broken_files) =
+            snap::load_newest(&disk, snap_dir(), snapshot_records).unwrap();
+        assert!(broken_files.is_empty());
+        snapshot
+    };
+
+    assert_eq!(load_snapshot(&snapshot_records), Some(snapshot(3, 30)));
+    assert_eq!(load_snapshot(&snapshot_records[..2]), Some(snapshot(2, 20)));
+    assert_eq!(load_snapshot(&[snapshot_record(9, 30)]), None);
 }
 
 #[test]
-fn load_newest_falls_back_to_older_snapshot_after_any_bit_flip() {
-    let (intact_disk, marks) = disk_with_snapshots(2);
+fn older_snap_file_is_loaded_if_newest_has_flipped_bit() {
+    let (intact_disk, snapshot_records) = disk_with_snapshots(2);
     let path = "/snap/0000000000000002-0000000000000014.snap";
     let file_len = intact_disk.contents(path).unwrap().len() as u64;
 
@@ -53,7 +58,7 @@ fn load_newest_falls_back_to_older_snapshot_after_any_bit_flip() {
             disk.flip_bit(path, offset, bit);
 
             let (loaded_snapshot, broken_files) =
-                snap::load_newest(&disk, snap_dir(), &marks).unwrap();
+                snap::load_newest(&disk, snap_dir(), &snapshot_records).unwrap();
             assert_eq!(loaded_snapshot, Some(snapshot(1, 10)), "{offset}.{bit}");
             assert_eq!(broken_files.len(), 1);
             assert!(broken_files[0].error.is_corrupt());
@@ -94,7 +99,7 @@ fn purge_removes_oldest_snap_files() {
         snap::list(&disk, snap_dir()).unwrap().iter().map(|name| name.index.0).collect();
     assert_eq!(indexes, [30, 40, 50]);
 
-    // A crash may leave a newest file that the log has not recorded.
+    // A file that the log has not recorded, as after a crash, is neither counted nor removed.
     assert_eq!(snap::purge(&disk, snap_dir(), Index(40), 0).unwrap(), 1, "one is always kept");
     let remaining_names = snap::list(&disk, snap_dir()).unwrap();
     assert_eq!(remaining_names.iter().map(|name| name.index.0).collect::<Vec<_>>(), [40, 50]);
@@ -119,8 +124,9 @@ fn snap_file_save_rejects_empty_snapshot() {
 }
 
 #[test]
-fn load_newest_skips_snapshot_with_unreadable_sector() {
-    let (disk, marks) = disk_with_snapshots(2);
+fn snap_file_with_unreadable_sector_is_skipped() {
+    let (disk, snapshot_records) = disk_with_snapshots(2);
     disk.break_sector("/snap/0000000000000002-0000000000000014.snap", 0);
-    assert_eq!(snap::load_newest(&disk, snap_dir(), &marks).unwrap().0, Some(snapshot(1, 10)));
+    let (loaded_snapshot, _) = snap::load_newest(&disk, snap_dir(), &snapshot_records).unwrap();
+    assert_eq!(loaded_snapshot, Some(snapshot(1, 10)));
 }

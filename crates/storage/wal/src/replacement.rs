@@ -13,8 +13,8 @@ use crate::name::{SegmentName, list_segments};
 use crate::record::{RecordEncoder, SnapshotMark, WalMetadata};
 use crate::wal::lock_file;
 
-/// Bytes allocated after the last record. They show that no later segment is missing
-/// ([`crate::Wal::may_lack_end`]).
+/// Number of bytes preallocated after the last record. Without them, the segment would look as if
+/// it had a successor that is missing ([`crate::Wal::may_be_missing_last_segment`]).
 const SPARE_BYTES: u64 = 4096;
 /// Encoded records are written out whenever the buffer reaches this size.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -25,6 +25,7 @@ pub struct ReplacementLog {
     /// The owner of the log.
     pub metadata: WalMetadata,
     /// The snapshot after which the log starts. Its `.snap` file and database must be durable.
+    // RENAME mark=snapshot_record
     pub mark: SnapshotMark,
     /// The hard state, whose commit index is between the snapshot and the last entry.
     pub hard_state: HardState,
@@ -33,8 +34,9 @@ pub struct ReplacementLog {
 }
 
 impl ReplacementLog {
-    /// Adds the log to `dir` as its newest segment, and returns the old segments. No member accepts
-    /// the log until the caller has removed those, because the checksum chain is broken.
+    /// Adds the log to `dir` as its newest segment, and returns the old segments. The caller must
+    /// remove them before a member can start, because the new segment does not continue their
+    /// checksum.
     ///
     /// # Errors
     /// Fails on an I/O error, leaving the old segments unchanged.
@@ -78,7 +80,7 @@ impl ReplacementLog {
         encoder.encode_crc();
         encoder.encode_metadata(self.metadata);
         encoder.encode_snapshot(&self.mark);
-        // The hard state commits the snapshot, which makes its record valid.
+        // A snapshot record is valid only once its index is committed, so add a hard state.
         encoder.encode_state(&HardState { commit: self.mark.index, ..self.hard_state });
 
         let mut offset = 0;
@@ -122,8 +124,8 @@ pub(crate) fn set_segments_aside(
     for name in names {
         let path = dir.join(name.to_string());
         let mut new_path = dir.join(format!("{name}.{suffix}"));
-        // The backup of a torn segment has the same name. Keep it, because it is the only copy
-        // of the truncated bytes.
+        // The backup of a torn segment may already have this name. Do not overwrite it, because
+        // it is the only copy of the truncated bytes.
         if disk.metadata(&new_path).context("look at", &new_path)?.is_some() {
             new_path = dir.join(format!("{name}.{suffix}.{suffix}"));
         }
