@@ -1,4 +1,7 @@
 //! Member startup: loads the data directory and repairs damaged files.
+//!
+//! "The log" is the Raft log in the WAL. A *marker* is a small file in `member/mainstay` that
+//! records a problem for later startups to act on. Start reading at `boot`, then see `repair`.
 
 pub(crate) mod boot;
 pub mod damage_marker;

@@ -2,6 +2,10 @@
 //!
 //! The member's identity, the membership and all acknowledged writes come from the log. As in
 //! etcd, the bootstrap flags are ignored once the directory has a log.
+//!
+//! An *index checkpoint* is a saved copy of the in-memory key index, which saves startup from
+//! reading the whole database. A *received database* is the `.snap.db` file that comes with a
+//! leader's snapshot.
 
 #[cfg(test)]
 mod tests;
@@ -48,13 +52,14 @@ pub struct BootedMember {
     pub identity: MemberIdentity,
     /// The log, open for writing.
     pub wal: Wal,
-    /// The database, shared with `machine`.
+    /// The database, shared with the state machine.
     pub backend: Backend,
     /// The replicated state.
+    // RENAME machine=state_machine
     pub machine: StateMachine,
     /// The Raft node, initialized from the log.
     pub raft_node: RaftNode,
-    /// Index of the last entry applied to `machine`.
+    /// Index of the last entry applied to the state machine.
     pub applied_index: Index,
     /// Whether the member was created during this startup.
     pub is_new: bool,
@@ -71,6 +76,7 @@ pub trait BootHooks {
     fn adjust_wal_options(&mut self, _options: &mut WalOptions) {}
 
     /// Adjusts the configuration of the Raft node.
+    // RENAME adjust_member_config=adjust_raft_node_config
     fn adjust_member_config(&mut self, _config: &mut RaftNodeConfig) {}
 
     /// Returns the number of unused bytes at which the database is defragmented during startup.
@@ -90,15 +96,17 @@ pub trait BootHooks {
     }
 
     /// Called with the state machine if it was loaded from an index checkpoint.
-    fn on_checkpoint_loaded(&mut self, _machine: &StateMachine) {}
+    // RENAME on_checkpoint_loaded=on_index_checkpoint_loaded
+    fn on_checkpoint_loaded(&mut self, _state_machine: &StateMachine) {}
 }
 
 impl BootHooks for () {}
 
 /// Boots a member from `options.data_dir`, creating the directory if it is missing.
 ///
-/// [`crate::Driver::start`] boots the member before it spawns any threads. `seed` determines the
-/// database's lineage, Raft's election timeouts and the contexts of read index requests.
+/// [`crate::MemberRuntime::start`] boots the member before it spawns any threads. `seed` determines
+/// the random values: the ID of the database's commit history (its lineage), Raft's election
+/// timeouts, and the contexts of read index requests.
 ///
 /// # Errors
 /// Fails if the directory cannot be accessed, or if its files are damaged or inconsistent.
@@ -112,16 +120,16 @@ pub fn boot(
     let is_new = !mainstay_wal::exists(&**disk, &wal_path)?;
     prepare_directories(&**disk, options, is_new)?;
 
-    let startup = Startup { disk, options, seed, hooks };
+    let context = BootContext { disk, options, seed, hooks };
     if !is_new {
-        return startup.open();
+        return context.open_existing_member();
     }
     ensure_no_data_without_log(disk, options)?;
-    startup.create()
+    context.create_new_member()
 }
 
 /// The arguments of [`boot`], which all startup steps share.
-struct Startup<'a> {
+struct BootContext<'a> {
     disk: &'a Arc<dyn Disk>,
     options: &'a RuntimeOptions,
     seed: u64,
@@ -227,8 +235,8 @@ pub fn ensure_no_data_without_log(
     let metadata = disk.metadata(&db_path).map_err(disk_error("look at", &db_path))?;
     if metadata.is_some_and(|metadata| metadata.len > 0) {
         let db_options = BackendOptions { no_sync: options.no_fsync, ..BackendOptions::default() };
-        let backend = Backend::open(Arc::clone(disk), &db_path, db_options, &mut |_, _, _| {});
-        let description = match backend.and_then(|backend| backend.meta()) {
+        let open_result = Backend::open(Arc::clone(disk), &db_path, db_options, &mut |_, _, _| {});
+        let description = match open_result.and_then(|open_result| open_result.meta()) {
             // The first startup was interrupted before it created the log.
             Ok(meta) if meta.applied_index.0 == 0 => None,
             Ok(meta) => Some(format!("holds everything up to log entry {}", meta.applied_index)),
@@ -267,7 +275,7 @@ fn missing_log_error(options: &RuntimeOptions, file: &Path, description: &str) -
 }
 
 /// Defragments the database during startup if that frees at least `threshold_bytes`.
-fn defragment(
+fn defragment_if_above_threshold(
     options: &RuntimeOptions,
     backend: &Backend,
     threshold_bytes: u64,
@@ -276,12 +284,12 @@ fn defragment(
         return Ok(());
     }
 
-    let size = backend.size();
+    let db_size = backend.size();
     let size_in_use = backend.size_in_use();
-    if size.saturating_sub(size_in_use) < threshold_bytes {
+    if db_size.saturating_sub(size_in_use) < threshold_bytes {
         tracing::info!(
-            "current-db-size-bytes" = size,
-            "current-db-size" = format_bytes(size),
+            "current-db-size-bytes" = db_size,
+            "current-db-size" = format_bytes(db_size),
             "current-db-size-in-use-bytes" = size_in_use,
             "current-db-size-in-use" = format_bytes(size_in_use),
             "bootstrap-defrag-threshold-bytes" = threshold_bytes,
@@ -293,8 +301,8 @@ fn defragment(
 
     tracing::info!(
         path = %options.db_path().display(),
-        "current-db-size-bytes" = size,
-        "current-db-size" = format_bytes(size),
+        "current-db-size-bytes" = db_size,
+        "current-db-size" = format_bytes(db_size),
         "current-db-size-in-use-bytes" = size_in_use,
         "current-db-size-in-use" = format_bytes(size_in_use),
         "defragmenting"
@@ -308,16 +316,16 @@ fn defragment(
         result => result?,
     }
 
-    let new_size = backend.size();
+    let new_db_size = backend.size();
     let new_size_in_use = backend.size_in_use();
     mainstay_events::emit!(
         options.events,
         Defragmentation,
         info,
         path = %options.db_path().display(),
-        "current-db-size-bytes-diff" = new_size as i64 - size as i64,
-        "current-db-size-bytes" = new_size,
-        "current-db-size" = format_bytes(new_size),
+        "current-db-size-bytes-diff" = new_db_size as i64 - db_size as i64,
+        "current-db-size-bytes" = new_db_size,
+        "current-db-size" = format_bytes(new_db_size),
         "current-db-size-in-use-bytes-diff" = new_size_in_use as i64 - size_in_use as i64,
         "current-db-size-in-use-bytes" = new_size_in_use,
         "current-db-size-in-use" = format_bytes(new_size_in_use),
@@ -336,7 +344,7 @@ fn checksummed_db_options(
 }
 
 /// Loads the state machine from the index checkpoint. Returns `None` if there is no usable one.
-fn resume_machine(
+fn load_from_index_checkpoint(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
     identity: MemberIdentity,
@@ -353,11 +361,12 @@ fn resume_machine(
         db_options,
         state_machine_options(options),
     ) {
-        Ok(machine) => {
+        Ok(state_machine) => {
             tracing::info!(path = %path.display(), "loaded the key index checkpoint");
-            Ok(Some(machine))
+            Ok(Some(state_machine))
         }
-        // Do not retry: a second sync would succeed without writing what the first one lost.
+        // Do not fall back to opening the database normally. After a failed sync, a second one
+        // would report success without writing the data that the first one lost.
         Err(IndexCheckpointError::Load(StateLoadError::Backend(error)))
             if is_failed_sync(&error) =>
         {
@@ -377,25 +386,25 @@ fn resume_machine(
 }
 
 fn is_failed_sync(error: &BackendError) -> bool {
-    matches!(error, BackendError::Bolt(mainstay_bolt::Error::Disk { operation: doing, .. }) if doing == "sync")
+    matches!(error, BackendError::Bolt(mainstay_bolt::Error::Disk { operation, .. }) if operation == "sync")
 }
 
 /// Opens the member's own database and verifies the checksum of every page.
-pub(crate) fn open_machine(
+pub(crate) fn open_state_machine(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
     identity: MemberIdentity,
     seed: u64,
 ) -> Result<StateMachine, BootError> {
     let db_options = checksummed_db_options(options, identity, seed);
-    let machine = StateMachine::open(
+    let state_machine = StateMachine::open(
         Arc::clone(disk),
         &options.db_path(),
         db_options,
         state_machine_options(options),
     )?;
-    log_checksum_state(&machine.backend().checksum_state(), options);
-    Ok(machine)
+    log_checksum_state(&state_machine.backend().checksum_state(), options);
+    Ok(state_machine)
 }
 
 /// Logs a message if the database was opened without verifying its page checksums.
@@ -408,11 +417,11 @@ fn log_checksum_state(state: &ChecksumState, options: &RuntimeOptions) {
                 "accepted the database pages without verification: they have no checksums yet"
             );
         }
-        ChecksumState::Discarded { reason: why, mismatched_pages: differ } => {
+        ChecksumState::Discarded { reason, mismatched_pages } => {
             tracing::warn!(
                 path = %options.checksums_path().display(),
-                why,
-                "pages-that-differ" = differ,
+                why = reason,
+                "pages-that-differ" = mismatched_pages,
                 "accepted the database pages without verification: the checksums do not belong to \
                  this database (another etcd wrote to it, it was replaced, the disk was full, or \
                  power was lost)"
@@ -422,7 +431,7 @@ fn log_checksum_state(state: &ChecksumState, options: &RuntimeOptions) {
 }
 
 /// Opens the database at `db_path`, which has no page checksums.
-pub(crate) fn open_machine_at(
+pub(crate) fn open_state_machine_at(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
     db_path: &Path,
@@ -431,14 +440,14 @@ pub(crate) fn open_machine_at(
     Ok(StateMachine::open(Arc::clone(disk), db_path, db_options, state_machine_options(options))?)
 }
 
-impl Startup<'_> {
+impl BootContext<'_> {
     fn wal_options(&mut self) -> WalOptions {
         let mut options = WalOptions { sync: !self.options.no_fsync, ..WalOptions::default() };
         self.hooks.adjust_wal_options(&mut options);
         options
     }
 
-    fn member_config(&mut self, member_id: MemberId) -> RaftNodeConfig {
+    fn raft_node_config(&mut self, member_id: MemberId) -> RaftNodeConfig {
         let options = self.options;
         let election_ticks = u32::try_from(options.election_ticks()).unwrap_or(u32::MAX);
         let mut config = RaftNodeConfig::new(member_id);
@@ -462,7 +471,8 @@ impl Startup<'_> {
         config.catchup_bytes = options.limits.catchup;
         config.proposals_waiting_bytes = 2 * options.limits.proposals;
         config.raft.max_unapplied_bytes = options.limits.backlog;
-        // A follower with the same memory limit would drop entries that exceed its backlog.
+        // Send no more than a follower with the same memory limit can hold as unapplied entries,
+        // because it would drop the rest.
         config.raft.max_inflight_bytes =
             options.limits.backlog.max(config.raft.max_size_per_message);
 
@@ -471,34 +481,34 @@ impl Startup<'_> {
     }
 
     /// Creates the database and the log of a new member.
-    fn create(mut self) -> Result<BootedMember, BootError> {
+    fn create_new_member(mut self) -> Result<BootedMember, BootError> {
         let options = self.options;
-        let (member_id, cluster) = match &options.bootstrap {
+        let (member_id, cluster_id) = match &options.bootstrap {
             Bootstrap::New { local_id: member_id, members } => {
                 (*member_id, membership::cluster_id(members.iter().map(|member| member.id)))
             }
-            Bootstrap::Join { local_id: member_id, cluster, .. } => (*member_id, *cluster),
+            Bootstrap::Join { local_id: member_id, cluster: cluster_id, .. } => {
+                (*member_id, *cluster_id)
+            }
         };
-        let identity = MemberIdentity { cluster, member: member_id };
+        let identity = MemberIdentity { cluster: cluster_id, member: member_id };
 
-        let machine = open_machine(self.disk, options, identity, self.seed)?;
-        let backend = machine.backend().clone();
-        defragment(
+        let state_machine = open_state_machine(self.disk, options, identity, self.seed)?;
+        let backend = state_machine.backend().clone();
+        defragment_if_above_threshold(
             options,
             &backend,
             options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20),
         )?;
 
         let wal_path = options.wal_path();
-        let metadata = WalMetadata { member: member_id, cluster };
+        let metadata = WalMetadata { member: member_id, cluster: cluster_id };
         let wal_options = self.wal_options();
         let wal = Wal::create_with(Arc::clone(self.disk), &wal_path, metadata, wal_options)?;
 
-        let config = self.member_config(member_id);
+        let config = self.raft_node_config(member_id);
         let raft_node = match &options.bootstrap {
-            Bootstrap::New { members, .. } => {
-                RaftNode::bootstrap(config, bootstrap_peers(members))?
-            }
+            Bootstrap::New { members, .. } => RaftNode::bootstrap(config, initial_voters(members))?,
             // A joining member learns everything from the leader.
             Bootstrap::Join { .. } => RaftNode::new(
                 config,
@@ -512,7 +522,7 @@ impl Startup<'_> {
             identity,
             wal,
             backend,
-            machine,
+            machine: state_machine,
             raft_node,
             applied_index: Index(0),
             is_new: true,
@@ -522,7 +532,7 @@ impl Startup<'_> {
 
     /// Loads an existing member from a directory that has a log.
     #[expect(clippy::too_many_lines, reason = "the order of the startup steps matters")]
-    fn open(mut self) -> Result<BootedMember, BootError> {
+    fn open_existing_member(mut self) -> Result<BootedMember, BootError> {
         let disk = self.disk;
         let options = self.options;
         let db_path = options.db_path();
@@ -535,45 +545,51 @@ impl Startup<'_> {
         let identity =
             MemberIdentity { cluster: replay.metadata.cluster, member: replay.metadata.member };
 
-        let mut machine = match resume_machine(disk, options, identity, self.seed)? {
-            Some(machine) => {
-                self.hooks.on_checkpoint_loaded(&machine);
-                machine
-            }
-            None => open_machine(disk, options, identity, self.seed)?,
-        };
-        finish_snapshot_install(disk, options, snapshot.as_ref(), &mut machine)?;
-        complete_membership(&mut machine, snapshot.as_ref(), &replay.entries)?;
-        let backend = machine.backend().clone();
+        let mut state_machine =
+            match load_from_index_checkpoint(disk, options, identity, self.seed)? {
+                Some(state_machine) => {
+                    self.hooks.on_checkpoint_loaded(&state_machine);
+                    state_machine
+                }
+                None => open_state_machine(disk, options, identity, self.seed)?,
+            };
+        finish_snapshot_install(disk, options, snapshot.as_ref(), &mut state_machine)?;
+        complete_membership(&mut state_machine, snapshot.as_ref(), &replay.entries)?;
+        let backend = state_machine.backend().clone();
 
-        let applied_index =
-            check_applied_index(machine.last_applied(), snapshot.as_ref(), &replay, &db_path)?;
+        let applied_index = check_applied_index(
+            state_machine.last_applied(),
+            snapshot.as_ref(),
+            &replay,
+            &db_path,
+        )?;
         if applied_index < trimmer.last_trimmed_index {
             let message =
                 format!("{} was replaced during startup: restart the member", db_path.display());
             return Err(BootError::Directory(message));
         }
-        if machine.membership().members().len() == 1
+        if state_machine.membership().members().len() == 1
             && let Some(loss) = detect_possible_loss(&**disk, options, &wal, &replay)?
         {
             warn_about_lost_entries(options, loss);
         }
 
-        correct_term(&mut machine, snapshot.as_ref(), &replay);
+        correct_applied_term(&mut state_machine, snapshot.as_ref(), &replay);
         remove_unused_received_dbs(&**disk, &options.snap_path(), applied_index)?;
 
         // Defragment only after the checks above. A database whose newest meta page is damaged
         // opens at an older state, and rewriting the file would make the newer data unrecoverable.
         let threshold_bytes = options.bootstrap_defrag_threshold_mib.saturating_mul(1 << 20);
-        defragment(options, &backend, self.hooks.defrag_threshold(threshold_bytes))?;
+        let threshold_bytes = self.hooks.defrag_threshold(threshold_bytes);
+        defragment_if_above_threshold(options, &backend, threshold_bytes)?;
 
-        let conf_state = initial_conf_state(&machine, snapshot.as_ref());
+        let conf_state = initial_conf_state(&state_machine, snapshot.as_ref());
         let (snapshot_index, snapshot_term) =
             snapshot.as_ref().map(|snapshot| (snapshot.index, snapshot.term)).unwrap_or_default();
-        // The log is not synced for a new commit index alone, so the stored one may be stale. Every
-        // applied entry is known to be committed.
-        let commit = replay.hard_state.commit.max(applied_index);
-        let mut hard_state = HardState { commit, ..replay.hard_state };
+        // The log is not synced when only the commit index changes, so the stored commit index may
+        // be stale. Raise it to the applied index, because only committed entries are applied.
+        let commit_index = replay.hard_state.commit.max(applied_index);
+        let mut hard_state = HardState { commit: commit_index, ..replay.hard_state };
         if options.force_new_cluster {
             snap::remove_after(&**disk, &options.snap_path(), snapshot_index)?;
             let mut log = force_new_cluster::LoadedLog {
@@ -584,7 +600,7 @@ impl Startup<'_> {
             hard_state = force_new_cluster::rewrite_log(
                 &mut log,
                 identity.member,
-                &machine,
+                &state_machine,
                 &conf_state,
                 hard_state,
             )?;
@@ -600,23 +616,23 @@ impl Startup<'_> {
             &mut hard_state,
         )?;
 
-        let mut config = self.member_config(identity.member);
+        let mut config = self.raft_node_config(identity.member);
         config.raft.lost_promises_until = lost_promises_until;
         config.raft.applied = applied_index;
-        let needs_snapshot = lacks_upgrade_snapshot(&machine, &replay.entries);
+        let needs_snapshot = lacks_upgrade_snapshot(&state_machine, &replay.entries);
         config.last_snapshot = snapshot_index;
         let log = trimmer.compact(InitialRaftLog {
             snapshot_index,
             snapshot_term,
             entries: replay.entries,
         });
-        let raft_node = restart_raft_node(options, identity, config, hard_state, conf_state, log)?;
+        let raft_node = restore_raft_node(options, identity, config, hard_state, conf_state, log)?;
 
         Ok(BootedMember {
             identity,
             wal,
             backend,
-            machine,
+            machine: state_machine,
             raft_node,
             applied_index,
             is_new: false,
@@ -652,7 +668,7 @@ impl Startup<'_> {
 }
 
 /// Creates the Raft node from its persisted state.
-fn restart_raft_node(
+fn restore_raft_node(
     options: &RuntimeOptions,
     identity: MemberIdentity,
     config: RaftNodeConfig,
@@ -661,8 +677,8 @@ fn restart_raft_node(
     log: InitialRaftLog,
 ) -> Result<RaftNode, BootError> {
     if log.snapshot_index == Index(0) && log.entries.is_empty() && hard_state.is_empty() {
-        if let Some(peers) = interrupted_bootstrap_peers(options, identity) {
-            return Ok(RaftNode::bootstrap(config, peers)?);
+        if let Some(voters) = voters_for_interrupted_bootstrap(options, identity) {
+            return Ok(RaftNode::bootstrap(config, voters)?);
         }
         tracing::warn!(
             "wal-dir" = %options.wal_path().display(),
@@ -677,7 +693,7 @@ fn restart_raft_node(
 
 /// Returns the initial members as etcd writes them into the first log entries: sorted by ID, with
 /// names but without client URLs, which are published later.
-fn bootstrap_peers(members: &[membership::Member]) -> Vec<InitialVoter> {
+fn initial_voters(members: &[membership::Member]) -> Vec<InitialVoter> {
     let mut members: Vec<&membership::Member> = members.iter().collect();
     members.sort_by_key(|member| member.id);
 
@@ -690,14 +706,14 @@ fn bootstrap_peers(members: &[membership::Member]) -> Vec<InitialVoter> {
 
 /// Returns the initial voters for a member whose first startup was interrupted between creating the
 /// log and writing to it. Returns `None` unless the flags still describe the same cluster.
-fn interrupted_bootstrap_peers(
+fn voters_for_interrupted_bootstrap(
     options: &RuntimeOptions,
     identity: MemberIdentity,
 ) -> Option<Vec<InitialVoter>> {
     let Bootstrap::New { local_id: member_id, members } = &options.bootstrap else { return None };
-    let cluster = membership::cluster_id(members.iter().map(|member| member.id));
-    let is_same_identity = MemberIdentity { cluster, member: *member_id } == identity;
-    is_same_identity.then(|| bootstrap_peers(members))
+    let cluster_id = membership::cluster_id(members.iter().map(|member| member.id));
+    let is_same_identity = MemberIdentity { cluster: cluster_id, member: *member_id } == identity;
+    is_same_identity.then(|| initial_voters(members))
 }
 
 /// Finishes installing a leader's snapshot if the member crashed after recording it in the log,
@@ -706,9 +722,10 @@ fn finish_snapshot_install(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
     snapshot: Option<&Snapshot>,
-    machine: &mut StateMachine,
+    state_machine: &mut StateMachine,
 ) -> Result<(), BootError> {
-    let Some(snapshot) = snapshot.filter(|snapshot| machine.last_applied().0 < snapshot.index)
+    let Some(snapshot) =
+        snapshot.filter(|snapshot| state_machine.last_applied().0 < snapshot.index)
     else {
         return Ok(());
     };
@@ -720,7 +737,7 @@ fn finish_snapshot_install(
         return Ok(());
     }
 
-    machine.install_snapshot(&received_path)?;
+    state_machine.install_snapshot(&received_path)?;
     tracing::info!(
         snapshot.index = snapshot.index.0,
         "finished installing a snapshot from the leader"
@@ -747,32 +764,37 @@ fn remove_unused_received_dbs(
 ///
 /// etcd 3.4 leaves that term missing or outdated, and a member that received such a database would
 /// start its log with the wrong term.
-fn correct_term(machine: &mut StateMachine, snapshot: Option<&Snapshot>, log: &WalReplay) {
+fn correct_applied_term(
+    state_machine: &mut StateMachine,
+    snapshot: Option<&Snapshot>,
+    log: &WalReplay,
+) {
     let entry_terms = log.entries.iter().map(|entry| (entry.index, entry.term));
     let mut known_terms =
         entry_terms.chain(snapshot.map(|snapshot| (snapshot.index, snapshot.term)));
-    if let Some((_, term)) = known_terms.find(|(index, _)| *index == machine.last_applied().0)
-        && let Some(batch) = machine.correct_term(term)
+    if let Some((_, term)) = known_terms.find(|(index, _)| *index == state_machine.last_applied().0)
+        && let Some(batch) = state_machine.correct_term(term)
     {
-        machine.backend().append(batch);
+        state_machine.backend().append(batch);
     }
 }
 
 /// Returns the voters and learners with which Raft restarts.
-fn initial_conf_state(machine: &StateMachine, snapshot: Option<&Snapshot>) -> ConfState {
+fn initial_conf_state(state_machine: &StateMachine, snapshot: Option<&Snapshot>) -> ConfState {
     match snapshot {
         // The database predates the first configuration change, so it has no members yet.
-        Some(snapshot) if machine.conf_state() == ConfState::default() => {
+        Some(snapshot) if state_machine.conf_state() == ConfState::default() => {
             snapshot.conf_state.clone()
         }
-        _ => machine.conf_state(),
+        _ => state_machine.conf_state(),
     }
 }
 
-/// Returns whether the cluster was upgraded from 3.5, but v2 requests follow the newest snapshot.
-fn lacks_upgrade_snapshot(machine: &StateMachine, entries: &[Entry]) -> bool {
-    let (applied_index, _) = machine.last_applied();
-    machine.storage_version().is_some()
+/// Returns whether the snapshot that must follow an upgrade from etcd 3.5 is still missing. It is
+/// missing if `entries`, which follow the newest snapshot, include an applied v2 request.
+fn lacks_upgrade_snapshot(state_machine: &StateMachine, entries: &[Entry]) -> bool {
+    let (applied_index, _) = state_machine.last_applied();
+    state_machine.storage_version().is_some()
         && entries.iter().any(|entry| entry.index <= applied_index && is_v2_request(entry))
 }
 
@@ -784,7 +806,8 @@ fn check_applied_index(
     db_path: &Path,
 ) -> Result<Index, BootError> {
     let snapshot_index = snapshot.map(|snapshot| snapshot.index).unwrap_or_default();
-    // If the database contradicts the uncommitted entries, only the committed ones count.
+    // If the database applied an entry of a later term than the log has at that index, a leader has
+    // replaced the log's uncommitted entries. The log is then valid only up to its commit index.
     let last_index = if mainstay_wal::has_replaced_entry(
         entries,
         hard_state.commit,
@@ -812,7 +835,7 @@ fn check_applied_index(
     Ok(applied_index)
 }
 
-/// Derives the state machine's options from the member's.
+/// Derives the state machine's options from the runtime options.
 pub(crate) fn state_machine_options(
     options: &RuntimeOptions,
 ) -> mainstay_apply::StateMachineOptions {

@@ -160,10 +160,10 @@ pub(crate) fn read_json_line(
 
     let mut bytes = vec![0; usize::try_from(metadata.len).unwrap_or_default()];
     disk.open(path, OpenMode::Read)?.read_exact_at(0, &mut bytes)?;
-    Ok(Some(parse_line(&bytes, format)))
+    Ok(Some(parse_checksummed_line(&bytes, format)))
 }
 
-fn parse_line(bytes: &[u8], expected_format: &str) -> Result<String, MarkerError> {
+fn parse_checksummed_line(bytes: &[u8], expected_format: &str) -> Result<String, MarkerError> {
     let text = std::str::from_utf8(bytes)?;
     let mut fields = text.trim_end_matches('\n').splitn(3, ' ');
     let format = fields.next();

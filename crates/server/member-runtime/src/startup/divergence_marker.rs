@@ -1,7 +1,8 @@
 //! Divergence marker: blocks startup after a leader has contradicted committed entries.
 //!
-//! Without it, a service manager would restart the member until the others had compacted the
-//! evidence, and their snapshot would overwrite the only copy of acknowledged writes.
+//! Without the marker, a service manager would keep restarting the member. Once the leader had
+//! compacted the conflicting entries, it would send a snapshot, and that snapshot would overwrite
+//! the only copy of some acknowledged writes.
 //!
 //! The marker is the file `member/mainstay/diverged`. It is empty, so that it fits on a full disk.
 
@@ -19,6 +20,7 @@ fn marker_path(options: &RuntimeOptions) -> PathBuf {
 }
 
 /// Creates the marker durably.
+// RENAME write=write_marker
 pub(crate) fn write(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
     let path = marker_path(options);
     let create_marker = || {
@@ -32,6 +34,7 @@ pub(crate) fn write(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), Boo
 }
 
 /// Fails if the marker exists. With `--force-new-cluster`, removes the marker instead.
+// RENAME check=ensure_not_diverged
 pub(crate) fn check(disk: &dyn Disk, options: &RuntimeOptions) -> Result<(), BootError> {
     let path = marker_path(options);
     if disk.metadata(&path).map_err(disk_error("look at", &path))?.is_none() {

@@ -81,7 +81,7 @@ pub enum BootError {
         .0.display()
     )]
     Diverged(PathBuf),
-    /// A repair failed after an I/O error, which does not prove that the data is damaged.
+    /// A file could not be read, and repairing it failed. The data may still be intact.
     #[error(transparent)]
     Unreadable(Box<BootError>),
     /// The files in the data directory are inconsistent, or this member cannot use them.
@@ -163,6 +163,7 @@ impl BootError {
 }
 
 /// Returns whether `error` means that the database is damaged, rather than inaccessible or full.
+// RENAME is_damage=is_backend_damage
 pub(super) fn is_damage(error: &BackendError) -> bool {
     use mainstay_bolt::Error;
     match error {

@@ -29,7 +29,7 @@ pub(super) struct LoadedLog<'a> {
 pub(super) fn rewrite_log(
     log: &mut LoadedLog<'_>,
     local_id: MemberId,
-    machine: &StateMachine,
+    state_machine: &StateMachine,
     conf_state: &ConfState,
     hard_state: HardState,
 ) -> Result<HardState, BootError> {
@@ -42,18 +42,18 @@ pub(super) fn rewrite_log(
         .into());
     }
 
-    let original_len = log.entries.len();
+    let original_entry_count = log.entries.len();
     log.entries.retain(|entry| entry.index <= hard_state.commit);
-    if log.entries.len() < original_len {
+    if log.entries.len() < original_entry_count {
         tracing::info!(
-            "number-of-discarded-wal-entries" = original_len - log.entries.len(),
+            "number-of-discarded-wal-entries" = original_entry_count - log.entries.len(),
             "commit-index-from-wal" = hard_state.commit.0,
             "discarding uncommitted WAL entries"
         );
     }
 
     let last_index = log.entries.last().map_or(log.snapshot_index, |entry| entry.index);
-    let membership = machine.membership_after(log.entries)?;
+    let membership = state_machine.membership_after(log.entries)?;
     // A database that predates the first configuration change has no members, so also use the IDs
     // in `conf_state`.
     let initial_ids = conf_state.voters.iter().chain(&conf_state.learners).copied();
@@ -85,18 +85,19 @@ pub(super) fn rewrite_log(
         .member(local_id)
         .map_or(conf_state.learners.contains(&local_id), |member| member.is_learner)
     {
-        let promotion = MembershipChange::Promote(local_id).encode(0).context.unwrap_or_default();
-        append_conf_change(ConfChangeKind::AddNode, local_id, promotion.to_vec());
+        let promotion_context =
+            MembershipChange::Promote(local_id).encode(0).context.unwrap_or_default();
+        append_conf_change(ConfChangeKind::AddNode, local_id, promotion_context.to_vec());
     }
     for &peer_id in member_ids.iter().filter(|id| **id != local_id) {
         append_conf_change(ConfChangeKind::RemoveNode, peer_id, Vec::new());
     }
 
-    let commit = Index(last_index.0 + new_entries.len() as u64);
-    let hard_state = HardState { commit, ..hard_state };
+    let commit_index = Index(last_index.0 + new_entries.len() as u64);
+    let hard_state = HardState { commit: commit_index, ..hard_state };
     tracing::warn!(
         "removed-members" = new_entries.len(),
-        "commit-index" = commit.0,
+        "commit-index" = commit_index.0,
         "forcing restart member: the other members are removed from the membership"
     );
     log.wal.save(Some(&hard_state), &new_entries, true)?;

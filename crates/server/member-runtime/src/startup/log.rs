@@ -2,8 +2,8 @@
 //!
 //! The newest `.snap` file that is recorded in the log is preferred, because up to etcd 3.5 only
 //! its v2 store has the correct membership. etcd 3.7 needs no such file, and 3.8 writes none. If
-//! the log does not continue from a file, it is read from its newest snapshot record, and the
-//! database provides the state.
+//! the log does not continue from any `.snap` file, the log is read from its newest snapshot record
+//! ([`SnapshotMark`]), and the database provides the state.
 
 use std::sync::Arc;
 
@@ -40,34 +40,38 @@ impl OpenedLog {
         trim: &mut dyn FnMut(&mut Entry),
     ) -> Result<OpenedLog, WalError> {
         let wal_dir = options.wal_path();
-        let marks = mainstay_wal::valid_snapshots(&**disk, &wal_dir)?;
+        let snapshot_records = mainstay_wal::valid_snapshots(&**disk, &wal_dir)?;
         let (mut snapshot, broken_snap_files) =
-            snap::load_newest(&**disk, &options.snap_path(), &marks)?;
+            snap::load_newest(&**disk, &options.snap_path(), &snapshot_records)?;
 
-        // Replaying the log cannot recreate restored data. Starting at the restore's snapshot keeps
-        // a database that lacks this data from being mistaken for one that merely lags.
+        // Data from a snapshot restore is not in the log, so replaying cannot recreate it. If the
+        // database is older than the restore, open the log at the restore's snapshot. Startup then
+        // reports the database as outdated, instead of assuming that it can catch up.
         let (applied_index, _) = read_applied_position(&**disk, options);
-        let restore_mark =
-            marks.iter().find(|mark| mark.may_be_from_restore() && mark.index > applied_index);
-        snapshot = snapshot.or_else(|| restore_mark.map(snapshot_from_mark));
+        let restore_record = snapshot_records
+            .iter()
+            .find(|record| record.may_be_from_restore() && record.index > applied_index);
+        snapshot = snapshot.or_else(|| restore_record.map(snapshot_from_record));
 
-        let start_mark = snapshot.as_ref().map(to_snapshot_mark).unwrap_or_default();
-        let result = Wal::open_trimming(Arc::clone(disk), &wal_dir, &start_mark, wal_options, trim);
-        let newest_mark = marks.last().filter(|mark| mark.index > start_mark.index);
-        let (wal, replay) = match (result, newest_mark) {
+        let start_record = snapshot.as_ref().map(to_snapshot_record).unwrap_or_default();
+        let open_result =
+            Wal::open_trimming(Arc::clone(disk), &wal_dir, &start_record, wal_options, trim);
+        let newest_record =
+            snapshot_records.last().filter(|record| record.index > start_record.index);
+        let (wal, replay) = match (open_result, newest_record) {
             (
                 Err(WalError::StartsAfterSnapshot { .. } | WalError::ReplacedBySnapshot { .. }),
-                Some(newest_mark),
+                Some(newest_record),
             ) => {
                 tracing::info!(
-                    "snapshot-index" = newest_mark.index.0,
-                    "snapshot-term" = newest_mark.term.0,
+                    "snapshot-index" = newest_record.index.0,
+                    "snapshot-term" = newest_record.term.0,
                     "no .snap file of the newest snapshot in the log: starting from its record"
                 );
-                snapshot = Some(snapshot_from_mark(newest_mark));
-                Wal::open_trimming(Arc::clone(disk), &wal_dir, newest_mark, wal_options, trim)?
+                snapshot = Some(snapshot_from_record(newest_record));
+                Wal::open_trimming(Arc::clone(disk), &wal_dir, newest_record, wal_options, trim)?
             }
-            (result, _) => result?,
+            (open_result, _) => open_result?,
         };
 
         Ok(OpenedLog { snapshot, wal, replay, broken_snap_files })
@@ -82,14 +86,14 @@ pub(crate) fn detect_possible_loss(
     replay: &WalReplay,
 ) -> Result<Option<LostEntries>, WalError> {
     let next_index = wal.last_index().next();
-    let snapshots = snap::list(disk, &options.snap_path())?;
+    let snap_files = snap::list(disk, &options.snap_path())?;
     let last_known_index =
-        snapshots.iter().map(|name| name.index).filter(|index| *index >= next_index).max();
+        snap_files.iter().map(|name| name.index).filter(|index| *index >= next_index).max();
     let is_truncated =
         replay.torn_tail.as_ref().is_some_and(|tail| tail.reaches_end_of_file(wal.spare_bytes()));
 
-    let is_suspect = last_known_index.is_some() || is_truncated || wal.may_lack_end();
-    Ok(is_suspect.then_some(LostEntries {
+    let may_have_lost_entries = last_known_index.is_some() || is_truncated || wal.may_lack_end();
+    Ok(may_have_lost_entries.then_some(LostEntries {
         first_index: next_index,
         last_known_index,
         is_end_unknown: true,
@@ -112,8 +116,8 @@ pub(crate) fn warn_about_lost_entries(options: &RuntimeOptions, loss: LostEntrie
 
 /// Reads the applied index and term from the database file, without opening the backend.
 ///
-/// A value that cannot be read is returned as 0. Checksums are ignored, so that unrelated damage on
-/// the page cannot hide that the end of the log is lost.
+/// A value that cannot be read is returned as 0. Page checksums are ignored: the applied index
+/// reveals a truncated log, so it is needed even if another row on its page is damaged.
 pub(crate) fn read_applied_position(disk: &dyn Disk, options: &RuntimeOptions) -> (Index, Term) {
     let reader = mainstay_bolt::BoltReader::open(disk, &options.db_path()).ok();
     let read_u64 = |key| {
@@ -124,7 +128,7 @@ pub(crate) fn read_applied_position(disk: &dyn Disk, options: &RuntimeOptions) -
 }
 
 /// Returns the WAL record that identifies `snapshot`.
-pub(crate) fn to_snapshot_mark(snapshot: &Snapshot) -> SnapshotMark {
+pub(crate) fn to_snapshot_record(snapshot: &Snapshot) -> SnapshotMark {
     SnapshotMark {
         index: snapshot.index,
         term: snapshot.term,
@@ -133,11 +137,11 @@ pub(crate) fn to_snapshot_mark(snapshot: &Snapshot) -> SnapshotMark {
 }
 
 /// Converts a WAL snapshot record into a snapshot without data.
-fn snapshot_from_mark(mark: &SnapshotMark) -> Snapshot {
+fn snapshot_from_record(record: &SnapshotMark) -> Snapshot {
     Snapshot {
-        index: mark.index,
-        term: mark.term,
-        conf_state: mark.conf_state.clone().unwrap_or_default(),
+        index: record.index,
+        term: record.term,
+        conf_state: record.conf_state.clone().unwrap_or_default(),
         data: Bytes::new(),
     }
 }

@@ -37,15 +37,17 @@ impl LogTrimmer {
         }
     }
 
+    // RENAME trim=trim_entry
     pub(super) fn trim(&mut self, entry: &mut Entry) {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(entry.data.len() as u64);
-        if self.remaining_bytes == 0 && entry.index <= self.applied_index && writes_keys(entry) {
+        if self.remaining_bytes == 0 && entry.index <= self.applied_index && is_key_write(entry) {
             entry.data = Bytes::new();
             self.last_trimmed_index = self.last_trimmed_index.max(entry.index);
         }
     }
 
     /// Removes all entries up to and including the last trimmed one from `log`.
+    // RENAME compact=remove_trimmed_entries
     pub(super) fn compact(&self, mut log: InitialRaftLog) -> InitialRaftLog {
         let trimmed_count =
             log.entries.partition_point(|entry| entry.index <= self.last_trimmed_index);
@@ -59,7 +61,7 @@ impl LogTrimmer {
 
 /// Returns whether an entry is a put, a deletion or a transaction. Other entries keep their data,
 /// because startup reads the membership from them.
-fn writes_keys(entry: &Entry) -> bool {
+fn is_key_write(entry: &Entry) -> bool {
     let write_fields =
         [RequestField::Put, RequestField::DeleteRange, RequestField::Txn].map(|field| field as u32);
     entry.kind == EntryKind::Normal

@@ -1,9 +1,9 @@
 //! Lost-log marker: records the last term in which a member may have made promises (votes and
 //! acknowledgments of entries) that were lost with the end of its log.
 //!
-//! The marker is made durable before such a log is restarted. From then on, the member takes no
-//! part in elections ([`mainstay_raft::Config::lost_promises_until`]) until its log ends with an
-//! entry of a later term. The first startup that finds such an entry removes the marker.
+//! The marker is made durable before the damaged log is replaced. From then on, the member takes no
+//! part in elections ([`mainstay_raft::RaftConfig::lost_promises_until`]) until its log ends with
+//! an entry of a later term. The first startup that finds such an entry removes the marker.
 //!
 //! The marker is one line of text in `member/mainstay/forgotten`, with the layout described in
 //! [`crate::startup::damage_marker`].
@@ -35,7 +35,8 @@ fn marker_path(options: &RuntimeOptions) -> PathBuf {
     options.layout().lost_log_marker()
 }
 
-/// Writes the marker: the member `owner` may have made promises in all terms up to `term`.
+/// Records that `owner` may have voted or acknowledged entries in any term up to `term`.
+// RENAME write=write_marker
 pub(crate) fn write(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
@@ -56,27 +57,29 @@ pub fn write_lost_log_marker(
     owner: MemberIdentity,
     term: Term,
 ) -> Result<(), BootError> {
-    let cluster = owner.cluster.to_string();
-    let member = owner.member.to_string();
+    let cluster_id = owner.cluster.to_string();
+    let member_id = owner.member.to_string();
 
     // Never lower the term of an existing marker, because the log may have lost that term too.
-    let line =
+    let stored_json =
         read_json_line(disk, path, FORMAT).map_err(disk_error("read the marker at", path))?;
-    let existing_marker = line
+    let existing_marker = stored_json
         .and_then(|json| serde_json::from_str::<MarkerJson>(&json.ok()?).ok())
-        .filter(|marker| marker.cluster == cluster && marker.member == member);
+        .filter(|marker| marker.cluster == cluster_id && marker.member == member_id);
     let term = existing_marker.map_or(term, |marker| term.max(Term(marker.term)));
 
-    serde_json::to_string(&MarkerJson { cluster, member, term: term.0 })
+    serde_json::to_string(&MarkerJson { cluster: cluster_id, member: member_id, term: term.0 })
         .map_err(Into::into)
         .and_then(|json| write_json_line(disk, path, FORMAT, &json))
         .map_err(disk_error("write the marker at", path))
 }
 
-/// Returns the last term in which promises may have been lost, or 0. Removes an obsolete marker.
+/// Returns the last term whose votes and acknowledgments may have been lost, or 0 if there is no
+/// marker. An obsolete marker is removed.
 ///
 /// Also advances `hard_state` past that term, so that any leader of an affected term steps down.
 /// Such a leader may believe that this member has the lost entries, and would never resend them.
+// RENAME load=apply_marker
 pub(crate) fn load(
     disk: &Arc<dyn Disk>,
     options: &RuntimeOptions,
@@ -86,11 +89,11 @@ pub(crate) fn load(
     hard_state: &mut HardState,
 ) -> Result<Term, BootError> {
     let path = marker_path(options);
-    let line =
+    let stored_json =
         read_json_line(&**disk, &path, FORMAT).map_err(disk_error("read the marker at", &path))?;
-    let Some(line) = line else { return Ok(Term(0)) };
-    let marker = line.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
-    let MarkerJson { cluster, member, term } = marker.map_err(|error| {
+    let Some(stored_json) = stored_json else { return Ok(Term(0)) };
+    let parse_result = stored_json.and_then(|json| Ok(serde_json::from_str::<MarkerJson>(&json)?));
+    let MarkerJson { cluster, member, term } = parse_result.map_err(|error| {
         let path = path.display();
         BootError::Directory(format!(
             "{path} says that this member has lost the end of its log, and cannot be read \

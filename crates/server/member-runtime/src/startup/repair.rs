@@ -1,5 +1,6 @@
 //! Repair from peers: if the database is damaged, missing or older than the log at startup, the
-//! member fetches another member's database.
+//! member fetches the database of another member, called the *donor*. To *restart* the log means
+//! to make it begin anew after a database's last applied entry.
 //!
 //! **Why this is safe.** Everything a member has promised to its peers is in its log: the
 //! acknowledged entries, the term and the vote. As long as the log is intact, losing the database
@@ -72,7 +73,7 @@ pub struct RepairCounts {
 }
 
 /// The directory under repair, and the connection to other members.
-struct Repair<'a> {
+struct RepairContext<'a> {
     seed: u64,
     disk: &'a Arc<dyn Disk>,
     options: &'a RuntimeOptions,
@@ -91,14 +92,14 @@ pub fn boot_with_repair(
     seed: u64,
     hooks: &mut dyn BootHooks,
 ) -> Result<(BootedMember, RepairCounts), BootError> {
-    let repair = Repair { seed, disk, options, transport };
-    let mut repairs = RepairCounts::default();
+    let repair = RepairContext { seed, disk, options, transport };
+    let mut repair_counts = RepairCounts::default();
 
     loop {
         let (damage, error) = match repair.read_recorded_damage()? {
             Some(damage) => (damage, None),
             None => match boot(repair.disk, repair.options, seed, hooks) {
-                Ok(booted) => return Ok((booted, repairs)),
+                Ok(booted_member) => return Ok((booted_member, repair_counts)),
                 Err(error)
                     if error.is_db_damage() || error.is_log_damage() || error.is_log_gap() =>
                 {
@@ -108,7 +109,7 @@ pub fn boot_with_repair(
             },
         };
 
-        if repairs.dbs + repairs.logs >= REPAIRS_MAX {
+        if repair_counts.dbs + repair_counts.logs >= REPAIRS_MAX {
             return Err(BootError::Directory(format!(
                 "{damage}, and it keeps recurring: check the disk"
             )));
@@ -121,9 +122,10 @@ pub fn boot_with_repair(
             "found damage at startup"
         );
 
-        // A damage marker rules out the member's own database, even if it opens.
+        // `error` is `None` if a damage marker exists. Recovery from the member's own database is
+        // then skipped, because that database is known to be damaged even if it opens.
         if error.is_some() && repair.recover_single_member(&damage)? {
-            repairs.logs += 1;
+            repair_counts.logs += 1;
             continue;
         }
 
@@ -132,13 +134,15 @@ pub fn boot_with_repair(
         if let Some(error) = error.filter(BootError::is_log_gap) {
             return Err(error);
         }
-        repair.repair(damage, is_log_truncated, &mut repairs).map_err(|error| {
-            if is_damage_proven { error } else { BootError::Unreadable(Box::new(error)) }
-        })?;
+        repair.repair_db_and_log(damage, is_log_truncated, &mut repair_counts).map_err(
+            |error| {
+                if is_damage_proven { error } else { BootError::Unreadable(Box::new(error)) }
+            },
+        )?;
     }
 }
 
-impl Repair<'_> {
+impl RepairContext<'_> {
     fn damage_marker_path(&self) -> PathBuf {
         marker_path(&self.options.member_dir())
     }
@@ -180,11 +184,11 @@ impl Repair<'_> {
     }
 
     /// Finds a usable database, moves it into place, and restarts the log if that is damaged.
-    fn repair(
+    fn repair_db_and_log(
         &self,
         damage: String,
         is_log_truncated: bool,
-        repairs: &mut RepairCounts,
+        repair_counts: &mut RepairCounts,
     ) -> Result<(), BootError> {
         let mut log = SurvivingLog::open(self, is_log_truncated)?;
         if log.has_lost_end() {
@@ -192,14 +196,14 @@ impl Repair<'_> {
         }
 
         let is_log_damaged = log.is_damaged();
-        let db = self.find_db(&log, &damage)?;
-        let index = db.index.0;
-        let term = db.term.0;
-        self.install(&mut log, &db)?;
+        let db = self.find_replacement_db(&log, &damage)?;
+        let applied_index = db.index.0;
+        let applied_term = db.term.0;
+        self.install_db(&mut log, &db)?;
 
         if is_log_damaged {
-            repairs.logs += 1;
-            let broken_segments = self.options.wal_path().join("*.wal.broken");
+            repair_counts.logs += 1;
+            let broken_segments_glob = self.options.wal_path().join("*.wal.broken");
             let message = if log.has_lost_end() {
                 "the damaged log was restarted; the leader sends the lost entries"
             } else {
@@ -209,26 +213,26 @@ impl Repair<'_> {
                 self.options.events,
                 Damage,
                 warn,
-                "snapshot-index" = index,
-                "snapshot-term" = term,
-                kept = %broken_segments.display(),
+                "snapshot-index" = applied_index,
+                "snapshot-term" = applied_term,
+                kept = %broken_segments_glob.display(),
                 "{message}"
             );
         }
 
-        if db.is_own(self) {
+        if db.is_local_db(self) {
             return Ok(());
         }
 
         let marker_path = self.damage_marker_path();
         clear_marker(&**self.disk, &marker_path).map_err(disk_error("remove", &marker_path))?;
-        repairs.dbs += 1;
+        repair_counts.dbs += 1;
         mainstay_events::emit!(
             self.options.events,
             Damage,
             warn,
-            "applied-index" = index,
-            "applied-term" = term,
+            "applied-index" = applied_index,
+            "applied-term" = applied_term,
             from = %db.source,
             kept = %self.broken_db_path().display(),
             "replaced the damaged database with another member's"
@@ -242,9 +246,9 @@ impl Repair<'_> {
     }
 
     /// Makes `db` the member's database, and restarts the log from it if necessary.
-    fn install(&self, log: &mut SurvivingLog, db: &VerifiedDb) -> Result<(), BootError> {
+    fn install_db(&self, log: &mut SurvivingLog, db: &VerifiedDb) -> Result<(), BootError> {
         let action = log.action_for_db(db.index, db.term).map_err(|mismatch| {
-            self.not_repaired(
+            self.not_repaired_error(
                 mismatch.to_string(),
                 "the database does not match the log of this member",
             )
@@ -252,7 +256,7 @@ impl Repair<'_> {
 
         match action {
             LogAction::Keep => self.replace_db(&db.path),
-            LogAction::Restart if db.is_own(self) => log.restart_from(self, &db.snapshot),
+            LogAction::Restart if db.is_local_db(self) => log.restart_from(self, &db.snapshot),
             LogAction::Restart => {
                 let received_path = received_db_path(&self.options.snap_path(), db.index);
                 if db.path != received_path {
@@ -268,13 +272,14 @@ impl Repair<'_> {
     fn replace_db(&self, new_path: &Path) -> Result<(), BootError> {
         let db_path = self.options.db_path();
         let broken_path = self.broken_db_path();
-        if self.exists(&db_path)? {
+        if self.file_exists(&db_path)? {
             self.rename(&db_path, &broken_path)?;
         }
 
-        // Remove the checksums only now. Without them, the damaged database would look intact.
+        // Remove the checksums only after the damaged database has been moved away. Otherwise a
+        // crash could leave that database without checksums, and it would look intact.
         let checksums_path = self.options.checksums_path();
-        if self.exists(&checksums_path)? {
+        if self.file_exists(&checksums_path)? {
             self.disk
                 .remove_file(&checksums_path)
                 .map_err(disk_error("remove", &checksums_path))?;
@@ -286,7 +291,7 @@ impl Repair<'_> {
         self.rename(new_path, &db_path)
     }
 
-    fn exists(&self, path: &Path) -> Result<bool, BootError> {
+    fn file_exists(&self, path: &Path) -> Result<bool, BootError> {
         Ok(self.disk.metadata(path).map_err(disk_error("look at", path))?.is_some())
     }
 
@@ -298,7 +303,11 @@ impl Repair<'_> {
     }
 
     /// Returns the error for damage that is not repaired, with advice for the operator.
-    fn not_repaired(&self, damage: impl Into<String>, reason: impl Into<String>) -> BootError {
+    fn not_repaired_error(
+        &self,
+        damage: impl Into<String>,
+        reason: impl Into<String>,
+    ) -> BootError {
         let dir = self.options.data_dir.display();
         let wal_dir = self.options.wal_dir.as_ref();
         let wal_flag =
@@ -316,6 +325,6 @@ impl Repair<'_> {
 }
 
 /// Returns the minimum applied index of a replacement database, which must never be empty.
-fn min_replacement_index(required_index: Index) -> Index {
+fn min_replacement_db_index(required_index: Index) -> Index {
     required_index.max(Index(1))
 }

@@ -1,6 +1,7 @@
 //! A single-voter member without threads, which produces data directories for the startup tests.
 //!
 //! With threads, the committer's timing would leave different snapshots and segments in each run.
+//! Instead, the test calls each *part* (the work of one thread, such as the committer) directly.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,10 +17,10 @@ use super::boot::{BootHooks, boot};
 use crate::simulation::{MemberEnvironment, MemberParts, NextTurn, SimulatedMember};
 use crate::{MemberHandle, NoPeers, RequestField, RuntimeOptions};
 
-/// Simulated time that passes in each round, in which every part gets to run.
-const ROUND_DURATION: Duration = Duration::from_millis(1);
-/// Maximum number of rounds to wait for a condition.
-const ROUNDS_MAX: usize = 10_000;
+/// Simulated time that passes in each call to [`TestMember::run_one_step`].
+const STEP_DURATION: Duration = Duration::from_millis(1);
+/// Maximum number of simulation steps to wait for a condition.
+const STEPS_MAX: usize = 10_000;
 
 /// Hooks that make WAL segments so small that a few writes cause old ones to be purged.
 pub(crate) struct SmallSegments;
@@ -30,7 +31,7 @@ impl BootHooks for SmallSegments {
     }
 }
 
-/// A member whose parts take turns on the test's thread.
+/// A member that does the work of all its threads on the test's thread.
 pub(super) struct TestMember {
     member: SimulatedMember,
     parts: MemberParts,
@@ -41,12 +42,12 @@ impl TestMember {
     /// Starts a member on `disk` and runs it until it is the leader.
     pub(super) fn start(disk: &SimDisk, options: &RuntimeOptions) -> TestMember {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-        let booted = boot(&disk, options, 1, &mut SmallSegments).expect("the member boots");
+        let booted_member = boot(&disk, options, 1, &mut SmallSegments).expect("the member boots");
         let clock = Arc::new(SimClock::new(Duration::ZERO));
         let transport = Arc::new(NoPeers);
         let hooks = Arc::new(());
         let env = MemberEnvironment { disk, clock: clock.clone(), transport, hooks, seed: 1 };
-        let (member, parts) = SimulatedMember::new(options.clone(), env, booted);
+        let (member, parts) = SimulatedMember::new(options.clone(), env, booted_member);
 
         let mut test_member = TestMember { member, parts, clock };
         test_member.run_until(|member| member.member.handle.is_leader());
@@ -89,7 +90,7 @@ impl TestMember {
         response.expect("the request has completed")
     }
 
-    /// Finishes all queued work, and stops as [`Driver::stop`](crate::Driver::stop) does.
+    /// Finishes all queued work, and stops as [`crate::MemberRuntime::stop`] does.
     pub(super) fn stop(mut self) {
         self.run_until_idle();
         let shared = self.handle().shared;
@@ -102,23 +103,23 @@ impl TestMember {
     }
 
     fn run_until_idle(&mut self) {
-        self.run_round();
+        self.run_one_step();
         self.run_until(|member| member.parts.iter().all(|(_, part)| part.inbox().is_empty()));
     }
 
     fn run_until(&mut self, mut is_done: impl FnMut(&TestMember) -> bool) {
-        for _ in 0..ROUNDS_MAX {
+        for _ in 0..STEPS_MAX {
             if is_done(self) {
                 return;
             }
-            self.run_round();
+            self.run_one_step();
         }
         panic!("the member hangs: {:?}", self.member.stop_reason());
     }
 
     /// Advances the clock, runs each part until it has to wait, and drops the parts that exit.
-    fn run_round(&mut self) {
-        self.clock.advance(ROUND_DURATION);
+    fn run_one_step(&mut self) {
+        self.clock.advance(STEP_DURATION);
         self.parts.retain_mut(|(_, part)| {
             loop {
                 match part.turn() {

@@ -1,13 +1,13 @@
 //! Integration tests that run complete members in one process, without the gRPC server or sockets.
 //!
 //! Most tests use real threads and files: start with `single_member`, then `cluster`. The tests in
-//! `stepped` use simulated disks and time instead, and control exactly which parts run.
+//! `stepped` use simulated disks and time instead, and can stall the work of any single thread.
 
 mod clock;
 mod cluster;
-mod damaged;
+mod damaged_page;
+mod disk_space;
 mod single_member;
-mod space;
 mod stalls;
 mod stepped;
 mod support;

@@ -46,19 +46,19 @@ fn read_value(handle: &MemberHandle, key: &str) -> Option<String> {
 #[test]
 fn acknowledged_writes_survive_restart() {
     let data_dir = TempDataDir::new("restart");
-    for round in 0..3 {
+    for run in 0..3 {
         let mut runtime = start_member(&data_dir);
-        assert_eq!(runtime.is_new(), round == 0);
+        assert_eq!(runtime.is_new(), run == 0);
         block_on(async {
             runtime.ready().await;
             let handle = runtime.handle();
-            for earlier_round in 0..round {
-                assert_eq!(read_value(&handle, &format!("k{earlier_round}-99")), Some("99".into()));
+            for earlier_run in 0..run {
+                assert_eq!(read_value(&handle, &format!("k{earlier_run}-99")), Some("99".into()));
             }
 
             for n in 0..100 {
-                put(&handle, &format!("k{round}-{n}"), &n.to_string()).await;
-                assert_eq!(read_value(&handle, &format!("k{round}-{n}")), Some(n.to_string()));
+                put(&handle, &format!("k{run}-{n}"), &n.to_string()).await;
+                assert_eq!(read_value(&handle, &format!("k{run}-{n}")), Some(n.to_string()));
             }
         });
         runtime.stop();
@@ -170,7 +170,7 @@ fn peer_message_inbox_is_bounded_in_bytes() {
     runtime.stop();
 }
 
-/// The view being hashed pins all its pages, so deleting rows earlier would not free any space.
+/// Hashing keeps all database pages in use, so deleting rows before it ends would free no space.
 #[test]
 fn compaction_deletes_rows_only_after_hashing() {
     const PUT_COUNT: i64 = 40;
@@ -192,7 +192,7 @@ fn compaction_deletes_rows_only_after_hashing() {
         let anonymous_user = Default::default();
         let compaction = handle.compact(&anonymous_user, &request);
         let write_during_hash = async {
-            while !gate.is_reached() {
+            while !gate.has_blocked_thread() {
                 tokio::task::yield_now().await;
             }
             // Each put gives the applier a chance to delete rows, and the first batch
@@ -241,14 +241,15 @@ fn hung_wal_sync_blocks_reads_and_health_checks() {
         gate.close();
         let blocked_put = put(&handle, "k", "behind");
         let check_reads = async {
-            while !gate.is_reached() {
+            while !gate.has_blocked_thread() {
                 tokio::task::yield_now().await;
             }
             let check_health =
                 || tokio::time::timeout(Duration::from_millis(20), handle.wait_for_log_sync());
             let read_within = |timeout| tokio::time::timeout(timeout, handle.read_barrier());
 
-            // The sync of the next segment may reach the gate before the put reaches the log.
+            // Retry until the put is pending. The gate may have blocked the sync of the next
+            // WAL segment, before the put arrived in the log.
             let wait_for_blocked_check = async {
                 while check_health().await.is_ok() {
                     tokio::task::yield_now().await;
@@ -297,7 +298,7 @@ enum BlockedCalls {
 #[derive(Default)]
 struct GateState {
     /// Whether any thread has arrived at the gate while it was closed.
-    is_reached: bool,
+    has_blocked_thread: bool,
     is_open: bool,
 }
 
@@ -312,15 +313,15 @@ impl DiskGate {
             return;
         }
 
-        state.is_reached = true;
+        state.has_blocked_thread = true;
         self.state_changed.notify_all();
         while !state.is_open {
             state = self.state_changed.wait(state).expect("lock is not poisoned");
         }
     }
 
-    fn is_reached(&self) -> bool {
-        self.state.lock().expect("lock is not poisoned").is_reached
+    fn has_blocked_thread(&self) -> bool {
+        self.state.lock().expect("lock is not poisoned").has_blocked_thread
     }
 
     fn open(&self) {

@@ -39,8 +39,9 @@ pub(crate) fn stall_applier(handle: &MemberHandle, clock: &ControlledClock) {
     until("the apply thread stalls", || clock.has_stalled());
 }
 
+/// Also checks that the watchdog reports the stalled thread.
 #[test]
-fn stalled_applier_is_reported_by_watchdog_and_does_not_block_lease_renewal() {
+fn stalled_apply_thread_does_not_block_lease_renewal() {
     let data_dir = TempDataDir::new("stalled-applier");
     let (runtime, clock) = start_member(&data_dir, ByteLimits::default());
     let handle = runtime.handle();
@@ -51,11 +52,11 @@ fn stalled_applier_is_reported_by_watchdog_and_does_not_block_lease_renewal() {
     assert_eq!(handle.may_renew(&AuthInfo::default(), LeaseId(7)), Some(true));
     assert_eq!(block_on(handle.lease_renew(LeaseId(7))), Ok(1_000));
 
-    let is_stuck = || handle.stats().stuck.load().names.contains(&"apply".to_owned());
-    until("the watchdog reports the applier", is_stuck);
+    let is_applier_stuck = || handle.stats().stuck.load().names.contains(&"apply".to_owned());
+    until("the watchdog reports the applier", is_applier_stuck);
 
     clock.stall(None);
-    until("the applier resumes", || !is_stuck());
+    until("the applier resumes", || !is_applier_stuck());
     runtime.stop();
 }
 

@@ -46,7 +46,7 @@ struct CrashStates {
     step: String,
     /// Index of the last entry that was applied and acknowledged before the operation.
     acknowledged_index: u64,
-    /// One disk for each mode in [`CrashEffect::ALL`].
+    /// One crashed disk for each effect in [`CrashEffect::ALL`].
     disks: Vec<SimDisk>,
 }
 
@@ -58,14 +58,14 @@ fn collect_crash_states(
 ) -> Vec<CrashStates> {
     let acknowledged_index = Arc::new(AtomicU64::new(0));
     let crash_states = Arc::new(Mutex::new(Vec::new()));
-    let observer_index = Arc::clone(&acknowledged_index);
-    let observer_states = Arc::clone(&crash_states);
+    let shared_acknowledged_index = Arc::clone(&acknowledged_index);
+    let shared_crash_states = Arc::clone(&crash_states);
     disk.observe(move |disk, step| {
-        let acknowledged_index = observer_index.load(Ordering::Acquire);
-        let crash = |crash_mode| disk.crash_with(crash_mode, step.number);
-        let disks = CrashEffect::ALL.into_iter().map(crash).collect();
+        let acknowledged_index = shared_acknowledged_index.load(Ordering::Acquire);
+        let simulate_crash = |crash_effect| disk.crash_with(crash_effect, step.number);
+        let disks = CrashEffect::ALL.into_iter().map(simulate_crash).collect();
         let step = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
-        observer_states.lock().expect("the lock is not poisoned").push(CrashStates {
+        shared_crash_states.lock().expect("the lock is not poisoned").push(CrashStates {
             step,
             acknowledged_index,
             disks,
@@ -97,13 +97,13 @@ fn boot_keeps_acknowledged_writes_after_power_cut_at_any_step() {
     assert!(crash_states.len() > 150, "{} steps", crash_states.len());
 
     for CrashStates { step, acknowledged_index, disks } in &crash_states {
-        for (crash_mode, disk) in CrashEffect::ALL.iter().zip(disks) {
+        for (crash_effect, disk) in CrashEffect::ALL.iter().zip(disks) {
             let disk: Arc<dyn Disk> = Arc::new(disk.clone());
-            let booted = boot(&disk, &options, 1, &mut SmallSegments)
-                .unwrap_or_else(|error| panic!("cut at {step}, {crash_mode:?}: {error}"));
-            let last_index = booted.raft_node.status().last.0;
+            let booted_member = boot(&disk, &options, 1, &mut SmallSegments)
+                .unwrap_or_else(|error| panic!("cut at {step}, {crash_effect:?}: {error}"));
+            let last_index = booted_member.raft_node.status().last.0;
             let context =
-                format!("cut at {step}, {crash_mode:?}: {acknowledged_index} was acknowledged");
+                format!("cut at {step}, {crash_effect:?}: {acknowledged_index} was acknowledged");
             assert!(last_index >= *acknowledged_index, "{context}, the log ends at {last_index}");
         }
     }
@@ -116,7 +116,7 @@ fn boot_without_snap_files_uses_wal_snapshot_record() {
     let options = options("/m");
     collect_crash_states(&disk, &options, 60);
     let disk = disk.crash_with(CrashEffect::Lost, 1);
-    let original = boot_member(&disk.crash_with(CrashEffect::Lost, 1), &options);
+    let original_member = boot_member(&disk.crash_with(CrashEffect::Lost, 1), &options);
 
     let snap_files = snap::list(&disk, &options.snap_path()).expect("the directory exists");
     assert!(!snap_files.is_empty(), "there is a snapshot");
@@ -124,22 +124,22 @@ fn boot_without_snap_files_uses_wal_snapshot_record() {
         disk.remove_file(&options.snap_path().join(name.to_string())).expect("the file is removed");
     }
 
-    let rebooted = boot_member(&disk, &options);
-    assert_eq!(rebooted.identity, original.identity);
-    assert_eq!(rebooted.applied_index, original.applied_index);
-    assert_eq!(rebooted.machine.conf_state(), original.machine.conf_state());
-    let status = rebooted.raft_node.status();
-    let expected = original.raft_node.status();
+    let rebooted_member = boot_member(&disk, &options);
+    assert_eq!(rebooted_member.identity, original_member.identity);
+    assert_eq!(rebooted_member.applied_index, original_member.applied_index);
+    assert_eq!(rebooted_member.machine.conf_state(), original_member.machine.conf_state());
+    let status = rebooted_member.raft_node.status();
+    let expected_status = original_member.raft_node.status();
     assert_eq!(
         (status.last, status.term, status.commit),
-        (expected.last, expected.term, expected.commit)
+        (expected_status.last, expected_status.term, expected_status.commit)
     );
 }
 
-/// The leader's snapshot covers entries that this member's log never had. After it, the log records
-/// an older local snapshot, as a slow committer could do in earlier versions.
+/// The leader's snapshot covers entries that this member's log never had. The log then records an
+/// older local snapshot, as could happen in earlier Mainstay versions if a commit was slow.
 #[test]
-fn open_log_uses_received_snapshot_record_without_snap_file() {
+fn log_opens_at_received_snapshot_when_snap_file_is_missing() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
@@ -152,11 +152,12 @@ fn open_log_uses_received_snapshot_record_without_snap_file() {
     wal.save(Some(&hard_state(2)), &[entry(1), entry(2)], true).expect("the save succeeds");
 
     let conf_state = ConfState { voters: vec![MemberId(1)], ..ConfState::default() };
-    let mark =
+    let snapshot_record =
         SnapshotMark { index: Index(9), term: Term(1), conf_state: Some(conf_state.clone()) };
-    wal.save_received_snapshot(&mark, Some(hard_state(9))).expect("the save succeeds");
+    wal.save_received_snapshot(&snapshot_record, Some(hard_state(9))).expect("the save succeeds");
     wal.save(Some(&hard_state(10)), &[entry(10)], true).expect("the save succeeds");
-    wal.save_snapshot(&SnapshotMark { index: Index(2), ..mark }).expect("the save succeeds");
+    wal.save_snapshot(&SnapshotMark { index: Index(2), ..snapshot_record })
+        .expect("the save succeeds");
     drop(wal);
     disk.create_dir_all(&options.snap_path()).expect("the directory is created");
 
@@ -171,13 +172,14 @@ fn open_log_uses_received_snapshot_record_without_snap_file() {
     assert_eq!(log.replay.entries, [entry(10)]);
 }
 
-fn empty_machine() -> StateMachine {
+fn empty_state_machine() -> StateMachine {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     boot(&disk, &options("/m"), 1, &mut SmallSegments).expect("the member boots").machine
 }
 
+/// The membership must account for configuration changes that were rejected or not yet applied.
 #[test]
-fn force_new_cluster_respects_rejected_and_unapplied_conf_changes() {
+fn force_new_cluster_makes_local_learner_the_only_voter() {
     let voter_id = MemberId(1);
     let local_id = MemberId(2);
     let add_member = |id: MemberId, is_learner| {
@@ -199,15 +201,15 @@ fn force_new_cluster_respects_rejected_and_unapplied_conf_changes() {
     let metadata = WalMetadata { member: local_id, cluster: ClusterId(2) };
     let mut wal = Wal::create(Arc::new(SimDisk::new(1)), &options("/m").wal_path(), metadata)
         .expect("the WAL is created");
-    let machine = empty_machine();
+    let state_machine = empty_state_machine();
     let hard_state = HardState { term: Term(1), commit: Index(3), ..HardState::default() };
     wal.save(Some(&hard_state), &entries, true).expect("the save succeeds");
 
     let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
-    rewrite_log(&mut log, local_id, &machine, &ConfState::default(), hard_state)
+    rewrite_log(&mut log, local_id, &state_machine, &ConfState::default(), hard_state)
         .expect("the log is rewritten");
 
-    let membership = machine.membership_after(&entries).expect("the changes are valid");
+    let membership = state_machine.membership_after(&entries).expect("the changes are valid");
     assert_eq!((membership.voters(), membership.learners()), (vec![local_id], vec![]));
 }
 
@@ -223,17 +225,22 @@ fn force_new_cluster_rejects_log_missing_committed_entries() {
     let mut log = LoadedLog { wal: &mut wal, entries: &mut entries, snapshot_index: Index(0) };
     let steps_before = disk.steps();
 
-    let error =
-        rewrite_log(&mut log, MemberId(1), &empty_machine(), &ConfState::default(), hard_state)
-            .expect_err("entry 2 is missing")
-            .to_string();
+    let error = rewrite_log(
+        &mut log,
+        MemberId(1),
+        &empty_state_machine(),
+        &ConfState::default(),
+        hard_state,
+    )
+    .expect_err("entry 2 is missing")
+    .to_string();
 
     assert!(error.contains("entries up to 2 are committed"), "{error}");
     assert_eq!(disk.steps(), steps_before, "nothing is written");
 }
 
-/// The membership changes would be appended after a gap in the log. etcd also refuses this since
-/// 3.6.17 and 3.7.4.
+/// Startup must fail, because the membership changes would be appended after a gap in the log.
+/// etcd has also refused this since 3.6.17 and 3.7.4.
 #[test]
 fn force_new_cluster_rejects_db_ahead_of_log() {
     let disk = SimDisk::new(1);
@@ -281,18 +288,18 @@ fn boot_with_nonempty_wal_dir_survives_power_cut_at_any_step() {
 
     for CrashStates { step, acknowledged_index, disks } in collect_crash_states(&disk, &options, 10)
     {
-        for (crash_mode, disk) in CrashEffect::ALL.iter().zip(disks) {
+        for (crash_effect, disk) in CrashEffect::ALL.iter().zip(disks) {
             assert_eq!(
                 disk.contents(unrelated_file).as_deref(),
                 Some(b"mine".as_slice()),
                 "{step}"
             );
             let shared_disk: Arc<dyn Disk> = Arc::new(disk);
-            let booted = boot(&shared_disk, &options, 1, &mut SmallSegments)
-                .unwrap_or_else(|error| panic!("cut at {step}, {crash_mode:?}: {error}"));
+            let booted_member = boot(&shared_disk, &options, 1, &mut SmallSegments)
+                .unwrap_or_else(|error| panic!("cut at {step}, {crash_effect:?}: {error}"));
             assert!(
-                booted.raft_node.status().last.0 >= acknowledged_index,
-                "cut at {step}, {crash_mode:?}"
+                booted_member.raft_node.status().last.0 >= acknowledged_index,
+                "cut at {step}, {crash_effect:?}"
             );
         }
     }
@@ -363,13 +370,14 @@ fn boot_removes_unused_received_dbs() {
         disk.install(path, b"a db");
     }
 
-    // The log may have a record of this snapshot, which becomes valid once its index is committed.
+    // A database with a `.snap` file is kept. The log may have a record of that snapshot, which
+    // becomes valid once its index is committed.
     let snapshot = Snapshot { index: Index(600), term: Term(2), ..Snapshot::default() };
     snap::save(&disk, &snap_dir, &snapshot).expect("the save succeeds");
     boot_member(&disk, &options);
     assert_eq!(paths.each_ref().map(|path| disk.contents(path).is_some()), [false, false, true]);
 
-    // A forced new cluster will reach that index with a different history.
+    // `--force-new-cluster` removes it too, because it will reach index 600 with other entries.
     boot_member(&disk, &RuntimeOptions { force_new_cluster: true, ..options });
     assert!(disk.contents(&paths[2]).is_none());
     assert!(
@@ -410,7 +418,7 @@ fn new_data_dir_survives_power_cut() {
 /// A killed process leaves directory entries that exist only in the OS cache. The next startup
 /// relies on them, so it must sync them.
 #[test]
-fn boot_succeeds_after_killed_first_boot_and_later_power_cut() {
+fn boot_syncs_directories_left_by_killed_first_boot() {
     let reference_disk = SimDisk::new(1);
     let options = options("/m");
     boot_member(&reference_disk, &options);
@@ -429,61 +437,70 @@ fn boot_succeeds_after_killed_first_boot_and_later_power_cut() {
     }
 }
 
-/// An unsynced watcher reads from the newest view, so its stream must learn of auth changes first.
+/// A watcher that is catching up reads from the newest view of the keys. Its stream must learn of
+/// changed permissions before that view is published, or it could send keys that are now forbidden.
 #[test]
-fn snapshot_install_notifies_auth_change_before_publishing_view() {
+fn snapshot_install_announces_auth_change_before_new_keys_are_visible() {
     let mut member = TestMember::start(&SimDisk::new(1), &options("/m"));
-    let shared = Arc::clone(&member.handle().shared);
-    let other_view = shared.view.load_full();
+    let shared_state = Arc::clone(&member.handle().shared);
+    let view_to_publish = shared_state.view.load_full();
     member.put(1);
-    let auth_changes = shared.auth_changes.subscribe();
+    let auth_changes = shared_state.auth_changes.subscribe();
 
     std::thread::scope(|scope| {
         // Holding the borrow blocks the publisher when it sends its notification.
         let _read_guard = auth_changes.borrow();
-        scope.spawn(|| shared.publish_auth_with_view(&shared.auth.load(), Arc::clone(&other_view)));
-        let is_published = || Arc::ptr_eq(&shared.view.load(), &other_view);
+        scope.spawn(|| {
+            shared_state
+                .publish_auth_with_view(&shared_state.auth.load(), Arc::clone(&view_to_publish))
+        });
+        let is_published = || Arc::ptr_eq(&shared_state.view.load(), &view_to_publish);
         mainstay_testing::until("the publisher to block", || {
-            shared.snapshot_install_lock.is_locked() || is_published()
+            shared_state.snapshot_install_lock.is_locked() || is_published()
         });
         assert!(!is_published());
     });
 }
 
 #[test]
-fn resume_from_checkpoint_does_not_retry_failed_sync() {
+fn index_checkpoint_load_fails_on_sync_error() {
     let disk = SimDisk::new(1);
     let options = options("/m");
     TestMember::start(&disk, &options).stop();
-    let BootedMember { machine, identity, .. } = boot_member(&disk.copy(), &options);
+    let BootedMember { machine: state_machine, identity, .. } = boot_member(&disk.copy(), &options);
 
-    let mut checkpoint = Vec::new();
-    let mut append = |block: &[u8]| std::io::Write::write_all(&mut checkpoint, block);
-    machine.index_checkpoint().encode(&mut append).expect("encoding into memory succeeds");
-    disk.install(options.index_path(), &checkpoint);
+    let mut checkpoint_bytes = Vec::new();
+    let mut append_block = |block: &[u8]| std::io::Write::write_all(&mut checkpoint_bytes, block);
+    state_machine
+        .index_checkpoint()
+        .encode(&mut append_block)
+        .expect("encoding into memory succeeds");
+    disk.install(options.index_path(), &checkpoint_bytes);
 
     disk.fail(mainstay_env_sim::FailingCall::Sync, 1);
-    let result = super::resume_machine(&(Arc::new(disk) as _), &options, identity, 1);
+    let result = super::load_from_index_checkpoint(&(Arc::new(disk) as _), &options, identity, 1);
     assert!(result.is_err_and(|error| error.to_string().contains("sync")));
 }
 
+/// After a member update, etcd 3.5 lists a learner as a voter in its v2 store. The snapshot's
+/// `conf_state` still has the correct role.
 #[test]
-fn complete_membership_keeps_learner_updated_by_etcd_3_5_non_voting() {
-    let voter = MemberId(1);
-    let learner = MemberId(2);
-    let members = [voter, learner].map(|id| Member { id, ..Member::default() });
+fn learner_stays_learner_when_v2_store_lists_it_as_voter() {
+    let voter_id = MemberId(1);
+    let learner_id = MemberId(2);
+    let members = [voter_id, learner_id].map(|id| Member { id, ..Member::default() });
     let snapshot = Snapshot {
         data: mainstay_membership::Membership::new(members).to_v2_json().into(),
         conf_state: ConfState {
-            voters: vec![voter],
-            learners: vec![learner],
+            voters: vec![voter_id],
+            learners: vec![learner_id],
             ..ConfState::default()
         },
         ..Snapshot::default()
     };
 
-    let mut machine = empty_machine();
-    super::complete_membership(&mut machine, Some(&snapshot), &[])
+    let mut state_machine = empty_state_machine();
+    super::complete_membership(&mut state_machine, Some(&snapshot), &[])
         .expect("the membership is completed");
-    assert_eq!(machine.conf_state(), snapshot.conf_state);
+    assert_eq!(state_machine.conf_state(), snapshot.conf_state);
 }

@@ -1,5 +1,5 @@
 //! Determines the last term in which a member that lost the end of its log may have made promises.
-//! The lost part may have contained acknowledged entries and the latest vote.
+//! A *promise* is a vote or an acknowledgment of entries, which Raft requires a member to remember.
 //!
 //! The member asks **all** other members for their terms. The highest one, F, is the last term in
 //! which it can have made a promise that still matters. Only another member can rely on a promise,
@@ -10,9 +10,9 @@
 //!
 //! F is stored in the lost-log marker, and then the log is restarted from a local or fetched
 //! database. The term becomes F + 1, so that a leader that may rely on lost entries steps down.
-//! This costs one election, which the other members hold without this one. It does not vote until
-//! it has an entry from a term after F. [`mainstay_raft::Raft::has_lost_promises`] explains why
-//! that is sufficient.
+//! This costs one election, which the other members hold without this member. This member does not
+//! vote until it has an entry from a term after F. [`mainstay_raft::Raft::has_lost_promises`]
+//! explains why that is sufficient.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,7 +20,7 @@ use std::time::Instant;
 use mainstay_membership::Member;
 use mainstay_types::{MemberId, Term};
 
-use super::Repair;
+use super::RepairContext;
 use super::replacement_db::RETRY_INTERVAL;
 use super::surviving_log::SurvivingLog;
 use crate::peers::transport::{PeerFetchError, TermQuery, TermReport};
@@ -33,16 +33,16 @@ type UrlsByMember = BTreeMap<MemberId, Vec<String>>;
 /// Maximum number of consecutive query rounds in which the responses may reveal new members.
 const DISCOVERY_ROUNDS_MAX: usize = 8;
 
-impl Repair<'_> {
-    /// Determines the last term in which this member may have made promises, and stores it in the
-    /// lost-log marker.
+impl RepairContext<'_> {
+    /// Determines the last term in which this member may have voted or acknowledged entries, and
+    /// stores that term in the lost-log marker.
     pub(super) fn record_promised_term(
         &self,
         log: &SurvivingLog,
         damage: &str,
     ) -> Result<(), BootError> {
         let mut peers: UrlsByMember = log.other_members(self).into_iter().collect();
-        self.check_may_fetch(peers.is_empty(), damage)?;
+        self.ensure_peer_repair_is_allowed(peers.is_empty(), damage)?;
 
         let deadline = Instant::now() + self.options.repair_timeout;
         let mut last_logged_reason = String::new();
@@ -50,13 +50,15 @@ impl Repair<'_> {
             let reason = match self.query_highest_term(log, &mut peers) {
                 Ok(term) => break term,
                 Err(PeerFetchError::Permanent(reason)) => {
-                    return Err(self.not_repaired(damage, format_missing_terms_reason(&reason)));
+                    return Err(
+                        self.not_repaired_error(damage, format_missing_terms_reason(&reason))
+                    );
                 }
                 Err(error) => error.to_string(),
             };
 
             if Instant::now() >= deadline {
-                return Err(self.not_repaired(damage, format_missing_terms_reason(&reason)));
+                return Err(self.not_repaired_error(damage, format_missing_terms_reason(&reason)));
             }
             if reason != last_logged_reason {
                 tracing::warn!(reason = %reason, "not all members have reported their term; asking again");
@@ -66,7 +68,7 @@ impl Repair<'_> {
         };
 
         // The readable part of the log may contain an even higher term.
-        let term = term.max(log.term());
+        let term = term.max(log.highest_term());
         lost_log_marker::write(self.disk, self.options, log.identity, term)
     }
 
@@ -118,14 +120,15 @@ impl Repair<'_> {
             }
         }
 
-        let has_moved = |id| errors.contains_key(id) && reported_peers.get(id) != peers.get(id);
-        if reported_peers.keys().any(|id| !peers.contains_key(id) || has_moved(id)) {
+        let needs_retry_at_new_url =
+            |id| errors.contains_key(id) && reported_peers.get(id) != peers.get(id);
+        if reported_peers.keys().any(|id| !peers.contains_key(id) || needs_retry_at_new_url(id)) {
             *peers = reported_peers;
             return Ok(None);
         }
 
-        // A member that no response lists has left the cluster. Promises to it no longer matter, so
-        // its response is not needed.
+        // A member that no response lists has left the cluster. It can no longer rely on this
+        // member's vote or entries, so its response is not needed.
         errors.retain(|id, _| reported_peers.is_empty() || reported_peers.contains_key(id));
 
         // Prefer a permanent error, which stops the retries.

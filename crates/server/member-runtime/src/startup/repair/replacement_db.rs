@@ -12,9 +12,9 @@ use mainstay_raft::Snapshot;
 use mainstay_types::{Index, MemberId, Term};
 
 use super::surviving_log::{LogMismatch, SurvivingLog};
-use super::{FETCHED_DB_FILE_NAME, Repair, min_replacement_index};
+use super::{FETCHED_DB_FILE_NAME, RepairContext, min_replacement_db_index};
 use crate::peers::transport::{DbRequest, FetchedDb, PeerFetchError};
-use crate::startup::boot::{open_machine, open_machine_at};
+use crate::startup::boot::{open_state_machine, open_state_machine_at};
 use crate::startup::error::{BootError, disk_error};
 use crate::storage::snapshot_receiver::{list_received_dbs, received_db_path};
 
@@ -25,7 +25,7 @@ const FORCE_NEW_CLUSTER_REASON: &str = "--force-new-cluster was given";
 
 /// Reason why this member cannot use a database.
 #[derive(Debug, thiserror::Error)]
-enum VerifyError {
+enum UnusableDbError {
     #[error(transparent)]
     Invalid(#[from] mainstay_snapshot_file::SnapshotFileError),
     #[error(transparent)]
@@ -42,7 +42,7 @@ enum VerifyError {
 #[derive(Debug, thiserror::Error)]
 enum FetchedDbError {
     #[error("the database from member {donor} is invalid: {reason}")]
-    Invalid { donor: MemberId, reason: Box<VerifyError> },
+    Invalid { donor: MemberId, reason: Box<UnusableDbError> },
     #[error(
         "member {donor} announced a database up to entry {announced_index} of term \
          {announced_term}, and sent one up to {index} of term {term}"
@@ -72,7 +72,7 @@ pub(super) struct VerifiedDb {
 
 impl VerifiedDb {
     /// Returns whether the database is the member's own, at its normal path.
-    pub(super) fn is_own(&self, repair: &Repair<'_>) -> bool {
+    pub(super) fn is_local_db(&self, repair: &RepairContext<'_>) -> bool {
         self.path == repair.options.db_path()
     }
 }
@@ -97,20 +97,20 @@ impl fmt::Display for DbSource {
     }
 }
 
-impl Repair<'_> {
+impl RepairContext<'_> {
     /// Finds a database that matches `log`. `damage` is only used in error messages.
-    pub(super) fn find_db(
+    pub(super) fn find_replacement_db(
         &self,
         log: &SurvivingLog,
         damage: &str,
     ) -> Result<VerifiedDb, BootError> {
         if self.options.force_new_cluster {
-            return Err(self.not_repaired(damage, FORCE_NEW_CLUSTER_REASON));
+            return Err(self.not_repaired_error(damage, FORCE_NEW_CLUSTER_REASON));
         }
 
         if log.is_damaged()
             && self.options.repair_from_peers
-            && !self.exists(&self.damage_marker_path())?
+            && !self.file_exists(&self.damage_marker_path())?
             && let Some(db) = self.find_own_db(log)
         {
             return Ok(db);
@@ -120,26 +120,30 @@ impl Repair<'_> {
         }
 
         let peers = log.other_members(self);
-        self.check_may_fetch(peers.is_empty(), damage)?;
-        self.fetch_until_usable(log, damage, peers)
+        self.ensure_peer_repair_is_allowed(peers.is_empty(), damage)?;
+        self.fetch_db_with_retries(log, damage, peers)
     }
 
     /// Fails if there are no other members, or if the flags forbid repairing from them.
-    pub(super) fn check_may_fetch(&self, is_alone: bool, damage: &str) -> Result<(), BootError> {
+    pub(super) fn ensure_peer_repair_is_allowed(
+        &self,
+        is_only_member: bool,
+        damage: &str,
+    ) -> Result<(), BootError> {
         let reason = if self.options.force_new_cluster {
             FORCE_NEW_CLUSTER_REASON
-        } else if is_alone {
+        } else if is_only_member {
             "this is the only member of its cluster"
         } else if !self.options.repair_from_peers {
             "--repair-from-peers is false"
         } else {
             return Ok(());
         };
-        Err(self.not_repaired(damage, reason))
+        Err(self.not_repaired_error(damage, reason))
     }
 
     /// Retries until a peer sends a usable database or the repair timeout expires.
-    fn fetch_until_usable(
+    fn fetch_db_with_retries(
         &self,
         log: &SurvivingLog,
         damage: &str,
@@ -148,7 +152,7 @@ impl Repair<'_> {
         let mut request = DbRequest {
             identity: log.identity,
             peers,
-            min_index: min_replacement_index(log.min_index()),
+            min_index: min_replacement_db_index(log.min_db_applied_index()),
             unusable_donors: Vec::new(),
         };
         let deadline = Instant::now() + self.options.repair_timeout;
@@ -156,7 +160,7 @@ impl Repair<'_> {
 
         loop {
             let path = self.options.snap_path().join(FETCHED_DB_FILE_NAME);
-            let reason = match self.try_fetch(&request, &path)? {
+            let reason = match self.try_fetch_db(&request, &path)? {
                 Ok(download) => match self.verify_fetched_db(log, path, download) {
                     Ok(db) => return Ok(db),
                     Err(error) => {
@@ -168,7 +172,7 @@ impl Repair<'_> {
                     return Err(BootError::Disk { operation: "write", path, source });
                 }
                 Err(PeerFetchError::Permanent(reason)) => {
-                    return Err(self.not_repaired(damage, reason));
+                    return Err(self.not_repaired_error(damage, reason));
                 }
                 Err(PeerFetchError::Temporary(reason)) => reason,
                 Err(PeerFetchError::Interrupted { from: donor, reason }) => {
@@ -178,7 +182,7 @@ impl Repair<'_> {
             };
 
             if Instant::now() >= deadline {
-                return Err(self.not_repaired(damage, reason));
+                return Err(self.not_repaired_error(damage, reason));
             }
             if reason != last_logged_reason {
                 tracing::warn!(reason = %reason, "no member has provided its database yet; retrying");
@@ -189,13 +193,13 @@ impl Repair<'_> {
     }
 
     /// Makes one attempt to download a database to `path`, and removes the file if that fails.
-    fn try_fetch(
+    fn try_fetch_db(
         &self,
         request: &DbRequest,
         path: &Path,
     ) -> Result<Result<FetchedDb, PeerFetchError>, BootError> {
         let disk = &**self.disk;
-        if self.exists(path)? {
+        if self.file_exists(path)? {
             disk.remove_file(path).map_err(disk_error("remove", path))?;
         }
         let file = disk.open(path, OpenMode::CreateNew).map_err(disk_error("create", path))?;
@@ -225,7 +229,7 @@ impl Repair<'_> {
     ) -> Result<VerifiedDb, FetchedDbError> {
         let donor = download.from;
         let db = self
-            .verify(log, path, DbSource::Member(donor))
+            .verify_db(log, path, DbSource::Member(donor))
             .map_err(|error| FetchedDbError::Invalid { donor, reason: Box::new(error) })?;
 
         if db.index != download.index || db.term != download.term {
@@ -246,7 +250,7 @@ impl Repair<'_> {
 
     /// Returns the member's own database, if it contains everything that the log has lost.
     fn find_own_db(&self, log: &SurvivingLog) -> Option<VerifiedDb> {
-        let db = match self.verify(log, self.options.db_path(), DbSource::Own) {
+        let db = match self.verify_db(log, self.options.db_path(), DbSource::Own) {
             Ok(db) => db,
             Err(error) => {
                 tracing::warn!(reason = %error, "the database of this member is also unusable");
@@ -254,9 +258,10 @@ impl Repair<'_> {
             }
         };
 
-        // A database that is ahead of a log with a known end may belong to another member.
-        let matches_log = log.may_have_contained(db.index)
-            && log.trusts_term(&db.snapshot)
+        // Reject a database that has applied entries which this log never contained, because it
+        // may have been copied from another member.
+        let matches_log = log.may_have_contained_entry(db.index)
+            && log.is_db_term_reliable(&db.snapshot)
             && log.action_for_db(db.index, db.term).is_ok();
         matches_log.then_some(db)
     }
@@ -264,15 +269,17 @@ impl Repair<'_> {
     /// Returns a database that was received or fetched earlier, but not installed due to a crash.
     fn find_downloaded_db(&self, log: &SurvivingLog) -> Result<Option<VerifiedDb>, BootError> {
         let snap_dir = self.options.snap_path();
-        let indexes =
+        let received_db_indexes =
             list_received_dbs(&**self.disk, &snap_dir).map_err(disk_error("list", &snap_dir))?;
-        let min_index = min_replacement_index(log.min_index());
-        let Some(index) = indexes.into_iter().max().filter(|index| *index >= min_index) else {
+        let min_applied_index = min_replacement_db_index(log.min_db_applied_index());
+        let Some(index) =
+            received_db_indexes.into_iter().max().filter(|index| *index >= min_applied_index)
+        else {
             return Ok(None);
         };
 
         let path = received_db_path(&snap_dir, index);
-        match self.verify(log, path, DbSource::EarlierDownload) {
+        match self.verify_db(log, path, DbSource::EarlierDownload) {
             Ok(db) if log.action_for_db(db.index, db.term).is_ok() => Ok(Some(db)),
             Ok(_) => Ok(None),
             Err(error) => {
@@ -286,48 +293,48 @@ impl Repair<'_> {
     ///
     /// `confState` alone is not enough, because a restore by etcd 3.4 keeps both that row and the
     /// member rows of the old cluster.
-    fn confirms_members(
+    fn are_member_rows_confirmed(
         &self,
         log: &SurvivingLog,
-        machine: &StateMachine,
+        state_machine: &StateMachine,
     ) -> Result<bool, StateLoadError> {
         let peers = log.other_members(self);
-        let is_known =
+        let is_known_member =
             |id| id == log.identity.member || peers.iter().any(|(peer_id, _)| *peer_id == id);
-        Ok(machine.has_matching_conf_state()?
-            && machine.membership().members().all(|member| is_known(member.id)))
+        Ok(state_machine.has_matching_conf_state()?
+            && state_machine.membership().members().all(|member| is_known_member(member.id)))
     }
 
     /// Checks every page and row, and that this member can use the database.
-    fn verify(
+    fn verify_db(
         &self,
         log: &SurvivingLog,
         path: PathBuf,
         source: DbSource,
-    ) -> Result<VerifiedDb, VerifyError> {
+    ) -> Result<VerifiedDb, UnusableDbError> {
         let summary = mainstay_snapshot_file::verify(&**self.disk, &path)?;
-        let machine = match source {
+        let state_machine = match source {
             // Only the member's own database has page checksums.
-            DbSource::Own => open_machine(self.disk, self.options, log.identity, self.seed)?,
+            DbSource::Own => open_state_machine(self.disk, self.options, log.identity, self.seed)?,
             DbSource::Member(_) | DbSource::EarlierDownload => {
-                open_machine_at(self.disk, self.options, &path)?
+                open_state_machine_at(self.disk, self.options, &path)?
             }
         };
-        let state = mainstay_apply::committed_state(machine.backend())?;
+        let committed_state = mainstay_apply::committed_state(state_machine.backend())?;
 
         // Restarting the log would make outdated member rows authoritative, and could turn a
         // promoted member back into a learner. A donor has already corrected its rows at startup.
-        let may_be_outdated =
-            machine.storage_version().is_none() && !matches!(source, DbSource::Member(_));
-        if may_be_outdated && !self.confirms_members(log, &machine)? {
-            return Err(VerifyError::OutdatedMembers);
+        let may_have_outdated_members =
+            state_machine.storage_version().is_none() && !matches!(source, DbSource::Member(_));
+        if may_have_outdated_members && !self.are_member_rows_confirmed(log, &state_machine)? {
+            return Err(UnusableDbError::OutdatedMembers);
         }
 
-        let snapshot = state.snapshot;
+        let snapshot = committed_state.snapshot;
         let local_id = log.identity.member;
         let conf_state = &snapshot.conf_state;
         if !conf_state.voters.contains(&local_id) && !conf_state.learners.contains(&local_id) {
-            return Err(VerifyError::Removed(local_id));
+            return Err(UnusableDbError::Removed(local_id));
         }
 
         tracing::info!(
@@ -362,7 +369,7 @@ impl PeerUrls {
         self.add(&member);
     }
 
-    /// Adds a member unless its id is known, or one of its URLs was added before.
+    /// Adds a member unless its ID is known, or one of its URLs was added before.
     pub(super) fn add_if_new(&mut self, member: &Member) {
         let has_known_url = member.peer_urls.iter().any(|url| self.known_urls.contains(url));
         if !has_known_url && !self.members.contains_key(&member.id) {

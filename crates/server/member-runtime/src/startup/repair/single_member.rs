@@ -1,22 +1,22 @@
 //! Recovers a member without peers from its own files.
 //!
-//! No other member relies on its vote or its entries, so its log can restart at its database
-//! ([`LogContinuation`]). A missing database counts as an empty one. The member recovers automatically
-//! if nothing is lost, or if upstream etcd would also start. Any other loss is left to the
-//! operator, who may have a better copy.
+//! No other member relies on its vote or its entries, so its log can restart after the database's
+//! last applied entry ([`LogContinuation`]). A missing database counts as an empty one. The member
+//! recovers automatically if nothing is lost, or if upstream etcd would also start. Any other loss
+//! is left to the operator, who may have a better copy.
 
 use mainstay_raft::Snapshot;
 use mainstay_types::Index;
 use mainstay_wal::recovery::{DbPosition, LogContinuation};
 use mainstay_wal::{WalMetadata, snap};
 
-use super::Repair;
+use super::RepairContext;
 use super::surviving_log::{read_members_from_db, to_identity};
-use crate::startup::boot::open_machine;
+use crate::startup::boot::open_state_machine;
 use crate::startup::error::BootError;
 use crate::startup::log::{read_applied_position, warn_about_lost_entries};
 
-impl Repair<'_> {
+impl RepairContext<'_> {
     /// Restarts the log at the member's own database. Returns false if the member may have peers,
     /// or if its database is unusable. `damage` describes why the startup failed.
     ///
@@ -32,40 +32,41 @@ impl Repair<'_> {
         let wal_dir = self.options.wal_path();
         let snap_dir = self.options.snap_path();
         let _locks = mainstay_wal::lock_segments(disk, &wal_dir)?;
-        let (index, term) = read_applied_position(disk, self.options);
-        let db_position = DbPosition { index, term, is_only_voter: true };
+        let (applied_index, applied_term) = read_applied_position(disk, self.options);
+        let db_position =
+            DbPosition { index: applied_index, term: applied_term, is_only_voter: true };
         let log = LogContinuation::read(disk, &wal_dir, &snap_dir, db_position)?;
-        let Ok(owner) = log.check() else { return Ok(false) };
+        let Ok(log_owner) = log.check() else { return Ok(false) };
 
         let loss = log.loss();
         // Without a database, only a complete log proves that no member was ever added.
-        if log.mentions_other_members() || (index == Index(0) && loss.is_some()) {
+        if log.mentions_other_members() || (applied_index == Index(0) && loss.is_some()) {
             return Ok(false);
         }
 
-        let state = match self.load_single_member_state(owner) {
+        let db_state = match self.load_single_member_state(log_owner) {
             Err(error) if error.is_db_damage() => None,
             result => result?,
         };
-        let Some(mut snapshot) = state.filter(|state| state.index == index) else {
+        let Some(mut snapshot) = db_state.filter(|db_state| db_state.index == applied_index) else {
             return Ok(false);
         };
 
-        if index > Index(0) && log.has_snapshot_after_db() {
+        if applied_index > Index(0) && log.has_snapshot_after_db() {
             let reason = "this is the only member of its cluster, and nothing proves that this \
                           outdated database is its own";
-            return Err(self.not_repaired(damage, reason));
+            return Err(self.not_repaired_error(damage, reason));
         }
         if let Some(loss) = loss.filter(|_| !log.is_loss_from_dropped_writes()) {
             let reason =
                 format!("this is the only member of its cluster, and starting would lose {loss}");
-            return Err(self.not_repaired(damage, reason));
+            return Err(self.not_repaired_error(damage, reason));
         }
 
         let Ok(new_log) = log.new_log(snapshot.conf_state.clone()) else { return Ok(false) };
         snapshot.term = new_log.mark.term;
 
-        // The warning comes first, because no later startup can tell what was lost.
+        // Warn before replacing the log. After a crash, the next startup could not detect the loss.
         if let Some(loss) = loss {
             warn_about_lost_entries(self.options, loss);
         }
@@ -76,7 +77,7 @@ impl Repair<'_> {
             self.options.events,
             Damage,
             warn,
-            "applied-index" = index.0,
+            "applied-index" = applied_index.0,
             "last-index" = last_index.0,
             kept = %wal_dir.join("*.wal.*").display(),
             "the log was restarted at the database of this single member"
@@ -87,21 +88,22 @@ impl Repair<'_> {
     /// Verifies every page of the database, and returns its state if it is empty or proves that
     /// `owner` is the only member. Creates the file if it is missing.
     fn load_single_member_state(&self, owner: WalMetadata) -> Result<Option<Snapshot>, BootError> {
-        let machine = open_machine(self.disk, self.options, to_identity(owner), self.seed)?;
-        let state = mainstay_apply::committed_state(machine.backend())?.snapshot;
-        if state.index == Index(0) {
-            return Ok(Some(state));
+        let state_machine =
+            open_state_machine(self.disk, self.options, to_identity(owner), self.seed)?;
+        let db_state = mainstay_apply::committed_state(state_machine.backend())?.snapshot;
+        if db_state.index == Index(0) {
+            return Ok(Some(db_state));
         }
 
         // etcd 3.5 and older do not always update the member rows, so those need a second source.
-        let are_rows_current = machine.storage_version().is_some()
-            || machine.has_matching_conf_state()?
+        let are_member_rows_current = state_machine.storage_version().is_some()
+            || state_machine.has_matching_conf_state()?
             || self
                 .load_newest_snap_file()?
-                .is_some_and(|file| file.conf_state == state.conf_state);
-        let is_alone =
-            state.conf_state.voters == [owner.member] && state.conf_state.learners.is_empty();
-        Ok((are_rows_current && is_alone).then_some(state))
+                .is_some_and(|file| file.conf_state == db_state.conf_state);
+        let is_only_member =
+            db_state.conf_state.voters == [owner.member] && db_state.conf_state.learners.is_empty();
+        Ok((are_member_rows_current && is_only_member).then_some(db_state))
     }
 
     fn load_newest_snap_file(&self) -> Result<Option<Snapshot>, BootError> {

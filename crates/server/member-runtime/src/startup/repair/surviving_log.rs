@@ -11,10 +11,10 @@ use mainstay_wal::salvage::SalvagedLog;
 use mainstay_wal::snap::SnapName;
 use mainstay_wal::{SnapshotMark, Wal, WalError, WalMetadata, WalOptions, snap};
 
-use super::Repair;
+use super::RepairContext;
 use super::replacement_db::PeerUrls;
 use crate::startup::error::BootError;
-use crate::startup::log::{OpenedLog, read_applied_position, to_snapshot_mark};
+use crate::startup::log::{OpenedLog, read_applied_position, to_snapshot_record};
 use crate::{MemberIdentity, RuntimeOptions};
 
 /// The readable part of a member's log, which stays open and locked during the repair.
@@ -27,7 +27,7 @@ pub(super) struct SurvivingLog {
     /// The last contiguous run of entries. In an intact log, it begins right after the snapshot.
     entries: Vec<Entry>,
     /// Minimum applied index of a database from which the log can continue.
-    min_index: Index,
+    min_db_applied_index: Index,
     end: LogEnd,
 }
 
@@ -47,17 +47,17 @@ enum LogState {
     Intact(Box<Wal>),
     Damaged(Box<SalvagedLog>),
     /// The files were consumed by [`SurvivingLog::restart_from`].
-    Taken,
+    Consumed,
 }
 
 /// Reason why a database does not match the log.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LogMismatch {
     #[error(
-        "the database ends with entry {index}, and {min_index} is needed to cover the entries that \
+        "the database ends with entry {index}, and {min_db_applied_index} is needed to cover the entries that \
          the log lacks"
     )]
-    TooOld { index: Index, min_index: Index },
+    TooOld { index: Index, min_db_applied_index: Index },
     #[error(
         "the database says that entry {index} is of term {term}, and the log, which has it as \
          committed, of term {}",
@@ -80,20 +80,21 @@ impl SurvivingLog {
     ///
     /// `is_log_truncated` means that the database has applied entries beyond the end of the log.
     pub(super) fn open(
-        repair: &Repair<'_>,
+        repair: &RepairContext<'_>,
         is_log_truncated: bool,
     ) -> Result<SurvivingLog, BootError> {
-        let log = SurvivingLog::open_readable(repair, is_log_truncated)?;
+        let log = SurvivingLog::open_or_salvage(repair, is_log_truncated)?;
 
-        // If startup failed on other damage first, it has not compared the database with the log.
+        // Check that the log reaches the database's applied index. Startup has skipped that check
+        // if it failed on other damage first.
         let (applied_index, applied_term) = read_applied_position(&**repair.disk, repair.options);
-        let has_applied_entry = applied_index <= log.last_index().max(log.min_index)
+        let covers_applied_index = applied_index <= log.last_index().max(log.min_db_applied_index)
             && !mainstay_wal::has_replaced_entry(
                 &log.entries,
                 log.hard_state.commit,
                 (applied_index, applied_term),
             );
-        if log.has_lost_end() || has_applied_entry {
+        if log.has_lost_end() || covers_applied_index {
             return Ok(log);
         }
 
@@ -102,8 +103,8 @@ impl SurvivingLog {
         SurvivingLog::open_without_newest_segment(repair)
     }
 
-    fn open_readable(
-        repair: &Repair<'_>,
+    fn open_or_salvage(
+        repair: &RepairContext<'_>,
         is_log_truncated: bool,
     ) -> Result<SurvivingLog, BootError> {
         match SurvivingLog::open_intact(repair) {
@@ -121,7 +122,7 @@ impl SurvivingLog {
         }
     }
 
-    fn open_intact(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+    fn open_intact(repair: &RepairContext<'_>) -> Result<SurvivingLog, BootError> {
         let disk = repair.disk;
         let options = repair.options;
         let wal_options = WalOptions { sync: !options.no_fsync, ..WalOptions::default() };
@@ -131,7 +132,10 @@ impl SurvivingLog {
         Ok(SurvivingLog {
             identity: to_identity(replay.metadata),
             log: LogState::Intact(Box::new(wal)),
-            min_index: snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default(),
+            min_db_applied_index: snapshot
+                .as_ref()
+                .map(|snapshot| snapshot.index)
+                .unwrap_or_default(),
             snapshot,
             hard_state: replay.hard_state,
             entries: replay.entries,
@@ -139,34 +143,34 @@ impl SurvivingLog {
         })
     }
 
-    fn open_without_newest_segment(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+    fn open_without_newest_segment(repair: &RepairContext<'_>) -> Result<SurvivingLog, BootError> {
         tracing::warn!("the newest segment of the log may be missing");
-        let salvage = SalvagedLog::open_without_end(repair.disk, &repair.options.wal_path())?;
-        SurvivingLog::from_salvage(repair, salvage, LogEnd::Missing)
+        let salvaged_log = SalvagedLog::open_without_end(repair.disk, &repair.options.wal_path())?;
+        SurvivingLog::from_salvage(repair, salvaged_log, LogEnd::Missing)
     }
 
-    fn open_damaged(repair: &Repair<'_>) -> Result<SurvivingLog, BootError> {
+    fn open_damaged(repair: &RepairContext<'_>) -> Result<SurvivingLog, BootError> {
         let wal_dir = repair.options.wal_path();
         let (applied_index, _) = read_applied_position(&**repair.disk, repair.options);
 
         match SalvagedLog::open(repair.disk, &wal_dir, applied_index) {
             Err(error) if error.is_corrupt() => {
-                let salvage = match SalvagedLog::open_without_end(repair.disk, &wal_dir) {
+                let salvaged_log = match SalvagedLog::open_without_end(repair.disk, &wal_dir) {
                     Err(error) if error.is_corrupt() => {
                         let reason = "the damaged part names the member and its cluster";
-                        return Err(repair.not_repaired(error.to_string(), reason));
+                        return Err(repair.not_repaired_error(error.to_string(), reason));
                     }
-                    salvage => salvage?,
+                    salvaged_log => salvaged_log?,
                 };
-                SurvivingLog::from_salvage(repair, salvage, LogEnd::Damaged)
+                SurvivingLog::from_salvage(repair, salvaged_log, LogEnd::Damaged)
             }
-            salvage => SurvivingLog::from_salvage(repair, salvage?, LogEnd::Known),
+            salvaged_log => SurvivingLog::from_salvage(repair, salvaged_log?, LogEnd::Known),
         }
     }
 
     fn from_salvage(
-        repair: &Repair<'_>,
-        salvage: SalvagedLog,
+        repair: &RepairContext<'_>,
+        salvaged_log: SalvagedLog,
         end: LogEnd,
     ) -> Result<SurvivingLog, BootError> {
         let is_end_known = end == LogEnd::Known;
@@ -174,62 +178,63 @@ impl SurvivingLog {
 
         // The record of the last snapshot may have been lost with the end of the log. Any `.snap`
         // file will do in that case, because it is only needed to find the other members.
-        let marks = if is_end_known {
-            salvage.snapshot_marks()
+        let snapshot_records = if is_end_known {
+            salvaged_log.snapshot_marks()
         } else {
-            marks_from_snap_files(&snap::list(&**repair.disk, &snap_dir)?)
+            snapshot_records_from_files(&snap::list(&**repair.disk, &snap_dir)?)
         };
-        let (snapshot, _) = snap::load_newest(&**repair.disk, &snap_dir, &marks)?;
+        let (snapshot, _) = snap::load_newest(&**repair.disk, &snap_dir, &snapshot_records)?;
 
         if is_end_known {
-            for damage in salvage.damage() {
+            for damage in salvaged_log.damage() {
                 tracing::warn!(error = %damage, "the log is intact after the damage");
             }
         }
 
         let snapshot_index = snapshot.as_ref().map(|snapshot| snapshot.index).unwrap_or_default();
         Ok(SurvivingLog {
-            identity: to_identity(salvage.metadata()),
-            // Any committed state is enough if the leader sends everything after it.
-            min_index: if is_end_known {
-                snapshot_index.max(salvage.min_index())
+            identity: to_identity(salvaged_log.metadata()),
+            // If the end of the log is lost, any non-empty database will do, because the leader
+            // resends all entries that follow it.
+            min_db_applied_index: if is_end_known {
+                snapshot_index.max(salvaged_log.min_index())
             } else {
                 Index(1)
             },
             snapshot,
-            hard_state: salvage.hard_state(),
-            entries: salvage.entries().to_vec(),
-            log: LogState::Damaged(Box::new(salvage)),
+            hard_state: salvaged_log.hard_state(),
+            entries: salvaged_log.entries().to_vec(),
+            log: LogState::Damaged(Box::new(salvaged_log)),
             end,
         })
     }
 
     /// Returns the highest term in the readable part of the log.
-    pub(super) fn term(&self) -> Term {
+    pub(super) fn highest_term(&self) -> Term {
         let last_entry_term = self.entries.last().map(|entry| entry.term).unwrap_or_default();
         self.hard_state.term.max(last_entry_term)
     }
 
-    /// Returns whether this member may have made promises that were lost with the end of the log.
+    /// Returns whether the end of the log is lost, and perhaps a vote or acknowledged entries too.
     pub(super) fn has_lost_end(&self) -> bool {
         self.end != LogEnd::Known
     }
 
     /// Returns whether this log may once have contained the entry at `index`.
-    pub(super) fn may_have_contained(&self, index: Index) -> bool {
+    pub(super) fn may_have_contained_entry(&self, index: Index) -> bool {
         self.end == LogEnd::Damaged || index <= self.last_index()
     }
 
     /// Returns whether the term stored in a database can be trusted. etcd 3.4 leaves it missing or
     /// outdated, and no leader could continue a log that starts with a wrong term.
-    pub(super) fn trusts_term(&self, db_snapshot: &Snapshot) -> bool {
+    pub(super) fn is_db_term_reliable(&self, db_snapshot: &Snapshot) -> bool {
         let version = V2Snapshot::parse(&db_snapshot.data)
             .ok()
             .and_then(|v2_store| v2_store.membership.version());
-        let may_be_outdated = db_snapshot.term.0 == 0
+        let may_have_outdated_term = db_snapshot.term.0 == 0
             || version.is_some_and(|version| version < Version::major_minor(3, 5));
         let is_current_term = !self.has_lost_end() && db_snapshot.term == self.hard_state.term;
-        !may_be_outdated
+        !may_have_outdated_term
             || is_current_term
             || self.term_at(db_snapshot.index) == Some(db_snapshot.term)
     }
@@ -242,9 +247,9 @@ impl SurvivingLog {
     /// Returns the index of the last entry that the log is known to have contained.
     pub(super) fn last_index(&self) -> Index {
         match &self.log {
-            LogState::Damaged(salvage) => salvage.last_index(),
+            LogState::Damaged(salvaged_log) => salvaged_log.last_index(),
             LogState::Intact(wal) => wal.last_index(),
-            LogState::Taken => Index(0),
+            LogState::Consumed => Index(0),
         }
     }
 
@@ -253,8 +258,8 @@ impl SurvivingLog {
     }
 
     /// Returns the minimum applied index of a database from which the log can continue.
-    pub(super) fn min_index(&self) -> Index {
-        self.min_index
+    pub(super) fn min_db_applied_index(&self) -> Index {
+        self.min_db_applied_index
     }
 
     fn term_at(&self, index: Index) -> Option<Term> {
@@ -274,10 +279,10 @@ impl SurvivingLog {
     /// # Errors
     /// Fails if the database is too old, or if it contradicts a committed entry.
     pub(super) fn action_for_db(&self, index: Index, term: Term) -> Result<LogAction, LogMismatch> {
-        let min_index = self.min_index;
+        let min_db_applied_index = self.min_db_applied_index;
         let commit_index = self.hard_state.commit;
-        if index < min_index {
-            return Err(LogMismatch::TooOld { index, min_index });
+        if index < min_db_applied_index {
+            return Err(LogMismatch::TooOld { index, min_db_applied_index });
         }
         if self.has_lost_end() {
             return Ok(LogAction::Restart);
@@ -297,47 +302,48 @@ impl SurvivingLog {
 
     /// Restarts the log from the snapshot of a database, which must already be durable.
     ///
-    /// As for a leader's snapshot, the `.snap` file is written before the log record.
+    /// The `.snap` file is written before the log record, just as for a leader's snapshot.
     pub(super) fn restart_from(
         &mut self,
-        repair: &Repair<'_>,
+        repair: &RepairContext<'_>,
         snapshot: &Snapshot,
     ) -> Result<(), BootError> {
         snap::save(&**repair.disk, &repair.options.snap_path(), snapshot)?;
-        let mark = to_snapshot_mark(snapshot);
+        let snapshot_record = to_snapshot_record(snapshot);
         let hard_state = with_min_term(self.hard_state, snapshot.term);
 
-        match std::mem::replace(&mut self.log, LogState::Taken) {
+        match std::mem::replace(&mut self.log, LogState::Consumed) {
             LogState::Intact(mut wal) => {
-                wal.save_received_snapshot(&mark, Some(hard_state))?;
+                wal.save_received_snapshot(&snapshot_record, Some(hard_state))?;
                 self.log = LogState::Intact(wal);
             }
-            LogState::Damaged(salvage) => {
+            LogState::Damaged(salvaged_log) => {
                 // A log that has lost its end may contain entries that a leader later replaced.
-                let can_keep_entries =
-                    !self.has_lost_end() && self.term_at(mark.index) == Some(mark.term);
+                let can_keep_entries = !self.has_lost_end()
+                    && self.term_at(snapshot_record.index) == Some(snapshot_record.term);
                 let kept_entries: Vec<Entry> = self
                     .entries
                     .iter()
-                    .filter(|entry| can_keep_entries && entry.index > mark.index)
+                    .filter(|entry| can_keep_entries && entry.index > snapshot_record.index)
                     .cloned()
                     .collect();
-                let last_index = kept_entries.last().map_or(mark.index, |entry| entry.index);
-                let commit = hard_state.commit.clamp(mark.index, last_index);
-                salvage.restart(
+                let last_index =
+                    kept_entries.last().map_or(snapshot_record.index, |entry| entry.index);
+                let commit_index = hard_state.commit.clamp(snapshot_record.index, last_index);
+                salvaged_log.restart(
                     repair.disk,
-                    &mark,
-                    HardState { commit, ..hard_state },
+                    &snapshot_record,
+                    HardState { commit: commit_index, ..hard_state },
                     &kept_entries,
                 )?;
             }
-            LogState::Taken => unreachable!("the log is restarted only once"),
+            LogState::Consumed => unreachable!("the log is restarted only once"),
         }
         Ok(())
     }
 
     /// Returns the IDs and peer URLs of the other members, from the data directory or the flags.
-    pub(super) fn other_members(&self, repair: &Repair<'_>) -> Vec<(MemberId, Vec<String>)> {
+    pub(super) fn other_members(&self, repair: &RepairContext<'_>) -> Vec<(MemberId, Vec<String>)> {
         let mut peer_urls = PeerUrls::default();
         let v2_store = self.snapshot.as_ref().map(|snapshot| V2Snapshot::parse(&snapshot.data));
         if let Some(Ok(v2_store)) = v2_store {
@@ -347,13 +353,13 @@ impl SurvivingLog {
         }
 
         let entries = match &self.log {
-            LogState::Damaged(salvage) => salvage.conf_changes(),
-            LogState::Intact(_) | LogState::Taken => &self.entries,
+            LogState::Damaged(salvaged_log) => salvaged_log.conf_changes(),
+            LogState::Intact(_) | LogState::Consumed => &self.entries,
         };
         let (snapshot_index, _) = self.snapshot_position();
         for entry in entries.iter().filter(|entry| entry.index > snapshot_index) {
             let Ok(Some(conf_change)) = ConfChangeV2::from_entry(entry) else { continue };
-            // A change that may never take effect must not hide a member or its URLs.
+            // An uncommitted change may never take effect, so it can add URLs but not remove any.
             let is_committed = entry.index <= self.hard_state.commit;
             for change in &conf_change.changes {
                 match change.kind {
@@ -383,8 +389,8 @@ impl SurvivingLog {
 }
 
 /// Returns the members stored in the database, if it is readable. The database need not be intact,
-/// because they are only used to find peers.
-pub(super) fn read_members_from_db(repair: &Repair<'_>) -> Option<Vec<Member>> {
+/// because the members are only used to find peers.
+pub(super) fn read_members_from_db(repair: &RepairContext<'_>) -> Option<Vec<Member>> {
     let reader = mainstay_bolt::BoltReader::open(&**repair.disk, &repair.options.db_path()).ok()?;
     let mut cursor = reader.cursor(Bucket::Members.name()).ok()?;
     let first_row = cursor.first().ok()?;
@@ -401,10 +407,10 @@ fn with_min_term(state: HardState, term: Term) -> HardState {
     HardState { term, vote: MemberId::NONE, ..state }
 }
 
-fn marks_from_snap_files(files: &[SnapName]) -> Vec<SnapshotMark> {
-    let to_mark =
+fn snapshot_records_from_files(files: &[SnapName]) -> Vec<SnapshotMark> {
+    let to_record =
         |file: &SnapName| SnapshotMark { index: file.index, term: file.term, conf_state: None };
-    files.iter().map(to_mark).collect()
+    files.iter().map(to_record).collect()
 }
 
 pub(super) fn to_identity(metadata: WalMetadata) -> MemberIdentity {

@@ -28,7 +28,7 @@ type DamageFn<'a> = &'a dyn Fn(&SimDisk);
 const NEW_URL: &str = "http://10.0.0.9:2380";
 
 /// A fake transport whose peer, member 7, offers a fixed database.
-struct Donor {
+struct FakeDonor {
     db: Vec<u8>,
     index: Index,
     term: Term,
@@ -37,7 +37,7 @@ struct Donor {
     term_report: Option<TermReport>,
 }
 
-impl Transport for Donor {
+impl Transport for FakeDonor {
     fn send(&self, _: Vec<Message>) {}
     fn send_snapshot(&self, _: Message, _: Arc<dyn DbCopy>) {}
     fn update_members(&self, _: &Arc<Membership>) {}
@@ -117,13 +117,13 @@ struct RepairFixture {
     /// An early version of the member's database.
     old_db: Vec<u8>,
     /// A donor with the same applied index as the member.
-    equal_donor: Donor,
+    same_index_donor: FakeDonor,
     /// A donor that has applied entries beyond the end of the member's log.
-    newer_donor: Donor,
+    newer_donor: FakeDonor,
 }
 
 /// Summary of a member's log and database.
-struct DiskState {
+struct PersistedState {
     hard_state: HardState,
     last_index: Index,
     applied_index: Index,
@@ -131,7 +131,7 @@ struct DiskState {
 }
 
 #[test]
-fn boot_error_proves_damage_for_corrupt_db_but_not_for_bad_sectors() {
+fn corrupt_db_counts_as_proven_damage_but_read_error_does_not() {
     let intact_disk = SimDisk::new(1);
     run_member_with_learner(&intact_disk, 3);
     let proves_damage = |disk: SimDisk| {
@@ -158,20 +158,21 @@ fn read_db(disk: &SimDisk) -> Vec<u8> {
     disk.contents(options().db_path()).expect("the database exists")
 }
 
-fn read_disk_state(disk: &SimDisk) -> DiskState {
+fn read_persisted_state(disk: &SimDisk) -> PersistedState {
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.copy());
-    let booted = boot(&shared_disk, &options(), 1, &mut SmallSegments).expect("the member boots");
-    DiskState {
-        hard_state: booted.wal.hard_state(),
-        last_index: booted.wal.last_index(),
-        applied_index: booted.applied_index,
-        revision: booted.machine.view().revision(),
+    let booted_member =
+        boot(&shared_disk, &options(), 1, &mut SmallSegments).expect("the member boots");
+    PersistedState {
+        hard_state: booted_member.wal.hard_state(),
+        last_index: booted_member.wal.last_index(),
+        applied_index: booted_member.applied_index,
+        revision: booted_member.machine.view().revision(),
     }
 }
 
-fn donor_from_disk(disk: &SimDisk) -> Donor {
-    let DiskState { applied_index, hard_state, .. } = read_disk_state(disk);
-    Donor {
+fn donor_from_disk(disk: &SimDisk) -> FakeDonor {
+    let PersistedState { applied_index, hard_state, .. } = read_persisted_state(disk);
+    FakeDonor {
         db: read_db(disk),
         index: applied_index,
         term: hard_state.term,
@@ -191,7 +192,7 @@ fn repair_fixture() -> RepairFixture {
     run_member_with_learner(&newer_disk, 30);
     RepairFixture {
         old_db,
-        equal_donor: donor_from_disk(&disk),
+        same_index_donor: donor_from_disk(&disk),
         newer_donor: donor_from_disk(&newer_disk),
         disk,
     }
@@ -199,7 +200,7 @@ fn repair_fixture() -> RepairFixture {
 
 fn boot_with_donor(
     disk: &SimDisk,
-    donor: &Donor,
+    donor: &FakeDonor,
 ) -> Result<(BootedMember, RepairCounts), BootError> {
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     boot_with_repair(&shared_disk, &options(), donor, 1, &mut SmallSegments)
@@ -210,47 +211,48 @@ fn boot_with_donor(
 fn repair_with_power_cuts(
     case: &str,
     disk: &SimDisk,
-    donor: &Donor,
-    original_state: &DiskState,
+    donor: &FakeDonor,
+    original_state: &PersistedState,
 ) -> RepairCounts {
     let crashes = Arc::new(Mutex::new(Vec::new()));
-    let observer_crashes = Arc::clone(&crashes);
+    let shared_crashes = Arc::clone(&crashes);
     let repaired_disk = disk.copy();
     repaired_disk.observe(move |disk, step| {
         let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
-        let crash =
-            |crash_mode| (step_name.clone(), crash_mode, disk.crash_with(crash_mode, step.number));
-        observer_crashes
+        let simulate_crash = |crash_effect| {
+            (step_name.clone(), crash_effect, disk.crash_with(crash_effect, step.number))
+        };
+        shared_crashes
             .lock()
             .expect("the lock is not poisoned")
-            .extend(CrashEffect::ALL.map(crash));
+            .extend(CrashEffect::ALL.map(simulate_crash));
     });
 
-    let (booted, repairs) =
+    let (booted_member, repairs) =
         boot_with_donor(&repaired_disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
-    assert_nothing_lost(case, &booted, original_state);
+    assert_nothing_lost(case, &booted_member, original_state);
 
     let crashes = std::mem::take(&mut *crashes.lock().expect("the lock is not poisoned"));
     assert!(crashes.len() > 10, "{case}: {} steps", crashes.len());
-    for (step, crash_mode, disk) in crashes {
-        let case = format!("{case}, cut at {step}, {crash_mode:?}");
-        let (booted, _) =
+    for (step, crash_effect, disk) in crashes {
+        let case = format!("{case}, cut at {step}, {crash_effect:?}");
+        let (booted_member, _) =
             boot_with_donor(&disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
-        assert_nothing_lost(&case, &booted, original_state);
-        drop(booted);
+        assert_nothing_lost(&case, &booted_member, original_state);
+        drop(booted_member);
 
         // A second startup finds nothing left to repair.
-        let (_, further_repairs) =
+        let (_, second_boot_repairs) =
             boot_with_donor(&disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
-        assert_eq!(further_repairs, RepairCounts::default(), "{case}");
+        assert_eq!(second_boot_repairs, RepairCounts::default(), "{case}");
     }
     repairs
 }
 
 /// Asserts that the term, the vote, the log and the revision have not gone backward.
-fn assert_nothing_lost(case: &str, booted: &BootedMember, original_state: &DiskState) {
+fn assert_nothing_lost(case: &str, booted_member: &BootedMember, original_state: &PersistedState) {
     let old_state = original_state.hard_state;
-    let new_state = booted.wal.hard_state();
+    let new_state = booted_member.wal.hard_state();
     assert!(
         new_state.term >= old_state.term,
         "{case}: term {} became {}",
@@ -262,16 +264,16 @@ fn assert_nothing_lost(case: &str, booted: &BootedMember, original_state: &DiskS
         "{case}: the vote was lost"
     );
 
-    let last_index = booted.raft_node.status().last;
+    let last_index = booted_member.raft_node.status().last;
     assert!(
         last_index >= original_state.last_index,
         "{case}: the log ended at {}, and now at {last_index}",
         original_state.last_index
     );
 
-    // All entries were committed, and those that are not applied yet will be.
-    let unapplied_count = last_index.0 - booted.applied_index.0;
-    let revision = booted.machine.view().revision()
+    // All entries are committed, so count each unapplied one as a future revision.
+    let unapplied_count = last_index.0 - booted_member.applied_index.0;
+    let revision = booted_member.machine.view().revision()
         + i64::try_from(unapplied_count).expect("the value is in range");
     assert!(
         revision >= original_state.revision,
@@ -287,8 +289,8 @@ fn remove_db(disk: &SimDisk) {
 }
 
 fn corrupt_meta_pages(disk: &SimDisk) {
-    for page in [0, 4096] {
-        disk.flip_bit(options().db_path(), page + 24, 3);
+    for page_offset in [0, 4096] {
+        disk.flip_bit(options().db_path(), page_offset + 24, 3);
     }
 }
 
@@ -315,13 +317,15 @@ fn corrupt_log_entry(disk: &SimDisk, key: &str) {
 #[test]
 fn repair_fetches_lost_db_despite_power_cut_at_any_step() {
     let fixture = repair_fixture();
-    let original_state = read_disk_state(&fixture.disk);
+    let original_state = read_persisted_state(&fixture.disk);
     assert!(
         fixture.newer_donor.index > original_state.last_index
-            && fixture.equal_donor.index == original_state.last_index
+            && fixture.same_index_donor.index == original_state.last_index
     );
 
-    for (donor_name, donor) in [("equal", &fixture.equal_donor), ("ahead", &fixture.newer_donor)] {
+    for (donor_name, donor) in
+        [("equal", &fixture.same_index_donor), ("ahead", &fixture.newer_donor)]
+    {
         let cases: [(&str, DamageFn<'_>); 5] = [
             ("no db", &remove_db),
             ("no metas", &corrupt_meta_pages),
@@ -334,11 +338,11 @@ fn repair_fetches_lost_db_despite_power_cut_at_any_step() {
                 let file = "/m/member/snap/db".to_owned();
                 let owner = mainstay_wal::read_owner(disk, &options().wal_path())
                     .expect("the WAL is accessible");
-                let cluster = owner.cluster;
-                let member = owner.member;
+                let cluster_id = owner.cluster;
+                let member_id = owner.member;
                 let damage = RecordedDamage {
-                    cluster,
-                    member,
+                    cluster: cluster_id,
+                    member: member_id,
                     file,
                     offset: 0,
                     description: "a page".into(),
@@ -372,7 +376,7 @@ fn repair_fetches_lost_db_despite_power_cut_at_any_step() {
 }
 
 #[test]
-fn repair_killed_at_any_step_never_serves_pages_with_bad_checksums() {
+fn interrupted_repair_never_exposes_corrupt_values() {
     let fixture = repair_fixture();
     // Change every value but keep the pages well-formed, so that only checksums reveal the damage.
     let mut bytes = read_db(&fixture.disk);
@@ -382,21 +386,24 @@ fn repair_killed_at_any_step_never_serves_pages_with_bad_checksums() {
     fixture.disk.install(options().db_path(), &bytes);
 
     let disk_copies = Arc::new(Mutex::new(Vec::new()));
-    let observer_copies = Arc::clone(&disk_copies);
-    fixture.disk.observe(move |disk, _| observer_copies.lock().unwrap().push(disk.copy()));
-    let (_, repairs) = boot_with_donor(&fixture.disk, &fixture.equal_donor).unwrap();
+    let shared_disk_copies = Arc::clone(&disk_copies);
+    fixture.disk.observe(move |disk, _| shared_disk_copies.lock().unwrap().push(disk.copy()));
+    let (_, repairs) = boot_with_donor(&fixture.disk, &fixture.same_index_donor).unwrap();
     assert_eq!(repairs.dbs, 1);
 
     for disk in std::mem::take(&mut *disk_copies.lock().unwrap()) {
-        let (booted, _) = boot_with_donor(&disk, &fixture.equal_donor).unwrap();
-        assert_eq!(booted.machine.view().get(b"k0").unwrap().unwrap().value, vec![b'v'; 300]);
+        let (booted_member, _) = boot_with_donor(&disk, &fixture.same_index_donor).unwrap();
+        assert_eq!(
+            booted_member.machine.view().get(b"k0").unwrap().unwrap().value,
+            vec![b'v'; 300]
+        );
     }
 }
 
 #[test]
 fn repair_recovers_damaged_log_entry_despite_power_cut_at_any_step() {
     let fixture = repair_fixture();
-    let original_state = read_disk_state(&fixture.disk);
+    let original_state = read_persisted_state(&fixture.disk);
 
     for (key, has_own_db) in [("k3", true), ("k7", true), ("k3", false), ("k7", false)] {
         let disk = fixture.disk.copy();
@@ -414,19 +421,21 @@ fn repair_recovers_damaged_log_entry_despite_power_cut_at_any_step() {
 #[test]
 fn repair_fails_if_donor_has_not_applied_damaged_entry() {
     let fixture = repair_fixture();
-    let original_state = read_disk_state(&fixture.disk);
+    let original_state = read_persisted_state(&fixture.disk);
     let disk = fixture.disk.copy();
     corrupt_log_entry(&disk, "k7");
     remove_db(&disk);
 
-    let lagging_donor =
-        Donor { index: Index(original_state.last_index.0 - 5), ..donor_from_disk(&fixture.disk) };
+    let lagging_donor = FakeDonor {
+        index: Index(original_state.last_index.0 - 5),
+        ..donor_from_disk(&fixture.disk)
+    };
     let error =
         boot_with_donor(&disk, &lagging_donor).map(|_| ()).expect_err("no donor has the entry");
     assert!(error.to_string().contains("only"), "{error}");
 }
 
-/// The damaged log ends with a leader's snapshot, and the committer was far behind. The log may
+/// The damaged log ends with a leader's snapshot, and the local database is far behind. The log may
 /// only be restarted from a database that has all acknowledged entries.
 #[test]
 fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
@@ -441,7 +450,7 @@ fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
 
     let lagging_donor = donor_from_disk(&disk);
     let conf_state = Some(ConfState { voters: vec![MemberId(7)], ..ConfState::default() });
-    let mark = SnapshotMark { index: Index(900), term: lagging_donor.term, conf_state };
+    let snapshot_record = SnapshotMark { index: Index(900), term: lagging_donor.term, conf_state };
 
     let mut unexpected_boots = Vec::new();
     for case in ["cut before its commit", "without its .snap file"] {
@@ -449,15 +458,19 @@ fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
         let (BootedMember { mut wal, .. }, _) =
             boot_with_donor(&disk, &lagging_donor).expect("the member boots");
         match case {
-            "cut before its commit" => wal.save_snapshot(&mark).expect("the save succeeds"),
-            _ => wal.save_received_snapshot(&mark, None).expect("the save succeeds"),
+            "cut before its commit" => {
+                wal.save_snapshot(&snapshot_record).expect("the save succeeds")
+            }
+            _ => wal.save_received_snapshot(&snapshot_record, None).expect("the save succeeds"),
         }
         drop(wal);
         disk.install(options().db_path(), &old_db);
         corrupt_log_entry(&disk, "k0");
 
         match boot_with_donor(&disk, &lagging_donor) {
-            Ok((booted, _)) => unexpected_boots.push((case, booted.raft_node.status().last)),
+            Ok((booted_member, _)) => {
+                unexpected_boots.push((case, booted_member.raft_node.status().last))
+            }
             Err(error) => assert!(error.to_string().contains("is applied"), "{case}: {error}"),
         }
     }
@@ -472,12 +485,12 @@ fn repair_rejects_lagging_db_if_log_ends_with_snapshot() {
 
 /// Without a snapshot or a database, only the entries before the damage identify the other members.
 #[test]
-fn repair_finds_peers_in_entries_before_damage_and_in_initial_cluster() {
+fn repair_finds_peers_in_readable_entries_and_initial_cluster_flag() {
     let disk = SimDisk::new(1);
     run_member_with_learner(&disk, 5);
     let file_names = disk.list(&options().snap_path()).expect("the directory exists");
     assert!(!file_names.iter().any(|name| name.ends_with(".snap")), "{file_names:?}");
-    let original_state = read_disk_state(&disk);
+    let original_state = read_persisted_state(&disk);
     let donor = donor_from_disk(&disk);
     corrupt_log_entry(&disk, "k2");
     remove_db(&disk);
@@ -485,7 +498,8 @@ fn repair_finds_peers_in_entries_before_damage_and_in_initial_cluster() {
     let repairs = repair_with_power_cuts("no snapshot", &disk, &donor, &original_state);
     assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
 
-    // The flags may list a member whose entry was damaged, but their IDs and URLs may be outdated.
+    // `--initial-cluster` can supply a member whose log entry was damaged. The flag may be
+    // outdated, so members whose ID or URL is already known are ignored.
     let new_member = |id, host| Member {
         id: MemberId(id),
         peer_urls: vec![format!("http://10.0.0.{host}:2380")],
@@ -521,9 +535,10 @@ fn find_last_hard_state(disk: &SimDisk) -> (PathBuf, u64) {
     (path, offset)
 }
 
-/// The last hard state is unreadable, and no later record repeats its vote.
+/// The last hard state is unreadable, and no later record repeats its vote. The failed repair must
+/// leave the log unchanged.
 #[test]
-fn repair_without_term_reports_leaves_log_with_damaged_vote_unchanged() {
+fn repair_of_lost_vote_fails_if_peers_do_not_report_terms() {
     let fixture = repair_fixture();
     let disk = fixture.disk.copy();
     let (path, record_offset) = find_last_hard_state(&disk);
@@ -546,15 +561,15 @@ fn repair_without_term_reports_leaves_log_with_damaged_vote_unchanged() {
 /// A member that has lost the end of its log starts only after all peers have reported their terms.
 /// It does not vote until it has caught up.
 #[test]
-fn repair_of_lost_log_end_requires_all_terms_and_suspends_voting() {
+fn member_with_truncated_log_does_not_vote_until_caught_up() {
     let fixture = repair_fixture();
-    let original_state = read_disk_state(&fixture.disk);
+    let original_state = read_persisted_state(&fixture.disk);
     let local_id = mainstay_wal::read_owner(&fixture.disk, &options().wal_path())
         .expect("the WAL is accessible")
         .member;
-    let member = |id| Member { id, ..Member::default() };
-    let term_report = |members: &[u64]| {
-        let members = members.iter().map(|id| member(MemberId(*id))).collect();
+    let member_with_id = |id| Member { id, ..Member::default() };
+    let report_with_members = |members: &[u64]| {
+        let members = members.iter().map(|id| member_with_id(MemberId(*id))).collect();
         Some(TermReport { term: Term(9), members })
     };
 
@@ -577,15 +592,16 @@ fn repair_of_lost_log_end_requires_all_terms_and_suspends_voting() {
         let disk = fixture.disk.copy();
         apply_damage(&disk);
 
-        let silent_donor = Donor { term_report: None, ..donor_from_disk(&fixture.disk) };
+        let donor_without_term_report =
+            FakeDonor { term_report: None, ..donor_from_disk(&fixture.disk) };
         let donor_without_local_member =
-            Donor { term_report: term_report(&[7]), ..donor_from_disk(&fixture.disk) };
-        let donor_with_unreachable_peer = Donor {
-            term_report: term_report(&[local_id.0, 7, 8]),
+            FakeDonor { term_report: report_with_members(&[7]), ..donor_from_disk(&fixture.disk) };
+        let donor_with_unreachable_peer = FakeDonor {
+            term_report: report_with_members(&[local_id.0, 7, 8]),
             ..donor_from_disk(&fixture.disk)
         };
         for (donor, expected_reason) in [
-            (silent_donor, "no quorum"),
+            (donor_without_term_report, "no quorum"),
             (donor_without_local_member, "no longer in the cluster"),
             (donor_with_unreachable_peer, "no quorum"),
         ] {
@@ -596,8 +612,10 @@ fn repair_of_lost_log_end_requires_all_terms_and_suspends_voting() {
             assert_eq!(disk.paths(), paths_before, "{case}: nothing is changed");
         }
 
-        let donor =
-            Donor { term_report: term_report(&[local_id.0, 7]), ..donor_from_disk(&fixture.disk) };
+        let donor = FakeDonor {
+            term_report: report_with_members(&[local_id.0, 7]),
+            ..donor_from_disk(&fixture.disk)
+        };
         let repairs = repair_lost_log_end_with_power_cuts(case, &disk, &donor, &original_state);
         assert_eq!(repairs, RepairCounts { dbs: expected_dbs, logs: 1 }, "{case}");
     }
@@ -612,7 +630,7 @@ fn repair_finds_peers_in_db_if_snap_files_are_damaged() {
         .member;
     let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).to_vec();
     let term_report = Some(TermReport { term: Term(9), members });
-    let donor = Donor { term_report, ..donor_from_disk(&fixture.disk) };
+    let donor = FakeDonor { term_report, ..donor_from_disk(&fixture.disk) };
 
     corrupt_log_end(&fixture.disk);
     let names = fixture.disk.list(&options().snap_path()).expect("the directory exists");
@@ -628,52 +646,54 @@ fn repair_finds_peers_in_db_if_snap_files_are_damaged() {
 fn repair_lost_log_end_with_power_cuts(
     case: &str,
     disk: &SimDisk,
-    donor: &Donor,
-    original_state: &DiskState,
+    donor: &FakeDonor,
+    original_state: &PersistedState,
 ) -> RepairCounts {
     let crashes = Arc::new(Mutex::new(Vec::new()));
-    let observer_crashes = Arc::clone(&crashes);
+    let shared_crashes = Arc::clone(&crashes);
     let repaired_disk = disk.copy();
     repaired_disk.observe(move |disk, step| {
         let step_name = format!("{} {:?} of {}", step.number, step.kind, step.path.display());
-        let crash = |crash_mode| (step_name.clone(), disk.crash_with(crash_mode, step.number));
-        observer_crashes
+        let simulate_crash =
+            |crash_effect| (step_name.clone(), disk.crash_with(crash_effect, step.number));
+        shared_crashes
             .lock()
             .expect("the lock is not poisoned")
-            .extend(CrashEffect::ALL.map(crash));
+            .extend(CrashEffect::ALL.map(simulate_crash));
     });
 
     let repair_and_catch_up = |case: &str, disk: &SimDisk| {
-        let (mut booted, repairs) =
+        let (mut booted_member, repairs) =
             boot_with_donor(disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
-        let hard_state = booted.wal.hard_state();
+        let hard_state = booted_member.wal.hard_state();
         assert_eq!(
             (hard_state.term, hard_state.vote),
-            (Term(10), booted.identity.member),
+            (Term(10), booted_member.identity.member),
             "{case}"
         );
-        assert!(booted.raft_node.has_lost_promises(), "{case}: the member must not vote");
+        assert!(booted_member.raft_node.has_lost_promises(), "{case}: the member must not vote");
         assert!(
-            booted.applied_index.0 > 0 && booted.applied_index <= original_state.applied_index,
+            booted_member.applied_index.0 > 0
+                && booted_member.applied_index <= original_state.applied_index,
             "{case}"
         );
 
         // A leader that was elected without this member sends the lost entries.
-        let last_index = booted.raft_node.status().last;
+        let last_index = booted_member.raft_node.status().last;
         let entry = |term, index| Entry { term, index, ..Entry::default() };
         let entries =
             [entry(Term(9), last_index.next()), entry(Term(11), last_index.next().next())];
         let hard_state = HardState { term: Term(11), vote: MemberId(7), ..hard_state };
-        booted.wal.save(Some(&hard_state), &entries, true).expect("the save succeeds");
+        booted_member.wal.save(Some(&hard_state), &entries, true).expect("the save succeeds");
         repairs
     };
     let repairs = repair_and_catch_up(case, &repaired_disk);
 
     let assert_caught_up = |case: &str, disk: &SimDisk| {
-        let (booted, repairs) =
+        let (booted_member, repairs) =
             boot_with_donor(disk, donor).unwrap_or_else(|error| panic!("{case}: {error}"));
         assert_eq!(repairs, RepairCounts::default(), "{case}");
-        assert!(!booted.raft_node.has_lost_promises(), "{case}");
+        assert!(!booted_member.raft_node.has_lost_promises(), "{case}");
     };
     assert_caught_up(case, &repaired_disk);
 
@@ -682,7 +702,7 @@ fn repair_lost_log_end_with_power_cuts(
         let case = format!("{case}, cut at {step}");
         // If the power was cut during the last steps, the member has already caught up.
         let has_lost_promises = boot_with_donor(&disk, donor)
-            .map(|(booted, _)| booted.raft_node.has_lost_promises())
+            .map(|(booted_member, _)| booted_member.raft_node.has_lost_promises())
             .unwrap_or_else(|error| panic!("{case}: {error}"));
         if has_lost_promises {
             repair_and_catch_up(&case, &disk);
@@ -724,16 +744,18 @@ fn repair_corrects_single_flipped_bit_in_last_hard_state() {
     let (path, record_offset) = find_last_hard_state(&disk);
     disk.flip_bit(&path, record_offset + 15, 0);
 
-    let (booted, repairs) = boot_with_donor(&disk, &fixture.newer_donor).expect("the member boots");
+    let (booted_member, repairs) =
+        boot_with_donor(&disk, &fixture.newer_donor).expect("the member boots");
     assert_eq!(repairs, RepairCounts { dbs: 0, logs: 1 });
-    assert_eq!(booted.wal.hard_state(), intact_member.wal.hard_state());
-    assert_nothing_lost("the last vote", &booted, &read_disk_state(&fixture.disk));
+    assert_eq!(booted_member.wal.hard_state(), intact_member.wal.hard_state());
+    assert_nothing_lost("the last vote", &booted_member, &read_persisted_state(&fixture.disk));
 }
 
+/// The repair fails if the donor's database is invalid, or if the flags forbid fetching one.
 #[test]
-fn repair_keeps_old_db_if_donor_db_is_invalid_or_fetching_is_disabled() {
+fn failed_repair_leaves_local_db_unchanged() {
     let fixture = repair_fixture();
-    let expect_repair_error = |donor: &Donor, options: &RuntimeOptions| {
+    let expect_repair_error = |donor: &FakeDonor, options: &RuntimeOptions| {
         let disk = fixture.disk.copy();
         corrupt_meta_pages(&disk);
         let original_db = read_db(&disk);
@@ -757,10 +779,10 @@ fn repair_keeps_old_db_if_donor_db_is_invalid_or_fetching_is_disabled() {
     }
     assert!(expect_repair_error(&corrupt_donor, &options()).contains("is invalid"));
 
-    let wrong_term_donor = Donor { term: Term(9), ..healthy_donor() };
+    let wrong_term_donor = FakeDonor { term: Term(9), ..healthy_donor() };
     assert!(expect_repair_error(&wrong_term_donor, &options()).contains("announced"));
 
-    let outdated_donor = Donor { db: fixture.old_db.clone(), ..healthy_donor() };
+    let outdated_donor = FakeDonor { db: fixture.old_db.clone(), ..healthy_donor() };
     assert!(expect_repair_error(&outdated_donor, &options()).contains("announced"));
 
     let disabled_options = RuntimeOptions { repair_from_peers: false, ..options() };
@@ -774,12 +796,12 @@ fn repair_keeps_old_db_if_donor_db_is_invalid_or_fetching_is_disabled() {
 }
 
 /// A fake transport that uses the second donor once the first is reported as unusable.
-struct TwoDonors {
-    first: Donor,
-    second: Donor,
+struct FailoverDonors {
+    first: FakeDonor,
+    second: FakeDonor,
 }
 
-impl Transport for TwoDonors {
+impl Transport for FailoverDonors {
     fn send(&self, _: Vec<Message>) {}
     fn send_snapshot(&self, _: Message, _: Arc<dyn DbCopy>) {}
     fn update_members(&self, _: &Arc<Membership>) {}
@@ -809,12 +831,12 @@ fn repair_tries_next_donor_after_invalid_db() {
     corrupt_donor.db.truncate(4096);
     let shared_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let options = RuntimeOptions { repair_timeout: Duration::from_secs(10), ..options() };
-    let donors = TwoDonors { first: corrupt_donor, second: donor_from_disk(&fixture.disk) };
+    let donors = FailoverDonors { first: corrupt_donor, second: donor_from_disk(&fixture.disk) };
 
-    let (booted, repairs) =
+    let (booted_member, repairs) =
         boot_with_repair(&shared_disk, &options, &donors, 1, &mut SmallSegments)
             .expect("the member boots");
-    assert_nothing_lost("two donors", &booted, &read_disk_state(&fixture.disk));
+    assert_nothing_lost("two donors", &booted_member, &read_persisted_state(&fixture.disk));
     assert_eq!(repairs, RepairCounts { dbs: 1, logs: 0 });
     assert_eq!(donors.first.requests.lock().expect("the lock is not poisoned").len(), 1);
 }
@@ -845,7 +867,7 @@ fn repair_detects_truncated_log_when_db_is_also_damaged() {
     fixture.disk.install(options().db_path(), &fixture.newer_donor.db);
     fixture.disk.install(marker_path(&options().member_dir()), b"");
 
-    let error = boot_with_donor(&fixture.disk, &fixture.equal_donor)
+    let error = boot_with_donor(&fixture.disk, &fixture.same_index_donor)
         .map(drop)
         .expect_err("the member must not start");
     assert!(error.to_string().contains("must report their term"), "{error}");
@@ -875,7 +897,7 @@ fn repair_queries_term_at_updated_peer_url() {
 
     let disk = disk.copy();
     let term_report = Some(TermReport { term: Term(9), members });
-    let donor = Donor { term_report, ..donor_from_disk(&disk) };
+    let donor = FakeDonor { term_report, ..donor_from_disk(&disk) };
     remove_newest_segment(&disk);
     remove_db(&disk);
 
@@ -884,10 +906,10 @@ fn repair_queries_term_at_updated_peer_url() {
 }
 
 #[test]
-fn repair_detects_truncated_log_that_ends_with_replaced_entries() {
+fn repair_detects_truncated_log_that_ends_with_stale_term_entries() {
     let fixture = repair_fixture();
     let (BootedMember { mut wal, .. }, _) =
-        boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
+        boot_with_donor(&fixture.disk, &fixture.same_index_donor).expect("the member boots");
     let term = wal.hard_state().term;
     let kind = mainstay_raft::EntryKind::Normal;
     let entry = |index| Entry { term, index: Index(index), kind, data: Default::default() };
@@ -898,7 +920,7 @@ fn repair_detects_truncated_log_that_ends_with_replaced_entries() {
     disk.install(options().db_path(), &fixture.newer_donor.db);
 
     for case in ["an intact db", "a damage marker"] {
-        let error = boot_with_donor(&disk, &fixture.equal_donor).map(drop).expect_err(case);
+        let error = boot_with_donor(&disk, &fixture.same_index_donor).map(drop).expect_err(case);
         assert!(error.to_string().contains("must report their term"), "{case}: {error}");
         disk.install(marker_path(&options().member_dir()), b"");
     }
@@ -920,11 +942,11 @@ fn fixture_without_term() -> RepairFixture {
 fn boot_copies_missing_db_term_from_log() {
     let fixture = fixture_without_term();
     let (BootedMember { backend, .. }, _) =
-        boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
+        boot_with_donor(&fixture.disk, &fixture.same_index_donor).expect("the member boots");
     backend.commit().expect("the commit succeeds");
 
     let state = mainstay_apply::committed_state(&backend).expect("the read succeeds");
-    assert_eq!(state.snapshot.term, fixture.equal_donor.term);
+    assert_eq!(state.snapshot.term, fixture.same_index_donor.term);
 }
 
 #[test]
@@ -935,8 +957,10 @@ fn repair_fetches_db_if_local_db_has_no_term() {
         .expect("the WAL is accessible")
         .member;
     let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
-    let donor =
-        Donor { term_report: Some(TermReport { term: Term(9), members }), ..fixture.equal_donor };
+    let donor = FakeDonor {
+        term_report: Some(TermReport { term: Term(9), members }),
+        ..fixture.same_index_donor
+    };
 
     let (_, repairs) = boot_with_donor(&fixture.disk, &donor).expect("the repair succeeds");
     assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
@@ -949,7 +973,7 @@ fn repair_contacts_donor_despite_uncommitted_removal_or_url_update() {
     for kind in [ConfChangeKind::RemoveNode, ConfChangeKind::UpdateNode] {
         let fixture = repair_fixture();
         let (BootedMember { mut wal, .. }, _) =
-            boot_with_donor(&fixture.disk, &fixture.equal_donor).expect("the member boots");
+            boot_with_donor(&fixture.disk, &fixture.same_index_donor).expect("the member boots");
         let context = format!(r#"{{"id":7,"peerURLs":["{NEW_URL}"]}}"#).into();
         let data = ConfChange { id: 1, kind, node: MemberId(7), context }.encode();
         let term = wal.hard_state().term;
@@ -959,10 +983,10 @@ fn repair_contacts_donor_despite_uncommitted_removal_or_url_update() {
 
         let disk = fixture.disk.copy();
         remove_db(&disk);
-        boot_with_donor(&disk, &fixture.equal_donor).expect("the repair succeeds");
+        boot_with_donor(&disk, &fixture.same_index_donor).expect("the repair succeeds");
 
         let request = fixture
-            .equal_donor
+            .same_index_donor
             .requests
             .lock()
             .expect("the lock is not poisoned")
@@ -991,8 +1015,10 @@ fn repair_fetches_db_if_local_member_rows_are_outdated() {
 
     corrupt_log_end(&fixture.disk);
     let members = [local_id, MemberId(7)].map(|id| Member { id, ..Member::default() }).into();
-    let donor =
-        Donor { term_report: Some(TermReport { term: Term(9), members }), ..fixture.equal_donor };
+    let donor = FakeDonor {
+        term_report: Some(TermReport { term: Term(9), members }),
+        ..fixture.same_index_donor
+    };
 
     let (_, repairs) = boot_with_donor(&fixture.disk, &donor).expect("the repair succeeds");
     assert_eq!(repairs, RepairCounts { dbs: 1, logs: 1 });
@@ -1018,7 +1044,7 @@ fn single_member_recovery_survives_power_cut_at_any_step() {
     ];
     for (description, put_count, apply_damage) in cases {
         let disk = single_member_disk(put_count);
-        let original_state = read_disk_state(&disk);
+        let original_state = read_persisted_state(&disk);
         let peer = donor_from_disk(&disk);
         apply_damage(&disk);
 

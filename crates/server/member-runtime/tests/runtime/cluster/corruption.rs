@@ -44,9 +44,9 @@ fn stop_all(cluster: &mut ThreadedCluster) {
 /// Returns a stopped three-member cluster, and the ID of the member whose row was modified.
 fn stopped_cluster_with_corrupt_member(name: &str) -> (ThreadedCluster, MemberId) {
     let mut cluster = ThreadedCluster::start_new(name, 3);
-    let leader = cluster.index_of(cluster.wait_for_leader());
+    let leader_index = cluster.member_index(cluster.wait_for_leader());
     for n in 0..20 {
-        block_on(put(&cluster.handle(leader), &format!("k{n}"), "v")).expect("put succeeds");
+        block_on(put(&cluster.handle(leader_index), &format!("k{n}"), "v")).expect("put succeeds");
     }
 
     stop_all(&mut cluster);
@@ -65,14 +65,14 @@ fn periodic_hash_check_raises_alarm_for_corrupt_member() {
     let (mut cluster, corrupt_id) = stopped_cluster_with_corrupt_member("compare");
     cluster.corrupt_check_interval = Some(Duration::from_millis(100));
     cluster.restart_all();
-    let leader = cluster.wait_for_leader();
+    let leader_id = cluster.wait_for_leader();
 
     until("a CORRUPT alarm is raised", || !corrupt_alarm_members(&cluster).is_empty());
-    // A damaged leader blames a follower first, as in etcd.
-    let blamed_ids = corrupt_alarm_members(&cluster);
+    // If the leader itself is corrupt, its first alarm names a follower, as in etcd.
+    let alarm_member_ids = corrupt_alarm_members(&cluster);
     assert!(
-        leader == corrupt_id || blamed_ids == [corrupt_id.0],
-        "blamed {blamed_ids:x?}, but {corrupt_id} is corrupt"
+        leader_id == corrupt_id || alarm_member_ids == [corrupt_id.0],
+        "blamed {alarm_member_ids:x?}, but {corrupt_id} is corrupt"
     );
 
     let result = block_on(put(&cluster.handle(0), "k", "v"));
@@ -83,13 +83,13 @@ fn periodic_hash_check_raises_alarm_for_corrupt_member() {
 }
 
 #[test]
-fn compaction_hash_check_raises_alarm_for_member_outside_majority() {
+fn compaction_hash_check_raises_alarm_for_corrupt_member() {
     let (mut cluster, corrupt_id) = stopped_cluster_with_corrupt_member("compaction");
     cluster.compact_hash_check_interval = Some(Duration::from_millis(100));
     cluster.restart_all();
 
-    let leader = cluster.index_of(cluster.wait_for_leader());
-    let handle = cluster.handle(leader);
+    let leader_index = cluster.member_index(cluster.wait_for_leader());
+    let handle = cluster.handle(leader_index);
     let revision = handle.view().revision();
     let request = pb::CompactionRequest { revision, physical: false };
     block_on(handle.propose(RequestField::Compaction, &request)).expect("compaction succeeds");
@@ -107,8 +107,8 @@ fn hash_checks_raise_no_alarm_in_healthy_cluster() {
     cluster.compact_hash_check_interval = interval;
     cluster.restart_all();
 
-    let leader = cluster.index_of(cluster.wait_for_leader());
-    let handle = cluster.handle(leader);
+    let leader_index = cluster.member_index(cluster.wait_for_leader());
+    let handle = cluster.handle(leader_index);
     let started_at = std::time::Instant::now();
     let mut put_count = 0;
     while put_count < 100 || started_at.elapsed() < Duration::from_secs(3) {
@@ -131,7 +131,7 @@ fn member_failing_initial_corruption_check_never_becomes_ready() {
     let (mut cluster, corrupt_id) = stopped_cluster_with_corrupt_member("initial");
     cluster.start(0);
     cluster.start(2);
-    cluster.elect();
+    cluster.elect_leader();
     cluster.wait_ready();
 
     cluster.has_initial_corrupt_check = true;

@@ -34,7 +34,7 @@ pub(crate) struct InProcessNetwork {
 
 impl InProcessNetwork {
     /// Returns the recipient's handle, unless it is stopped or either member is disconnected.
-    fn route(&self, from: MemberId, to: MemberId) -> Option<MemberHandle> {
+    fn reachable_handle(&self, from: MemberId, to: MemberId) -> Option<MemberHandle> {
         let disconnected_ids = self.disconnected.lock().expect("lock is not poisoned");
         if disconnected_ids.contains(&from) || disconnected_ids.contains(&to) {
             return None;
@@ -52,15 +52,17 @@ struct TestTransport {
 impl Transport for TestTransport {
     fn send(&self, messages: Vec<Message>) {
         for message in messages {
-            let Some(handle) = self.network.route(self.local_id, message.to) else { continue };
+            let Some(handle) = self.network.reachable_handle(self.local_id, message.to) else {
+                continue;
+            };
             if message.kind == MessageKind::VoteResp && message.reject {
                 let mut vote_rejections =
                     self.network.vote_rejections.lock().expect("lock is not poisoned");
                 vote_rejections.entry(message.term).or_default().insert(self.local_id);
             }
 
-            // Exercise both delivery paths. The second runs Raft on the sender's thread.
-            // Errors are ignored, because Raft resends lost messages.
+            // Exercise both delivery paths: `process_enqueued` runs Raft on the sender's thread,
+            // and `receive` does not. Errors are ignored, because Raft resends lost messages.
             if matches!(message.kind, MessageKind::Heartbeat | MessageKind::HeartbeatResp) {
                 let _ = handle.receive(message);
             } else {
@@ -75,17 +77,19 @@ impl Transport for TestTransport {
         let local_id = self.local_id;
         std::thread::spawn(move || {
             let recipient = message.to;
-            let is_delivered = network.route(local_id, recipient).is_some_and(|handle| {
-                let mut file =
-                    handle.snapshot_receiver(&message).expect("snapshot file is created");
-                let mut bytes = vec![0; usize::try_from(db.len()).expect("length fits in usize")];
-                db.read_at(0, &mut bytes).expect("read succeeds");
-                file.write(&bytes).expect("write succeeds");
-                file.finish().expect("sync succeeds");
-                handle.receive(message).is_ok()
-            });
+            let is_delivered =
+                network.reachable_handle(local_id, recipient).is_some_and(|handle| {
+                    let mut file =
+                        handle.snapshot_receiver(&message).expect("snapshot file is created");
+                    let mut bytes =
+                        vec![0; usize::try_from(db.len()).expect("length fits in usize")];
+                    db.read_at(0, &mut bytes).expect("read succeeds");
+                    file.write(&bytes).expect("write succeeds");
+                    file.finish().expect("sync succeeds");
+                    handle.receive(message).is_ok()
+                });
 
-            if let Some(handle) = network.route(local_id, local_id) {
+            if let Some(handle) = network.reachable_handle(local_id, local_id) {
                 handle.snapshot_sent(recipient, is_delivered);
             }
         });
@@ -94,7 +98,7 @@ impl Transport for TestTransport {
     fn update_members(&self, _membership: &Arc<Membership>) {}
 
     fn connected_for(&self, member: MemberId) -> Option<Duration> {
-        self.network.route(self.local_id, member)?;
+        self.network.reachable_handle(self.local_id, member)?;
         let connected_since = self.network.connected_since.lock().expect("lock is not poisoned");
         let connection_ages =
             [self.local_id, member].map(|id| connected_since.get(&id).map(Instant::elapsed));
@@ -103,7 +107,8 @@ impl Transport for TestTransport {
 
     fn call(&self, to: MemberId, call: PeerCall) -> PendingPeerResponse {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let peer = self.network.route(self.local_id, to).ok_or(PeerCallError::Unknown(to));
+        let peer =
+            self.network.reachable_handle(self.local_id, to).ok_or(PeerCallError::Unknown(to));
         let response = peer.and_then(|handle| match call {
             PeerCall::Version => {
                 Ok(PeerCallResponse::Version { server: ETCD_VERSION, cluster: None })
@@ -159,10 +164,10 @@ pub(crate) struct ThreadedCluster {
     pub(crate) has_initial_corrupt_check: bool,
     /// How often leaders check whether a downgrade is complete.
     pub(crate) downgrade_check_interval: Option<Duration>,
-    /// If `None`, only [`ThreadedCluster::elect`] starts elections, so that a slow thread
+    /// If `None`, only [`ThreadedCluster::elect_leader`] starts elections, so that a slow thread
     /// cannot cause a leader change.
     pub(crate) election_timeout: Option<Duration>,
-    /// The term of the last `TimeoutNow` message sent by [`ThreadedCluster::elect`].
+    /// The term of the last `TimeoutNow` message sent by [`ThreadedCluster::elect_leader`].
     term: Term,
     /// The clock shared by all members.
     pub(crate) clock: Arc<ControlledClock>,
@@ -217,7 +222,7 @@ impl ThreadedCluster {
         for index in 0..size {
             cluster.start(index);
         }
-        cluster.elect();
+        cluster.elect_leader();
         cluster.wait_ready();
         cluster
     }
@@ -237,24 +242,25 @@ impl ThreadedCluster {
         for index in 0..self.members.len() {
             self.start(index);
         }
-        self.elect();
+        self.elect_leader();
         self.wait_ready();
     }
 
     /// Makes the connected members campaign in turn until one of them is elected.
-    pub(crate) fn elect(&mut self) {
+    pub(crate) fn elect_leader(&mut self) {
         if self.election_timeout.is_some() || self.members.len() == 1 {
             return;
         }
 
-        let is_connected = |id: &MemberId| self.network.route(*id, *id).is_some();
-        let ids: Vec<MemberId> = self.runtimes.keys().copied().filter(is_connected).collect();
-        for (index, &candidate) in ids.iter().enumerate() {
+        let is_connected = |id: &MemberId| self.network.reachable_handle(*id, *id).is_some();
+        let connected_ids: Vec<MemberId> =
+            self.runtimes.keys().copied().filter(is_connected).collect();
+        for (index, &candidate) in connected_ids.iter().enumerate() {
             // Skip past any terms that leadership transfers have used in the meantime.
             self.term = Term(self.term.0 + 10);
-            let request = Message {
+            let timeout_now_message = Message {
                 kind: MessageKind::TimeoutNow,
-                from: ids[(index + 1) % ids.len()],
+                from: connected_ids[(index + 1) % connected_ids.len()],
                 to: candidate,
                 term: self.term,
                 ..Message::default()
@@ -263,16 +269,16 @@ impl ThreadedCluster {
             let election_term = Term(self.term.0 + 1);
 
             until("the election is decided", || {
-                // A member ignores the request until it has applied its membership.
+                // Keep resending, because a member ignores this until it knows the membership.
                 if handle.raft_status().term < election_term {
-                    let _ = handle.receive(request.clone());
+                    let _ = handle.receive(timeout_now_message.clone());
                 }
                 let vote_rejections =
                     self.network.vote_rejections.lock().expect("lock is not poisoned");
                 handle.is_leader()
                     || vote_rejections
                         .get(&election_term)
-                        .is_some_and(|voters| voters.len() + 1 == ids.len())
+                        .is_some_and(|voters| voters.len() + 1 == connected_ids.len())
             });
 
             if handle.is_leader() {
@@ -392,7 +398,7 @@ impl ThreadedCluster {
         leader_id
     }
 
-    pub(crate) fn index_of(&self, id: MemberId) -> usize {
+    pub(crate) fn member_index(&self, id: MemberId) -> usize {
         self.members
             .iter()
             .position(|member| member.id == id)

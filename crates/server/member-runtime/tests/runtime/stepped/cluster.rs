@@ -1,4 +1,7 @@
-//! A single-threaded cluster that runs the parts of all members in turn and delivers messages.
+//! A single-threaded cluster that advances in small steps of simulated time.
+//!
+//! A [`Part`] is the work of one of a member's threads, such as the committer. Each step delivers
+//! the queued messages, and then runs every part of every member until it is idle.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -24,8 +27,8 @@ use mainstay_wal::WalOptions;
 
 use crate::cluster::harness::test_member;
 
-/// Simulated time that passes in each round.
-const ROUND_DURATION: Duration = Duration::from_millis(10);
+/// Simulated time that passes in each call to [`SteppedCluster::run_one_step`].
+const STEP_DURATION: Duration = Duration::from_millis(10);
 /// Maximum simulated time to wait for a condition.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -33,12 +36,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Default)]
 struct NetworkState {
     handles: BTreeMap<MemberId, MemberHandle>,
+    /// Each message in flight, with the database that accompanies it if it is a snapshot.
     messages: Vec<(Message, Option<Arc<dyn DbCopy>>)>,
     /// Whether every peer query fails.
-    drops_queries: bool,
+    fails_queries: bool,
 }
 
-/// A transport, shared by all members, that queues messages until the next round.
+/// A transport, shared by all members, that queues messages until the next simulation step.
 #[derive(Default)]
 struct QueuedTransport(Mutex<NetworkState>);
 
@@ -67,7 +71,7 @@ impl Transport for QueuedTransport {
         assert_eq!(call, PeerCall::Features, "stepped members only query features");
         let network = self.lock();
         let features =
-            network.handles.get(&to).filter(|_| !network.drops_queries).map(MemberHandle::features);
+            network.handles.get(&to).filter(|_| !network.fails_queries).map(MemberHandle::features);
 
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let _ =
@@ -89,7 +93,7 @@ impl BootHooks for SmallSegments {
 pub(super) struct SteppedNode {
     pub(super) id: MemberId,
     pub(super) disk: SimDisk,
-    /// The parts that are skipped in each round.
+    /// The parts that are not run, which simulates stalled threads.
     pub(super) stalled_parts: Vec<PartName>,
     /// Number of snapshots that were sent to this member.
     pub(super) snapshots_sent: usize,
@@ -109,7 +113,7 @@ pub(super) struct SteppedCluster {
 }
 
 impl SteppedCluster {
-    /// Starts a new cluster. No part has had a turn yet.
+    /// Boots the members of a new cluster, but does not run them yet.
     pub(super) fn new(size: usize, options: &RuntimeOptions) -> SteppedCluster {
         let members: Vec<Member> = (0..size).map(test_member).collect();
         let new_node = |member: &Member| SteppedNode {
@@ -165,12 +169,13 @@ impl SteppedCluster {
     pub(super) fn start(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         let disk: Arc<dyn Disk> = Arc::new(node.disk.clone());
-        let booted = boot(&disk, &node.options, 1, &mut SmallSegments).expect("member starts");
+        let booted_member =
+            boot(&disk, &node.options, 1, &mut SmallSegments).expect("member starts");
 
         let clock = self.clock.clone();
         let transport = self.transport.clone();
         let env = MemberEnvironment { disk, clock, transport, hooks: Arc::new(()), seed: 1 };
-        let (member, parts) = SimulatedMember::new(node.options.clone(), env, booted);
+        let (member, parts) = SimulatedMember::new(node.options.clone(), env, booted_member);
         self.transport.lock().handles.insert(node.id, member.handle.clone());
         node.process = Some((member, parts));
     }
@@ -184,8 +189,8 @@ impl SteppedCluster {
     }
 
     /// Makes all further peer queries fail.
-    pub(super) fn drop_queries(&self) {
-        self.transport.lock().drops_queries = true;
+    pub(super) fn fail_peer_queries(&self) {
+        self.transport.lock().fails_queries = true;
     }
 
     /// Returns false after a crash, or after the member has exited because its disk is full.
@@ -259,8 +264,8 @@ impl SteppedCluster {
     }
 
     pub(super) fn run_for(&mut self, duration: Duration) {
-        for _ in 0..duration.div_duration_f64(ROUND_DURATION) as u64 {
-            self.run_round();
+        for _ in 0..duration.div_duration_f64(STEP_DURATION) as u64 {
+            self.run_one_step();
         }
     }
 
@@ -270,26 +275,28 @@ impl SteppedCluster {
         description: &str,
         mut is_done: impl FnMut(&mut SteppedCluster) -> bool,
     ) {
-        for _ in 0..WAIT_TIMEOUT.div_duration_f64(ROUND_DURATION) as u64 {
+        for _ in 0..WAIT_TIMEOUT.div_duration_f64(STEP_DURATION) as u64 {
             if is_done(self) {
                 return;
             }
-            self.run_round();
+            self.run_one_step();
         }
         panic!("timed out waiting until {description}");
     }
 
     /// Advances the clock, delivers all messages, and runs each part until it is idle.
-    fn run_round(&mut self) {
-        self.clock.advance(ROUND_DURATION);
+    fn run_one_step(&mut self) {
+        self.clock.advance(STEP_DURATION);
         let messages = std::mem::take(&mut self.transport.lock().messages);
         for (message, db) in messages {
-            self.deliver(message, db);
+            self.deliver_message(message, db);
         }
 
         for SteppedNode { id, process, stalled_parts, .. } in &mut self.nodes {
             let Some((member, parts)) = process else { continue };
-            parts.retain_mut(|(name, part)| stalled_parts.contains(name) || run_part(&mut **part));
+            parts.retain_mut(|(name, part)| {
+                stalled_parts.contains(name) || run_part_until_idle(&mut **part)
+            });
             match member.stop_reason() {
                 // Exiting because of a full disk is expected behavior.
                 Some(StopReason::Failed(message)) if message.contains("cannot keep up") => {
@@ -301,7 +308,7 @@ impl SteppedCluster {
         }
     }
 
-    fn deliver(&mut self, message: Message, db: Option<Arc<dyn DbCopy>>) {
+    fn deliver_message(&mut self, message: Message, db: Option<Arc<dyn DbCopy>>) {
         let node =
             self.nodes.iter_mut().find(|node| node.id == message.to).expect("recipient exists");
         node.snapshots_sent += usize::from(db.is_some());
@@ -310,7 +317,9 @@ impl SteppedCluster {
         let sender_id = message.from;
         let recipient_id = message.to;
         let is_delivered = find_handle(recipient_id).is_some_and(|receiver| {
-            let has_db = db.as_ref().is_none_or(|db| copy_db(&receiver, &message, &**db).is_ok());
+            let has_db = db
+                .as_ref()
+                .is_none_or(|db| transfer_snapshot_db(&receiver, &message, &**db).is_ok());
             has_db && receiver.receive(message).is_ok()
         });
 
@@ -332,7 +341,11 @@ pub(super) trait PendingProposal: Future<Output = Result<ApplyReply, RequestErro
 
 impl<F: Future<Output = Result<ApplyReply, RequestError>>> PendingProposal for F {}
 
-fn copy_db(receiver: &MemberHandle, message: &Message, db: &dyn DbCopy) -> std::io::Result<()> {
+fn transfer_snapshot_db(
+    receiver: &MemberHandle,
+    message: &Message,
+    db: &dyn DbCopy,
+) -> std::io::Result<()> {
     let mut bytes = vec![0; db.len() as usize];
     db.read_at(0, &mut bytes)?;
 
@@ -341,8 +354,8 @@ fn copy_db(receiver: &MemberHandle, message: &Message, db: &dyn DbCopy) -> std::
     file.finish()
 }
 
-/// Runs a part until it is idle. Returns `false` if the part has finished.
-fn run_part(part: &mut dyn Part) -> bool {
+/// Runs a [`Part`] until it has to wait. Returns `false` if it has exited.
+fn run_part_until_idle(part: &mut dyn Part) -> bool {
     loop {
         match part.turn() {
             NextTurn::Now => {}

@@ -28,7 +28,7 @@ fn compact(cluster: &mut SteppedCluster, member_index: usize) {
 }
 
 #[test]
-fn defragment_waits_for_preceding_compaction_when_any_part_lags() {
+fn defragment_on_lagging_follower_waits_for_preceding_compaction() {
     use PartName::{Apply, Committer, CompactHash, Consensus, Log};
     for lagging_part in [Apply, Committer, CompactHash, Consensus, Log] {
         let (mut cluster, leader) = start_bloated_cluster();
@@ -50,7 +50,7 @@ fn defragment_waits_for_preceding_compaction_when_any_part_lags() {
 }
 
 #[test]
-fn defragment_requested_after_compaction_does_not_share_earlier_run() {
+fn defragment_after_compaction_is_not_merged_with_running_defragment() {
     let (mut cluster, leader) = start_bloated_cluster();
     let handle = cluster.handle(leader);
     let mut first_defrag = pin!(handle.defragment());
@@ -62,13 +62,13 @@ fn defragment_requested_after_compaction_does_not_share_earlier_run() {
     cluster.nodes[leader].stalled_parts = vec![PartName::Committer, PartName::CompactHash];
     compact(&mut cluster, leader);
     let mut second_defrag = pin!(handle.defragment());
-    for round in 0..100 {
+    for iteration in 0..100 {
         assert_eq!(cluster.poll(second_defrag.as_mut()), None);
         cluster.run_for(Duration::from_millis(100));
-        // Release the committer after a few rounds, but keep the compaction stalled.
+        // Release the committer after a few iterations, but keep the compaction stalled.
         cluster.nodes[leader]
             .stalled_parts
-            .retain(|part| round < 5 || *part == PartName::CompactHash);
+            .retain(|part| iteration < 5 || *part == PartName::CompactHash);
     }
     assert_eq!(cluster.poll(first_defrag), Some(Ok(())));
 
@@ -93,17 +93,22 @@ fn defragment_succeeds_without_quorum() {
     cluster.block_on(handle.defragment()).expect("defragmentation succeeds");
 }
 
-/// Writes groups of keys, each given as `(key count, value length)`. Then deletes the keys of
-/// the first group that `should_delete` selects, and compacts.
+/// A number of consecutive keys whose values have the same length.
+struct KeyGroup {
+    key_count: usize,
+    value_len: usize,
+}
+
+/// Writes all groups, deletes the first group's keys that `should_delete` selects, and compacts.
 fn fragment_db(
     cluster: &mut SteppedCluster,
-    groups: &[(usize, usize)],
+    groups: &[KeyGroup],
     should_delete: fn(usize) -> bool,
 ) {
     let handle = cluster.handle(0);
-    let (first_group_len, _) = groups[0];
+    let first_group_len = groups[0].key_count;
     let value_lens =
-        groups.iter().flat_map(|(count, value_len)| std::iter::repeat_n(*value_len, *count));
+        groups.iter().flat_map(|group| std::iter::repeat_n(group.value_len, group.key_count));
     for (n, value_len) in value_lens.enumerate() {
         let prefix = if n < first_group_len && should_delete(n) { "a" } else { "b" };
         let key = format!("{prefix}/{n}");
@@ -123,10 +128,13 @@ fn fragment_db(
     compact(cluster, 0);
 }
 
+/// The large values do not fit into the small gaps, so the file has to be copied.
 #[test]
-fn defragment_reclaims_small_gaps_before_large_values_or_reports_no_space() {
+fn defragment_needs_free_disk_space_to_reclaim_small_gaps() {
     let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
-    fragment_db(&mut cluster, &[(600, 7_000), (40, 100_000)], |n| n % 4 < 2);
+    let small_values = KeyGroup { key_count: 600, value_len: 7_000 };
+    let large_values = KeyGroup { key_count: 40, value_len: 100_000 };
+    fragment_db(&mut cluster, &[small_values, large_values], |n| n % 4 < 2);
     let handle = cluster.handle(0);
     let disk = cluster.nodes[0].disk.clone();
 
@@ -145,9 +153,9 @@ fn defragment_reclaims_small_gaps_before_large_values_or_reports_no_space() {
 }
 
 #[test]
-fn defragment_repacks_leaves_that_are_just_over_half_full() {
+fn defragment_repacks_leaf_pages_that_are_just_over_half_full() {
     let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
-    fragment_db(&mut cluster, &[(5_000, 300)], |n| n % 5 < 2);
+    fragment_db(&mut cluster, &[KeyGroup { key_count: 5_000, value_len: 300 }], |n| n % 5 < 2);
     let handle = cluster.handle(0);
     cluster.block_on(handle.defragment()).expect("defragmentation succeeds");
     assert!(handle.backend().size() < 3_000 * 360 * 5 / 4, "{}", handle.backend().size());
@@ -156,7 +164,9 @@ fn defragment_repacks_leaves_that_are_just_over_half_full() {
 #[test]
 fn db_file_does_not_shrink_while_member_is_idle() {
     let (mut cluster, _) = SteppedCluster::start_and_wait_ready(1, &RuntimeOptions::default());
-    fragment_db(&mut cluster, &[(40, 500_000), (10, 500_000)], |_| true);
+    let deleted_keys = KeyGroup { key_count: 40, value_len: 500_000 };
+    let remaining_keys = KeyGroup { key_count: 10, value_len: 500_000 };
+    fragment_db(&mut cluster, &[deleted_keys, remaining_keys], |_| true);
     cluster.run_for(Duration::from_millis(1_500));
 
     let handle = cluster.handle(0);

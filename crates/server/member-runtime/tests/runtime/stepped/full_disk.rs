@@ -26,67 +26,70 @@ fn has_alarm(cluster: &SteppedCluster, index: usize) -> bool {
     !cluster.handle(index).alarms().list(0).is_empty()
 }
 
+/// The leader serves requests while its WAL has space, and gives up leadership when it exits.
 #[test]
-fn leader_with_full_disk_serves_until_it_lags_then_hands_over_and_exits() {
+fn leader_with_full_disk_exits_once_it_falls_behind() {
     let options = RuntimeOptions { snapshot_catchup_entries: 10, ..RuntimeOptions::default() };
-    let (mut cluster, full_member) = SteppedCluster::start_and_wait_ready(3, &options);
-    let healthy_member = (full_member + 1) % 3;
+    let (mut cluster, full_disk_member) = SteppedCluster::start_and_wait_ready(3, &options);
+    let healthy_member = (full_disk_member + 1) % 3;
 
-    fill_disk(&mut cluster, full_member);
+    fill_disk(&mut cluster, full_disk_member);
     cluster.run_for(SETTLE_TIME);
-    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::FullAndNotNeeded);
-    cluster.put(full_member, 100).expect("member serves while its WAL has space");
+    assert_eq!(cluster.handle(full_disk_member).disk_state(), DiskState::FullAndNotNeeded);
+    cluster.put(full_disk_member, 100).expect("member serves while its WAL has space");
 
-    while cluster.is_running(full_member) {
+    while cluster.is_running(full_disk_member) {
         cluster.put(healthy_member, 20_000).expect("other members accept writes");
     }
-    assert_ne!(cluster.wait_for_leader(), full_member);
+    assert_ne!(cluster.wait_for_leader(), full_disk_member);
     assert!(!has_alarm(&cluster, healthy_member));
 
-    cluster.start(full_member);
+    cluster.start(full_disk_member);
     cluster.run_for(SETTLE_TIME);
     assert!(
-        !cluster.member(full_member).is_ready(),
+        !cluster.member(full_disk_member).is_ready(),
         "the member waits for space instead of exiting again"
     );
 
-    cluster.nodes[full_member].disk.set_capacity(None);
-    cluster
-        .run_until("the member is ready again", |cluster| cluster.member(full_member).is_ready());
+    cluster.nodes[full_disk_member].disk.set_capacity(None);
+    cluster.run_until("the member is ready again", |cluster| {
+        cluster.member(full_disk_member).is_ready()
+    });
     assert_eq!(
-        cluster.handle(full_member).view().revision(),
+        cluster.handle(full_disk_member).view().revision(),
         cluster.handle(healthy_member).view().revision()
     );
     cluster.run_until("the member detects the free space", |cluster| {
-        cluster.handle(full_member).disk_state() == DiskState::HasFreeSpace
+        cluster.handle(full_disk_member).disk_state() == DiskState::HasFreeSpace
     });
 }
 
+/// The alarm clears even though the member that raised it is down.
 #[test]
-fn full_disk_alarm_clears_once_quorum_has_space_even_if_full_member_is_down() {
+fn full_disk_alarm_clears_once_quorum_has_free_space() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
-    let full_member = (leader + 1) % 3;
+    let full_disk_member = (leader + 1) % 3;
     let crashed_member = (leader + 2) % 3;
 
-    fill_disk(&mut cluster, full_member);
+    fill_disk(&mut cluster, full_disk_member);
     cluster.crash(crashed_member);
     cluster.run_until("the alarm is raised", |cluster| has_alarm(cluster, leader));
     cluster.run_for(SETTLE_TIME);
     assert_eq!(cluster.put(leader, 100), Err(DISK_FULL));
-    assert_eq!(cluster.handle(full_member).disk_state(), DiskState::FullAndNeeded);
+    assert_eq!(cluster.handle(full_disk_member).disk_state(), DiskState::FullAndNeeded);
 
     let request = pb::DeleteRangeRequest { key: "key".into(), ..Default::default() };
-    let proposal = cluster.handle(full_member).propose(RequestField::DeleteRange, &request);
+    let proposal = cluster.handle(full_disk_member).propose(RequestField::DeleteRange, &request);
     cluster.block_on(proposal).expect("deletes are still accepted");
 
-    cluster.crash(full_member);
+    cluster.crash(full_disk_member);
     cluster.start(crashed_member);
     cluster.run_until("the alarm is disarmed", |cluster| !has_alarm(cluster, leader));
     cluster.put(crashed_member, 100).expect("writes are accepted again");
 }
 
 #[test]
-fn full_disk_rejects_writes_promptly_when_another_member_is_already_down() {
+fn writes_fail_promptly_when_quorum_depends_on_member_with_full_disk() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     cluster.crash((leader + 1) % 3);
     cluster.run_for(SETTLE_TIME);
@@ -99,12 +102,12 @@ fn full_disk_rejects_writes_promptly_when_another_member_is_already_down() {
 #[test]
 fn follower_with_full_disk_does_not_raise_quota_alarm() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
-    let full_member = (leader + 1) % 3;
-    cluster.crash(full_member);
-    cluster.nodes[full_member].options.quota_bytes = 1;
-    cluster.start(full_member);
+    let full_disk_member = (leader + 1) % 3;
+    cluster.crash(full_disk_member);
+    cluster.nodes[full_disk_member].options.quota_bytes = 1;
+    cluster.start(full_disk_member);
 
-    fill_disk(&mut cluster, full_member);
+    fill_disk(&mut cluster, full_disk_member);
     cluster.run_for(SETTLE_TIME);
     cluster.put(leader, 100).expect("other members have free space");
     cluster.run_for(SETTLE_TIME);
@@ -154,24 +157,25 @@ fn leader_limits_snapshot_retries_to_follower_with_full_disk() {
         ..RuntimeOptions::default()
     };
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &options);
-    let full_member = (leader + 1) % 3;
-    cluster.crash(full_member);
+    let full_disk_member = (leader + 1) % 3;
+    cluster.crash(full_disk_member);
     for _ in 0..200 {
         cluster.put(leader, 100).expect("two members form a quorum");
     }
 
-    cluster.start(full_member);
-    fill_disk(&mut cluster, full_member);
+    cluster.start(full_disk_member);
+    fill_disk(&mut cluster, full_disk_member);
     cluster.run_for(Duration::from_secs(60));
     assert!(
-        (3..20).contains(&cluster.nodes[full_member].snapshots_sent),
+        (3..20).contains(&cluster.nodes[full_disk_member].snapshots_sent),
         "{}",
-        cluster.nodes[full_member].snapshots_sent
+        cluster.nodes[full_disk_member].snapshots_sent
     );
 
-    cluster.nodes[full_member].disk.set_capacity(None);
-    cluster
-        .run_until("the member is ready again", |cluster| cluster.member(full_member).is_ready());
+    cluster.nodes[full_disk_member].disk.set_capacity(None);
+    cluster.run_until("the member is ready again", |cluster| {
+        cluster.member(full_disk_member).is_ready()
+    });
 }
 
 #[test]
@@ -212,12 +216,12 @@ fn page_checksums_are_rewritten_once_space_is_available() {
 
     cluster.start(0);
     cluster.run_for(SETTLE_TIME);
-    let is_stored = || disk.metadata(&path).is_ok_and(|metadata| metadata.is_some());
-    assert!(!is_stored());
+    let has_checksum_file = || disk.metadata(&path).is_ok_and(|metadata| metadata.is_some());
+    assert!(!has_checksum_file());
 
     // This is enough space for the checksums, although the disk still counts as full.
     disk.set_capacity(Some(disk.used_bytes() + (4 << 20)));
-    cluster.run_until("the checksums are stored without a client write", |_| is_stored());
+    cluster.run_until("the checksums are stored without a client write", |_| has_checksum_file());
 }
 
 #[test]

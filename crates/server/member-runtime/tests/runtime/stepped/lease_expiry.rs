@@ -33,9 +33,9 @@ fn lease_revocation_batches_run_back_to_back() {
 }
 
 #[test]
-fn lease_revocation_uses_upstream_rate_when_peers_may_be_upstream() {
+fn lease_revocation_is_rate_limited_if_peers_may_run_upstream_etcd() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
-    cluster.drop_queries();
+    cluster.fail_peer_queries();
     assert_eq!(count_revocations_in_first_second(&mut cluster, leader), 1_000);
 }
 
@@ -59,7 +59,7 @@ fn lease_countdown_starts_only_when_leader_accepts_clients() {
     let request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
     cluster.block_on(cluster.handle(leader).propose(RequestField::LeaseGrant, &request)).unwrap();
 
-    // Stalling the background part keeps the restarted member from becoming ready.
+    // Stalling the background thread keeps the restarted member from becoming ready.
     cluster.crash(leader);
     cluster.start(leader);
     cluster.nodes[leader].stalled_parts.push(PartName::Background);
@@ -79,16 +79,19 @@ fn lease_grant_completes_before_later_slow_entry_is_applied() {
     let grant_request = pb::LeaseGrantRequest { id: 1, ttl: 3 };
 
     cluster.nodes[leader].stalled_parts = vec![PartName::Log, PartName::Apply];
-    let mut grant = Box::pin(handle.propose(RequestField::LeaseGrant, &grant_request));
+    let mut pending_grant = Box::pin(handle.propose(RequestField::LeaseGrant, &grant_request));
     let delete_request = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
-    let mut delete = Box::pin(handle.propose(RequestField::DeleteRange, &delete_request));
+    let mut pending_delete = Box::pin(handle.propose(RequestField::DeleteRange, &delete_request));
     cluster.run_for(Duration::from_millis(300));
 
     cluster.nodes[leader].stalled_parts = vec![PartName::Apply];
     cluster.run_for(Duration::from_millis(300));
-    assert!(cluster.poll(grant.as_mut()).is_none(), "both entries wait for the apply thread");
+    assert!(
+        cluster.poll(pending_grant.as_mut()).is_none(),
+        "both entries wait for the apply thread"
+    );
 
     cluster.part(leader, PartName::Apply).turn();
-    assert!(cluster.poll(grant.as_mut()).is_some());
-    assert!(cluster.poll(delete.as_mut()).is_none());
+    assert!(cluster.poll(pending_grant.as_mut()).is_some());
+    assert!(cluster.poll(pending_delete.as_mut()).is_none());
 }

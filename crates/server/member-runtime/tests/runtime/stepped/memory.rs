@@ -24,13 +24,13 @@ fn entries_loaded_at_startup_are_bounded_by_snapshot_byte_limit() {
         }
         cluster.crash(0);
         cluster.start(0);
-        let memory = cluster.member(0).raft_node().memory();
-        assert!(memory.applied + memory.unapplied < 2 * LIMIT_BYTES, "{memory:?}");
+        let log_memory = cluster.member(0).raft_node().memory();
+        assert!(log_memory.applied + log_memory.unapplied < 2 * LIMIT_BYTES, "{log_memory:?}");
     }
 }
 
 #[test]
-fn restart_with_long_log_bounds_memory_and_follower_still_catches_up() {
+fn follower_catches_up_after_peers_drop_old_entries_at_startup() {
     const LIMIT_BYTES: u64 = 100_000;
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let lagging_follower = (leader + 1) % 3;

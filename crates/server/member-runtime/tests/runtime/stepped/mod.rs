@@ -1,5 +1,5 @@
-//! Tests of single-threaded clusters on simulated disks. Each test controls which parts run and
-//! how time advances.
+//! Tests of single-threaded clusters on simulated disks. Each test controls how time advances, and
+//! can stall any *part* of a member, which is the work that one thread does in production.
 
 mod cluster;
 mod compaction;

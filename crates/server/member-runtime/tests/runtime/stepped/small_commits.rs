@@ -8,20 +8,20 @@ use mainstay_member_runtime::simulation::PartName;
 use super::cluster::SteppedCluster;
 
 #[test]
-fn force_new_cluster_keeps_writes_whose_commit_was_postponed() {
+fn force_new_cluster_keeps_writes_not_yet_committed_to_db() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
-    let mut is_postponed = false;
+    let mut is_db_commit_postponed = false;
     for put_count in 150..200 {
         for _ in 0..put_count {
             cluster.put(leader, 10).expect("put succeeds");
         }
         cluster.run_for(Duration::from_millis(400));
-        is_postponed = cluster.handle(leader).backend().pending_ops() > 0;
-        if is_postponed {
+        is_db_commit_postponed = cluster.handle(leader).backend().pending_ops() > 0;
+        if is_db_commit_postponed {
             break;
         }
     }
-    assert!(is_postponed, "the commit is postponed");
+    assert!(is_db_commit_postponed, "the commit is postponed");
 
     let revision = cluster.handle(leader).view().revision();
     for index in 0..3 {
@@ -40,15 +40,15 @@ fn force_new_cluster_keeps_writes_whose_commit_was_postponed() {
 
 #[test]
 fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
-    for size in [1, 3] {
+    for cluster_size in [1, 3] {
         let (mut cluster, leader) =
-            SteppedCluster::start_and_wait_ready(size, &RuntimeOptions::default());
+            SteppedCluster::start_and_wait_ready(cluster_size, &RuntimeOptions::default());
         cluster.nodes[leader].stalled_parts = vec![PartName::Committer];
         cluster.put(leader, 10).expect("put succeeds");
         cluster.run_for(Duration::from_millis(400));
         let revision = cluster.handle(leader).view().revision();
 
-        for index in 0..size {
+        for index in 0..cluster_size {
             cluster.crash(index);
         }
         cluster.nodes[leader].stalled_parts.clear();
@@ -57,7 +57,11 @@ fn force_new_cluster_keeps_write_acknowledged_while_committer_stalls() {
         cluster.wait_for_leader();
 
         cluster.put(leader, 10).expect("put succeeds");
-        assert_eq!(cluster.handle(leader).view().revision(), revision + 1, "{size} members");
+        assert_eq!(
+            cluster.handle(leader).view().revision(),
+            revision + 1,
+            "{cluster_size} members"
+        );
     }
 }
 
@@ -68,9 +72,9 @@ fn isolated_write_causes_only_one_wal_sync() {
     let handle = cluster.handle(0);
     let count_syncs = || handle.stats().wal_fsync.counts().iter().sum::<u64>();
 
-    for round in 0..10 {
+    for write_number in 0..10 {
         // Vary the pause, so that each write falls at a different point between two ticks.
-        cluster.run_for(Duration::from_millis(3_010 + 10 * round));
+        cluster.run_for(Duration::from_millis(3_010 + 10 * write_number));
         let initial_syncs = count_syncs();
 
         cluster.put(0, 10).expect("put succeeds");
@@ -78,6 +82,6 @@ fn isolated_write_causes_only_one_wal_sync() {
         cluster.run_for(Duration::from_millis(20));
         cluster.nodes[0].stalled_parts.clear();
         cluster.run_for(Duration::from_millis(500));
-        assert_eq!(count_syncs(), initial_syncs + 1, "write {round}");
+        assert_eq!(count_syncs(), initial_syncs + 1, "write {write_number}");
     }
 }

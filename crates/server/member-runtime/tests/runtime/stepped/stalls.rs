@@ -1,4 +1,4 @@
-//! Tests in which a part stalls or a member crashes at a specific moment.
+//! Tests in which one of a member's threads stalls, or a member crashes, at a specific moment.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use mainstay_types::{Index, MemberId, Term, Version};
 
 use super::cluster::SteppedCluster;
 
-/// Without the handover, the cluster would never get a version and startup would never finish.
+/// Without a new leader, the cluster would never get a version and startup would never finish.
 #[test]
-fn leader_hands_over_when_applier_stalls_during_startup() {
+fn leader_transfers_leadership_when_applier_stalls_during_startup() {
     let mut cluster = SteppedCluster::new(3, &RuntimeOptions::default());
     let leader = cluster.wait_for_leader();
     cluster.nodes[leader].stalled_parts.push(PartName::Apply);
@@ -22,7 +22,7 @@ fn leader_hands_over_when_applier_stalls_during_startup() {
 }
 
 #[test]
-fn cluster_wide_log_or_applier_stall_causes_no_election() {
+fn simultaneous_stall_on_all_members_causes_no_election() {
     for part in [PartName::Log, PartName::Apply] {
         let (mut cluster, leader) =
             SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
@@ -43,7 +43,8 @@ fn cluster_wide_log_or_applier_stall_causes_no_election() {
     }
 }
 
-/// The transport enforces the version fence only some time after authentication is enabled.
+/// The transport disconnects an old etcd version only some time after authentication is enabled, so
+/// the follower itself must drop the entries that arrive in the meantime.
 #[test]
 fn entries_from_old_etcd_version_are_dropped_once_auth_is_enabled() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
@@ -73,8 +74,9 @@ fn entries_from_old_etcd_version_are_dropped_once_auth_is_enabled() {
     assert_eq!(follower.raft_status().applied, applied_index);
 }
 
+/// This applies even to a leader that is not yet in the follower's member list.
 #[test]
-fn auth_barrier_applies_to_unknown_leader_with_old_etcd_version() {
+fn follower_drops_entries_after_auth_enable_from_old_etcd_leader() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower_index = (leader + 1) % 3;
     let follower = cluster.handle(follower_index);
@@ -120,7 +122,7 @@ fn auth_barrier_applies_to_unknown_leader_with_old_etcd_version() {
 }
 
 #[test]
-fn db_of_ignored_snapshot_is_removed_unless_snap_file_exists() {
+fn follower_removes_unused_snapshot_db_unless_snap_file_exists() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let snap_dir = Path::new("/m/member/snap");
@@ -156,8 +158,9 @@ fn db_of_ignored_snapshot_is_removed_unless_snap_file_exists() {
     assert!(db_exists(saved_index));
 }
 
+/// The delete is applied even though the rows waiting to be written exceed their memory limit.
 #[test]
-fn delete_is_applied_on_full_disk_despite_overlay_limit() {
+fn delete_is_applied_when_full_disk_blocks_db_commits() {
     const LIMIT_BYTES: u64 = 100_000;
     let limits = ByteLimits {
         proposals: LIMIT_BYTES,
@@ -188,17 +191,18 @@ fn delete_is_applied_on_full_disk_despite_overlay_limit() {
 #[test]
 fn leader_is_elected_when_wal_syncs_exceed_election_timeout() {
     const STEP: Duration = Duration::from_millis(100);
-    for (slow_voters, sync_duration) in [(1, 15 * STEP), (2, 15 * STEP), (1, 40 * STEP)] {
+    for (slow_voter_count, sync_duration) in [(1, 15 * STEP), (2, 15 * STEP), (1, 40 * STEP)] {
         let (mut cluster, leader) =
             SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
         cluster.crash(leader);
         let voters = [1, 2].map(|n| (leader + n) % 3);
 
-        // A slow voter's log part runs only after its work has waited for `sync_duration`.
+        // Simulate slow syncs: a slow voter writes its log only after waiting `sync_duration`.
         let mut wait_times = [Duration::ZERO; 2];
         let mut has_leader = false;
         for _ in 0..600 {
-            for (voter, wait_time) in voters.into_iter().zip(&mut wait_times).take(slow_voters) {
+            for (voter, wait_time) in voters.into_iter().zip(&mut wait_times).take(slow_voter_count)
+            {
                 let has_work = !cluster.part(voter, PartName::Log).inbox().is_empty();
                 *wait_time = if has_work { *wait_time + STEP } else { Duration::ZERO };
                 cluster.nodes[voter].stalled_parts = vec![PartName::Log];
@@ -214,16 +218,20 @@ fn leader_is_elected_when_wal_syncs_exceed_election_timeout() {
                 break;
             }
         }
-        assert!(has_leader, "no leader with {slow_voters} voters syncing for {sync_duration:?}");
+        assert!(
+            has_leader,
+            "no leader with {slow_voter_count} voters syncing for {sync_duration:?}"
+        );
     }
 }
 
+/// The member also finishes the downgrade if it crashes in between.
 #[test]
-fn downgrade_lowers_storage_version_only_after_snapshot_even_across_crash() {
+fn downgrade_lowers_storage_version_only_after_snapshot() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let handle = cluster.handle(leader);
-    let has_version = |cluster: &SteppedCluster, minor| {
+    let has_storage_version = |cluster: &SteppedCluster, minor| {
         cluster.handle(follower).storage_version() == Some(Version::major_minor(3, minor))
     };
 
@@ -241,7 +249,7 @@ fn downgrade_lowers_storage_version_only_after_snapshot_even_across_crash() {
     for part in [PartName::Committer, PartName::Log] {
         cluster.nodes[follower].stalled_parts = vec![part];
         cluster.run_for(Duration::from_secs(2));
-        assert!(has_version(&cluster, 7), "while {part:?} stalls");
+        assert!(has_storage_version(&cluster, 7), "while {part:?} stalls");
     }
     cluster.nodes[follower].stalled_parts.clear();
 
@@ -249,7 +257,8 @@ fn downgrade_lowers_storage_version_only_after_snapshot_even_across_crash() {
     for _ in 0..2 {
         cluster.crash(follower);
         cluster.start(follower);
-        cluster.run_until("the storage version is lowered", |cluster| has_version(cluster, 6));
+        cluster
+            .run_until("the storage version is lowered", |cluster| has_storage_version(cluster, 6));
         let node = &cluster.nodes[follower];
         let snapshots = mainstay_wal::valid_snapshots(&node.disk, Path::new("/m/member/wal"));
         assert!(
@@ -258,8 +267,9 @@ fn downgrade_lowers_storage_version_only_after_snapshot_even_across_crash() {
     }
 }
 
+/// A member that crashes before recording the snapshot takes it after the restart.
 #[test]
-fn upgrade_takes_snapshot_after_v2_requests_even_if_interrupted() {
+fn upgrade_from_3_5_takes_snapshot_that_covers_v2_requests() {
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(3, &RuntimeOptions::default());
     let follower = (leader + 1) % 3;
     let handle = cluster.handle(leader);
@@ -333,7 +343,7 @@ fn follower_with_stalled_log_receives_only_one_snapshot() {
 }
 
 #[test]
-fn write_keeps_waiting_for_leader_with_short_tick_interval() {
+fn short_heartbeat_interval_does_not_shorten_write_timeout() {
     let options = RuntimeOptions { tick: Duration::from_millis(10), ..RuntimeOptions::default() };
     let (mut cluster, leader) = SteppedCluster::start_and_wait_ready(2, &options);
     let follower = 1 - leader;

@@ -1,5 +1,6 @@
 //! Tests that lease checkpoints are created, used by the next leader, and cleared whenever some
-//! member may not support them.
+//! member may not support them. A lease checkpoint records a lease's remaining TTL in the log, so
+//! that a new leader does not restart the countdown.
 
 use std::time::Duration;
 
@@ -14,10 +15,10 @@ use crate::cluster::harness::{ThreadedCluster, test_member};
 use crate::support::block_on;
 
 const LEASE_ID: LeaseId = LeaseId(7);
-const TTL: i64 = 10 * STEP_SECS;
+const TTL: i64 = 10 * CLOCK_STEP_SECS;
 /// The unit in which tests advance the clock. Half a step exceeds both the duration of a test
 /// and the election timeouts that new leaders add to a lease.
-const STEP_SECS: i64 = 3_600;
+const CLOCK_STEP_SECS: i64 = 3_600;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 fn grant_lease(handle: &MemberHandle) {
@@ -33,7 +34,7 @@ fn checkpointed_ttl(handle: &MemberHandle) -> i64 {
 }
 
 /// Returns the remaining TTL according to the leader's timer, once that is running.
-fn ttl_on_leader(handle: &MemberHandle) -> i64 {
+fn remaining_ttl_on_leader(handle: &MemberHandle) -> i64 {
     until_some("the leader's lease timer is running", || handle.lease_times(LEASE_ID)).remaining
 }
 
@@ -42,7 +43,7 @@ fn all_handles(cluster: &ThreadedCluster) -> Vec<MemberHandle> {
 }
 
 /// Waits until the checkpointed TTL satisfies `predicate` on every member.
-fn wait_for_checkpoints(
+fn wait_for_checkpointed_ttl(
     cluster: &ThreadedCluster,
     description: &str,
     predicate: impl Fn(i64) -> bool,
@@ -51,43 +52,45 @@ fn wait_for_checkpoints(
     until(description, || handles.iter().all(|handle| predicate(checkpointed_ttl(handle))));
 }
 
-/// Advances the clock, and waits until every member's checkpoint is a step below the full TTL.
-fn advance_to_checkpoint(cluster: &ThreadedCluster) {
+/// Advances the clock until every member's checkpointed TTL has dropped by [`CLOCK_STEP_SECS`].
+fn advance_until_lease_is_checkpointed(cluster: &ThreadedCluster) {
     // Wait for the leader to start the countdown.
-    ttl_on_leader(&leader_handle(cluster));
+    remaining_ttl_on_leader(&leader_handle(cluster));
 
     let handles = all_handles(cluster);
-    let clock_jump = Duration::from_secs(2 * STEP_SECS.unsigned_abs());
+    let clock_jump = Duration::from_secs(2 * CLOCK_STEP_SECS.unsigned_abs());
     cluster.clock.advance_and_resume(clock_jump);
 
     until("all members have a checkpoint", || {
         // A leader elected before the checkpoint restarts from the full TTL, so advance again.
         let has_restarted_countdown = |handle: &MemberHandle| {
-            handle.lease_times(LEASE_ID).is_some_and(|times| times.remaining > TTL - STEP_SECS)
+            handle
+                .lease_times(LEASE_ID)
+                .is_some_and(|times| times.remaining > TTL - CLOCK_STEP_SECS)
         };
         if handles.iter().any(has_restarted_countdown) {
             cluster.clock.advance_and_resume(clock_jump);
         }
-        handles.iter().all(|handle| (1..=TTL - STEP_SECS).contains(&checkpointed_ttl(handle)))
+        handles.iter().all(|handle| (1..=TTL - CLOCK_STEP_SECS).contains(&checkpointed_ttl(handle)))
     });
 }
 
-fn start_with_checkpoints(name: &str) -> ThreadedCluster {
+fn start_with_lease_checkpoints(name: &str) -> ThreadedCluster {
     ThreadedCluster::start_new_with(name, 3, |cluster| {
         cluster.lease_checkpoint_interval = Some(CHECKPOINT_INTERVAL)
     })
 }
 
 fn leader_handle(cluster: &ThreadedCluster) -> MemberHandle {
-    cluster.handle(cluster.index_of(cluster.wait_for_leader()))
+    cluster.handle(cluster.member_index(cluster.wait_for_leader()))
 }
 
-fn other_member(cluster: &ThreadedCluster, excluded_id: MemberId) -> MemberId {
+fn any_member_except(cluster: &ThreadedCluster, excluded_id: MemberId) -> MemberId {
     let ids = cluster.members.iter().map(|member| member.id);
     ids.into_iter().find(|id| *id != excluded_id).expect("cluster has another member")
 }
 
-fn set_upstream(cluster: &ThreadedCluster, id: MemberId, is_upstream: bool) {
+fn set_runs_upstream_etcd(cluster: &ThreadedCluster, id: MemberId, is_upstream: bool) {
     let mut upstream_members =
         cluster.network.upstream_members.lock().expect("lock is not poisoned");
     if is_upstream {
@@ -114,53 +117,53 @@ fn stop_all_leader_first(cluster: &mut ThreadedCluster) {
 
 #[test]
 fn new_leader_resumes_lease_from_checkpoint() {
-    let mut cluster = start_with_checkpoints("checkpoints");
+    let mut cluster = start_with_lease_checkpoints("checkpoints");
     let first_leader_id = cluster.wait_for_leader();
     grant_lease(&leader_handle(&cluster));
-    advance_to_checkpoint(&cluster);
+    advance_until_lease_is_checkpointed(&cluster);
 
-    block_on(leader_handle(&cluster).move_leader(other_member(&cluster, first_leader_id)))
+    block_on(leader_handle(&cluster).move_leader(any_member_except(&cluster, first_leader_id)))
         .expect("leadership transfer succeeds");
     let new_leader = leader_handle(&cluster);
     assert!(
-        ttl_on_leader(&new_leader) < TTL - STEP_SECS / 2,
+        remaining_ttl_on_leader(&new_leader) < TTL - CLOCK_STEP_SECS / 2,
         "{} of {TTL}",
-        ttl_on_leader(&new_leader)
+        remaining_ttl_on_leader(&new_leader)
     );
 
     // A renewal restores the full TTL, including for the next leader.
     assert_eq!(block_on(new_leader.lease_renew(LEASE_ID)), Ok(TTL));
     assert!(
-        ttl_on_leader(&new_leader) > TTL - STEP_SECS / 2,
+        remaining_ttl_on_leader(&new_leader) > TTL - CLOCK_STEP_SECS / 2,
         "{} of {TTL}",
-        ttl_on_leader(&new_leader)
+        remaining_ttl_on_leader(&new_leader)
     );
     block_on(new_leader.move_leader(first_leader_id)).expect("leadership transfer succeeds");
     assert!(
-        ttl_on_leader(&leader_handle(&cluster)) > TTL - STEP_SECS / 2,
+        remaining_ttl_on_leader(&leader_handle(&cluster)) > TTL - CLOCK_STEP_SECS / 2,
         "{} of {TTL}",
-        ttl_on_leader(&leader_handle(&cluster))
+        remaining_ttl_on_leader(&leader_handle(&cluster))
     );
     drop(new_leader);
 
     // The checkpoint also survives a restart of all members.
-    advance_to_checkpoint(&cluster);
+    advance_until_lease_is_checkpointed(&cluster);
     stop_all_leader_first(&mut cluster);
     cluster.restart_all();
     let restarted_leader = leader_handle(&cluster);
     assert!(
-        ttl_on_leader(&restarted_leader) < TTL - STEP_SECS / 2,
+        remaining_ttl_on_leader(&restarted_leader) < TTL - CLOCK_STEP_SECS / 2,
         "{} of {TTL}",
-        ttl_on_leader(&restarted_leader)
+        remaining_ttl_on_leader(&restarted_leader)
     );
 }
 
 #[test]
 fn lease_checkpoints_are_disabled_while_peer_is_upstream_or_disconnected() {
-    let cluster = start_with_checkpoints("beside");
+    let cluster = start_with_lease_checkpoints("beside");
     let leader_id = cluster.wait_for_leader();
-    let follower_id = other_member(&cluster, leader_id);
-    set_upstream(&cluster, follower_id, true);
+    let follower_id = any_member_except(&cluster, leader_id);
+    set_runs_upstream_etcd(&cluster, follower_id, true);
     let leader = leader_handle(&cluster);
     grant_lease(&leader);
 
@@ -170,18 +173,18 @@ fn lease_checkpoints_are_disabled_while_peer_is_upstream_or_disconnected() {
             handles.iter().all(|handle| checkpointed_ttl(handle) == 0),
             "checkpoint created despite an upstream member"
         );
-        ttl_on_leader(&leader) <= TTL - 4
+        remaining_ttl_on_leader(&leader) <= TTL - 4
     });
 
     // The upstream member is replaced by a Mainstay member, and comes back as an upstream member.
-    set_upstream(&cluster, follower_id, false);
-    wait_for_checkpoints(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
-    set_upstream(&cluster, follower_id, true);
-    wait_for_checkpoints(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
+    set_runs_upstream_etcd(&cluster, follower_id, false);
+    wait_for_checkpointed_ttl(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
+    set_runs_upstream_etcd(&cluster, follower_id, true);
+    wait_for_checkpointed_ttl(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
 
-    // A disconnected member might come back as an upstream member.
-    set_upstream(&cluster, follower_id, false);
-    wait_for_checkpoints(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
+    // Checkpoints are also cleared if a member disconnects, because it might return as upstream.
+    set_runs_upstream_etcd(&cluster, follower_id, false);
+    wait_for_checkpointed_ttl(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
     cluster.disconnect(follower_id);
     let connected_handles: Vec<MemberHandle> = all_handles(&cluster)
         .into_iter()
@@ -190,48 +193,48 @@ fn lease_checkpoints_are_disabled_while_peer_is_upstream_or_disconnected() {
     until("the checkpoints are cleared", || {
         connected_handles.iter().all(|handle| checkpointed_ttl(handle) == 0)
     });
-    assert!(ttl_on_leader(&leader) < TTL - 4, "clearing must not reset the timer");
+    assert!(remaining_ttl_on_leader(&leader) < TTL - 4, "clearing must not reset the timer");
 }
 
 #[test]
 fn leftover_lease_checkpoints_are_cleared_when_feature_gate_is_off() {
-    let mut cluster = start_with_checkpoints("leftover");
+    let mut cluster = start_with_lease_checkpoints("leftover");
     grant_lease(&leader_handle(&cluster));
-    advance_to_checkpoint(&cluster);
+    advance_until_lease_is_checkpointed(&cluster);
 
     stop_all_leader_first(&mut cluster);
     cluster.lease_checkpoint_interval = None;
     cluster.restart_all();
     let restarted_leader = leader_handle(&cluster);
     assert!(
-        ttl_on_leader(&restarted_leader) < TTL - STEP_SECS / 2,
+        remaining_ttl_on_leader(&restarted_leader) < TTL - CLOCK_STEP_SECS / 2,
         "{} of {TTL}",
-        ttl_on_leader(&restarted_leader)
+        remaining_ttl_on_leader(&restarted_leader)
     );
 
-    wait_for_checkpoints(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
+    wait_for_checkpointed_ttl(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
     assert_eq!(block_on(restarted_leader.lease_renew(LEASE_ID)), Ok(TTL));
     assert!(
-        ttl_on_leader(&restarted_leader) > TTL - STEP_SECS / 2,
+        remaining_ttl_on_leader(&restarted_leader) > TTL - CLOCK_STEP_SECS / 2,
         "renewal restores the full TTL"
     );
 }
 
 #[test]
 fn lease_checkpoints_are_disabled_until_added_member_confirms_support() {
-    let mut cluster = start_with_checkpoints("added");
+    let mut cluster = start_with_lease_checkpoints("added");
     let leader = leader_handle(&cluster);
     grant_lease(&leader);
-    wait_for_checkpoints(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
+    wait_for_checkpointed_ttl(&cluster, "all members have a checkpoint", |ttl| ttl > 0);
 
     let new_member = test_member(3);
     let learner = Member { name: String::new(), is_learner: true, ..new_member.clone() };
     let members = block_on(leader.change_membership(&MembershipChange::Add(learner)))
         .expect("add request succeeds");
-    wait_for_checkpoints(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
+    wait_for_checkpointed_ttl(&cluster, "the checkpoints are cleared", |ttl| ttl == 0);
 
     let bootstrap = Bootstrap::Join { cluster: cluster.id(), local_id: new_member.id, members };
     cluster.start_member(&new_member, bootstrap, false);
     cluster.wait_ready();
-    wait_for_checkpoints(&cluster, "the learner has a checkpoint too", |ttl| ttl > 0);
+    wait_for_checkpointed_ttl(&cluster, "the learner has a checkpoint too", |ttl| ttl > 0);
 }

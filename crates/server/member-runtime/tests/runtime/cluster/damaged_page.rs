@@ -12,37 +12,40 @@ use crate::support::block_on;
 #[test]
 fn member_with_damaged_page_stops_and_writes_damage_marker() {
     let cluster = ThreadedCluster::start_new("damaged", 3);
-    let leader = cluster.index_of(cluster.wait_for_leader());
-    let value_for = |n: usize| format!("value {n:0>1018}");
+    let leader_index = cluster.member_index(cluster.wait_for_leader());
+    let value_for_key = |n: usize| format!("value {n:0>1018}");
     block_on(async {
         for n in 0..100 {
-            put(&cluster.handle(leader), &format!("k{n}"), &value_for(n))
+            put(&cluster.handle(leader_index), &format!("k{n}"), &value_for_key(n))
                 .await
                 .expect("put succeeds");
         }
     });
     cluster.assert_consistent();
 
-    let follower = (leader + 1) % 3;
-    let handle = cluster.handle(follower);
+    let follower_index = (leader_index + 1) % 3;
+    let handle = cluster.handle(follower_index);
     block_on(handle.commit_backend()).expect("commit succeeds");
-    // The view that this put publishes reads the earlier rows from the file.
+    // One more put publishes a new view, which reads the earlier rows from the file, not memory.
     block_on(put(&handle, "last", "v")).expect("put succeeds");
     block_on(handle.commit_backend()).expect("commit succeeds");
 
-    let db_path = cluster.db_path(follower);
-    let bytes = std::fs::read(&db_path).expect("database file exists");
-    let target_value = value_for(50).into_bytes();
+    let db_path = cluster.db_path(follower_index);
+    let db_bytes = std::fs::read(&db_path).expect("database file exists");
+    let target_value = value_for_key(50).into_bytes();
     let file =
         std::fs::OpenOptions::new().write(true).open(&db_path).expect("database file exists");
     // Damage every occurrence, because free pages may hold stale copies of the value.
-    for offset in (0..bytes.len()).filter(|offset| bytes[*offset..].starts_with(&target_value)) {
-        file.write_all_at(&[bytes[offset + 500] ^ 4], offset as u64 + 500).expect("write succeeds");
+    for offset in
+        (0..db_bytes.len()).filter(|offset| db_bytes[*offset..].starts_with(&target_value))
+    {
+        file.write_all_at(&[db_bytes[offset + 500] ^ 4], offset as u64 + 500)
+            .expect("write succeeds");
     }
 
     until("a read hits the damaged page", || handle.view().get(b"k50").is_err());
-    let reason = block_on(handle.stopped()).to_string();
-    assert!(reason.contains("is damaged: page"), "{reason}");
+    let stop_reason = block_on(handle.stopped()).to_string();
+    assert!(stop_reason.contains("is damaged: page"), "{stop_reason}");
 
     let member_dir = db_path.ancestors().nth(2).expect("path ends in member/snap/db");
     let marker = read_marker(&OsDisk, &marker_path(member_dir)).expect("marker is readable");
@@ -52,5 +55,5 @@ fn member_with_damaged_page_stops_and_writes_damage_marker() {
     assert!(damage.description.contains("checksum"), "{}", damage.description);
 
     // The remaining members still accept writes.
-    block_on(put(&cluster.handle(leader), "more", "v")).expect("put succeeds");
+    block_on(put(&cluster.handle(leader_index), "more", "v")).expect("put succeeds");
 }

@@ -28,18 +28,21 @@ fn start_member(
     data_dir.start(options, OsDisk)
 }
 
-fn value_for(n: usize) -> String {
+fn value_for_key(n: usize) -> String {
     format!("value {n:0>1018}")
 }
 
 /// Writes all keys, then flips one bit of one value in the database file.
-fn fill_and_damage(data_dir: &TempDataDir, runtime: &mut MemberRuntime) -> MemberHandle {
+fn write_keys_and_corrupt_one_value(
+    data_dir: &TempDataDir,
+    runtime: &mut MemberRuntime,
+) -> MemberHandle {
     let handle = runtime.handle();
     block_on(async {
         runtime.ready().await;
         let put = async |n: usize| {
             let key = format!("k{n}").into();
-            let value = value_for(n).into();
+            let value = value_for_key(n).into();
             let request = pb::PutRequest { key, value, ..Default::default() };
             handle.propose(RequestField::Put, &request).await.expect("put succeeds");
         };
@@ -47,14 +50,14 @@ fn fill_and_damage(data_dir: &TempDataDir, runtime: &mut MemberRuntime) -> Membe
             put(n).await;
         }
         handle.commit_backend().await.expect("commit succeeds");
-        // The view that this put publishes reads from the file. The previous view may hold the rows
-        // in memory.
+        // One more put publishes a new view, which reads the rows from the file. The previous view
+        // may still hold them in memory, and would not notice the damage.
         put(0).await;
     });
 
     let db_path = data_dir.path.join("member/snap/db");
     let bytes = std::fs::read(&db_path).expect("database file exists");
-    let target_value = value_for(KEY_COUNT / 2).into_bytes();
+    let target_value = value_for_key(KEY_COUNT / 2).into_bytes();
     let offset = bytes
         .windows(target_value.len())
         .rposition(|window| window == target_value)
@@ -74,12 +77,12 @@ fn fill_and_damage(data_dir: &TempDataDir, runtime: &mut MemberRuntime) -> Membe
 fn single_member_fails_reads_of_damaged_page_and_serves_other_keys() {
     let data_dir = TempDataDir::new("reads");
     let mut runtime = start_member(&data_dir, Duration::ZERO).expect("member starts");
-    let handle = fill_and_damage(&data_dir, &mut runtime);
+    let handle = write_keys_and_corrupt_one_value(&data_dir, &mut runtime);
 
     let mut failed_reads = 0;
     for n in 0..KEY_COUNT {
         match handle.view().get(format!("k{n}").as_bytes()) {
-            Ok(kv) => assert_eq!(kv.expect("key exists").value, value_for(n)),
+            Ok(kv) => assert_eq!(kv.expect("key exists").value, value_for_key(n)),
             Err(error) => {
                 let message = error.to_string();
                 assert!(
@@ -101,10 +104,10 @@ fn single_member_fails_reads_of_damaged_page_and_serves_other_keys() {
 
     // Hashes and snapshots fail rather than include the damaged page.
     assert!(handle.view().hash_kv(0).is_err());
-    let image = handle.backend().snapshot().reader().file_image();
-    let mut buf = vec![0; image.len() as usize];
-    assert!(image.read_at(0, &mut buf).is_err());
-    drop(image);
+    let snapshot_file = handle.backend().snapshot().reader().file_image();
+    let mut buf = vec![0; snapshot_file.len() as usize];
+    assert!(snapshot_file.read_at(0, &mut buf).is_err());
+    drop(snapshot_file);
     drop(handle);
     runtime.stop();
 
@@ -117,7 +120,7 @@ fn single_member_fails_reads_of_damaged_page_and_serves_other_keys() {
 fn scrub_detects_damaged_page_without_client_read() {
     let data_dir = TempDataDir::new("scrub");
     let mut runtime = start_member(&data_dir, Duration::from_millis(300)).expect("member starts");
-    let handle = fill_and_damage(&data_dir, &mut runtime);
+    let handle = write_keys_and_corrupt_one_value(&data_dir, &mut runtime);
 
     let started_at = Instant::now();
     let stats = handle.stats();

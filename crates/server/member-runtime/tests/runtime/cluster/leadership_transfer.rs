@@ -26,14 +26,14 @@ async fn grant_lease(handle: &MemberHandle, ttl: i64) -> i64 {
 fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
     let mut cluster = ThreadedCluster::start_new("handover", 3);
     let old_leader_id = cluster.wait_for_leader();
-    let old_leader = cluster.handle(cluster.index_of(old_leader_id));
+    let old_leader = cluster.handle(cluster.member_index(old_leader_id));
     let new_leader_id = cluster
         .members
         .iter()
         .map(|member| member.id)
         .find(|id| *id != old_leader_id)
         .expect("cluster has another member");
-    let new_leader = cluster.handle(cluster.index_of(new_leader_id));
+    let new_leader = cluster.handle(cluster.member_index(new_leader_id));
 
     let ttl = block_on(grant_lease(&old_leader, 1));
     let lease_id = LeaseId(LEASE_ID);
@@ -44,13 +44,13 @@ fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
     block_on(put(&old_leader, "ahead", "of it")).expect("put succeeds");
 
     let expired_count = |handle: &MemberHandle| handle.stats().leases_expired.get();
-    let initial_count = expired_count(&old_leader);
+    let initial_expired_count = expired_count(&old_leader);
     let expire_lease = async {
         // This query is queued after the transfer, so the transfer has started when it returns.
         old_leader.progress().await.expect("member is running");
         cluster.clock.advance_and_resume(Duration::from_secs(ttl.unsigned_abs()));
         until("the old leader tries to revoke the lease", || {
-            expired_count(&old_leader) > initial_count
+            expired_count(&old_leader) > initial_expired_count
         });
         cluster.reconnect(new_leader_id);
     };
@@ -63,7 +63,7 @@ fn lease_expiring_during_leadership_transfer_survives_on_new_leader() {
     // Anything that the old leader forwarded precedes these puts in the log.
     block_on(put(&old_leader, "behind", "it")).expect("put succeeds");
     block_on(put(&new_leader, "and here", "too")).expect("put succeeds");
-    let times = new_leader.lease_times(lease_id).expect("lease still exists");
-    assert!(times.remaining >= ttl - 1, "expected the full TTL: {times:?}");
+    let lease_times = new_leader.lease_times(lease_id).expect("lease still exists");
+    assert!(lease_times.remaining >= ttl - 1, "expected the full TTL: {lease_times:?}");
     cluster.wait_ready();
 }

@@ -59,7 +59,7 @@ async fn put_every_nth_key(handle: &MemberHandle, key_count: usize, step: usize,
 }
 
 /// Deletes nine out of every ten keys, then compacts.
-async fn delete_most_and_compact(handle: &MemberHandle, key_count: usize) {
+async fn delete_most_keys_and_compact(handle: &MemberHandle, key_count: usize) {
     for batch_start in (0..key_count).step_by(10) {
         let request = pb::DeleteRangeRequest {
             key: format!("k{:06}", batch_start + 1).into(),
@@ -157,7 +157,7 @@ fn db_file_shrinks_automatically_during_concurrent_puts() {
 
         let puts = BackgroundPuts::start(handle.clone());
         let initial_put_count = puts.count();
-        delete_most_and_compact(&handle, KEY_COUNT).await;
+        delete_most_keys_and_compact(&handle, KEY_COUNT).await;
 
         let backend = handle.backend();
         let started_at = Instant::now();
@@ -175,9 +175,9 @@ fn db_file_shrinks_automatically_during_concurrent_puts() {
         assert!(puts.count() > initial_put_count, "puts continued while the file shrank");
         puts.stop();
 
-        let is_recorded =
+        let has_defrag_event =
             || event_receiver.try_iter().any(|event| event.kind == EventKind::Defragmentation);
-        wait_until("a defragmentation event is recorded", is_recorded).await;
+        wait_until("a defragmentation event is recorded", has_defrag_event).await;
     });
 
     runtime.stop();
@@ -195,7 +195,7 @@ fn defragment_does_not_block_reads_or_writes() {
         let handle = runtime.handle();
         // The file is too small for the member to shrink it without a request.
         put_keys(&handle, KEY_COUNT, 1_000).await;
-        delete_most_and_compact(&handle, KEY_COUNT).await;
+        delete_most_keys_and_compact(&handle, KEY_COUNT).await;
 
         let puts = BackgroundPuts::start(handle.clone());
         let view = handle.view();
@@ -214,8 +214,8 @@ fn defragment_does_not_block_reads_or_writes() {
         assert!((1..=2).contains(&defrag_count), "concurrent requests may share a run");
         drop(view);
 
-        // The old view pinned its pages, so the file was rewritten. The new file grows in
-        // whole MiB, which is why its bound is looser.
+        // The old view kept its pages in use, so defragmentation had to write a new file. A file
+        // grows in whole MiB, so the bound on its length is looser than that on the database size.
         let live_bytes = handle.backend().size_in_use();
         assert!(handle.backend().size() * 4 <= live_bytes * 5);
         assert!(data_dir.db_file_len() <= 2 * live_bytes);
@@ -234,7 +234,7 @@ fn defragment_fails_on_damaged_page() {
     block_on(async {
         runtime.ready().await;
         put_keys(&runtime.handle(), KEY_COUNT, 1_000).await;
-        delete_most_and_compact(&runtime.handle(), KEY_COUNT / 2).await;
+        delete_most_keys_and_compact(&runtime.handle(), KEY_COUNT / 2).await;
     });
 
     // Restart, so that no leaf page is cached.
@@ -296,7 +296,7 @@ fn quota_alarm_is_disarmed_automatically_after_db_shrinks() {
 
         // Deletions, compactions and reads are still accepted.
         assert!(handle.view().get(b"k000001").expect("read succeeds").is_some());
-        delete_most_and_compact(&handle, key_count / 10 * 10).await;
+        delete_most_keys_and_compact(&handle, key_count / 10 * 10).await;
         wait_until("the alarm is disarmed", || handle.alarms().list(0).is_empty()).await;
         assert!(handle.backend().size() <= QUOTA_BYTES / 100 * DISARM_PERCENT);
         put(&handle, 1, 4_000).await.expect("writes are accepted again");
@@ -304,8 +304,9 @@ fn quota_alarm_is_disarmed_automatically_after_db_shrinks() {
     runtime.stop();
 }
 
+/// Shrinking must continue even though the database is no longer close to its quota.
 #[test]
-fn db_with_quota_alarm_keeps_shrinking_when_no_longer_near_quota() {
+fn db_keeps_shrinking_until_quota_alarm_is_disarmed() {
     let data_dir = TempDataDir::new("two-steps");
     let mut runtime = start_with_quota(&data_dir);
     let key_count = block_on(async {
@@ -317,7 +318,7 @@ fn db_with_quota_alarm_keeps_shrinking_when_no_longer_near_quota() {
         handle.commit_backend().await.expect("commit succeeds");
         let keys_to_keep =
             key_count as u64 * (QUOTA_BYTES / 100 * 62) / handle.backend().size_in_use();
-        delete_most_and_compact(&handle, (key_count - keys_to_keep as usize) / 9 * 10).await;
+        delete_most_keys_and_compact(&handle, (key_count - keys_to_keep as usize) / 9 * 10).await;
         wait_until("the db is not near its quota", || {
             handle.backend().size() < QUOTA_BYTES / 100 * 80
         })
@@ -325,14 +326,14 @@ fn db_with_quota_alarm_keeps_shrinking_when_no_longer_near_quota() {
         key_count
     });
 
-    // Restart, because a shrink pass that is still running would continue regardless.
+    // Restart to end the current shrink pass, so that the member must decide to start another.
     runtime.stop();
     let mut runtime = start_with_quota(&data_dir);
     block_on(async {
         runtime.ready().await;
         let handle = runtime.handle();
         assert!(!handle.alarms().list(0).is_empty(), "the db is still too large");
-        delete_most_and_compact(&handle, key_count / 10 * 10).await;
+        delete_most_keys_and_compact(&handle, key_count / 10 * 10).await;
         wait_until("the alarm is disarmed", || handle.alarms().list(0).is_empty()).await;
     });
     runtime.stop();
@@ -343,9 +344,9 @@ fn compaction_reuses_freed_pages_instead_of_growing_file() {
     const KEY_COUNT: usize = 16_000;
     let data_dir = TempDataDir::new("room");
     let clock = Arc::new(ControlledClock::default());
-    let pause = Duration::from_millis(10);
+    let compaction_pause = Duration::from_millis(10);
     let options =
-        RuntimeOptions { compaction_batch: 200, compaction_pause: pause, ..long_timeout_options() };
+        RuntimeOptions { compaction_batch: 200, compaction_pause, ..long_timeout_options() };
     let mut runtime =
         data_dir.start_with_clock(options, OsDisk, clock.clone()).expect("member starts");
 
@@ -371,7 +372,7 @@ fn compaction_reuses_freed_pages_instead_of_growing_file() {
                     .await
                     .expect("delete succeeds");
                 handle.commit_backend().await.expect("commit succeeds");
-                clock.advance(pause);
+                clock.advance(compaction_pause);
             }
         };
 
@@ -403,7 +404,7 @@ fn startup_defragments_only_above_bootstrap_defrag_threshold() {
         put_keys(&runtime.handle(), KEY_COUNT, 1_000).await;
         // Rows that are deleted before their commit never take space in the file.
         runtime.handle().commit_backend().await.expect("commit succeeds");
-        delete_most_and_compact(&runtime.handle(), KEY_COUNT).await;
+        delete_most_keys_and_compact(&runtime.handle(), KEY_COUNT).await;
     });
     runtime.stop();
 
@@ -425,12 +426,9 @@ fn startup_defragments_only_above_bootstrap_defrag_threshold() {
 #[test]
 fn physical_compaction_may_run_longer_than_request_timeout() {
     let data_dir = TempDataDir::new("physical");
-    let pause = Duration::from_millis(100);
-    let options = RuntimeOptions {
-        compaction_batch: 8,
-        compaction_pause: pause,
-        ..RuntimeOptions::default()
-    };
+    let compaction_pause = Duration::from_millis(100);
+    let options =
+        RuntimeOptions { compaction_batch: 8, compaction_pause, ..RuntimeOptions::default() };
     let min_duration = options.request_timeout() + Duration::from_secs(1);
     let mut runtime = start_member(&data_dir, options);
 
