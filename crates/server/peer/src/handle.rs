@@ -1,4 +1,4 @@
-//! Implements [`LocalRaft`] for the runtime's [`MemberHandle`], connecting the transport to its member.
+//! Connects the transport to its member by implementing [`LocalRaft`] for [`MemberHandle`].
 
 use std::io;
 

@@ -61,7 +61,7 @@ pub(crate) fn header_str<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a s
 
 /// Parses a member ID from the hexadecimal form used in paths and headers.
 pub(crate) fn parse_member_id(text: &str) -> Option<MemberId> {
-    // Unlike Go's parser, `from_str_radix` accepts a leading sign.
+    // Check the digits first, because `from_str_radix` accepts a leading sign and Go does not.
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }

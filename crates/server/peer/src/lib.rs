@@ -5,14 +5,15 @@
 //! the response bodies. Outgoing messages therefore leave through the local listener
 //! ([`PeerHttpHandler`]), and incoming messages arrive on connections that this member has dialed
 //! ([`PeerTransport`]). Both run on the transport thread. Snapshots, and messages for which no
-//! stream is open, are sent as POST requests.
+//! stream is open, are sent as POST requests. As in etcd, the tasks that post those messages are
+//! called the *pipeline*, and a sender that is not known as a member is called a *remote*.
 //!
 //! The crate must not know how the member runs Raft or stores its data: it reaches the member only
 //! through [`LocalRaft`]. In the other direction, the runtime calls this crate through
 //! [`Transport`](mainstay_member_runtime::Transport).
 //!
-//! Start reading at [`PeerTransport`], then see [`PeerHttpHandler`] for the server side and [`codec`] for
-//! the wire format.
+//! Start reading at [`PeerTransport`], then see [`PeerHttpHandler`] for the server side and
+//! [`codec`] for the wire format.
 
 pub mod codec;
 mod handle;

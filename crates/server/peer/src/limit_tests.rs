@@ -27,7 +27,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use crate::handlers::route_request;
 use crate::headers::insert_sender_headers;
 use crate::local_raft::{IncomingSnapshot, LocalRaft, PeerReceiveError};
-use crate::peer_tasks::add_remote;
+use crate::peer_tasks::add_unknown_sender;
 use crate::requests::client::read_response;
 use crate::shared::TransportState;
 use crate::{PeerTransport, PeerTransportOptions};
@@ -150,9 +150,9 @@ async fn raft_post_stops_reading_body_at_size_limit() {
 #[tokio::test]
 async fn incomplete_messages_from_all_peers_share_memory_budget() {
     let (_transport, shared) = start_idle_transport();
-    let mut other_peers_reservation = shared.new_reservation();
+    let mut memory_held_by_other_peers = shared.new_memory_reservation();
     assert!(
-        other_peers_reservation.try_resize((1 << 30) - MEGABYTE),
+        memory_held_by_other_peers.try_resize((1 << 30) - MEGABYTE),
         "the budget has enough capacity"
     );
 
@@ -165,15 +165,15 @@ async fn incomplete_messages_from_all_peers_share_memory_budget() {
     assert_eq!(status, 400, "{response_body}");
     assert!(response_body.contains("peers send too much at once"), "{response_body}");
 
-    // Rejected requests must release their reservations.
-    drop(other_peers_reservation);
+    // Rejected requests must release the memory that they reserved.
+    drop(memory_held_by_other_peers);
     for _ in 0..3 {
         let (_, response_body) = send_post(&shared, "/raft/snapshot", snapshot_body()).await;
         assert!(response_body.contains("unexpected EOF"), "{response_body}");
     }
 
-    let mut full_reservation = shared.new_reservation();
-    assert!(full_reservation.try_resize(1 << 30), "a reservation has leaked");
+    let mut memory_reservation = shared.new_memory_reservation();
+    assert!(memory_reservation.try_resize(1 << 30), "a reservation has leaked");
 }
 
 #[tokio::test]
@@ -214,7 +214,7 @@ async fn concurrent_incoming_snapshots_are_limited() {
 }
 
 #[tokio::test]
-async fn read_response_stops_at_size_limit() {
+async fn oversized_peer_response_is_rejected_at_size_limit() {
     let limit_megabytes = PEER_RESPONSE_BYTES_MAX / MEGABYTE;
     let body = TestBody::new(&[], limit_megabytes + 40);
     let megabytes_read = Rc::clone(&body.megabytes_read);
@@ -228,11 +228,11 @@ async fn read_response_stops_at_size_limit() {
 }
 
 #[test]
-fn add_remote_limits_number_of_unknown_senders() {
+fn peer_table_limits_number_of_unknown_senders() {
     let (_transport, shared) = start_idle_transport();
     for remote_number in 0..2 * PEER_REMOTES_MAX {
         let url = "http://127.0.0.1:1".to_owned();
-        add_remote(&shared, MemberId(0x1000 + remote_number as u64), &[url]);
+        add_unknown_sender(&shared, MemberId(0x1000 + remote_number as u64), &[url]);
     }
     assert_eq!(shared.table.load().remotes.len(), PEER_REMOTES_MAX);
 }

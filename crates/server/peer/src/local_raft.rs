@@ -28,12 +28,14 @@ pub type TermReportFuture = std::pin::Pin<Box<dyn Future<Output = Result<TermRep
 
 /// The local member, as seen by the transport.
 ///
-/// Only [`LocalRaft::incoming_snapshot`] and the methods of [`IncomingSnapshot`] may block.
+/// Only [`LocalRaft::create_snapshot_file`] and the methods of [`IncomingSnapshot`] may block.
 pub trait LocalRaft: Send + Sync + 'static {
     /// Returns the member's ID.
+    // RENAME member=member_id
     fn member(&self) -> MemberId;
 
     /// Returns the cluster's ID.
+    // RENAME cluster=cluster_id
     fn cluster(&self) -> ClusterId;
 
     /// Returns the features that this member reports to other Mainstay members.
@@ -42,6 +44,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     }
 
     /// Returns the last known leader and the applied index.
+    // RENAME leader_and_applied=leader_and_applied_index
     fn leader_and_applied(&self) -> (MemberId, Index) {
         (MemberId::NONE, Index(0))
     }
@@ -57,6 +60,7 @@ pub trait LocalRaft: Send + Sync + 'static {
     }
 
     /// Returns the reason for refusing a peer that runs `version`, or `None` if it is accepted.
+    // RENAME version_refusal=version_refusal_reason
     fn version_refusal(&self, member: MemberId, version: ServerVersion) -> Option<String> {
         let _ = member;
         let _ = version;
@@ -78,6 +82,7 @@ pub trait LocalRaft: Send + Sync + 'static {
 
     /// Hands back a proposal that could not be forwarded. No part of it was sent, so the member can
     /// safely propose it again.
+    // RENAME return_unsent=return_unsent_proposal
     fn return_unsent(&self, message: Message) {
         let _ = message;
     }
@@ -92,8 +97,8 @@ pub trait LocalRaft: Send + Sync + 'static {
     /// Reports whether a snapshot has reached `member`.
     fn report_snapshot_sent(&self, member: MemberId, is_success: bool);
 
-    /// Creates the file for the database that follows the `Snap` message `message`. Called on a
-    /// blocking thread.
+    /// Creates the file for the database that follows a `Snap` message. Called on a blocking
+    /// thread.
     ///
     /// # Errors
     /// Fails on a disk error, or if the member rejects the snapshot.

@@ -101,7 +101,7 @@ impl Peer {
         }
 
         self.tasks.lock().clear();
-        self.status.clear_active();
+        self.status.reset_active_metric();
         tracing::info!("remote-peer-id" = %self.id, "stopped remote peer");
     }
 
@@ -123,15 +123,15 @@ impl Peer {
         // Holding the lock prevents another thread from overwriting this result with a stale one.
         let mut recorded_version = self.version.lock();
         *recorded_version = Some(version);
-        let reason = shared.local().version_refusal(self.id, version);
-        let was_refused = self.is_refused.swap(reason.is_some(), Ordering::AcqRel);
+        let refusal_reason = shared.local().version_refusal(self.id, version);
+        let was_refused = self.is_refused.swap(refusal_reason.is_some(), Ordering::AcqRel);
         drop(recorded_version);
 
-        let reason = reason?;
-        if !was_refused || self.may_warn() {
-            tracing::error!("remote-peer-id" = %self.id, "{reason}");
+        let refusal_reason = refusal_reason?;
+        if !was_refused || self.should_log_warning() {
+            tracing::error!("remote-peer-id" = %self.id, "{refusal_reason}");
         }
-        Some(reason)
+        Some(refusal_reason)
     }
 
     /// Checks the peer's version again, and closes the outgoing streams if it is now refused.
@@ -189,7 +189,7 @@ impl Peer {
 
     fn record_dropped_message(&self, kind: MessageKind) -> SendOutcome {
         self.stats.sent_failures.inc();
-        if self.may_warn() {
+        if self.should_log_warning() {
             tracing::warn!(
                 "message-type" = ?kind,
                 "remote-peer-id" = %self.id,
@@ -201,13 +201,14 @@ impl Peer {
     }
 
     /// Returns whether a warning may be logged now. Allows at most one per second.
-    pub(crate) fn may_warn(&self) -> bool {
+    pub(crate) fn should_log_warning(&self) -> bool {
         let mut last_warning_time = self.last_warning_time.lock();
-        let is_due = last_warning_time.is_none_or(|time| time.elapsed() >= Duration::from_secs(1));
-        if is_due {
+        let is_warning_due =
+            last_warning_time.is_none_or(|time| time.elapsed() >= Duration::from_secs(1));
+        if is_warning_due {
             *last_warning_time = Some(Instant::now());
         }
-        is_due
+        is_warning_due
     }
 
     /// Creates a request with the headers that identify this member.

@@ -18,7 +18,7 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
     let local_id = shared.member_id();
     let _table_guard = shared.table_lock.lock();
     let old_table = shared.table.load();
-    let mut table = PeerTable::default();
+    let mut new_table = PeerTable::default();
 
     for member in membership.members().filter(|member| member.id != local_id) {
         let id = member.id;
@@ -47,20 +47,20 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
                 peer
             }
         };
-        table.peers.insert(id, peer);
+        new_table.peers.insert(id, peer);
     }
 
-    let is_still_remote =
-        |id: &MemberId| !table.peers.contains_key(id) && !membership.is_removed(*id);
-    for (id, remote) in old_table.remotes.iter().filter(|(id, _)| is_still_remote(id)) {
-        table.remotes.insert(*id, Arc::clone(remote));
+    let is_still_unknown_sender =
+        |id: &MemberId| !new_table.peers.contains_key(id) && !membership.is_removed(*id);
+    for (id, remote) in old_table.remotes.iter().filter(|(id, _)| is_still_unknown_sender(id)) {
+        new_table.remotes.insert(*id, Arc::clone(remote));
     }
 
-    let table = Arc::new(table);
-    shared.table.store(Arc::clone(&table));
+    let new_table = Arc::new(new_table);
+    shared.table.store(Arc::clone(&new_table));
 
     for (id, peer) in old_table.peers.iter().chain(&old_table.remotes) {
-        let is_retained = table.find(*id).is_some_and(|new_peer| Arc::ptr_eq(new_peer, peer));
+        let is_retained = new_table.find(*id).is_some_and(|new_peer| Arc::ptr_eq(new_peer, peer));
         if !is_retained {
             peer.stop();
             tracing::info!(
@@ -73,7 +73,7 @@ pub(crate) fn update_members(shared: &Arc<TransportState>, membership: &Membersh
 }
 
 /// Adds a sender that is not known as a member, so that replies can reach it by POST.
-pub(crate) fn add_remote(shared: &Arc<TransportState>, member: MemberId, urls: &[String]) {
+pub(crate) fn add_unknown_sender(shared: &Arc<TransportState>, member: MemberId, urls: &[String]) {
     let is_known = shared.table.load().find(member).is_some();
     if is_known || member == shared.member_id() || shared.local().is_removed(member) {
         return;

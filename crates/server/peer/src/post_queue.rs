@@ -11,25 +11,25 @@ use crate::streams::queue::entry_bytes;
 
 /// The sending half of a queue that is bounded by both message count and bytes.
 pub(crate) struct PostQueue {
-    sender: mpsc::Sender<Post>,
+    sender: mpsc::Sender<QueuedPost>,
     /// Total size of the entries that are queued or being sent.
     total_bytes: Arc<AtomicUsize>,
 }
 
 /// A queued message.
-pub(crate) struct Post {
+pub(crate) struct QueuedPost {
     pub(crate) message: Message,
-    /// Must be held until the POST completes.
-    pub(crate) reservation: QueueReservation,
+    /// Keeps the message counted against the byte limit. Hold it until the POST completes.
+    pub(crate) bytes_guard: QueuedBytesGuard,
 }
 
 /// Counts one message against the queue's byte limit until dropped.
-pub(crate) struct QueueReservation {
+pub(crate) struct QueuedBytesGuard {
     total_bytes: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Drop for QueueReservation {
+impl Drop for QueuedBytesGuard {
     fn drop(&mut self) {
         self.total_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -37,7 +37,7 @@ impl Drop for QueueReservation {
 
 impl PostQueue {
     /// Creates a queue and its receiving end.
-    pub(crate) fn new() -> (PostQueue, mpsc::Receiver<Post>) {
+    pub(crate) fn new() -> (PostQueue, mpsc::Receiver<QueuedPost>) {
         let (sender, receiver) = mpsc::channel(PEER_PIPELINE_QUEUE_MAX);
         (PostQueue { sender, total_bytes: Arc::default() }, receiver)
     }
@@ -46,13 +46,13 @@ impl PostQueue {
     pub(crate) fn push(&self, message: Message) -> bool {
         let bytes = entry_bytes(&message);
         let queued_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let reservation = QueueReservation { total_bytes: Arc::clone(&self.total_bytes), bytes };
+        let bytes_guard = QueuedBytesGuard { total_bytes: Arc::clone(&self.total_bytes), bytes };
 
         // Messages without entries, such as heartbeats, are exempt from the byte limit.
         if bytes > 0 && queued_bytes >= PEER_PIPELINE_QUEUE_BYTES_MAX {
             return false;
         }
-        self.sender.try_send(Post { message, reservation }).is_ok()
+        self.sender.try_send(QueuedPost { message, bytes_guard }).is_ok()
     }
 }
 

@@ -54,12 +54,13 @@ pub(crate) struct TransportState {
 }
 
 impl TransportState {
-    /// Returns an empty reservation for one connection's partially received message.
-    pub(crate) fn new_reservation(&self) -> Reservation {
+    /// Returns an empty memory reservation for one connection's partially received message.
+    pub(crate) fn new_memory_reservation(&self) -> Reservation {
         self.memory.force_reserve(MemoryAccount::Replication, 0)
     }
 
     /// Returns the local member. Peer tasks and handlers only run once it has been attached.
+    // RENAME local=local_member
     pub(crate) fn local(&self) -> &Arc<dyn LocalRaft> {
         self.local.get().expect("the member has been attached")
     }
@@ -86,19 +87,20 @@ impl TransportState {
 
     /// Reports to Raft that a message to `member` was lost.
     pub(crate) fn report_unreachable(&self, member: MemberId) {
-        if let Some(local) = self.local.get()
+        if let Some(local_member) = self.local.get()
             && !self.is_stopping()
         {
-            local.report_unreachable(member);
+            local_member.report_unreachable(member);
         }
     }
 
     /// Returns unsent proposals to the member. Other unsent messages are dropped.
+    // RENAME return_unsent=return_unsent_proposals
     pub(crate) fn return_unsent(&self, messages: impl IntoIterator<Item = Message>) {
-        let Some(local) = self.local.get() else { return };
+        let Some(local_member) = self.local.get() else { return };
         let proposals = messages.into_iter().filter(|message| message.kind == MessageKind::Prop);
         for proposal in proposals {
-            local.return_unsent(proposal);
+            local_member.return_unsent(proposal);
         }
     }
 
@@ -110,12 +112,12 @@ impl TransportState {
 
     /// Checks that a message is for this member, and that its sender was not removed.
     pub(crate) fn check_message(&self, message: &Message) -> Result<(), DeliveryError> {
-        let local = self.local();
-        let local_id = local.member();
+        let local_member = self.local();
+        let local_id = local_member.member();
         let sender_id = message.from;
         let recipient_id = message.to;
 
-        if local.is_removed(sender_id) {
+        if local_member.is_removed(sender_id) {
             tracing::warn!(
                 "local-member-id" = %local_id,
                 "removed-member-id" = %sender_id,

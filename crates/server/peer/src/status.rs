@@ -27,9 +27,9 @@ struct LinkState {
     incoming_streams: u32,
     /// Number of streams that carry messages to the peer.
     outgoing_streams: u32,
-    /// Start of the current period with a stream in at least one direction.
+    /// Since when at least one stream has been open, in either direction.
     first_stream_time: Option<Instant>,
-    /// Start of the current period in which the peer counts as connected in both directions.
+    /// Since when the peer has counted as connected in both directions.
     connected_since: Option<Instant>,
 }
 
@@ -89,11 +89,11 @@ impl ConnectionStatus {
     }
 
     pub(crate) fn record_stream_opened(&self, direction: StreamDirection) {
-        self.state.lock().update_count(direction, |count| count + 1);
+        self.state.lock().update_stream_count(direction, |count| count + 1);
     }
 
     pub(crate) fn record_stream_closed(&self, direction: StreamDirection) {
-        self.state.lock().update_count(direction, |count| count.saturating_sub(1));
+        self.state.lock().update_stream_count(direction, |count| count.saturating_sub(1));
     }
 
     /// Returns whether a stream is open in either direction. If so, the peer's process is alive,
@@ -105,25 +105,25 @@ impl ConnectionStatus {
 
     /// Returns how long the peer has been connected in both directions, or `None` if it is not.
     ///
-    /// As in upstream, the time is measured from the first stream, because the other direction
-    /// follows with the next dial. If that direction took longer to connect, the start is backdated
-    /// by only one dial interval.
+    /// As in etcd, the time is measured from when the first stream opened, because the stream in
+    /// the other direction normally opens within one redial interval. If that stream opened later,
+    /// the time is measured from one redial interval before it opened.
     pub(crate) fn connected_for(&self) -> Option<Duration> {
         self.state.lock().connected_since.map(|since| since.elapsed())
     }
 
     /// Resets the `active` metric for a peer that has been stopped.
-    pub(crate) fn clear_active(&self) {
+    pub(crate) fn reset_active_metric(&self) {
         self.stats.active.set(0);
     }
 }
 
 impl LinkState {
-    fn update_count(&mut self, direction: StreamDirection, change: impl FnOnce(u32) -> u32) {
-        self.update_count_at(Instant::now(), direction, change);
+    fn update_stream_count(&mut self, direction: StreamDirection, change: impl FnOnce(u32) -> u32) {
+        self.update_stream_count_at(Instant::now(), direction, change);
     }
 
-    fn update_count_at(
+    fn update_stream_count_at(
         &mut self,
         now: Instant,
         direction: StreamDirection,
@@ -154,30 +154,42 @@ impl LinkState {
 mod tests {
     use super::*;
 
-    /// Scripts wait exactly the five seconds that etcd requires after a member starts, and the
-    /// peer's dial can succeed up to [`REDIAL_INTERVAL`] before this member's.
+    /// etcd requires five seconds of connection before a membership change, and scripts wait
+    /// exactly that long. Measuring from the stream in the second direction, which can open up to
+    /// [`REDIAL_INTERVAL`] later, would make those scripts fail.
     #[test]
     fn connected_time_is_measured_from_first_stream() {
         let start_time = Instant::now();
         let after_ms = |millis| start_time + Duration::from_millis(millis);
         let mut state = LinkState::default();
 
-        state.update_count_at(start_time, StreamDirection::Outgoing, |count| count + 1);
+        state.update_stream_count_at(start_time, StreamDirection::Outgoing, |count| count + 1);
         assert_eq!(state.connected_since, None, "messages go one way only");
-        state.update_count_at(after_ms(99), StreamDirection::Incoming, |count| count + 1);
+        state.update_stream_count_at(after_ms(99), StreamDirection::Incoming, |count| count + 1);
         assert_eq!(state.connected_since, Some(start_time));
 
         // An hour-long outage in one direction must not be hidden by the other direction.
         let hour_ms = 3_600_000;
-        state.update_count_at(after_ms(1000), StreamDirection::Incoming, |count| count - 1);
+        state.update_stream_count_at(after_ms(1000), StreamDirection::Incoming, |count| count - 1);
         assert_eq!(state.connected_since, None);
-        state.update_count_at(after_ms(hour_ms), StreamDirection::Incoming, |count| count + 1);
+        state.update_stream_count_at(after_ms(hour_ms), StreamDirection::Incoming, |count| {
+            count + 1
+        });
         assert_eq!(state.connected_since, Some(after_ms(hour_ms) - REDIAL_INTERVAL));
+
         // Once all streams have closed, the time is again measured from the first new one.
-        state.update_count_at(after_ms(hour_ms), StreamDirection::Incoming, |count| count - 1);
-        state.update_count_at(after_ms(hour_ms), StreamDirection::Outgoing, |count| count - 1);
-        state.update_count_at(after_ms(hour_ms + 50), StreamDirection::Incoming, |count| count + 1);
-        state.update_count_at(after_ms(hour_ms + 60), StreamDirection::Outgoing, |count| count + 1);
+        state.update_stream_count_at(after_ms(hour_ms), StreamDirection::Incoming, |count| {
+            count - 1
+        });
+        state.update_stream_count_at(after_ms(hour_ms), StreamDirection::Outgoing, |count| {
+            count - 1
+        });
+        state.update_stream_count_at(after_ms(hour_ms + 50), StreamDirection::Incoming, |count| {
+            count + 1
+        });
+        state.update_stream_count_at(after_ms(hour_ms + 60), StreamDirection::Outgoing, |count| {
+            count + 1
+        });
         assert_eq!(state.connected_since, Some(after_ms(hour_ms + 50)));
     }
 

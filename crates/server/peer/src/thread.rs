@@ -1,5 +1,5 @@
 //! The transport thread. It runs all communication with other members and also processes their
-//! messages, so that neither has to wait for another thread to wake up.
+//! messages, so that a message never waits for another thread to wake up.
 
 use std::convert::Infallible;
 use std::future::Future;

@@ -92,9 +92,9 @@ impl PeerTransport {
     }
 
     /// Connects the transport to its member. Calls after the first have no effect.
-    pub fn attach(&self, local: Arc<dyn LocalRaft>) {
+    pub fn attach(&self, local_member: Arc<dyn LocalRaft>) {
         let mut pending_membership = self.pending_membership.lock();
-        if self.shared.local.set(local).is_err() {
+        if self.shared.local.set(local_member).is_err() {
             return;
         }
         if let Some(membership) = pending_membership.take() {
@@ -102,18 +102,18 @@ impl PeerTransport {
         }
     }
 
-    /// Returns the handler for `/raft` paths on the peer listeners. See `Server::with_raft`.
+    /// Returns the handler for `/raft` paths on the peer listeners. See `ApiServer::with_raft`.
     pub fn handler(&self) -> Arc<PeerHttpHandler> {
         Arc::new(PeerHttpHandler(Arc::clone(&self.shared)))
     }
 
-    /// Returns the peer metrics that are exported at `/metrics`. See `Server::with_network`.
+    /// Returns the peer metrics that are exported at `/metrics`. See `ApiServer::with_network`.
     pub fn stats(&self) -> Arc<NetworkStats> {
         Arc::clone(&self.shared.stats)
     }
 
     /// Runs a task on the transport thread until the transport stops. The peer listeners are served
-    /// this way; see `Server::serve_on`.
+    /// this way; see `ApiServer::serve_on`.
     pub fn spawn_local(&self, task: LocalTask) {
         self.shared.thread.spawn_local(task);
     }
@@ -177,11 +177,16 @@ impl Transport for PeerTransport {
     }
 
     fn send_snapshot(&self, message: Message, db: Arc<dyn DbCopy>) {
-        let report = snapshot_sender::SnapshotReportGuard::new(&self.shared, message.to);
+        let report_guard = snapshot_sender::SnapshotReportGuard::new(&self.shared, message.to);
         if let Some(peer) = self.shared.peer(message.to).filter(|peer| !peer.is_refused()) {
             let shared = Arc::clone(&self.shared);
-            let send_task =
-                snapshot_sender::send_snapshot(shared, Arc::clone(&peer), message, db, report);
+            let send_task = snapshot_sender::send_snapshot(
+                shared,
+                Arc::clone(&peer),
+                message,
+                db,
+                report_guard,
+            );
             peer.attach_task(self.shared.thread.spawn(send_task));
         }
     }
@@ -260,8 +265,11 @@ impl Transport for PeerTransport {
 }
 
 /// Returns a client for queries that are sent before this member has started.
-fn query_client(shared: &TransportState, identity: MemberIdentity) -> db_fetch::QueryClient<'_> {
-    db_fetch::QueryClient {
+fn query_client(
+    shared: &TransportState,
+    identity: MemberIdentity,
+) -> db_fetch::RepairQueryClient<'_> {
+    db_fetch::RepairQueryClient {
         dialer: &shared.dialer,
         local_urls: &shared.options.peer_urls,
         identity,

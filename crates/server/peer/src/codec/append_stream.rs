@@ -1,4 +1,5 @@
 //! Encoding of the append stream ("msgappv2"), which omits fields that the receiver can infer.
+//! An *append* is Raft's `MsgApp`, which carries log entries from the leader to a follower.
 //!
 //! | Frame type (one byte) | Followed by |
 //! | --- | --- |
@@ -81,8 +82,8 @@ impl AppendStreamEncoder {
 /// Incremental decoder for the append stream. It is stateful, so each stream needs its own.
 #[derive(Debug)]
 pub struct AppendStreamDecoder {
-    local: MemberId,
-    remote: MemberId,
+    local_id: MemberId,
+    remote_id: MemberId,
     position: LogPosition,
     state: DecodeState,
 }
@@ -110,11 +111,11 @@ struct PartialAppend {
 }
 
 impl AppendStreamDecoder {
-    /// Creates a decoder for the stream from `remote` to `local`.
-    pub fn new(local: MemberId, remote: MemberId) -> AppendStreamDecoder {
+    /// Creates a decoder for the stream from `remote_id` to `local_id`.
+    pub fn new(local_id: MemberId, remote_id: MemberId) -> AppendStreamDecoder {
         AppendStreamDecoder {
-            local,
-            remote,
+            local_id,
+            remote_id,
             position: LogPosition::default(),
             state: DecodeState::FrameType,
         }
@@ -139,12 +140,14 @@ impl AppendStreamDecoder {
                 },
                 DecodeState::EntryCount => match input.take_u64() {
                     None => return self.wait_for_input(DecodeState::EntryCount),
-                    Some(count) => self.begin_entries(count)?,
+                    Some(entry_count) => self.begin_entries_frame(entry_count)?,
                 },
-                DecodeState::Entry(mut partial) => match partial.decode_next_entry(input)? {
-                    None => return self.wait_for_input(DecodeState::Entry(partial)),
-                    Some(entry) => self.add_entry(partial, entry)?,
-                },
+                DecodeState::Entry(mut partial_append) => {
+                    match partial_append.decode_next_entry(input)? {
+                        None => return self.wait_for_input(DecodeState::Entry(partial_append)),
+                        Some(entry) => self.add_entry(partial_append, entry)?,
+                    }
+                }
                 DecodeState::CommitIndex(mut message) => match input.take_u64() {
                     None => return self.wait_for_input(DecodeState::CommitIndex(message)),
                     Some(commit) => {
@@ -155,7 +158,7 @@ impl AppendStreamDecoder {
                 },
                 DecodeState::MessageLength => match input.take_u64() {
                     None => return self.wait_for_input(DecodeState::MessageLength),
-                    Some(length) => DecodeState::Message(check_length(length)?),
+                    Some(length) => DecodeState::Message(check_append_length(length)?),
                 },
                 DecodeState::Message(length) => match input.take(length) {
                     None => return self.wait_for_input(DecodeState::Message(length)),
@@ -175,10 +178,11 @@ impl AppendStreamDecoder {
     }
 
     /// Returns the memory, in bytes, used by an append that is still waiting for entries.
-    pub fn partial_bytes(&self) -> usize {
+    pub fn partial_message_bytes(&self) -> usize {
         match &self.state {
-            DecodeState::Entry(partial) => {
-                partial.encoded_bytes + partial.message.entries.len() * size_of::<Entry>()
+            DecodeState::Entry(partial_append) => {
+                partial_append.encoded_bytes
+                    + partial_append.message.entries.len() * size_of::<Entry>()
             }
             _ => 0,
         }
@@ -193,22 +197,22 @@ impl AppendStreamDecoder {
         Ok(None)
     }
 
-    fn begin_entries(&self, count: u64) -> Result<DecodeState, PeerProtocolError> {
-        if count > PEER_MESSAGE_ENTRIES_MAX as u64 {
+    fn begin_entries_frame(&self, entry_count: u64) -> Result<DecodeState, PeerProtocolError> {
+        if entry_count > PEER_MESSAGE_ENTRIES_MAX as u64 {
             return Err(PeerProtocolError("an append has too many entries"));
         }
 
         let LogPosition { term, index } = self.position;
         let message = Message {
             kind: MessageKind::App,
-            from: self.remote,
-            to: self.local,
+            from: self.remote_id,
+            to: self.local_id,
             term,
             log_term: term,
             index,
             ..Message::default()
         };
-        Ok(match count {
+        Ok(match entry_count {
             0 => DecodeState::CommitIndex(message),
             remaining_entries => DecodeState::Entry(PartialAppend {
                 message,
@@ -221,18 +225,18 @@ impl AppendStreamDecoder {
 
     fn add_entry(
         &mut self,
-        mut partial: PartialAppend,
+        mut partial_append: PartialAppend,
         entry: Entry,
     ) -> Result<DecodeState, PeerProtocolError> {
         let next_index = self.position.index.0.checked_add(1);
         self.position.index.0 =
             next_index.ok_or(PeerProtocolError("an append goes beyond the last index"))?;
 
-        partial.message.entries.push(entry);
-        partial.remaining_entries -= 1;
-        Ok(match partial.remaining_entries {
-            0 => DecodeState::CommitIndex(partial.message),
-            _ => DecodeState::Entry(partial),
+        partial_append.message.entries.push(entry);
+        partial_append.remaining_entries -= 1;
+        Ok(match partial_append.remaining_entries {
+            0 => DecodeState::CommitIndex(partial_append.message),
+            _ => DecodeState::Entry(partial_append),
         })
     }
 }
@@ -246,9 +250,9 @@ impl PartialAppend {
             Some(length) => length,
             None => {
                 let Some(length) = input.take_u64() else { return Ok(None) };
-                let length = check_length(length)?;
+                let length = check_append_length(length)?;
                 self.encoded_bytes += length;
-                check_length(self.encoded_bytes as u64)?;
+                check_append_length(self.encoded_bytes as u64)?;
                 length
             }
         };
@@ -260,7 +264,7 @@ impl PartialAppend {
     }
 }
 
-fn check_length(length: u64) -> Result<usize, PeerProtocolError> {
+fn check_append_length(length: u64) -> Result<usize, PeerProtocolError> {
     usize::try_from(length)
         .ok()
         .filter(|length| *length <= PEER_MESSAGE_BYTES_MAX)

@@ -6,7 +6,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 
 /// A queue of chunks that is read like a single buffer.
 ///
-/// A read within one chunk returns a slice, and a read that spans chunks returns a copy. Small
+/// A read within one chunk shares that chunk's memory, and a read that spans chunks copies. Small
 /// chunks are coalesced, so a message that arrives byte by byte needs no extra memory.
 #[derive(Debug, Default)]
 pub struct ChunkQueue {

@@ -65,8 +65,8 @@ pub fn decode_entry(mut data: Bytes) -> Result<Entry, PeerProtocolError> {
     Ok(entry)
 }
 
-/// Rejects input that consists mostly of unknown or duplicate fields. Decoded fields are slices of
-/// the input, so even small ones would keep all of it in memory.
+/// Rejects input that consists mostly of unknown or duplicate fields. Decoded fields share the
+/// input's buffer, so even a small field would keep the whole input in memory.
 fn check_unknown_fields(input_len: usize, recognized_len: usize) -> Result<(), PeerProtocolError> {
     if input_len > 2 * recognized_len + UNKNOWN_BYTES_MAX {
         return Err(PeerProtocolError("most of it is unrecognized"));
@@ -204,17 +204,17 @@ const WRONG_WIRE_TYPE: PeerProtocolError = PeerProtocolError("a field has the wr
 const EMPTY_SNAPSHOT: [u8; 10] = [0x12, 8, 0x0a, 2, 0x28, 0, 0x10, 0, 0x18, 0];
 
 fn snapshot_len(snapshot: &Snapshot) -> usize {
-    optional_field_len(&snapshot.data) + bytes_field_len(metadata_len(snapshot))
+    optional_field_len(&snapshot.data) + bytes_field_len(snapshot_metadata_len(snapshot))
 }
 
-fn metadata_len(snapshot: &Snapshot) -> usize {
+fn snapshot_metadata_len(snapshot: &Snapshot) -> usize {
     let conf_state_field_len = bytes_field_len(conf_state_len(&snapshot.conf_state));
     conf_state_field_len + varint_field_len(snapshot.index.0) + varint_field_len(snapshot.term.0)
 }
 
 fn encode_snapshot(snapshot: &Snapshot, out: &mut BytesMut) {
     put_optional_field(out, 1, &snapshot.data);
-    put_bytes_header(out, 2, metadata_len(snapshot));
+    put_bytes_header(out, 2, snapshot_metadata_len(snapshot));
     put_bytes_header(out, 1, conf_state_len(&snapshot.conf_state));
     encode_conf_state(&snapshot.conf_state, out);
     put_varint_field(out, 2, snapshot.index.0);
@@ -225,7 +225,7 @@ fn decode_snapshot(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), PeerP
     while let Some(field) = read_field(&mut data)? {
         match field {
             (1, FieldValue::Bytes(bytes)) => snapshot.data = bytes,
-            (2, FieldValue::Bytes(bytes)) => decode_metadata(bytes, snapshot)?,
+            (2, FieldValue::Bytes(bytes)) => decode_snapshot_metadata(bytes, snapshot)?,
             (1..=2, _) => return Err(WRONG_WIRE_TYPE),
             _ => {}
         }
@@ -233,7 +233,10 @@ fn decode_snapshot(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), PeerP
     Ok(())
 }
 
-fn decode_metadata(mut data: Bytes, snapshot: &mut Snapshot) -> Result<(), PeerProtocolError> {
+fn decode_snapshot_metadata(
+    mut data: Bytes,
+    snapshot: &mut Snapshot,
+) -> Result<(), PeerProtocolError> {
     while let Some(field) = read_field(&mut data)? {
         match field {
             (1, FieldValue::Bytes(bytes)) => decode_conf_state(bytes, &mut snapshot.conf_state)?,

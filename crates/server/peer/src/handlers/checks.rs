@@ -23,11 +23,15 @@ pub(super) fn check_request<B>(
         return Some(response);
     }
 
-    let reason = match headers::check_compatibility(request.headers(), shared.identity()) {
-        Err(reason) => reason.to_owned(),
+    let rejection_reason = match headers::check_compatibility(request.headers(), shared.identity())
+    {
+        Err(rejection_reason) => rejection_reason.to_owned(),
         Ok(()) => check_sender_version(shared, request.headers())?,
     };
-    Some(with_cluster_id(shared, error_response(StatusCode::PRECONDITION_FAILED, &reason)))
+    Some(with_cluster_id(
+        shared,
+        error_response(StatusCode::PRECONDITION_FAILED, &rejection_reason),
+    ))
 }
 
 /// Returns the reason for refusing the sender's version, or `None` if it is not refused.
@@ -43,6 +47,6 @@ fn check_sender_version(shared: &TransportState, headers: &HeaderMap) -> Option<
 /// Adds the sender of a request to the peer table, unless it is already known.
 pub(super) fn register_sender<B>(shared: &Arc<TransportState>, request: &Request<B>) {
     if let Some((sender_id, urls)) = headers::parse_sender(request.headers()) {
-        peer_tasks::add_remote(shared, sender_id, &urls);
+        peer_tasks::add_unknown_sender(shared, sender_id, &urls);
     }
 }

@@ -85,18 +85,18 @@ async fn send_db(
     requester: MemberId,
     remote_addr: &str,
 ) -> Response<RaftBody> {
-    let Some(permit) = TransferPermit::acquire(shared) else {
+    let Some(permit) = DbTransferPermit::acquire(shared) else {
         let reason = "too many members fetch this db; try again";
         return error_response(StatusCode::SERVICE_UNAVAILABLE, reason);
     };
-    let export = match shared.local().export_db().await {
-        Ok(export) => export,
+    let db_export = match shared.local().export_db().await {
+        Ok(db_export) => db_export,
         Err(error) => return error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
     };
 
-    let index = export.index;
-    let term = export.term;
-    let db_len = export.copy.len();
+    let index = db_export.index;
+    let term = db_export.term;
+    let db_len = db_export.copy.len();
     tracing::info!(
         "remote-peer-id" = %requester,
         "remote-addr" = remote_addr,
@@ -106,7 +106,7 @@ async fn send_db(
         "sending the database to a member that has lost its own"
     );
 
-    let mut response = Response::new(stream_db_body(export.copy, permit));
+    let mut response = Response::new(stream_db_body(db_export.copy, permit));
     let headers = response.headers_mut();
     headers.insert(DB_INDEX, header_value(index));
     headers.insert(DB_TERM, header_value(term));
@@ -115,18 +115,18 @@ async fn send_db(
 }
 
 /// A permit for one of at most [`PEER_DB_TRANSFERS_MAX`] concurrent transfers.
-struct TransferPermit(Arc<TransportState>);
+struct DbTransferPermit(Arc<TransportState>);
 
-impl TransferPermit {
-    fn acquire(shared: &Arc<TransportState>) -> Option<TransferPermit> {
+impl DbTransferPermit {
+    fn acquire(shared: &Arc<TransportState>) -> Option<DbTransferPermit> {
         // If the limit is exceeded, dropping the permit undoes the increment.
-        let permit = TransferPermit(Arc::clone(shared));
+        let permit = DbTransferPermit(Arc::clone(shared));
         let active_transfers = shared.db_exports.fetch_add(1, Ordering::AcqRel);
         (active_transfers < PEER_DB_TRANSFERS_MAX).then_some(permit)
     }
 }
 
-impl Drop for TransferPermit {
+impl Drop for DbTransferPermit {
     fn drop(&mut self) {
         self.0.db_exports.fetch_sub(1, Ordering::AcqRel);
     }
@@ -134,14 +134,15 @@ impl Drop for TransferPermit {
 
 /// Returns a body that streams the file, which a blocking thread reads at the receiver's pace.
 ///
-/// The body is cut short after a read error or a stall, because an open transfer pins the file.
-fn stream_db_body(copy: Arc<dyn DbCopy>, permit: TransferPermit) -> RaftBody {
-    let remaining_bytes = copy.len() + CHECKSUM_BYTES;
+/// The body ends early after a read error. It also ends early if the receiver stalls, because the
+/// database cannot reuse its pages while they are being transferred.
+fn stream_db_body(db_copy: Arc<dyn DbCopy>, permit: DbTransferPermit) -> RaftBody {
+    let remaining_bytes = db_copy.len() + CHECKSUM_BYTES;
     let (chunk_sender, mut chunk_receiver) = mpsc::channel(PEER_SNAPSHOT_CHUNKS_WAITING_MAX);
     let (body_sender, body_receiver) = mpsc::channel(1);
 
     tokio::task::spawn_blocking(move || {
-        if let Err(error) = read_db_chunks(&*copy, &chunk_sender) {
+        if let Err(error) = read_db_chunks(&*db_copy, &chunk_sender) {
             tracing::warn!(error = %error, "failed to send the database to a member");
         }
     });
@@ -160,16 +161,16 @@ fn stream_db_body(copy: Arc<dyn DbCopy>, permit: TransferPermit) -> RaftBody {
 }
 
 /// Sends the file to `chunks`, followed by its checksum. Stops if the receiver is dropped.
-fn read_db_chunks(copy: &dyn DbCopy, chunks: &mpsc::Sender<Bytes>) -> io::Result<()> {
+fn read_db_chunks(db_copy: &dyn DbCopy, chunks: &mpsc::Sender<Bytes>) -> io::Result<()> {
     let mut hasher = digest::Context::new(&SHA256);
     let mut offset = 0;
-    let db_len = copy.len();
+    let db_len = db_copy.len();
 
     while offset < db_len {
         let chunk_len = (db_len - offset).min(PEER_SNAPSHOT_CHUNK_BYTES as u64);
         let buffer_len = usize::try_from(chunk_len).unwrap_or(PEER_SNAPSHOT_CHUNK_BYTES);
         let mut chunk = BytesMut::zeroed(buffer_len);
-        copy.read_at(offset, &mut chunk)?;
+        db_copy.read_at(offset, &mut chunk)?;
         hasher.update(&chunk);
         if chunks.blocking_send(chunk.freeze()).is_err() {
             return Ok(());

@@ -57,9 +57,10 @@ where
     let body_len = bytes.len() as u64;
     let message = match decode_message(bytes) {
         Ok(message) if !message.kind.is_local() => message,
-        result => {
-            let error =
-                result.err().map_or("of a local kind".to_owned(), |error| error.to_string());
+        delivery_result => {
+            let error = delivery_result
+                .err()
+                .map_or("of a local kind".to_owned(), |error| error.to_string());
             tracing::warn!(
                 "local-member-id" = %local_id,
                 "remote-peer-id" = sender_id,
@@ -78,9 +79,9 @@ where
         peer.stats.received_bytes.inc_by(body_len);
     }
 
-    let result = shared.receive(message);
+    let delivery_result = shared.receive(message);
     shared.local().process_enqueued();
-    let response = match result {
+    let response = match delivery_result {
         Ok(()) => no_content_response(),
         Err(error @ (DeliveryError::SenderRemoved | DeliveryError::WrongRecipient)) => {
             forbidden_response(error)
@@ -117,10 +118,10 @@ where
     B::Error: std::fmt::Display,
 {
     let mut input = ChunkQueue::default();
-    let mut reservation = shared.new_reservation();
+    let mut memory_reservation = shared.new_memory_reservation();
     while let Some(chunk) = next_chunk(&mut body).await? {
         input.push_copy(&chunk);
-        let is_within_budget = reservation.try_resize(input.len());
+        let is_within_budget = memory_reservation.try_resize(input.len());
         if !is_within_budget || input.len() > PEER_MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong);
         }

@@ -29,7 +29,7 @@ use crate::local_raft::LocalRaft;
 use crate::shared::{DeliveryError, TransportState};
 
 /// A command for the thread that writes the database file.
-enum WriterCommand {
+enum FileWriterCommand {
     Append(Bytes),
     Finish,
 }
@@ -51,7 +51,7 @@ where
     }
     register_sender(shared, &request);
 
-    let Some(_permit) = TransferPermit::acquire(shared) else {
+    let Some(_permit) = SnapshotTransferPermit::acquire(shared) else {
         count_unknown_sender_failure();
         let reason = "failed to save KV snapshot (too many snapshots arrive)";
         return with_cluster_id(shared, error_response(StatusCode::INTERNAL_SERVER_ERROR, reason));
@@ -62,18 +62,18 @@ where
 }
 
 /// A permit for one of at most [`PEER_SNAPSHOTS_RECEIVED_MAX`] concurrent transfers.
-struct TransferPermit<'a>(&'a TransportState);
+struct SnapshotTransferPermit<'a>(&'a TransportState);
 
-impl<'a> TransferPermit<'a> {
-    fn acquire(shared: &'a TransportState) -> Option<TransferPermit<'a>> {
+impl<'a> SnapshotTransferPermit<'a> {
+    fn acquire(shared: &'a TransportState) -> Option<SnapshotTransferPermit<'a>> {
         // If the limit is exceeded, dropping the permit undoes the increment.
-        let permit = TransferPermit(shared);
+        let permit = SnapshotTransferPermit(shared);
         let active_transfers = shared.incoming_snapshots.fetch_add(1, Ordering::AcqRel);
         (active_transfers < PEER_SNAPSHOTS_RECEIVED_MAX).then_some(permit)
     }
 }
 
-impl Drop for TransferPermit<'_> {
+impl Drop for SnapshotTransferPermit<'_> {
     fn drop(&mut self) {
         self.0.incoming_snapshots.fetch_sub(1, Ordering::AcqRel);
     }
@@ -92,7 +92,7 @@ where
     let start_time = Instant::now();
     let local_id = shared.member_id();
     let mut input = ChunkQueue::default();
-    let message = match read_message(shared, &mut body, &mut input).await {
+    let message = match read_snapshot_message(shared, &mut body, &mut input).await {
         Ok(message) => message,
         Err(error) => {
             tracing::warn!(
@@ -107,7 +107,7 @@ where
     };
 
     let stats = sender_stats(shared, message.from);
-    let transfer = stats.snapshots_received.begin_transfer();
+    let transfer_guard = stats.snapshots_received.begin_transfer();
     if let Err(rejection) = check_message(shared, &message) {
         return *rejection;
     }
@@ -121,7 +121,7 @@ where
         "receiving database snapshot"
     );
 
-    let (db_len, saved_snapshot) = match save_db_file(shared, message, body, input).await {
+    let saved_snapshot = match save_db_file(shared, message, body, input).await {
         Ok(saved_snapshot) => saved_snapshot,
         Err(error) => {
             tracing::warn!(
@@ -136,6 +136,7 @@ where
         }
     };
 
+    let db_len = saved_snapshot.db_len;
     stats.received_bytes.inc_by(db_len);
     tracing::info!(
         "local-member-id" = %local_id,
@@ -149,7 +150,7 @@ where
 
     match saved_snapshot.deliver() {
         Ok(()) => {
-            transfer.record_success(start_time.elapsed());
+            transfer_guard.record_success(start_time.elapsed());
             no_content_response()
         }
         Err(rejection) => *rejection,
@@ -188,7 +189,7 @@ fn sender_stats(shared: &TransportState, sender_id: MemberId) -> Arc<PeerStats> 
 
 /// The reason why receiving a snapshot failed.
 #[derive(Debug, thiserror::Error)]
-enum SnapshotError {
+enum SnapshotReceiveError {
     #[error("a heartbeat")]
     Heartbeat,
     #[error("unexpected EOF")]
@@ -210,38 +211,40 @@ enum SnapshotError {
     Write(#[from] io::Error),
 }
 
-async fn read_message<B>(
+async fn read_snapshot_message<B>(
     shared: &TransportState,
     body: &mut B,
     input: &mut ChunkQueue,
-) -> Result<Message, SnapshotError>
+) -> Result<Message, SnapshotReceiveError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let mut reservation = shared.new_reservation();
+    let mut memory_reservation = shared.new_memory_reservation();
     let mut decoder = MessageStreamDecoder::new(PEER_SNAPSHOT_MESSAGE_BYTES_MAX);
     loop {
         match decoder.decode(input)? {
             Some(PeerStreamItem::Message(message)) => return Ok(message),
-            Some(PeerStreamItem::Heartbeat) => return Err(SnapshotError::Heartbeat),
+            Some(PeerStreamItem::Heartbeat) => return Err(SnapshotReceiveError::Heartbeat),
             None => {}
         }
 
-        let chunk = next_chunk(body).await?.ok_or(SnapshotError::Eof)?;
+        let chunk = next_chunk(body).await?.ok_or(SnapshotReceiveError::Eof)?;
         input.push(chunk);
-        if !reservation.try_resize(input.len()) {
-            return Err(SnapshotError::OverBudget);
+        if !memory_reservation.try_resize(input.len()) {
+            return Err(SnapshotReceiveError::OverBudget);
         }
     }
 }
 
 /// A snapshot whose database file has been saved to disk.
 ///
-/// Dropping it still delivers the message. Raft needs it even if the sender has disconnected,
-/// because nothing else would install or remove the file.
+/// Dropping this value still delivers the message. Raft needs the message even if the sender has
+/// disconnected, because nothing else would install or remove the file.
 struct SavedSnapshot {
     shared: Arc<TransportState>,
+    /// Length of the database file, in bytes.
+    db_len: u64,
     /// `None` once the message has been delivered.
     message: Option<Message>,
 }
@@ -262,13 +265,13 @@ impl Drop for SavedSnapshot {
     }
 }
 
-/// Streams the database file to a blocking writer thread. Returns its length and the snapshot.
+/// Streams the database file to a blocking writer thread, and waits until the file is durable.
 async fn save_db_file<B>(
     shared: &Arc<TransportState>,
     message: Message,
     mut body: B,
     mut input: ChunkQueue,
-) -> Result<(u64, SavedSnapshot), SnapshotError>
+) -> Result<SavedSnapshot, SnapshotReceiveError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
@@ -277,65 +280,69 @@ where
     let shared = Arc::clone(shared);
     let writer_task = tokio::task::spawn_blocking(move || {
         let write_result = write_db_file(&**shared.local(), &message, command_receiver);
-        write_result.map(|db_len| (db_len, SavedSnapshot { shared, message: Some(message) }))
+        write_result.map(|db_len| SavedSnapshot { shared, db_len, message: Some(message) })
     });
 
     let forward_chunks = async {
         for chunk in input.drain() {
             command_sender
-                .send(WriterCommand::Append(chunk))
+                .send(FileWriterCommand::Append(chunk))
                 .await
-                .map_err(|_| SnapshotError::WriterStopped)?;
+                .map_err(|_| SnapshotReceiveError::WriterStopped)?;
         }
 
         let start_time = Instant::now();
         let mut received_bytes = 0;
         while let Some(chunk) = next_chunk(&mut body).await? {
             received_bytes += chunk.len() as u64;
-            if is_too_slow(received_bytes, start_time.elapsed().as_secs()) {
+            if is_transfer_too_slow(received_bytes, start_time.elapsed().as_secs()) {
                 Limit::SnapshotRate.record_refusal("");
-                return Err(SnapshotError::TooSlow);
+                return Err(SnapshotReceiveError::TooSlow);
             }
             command_sender
-                .send(WriterCommand::Append(chunk))
+                .send(FileWriterCommand::Append(chunk))
                 .await
-                .map_err(|_| SnapshotError::WriterStopped)?;
+                .map_err(|_| SnapshotReceiveError::WriterStopped)?;
         }
-        command_sender.send(WriterCommand::Finish).await.map_err(|_| SnapshotError::WriterStopped)
+        command_sender
+            .send(FileWriterCommand::Finish)
+            .await
+            .map_err(|_| SnapshotReceiveError::WriterStopped)
     };
     let forward_result = forward_chunks.await;
     drop(command_sender);
 
-    let write_result = writer_task.await.map_err(|_| SnapshotError::WriterPanicked)?;
+    let write_result = writer_task.await.map_err(|_| SnapshotReceiveError::WriterPanicked)?;
     match (forward_result, write_result) {
         (Ok(()), Ok(saved_snapshot)) => Ok(saved_snapshot),
         // Report the network error, unless the writer failed first.
-        (Ok(()) | Err(SnapshotError::WriterStopped), Err(error)) => Err(error.into()),
+        (Ok(()) | Err(SnapshotReceiveError::WriterStopped), Err(error)) => Err(error.into()),
         (Err(error), _) => Err(error),
     }
 }
 
 /// Returns whether a transfer is so slow that it should be aborted to free its permit.
-fn is_too_slow(received_bytes: u64, elapsed_secs: u64) -> bool {
+fn is_transfer_too_slow(received_bytes: u64, elapsed_secs: u64) -> bool {
     elapsed_secs > PEER_SNAPSHOT_GRACE_SECONDS
         && received_bytes / elapsed_secs < Limit::SnapshotRate.get()
 }
 
-/// Writes the file and returns its length. Discards it unless [`WriterCommand::Finish`] arrives.
+/// Writes the file and returns its length. The file is discarded if the channel closes before
+/// [`FileWriterCommand::Finish`] arrives.
 fn write_db_file(
-    local: &dyn LocalRaft,
+    local_member: &dyn LocalRaft,
     message: &Message,
-    mut command_receiver: mpsc::Receiver<WriterCommand>,
+    mut command_receiver: mpsc::Receiver<FileWriterCommand>,
 ) -> io::Result<u64> {
-    let mut file = local.create_snapshot_file(message)?;
+    let mut file = local_member.create_snapshot_file(message)?;
     let mut written_bytes = 0;
     loop {
         match command_receiver.blocking_recv() {
-            Some(WriterCommand::Append(chunk)) => {
+            Some(FileWriterCommand::Append(chunk)) => {
                 file.write(&chunk)?;
                 written_bytes += chunk.len() as u64;
             }
-            Some(WriterCommand::Finish) => {
+            Some(FileWriterCommand::Finish) => {
                 file.finish()?;
                 return Ok(written_bytes);
             }
@@ -370,13 +377,13 @@ fn deliver_message(
 
 #[cfg(test)]
 mod tests {
-    use super::is_too_slow;
+    use super::is_transfer_too_slow;
 
     #[test]
-    fn minimum_snapshot_rate_applies_only_after_grace_period() {
-        assert!(!is_too_slow(0, 60));
-        assert!(is_too_slow(60 << 10, 61));
-        assert!(!is_too_slow(1 << 20, 61));
-        assert!(is_too_slow(100 << 20, 100 << 10));
+    fn slow_snapshot_transfer_is_aborted_only_after_grace_period() {
+        assert!(!is_transfer_too_slow(0, 60));
+        assert!(is_transfer_too_slow(60 << 10, 61));
+        assert!(!is_transfer_too_slow(1 << 20, 61));
+        assert!(is_transfer_too_slow(100 << 20, 100 << 10));
     }
 }

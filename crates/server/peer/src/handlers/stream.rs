@@ -56,7 +56,7 @@ fn attach_stream<B>(
 
     let reject_unknown_sender = || {
         if let Some((_, urls)) = headers::parse_sender(request.headers()) {
-            peer_tasks::add_remote(shared, sender_id, &urls);
+            peer_tasks::add_unknown_sender(shared, sender_id, &urls);
         }
         tracing::warn!(
             "local-member-id" = %local_id,

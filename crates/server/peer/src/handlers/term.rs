@@ -30,7 +30,10 @@ pub(super) async fn handle_request<B>(
                     term = report.term.0,
                     "reported the term to a member that has lost the end of its log"
                 );
-                ok_response(Bytes::from(term_query::to_json(&report, shared.local().member())))
+                ok_response(Bytes::from(term_query::encode_term_report(
+                    &report,
+                    shared.local().member(),
+                )))
             }
             Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()),
         },

@@ -28,7 +28,7 @@ use tokio::task::JoinHandle;
 use crate::options::PeerTransportOptions;
 use crate::tls;
 
-/// Timeout for a TLS handshake, the same as upstream.
+/// Timeout for a TLS handshake. etcd uses the same value.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between background checks for changed certificates.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,9 +113,9 @@ impl Dialer {
     /// Opens a connection to `origin`, which closes when dropped.
     ///
     /// # Errors
-    /// Fails if the peer is unreachable or untrusted. The error message includes the address.
+    /// Fails if the peer is unreachable or the TLS handshake fails. The error includes the address.
     pub(crate) async fn connect(&self, origin: &UrlOrigin) -> io::Result<Connection> {
-        let proxy = proxy_for(origin);
+        let proxy = proxy_for_origin(origin);
         let (io, revocation_guard) = self.open_socket(origin, proxy.as_ref()).await?;
 
         let (sender, connection) =
@@ -199,7 +199,7 @@ impl Dialer {
 }
 
 /// Returns the proxy that the environment configures for a peer, as upstream does.
-fn proxy_for(origin: &UrlOrigin) -> Option<HttpProxy> {
+fn proxy_for_origin(origin: &UrlOrigin) -> Option<HttpProxy> {
     let SocketAddress::Tcp(address) = &origin.addr else { return None };
     let (host, port) = parse_host_and_port(address).ok()?;
     HttpProxy::from_environment(host, port, origin.tls)
@@ -304,13 +304,13 @@ impl ConnectionPool {
     }
 
     /// Closes the idle connections.
-    pub(crate) fn close_idle(&self) {
+    pub(crate) fn close_idle_connections(&self) {
         self.idle.lock().clear();
     }
 
-    fn take_idle(&self, origin: &UrlOrigin) -> Option<Connection> {
+    fn take_idle_connection(&self, origin: &UrlOrigin) -> Option<Connection> {
         let mut idle_connections = self.idle.lock();
-        // Connections to other URLs are dropped, so that connections never outnumber permits.
+        // Close idle connections to the peer's other URLs, so that the pool stays within its limit.
         while let Some((idle_origin, connection)) = idle_connections.pop() {
             if idle_origin == *origin && !connection.sender.is_closed() {
                 return Some(connection);
@@ -333,14 +333,14 @@ impl ConnectionPool {
         origin: &UrlOrigin,
         build_request: impl Fn() -> Request<RequestBody>,
     ) -> Result<FullResponse, RequestFailure> {
-        // The semaphores are never closed.
+        // Acquiring a permit cannot fail, because the semaphores are never closed.
         let _permit = self.request_permits.acquire().await;
         let mut dial_permit = None;
         if self.idle.lock().is_empty() {
             dial_permit = self.dial_permits.acquire().await.ok();
         }
 
-        if let Some(mut idle_connection) = self.take_idle(origin) {
+        if let Some(mut idle_connection) = self.take_idle_connection(origin) {
             dial_permit = None;
             let request = build_request();
             let is_idempotent = request.method() == Method::GET;

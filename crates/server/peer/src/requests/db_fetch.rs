@@ -1,7 +1,8 @@
 //! Fetches another member's database for a member that needs a copy before it can start.
 //!
 //! All members are queried concurrently for their applied index. The database is fetched from the
-//! leader if possible, and otherwise from the member with the highest applied index.
+//! leader if possible, and otherwise from the member with the highest applied index. The member
+//! that provides the database is called the *donor*.
 
 use std::io;
 use std::time::Duration;
@@ -47,7 +48,7 @@ pub(crate) fn download_channel() -> (mpsc::Sender<DownloadEvent>, mpsc::Receiver
 }
 
 /// Sends queries to other members before this member has started.
-pub(crate) struct QueryClient<'a> {
+pub(crate) struct RepairQueryClient<'a> {
     pub(crate) dialer: &'a Dialer,
     pub(crate) local_urls: &'a [String],
     pub(crate) identity: MemberIdentity,
@@ -55,7 +56,7 @@ pub(crate) struct QueryClient<'a> {
 
 /// Fetches a database from one of several members.
 pub(crate) struct DbFetcher<'a> {
-    pub(crate) client: QueryClient<'a>,
+    pub(crate) client: RepairQueryClient<'a>,
     pub(crate) request: &'a DbRequest,
 }
 
@@ -84,7 +85,7 @@ impl QueryFailure {
     }
 }
 
-impl QueryClient<'_> {
+impl RepairQueryClient<'_> {
     /// Sends a GET request on a new connection, which must be kept alive to read the body.
     pub(crate) async fn send_get(
         &self,
@@ -112,10 +113,10 @@ impl QueryClient<'_> {
     ) -> Result<(HeaderMap, Incoming), QueryFailure> {
         let (parts, body) = response.into_parts();
         if parts.status == StatusCode::OK {
-            let cluster = header_str(&parts.headers, &CLUSTER_ID);
-            if cluster != self.identity.cluster.to_string() {
+            let peer_cluster_id = header_str(&parts.headers, &CLUSTER_ID);
+            if peer_cluster_id != self.identity.cluster.to_string() {
                 return Err(QueryFailure::permanent(format!(
-                    "the peer belongs to cluster {cluster:?}"
+                    "the peer belongs to cluster {peer_cluster_id:?}"
                 )));
             }
             return Ok((parts.headers, body));
@@ -140,16 +141,16 @@ impl QueryClient<'_> {
 impl DbFetcher<'_> {
     /// Fetches a database, sending its chunks and then the final result to `events`.
     pub(crate) async fn run(&self, events: &mpsc::Sender<DownloadEvent>) {
-        let outcome = self.fetch(events).await;
+        let outcome = self.fetch_from_best_donor(events).await;
         // The writing thread may already have failed and dropped the receiver.
         let _ = events.send(DownloadEvent::Finished(outcome)).await;
     }
 
-    async fn fetch(
+    async fn fetch_from_best_donor(
         &self,
         events: &mpsc::Sender<DownloadEvent>,
     ) -> Result<FetchedDb, PeerFetchError> {
-        let mut reasons = Vec::new();
+        let mut failure_reasons = Vec::new();
         for donor in self.rank_donors().await? {
             let Donor { id, origin, applied_index, is_leader } = &donor;
             tracing::info!(
@@ -164,7 +165,7 @@ impl DbFetcher<'_> {
                 Ok(fetched_db) => return Ok(fetched_db),
                 // Nothing has been written yet, so it is safe to try the next donor.
                 Err(TransferError::NotStarted(failure)) => {
-                    reasons.push(format!("member {id}: {}", failure.reason))
+                    failure_reasons.push(format!("member {id}: {}", failure.reason))
                 }
                 Err(TransferError::Interrupted(failure)) => {
                     return Err(PeerFetchError::Interrupted { from: *id, reason: failure.reason });
@@ -172,7 +173,7 @@ impl DbFetcher<'_> {
             }
         }
 
-        Err(PeerFetchError::Temporary(reasons.join("; ")))
+        Err(PeerFetchError::Temporary(failure_reasons.join("; ")))
     }
 
     /// Queries all members for their applied index. Returns those that are recent enough, in order
@@ -180,30 +181,30 @@ impl DbFetcher<'_> {
     async fn rank_donors(&self) -> Result<Vec<Donor>, PeerFetchError> {
         let queries = self.request.peers.iter().map(|(id, urls)| self.query_donor(*id, urls));
         let mut donors = Vec::new();
-        let mut reasons = Vec::new();
-        let mut is_permanent = true;
+        let mut failure_reasons = Vec::new();
+        let mut are_all_failures_permanent = true;
 
         for (result, (id, _)) in join_all(queries).await.into_iter().zip(&self.request.peers) {
             match result {
                 Ok(donor) if donor.applied_index >= self.request.min_index => donors.push(donor),
                 Ok(donor) => {
-                    is_permanent = false;
+                    are_all_failures_permanent = false;
                     let applied_index = donor.applied_index;
                     let min_index = self.request.min_index;
-                    reasons.push(format!(
+                    failure_reasons.push(format!(
                         "member {id} has applied {applied_index}, and {min_index} is needed"
                     ));
                 }
                 Err(failure) => {
-                    is_permanent &= failure.is_permanent;
-                    reasons.push(format!("member {id}: {}", failure.reason));
+                    are_all_failures_permanent &= failure.is_permanent;
+                    failure_reasons.push(format!("member {id}: {}", failure.reason));
                 }
             }
         }
 
         if donors.is_empty() {
-            let reason = reasons.join("; ");
-            return Err(if is_permanent {
+            let reason = failure_reasons.join("; ");
+            return Err(if are_all_failures_permanent {
                 PeerFetchError::Permanent(reason)
             } else {
                 PeerFetchError::Temporary(reason)
@@ -273,7 +274,9 @@ impl DbFetcher<'_> {
             )));
         };
 
-        forward_body(donor.id, body, db_len, events).await.map_err(TransferError::Interrupted)?;
+        forward_db_to_writer(donor.id, body, db_len, events)
+            .await
+            .map_err(TransferError::Interrupted)?;
         Ok(FetchedDb { from: donor.id, index: Index(index), term: Term(term), bytes: db_len })
     }
 }
@@ -285,7 +288,7 @@ enum TransferError {
 }
 
 /// Forwards `db_len` bytes to the writing thread and verifies the checksum that follows them.
-async fn forward_body(
+async fn forward_db_to_writer(
     donor_id: MemberId,
     mut body: Incoming,
     db_len: u64,
@@ -372,10 +375,10 @@ impl DbDownload {
 
 /// Runs all futures concurrently, and returns their outputs.
 pub(crate) async fn join_all<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
-    let mut slots: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
+    let mut futures_and_outputs: Vec<_> = futures.map(|future| (Box::pin(future), None)).collect();
     std::future::poll_fn(|cx| {
         let mut has_pending = false;
-        for (future, output) in &mut slots {
+        for (future, output) in &mut futures_and_outputs {
             if output.is_none() {
                 match future.as_mut().poll(cx) {
                     std::task::Poll::Ready(value) => *output = Some(value),
@@ -387,7 +390,7 @@ pub(crate) async fn join_all<F: Future>(futures: impl Iterator<Item = F>) -> Vec
     })
     .await;
 
-    slots.into_iter().filter_map(|(_, output)| output).collect()
+    futures_and_outputs.into_iter().filter_map(|(_, output)| output).collect()
 }
 
 /// Writes the downloaded chunks to `sink`, blocking until the download finishes.

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, mpsc};
 use crate::codec::{encode_message, message_len};
 use crate::headers::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MEMBER_REMOVED};
 use crate::peer::Peer;
-use crate::post_queue::Post;
+use crate::post_queue::QueuedPost;
 use crate::requests::client::{FullResponse, RequestBody, RequestFailure};
 use crate::shared::TransportState;
 
@@ -24,12 +24,12 @@ const POST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn run_post_worker(
     shared: Arc<TransportState>,
     peer: Arc<Peer>,
-    post_receiver: Arc<Mutex<mpsc::Receiver<Post>>>,
+    post_receiver: Arc<Mutex<mpsc::Receiver<QueuedPost>>>,
 ) {
     loop {
         // One task at a time waits for a message, while the others wait for the lock.
         let Some(post) = post_receiver.lock().await.recv().await else { return };
-        let Post { message, reservation: _reservation } = post;
+        let QueuedPost { message, bytes_guard: _bytes_guard } = post;
 
         let timeout_error = io::Error::new(io::ErrorKind::TimedOut, "no answer");
         let result = tokio::time::timeout(POST_TIMEOUT, post_message(&shared, &peer, &message))
@@ -97,7 +97,8 @@ async fn post_message(
 /// [`DeliveryError::WrongRecipient`]: crate::shared::DeliveryError::WrongRecipient
 const RECIPIENT_MISMATCH: &str = "mismatch member";
 
-/// Checks the response to the POST of `message` (http.md 3.6).
+/// Checks the response to the POST of `message`. Only status 204 means success, and status 403 may
+/// mean that this member has been removed (http.md 3.6).
 pub(crate) fn check_response(
     shared: &TransportState,
     peer: &Peer,
@@ -112,7 +113,7 @@ pub(crate) fn check_response(
         // Another member has taken over a departed member's address, and a membership change will
         // follow. Upstream members mistake this response for their own removal and shut down.
         (403, body) if body.contains(RECIPIENT_MISMATCH) => body.to_owned(),
-        // A forwarded message keeps its original sender, so the rejection applies to that member.
+        // A forwarded message keeps its original sender. That sender was removed, not this member.
         (403, body) if message.from != shared.member_id() => body.to_owned(),
         (403, _) => {
             shared.local().report_removed();

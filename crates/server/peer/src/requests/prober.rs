@@ -12,14 +12,14 @@ use crate::peer::Peer;
 use crate::requests::client::{FullResponse, RequestBody};
 use crate::shared::TransportState;
 
-/// Interval between probes. As in upstream, it is one second less than the read timeout, which
-/// keeps an idle connection open.
+/// Interval between probes. As in etcd, it is one second less than the read timeout, so that the
+/// probes keep an idle connection open.
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// How long to wait for the response to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings of the same kind about one peer.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
-/// The largest clock drift that is tolerated without a warning, the same as upstream.
+/// The largest clock drift that is tolerated without a warning. etcd uses the same limit.
 const DRIFT_MAX: Duration = Duration::from_secs(1);
 
 /// Probes a peer until the task is canceled.
@@ -68,11 +68,11 @@ pub(crate) async fn run_prober(shared: Arc<TransportState>, peer: Arc<Peer>) {
 
 /// Returns whether [`WARN_INTERVAL`] has passed since `last_warning`, and if so resets it to now.
 fn is_warning_due(last_warning: &mut Option<Instant>) -> bool {
-    let is_due = last_warning.is_none_or(|time| time.elapsed() >= WARN_INTERVAL);
-    if is_due {
+    let has_interval_passed = last_warning.is_none_or(|time| time.elapsed() >= WARN_INTERVAL);
+    if has_interval_passed {
         *last_warning = Some(Instant::now());
     }
-    is_due
+    has_interval_passed
 }
 
 /// Returns how far the peer's clock is ahead, if the drift in either direction exceeds

@@ -39,7 +39,7 @@ pub(crate) async fn send_query(
             Ok(Err(error)) => last_error = io::Error::from(error).to_string(),
             Err(_) => {
                 // A firewall may have dropped every idle connection, and each would time out too.
-                peer.query_pool.close_idle();
+                peer.query_pool.close_idle_connections();
                 last_error = format!("{origin}: no answer");
             }
         }
@@ -64,7 +64,7 @@ fn build_query_request(
             (Method::POST, format!("/members/promote/{}", member.0), Bytes::new(), None)
         }
         PeerCall::HashKv { revision } => {
-            // Go omits zero values.
+            // Omit a revision of 0, as etcd's JSON encoder does.
             let body = match revision {
                 0 => "{}".to_owned(),
                 revision => format!(r#"{{"revision":{revision}}}"#),
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn version_response_parses_etcd_3_5_and_3_7_formats() {
+    fn version_responses_from_etcd_3_5_and_3_7_are_parsed() {
         let parse = |body: &str| parse_raw_response(&PeerCall::Version, 200, body.as_bytes());
         let make_version = |minor, patch| Version { major: 3, minor, patch };
 
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn promote_response_parses_member_list_or_rejection() {
+    fn promote_response_is_parsed_as_member_list_or_error() {
         let call = PeerCall::Promote { member: MemberId(1), token: None };
         let body = br#"[{"id":18446744073709551615,"peerURLs":["http://a:1"],"name":"m"}]"#;
         let Ok(PeerCallResponse::Promoted(members)) = parse_raw_response(&call, 200, body) else {

@@ -51,13 +51,13 @@ impl Drop for SnapshotReportGuard {
     }
 }
 
-/// Sends a snapshot, and records the outcome in `report`.
+/// Sends a snapshot, and records the outcome in `report_guard`.
 pub(crate) async fn send_snapshot(
     shared: Arc<TransportState>,
     peer: Arc<Peer>,
     message: Message,
     db: Arc<dyn DbCopy>,
-    mut report: SnapshotReportGuard,
+    mut report_guard: SnapshotReportGuard,
 ) {
     let start_time = Instant::now();
     let index = message.snapshot.as_ref().map_or(Index(0), |snapshot| snapshot.index);
@@ -71,11 +71,11 @@ pub(crate) async fn send_snapshot(
         "sending database snapshot"
     );
 
-    let transfer = peer.stats.snapshots_sent.begin_transfer();
+    let transfer_guard = peer.stats.snapshots_sent.begin_transfer();
     let result = post_snapshot(&shared, &peer, &message, db).await;
     match &result {
         Ok(()) => {
-            transfer.record_success(start_time.elapsed());
+            transfer_guard.record_success(start_time.elapsed());
             peer.stats.sent_bytes.inc_by(db_len);
             peer.status.activate();
             tracing::info!(
@@ -87,7 +87,7 @@ pub(crate) async fn send_snapshot(
             );
         }
         Err(error) => {
-            drop(transfer);
+            drop(transfer_guard);
             peer.stats.sent_failures.inc();
             tracing::warn!(
                 "snapshot-index" = index.0,
@@ -102,7 +102,7 @@ pub(crate) async fn send_snapshot(
         }
     }
 
-    report.is_success = result.is_ok();
+    report_guard.is_success = result.is_ok();
 }
 
 async fn post_snapshot(
@@ -117,8 +117,8 @@ async fn post_snapshot(
     let mut encoded_message = BytesMut::new();
     encode_stream_message(message, &mut encoded_message);
 
-    let exchange = async {
-        // The peer stops reading while it syncs, which Linux would treat as a write timeout.
+    let request_future = async {
+        // Disable the TCP write timeout, because the peer stops reading while it syncs the file.
         let mut connection = shared.dialer.without_write_timeout().connect(&origin).await?;
         let (body_sender, body_receiver) = mpsc::channel(1);
         let body = RequestBody::Streaming(body_receiver);
@@ -127,15 +127,15 @@ async fn post_snapshot(
         let content_type = HeaderValue::from_static("application/octet-stream");
         request.headers_mut().insert(CONTENT_TYPE, content_type);
 
-        let feed_future = feed_body(peer, encoded_message.freeze(), db, body_sender);
+        let write_future = write_request_body(peer, encoded_message.freeze(), db, body_sender);
         let response_future = connection.send(request);
-        let response = send_while_feeding(feed_future, response_future).await?;
+        let response = send_body_and_await_response(write_future, response_future).await?;
         tokio::time::timeout(RESPONSE_BODY_TIMEOUT, read_response(response))
             .await
             .map_err(|_| timeout_error("the response is incomplete"))?
     };
 
-    let response: io::Result<FullResponse> = exchange.await;
+    let response: io::Result<FullResponse> = request_future.await;
     let result = response.and_then(|response| check_response(shared, peer, message, &response));
     if result.is_err() {
         peer.url_picker.mark_unreachable(&origin);
@@ -147,17 +147,17 @@ fn timeout_error(reason: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, reason)
 }
 
-/// Feeds the body while waiting for the response, because a peer may reject the snapshot before it
+/// Writes the body while waiting for the response, because a peer may reject the snapshot before it
 /// has received the entire body.
-async fn send_while_feeding<T>(
-    feed_future: impl Future<Output = io::Result<()>>,
+async fn send_body_and_await_response<T>(
+    write_future: impl Future<Output = io::Result<()>>,
     response_future: impl Future<Output = hyper::Result<T>>,
 ) -> io::Result<T> {
     let mut response_future = std::pin::pin!(response_future);
     tokio::select! {
         biased;
         response = &mut response_future => return response.map_err(to_io_error),
-        feed_result = feed_future => feed_result?,
+        write_result = write_future => write_result?,
     }
 
     tokio::time::timeout(PEER_SYNC_TIMEOUT, response_future)
@@ -166,9 +166,9 @@ async fn send_while_feeding<T>(
         .map_err(to_io_error)
 }
 
-/// Feeds the message and the database into the request body at the peer's pace. A read error aborts
+/// Writes the message and the database to the request body at the peer's pace. A read error aborts
 /// the body, so that the peer discards the file.
-async fn feed_body(
+async fn write_request_body(
     peer: &Peer,
     encoded_message: Bytes,
     db: Arc<dyn DbCopy>,

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::paths::TERM_PATH;
-use crate::requests::db_fetch::{QueryClient, QueryFailure, join_all};
+use crate::requests::db_fetch::{QueryFailure, RepairQueryClient, join_all};
 use crate::url::parse_peer_url;
 
 /// Timeout per URL. The other member performs a linearizable read before it responds.
@@ -24,19 +24,22 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) type TermReports = Vec<(MemberId, Result<TermReport, PeerFetchError>)>;
 
 /// Queries all other members concurrently.
-pub(crate) async fn query_all_members(client: &QueryClient<'_>, query: &TermQuery) -> TermReports {
-    let queries = query.peers.iter().map(|(id, urls)| query_member(client, urls, *id));
+pub(crate) async fn query_all_members(
+    client: &RepairQueryClient<'_>,
+    query: &TermQuery,
+) -> TermReports {
+    let queries = query.peers.iter().map(|(id, urls)| query_member_term(client, urls, *id));
     join_all(queries).await
 }
 
-async fn query_member(
-    client: &QueryClient<'_>,
+async fn query_member_term(
+    client: &RepairQueryClient<'_>,
     urls: &[String],
     id: MemberId,
 ) -> (MemberId, Result<TermReport, PeerFetchError>) {
     let mut last_failure = QueryFailure::temporary("the peer has no URL that can be dialed");
     for origin in urls.iter().filter_map(|url| parse_peer_url(url)) {
-        match timeout(RESPONSE_TIMEOUT, query_url(client, &origin, id)).await {
+        match timeout(RESPONSE_TIMEOUT, query_term_at_url(client, &origin, id)).await {
             Ok(Ok(report)) => return (id, Ok(report)),
             Ok(Err(failure)) => last_failure = failure,
             Err(_) => last_failure = QueryFailure::temporary(format!("{origin}: no answer")),
@@ -52,8 +55,8 @@ async fn query_member(
     (id, Err(error))
 }
 
-async fn query_url(
-    client: &QueryClient<'_>,
+async fn query_term_at_url(
+    client: &RepairQueryClient<'_>,
     origin: &UrlOrigin,
     id: MemberId,
 ) -> Result<TermReport, QueryFailure> {
@@ -64,11 +67,11 @@ async fn query_url(
         .await
         .map_err(|error| QueryFailure::temporary(error.to_string()))?
         .to_bytes();
-    from_json(&json, id).map_err(QueryFailure::temporary)
+    parse_term_report(&json, id).map_err(QueryFailure::temporary)
 }
 
 /// Encodes the term report of member `sender_id` as JSON.
-pub(crate) fn to_json(report: &TermReport, sender_id: MemberId) -> Vec<u8> {
+pub(crate) fn encode_term_report(report: &TermReport, sender_id: MemberId) -> Vec<u8> {
     let mut json =
         format!(r#"{{"from":{},"term":{},"members":["#, sender_id.0, report.term.0).into_bytes();
     for (position, member) in report.members.iter().enumerate() {
@@ -94,7 +97,10 @@ enum TermReportError {
     Json(#[from] serde_json::Error),
 }
 
-fn from_json(body: &[u8], expected_member: MemberId) -> Result<TermReport, TermReportError> {
+fn parse_term_report(
+    body: &[u8],
+    expected_member: MemberId,
+) -> Result<TermReport, TermReportError> {
     let json: Value = serde_json::from_slice(body)?;
     // Another member may have taken over the URL. Older builds omit the `from` field.
     if let Some(sender_id) =
@@ -124,16 +130,19 @@ mod tests {
             |id| Member { id: MemberId(id), name: "a\"b".into(), ..Member::default() };
         for members in [vec![], vec![make_member(1)], vec![make_member(u64::MAX), make_member(7)]] {
             let report = TermReport { term: Term(u64::MAX), members };
-            let json = to_json(&report, MemberId(7));
-            assert!(from_json(&json, MemberId(8)).is_err());
-            assert_eq!(from_json(&json, MemberId(7)).expect("a valid report"), report);
+            let json = encode_term_report(&report, MemberId(7));
+            assert!(parse_term_report(&json, MemberId(8)).is_err());
+            assert_eq!(parse_term_report(&json, MemberId(7)).expect("a valid report"), report);
         }
     }
 
     #[test]
     fn term_report_rejects_invalid_json() {
         for invalid_json in ["", "[]", "{}", r#"{"term":-1,"members":[]}"#, r#"{"term":1}"#] {
-            assert!(from_json(invalid_json.as_bytes(), MemberId(7)).is_err(), "{invalid_json}");
+            assert!(
+                parse_term_report(invalid_json.as_bytes(), MemberId(7)).is_err(),
+                "{invalid_json}"
+            );
         }
     }
 }

@@ -287,7 +287,7 @@ mod tests {
     }
 
     /// A leader that has applied a member's removal must still tell that member that the entry is
-    /// committed. Otherwise a client that requested the removal there gets no reply.
+    /// committed. Otherwise a client that sent the request to the removed member gets no reply.
     #[test]
     fn closed_stream_queue_still_delivers_queued_messages() {
         let queue = StreamQueue::default();

@@ -48,10 +48,11 @@ pub(crate) async fn run_stream_reader(
         match open_stream(&shared, &peer, kind).await {
             Err(error) => {
                 peer.status.deactivate("dial", kind.name(), &error.to_string());
-                let is_refusal = error.kind() == io::ErrorKind::ConnectionRefused;
-                // An exiting process may still accept a connection and never respond, so other
-                // errors restart the count instead of disabling it.
-                refusal_count = refusal_count.map(|count| if is_refusal { count + 1 } else { 0 });
+                let is_connection_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+                // Any other error resets the count to 0, and counting continues. Such an error does
+                // not prove that the peer is alive: an exiting process may accept connections.
+                refusal_count =
+                    refusal_count.map(|count| if is_connection_refused { count + 1 } else { 0 });
 
                 // Report the peer's exit once all of its URLs have refused a connection.
                 let url_count = peer.url_picker.url_count().max(1);
@@ -71,7 +72,7 @@ pub(crate) async fn run_stream_reader(
             }
             Ok((connection, body)) => {
                 peer.status.activate();
-                let connected_guard = ConnectedGuard::new(&peer);
+                let open_stream_guard = OpenStreamGuard::new(&peer);
                 tracing::info!(
                     "stream-reader-type" = kind.name(),
                     "local-member-id" = %local_id,
@@ -81,7 +82,7 @@ pub(crate) async fn run_stream_reader(
 
                 let start_time = Instant::now();
                 let close_reason = StreamReader::new(&shared, &peer, kind).run(body).await;
-                drop(connected_guard);
+                drop(open_stream_guard);
                 drop(connection);
                 log_lost_stream(&shared, &peer, kind, close_reason);
 
@@ -97,16 +98,16 @@ pub(crate) async fn run_stream_reader(
 }
 
 /// Counts an incoming stream as open until dropped, even if its task is canceled.
-struct ConnectedGuard<'a>(&'a Peer);
+struct OpenStreamGuard<'a>(&'a Peer);
 
-impl<'a> ConnectedGuard<'a> {
-    fn new(peer: &'a Peer) -> ConnectedGuard<'a> {
+impl<'a> OpenStreamGuard<'a> {
+    fn new(peer: &'a Peer) -> OpenStreamGuard<'a> {
         peer.status.record_stream_opened(StreamDirection::Incoming);
-        ConnectedGuard(peer)
+        OpenStreamGuard(peer)
     }
 }
 
-impl Drop for ConnectedGuard<'_> {
+impl Drop for OpenStreamGuard<'_> {
     fn drop(&mut self) {
         self.0.status.record_stream_closed(StreamDirection::Incoming);
     }
@@ -161,7 +162,7 @@ async fn open_stream(
         Peer::build_request(shared, &origin, Method::GET, &path, RequestBody::empty());
     request.headers_mut().insert(RAFT_TO, header_value(peer.id));
 
-    let exchange = async {
+    let request_future = async {
         let mut connection = shared.dialer.connect(&origin).await?;
         let response = tokio::time::timeout(shared.options.read_timeout, connection.send(request))
             .await
@@ -170,14 +171,15 @@ async fn open_stream(
         check_response(shared, peer, response).await.map(|body| (connection, body))
     };
 
-    let result = exchange.await;
+    let result = request_future.await;
     if result.is_err() {
         peer.url_picker.mark_unreachable(&origin);
     }
     result
 }
 
-/// Checks the response to a request for a stream (http.md 3.6).
+/// Returns the body of an accepted stream request. Status 410 means that this member has been
+/// removed from the cluster (http.md 3.6).
 async fn check_response(
     shared: &TransportState,
     peer: &Peer,
@@ -241,9 +243,9 @@ enum StreamDecoder {
 
 impl StreamDecoder {
     /// Returns the memory, in bytes, used by the decoded part of an incomplete message.
-    fn partial_bytes(&self) -> usize {
+    fn partial_message_bytes(&self) -> usize {
         match self {
-            StreamDecoder::Append(decoder) => decoder.partial_bytes(),
+            StreamDecoder::Append(decoder) => decoder.partial_message_bytes(),
             StreamDecoder::Message(_) => 0,
         }
     }
@@ -255,7 +257,7 @@ struct StreamReader<'a> {
     peer: &'a Peer,
     decoder: StreamDecoder,
     input: ChunkQueue,
-    reservation: mainstay_limits::memory::Reservation,
+    memory_reservation: mainstay_limits::memory::Reservation,
 }
 
 impl<'a> StreamReader<'a> {
@@ -268,31 +270,31 @@ impl<'a> StreamReader<'a> {
                 StreamDecoder::Message(MessageStreamDecoder::new(PEER_MESSAGE_BYTES_MAX))
             }
         };
-        let reservation = shared.new_reservation();
-        StreamReader { shared, peer, decoder, input: ChunkQueue::default(), reservation }
+        let memory_reservation = shared.new_memory_reservation();
+        StreamReader { shared, peer, decoder, input: ChunkQueue::default(), memory_reservation }
     }
 
     async fn run(mut self, mut body: Incoming) -> StreamCloseReason {
         // Count silent intervals instead of using one deadline. If this process is paused, a
         // deadline would expire before the messages that arrived during the pause are read.
-        let interval = self.shared.options.read_timeout / SILENT_CHECKS_MAX;
-        let mut check_timer = std::pin::pin!(tokio::time::sleep(interval));
-        let mut silent_checks = 0;
+        let check_interval = self.shared.options.read_timeout / SILENT_CHECKS_MAX;
+        let mut check_timer = std::pin::pin!(tokio::time::sleep(check_interval));
+        let mut silent_interval_count = 0;
 
         loop {
             let frame = tokio::select! {
                 biased;
                 frame = body.frame() => frame,
                 () = &mut check_timer => {
-                    silent_checks += 1;
-                    if silent_checks > SILENT_CHECKS_MAX {
+                    silent_interval_count += 1;
+                    if silent_interval_count > SILENT_CHECKS_MAX {
                         return io::Error::new(io::ErrorKind::TimedOut, "i/o timeout").into();
                     }
-                    check_timer.as_mut().reset(Instant::now() + interval);
+                    check_timer.as_mut().reset(Instant::now() + check_interval);
                     continue;
                 }
             };
-            silent_checks = 0;
+            silent_interval_count = 0;
 
             if self.peer.is_refused() {
                 return io::Error::other("this member no longer talks to the peer").into();
@@ -340,8 +342,8 @@ impl<'a> StreamReader<'a> {
         }
         decode_result?;
 
-        let buffered_bytes = self.input.len() + self.decoder.partial_bytes();
-        if !self.reservation.try_resize(buffered_bytes) {
+        let buffered_bytes = self.input.len() + self.decoder.partial_message_bytes();
+        if !self.memory_reservation.try_resize(buffered_bytes) {
             return Err(PeerProtocolError("peers send too much at once"));
         }
         Ok(())
@@ -356,7 +358,7 @@ impl<'a> StreamReader<'a> {
             }
             Err(DeliveryError::Refused(reason)) => {
                 self.peer.stats.received_failures.inc();
-                if self.peer.may_warn() {
+                if self.peer.should_log_warning() {
                     tracing::warn!(
                         "message-type" = ?kind,
                         "local-member-id" = %self.shared.member_id(),

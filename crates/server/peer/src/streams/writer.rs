@@ -122,7 +122,7 @@ impl StreamWriter {
         }
 
         self.heartbeat_timer.as_mut().reset(Instant::now() + HEARTBEAT_INTERVAL);
-        // The second poll registers the waker. The timer cannot have expired again.
+        // Poll again to register the waker. The timer was just reset, so this returns `true`.
         self.heartbeat_timer.as_mut().poll(cx).is_pending()
     }
 }
@@ -182,7 +182,7 @@ impl Drop for StreamWriter {
             self.peer.stats.sent_failures.inc();
         }
         self.shared.return_unsent(batched_messages.into_iter().chain(queued_messages));
-        // Even the most recently written messages may not have arrived.
+        // Report a loss even if nothing was queued, because written messages may not have arrived.
         self.shared.report_unreachable(remote_id);
     }
 }

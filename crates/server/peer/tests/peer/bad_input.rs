@@ -83,7 +83,7 @@ const APPEND_STREAM_PATH: &str = "/raft/stream/msgapp/1";
 const MESSAGE_STREAM_PATH: &str = "/raft/stream/message/1";
 
 #[test]
-fn invalid_stream_requests_get_upstream_error_responses() {
+fn invalid_stream_requests_get_same_errors_as_in_etcd() {
     let nodes = start_cluster(2);
     let node = &nodes[1];
 
@@ -209,8 +209,9 @@ fn raft_post_delivers_valid_message_and_rejects_invalid_ones() {
     assert!(receiver.fake.with_calls(|calls| calls.messages.is_empty()));
 }
 
+/// The URLs of an unknown sender are not stored if they are invalid, or if the peer table is full.
 #[test]
-fn unknown_senders_over_limit_or_with_invalid_urls_are_unreachable() {
+fn reply_to_unknown_sender_fails_if_its_urls_were_not_stored() {
     let nodes = start_cluster(2);
     let node = &nodes[1];
     let listener = TestListener::bind();
@@ -227,6 +228,7 @@ fn unknown_senders_over_limit_or_with_invalid_urls_are_unreachable() {
             "error sender not found\n",
         );
     }
+
     // The last sender exceeded the limit, so its URL was not stored and a reply cannot reach it.
     let last_sender = MemberId(0x1000 + (2 * PEER_REMOTES_MAX - 1) as u64);
     node.transport

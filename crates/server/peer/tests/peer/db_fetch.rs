@@ -19,17 +19,13 @@ fn fetch_db_from(
     identity: MemberIdentity,
     min_index: u64,
 ) -> (Result<FetchedDb, PeerFetchError>, Vec<u8>) {
-    let others = other_members(nodes, identity.member);
+    let peers = other_members(nodes, identity.member);
     let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
         .expect("start the transport");
 
     let mut received_bytes = Vec::new();
-    let request = DbRequest {
-        identity,
-        peers: others,
-        min_index: Index(min_index),
-        unusable_donors: Vec::new(),
-    };
+    let request =
+        DbRequest { identity, peers, min_index: Index(min_index), unusable_donors: Vec::new() };
     let result = transport.fetch_db(&request, &mut |bytes| {
         received_bytes.extend_from_slice(bytes);
         Ok(())
@@ -49,23 +45,23 @@ fn other_members(nodes: &[TestNode], local_id: MemberId) -> Vec<(MemberId, Vec<S
         .collect()
 }
 
-fn set_db(node: &TestNode, applied_index: u64, leader: u64, length: usize) {
+fn configure_donor(node: &TestNode, applied_index: u64, leader: u64, db_len: usize) {
     *node.fake.leader_and_applied.lock() = (MemberId(leader), Index(applied_index));
-    *node.fake.db_export.lock() = Some((MemoryDb::with_len(length), Term(6)));
+    *node.fake.db_export.lock() = Some((MemoryDb::with_len(db_len), Term(6)));
 }
 
 #[test]
-fn fetch_db_prefers_leader_and_transfers_any_size() {
+fn db_of_any_size_is_fetched_from_leader() {
     let nodes = start_cluster(3);
-    for length in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
-        set_db(&nodes[0], 40, 1, length);
-        set_db(&nodes[1], 50, 1, 3);
+    for db_len in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
+        configure_donor(&nodes[0], 40, 1, db_len);
+        configure_donor(&nodes[1], 50, 1, 3);
 
         let (result, received_bytes) = fetch_db_from(&nodes, LOCAL_IDENTITY, 40);
-        let bytes = length as u64;
+        let bytes = db_len as u64;
         let expected = FetchedDb { from: MemberId(1), index: Index(40), term: Term(6), bytes };
         assert_eq!(result.expect("the fetch succeeds"), expected);
-        assert!(received_bytes == MemoryDb::generate_bytes(length), "{length} bytes");
+        assert!(received_bytes == MemoryDb::generate_bytes(db_len), "{db_len} bytes");
     }
 
     // The leader is skipped if its applied index is too low.
@@ -75,17 +71,17 @@ fn fetch_db_prefers_leader_and_transfers_any_size() {
 }
 
 #[test]
-fn fetch_db_fails_temporarily_when_donors_lag_or_are_unreachable() {
+fn db_fetch_error_is_temporary_if_peers_lag_or_are_unreachable() {
     let nodes = start_cluster(3);
-    set_db(&nodes[0], 40, 1, 9);
-    set_db(&nodes[1], 39, 1, 9);
+    configure_donor(&nodes[0], 40, 1, 9);
+    configure_donor(&nodes[1], 39, 1, 9);
 
     let (result, _) = fetch_db_from(&nodes, LOCAL_IDENTITY, 41);
     let Err(PeerFetchError::Temporary(reason)) = result else { panic!("{result:?}") };
     assert!(reason.contains("has applied 40, and 41 is needed"), "{reason}");
 
     // No member is reachable.
-    let urls = other_members(&nodes, LOCAL_IDENTITY.member);
+    let peers = other_members(&nodes, LOCAL_IDENTITY.member);
     for node in nodes {
         node.stop();
     }
@@ -93,7 +89,7 @@ fn fetch_db_fails_temporarily_when_donors_lag_or_are_unreachable() {
         .expect("start the transport");
     let request = DbRequest {
         identity: LOCAL_IDENTITY,
-        peers: urls,
+        peers,
         min_index: Index(1),
         unusable_donors: Vec::new(),
     };
@@ -102,10 +98,10 @@ fn fetch_db_fails_temporarily_when_donors_lag_or_are_unreachable() {
 }
 
 #[test]
-fn fetch_db_rejects_other_clusters_and_unknown_or_removed_members() {
+fn db_fetch_is_refused_unless_requester_is_current_member() {
     let nodes = start_cluster(3);
-    set_db(&nodes[0], 40, 1, 9);
-    set_db(&nodes[1], 40, 1, 9);
+    configure_donor(&nodes[0], 40, 1, 9);
+    configure_donor(&nodes[1], 40, 1, 9);
     let expect_fetch_error = |identity: MemberIdentity| {
         let (result, received_bytes) = fetch_db_from(&nodes[..2], identity, 1);
         assert!(received_bytes.is_empty());
@@ -134,9 +130,9 @@ fn fetch_db_rejects_other_clusters_and_unknown_or_removed_members() {
 
 /// Failures are returned too, because the caller needs a result for every member.
 #[test]
-fn query_terms_returns_report_or_error_for_each_member() {
+fn term_query_returns_result_for_every_member() {
     let nodes = start_cluster(4);
-    let others = other_members(&nodes, LOCAL_IDENTITY.member);
+    let peers = other_members(&nodes, LOCAL_IDENTITY.member);
     let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
         .expect("start the transport");
 
@@ -145,7 +141,7 @@ fn query_terms_returns_report_or_error_for_each_member() {
     *nodes[0].fake.term.lock() = Some(expected_report.clone());
     nodes[3].fake.removed_members.lock().insert(LOCAL_IDENTITY.member);
 
-    let reports = transport.query_terms(&TermQuery { identity: LOCAL_IDENTITY, peers: others });
+    let reports = transport.query_terms(&TermQuery { identity: LOCAL_IDENTITY, peers });
     transport.stop();
 
     let [
@@ -168,7 +164,7 @@ fn query_terms_returns_report_or_error_for_each_member() {
 }
 
 #[test]
-fn fetch_db_fails_on_interrupted_transfer_and_skips_donor_without_db() {
+fn db_fetch_tries_next_peer_only_if_transfer_has_not_started() {
     let nodes = start_cluster(3);
     for node in &nodes[..2] {
         let bytes = MemoryDb::generate_bytes(3 * PEER_SNAPSHOT_CHUNK_BYTES);
@@ -185,7 +181,7 @@ fn fetch_db_fails_on_interrupted_transfer_and_skips_donor_without_db() {
 
     // A member without a database is skipped immediately.
     *nodes[0].fake.db_export.lock() = None;
-    set_db(&nodes[1], 40, 1, 5);
+    configure_donor(&nodes[1], 40, 1, 5);
     let (result, received_bytes) = fetch_db_from(&nodes, LOCAL_IDENTITY, 1);
     assert_eq!(
         (result.expect("the fetch succeeds").from, received_bytes),
@@ -207,7 +203,7 @@ fn concurrent_db_transfers_are_limited() {
     use std::io::{Read as _, Write as _};
 
     let nodes = start_cluster(3);
-    set_db(&nodes[0], 40, 1, 64 << 20);
+    configure_donor(&nodes[0], 40, 1, 64 << 20);
     let start_transfer = || {
         let mut socket =
             std::net::TcpStream::connect(nodes[0].address).expect("connect to the node");
@@ -235,7 +231,7 @@ fn concurrent_db_transfers_are_limited() {
 }
 
 #[test]
-fn fetch_db_rejects_donor_from_other_cluster() {
+fn db_fetch_rejects_response_from_other_cluster() {
     use std::io::{BufRead as _, BufReader, Write as _};
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a free port");
@@ -255,10 +251,10 @@ fn fetch_db_rejects_donor_from_other_cluster() {
 
     let transport = PeerTransport::start(PeerTransportOptions::new(Vec::new()), None)
         .expect("start the transport");
-    let others = vec![(MemberId(1), vec![url])];
+    let peers = vec![(MemberId(1), vec![url])];
     let request = DbRequest {
         identity: LOCAL_IDENTITY,
-        peers: others,
+        peers,
         min_index: Index(1),
         unusable_donors: Vec::new(),
     };

@@ -10,8 +10,8 @@ use mainstay_types::limits::{PEER_PIPELINE_QUEUE_MAX, PEER_STREAM_QUEUE_MAX};
 use mainstay_types::{Index, MemberId, Term};
 
 use crate::support::{
-    CLUSTER, FakeMember, TIMEOUT, TestListener, TestNode, append_message, build_membership,
-    numbered_message, refusing_url, start_cluster, wait_until,
+    CLUSTER, FakeMember, SnapshotReport, TIMEOUT, TestListener, TestNode, append_message,
+    build_membership, numbered_message, refusing_url, start_cluster, wait_until,
 };
 
 #[test]
@@ -36,7 +36,9 @@ fn transport_delivers_every_non_local_message_kind() {
 
     // A snapshot without a file is sent like any other message.
     sender.fake.wait_until(|calls| {
-        calls.snapshots_sent.pop().filter(|report| *report == (receiver.id(), true))
+        calls.snapshots_sent.pop().filter(|report| {
+            *report == SnapshotReport { recipient: receiver.id(), is_success: true }
+        })
     });
     assert!(nodes[1].fake.with_calls(|calls| calls.messages.is_empty()));
 }
@@ -90,8 +92,8 @@ fn streams_preserve_message_order() {
         leader.fake.take_messages(usize::try_from(MESSAGE_COUNT).expect("the count fits in usize"));
     assert_eq!(sequence_numbers(&responses, MessageKind::AppResp), expected);
 
-    let batches = follower.fake.batches.load(Ordering::Relaxed);
-    assert!(batches < received_messages.len(), "messages were not batched: {batches}");
+    let batch_count = follower.fake.batches.load(Ordering::Relaxed);
+    assert!(batch_count < received_messages.len(), "messages were not batched: {batch_count}");
 }
 
 /// The Raft log retains each entry's data, which keeps the entire underlying allocation alive.
@@ -121,7 +123,7 @@ fn transport_reconnects_after_peer_restart() {
 
     let address = receiver.stop();
     sender.fake.wait_until(|calls| calls.unreachable.contains(&receiver_id).then_some(()));
-    // The stopping member may have accepted one more connection.
+    // Wait for the disconnect, because the stopping member may have accepted one more connection.
     wait_until(|| sender.transport.connected_for(receiver_id).is_none());
     // The member's host now refuses connections, so its process is reported as exited.
     sender.fake.wait_until(|calls| calls.exited_peers.contains(&receiver_id).then_some(()));
@@ -161,7 +163,7 @@ fn transport_tries_next_peer_url_after_failure() {
 }
 
 #[test]
-fn messages_fall_back_to_post_without_stream() {
+fn messages_are_sent_by_http_post_when_no_stream_is_open() {
     // The receiver does not know the sender as a member, so it opens no stream to it.
     let sender = TestNode::start(1);
     let receiver = TestNode::start(2);
@@ -242,7 +244,7 @@ impl TestNode {
 }
 
 #[test]
-fn removed_member_learns_of_removal_from_streams_and_posts() {
+fn removed_member_learns_of_removal_from_rejected_requests() {
     let nodes = start_cluster(2);
     let node = &nodes[0];
     let removed_node = &nodes[1];
@@ -320,31 +322,33 @@ fn heartbeats_keep_idle_streams_open() {
 }
 
 #[test]
-fn membership_set_before_attach_applies_on_attach() {
+fn transport_defers_membership_until_member_is_attached() {
     let receiver = TestNode::start(2);
     let options = mainstay_peer::PeerTransportOptions::new(Vec::new());
     let transport =
         mainstay_peer::PeerTransport::start(options, None).expect("start the transport");
-    let fake = FakeMember::new(1, CLUSTER);
+    let fake_member = FakeMember::new(1, CLUSTER);
     transport.update_members(&std::sync::Arc::new(build_membership(&[receiver.as_member()])));
     let vote = Message {
         kind: MessageKind::Vote,
-        from: fake.member(),
+        from: fake_member.member(),
         to: receiver.id(),
         ..Message::default()
     };
+
     // Only the message sent after `attach` is delivered.
     transport.send(vec![vote.clone()]);
-    transport.attach(fake);
+    transport.attach(fake_member);
     transport.send(vec![vote.clone()]);
     assert_eq!(receiver.fake.take_messages(1), [vote]);
+
     // Stopping is idempotent.
     transport.stop();
     transport.stop();
 }
 
 #[test]
-fn recipient_mismatch_is_not_treated_as_own_removal() {
+fn wrong_recipient_error_does_not_stop_sender() {
     let sender = TestNode::start(1);
     let receiver = TestNode::start(2);
 

@@ -21,9 +21,9 @@ struct RecordingPeer {
 }
 
 impl RecordingPeer {
-    /// Starts a peer that responds to every message except number `hangs_up_after` (1-based). It
-    /// reads that message and then closes the connection.
-    fn start(hangs_up_after: usize) -> RecordingPeer {
+    /// Starts a peer that responds to every message except `unanswered_message_number` (1-based).
+    /// It reads that message and then closes the connection.
+    fn start(unanswered_message_number: usize) -> RecordingPeer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind a free port");
         let url = format!("http://{}", listener.local_addr().expect("a valid address"));
         let (body_sender, bodies) = mpsc::channel();
@@ -35,7 +35,7 @@ impl RecordingPeer {
                 let message_count = Arc::clone(&message_count);
                 let should_hang_up = move || {
                     message_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1
-                        == hangs_up_after
+                        == unanswered_message_number
                 };
                 std::thread::spawn(move || {
                     serve_connection(
@@ -174,7 +174,7 @@ fn closed_stream_never_returns_delivered_proposals_as_unsent() {
 }
 
 #[test]
-fn forwarding_message_from_removed_member_does_not_stop_forwarder() {
+fn follower_keeps_running_after_forwarding_message_from_removed_member() {
     let follower = TestNode::start(1);
     let leader = TestNode::start(2);
     let removed_node = TestNode::start(3);

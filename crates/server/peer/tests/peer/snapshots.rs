@@ -13,7 +13,9 @@ use mainstay_testing::TIMEOUT;
 use mainstay_types::limits::PEER_SNAPSHOT_CHUNK_BYTES;
 use mainstay_types::{Index, MemberId, Term};
 
-use crate::support::{CLUSTER, TestNode, numbered_message, start_cluster, wait_until};
+use crate::support::{
+    CLUSTER, SnapshotReport, TestNode, numbered_message, start_cluster, wait_until,
+};
 
 /// An in-memory database file whose reads fail beyond `readable_len` bytes.
 pub(crate) struct MemoryDb {
@@ -62,14 +64,14 @@ fn send_snapshot_delivers_db_of_any_size() {
     let sender = &nodes[0];
     let receiver = &nodes[1];
 
-    for length in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
+    for db_len in [0, 1, PEER_SNAPSHOT_CHUNK_BYTES, 5 * PEER_SNAPSHOT_CHUNK_BYTES + 17] {
         let message = snapshot_message(sender, receiver);
-        sender.transport.send_snapshot(message.clone(), MemoryDb::with_len(length));
+        sender.transport.send_snapshot(message.clone(), MemoryDb::with_len(db_len));
         let report = sender.fake.wait_until(|calls| calls.snapshots_sent.pop());
-        assert_eq!(report, (receiver.id(), true));
+        assert_eq!(report, SnapshotReport { recipient: receiver.id(), is_success: true });
 
-        let file = receiver.fake.wait_until(|calls| calls.files.pop());
-        assert!(file == MemoryDb::generate_bytes(length), "the {length}-byte file differs");
+        let received_db = receiver.fake.wait_until(|calls| calls.files.pop());
+        assert!(received_db == MemoryDb::generate_bytes(db_len), "the {db_len}-byte file differs");
         assert_eq!(receiver.fake.take_messages(1), [message]);
     }
 
@@ -95,7 +97,7 @@ fn snapshot_is_discarded_after_sender_read_error() {
         };
         sender.transport.send_snapshot(snapshot_message(sender, receiver), Arc::new(db));
         let report = sender.fake.wait_until(|calls| calls.snapshots_sent.pop());
-        assert_eq!(report, (receiver.id(), false));
+        assert_eq!(report, SnapshotReport { recipient: receiver.id(), is_success: false });
     }
 
     receiver.fake.wait_until(|calls| (calls.discarded_files == 3).then_some(()));
@@ -110,7 +112,10 @@ fn send_snapshot_fails_when_receiver_disk_is_full() {
 
     receiver.fake.is_full.store(true, Ordering::Relaxed);
     sender.transport.send_snapshot(snapshot_message(sender, receiver), MemoryDb::with_len(1 << 20));
-    assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (receiver.id(), false));
+    assert_eq!(
+        sender.fake.wait_until(|calls| calls.snapshots_sent.pop()),
+        SnapshotReport { recipient: receiver.id(), is_success: false }
+    );
     wait_until(|| {
         receiver.transport.stats().for_peer(sender.id()).snapshots_received.failures.get() == 1
     });
@@ -121,7 +126,10 @@ fn send_snapshot_fails_for_unknown_member() {
     let sender = TestNode::start(1);
     let message = Message { to: MemberId(9), ..snapshot_message(&sender, &sender) };
     sender.transport.send_snapshot(message, MemoryDb::with_len(1));
-    assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (MemberId(9), false));
+    assert_eq!(
+        sender.fake.wait_until(|calls| calls.snapshots_sent.pop()),
+        SnapshotReport { recipient: MemberId(9), is_success: false }
+    );
 }
 
 /// A database file so large that its transfer never finishes.
@@ -149,12 +157,23 @@ fn removing_peer_aborts_snapshot_transfer() {
     receiver.fake.wait_until(|calls| (calls.started_files == 1).then_some(()));
 
     sender.update_members(&[sender.as_member()]);
-    assert_eq!(sender.fake.wait_until(|calls| calls.snapshots_sent.pop()), (receiver.id(), false));
+    assert_eq!(
+        sender.fake.wait_until(|calls| calls.snapshots_sent.pop()),
+        SnapshotReport { recipient: receiver.id(), is_success: false }
+    );
     receiver.fake.wait_until(|calls| (calls.discarded_files == 1).then_some(()));
 }
 
-/// Returns the headers and chunk-encoded body of a snapshot POST, as upstream sends it.
-fn build_chunked_request(node: &TestNode, body: &[u8]) -> (Vec<u8>, Vec<u8>) {
+/// The raw bytes of an HTTP request with chunked transfer encoding.
+struct ChunkedRequest {
+    /// The request line and the headers.
+    head: Vec<u8>,
+    /// The encoded body.
+    chunks: Vec<u8>,
+}
+
+/// Builds a snapshot POST in the form that upstream etcd sends.
+fn build_chunked_request(node: &TestNode, body: &[u8]) -> ChunkedRequest {
     let head = format!(
         "POST /raft/snapshot HTTP/1.1\r\nHost: {}\r\nTransfer-Encoding: chunked\r\n\
          Content-Type: application/octet-stream\r\nX-Etcd-Cluster-ID: {CLUSTER}\r\n\
@@ -170,7 +189,7 @@ fn build_chunked_request(node: &TestNode, body: &[u8]) -> (Vec<u8>, Vec<u8>) {
         chunks.extend_from_slice(b"\r\n");
     }
     chunks.extend_from_slice(b"0\r\n\r\n");
-    (head.into_bytes(), chunks)
+    ChunkedRequest { head: head.into_bytes(), chunks }
 }
 
 fn connect(node: &TestNode) -> TcpStream {
@@ -181,7 +200,7 @@ fn connect(node: &TestNode) -> TcpStream {
 
 /// POSTs `body` and returns the status.
 fn post_snapshot(node: &TestNode, body: &[u8]) -> u16 {
-    let (head, chunks) = build_chunked_request(node, body);
+    let ChunkedRequest { head, chunks } = build_chunked_request(node, body);
     let mut socket = connect(node);
     socket.write_all(&[head, chunks].concat()).expect("write to the socket");
 
@@ -201,13 +220,13 @@ fn truncated_snapshot_request_is_discarded() {
     // The first chunk is preceded by a 5-byte size line.
     let message_end = body.len() + 5;
     body.extend_from_slice(&MemoryDb::generate_bytes(10_000));
-    let (head, chunks) = build_chunked_request(receiver, &body);
+    let ChunkedRequest { head, chunks } = build_chunked_request(receiver, &body);
     let total_len = chunks.len();
 
-    // Cut the request within the message, within the file, and around the final empty chunk. The
-    // test cannot observe when a request cut within the message finishes, so the number of those
-    // must stay below the limit on concurrent snapshots.
-    let cut_offsets = [
+    // Truncate the request within the message, within the file, and around the final empty chunk.
+    // The test cannot wait for a request that ends within the message, so several of those may be
+    // open concurrently. Keep their number below the limit on concurrent snapshots.
+    let truncated_lens = [
         0,
         9,
         message_end - 1,
@@ -218,22 +237,24 @@ fn truncated_snapshot_request_is_discarded() {
         total_len - 5,
         total_len - 3,
     ];
-    let mut started_files = 0;
-    for cut_offset in cut_offsets {
+    let mut started_file_count = 0;
+    for truncated_len in truncated_lens {
         let mut socket = connect(receiver);
         socket.write_all(&head).expect("write to the socket");
-        socket.write_all(&chunks[..cut_offset]).expect("write to the socket");
-        started_files += usize::from(cut_offset > message_end);
-        receiver.fake.wait_until(|calls| (calls.started_files == started_files).then_some(()));
+        socket.write_all(&chunks[..truncated_len]).expect("write to the socket");
+        started_file_count += usize::from(truncated_len > message_end);
+        receiver.fake.wait_until(|calls| (calls.started_files == started_file_count).then_some(()));
 
         socket.shutdown(Shutdown::Both).expect("shut down the socket");
-        receiver.fake.wait_until(|calls| (calls.discarded_files == started_files).then_some(()));
+        receiver
+            .fake
+            .wait_until(|calls| (calls.discarded_files == started_file_count).then_some(()));
     }
 
     assert!(receiver.fake.with_calls(|calls| calls.files.is_empty() && calls.messages.is_empty()));
     let stats = receiver.transport.stats().for_peer(sender.id());
     wait_until(|| stats.snapshots_received.in_flight.get() == 0);
-    assert_eq!(stats.snapshots_received.failures.get(), started_files as u64);
+    assert_eq!(stats.snapshots_received.failures.get(), started_file_count as u64);
 
     // The same request succeeds when it is sent in full.
     assert_eq!(post_snapshot(receiver, &body), 204);

@@ -29,14 +29,23 @@ pub(crate) use mainstay_testing::TIMEOUT;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 
+/// The outcome of a snapshot transfer, as reported to the sending member.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct SnapshotReport {
+    pub(crate) recipient: MemberId,
+    pub(crate) is_success: bool,
+}
+
 /// Calls that a fake member has recorded.
 #[derive(Default)]
 pub(crate) struct RecordedCalls {
     pub(crate) messages: Vec<Message>,
+    // RENAME unsent=unsent_proposals
     pub(crate) unsent: Vec<Message>,
+    // RENAME unreachable=unreachable_peers
     pub(crate) unreachable: Vec<MemberId>,
     pub(crate) exited_peers: Vec<MemberId>,
-    pub(crate) snapshots_sent: Vec<(MemberId, bool)>,
+    pub(crate) snapshots_sent: Vec<SnapshotReport>,
     /// Number of snapshot files whose transfer has started.
     pub(crate) started_files: usize,
     /// Contents of the snapshot files that were received completely.
@@ -69,14 +78,17 @@ pub(crate) struct FakeMember {
     /// Whether the member rejects messages and snapshot files for lack of space.
     pub(crate) is_full: AtomicBool,
     /// Number of calls to `process_enqueued`.
+    // RENAME batches=batch_count
     pub(crate) batches: AtomicUsize,
     /// Whether the member refuses every peer's version.
     pub(crate) refuses_peers: AtomicBool,
     /// The leader and applied index that the member reports.
+    // RENAME leader_and_applied=leader_and_applied_index
     pub(crate) leader_and_applied: Mutex<(MemberId, Index)>,
     /// The database that the member exports, and the term of its last entry.
     pub(crate) db_export: Mutex<Option<(Arc<dyn DbCopy>, Term)>>,
     /// The member's response to a term query.
+    // RENAME term=term_report
     pub(crate) term: Mutex<Option<TermReport>>,
 }
 
@@ -194,7 +206,8 @@ impl LocalRaft for FakeMember {
     }
 
     fn report_snapshot_sent(&self, member: MemberId, is_success: bool) {
-        self.recorder.record(|calls| calls.snapshots_sent.push((member, is_success)));
+        let report = SnapshotReport { recipient: member, is_success };
+        self.recorder.record(|calls| calls.snapshots_sent.push(report));
     }
 
     fn create_snapshot_file(&self, message: &Message) -> io::Result<Box<dyn IncomingSnapshot>> {

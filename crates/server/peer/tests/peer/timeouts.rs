@@ -146,7 +146,7 @@ fn stalled_connections_close_after_write_timeout() {
     assert!(failure_count == 0 || start_time.elapsed() >= POST_TIMEOUT);
 }
 
-/// A follower stops reading while it syncs part of the snapshot to disk.
+/// A follower stops reading while it syncs the snapshot to disk, which must not abort the transfer.
 #[test]
 fn snapshot_transfer_ignores_write_timeout() {
     let node = start_node_with_timeouts(SHORT_TIMEOUT);

@@ -125,7 +125,7 @@ fn assert_handshake_fails(client: &TestNode, server: &TestNode) {
     assert_eq!(client.transport.connected_for(server.id()), None);
     assert!(server.fake.with_calls(|calls| calls.messages.is_empty()));
 
-    // The server must not dial the client earlier, or its stream would have carried the message.
+    // Let the server dial the client only now. An earlier stream would have carried the message.
     server.update_members(&members);
 }
 

@@ -186,12 +186,12 @@ fn put_with_retries(
     node: &TestNode,
     follower: &mut StubFollower,
 ) -> u32 {
-    let mut attempts = 0;
+    let mut put_attempts = 0;
     until("the upstream member accepts a put", || {
-        attempts += 1;
+        put_attempts += 1;
         try_put(upstream, node, follower) == 200
     });
-    attempts
+    put_attempts
 }
 
 /// Puts a key from another thread while the follower keeps responding. Returns the HTTP status.
@@ -213,10 +213,10 @@ fn try_put(upstream: &UpstreamMember, node: &TestNode, follower: &mut StubFollow
 fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
     let Some(binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let listener = TestListener::bind();
-    let token = "peer-test";
+    let cluster_token = "peer-test";
     let mainstay_url = listener.url();
-    let upstream = UpstreamMember::start(&binary, token, &mainstay_url, None);
-    let local_id = member_id(&[mainstay_url], token, None);
+    let upstream = UpstreamMember::start(&binary, cluster_token, &mainstay_url, None);
+    let local_id = member_id(&[mainstay_url], cluster_token, None);
     let cluster = cluster_id([local_id, upstream.peer.id]);
     let node =
         TestNode::start_with_listener(listener, FakeMember::new(local_id.0, cluster), None, None);
@@ -251,14 +251,15 @@ fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
     });
     upstream.wait_for_log(&["raft.node", "elected leader"]);
 
-    let attempts: u32 = (0..30).map(|_| put_with_retries(&upstream, &node, &mut follower)).sum();
+    let put_attempts: u32 =
+        (0..30).map(|_| put_with_retries(&upstream, &node, &mut follower)).sum();
     assert!(follower.last_index > Index(32));
-    check_queries(&node, upstream.peer.id, &mut follower, attempts);
+    assert_peer_queries_work(&node, upstream.peer.id, &mut follower, put_attempts);
 
     // Without replies, the upstream member steps down. It then wins a new term and finds that the
     // follower has lost its log. Its own log is already compacted, so it sends a snapshot.
     follower.rejects_appends = true;
-    // Wait for a pre-vote, because a step-down in the log could be from an earlier stall.
+    // Wait for a pre-vote instead of a logged step-down, which could be from an earlier stall.
     let is_new_campaign =
         |message: &Message| message.kind == MessageKind::PreVote && message.term > follower.term;
     wait_until(|| node.fake.with_calls(|calls| calls.messages.iter().any(is_new_campaign)));
@@ -266,9 +267,9 @@ fn upstream_leader_sends_entries_and_snapshot_to_mainstay_follower() {
         follower.received_kinds.contains(&MessageKind::Snap)
     });
 
-    let file = node.fake.wait_until(|calls| calls.files.pop());
-    assert_eq!(file.len() % 4096, 0);
-    assert_eq!(file[16..20], 0xed0c_daed_u32.to_le_bytes(), "a bolt file");
+    let received_db = node.fake.wait_until(|calls| calls.files.pop());
+    assert_eq!(received_db.len() % 4096, 0);
+    assert_eq!(received_db[16..20], 0xed0c_daed_u32.to_le_bytes(), "a bolt file");
     upstream.wait_for_log(&["sent database snapshot"]);
 
     put_with_retries(&upstream, &node, &mut follower);
@@ -285,15 +286,16 @@ fn upstream_member_and_mainstay_connect_with_mutual_tls() {
     tls_settings.allowlist.common_names = vec!["member".to_owned()];
 
     let listener = TestListener::bind();
-    let token = "peer-tls";
+    let cluster_token = "peer-tls";
     let mainstay_url = listener.url().replace("http", "https");
-    let upstream = UpstreamMember::start(&binary, token, &mainstay_url, Some(&upstream_settings));
-    let local_id = member_id(&[mainstay_url], token, None);
-    let fake = FakeMember::new(local_id.0, cluster_id([local_id, upstream.peer.id]));
+    let upstream =
+        UpstreamMember::start(&binary, cluster_token, &mainstay_url, Some(&upstream_settings));
+    let local_id = member_id(&[mainstay_url], cluster_token, None);
+    let fake_member = FakeMember::new(local_id.0, cluster_id([local_id, upstream.peer.id]));
     let client_tls = ClientTls::load(tls_settings.clone()).expect("load the certificates");
     let node = TestNode::start_with_listener(
         listener,
-        fake,
+        fake_member,
         Some(client_tls),
         Some(authority.server_config(&tls_settings)),
     );
@@ -309,29 +311,30 @@ fn upstream_member_and_mainstay_connect_with_mutual_tls() {
     put_with_retries(&upstream, &node, &mut follower);
 
     // The upstream member rejects and logs a certificate whose common name is not allowed.
-    let untrusted_settings = authority.sign("stranger", "stranger", "127.0.0.1");
-    let client_tls = ClientTls::load(untrusted_settings.clone()).expect("load the certificates");
-    let server_tls = authority.server_config(&untrusted_settings);
-    let fake = FakeMember::new(local_id.0, cluster_id([local_id, upstream.peer.id]));
-    let untrusted_node = TestNode::start_with_listener(
+    let disallowed_tls_settings = authority.sign("stranger", "stranger", "127.0.0.1");
+    let client_tls =
+        ClientTls::load(disallowed_tls_settings.clone()).expect("load the certificates");
+    let server_tls = authority.server_config(&disallowed_tls_settings);
+    let fake_member = FakeMember::new(local_id.0, cluster_id([local_id, upstream.peer.id]));
+    let disallowed_node = TestNode::start_with_listener(
         TestListener::bind(),
-        fake,
+        fake_member,
         Some(client_tls),
         Some(server_tls),
     );
-    untrusted_node.update_members(&[untrusted_node.as_member(), upstream.peer.clone()]);
+    disallowed_node.update_members(&[disallowed_node.as_member(), upstream.peer.clone()]);
     upstream.wait_for_log(&["rejected connection", "client certificate authentication failed"]);
-    assert_eq!(untrusted_node.transport.connected_for(upstream.peer.id), None);
+    assert_eq!(disallowed_node.transport.connected_for(upstream.peer.id), None);
 }
 
 /// Checks the non-Raft queries while the follower keeps responding to the leader. The 30 puts
-/// needed `attempts` attempts in total, each of which may have created a revision.
+/// needed `put_attempts` attempts in total, each of which may have created a revision.
 #[track_caller]
-fn check_queries(
+fn assert_peer_queries_work(
     node: &TestNode,
     upstream_id: MemberId,
     follower: &mut StubFollower,
-    attempts: u32,
+    put_attempts: u32,
 ) {
     let transport = Arc::clone(&node.transport);
     let mut call_upstream = |call: PeerCall| {
@@ -354,20 +357,24 @@ fn check_queries(
     let Ok(PeerCallResponse::HashKv(hash)) = call_upstream(PeerCall::HashKv { revision: 0 }) else {
         panic!("expected a hash response")
     };
-    let revisions = 31..=1 + i64::from(attempts);
-    assert!(hash.hash != 0 && revisions.contains(&hash.revision), "{hash:?}");
+    let expected_revisions = 31..=1 + i64::from(put_attempts);
+    assert!(hash.hash != 0 && expected_revisions.contains(&hash.revision), "{hash:?}");
 
     let future_revision_result = call_upstream(PeerCall::HashKv { revision: 1_000 });
     let body = "mvcc: required revision is a future revision".to_owned();
     assert_eq!(future_revision_result, Err(PeerCallError::Refused { status: 400, body }));
 
-    let lease = LeaseId(7);
+    let lease_id = LeaseId(7);
     // Renewals and promotions need a leader, and a stall makes the upstream member step down.
     until("the leader finds no lease to renew", || {
-        call_upstream(PeerCall::LeaseRenew { lease }) == Ok(PeerCallResponse::LeaseRenewed(0))
+        call_upstream(PeerCall::LeaseRenew { lease: lease_id })
+            == Ok(PeerCallResponse::LeaseRenewed(0))
     });
     let missing_lease = PeerCallResponse::LeaseTimes { ttl: -1, granted: 0, keys: Vec::new() };
-    assert_eq!(call_upstream(PeerCall::LeaseTimes { lease, keys: true }), Ok(missing_lease));
+    assert_eq!(
+        call_upstream(PeerCall::LeaseTimes { lease: lease_id, keys: true }),
+        Ok(missing_lease)
+    );
 
     let body = "membership: can only promote a learner member".to_owned();
     let expected_error = Err(PeerCallError::Refused { status: 412, body });

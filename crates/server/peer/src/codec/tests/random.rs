@@ -104,15 +104,16 @@ fn arbitrary_message() -> impl Strategy<Value = Message> {
 
 /// Generates appends that, like a leader's, mostly continue from the previous one.
 fn arbitrary_appends() -> impl Strategy<Value = Vec<Message>> {
-    let step = (0..4_u64, 0..2_u64, vec(arbitrary_bytes(), 0..3));
-    vec(step, 1..12).prop_map(|steps| {
+    let append_params = (0..4_u64, 0..2_u64, vec(arbitrary_bytes(), 0..3));
+    vec(append_params, 1..12).prop_map(|params_per_append| {
         let mut term = 1;
         let mut index = 5;
         let mut messages = Vec::new();
-        for (rewind_roll, term_increase, payloads) in steps {
+        for (rewind_choice, term_increase, payloads) in params_per_append {
             let log_term = term;
             term += term_increase;
-            if rewind_roll == 0 {
+            // One append in four goes back to an earlier index, like a retransmission.
+            if rewind_choice == 0 {
                 index -= 2.min(index);
             }
 
@@ -166,7 +167,8 @@ proptest! {
         chunk_len in 1..200_usize,
     ) {
         let bytes = encode_append_stream(&messages);
-        let expected: Vec<PeerStreamItem> = messages.into_iter().map(PeerStreamItem::Message).collect();
+        let expected: Vec<PeerStreamItem> =
+            messages.into_iter().map(PeerStreamItem::Message).collect();
         prop_assert_eq!(decode_append_stream(&bytes, chunk_len), Ok(expected));
     }
 

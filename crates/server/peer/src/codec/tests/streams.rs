@@ -233,7 +233,7 @@ fn chunk_queue_preserves_order_of_small_and_large_chunks() {
 
 /// A decoded entry needs far more memory than its encoding, so a byte limit is not enough.
 #[test]
-fn decode_message_limits_entry_count() {
+fn message_with_too_many_entries_is_rejected() {
     let decode_entries = |count: usize| decode_message([0x3a, 0].repeat(count).into());
     let limit = PEER_MESSAGE_ENTRIES_MAX;
     assert_eq!(decode_entries(limit).map(|message| message.entries.len()), Ok(limit));
@@ -241,7 +241,7 @@ fn decode_message_limits_entry_count() {
 }
 
 #[test]
-fn decode_message_limits_snapshot_voter_count() {
+fn snapshot_message_with_too_many_voters_is_rejected() {
     let encode_field = |tag: u8, payload: Vec<u8>| {
         let mut header = vec![tag];
         prost::encode_length_delimiter(payload.len(), &mut header).expect("a `Vec` can grow");
@@ -278,7 +278,7 @@ fn append_decoder_limits_total_size_of_entries() {
     assert!(entries_sent > 500);
 }
 
-/// Decoded fields are slices of the input, so they would keep the unknown fields in memory.
+/// Decoded fields share the input's buffer, so they would keep the unknown fields in memory.
 #[test]
 fn decode_rejects_input_with_mostly_unknown_fields() {
     let unknown_field = [&[0x7a, 0x80, 0x80, 0x40][..], &vec![0; 1 << 20]].concat();

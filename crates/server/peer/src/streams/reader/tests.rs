@@ -11,12 +11,12 @@ use crate::peer_tasks::start_pipeline;
 
 /// Other streams have reserved all but two megabytes of the shared budget.
 #[test]
-fn stream_reader_rejects_incomplete_message_over_shared_budget() {
+fn stream_reader_rejects_partial_message_that_exceeds_memory_budget() {
     let (_transport, shared) = start_idle_transport();
     let peer = start_pipeline(&shared, mainstay_types::MemberId(2), &[]);
-    let mut other_streams_reservation = shared.new_reservation();
+    let mut memory_held_by_other_streams = shared.new_memory_reservation();
     assert!(
-        other_streams_reservation.try_resize((1 << 30) - 2 * MEGABYTE),
+        memory_held_by_other_streams.try_resize((1 << 30) - 2 * MEGABYTE),
         "the budget has enough capacity"
     );
 
