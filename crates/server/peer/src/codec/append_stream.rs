@@ -94,12 +94,12 @@ enum DecodeState {
     FrameType,
     EntryCount,
     Entry(PartialAppend),
-    CommitIndex(Message),
+    CommitIndex(PartialAppend),
     MessageLength,
     Message(usize),
 }
 
-/// An append whose entries have not all arrived.
+/// An append that is still waiting for entries or for its commit index.
 #[derive(Debug)]
 struct PartialAppend {
     message: Message,
@@ -148,10 +148,10 @@ impl AppendStreamDecoder {
                         Some(entry) => self.add_entry(partial_append, entry)?,
                     }
                 }
-                DecodeState::CommitIndex(mut message) => match input.take_u64() {
-                    None => return self.wait_for_input(DecodeState::CommitIndex(message)),
+                DecodeState::CommitIndex(partial_append) => match input.take_u64() {
+                    None => return self.wait_for_input(DecodeState::CommitIndex(partial_append)),
                     Some(commit) => {
-                        message.commit = Index(commit);
+                        let message = Message { commit: Index(commit), ..partial_append.message };
                         check_terms_and_indexes(&message)?;
                         return Ok(Some(PeerStreamItem::Message(message)));
                     }
@@ -177,10 +177,10 @@ impl AppendStreamDecoder {
         }
     }
 
-    /// Returns the memory, in bytes, used by an append that is still waiting for entries.
+    /// Returns the memory, in bytes, used by the entries of an append that is not complete yet.
     pub fn partial_message_bytes(&self) -> usize {
         match &self.state {
-            DecodeState::Entry(partial_append) => {
+            DecodeState::Entry(partial_append) | DecodeState::CommitIndex(partial_append) => {
                 partial_append.encoded_bytes
                     + partial_append.message.entries.len() * size_of::<Entry>()
             }
@@ -212,14 +212,15 @@ impl AppendStreamDecoder {
             index,
             ..Message::default()
         };
+        let partial_append = PartialAppend {
+            message,
+            remaining_entries: entry_count,
+            encoded_bytes: 0,
+            pending_entry_len: None,
+        };
         Ok(match entry_count {
-            0 => DecodeState::CommitIndex(message),
-            remaining_entries => DecodeState::Entry(PartialAppend {
-                message,
-                remaining_entries,
-                encoded_bytes: 0,
-                pending_entry_len: None,
-            }),
+            0 => DecodeState::CommitIndex(partial_append),
+            _ => DecodeState::Entry(partial_append),
         })
     }
 
@@ -235,7 +236,7 @@ impl AppendStreamDecoder {
         partial_append.message.entries.push(entry);
         partial_append.remaining_entries -= 1;
         Ok(match partial_append.remaining_entries {
-            0 => DecodeState::CommitIndex(partial_append.message),
+            0 => DecodeState::CommitIndex(partial_append),
             _ => DecodeState::Entry(partial_append),
         })
     }

@@ -258,6 +258,28 @@ fn snapshot_message_with_too_many_voters_is_rejected() {
     assert!(decode_voters(10_000).is_err());
 }
 
+/// Otherwise a peer could bypass the memory budget by withholding the last bytes of an append.
+#[test]
+fn append_decoder_counts_entry_memory_until_commit_index_arrives() {
+    let only_entry = entry(1, 1, "data");
+    let expected_bytes = entry_len(&only_entry) + size_of_val(&only_entry);
+    let first_append = append_message(1, 1, 0, vec![], 0);
+    let compact_append = append_message(1, 1, 0, vec![only_entry], 1);
+    let mut bytes = encode_append_stream(&[first_append.clone(), compact_append.clone()]).freeze();
+    let commit_index_bytes = bytes.split_off(bytes.len() - 8);
+
+    let mut decoder = AppendStreamDecoder::new(MemberId(2), MemberId(1));
+    let mut input = ChunkQueue::default();
+    input.push(bytes);
+    assert_eq!(decoder.decode(&mut input), Ok(Some(PeerStreamItem::Message(first_append))));
+    assert_eq!(decoder.decode(&mut input), Ok(None));
+    assert_eq!(decoder.partial_message_bytes(), expected_bytes);
+
+    input.push(commit_index_bytes);
+    assert_eq!(decoder.decode(&mut input), Ok(Some(PeerStreamItem::Message(compact_append))));
+    assert_eq!(decoder.partial_message_bytes(), 0);
+}
+
 #[test]
 fn append_decoder_limits_total_size_of_entries() {
     let large_entry = mainstay_raft::Entry { data: vec![7; 1 << 20].into(), ..entry(1, 1, "") };
