@@ -184,16 +184,19 @@ fn append_stream_rejects_other_message_kinds() {
 
 #[test]
 fn append_stream_rejects_entry_after_maximum_index() {
-    let max_index_append = append_message(1, 1, u64::MAX, vec![], 0);
-    let mut bytes = encode_append_stream(&[max_index_append]);
+    let max_index = u64::MAX >> 1;
+    let appends = [
+        append_message(1, 1, max_index - 1, vec![], 0),
+        append_message(1, 1, max_index - 1, vec![entry(1, max_index, "")], 0),
+        append_message(1, 1, max_index, vec![entry(1, max_index + 1, "")], 0),
+    ];
 
-    let extra_entry = entry(1, 5, "");
-    bytes.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
-    bytes.extend_from_slice(&[
-        u8::try_from(entry_len(&extra_entry)).expect("the length fits in u8")
-    ]);
-    encode_entry(&extra_entry, &mut bytes);
-    assert!(decode_append_stream(&bytes, 100).is_err());
+    // The entry at the maximum index is accepted in a compact frame.
+    assert_eq!(read_frame_types(&encode_append_stream(&appends[..2])), [2, 1]);
+
+    let error = decode_append_stream(&encode_append_stream(&appends), 100)
+        .expect_err("the last index is too large");
+    assert_eq!(error.to_string(), "a term or an index is out of range");
 }
 
 #[test]
