@@ -310,15 +310,17 @@ fn heartbeats_keep_idle_streams_open() {
     let node = &nodes[0];
     let peer = &nodes[1];
     assert!(TIMEOUT > Duration::from_secs(10));
+    let count_disconnects = || node.transport.stats().for_peer(peer.id()).disconnected.get();
+    let initial_disconnects = count_disconnects();
 
     wait_until(|| {
         assert!(node.transport.connected_for(peer.id()).is_some());
         assert!(peer.transport.connected_for(node.id()).is_some());
         Instant::now() >= deadline
     });
-    wait_until(|| {
-        node.transport.stats().for_peer(peer.id()).round_trip.counts().iter().sum::<u64>() == 0
-    });
+
+    // A stream that times out is reopened immediately, so the polling above could miss it.
+    assert_eq!(count_disconnects(), initial_disconnects);
 }
 
 #[test]
