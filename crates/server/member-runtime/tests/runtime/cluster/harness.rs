@@ -369,8 +369,11 @@ impl ThreadedCluster {
 
     pub(crate) fn wait_ready(&mut self) {
         block_on(async {
-            for runtime in self.runtimes.values_mut() {
-                tokio::time::timeout(TIMEOUT, runtime.ready()).await.expect("member becomes ready");
+            for (id, runtime) in &mut self.runtimes {
+                let is_ready = tokio::time::timeout(TIMEOUT, runtime.ready())
+                    .await
+                    .expect("startup finishes in time");
+                assert!(is_ready, "member {id} failed to start");
             }
         });
     }
