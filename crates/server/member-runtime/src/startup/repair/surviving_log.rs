@@ -54,8 +54,8 @@ enum LogState {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LogMismatch {
     #[error(
-        "the database ends with entry {index}, and {min_db_applied_index} is needed to cover the entries that \
-         the log lacks"
+        "the database ends with entry {index}, and {min_db_applied_index} is needed to cover the \
+         entries that the log lacks"
     )]
     TooOld { index: Index, min_db_applied_index: Index },
     #[error(
