@@ -24,18 +24,19 @@ const MEMORY_FILE_SYSTEMS: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Magic number of overlayfs, which containers use as their root file system.
 const OVERLAY_FILE_SYSTEM: u32 = 0x794c_7630;
 
-/// The files of the member that writes an archive.
+/// The local paths of the member that writes an archive, used to detect unsafe archive locations.
 #[derive(Clone, Debug)]
 pub struct MemberFiles {
     /// The member's `--data-dir`.
     pub data_dir: PathBuf,
-    /// A file in which the member records the archive's path once it has seen the archive there.
+    /// A file that records the archive's path, so that the member notices if the archive
+    /// disappears.
     pub marker_file: PathBuf,
 }
 
 pub(crate) struct DirectoryStore {
     pub(crate) root: PathBuf,
-    pub(crate) member: Option<MemberFiles>,
+    pub(crate) member_files: Option<MemberFiles>,
 }
 
 impl ArchiveStore for DirectoryStore {
@@ -45,7 +46,7 @@ impl ArchiveStore for DirectoryStore {
 
     fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
         // Uploads are rare, so this is a cheap place to remove files left over from crashes.
-        for entry in read_entries(&self.root)? {
+        for entry in read_dir_entries(&self.root)? {
             let modified_at = entry.metadata().and_then(|metadata| metadata.modified());
             let age = modified_at.ok().and_then(|time| time.elapsed().ok());
             let is_unfinished =
@@ -71,12 +72,12 @@ impl ArchiveStore for DirectoryStore {
     fn list(
         &self,
         directory: &str,
-        after: &str,
+        start_after: &str,
         limit: usize,
     ) -> Result<Vec<ListedObject>, ArchiveStoreError> {
-        let mut names: Vec<String> = read_entries(&self.root.join(directory))?
+        let mut names: Vec<String> = read_dir_entries(&self.root.join(directory))?
             .filter_map(|entry| entry.file_name().into_string().ok())
-            .filter(|name| name.as_str() > after)
+            .filter(|name| name.as_str() > start_after)
             .collect();
         names.sort_unstable();
 
@@ -98,7 +99,7 @@ impl ArchiveStore for DirectoryStore {
     }
 
     fn directories(&self) -> Result<Vec<String>, ArchiveStoreError> {
-        let directories = read_entries(&self.root)?.filter(|entry| entry.path().is_dir());
+        let directories = read_dir_entries(&self.root)?.filter(|entry| entry.path().is_dir());
         Ok(directories.filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
@@ -108,8 +109,8 @@ impl ArchiveStore for DirectoryStore {
             _ => {}
         }
 
-        // Remove a timeline's directories with their last object. `remove_dir` fails on the first
-        // directory that is not empty.
+        // When a timeline's last object is deleted, remove its empty directories too. The loop
+        // stops at the first non-empty directory, for which `remove_dir` fails.
         let parents = Path::new(name).ancestors().skip(1).filter(|path| *path != Path::new(""));
         for parent in parents {
             if fs::remove_dir(self.root.join(parent)).is_err() {
@@ -120,7 +121,7 @@ impl ArchiveStore for DirectoryStore {
     }
 
     fn check_location(&self) -> io::Result<()> {
-        let Some(MemberFiles { data_dir, .. }) = &self.member else { return Ok(()) };
+        let Some(MemberFiles { data_dir, .. }) = &self.member_files else { return Ok(()) };
         let file_system_type = |path: &Path| statfs(path).map(|stats| stats.f_type as u32);
         let is_in_memory =
             |path| file_system_type(path).map(|magic| MEMORY_FILE_SYSTEMS.contains(&magic));
@@ -168,15 +169,16 @@ impl DirectoryStore {
         }
     }
 
-    /// Fails if an archive that the member has seen here has disappeared. Its disk is probably not
-    /// mounted, and a new archive would be written to the file system beneath the mount point.
+    /// Fails if the archive existed at this path before, but has disappeared. The archive's disk is
+    /// then probably not mounted, and writes would go to the file system beneath the mount point.
     fn check_archive_still_exists(&self) -> io::Result<()> {
-        let Some(MemberFiles { marker_file, .. }) = &self.member else { return Ok(()) };
+        let Some(MemberFiles { marker_file, .. }) = &self.member_files else { return Ok(()) };
         let root = self.root.as_os_str().as_encoded_bytes();
-        let is_recorded = fs::read(marker_file).is_ok_and(|recorded_root| recorded_root == root);
-        let is_present = self.root.join(PROBE_OBJECT).try_exists()?;
+        let has_existed_before =
+            fs::read(marker_file).is_ok_and(|recorded_root| recorded_root == root);
+        let archive_exists = self.root.join(PROBE_OBJECT).try_exists()?;
 
-        if is_recorded && !is_present {
+        if has_existed_before && !archive_exists {
             let root = self.root.display();
             return Err(io::Error::other(format!(
                 "the archive in {root} has disappeared: mount its disk or volume again. To begin \
@@ -184,7 +186,7 @@ impl DirectoryStore {
             )));
         }
 
-        if is_present && !is_recorded {
+        if archive_exists && !has_existed_before {
             // Ignore errors: the next write retries, and archiving must continue even if the
             // member's disk is full.
             let _ = create_private_file(marker_file).and_then(|mut file| {
@@ -198,7 +200,7 @@ impl DirectoryStore {
 
     /// Fails if the archive shares the member's disk and that disk is nearly full.
     fn check_free_space(&self) -> io::Result<()> {
-        let Some(MemberFiles { data_dir, .. }) = &self.member else { return Ok(()) };
+        let Some(MemberFiles { data_dir, .. }) = &self.member_files else { return Ok(()) };
         let disk = statvfs(&self.root)?;
         let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
         let total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
@@ -225,7 +227,7 @@ fn create_directory_durably(directory: &Path) -> io::Result<()> {
 }
 
 /// Returns the entries of a directory, treating a missing directory as empty.
-fn read_entries(directory: &Path) -> io::Result<impl Iterator<Item = fs::DirEntry> + use<>> {
+fn read_dir_entries(directory: &Path) -> io::Result<impl Iterator<Item = fs::DirEntry> + use<>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Vec::new()

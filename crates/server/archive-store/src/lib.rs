@@ -36,7 +36,7 @@ pub enum ArchiveUrlError {
 /// unavailable.
 ///
 /// `config` is a file of `NAME=VALUE` settings for a remote store. Objects are unencrypted if
-/// `keys` has no key file. `member` is `None` if the caller is a command-line tool.
+/// `keys` has no key file. `member_files` is `None` if the caller is a command-line tool.
 ///
 /// # Errors
 /// Fails if the URL is malformed or may contain credentials.
@@ -44,12 +44,12 @@ pub fn open(
     url: &str,
     config: Option<&Path>,
     keys: Arc<EncryptionKeys>,
-    member: Option<MemberFiles>,
+    member_files: Option<MemberFiles>,
 ) -> Result<Archive, ArchiveUrlError> {
     let store: Arc<dyn ArchiveStore> =
         match url.split_once("://").ok_or(ArchiveUrlError::Malformed)? {
             ("file", path) if path.starts_with('/') => {
-                Arc::new(directory::DirectoryStore { root: path.into(), member })
+                Arc::new(directory::DirectoryStore { root: path.into(), member_files })
             }
             (_, location) if location.contains(['@', '?', '#']) => {
                 return Err(ArchiveUrlError::Credentials);

@@ -21,10 +21,10 @@ use tokio::runtime::Runtime;
 
 use crate::settings;
 
-/// Size of the parts in which a large object is uploaded or downloaded.
-const PART_BYTES: u64 = 8 << 20;
+/// Size of the chunks in which a large object is uploaded or downloaded.
+const CHUNK_BYTES: u64 = 8 << 20;
 /// Size of the first read of an object. It is smaller because the caller may only need the header.
-const FIRST_PART_BYTES: u64 = 1 << 20;
+const FIRST_CHUNK_BYTES: u64 = 1 << 20;
 /// Timeout for a request without a body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The slowest supported transfer rate. A request's timeout grows with its body at this rate.
@@ -45,20 +45,20 @@ pub(crate) struct RemoteStore {
     /// The URL without its path.
     bucket: String,
     prefix: String,
-    config: Option<PathBuf>,
+    config_path: Option<PathBuf>,
     active_settings: Mutex<Option<ActiveSettings>>,
 }
 
 /// The client for the settings currently in effect.
 struct ActiveSettings {
-    connection: Arc<Connection>,
-    /// Stamp of the settings file when it was last read.
-    stamp: Option<FileStamp>,
+    connection: Arc<StoreConnection>,
+    /// Metadata of the settings file when it was last read, used to detect changes.
+    file_stamp: Option<FileStamp>,
     /// When the settings file was rejected, if the last attempt to apply it failed.
     rejected_at: Option<Instant>,
 }
 
-struct Connection {
+struct StoreConnection {
     store: Box<dyn ObjectStore>,
     runtime: Runtime,
 }
@@ -67,7 +67,7 @@ impl RemoteStore {
     pub(crate) fn new(
         scheme: &str,
         location: &str,
-        config: Option<&std::path::Path>,
+        config_path: Option<&std::path::Path>,
     ) -> Option<RemoteStore> {
         let cloud = match scheme {
             "s3" => CloudProvider::Aws,
@@ -84,7 +84,7 @@ impl RemoteStore {
             cloud,
             bucket: format!("{scheme}://{bucket}"),
             prefix: prefix.to_owned(),
-            config: config.map(Into::into),
+            config_path: config_path.map(Into::into),
             active_settings: Mutex::default(),
         })
     }
@@ -95,23 +95,23 @@ impl RemoteStore {
 
     /// Returns the client. New settings replace working ones only after a request with them has
     /// succeeded, because a bad edit of the file would otherwise affect all members simultaneously.
-    fn connection(&self) -> io::Result<Arc<Connection>> {
-        let stamp = self.config.as_deref().and_then(FileStamp::from_path);
-        let mut slot = self.active_settings.lock();
-        let active_settings = match &mut *slot {
+    fn connection(&self) -> io::Result<Arc<StoreConnection>> {
+        let file_stamp = self.config_path.as_deref().and_then(FileStamp::from_path);
+        let mut settings_guard = self.active_settings.lock();
+        let active_settings = match &mut *settings_guard {
             Some(active_settings) => active_settings,
-            None => slot.insert(ActiveSettings {
+            None => settings_guard.insert(ActiveSettings {
                 connection: self.connect()?,
-                stamp,
+                file_stamp,
                 rejected_at: None,
             }),
         };
         let is_retry_due = active_settings
             .rejected_at
             .is_some_and(|time| time.elapsed() > SETTINGS_RETRY_INTERVAL);
-        if active_settings.stamp != stamp || is_retry_due {
+        if active_settings.file_stamp != file_stamp || is_retry_due {
             let result = self.reconnect(&active_settings.connection);
-            active_settings.stamp = stamp;
+            active_settings.file_stamp = file_stamp;
             active_settings.rejected_at = result.is_err().then(Instant::now);
             match result {
                 Ok(connection) => active_settings.connection = connection,
@@ -124,7 +124,7 @@ impl RemoteStore {
     }
 
     /// Connects with the latest settings. Rejects them if they fail while `old_connection` works.
-    fn reconnect(&self, old_connection: &Connection) -> io::Result<Arc<Connection>> {
+    fn reconnect(&self, old_connection: &StoreConnection) -> io::Result<Arc<StoreConnection>> {
         let new_connection = self.connect()?;
         match self.probe_connection(&new_connection) {
             Err(error) if self.probe_connection(old_connection).is_ok() => Err(error),
@@ -133,21 +133,21 @@ impl RemoteStore {
     }
 
     /// Checks that `connection` works by listing the root of the archive.
-    fn probe_connection(&self, connection: &Connection) -> io::Result<()> {
+    fn probe_connection(&self, connection: &StoreConnection) -> io::Result<()> {
         let root = self.path("");
         let request = connection.store.list_with_delimiter(Some(&root));
         connection.run_request(0, request)?.map_err(io::Error::other)?;
         Ok(())
     }
 
-    fn connect(&self) -> io::Result<Arc<Connection>> {
+    fn connect(&self) -> io::Result<Arc<StoreConnection>> {
         let store = contain_panic("store", || self.build_client()).map_err(io::Error::other)??;
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         builder
             .worker_threads(1)
             .thread_name("archive-store")
             .on_thread_start(contain_panics_on_thread);
-        Ok(Arc::new(Connection { store, runtime: builder.enable_all().build()? }))
+        Ok(Arc::new(StoreConnection { store, runtime: builder.enable_all().build()? }))
     }
 
     /// Builds a client from the environment and the settings file.
@@ -159,13 +159,13 @@ impl RemoteStore {
         macro_rules! build {
             ($builder:ty, $prefix:literal) => {{
                 let mut builder = <$builder>::from_env().with_url(&self.bucket).with_retry(retry);
-                // `object_store` has a single timeout for all requests, so make it irrelevant.
-                // `Connection::run_request` applies a timeout that depends on the body size.
+                // `object_store` uses one timeout for all requests. Set it so high that it never
+                // fires, because `run_request` applies a timeout that depends on the body size.
                 let timeout_key =
                     ClientConfigKey::Timeout.as_ref().parse().map_err(io::Error::other)?;
                 builder = builder.with_config(timeout_key, "1h");
 
-                for setting in settings::read_settings($prefix, self.config.as_deref())? {
+                for setting in settings::read_settings($prefix, self.config_path.as_deref())? {
                     match (setting.name.parse(), setting.line) {
                         (Ok(name), _) => builder = builder.with_config(name, setting.value),
                         // An unknown environment variable may be meant for another tool.
@@ -189,7 +189,7 @@ impl RemoteStore {
     }
 }
 
-impl Connection {
+impl StoreConnection {
     /// Runs a request with a timeout that depends on `body_len`, in bytes. `object_store` panics on
     /// some settings and responses, and such a panic fails only this request.
     fn run_request<T>(&self, body_len: u64, request: impl Future<Output = T>) -> io::Result<T> {
@@ -218,13 +218,13 @@ impl ArchiveStore for RemoteStore {
     }
 
     fn upload(&self, name: &str, reader: &mut dyn Read) -> Result<(), ArchiveStoreError> {
-        let mut read_next_part = || {
-            let mut part = Vec::new();
-            reader.take(PART_BYTES).read_to_end(&mut part).map(|_| Bytes::from(part))
+        let mut read_next_chunk = || {
+            let mut chunk = Vec::new();
+            reader.take(CHUNK_BYTES).read_to_end(&mut chunk).map(|_| Bytes::from(chunk))
         };
-        let mut part = read_next_part()?;
-        if (part.len() as u64) < PART_BYTES {
-            return self.create(name, part);
+        let mut chunk = read_next_chunk()?;
+        if (chunk.len() as u64) < CHUNK_BYTES {
+            return self.create(name, chunk);
         }
 
         let connection = self.connection()?;
@@ -232,18 +232,22 @@ impl ArchiveStore for RemoteStore {
         let mut upload = connection
             .run_request(0, connection.store.put_multipart(&path))?
             .map_err(to_store_error)?;
-        let upload_parts = || {
-            while !part.is_empty() {
-                let request = async { upload.put_part(part.into()).await };
-                connection.run_request(PART_BYTES, request)?.map_err(to_store_error)?;
-                part = read_next_part()?;
+        let upload_chunks = || {
+            while !chunk.is_empty() {
+                let request = async { upload.put_part(chunk.into()).await };
+                connection.run_request(CHUNK_BYTES, request)?.map_err(to_store_error)?;
+                chunk = read_next_chunk()?;
             }
-            connection.run_request(PART_BYTES, upload.complete())?.map(drop).map_err(to_store_error)
+            connection
+                .run_request(CHUNK_BYTES, upload.complete())?
+                .map(drop)
+                .map_err(to_store_error)
         };
 
-        let result = upload_parts();
+        let result = upload_chunks();
         if result.is_err() {
-            // If the abort fails too, a lifecycle rule on the bucket has to remove the parts.
+            // If the abort fails too, the uploaded chunks remain until a bucket lifecycle rule
+            // removes them.
             let _ = connection.run_request(0, upload.abort());
         }
         result
@@ -252,15 +256,16 @@ impl ArchiveStore for RemoteStore {
     fn open(&self, name: &str) -> Result<Box<dyn Read>, ArchiveStoreError> {
         let connection = self.connection()?;
         let path = self.path(name);
-        let mut reader = ObjectReader { connection, path, part: Bytes::new(), offset: 0, len: 0 };
-        match reader.fetch_part(FIRST_PART_BYTES)? {
+        let mut reader = ObjectReader { connection, path, chunk: Bytes::new(), offset: 0, len: 0 };
+        match reader.fetch_chunk(FIRST_CHUNK_BYTES)? {
             Ok(()) => {}
             Err(Error::NotFound { .. }) => return Err(ArchiveStoreError::Missing),
             // For cold storage, S3 responds with 403 and Azure with 409.
             Err(error @ (Error::PermissionDenied { .. } | Error::AlreadyExists { .. })) => {
                 return Err(ArchiveStoreError::AccessDenied(io::Error::other(error)));
             }
-            // A range request for an empty object fails.
+            // Stores reject range requests for an empty object, so treat that error as empty
+            // content.
             Err(_) if reader.is_empty() => {}
             Err(error) => return Err(io::Error::other(error).into()),
         }
@@ -270,13 +275,13 @@ impl ArchiveStore for RemoteStore {
     fn list(
         &self,
         directory: &str,
-        after: &str,
+        start_after: &str,
         limit: usize,
     ) -> Result<Vec<ListedObject>, ArchiveStoreError> {
         let connection = self.connection()?;
         let prefix = self.path(directory);
-        let offset = self.path(&format!("{directory}/{after}"));
-        let objects = match after {
+        let offset = self.path(&format!("{directory}/{start_after}"));
+        let objects = match start_after {
             "" => connection.store.list(Some(&prefix)),
             _ => connection.store.list_with_offset(Some(&prefix), &offset),
         };
@@ -316,20 +321,20 @@ impl ArchiveStore for RemoteStore {
     }
 }
 
-/// Reads an object part by part.
+/// Reads a remote object with one range request per chunk.
 struct ObjectReader {
-    connection: Arc<Connection>,
+    connection: Arc<StoreConnection>,
     path: Path,
-    part: Bytes,
-    /// Offset of the next part.
+    chunk: Bytes,
+    /// Offset of the next chunk to download.
     offset: u64,
     len: u64,
 }
 
 impl ObjectReader {
-    /// Fetches up to `max_len` bytes into `self.part`. The inner error is the store's response to
+    /// Fetches up to `max_len` bytes into `self.chunk`. The inner error is the store's response to
     /// the request, and the outer error is a timeout or a failed transfer.
-    fn fetch_part(&mut self, max_len: u64) -> io::Result<Result<(), Error>> {
+    fn fetch_chunk(&mut self, max_len: u64) -> io::Result<Result<(), Error>> {
         let ObjectReader { connection, path, .. } = &*self;
         let options = GetOptions::new().with_range(Some(self.offset..self.offset + max_len));
         let response = match connection.run_request(0, connection.store.get_opts(path, options))? {
@@ -338,12 +343,12 @@ impl ObjectReader {
         };
 
         let object_len = response.meta.size;
-        let part = connection
+        let chunk = connection
             .run_request(max_len.min(object_len), response.bytes())?
             .map_err(io::Error::other)?;
-        self.offset += part.len() as u64;
+        self.offset += chunk.len() as u64;
         self.len = object_len;
-        self.part = part;
+        self.chunk = chunk;
         Ok(Ok(()))
     }
 
@@ -355,9 +360,9 @@ impl ObjectReader {
 
 impl Read for ObjectReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.part.is_empty() && self.offset < self.len {
-            self.fetch_part(PART_BYTES)?.map_err(io::Error::other)?;
+        if self.chunk.is_empty() && self.offset < self.len {
+            self.fetch_chunk(CHUNK_BYTES)?.map_err(io::Error::other)?;
         }
-        (&mut self.part).reader().read(buffer)
+        (&mut self.chunk).reader().read(buffer)
     }
 }

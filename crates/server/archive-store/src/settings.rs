@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// A configuration option for `object_store`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Setting {
+pub(crate) struct StoreSetting {
     /// The name in lower case, as `object_store` expects.
     pub(crate) name: String,
     pub(crate) value: String,
@@ -16,14 +16,14 @@ pub(crate) struct Setting {
 }
 
 /// Returns the environment variables that start with `prefix`, followed by the settings in `file`.
-pub(crate) fn read_settings(prefix: &str, file: Option<&Path>) -> io::Result<Vec<Setting>> {
+pub(crate) fn read_settings(prefix: &str, file: Option<&Path>) -> io::Result<Vec<StoreSetting>> {
     let parse_variable = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         let name = name.to_str().filter(|name| name.starts_with(prefix))?.to_lowercase();
-        // A Kubernetes Secret created with `echo` has a trailing newline.
-        Some(Setting { name, value: value.to_str()?.trim().to_owned(), line: None })
+        // Trim the value, because a Kubernetes Secret created with `echo` has a trailing newline.
+        Some(StoreSetting { name, value: value.to_str()?.trim().to_owned(), line: None })
     };
 
-    let mut settings: Vec<Setting> = std::env::vars_os().filter_map(parse_variable).collect();
+    let mut settings: Vec<StoreSetting> = std::env::vars_os().filter_map(parse_variable).collect();
     if let Some(path) = file {
         let add_path_to_error = |error| io::Error::other(format!("{}: {error}", path.display()));
         let contents = mainstay_env_os::read_file(path).map_err(add_path_to_error)?;
@@ -33,7 +33,7 @@ pub(crate) fn read_settings(prefix: &str, file: Option<&Path>) -> io::Result<Vec
     let last_endpoint = settings.iter().rfind(|setting| {
         setting.name.ends_with("endpoint") || setting.name.ends_with("endpoint_url")
     });
-    if let Some(Setting { name, value, line }) = last_endpoint
+    if let Some(StoreSetting { name, value, line }) = last_endpoint
         && !url::Url::parse(value).is_ok_and(|url| url.has_host())
     {
         let location = line.clone().unwrap_or_else(|| name.to_uppercase());
@@ -45,7 +45,7 @@ pub(crate) fn read_settings(prefix: &str, file: Option<&Path>) -> io::Result<Vec
 }
 
 /// Parses `NAME=VALUE` lines with shell-style quotes and comments.
-fn parse_settings(text: &str, path: &Path) -> io::Result<Vec<Setting>> {
+fn parse_settings(text: &str, path: &Path) -> io::Result<Vec<StoreSetting>> {
     let parse_line = |(line_number, line): (usize, &str)| {
         let location = format!("line {line_number} of {}", path.display());
         let syntax_error =
@@ -53,7 +53,7 @@ fn parse_settings(text: &str, path: &Path) -> io::Result<Vec<Setting>> {
         let (name, raw_value) =
             line.trim_start_matches("export ").split_once('=').ok_or_else(syntax_error)?;
         let value = parse_value(raw_value).ok_or_else(syntax_error)?.to_owned();
-        Ok(Setting { name: name.trim().to_lowercase(), value, line: Some(location) })
+        Ok(StoreSetting { name: name.trim().to_lowercase(), value, line: Some(location) })
     };
 
     let numbered_lines = (1..).zip(text.lines().map(str::trim));
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_value_handles_shell_quotes_and_comments() {
+    fn setting_value_parser_strips_shell_quotes_and_comments() {
         for (text, expected) in [
             ("https://a   # for other servers than Amazon's", Some("https://a")),
             ("a#b", Some("a#b")),
