@@ -92,7 +92,7 @@ impl AuditLog {
             file,
             path: settings.path,
             counters: Arc::clone(&counters),
-            reported_lost: 0,
+            reported_lost_count: 0,
             path_checked_at: Instant::now(),
             error_logged_at: None,
         };
@@ -145,7 +145,7 @@ impl AuditLog {
 
         let AuditSlot { queue_permit, mut bytes_permit } = slot;
         let record_bytes = record.truncate_and_measure();
-        // Release the part of the reservation that this record does not need.
+        // The slot was sized for the largest record. Release the bytes that this one does not need.
         drop(bytes_permit.split(AUDIT_RECORD_BYTES_MAX.saturating_sub(record_bytes)));
         queue_permit.send(WriterCommand::Record(Box::new(record), bytes_permit));
     }
@@ -174,7 +174,7 @@ struct AuditWriter {
     path: PathBuf,
     counters: Arc<RecordCounters>,
     /// Number of lost lines that were already reported in the file.
-    reported_lost: u64,
+    reported_lost_count: u64,
     path_checked_at: Instant,
     error_logged_at: Option<Instant>,
 }
@@ -225,16 +225,16 @@ impl AuditWriter {
         }
 
         let now = now_micros();
-        let total_lost = self.counters.lost.load(Ordering::Relaxed);
+        let total_lost_count = self.counters.lost.load(Ordering::Relaxed);
         let mut buffer = String::with_capacity(lines.len() + 80);
-        if total_lost > self.reported_lost {
-            push_lost_records_line(&mut buffer, now, total_lost - self.reported_lost);
+        if total_lost_count > self.reported_lost_count {
+            push_lost_records_line(&mut buffer, now, total_lost_count - self.reported_lost_count);
         }
         buffer.push_str(lines);
 
         match self.file.write(buffer.as_bytes(), now) {
             Ok(()) => {
-                self.reported_lost = total_lost;
+                self.reported_lost_count = total_lost_count;
                 self.counters.written.fetch_add(line_count, Ordering::Relaxed);
             }
             Err(error) => {

@@ -1,12 +1,13 @@
 //! The audit log: one JSON line for each call that the policy selects.
 //!
 //! Each line contains the caller, its address, the request with its keys, and the result. Values,
-//! passwords and tokens are never logged, because a [`AuditRecord`] has no fields for them.
+//! passwords and tokens are never logged, because an [`AuditRecord`] has no fields for them.
 //!
-//! **Every call is recorded before its response is sent.** A call waits for a free [`AuditSlot`] before
-//! it executes, and reserves one before it responds. It holds no slot in between, because a call
-//! may block for hours. If a caller disconnects while no slot is free, its record counts as lost.
-//! A slow disk therefore delays only the calls that are audited.
+//! **Every call is queued for the log before its response is sent.** An [`AuditSlot`] is space for
+//! one record in the writer's queue. A call waits until a slot is free before it executes, and
+//! reserves one before it responds. It holds no slot in between, because a call may block for
+//! hours. If a caller disconnects while no slot is free, its record counts as lost. A slow disk
+//! delays only the calls that are audited.
 //!
 //! If the file cannot be written, the member keeps serving. Lost records are counted
 //! ([`AuditLog::counts`]), and the first line written after the failure reports their number.

@@ -34,7 +34,7 @@ pub enum OutcomeFilter {
 /// A policy rule, which applies if all of its lists match. An omitted list matches every call.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Rule {
+struct AuditRule {
     detail: AuditDetail,
     /// Method names, such as `Put` or `etcdserverpb.KV/Put`.
     #[serde(default)]
@@ -55,7 +55,7 @@ struct Rule {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditPolicy {
-    rules: Vec<Rule>,
+    rules: Vec<AuditRule>,
 }
 
 /// Errors in a policy file.
@@ -103,7 +103,7 @@ impl Default for AuditPolicy {
     /// Records all calls with their keys, except for successful reads.
     fn default() -> AuditPolicy {
         let calls = READ_CALLS.iter().map(|call| (*call).to_owned()).collect();
-        let skip_successful_reads = Rule {
+        let skip_successful_reads = AuditRule {
             detail: AuditDetail::None,
             calls,
             users: None,
@@ -126,7 +126,8 @@ impl AuditPolicy {
             .map_err(|error| AuditPolicyError::Syntax(error.to_string()))?;
 
         for (index, rule) in policy.rules.iter_mut().enumerate() {
-            let is_known = |name: &String| known_calls.iter().any(|call| name_matches(name, call));
+            let is_known =
+                |name: &String| known_calls.iter().any(|call| method_name_matches(name, call));
             if let Some(call) = rule.calls.iter().find(|call| !is_known(call)) {
                 return Err(AuditPolicyError::UnknownCall { rule: index + 1, call: call.clone() });
             }
@@ -171,10 +172,10 @@ impl AuditPolicy {
     }
 }
 
-impl Rule {
+impl AuditRule {
     fn matches_call(&self, call: &str) -> bool {
         self.calls.is_empty()
-            || self.calls.iter().any(|name_in_rule| name_matches(name_in_rule, call))
+            || self.calls.iter().any(|name_in_rule| method_name_matches(name_in_rule, call))
     }
 
     fn matches_ignoring_keys(&self, record: &AuditRecord) -> bool {
@@ -195,7 +196,9 @@ impl Rule {
         let Some(request) = &record.request else { return false };
         request.omitted_items > 0
             || request.items.iter().any(|item| {
-                self.prefixes.iter().any(|prefix| may_overlap(&item.key, &item.range_end, prefix))
+                self.prefixes
+                    .iter()
+                    .any(|prefix| range_may_overlap_prefix(&item.key, &item.range_end, prefix))
             })
     }
 
@@ -213,7 +216,7 @@ impl Rule {
 }
 
 /// Returns whether a full or short method name from a rule refers to `call`.
-fn name_matches(name_in_rule: &str, call: &str) -> bool {
+fn method_name_matches(name_in_rule: &str, call: &str) -> bool {
     // A streamed range returns the same keys, so it must not bypass a rule for `Range`.
     [call, call.strip_suffix("Stream").unwrap_or(call)].into_iter().any(|call| {
         name_in_rule == call
@@ -225,7 +228,7 @@ fn name_matches(name_in_rule: &str, call: &str) -> bool {
 ///
 /// Escape sequences do not sort like the bytes they represent, so a range is assumed to overlap
 /// whenever the comparison could depend on one.
-fn may_overlap(key: &str, range_end: &str, prefix: &str) -> bool {
+fn range_may_overlap_prefix(key: &str, range_end: &str, prefix: &str) -> bool {
     let compare_to_prefix = |bound: &str| {
         let first_difference = bound.bytes().zip(prefix.bytes()).find(|(a, b)| a != b);
         let has_no_escapes = !prefix.contains('\\');
@@ -266,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn may_overlap_is_false_only_for_ranges_outside_prefix() {
+    fn prefix_overlap_check_excludes_only_ranges_outside_prefix() {
         for (key, range_end, overlaps) in [
             ("/r/secrets/a", "", true),
             ("/r/secrets", "", false),
@@ -278,13 +281,17 @@ mod tests {
             ("/r/pods/", "/r/secrets/", false),
             ("/r/secrets0", r"\x00", false),
         ] {
-            assert_eq!(may_overlap(key, range_end, "/r/secrets/"), overlaps, "{key} {range_end}");
+            assert_eq!(
+                range_may_overlap_prefix(key, range_end, "/r/secrets/"),
+                overlaps,
+                "{key} {range_end}"
+            );
         }
     }
 
     #[test]
-    fn rule_for_range_matches_range_stream_but_not_vice_versa() {
-        assert!(name_matches("Range", "etcdserverpb.KV/RangeStream"));
-        assert!(!name_matches("RangeStream", "etcdserverpb.KV/Range"));
+    fn audit_rule_for_range_call_also_applies_to_range_stream() {
+        assert!(method_name_matches("Range", "etcdserverpb.KV/RangeStream"));
+        assert!(!method_name_matches("RangeStream", "etcdserverpb.KV/Range"));
     }
 }

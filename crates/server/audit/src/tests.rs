@@ -84,7 +84,7 @@ fn audit_line_of_failed_call_contains_error_and_optional_fields() {
 }
 
 #[test]
-fn escape_key_keeps_distinct_keys_distinct() {
+fn distinct_keys_stay_distinct_after_escaping() {
     let keys: [&[u8]; 8] = [
         b"a\x00",
         b"a\\x00",
@@ -104,7 +104,7 @@ fn escape_key_keeps_distinct_keys_distinct() {
 }
 
 #[test]
-fn escape_key_truncates_long_key() {
+fn key_escaping_truncates_long_key() {
     assert_eq!(escape_key(&[b'k'; 5000]).len(), 1024 + 3);
 }
 
@@ -202,7 +202,7 @@ fn audit_policy_rejects_unknown_names_and_malformed_yaml() {
 }
 
 #[test]
-fn may_record_is_false_only_for_unconditionally_excluded_calls() {
+fn audit_policy_skips_method_up_front_only_if_excluded_unconditionally() {
     let may_record = |yaml: &str, call| {
         AuditPolicy::parse(yaml, CALLS).expect("the policy is valid").may_record(call)
     };
@@ -332,8 +332,9 @@ fn audit_log_rotates_full_file() {
     assert!(directory.lines().len() < 10);
 }
 
+/// `reserve` waits for space in the queue, whereas `try_reserve` counts the record as lost.
 #[test]
-fn full_audit_queue_blocks_reserve_and_counts_failed_try_reserve_as_lost() {
+fn full_audit_queue_blocks_callers_or_counts_lost_records() {
     let directory = LogDirectory::new("room");
     let fifo = directory.0.path().join("audit.log");
     let status = std::process::Command::new("mkfifo").arg(&fifo).status().expect("mkfifo runs");
