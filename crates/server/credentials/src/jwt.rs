@@ -165,7 +165,7 @@ impl JwtProvider {
         self.keys.load().current.can_sign()
     }
 
-    /// Returns whether signing is too slow to run on a shard thread, as with RSA and ECDSA.
+    /// Returns whether signing is too slow to run on a request thread, as with RSA and ECDSA.
     pub fn is_signing_slow(&self) -> bool {
         self.keys.load().current.is_signing_slow()
     }
@@ -269,17 +269,18 @@ impl JwtProvider {
         if outlives_key { Err(JwtError::InvalidSignature) } else { Ok(verified_token) }
     }
 
-    /// Starts a thread that reloads changed keys until `self` is dropped. This cannot run on a
-    /// shard, where a hanging file read would block all requests.
+    /// Starts a thread that reloads changed keys until `self` is dropped. A dedicated thread is
+    /// used because a hanging file read on a request thread would block all of that thread's
+    /// requests.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start_reloading(self: &Arc<JwtProvider>) -> std::io::Result<()> {
-        let weak_jwt = Arc::downgrade(self);
+        let weak_provider = Arc::downgrade(self);
         let reload_periodically = move || loop {
             std::thread::sleep(RELOAD_INTERVAL);
-            let Some(jwt) = weak_jwt.upgrade() else { return };
-            jwt.reload_changed_keys(wall_clock);
+            let Some(provider) = weak_provider.upgrade() else { return };
+            provider.reload_changed_keys(wall_clock);
         };
 
         std::thread::Builder::new().name("token-keys".to_owned()).spawn(reload_periodically)?;
@@ -288,8 +289,8 @@ impl JwtProvider {
 
     /// Reloads the keys if their files have changed. Calls `now` only after reading the files.
     fn reload_changed_keys(&self, now: impl Fn() -> Duration) {
-        let mut files = self.key_files.lock();
-        match files.reload(|| JwtKey::load(&self.options)) {
+        let mut key_files = self.key_files.lock();
+        match key_files.reload(|| JwtKey::load(&self.options)) {
             Some(Ok(key)) => {
                 let old_keys = self.keys.load_full();
                 if key.is_same_key(&old_keys.current) {

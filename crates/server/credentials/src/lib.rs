@@ -3,7 +3,8 @@
 //! Start with one of the three main types:
 //! - [`SimpleTokens`] holds random tokens. Each is created by a log entry, and is valid on every
 //!   member that has applied that entry.
-//! - [`JwtProvider`] signs and verifies JSON Web Tokens, which are valid on every member that has the key.
+//! - [`JwtProvider`] signs and verifies JSON Web Tokens, which are valid on every member that has
+//!   the key.
 //! - [`PasswordHasher`] verifies and hashes passwords on dedicated threads, because one bcrypt run
 //!   costs as much as thousands of requests.
 //!

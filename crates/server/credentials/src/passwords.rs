@@ -1,4 +1,5 @@
-//! Verifies and hashes passwords on dedicated threads, so that bcrypt never blocks shards or Raft.
+//! Verifies and hashes passwords on dedicated threads, so that bcrypt never blocks requests or
+//! Raft.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,8 +37,9 @@ pub struct LoginAttempt<'a> {
     pub password: &'a str,
     /// The stored bcrypt hash. `None` if the user does not exist or has no password.
     pub stored_hash: Option<&'a [u8]>,
-    /// Highest bcrypt cost among all users' passwords. Failed logins are padded to this cost, so
-    /// that their timing does not reveal whether the user exists.
+    /// Highest bcrypt cost among all users' passwords. Every failed login takes as long as a bcrypt
+    /// run at this cost, so that its timing does not reveal whether the user exists.
+    // RENAME highest_cost=max_bcrypt_cost
     pub highest_cost: u32,
     /// Network address of the client.
     pub origin: ClientOrigin,
@@ -51,9 +53,9 @@ pub struct LoginAttempt<'a> {
 /// Logins wait in a queue in which client addresses take turns. A recently verified login still
 /// waits for its turn, but is then served from a cache without running bcrypt.
 pub struct PasswordHasher {
-    cost: u32,
+    bcrypt_cost: u32,
     worker_state: Arc<WorkerState>,
-    has_started: Mutex<bool>,
+    are_workers_started: Mutex<bool>,
 }
 
 /// State shared with the worker threads.
@@ -68,7 +70,7 @@ struct WorkerState {
 
 impl std::fmt::Debug for PasswordHasher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PasswordHasher").field("cost", &self.cost).finish_non_exhaustive()
+        f.debug_struct("PasswordHasher").field("cost", &self.bcrypt_cost).finish_non_exhaustive()
     }
 }
 
@@ -85,9 +87,13 @@ fn worker_thread_count() -> usize {
 }
 
 impl PasswordHasher {
-    /// Creates a hasher that uses `cost` (`--bcrypt-cost`, 4 to 31) for new hashes.
-    pub fn new(cost: u32) -> PasswordHasher {
-        PasswordHasher { cost, worker_state: Arc::default(), has_started: Mutex::new(false) }
+    /// Creates a hasher that uses `bcrypt_cost` (`--bcrypt-cost`, 4 to 31) for new hashes.
+    pub fn new(bcrypt_cost: u32) -> PasswordHasher {
+        PasswordHasher {
+            bcrypt_cost,
+            worker_state: Arc::default(),
+            are_workers_started: Mutex::new(false),
+        }
     }
 
     /// Returns whether the password is correct. A wrong password always takes the same amount of
@@ -140,10 +146,11 @@ impl PasswordHasher {
         let mut salt = [0; 16];
         aws_lc_rs::rand::fill(&mut salt).map_err(|_| PasswordError::Unavailable)?;
 
-        let cost = self.cost;
-        let hash_result = self.run(move || bcrypt::hash_with_salt(password, cost, salt)).await?;
-        let parts = hash_result.map_err(|_| PasswordError::Unavailable)?;
-        Ok(parts.format_for_version(Version::TwoA))
+        let bcrypt_cost = self.bcrypt_cost;
+        let hash_result =
+            self.run(move || bcrypt::hash_with_salt(password, bcrypt_cost, salt)).await?;
+        let hash_parts = hash_result.map_err(|_| PasswordError::Unavailable)?;
+        Ok(hash_parts.format_for_version(Version::TwoA))
     }
 
     /// Runs `work` for an authenticated caller on the thread pool, ahead of all waiting logins.
@@ -178,8 +185,8 @@ impl PasswordHasher {
     }
 
     fn ensure_workers_started(&self) -> Result<(), PasswordError> {
-        let mut has_started = self.has_started.lock();
-        if *has_started {
+        let mut are_workers_started = self.are_workers_started.lock();
+        if *are_workers_started {
             return Ok(());
         }
 
@@ -198,7 +205,7 @@ impl PasswordHasher {
             }
         }
 
-        *has_started = true;
+        *are_workers_started = true;
         Ok(())
     }
 }
@@ -221,50 +228,50 @@ fn job_with_reply<T: Send + 'static>(
 }
 
 impl WorkerState {
-    /// Returns whether the password is correct. A failure is padded to the work of `highest_cost`,
-    /// capped at `BCRYPT_PADDED_COST_MAX`.
+    /// Returns whether the password is correct. After a failure, extra hashing makes the total work
+    /// equal to one bcrypt run at `max_bcrypt_cost`, capped at `BCRYPT_PADDED_COST_MAX`.
     fn verify_password(
         &self,
         password: &[u8],
         stored_hash: Option<&[u8]>,
-        highest_cost: u32,
+        max_bcrypt_cost: u32,
     ) -> bool {
-        let padded_cost = highest_cost.clamp(4, BCRYPT_PADDED_COST_MAX);
+        let padded_cost = max_bcrypt_cost.clamp(4, BCRYPT_PADDED_COST_MAX);
         let hash_and_cost = stored_hash
             .and_then(|hash| std::str::from_utf8(hash).ok())
             .and_then(|hash| Some((hash, parse_bcrypt_cost(hash.as_bytes())?)));
-        let Some((stored_hash, cost)) = hash_and_cost else {
-            self.hash_for_timing(password, padded_cost);
+        let Some((stored_hash, bcrypt_cost)) = hash_and_cost else {
+            self.compute_dummy_hash(password, padded_cost);
             return false;
         };
 
         match bcrypt::verify(password, stored_hash) {
             Ok(true) => {
-                self.record_rounds(cost);
+                self.count_bcrypt_rounds(bcrypt_cost);
                 return true;
             }
             Ok(false) => {
-                self.record_rounds(cost);
+                self.count_bcrypt_rounds(bcrypt_cost);
                 // Together with the verification above, the rounds add up to
                 // 2^cost + 2^cost + 2^(cost+1) + ... + 2^(padded_cost-1) = 2^padded_cost.
-                for extra_cost in cost..padded_cost {
-                    self.hash_for_timing(password, extra_cost);
+                for extra_cost in bcrypt_cost..padded_cost {
+                    self.compute_dummy_hash(password, extra_cost);
                 }
             }
             // The stored value looks like a bcrypt hash, but is invalid.
-            Err(_) => self.hash_for_timing(password, padded_cost),
+            Err(_) => self.compute_dummy_hash(password, padded_cost),
         }
         false
     }
 
     /// Hashes a password and discards the result, to equalize the timing of failed logins.
-    fn hash_for_timing(&self, password: &[u8], cost: u32) {
-        self.record_rounds(cost);
-        let _ = std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16]));
+    fn compute_dummy_hash(&self, password: &[u8], bcrypt_cost: u32) {
+        self.count_bcrypt_rounds(bcrypt_cost);
+        let _ = std::hint::black_box(bcrypt::hash_with_salt(password, bcrypt_cost, [0; 16]));
     }
 
-    fn record_rounds(&self, cost: u32) {
-        self.bcrypt_rounds.fetch_add(1 << cost, Ordering::Relaxed);
+    fn count_bcrypt_rounds(&self, bcrypt_cost: u32) {
+        self.bcrypt_rounds.fetch_add(1 << bcrypt_cost, Ordering::Relaxed);
     }
 }
 
@@ -272,12 +279,12 @@ impl WorkerState {
 pub fn parse_bcrypt_cost(stored_hash: &[u8]) -> Option<u32> {
     let fields = std::str::from_utf8(stored_hash).ok()?.strip_prefix("$2")?;
     let (minor_version, remaining_fields) = fields.split_once('$')?;
-    let (cost, salt_and_digest) = remaining_fields.split_once('$')?;
-    let cost: u32 = cost.parse().ok()?;
+    let (bcrypt_cost, salt_and_digest) = remaining_fields.split_once('$')?;
+    let bcrypt_cost: u32 = bcrypt_cost.parse().ok()?;
 
     let is_valid =
-        minor_version.len() <= 1 && salt_and_digest.len() == 53 && (4..=31).contains(&cost);
-    is_valid.then_some(cost)
+        minor_version.len() <= 1 && salt_and_digest.len() == 53 && (4..=31).contains(&bcrypt_cost);
+    is_valid.then_some(bcrypt_cost)
 }
 
 #[cfg(test)]

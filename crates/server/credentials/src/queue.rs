@@ -1,8 +1,8 @@
 //! Fair queue for the password threads.
 //!
-//! Each origin has its own list of jobs, and the lists are served round-robin, so a flood of logins
-//! from one address cannot starve other clients. When the queue is full, the newest job in the
-//! longest list is rejected.
+//! Each client address ([`ClientOrigin`]) has its own list of jobs. The lists are served
+//! round-robin, so a flood of logins from one address cannot starve other clients. When the queue
+//! is full, the newest job in the longest list is rejected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -62,7 +62,7 @@ impl QueueState {
     }
 
     /// Removes the newest job of the longest list, if that list has more than `threshold` jobs.
-    fn pop_from_longest(&mut self, threshold: usize) -> Option<Job> {
+    fn evict_from_longest_list(&mut self, threshold: usize) -> Option<Job> {
         let longest_list = self.jobs_by_origin.values_mut().max_by_key(|jobs| jobs.len())?;
         if longest_list.len() <= threshold {
             return None;
@@ -86,7 +86,7 @@ impl FairQueue {
         let list_len = state.jobs_by_origin.get(&origin).map_or(0, VecDeque::len);
         let mut evicted_job = None;
         if state.login_count >= Limit::WaitingLogins.as_usize() {
-            evicted_job = state.pop_from_longest(list_len + 1);
+            evicted_job = state.evict_from_longest_list(list_len + 1);
             if evicted_job.is_none() {
                 drop(state);
                 reject_job(job);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn login_flood_from_one_origin_does_not_starve_others() {
+    fn login_flood_from_one_address_does_not_starve_other_clients() {
         let queue = FairQueue::default();
         let log = JobLog::default();
         for job_id in 0..2 * PASSWORDS_WAITING_MAX {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn full_login_queue_is_shared_equally_between_origins() {
+    fn full_login_queue_is_shared_equally_between_client_addresses() {
         let queue = FairQueue::default();
         let log = JobLog::default();
         for job_id in 0..PASSWORDS_WAITING_MAX {

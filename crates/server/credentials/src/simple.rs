@@ -155,33 +155,35 @@ impl TokenTable {
         }
         Limit::SimpleTokens.record_refusal("");
 
-        let dominant_user = self
+        let user_with_most_tokens = self
             .counts_by_user
             .iter()
             .max_by_key(|(_, count)| **count)
             .filter(|(_, count)| **count >= Limit::SimpleTokens.as_usize() / 8)
             .map(|(user, _)| Arc::clone(user));
-        let is_candidate =
-            |entry: &TokenEntry| dominant_user.as_ref().is_none_or(|user| entry.user == *user);
+        let is_evictable = |entry: &TokenEntry| {
+            user_with_most_tokens.as_ref().is_none_or(|user| entry.user == *user)
+        };
 
         let mut expiry_times: Vec<u64> = self
             .tokens
             .values()
-            .filter(|entry| is_candidate(entry))
+            .filter(|entry| is_evictable(entry))
             .map(|entry| entry.expires_at_ms.load(Ordering::Relaxed))
             .collect();
-        let divisor = if dominant_user.is_some() { 2 } else { 8 };
+        let divisor = if user_with_most_tokens.is_some() { 2 } else { 8 };
         let cutoff_index = expiry_times.len() / divisor;
         let (_, &mut cutoff_ms, _) = expiry_times.select_nth_unstable(cutoff_index);
 
         self.retain(|entry| {
-            !is_candidate(entry) || entry.expires_at_ms.load(Ordering::Relaxed) > cutoff_ms
+            !is_evictable(entry) || entry.expires_at_ms.load(Ordering::Relaxed) > cutoff_ms
         });
     }
 }
 
 /// Returns the log index that a member must have applied to recognize `token`, or `None` if it is
 /// not a simple token.
+// RENAME token_index=parse_token_log_index
 pub fn token_index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     // Go's parser accepts only digits, without a sign.
@@ -217,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn revoke_user_keeps_tokens_of_other_users() {
+    fn revoking_tokens_of_one_user_keeps_those_of_other_users() {
         let tokens = SimpleTokens::new(Duration::ZERO);
         for n in 0..10 {
             tokens.issue(if n % 2 == 0 { "even" } else { "odd" }, &format!("t.{n}"), secs(0));
@@ -275,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn token_index_parses_only_simple_tokens() {
+    fn log_index_is_parsed_only_from_valid_simple_tokens() {
         for (token, index) in [
             ("abc.7", Some(7)),
             (".7", Some(7)),

@@ -125,7 +125,7 @@ pub(super) struct JwtKey {
     signer: Option<Signer>,
     verifier: Verifier,
     /// Identifies the key: the public key, or a hash of the secret.
-    identity: Vec<u8>,
+    key_id: Vec<u8>,
 }
 
 enum Signer {
@@ -242,11 +242,11 @@ impl JwtKey {
         }
 
         let key = Box::new(hmac::Key::new(algorithm, secret));
-        let identity = digest::digest(&digest::SHA256, secret).as_ref().to_vec();
+        let key_id = digest::digest(&digest::SHA256, secret).as_ref().to_vec();
         Ok(JwtKey {
             signer: Some(Signer::Hmac(key.clone())),
             verifier: Verifier::Hmac(key),
-            identity,
+            key_id,
         })
     }
 
@@ -270,25 +270,21 @@ impl JwtKey {
 
         let Some((signer, derived_public_der)) = private_key else {
             let public_key = public_key.ok_or(TokenOptionError::MissingKey)?;
-            let identity = to_canonical_der(&public_key, public_file)?;
-            return Ok(JwtKey { signer: None, verifier: Verifier::Public(public_key), identity });
+            let key_id = to_canonical_der(&public_key, public_file)?;
+            return Ok(JwtKey { signer: None, verifier: Verifier::Public(public_key), key_id });
         };
 
         let derived_public_key =
             ParsedPublicKey::new(verify_algorithm, derived_public_der.as_ref())
                 .map_err(|_| private_file.key_error(format.private_key_error))?;
-        let identity = to_canonical_der(&derived_public_key, private_file)?;
+        let key_id = to_canonical_der(&derived_public_key, private_file)?;
         if let Some(public_key) = public_key
-            && to_canonical_der(&public_key, public_file)? != identity
+            && to_canonical_der(&public_key, public_file)? != key_id
         {
             return Err(TokenOptionError::KeyMismatch);
         }
 
-        Ok(JwtKey {
-            signer: Some(signer),
-            verifier: Verifier::Public(derived_public_key),
-            identity,
-        })
+        Ok(JwtKey { signer: Some(signer), verifier: Verifier::Public(derived_public_key), key_id })
     }
 
     /// Signs `message`. Returns `None` if there is no private key or if signing fails.
@@ -320,14 +316,14 @@ impl JwtKey {
         self.signer.is_some()
     }
 
-    /// Returns whether signing is too slow to run on a shard thread.
+    /// Returns whether signing is too slow to run on a request thread.
     pub(super) fn is_signing_slow(&self) -> bool {
         !matches!(self.signer, None | Some(Signer::Hmac(_) | Signer::Ed25519(_)))
     }
 
     /// Returns whether `other` has the same key material, including any private part.
     pub(super) fn is_same_key(&self, other: &JwtKey) -> bool {
-        self.identity == other.identity && self.can_sign() == other.can_sign()
+        self.key_id == other.key_id && self.can_sign() == other.can_sign()
     }
 }
 

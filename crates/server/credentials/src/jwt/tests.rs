@@ -105,7 +105,7 @@ fn parse_jwt_options(flag_value: &str) -> JwtOptions {
     }
 }
 
-fn load_jwt(flag_value: &str) -> Result<JwtProvider, TokenOptionError> {
+fn load_jwt_provider(flag_value: &str) -> Result<JwtProvider, TokenOptionError> {
     JwtProvider::load(parse_jwt_options(flag_value))
 }
 
@@ -114,7 +114,7 @@ fn testdata_path(name: &str) -> String {
 }
 
 #[test]
-fn verify_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
+fn jwt_provider_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
     let directory = KeyDirectory::new();
     let secret_path = directory.write_file("secret", "a secret of the tests of mainstay\n");
     let fixture =
@@ -133,41 +133,46 @@ fn verify_accepts_golang_jwt_tokens_and_rejects_tampered_copies() {
             "PS" => format!("pub-key={}", testdata_path("rsa-pkcs1.pub")),
             _ => format!("pub-key={}", testdata_path(&format!("{method}.pub"))),
         };
-        let jwt = load_jwt(&format!("jwt,sign-method={method},{key_option},ttl=1m")).expect(method);
+        let provider = load_jwt_provider(&format!("jwt,sign-method={method},{key_option},ttl=1m"))
+            .expect(method);
 
-        let claims = jwt.verify(token, NOW);
+        let claims = provider.verify(token, NOW);
         let expected_claims =
             JwtClaims { user: "alice".into(), revision: 7, password_fingerprint: None };
         assert_eq!(claims, Ok(expected_claims), "{method}");
 
         for (_, other_token) in tokens.iter().filter(|(other_method, _)| other_method != method) {
-            assert_eq!(jwt.verify(other_token, NOW), Err(JwtError::WrongSigningMethod), "{method}");
+            assert_eq!(
+                provider.verify(other_token, NOW),
+                Err(JwtError::WrongSigningMethod),
+                "{method}"
+            );
         }
-        assert_tampering_is_rejected(&jwt, token);
+        assert_tampering_is_rejected(&provider, token);
 
         let expiry = Duration::from_secs(4_102_444_800);
-        assert_eq!(jwt.verify(token, expiry), Err(JwtError::Expired), "{method}");
+        assert_eq!(provider.verify(token, expiry), Err(JwtError::Expired), "{method}");
 
-        let sign_result = jwt.sign("alice", 7, b"", NOW);
-        assert_eq!(jwt.can_sign(), method.starts_with("HS"));
-        assert_eq!(sign_result.is_err(), !jwt.can_sign(), "{method}");
+        let sign_result = provider.sign("alice", 7, b"", NOW);
+        assert_eq!(provider.can_sign(), method.starts_with("HS"));
+        assert_eq!(sign_result.is_err(), !provider.can_sign(), "{method}");
     }
 }
 
 /// Asserts that the token is rejected after being modified, truncated or extended.
-fn assert_tampering_is_rejected(jwt: &JwtProvider, token: &str) {
+fn assert_tampering_is_rejected(provider: &JwtProvider, token: &str) {
     for offset in (0..token.len()).step_by(7) {
         let mut bytes = token.to_owned().into_bytes();
         bytes[offset] = if bytes[offset] == b'A' { b'B' } else { b'A' };
         let tampered_token = String::from_utf8(bytes).expect("base64 is ASCII");
-        assert!(jwt.verify(&tampered_token, NOW).is_err(), "{offset}: {tampered_token}");
+        assert!(provider.verify(&tampered_token, NOW).is_err(), "{offset}: {tampered_token}");
     }
 
     for truncated_len in [0, 1, token.len() / 2, token.len() - 1] {
-        assert!(jwt.verify(&token[..truncated_len], NOW).is_err());
+        assert!(provider.verify(&token[..truncated_len], NOW).is_err());
     }
-    assert!(jwt.verify(&format!("{token}.e30"), NOW).is_err());
-    assert_eq!(jwt.verify(&format!("Bearer {token}"), NOW), Err(JwtError::Malformed));
+    assert!(provider.verify(&format!("{token}.e30"), NOW).is_err());
+    assert_eq!(provider.verify(&format!("Bearer {token}"), NOW), Err(JwtError::Malformed));
 }
 
 #[test]
@@ -180,37 +185,43 @@ fn jwt_sign_and_verify_round_trip_with_every_method() {
         let [key_pair, unrelated_pair] =
             rsa_pairs.each_ref().map(|rsa_pair| key_pair_for_method(method, rsa_pair));
         let private_path = directory.write_file("private", &key_pair.private_pem);
-        let jwt = load_jwt(&format!("jwt,sign-method={name},priv-key={private_path},ttl=1m"))
-            .expect(name);
+        let provider =
+            load_jwt_provider(&format!("jwt,sign-method={name},priv-key={private_path},ttl=1m"))
+                .expect(name);
 
-        let token = jwt.sign("älice \"&\"", 1 << 40, b"$2a$hash", NOW).expect(name);
-        let claims = jwt.verify(&token, NOW).expect(name);
+        let token = provider.sign("älice \"&\"", 1 << 40, b"$2a$hash", NOW).expect(name);
+        let claims = provider.verify(&token, NOW).expect(name);
         assert_eq!((&*claims.user, claims.revision), ("älice \"&\"", 1 << 40));
         assert_eq!(claims.password_fingerprint, Some(password_fingerprint(b"$2a$hash")));
 
         // The token expires after `ttl`, whether or not it is cached.
         let ttl = Duration::from_secs(60);
-        assert!(jwt.verify(&token, NOW + ttl - Duration::from_secs(1)).is_ok());
-        assert_eq!(jwt.verify(&token, NOW + ttl), Err(JwtError::Expired), "cached token expires");
-        jwt.verified_tokens.write().clear();
-        assert_eq!(jwt.verify(&token, NOW + ttl), Err(JwtError::Expired));
+        assert!(provider.verify(&token, NOW + ttl - Duration::from_secs(1)).is_ok());
+        assert_eq!(
+            provider.verify(&token, NOW + ttl),
+            Err(JwtError::Expired),
+            "cached token expires"
+        );
+        provider.verified_tokens.write().clear();
+        assert_eq!(provider.verify(&token, NOW + ttl), Err(JwtError::Expired));
 
         // The public key alone can verify but not sign. HMAC methods have no public key.
         if key_pair.public_pem.is_empty() {
             continue;
         }
         let public_path = directory.write_file("public", &key_pair.public_pem);
-        let verifier =
-            load_jwt(&format!("jwt,sign-method={name},pub-key={public_path}")).expect(name);
+        let verifier = load_jwt_provider(&format!("jwt,sign-method={name},pub-key={public_path}"))
+            .expect(name);
         assert_eq!(verifier.verify(&token, NOW), Ok(claims), "{name}: public key only");
         assert_eq!(verifier.sign("a", 1, b"", NOW), Err(JwtSignError::VerifyOnly));
 
         // If both keys are configured, they must match.
         let flag_with_both_keys =
             format!("jwt,sign-method={name},pub-key={public_path},priv-key={private_path}");
-        assert!(load_jwt(&flag_with_both_keys).expect(name).can_sign());
+        assert!(load_jwt_provider(&flag_with_both_keys).expect(name).can_sign());
         directory.write_file("public", &unrelated_pair.public_pem);
-        let error = load_jwt(&flag_with_both_keys).expect_err("keys are from different pairs");
+        let error =
+            load_jwt_provider(&flag_with_both_keys).expect_err("keys are from different pairs");
         assert_eq!(error.to_string(), "auth: public and private keys don't match", "{name}");
     }
 }
@@ -222,7 +233,8 @@ fn jwt_load_rejects_missing_or_unsuitable_keys() {
     let rsa_pair = generate_rsa_pair();
     let ecdsa_pair = generate_ecdsa_pair(JwtSigningMethod::Es256);
     let ed25519_pair = generate_ed25519_pair();
-    let load_error = |flag_value: String| load_jwt(&flag_value).expect_err(&flag_value).to_string();
+    let load_error =
+        |flag_value: String| load_jwt_provider(&flag_value).expect_err(&flag_value).to_string();
 
     for method in JwtSigningMethod::ALL.map(JwtSigningMethod::name) {
         assert_eq!(load_error(format!("jwt,sign-method={method}")), "auth: missing key data");
@@ -262,7 +274,7 @@ fn jwt_load_skips_ec_parameters_block() {
     let pem = format!("{}{}", encode_pem("EC PARAMETERS", &[6, 1, 1]), key_pair.private_pem);
     let key_path = directory.write_file("parameters", pem);
 
-    assert!(load_jwt(&format!("jwt,sign-method=ES256,priv-key={key_path}")).is_ok());
+    assert!(load_jwt_provider(&format!("jwt,sign-method=ES256,priv-key={key_path}")).is_ok());
 }
 
 const NOT_PEM_ERROR: &str = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
@@ -287,42 +299,42 @@ fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
     let directory = KeyDirectory::new();
     let key_pair = generate_rsa_pair();
     let public_path = directory.write_file("public", &key_pair.public_pem);
-    let rsa_jwt =
-        load_jwt(&format!("jwt,sign-method=RS256,pub-key={public_path}")).expect("key is valid");
+    let rsa_provider = load_jwt_provider(&format!("jwt,sign-method=RS256,pub-key={public_path}"))
+        .expect("key is valid");
 
     // Algorithm confusion: sign with the RSA public key as the HMAC secret. Many libraries once
     // accepted such tokens.
     for secret in [key_pair.public_pem.as_bytes(), key_pair.public_pem.trim_end().as_bytes()] {
         assert_eq!(
-            rsa_jwt.verify(&sign_hs256(secret, HS256_HEADER, ALICE_CLAIMS), NOW),
+            rsa_provider.verify(&sign_hs256(secret, HS256_HEADER, ALICE_CLAIMS), NOW),
             Err(JwtError::WrongSigningMethod)
         );
         let mislabeled_token = sign_hs256(secret, r#"{"alg":"RS256"}"#, ALICE_CLAIMS);
-        assert_eq!(rsa_jwt.verify(&mislabeled_token, NOW), Err(JwtError::InvalidSignature));
+        assert_eq!(rsa_provider.verify(&mislabeled_token, NOW), Err(JwtError::InvalidSignature));
     }
 
-    let hmac_jwt = load_hs256_jwt(&directory);
+    let hmac_provider = load_hs256_provider(&directory);
     for alg in ["none", "None", "NONE", "nOnE", "hs256", "HS384", "", "HS256 "] {
         let header = format!(r#"{{"alg":"{alg}"}}"#);
-        for jwt in [&rsa_jwt, &hmac_jwt] {
+        for provider in [&rsa_provider, &hmac_provider] {
             assert_eq!(
-                jwt.verify(&sign_hs256(b"s", &header, ALICE_CLAIMS), NOW),
+                provider.verify(&sign_hs256(b"s", &header, ALICE_CLAIMS), NOW),
                 Err(JwtError::WrongSigningMethod)
             );
             let token = sign_hs256(b"s", &header, ALICE_CLAIMS);
             let (signing_input, _) = token.rsplit_once('.').expect("token has three segments");
             assert_eq!(
-                jwt.verify(&format!("{signing_input}."), NOW),
+                provider.verify(&format!("{signing_input}."), NOW),
                 Err(JwtError::WrongSigningMethod),
                 "{alg}"
             );
-            assert!(jwt.verify(signing_input, NOW).is_err());
+            assert!(provider.verify(signing_input, NOW).is_err());
         }
     }
 
     for header in ["{}", r#"{"alg":1}"#, r#"{"alg":null}"#, r#"{"alg":["HS256"]}"#] {
         assert_eq!(
-            hmac_jwt.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW),
+            hmac_provider.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW),
             Err(JwtError::WrongSigningMethod)
         );
     }
@@ -332,7 +344,7 @@ fn jwt_verify_rejects_algorithm_confusion_and_unsigned_tokens() {
     for signature in ["", "AA", &base64::encode_url(&[0; 32])] {
         let unsigned_token = format!("{signing_input}.{signature}");
         assert_eq!(
-            hmac_jwt.verify(&unsigned_token, NOW),
+            hmac_provider.verify(&unsigned_token, NOW),
             Err(JwtError::InvalidSignature),
             "{signature:?}"
         );
@@ -344,15 +356,17 @@ fn hs256_token(claims: &str) -> String {
 }
 
 /// Loads an HS256 provider with the secret that `hs256_token` signs with.
-fn load_hs256_jwt(directory: &KeyDirectory) -> JwtProvider {
+fn load_hs256_provider(directory: &KeyDirectory) -> JwtProvider {
     let secret_path = directory.write_file("secret", "s");
-    load_jwt(&format!("jwt,sign-method=HS256,priv-key={secret_path}")).expect("key is valid")
+    load_jwt_provider(&format!("jwt,sign-method=HS256,priv-key={secret_path}"))
+        .expect("key is valid")
 }
 
+/// If `alg` is repeated, the last value counts.
 #[test]
-fn jwt_verify_ignores_headers_other_than_last_alg() {
+fn jwt_verification_ignores_header_fields_other_than_alg() {
     let directory = KeyDirectory::new();
-    let jwt = load_hs256_jwt(&directory);
+    let provider = load_hs256_provider(&directory);
 
     for header in [
         r#"{"alg":"HS256"}"#,
@@ -360,19 +374,19 @@ fn jwt_verify_ignores_headers_other_than_last_alg() {
         r#"{"alg":"HS256","typ":7,"kid":"../../etc/passwd","jku":"http://evil.example"}"#,
         r#"{"alg":"none","alg":"HS256"}"#,
     ] {
-        assert!(jwt.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW).is_ok(), "{header}");
+        assert!(provider.verify(&sign_hs256(b"s", header, ALICE_CLAIMS), NOW).is_ok(), "{header}");
     }
 }
 
 #[test]
 fn jwt_verify_checks_exp_and_nbf_like_etcd() {
     let directory = KeyDirectory::new();
-    let jwt = load_hs256_jwt(&directory);
+    let provider = load_hs256_provider(&directory);
     let now_secs = NOW.as_secs();
     let verify_with_claims = |extra_claims: String| {
         let base_claims = r#""username":"alice","revision":7"#;
         let token = hs256_token(&format!("{{{base_claims}{extra_claims}}}"));
-        jwt.verify(&token, NOW).map(|claims| claims.revision)
+        provider.verify(&token, NOW).map(|claims| claims.revision)
     };
 
     assert_eq!(verify_with_claims(String::new()), Ok(7), "etcd does not require exp");
@@ -409,7 +423,7 @@ fn jwt_verify_checks_exp_and_nbf_like_etcd() {
 #[test]
 fn jwt_verify_parses_username_and_revision_like_etcd() {
     let directory = KeyDirectory::new();
-    let jwt = load_hs256_jwt(&directory);
+    let provider = load_hs256_provider(&directory);
 
     for (claims, expected) in [
         (r#"{"revision":7}"#, Err(JwtError::NoUser)),
@@ -423,7 +437,7 @@ fn jwt_verify_parses_username_and_revision_like_etcd() {
         ("", Err(JwtError::Malformed)),
         ("null", Err(JwtError::Malformed)),
     ] {
-        let result = jwt.verify(&hs256_token(claims), NOW).map(|claims| claims.revision);
+        let result = provider.verify(&hs256_token(claims), NOW).map(|claims| claims.revision);
         assert_eq!(result, expected, "{claims}");
     }
 }
@@ -431,32 +445,32 @@ fn jwt_verify_parses_username_and_revision_like_etcd() {
 #[test]
 fn jwt_verify_accepts_long_tokens_and_rejects_malformed_tokens() {
     let directory = KeyDirectory::new();
-    let jwt = load_hs256_jwt(&directory);
+    let provider = load_hs256_provider(&directory);
 
     let groups = "a".repeat(30_000);
     let long_token =
         hs256_token(&format!(r#"{{"username":"a","revision":1,"groups":"{groups}"}}"#));
-    assert_eq!(jwt.verify(&long_token, NOW).expect("token is valid").user, "a");
+    assert_eq!(provider.verify(&long_token, NOW).expect("token is valid").user, "a");
 
     let nested_claims = format!(r#"{{"username":"a","revision":1,"x":{}}}"#, "[".repeat(2000));
-    assert_eq!(jwt.verify(&hs256_token(&nested_claims), NOW), Err(JwtError::Malformed));
+    assert_eq!(provider.verify(&hs256_token(&nested_claims), NOW), Err(JwtError::Malformed));
 
     for token in ["", ".", "..", "...", "a.b.c", "e30.e30.", "\u{0}.\u{0}.\u{0}"] {
-        assert!(jwt.verify(token, NOW).is_err(), "{token:?}");
+        assert!(provider.verify(token, NOW).is_err(), "{token:?}");
     }
 }
 
 #[test]
 fn verified_token_cache_is_bounded() {
     let directory = KeyDirectory::new();
-    let jwt = load_hs256_jwt(&directory);
+    let provider = load_hs256_provider(&directory);
 
     for revision in 0..2 * JWTS_CACHED_MAX {
         let token = hs256_token(&format!(r#"{{"username":"a","revision":{revision}}}"#));
-        assert_eq!(jwt.verify(&token, NOW).map(|claims| claims.revision), Ok(revision as u64));
+        assert_eq!(provider.verify(&token, NOW).map(|claims| claims.revision), Ok(revision as u64));
     }
 
-    assert!(jwt.verified_tokens.read().len() <= JWTS_CACHED_MAX);
+    assert!(provider.verified_tokens.read().len() <= JWTS_CACHED_MAX);
 }
 
 #[test]
@@ -468,44 +482,55 @@ fn jwt_key_reload_keeps_old_tokens_valid_until_expiry() {
     let public_path = directory.write_file("public", &old_pair.public_pem);
     let flag_value =
         format!("jwt,sign-method=ES256,pub-key={public_path},priv-key={private_path},ttl=1m");
-    let jwt = load_jwt(&flag_value).expect("keys are valid");
-    let after_secs = |secs| NOW + Duration::from_secs(secs);
-    let old_token = jwt.sign("alice", 7, b"", NOW).expect("signing succeeds");
+    let provider = load_jwt_provider(&flag_value).expect("keys are valid");
+    let time_after_secs = |secs| NOW + Duration::from_secs(secs);
+    let old_token = provider.sign("alice", 7, b"", NOW).expect("signing succeeds");
 
     // With only one of the two files replaced, the old keys stay in use.
     directory.write_file("private", &new_pair.private_pem);
-    jwt.reload_changed_keys(|| after_secs(1));
-    assert!(jwt.verify(&old_token, after_secs(1)).is_ok());
+    provider.reload_changed_keys(|| time_after_secs(1));
+    assert!(provider.verify(&old_token, time_after_secs(1)).is_ok());
 
     // Once both files are replaced, new tokens are signed with the new key.
     directory.write_file("public", &new_pair.public_pem);
-    jwt.reload_changed_keys(|| after_secs(2));
-    let new_token = jwt.sign("alice", 8, b"", after_secs(2)).expect("signing succeeds");
-    assert!(jwt.verify(&old_token, after_secs(3)).is_ok(), "existing tokens stay valid");
+    provider.reload_changed_keys(|| time_after_secs(2));
+    let new_token = provider.sign("alice", 8, b"", time_after_secs(2)).expect("signing succeeds");
+    assert!(provider.verify(&old_token, time_after_secs(3)).is_ok(), "existing tokens stay valid");
     assert_eq!(
-        load_jwt(&flag_value).expect("keys are valid").verify(&old_token, after_secs(3)),
+        load_jwt_provider(&flag_value)
+            .expect("keys are valid")
+            .verify(&old_token, time_after_secs(3)),
         Err(JwtError::InvalidSignature)
     );
     assert!(
-        load_jwt(&flag_value).expect("keys are valid").verify(&new_token, after_secs(3)).is_ok()
+        load_jwt_provider(&flag_value)
+            .expect("keys are valid")
+            .verify(&new_token, time_after_secs(3))
+            .is_ok()
     );
-    assert!(jwt.verify(&new_token, after_secs(3)).is_ok());
-    assert_eq!(jwt.verify(&old_token, after_secs(60)), Err(JwtError::Expired));
+    assert!(provider.verify(&new_token, time_after_secs(3)).is_ok());
+    assert_eq!(provider.verify(&old_token, time_after_secs(60)), Err(JwtError::Expired));
 
     // A token forged with the previous key must not outlive the tokens issued before the reload.
     let stolen_key_path = directory.write_file("thief", &old_pair.private_pem);
-    let attacker = load_jwt(&format!("jwt,sign-method=ES256,priv-key={stolen_key_path},ttl=1m"))
-        .expect("key is valid");
-    let forged_token = attacker.sign("root", 9, b"", after_secs(30)).expect("signing succeeds");
-    assert_eq!(jwt.verify(&forged_token, after_secs(30)), Err(JwtError::InvalidSignature));
-    let short_lived_token = attacker.sign("root", 9, b"", after_secs(2)).expect("signing succeeds");
-    assert!(jwt.verify(&short_lived_token, after_secs(4)).is_ok());
-    assert!(jwt.verify(&short_lived_token, after_secs(63)).is_err());
+    let attacker =
+        load_jwt_provider(&format!("jwt,sign-method=ES256,priv-key={stolen_key_path},ttl=1m"))
+            .expect("key is valid");
+    let forged_token =
+        attacker.sign("root", 9, b"", time_after_secs(30)).expect("signing succeeds");
+    assert_eq!(
+        provider.verify(&forged_token, time_after_secs(30)),
+        Err(JwtError::InvalidSignature)
+    );
+    let short_lived_token =
+        attacker.sign("root", 9, b"", time_after_secs(2)).expect("signing succeeds");
+    assert!(provider.verify(&short_lived_token, time_after_secs(4)).is_ok());
+    assert!(provider.verify(&short_lived_token, time_after_secs(63)).is_err());
 
     // Rewriting a file with the same content has no effect.
     directory.write_file("public", &new_pair.public_pem);
-    jwt.reload_changed_keys(|| after_secs(5));
-    assert!(jwt.verify(&new_token, after_secs(5)).is_ok());
-    let previous_key_expiry = jwt.keys.load().previous.as_ref().map(|key| key.expires_at_secs);
-    assert_eq!(previous_key_expiry, Some(after_secs(63).as_secs()));
+    provider.reload_changed_keys(|| time_after_secs(5));
+    assert!(provider.verify(&new_token, time_after_secs(5)).is_ok());
+    let previous_key_expiry = provider.keys.load().previous.as_ref().map(|key| key.expires_at_secs);
+    assert_eq!(previous_key_expiry, Some(time_after_secs(63).as_secs()));
 }

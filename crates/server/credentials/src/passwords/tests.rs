@@ -53,7 +53,7 @@ fn password_check_accepts_only_matching_password() {
 }
 
 #[test]
-fn hash_rejects_password_over_72_bytes() {
+fn password_hashing_rejects_password_over_72_bytes() {
     let hasher = PasswordHasher::new(4);
     block_on(async {
         let long_password = "x".repeat(PASSWORD_BYTES_MAX + 1);
@@ -112,7 +112,7 @@ fn successful_login_is_cached_until_password_changes() {
         }
         assert_eq!(hasher.bcrypt_rounds(), rounds_before, "cached logins skip bcrypt");
 
-        // The same password has a new hash, so the cached entry does not match.
+        // Hashing the same password again uses a new salt, so the cached login no longer matches.
         let new_hash = hasher.hash("secret".into()).await.expect("hashing succeeds");
         let login_after_rehash =
             LoginAttempt { stored_hash: Some(new_hash.as_bytes()), ..correct_login };
