@@ -1,8 +1,8 @@
 //! Client for Kubernetes KMS v2 plugins (`k8s.io/kms/apis/v2/api.proto`).
 //!
-//! A process has the plugin encrypt one data key, and reuses it until the plugin rotates its own
-//! key. Encryption therefore continues if the plugin becomes unavailable later, and a restore needs
-//! only a few calls.
+//! Each process generates one data key and asks the plugin to encrypt it. The data key is reused
+//! until the plugin rotates its master key. Encryption therefore continues if the plugin becomes
+//! unavailable later, and a restore needs only a few calls to the plugin.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -91,15 +91,15 @@ impl KmsPlugin {
 
     /// Returns the data key for a new file, with the encoded request that decrypts it.
     pub(crate) fn data_key(&self) -> Result<(Vec<u8>, WrappingKey), EncryptionKeyError> {
-        let mut slot = self.active_key.lock();
-        let active_key = match &mut *slot {
+        let mut active_key_guard = self.active_key.lock();
+        let active_key = match &mut *active_key_guard {
             Some(active_key) => active_key,
-            None => slot.insert(self.generate_data_key()?),
+            None => active_key_guard.insert(self.generate_data_key()?),
         };
 
         if active_key.checked_at.elapsed() >= STATUS_INTERVAL {
             active_key.checked_at = Instant::now();
-            match self.renew_if_rotated(&active_key.request.key_id) {
+            match self.renew_data_key_if_rotated(&active_key.request.key_id) {
                 Ok(Some(new_key)) => *active_key = new_key,
                 Ok(None) => {}
                 Err(error) => tracing::warn!(%error, "the previous data key stays in use"),
@@ -109,8 +109,11 @@ impl KmsPlugin {
     }
 
     /// Generates a new data key if the plugin no longer uses the key `key_id`.
-    fn renew_if_rotated(&self, key_id: &str) -> Result<Option<DataKey>, EncryptionKeyError> {
-        let status: StatusResponse = self.call("Status", ())?;
+    fn renew_data_key_if_rotated(
+        &self,
+        key_id: &str,
+    ) -> Result<Option<DataKey>, EncryptionKeyError> {
+        let status: StatusResponse = self.call_plugin("Status", ())?;
         if status.key_id == key_id {
             return Ok(None);
         }
@@ -122,11 +125,11 @@ impl KmsPlugin {
         let uid = hex::encode(random_bytes::<16>());
         let encrypt_request = EncryptRequest { plaintext: plaintext.clone(), uid: uid.clone() };
         let EncryptResponse { ciphertext, key_id, annotations } =
-            self.call("Encrypt", encrypt_request)?;
+            self.call_plugin("Encrypt", encrypt_request)?;
 
         // Test decryption now, or an encrypt-only KMS key would go unnoticed until a restore.
         let request = DecryptRequest { ciphertext, uid, key_id, annotations };
-        let response: DecryptResponse = self.call("Decrypt", request.clone())?;
+        let response: DecryptResponse = self.call_plugin("Decrypt", request.clone())?;
         let key =
             WrappingKey::new(&plaintext).filter(|_| response.plaintext == plaintext).ok_or_else(
                 || self.plugin_error("it returned different bytes when decrypting a key".into()),
@@ -144,7 +147,7 @@ impl KmsPlugin {
         }
 
         let Ok(request) = DecryptRequest::decode(encoded_request) else { return Ok(None) };
-        let response: DecryptResponse = self.call("Decrypt", request)?;
+        let response: DecryptResponse = self.call_plugin("Decrypt", request)?;
         let Some(key) = WrappingKey::new(&response.plaintext) else { return Ok(None) };
 
         let mut key_cache = self.key_cache.lock();
@@ -155,12 +158,12 @@ impl KmsPlugin {
         Ok(Some(key))
     }
 
-    fn call<Request: Message + 'static, Response: Message + Default + 'static>(
+    fn call_plugin<Request: Message + 'static, Response: Message + Default + 'static>(
         &self,
         method: &str,
         request: Request,
     ) -> Result<Response, EncryptionKeyError> {
-        let rpc = async {
+        let rpc_future = async {
             let client = Client::connect(&self.endpoint, &ClientOptions::default()).await?;
             let mut grpc = tonic::client::Grpc::new(client.transport());
             grpc.ready().await?;
@@ -171,7 +174,7 @@ impl KmsPlugin {
         };
         let block_on_rpc = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, rpc).await })?
+            runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, rpc_future).await })?
         };
 
         // Use a separate thread, because `block_on` panics if the caller is inside another runtime.

@@ -4,6 +4,9 @@
 //! own header stanza, so any one of them can decrypt the file. The keys are symmetric, so only
 //! someone who holds one can create a valid file.
 //!
+//! The key file lists *providers*, as in Kubernetes: `aesgcm` (local keys), `kms` (a plugin) and
+//! `identity` (no encryption).
+//!
 //! The crate works on byte streams, and knows neither what they contain nor where they are stored.
 //! Start reading at [`EncryptionKeys`].
 
@@ -26,7 +29,8 @@ use stanzas::{FileKeyUnwrapper, FileKeyWrapper};
 
 /// The first bytes of an encrypted file.
 const MAGIC: &[u8] = b"age-encryption.org/";
-/// Maximum length of a header. A KMS plugin may return 32 KiB of annotations.
+/// Maximum length of an age header. It is large because each KMS plugin may add 32 KiB of
+/// annotations.
 const HEADER_BYTES_MAX: u64 = 256 << 10;
 
 /// Returns whether the file starts with the age magic bytes.
@@ -74,13 +78,13 @@ impl EncryptionKeys {
         let mut cache = self.cache.lock();
         match &mut *cache {
             None => {
-                let file = FileReloader::new([path]);
+                let reloader = FileReloader::new([path]);
                 let providers = Arc::new(KeyProviders::read(path)?);
-                *cache = Some((file, Arc::clone(&providers)));
+                *cache = Some((reloader, Arc::clone(&providers)));
                 Ok(providers)
             }
-            Some((file, providers)) => {
-                match file.reload(|| KeyProviders::read(path)) {
+            Some((reloader, providers)) => {
+                match reloader.reload(|| KeyProviders::read(path)) {
                     None => {}
                     Some(Ok(new_providers)) => *providers = Arc::new(new_providers),
                     Some(Err(error)) => tracing::warn!(%error, "the previous keys stay in use"),
@@ -90,7 +94,8 @@ impl EncryptionKeys {
         }
     }
 
-    /// Returns a writer that encrypts to `output`. The caller must call [`EncryptingWriter::finish`].
+    /// Returns a writer that encrypts to `output`. The caller must call
+    /// [`EncryptingWriter::finish`].
     ///
     /// # Errors
     /// Fails if the key file or a KMS plugin provides no key, or if the header cannot be written.
@@ -164,7 +169,8 @@ impl ArchiveCipher for EncryptionKeys {
         match (is_plaintext, &self.path) {
             (true, _) if providers.reads_plaintext => return Ok(Box::new(full_input)),
             (true, _) if is_truncated => return Err(invalid_data("it is truncated")),
-            // Otherwise, anyone with write access to the store could substitute forged objects.
+            // Reject plaintext, or anyone with write access to the store could substitute forged
+            // objects.
             (true, _) => {
                 return Err(permission_denied(
                     "it is not encrypted, and the key file lacks `identity`",

@@ -53,15 +53,16 @@ impl WrappingKey {
 }
 
 /// Encodes a stanza argument in hex, prefixed with `x` because age forbids empty arguments.
-fn encode_argument(bytes: impl AsRef<[u8]>) -> String {
+fn encode_stanza_argument(bytes: impl AsRef<[u8]>) -> String {
     format!("x{}", hex::encode(bytes))
 }
 
-fn decode_argument(stanza: &Stanza, index: usize) -> Option<Vec<u8>> {
+fn decode_stanza_argument(stanza: &Stanza, index: usize) -> Option<Vec<u8>> {
     hex::decode(stanza.args.get(index)?.strip_prefix('x')?).ok()
 }
 
-/// Returns a human-readable name for a stanza's key, or `None` if Mainstay did not write it.
+/// Returns a human-readable name for a stanza's key, or `None` if Mainstay did not write the
+/// stanza.
 fn key_name(tag: &str, arguments: &[impl AsRef<str>]) -> Option<String> {
     let argument_bytes =
         |index: usize| hex::decode(arguments.get(index)?.as_ref().strip_prefix('x')?).ok();
@@ -106,12 +107,12 @@ impl FileKeyWrapper {
     pub(crate) fn new(providers: &KeyProviders) -> Result<FileKeyWrapper, EncryptionKeyError> {
         let mut templates = Vec::new();
         for (name, key) in &providers.keys {
-            let args = vec![encode_argument(name)];
+            let args = vec![encode_stanza_argument(name)];
             templates.push(StanzaTemplate { tag: AES_GCM_TAG, args, key: key.clone() });
         }
         for plugin in &providers.plugins {
             let (request, key) = plugin.data_key()?;
-            let args = vec![encode_argument(&plugin.name), encode_argument(request)];
+            let args = vec![encode_stanza_argument(&plugin.name), encode_stanza_argument(request)];
             templates.push(StanzaTemplate { tag: KMS_TAG, args, key });
         }
         Ok(FileKeyWrapper { templates })
@@ -167,8 +168,8 @@ impl age::Identity for FileKeyUnwrapper<'_> {
                 .map(Ok);
         }
 
-        let name = decode_argument(stanza, 0)?;
-        let request = decode_argument(stanza, 1)?;
+        let name = decode_stanza_argument(stanza, 0)?;
+        let request = decode_stanza_argument(stanza, 1)?;
         let plugin = self.providers.plugins.iter().find(|plugin| plugin.name.as_bytes() == name)?;
         match plugin.decrypt(&request) {
             Ok(data_key) => data_key?.unwrap_file_key(&stanza.body).map(Ok),

@@ -55,7 +55,7 @@ fn decrypt_accepts_any_listed_key_and_rejects_others() {
 }
 
 #[test]
-fn plaintext_requires_identity_provider() {
+fn unencrypted_data_is_accepted_only_if_key_file_lists_identity() {
     assert!(decrypt_with(&[KEY_A], b"plain").is_err());
     assert_eq!(decrypt_with(&[KEY_A, IDENTITY], b"plain").unwrap(), b"plain");
     assert_ne!(encrypt_with(&[KEY_A, IDENTITY], b"plain").unwrap(), b"plain");
@@ -120,8 +120,9 @@ async fn serve_plugin(socket: tokio::net::UnixStream) -> Option<()> {
     }
 }
 
+/// A writer that already has its data key also keeps encrypting during the outage.
 #[test]
-fn kms_outage_allows_encryption_and_is_not_reported_as_corruption() {
+fn kms_outage_is_not_reported_as_corruption() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("kms.sock");
     let kms_provider = format!(
@@ -143,7 +144,7 @@ fn kms_outage_allows_encryption_and_is_not_reported_as_corruption() {
         b"x"
     );
 
-    // Every release must read this file (docs/stability.md).
+    // This file was written by release 0.1.0, and must stay readable (docs/stability.md).
     let released_file = include_bytes!("../testdata/kms-0.1.0.age");
     assert_eq!(decrypt_with(&[&kms_provider], released_file).unwrap(), b"kept");
 
