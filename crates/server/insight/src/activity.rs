@@ -1,4 +1,8 @@
 //! A member's activity over the last day: traffic, writers, slow requests, delays and events.
+//!
+//! Traffic is stored as *periods* (`pb::Period`), each with the statistics of one time interval. A
+//! period is *open* while counts are still added to it, and *closed* afterwards. Each
+//! [`ResolutionTier`] stores the same traffic with a different interval length.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
@@ -12,40 +16,41 @@ use mainstay_types::limits::{
 };
 
 use crate::period::{encode_period, merge_periods, trim_period};
-use crate::traffic::{RevisionWriter, TrafficStripe, keep_slowest};
+use crate::traffic::{RevisionWriter, TrafficStripe, keep_slowest_requests};
 
 /// Identical events within this many milliseconds are merged into one.
 const REPEAT_WINDOW_MS: i64 = 60_000;
-/// Maximum number of periods that a request can ask for.
+/// Maximum number of time intervals into which a request can divide its time range.
 const PERIODS_MAX: u32 = 120;
-/// Size limit of an open period, as a multiple of the limit for a closed one.
+/// How many times larger an interval's statistics may be while they are still being collected.
 const OPEN_PERIOD_SIZE_FACTOR: usize = 4;
 
-/// A finished period, stored in encoded form to bound its memory use.
-struct ClosedPeriod {
+/// The statistics of a finished time interval, stored in encoded form to bound their memory use.
+struct EncodedPeriodStats {
     start: i64,
     end: i64,
     revision: i64,
     bytes: Box<[u8]>,
 }
 
-/// A bounded series of periods of the same duration.
+/// A bounded time series of statistics, in which all intervals have the same length.
 struct ResolutionTier {
     period_ms: i64,
     periods_max: usize,
-    closed_periods: VecDeque<ClosedPeriod>,
+    closed_periods: VecDeque<EncodedPeriodStats>,
     open_period: Option<pb::Period>,
 }
 
 impl ResolutionTier {
     fn push(&mut self, period: pb::Period) {
         let mut open_period = merge_periods(self.open_period.take().into_iter().chain([period]));
-        let start = open_period.start;
-        let end = open_period.end;
+        let start_ms = open_period.start;
+        let end_ms = open_period.end;
         let revision = open_period.revision;
 
-        // A clock that has jumped backwards also closes the period.
-        if (1..self.period_ms).contains(&(end - start)) {
+        // Keep collecting until the interval has its full length, or the clock has jumped
+        // backwards.
+        if (1..self.period_ms).contains(&(end_ms - start_ms)) {
             trim_period(&mut open_period, OPEN_PERIOD_SIZE_FACTOR * INSIGHT_PERIOD_BYTES_MAX);
             self.open_period = Some(open_period);
             return;
@@ -54,12 +59,12 @@ impl ResolutionTier {
         let bytes = encode_period(open_period, INSIGHT_PERIOD_BYTES_MAX);
         push_bounded(
             &mut self.closed_periods,
-            ClosedPeriod { start, end, revision, bytes },
+            EncodedPeriodStats { start: start_ms, end: end_ms, revision, bytes },
             self.periods_max,
         );
     }
 
-    fn oldest_time(&self) -> i64 {
+    fn oldest_start_ms(&self) -> i64 {
         self.closed_periods
             .front()
             .map(|period| period.start)
@@ -79,7 +84,8 @@ fn push_bounded<T>(items: &mut VecDeque<T>, item: T, capacity: usize) {
 pub struct ActivityHistory {
     /// The same traffic at three resolutions, finest first.
     tiers: [ResolutionTier; 3],
-    /// The requests since the last period closed, with the member's state at that time.
+    /// The requests of the current time interval, and the member's state at the start of the
+    /// interval.
     current_period: pb::Period,
     current_slow_requests: Vec<pb::SlowRequest>,
     writers: VecDeque<RevisionWriter>,
@@ -93,7 +99,7 @@ pub struct ActivityHistory {
 impl ActivityHistory {
     pub(crate) fn new(event_receiver: Receiver<pb::Event>, now_ms: i64) -> ActivityHistory {
         let new_tier = |(seconds, periods_max): (i64, usize)| ResolutionTier {
-            // Allow for timer jitter, which can end a period slightly early.
+            // Subtract half a second, because timer jitter can end an interval slightly early.
             period_ms: seconds * 1000 - 500,
             periods_max,
             closed_periods: VecDeque::new(),
@@ -123,7 +129,7 @@ impl ActivityHistory {
             stripe_periods.extend(stripe.into_period());
         }
 
-        keep_slowest(&mut self.current_slow_requests);
+        keep_slowest_requests(&mut self.current_slow_requests);
         self.current_period = merge_periods(
             stripe_periods.into_iter().chain([std::mem::take(&mut self.current_period)]),
         );
@@ -155,8 +161,8 @@ impl ActivityHistory {
         }
     }
 
-    /// Closes the current period. `state` provides its start and end times, and all the fields that
-    /// are not derived from requests.
+    /// Finishes the statistics of the current time interval. `state` provides the start and end
+    /// times, and all the fields that are not derived from requests.
     pub fn close_period(&mut self, state: pb::Period, delays: impl IntoIterator<Item = pb::Delay>) {
         let pb::Period {
             end,
@@ -240,16 +246,17 @@ impl ActivityHistory {
         let span_ms = i64::from(request.seconds) * 1000;
         let start_ms = end_ms - span_ms;
 
-        // Use the finest tier that reaches back far enough, or else the one that reaches furthest.
+        // Use the finest resolution that covers the requested time range, or else the one with the
+        // oldest data.
         let covers_span = |tier: &&ResolutionTier| {
             let tolerance_ms = tier.period_ms.min(span_ms / 20);
-            tier.oldest_time() < start_ms + tolerance_ms
+            tier.oldest_start_ms() < start_ms + tolerance_ms
         };
         let tier = self
             .tiers
             .iter()
             .find(covers_span)
-            .or(self.tiers.iter().min_by_key(|tier| tier.oldest_time()))
+            .or(self.tiers.iter().min_by_key(|tier| tier.oldest_start_ms()))
             .expect("there is at least one tier");
 
         let overlaps_span = |start: i64, end: i64| end > start_ms && start <= end_ms;
@@ -303,13 +310,15 @@ impl ActivityHistory {
         writers
     }
 
-    /// Returns the end of the shortest period in which the member reached `revision`, or 0.
+    /// Estimates when `revision` was written, as the end of the shortest recorded time interval
+    /// that contains the write. Returns 0 if the time is unknown.
     fn estimate_revision_time(&self, revision: i64) -> i64 {
         let search_tier = |tier: &ResolutionTier| {
             let index = tier.closed_periods.partition_point(|period| period.revision < revision);
             let previous_period = tier.closed_periods.get(index.checked_sub(1)?)?;
             let period = tier.closed_periods.get(index)?;
-            // A gap means that the member was down, and the write may have happened during it.
+            // A gap between the intervals means that the member was down. The write may have
+            // happened during the downtime, so its time is unknown.
             (period.start - previous_period.end < 1000).then_some(period.end)
         };
         self.tiers.iter().find_map(search_tier).unwrap_or(0)
@@ -327,8 +336,8 @@ impl ActivityHistory {
         activity.encode_to_vec()
     }
 
-    /// Loads the output of [`ActivityHistory::save`]. Call this before closing the first period. Input that
-    /// cannot be decoded is ignored.
+    /// Loads the output of [`ActivityHistory::save`]. Call this before closing the first period.
+    /// Input that cannot be decoded is ignored.
     pub fn load(&mut self, bytes: &[u8]) {
         let Ok(activity) = pb::ActivityResponse::decode(bytes) else { return };
 
@@ -336,9 +345,10 @@ impl ActivityHistory {
             for period in &activity.periods {
                 tier.push(period.clone());
             }
-            // Close the last period, so that it does not span the time when the member was down.
+            // Finish the last loaded interval, so that it does not span the time when the member
+            // was down.
             if let Some(open_period) = tier.open_period.take() {
-                let closed_period = ClosedPeriod {
+                let closed_period = EncodedPeriodStats {
                     start: open_period.start,
                     end: open_period.end,
                     revision: open_period.revision,

@@ -10,7 +10,8 @@ use mainstay_types::KeyRange;
 
 use crate::tally::{PrefixUsageTally, row_limit, row_name};
 
-/// Maximum number of keys visited per row. Beyond that, the index's subtree sums are cheaper.
+/// Maximum number of keys visited per report row. The remaining keys of the row are counted from
+/// the sizes that the index stores per subtree, which is cheaper.
 const WALKED_KEYS_MAX: usize = 32;
 
 /// Returns the `key` and `range_end` that select all keys with `prefix`.
@@ -37,21 +38,21 @@ pub fn report_usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageRe
     let (start, end) = prefix_range(&request.prefix);
     let mut remaining_range = KeyRange::from_wire(start, end);
 
-    // Each iteration visits keys until it reaches a large row. It then adds the rest of that row
-    // from the subtree sums, and continues after the row.
+    // Each iteration visits keys one by one until it reaches a report row with many keys. It adds
+    // the rest of that row from the index's per-subtree sizes, and continues after the row.
     loop {
-        let mut current_row = Vec::new();
-        let mut visited_keys = 0;
+        let mut current_row_name = Vec::new();
+        let mut visited_key_count = 0;
         let mut first_unvisited_key = None;
         index.walk_summaries(&remaining_range, &mut |key, summary| {
             let (name, covers_prefix) = tally.row_for_key(key);
-            if name != current_row {
-                current_row.clear();
-                current_row.extend_from_slice(name);
-                visited_keys = 0;
+            if name != current_row_name {
+                current_row_name.clear();
+                current_row_name.extend_from_slice(name);
+                visited_key_count = 0;
             }
-            visited_keys += 1;
-            if covers_prefix && visited_keys > WALKED_KEYS_MAX {
+            visited_key_count += 1;
+            if covers_prefix && visited_key_count > WALKED_KEYS_MAX {
                 first_unvisited_key = Some(Bytes::copy_from_slice(key));
                 return Break(());
             }
@@ -60,10 +61,13 @@ pub fn report_usage(index: &KeyIndex, request: &pb::UsageRequest) -> pb::UsageRe
         });
         let Some(key) = first_unvisited_key else { return tally.finish() };
 
-        // A group can be wider than the requested prefix, but the caller may lack permission to
-        // read outside that prefix.
-        let row_prefix: &[u8] =
-            if current_row.len() < request.prefix.len() { &request.prefix } else { &current_row };
+        // A key group can be wider than the requested prefix. Count only the keys under that
+        // prefix, because the caller may lack permission to read the others.
+        let row_prefix: &[u8] = if current_row_name.len() < request.prefix.len() {
+            &request.prefix
+        } else {
+            &current_row_name
+        };
         let (_, end) = prefix_range(row_prefix);
         tally.add(&key, index.sizes(&KeyRange::from_wire(key.clone(), end.clone())));
         if *end == [0] {

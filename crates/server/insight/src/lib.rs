@@ -1,13 +1,19 @@
 //! Statistics about a member's clients and keys (`docs/design/insight.md`).
 //!
-//! Request threads record their requests in [`InsightCollector`] without ever blocking on it. Once per
-//! second, a background thread moves their counts into [`ActivityHistory`]. The crate also builds reports from
-//! the key index, and holds the settings that can change at runtime.
+//! Request threads record their requests in [`InsightCollector`] without ever blocking on it. Once
+//! per second, a background thread moves their counts into [`ActivityHistory`]. The crate also
+//! builds reports from the key index, and holds the settings that can change at runtime.
 //!
 //! Nothing here is replicated, so neither Raft nor the applier may depend on it. The crate does not
 //! decode values and must not know Kubernetes types.
 //!
-//! Start reading at [`InsightCollector::count`] for traffic, and at [`usage`] for key reports.
+//! Three terms are used throughout:
+//! - A *period* (`pb::Period`) holds the statistics of one time interval.
+//! - A *stripe* is one of several separately locked sets of counters, which reduce contention.
+//! - A *key group* is the prefix under which a key is counted; see [`key_group`].
+//!
+//! Start reading at [`InsightCollector::record_request`] for traffic, and at [`report_usage`] for
+//! key reports.
 //!
 //! All timestamps are in milliseconds since the Unix epoch.
 
@@ -116,13 +122,13 @@ impl InsightCollector {
         Some(Arc::clone(clients.get(name.trim_start()).unwrap_or(&self.other_clients)))
     }
 
-    /// Returns the fallback name to use when [`InsightCollector::client`] returns `None`.
+    /// Returns the fallback name to use when [`InsightCollector::intern_client`] returns `None`.
     pub fn other_clients(&self) -> &Arc<str> {
         &self.other_clients
     }
 
-    /// Counts a completed request, unless all tables are locked. `shard` selects the table to try
-    /// first, which keeps threads from contending.
+    /// Counts a completed request, unless every set of counters is locked. `shard` selects the set
+    /// to try first, which keeps threads from contending.
     pub fn record_request(&self, shard: usize, request: &CompletedRequest<'_>) {
         if let Some(mut stripe) = self.try_lock_stripe(shard) {
             stripe.record_request(request);
@@ -136,7 +142,8 @@ impl InsightCollector {
         }
     }
 
-    /// Locks the first available stripe. Never waits, because a lock holder may stall for minutes.
+    /// Locks the first available set of counters. Never waits, because a lock holder may stall for
+    /// minutes.
     fn try_lock_stripe(&self, shard: usize) -> Option<MutexGuard<'_, TrafficStripe>> {
         (0..INSIGHT_STRIPES)
             .find_map(|offset| self.stripes[(shard + offset) % INSIGHT_STRIPES].try_lock())
@@ -147,7 +154,7 @@ impl InsightCollector {
     pub fn lock_history(&self) -> Option<MutexGuard<'_, ActivityHistory>> {
         let mut history = self.history.try_lock_for(HISTORY_LOCK_TIMEOUT)?;
 
-        // A stripe that is locked right now is collected by a later call.
+        // Skip counters that are locked right now. A later call collects them.
         let stripes = self.stripes.iter().filter_map(|stripe| {
             let mut guard = stripe.try_lock()?;
             Some(std::mem::take(&mut *guard))

@@ -1,4 +1,5 @@
-//! Arithmetic on periods of statistics, shared by the member and the diagnostic tools.
+//! Merges and trims *periods* (`pb::Period`), each of which holds the statistics of one time
+//! interval. This code is shared by the member and the diagnostic tools.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -38,12 +39,13 @@ pub fn percentile(buckets: &[u64], quantile: f64) -> Option<u64> {
     None
 }
 
-/// Returns the weight of a traffic row. The lightest rows are dropped first when space runs out.
+/// Combines request and byte counts into one measure of traffic. When space runs out, the rows with
+/// the least traffic are dropped first.
 pub fn traffic_weight(requests: u64, bytes: u64) -> u64 {
     requests + bytes / BYTES_PER_REQUEST
 }
 
-fn add_buckets(sum: &mut Vec<u64>, addend: &[u64]) {
+fn add_histogram(sum: &mut Vec<u64>, addend: &[u64]) {
     sum.resize(sum.len().max(addend.len()), 0);
     for (total, count) in sum.iter_mut().zip(addend) {
         *total += count;
@@ -59,16 +61,16 @@ pub fn add_counts(sum: &mut pb::Counts, addend: Option<&pb::Counts>) {
     sum.request_bytes += addend.request_bytes;
     sum.response_bytes += addend.response_bytes;
     sum.micros += addend.micros;
-    add_buckets(&mut sum.latency, &addend.latency);
+    add_histogram(&mut sum.latency, &addend.latency);
 }
 
-/// Merges consecutive periods into one. They must be ordered oldest first.
+/// Merges the statistics of consecutive time intervals, which must be ordered oldest first.
 pub fn merge_periods(periods: impl IntoIterator<Item = pb::Period>) -> pb::Period {
     let mut sum = pb::Period::default();
     for mut period in periods {
         add_counts(sum.reads.get_or_insert_default(), period.reads.as_ref());
         add_counts(sum.writes.get_or_insert_default(), period.writes.as_ref());
-        add_buckets(&mut sum.syncs, &period.syncs);
+        add_histogram(&mut sum.syncs, &period.syncs);
         sum.groups.append(&mut period.groups);
         sum.keys.append(&mut period.keys);
 
@@ -89,7 +91,8 @@ pub fn merge_periods(periods: impl IntoIterator<Item = pb::Period>) -> pb::Perio
     pb::Period { groups: combine_rows(sum.groups), keys: combine_rows(sum.keys), ..sum }
 }
 
-/// Sums the rows that have the same name, operation and client. Returns the heaviest first.
+/// Sums the rows that have the same name, operation and client, and sorts them by descending
+/// traffic.
 fn combine_rows(rows: Vec<pb::TrafficRow>) -> Vec<pb::TrafficRow> {
     let mut sums = BTreeMap::<_, pb::Counts>::new();
     for row in rows {
@@ -112,23 +115,28 @@ fn combine_rows(rows: Vec<pb::TrafficRow>) -> Vec<pb::TrafficRow> {
     sums.into_iter().map(to_row).collect()
 }
 
-/// Drops the lightest rows of a merged period until the rest fit into `max_bytes`.
+/// Drops the rows with the least traffic until the rest fit into `max_bytes`. The rows must be
+/// sorted, as [`merge_periods`] leaves them.
 pub(crate) fn trim_period(period: &mut pb::Period, max_bytes: usize) {
-    split_off_excess(&mut period.sizes, max_bytes / 8);
-    split_off_excess(&mut period.keys, max_bytes * 3 / 8);
+    split_off_excess_rows(&mut period.sizes, max_bytes / 8);
+    split_off_excess_rows(&mut period.keys, max_bytes * 3 / 8);
 
-    // Merge the dropped rows across clients, so that many light clients still show up in total.
-    let mut light_rows = split_off_excess(&mut period.groups, max_bytes * 3 / 8);
-    for row in &mut light_rows {
+    // Sum the dropped rows across clients, so that many low-traffic clients still appear as a
+    // total.
+    let mut low_traffic_rows = split_off_excess_rows(&mut period.groups, max_bytes * 3 / 8);
+    for row in &mut low_traffic_rows {
         row.client.clear();
     }
-    let mut group_totals = combine_rows(light_rows);
-    split_off_excess(&mut group_totals, max_bytes / 8);
+    let mut group_totals = combine_rows(low_traffic_rows);
+    split_off_excess_rows(&mut group_totals, max_bytes / 8);
     period.groups.append(&mut group_totals);
 }
 
 /// Keeps the leading rows that fit into `max_bytes`, and returns the rest.
-fn split_off_excess<M: mainstay_proto::Message>(rows: &mut Vec<M>, max_bytes: usize) -> Vec<M> {
+fn split_off_excess_rows<M: mainstay_proto::Message>(
+    rows: &mut Vec<M>,
+    max_bytes: usize,
+) -> Vec<M> {
     let mut total_bytes = 0;
     for (index, row) in rows.iter().enumerate() {
         // Allow four bytes for the field tag and the length prefix.
@@ -140,7 +148,7 @@ fn split_off_excess<M: mainstay_proto::Message>(rows: &mut Vec<M>, max_bytes: us
     Vec::new()
 }
 
-/// Trims a period to `max_bytes` and encodes it as protobuf.
+/// Trims the statistics of a time interval to `max_bytes`, and encodes them as protobuf.
 pub(crate) fn encode_period(mut period: pb::Period, max_bytes: usize) -> Box<[u8]> {
     trim_period(&mut period, max_bytes);
     period.encode_to_vec().into()

@@ -80,11 +80,12 @@ impl Default for DynamicSettings {
 impl DynamicSettings {
     /// Initializes the settings from the member's startup configuration.
     pub fn new(config: &Config) -> DynamicSettings {
-        let slow_call = number::format_std_duration(config.warning_unary_request_duration);
+        let slow_call_threshold =
+            number::format_std_duration(config.warning_unary_request_duration);
         let rate = config.tracing.as_ref().map_or(0, |tracing| tracing.sampling_rate).to_string();
         DynamicSettings::from_flag_values([
             &config.log.level,
-            &slow_call,
+            &slow_call_threshold,
             &rate,
             &config.prefix_quota,
         ])
@@ -104,7 +105,8 @@ impl DynamicSettings {
         for (name, value) in
             [LOG_LEVEL, SLOW_CALL, SAMPLING_RATE, PREFIX_QUOTA].into_iter().zip(values)
         {
-            // The logger already has its level, and the configuration has been validated.
+            // Skip the log level, which the logger already has. Parse errors cannot occur, because
+            // the configuration has been validated.
             if name != LOG_LEVEL
                 && let Ok(parsed_value) = parse_setting(name, value)
             {
@@ -160,7 +162,7 @@ impl DynamicSettings {
             request.set.iter().map(|entry| (&entry.name, Some(&entry.value))).chain(resets)
         {
             let Some(setting) = entries.iter_mut().find(|entry| entry.name == *name) else {
-                // The name is unknown, and the parser returns the error for that.
+                // No setting has this name, so `parse_setting` returns `UnknownName`.
                 return parse_setting(name, "").map(drop);
             };
             setting.value = value.unwrap_or(&setting.value_at_start).clone();
@@ -168,12 +170,12 @@ impl DynamicSettings {
             parse_setting(name, &setting.value)?;
         }
 
-        let is_requested = |entry: &pb::Setting| {
+        let is_changed_by_request = |entry: &pb::Setting| {
             request.reset.contains(&entry.name)
                 || request.set.iter().any(|change| change.name == entry.name)
         };
-        for entry in entries.into_iter().filter(is_requested) {
-            self.replace_if(entry, |_| true);
+        for entry in entries.into_iter().filter(is_changed_by_request) {
+            self.replace_setting_if(entry, |_| true);
         }
         Ok(())
     }
@@ -188,11 +190,15 @@ impl DynamicSettings {
                 until: 0,
                 ..old_setting.clone()
             };
-            self.replace_if(new_setting, |current_setting| *current_setting == old_setting);
+            self.replace_setting_if(new_setting, |current_setting| *current_setting == old_setting);
         }
     }
 
-    fn replace_if(&self, new_setting: pb::Setting, predicate: impl Fn(&pb::Setting) -> bool) {
+    fn replace_setting_if(
+        &self,
+        new_setting: pb::Setting,
+        predicate: impl Fn(&pb::Setting) -> bool,
+    ) {
         {
             let _update_guard = self.update_lock.lock();
             let mut entries = self.list();

@@ -12,11 +12,12 @@ use mainstay_types::limits::{INSIGHT_KEY_BYTES_MAX, INSIGHT_ROWS_MAX};
 /// like the API group of a custom resource, the third is included too. A key with fewer directories
 /// is grouped by all of them.
 pub fn key_group(key: &[u8]) -> &[u8] {
-    split_group(key).0
+    let (group, _) = parse_key_group(key);
+    group
 }
 
 /// Returns the group of a key, and whether every key with that prefix is in the same group.
-fn split_group(key: &[u8]) -> (&[u8], bool) {
+fn parse_key_group(key: &[u8]) -> (&[u8], bool) {
     let mut end = usize::from(key.starts_with(b"/"));
     let mut remaining_levels = 2;
     for level in 0.. {
@@ -50,11 +51,11 @@ pub struct PrefixUsageTally {
     total: KeySizes,
     rows: BTreeMap<Bytes, KeySizes>,
     /// Name of the row to which the most recently added key belongs.
-    current_row: Vec<u8>,
-    /// Sizes accumulated for `current_row` that have not been moved to `rows` yet.
+    current_row_name: Vec<u8>,
+    /// Sizes accumulated for the current row that have not been moved to `rows` yet.
     current_sizes: KeySizes,
     /// Size of the largest row that was dropped.
-    dropped_bytes: u64,
+    largest_dropped_row_bytes: u64,
 }
 
 impl PrefixUsageTally {
@@ -64,16 +65,16 @@ impl PrefixUsageTally {
             request,
             total: KeySizes::default(),
             rows: BTreeMap::new(),
-            current_row: Vec::new(),
+            current_row_name: Vec::new(),
             current_sizes: KeySizes::default(),
-            dropped_bytes: 0,
+            largest_dropped_row_bytes: 0,
         }
     }
 
     /// Returns the name of a key's row, and whether the row covers all keys with that prefix.
     pub(crate) fn row_for_key<'k>(&self, key: &'k [u8]) -> (&'k [u8], bool) {
         if self.request.by_group {
-            return split_group(key);
+            return parse_key_group(key);
         }
         let start = self.request.prefix.len().min(key.len());
         let slash_offset = key[start..].iter().position(|byte| *byte == b'/');
@@ -83,10 +84,10 @@ impl PrefixUsageTally {
     /// Adds the sizes of `key`, or the combined sizes of several keys in the same row as `key`.
     pub fn add(&mut self, key: &[u8], sizes: KeySizes) {
         let (name, _) = self.row_for_key(key);
-        if name != self.current_row {
+        if name != self.current_row_name {
             self.flush_current_row();
-            self.current_row.clear();
-            self.current_row.extend_from_slice(name);
+            self.current_row_name.clear();
+            self.current_row_name.extend_from_slice(name);
         }
         self.current_sizes += sizes;
         self.total += sizes;
@@ -94,17 +95,19 @@ impl PrefixUsageTally {
 
     fn flush_current_row(&mut self) {
         let sizes = std::mem::take(&mut self.current_sizes);
-        // Only a group's keys can be non-contiguous, so only a group's row can grow later.
-        let may_grow = || self.request.by_group && self.rows.contains_key(&self.current_row[..]);
-        if sizes.stored_bytes > self.dropped_bytes || may_grow() {
-            *self.rows.entry(row_name(&self.current_row)).or_default() += sizes;
+        // Skip rows that are too small to be reported, unless they add to an existing row. That
+        // happens only with key groups, whose keys need not be contiguous.
+        let is_existing_group_row =
+            || self.request.by_group && self.rows.contains_key(&self.current_row_name[..]);
+        if sizes.stored_bytes > self.largest_dropped_row_bytes || is_existing_group_row() {
+            *self.rows.entry(row_name(&self.current_row_name)).or_default() += sizes;
         }
 
         if self.rows.len() > 2 * INSIGHT_ROWS_MAX {
             let mut sorted_rows = self.take_rows_largest_first();
             let dropped_rows = sorted_rows.split_off(INSIGHT_ROWS_MAX);
             let (_, largest_dropped_sizes) = &dropped_rows[0];
-            self.dropped_bytes = largest_dropped_sizes.stored_bytes;
+            self.largest_dropped_row_bytes = largest_dropped_sizes.stored_bytes;
             self.rows = sorted_rows.into_iter().collect();
         }
     }

@@ -16,7 +16,8 @@ fn put_request<'a>(client: &'a Arc<str>, key: &'a [u8], revision: i64) -> Comple
         is_write: true,
         is_error: false,
         is_conflict: false,
-        bytes: (10, 10),
+        request_bytes: 10,
+        response_bytes: 10,
         duration_micros: 300,
         revision,
     }
@@ -50,7 +51,7 @@ fn key_group_matches_kubernetes_resource_prefix() {
 }
 
 #[test]
-fn request_flood_preserves_hot_key_and_exact_totals() {
+fn traffic_stats_keep_hot_key_and_exact_totals_under_request_flood() {
     let insight = InsightCollector::default();
     let hot_client = insight.intern_client("alice", "10.0.0.1:5").unwrap();
     for index in 1..=100_000 {
@@ -76,7 +77,7 @@ fn request_flood_preserves_hot_key_and_exact_totals() {
     assert_eq!(period.keys[0].name, "/a/b/hot");
     assert!(period.keys[0].counts.as_ref().unwrap().requests > 1900);
 
-    // When one second has too many writes, only the earliest writers are recorded.
+    // When one second has too many writes, the client is recorded only for the earliest ones.
     let writers = insight.lock_history().unwrap().writers(&[950, 99_950]);
     assert_eq!([&writers[0].client, &writers[1].client], ["alice 10.0.0.1", ""]);
 }
@@ -109,7 +110,7 @@ fn activity_history_counts_requests_once_and_reloads_last_five_minutes() {
             .close_period(one_second_period(start + index * 1000, 2 * index), []);
     }
 
-    // Each time span is served by a different tier.
+    // Each of these time spans is served from a different resolution of the history.
     let end = start + 5_000_000;
     let count_writes = |insight, seconds| {
         merge_periods(query_recent_activity(insight, seconds, end).periods).writes.unwrap().requests
@@ -227,10 +228,11 @@ fn settings_change_is_all_or_nothing_and_expires_at_deadline() {
     assert!(settings.prefix_quotas().is_empty());
 }
 
+/// Also checks that one member's events do not appear in another member's history.
 #[test]
-fn events_are_recorded_per_member_and_merged_per_subject() {
+fn repeated_events_about_same_peer_are_merged() {
     let insight = InsightCollector::default();
-    let other_member = InsightCollector::default();
+    let other_member_insight = InsightCollector::default();
 
     for peer in [1, 2, 1].map(mainstay_types::MemberId) {
         mainstay_events::emit!(insight.events, Peer(peer), warn, "lost a peer");
@@ -239,5 +241,5 @@ fn events_are_recorded_per_member_and_merged_per_subject() {
     let events = query_recent_activity(&insight, 3600, unix_now_ms()).events;
     let repeats: Vec<_> = events.iter().map(|event| (event.subject, event.repeats)).collect();
     assert_eq!(repeats, [(1, 1), (2, 0)]);
-    assert_eq!(query_recent_activity(&other_member, 3600, unix_now_ms()).events, []);
+    assert_eq!(query_recent_activity(&other_member_insight, 3600, unix_now_ms()).events, []);
 }

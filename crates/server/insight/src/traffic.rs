@@ -22,7 +22,7 @@ static HASHER: LazyLock<foldhash::fast::RandomState> = LazyLock::new(Default::de
 /// The properties of a completed request that the traffic statistics record.
 #[derive(Clone, Copy, Debug)]
 pub struct CompletedRequest<'a> {
-    /// The client's name, as returned by [`crate::Insight::client`].
+    /// The client's name, as returned by [`crate::InsightCollector::intern_client`].
     pub client: &'a Arc<str>,
     /// The name of the operation, such as `get` or `list all`.
     pub operation: &'static str,
@@ -36,8 +36,10 @@ pub struct CompletedRequest<'a> {
     pub is_error: bool,
     /// Whether the comparison of a transaction has failed.
     pub is_conflict: bool,
-    /// Sizes of the request and of the response, in bytes.
-    pub bytes: (u64, u64),
+    /// Size of the request, in bytes.
+    pub request_bytes: u64,
+    /// Size of the response, in bytes.
+    pub response_bytes: u64,
     /// How long the request took, in microseconds.
     pub duration_micros: u64,
     /// The revision that the request created, or 0.
@@ -55,14 +57,14 @@ struct RequestCounters {
 }
 
 impl RequestCounters {
-    /// The 32-bit counters wrap, because the thread that resets them may stall.
+    /// Counts a request. The 32-bit counters wrap instead of panicking, because they can overflow
+    /// if the thread that resets them stalls.
     fn add(&mut self, request: &CompletedRequest<'_>) {
         self.errors = self.errors.wrapping_add(request.is_error.into());
         self.conflicts = self.conflicts.wrapping_add(request.is_conflict.into());
 
-        let (request_bytes, response_bytes) = request.bytes;
-        self.request_bytes += request_bytes;
-        self.response_bytes += response_bytes;
+        self.request_bytes += request.request_bytes;
+        self.response_bytes += request.response_bytes;
 
         self.micros += request.duration_micros;
         let bucket = &mut self.latency[latency_bucket_index(request.duration_micros)];
@@ -122,13 +124,14 @@ impl HeavyHitterTable {
         // reference to the name, which prevents the address from being reused.
         let hash = HASHER.hash_one((client.map(|client| client.as_ptr()), request.operation, name));
         let set_start = hash as usize % (INSIGHT_TABLE_ROWS / ROWS_PER_SET) * ROWS_PER_SET;
-        let set = set_start..set_start + ROWS_PER_SET;
-        let index = if let Some(index) = set.clone().find(|index| self.headers[*index].hash == hash)
+        let candidate_rows = set_start..set_start + ROWS_PER_SET;
+        let index = if let Some(index) =
+            candidate_rows.clone().find(|index| self.headers[*index].hash == hash)
         {
             index
         } else {
             let lightest_index =
-                set.min_by_key(|index| self.headers[*index].weight).unwrap_or(set_start);
+                candidate_rows.min_by_key(|index| self.headers[*index].weight).unwrap_or(set_start);
             let row = &mut self.rows[lightest_index];
             row.client = client.cloned();
             row.operation = request.operation;
@@ -139,9 +142,9 @@ impl HeavyHitterTable {
             lightest_index
         };
 
-        let (request_bytes, response_bytes) = request.bytes;
+        let total_bytes = request.request_bytes + request.response_bytes;
         self.headers[index].hash = hash;
-        self.headers[index].weight += traffic_weight(1, request_bytes + response_bytes);
+        self.headers[index].weight += traffic_weight(1, total_bytes);
         self.rows[index].counts.add(request);
     }
 
@@ -196,11 +199,11 @@ impl TrafficStripe {
 
     pub(crate) fn record_slow_request(&mut self, request: pb::SlowRequest) {
         self.slow_requests.push(request);
-        keep_slowest(&mut self.slow_requests);
+        keep_slowest_requests(&mut self.slow_requests);
     }
 
-    /// Converts the counts to a period that has no timestamps or member state. Returns `None` if no
-    /// request was counted.
+    /// Converts the counts to a `pb::Period` without timestamps or member state. Returns `None` if
+    /// no request was counted.
     pub(crate) fn into_period(self) -> Option<pb::Period> {
         (!self.groups.headers.is_empty()).then(|| pb::Period {
             reads: Some(self.reads.to_proto()),
@@ -212,7 +215,7 @@ impl TrafficStripe {
     }
 }
 
-pub(crate) fn keep_slowest(slow_requests: &mut Vec<pb::SlowRequest>) {
+pub(crate) fn keep_slowest_requests(slow_requests: &mut Vec<pb::SlowRequest>) {
     slow_requests.sort_by_key(|request| std::cmp::Reverse(request.micros));
     slow_requests.truncate(INSIGHT_SLOW_PER_SECOND_MAX);
 }
