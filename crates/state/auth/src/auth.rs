@@ -13,7 +13,8 @@ use mainstay_proto::{Message as _, etcdserverpb as pb};
 use mainstay_types::limits::BOLT_KEY_BYTES_MAX;
 
 use crate::row::{
-    AUTH_ENABLED_KEY, AUTH_REVISION_KEY, AuthRows, decode_auth_bucket, decode_role, decode_user,
+    AUTH_ENABLED_KEY, AUTH_REVISION_KEY, AuthBucketValues, AuthRows, decode_auth_bucket,
+    decode_role, decode_user,
 };
 use crate::{AuthError, AuthInfo, AuthRowError, PermissionRanges, gosort, password};
 
@@ -32,7 +33,7 @@ pub struct AuthStore {
     revision: u64,
     /// Whether the `authRevision` row exists. etcd writes it on first startup.
     has_revision_row: bool,
-    users: BTreeMap<Bytes, Arc<Account>>,
+    users: BTreeMap<Bytes, Arc<UserAccount>>,
     roles: BTreeMap<Bytes, Arc<Role>>,
     /// Estimated memory use of all users and roles.
     memory_bytes: usize,
@@ -65,14 +66,14 @@ impl Default for AuthStore {
 
 /// A user with the combined permissions of its roles, which are computed on first use. An account
 /// is replaced whenever one of its roles changes.
-struct Account {
+struct UserAccount {
     user: User,
     granted_ranges: OnceLock<GrantedRanges>,
 }
 
-impl Account {
-    fn new(user: User) -> Arc<Account> {
-        Arc::new(Account { user, granted_ranges: OnceLock::new() })
+impl UserAccount {
+    fn new(user: User) -> Arc<UserAccount> {
+        Arc::new(UserAccount { user, granted_ranges: OnceLock::new() })
     }
 
     fn has_role(&self, role: &str) -> bool {
@@ -81,7 +82,7 @@ impl Account {
 
     /// Returns whether the user has role `root`. The search requires sorted roles, as in etcd.
     fn is_root(&self) -> bool {
-        find_first(&self.user.roles, |role| **role >= *ROOT.as_bytes())
+        binary_search_first(&self.user.roles, |role| **role >= *ROOT.as_bytes())
             .is_some_and(|role| role == ROOT)
     }
 }
@@ -100,11 +101,11 @@ impl GrantedRanges {
         for permission in user_roles.flat_map(|role| &role.key_permission) {
             let Permission { perm_type, key, range_end } = permission;
             // Unknown permission types permit nothing.
-            let kind = Type::try_from(*perm_type).ok();
-            if matches!(kind, Some(Type::Read | Type::Readwrite)) {
+            let permission_type = Type::try_from(*perm_type).ok();
+            if matches!(permission_type, Some(Type::Read | Type::Readwrite)) {
                 granted_ranges.read.insert(key, range_end);
             }
-            if matches!(kind, Some(Type::Write | Type::Readwrite)) {
+            if matches!(permission_type, Some(Type::Write | Type::Readwrite)) {
                 granted_ranges.write.insert(key, range_end);
             }
         }
@@ -113,13 +114,13 @@ impl GrantedRanges {
 }
 
 /// Returns the first element of a sorted list that satisfies `predicate`.
-fn find_first<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> Option<&T> {
-    list.get(find_first_index(list, predicate))
+fn binary_search_first<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> Option<&T> {
+    list.get(binary_search_first_index(list, predicate))
 }
 
 /// Returns the index of the first element that satisfies `predicate`, or the length if none does.
 /// Mirrors Go's `sort.Search`, so that the result matches etcd's even for an unsorted list.
-fn find_first_index<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> usize {
+fn binary_search_first_index<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> usize {
     let mut low = 0;
     let mut high = list.len();
     while low < high {
@@ -133,14 +134,14 @@ fn find_first_index<T>(list: &[T], predicate: impl Fn(&T) -> bool) -> usize {
     low
 }
 
-/// Queries.
+/// Read-only queries and permission checks.
 impl AuthStore {
     /// Builds the state from its rows.
     ///
     /// # Errors
     /// Fails if a row cannot be decoded.
     pub fn load(rows: AuthRows) -> Result<AuthStore, AuthRowError> {
-        let (is_enabled, revision) = decode_auth_bucket(&rows.auth)?;
+        let AuthBucketValues { is_enabled, revision } = decode_auth_bucket(&rows.auth)?;
         let mut auth = AuthStore { is_enabled, ..AuthStore::default() };
         if revision != 0 {
             auth.revision = revision;
@@ -150,7 +151,7 @@ impl AuthStore {
         for (key, value) in rows.users {
             let user = decode_user(&key, value)?;
             auth.memory_bytes += user_memory_bytes(&user);
-            auth.users.insert(Bytes::copy_from_slice(&key), Account::new(user));
+            auth.users.insert(Bytes::copy_from_slice(&key), UserAccount::new(user));
         }
         for (key, value) in rows.roles {
             let role = decode_role(&key, value)?;
@@ -298,8 +299,8 @@ impl AuthStore {
         self.check_key_set(auth_info, seek_key, |granted_ranges| &granted_ranges.read)
     }
 
-    /// Checks that a user may put or delete every key of a sorted set, as [`AuthStore::check_read_all`]
-    /// does for reads.
+    /// Checks that a user may put or delete every key of a sorted set, as
+    /// [`AuthStore::check_read_all`] does for reads.
     ///
     /// # Errors
     /// Fails in the same cases as [`AuthStore::check_read`].
@@ -363,7 +364,7 @@ impl AuthStore {
         if is_covered(granted_ranges) { Ok(()) } else { Err(AuthError::PermissionDenied) }
     }
 
-    fn account(&self, user: &str) -> Result<&Arc<Account>, AuthError> {
+    fn account(&self, user: &str) -> Result<&Arc<UserAccount>, AuthError> {
         self.users.get(&*unescape_name(user)).ok_or(AuthError::UserNotFound)
     }
 
@@ -511,7 +512,7 @@ impl AuthStore {
 
         let roles = &account.user.roles;
         let role = encode_name(role);
-        if find_first(roles, |granted_role| *granted_role >= role)
+        if binary_search_first(roles, |granted_role| *granted_role >= role)
             .is_some_and(|granted_role| *granted_role == role)
         {
             return Ok(());
@@ -608,7 +609,8 @@ impl AuthStore {
 
         let mut role = self.role(&request.name)?.as_ref().clone();
         let permissions = &mut role.key_permission;
-        let index = find_first_index(permissions, |permission| permission.key >= grant.key);
+        let index =
+            binary_search_first_index(permissions, |permission| permission.key >= grant.key);
         match permissions.get_mut(index) {
             Some(permission)
                 if permission.key == grant.key && permission.range_end == grant.range_end =>
@@ -655,7 +657,7 @@ impl AuthStore {
     fn put_user(&mut self, user: User, batch: &mut Batch) {
         batch.put(Bucket::AuthUsers, user.name.clone(), user.encode_to_vec());
         self.memory_bytes += user_memory_bytes(&user);
-        if let Some(old_account) = self.users.insert(user.name.clone(), Account::new(user)) {
+        if let Some(old_account) = self.users.insert(user.name.clone(), UserAccount::new(user)) {
             self.memory_bytes -= user_memory_bytes(&old_account.user);
         }
     }
@@ -671,7 +673,7 @@ impl AuthStore {
 
         // Discard the cached permissions of the users that have this role.
         for account in self.users.values_mut().filter(|account| account.has_role(&name)) {
-            *account = Account::new(account.user.clone());
+            *account = UserAccount::new(account.user.clone());
         }
     }
 
@@ -713,7 +715,7 @@ pub enum StoredPassword {
     Hash(Bytes),
 }
 
-/// Omits the hash.
+/// Omits the password hash, which is secret.
 impl fmt::Debug for StoredPassword {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

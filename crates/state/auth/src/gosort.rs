@@ -245,7 +245,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             rng_state ^= rng_state >> 7;
             rng_state ^= rng_state << 17;
 
-            // The mask is at most twice the length.
+            // The mask is less than twice the length, so one subtraction brings the offset into
+            // range.
             let mut target_offset = (rng_state & mask) as usize;
             if target_offset >= len {
                 target_offset -= len;

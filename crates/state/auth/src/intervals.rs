@@ -42,7 +42,7 @@ impl Interval {
 
     /// Returns the position relative to `other`, or `Equal` when the ranges overlap.
     fn position_relative_to(&self, other: &Interval) -> Ordering {
-        relative_position((&self.begin, &self.end), (&other.begin, &other.end))
+        relative_position(&self.begin, &self.end, other)
     }
 
     /// Returns whether this range precedes `other` in the tree, which is ordered by `begin` and
@@ -54,15 +54,12 @@ impl Interval {
     }
 }
 
-/// Returns the position of range `a` relative to range `b`, or `Equal` when they overlap.
-fn relative_position(
-    (a_begin, a_end): (&[u8], &[u8]),
-    (b_begin, b_end): (&[u8], &[u8]),
-) -> Ordering {
-    if compare_bounds(a_begin, b_begin).is_lt() && compare_bounds(a_end, b_begin).is_le() {
+/// Returns the position of `begin..end` relative to `other`, or `Equal` when they overlap.
+fn relative_position(begin: &[u8], end: &[u8], other: &Interval) -> Ordering {
+    if compare_bounds(begin, &other.begin).is_lt() && compare_bounds(end, &other.begin).is_le() {
         return Ordering::Less;
     }
-    if compare_bounds(a_begin, b_end).is_ge() { Ordering::Greater } else { Ordering::Equal }
+    if compare_bounds(begin, &other.end).is_ge() { Ordering::Greater } else { Ordering::Equal }
 }
 
 /// Returns the smallest key that is greater than `key`.
@@ -206,10 +203,8 @@ impl PermissionRanges {
         match interval.position_relative_to(&node.interval) {
             Ordering::Less => self.visit_overlapping(node.left, interval, visit),
             Ordering::Greater => {
-                let subtree_position = relative_position(
-                    (&node.interval.begin, &node.max_end),
-                    (&interval.begin, &interval.end),
-                );
+                let subtree_position =
+                    relative_position(&node.interval.begin, &node.max_end, interval);
                 if subtree_position.is_ne() {
                     // Like etcd, skip the subtree if this node's `begin..max_end` has no overlap.
                     return true;

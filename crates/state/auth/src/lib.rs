@@ -14,12 +14,12 @@
 //! # Examples
 //!
 //! ```
-//! use mainstay_auth::{Auth, AuthError, AuthInfo};
+//! use mainstay_auth::{AuthError, AuthInfo, AuthStore};
 //! use mainstay_backend::Batch;
 //! use mainstay_proto::etcdserverpb::AuthUserAddRequest;
 //! use mainstay_types::{Index, Term};
 //!
-//! let mut auth = Auth::default();
+//! let mut auth = AuthStore::default();
 //! let mut batch = Batch::new((Index(1), Term(1)));
 //!
 //! let request = AuthUserAddRequest { name: "root".into(), ..Default::default() };

@@ -25,13 +25,13 @@ pub(crate) fn to_stored_hash(
         return Err(AuthError::Password);
     }
 
-    let parts = bcrypt::hash_with_salt(
+    let hash_parts = bcrypt::hash_with_salt(
         plaintext.as_bytes(),
         BCRYPT_COST_DEFAULT,
         derive_salt(log_position, user),
     )
     .map_err(|_| AuthError::Password)?;
-    Ok(parts.format_for_version(bcrypt::Version::TwoA).into_bytes())
+    Ok(hash_parts.format_for_version(bcrypt::Version::TwoA).into_bytes())
 }
 
 fn derive_salt((index, term): (Index, Term), user: &str) -> [u8; 16] {
@@ -66,8 +66,9 @@ mod tests {
         assert!(!bcrypt::verify("Secret", &hash_text).unwrap());
     }
 
+    /// Also checks that invalid base64 and overlong passwords are rejected.
     #[test]
-    fn stored_hash_prefers_encoded_hash_and_rejects_invalid_input() {
+    fn hashed_password_takes_precedence_over_plaintext() {
         let log_position = (Index(1), Term(1));
         assert_eq!(to_stored_hash("secret", "Zm9v", log_position, "u").unwrap(), b"foo");
         assert_eq!(to_stored_hash("", "", log_position, "u").unwrap(), b"");

@@ -21,9 +21,18 @@ pub struct AuthRows {
     pub roles: Vec<(Bytes, Bytes)>,
 }
 
-/// Returns whether authentication is enabled, and the auth revision (0 if its row is missing).
-/// As in etcd, any value other than the single byte 1 means disabled.
-pub(crate) fn decode_auth_bucket(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64), AuthRowError> {
+/// The decoded rows of the `auth` bucket.
+pub(crate) struct AuthBucketValues {
+    pub(crate) is_enabled: bool,
+    /// The auth revision, or 0 if its row is missing.
+    pub(crate) revision: u64,
+}
+
+/// Decodes the `auth` bucket. As in etcd, authentication is enabled only if `authEnabled` is the
+/// single byte 1.
+pub(crate) fn decode_auth_bucket(
+    rows: &[(Bytes, Bytes)],
+) -> Result<AuthBucketValues, AuthRowError> {
     let mut is_enabled = false;
     let mut revision = 0;
     for (key, value) in rows {
@@ -42,7 +51,7 @@ pub(crate) fn decode_auth_bucket(rows: &[(Bytes, Bytes)]) -> Result<(bool, u64),
             _ => {}
         }
     }
-    Ok((is_enabled, revision))
+    Ok(AuthBucketValues { is_enabled, revision })
 }
 
 pub(crate) fn decode_user(key: &Bytes, value: Bytes) -> Result<authpb::User, AuthRowError> {
@@ -65,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decode_user_tolerates_field_with_wrong_wire_type() {
+    fn user_row_decoding_tolerates_field_with_wrong_wire_type() {
         // A user named `u`, with options whose only field has the wrong wire type.
         let row = Bytes::from_static(b"\x0a\x01u\x22\x03\x0a\x01x");
         assert_eq!(decode_user(&"u".into(), row).unwrap().name, "u");

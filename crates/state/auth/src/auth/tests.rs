@@ -63,50 +63,50 @@ fn auth_changes_increment_auth_revision() {
     let mut auth = AuthStore::default();
     assert_eq!(auth.revision(), 1);
     let mut expected_revision = 1;
-    let mut assert_incremented = |auth: &AuthStore, increment: u64, operation: &str| {
+    let mut assert_revision_increased_by = |auth: &AuthStore, increment: u64, operation: &str| {
         expected_revision += increment;
         assert_eq!(auth.revision(), expected_revision, "{operation}");
     };
 
     let batch = &mut empty_batch();
     auth.add_user(&user_add_request("root"), batch).unwrap();
-    assert_incremented(&auth, 1, "user add");
+    assert_revision_increased_by(&auth, 1, "user add");
     auth.grant_role("root", "root", batch).unwrap();
-    assert_incremented(&auth, 1, "user grant role");
+    assert_revision_increased_by(&auth, 1, "user grant role");
     auth.grant_role("root", "root", batch).unwrap();
-    assert_incremented(&auth, 0, "repeated role grant");
+    assert_revision_increased_by(&auth, 0, "repeated role grant");
 
     auth.add_role("r", batch).unwrap();
-    assert_incremented(&auth, 1, "role add");
+    assert_revision_increased_by(&auth, 1, "role add");
     auth.grant_permission(grant_request("r", permission(Type::Read, "k", "")), batch).unwrap();
-    assert_incremented(&auth, 1, "role grant permission");
+    assert_revision_increased_by(&auth, 1, "role grant permission");
     auth.grant_permission(grant_request("r", permission(Type::Read, "k", "")), batch).unwrap();
-    assert_incremented(&auth, 1, "repeated permission grant");
+    assert_revision_increased_by(&auth, 1, "repeated permission grant");
     auth.revoke_permission(&revoke_request("r", "k", ""), batch).unwrap();
-    assert_incremented(&auth, 1, "role revoke permission");
+    assert_revision_increased_by(&auth, 1, "role revoke permission");
 
     let request = pb::AuthUserChangePasswordRequest { name: "root".into(), ..Default::default() };
     auth.change_password(&request, batch).unwrap();
-    assert_incremented(&auth, 1, "user change password");
+    assert_revision_increased_by(&auth, 1, "user change password");
 
     assert_eq!(auth.enable(batch), Ok(true));
     assert_eq!(auth.enable(batch), Ok(false));
-    assert_incremented(&auth, 0, "enable");
+    assert_revision_increased_by(&auth, 0, "enable");
     assert!(auth.disable(batch));
-    assert_incremented(&auth, 1, "disable");
+    assert_revision_increased_by(&auth, 1, "disable");
     assert!(!auth.disable(batch));
-    assert_incremented(&auth, 0, "disable again");
+    assert_revision_increased_by(&auth, 0, "disable again");
 
     auth.revoke_role("root", "root", batch).unwrap();
-    assert_incremented(&auth, 1, "user revoke role");
+    assert_revision_increased_by(&auth, 1, "user revoke role");
     auth.delete_role("r", batch).unwrap();
-    assert_incremented(&auth, 1, "role delete");
+    assert_revision_increased_by(&auth, 1, "role delete");
     auth.delete_user("root", batch).unwrap();
-    assert_incremented(&auth, 1, "user delete");
+    assert_revision_increased_by(&auth, 1, "user delete");
 }
 
 #[test]
-fn store_first_revision_writes_row_only_once() {
+fn initial_auth_revision_row_is_written_only_once() {
     let mut auth = AuthStore::default();
     let mut first_batch = empty_batch();
     let mut second_batch = empty_batch();
@@ -191,7 +191,7 @@ fn invalid_auth_requests_fail_without_writing_rows() {
 }
 
 #[test]
-fn grant_permission_updates_only_first_permission_with_same_key() {
+fn repeated_grant_updates_only_first_permission_with_same_key() {
     let mut auth = AuthStore::default();
     let batch = &mut empty_batch();
     auth.add_role("r", batch).unwrap();
@@ -206,14 +206,14 @@ fn grant_permission_updates_only_first_permission_with_same_key() {
     assert_eq!(permissions, [permission(Type::Write, "k", "l"), permission(Type::Read, "k", "m")]);
 
     let permissions = grant_and_list(Type::Readwrite, "m");
-    assert_eq!(permissions.len(), 3, "semantics 11.6");
+    assert_eq!(permissions.len(), 3, "a match after the first is duplicated (semantics 11.6)");
 
     auth.revoke_permission(&revoke_request("r", "k", "m"), batch).unwrap();
     assert_eq!(auth.role_permissions("r").unwrap(), [permission(Type::Write, "k", "l")]);
 }
 
 #[test]
-fn grant_permission_orders_equal_keys_like_go_sort() {
+fn permissions_with_equal_keys_are_ordered_like_go_sort() {
     // Every fourth line of the file is a sorted list with one element appended.
     for line in include_str!("../../golden/sorts.txt").lines().step_by(4) {
         let (letters, positions) = line.split_once(' ').unwrap();
@@ -274,7 +274,7 @@ fn key_access_requires_permission_and_current_auth_revision() {
 }
 
 #[test]
-fn check_admin_requires_root_role() {
+fn admin_access_requires_root_role() {
     let mut auth = enabled_auth_store();
     assert_eq!(auth.check_admin(&auth_info("root", 0)), Ok(()), "at any revision");
     assert_eq!(auth.check_admin(&auth_info("alice", 99)), Err(AuthError::PermissionDenied));
@@ -287,7 +287,7 @@ fn check_admin_requires_root_role() {
 }
 
 #[test]
-fn add_user_and_change_password_store_decoded_hash() {
+fn password_hash_is_base64_decoded_before_it_is_stored() {
     let mut auth = enabled_auth_store();
     let batch = &mut empty_batch();
     let options = Some(mainstay_proto::authpb::UserAddOptions { no_password: true });
@@ -373,7 +373,7 @@ fn single_row(key: &str, value: &[u8]) -> Vec<(Bytes, Bytes)> {
 }
 
 #[test]
-fn auth_load_error_names_corrupt_row_without_its_value() {
+fn auth_load_error_identifies_corrupt_row_without_leaking_its_value() {
     let load_error =
         |rows| AuthStore::load(rows).map(|auth| dump_state(&auth)).unwrap_err().to_string();
 
@@ -393,7 +393,7 @@ fn auth_load_error_names_corrupt_row_without_its_value() {
 }
 
 #[test]
-fn auth_load_treats_enabled_value_other_than_1_as_disabled() {
+fn auth_loads_as_disabled_unless_enabled_row_equals_1() {
     for value in [&b"\x00"[..], b"\x02", b"", b"\x01\x01"] {
         let rows = AuthRows { auth: single_row("authEnabled", value), ..AuthRows::default() };
         assert!(!AuthStore::load(rows).unwrap().is_enabled());

@@ -12,7 +12,7 @@ fn parse_range(text: &str) -> (Bytes, Bytes) {
 }
 
 #[test]
-fn covers_matches_etcd_interval_tree_for_degenerate_ranges() {
+fn permission_check_of_degenerate_ranges_matches_etcd_interval_tree() {
     let mut covered_count = 0;
     let mut covered_empty_count = 0;
     for line in include_str!("../../golden/covers.txt").lines() {
@@ -85,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn covers_matches_union_of_granted_ranges(
+    fn range_is_permitted_only_if_union_of_grants_contains_it(
         granted_ranges in prop::collection::vec(non_empty_range(), 0..20),
         queries in prop::collection::vec(non_empty_range(), 1..30),
     ) {

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::intervals::tests as ranges;
 
-/// Go's sort is stable, like the model's, only for lists up to this length.
+/// The model uses a stable sort, so it matches Go's sort only for lists up to this length.
 const PERMISSIONS_MAX: usize = 12;
 
 #[derive(Clone, Default)]
