@@ -13,14 +13,14 @@
 //! # Examples
 //!
 //! ```
-//! use mainstay_membership::{Change, Member, Membership};
+//! use mainstay_membership::{Member, Membership, MembershipChange};
 //! use mainstay_types::MemberId;
 //!
 //! let voter = Member { id: MemberId(1), ..Member::default() };
 //! let learner = Member { id: MemberId(2), is_learner: true, ..Member::default() };
 //! let mut membership = Membership::new([voter, learner]);
 //!
-//! let change = Change::Promote(MemberId(2));
+//! let change = MembershipChange::Promote(MemberId(2));
 //! let max_learners = 1;
 //! assert_eq!(membership.validate(&change, max_learners), Ok(()));
 //!

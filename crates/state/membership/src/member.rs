@@ -74,8 +74,8 @@ pub enum MembershipChange {
     UpdatePeerUrls(MemberId, Vec<String>),
 }
 
-/// An undecodable configuration change, on which etcd would panic. It indicates a foreign or
-/// damaged log, so it stops the member.
+/// An undecodable configuration change, on which etcd would panic. The member stops, because the
+/// log is damaged or was not written by etcd.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipDecodeError {
     /// The entry's context is not a JSON-encoded member.
@@ -142,17 +142,17 @@ impl MembershipChange {
                 } else {
                     ConfChangeType::ConfChangeAddNode
                 };
-                (kind, encode_context(member, Some(false)))
+                (kind, encode_conf_change_context(member, Some(false)))
             }
             MembershipChange::Promote(id) => {
-                // etcd passes a member that has only an ID.
+                // As in etcd, the context of a promotion is a member that has only an ID.
                 let member = Member { id: *id, ..Member::default() };
-                (ConfChangeType::ConfChangeAddNode, encode_context(&member, Some(true)))
+                (ConfChangeType::ConfChangeAddNode, encode_conf_change_context(&member, Some(true)))
             }
             MembershipChange::Remove(_) => (ConfChangeType::ConfChangeRemoveNode, Vec::new()),
             MembershipChange::UpdatePeerUrls(id, peer_urls) => {
                 let member = Member { id: *id, peer_urls: peer_urls.clone(), ..Member::default() };
-                (ConfChangeType::ConfChangeUpdateNode, encode_context(&member, None))
+                (ConfChangeType::ConfChangeUpdateNode, encode_conf_change_context(&member, None))
             }
         };
 
@@ -177,7 +177,7 @@ impl MembershipChange {
 }
 
 /// Encodes the JSON context of a `ConfChange`. Omits `isPromote` if `is_promote` is `None`.
-fn encode_context(member: &Member, is_promote: Option<bool>) -> Vec<u8> {
+fn encode_conf_change_context(member: &Member, is_promote: Option<bool>) -> Vec<u8> {
     let json = MemberJson::from(member);
     match is_promote {
         Some(is_promote) => gojson::to_vec(&ContextJson { member: json, is_promote }),
@@ -195,7 +195,7 @@ pub(crate) struct RaftAttributesJson {
     pub(crate) is_learner: bool,
 }
 
-/// etcd's `Attributes`.
+/// The JSON form of etcd's `Attributes`: the name and client URLs that a member publishes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AttributesJson {
     #[serde(default, skip_serializing_if = "String::is_empty")]

@@ -202,9 +202,9 @@ impl Membership {
     }
 
     /// Marks these members as learners, and all others as voters.
-    pub fn mark_learners(&mut self, ids_matching: &[MemberId]) {
+    pub fn mark_learners(&mut self, learner_ids: &[MemberId]) {
         for member in self.members.values_mut() {
-            member.is_learner = ids_matching.contains(&member.id);
+            member.is_learner = learner_ids.contains(&member.id);
         }
     }
 

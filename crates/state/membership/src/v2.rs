@@ -114,8 +114,8 @@ impl SerializedNode {
 
 impl Membership {
     /// Encodes the membership as a v2 store. Nodes are created in the same order as in etcd 3.7:
-    /// members, removed members, then the version. `self` must be the membership as of exactly the
-    /// entry that the `.snap` file is named after.
+    /// members, removed members, then the version. `self` must be the membership at exactly the
+    /// log index in the name of the `.snap` file.
     pub fn to_v2_json(&self) -> Vec<u8> {
         let mut root = SerializedNode::new_dir("/", 0);
         root.get_or_insert_child("/0", || SerializedNode::new_dir("/0", 0));
@@ -185,7 +185,7 @@ impl V2Snapshot {
         let mut has_v2_keys = false;
         for (name, node) in store.root.children() {
             match name.as_str() {
-                "0" => read_cluster(node, &mut membership)?,
+                "0" => read_cluster_directory(node, &mut membership)?,
                 // `/2` holds v2 users and roles. Empty directories there do not count as keys.
                 "2" => has_v2_keys |= node.has_grandchildren(),
                 _ => has_v2_keys |= node.children().next().is_some(),
@@ -196,7 +196,7 @@ impl V2Snapshot {
     }
 }
 
-fn read_cluster(node: &NodeIn, membership: &mut Membership) -> Result<(), V2StoreError> {
+fn read_cluster_directory(node: &NodeIn, membership: &mut Membership) -> Result<(), V2StoreError> {
     for (name, child) in node.children() {
         match name.as_str() {
             "members" => {
@@ -208,7 +208,7 @@ fn read_cluster(node: &NodeIn, membership: &mut Membership) -> Result<(), V2Stor
             "removed_members" => {
                 for (name, _) in child.children() {
                     let path = format!("/0/removed_members/{name}");
-                    membership.removed.insert(parse_node_name(name, &path)?);
+                    membership.removed.insert(parse_node_name_as_member_id(name, &path)?);
                 }
             }
             "version" => membership.version = Some(read_version(&child.value)?),
@@ -224,7 +224,7 @@ fn read_version(text: &str) -> Result<Version, V2StoreError> {
 
 fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2StoreError> {
     let path = format!("/0/members/{name}");
-    let id = parse_node_name(name, &path)?;
+    let id = parse_node_name_as_member_id(name, &path)?;
 
     let mut raft_attributes = None;
     let mut attributes = None;
@@ -262,7 +262,7 @@ fn read_member(name: &str, node: &NodeIn) -> Result<Member, V2StoreError> {
     Ok(member)
 }
 
-fn parse_node_name(name: &str, path: &str) -> Result<MemberId, V2StoreError> {
+fn parse_node_name_as_member_id(name: &str, path: &str) -> Result<MemberId, V2StoreError> {
     parse_member_id(name).ok_or_else(|| node_error(path, "the name is not a member id".to_owned()))
 }
 

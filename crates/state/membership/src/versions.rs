@@ -34,7 +34,8 @@ pub enum DowngradeError {
 pub fn parse_downgrade_target(text: &str) -> Result<Version, DowngradeError> {
     // etcd's semver allows a suffix only after three numbers.
     let suffix_start = text.find(['-', '+']).unwrap_or(text.len());
-    let parts: Option<Vec<u64>> = text[..suffix_start].split('.').map(parse_component).collect();
+    let parts: Option<Vec<u64>> =
+        text[..suffix_start].split('.').map(parse_version_component).collect();
     match parts.as_deref() {
         Some([major, minor]) if suffix_start == text.len() => {
             Ok(Version::major_minor(*major, *minor))
@@ -45,7 +46,7 @@ pub fn parse_downgrade_target(text: &str) -> Result<Version, DowngradeError> {
 }
 
 /// Parses one component of a version, which must consist of digits only.
-fn parse_component(text: &str) -> Option<u64> {
+fn parse_version_component(text: &str) -> Option<u64> {
     if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -62,7 +63,7 @@ fn parse_component(text: &str) -> Option<u64> {
 /// downgrade is already in progress. As in etcd, the conditions are checked in this order.
 pub fn check_can_downgrade(cluster: &Membership, target: Version) -> Result<(), DowngradeError> {
     let version = cluster.version().ok_or(DowngradeError::NoClusterVersion)?;
-    if previous_minor(version) != Some(target.without_patch()) {
+    if previous_minor_version(version) != Some(target.without_patch()) {
         return Err(DowngradeError::InvalidTarget);
     }
     if cluster.downgrade().enabled { Err(DowngradeError::InProgress) } else { Ok(()) }
@@ -83,7 +84,7 @@ fn min_server_version(members: &[MemberVersion]) -> Option<Version> {
     versions?.into_iter().min()
 }
 
-fn previous_minor(version: Version) -> Option<Version> {
+fn previous_minor_version(version: Version) -> Option<Version> {
     version.minor.checked_sub(1).map(|minor| Version::major_minor(version.major, minor))
 }
 
@@ -141,7 +142,8 @@ pub fn upgrade_blockers(cluster: &Membership, members: &[MemberVersion]) -> Vec<
         }
     }
 
-    // Outdated members do not prevent raising the cluster version as far as their own.
+    // An outdated member does not block finalizing: the cluster can still rise to that member's
+    // version.
     let can_finalize =
         blockers.iter().all(|blocker| matches!(blocker, UpgradeBlocker::OutdatedMember(..)));
     let would_raise_version = min_server_version(members).is_some_and(|min_version| {

@@ -20,7 +20,7 @@ fn sample_cluster() -> Membership {
 }
 
 #[test]
-fn validate_rejects_invalid_membership_changes_in_etcd_order() {
+fn invalid_membership_changes_are_rejected_with_same_error_as_etcd() {
     let cluster = sample_cluster();
     let validate = |change: MembershipChange| cluster.validate(&change, 1);
     let duplicate_url_member = Member { id: MemberId(9), ..member(3, true) };
@@ -77,7 +77,7 @@ fn validate_rejects_invalid_membership_changes_in_etcd_order() {
 }
 
 #[test]
-fn apply_promotes_learner_and_updates_peer_urls() {
+fn membership_applies_learner_promotion_and_peer_url_update() {
     let mut cluster = sample_cluster();
     assert_eq!(cluster.voters(), [MemberId(1)]);
     assert_eq!(cluster.learners(), [MemberId(3)]);
@@ -91,7 +91,7 @@ fn apply_promotes_learner_and_updates_peer_urls() {
 }
 
 #[test]
-fn update_attributes_ignores_removed_and_rejects_unknown_members() {
+fn attribute_update_ignores_removed_member_and_rejects_unknown_member() {
     let mut cluster = sample_cluster();
     let attributes =
         PublishedAttributes { name: "n".to_owned(), client_urls: vec!["c".to_owned()] };
@@ -123,7 +123,7 @@ fn membership_loads_valid_rows() {
 }
 
 #[test]
-fn membership_load_error_names_corrupt_row() {
+fn membership_load_error_identifies_corrupt_row() {
     let mut cluster = Membership::default();
 
     let error = cluster.load_member(b"zz", b"{}").unwrap_err().to_string();

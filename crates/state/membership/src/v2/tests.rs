@@ -27,7 +27,7 @@ fn v2_snapshot_parses_upstream_store() {
 }
 
 #[test]
-fn to_v2_json_matches_upstream_except_for_watchers_and_stats() {
+fn encoded_v2_store_matches_upstream_except_for_watchers_and_stats() {
     let json = upstream_membership().to_v2_json();
     let text = String::from_utf8(json).unwrap();
 
@@ -41,7 +41,7 @@ fn to_v2_json_matches_upstream_except_for_watchers_and_stats() {
 }
 
 #[test]
-fn v2_store_round_trips_learners_and_removed_and_unpublished_members() {
+fn v2_store_round_trip_preserves_every_kind_of_member() {
     let mut membership = upstream_membership();
     let learner = Member {
         id: MemberId(0xab),
@@ -63,7 +63,7 @@ fn v2_store_round_trips_learners_and_removed_and_unpublished_members() {
 }
 
 #[test]
-fn to_v2_json_writes_cluster_directory_for_empty_membership() {
+fn v2_store_of_empty_membership_contains_cluster_directory() {
     let empty_store = String::from_utf8(Membership::default().to_v2_json()).unwrap();
     assert!(empty_store.contains(r#""0":{"Path":"/0","CreatedIndex":0,"ModifiedIndex":0,"ExpireTime":"0001-01-01T00:00:00Z","Value":"","Children":{}}"#));
 }
@@ -87,7 +87,7 @@ fn v2_snapshot_parse_detects_v2_api_keys() {
 }
 
 #[test]
-fn v2_snapshot_parse_error_names_invalid_node() {
+fn v2_store_parse_error_identifies_invalid_node() {
     for (children, path) in [
         (r#"{"0":{"Children":{"members":{"Children":{"xyz":{}}}}}}"#, "/0/members/xyz"),
         (r#"{"0":{"Children":{"members":{"Children":{"a":{}}}}}}"#, "raftAttributes"),

@@ -64,7 +64,7 @@ fn downgrade_is_allowed_only_to_previous_minor_version() {
         (Some("4.0.0"), None, "3.9.0", Err(InvalidTarget)),
         (None, None, "3.6.0", Err(NoClusterVersion)),
         (Some("3.7.0"), Some("3.6.0"), "3.6.0", Err(InProgress)),
-        // An invalid target takes precedence.
+        // `InvalidTarget` takes precedence over `InProgress`.
         (Some("3.7.0"), Some("3.6.0"), "3.5.0", Err(InvalidTarget)),
         // The cluster version has already been lowered, but that downgrade has not finished.
         (Some("3.6.0"), Some("3.6.0"), "3.5.0", Err(InProgress)),
@@ -104,7 +104,7 @@ fn members_with_versions(versions: &[Option<&str>]) -> Vec<MemberVersion> {
 }
 
 #[test]
-fn upgrade_blockers_lists_every_reason() {
+fn every_reason_that_blocks_cluster_upgrade_is_reported() {
     let mainstay_version = Some("3.7.1");
     for (cluster_version, downgrade, versions, expected_messages) in [
         (Some("3.7.0"), None, &[mainstay_version, mainstay_version][..], &[][..]),
