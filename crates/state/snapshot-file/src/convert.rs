@@ -6,7 +6,7 @@ use mainstay_bolt::{Bolt, BoltOptions, WriteBatch};
 use mainstay_env::{Disk, OpenMode};
 
 use crate::copy::{CHECKSUM_BYTES, compute_checksum};
-use crate::db::{bump_revision, drop_alarms, required_bump, verify};
+use crate::db::{bump_revision, drop_alarms, required_revision_bump, verify};
 use crate::error::{IoContext, SnapshotFileError};
 
 /// Verifies and removes the trailing checksum, if there is one, and then verifies the database.
@@ -49,7 +49,11 @@ pub fn into_snapshot(
     let mut bolt = Bolt::open(disk, path, BoltOptions::default())?;
     let mut batch = WriteBatch::new();
     drop_alarms(&bolt.reader(), &mut batch)?;
-    bump_revision(latest_revision, required_bump(latest_revision, revision_min), &mut batch)?;
+    bump_revision(
+        latest_revision,
+        required_revision_bump(latest_revision, revision_min),
+        &mut batch,
+    )?;
     bolt.commit(batch)?;
     let db_len = bolt.reader().size();
     drop(bolt);

@@ -14,7 +14,7 @@ use crate::error::SnapshotFileError;
 use crate::migrate::{OLDEST_SCHEMA, VersionRowChange, plan_migration};
 use crate::restore::RestoreSummary;
 use crate::validate_rows::{
-    BucketSummary, KeyRowValidator, check_buckets, check_other_buckets, read_rows,
+    BucketSummary, KeyRowValidator, check_non_key_buckets, check_required_buckets, read_rows,
 };
 
 /// The changes that a restore makes to the copied database.
@@ -27,7 +27,7 @@ pub(crate) struct RewriteOptions<'a> {
     pub(crate) revision_min: i64,
     pub(crate) drop_alarms: bool,
     /// The schema version to migrate to, or `None` to keep the current one.
-    pub(crate) target: Option<Version>,
+    pub(crate) target_version: Option<Version>,
 }
 
 /// Verifies the database at `path`, applies the changes in one commit, and verifies the pages
@@ -38,19 +38,23 @@ pub(crate) fn rewrite_db(
     options: &RewriteOptions<'_>,
 ) -> Result<RestoreSummary, SnapshotFileError> {
     let (mut bolt, VerifiedDatabase { latest_revision, rows: row_count }) =
-        open_verified(disk, path)?;
+        open_verified_db(disk, path)?;
     let reader = bolt.reader();
-    check_buckets(&reader)?;
-    let summary = check_other_buckets(&reader)?;
+    check_required_buckets(&reader)?;
+    let summary = check_non_key_buckets(&reader)?;
 
     let mut batch = WriteBatch::new();
     replace_members(&reader, options.members, &mut batch)?;
-    let increment = options.bump_revision.max(required_bump(latest_revision, options.revision_min));
+    let increment =
+        options.bump_revision.max(required_revision_bump(latest_revision, options.revision_min));
     let bumped_revision = bump_revision(latest_revision, increment, &mut batch)?;
     if options.drop_alarms {
         drop_alarms(&reader, &mut batch)?;
     }
-    let (schema_before, schema) = set_versions(&summary, options.target, &mut batch)?;
+
+    // A restore always writes the `term` row, so even a 3.4 database ends up with the 3.5 schema.
+    let schema_before = summary.storage_version.unwrap_or(OLDEST_SCHEMA);
+    let schema = migrate_versions(&summary, schema_before, options.target_version, &mut batch)?;
 
     drop(reader);
     bolt.commit(batch)?;
@@ -68,7 +72,7 @@ pub(crate) fn rewrite_db(
 }
 
 /// Returns the amount to add to `revision` to reach `revision_min`, or 0 if it is high enough.
-pub(crate) fn required_bump(revision: Revision, revision_min: i64) -> u64 {
+pub(crate) fn required_revision_bump(revision: Revision, revision_min: i64) -> u64 {
     revision_min.saturating_sub(revision.main).max(0).cast_unsigned()
 }
 
@@ -97,19 +101,19 @@ pub struct VerifiedDatabase {
 /// # Errors
 /// Fails if the file is damaged or is not an etcd database, or on a disk error.
 pub fn verify(disk: &dyn Disk, path: &Path) -> Result<VerifiedDatabase, SnapshotFileError> {
-    let (bolt, summary) = open_verified(disk, path)?;
+    let (bolt, summary) = open_verified_db(disk, path)?;
     let reader = bolt.reader();
-    check_buckets(&reader)?;
-    check_other_buckets(&reader)?;
+    check_required_buckets(&reader)?;
+    check_non_key_buckets(&reader)?;
     Ok(summary)
 }
 
 /// Opens a database, checking every page and the rows of the `key` bucket in a single pass.
-fn open_verified(
+fn open_verified_db(
     disk: &dyn Disk,
     path: &Path,
 ) -> Result<(Bolt, VerifiedDatabase), SnapshotFileError> {
-    // Opening ignores a stored free list, so it has to be checked separately.
+    // `Bolt::open_visiting` ignores a stored free list, so run the full page check if there is one.
     if BoltReader::open(disk, path)?.has_stored_freelist() {
         check_pages(disk, path)?;
     }
@@ -119,13 +123,13 @@ fn open_verified(
     let open_result =
         Bolt::open_visiting(disk, path, BoltOptions::default(), Bucket::Key.name(), visit);
     if open_result.is_err() {
-        // Opening reports only the first damaged page. This reports all, with bbolt's messages.
+        // The open error names only the first damaged page. Report all of them, with bbolt's
+        // messages.
         check_pages(disk, path)?;
     }
     let bolt = open_result?;
 
-    let (latest_revision, row_count) = validator.finish()?;
-    Ok((bolt, VerifiedDatabase { latest_revision, rows: row_count }))
+    Ok((bolt, validator.finish()?))
 }
 
 fn check_pages(disk: &dyn Disk, path: &Path) -> Result<(), SnapshotFileError> {
@@ -183,54 +187,54 @@ pub(crate) fn bump_revision(
         .filter(|revision| *revision <= REVISION_MAX)
         .ok_or(SnapshotFileError::Bump { latest: latest_revision.main, increment })?;
 
-    let key = encode_revision(Revision::new(new_revision, 0), false);
-    batch.put(Bucket::Key.name(), key.clone(), Bytes::new());
-    let name = Bytes::from_static(meta::SCHEDULED_COMPACT_REV);
-    batch.put(Bucket::Meta.name(), name, key);
+    let revision_key = encode_revision(Revision::new(new_revision, 0), false);
+    batch.put(Bucket::Key.name(), revision_key.clone(), Bytes::new());
+    let meta_key = Bytes::from_static(meta::SCHEDULED_COMPACT_REV);
+    batch.put(Bucket::Meta.name(), meta_key, revision_key);
     Ok(Some(new_revision))
 }
 
-/// Sets the schema and cluster versions to `target`, and returns the old and new schema versions.
+/// Sets the schema and cluster versions to `target_version`, and returns the new schema version.
 ///
 /// Upstream changes only the schema, but an older etcd then rejects the cluster as too new.
-fn set_versions(
+fn migrate_versions(
     summary: &BucketSummary,
-    target: Option<Version>,
+    current_schema: Version,
+    target_version: Option<Version>,
     batch: &mut WriteBatch,
-) -> Result<(Version, Version), SnapshotFileError> {
-    // A restore always writes the `term` row, which upgrades a 3.4 schema to 3.5.
-    let current_schema = summary.storage_version.unwrap_or(OLDEST_SCHEMA);
+) -> Result<Version, SnapshotFileError> {
     let mut set_cluster_version = |version: Version| {
-        let name = Bytes::from_static(b"clusterVersion");
-        batch.put(Bucket::Cluster.name(), name, version.to_string().into());
+        let row_key = Bytes::from_static(b"clusterVersion");
+        batch.put(Bucket::Cluster.name(), row_key, version.to_string().into());
     };
 
-    let Some(target) = target else {
+    let Some(target_version) = target_version else {
         // Keep the cluster version unless it is below 3.5, since such old members cannot start
         // from a restored directory.
         if summary.cluster_version.is_some_and(|version| version < OLDEST_SCHEMA) {
             set_cluster_version(OLDEST_SCHEMA);
         }
-        return Ok((current_schema, current_schema));
+        return Ok(current_schema);
     };
 
-    let row_change = plan_migration(current_schema, target)?;
+    let row_change = plan_migration(current_schema, target_version)?;
     if summary.cluster_version.is_some() {
-        set_cluster_version(target);
+        set_cluster_version(target_version);
     }
     if summary.is_downgrading {
-        // The downgrade is complete, or has to be started again after the restore.
-        let name = Bytes::from_static(b"downgrade");
-        batch.put(Bucket::Cluster.name(), name, ClusterDowngrade::default().to_json().into());
+        // Clear the downgrade status. The migration either completes the downgrade, or the
+        // administrator has to start it again after the restore.
+        let row_key = Bytes::from_static(b"downgrade");
+        batch.put(Bucket::Cluster.name(), row_key, ClusterDowngrade::default().to_json().into());
     }
 
-    let name = Bytes::from_static(meta::STORAGE_VERSION);
+    let row_key = Bytes::from_static(meta::STORAGE_VERSION);
     match row_change {
         VersionRowChange::Keep => {}
         VersionRowChange::Set(version) => {
-            batch.put(Bucket::Meta.name(), name, version.to_string().into());
+            batch.put(Bucket::Meta.name(), row_key, version.to_string().into());
         }
-        VersionRowChange::Remove => batch.delete(Bucket::Meta.name(), name),
+        VersionRowChange::Remove => batch.delete(Bucket::Meta.name(), row_key),
     }
-    Ok((current_schema, target))
+    Ok(target_version)
 }

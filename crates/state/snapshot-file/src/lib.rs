@@ -19,12 +19,12 @@ mod copy;
 mod db;
 mod error;
 mod initial_members;
-mod log;
 mod migrate;
 mod restore;
 mod staging;
 mod status;
 mod validate_rows;
+mod wal;
 
 pub use convert::{into_db, into_snapshot};
 pub use copy::checksum_matches;

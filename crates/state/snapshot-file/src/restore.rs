@@ -12,8 +12,8 @@ use crate::copy::copy_db;
 use crate::db::{RewriteOptions, rewrite_db};
 use crate::error::SnapshotFileError;
 use crate::initial_members::InitialMembers;
-use crate::log;
 use crate::staging::StagingDir;
+use crate::wal;
 
 /// The source, destination and settings of a restore.
 #[derive(Clone, Copy, Debug)]
@@ -118,17 +118,17 @@ fn build_data_dir(
     copy_db(&**disk, options.snapshot, &db_path, options.skip_hash_check)?;
 
     on_event(RestoreEvent::Rewriting);
-    let changes = RewriteOptions {
+    let rewrite_options = RewriteOptions {
         members: options.initial_members.members(),
         bump_revision: options.bump_revision,
         revision_min: options.revision_min,
         drop_alarms: options.drop_alarms,
-        target: options.target_version,
+        target_version: options.target_version,
     };
-    let summary = rewrite_db(&**disk, &db_path, &changes)?;
+    let summary = rewrite_db(&**disk, &db_path, &rewrite_options)?;
     on_event(RestoreEvent::Rewritten(summary));
 
-    log::create_wal_and_snap(
+    wal::create_wal_and_snap(
         disk,
         &staging_dir.prepare_wal_dir()?,
         &snap_dir,

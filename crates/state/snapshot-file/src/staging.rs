@@ -25,7 +25,7 @@ use mainstay_types::DataDir;
 use mainstay_wal::WalMetadata;
 
 use crate::error::{IoContext, SnapshotFileError};
-use crate::log;
+use crate::wal;
 
 /// Suffix of a staging directory that is created next to its destination.
 pub const STAGING_SUFFIX: &str = ".restore.tmp";
@@ -44,24 +44,24 @@ pub(crate) struct StagingDir<'a> {
     /// Whether the data directory existed before the restore.
     data_dir_exists: bool,
     staging_path: PathBuf,
-    /// Path of the WAL relative to the data directory. Unused if the WAL is external.
+    /// Path of the WAL relative to the data directory. Unused if the WAL is staged separately.
     relative_wal_dir: PathBuf,
-    external_wal: Option<ExternalWal>,
-    /// Whether the external WAL has been renamed into place.
+    separate_wal: Option<SeparateWalDir>,
+    /// Whether the separately staged WAL has been renamed into place.
     is_wal_renamed: bool,
     owner_file: Box<dyn File>,
 }
 
 /// A WAL that is not covered by the data directory's rename, and so is staged separately.
-struct ExternalWal {
+struct SeparateWalDir {
     wal_dir: PathBuf,
     /// Whether `wal_dir` existed before the restore.
     exists: bool,
     staging_path: PathBuf,
 }
 
-impl ExternalWal {
-    fn find(disk: &dyn Disk, wal_dir: PathBuf) -> Result<ExternalWal, SnapshotFileError> {
+impl SeparateWalDir {
+    fn find(disk: &dyn Disk, wal_dir: PathBuf) -> Result<SeparateWalDir, SnapshotFileError> {
         let file_info = disk.metadata(&wal_dir).context("stat", &wal_dir)?;
         if file_info.is_some_and(|file_info| !file_info.is_dir) {
             return Err(SnapshotFileError::WalDirExists(wal_dir));
@@ -70,7 +70,7 @@ impl ExternalWal {
         let dir_exists = file_info.is_some();
         let staging_path =
             if dir_exists { wal_dir.join(STAGING_DIR) } else { with_staging_suffix(&wal_dir)? };
-        Ok(ExternalWal { wal_dir, exists: dir_exists, staging_path })
+        Ok(SeparateWalDir { wal_dir, exists: dir_exists, staging_path })
     }
 
     fn staged_wal_dir(&self) -> PathBuf {
@@ -134,26 +134,26 @@ impl<'a> StagingDir<'a> {
             .ok()
             .filter(|path| !data_dir_exists || path.starts_with(DataDir::MEMBER))
             .map(Path::to_owned);
-        let external_wal = match &relative_wal_dir {
+        let separate_wal = match &relative_wal_dir {
             Some(_) => None,
-            None => Some(ExternalWal::find(disk, wal_dir)?),
+            None => Some(SeparateWalDir::find(disk, wal_dir)?),
         };
 
         // An existing directory such as `.` or `/` has no file name to append the suffix to.
-        let sibling_staging = if data_dir_exists {
+        let sibling_staging_path = if data_dir_exists {
             with_staging_suffix(data_dir).ok()
         } else {
             Some(with_staging_suffix(data_dir)?)
         };
-        let nested_staging = data_dir.join(STAGING_DIR);
+        let nested_staging_path = data_dir.join(STAGING_DIR);
 
-        let staging_paths = sibling_staging.iter().chain([&nested_staging]);
+        let staging_paths = sibling_staging_path.iter().chain([&nested_staging_path]);
         let leftovers =
-            RestoreLeftovers::find(disk, staging_paths, external_wal.as_ref(), metadata)?;
+            RestoreLeftovers::find(disk, staging_paths, separate_wal.as_ref(), metadata)?;
         if data_dir_exists {
-            check_no_member(disk, data_dir)?;
+            check_no_member_data(disk, data_dir)?;
         }
-        if let Some(ExternalWal { wal_dir, .. }) = &external_wal
+        if let Some(SeparateWalDir { wal_dir, .. }) = &separate_wal
             && leftovers.wal_dir.is_none()
             && mainstay_wal::exists(disk, wal_dir)?
         {
@@ -161,7 +161,8 @@ impl<'a> StagingDir<'a> {
         }
         leftovers.remove(disk)?;
 
-        let staging_path = sibling_staging.filter(|_| !data_dir_exists).unwrap_or(nested_staging);
+        let staging_path =
+            sibling_staging_path.filter(|_| !data_dir_exists).unwrap_or(nested_staging_path);
         create_dir_durably(disk, &staging_path)?;
         let path = staging_path.join(OWNER_FILE);
         let owner_file = disk.open(&path, OpenMode::CreateNew).context("create", &path)?;
@@ -175,7 +176,7 @@ impl<'a> StagingDir<'a> {
             data_dir_exists,
             staging_path,
             relative_wal_dir: relative_wal_dir.unwrap_or_default(),
-            external_wal,
+            separate_wal,
             is_wal_renamed: false,
             owner_file,
         };
@@ -191,7 +192,7 @@ impl<'a> StagingDir<'a> {
     /// Writes the owner file and creates the `snap` directory.
     fn initialize(&self, metadata: WalMetadata) -> Result<(), SnapshotFileError> {
         let path = self.staging_path.join(OWNER_FILE);
-        let wal_dir = self.external_wal.as_ref().map(|external_wal| external_wal.wal_dir.as_path());
+        let wal_dir = self.separate_wal.as_ref().map(|separate_wal| separate_wal.wal_dir.as_path());
         self.owner_file
             .write_at(0, format_owner_file(metadata, wal_dir).as_bytes())
             .context("write", &path)?;
@@ -211,8 +212,8 @@ impl<'a> StagingDir<'a> {
 
     /// Returns the path at which to stage the WAL, after creating its parent directory.
     pub(crate) fn prepare_wal_dir(&self) -> Result<PathBuf, SnapshotFileError> {
-        let path = match &self.external_wal {
-            Some(external_wal) => external_wal.staged_wal_dir(),
+        let path = match &self.separate_wal {
+            Some(separate_wal) => separate_wal.staged_wal_dir(),
             None => self.staged_data_dir().join(&self.relative_wal_dir),
         };
 
@@ -226,9 +227,9 @@ impl<'a> StagingDir<'a> {
     pub(crate) fn rename_into_place(&mut self) -> Result<(), SnapshotFileError> {
         sync_tree(self.disk, &self.staged_data_dir())?;
 
-        if let Some(external_wal) = &self.external_wal {
-            let wal_dir = &external_wal.wal_dir;
-            let staged_wal = &external_wal.staged_wal_dir();
+        if let Some(separate_wal) = &self.separate_wal {
+            let wal_dir = &separate_wal.wal_dir;
+            let staged_wal = &separate_wal.staged_wal_dir();
             sync_tree(self.disk, staged_wal)?;
 
             let owner_path = self.staging_path.join(OWNER_FILE);
@@ -236,9 +237,9 @@ impl<'a> StagingDir<'a> {
             self.disk.sync_dir(&self.staging_path).context("sync", &self.staging_path)?;
             sync_parent(self.disk, &self.staging_path)?;
 
-            external_wal.rename_into_place(self.disk)?;
+            separate_wal.rename_into_place(self.disk)?;
             self.is_wal_renamed = true;
-            if external_wal.exists {
+            if separate_wal.exists {
                 self.disk.sync_dir(wal_dir).context("sync", wal_dir)?;
             } else {
                 sync_parent(self.disk, wal_dir)?;
@@ -258,7 +259,7 @@ impl<'a> StagingDir<'a> {
     /// Removes the staging directories after a successful restore. Errors are ignored, because only
     /// the owner file remains in them.
     pub(crate) fn remove_staging(self) {
-        let wal_staging_path = self.external_wal.iter().map(|wal| &wal.staging_path);
+        let wal_staging_path = self.separate_wal.iter().map(|wal| &wal.staging_path);
         for staging_path in wal_staging_path.chain([&self.staging_path]) {
             if self.disk.remove_dir_all(staging_path).is_ok() {
                 // It is harmless if a crash undoes the removal.
@@ -273,7 +274,7 @@ impl<'a> StagingDir<'a> {
             disk,
             staging_path,
             data_dir,
-            external_wal,
+            separate_wal,
             data_dir_exists,
             is_wal_renamed,
             ..
@@ -286,11 +287,11 @@ impl<'a> StagingDir<'a> {
             return;
         }
 
-        if let Some(ExternalWal {
+        if let Some(SeparateWalDir {
             wal_dir,
             exists: wal_dir_exists,
             staging_path: wal_staging_path,
-        }) = external_wal
+        }) = separate_wal
         {
             if *is_wal_renamed {
                 if *wal_dir_exists {
@@ -308,7 +309,7 @@ impl<'a> StagingDir<'a> {
 /// The files left by an interrupted restore.
 struct RestoreLeftovers {
     staging_dirs: Vec<PathBuf>,
-    /// An external WAL that was renamed into place, and has not been appended to since.
+    /// A separately staged WAL that was renamed into place, and has not been appended to since.
     wal_dir: Option<PathBuf>,
 }
 
@@ -316,7 +317,7 @@ impl RestoreLeftovers {
     fn find<'p>(
         disk: &dyn Disk,
         staging_paths: impl Iterator<Item = &'p PathBuf>,
-        external_wal: Option<&ExternalWal>,
+        separate_wal: Option<&SeparateWalDir>,
         metadata: WalMetadata,
     ) -> Result<RestoreLeftovers, SnapshotFileError> {
         let mut leftovers = RestoreLeftovers { staging_dirs: Vec::new(), wal_dir: None };
@@ -325,17 +326,17 @@ impl RestoreLeftovers {
                 continue;
             }
 
-            let owner = read_owner_file(disk, staging_path)?;
-            if let Some(ExternalWal { wal_dir, .. }) = external_wal
-                && owner == format_owner_file(metadata, Some(wal_dir))
-                && log::is_freshly_restored(disk, wal_dir, metadata)?
+            let owner_file_contents = read_owner_file(disk, staging_path)?;
+            if let Some(SeparateWalDir { wal_dir, .. }) = separate_wal
+                && owner_file_contents == format_owner_file(metadata, Some(wal_dir))
+                && wal::is_freshly_restored(disk, wal_dir, metadata)?
             {
                 leftovers.wal_dir = Some(wal_dir.clone());
             }
             leftovers.staging_dirs.push(staging_path.clone());
         }
 
-        for staging_path in external_wal.into_iter().flat_map(ExternalWal::staging_dirs) {
+        for staging_path in separate_wal.into_iter().flat_map(SeparateWalDir::staging_dirs) {
             if disk.metadata(&staging_path).context("stat", &staging_path)?.is_some() {
                 leftovers.staging_dirs.push(staging_path);
             }
@@ -343,8 +344,8 @@ impl RestoreLeftovers {
         Ok(leftovers)
     }
 
-    /// Removes the leftovers, starting with the WAL, which only the owner file proves to be
-    /// removable.
+    /// Removes the leftovers. The WAL goes first, because the owner file in the staging directory
+    /// is the only proof that the WAL may be removed.
     fn remove(&self, disk: &dyn Disk) -> Result<(), SnapshotFileError> {
         if let Some(wal_dir) = &self.wal_dir {
             remove_wal(disk, wal_dir)?;
@@ -358,7 +359,7 @@ impl RestoreLeftovers {
 }
 
 /// Rejects a data directory that contains member data, or v2 proxy data, which prevents startup.
-fn check_no_member(disk: &dyn Disk, data_dir: &Path) -> Result<(), SnapshotFileError> {
+fn check_no_member_data(disk: &dyn Disk, data_dir: &Path) -> Result<(), SnapshotFileError> {
     let not_empty_error = || SnapshotFileError::DataDirNotEmpty(data_dir.to_owned());
     let member_dir = data_dir.join(DataDir::MEMBER);
     let proxy_dir = data_dir.join(DataDir::PROXY);

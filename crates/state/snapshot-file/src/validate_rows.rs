@@ -10,6 +10,7 @@ use mainstay_proto::{Message as _, etcdserverpb as pb, leasepb};
 use mainstay_types::limits::{KEY_VERSION_MAX, REVISION_MAX};
 use mainstay_types::{Revision, Version};
 
+use crate::db::VerifiedDatabase;
 use crate::error::SnapshotFileError;
 
 /// The reason why a row is invalid.
@@ -77,7 +78,7 @@ impl KeyRowValidator {
             return Err(RowError::RevisionTooHigh);
         }
 
-        // A restore with a bumped revision leaves such an empty row (disk.md 8.1).
+        // Accept the empty row that a restore with `--bump-revision` writes (disk.md 8.1).
         if value.is_empty() && !is_tombstone && revision.sub == 0 {
             return Ok(());
         }
@@ -104,9 +105,9 @@ impl KeyRowValidator {
     }
 
     /// Returns the latest revision, which is 0 for an empty bucket, and the number of rows.
-    pub(crate) fn finish(self) -> Result<(Revision, u64), SnapshotFileError> {
+    pub(crate) fn finish(self) -> Result<VerifiedDatabase, SnapshotFileError> {
         match self.first_error {
-            None => Ok((self.latest_revision, self.rows)),
+            None => Ok(VerifiedDatabase { latest_revision: self.latest_revision, rows: self.rows }),
             Some((key, reason)) => Err(SnapshotFileError::Row {
                 bucket: "key".into(),
                 key,
@@ -131,13 +132,13 @@ pub(crate) struct BucketSummary {
 
 /// Checks that the required etcd buckets exist. Unknown buckets may come from a newer version, but
 /// if a known bucket is missing as well, its name has probably been corrupted.
-pub(crate) fn check_buckets(reader: &BoltReader) -> Result<(), SnapshotFileError> {
+pub(crate) fn check_required_buckets(reader: &BoltReader) -> Result<(), SnapshotFileError> {
     let bucket_names = reader.buckets()?;
     let is_known = |name: &Bytes| Bucket::ALL.iter().any(|bucket| bucket.name() == name);
-    let has_unknown = !bucket_names.iter().all(is_known);
+    let has_unknown_bucket = !bucket_names.iter().all(is_known);
 
     for bucket in Bucket::ALL {
-        let is_required = has_unknown || matches!(bucket, Bucket::Key | Bucket::Meta);
+        let is_required = has_unknown_bucket || matches!(bucket, Bucket::Key | Bucket::Meta);
         if is_required && !bucket_names.iter().any(|name| name == bucket.name()) {
             let name = String::from_utf8_lossy(bucket.name()).into_owned();
             return Err(SnapshotFileError::NotEtcd(name));
@@ -147,9 +148,11 @@ pub(crate) fn check_buckets(reader: &BoltReader) -> Result<(), SnapshotFileError
 }
 
 /// Checks the rows of all buckets except `key` and the member buckets, which a restore replaces.
-pub(crate) fn check_other_buckets(reader: &BoltReader) -> Result<BucketSummary, SnapshotFileError> {
+pub(crate) fn check_non_key_buckets(
+    reader: &BoltReader,
+) -> Result<BucketSummary, SnapshotFileError> {
     let mut summary = BucketSummary::default();
-    for_each_row(reader, Bucket::Meta, |key, value| check_meta(key, &value, &mut summary))?;
+    for_each_row(reader, Bucket::Meta, |key, value| check_meta_row(key, &value, &mut summary))?;
 
     for_each_row(reader, Bucket::Lease, |key, value| {
         let lease = leasepb::Lease::decode(value)?;
@@ -179,11 +182,11 @@ pub(crate) fn check_other_buckets(reader: &BoltReader) -> Result<BucketSummary, 
     summary.cluster_version = membership.version();
     summary.is_downgrading = membership.downgrade().enabled;
 
-    check_auth(reader)?;
+    check_auth_buckets(reader)?;
     Ok(summary)
 }
 
-fn check_meta(key: &[u8], value: &Bytes, summary: &mut BucketSummary) -> Result<(), RowError> {
+fn check_meta_row(key: &[u8], value: &Bytes, summary: &mut BucketSummary) -> Result<(), RowError> {
     match key {
         meta::CONSISTENT_INDEX | meta::TERM if value.len() != 8 => {
             Err(RowError::Length(value.len()))
@@ -209,7 +212,7 @@ fn check_meta(key: &[u8], value: &Bytes, summary: &mut BucketSummary) -> Result<
     }
 }
 
-fn check_auth(reader: &BoltReader) -> Result<(), SnapshotFileError> {
+fn check_auth_buckets(reader: &BoltReader) -> Result<(), SnapshotFileError> {
     let rows = AuthRows {
         auth: read_rows(reader, Bucket::Auth)?,
         users: read_rows(reader, Bucket::AuthUsers)?,
@@ -274,7 +277,7 @@ mod tests {
 
     fn validate_key_rows(
         rows: &[(Revision, bool, &[u8])],
-    ) -> Result<(Revision, u64), SnapshotFileError> {
+    ) -> Result<VerifiedDatabase, SnapshotFileError> {
         let mut validator = KeyRowValidator::default();
         for (revision, is_tombstone, value) in rows {
             validator.add_row(&encode_revision(*revision, *is_tombstone), value);
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn key_row_validator_accepts_puts_tombstones_and_bump_rows() {
+    fn key_row_validator_accepts_puts_tombstones_and_revision_bump_rows() {
         let put_value = encode_key_value(&valid_kv());
         let tombstone_value =
             encode_key_value(&KeyValueRef { key: b"k", ..KeyValueRef::default() });
@@ -294,10 +297,13 @@ mod tests {
             (revision(1000, 0), false, b""),
         ];
 
-        assert_eq!(validate_key_rows(&rows).expect("the rows are valid"), (revision(1000, 0), 3));
+        assert_eq!(
+            validate_key_rows(&rows).expect("the rows are valid"),
+            VerifiedDatabase { latest_revision: revision(1000, 0), rows: 3 }
+        );
         assert_eq!(
             validate_key_rows(&[]).expect("an empty bucket is valid"),
-            (Revision::default(), 0)
+            VerifiedDatabase { latest_revision: Revision::default(), rows: 0 }
         );
     }
 

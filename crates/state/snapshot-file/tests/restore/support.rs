@@ -135,10 +135,10 @@ impl SampleSnapshot {
     }
 }
 
-/// Returns a disk that contains `file` at [`SNAPSHOT_PATH`].
-pub(crate) fn disk_with_snapshot(file: &[u8]) -> SimDisk {
+/// Returns a disk that contains `snapshot_bytes` at [`SNAPSHOT_PATH`].
+pub(crate) fn disk_with_snapshot(snapshot_bytes: &[u8]) -> SimDisk {
     let disk = SimDisk::new(1);
-    disk.install(SNAPSHOT_PATH, file);
+    disk.install(SNAPSHOT_PATH, snapshot_bytes);
     disk.create_dir_all(Path::new("/var")).unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
     disk
@@ -213,17 +213,17 @@ pub(crate) fn open_restored_db(disk: &SimDisk) -> StateMachine {
 
 /// Asserts that the restored WAL and the newest `.snap` file both cover one entry per member.
 pub(crate) fn assert_restored_wal(disk: &SimDisk, wal_dir: &str, member_count: u64) {
-    let marks = mainstay_wal::valid_snapshots(disk, Path::new(wal_dir)).unwrap();
-    let [first_mark, last_mark] = marks.as_slice() else {
-        panic!("expected two snapshots, got {marks:?}")
+    let snapshot_records = mainstay_wal::valid_snapshots(disk, Path::new(wal_dir)).unwrap();
+    let [first_record, last_record] = snapshot_records.as_slice() else {
+        panic!("expected two snapshots, got {snapshot_records:?}")
     };
-    assert_eq!(*first_mark, SnapshotMark::default());
-    assert_eq!((last_mark.index, last_mark.term), (Index(member_count), Term(1)));
-    let voter_count = last_mark.conf_state.as_ref().map(|conf| conf.voters.len() as u64);
+    assert_eq!(*first_record, SnapshotMark::default());
+    assert_eq!((last_record.index, last_record.term), (Index(member_count), Term(1)));
+    let voter_count = last_record.conf_state.as_ref().map(|conf| conf.voters.len() as u64);
     assert_eq!(voter_count, Some(member_count));
 
     let snap_dir = Path::new(DATA_DIR).join("member/snap");
-    let (snapshot, corrupt_files) = snap::load_newest(disk, &snap_dir, &marks).unwrap();
+    let (snapshot, corrupt_files) = snap::load_newest(disk, &snap_dir, &snapshot_records).unwrap();
     assert!(corrupt_files.is_empty(), "{corrupt_files:?}");
     let snapshot = snapshot.expect("a .snap file");
     assert_eq!(snapshot.index, Index(member_count));

@@ -25,34 +25,34 @@ fn assert_restore_rejected(disk: &SimDisk, options: &RestoreOptions<'_>) -> Stri
 fn restore_rejects_occupied_data_dir_or_wal_dir() {
     let members = initial_members();
     let default_options = restore_options(&members);
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
 
-    let disk = disk_with_snapshot(&file);
+    let disk = disk_with_snapshot(&snapshot_bytes);
     disk.install(format!("{DATA_DIR}/member/snap/db"), b"somebody's");
     assert_eq!(
         assert_restore_rejected(&disk, &default_options),
         "data-dir \"/var/m\" not empty or could not be read"
     );
 
-    let disk = disk_with_snapshot(&file);
+    let disk = disk_with_snapshot(&snapshot_bytes);
     disk.install(DATA_DIR, b"a file");
     assert_eq!(
         assert_restore_rejected(&disk, &default_options),
         "data-dir \"/var/m\" not empty or could not be read"
     );
 
-    let disk = disk_with_snapshot(&file);
+    let disk = disk_with_snapshot(&snapshot_bytes);
     disk.install(format!("{DATA_DIR}/proxy/cluster"), b"of a v2 proxy");
     assert_eq!(
         assert_restore_rejected(&disk, &default_options),
         "data-dir \"/var/m\" not empty or could not be read"
     );
 
-    let external_wal_options = RestoreOptions { wal_dir: Some(Path::new("/w")), ..default_options };
+    let separate_wal_options = RestoreOptions { wal_dir: Some(Path::new("/w")), ..default_options };
     for existing_file in ["/w", "/w/0000000000000007-0000000000000100.wal"] {
-        let disk = disk_with_snapshot(&file);
+        let disk = disk_with_snapshot(&snapshot_bytes);
         disk.install(existing_file, b"somebody's");
-        let error = assert_restore_rejected(&disk, &external_wal_options);
+        let error = assert_restore_rejected(&disk, &separate_wal_options);
         assert_eq!(error, "wal-dir \"/w\" exists");
     }
 
@@ -86,7 +86,7 @@ fn restore_preserves_unrelated_files_in_destination() {
     open_restored_db(&disk);
 }
 
-/// Such a path may have no file name from which to derive a sibling staging directory.
+/// A path like `.` or `/` has no file name from which to derive a sibling staging directory.
 #[test]
 fn restore_accepts_dot_or_root_as_data_dir() {
     let members = initial_members();
@@ -108,21 +108,22 @@ fn restore_rejects_missing_truncated_or_corrupt_snapshot() {
     let members = initial_members();
     let default_options = restore_options(&members);
     let skip_hash_options = RestoreOptions { skip_hash_check: true, ..default_options };
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
 
     let missing_file_options =
         RestoreOptions { snapshot: Path::new("/nowhere"), ..default_options };
-    let error = assert_restore_rejected(&disk_with_snapshot(&file), &missing_file_options);
+    let error =
+        assert_restore_rejected(&disk_with_snapshot(&snapshot_bytes), &missing_file_options);
     assert_eq!(error, "open /nowhere: no such file or directory");
 
     // A plain copy of a database has no checksum.
-    let db = &file[..file.len() - 32];
+    let db = &snapshot_bytes[..snapshot_bytes.len() - 32];
     let error = assert_restore_rejected(&disk_with_snapshot(db), &default_options);
     assert_eq!(error, "snapshot missing hash but --skip-hash-check=false");
     run_restore(&disk_with_snapshot(db), &skip_hash_options).expect("the checksum is not verified");
 
     // The checksum does not match.
-    let mut corrupt_file = file.clone();
+    let mut corrupt_file = snapshot_bytes.clone();
     *corrupt_file.last_mut().unwrap() ^= 1;
     assert!(
         assert_restore_rejected(&disk_with_snapshot(&corrupt_file), &default_options)
@@ -132,10 +133,13 @@ fn restore_rejects_missing_truncated_or_corrupt_snapshot() {
         .expect("the checksum is not verified");
 
     // The file is truncated. Some of these lengths make its tail look like a checksum.
-    for len in [0, 32, 512, 544, 4096 + 32, file.len() - 512, file.len() - 1] {
-        assert_restore_rejected(&disk_with_snapshot(&file[..len]), &default_options);
-        if len != file.len() - 1 {
-            assert_restore_rejected(&disk_with_snapshot(&file[..len]), &skip_hash_options);
+    for len in [0, 32, 512, 544, 4096 + 32, snapshot_bytes.len() - 512, snapshot_bytes.len() - 1] {
+        assert_restore_rejected(&disk_with_snapshot(&snapshot_bytes[..len]), &default_options);
+        if len != snapshot_bytes.len() - 1 {
+            assert_restore_rejected(
+                &disk_with_snapshot(&snapshot_bytes[..len]),
+                &skip_hash_options,
+            );
         }
     }
 

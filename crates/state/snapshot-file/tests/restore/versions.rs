@@ -12,13 +12,13 @@ use crate::support::{
     initial_members, open_restored_db, read_rows, restore_options, run_restore,
 };
 
-type Rows = BTreeMap<(Bytes, Bytes), Bytes>;
+type DatabaseRows = BTreeMap<(Bytes, Bytes), Bytes>;
 
-fn read_restored_rows(disk: &SimDisk) -> Rows {
+fn read_restored_rows(disk: &SimDisk) -> DatabaseRows {
     read_rows(disk, &format!("{DATA_DIR}/member/snap/db"))
 }
 
-fn get_row<'a>(rows: &'a Rows, bucket: &str, key: &str) -> Option<&'a [u8]> {
+fn get_row<'a>(rows: &'a DatabaseRows, bucket: &str, key: &str) -> Option<&'a [u8]> {
     let row_key =
         (Bytes::copy_from_slice(bucket.as_bytes()), Bytes::copy_from_slice(key.as_bytes()));
     rows.get(&row_key).map(AsRef::as_ref)
@@ -37,7 +37,7 @@ fn restore_replaces_membership_and_preserves_other_rows() {
     let is_cluster_specific = |(bucket, key): &(Bytes, Bytes)| {
         bucket.starts_with(b"members") || &key[..] == b"consistent_index" || &key[..] == b"term"
     };
-    let without_cluster_rows = |rows: &Rows| -> Rows {
+    let without_cluster_rows = |rows: &DatabaseRows| -> DatabaseRows {
         rows.iter()
             .filter(|(row_key, _)| !is_cluster_specific(row_key))
             .map(|(row_key, value)| (row_key.clone(), value.clone()))
@@ -61,9 +61,9 @@ fn restore_replaces_membership_and_preserves_other_rows() {
     assert_eq!(String::from_utf8_lossy(local_member_row), expected_json);
 
     assert_restored_wal(&disk, &format!("{DATA_DIR}/member/wal"), 2);
-    let machine = open_restored_db(&disk);
+    let state_machine = open_restored_db(&disk);
     let ids: Vec<MemberId> = members.members().iter().map(|member| member.id).collect();
-    assert_eq!(machine.membership().voters(), ids);
+    assert_eq!(state_machine.membership().voters(), ids);
 }
 
 #[test]

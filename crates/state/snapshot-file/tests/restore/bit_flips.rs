@@ -24,15 +24,15 @@ fn small_snapshot() -> SampleSnapshot {
 
 #[test]
 fn restore_detects_bit_flip_by_checksum() {
-    let file = small_snapshot().build_file();
+    let snapshot_bytes = small_snapshot().build_file();
     let members = initial_members();
     let default_options = restore_options(&members);
 
     let mut rng = SimRng::new(5);
     for _ in 0..flip_count() {
-        let offset = rng.below(file.len() as u64) as usize;
+        let offset = rng.below(snapshot_bytes.len() as u64) as usize;
         let bit = rng.below(8);
-        let mut bytes = file.clone();
+        let mut bytes = snapshot_bytes.clone();
         bytes[offset] ^= 1 << bit;
 
         let disk = disk_with_snapshot(&bytes);

@@ -40,8 +40,8 @@ const LAYOUTS: [DirectoryLayout; 8] = [
 ];
 
 impl DirectoryLayout {
-    fn create_disk(self, file: &[u8]) -> SimDisk {
-        let disk = disk_with_snapshot(file);
+    fn create_disk(self, snapshot_bytes: &[u8]) -> SimDisk {
+        let disk = disk_with_snapshot(snapshot_bytes);
         let data_dir = self.data_dir_exists.then_some(DATA_DIR);
         for dir in data_dir.into_iter().chain(self.wal_dir.filter(|_| self.wal_dir_exists)) {
             let dir = Path::new(dir);
@@ -57,7 +57,7 @@ impl DirectoryLayout {
         self.wal_dir.map_or_else(|| format!("{DATA_DIR}/member/wal"), str::to_owned)
     }
 
-    fn adapt_options<'a>(self, default_options: &RestoreOptions<'a>) -> RestoreOptions<'a> {
+    fn options_with_wal_dir<'a>(self, default_options: &RestoreOptions<'a>) -> RestoreOptions<'a> {
         RestoreOptions { wal_dir: self.wal_dir.map(Path::new), ..*default_options }
     }
 
@@ -69,8 +69,8 @@ impl DirectoryLayout {
         expected_files: &FileContents,
         default_options: &RestoreOptions<'_>,
     ) -> anyhow::Result<bool> {
-        let options = self.adapt_options(default_options);
-        let actual_files: FileContents = without_staging(&read_files(disk));
+        let options = self.options_with_wal_dir(default_options);
+        let actual_files: FileContents = without_staging_files(&read_files(disk));
         let is_restored = actual_files.keys().any(|path| path.starts_with("/var/m/member/"));
 
         if is_restored {
@@ -97,7 +97,7 @@ impl DirectoryLayout {
 }
 
 /// Returns the files outside of staging directories.
-fn without_staging(files: &FileContents) -> FileContents {
+fn without_staging_files(files: &FileContents) -> FileContents {
     let is_staged =
         |path: &str| path.contains(STAGING_SUFFIX) || path.contains(&format!("/{STAGING_DIR}/"));
     let final_files = files.iter().filter(|(path, _)| !is_staged(path));
@@ -106,18 +106,22 @@ fn without_staging(files: &FileContents) -> FileContents {
 
 #[test]
 fn restore_is_atomic_under_power_loss_at_every_step() {
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
     let members = initial_members();
     for layout in LAYOUTS {
         let default_options = restore_options(&members);
-        let disk = layout.create_disk(&file);
-        run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+        let disk = layout.create_disk(&snapshot_bytes);
+        run_restore(&disk, &layout.options_with_wal_dir(&default_options)).unwrap();
         let expected_files = read_files(&disk);
-        assert_eq!(expected_files, without_staging(&expected_files), "no staging files remain");
+        assert_eq!(
+            expected_files,
+            without_staging_files(&expected_files),
+            "no staging files remain"
+        );
         assert_restored_wal(&disk, &layout.wal_path(), 2);
         open_restored_db(&disk);
 
-        let disk = layout.create_disk(&file);
+        let disk = layout.create_disk(&snapshot_bytes);
         let recorded_crashes = Arc::new(Mutex::new(Vec::new()));
         let crash_sink = Arc::clone(&recorded_crashes);
         disk.observe(move |disk, step| {
@@ -130,7 +134,7 @@ fn restore_is_atomic_under_power_loss_at_every_step() {
                     .push((context, disk.crash_with(crash_mode, step.number)));
             }
         });
-        run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+        run_restore(&disk, &layout.options_with_wal_dir(&default_options)).unwrap();
 
         let mut restored_count = 0;
         let crashes = std::mem::take(&mut *recorded_crashes.lock().unwrap());
@@ -147,15 +151,15 @@ fn restore_is_atomic_under_power_loss_at_every_step() {
 
 #[test]
 fn completed_restore_survives_power_loss() {
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
     let members = initial_members();
     for layout in LAYOUTS {
-        let disk = layout.create_disk(&file);
-        run_restore(&disk, &layout.adapt_options(&restore_options(&members))).unwrap();
+        let disk = layout.create_disk(&snapshot_bytes);
+        run_restore(&disk, &layout.options_with_wal_dir(&restore_options(&members))).unwrap();
         let expected_files = read_files(&disk);
 
         assert_eq!(
-            without_staging(&read_files(&disk.crash_with(CrashEffect::Lost, 1))),
+            without_staging_files(&read_files(&disk.crash_with(CrashEffect::Lost, 1))),
             expected_files,
             "{layout:?}"
         );
@@ -164,12 +168,12 @@ fn completed_restore_survives_power_loss() {
 
 #[test]
 fn restore_is_atomic_under_disk_errors() {
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
     let members = initial_members();
     let default_options = restore_options(&members);
     for layout in LAYOUTS {
-        let disk = layout.create_disk(&file);
-        run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+        let disk = layout.create_disk(&snapshot_bytes);
+        run_restore(&disk, &layout.options_with_wal_dir(&default_options)).unwrap();
         let expected_files = read_files(&disk);
 
         for call in [FailingCall::Read, FailingCall::Write, FailingCall::Sync, FailingCall::SyncDir]
@@ -177,9 +181,9 @@ fn restore_is_atomic_under_disk_errors() {
             let mut failures = 0;
             let mut successes = 0;
             for call_number in 1.. {
-                let disk = layout.create_disk(&file);
+                let disk = layout.create_disk(&snapshot_bytes);
                 disk.fail(call, call_number);
-                if run_restore(&disk, &layout.adapt_options(&default_options)).is_ok() {
+                if run_restore(&disk, &layout.options_with_wal_dir(&default_options)).is_ok() {
                     // Either the failure came after the rename was durable, or the restore makes
                     // fewer calls than this.
                     successes += 1;
@@ -212,16 +216,17 @@ fn restore_is_atomic_under_disk_errors() {
 
 #[test]
 fn restore_on_full_disk_leaves_no_files() {
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
     let members = initial_members();
     let default_options = restore_options(&members);
-    let disk = LAYOUTS[0].create_disk(&file);
+    let disk = LAYOUTS[0].create_disk(&snapshot_bytes);
     run_restore(&disk, &default_options).unwrap();
     let expected_files = read_files(&disk);
 
-    let required_bytes: usize = expected_files.values().map(Vec::len).sum::<usize>() + file.len();
-    for capacity in (file.len()..required_bytes).step_by(700) {
-        let disk = LAYOUTS[0].create_disk(&file);
+    let required_bytes: usize =
+        expected_files.values().map(Vec::len).sum::<usize>() + snapshot_bytes.len();
+    for capacity in (snapshot_bytes.len()..required_bytes).step_by(700) {
+        let disk = LAYOUTS[0].create_disk(&snapshot_bytes);
         disk.set_capacity(Some(capacity as u64));
         run_restore(&disk, &default_options).expect_err("the disk is full");
         assert_eq!(read_files(&disk), FileContents::new(), "capacity of {capacity} bytes");
@@ -234,14 +239,14 @@ fn restore_on_full_disk_leaves_no_files() {
 
 #[test]
 fn concurrent_restore_is_rejected_without_disturbing_first_restore() {
-    let file = SampleSnapshot::default().build_file();
+    let snapshot_bytes = SampleSnapshot::default().build_file();
     let members = initial_members();
     let default_options = restore_options(&members);
-    let disk = LAYOUTS[0].create_disk(&file);
+    let disk = LAYOUTS[0].create_disk(&snapshot_bytes);
     run_restore(&disk, &default_options).unwrap();
     let expected_files = read_files(&disk);
 
-    let disk = LAYOUTS[0].create_disk(&file);
+    let disk = LAYOUTS[0].create_disk(&snapshot_bytes);
     let second_disk = disk.clone();
     let first_disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let mut rejections = 0;
@@ -258,14 +263,14 @@ fn concurrent_restore_is_rejected_without_disturbing_first_restore() {
 
 /// Only an unmodified WAL from the same restore may be cleaned up as a leftover.
 #[test]
-fn restore_does_not_remove_modified_or_foreign_wal() {
-    let file = SampleSnapshot::default().build_file();
+fn restore_does_not_remove_modified_wal_or_wal_of_other_cluster() {
+    let snapshot_bytes = SampleSnapshot::default().build_file();
     let members = initial_members();
     let layout = LAYOUTS[2];
     let default_options = restore_options(&members);
 
     // Capture the disk between the renames of the WAL and of the data directory.
-    let disk = layout.create_disk(&file);
+    let disk = layout.create_disk(&snapshot_bytes);
     let captured_disk = Arc::new(Mutex::new(None));
     let disk_sink = Arc::clone(&captured_disk);
     disk.observe(move |disk, _| {
@@ -274,7 +279,7 @@ fn restore_does_not_remove_modified_or_foreign_wal() {
             disk_sink.lock().unwrap().get_or_insert_with(|| disk.copy());
         }
     });
-    run_restore(&disk, &layout.adapt_options(&default_options)).unwrap();
+    run_restore(&disk, &layout.options_with_wal_dir(&default_options)).unwrap();
     let interrupted_disk = captured_disk.lock().unwrap().take().expect("the WAL is renamed first");
     let segment = "/log/deep/wal/0000000000000000-0000000000000000.wal";
     assert!(interrupted_disk.contents(segment).is_some());
@@ -284,7 +289,7 @@ fn restore_does_not_remove_modified_or_foreign_wal() {
     let mut bytes = modified_disk.contents(segment).unwrap();
     bytes[200] ^= 1;
     modified_disk.install(segment, &bytes);
-    let result = run_restore(&modified_disk, &layout.adapt_options(&default_options));
+    let result = run_restore(&modified_disk, &layout.options_with_wal_dir(&default_options));
     assert!(matches!(result, Err(SnapshotFileError::WalDirExists(_))), "{result:?}");
     assert_eq!(modified_disk.contents(segment), Some(bytes));
 
@@ -294,10 +299,10 @@ fn restore_does_not_remove_modified_or_foreign_wal() {
         mainstay_snapshot_file::InitialMembers::new(&urls_by_name, "token", "x").unwrap();
     let result = run_restore(
         &interrupted_disk.copy(),
-        &layout.adapt_options(&restore_options(&other_members)),
+        &layout.options_with_wal_dir(&restore_options(&other_members)),
     );
     assert!(matches!(result, Err(SnapshotFileError::WalDirExists(_))), "{result:?}");
 
     // Retrying the original restore succeeds.
-    run_restore(&interrupted_disk, &layout.adapt_options(&default_options)).unwrap();
+    run_restore(&interrupted_disk, &layout.options_with_wal_dir(&default_options)).unwrap();
 }
