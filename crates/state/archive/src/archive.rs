@@ -21,7 +21,8 @@ const COMPRESSION_LEVEL: i32 = 1;
 const WINDOW_LOG_MAX: u32 = 23;
 /// Magic number of a frame that `zstd -d` skips (RFC 8878, 3.1.2).
 const SKIPPABLE_FRAME_MAGIC: u32 = 0x184d_2a50;
-/// Length of a prefix of a base that is sure to include its encryption header and its name.
+/// Number of leading bytes of a base snapshot that always include its encryption header and its
+/// name.
 const BASE_HEADER_BYTES_MAX: u64 = 512 << 10;
 /// Name of the empty object that tests whether the store rejects overwrites.
 pub const PROBE_OBJECT: &str = "probe";
@@ -79,15 +80,17 @@ impl Archive {
         Ok(numbers)
     }
 
-    /// Lists all objects of a timeline by their full names, starting with the bases.
+    /// Lists all objects of a timeline by their full names, starting with the base snapshots.
     ///
     /// # Errors
     /// Fails if the store cannot be listed, or a directory has too many objects.
     pub fn objects(&self, timeline: u32) -> Result<Vec<ListedObject>, ArchiveError> {
         let mut objects = Vec::new();
-        for kind in [names::BASE_DIR, names::VERIFIED_DIR, names::MERGED_DIR, names::LOG_DIR] {
-            let directory = names::directory_name(timeline, kind);
-            for object in self.list(timeline, kind, "")? {
+        for subdirectory in
+            [names::BASE_DIR, names::VERIFIED_DIR, names::MERGED_DIR, names::LOG_DIR]
+        {
+            let directory = names::directory_name(timeline, subdirectory);
+            for object in self.list(timeline, subdirectory, "")? {
                 objects
                     .push(ListedObject { name: format!("{directory}/{}", object.name), ..object });
             }
@@ -95,19 +98,19 @@ impl Archive {
         Ok(objects)
     }
 
-    /// Returns whether a timeline has at least one base, judging by object names alone.
+    /// Returns whether a timeline has at least one base snapshot, judging by object names alone.
     ///
     /// # Errors
-    /// Fails if the bases cannot be listed.
+    /// Fails if the base snapshots cannot be listed.
     pub fn has_base(&self, timeline: u32) -> Result<bool, ArchiveError> {
         let objects = self.list(timeline, names::BASE_DIR, "")?;
         Ok(objects.iter().any(|object| BaseName::parse(&object.name).is_some()))
     }
 
-    /// Returns whether a timeline has neither log objects nor bases.
+    /// Returns whether a timeline has neither log objects nor base snapshots.
     pub(crate) fn is_empty(&self, timeline: u32) -> Result<bool, ArchiveError> {
-        for kind in [names::LOG_DIR, names::MERGED_DIR, names::BASE_DIR] {
-            let directory = names::directory_name(timeline, kind);
+        for subdirectory in [names::LOG_DIR, names::MERGED_DIR, names::BASE_DIR] {
+            let directory = names::directory_name(timeline, subdirectory);
             let objects =
                 self.store.list(&directory, "", 1).map_err(ArchiveError::store(&directory))?;
             if !objects.is_empty() {
@@ -128,10 +131,10 @@ impl Archive {
     pub(crate) fn list(
         &self,
         timeline: u32,
-        kind: &str,
+        subdirectory: &str,
         start_after: &str,
     ) -> Result<Vec<ListedObject>, ArchiveError> {
-        let directory = names::directory_name(timeline, kind);
+        let directory = names::directory_name(timeline, subdirectory);
         let objects = self
             .store
             .list(&directory, start_after, ARCHIVE_NAMES_MAX)
@@ -166,8 +169,8 @@ impl Archive {
         bytes.ok_or_else(|| ArchiveError::damaged(name, "it is too large"))
     }
 
-    /// Downloads the beginning of a base without decoding it.
-    pub(crate) fn download_base_header(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
+    /// Downloads the beginning of a base snapshot without decoding it.
+    pub(crate) fn download_snapshot_header(&self, name: &str) -> Result<Vec<u8>, ArchiveError> {
         let read_header = || {
             let mut header = Vec::new();
             self.store.open(name)?.take(BASE_HEADER_BYTES_MAX).read_to_end(&mut header)?;
@@ -176,12 +179,13 @@ impl Archive {
         read_header().map_err(ArchiveError::store(name))
     }
 
-    /// Returns the names of the keys that can each decrypt a base, or none if it is unencrypted.
+    /// Returns the names of the keys that can each decrypt a base snapshot, or none if it is
+    /// unencrypted.
     ///
     /// # Errors
-    /// Fails if the base cannot be downloaded.
+    /// Fails if the base snapshot cannot be downloaded.
     pub fn base_key_names(&self, base_name: &str) -> Result<Vec<String>, ArchiveError> {
-        Ok(self.cipher.key_names_in(&self.download_base_header(base_name)?))
+        Ok(self.cipher.key_names_in(&self.download_snapshot_header(base_name)?))
     }
 
     pub(crate) fn encode(&self, object: &LogObject) -> Result<Bytes, ArchiveError> {
@@ -207,8 +211,9 @@ impl Archive {
         decode_log_object(&*self.cipher, name, stored_bytes, self.object_bytes_max)
     }
 
-    /// Writes a base by labeling, compressing and encrypting the output of `write_snapshot`.
-    pub(crate) fn encode_base(
+    /// Writes a base snapshot: a label with its name, followed by the compressed output of
+    /// `write_snapshot`. Both are encrypted.
+    pub(crate) fn encode_base_snapshot(
         &self,
         timeline_id: u64,
         name: &str,
@@ -224,47 +229,51 @@ impl Archive {
         })
     }
 
-    /// Downloads a base, and passes the chunks of its snapshot file to `consume`. `on_progress`
-    /// receives the number of stored bytes read so far.
-    pub(crate) fn read_base(
+    /// Downloads a base snapshot, and passes its decoded contents in chunks to `consume`.
+    /// `on_progress` receives the number of stored bytes read so far.
+    pub(crate) fn read_base_snapshot(
         &self,
         timeline_id: u64,
         name: &str,
         on_progress: &dyn Fn(u64),
         consume: &mut dyn FnMut(&[u8]) -> Result<(), ArchiveError>,
     ) -> Result<(), ArchiveError> {
-        let inner = self.store.open(name).map_err(ArchiveError::store(name))?;
-        let mut reader = ProgressReader { inner, bytes_read: 0, on_progress, store_error: None };
+        let store_reader = self.store.open(name).map_err(ArchiveError::store(name))?;
+        let mut reader =
+            ProgressReader { inner: store_reader, bytes_read: 0, on_progress, store_error: None };
 
-        let result =
-            self.decode_base(timeline_id, name, Box::new(&mut reader)).and_then(|mut snapshot| {
+        let result = self.decode_base_snapshot(timeline_id, name, Box::new(&mut reader)).and_then(
+            |mut snapshot| {
                 let mut buffer = vec![0; RESTORE_CHUNK_BYTES];
                 let to_damage_error = |error| ArchiveError::damaged(name, error);
                 while let chunk_len @ 1.. = snapshot.read(&mut buffer).map_err(to_damage_error)? {
                     consume(&buffer[..chunk_len])?;
                 }
                 Ok(())
-            });
+            },
+        );
 
-        // A failed download also makes decoding fail, but does not mean that the base is damaged.
+        // A failed download also makes decoding fail, but does not mean that the base snapshot is
+        // damaged.
         match reader.store_error {
             Some(error) => Err(ArchiveError::store(name)(error.into())),
             None => result,
         }
     }
 
-    /// Downloads a base to verify its checksum, and discards the contents.
-    pub(crate) fn check_base(
+    /// Downloads a base snapshot to verify its checksum, and discards the contents.
+    pub(crate) fn check_base_snapshot(
         &self,
         timeline_id: u64,
         name: &str,
         on_progress: &dyn Fn(u64),
     ) -> Result<(), ArchiveError> {
-        self.read_base(timeline_id, name, on_progress, &mut |_| Ok(()))
+        self.read_base_snapshot(timeline_id, name, on_progress, &mut |_| Ok(()))
     }
 
-    /// Wraps a reader of a stored base in a reader of the snapshot file that it contains.
-    pub(crate) fn decode_base<'a>(
+    /// Returns a reader that decrypts and decompresses a stored base snapshot, after checking its
+    /// label.
+    pub(crate) fn decode_base_snapshot<'a>(
         &self,
         timeline_id: u64,
         name: &str,
@@ -361,7 +370,8 @@ fn decrypt<'a>(
     })
 }
 
-/// Returns the first frame of a base, which ties it to its name and its timeline.
+/// Encodes the first zstd frame of a base snapshot. The frame holds the object name and the
+/// timeline ID, so that a renamed or copied snapshot is detected.
 fn encode_label_frame(timeline_id: u64, name: &str) -> Vec<u8> {
     let text = format!("{timeline_id:016x} {name}");
     [&SKIPPABLE_FRAME_MAGIC.to_le_bytes(), &(text.len() as u32).to_le_bytes(), text.as_bytes()]
@@ -397,24 +407,25 @@ fn check_field_count(mut message: Bytes) -> Option<()> {
 }
 
 /// Builds a merged object by concatenating stored log objects, each prefixed with its length.
-pub(crate) fn merge_objects(parts: &[Bytes]) -> Bytes {
+pub(crate) fn merge_objects(log_objects: &[Bytes]) -> Bytes {
     let mut merged_bytes = Vec::new();
-    for part in parts {
-        merged_bytes.put_u32(part.len() as u32);
-        merged_bytes.put_slice(part);
+    for log_object in log_objects {
+        merged_bytes.put_u32(log_object.len() as u32);
+        merged_bytes.put_slice(log_object);
     }
     merged_bytes.into()
 }
 
-/// Returns the log object at `position` in a merged object, or `None` if that is too short.
-pub(crate) fn extract_merged_part(mut merged_bytes: Bytes, position: u64) -> Option<Bytes> {
-    let mut take_part = || {
+/// Returns the log object at `position` in a merged object, or `None` if the merged object is
+/// truncated.
+pub(crate) fn extract_from_merged_object(mut merged_bytes: Bytes, position: u64) -> Option<Bytes> {
+    let mut take_next_object = || {
         let len = merged_bytes.try_get_u32().ok()? as usize;
         if len <= merged_bytes.len() { Some(merged_bytes.split_to(len)) } else { None }
     };
 
     for _ in 0..position {
-        take_part()?;
+        take_next_object()?;
     }
-    take_part()
+    take_next_object()
 }

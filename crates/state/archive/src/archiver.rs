@@ -4,6 +4,10 @@
 //! are *passive*: they contact the store only when their entries are overdue, and take over only if
 //! those entries are indeed missing. The store creates each serial number at most once, so two
 //! writers can never fork a timeline.
+//!
+//! A member may continue a timeline only if it has the same history. To check this, it compares the
+//! [`HistoryMark`] at the end of the timeline with one computed from its own WAL. That fingerprint
+//! includes the hash of the *witness*, which is the last entry that has a request ID.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,9 +23,9 @@ use mainstay_wal::convert::entry_to_pb;
 use crate::archive::Archive;
 use crate::error::ArchiveError;
 use crate::listing::{LogEnd, LogReader, TimelineListing, list_unmerged_after};
-use crate::member::{ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError};
 use crate::names;
 use crate::object::{FORMAT_VERSION, HistoryMark, LogObject, TimelineCause};
+use crate::source::{ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError};
 
 /// Interval at which an idle cluster writes an empty log object to advance its restorable time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
@@ -30,8 +34,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 pub const ARCHIVE_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Interval between scans of all timelines.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a timeline that this member cannot decrypt must stop growing before a new one is
-/// started. Another member may simply have received a new key first.
+/// If this member cannot decrypt a timeline, it starts a new one only after the timeline has not
+/// grown for this long. The writer may simply have received a new encryption key first.
 const MISSING_KEY_DELAY: Duration = Duration::from_secs(120);
 /// Delay, on top of `--archive-interval`, after which the member with the lowest ID takes over.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
@@ -43,7 +47,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 const REREAD_DELAY: Duration = Duration::from_secs(1);
 /// Largest backward clock step that is compensated. A larger step means the old time was wrong.
 const CLOCK_STEP_MS_MAX: u64 = 24 * 3_600_000;
-/// Number of entries before the start of a timeline that are searched for a request ID.
+/// When a timeline starts, this many preceding entries are searched for one with a request ID.
 const WITNESS_LOOKBACK: u64 = 64;
 /// Maximum number of timelines that an archiver examines, starting with the newest.
 const TIMELINES_MAX: usize = 16;
@@ -64,7 +68,7 @@ pub struct TimelinePosition {
     /// Whether the last object has entries.
     has_entries: bool,
     /// False while the last object must be reread, because a concurrent write may have replaced it.
-    pub(crate) is_settled: bool,
+    pub(crate) is_confirmed: bool,
     /// Upper bound on the times of all archived entries, even if the clock has since stepped back.
     pub(crate) time: u64,
     /// The timeline contains every write acknowledged before this time, in Unix milliseconds.
@@ -100,11 +104,26 @@ struct PendingCheckpoint {
 }
 
 /// The end of a timeline that this member cannot decrypt.
-struct LockedEnd {
+struct UndecryptableTimelineEnd {
     timeline: u32,
     serial: u64,
     /// Monotonic time at which the timeline was first seen to end here.
     first_seen_at: Duration,
+}
+
+/// When a scan of all timelines started, according to both clocks.
+#[derive(Clone, Copy)]
+struct ScanTime {
+    monotonic: Duration,
+    wall: Duration,
+}
+
+/// How far other members have written the timelines that may contain this member's history.
+struct ObservedProgress {
+    /// The last index and serial number of each timeline. They are only compared for changes.
+    timeline_ends: Vec<u64>,
+    /// Monotonic time at which `timeline_ends` last changed.
+    unchanged_since: Duration,
 }
 
 /// The state machine that writes log objects, driven by calls to [`Archiver::step`].
@@ -121,26 +140,24 @@ pub struct Archiver {
     /// The checkpoints after `position`, oldest first.
     pending_checkpoints: VecDeque<PendingCheckpoint>,
     /// Monotonic time at which the archiver last tried to write or list its timeline.
-    last_request: Duration,
+    last_request_at: Duration,
     /// Monotonic time at which the position last moved.
-    last_progress: Duration,
+    last_progress_at: Duration,
     /// Whether to write the next object without waiting for `--archive-interval`.
-    is_due_immediately: bool,
-    /// Monotonic and wall-clock time of the last scan of all timelines.
-    last_scan: Option<(Duration, Duration)>,
+    should_write_immediately: bool,
+    last_scan: Option<ScanTime>,
     /// The newest checkpoint that has been archived.
     archived_checkpoint: ArchiveCheckpoint,
     /// Monotonic time before which no request is made.
     paused_until: Duration,
-    /// How far the timelines that may contain this member's history have advanced, and the
-    /// monotonic time at which that last changed.
-    watched_progress: Option<(Vec<u64>, Duration)>,
+    /// Set while this member waits to see whether another one is still writing a timeline.
+    watched_progress: Option<ObservedProgress>,
     /// An index permanently missing from the WAL. Timelines that end before it cannot be continued.
     lost_index: u64,
     /// The last serial number of every other timeline, as of the last scan.
     other_timeline_ends: BTreeMap<u32, u64>,
     has_conflict: bool,
-    locked_end: Option<LockedEnd>,
+    undecryptable_end: Option<UndecryptableTimelineEnd>,
     /// The timeline of the most recent position, or 0 if there has been none.
     last_timeline: u32,
     is_stopping: bool,
@@ -167,9 +184,9 @@ impl Archiver {
             position: None,
             pending_object: None,
             pending_checkpoints: VecDeque::new(),
-            last_request: now,
-            last_progress: now,
-            is_due_immediately: true,
+            last_request_at: now,
+            last_progress_at: now,
+            should_write_immediately: true,
             last_scan: None,
             archived_checkpoint: ArchiveCheckpoint::default(),
             paused_until: Duration::ZERO,
@@ -177,7 +194,7 @@ impl Archiver {
             lost_index: 0,
             other_timeline_ends: BTreeMap::new(),
             has_conflict: false,
-            locked_end: None,
+            undecryptable_end: None,
             last_timeline: 0,
             is_stopping: false,
             is_unserved: false,
@@ -192,9 +209,9 @@ impl Archiver {
     /// Returns whether this member is active and has written recently. Recency matters because a
     /// member that cannot reach the store does not learn that another one has taken over.
     pub fn is_writing(&self) -> bool {
-        let is_recent =
-            self.clock.now() - self.last_progress < self.settings.interval + 2 * IDLE_INTERVAL;
-        is_recent && self.position.as_ref().is_some_and(|position| position.is_active)
+        let has_written_recently =
+            self.clock.now() - self.last_progress_at < self.settings.interval + 2 * IDLE_INTERVAL;
+        has_written_recently && self.position.as_ref().is_some_and(|position| position.is_active)
     }
 
     /// Returns whether another timeline is growing, which means that two clusters share the store.
@@ -216,11 +233,11 @@ impl Archiver {
             self.find_or_start_timeline()?;
             return Ok(self.position.is_some());
         };
-        if !position.is_settled {
+        if !position.is_confirmed {
             self.refresh_position()?;
-            return Ok(self.position.as_ref().is_some_and(|position| position.is_settled));
+            return Ok(self.position.as_ref().is_some_and(|position| position.is_confirmed));
         }
-        if !self.is_due() {
+        if !self.is_next_write_due() {
             return Ok(false);
         }
 
@@ -228,25 +245,23 @@ impl Archiver {
         let wall_time = self.clock.wall();
         // The monotonic clock stops while a machine is suspended. Without a new scan, a writer
         // that was suspended for an hour could recreate an object that was merged and deleted.
-        let is_fresh = |(scan_time, scan_wall_time): (Duration, Duration)| {
-            now - scan_time < SCAN_INTERVAL && wall_time.abs_diff(scan_wall_time) < SCAN_INTERVAL
+        let is_scan_recent = |scan: ScanTime| {
+            now - scan.monotonic < SCAN_INTERVAL && wall_time.abs_diff(scan.wall) < SCAN_INTERVAL
         };
-        if !self.last_scan.is_some_and(is_fresh) {
+        if !self.last_scan.is_some_and(is_scan_recent) {
             self.scan_timelines()?;
         }
 
-        let was_due_immediately = std::mem::take(&mut self.is_due_immediately);
-        if self.position.as_ref().is_some_and(|position| !position.is_active)
-            && !was_due_immediately
-        {
+        let was_write_forced = std::mem::take(&mut self.should_write_immediately);
+        if self.position.as_ref().is_some_and(|position| !position.is_active) && !was_write_forced {
             self.refresh_position()?;
-            if !self.is_takeover_due(self.takeover_rank()) {
+            if !self.is_takeover_due(self.member.takeover_rank()) {
                 return Ok(false);
             }
         }
 
         self.write_next_object()?;
-        Ok(self.is_due_immediately)
+        Ok(self.should_write_immediately)
     }
 
     /// Archives all applied entries, and returns whether none remain. A member that is shutting
@@ -258,24 +273,14 @@ impl Archiver {
         self.is_stopping = true;
         self.collect_checkpoints();
 
-        // A single member writes even an empty object, to prove that it was idle until shutdown.
-        if !self.pending_checkpoints.is_empty() || self.member_count() == 1 {
-            self.is_due_immediately = true;
+        // In a single-member cluster, write a final object even if it is empty. It proves that
+        // nothing else was committed before the shutdown.
+        if !self.pending_checkpoints.is_empty() || self.member.member_count() == 1 {
+            self.should_write_immediately = true;
             while self.step()? {}
         }
 
         Ok(self.pending_checkpoints.is_empty())
-    }
-
-    /// Returns the number of members with a lower ID, which are the first to take over.
-    fn takeover_rank(&self) -> u32 {
-        let (rank, _) = self.member.rank();
-        rank
-    }
-
-    fn member_count(&self) -> u32 {
-        let (_, member_count) = self.member.rank();
-        member_count
     }
 
     fn collect_checkpoints(&mut self) {
@@ -303,30 +308,31 @@ impl Archiver {
         }
     }
 
-    fn is_due(&self) -> bool {
+    fn is_next_write_due(&self) -> bool {
         let Some(position) = &self.position else { return false };
         let now = self.clock.now();
         let interval = self.settings.interval;
-        let has_interval_elapsed = now - self.last_request >= interval;
+        let has_interval_elapsed = now - self.last_request_at >= interval;
         if !position.is_active {
-            return self.is_due_immediately
-                || (has_interval_elapsed && self.is_takeover_due(self.takeover_rank()));
+            return self.should_write_immediately
+                || (has_interval_elapsed && self.is_takeover_due(self.member.takeover_rank()));
         }
 
         // An empty object shortly after the last write proves that no other write followed.
         let idle_interval = if position.has_entries { interval } else { IDLE_INTERVAL };
         let has_work =
-            !self.pending_checkpoints.is_empty() || now - self.last_progress >= idle_interval;
-        self.is_due_immediately || (has_interval_elapsed && has_work)
+            !self.pending_checkpoints.is_empty() || now - self.last_progress_at >= idle_interval;
+        self.should_write_immediately || (has_interval_elapsed && has_work)
     }
 
-    /// Returns whether the next object is so late that a member with this rank should take over.
+    /// Returns whether the next object is so late that a member should take over as the writer.
+    /// `rank` is the number of members with a lower ID, which get to try first.
     fn is_takeover_due(&self, rank: u32) -> bool {
         let delay = self.settings.interval + TAKEOVER_DELAY + TAKEOVER_DELAY_PER_RANK * rank;
         let due_at = self
             .pending_checkpoints
             .front()
-            .map_or(self.last_progress + IDLE_INTERVAL, |pending| pending.collected_at);
+            .map_or(self.last_progress_at + IDLE_INTERVAL, |pending| pending.collected_at);
         self.clock.now() >= due_at + delay
     }
 
@@ -344,8 +350,8 @@ impl Archiver {
 
         let mut cause =
             if timelines.is_empty() { TimelineCause::First } else { TimelineCause::OtherHistory };
-        let mut progress = Vec::new();
-        let mut locked_listing = None;
+        let mut timeline_ends = Vec::new();
+        let mut undecryptable_listing = None;
         let mut newer_timeline_start = None;
         for number in timelines.iter().rev().take(TIMELINES_MAX) {
             let mut listing = TimelineListing::read_log(&self.archive, *number)?;
@@ -357,17 +363,21 @@ impl Archiver {
             match self.try_adopt_timeline(&mut listing) {
                 Ok(HistoryMatch::Same | HistoryMatch::AheadOfWal) => return Ok(()),
                 Ok(HistoryMatch::Unknown(index)) => {
-                    // The WAL is not expected to reach back to older timelines.
+                    // Report a gap only for the newest timeline. The WAL is not expected to reach
+                    // back to older ones.
                     if is_newest {
                         cause = TimelineCause::Gap;
                     }
-                    // Empty objects count as progress only if the timeline lacks no entries.
-                    let is_current = index >= self.member.latest_checkpoint().index;
-                    let serial = listing.last_serial().filter(|_| is_current).unwrap_or(0);
-                    progress.extend([index, serial]);
+                    // A writer that adds only empty objects while entries are missing is not making
+                    // progress. So track the serial number only if the timeline has all applied
+                    // entries.
+                    let has_all_applied_entries = index >= self.member.latest_checkpoint().index;
+                    let serial =
+                        listing.last_serial().filter(|_| has_all_applied_entries).unwrap_or(0);
+                    timeline_ends.extend([index, serial]);
                 }
                 Ok(HistoryMatch::Locked) if is_newest || *number == self.last_timeline => {
-                    locked_listing = Some(listing)
+                    undecryptable_listing = Some(listing)
                 }
                 Ok(HistoryMatch::Different | HistoryMatch::Locked) => {}
                 Err(ArchiveError::Store { .. } | ArchiveError::Keys(_)) if is_superseded => {}
@@ -375,17 +385,20 @@ impl Archiver {
             }
         }
 
-        if let Some(listing) = locked_listing {
-            self.wait_for_key(listing)?;
+        if let Some(listing) = undecryptable_listing {
+            self.check_missing_key_timeout(listing)?;
         }
 
-        // If another member keeps writing a timeline, its end will eventually be in the local WAL.
+        // Do not start a new timeline while another member keeps writing an existing one. The end
+        // of that timeline will eventually be in the local WAL, where it can be compared.
         let now = self.clock.now();
-        let silence_max = self.settings.interval + ARCHIVE_SILENCE_MAX;
-        if !progress.is_empty() && self.member_count() > 1 {
-            self.watched_progress.take_if(|(previous_progress, _)| *previous_progress != progress);
-            let (_, unchanged_since) = self.watched_progress.get_or_insert((progress, now));
-            if now - *unchanged_since < silence_max {
+        let max_write_gap = self.settings.interval + ARCHIVE_SILENCE_MAX;
+        if !timeline_ends.is_empty() && self.member.member_count() > 1 {
+            self.watched_progress.take_if(|progress| progress.timeline_ends != timeline_ends);
+            let progress = self
+                .watched_progress
+                .get_or_insert(ObservedProgress { timeline_ends, unchanged_since: now });
+            if now - progress.unchanged_since < max_write_gap {
                 self.paused_until = now + SEARCH_INTERVAL;
                 return Ok(());
             }
@@ -424,32 +437,36 @@ impl Archiver {
         };
 
         let Some(LogEnd { serial, object, .. }) = end else { return Ok(HistoryMatch::Different) };
-        let history = self.compare_with_wal(&object)?;
-        if history == HistoryMatch::Same {
+        let history_match = self.compare_with_wal(&object)?;
+        if history_match == HistoryMatch::Same {
             self.set_position(self.position_after(&object, listing.number, serial));
         }
-        Ok(history)
+        Ok(history_match)
     }
 
     /// Fails while another member may still be writing this timeline with an unknown key.
-    fn wait_for_key(&mut self, listing: TimelineListing) -> Result<(), ArchiveError> {
+    fn check_missing_key_timeout(&mut self, listing: TimelineListing) -> Result<(), ArchiveError> {
         let now = self.clock.now();
         let timeline = listing.number;
         let serial = listing.last_serial().unwrap_or(0);
-        self.locked_end.take_if(|end| end.timeline != timeline || end.serial != serial);
+        self.undecryptable_end.take_if(|end| end.timeline != timeline || end.serial != serial);
 
-        if self.member_count() > 1 {
-            let end =
-                self.locked_end.get_or_insert(LockedEnd { timeline, serial, first_seen_at: now });
+        if self.member.member_count() > 1 {
+            let end = self.undecryptable_end.get_or_insert(UndecryptableTimelineEnd {
+                timeline,
+                serial,
+                first_seen_at: now,
+            });
             if now - end.first_seen_at < MISSING_KEY_DELAY {
-                // Unless the key has arrived, this read fails with an error that names it.
+                // Read the object again, to return an error that names the key if it is still
+                // missing.
                 LogReader::new(&self.archive, &listing).read(serial)?;
             }
         }
         Ok(())
     }
 
-    /// Checks whether the local WAL yields the same mark as the end of a log object.
+    /// Checks whether the local WAL has the same history as the timeline that ends with `object`.
     fn compare_with_wal(&self, object: &LogObject) -> Result<HistoryMatch, ArchiveError> {
         let end = &object.end;
         if object.cluster != self.settings.cluster.0 {
@@ -465,7 +482,8 @@ impl Archiver {
             }
         }
 
-        // Recompute the mark from the witness, unless the current position already covers it.
+        // Compute the local history's fingerprint, starting at the last entry with a request ID. If
+        // the current position already includes that entry, start from the position instead.
         let known_mark = self
             .position
             .as_ref()
@@ -501,7 +519,7 @@ impl Archiver {
         // A partitioned member must not present its stale state as the newest timeline.
         self.member.catch_up()?;
         let checkpoint = self.member.latest_checkpoint();
-        let Some(mark) = self.compute_mark(checkpoint.index)? else { return Ok(()) };
+        let Some(mark) = self.compute_history_mark(checkpoint.index)? else { return Ok(()) };
 
         let timeline_id = self.writer_id ^ u64::from(timeline);
         let name = names::object_name(timeline, names::LOG_DIR, &[0]);
@@ -523,7 +541,7 @@ impl Archiver {
         );
 
         self.set_position(self.position_after(&object, timeline, 0));
-        self.is_due_immediately = false;
+        self.should_write_immediately = false;
         self.schedule_reread();
         Ok(())
     }
@@ -531,17 +549,18 @@ impl Archiver {
     /// Makes the archiver reread its last object before building on it. Some stores accept two
     /// concurrent creations of the same name, and keep the later one.
     fn schedule_reread(&mut self) {
-        if self.member_count() > 1 && !self.is_stopping {
+        if self.member.member_count() > 1 && !self.is_stopping {
             if let Some(position) = &mut self.position {
-                position.is_settled = false;
+                position.is_confirmed = false;
             }
             self.paused_until = self.clock.now() + REREAD_DELAY;
         }
     }
 
-    /// Returns the mark after an applied entry, or `None` if that entry is not in the WAL yet.
-    fn compute_mark(&self, index: u64) -> Result<Option<HistoryMark>, ArchiveError> {
-        // Without a witness, only this process can recognize the mark.
+    /// Returns the history's fingerprint at `index`, or `None` if the WAL lacks that entry so far.
+    fn compute_history_mark(&self, index: u64) -> Result<Option<HistoryMark>, ArchiveError> {
+        // If no entry with a request ID is found, the writer ID remains as the digest. Only this
+        // process can then recognize the fingerprint.
         let digest = Bytes::copy_from_slice(&self.writer_id.to_be_bytes());
         let mut mark = HistoryMark { index, digest, ..HistoryMark::default() };
 
@@ -565,10 +584,11 @@ impl Archiver {
         Ok(Some(mark))
     }
 
-    /// Lists all timelines, to find the actual end of this member's and to detect others that grow.
+    /// Lists all timelines, to find where this member's timeline ends and whether any other is
+    /// growing.
     fn scan_timelines(&mut self) -> Result<(), ArchiveError> {
         let Some(position) = self.position.clone() else { return Ok(()) };
-        let scan_start = (self.clock.now(), self.clock.wall());
+        let scan_start = ScanTime { monotonic: self.clock.now(), wall: self.clock.wall() };
         let listing = TimelineListing::read_log(&self.archive, position.timeline)?;
         if listing.last_serial() != Some(position.serial) {
             self.continue_timeline(listing)?;
@@ -609,16 +629,18 @@ impl Archiver {
     /// Moves the position to the end of the timeline, which another member may have extended.
     fn refresh_position(&mut self) -> Result<(), ArchiveError> {
         let Some(position) = &self.position else { return Ok(()) };
-        self.last_request = self.clock.now();
-        let runs =
+        self.last_request_at = self.clock.now();
+        let log_objects =
             list_unmerged_after(&self.archive, position.timeline, position.serial.checked_sub(1))?;
-        if position.is_settled && runs.iter().all(|run| run.first == position.serial) {
+        if position.is_confirmed
+            && log_objects.iter().all(|segment| segment.first == position.serial)
+        {
             return Ok(());
         }
 
         self.continue_timeline(TimelineListing {
             number: position.timeline,
-            unmerged: runs,
+            unmerged: log_objects,
             ..TimelineListing::default()
         })
     }
@@ -641,12 +663,12 @@ impl Archiver {
     fn reset_position(&mut self) {
         self.position = None;
         self.pending_object = None;
-        self.is_due_immediately = true;
+        self.should_write_immediately = true;
     }
 
     /// Creates the next log object. A failed attempt is retried with the same bytes.
     fn write_next_object(&mut self) -> Result<(), ArchiveError> {
-        self.last_request = self.clock.now();
+        self.last_request_at = self.clock.now();
         if self.pending_object.is_none() {
             self.pending_object = self.build_next_object()?;
         }
@@ -663,19 +685,20 @@ impl Archiver {
 
         // After a stall or a takeover, another member may have written the same object.
         let has_stalled = self.is_takeover_due(0)
-            && self.clock.now() - self.last_progress >= self.settings.interval + TAKEOVER_DELAY;
-        let is_contested =
+            && self.clock.now() - self.last_progress_at >= self.settings.interval + TAKEOVER_DELAY;
+        let may_have_raced =
             has_stalled || self.position.as_ref().is_some_and(|position| !position.is_active);
         self.set_position(next_position);
-        if is_contested {
+        if may_have_raced {
             self.schedule_reread();
         }
 
-        // Older entries remain if the object was full, or was built before a store outage.
-        self.is_due_immediately = self
+        // Write again immediately if entries from before this request are still pending. That
+        // happens if the object was full, or was built before a store outage.
+        self.should_write_immediately = self
             .pending_checkpoints
             .front()
-            .is_some_and(|pending| pending.collected_at <= self.last_request);
+            .is_some_and(|pending| pending.collected_at <= self.last_request_at);
         Ok(())
     }
 
@@ -690,9 +713,14 @@ impl Archiver {
         }
 
         let name = names::object_name(position.timeline, names::LOG_DIR, &[position.serial + 1]);
-        let bound = ArchiveCheckpoint { time: now_ms, ..self.member.latest_checkpoint() };
-        let mut object =
-            self.new_empty_object(name, position.timeline_id, position.cause, position.mark, bound);
+        let upper_bound = ArchiveCheckpoint { time: now_ms, ..self.member.latest_checkpoint() };
+        let mut object = self.new_empty_object(
+            name,
+            position.timeline_id,
+            position.cause,
+            position.mark,
+            upper_bound,
+        );
         let ArchiveCheckpoint { index: archived_index, complete_until, .. } =
             self.archived_checkpoint;
         object.start_complete_until = if self.pending_checkpoints.is_empty() {
@@ -736,7 +764,7 @@ impl Archiver {
                 .collect();
             object.bound =
                 checkpoints.find(|checkpoint| checkpoint.index >= end_index).unwrap_or(*newest);
-        } else if bound.index != object.end.index {
+        } else if upper_bound.index != object.end.index {
             return Ok(None);
         }
 
@@ -785,7 +813,7 @@ impl Archiver {
             mark: object.end.clone(),
             cause: object.cause,
             has_entries: !object.entries.is_empty(),
-            is_settled: true,
+            is_confirmed: true,
             time: if has_clock_stepped_back { previous_time } else { object.bound.time },
             complete_until: object.complete_until(),
         }
@@ -799,9 +827,10 @@ impl Archiver {
             self.archived_checkpoint = pending.checkpoint;
         }
 
-        // A stray object makes a member reread the same last object, which is not progress.
+        // An unchanged position is not progress. It occurs when an unrelated object in the store
+        // makes the member reread the same last object.
         if self.position.as_ref() != Some(&position) {
-            self.last_progress = self.clock.now();
+            self.last_progress_at = self.clock.now();
         }
 
         self.position = Some(position);
@@ -816,14 +845,14 @@ fn downsample_checkpoints(checkpoints: &mut VecDeque<PendingCheckpoint>) {
     for shift in 1..u64::BITS {
         let time_slot = |pending: &PendingCheckpoint| pending.checkpoint.time >> shift;
         let mut candidates = checkpoints.iter().peekable();
-        let mut samples = VecDeque::new();
+        let mut retained_checkpoints = VecDeque::new();
         while let Some(candidate) = candidates.next() {
             if candidates.peek().is_none_or(|next| time_slot(next) != time_slot(candidate)) {
-                samples.push_back(*candidate);
+                retained_checkpoints.push_back(*candidate);
             }
         }
 
-        *checkpoints = samples;
+        *checkpoints = retained_checkpoints;
         if checkpoints.len() <= ARCHIVE_CHECKPOINTS_MAX * 3 / 4 {
             return;
         }
@@ -844,7 +873,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn downsampling_keeps_one_checkpoint_per_second_of_two_hour_outage() {
+    fn downsampled_checkpoints_stay_under_one_second_apart_in_long_outage() {
         let mut checkpoints = VecDeque::new();
         for index in 0..720_000 {
             let checkpoint =

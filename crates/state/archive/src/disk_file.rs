@@ -5,7 +5,7 @@ use std::path::Path;
 
 use mainstay_env::{Disk, File, OpenMode};
 
-/// Reads or writes a file sequentially from the beginning.
+/// A file that is read or written sequentially from the beginning.
 pub(crate) struct DiskFile {
     pub(crate) file: Box<dyn File>,
     offset: u64,

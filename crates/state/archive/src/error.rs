@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::member::ArchiveSourceError;
+use crate::source::ArchiveSourceError;
 use crate::store::ArchiveStoreError;
 
 /// An error while reading or writing an archive.
@@ -83,7 +83,8 @@ impl ArchiveError {
         ArchiveError::Damaged { name: name.to_owned(), reason: reason.to_string() }
     }
 
-    /// Returns whether an object is damaged, locked or missing, so that retrying cannot help.
+    /// Returns whether an object is damaged, missing, undecryptable or forbidden, so that retrying
+    /// cannot help.
     pub fn is_permanent(&self) -> bool {
         matches!(
             self,
@@ -93,7 +94,8 @@ impl ArchiveError {
         )
     }
 
-    /// Returns whether an object is damaged or missing. A locked object may well be intact.
+    /// Returns whether an object is damaged or missing. A missing key or denied access does not
+    /// count, because the object may well be intact.
     pub fn is_damage(&self) -> bool {
         self.is_permanent() && !matches!(self, Self::Locked { .. })
     }

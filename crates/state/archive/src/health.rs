@@ -5,11 +5,12 @@
 use mainstay_types::limits::ARCHIVE_LAG_SECONDS_MAX;
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// A base is due every day, so at this age uploads have been failing for a day.
+/// Maximum age of the newest base snapshot. One is due daily, so this allows a day of failed
+/// uploads.
 const BASE_AGE_MS_MAX: u64 = 2 * DAY_MS;
 /// Maximum age of the last verification.
 const VERIFICATION_AGE_MS_MAX: u64 = 3 * DAY_MS;
-/// Maximum age of the oldest base of a timeline that has never been verified.
+/// Maximum age of the oldest base snapshot of a timeline that has never been verified.
 const FIRST_VERIFICATION_AGE_MS_MAX: u64 = DAY_MS;
 
 /// The facts about a timeline that decide whether it is a healthy backup.
@@ -19,9 +20,9 @@ const FIRST_VERIFICATION_AGE_MS_MAX: u64 = DAY_MS;
 pub struct ArchiveHealth {
     /// The time up to which all acknowledged writes are known to be restorable.
     pub restorable_until: u64,
-    /// When the oldest base was stored.
+    /// When the oldest base snapshot was stored.
     pub oldest_base: u64,
-    /// When the newest base was stored.
+    /// When the newest base snapshot was stored.
     pub newest_base: u64,
     /// When the last verification succeeded, unless one has failed since.
     pub verified_at: u64,
@@ -38,7 +39,7 @@ pub enum ArchiveProblem {
     /// Two timelines are growing.
     #[error("another cluster writes to the archive")]
     Conflict,
-    /// New bases are not being stored.
+    /// New base snapshots are not being stored.
     #[error("the archive has had no new base for two days")]
     BaseOld,
     /// No restore has been tested recently.
@@ -82,7 +83,7 @@ impl ArchiveHealth {
     pub fn check(&self, now_ms: u64) -> Result<(), ArchiveProblem> {
         let age_ms = |time_ms| now_ms.saturating_sub(time_ms);
         let is_verification_overdue = match self.verified_at {
-            // Members of release 0.1.0 do not report their oldest base.
+            // Members of release 0.1.0 do not report their oldest base snapshot.
             0 => self.oldest_base > 0 && age_ms(self.oldest_base) > FIRST_VERIFICATION_AGE_MS_MAX,
             verified_at => age_ms(verified_at) > VERIFICATION_AGE_MS_MAX,
         };

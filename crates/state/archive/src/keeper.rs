@@ -1,10 +1,11 @@
 //! Maintains a timeline so that it stays quick to restore and bounded in size.
 //!
-//! The keeper uploads bases, merges log objects and enforces the retention period. It also reads
-//! back the objects that a restore needs, and deletes history only while those are intact.
+//! The keeper uploads base snapshots, merges log objects and enforces the retention period. It also
+//! reads back the objects that a restore needs, and deletes history only while those are intact.
 //!
-//! Only the active member does this work. It runs concurrently with the archiver, which never waits
-//! for it. The ages of objects are measured on the store's clock, never on a member's.
+//! Only the *active* member, which wrote the last log object, does this work. The work runs in
+//! periodic maintenance passes, concurrently with the archiver, which never waits for them. The
+//! ages of objects are measured on the store's clock, never on a member's.
 
 use std::io::{self, Read as _, Write};
 use std::path::PathBuf;
@@ -21,36 +22,37 @@ use crate::archiver::TimelinePosition;
 use crate::disk_file::{self, DiskFile};
 use crate::error::ArchiveError;
 use crate::listing::{LogReader, TimelineListing};
-use crate::member::{ArchiveSettings, ArchiveSource, DatabaseImage};
 use crate::names::{self, BaseName, FailedVerification};
 use crate::read_back::ReadBackChecker;
+use crate::source::{ArchiveSettings, ArchiveSource, DatabaseImage};
 use crate::store::ListedObject;
 
-/// Interval between maintenance rounds.
-const ROUND_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between rounds while the timeline has no base or cannot be listed.
+/// Interval between maintenance passes.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between maintenance passes while the timeline has no base snapshot or cannot be listed.
 const FIRST_BASE_INTERVAL: Duration = Duration::from_millis(500);
-/// Delay before the next round after the first failure to read the timeline back.
+/// Delay before the next maintenance pass after the first failure to read the timeline back.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// Maximum time between two bases while none of them can be read back.
+/// Maximum delay between uploads of base snapshots while none of them can be read back.
 const BASE_BACKOFF_MAX: Duration = Duration::from_secs(3600);
-/// A new base is due when the newest one reaches this age.
+/// A new base snapshot is due when the newest one reaches this age.
 const BASE_INTERVAL_MS: u64 = 24 * 3_600_000;
-/// A new base is also due when the log after the newest one reaches both this size and the base's.
+/// A new base snapshot is also due when the log written since the last one has reached this size,
+/// and is at least as large as that snapshot.
 const BASE_LOG_BYTES: u64 = 256 << 20;
 /// Maximum time span of the log objects in one merged object.
 const MERGED_SPAN_MS: u64 = 5 * 60_000;
 /// How long the original log objects are kept after merging, so that readers with an old listing
 /// and stalled writers still find them.
 const ORIGINAL_RETENTION_MS: u64 = 3_600_000;
-/// Maximum number of objects that one round deletes from a timeline.
-const DELETIONS_PER_ROUND: usize = 1000;
-/// Disk space that staging a base must leave free. It is capped at a tenth of the disk's size and
-/// at four times the database's size.
+/// Maximum number of objects that one maintenance pass deletes from a timeline.
+const DELETIONS_PER_PASS: usize = 1000;
+/// Disk space that staging a base snapshot must leave free. It is capped at a tenth of the disk's
+/// size and at four times the database's size.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 
-/// A base that has been written to the staging file and is waiting to be uploaded.
-struct StagedBase {
+/// A base snapshot that has been written to the staging file and is waiting to be uploaded.
+struct StagedBaseSnapshot {
     timeline_id: u64,
     base: BaseName,
     /// Monotonic time of the next upload attempt.
@@ -59,10 +61,32 @@ struct StagedBase {
     backoff: Duration,
 }
 
-/// Whether a base is encrypted with all the keys that are used for new objects.
-enum BaseKeyStatus {
+/// Whether a base snapshot is encrypted with all the keys that are used for new objects.
+enum SnapshotEncryptionStatus {
     Current,
     Outdated,
+}
+
+/// The maintenance pass from which the next one is scheduled.
+#[derive(Clone, Copy)]
+struct MaintenancePass {
+    timeline_id: u64,
+    /// Monotonic start time. It is moved into the future to postpone the next pass.
+    started_at: Duration,
+}
+
+/// Delays the next base snapshot, so that a store that damages every upload is not flooded.
+#[derive(Clone, Copy)]
+struct UploadBackoff {
+    /// Monotonic time of the last upload.
+    uploaded_at: Duration,
+    delay: Duration,
+}
+
+/// The cached result of verifying the checksum of a base snapshot.
+struct SnapshotCheckResult {
+    metadata: ListedObject,
+    is_damaged: bool,
 }
 
 /// The state machine that maintains a timeline, driven by calls to [`ArchiveKeeper::step`].
@@ -72,14 +96,14 @@ pub struct ArchiveKeeper {
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     settings: ArchiveSettings,
-    /// The local file in which a base is staged. The database is pinned only while it is written.
+    /// The local file to which a base snapshot is written before its upload. The database's read
+    /// transaction therefore need not stay open during a slow upload.
     staging_path: PathBuf,
-    staged_base: Option<StagedBase>,
-    /// Timeline ID and monotonic time of the last round.
-    last_round: Option<(u64, Duration)>,
-    /// The objects of the timeline as of the last round.
+    staged_base: Option<StagedBaseSnapshot>,
+    last_pass: Option<MaintenancePass>,
+    /// The objects of the timeline, as listed by the last maintenance pass.
     listing: Option<TimelineListing>,
-    /// Whether this member was the active one at the last round.
+    /// Whether this member was the archive's writer during the last maintenance pass.
     was_active: bool,
     /// The ID of the timeline that was last listed successfully.
     listed_timeline_id: u64,
@@ -88,25 +112,27 @@ pub struct ArchiveKeeper {
     read_back: ReadBackChecker,
     /// The limit of the restorable time since a read-back failed; `u64::MAX` otherwise.
     readable_until: u64,
-    /// Number of consecutive rounds in which the read-back failed.
-    failed_checks: u32,
-    /// Until an uploaded base has been read back: the monotonic time of the upload, and the delay
-    /// before the next one. A store that damages every base must not be flooded with new ones.
-    base_backoff: Option<(Duration, Duration)>,
-    /// The base at the start of the retention period, and whether it is damaged.
-    retention_base: Option<(ListedObject, bool)>,
+    /// Number of consecutive maintenance passes in which the read-back failed.
+    failed_read_back_count: u32,
+    /// Set from the upload of a base snapshot until one has been read back intact.
+    base_backoff: Option<UploadBackoff>,
+    /// The check of the base snapshot that covers the start of the retention period.
+    oldest_retained_check: Option<SnapshotCheckResult>,
 }
 
 impl ArchiveKeeper {
-    /// Creates a keeper that stages bases in the file `staging_path`, whose directory must exist.
+    /// Creates a keeper that stages base snapshots in the file `staging_path`, whose directory must
+    /// exist.
     pub fn new(
         archive: Archive,
         member: Arc<dyn ArchiveSource>,
-        (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>),
+        disk: Arc<dyn Disk>,
+        clock: Arc<dyn Clock>,
         settings: ArchiveSettings,
         staging_path: PathBuf,
     ) -> ArchiveKeeper {
-        // An earlier process may have left the file. Disk errors resurface with the next base.
+        // Remove any file that an earlier process left. An error can be ignored here, because
+        // staging the next base snapshot reports it.
         let _ = disk_file::remove_if_exists(&*disk, &staging_path);
 
         ArchiveKeeper {
@@ -117,25 +143,30 @@ impl ArchiveKeeper {
             settings,
             staging_path,
             staged_base: None,
-            last_round: None,
+            last_pass: None,
             listing: None,
             was_active: false,
             listed_timeline_id: 0,
             listed_until: 0,
             read_back: ReadBackChecker::default(),
             readable_until: u64::MAX,
-            failed_checks: 0,
+            failed_read_back_count: 0,
             base_backoff: None,
-            retention_base: None,
+            oldest_retained_check: None,
         }
     }
 
-    /// Returns a timeline ID and the upper limit of its restorable time, in Unix milliseconds.
-    pub fn restorable_max(&self) -> (u64, u64) {
-        (self.listed_timeline_id, self.listed_until.min(self.readable_until))
+    /// Returns the ID of the timeline to which [`ArchiveKeeper::restorable_time_limit`] applies.
+    pub fn timeline_id(&self) -> u64 {
+        self.listed_timeline_id
     }
 
-    /// Returns the objects of the timeline as of the last maintenance round.
+    /// Returns the upper limit of the timeline's restorable time, in Unix milliseconds.
+    pub fn restorable_time_limit(&self) -> u64 {
+        self.listed_until.min(self.readable_until)
+    }
+
+    /// Returns the objects of the timeline, as listed by the last maintenance pass.
     pub fn listing(&self) -> Option<&TimelineListing> {
         self.listing.as_ref()
     }
@@ -146,87 +177,95 @@ impl ArchiveKeeper {
     /// Fails if the store, the disk, the encryption keys or the member are unavailable, or if the
     /// timeline is not restorable. A later step retries.
     pub fn step(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
-        if !position.is_settled {
+        if !position.is_confirmed {
             return Ok(());
         }
 
-        // Run the round even if the upload fails, because it may free space in a full store.
-        let upload_result = self.upload_base(position);
-        self.run_round(position).and(upload_result)
+        // Run maintenance even if the upload fails, because it may free space in a full store.
+        let upload_result = self.upload_base_snapshot(position);
+        self.run_maintenance_pass(position).and(upload_result)
     }
 
-    fn run_round(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
+    fn run_maintenance_pass(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         let now = self.clock.now();
-        let has_base = self.listing.as_ref().is_some_and(|listing| !listing.bases.is_empty());
-        let interval = if !has_base {
+        let has_base_snapshot =
+            self.listing.as_ref().is_some_and(|listing| !listing.bases.is_empty());
+        let interval = if !has_base_snapshot {
             FIRST_BASE_INTERVAL
-        } else if self.failed_checks == 1 {
+        } else if self.failed_read_back_count == 1 {
             RECHECK_INTERVAL
         } else {
-            ROUND_INTERVAL
+            MAINTENANCE_INTERVAL
         };
-        let has_run_recently = self.last_round.is_some_and(|(timeline_id, started_at)| {
-            timeline_id == position.timeline_id && now < started_at + interval
+        let has_run_recently = self.last_pass.is_some_and(|pass| {
+            pass.timeline_id == position.timeline_id && now < pass.started_at + interval
         });
         let has_become_active = position.is_active && !self.was_active;
         if has_run_recently && !has_become_active {
             return Ok(());
         }
 
-        self.last_round = Some((position.timeline_id, now));
+        self.last_pass =
+            Some(MaintenancePass { timeline_id: position.timeline_id, started_at: now });
         self.was_active = position.is_active;
 
         let listing = self.refresh_listing(position)?;
         let location_result = self.archive.store.check_location();
         self.listed_timeline_id = position.timeline_id;
-        self.listed_until = if location_result.is_ok() { listing.restorable_max() } else { 0 };
-        let health = match location_result {
+        self.listed_until =
+            if location_result.is_ok() { listing.restorable_time_limit() } else { 0 };
+        let health_result = match location_result {
             Err(error) => Err(ArchiveError::UnsafeLocation(error)),
             Ok(()) if listing.failure.is_some() => Err(ArchiveError::Unverified),
             Ok(()) => Ok(()),
         };
 
         if !position.is_active {
-            // Only the active member reads objects back, and monitoring prefers its result.
+            // Discard earlier read-back results. Only the archive's writer reads objects back, and
+            // monitoring prefers the restorable time that the writer reports.
             self.readable_until = u64::MAX;
-            self.failed_checks = 0;
-            return health;
+            self.failed_read_back_count = 0;
+            return health_result;
         }
-        if !has_base && !listing.bases.is_empty() {
+        if !has_base_snapshot && !listing.bases.is_empty() {
             // A starting member may be waiting for this listing, so defer the slow read-back.
-            self.last_round = None;
-            return health;
+            self.last_pass = None;
+            return health_result;
         }
 
         // A failure of one task must not keep the others from running.
         let check_result = self.check_restorable(&listing, position);
-        let needs_other_key = matches!(
+        let needs_reencryption = matches!(
             check_result,
-            Ok(BaseKeyStatus::Outdated) | Err(ArchiveError::Locked { is_access_denied: false, .. })
+            Ok(SnapshotEncryptionStatus::Outdated)
+                | Err(ArchiveError::Locked { is_access_denied: false, .. })
         );
-        let base_result = self.renew_base(&listing, position, needs_other_key);
+        let snapshot_result =
+            self.create_base_snapshot_if_due(&listing, position, needs_reencryption);
         let merge_result = self.merge_log_objects(&listing);
         let cleanup_result = self.delete_merged_originals(&listing);
-        // Unless the newest objects are known to be intact, older ones may be the last good copy.
+        // Delete old objects only if the newest ones are intact. They may otherwise be the last
+        // good copy.
         let expiry_result = check_result.and_then(|_| {
             self.delete_expired_objects(&listing, position)
                 .and(self.delete_expired_timelines(&listing))
         });
-        base_result.and(expiry_result).and(merge_result).and(cleanup_result).and(health)
+        snapshot_result.and(expiry_result).and(merge_result).and(cleanup_result).and(health_result)
     }
 
     /// Reads back what a restore needs, and limits the restorable time if that fails. Damage is
-    /// recorded as a failed verification, which all members and tools see, and triggers a new base.
+    /// recorded as a failed verification, which all members and tools see, and triggers a new base
+    /// snapshot.
     fn check_restorable(
         &mut self,
         listing: &TimelineListing,
         position: &TimelinePosition,
-    ) -> Result<BaseKeyStatus, ArchiveError> {
+    ) -> Result<SnapshotEncryptionStatus, ArchiveError> {
         let Some((base, metadata)) = listing.bases.last() else {
-            return Ok(BaseKeyStatus::Current);
+            return Ok(SnapshotEncryptionStatus::Current);
         };
         if listing.failure.is_some_and(|failure| failure.time >= metadata.created_at) {
-            self.failed_checks = 0;
+            self.failed_read_back_count = 0;
             return Err(ArchiveError::Unverified);
         }
 
@@ -234,17 +273,17 @@ impl ArchiveKeeper {
         let result = self
             .read_back
             .check(&self.archive, listing, position.timeline_id, &|_, _| {})
-            .and_then(|()| self.check_base_keys(*base, position));
+            .and_then(|()| self.check_snapshot_encryption_keys(*base, position));
         let Err(error) = &result else {
             self.readable_until = u64::MAX;
-            self.failed_checks = 0;
+            self.failed_read_back_count = 0;
             self.base_backoff = None;
             return result;
         };
 
         let restorable_limit = if error.is_permanent() { 0 } else { position.complete_until };
         self.readable_until = self.readable_until.min(restorable_limit);
-        self.failed_checks = self.failed_checks.saturating_add(1);
+        self.failed_read_back_count = self.failed_read_back_count.saturating_add(1);
         if error.is_damage() {
             mainstay_events::emit!(
                 self.archive.events,
@@ -278,62 +317,70 @@ impl ArchiveKeeper {
         }
         let mut listing = result?;
 
-        // A stray object past the end would be mistaken for the newest base forever, or for a gap.
+        // Ignore objects past the end of the timeline. Such an object would be mistaken for the
+        // newest base snapshot forever, or would make the log appear to have a gap.
         listing.bases.retain(|(base, _)| !position.is_active || base.index <= position.mark.index);
         listing.truncate(position.serial);
         self.listing = Some(listing.clone());
         Ok(listing)
     }
 
-    fn renew_base(
+    fn create_base_snapshot_if_due(
         &mut self,
         listing: &TimelineListing,
         position: &TimelinePosition,
-        needs_other_key: bool,
+        needs_reencryption: bool,
     ) -> Result<(), ArchiveError> {
-        let must_wait = self
+        let is_backing_off = self
             .base_backoff
-            .is_some_and(|(uploaded_at, delay)| self.clock.now() < uploaded_at + delay);
-        let is_due = match listing.bases.last() {
+            .is_some_and(|backoff| self.clock.now() < backoff.uploaded_at + backoff.delay);
+        let is_snapshot_due = match listing.bases.last() {
             _ if self.staged_base.is_some() => false,
             None => true,
-            // Two bases at one position could get the same name.
+            // Wait for another log object, since two snapshots at one position could get the same
+            // name.
             Some((base, _)) if base.serial > position.serial => false,
-            Some(_) => !must_wait && (is_base_due(listing) || needs_other_key),
+            Some(_) => !is_backing_off && (is_base_snapshot_due(listing) || needs_reencryption),
         };
 
-        if is_due {
-            self.stage_base(position)?;
+        if is_snapshot_due {
+            self.stage_base_snapshot(position)?;
         }
-        self.upload_base(position)
+        self.upload_base_snapshot(position)
     }
 
-    fn check_base_keys(
+    fn check_snapshot_encryption_keys(
         &self,
         base: BaseName,
         position: &TimelinePosition,
-    ) -> Result<BaseKeyStatus, ArchiveError> {
+    ) -> Result<SnapshotEncryptionStatus, ArchiveError> {
         let name = base.object_name(position.timeline);
-        // Decrypt the header in every round, because a key's secret may change under the same name.
-        let header = self.archive.download_base_header(&name)?;
-        self.archive.decode_base(position.timeline_id, &name, Box::new(&header[..]))?;
+        // Decrypt the header every time, because a key's secret may change under the same name.
+        let header = self.archive.download_snapshot_header(&name)?;
+        self.archive.decode_base_snapshot(position.timeline_id, &name, Box::new(&header[..]))?;
 
-        let base_keys = self.archive.cipher.key_names_in(&header);
-        let current_keys = self.archive.cipher.key_names().map_err(ArchiveError::Keys)?;
-        let has_all_keys = current_keys.iter().all(|key| base_keys.contains(key));
-        Ok(if has_all_keys { BaseKeyStatus::Current } else { BaseKeyStatus::Outdated })
+        let snapshot_key_names = self.archive.cipher.key_names_in(&header);
+        let current_key_names = self.archive.cipher.key_names().map_err(ArchiveError::Keys)?;
+        let has_all_keys = current_key_names.iter().all(|key| snapshot_key_names.contains(key));
+        Ok(if has_all_keys {
+            SnapshotEncryptionStatus::Current
+        } else {
+            SnapshotEncryptionStatus::Outdated
+        })
     }
 
-    fn stage_base(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
+    fn stage_base_snapshot(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
         let mut database = self.member.database()?;
         let checkpoint = self.member.latest_checkpoint();
         if checkpoint.index < database.index.0 || database.index.0 < position.mark.index {
-            // The checkpoint lags behind the database, or the database behind the archive.
-            self.last_round = None;
+            // The latest checkpoint is older than the database, or the database is older than the
+            // archive. Both are temporary, so retry in the next step.
+            self.last_pass = None;
             return Ok(());
         }
 
-        // Replay starts after the last object, which may be encrypted with older keys.
+        // A replay from this snapshot starts at the next log object. It must not need the last one,
+        // which may be encrypted with older keys.
         let index = database.index.0;
         let serial = position.serial + 1;
         let time = checkpoint.time.max(position.time);
@@ -342,18 +389,23 @@ impl ArchiveKeeper {
         let name = base.object_name(position.timeline);
         let write_result =
             DiskFile::replace(&*self.disk, &self.staging_path).and_then(|mut file| {
-                self.archive.encode_base(position.timeline_id, &name, &mut file, &mut |writer| {
-                    self.write_snapshot(&mut database, writer)
-                })
+                self.archive.encode_base_snapshot(
+                    position.timeline_id,
+                    &name,
+                    &mut file,
+                    &mut |writer| self.write_snapshot(&mut database, writer),
+                )
             });
         if write_result.is_err() {
             let _ = disk_file::remove_if_exists(&*self.disk, &self.staging_path);
             // Back off, because a retry would read the whole database and probably fail again.
-            self.last_round = Some((position.timeline_id, self.clock.now() + ROUND_INTERVAL));
+            let started_at = self.clock.now() + MAINTENANCE_INTERVAL;
+            self.last_pass =
+                Some(MaintenancePass { timeline_id: position.timeline_id, started_at });
         }
         write_result.map_err(ArchiveError::disk(&self.staging_path))?;
 
-        self.staged_base = Some(StagedBase {
+        self.staged_base = Some(StagedBaseSnapshot {
             timeline_id: position.timeline_id,
             base,
             next_attempt_at: Duration::ZERO,
@@ -389,10 +441,11 @@ impl ArchiveKeeper {
         writer.write_all(hasher.finish().as_ref())
     }
 
-    /// Uploads the staged base once its last entry is archived. Until then, the timeline could
-    /// still be continued by another history, to which the base does not belong.
-    fn upload_base(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
-        let Some(StagedBase { timeline_id, base, next_attempt_at, backoff }) = self.staged_base
+    /// Uploads the staged base snapshot once its last entry is archived. Until then, the timeline
+    /// could still be continued by another history, to which the snapshot does not belong.
+    fn upload_base_snapshot(&mut self, position: &TimelinePosition) -> Result<(), ArchiveError> {
+        let Some(StagedBaseSnapshot { timeline_id, base, next_attempt_at, backoff }) =
+            self.staged_base
         else {
             return Ok(());
         };
@@ -407,20 +460,24 @@ impl ArchiveKeeper {
             match self.archive.upload(&name, &mut file) {
                 Err(error) if !error.is_name_taken() => {
                     let next_attempt_at = self.clock.now() + backoff;
-                    let backoff = ROUND_INTERVAL.min(2 * backoff);
+                    let backoff = MAINTENANCE_INTERVAL.min(2 * backoff);
                     self.staged_base =
-                        Some(StagedBase { timeline_id, base, next_attempt_at, backoff });
+                        Some(StagedBaseSnapshot { timeline_id, base, next_attempt_at, backoff });
                     return Err(error);
                 }
                 _ => tracing::info!(%name, "uploaded a base of the archive"),
             }
 
-            let delay = self.base_backoff.map_or(ROUND_INTERVAL, |(_, delay)| 2 * delay);
-            self.base_backoff = Some((self.clock.now(), delay.min(BASE_BACKOFF_MAX)));
+            let delay =
+                self.base_backoff.map_or(MAINTENANCE_INTERVAL, |previous| 2 * previous.delay);
+            self.base_backoff = Some(UploadBackoff {
+                uploaded_at: self.clock.now(),
+                delay: delay.min(BASE_BACKOFF_MAX),
+            });
         }
 
         self.staged_base = None;
-        self.last_round = None;
+        self.last_pass = None;
         disk_file::remove_if_exists(&*self.disk, &self.staging_path)
             .map_err(ArchiveError::disk(&self.staging_path))
     }
@@ -437,13 +494,13 @@ impl ArchiveKeeper {
                         >= oldest.metadata.created_at.saturating_add(MERGED_SPAN_MS)
                     || next.first != newest.last + 1)
             {
-                let mut parts = Vec::new();
-                for run in group {
-                    let name = names::object_name(listing.number, names::LOG_DIR, &[run.first]);
-                    parts.push(self.archive.download(&name)?);
+                let mut log_objects = Vec::new();
+                for segment in group {
+                    let name = names::object_name(listing.number, names::LOG_DIR, &[segment.first]);
+                    log_objects.push(self.archive.download(&name)?);
                 }
-                let merged_bytes = merge_objects(&parts);
-                drop(parts);
+                let merged_bytes = merge_objects(&log_objects);
+                drop(log_objects);
 
                 let name = names::object_name(
                     listing.number,
@@ -470,7 +527,7 @@ impl ArchiveKeeper {
         let oldest_objects = self
             .archive
             .store
-            .list(&directory, "", DELETIONS_PER_ROUND)
+            .list(&directory, "", DELETIONS_PER_PASS)
             .map_err(ArchiveError::store(&directory))?;
         let cutoff_ms = listing.last_written().saturating_sub(ORIGINAL_RETENTION_MS);
         let mut reader = LogReader::new(&self.archive, listing);
@@ -478,12 +535,18 @@ impl ArchiveKeeper {
 
         for object in oldest_objects {
             let Some([serial]) = names::parse_numbers(&object.name) else { continue };
-            let run = listing.merged.iter().find(|run| run.contains(serial));
-            let Some(run) = run.filter(|run| run.metadata.created_at < cutoff_ms) else { continue };
-            match reader.read_merged(run, serial) {
+            let segment = listing.merged.iter().find(|segment| segment.contains(serial));
+            let Some(segment) = segment.filter(|segment| segment.metadata.created_at < cutoff_ms)
+            else {
+                continue;
+            };
+            match reader.read_merged(segment, serial) {
                 Ok(_) => self.archive.delete(&format!("{directory}/{}", object.name))?,
-                // If its key was retired, the object is compared in encrypted form.
-                Err(ArchiveError::Locked { .. }) if reader.has_copy(run, serial)? => {
+                // The copy cannot be decrypted if its key was retired, so compare the encrypted
+                // bytes.
+                Err(ArchiveError::Locked { .. })
+                    if reader.has_identical_merged_copy(segment, serial)? =>
+                {
                     self.archive.delete(&format!("{directory}/{}", object.name))?
                 }
                 Err(error) if error.is_permanent() => result = Err(error),
@@ -494,8 +557,8 @@ impl ArchiveKeeper {
         result
     }
 
-    /// Deletes the objects that no restore within the retention period needs. The two newest bases
-    /// and the verified base are always kept.
+    /// Deletes the objects that no restore within the retention period needs. The two newest base
+    /// snapshots and the verified snapshot are always kept.
     fn delete_expired_objects(
         &mut self,
         listing: &TimelineListing,
@@ -511,9 +574,9 @@ impl ArchiveKeeper {
 
         let (expired_bases, retained_bases) = listing.bases.split_at(oldest_retained_index);
         if !expired_bases.is_empty()
-            && self.is_retention_base_damaged(&retained_bases[0], position)?
+            && self.is_oldest_retained_snapshot_damaged(&retained_bases[0], position)?
         {
-            // An earlier base has to cover the start of the retention period instead.
+            // An earlier base snapshot has to cover the start of the retention period instead.
             return Ok(());
         }
         for (base, _) in expired_bases {
@@ -525,10 +588,11 @@ impl ArchiveKeeper {
 
         let first_required_serial =
             retained_bases.iter().map(|(base, _)| base.serial).min().unwrap_or(0);
-        for run in listing.merged.iter().filter(|run| run.last < first_required_serial) {
-            // Wait until the originals are deleted, since they are only found via the merged
-            // object.
-            let start_after = run
+        for segment in listing.merged.iter().filter(|segment| segment.last < first_required_serial)
+        {
+            // Keep a merged object until its original log objects are deleted. Without it,
+            // `delete_merged_originals` would never delete them.
+            let start_after = segment
                 .first
                 .checked_sub(1)
                 .map(|serial| names::file_name(&[serial]))
@@ -539,44 +603,53 @@ impl ArchiveKeeper {
                 .store
                 .list(&directory, &start_after, 1)
                 .map_err(ArchiveError::store(&directory))?;
-            if originals.first().is_none_or(|object| object.name > names::file_name(&[run.last])) {
-                let name =
-                    names::object_name(listing.number, names::MERGED_DIR, &[run.first, run.last]);
+            if originals
+                .first()
+                .is_none_or(|object| object.name > names::file_name(&[segment.last]))
+            {
+                let name = names::object_name(
+                    listing.number,
+                    names::MERGED_DIR,
+                    &[segment.first, segment.last],
+                );
                 self.archive.delete(&name)?;
             }
         }
         Ok(())
     }
 
-    /// Checks the base that is about to become the oldest one, and caches the result.
-    fn is_retention_base_damaged(
+    /// Checks the base snapshot that is about to become the oldest one, and caches the result.
+    fn is_oldest_retained_snapshot_damaged(
         &mut self,
         (base, metadata): &(BaseName, ListedObject),
         position: &TimelinePosition,
     ) -> Result<bool, ArchiveError> {
-        if let Some((cached_metadata, is_damaged)) = &self.retention_base
-            && cached_metadata == metadata
+        if let Some(cached_check) = &self.oldest_retained_check
+            && cached_check.metadata == *metadata
         {
-            return Ok(*is_damaged);
+            return Ok(cached_check.is_damaged);
         }
 
         let name = base.object_name(position.timeline);
-        let is_damaged = match self.archive.check_base(position.timeline_id, &name, &|_| {}) {
-            // A retired key must not block expiry, since the earlier bases are just as unreadable.
-            Ok(()) | Err(ArchiveError::Locked { is_access_denied: false, .. }) => false,
-            Err(error) if error.is_damage() => {
-                mainstay_events::emit!(
-                    self.archive.events,
-                    Archive,
-                    warn,
-                    error = %error,
-                    "an old base of the archive is damaged; keeping the one before it"
-                );
-                true
-            }
-            Err(error) => return Err(error),
-        };
-        self.retention_base = Some((metadata.clone(), is_damaged));
+        let is_damaged =
+            match self.archive.check_base_snapshot(position.timeline_id, &name, &|_| {}) {
+                // A retired key must not block expiry, since the earlier base snapshots are just as
+                // unreadable.
+                Ok(()) | Err(ArchiveError::Locked { is_access_denied: false, .. }) => false,
+                Err(error) if error.is_damage() => {
+                    mainstay_events::emit!(
+                        self.archive.events,
+                        Archive,
+                        warn,
+                        error = %error,
+                        "an old base of the archive is damaged; keeping the one before it"
+                    );
+                    true
+                }
+                Err(error) => return Err(error),
+            };
+        self.oldest_retained_check =
+            Some(SnapshotCheckResult { metadata: metadata.clone(), is_damaged });
         Ok(is_damaged)
     }
 
@@ -615,7 +688,7 @@ impl ArchiveKeeper {
                     timeline = number,
                     "deleting an expired timeline of the archive"
                 );
-                for object in objects.iter().take(DELETIONS_PER_ROUND) {
+                for object in objects.iter().take(DELETIONS_PER_PASS) {
                     self.archive.delete(&object.name)?;
                 }
             }
@@ -624,7 +697,8 @@ impl ArchiveKeeper {
     }
 
     /// Returns the start of the retention period, or `None` while nothing may be deleted. If a base
-    /// has diverged, an older base and its log may be the only copy of the correct state.
+    /// snapshot has diverged, an older snapshot and its log may be the only copy of the correct
+    /// state.
     fn retention_start(&self, listing: &TimelineListing) -> Option<u64> {
         let retention_ms = u64::try_from(self.settings.retention.as_millis()).unwrap_or(u64::MAX);
         let may_delete = retention_ms > 0 && listing.trusted_serial().is_none();
@@ -632,14 +706,14 @@ impl ArchiveKeeper {
     }
 }
 
-fn is_base_due(listing: &TimelineListing) -> bool {
+fn is_base_snapshot_due(listing: &TimelineListing) -> bool {
     let Some((base, metadata)) = listing.bases.last() else { return true };
     let has_failed_verification = listing.failure.is_some_and(|failure| {
         (metadata.created_at..=listing.last_written()).contains(&failure.time)
     });
 
-    base.serial < listing.contiguous_from()
+    base.serial < listing.first_serial_after_last_gap()
         || has_failed_verification
         || listing.last_written().saturating_sub(metadata.created_at) >= BASE_INTERVAL_MS
-        || listing.bytes_from(base.serial) >= BASE_LOG_BYTES.max(metadata.bytes)
+        || listing.log_bytes_from(base.serial) >= BASE_LOG_BYTES.max(metadata.bytes)
 }

@@ -1,17 +1,25 @@
 //! Continuous backup: copies every committed entry to a store, and restores any point in time.
 //!
-//! An archive consists of timelines. A timeline is one continuous history, made up of numbered log
-//! objects and of snapshot files called bases. Members coordinate only through the store, which
-//! creates each name at most once.
+//! Members coordinate only through the store, which creates each object name at most once. The
+//! crate uses these terms:
+//!
+//! - A *timeline* is one continuous history of a cluster. A restored cluster starts a new one.
+//! - A *log object* holds a batch of entries. Its *serial number* is its position in the timeline.
+//! - A *merged object* is a concatenation of consecutive log objects, which are its *originals*.
+//! - A *base snapshot* (`base` in identifiers) is a snapshot file from which a replay can start.
+//! - A *checkpoint* ([`ArchiveCheckpoint`]) maps a Raft index to a revision and a time.
+//! - The *restorable time* is the time up to which all acknowledged writes can be restored.
+//! - An object is *locked* if no configured key decrypts it, or the store denies access to it.
+//! - A *stray object* is named like an object of a timeline, but does not belong to it.
 //!
 //! This crate starts no threads, and knows nothing about the runtime, the network or key files. It
-//! reaches the outside through the traits [`ArchiveStore`], [`ArchiveCipher`] and [`ArchiveSource`], and
-//! through `mainstay_env`, so that all of it can run in a simulation.
+//! reaches the outside through the traits [`ArchiveStore`], [`ArchiveCipher`] and
+//! [`ArchiveSource`], and through `mainstay_env`, so that all of it can run in a simulation.
 //!
-//! Start reading at [`Archiver`], which writes the log objects. [`ArchiveKeeper`] uploads bases,
-//! merges log objects and enforces the retention period. [`ArchiveReplay`] applies archived entries
-//! to a base. See `docs/design/archive.md` for the rationale and `docs/formats/archive.md` for the
-//! format.
+//! Start reading at [`Archiver`], which writes the log objects. [`ArchiveKeeper`] uploads base
+//! snapshots, merges log objects and enforces the retention period. [`ArchiveReplay`] applies
+//! archived entries to a snapshot. See `docs/design/archive.md` for the rationale and
+//! `docs/formats/archive.md` for the format.
 
 mod archive;
 mod archiver;
@@ -20,11 +28,11 @@ mod error;
 mod health;
 mod keeper;
 mod listing;
-mod member;
 mod names;
 mod object;
 mod read_back;
 mod replay;
+mod source;
 mod standby;
 mod store;
 mod timeline;
@@ -36,13 +44,13 @@ pub use error::ArchiveError;
 pub use health::{ArchiveHealth, ArchiveProblem};
 pub use keeper::ArchiveKeeper;
 pub use listing::TimelineListing;
-pub use member::{
-    ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError, DatabaseImage,
-};
 pub use names::{BaseName, FailedVerification, PassedVerification};
 pub use object::{LogObject, TimelineCause};
 pub use replay::{
     ArchiveReplay, ReplayError, ReplayProgress, ReplayTarget, choose_unused_revision,
+};
+pub use source::{
+    ArchiveCheckpoint, ArchiveSettings, ArchiveSource, ArchiveSourceError, DatabaseImage,
 };
 pub use standby::Standby;
 pub use store::{ArchiveCipher, ArchiveStore, ArchiveStoreError, ListedObject, NoEncryption};

@@ -1,8 +1,11 @@
 //! Lists the objects of a timeline, and reads its log objects.
+//!
+//! A log object is stored on its own at first, and is later copied into a merged object. A
+//! [`LogSegment`] describes either kind of stored object.
 
 use bytes::Bytes;
 
-use crate::archive::{Archive, extract_merged_part};
+use crate::archive::{Archive, extract_from_merged_object};
 use crate::error::ArchiveError;
 use crate::health::ArchiveHealth;
 use crate::names::{self, BaseName, FailedVerification, PassedVerification};
@@ -11,13 +14,13 @@ use crate::store::ListedObject;
 
 /// A stored object that holds the log objects with serial numbers `first..=last`.
 #[derive(Clone, Debug)]
-pub(crate) struct LogRun {
+pub(crate) struct LogSegment {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) metadata: ListedObject,
 }
 
-impl LogRun {
+impl LogSegment {
     pub(crate) fn contains(&self, serial: u64) -> bool {
         (self.first..=self.last).contains(&serial)
     }
@@ -33,26 +36,27 @@ pub(crate) struct LogEnd {
     pub(crate) stray: Option<ArchiveError>,
 }
 
-/// The objects of a timeline, as far as their names, sizes and creation times describe them.
+/// The objects of a timeline, known only by their names, sizes and creation times.
 #[derive(Clone, Debug, Default)]
 pub struct TimelineListing {
     /// The timeline's number, which is also the name of its directory.
     pub number: u32,
-    /// The bases, oldest first.
+    /// The base snapshots, oldest first.
     pub bases: Vec<(BaseName, ListedObject)>,
     /// The most recent successful verification.
     pub last_success: Option<PassedVerification>,
     /// The most recent verification, if it failed.
     pub failure: Option<FailedVerification>,
-    pub(crate) merged: Vec<LogRun>,
+    pub(crate) merged: Vec<LogSegment>,
     /// The log objects that have not been merged yet.
-    pub(crate) unmerged: Vec<LogRun>,
+    pub(crate) unmerged: Vec<LogSegment>,
 }
 
 impl TimelineListing {
-    /// Lists the bases and the log of a timeline.
+    /// Lists the base snapshots and the log of a timeline.
     pub(crate) fn read(archive: &Archive, number: u32) -> Result<TimelineListing, ArchiveError> {
-        // List the bases first, because each is uploaded after the log objects that lead up to it.
+        // List the base snapshots first, because each is uploaded after the log objects that lead
+        // up to it.
         let bases = archive
             .list(number, names::BASE_DIR, "")?
             .into_iter()
@@ -83,51 +87,56 @@ impl TimelineListing {
         archive: &Archive,
         number: u32,
     ) -> Result<TimelineListing, ArchiveError> {
-        let parse_run = |metadata: ListedObject| {
+        let parse_segment = |metadata: ListedObject| {
             let [first, last] = names::parse_numbers(&metadata.name)?;
-            (first <= last).then_some(LogRun { first, last, metadata })
+            (first <= last).then_some(LogSegment { first, last, metadata })
         };
-        let merged_runs: Vec<LogRun> = archive
+        let merged_segments: Vec<LogSegment> = archive
             .list(number, names::MERGED_DIR, "")?
             .into_iter()
-            .filter_map(parse_run)
+            .filter_map(parse_segment)
             .collect();
 
-        // A stray merged object after a gap must not hide the log objects before it.
-        let is_contiguous = |pair: &&[LogRun]| pair[1].first <= pair[0].last + 1;
+        // List the log from the end of the contiguous merged objects. Starting after the very last
+        // merged object would hide log objects if that one is a stray object beyond a gap.
+        let is_contiguous = |pair: &&[LogSegment]| pair[1].first <= pair[0].last + 1;
         let last_merged_serial =
-            merged_runs.windows(2).rfind(is_contiguous).map(|pair| pair[1].last);
-        let mut unmerged_runs = list_unmerged_after(archive, number, last_merged_serial)?;
-        let detached_runs: Vec<&LogRun> =
-            merged_runs.iter().filter(|run| Some(run.last) > last_merged_serial).collect();
-        unmerged_runs
-            .retain(|run| !detached_runs.iter().any(|merged_run| merged_run.contains(run.first)));
+            merged_segments.windows(2).rfind(is_contiguous).map(|pair| pair[1].last);
+        let mut unmerged_segments = list_unmerged_after(archive, number, last_merged_serial)?;
+        let segments_after_gap: Vec<&LogSegment> = merged_segments
+            .iter()
+            .filter(|segment| Some(segment.last) > last_merged_serial)
+            .collect();
+        unmerged_segments.retain(|segment| {
+            !segments_after_gap.iter().any(|merged_segment| merged_segment.contains(segment.first))
+        });
 
         Ok(TimelineListing {
             number,
-            merged: merged_runs,
-            unmerged: unmerged_runs,
+            merged: merged_segments,
+            unmerged: unmerged_segments,
             ..TimelineListing::default()
         })
     }
 
     /// Returns the merged and unmerged log objects in order of serial number.
-    pub(crate) fn runs(&self) -> std::vec::IntoIter<&LogRun> {
-        let mut runs: Vec<&LogRun> = self.merged.iter().chain(&self.unmerged).collect();
-        runs.sort_by_key(|run| run.first);
-        runs.into_iter()
+    pub(crate) fn segments(&self) -> std::vec::IntoIter<&LogSegment> {
+        let mut segments: Vec<&LogSegment> = self.merged.iter().chain(&self.unmerged).collect();
+        segments.sort_by_key(|segment| segment.first);
+        segments.into_iter()
     }
 
     /// Removes the log objects after `serial` from the listing.
     pub(crate) fn truncate(&mut self, serial: u64) {
-        self.merged.retain(|run| run.first <= serial);
-        self.unmerged.retain(|run| run.first <= serial);
+        self.merged.retain(|segment| segment.first <= serial);
+        self.unmerged.retain(|segment| segment.first <= serial);
     }
 
     /// Finds the last readable log object, and removes stray objects after it from the listing.
     /// Returns `None` if there are no log objects, and fails if no readable one is found.
     pub(crate) fn find_end(&mut self, archive: &Archive) -> Result<Option<LogEnd>, ArchiveError> {
-        let mut serials: Vec<u64> = self.runs().flat_map(|run| [run.first, run.last]).collect();
+        let mut serials: Vec<u64> =
+            self.segments().flat_map(|segment| [segment.first, segment.last]).collect();
         serials.sort_unstable_by(|a, b| b.cmp(a));
         serials.dedup();
         let Some(&serial) = serials.first() else { return Ok(None) };
@@ -160,7 +169,7 @@ impl TimelineListing {
 
         let Some((index, object)) = readable_object else { return Err(error) };
         let serial = serials[index];
-        if self.runs().any(|run| run.contains(serial + 1)) {
+        if self.segments().any(|segment| segment.contains(serial + 1)) {
             return Ok(Some(LogEnd { serial, object, damage: Some(error), stray: None }));
         }
 
@@ -168,24 +177,27 @@ impl TimelineListing {
         Ok(Some(LogEnd { serial, object, damage: None, stray: Some(error) }))
     }
 
-    /// Returns the serial number of the last trusted base, if later bases diverge from the log.
+    /// Returns the serial number of the last trusted base snapshot, if later snapshots diverge from
+    /// the log.
+    // RENAME trusted_serial=trusted_snapshot_serial
     pub fn trusted_serial(&self) -> Option<u64> {
         self.failure?.trusted_serial
     }
 
     /// Returns the upper limit of the restorable time, which is `u64::MAX` if nothing is missing.
-    pub(crate) fn restorable_max(&self) -> u64 {
+    pub(crate) fn restorable_time_limit(&self) -> u64 {
         match self.bases.last() {
             None => 0,
             Some(_) if self.failure.is_some() => {
                 self.last_success.map_or(0, |verification| verification.time)
             }
-            Some((base, _)) if base.serial < self.contiguous_from() => base.time,
+            Some((base, _)) if base.serial < self.first_serial_after_last_gap() => base.time,
             Some(_) => u64::MAX,
         }
     }
 
-    /// Returns the health facts that a listing provides: the times of bases and verifications.
+    /// Returns the health facts that a listing provides: the times of base snapshots and
+    /// verifications.
     pub fn health(&self) -> ArchiveHealth {
         let verification = self.last_success.filter(|_| self.failure.is_none());
         ArchiveHealth {
@@ -198,52 +210,57 @@ impl TimelineListing {
 
     /// Returns the serial number of the last log object.
     pub(crate) fn last_serial(&self) -> Option<u64> {
-        self.runs().map(|run| run.last).max()
+        self.segments().map(|segment| segment.last).max()
     }
 
     /// Returns the first serial number after the last gap in the log, or 0 if there is no gap.
-    pub(crate) fn contiguous_from(&self) -> u64 {
+    pub(crate) fn first_serial_after_last_gap(&self) -> u64 {
         let mut start_serial = 0;
         let mut expected_serial = 0;
-        for run in self.runs() {
-            if run.first > expected_serial {
-                start_serial = run.first;
+        for segment in self.segments() {
+            if segment.first > expected_serial {
+                start_serial = segment.first;
             }
-            expected_serial = expected_serial.max(run.last + 1);
+            expected_serial = expected_serial.max(segment.last + 1);
         }
         start_serial
     }
 
-    /// Returns the oldest base whose subsequent log still exists, or else the newest base. A
-    /// verified base may be older, because it is retained after its log has expired.
+    /// Returns the oldest base snapshot whose subsequent log still exists, or else the newest
+    /// snapshot. A verified snapshot may be older, because it is retained after its log has
+    /// expired.
+    // RENAME first_base=oldest_replayable_base
     pub fn first_base(&self) -> Option<BaseName> {
-        let oldest_serial = self.runs().next()?.first;
+        let oldest_serial = self.segments().next()?.first;
         let mut bases = self.bases.iter().map(|(base, _)| *base);
         bases.clone().find(|base| base.serial >= oldest_serial).or_else(|| bases.next_back())
     }
 
-    /// Returns the name of the last missing log object after the first base, if there is one.
+    /// Returns the name of the last missing log object after the first base snapshot, if there is
+    /// one.
     pub fn missing_log_object(&self) -> Option<String> {
-        let serial = self.contiguous_from().checked_sub(1)?;
+        let serial = self.first_serial_after_last_gap().checked_sub(1)?;
         (serial >= self.first_base()?.serial)
             .then(|| names::object_name(self.number, names::LOG_DIR, &[serial]))
     }
 
     /// Returns the time of the oldest log object, on the store's clock.
+    // RENAME first_written=first_written_at
     pub(crate) fn first_written(&self) -> Option<u64> {
-        self.runs().next().map(|run| run.metadata.created_at)
+        self.segments().next().map(|segment| segment.metadata.created_at)
     }
 
     /// Returns when the newest log object was stored, in Unix milliseconds on the store's clock, or
     /// 0 if there is none.
+    // RENAME last_written=last_written_at
     pub fn last_written(&self) -> u64 {
-        self.runs().next_back().map_or(0, |run| run.metadata.created_at)
+        self.segments().next_back().map_or(0, |segment| segment.metadata.created_at)
     }
 
     /// Returns the total stored size of the log objects starting at `serial`.
-    pub(crate) fn bytes_from(&self, serial: u64) -> u64 {
-        let runs = self.runs().filter(|run| run.last >= serial);
-        runs.fold(0, |sum, run| sum.saturating_add(run.metadata.bytes))
+    pub(crate) fn log_bytes_from(&self, serial: u64) -> u64 {
+        let segments = self.segments().filter(|segment| segment.last >= serial);
+        segments.fold(0, |sum, segment| sum.saturating_add(segment.metadata.bytes))
     }
 }
 
@@ -252,10 +269,10 @@ pub(crate) fn list_unmerged_after(
     archive: &Archive,
     timeline: u32,
     serial: Option<u64>,
-) -> Result<Vec<LogRun>, ArchiveError> {
+) -> Result<Vec<LogSegment>, ArchiveError> {
     let start_after = serial.map(|serial| names::file_name(&[serial])).unwrap_or_default();
-    let parse_run = |metadata: ListedObject| {
-        names::parse_numbers(&metadata.name).map(|[serial]| LogRun {
+    let parse_segment = |metadata: ListedObject| {
+        names::parse_numbers(&metadata.name).map(|[serial]| LogSegment {
             first: serial,
             last: serial,
             metadata,
@@ -264,7 +281,7 @@ pub(crate) fn list_unmerged_after(
     Ok(archive
         .list(timeline, names::LOG_DIR, &start_after)?
         .into_iter()
-        .filter_map(parse_run)
+        .filter_map(parse_segment)
         .collect())
 }
 
@@ -272,7 +289,7 @@ pub(crate) fn list_unmerged_after(
 pub(crate) struct LogReader {
     archive: Archive,
     timeline: u32,
-    merged: Vec<LogRun>,
+    merged: Vec<LogSegment>,
     /// The name and contents of the most recently downloaded merged object.
     cached_object: Option<(String, Bytes)>,
     /// Total stored size of the log objects read so far.
@@ -293,10 +310,11 @@ impl LogReader {
     /// Reads a log object from its merged object, falling back to the original.
     pub(crate) fn read(&mut self, serial: u64) -> Result<LogObject, ArchiveError> {
         let name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
-        let Some(run) = self.merged.iter().find(|run| run.contains(serial)).cloned() else {
+        let Some(segment) = self.merged.iter().find(|segment| segment.contains(serial)).cloned()
+        else {
             return self.read_original(&name);
         };
-        match self.read_merged(&run, serial) {
+        match self.read_merged(&segment, serial) {
             Err(error) if error.is_permanent() => self.read_original(&name).map_err(|_| error),
             result => result,
         }
@@ -309,12 +327,13 @@ impl LogReader {
     }
 
     /// Returns the stored bytes of a log object, and the name of the merged object containing it.
-    fn download_part(
+    fn download_merged_copy(
         &mut self,
-        run: &LogRun,
+        segment: &LogSegment,
         serial: u64,
     ) -> Result<(Bytes, String), ArchiveError> {
-        let name = names::object_name(self.timeline, names::MERGED_DIR, &[run.first, run.last]);
+        let name =
+            names::object_name(self.timeline, names::MERGED_DIR, &[segment.first, segment.last]);
         let merged_bytes = match &self.cached_object {
             Some((cached_name, bytes)) if *cached_name == name => bytes.clone(),
             _ => {
@@ -324,24 +343,28 @@ impl LogReader {
             }
         };
 
-        let stored_bytes = extract_merged_part(merged_bytes, serial - run.first)
+        let stored_bytes = extract_from_merged_object(merged_bytes, serial - segment.first)
             .ok_or_else(|| ArchiveError::damaged(&name, "it is truncated"))?;
         Ok((stored_bytes, name))
     }
 
     /// Returns whether a merged object contains an exact copy of the original log object.
-    pub(crate) fn has_copy(&mut self, run: &LogRun, serial: u64) -> Result<bool, ArchiveError> {
+    pub(crate) fn has_identical_merged_copy(
+        &mut self,
+        segment: &LogSegment,
+        serial: u64,
+    ) -> Result<bool, ArchiveError> {
         let original_name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);
-        let (merged_copy, _) = self.download_part(run, serial)?;
+        let (merged_copy, _) = self.download_merged_copy(segment, serial)?;
         Ok(merged_copy == self.archive.download(&original_name)?)
     }
 
     pub(crate) fn read_merged(
         &mut self,
-        run: &LogRun,
+        segment: &LogSegment,
         serial: u64,
     ) -> Result<LogObject, ArchiveError> {
-        let (stored_bytes, merged_name) = self.download_part(run, serial)?;
+        let (stored_bytes, merged_name) = self.download_merged_copy(segment, serial)?;
         self.bytes_read += stored_bytes.len() as u64;
 
         let original_name = names::object_name(self.timeline, names::LOG_DIR, &[serial]);

@@ -6,13 +6,13 @@ use crate::store::ListedObject;
 pub(crate) const LOG_DIR: &str = "log";
 /// Directory of the merged log objects.
 pub(crate) const MERGED_DIR: &str = "merged";
-/// Directory of the bases.
+/// Directory of the base snapshots.
 pub(crate) const BASE_DIR: &str = "base";
 /// Directory of the verification results.
 pub(crate) const VERIFIED_DIR: &str = "verified";
 
-pub(crate) fn directory_name(timeline: u32, kind: &str) -> String {
-    format!("{timeline:08}/{kind}")
+pub(crate) fn directory_name(timeline: u32, subdirectory: &str) -> String {
+    format!("{timeline:08}/{subdirectory}")
 }
 
 /// Returns the number of a timeline from the name of its directory.
@@ -25,8 +25,8 @@ pub(crate) fn file_name(numbers: &[u64]) -> String {
     numbers.iter().map(|number| format!("{number:020}")).collect::<Vec<_>>().join("-")
 }
 
-pub(crate) fn object_name(timeline: u32, kind: &str, numbers: &[u64]) -> String {
-    format!("{}/{}", directory_name(timeline, kind), file_name(numbers))
+pub(crate) fn object_name(timeline: u32, subdirectory: &str, numbers: &[u64]) -> String {
+    format!("{}/{}", directory_name(timeline, subdirectory), file_name(numbers))
 }
 
 /// The inverse of [`file_name`]. Returns `None` for other names and numbers that could overflow.
@@ -39,16 +39,17 @@ pub(crate) fn parse_numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
     numbers.try_into().ok()
 }
 
-/// The fields encoded in the name of a base.
+/// The fields encoded in the name of a base snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME BaseName=BaseSnapshotName
 pub struct BaseName {
-    /// Index of the last entry in the base.
+    /// Index of the last entry in the base snapshot.
     pub index: u64,
-    /// Serial number of the log object at which a replay from this base starts.
+    /// Serial number of the log object at which a replay from this base snapshot starts.
     pub serial: u64,
-    /// Upper bound on the revision of the base.
+    /// Upper bound on the revision of the base snapshot.
     pub revision: i64,
-    /// Upper bound on the time of the last change in the base, in Unix milliseconds.
+    /// Upper bound on the time of the last change in the base snapshot, in Unix milliseconds.
     pub time: u64,
 }
 
@@ -58,7 +59,7 @@ impl BaseName {
         Some(BaseName { index, serial, revision: revision.cast_signed(), time })
     }
 
-    /// Returns the full name of this base in the given timeline.
+    /// Returns the full name of this base snapshot in the given timeline.
     pub fn object_name(self, timeline: u32) -> String {
         let BaseName { index, serial, revision, time } = self;
         object_name(timeline, BASE_DIR, &[index, serial, revision.cast_unsigned(), time])
@@ -70,7 +71,7 @@ impl BaseName {
 pub struct PassedVerification {
     /// When the verification finished, in Unix milliseconds.
     pub time: u64,
-    /// Index of the base that was restored.
+    /// Index of the base snapshot that was restored.
     pub base_index: u64,
     /// How long the restore took.
     pub duration_ms: u64,
@@ -95,8 +96,8 @@ impl PassedVerification {
 pub struct FailedVerification {
     /// When the failure was recorded, in Unix milliseconds on the store's clock.
     pub time: u64,
-    /// The serial number of the last trusted base, if a later base diverged from the log. `None`
-    /// means that an object was damaged or missing.
+    /// The serial number of the last trusted base snapshot, if a later snapshot diverged from the
+    /// log. `None` means that an object was damaged or missing.
     pub trusted_serial: Option<u64>,
 }
 

@@ -7,12 +7,12 @@ use mainstay_apply::quota::Quota;
 use mainstay_proto::raftpb;
 use mainstay_raft::Entry;
 
-use crate::member::ArchiveCheckpoint;
+use crate::source::ArchiveCheckpoint;
 
 /// The only version of the log object format that this release reads and writes.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
-/// Identifies a position in one particular history.
+/// A fingerprint that identifies a position in one particular history of a cluster.
 ///
 /// The cluster ID, index and term are not enough, because a restored cluster or a copied data
 /// directory reuses them for different entries. A mark therefore includes the hash of a *witness*:
@@ -34,7 +34,7 @@ pub(crate) struct HistoryMark {
 }
 
 impl HistoryMark {
-    /// Moves the mark past `entries`.
+    /// Updates the fingerprint to describe the history after `entries`.
     pub(crate) fn advance(&mut self, entries: &[Entry]) {
         if let Some(last_entry) = entries.last() {
             self.index = last_entry.index.0;
@@ -118,7 +118,7 @@ impl LogObject {
         times.rev().find(|time| *time > 0).unwrap_or(self.start_complete_until)
     }
 
-    /// Returns whether the entries are exactly those between the two marks.
+    /// Returns whether the entries are exactly those after `start`, up to and including `end`.
     pub(crate) fn is_consistent(&self) -> bool {
         let indexes = self.entries.iter().map(|entry| entry.index.unwrap_or(0));
         self.end.index < i64::MAX as u64
@@ -153,7 +153,8 @@ impl From<MachineOptions> for mainstay_apply::StateMachineOptions {
             lease_ttl_min: options.lease_ttl_min,
             learners_max: usize::try_from(options.learners_max).unwrap_or(usize::MAX),
             persist_checkpoints: options.persist_checkpoints,
-            // The quota only affects responses. A NOSPACE alarm is replayed from its own entry.
+            // Disable the quota, which only affects responses. A NOSPACE alarm is replayed from its
+            // own entry.
             quota: Quota::from_flag(-1),
             allow_auth: true,
         }

@@ -1,4 +1,4 @@
-//! Rebuilds the state at a point in time from a base and the entries after it.
+//! Rebuilds the state at a point in time from a base snapshot and the entries after it.
 
 use std::fmt;
 use std::io::Write as _;
@@ -21,17 +21,18 @@ use crate::disk_file::DiskFile;
 use crate::error::ArchiveError;
 use crate::format_time;
 use crate::listing::{LogReader, TimelineListing, list_unmerged_after};
-use crate::member::ArchiveCheckpoint;
 use crate::names::BaseName;
 use crate::object::{LogObject, MachineOptions};
+use crate::source::ArchiveCheckpoint;
 use crate::store::ListedObject;
 use crate::timeline::Timeline;
 
 /// A replay commits once this many bytes of rows are pending in memory.
 const PENDING_BYTES_MAX: u64 = 32 << 20;
-/// Number of rows deleted per compaction slice.
-const COMPACTION_SLICE_ROWS: usize = 10_000;
-/// How far a clock-based revision must exceed the archive's, to also exceed unarchived writes.
+/// Number of rows that a compaction deletes per batch.
+const COMPACTION_BATCH_ROWS: usize = 10_000;
+/// A revision derived from the clock is used only if it exceeds the archive's revision by this
+/// much. The margin covers writes that were never archived.
 const CLOCK_LEAD_MIN: i64 = 1_000_000;
 /// Added to the highest archived revision if the clock-based revision is too low.
 const REVISION_MARGIN: i64 = 1_000_000_000;
@@ -96,31 +97,31 @@ pub enum ReplayError {
         "{error}; this timeline can be restored up to {} (revision {}){}",
         format_time(reached.time),
         reached.revision,
-        next_base.map(|base| format!(", and again {}", format_start(base))).unwrap_or_default()
+        next_base.map(|base| format!(", and again {}", format_restore_point(base))).unwrap_or_default()
     )]
     Broken {
         /// The error for the unusable object.
         error: Box<ArchiveError>,
         /// The last state that could be rebuilt.
         reached: ArchiveCheckpoint,
-        /// The first base after the unusable object, from which restores work again.
+        /// The first base snapshot after the unusable object, from which restores work again.
         next_base: Option<BaseName>,
     },
-    /// No base before the target can be used.
+    /// No base snapshot before the target can be used.
     #[error(
         "{error}; no earlier base is usable{}",
         next_base
-            .map(|base| format!(", but this timeline can be restored {}", format_start(base)))
+            .map(|base| format!(", but this timeline can be restored {}", format_restore_point(base)))
             .unwrap_or_default()
     )]
     NoBase {
-        /// The error for the newest base before the target.
+        /// The error for the newest base snapshot before the target.
         error: Box<ArchiveError>,
-        /// The first base after the target.
+        /// The first base snapshot after the target.
         next_base: Option<BaseName>,
     },
-    /// A base differs from the replay of the preceding entries. Includes the name of the base and
-    /// the part of the state that differs.
+    /// A base snapshot differs from the replay of the preceding entries. Includes the name of the
+    /// snapshot and the part of the state that differs.
     #[error(
         "{0} differs in its {1} from the replay of the entries before it: a member has diverged, \
          or another version applies entries differently. Restores skip this base and later ones. \
@@ -129,7 +130,7 @@ pub enum ReplayError {
          replayed state with archive export, then run archive verify --accept"
     )]
     Diverged(String, &'static str),
-    /// The store or a local file is inaccessible, or a base is unusable.
+    /// The store or a local file is inaccessible, or a base snapshot is unusable.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     /// The database cannot be verified or converted to a snapshot file.
@@ -173,7 +174,7 @@ fn not_covered_hint(target: ReplayTarget) -> &'static str {
     }
 }
 
-fn format_start(base: BaseName) -> String {
+fn format_restore_point(base: BaseName) -> String {
     format!("from {} (revision {})", format_time(base.time), base.revision)
 }
 
@@ -183,8 +184,8 @@ pub type ReplayProgress = Arc<dyn Fn(u64, u64) + Send + Sync>;
 /// Returns a revision higher than any that clients may have seen, including revisions that were
 /// never archived and those of an earlier restore, which were also derived from the clock.
 ///
-/// The clock advances by 10,000 revisions per second since 1970. The result therefore stays below
-/// 10^14, where the JSON libraries of Lua clients start to round.
+/// The revision is derived from the clock, at 10,000 revisions per second since 1970. It stays
+/// below 10^14, where the JSON libraries of Lua clients start to round.
 pub fn choose_unused_revision(highest_revision: i64, wall_time: Duration) -> i64 {
     let clock_revision = i64::try_from(wall_time.as_micros() / 100).unwrap_or(i64::MAX);
     let is_clock_ahead = clock_revision > highest_revision.saturating_add(CLOCK_LEAD_MIN);
@@ -218,6 +219,7 @@ pub(crate) struct ReplayCursor {
 
 /// Applies the entries of a timeline to a state machine backed by a scratch database.
 pub struct ArchiveReplay {
+    // RENAME machine=state_machine
     machine: StateMachine,
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -226,23 +228,26 @@ pub struct ArchiveReplay {
     cursor: ReplayCursor,
     /// The log object at the cursor, if it has already been read.
     object: Option<LogObject>,
-    /// The current state of the replay. Its time is an upper bound.
+    /// The index and revision that the replay has reached, with an upper bound on their time.
+    // RENAME reached=checkpoint
     reached: ArchiveCheckpoint,
-    /// The errors for newer bases that had to be skipped.
+    /// The errors for newer base snapshots that had to be skipped.
     pub warnings: Vec<ArchiveError>,
     progress: Box<dyn Fn(u64)>,
 }
 
 impl ArchiveReplay {
-    /// Loads the newest intact base before `target` into the file at `path`, overwriting it.
+    /// Loads the newest intact base snapshot before `target` into the file at `path`, overwriting
+    /// it.
     ///
     /// # Errors
-    /// Fails if no base before the target is usable, or on a store or disk error.
+    /// Fails if no base snapshot before the target is usable, or on a store or disk error.
     pub fn start(
         archive: &Archive,
         timeline: &Timeline,
         target: ReplayTarget,
-        (disk, path): (&Arc<dyn Disk>, &Path),
+        disk: &Arc<dyn Disk>,
+        path: &Path,
         progress: &ReplayProgress,
     ) -> Result<ArchiveReplay, ReplayError> {
         let listing = &timeline.listing;
@@ -254,7 +259,14 @@ impl ArchiveReplay {
             if !target.is_reachable_from(base) || !is_trusted(base) {
                 continue;
             }
-            match ArchiveReplay::from_base(archive, timeline, listed_base, disk, path, progress) {
+            match ArchiveReplay::from_base_snapshot(
+                archive,
+                timeline,
+                listed_base,
+                disk,
+                path,
+                progress,
+            ) {
                 Err(ReplayError::Archive(error)) if error.is_permanent() => warnings.push(error),
                 result => return Ok(ArchiveReplay { warnings, ..result? }),
             }
@@ -271,8 +283,8 @@ impl ArchiveReplay {
         Err(ReplayError::NoBase { error: Box::new(error), next_base })
     }
 
-    /// Loads a specific base into the file at `path`.
-    pub(crate) fn from_base(
+    /// Loads a specific base snapshot into the file at `path`.
+    pub(crate) fn from_base_snapshot(
         archive: &Archive,
         timeline: &Timeline,
         (base, metadata): &(BaseName, ListedObject),
@@ -284,16 +296,23 @@ impl ArchiveReplay {
         let last_object = &timeline.last_object;
         let name = base.object_name(listing.number);
 
-        let base_bytes = metadata.bytes;
+        let snapshot_bytes = metadata.bytes;
         let progress = Arc::clone(progress);
-        let total_bytes = base_bytes.saturating_add(listing.bytes_from(base.serial));
+        let total_bytes = snapshot_bytes.saturating_add(listing.log_bytes_from(base.serial));
         let report_progress = |bytes| progress(bytes, total_bytes);
-        download_base(archive, last_object.timeline_id, &name, &**disk, path, &report_progress)?;
+        download_base_snapshot(
+            archive,
+            last_object.timeline_id,
+            &name,
+            &**disk,
+            path,
+            &report_progress,
+        )?;
 
-        let machine = open_base(&name, *base, disk, path, last_object.options)?;
-        let revision = machine.view().revision();
+        let state_machine = open_base_snapshot(&name, *base, disk, path, last_object.options)?;
+        let revision = state_machine.view().revision();
         let mut replay = ArchiveReplay {
-            machine,
+            machine: state_machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
             listing: listing.clone(),
@@ -316,7 +335,7 @@ impl ArchiveReplay {
             },
             warnings: Vec::new(),
             progress: Box::new(move |bytes| {
-                progress(base_bytes.saturating_add(bytes), total_bytes)
+                progress(snapshot_bytes.saturating_add(bytes), total_bytes)
             }),
         };
         replay.finish_compaction()?;
@@ -333,14 +352,14 @@ impl ArchiveReplay {
         // Check that the file exists, because the state machine would create an empty database.
         DiskFile::open(&**disk, path).map_err(ArchiveError::disk(path))?;
         let open_options = BackendOptions { no_sync: false, checksums: None };
-        let machine =
+        let state_machine =
             StateMachine::open(Arc::clone(disk), path, open_options, cursor.options.into())?;
 
-        let (Index(index), _) = machine.last_applied();
-        let revision = machine.view().revision();
+        let (Index(index), _) = state_machine.last_applied();
+        let revision = state_machine.view().revision();
         let listing = TimelineListing { number: cursor.timeline, ..TimelineListing::default() };
         Ok(ArchiveReplay {
-            machine,
+            machine: state_machine,
             disk: Arc::clone(disk),
             path: path.to_owned(),
             reader: LogReader::new(archive, &listing),
@@ -386,11 +405,13 @@ impl ArchiveReplay {
     }
 
     /// Stops reporting progress, and drops the callback.
+    // RENAME end_progress=stop_reporting_progress
     pub fn end_progress(&mut self) {
         self.progress = Box::new(|_| {});
     }
 
     /// Returns the state machine that holds the replayed state.
+    // RENAME machine=state_machine
     pub fn machine(&self) -> &StateMachine {
         &self.machine
     }
@@ -400,7 +421,7 @@ impl ArchiveReplay {
         self.reached
     }
 
-    /// Applies the entries up to `target`, calling `visit` with each key change and its time in
+    /// Applies the entries up to `target`, calling `on_change` with each key change and its time in
     /// Unix milliseconds.
     ///
     /// # Errors
@@ -409,7 +430,7 @@ impl ArchiveReplay {
     pub fn run(
         &mut self,
         target: ReplayTarget,
-        visit: &mut dyn FnMut(u64, &TxnEvent),
+        on_change: &mut dyn FnMut(u64, &TxnEvent),
     ) -> Result<(), ReplayError> {
         while !self.has_reached(target) {
             if self.object.is_none() {
@@ -419,7 +440,7 @@ impl ArchiveReplay {
                 return self.check_target_covered(target);
             };
 
-            let has_reached_target = self.apply_object(&object, target, visit)?;
+            let has_reached_target = self.apply_object(&object, target, on_change)?;
             if has_reached_target {
                 self.object = Some(object);
                 return Ok(());
@@ -442,7 +463,7 @@ impl ArchiveReplay {
         }
     }
 
-    /// Checks that the target is not later than the end of the timeline, which has been reached.
+    /// Called at the end of the timeline. Fails if the target lies beyond that end.
     fn check_target_covered(&self, target: ReplayTarget) -> Result<(), ReplayError> {
         if target == ReplayTarget::Latest
             || matches!(target, ReplayTarget::Time(target_time) if target_time <= self.reached.time)
@@ -496,7 +517,7 @@ impl ArchiveReplay {
         &mut self,
         object: &LogObject,
         target: ReplayTarget,
-        visit: &mut dyn FnMut(u64, &TxnEvent),
+        on_change: &mut dyn FnMut(u64, &TxnEvent),
     ) -> Result<bool, ReplayError> {
         self.machine.set_options(object.options.into());
         let is_after_target =
@@ -527,7 +548,7 @@ impl ArchiveReplay {
                 other => other,
             })?;
             for event in &events {
-                visit(next_checkpoint.time, event);
+                on_change(next_checkpoint.time, event);
             }
 
             let revision =
@@ -589,7 +610,7 @@ impl ArchiveReplay {
             if self.machine.backend().pending_bytes() >= PENDING_BYTES_MAX {
                 self.machine.backend().commit()?;
             }
-            let Some((batch, _)) = self.machine.compaction_slice(COMPACTION_SLICE_ROWS) else {
+            let Some((batch, _)) = self.machine.compaction_slice(COMPACTION_BATCH_ROWS) else {
                 return Ok(());
             };
             self.machine.backend().append(batch);
@@ -618,8 +639,8 @@ impl ArchiveReplay {
     }
 }
 
-/// Writes the snapshot file of a base to `path`.
-fn download_base(
+/// Downloads a base snapshot, and writes its decoded contents to `path`.
+fn download_base_snapshot(
     archive: &Archive,
     timeline_id: u64,
     name: &str,
@@ -628,13 +649,13 @@ fn download_base(
     progress: &dyn Fn(u64),
 ) -> Result<(), ArchiveError> {
     let mut file = DiskFile::overwrite(disk, path).map_err(ArchiveError::disk(path))?;
-    archive.read_base(timeline_id, name, progress, &mut |chunk| {
+    archive.read_base_snapshot(timeline_id, name, progress, &mut |chunk| {
         file.write_all(chunk).map_err(ArchiveError::disk(path))
     })
 }
 
-/// Verifies the downloaded snapshot file of a base, and opens it as a database.
-fn open_base(
+/// Verifies a downloaded base snapshot, and opens it as a database.
+fn open_base_snapshot(
     name: &str,
     base: BaseName,
     disk: &Arc<dyn Disk>,
@@ -645,12 +666,12 @@ fn open_base(
         .map_err(|error| ArchiveError::damaged(name, error))?;
 
     let open_options = BackendOptions { no_sync: true, checksums: None };
-    let machine = StateMachine::open(Arc::clone(disk), path, open_options, options.into())
+    let state_machine = StateMachine::open(Arc::clone(disk), path, open_options, options.into())
         .map_err(|error| ArchiveError::damaged(name, error))?;
 
-    let (Index(applied_index), _) = machine.last_applied();
-    if applied_index != base.index || machine.view().revision() > base.revision {
+    let (Index(applied_index), _) = state_machine.last_applied();
+    if applied_index != base.index || state_machine.view().revision() > base.revision {
         return Err(ArchiveError::damaged(name, "its database has a different index or revision"));
     }
-    Ok(machine)
+    Ok(state_machine)
 }

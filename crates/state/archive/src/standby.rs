@@ -22,10 +22,16 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// after a recovery drill, before the newer one no longer counts as a conflict.
 const CONFLICT_MARGIN_MS: u64 = 120_000;
 const DB_FILE: &str = "db";
-/// Temporary name of the database while a base is being loaded.
+/// Temporary name of the database while a base snapshot is being loaded.
 const NEW_DB_FILE: &str = "db.new";
 /// Stores the [`ReplayCursor`]. It is written after the database, so it may lag after a crash.
 const CURSOR_FILE: &str = "place";
+
+/// A damaged log object at which the replay has stopped.
+struct DamagedObject {
+    name: String,
+    reason: String,
+}
 
 /// The state machine that follows an archive, driven by calls to [`Standby::step`].
 pub struct Standby {
@@ -34,11 +40,11 @@ pub struct Standby {
     clock: Arc<dyn Clock>,
     directory: PathBuf,
     replay: Option<ArchiveReplay>,
-    /// The name of a damaged log object, and the reason. Only a newer base can get past it.
-    damage: Option<(String, String)>,
+    /// Set until a newer base snapshot lets the standby skip the damaged object.
+    damage: Option<DamagedObject>,
     /// Whether the next log object is damaged, locked or missing.
     is_stuck: bool,
-    last_scan: Option<Duration>,
+    last_scan_at: Option<Duration>,
     last_arrival: Duration,
     highest_revision: i64,
     has_conflict: bool,
@@ -48,7 +54,8 @@ impl Standby {
     /// Creates a standby that resumes from any database in `directory`. Does not contact the store.
     pub fn new(
         archive: Archive,
-        (disk, clock): (Arc<dyn Disk>, Arc<dyn Clock>),
+        disk: Arc<dyn Disk>,
+        clock: Arc<dyn Clock>,
         directory: &Path,
     ) -> Standby {
         let mut standby = Standby {
@@ -60,7 +67,7 @@ impl Standby {
             replay: None,
             damage: None,
             is_stuck: false,
-            last_scan: None,
+            last_scan_at: None,
             highest_revision: 0,
             has_conflict: false,
         };
@@ -71,7 +78,7 @@ impl Standby {
         standby
     }
 
-    /// Returns the replayed state, or `None` until a base has been loaded.
+    /// Returns the replayed state, or `None` until a base snapshot has been loaded.
     pub fn replay(&self) -> Option<&ArchiveReplay> {
         self.replay.as_ref()
     }
@@ -95,7 +102,7 @@ impl Standby {
 
     /// Makes the next step scan all timelines.
     pub fn request_scan(&mut self) {
-        self.last_scan = None;
+        self.last_scan_at = None;
     }
 
     /// Applies newly archived entries, and makes them durable.
@@ -104,11 +111,13 @@ impl Standby {
     /// Fails on a store or disk error, or if an object is damaged. A later step retries.
     pub fn step(&mut self) -> Result<(), ReplayError> {
         if self.replay.is_none()
-            || self.last_scan.is_none_or(|scan_time| self.clock.now() >= scan_time + SCAN_INTERVAL)
+            || self
+                .last_scan_at
+                .is_none_or(|scan_time| self.clock.now() >= scan_time + SCAN_INTERVAL)
         {
             self.scan_timelines()?;
         }
-        if let Some((name, reason)) = &self.damage {
+        if let Some(DamagedObject { name, reason }) = &self.damage {
             return Err(ArchiveError::damaged(name, reason).into());
         }
 
@@ -120,7 +129,7 @@ impl Standby {
         if let Err(ReplayError::Broken { error, .. }) = &result
             && let ArchiveError::Damaged { name, reason } = &**error
         {
-            self.damage = Some((name.clone(), reason.clone()));
+            self.damage = Some(DamagedObject { name: name.clone(), reason: reason.clone() });
         } else if let cursor = replay.cursor()
             && cursor != previous_cursor
         {
@@ -131,11 +140,12 @@ impl Standby {
         result
     }
 
-    /// Chooses the timeline to follow, and loads its newest base if the log cannot be followed.
+    /// Chooses the timeline to follow, and loads its newest base snapshot if the log cannot be
+    /// followed.
     fn scan_timelines(&mut self) -> Result<(), ReplayError> {
         let cursor = self.replay.as_ref().map(ArchiveReplay::cursor);
         let timeline = match cursor {
-            Some(cursor) => self.find_continuation(cursor)?,
+            Some(cursor) => self.find_timeline_to_follow(cursor)?,
             None => match choose_newest_timeline(&self.archive)? {
                 Some((timeline, highest_revision)) => {
                     self.highest_revision = highest_revision;
@@ -150,24 +160,24 @@ impl Standby {
 
         let can_keep_database = |cursor: ReplayCursor| {
             let is_log_usable =
-                !self.is_stuck && cursor.serial >= timeline.listing.contiguous_from();
+                !self.is_stuck && cursor.serial >= timeline.listing.first_serial_after_last_gap();
             cursor.timeline_id == timeline.last_object.timeline_id
                 && (is_log_usable || base.serial <= cursor.serial)
         };
         if !cursor.is_some_and(can_keep_database) {
-            self.load_base(timeline)?;
+            self.load_base_snapshot(timeline)?;
         }
 
         if let Some(replay) = &mut self.replay {
             replay.set_listing(&self.archive, &timeline.listing);
         }
         self.has_conflict = self.detect_conflict(&timeline.listing)?;
-        self.last_scan = Some(self.clock.now());
+        self.last_scan_at = Some(self.clock.now());
         Ok(())
     }
 
     /// Returns the cursor's timeline, or the newest one that continues its history after a gap.
-    fn find_continuation(
+    fn find_timeline_to_follow(
         &mut self,
         cursor: ReplayCursor,
     ) -> Result<Option<Timeline>, ArchiveError> {
@@ -196,25 +206,26 @@ impl Standby {
 
     /// Returns whether another timeline may contain later writes than the followed one.
     fn detect_conflict(&self, listing: &TimelineListing) -> Result<bool, ArchiveError> {
-        let mut last_other_write = 0;
+        let mut other_timelines_written_at = 0;
         for number in
             self.archive.timelines()?.into_iter().filter(|number| *number != listing.number)
         {
             let margin_ms = if number > listing.number { CONFLICT_MARGIN_MS } else { 0 };
             let written_at = TimelineListing::read_log(&self.archive, number)?.last_written();
             if written_at > 0 {
-                last_other_write = last_other_write.max(written_at.saturating_add(margin_ms));
+                other_timelines_written_at =
+                    other_timelines_written_at.max(written_at.saturating_add(margin_ms));
             }
         }
 
         // List the followed timeline last, so that slow requests cannot make it look stale.
-        Ok(last_other_write > 0
-            && last_other_write
+        Ok(other_timelines_written_at > 0
+            && other_timelines_written_at
                 > TimelineListing::read_log(&self.archive, listing.number)?.last_written())
     }
 
-    /// Replaces the database with the newest base of a timeline.
-    fn load_base(&mut self, timeline: &Timeline) -> Result<(), ReplayError> {
+    /// Replaces the database with the newest base snapshot of a timeline.
+    fn load_base_snapshot(&mut self, timeline: &Timeline) -> Result<(), ReplayError> {
         let db_path = self.directory.join(DB_FILE);
         let new_db_path = self.directory.join(NEW_DB_FILE);
         let cursor_path = self.directory.join(CURSOR_FILE);
@@ -225,10 +236,12 @@ impl Standby {
             &self.archive,
             timeline,
             ReplayTarget::Latest,
-            (&disk, &new_db_path),
+            &disk,
+            &new_db_path,
             &ignore_progress,
         )?;
-        // Falling back to an older base would take the standby back in time.
+        // Fail if the replay fell back to an older base snapshot, which would take the standby back
+        // in time.
         if let Some(damage) = replay.warnings.pop().filter(|_| self.replay.is_some()) {
             return Err(damage.into());
         }

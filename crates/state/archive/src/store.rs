@@ -27,7 +27,8 @@ pub enum ArchiveStoreError {
     /// The store denies access to this object, for example because it is in cold storage.
     #[error(transparent)]
     AccessDenied(io::Error),
-    /// The store is unreachable or full, or rejected the request. It may still take effect.
+    /// The store is unreachable or full, or rejected the request. The request may still take
+    /// effect.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }

@@ -17,7 +17,7 @@ const INACTIVE_AFTER_MS: u64 = 60_000;
 /// One continuous history in an archive, described by its listing and its last log object.
 #[derive(Clone, Debug)]
 pub struct Timeline {
-    /// The bases, log objects and verification results.
+    /// The base snapshots, log objects and verification results.
     pub listing: TimelineListing,
     /// The last log object that can be read, without its entries.
     pub last_object: LogObject,
@@ -46,7 +46,7 @@ impl Timeline {
     /// Returns the time up to which all acknowledged writes are known to be restorable, in Unix
     /// milliseconds, or 0 if there is none. Members report the same time in their metrics.
     pub fn restorable_until(&self) -> u64 {
-        self.last_object.complete_until().min(self.listing.restorable_max())
+        self.last_object.complete_until().min(self.listing.restorable_time_limit())
     }
 
     /// Reads every object needed to restore the latest state, and verifies its checksum.
@@ -60,15 +60,15 @@ impl Timeline {
         progress: &dyn Fn(u64, u64),
     ) -> Result<(), ArchiveError> {
         let mut listing = self.listing.clone();
-        // `Timeline::read` only warns if the results cannot be listed.
+        // List the verification results again, because `Timeline::read` only warns if that fails.
         listing.read_verifications(archive)?;
         if listing.failure.is_some() {
             return Err(ArchiveError::Unverified);
         }
 
-        // A base beyond the end of the log is a stray object.
+        // Ignore base snapshots beyond the end of the log, which cannot belong to this timeline.
         listing.bases.retain(|(base, _)| base.index <= self.last_object.end.index);
-        if listing.restorable_max() < u64::MAX {
+        if listing.restorable_time_limit() < u64::MAX {
             let name = listing
                 .missing_log_object()
                 .unwrap_or_else(|| names::directory_name(listing.number, names::BASE_DIR));
@@ -83,7 +83,8 @@ impl Timeline {
         self.last_object.is_stopping
     }
 
-    /// Returns whether this timeline stopped before `newer` started, or well before its last write.
+    /// Returns whether this timeline stopped before `newer` started, or well before `newer` was
+    /// last written.
     fn precedes(&self, newer: &Timeline) -> bool {
         let cutoff_ms = newer.last_object.bound.time.saturating_sub(INACTIVE_AFTER_MS);
         newer
@@ -96,8 +97,8 @@ impl Timeline {
         self.listing.bases.last().map(|(base, _)| *base)
     }
 
-    /// Returns whether the target is between the first base and the end of the log.
-    fn covers(&self, target: ReplayTarget) -> bool {
+    /// Returns whether the target is between the first base snapshot and the end of the log.
+    fn covers_target(&self, target: ReplayTarget) -> bool {
         let end = self.last_object.bound;
         let is_before_end = match target {
             ReplayTarget::Time(time) => time <= end.time,
@@ -106,7 +107,8 @@ impl Timeline {
             ReplayTarget::Latest => true,
         };
 
-        // Count the timeline even without a base, or an older one would pass for the latest state.
+        // A timeline that has served clients holds the latest state even if it has no base
+        // snapshot. Ignoring it would silently restore stale data from an older timeline.
         let has_later_writes = target == ReplayTarget::Latest && !self.last_object.is_unserved;
         has_later_writes
             || (is_before_end
@@ -146,7 +148,7 @@ pub fn choose_timeline(
     let candidates: Vec<&Timeline> = timelines
         .iter()
         .filter(|timeline| requested_number.is_none_or(|number| timeline.listing.number == number))
-        .filter(|timeline| timeline.covers(target))
+        .filter(|timeline| timeline.covers_target(target))
         .collect();
     let describe_all =
         |timelines: &[&Timeline]| timelines.iter().map(|timeline| timeline.describe()).collect();
@@ -183,14 +185,15 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
             let mut timeline = match read_result? {
                 Some(timeline) => timeline,
                 None if archive.is_empty(number)? => continue,
-                // A timeline with bases but no log objects is damaged rather than empty.
+                // A timeline with base snapshots but no log objects is damaged rather than empty.
                 None => {
                     let directory = names::directory_name(number, names::LOG_DIR);
                     return Err(ArchiveError::store(&directory)(ArchiveStoreError::Missing).into());
                 }
             };
 
-            // Without the verification results, a diverged base would be trusted.
+            // The verification results must be readable, or a diverged base snapshot would be
+            // trusted.
             timeline.listing.read_verifications(archive)?;
             highest_revision = highest_revision.max(timeline.last_object.bound.revision);
             match timeline.newest_base() {
@@ -208,14 +211,16 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
 
         let newest_write_time = newest_timeline.listing.last_written();
         match read_result {
-            // An old timeline may be in cold storage, or its key may have been retired.
+            // Ignore an unreadable older timeline. It may be in cold storage, or its key may be
+            // retired.
             Err(_)
                 if TimelineListing::read_log(archive, number)?.last_written()
                     <= newest_write_time => {}
             Err(error) => return Err(error.into()),
             Ok(None) => {}
-            // Both clocks must agree: copying an archive changes the store's timestamps, and the
-            // clocks of members may be skewed.
+            // Report a fork only if the store's clock and the members' clocks both show one.
+            // Copying an archive changes the store's timestamps, and the clocks of members may be
+            // skewed.
             Ok(Some(timeline))
                 if timeline.listing.last_written() > newest_write_time
                     && timeline.last_object.bound.time > newest_timeline.last_object.bound.time =>
@@ -238,13 +243,14 @@ pub fn choose_newest_timeline(archive: &Archive) -> Result<Option<(Timeline, i64
 ///
 /// # Errors
 /// Fails if the store cannot be listed.
+// RENAME is_superseded=is_timeline_superseded
 pub fn is_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveError> {
-    let mut last_other_write = 0;
+    let mut other_timelines_written_at = 0;
     for other_number in
         archive.timelines()?.into_iter().filter(|other_number| *other_number != number)
     {
-        last_other_write =
-            last_other_write.max(TimelineListing::read_log(archive, other_number)?.last_written());
+        other_timelines_written_at = other_timelines_written_at
+            .max(TimelineListing::read_log(archive, other_number)?.last_written());
     }
 
     let listing = TimelineListing::read_log(archive, number)?;
@@ -255,5 +261,5 @@ pub fn is_superseded(archive: &Archive, number: u32) -> Result<bool, ArchiveErro
         None => false,
     };
     let margin_ms = if has_stopped { 0 } else { INACTIVE_AFTER_MS };
-    Ok(last_other_write > listing.last_written().saturating_add(margin_ms))
+    Ok(other_timelines_written_at > listing.last_written().saturating_add(margin_ms))
 }

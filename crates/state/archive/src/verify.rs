@@ -10,20 +10,20 @@ use mainstay_env::{Clock, Disk};
 
 use crate::archive::Archive;
 use crate::error::ArchiveError;
-use crate::member::ArchiveCheckpoint;
 use crate::names::{self, BaseName, FailedVerification, PassedVerification};
 use crate::replay::{ArchiveReplay, ReplayError, ReplayProgress, ReplayTarget};
+use crate::source::ArchiveCheckpoint;
 use crate::store::ListedObject;
 use crate::timeline::Timeline;
 
-/// The bases that a verification compares.
+/// The base snapshots that a verification compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerificationScope {
-    /// Compare the bases added since the last verification.
+    /// Compare the base snapshots added since the last verification.
     New,
-    /// Compare all retained bases.
+    /// Compare all retained base snapshots.
     All,
-    /// Compare nothing, and accept the newest base as correct.
+    /// Compare nothing, and accept the newest base snapshot as correct.
     Accept,
 }
 
@@ -32,34 +32,45 @@ pub enum VerificationScope {
 pub struct VerificationReport {
     /// The end of the timeline.
     pub end: ArchiveCheckpoint,
-    /// Number of bases that matched the replay from the preceding base.
+    /// Number of base snapshots that matched the replay from the preceding snapshot.
     pub bases_compared: usize,
-    /// The time and duration of the test restore from the newest base.
+    /// The time and duration of the test restore from the newest base snapshot.
     pub verification: PassedVerification,
-    /// The errors for bases that were skipped because their key is missing or access is denied.
+    /// The errors for base snapshots that were skipped because their key is missing or access is
+    /// denied.
     pub locked_errors: Vec<ReplayError>,
     /// Why the result could not be recorded in the archive, for example read-only credentials.
     pub record_error: Option<ArchiveError>,
 }
 
-/// Checks that replaying each base yields the next one, and then restores the latest state.
+/// Checks that replaying the log from each base snapshot yields the next snapshot, and then
+/// restores the latest state.
 ///
 /// The database is built at `scratch_path`. A failure stays recorded in the archive until a later
 /// verification succeeds.
 ///
 /// # Errors
-/// Fails if an object is missing or damaged, or if a base differs from the replayed state.
+/// Fails if an object is missing or damaged, or if a base snapshot differs from the replayed state.
 pub fn verify(
     archive: &Archive,
     timeline: &Timeline,
     scope: VerificationScope,
-    ((disk, scratch_path), clock): ((&Arc<dyn Disk>, &Path), &dyn Clock),
+    disk: &Arc<dyn Disk>,
+    scratch_path: &Path,
+    clock: &dyn Clock,
     progress: &ReplayProgress,
 ) -> Result<VerificationReport, ReplayError> {
     let listing = &timeline.listing;
-    let bases = select_bases(timeline, scope);
-    let mut verifier =
-        Verifier { archive, timeline, disk, scratch_path, clock, progress, trusted_serial: None };
+    let bases = select_base_snapshots(timeline, scope);
+    let mut verifier = ArchiveVerifier {
+        archive,
+        timeline,
+        disk,
+        scratch_path,
+        clock,
+        progress,
+        trusted_serial: None,
+    };
 
     let result = verifier.compare_and_restore(&bases);
     if let Err(error) = &result {
@@ -86,22 +97,25 @@ pub fn verify(
     Ok(report)
 }
 
-/// Returns the bases that a verification loads, oldest first.
-fn select_bases(timeline: &Timeline, scope: VerificationScope) -> Vec<&(BaseName, ListedObject)> {
+/// Returns the base snapshots that a verification loads, oldest first.
+fn select_base_snapshots(
+    timeline: &Timeline,
+    scope: VerificationScope,
+) -> Vec<&(BaseName, ListedObject)> {
     let listing = &timeline.listing;
     let first_base = listing.first_base();
     let mut bases: Vec<_> = listing
         .bases
         .iter()
         .skip_while(|(base, _)| Some(*base) != first_base)
-        // A base past the end of the log is a stray object.
+        // Ignore base snapshots beyond the end of the log, which cannot belong to this timeline.
         .filter(|(base, _)| base.index <= timeline.last_object.end.index)
         .collect();
 
     let newest_index = bases.len().saturating_sub(1);
     let trusted_index =
         bases.iter().position(|(base, _)| Some(base.serial) == listing.trusted_serial());
-    let replacement_index = listing.failure.and_then(|failure| {
+    let first_index_after_failure = listing.failure.and_then(|failure| {
         bases.iter().position(|(_, metadata)| metadata.created_at > failure.time)
     });
     let verified_index = listing.last_success.and_then(|verification| {
@@ -111,19 +125,22 @@ fn select_bases(timeline: &Timeline, scope: VerificationScope) -> Vec<&(BaseName
     let skipped_range = match (scope, trusted_index) {
         (VerificationScope::Accept, _) => 0..newest_index,
         (VerificationScope::All, _) => 0..0,
-        // After a divergence, only the newest base has to match the replay from the trusted one.
+        // After a divergence, only the newest base snapshot has to match the replay from the
+        // trusted one.
         (VerificationScope::New, Some(trusted_index)) => {
             bases.drain(trusted_index + 1..newest_index.max(trusted_index + 1));
             0..trusted_index
         }
-        (VerificationScope::New, None) => 0..replacement_index.or(verified_index).unwrap_or(0),
+        (VerificationScope::New, None) => {
+            0..first_index_after_failure.or(verified_index).unwrap_or(0)
+        }
     };
     bases.drain(skipped_range);
     bases
 }
 
-/// Deletes all verification results except `result_name`, and any diverged bases between the
-/// trusted base and the newest one.
+/// Deletes all verification results except `result_name`, and any diverged base snapshots between
+/// the trusted snapshot and the newest one.
 fn delete_obsolete_objects(
     archive: &Archive,
     timeline: &Timeline,
@@ -153,18 +170,18 @@ fn delete_obsolete_objects(
 }
 
 /// The state of a verification in progress.
-struct Verifier<'a> {
+struct ArchiveVerifier<'a> {
     archive: &'a Archive,
     timeline: &'a Timeline,
     disk: &'a Arc<dyn Disk>,
     scratch_path: &'a Path,
     clock: &'a dyn Clock,
     progress: &'a ReplayProgress,
-    /// Serial number of the base from which the last replay started.
+    /// Serial number of the base snapshot from which the last replay started.
     trusted_serial: Option<u64>,
 }
 
-impl Verifier<'_> {
+impl ArchiveVerifier<'_> {
     fn compare_and_restore(
         &mut self,
         bases: &[&(BaseName, ListedObject)],
@@ -181,13 +198,15 @@ impl Verifier<'_> {
         let mut locked_errors = Vec::new();
         for pair in bases.windows(2) {
             let (next_base, _) = pair[1];
-            let result =
-                self.load_and_compare(pair[0], replayed_state.take()).and_then(|mut replay| {
+            let result = self.load_and_compare_snapshot(pair[0], replayed_state.take()).and_then(
+                |mut replay| {
                     replay.run(ReplayTarget::Index(next_base.index), &mut |_, _| {})?;
                     summarize_state(replay.machine())
-                });
+                },
+            );
             match result {
-                // A retired key is tolerated, unless skipping the base would hide a divergence.
+                // A retired key is tolerated, unless skipping the base snapshot would hide a
+                // divergence.
                 Err(error)
                     if error.object_error().is_some_and(|error| !error.is_damage())
                         && self.timeline.listing.trusted_serial().is_none() =>
@@ -202,7 +221,7 @@ impl Verifier<'_> {
         }
 
         let restore_start = self.clock.now();
-        let mut replay = self.load_and_compare(newest_base, replayed_state)?;
+        let mut replay = self.load_and_compare_snapshot(newest_base, replayed_state)?;
         replay.run(ReplayTarget::Latest, &mut |_, _| {})?;
         let end = replay.checkpoint();
         replay.into_snapshot(0)?;
@@ -222,17 +241,24 @@ impl Verifier<'_> {
         })
     }
 
-    /// Loads a base, and compares it with the state replayed from the preceding base, if any.
-    fn load_and_compare(
+    /// Loads a base snapshot, and compares it with the state replayed from the preceding snapshot,
+    /// if any.
+    fn load_and_compare_snapshot(
         &mut self,
         base: &(BaseName, ListedObject),
         replayed_state: Option<StateSummary>,
     ) -> Result<ArchiveReplay, ReplayError> {
-        let Verifier { archive, timeline, disk, scratch_path, progress, .. } = *self;
+        let ArchiveVerifier { archive, timeline, disk, scratch_path, progress, .. } = *self;
         let (base_name, _) = base;
 
-        let replay =
-            ArchiveReplay::from_base(archive, timeline, base, disk, scratch_path, progress)?;
+        let replay = ArchiveReplay::from_base_snapshot(
+            archive,
+            timeline,
+            base,
+            disk,
+            scratch_path,
+            progress,
+        )?;
         if let Some(replayed_state) = replayed_state {
             let name = base_name.object_name(timeline.listing.number);
             compare_states(&replayed_state, &summarize_state(replay.machine())?, name)?;
@@ -243,15 +269,15 @@ impl Verifier<'_> {
     }
 }
 
-/// The parts of the state that must be identical on all members, as rows labeled by part.
+/// The state that must be identical on all members, as rows grouped under labels such as "leases".
 type StateSummary = Vec<(&'static str, Vec<(Bytes, Bytes)>)>;
 
-fn summarize_state(machine: &StateMachine) -> Result<StateSummary, ReplayError> {
-    let backend = machine.backend();
+fn summarize_state(state_machine: &StateMachine) -> Result<StateSummary, ReplayError> {
+    let backend = state_machine.backend();
     backend.commit()?;
 
-    let view = machine.view();
-    let hash = machine.view().hash_kv(0)?.hash;
+    let view = state_machine.view();
+    let hash = state_machine.view().hash_kv(0)?.hash;
     let revision_and_hash = (view.revision().to_string().into(), hash.to_string().into());
     // Compare only the lease IDs, because the values depend on the options of each member.
     let leases = backend.read_bucket(Bucket::Lease)?.into_iter().map(|(id, _)| (id, Bytes::new()));
@@ -265,13 +291,13 @@ fn summarize_state(machine: &StateMachine) -> Result<StateSummary, ReplayError> 
 
 fn compare_states(
     replayed_state: &StateSummary,
-    base_state: &StateSummary,
+    snapshot_state: &StateSummary,
     base_name: String,
 ) -> Result<(), ReplayError> {
-    for (replayed_part, base_part) in replayed_state.iter().zip(base_state) {
-        if replayed_part != base_part {
-            let (part_name, _) = replayed_part;
-            return Err(ReplayError::Diverged(base_name, part_name));
+    for (replayed_section, snapshot_section) in replayed_state.iter().zip(snapshot_state) {
+        if replayed_section != snapshot_section {
+            let (section_name, _) = replayed_section;
+            return Err(ReplayError::Diverged(base_name, section_name));
         }
     }
     Ok(())

@@ -169,13 +169,13 @@ fn verify_timeline(
     } else {
         VerificationScope::New
     };
-    let scratch_db = (&reader.disk, &*scratch.path);
-    let environment = (scratch_db, &context.clock as _);
     let report = mainstay_archive::verify(
         &reader.archive,
         timeline,
         scope,
-        environment,
+        &reader.disk,
+        &scratch.path,
+        &context.clock,
         &reader::replay_progress(),
     )?;
     for error in &report.locked_errors {

@@ -99,11 +99,14 @@ impl ArchiveSource for MemberArchiveSource {
         })
     }
 
-    fn rank(&self) -> (u32, u32) {
+    fn takeover_rank(&self) -> u32 {
         let membership = self.shared.membership.load();
         let local_id = self.shared.identity.member;
-        let lower_id_count = membership.members().filter(|member| member.id < local_id).count();
-        (lower_id_count as u32, membership.members().count() as u32)
+        membership.members().filter(|member| member.id < local_id).count() as u32
+    }
+
+    fn member_count(&self) -> u32 {
+        self.shared.membership.load().members().count() as u32
     }
 }
 

@@ -119,12 +119,13 @@ fn damage_object(sim: &ArchiveSimulation, name: &str, corrupt: fn(&mut Vec<u8>))
     object.bytes = bytes.into();
 }
 
-fn can_read_back(sim: &ArchiveSimulation) -> bool {
+fn is_archive_readable(sim: &ArchiveSimulation) -> bool {
     sim.timelines()[0].read_back(&sim.archive, &|_, _| {}).is_ok()
 }
 
+/// Members also report no restorable time until a verification succeeds.
 #[test]
-fn damaged_object_triggers_new_base_and_clears_restorable_time_until_verified() {
+fn damaged_archive_object_triggers_new_base_snapshot() {
     let corruptions: [fn(&mut Vec<u8>); 3] = [
         Vec::clear,
         |bytes| bytes.truncate(bytes.len() - 9),
@@ -135,10 +136,10 @@ fn damaged_object_triggers_new_base_and_clears_restorable_time_until_verified() 
             let mut sim = ArchiveSimulation::new(1, 3, HOUR);
             write_for_seconds(&mut sim, 20);
             sim.run(70, SECOND);
-            assert!(can_read_back(&sim));
+            assert!(is_archive_readable(&sim));
 
             damage_object(&sim, &sim.object_names(kind)[position], corrupt);
-            assert!(!can_read_back(&sim) && !can_restore_latest(&sim));
+            assert!(!is_archive_readable(&sim) && !can_restore_latest(&sim));
             sim.run(60, SECOND);
             assert_eq!(sim.restorable_until(0, sim.active_member()), 0, "{kind}");
 
@@ -149,13 +150,14 @@ fn damaged_object_triggers_new_base_and_clears_restorable_time_until_verified() 
 
             verify_first_timeline(&sim, VerificationScope::New).unwrap();
             sim.run(70, SECOND);
-            assert!(can_read_back(&sim) && restorable_lag_secs(&sim) <= 30);
+            assert!(is_archive_readable(&sim) && restorable_lag_secs(&sim) <= 30);
         }
     }
 }
 
+/// The member reports no restorable time while the store denies reads.
 #[test]
-fn denied_reads_clear_restorable_time_without_triggering_new_base() {
+fn denied_archive_reads_do_not_trigger_new_base_snapshot() {
     for directory in ["/base/", "/log/"] {
         let mut sim = ArchiveSimulation::new(1, 1, HOUR);
         write_for_seconds(&mut sim, 5);
@@ -171,8 +173,9 @@ fn denied_reads_clear_restorable_time_without_triggering_new_base() {
     }
 }
 
+/// The last intact base snapshot is retained in the meantime.
 #[test]
-fn keeper_retains_intact_base_and_backs_off_if_store_corrupts_uploads() {
+fn snapshot_uploads_back_off_if_store_corrupts_them() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     write_for_seconds(&mut sim, 5);
 
@@ -186,28 +189,28 @@ fn keeper_retains_intact_base_and_backs_off_if_store_corrupts_uploads() {
 }
 
 #[test]
-fn retention_keeps_predecessor_of_damaged_base() {
+fn retention_keeps_older_base_snapshot_if_next_one_is_damaged() {
     let mut sim = ArchiveSimulation::new(1, 1, 40 * HOUR);
     write_for_seconds(&mut sim, 5);
     sim.run(55, HOUR);
-    let bases = sim.object_names("/base/");
+    let snapshot_names = sim.object_names("/base/");
 
-    damage_object(&sim, &bases[1], |bytes| bytes.truncate(bytes.len() - 9));
+    damage_object(&sim, &snapshot_names[1], |bytes| bytes.truncate(bytes.len() - 9));
     sim.run(20, HOUR);
     let retention_start = (sim.clock.wall() - 40 * HOUR).as_millis() as u64;
     sim.replay(&sim.timelines()[0], ReplayTarget::Time(retention_start)).unwrap();
 
     sim.run(24, HOUR);
-    assert_eq!(sim.object_names("/base/")[0], bases[2]);
+    assert_eq!(sim.object_names("/base/")[0], snapshot_names[2]);
 }
 
 #[test]
-fn diverged_base_fails_verification_and_is_skipped_by_restore() {
-    for is_accepted in [false, true] {
+fn diverged_base_snapshot_fails_verification_and_is_skipped_by_restore() {
+    for accepts_divergence in [false, true] {
         let mut sim = ArchiveSimulation::new(1, 1, HOUR);
         write_for_seconds(&mut sim, 3);
         verify_first_timeline(&sim, VerificationScope::New).unwrap();
-        sim.diverge();
+        sim.apply_diverging_entry();
 
         for _ in 0..3 {
             sim.run(25, HOUR);
@@ -219,16 +222,16 @@ fn diverged_base_fails_verification_and_is_skipped_by_restore() {
         sim.run(70, SECOND);
         assert!(restorable_lag_secs(&sim) > 3600);
 
-        if !is_accepted {
+        if !accepts_divergence {
             sim.replace_member();
             sim.run(25, HOUR);
         }
         verify_first_timeline(
             &sim,
-            if is_accepted { VerificationScope::Accept } else { VerificationScope::New },
+            if accepts_divergence { VerificationScope::Accept } else { VerificationScope::New },
         )
         .unwrap();
-        if !is_accepted {
+        if !accepts_divergence {
             assert!(verify_first_timeline(&sim, VerificationScope::All).is_ok());
         }
 
@@ -277,7 +280,7 @@ fn archiver_rejoins_active_timeline_after_snapshot_install() {
 }
 
 #[test]
-fn takeover_continues_from_object_overwritten_by_delayed_write() {
+fn archive_stays_restorable_if_delayed_write_overwrites_log_object() {
     let mut sim = ArchiveSimulation::new(1, 2, HOUR);
     write_for_seconds(&mut sim, 20);
     let old_writer = sim.active_member();
@@ -313,7 +316,7 @@ fn takeover_continues_from_object_overwritten_by_delayed_write() {
 }
 
 #[test]
-fn unused_revision_exceeds_archived_revisions_and_fits_in_14_digits() {
+fn revision_after_restore_exceeds_archived_revisions_and_fits_in_14_digits() {
     let year_2200 = Duration::from_secs(230 * 365 * 86_400);
     let revision = choose_unused_revision(7, year_2200);
     assert!((1 << 40..100_000_000_000_000).contains(&revision));

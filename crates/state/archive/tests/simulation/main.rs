@@ -40,7 +40,7 @@ fn run_random_events(sim: &mut ArchiveSimulation, may_lose_wal: bool, may_fork: 
             85..140 => sim.step(cluster, node_index),
             140..180 => sim.clock.advance(Duration::from_millis(sim.rng.below(1500))),
             180..183 => sim.clock.advance(SECOND * sim.rng.below(200) as u32),
-            183..187 => sim.lose_entries(cluster, node_index),
+            183..187 => sim.write_uncommitted_entries(cluster, node_index),
             187..190 => sim.restart(cluster, node_index),
             190..193 => member.state.lock().is_partitioned = is_connected,
             193..195 => sim.store.lock().is_unreachable = sim.rng.one_in(2),
@@ -72,7 +72,7 @@ fn run_random_events(sim: &mut ArchiveSimulation, may_lose_wal: bool, may_fork: 
 }
 
 /// Checks that all states replayed from a timeline belong to one history and respect their target.
-fn check_exports(sim: &mut ArchiveSimulation) {
+fn check_replayed_states(sim: &mut ArchiveSimulation) {
     let states = sim.expected_states();
     for timeline in sim.timelines() {
         let Some(first_base) = timeline.listing.first_base() else { continue };
@@ -89,7 +89,8 @@ fn check_exports(sim: &mut ArchiveSimulation) {
             ReplayTarget::Latest,
         ] {
             let replay = match sim.replay(&timeline, target) {
-                // The last object of an abandoned timeline may end before its bound.
+                // The target was chosen up to `bound`, but an abandoned timeline may end before
+                // that.
                 Err(ReplayError::NotCovered(..)) if target != ReplayTarget::Latest => continue,
                 result => result.expect("the archive is intact"),
             };
@@ -134,7 +135,7 @@ fn archive_stays_complete_and_never_mixes_histories_under_random_faults() {
         sim.commit_in_all_clusters();
         sim.run(100, 2 * SECOND);
 
-        check_exports(&mut sim);
+        check_replayed_states(&mut sim);
         let timelines = sim.timelines();
         // Until they diverge, a fork and its original may both continue either timeline.
         let timelines_max = 2 * sim.clusters.len() - 1;
@@ -159,7 +160,7 @@ fn archive_stays_complete_and_never_mixes_histories_under_random_faults() {
 }
 
 #[test]
-fn replay_to_time_stops_at_last_earlier_entry() {
+fn point_in_time_replay_stops_at_last_entry_before_target_time() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     let mut index_by_time = Vec::new();
     for _ in 0..10 {
@@ -215,17 +216,18 @@ fn simulate_days(days: u32, retention: Duration) -> ArchiveSimulation {
     sim
 }
 
-/// Verifies the first timeline, and returns the number of bases that were compared.
+/// Verifies the first timeline, and returns the number of base snapshots that were compared.
 fn verify_first_timeline(
     sim: &ArchiveSimulation,
     scope: VerificationScope,
 ) -> Result<usize, ReplayError> {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
     let progress: ReplayProgress = Arc::new(|_, _| {});
-    let scratch_file = (&disk, Path::new("/db"));
+    let scratch_path = Path::new("/db");
     let timeline = &sim.timelines()[0];
 
-    let report = verify(&sim.archive, timeline, scope, (scratch_file, &*sim.clock), &progress)?;
+    let report =
+        verify(&sim.archive, timeline, scope, &disk, scratch_path, &*sim.clock, &progress)?;
     Ok(report.bases_compared)
 }
 
@@ -234,7 +236,7 @@ fn verify_all(sim: &ArchiveSimulation) -> Result<usize, ReplayError> {
 }
 
 #[test]
-fn keeper_deletes_only_objects_outside_retention_period() {
+fn archive_retention_deletes_only_expired_objects() {
     let sim = simulate_days(4, 30 * HOUR);
     let timeline = &sim.timelines()[0];
     let now = sim.clock.wall();
@@ -252,14 +254,14 @@ fn keeper_deletes_only_objects_outside_retention_period() {
 }
 
 #[test]
-fn verify_reports_damaged_swapped_or_missing_object() {
+fn archive_verification_reports_damaged_swapped_or_missing_object() {
     let mut sim = simulate_days(2, Duration::ZERO);
     let intact_objects = sim.store.lock().objects.clone();
     let merged_names = sim.object_names("/merged/");
-    let base_names = sim.object_names("/base/");
+    let snapshot_names = sim.object_names("/base/");
 
     for (name, other_name) in
-        [(&merged_names[40], &merged_names[41]), (&base_names[0], &base_names[1])]
+        [(&merged_names[40], &merged_names[41]), (&snapshot_names[0], &snapshot_names[1])]
     {
         let StoredObject { bytes, created_at } = &intact_objects[name];
         let mut flipped_bytes = bytes.to_vec();
@@ -284,11 +286,11 @@ fn verify_reports_damaged_swapped_or_missing_object() {
         "{error}"
     );
 
-    // The newest base comes after the gap, so the latest state is still restorable.
+    // The newest base snapshot comes after the gap, so the latest state is still restorable.
     sim.replay(&sim.timelines()[0], ReplayTarget::Latest).unwrap();
-    // If the newest base is damaged, the replay falls back to an older one.
+    // If the newest base snapshot is damaged, the replay falls back to an older one.
     sim.store.lock().objects = intact_objects;
-    sim.store.truncate(&base_names[1], 99);
+    sim.store.truncate(&snapshot_names[1], 99);
     assert_eq!(sim.replay(&sim.timelines()[0], ReplayTarget::Latest).unwrap().warnings.len(), 1);
 }
 
@@ -299,7 +301,7 @@ fn standby_keeps_valid_state_across_power_loss_and_catches_up() {
         let mut sim = ArchiveSimulation::new(seed, 1, HOUR);
         let mut disk = Arc::new(SimDisk::new(seed));
         let start_standby = |sim: &ArchiveSimulation, disk: &Arc<SimDisk>| {
-            Standby::new(sim.archive.clone(), (disk.clone(), sim.clock.clone()), Path::new("/"))
+            Standby::new(sim.archive.clone(), disk.clone(), sim.clock.clone(), Path::new("/"))
         };
         let read_state =
             |standby: &Standby| standby.replay().map(|replay| fingerprint(replay.machine()));
@@ -329,11 +331,12 @@ fn standby_keeps_valid_state_across_power_loss_and_catches_up() {
     }
 }
 
+/// Also checks that the standby does not follow the timeline of another cluster.
 #[test]
-fn standby_recovers_from_damage_via_next_base_and_ignores_other_history() {
+fn standby_skips_damaged_log_object_by_loading_next_base_snapshot() {
     let mut sim = ArchiveSimulation::new(1, 1, Duration::ZERO);
-    let disk_and_clock = (Arc::new(SimDisk::new(1)) as _, sim.clock.clone() as _);
-    let mut standby = Standby::new(sim.archive.clone(), disk_and_clock, Path::new("/"));
+    let disk = Arc::new(SimDisk::new(1));
+    let mut standby = Standby::new(sim.archive.clone(), disk, sim.clock.clone(), Path::new("/"));
     sim.run(3, SECOND);
     standby.step().unwrap();
 
@@ -345,7 +348,7 @@ fn standby_recovers_from_damage_via_next_base_and_ignores_other_history() {
         assert!(standby.step().unwrap_err().to_string().contains(&last_object_name));
     }
 
-    // The next daily base gets the standby past the damaged object.
+    // The next daily base snapshot gets the standby past the damaged object.
     sim.run(30, HOUR);
     sim.commit(0);
     sim.run(3, SECOND);
@@ -376,7 +379,7 @@ fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     sim.store.lock().is_unreachable = false;
     assert_eq!(choose_timeline_number(&sim).unwrap(), Some(1));
 
-    // An archive that has lost its log or its bases is not mistaken for an empty one.
+    // An archive that has lost its log or its base snapshots is not mistaken for an empty one.
     let intact_objects = sim.store.lock().objects.clone();
     for kind in ["/log/", "/base/"] {
         sim.store.lock().objects.retain(|name, _| !name.contains(kind));
@@ -395,7 +398,7 @@ fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     }
     assert_eq!(choose_timeline_number(&sim).unwrap(), Some(2));
 
-    // If the newest timeline has no base, the older timeline is not used instead.
+    // If the newest timeline has no base snapshot, the older timeline is not used instead.
     sim.store.lock().objects = intact_objects.clone();
     sim.store.lock().objects.retain(|name, _| !name.starts_with("00000002/base/"));
     assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::NotCovered(..))));
@@ -408,29 +411,30 @@ fn unattended_restore_rejects_unavailable_incomplete_or_forked_archive() {
     assert!(matches!(choose_timeline_number(&sim), Err(ReplayError::Forked(_))));
 }
 
+/// In contrast, an unrelated object that is named like a base snapshot triggers no upload.
 #[test]
-fn failed_verification_triggers_new_base_but_stray_object_does_not() {
+fn failed_verification_triggers_new_base_snapshot() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     sim.run(3, SECOND);
-    let list_bases = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases.clone();
-    let (first_base, _) = list_bases(&sim)[0];
+    let list_base_snapshots = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases.clone();
+    let (first_base, _) = list_base_snapshots(&sim)[0];
 
     let stray_name = BaseName { index: 1 << 40, ..first_base }.object_name(1);
     sim.store.lock().objects.insert(stray_name.clone(), Default::default());
     sim.run(100, 2 * SECOND);
-    assert_eq!(list_bases(&sim).len(), 2);
+    assert_eq!(list_base_snapshots(&sim).len(), 2);
 
     sim.store.lock().objects.remove(&stray_name);
     sim.store.truncate(&first_base.object_name(1), 9);
     assert!(matches!(verify_all(&sim), Err(ReplayError::Archive(_))));
 
     sim.run(100, 2 * SECOND);
-    assert_eq!(list_bases(&sim).len(), 2);
+    assert_eq!(list_base_snapshots(&sim).len(), 2);
     sim.replay(&sim.timelines()[0], ReplayTarget::Latest).unwrap();
 }
 
 #[test]
-fn keeper_replaces_unreadable_base_without_verification() {
+fn unreadable_base_snapshot_is_replaced_automatically() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     sim.run(100, 2 * SECOND);
 
@@ -460,12 +464,13 @@ fn stopping_member_flushes_entries_without_displacing_active_archiver() {
 }
 
 #[test]
-fn standby_reports_conflict_if_it_follows_abandoned_drill_timeline() {
+fn standby_reports_conflict_if_it_follows_abandoned_timeline() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     let start_standby = |sim: &ArchiveSimulation| {
         Standby::new(
             sim.archive.clone(),
-            (Arc::new(SimDisk::new(1)), sim.clock.clone()),
+            Arc::new(SimDisk::new(1)),
+            sim.clock.clone(),
             Path::new("/"),
         )
     };
@@ -491,18 +496,21 @@ fn standby_reports_conflict_if_it_follows_abandoned_drill_timeline() {
 }
 
 #[test]
-fn keeper_deletes_expired_bases_while_store_is_full() {
+fn expired_base_snapshots_are_deleted_while_store_is_full() {
     let mut sim = simulate_days(3, 60 * HOUR);
-    let find_oldest_base = |sim: &ArchiveSimulation| sim.timelines()[0].listing.bases[0].0;
-    let initial_base = find_oldest_base(&sim);
+    let find_oldest_snapshot = |sim: &ArchiveSimulation| {
+        let (snapshot_name, _) = sim.timelines()[0].listing.bases[0];
+        snapshot_name
+    };
+    let initial_snapshot = find_oldest_snapshot(&sim);
 
     sim.store.lock().is_full = true;
     sim.run(30, HOUR);
-    assert_ne!(find_oldest_base(&sim), initial_base);
+    assert_ne!(find_oldest_snapshot(&sim), initial_snapshot);
 }
 
 #[test]
-fn is_writing_is_false_while_store_is_unreachable() {
+fn archiver_does_not_report_itself_as_writing_while_store_is_unreachable() {
     let mut sim = ArchiveSimulation::new(1, 1, HOUR);
     for is_unreachable in [false, true, false] {
         sim.store.lock().is_unreachable = is_unreachable;

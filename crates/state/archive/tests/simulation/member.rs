@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 pub(crate) const CLUSTER_ID: ClusterId = ClusterId(7);
 const WAL_DIR: &str = "/wal";
 
-pub(crate) fn machine_options() -> StateMachineOptions {
+pub(crate) fn state_machine_options() -> StateMachineOptions {
     let quota = Quota::from_flag(-1);
     StateMachineOptions {
         lease_ttl_min: 2,
@@ -29,16 +29,16 @@ pub(crate) fn machine_options() -> StateMachineOptions {
     }
 }
 
-pub(crate) fn new_machine(disk: Arc<dyn Disk>) -> StateMachine {
+pub(crate) fn new_state_machine(disk: Arc<dyn Disk>) -> StateMachine {
     let open_options = BackendOptions { no_sync: true, checksums: None };
-    StateMachine::open(disk, Path::new("/db"), open_options, machine_options())
+    StateMachine::open(disk, Path::new("/db"), open_options, state_machine_options())
         .expect("the simulated disk does not fail")
 }
 
-pub(crate) fn apply_entry(machine: &mut StateMachine, entry: &Entry) {
-    let outcome = machine.apply(entry, |_| false).expect("the entry is valid");
+pub(crate) fn apply_entry(state_machine: &mut StateMachine, entry: &Entry) {
+    let outcome = state_machine.apply(entry, |_| false).expect("the entry is valid");
     let batch = outcome.batch.expect("every entry produces a batch");
-    machine.backend().append(batch);
+    state_machine.backend().append(batch);
 }
 
 /// The committed entries of one cluster.
@@ -46,12 +46,12 @@ pub(crate) type CommittedLog = Arc<Mutex<Vec<Entry>>>;
 
 pub(crate) struct MemberState {
     pub(crate) wal: Wal,
-    machine: StateMachine,
+    state_machine: StateMachine,
     reader: TailReader,
     /// Number of committed entries that are in the WAL or were replaced by a snapshot.
     written_count: usize,
     checkpoints: Vec<ArchiveCheckpoint>,
-    applied: ArchiveCheckpoint,
+    latest_checkpoint: ArchiveCheckpoint,
     pub(crate) is_partitioned: bool,
 }
 
@@ -60,11 +60,17 @@ pub(crate) struct SimMember {
     pub(crate) state: Mutex<MemberState>,
     log: CommittedLog,
     clock: Arc<SimClock>,
-    rank: (u32, u32),
+    takeover_rank: u32,
+    member_count: u32,
 }
 
 impl SimMember {
-    pub(crate) fn new(log: &CommittedLog, clock: &Arc<SimClock>, rank: (u32, u32)) -> SimMember {
+    pub(crate) fn new(
+        log: &CommittedLog,
+        clock: &Arc<SimClock>,
+        takeover_rank: u32,
+        member_count: u32,
+    ) -> SimMember {
         let disk = Arc::new(SimDisk::new(1));
         let metadata = WalMetadata { member: MemberId(1), cluster: CLUSTER_ID };
         let wal_options = WalOptions { segment_bytes: 4096, ..WalOptions::default() };
@@ -72,28 +78,35 @@ impl SimMember {
         let state = Mutex::new(MemberState {
             wal: Wal::create_with(disk.clone(), Path::new(WAL_DIR), metadata, wal_options)
                 .expect("the simulated disk does not fail"),
-            machine: new_machine(disk.clone()),
+            state_machine: new_state_machine(disk.clone()),
             reader: TailReader::new(Path::new(WAL_DIR)),
             written_count: 0,
             checkpoints: Vec::new(),
-            applied: ArchiveCheckpoint::default(),
+            latest_checkpoint: ArchiveCheckpoint::default(),
             is_partitioned: false,
         });
-        SimMember { disk, state, log: Arc::clone(log), clock: Arc::clone(clock), rank }
+        SimMember {
+            disk,
+            state,
+            log: Arc::clone(log),
+            clock: Arc::clone(clock),
+            takeover_rank,
+            member_count,
+        }
     }
 
     /// Applies all committed entries, even if they are not in the WAL yet, as a leader may.
     pub(crate) fn apply_committed(&self) {
         let state = &mut *self.state.lock();
-        for entry in &self.log.lock()[state.applied.index as usize..] {
-            apply_entry(&mut state.machine, entry);
-            let revision = state.machine.view().revision();
+        for entry in &self.log.lock()[state.latest_checkpoint.index as usize..] {
+            apply_entry(&mut state.state_machine, entry);
+            let revision = state.state_machine.view().revision();
             let time = self.clock.wall().as_millis() as u64;
-            state.checkpoints.push(state.applied);
-            state.applied =
+            state.checkpoints.push(state.latest_checkpoint);
+            state.latest_checkpoint =
                 ArchiveCheckpoint { index: entry.index.0, revision, time, complete_until: 0 };
         }
-        state.applied.complete_until = self.clock.wall().as_millis() as u64;
+        state.latest_checkpoint.complete_until = self.clock.wall().as_millis() as u64;
     }
 
     /// Writes the committed entries to the WAL, followed by entries that will never commit. The
@@ -145,14 +158,14 @@ impl SimMember {
     pub(crate) fn restart(&self) {
         let state = &mut *self.state.lock();
         state.checkpoints.clear();
-        state.applied.time = self.clock.wall().as_millis() as u64;
+        state.latest_checkpoint.time = self.clock.wall().as_millis() as u64;
         state.reader = TailReader::new(Path::new(WAL_DIR));
     }
 }
 
 impl ArchiveSource for SimMember {
     fn latest_checkpoint(&self) -> ArchiveCheckpoint {
-        self.state.lock().applied
+        self.state.lock().latest_checkpoint
     }
 
     fn take_checkpoints(&self) -> Vec<ArchiveCheckpoint> {
@@ -171,7 +184,6 @@ impl ArchiveSource for SimMember {
             &*self.disk,
             first,
             last,
-            state.machine.last_applied(),
             max_bytes.min(2000),
         )?;
 
@@ -190,19 +202,23 @@ impl ArchiveSource for SimMember {
 
     fn database(&self) -> Result<DatabaseImage, ArchiveSourceError> {
         let state = self.state.lock();
-        state.machine.backend().commit().expect("the simulated disk does not fail");
+        state.state_machine.backend().commit().expect("the simulated disk does not fail");
 
-        let image = state.machine.backend().snapshot().reader().file_image();
+        let image = state.state_machine.backend().snapshot().reader().file_image();
         let mut bytes = vec![0; image.len() as usize];
         image.read_at(0, &mut bytes).expect("the simulated disk does not fail");
         Ok(DatabaseImage {
-            index: state.machine.last_applied().0,
+            index: state.state_machine.last_applied().0,
             len: image.len(),
             reader: Box::new(Cursor::new(bytes)),
         })
     }
 
-    fn rank(&self) -> (u32, u32) {
-        self.rank
+    fn takeover_rank(&self) -> u32 {
+        self.takeover_rank
+    }
+
+    fn member_count(&self) -> u32 {
+        self.member_count
     }
 }

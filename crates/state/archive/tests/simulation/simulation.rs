@@ -17,7 +17,7 @@ use mainstay_raft::{Entry, EntryKind};
 use mainstay_types::{Index, Term};
 
 use crate::member::{
-    CLUSTER_ID, CommittedLog, SimMember, apply_entry, machine_options, new_machine,
+    CLUSTER_ID, CommittedLog, SimMember, apply_entry, new_state_machine, state_machine_options,
 };
 use crate::store::SimStore;
 
@@ -51,10 +51,10 @@ pub(crate) struct StateFingerprint {
     hash: u32,
 }
 
-pub(crate) fn fingerprint(machine: &StateMachine) -> StateFingerprint {
+pub(crate) fn fingerprint(state_machine: &StateMachine) -> StateFingerprint {
     StateFingerprint {
-        revision: machine.view().revision(),
-        hash: machine.view().hash_kv(0).expect("the simulated disk does not fail").hash,
+        revision: state_machine.view().revision(),
+        hash: state_machine.view().hash_kv(0).expect("the simulated disk does not fail").hash,
     }
 }
 
@@ -68,7 +68,7 @@ impl ArchiveSimulation {
         let interval = Duration::from_secs(1);
         let settings = ArchiveSettings {
             cluster: CLUSTER_ID,
-            machine: machine_options(),
+            machine: state_machine_options(),
             interval,
             retention,
         };
@@ -89,7 +89,7 @@ impl ArchiveSimulation {
         let term = entries.last().map_or(1, |entry| entry.term.0);
         let log = CommittedLog::new(entries.into());
         let cluster_index = self.clusters.len();
-        let new_member = |rank| Arc::new(SimMember::new(&log, &self.clock, (rank, member_count)));
+        let new_member = |rank| Arc::new(SimMember::new(&log, &self.clock, rank, member_count));
         let members: Vec<_> = (0..member_count).map(new_member).collect();
         self.clusters.push(SimCluster { log, nodes: Vec::new(), commit_times, term });
 
@@ -106,11 +106,11 @@ impl ArchiveSimulation {
     fn start_node(&mut self, member: Arc<SimMember>) -> SimNode {
         let archive = self.archive.clone();
         let clock = self.clock.clone();
-        let disk_and_clock = (member.disk.clone() as _, clock.clone() as _);
         let keeper = ArchiveKeeper::new(
             archive.clone(),
             member.clone(),
-            disk_and_clock,
+            member.disk.clone(),
+            clock.clone(),
             self.settings,
             "/base".into(),
         );
@@ -127,7 +127,7 @@ impl ArchiveSimulation {
     }
 
     /// Makes the first member apply an entry that differs from the one in its WAL.
-    pub(crate) fn diverge(&mut self) {
+    pub(crate) fn apply_diverging_entry(&mut self) {
         self.commit(0);
         let cluster = &self.clusters[0];
         let member = Arc::clone(&cluster.nodes[0].member);
@@ -143,7 +143,7 @@ impl ArchiveSimulation {
 
     /// Replaces the first member with a new one that has applied the whole log.
     pub(crate) fn replace_member(&mut self) {
-        let member = Arc::new(SimMember::new(&self.clusters[0].log, &self.clock, (0, 1)));
+        let member = Arc::new(SimMember::new(&self.clusters[0].log, &self.clock, 0, 1));
         member.write_wal(&[]);
         member.apply_committed();
         self.clusters[0].nodes[0] = self.start_node(member);
@@ -177,7 +177,7 @@ impl ArchiveSimulation {
     }
 
     /// Makes a member write entries that never commit, and then elects a new leader.
-    pub(crate) fn lose_entries(&mut self, cluster: usize, node_index: usize) {
+    pub(crate) fn write_uncommitted_entries(&mut self, cluster: usize, node_index: usize) {
         let next_index = self.clusters[cluster].commit_times.len() + 1;
         let term = self.clusters[cluster].term;
         let lost_entries: Vec<Entry> =
@@ -225,11 +225,10 @@ impl ArchiveSimulation {
     /// Returns the restorable time that a member would report in its metrics.
     pub(crate) fn restorable_until(&self, cluster: usize, node_index: usize) -> u64 {
         let SimNode { archiver, keeper, .. } = &self.clusters[cluster].nodes[node_index];
-        let (timeline_id, restorable_max) = keeper.restorable_max();
         archiver
             .position()
-            .filter(|position| position.timeline_id == timeline_id)
-            .map_or(0, |position| position.complete_until.min(restorable_max))
+            .filter(|position| position.timeline_id == keeper.timeline_id())
+            .map_or(0, |position| position.complete_until.min(keeper.restorable_time_limit()))
     }
 
     /// Returns the index of the member of the first cluster that writes the archive.
@@ -265,7 +264,8 @@ impl ArchiveSimulation {
             &self.archive,
             timeline,
             target,
-            (&disk, Path::new("/db")),
+            &disk,
+            Path::new("/db"),
             &progress,
         )?;
         replay.run(target, &mut |_, _| {})?;
@@ -275,11 +275,11 @@ impl ArchiveSimulation {
     /// Returns, for each cluster, a map from each index to the expected state after that entry.
     pub(crate) fn expected_states(&self) -> Vec<BTreeMap<u64, StateFingerprint>> {
         let replay_log = |cluster: &SimCluster| {
-            let mut machine = new_machine(Arc::new(SimDisk::new(1)));
+            let mut state_machine = new_state_machine(Arc::new(SimDisk::new(1)));
             let mut states = BTreeMap::new();
             for entry in cluster.log.lock().iter() {
-                apply_entry(&mut machine, entry);
-                states.insert(entry.index.0, fingerprint(&machine));
+                apply_entry(&mut state_machine, entry);
+                states.insert(entry.index.0, fingerprint(&state_machine));
             }
             states
         };

@@ -22,7 +22,7 @@ pub(crate) struct StoreState {
     /// On average, one in this many requests fails. Zero disables faults.
     pub(crate) fault_one_in: u64,
     pub(crate) is_unreachable: bool,
-    /// Whether uploads of bases fail for lack of space.
+    /// Whether uploads of base snapshots fail for lack of space.
     pub(crate) is_full: bool,
     /// Whether `create` replaces existing objects, as in a store without conditional writes.
     pub(crate) allows_overwrites: bool,
@@ -30,7 +30,7 @@ pub(crate) struct StoreState {
     pub(crate) cold_prefix: Option<&'static str>,
     /// Reads are denied for objects whose names contain this string.
     pub(crate) denied_pattern: Option<&'static str>,
-    /// Whether uploaded bases silently lose their last byte.
+    /// Whether uploaded base snapshots silently lose their last byte.
     pub(crate) truncates_bases: bool,
     /// Writes that have timed out for their callers, but may still take effect.
     delayed_writes: Vec<(String, Bytes)>,
@@ -175,7 +175,8 @@ impl ArchiveStore for SimStore {
 
     fn directories(&self) -> Result<Vec<String>, ArchiveStoreError> {
         self.run_request(|state| {
-            // In a file system, a directory exists before its first object does.
+            // Include the directories of delayed writes, as a file system creates them before the
+            // object.
             let object_names =
                 state.objects.keys().chain(state.delayed_writes.iter().map(|(name, _)| name));
             let split_names = object_names.filter_map(|name| name.split_once('/'));

@@ -67,7 +67,8 @@ pub(super) fn restore_latest(
             archive,
             &timeline,
             ReplayTarget::Latest,
-            (&disk, &db_path),
+            &disk,
+            &db_path,
             &ignore_progress,
         )?;
         replay.run(ReplayTarget::Latest, &mut |_, _| {})?;

@@ -102,7 +102,7 @@ fn follow_until_promoted(
         .with_context(|| work_dir.display().to_string())?;
     listener.set_nonblocking(true)?;
 
-    let mut standby = Standby::new(archive, (Arc::new(OsDisk), Arc::clone(clock)), &work_dir);
+    let mut standby = Standby::new(archive, Arc::new(OsDisk), Arc::clone(clock), &work_dir);
     tracing::info!("following the archive as a standby");
     // This has an effect only under systemd.
     mainstay_logging::notify_ready();

@@ -83,7 +83,8 @@ impl ArchiveThreads {
                 let keeper = ArchiveKeeper::new(
                     archive.clone(),
                     member.clone(),
-                    (Arc::clone(&disk), Arc::clone(&clock)),
+                    Arc::clone(&disk),
+                    Arc::clone(&clock),
                     settings,
                     staging_path.clone(),
                 );

@@ -207,7 +207,7 @@ impl ArchiveReader {
         }
 
         let replay =
-            ArchiveReplay::start(&self.archive, timeline, target, (&self.disk, path), progress)?;
+            ArchiveReplay::start(&self.archive, timeline, target, &self.disk, path, progress)?;
         for error in &replay.warnings {
             warn(format_args!("{error}; using an older base"));
         }

@@ -19,7 +19,8 @@ pub struct ArchiveCheckpoint {
     /// A time by which the entry had been applied, in Unix milliseconds.
     #[prost(uint64, tag = "3")]
     pub time: u64,
-    /// The state includes every write acknowledged before this time, or 0 if that is unknown.
+    /// The state includes every write acknowledged before this time. The value is 0 if it is
+    /// unknown.
     #[prost(uint64, tag = "4")]
     pub complete_until: u64,
 }
@@ -30,6 +31,7 @@ pub struct ArchiveSettings {
     /// The ID of the member's cluster.
     pub cluster: ClusterId,
     /// The state machine's options, which are archived because a replay must use the same ones.
+    // RENAME machine=state_machine_options
     pub machine: mainstay_apply::StateMachineOptions,
     /// How often new entries are archived (`--archive-interval`).
     pub interval: Duration,
@@ -82,6 +84,9 @@ pub trait ArchiveSource: Send + Sync {
     /// Returns an image of the database that includes all entries applied so far.
     fn database(&self) -> Result<DatabaseImage, ArchiveSourceError>;
 
-    /// Returns the number of members with a lower ID, and the total number of members.
-    fn rank(&self) -> (u32, u32);
+    /// Returns the number of members with a lower ID, which get to take over archiving first.
+    fn takeover_rank(&self) -> u32;
+
+    /// Returns the number of members in the cluster.
+    fn member_count(&self) -> u32;
 }
