@@ -281,9 +281,13 @@ impl<'a> StagingDir<'a> {
         } = &self;
 
         // If only the last sync failed, the data directory is already in place and needs its WAL.
-        let final_path =
-            if *data_dir_exists { data_dir.join(DataDir::MEMBER) } else { data_dir.clone() };
-        if !matches!(disk.metadata(&final_path), Ok(None)) {
+        // An empty `member` directory does not count, because it may predate the restore.
+        let may_be_in_place = if *data_dir_exists {
+            check_no_member_data(*disk, data_dir).is_err()
+        } else {
+            !matches!(disk.metadata(data_dir), Ok(None))
+        };
+        if may_be_in_place {
             return;
         }
 

@@ -86,6 +86,18 @@ fn restore_preserves_unrelated_files_in_destination() {
     open_restored_db(&disk);
 }
 
+#[test]
+fn failed_restore_into_empty_member_directory_leaves_no_staging_files() {
+    let mut corrupt_file = SampleSnapshot::default().build_file();
+    *corrupt_file.last_mut().unwrap() ^= 1;
+    let disk = disk_with_snapshot(&corrupt_file);
+    disk.create_dir_all(&Path::new(DATA_DIR).join("member")).unwrap();
+
+    let error = assert_restore_rejected(&disk, &restore_options(&initial_members()));
+    assert!(error.starts_with("expected sha256 ["), "{error}");
+    assert_eq!(disk.list(Path::new(DATA_DIR)).unwrap(), ["member"]);
+}
+
 /// A path like `.` or `/` has no file name from which to derive a sibling staging directory.
 #[test]
 fn restore_accepts_dot_or_root_as_data_dir() {
