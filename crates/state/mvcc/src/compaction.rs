@@ -1,9 +1,10 @@
-//! Deletes the rows that a compaction made obsolete, in slices between other work.
+//! Deletes the rows that a compaction made obsolete. The work is split into short *steps*, so that
+//! log entries can be applied in between.
 //!
-//! etcd walks the `key` bucket from its start. Here the index knows the obsolete revisions, so the
-//! keys are walked and only those rows are deleted. The file orders rows by revision. Rows are
-//! therefore collected first and deleted in that order, so that each page is rewritten once rather
-//! than once per key that has a row in it.
+//! etcd scans the whole `key` bucket for obsolete rows. Mainstay finds them in the key index
+//! instead. The index is ordered by key, but the file is ordered by revision. The rows are
+//! therefore collected first and then deleted in revision order. This way each page is rewritten
+//! once, rather than once for every key that has a row in it.
 
 use mainstay_backend::{Batch, Bucket, encode_revision, meta};
 use mainstay_types::Revision;
@@ -26,27 +27,36 @@ pub(crate) struct RunningCompaction {
 
 impl RunningCompaction {
     /// Starts at the first key. Rows collected by an unfinished compaction are taken over.
-    pub(crate) fn new(revision: i64, predecessor: Option<RunningCompaction>) -> RunningCompaction {
-        let rows = predecessor.map(|predecessor| predecessor.rows).unwrap_or_default();
+    pub(crate) fn new(
+        revision: i64,
+        unfinished_compaction: Option<RunningCompaction>,
+    ) -> RunningCompaction {
+        let rows = unfinished_compaction
+            .map(|unfinished_compaction| unfinished_compaction.rows)
+            .unwrap_or_default();
         RunningCompaction { revision, next_key: Some(Vec::new()), rows, is_deleting: false }
     }
 }
 
-/// Maximum number of rows deleted in one slice. The number of examined keys is proportional. A
-/// slice takes half a millisecond, during which no entry can be applied.
+/// Maximum number of rows deleted in one compaction step, which also bounds the number of keys
+/// examined. A step takes about half a millisecond, during which no entry can be applied.
+// RENAME COMPACTION_SLICE_ROWS=COMPACTION_STEP_ROWS
 pub const COMPACTION_SLICE_ROWS: usize = 100;
-/// Maximum number of keys examined for each row that a slice may delete.
-const KEYS_PER_ROW: usize = 8;
-/// Maximum number of keys with older revisions compacted for each row that a slice may delete.
-const HISTORIES_PER_ROW: usize = 2;
-/// Deletion starts once the collected rows have this weight per row of the slice limit.
-const WEIGHT_PER_ROW: usize = 1 << 10;
-/// Maximum weight of the collected rows, about 40 MB. The limit is high because every additional
-/// pass over the file rewrites its pages.
-const COLLECTED_WEIGHT_MAX: usize = 1 << 20;
+/// Maximum number of keys examined for each row that a step may delete.
+const EXAMINED_KEYS_PER_ROW: usize = 8;
+/// Maximum number of keys with older revisions compacted for each row that a step may delete.
+const COMPACTED_KEYS_PER_ROW: usize = 2;
+/// Deletion starts once the collected rows occupy this much memory times the caller's row limit.
+/// See [`RowsToDelete::memory_units`] for the unit.
+const MEMORY_UNITS_PER_ROW: usize = 1 << 10;
+/// Maximum memory for the collected rows, about 40 MB. Each time it is used up, the rows are
+/// deleted in another pass over the file, which rewrites its pages. A high limit keeps the passes
+/// few.
+const COLLECTED_MEMORY_UNITS_MAX: usize = 1 << 20;
 
 /// The result of one bounded step of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// RENAME CompactionSlice=CompactionStep
 pub struct CompactionSlice {
     /// The revision of the compaction.
     pub revision: i64,
@@ -62,9 +72,12 @@ impl MvccStore {
         self.compaction.is_some()
     }
 
-    /// Examines some keys, or deletes up to `limit` rows, at most [`COMPACTION_SLICE_ROWS`].
+    /// Advances the running compaction by one step, which looks for obsolete rows or deletes up to
+    /// `limit` of them, but never more than [`COMPACTION_STEP_ROWS`].
+    ///
     /// Returns `None` when nothing is left to do. The batch must carry the index and term of the
     /// last applied entry.
+    // RENAME run_compaction_slice=run_compaction_step
     pub fn run_compaction_slice(
         &mut self,
         limit: usize,
@@ -73,7 +86,7 @@ impl MvccStore {
         let mut compaction = self.compaction.take()?;
         let limit = limit.max(1);
         if !compaction.is_deleting {
-            self.collect_rows(&mut compaction, limit);
+            self.collect_obsolete_rows(&mut compaction, limit);
         }
 
         let mut deleted_rows = 0;
@@ -97,20 +110,21 @@ impl MvccStore {
 
     /// Compacts the next keys of the index and collects their obsolete rows. Switches to
     /// deleting once enough rows are collected or all keys have been examined.
-    fn collect_rows(&mut self, compaction: &mut RunningCompaction, limit: usize) {
+    fn collect_obsolete_rows(&mut self, compaction: &mut RunningCompaction, limit: usize) {
         let RunningCompaction { revision, next_key, rows, is_deleting } = compaction;
         if let Some(key) = next_key {
             let rows_max = limit.min(COMPACTION_SLICE_ROWS);
             let limits = CompactionLimits {
-                keys: rows_max * KEYS_PER_ROW,
-                histories: rows_max * HISTORIES_PER_ROW,
+                examined_keys_max: rows_max * EXAMINED_KEYS_PER_ROW,
+                compacted_keys_max: rows_max * COMPACTED_KEYS_PER_ROW,
             };
             *next_key = self.index.compact(key, limits, *revision, &mut |row, tombstone| {
                 rows.insert(row, tombstone);
             });
         }
 
-        let weight_threshold = limit.saturating_mul(WEIGHT_PER_ROW).min(COLLECTED_WEIGHT_MAX);
-        *is_deleting = next_key.is_none() || rows.weight() >= weight_threshold;
+        let memory_threshold =
+            limit.saturating_mul(MEMORY_UNITS_PER_ROW).min(COLLECTED_MEMORY_UNITS_MAX);
+        *is_deleting = next_key.is_none() || rows.memory_units() >= memory_threshold;
     }
 }

@@ -15,11 +15,11 @@ pub enum MvccError {
     #[error(transparent)]
     Backend(#[from] BackendError),
     /// The row of a revision in the index is missing or unreadable.
-    #[error("the row of revision {revision} is {what}: the database is damaged")]
+    #[error("the row of revision {revision} is {problem}: the database is damaged")]
     Row {
         /// The revision that identifies the row.
         revision: mainstay_types::Revision,
         /// Description of the problem.
-        what: &'static str,
+        problem: &'static str,
     },
 }

@@ -36,6 +36,7 @@ impl View {
     /// For an unsorted request, the first keys are measured exactly, because they may be much
     /// larger than the rest. The remaining keys are assumed to have the average size. At a
     /// past revision, that average includes each key's whole history.
+    // RENAME estimate=estimate_range_memory
     pub fn estimate(&self, request: &pb::RangeRequest) -> RangeEstimate {
         if request.count_only {
             return RangeEstimate::default();
@@ -47,15 +48,18 @@ impl View {
         let past_revision =
             Some(request.revision).filter(|revision| (1..self.revision).contains(revision));
         let kv_bytes = if past_revision.is_some() { sizes.stored_bytes } else { sizes.live_bytes };
-        // Keys may have been deleted since that revision, so count them as they were then.
+        // Keys may have been deleted since the requested revision, so count those that existed
+        // then.
         let key_count = past_revision
             .map_or(sizes.keys, |revision| self.index.count_at(&range, revision) as u64);
 
-        let listed_keys = key_count.min(plan.fetch_max.min(plan.buffered_max) as u64);
+        let buffered_key_count =
+            key_count.min(plan.fetched_keys_max.min(plan.buffered_keys_max) as u64);
         let limit = plan.limit.filter(|_| request.sort_target() != SortTarget::Value);
         let range_bytes = kv_bytes + key_count * PAIR_OVERHEAD_BYTES;
-        let keys_to_read = listed_keys.min(limit.map_or(listed_keys, |limit| limit as u64));
-        let list_bytes = listed_keys
+        let keys_to_read =
+            buffered_key_count.min(limit.map_or(buffered_key_count, |limit| limit as u64));
+        let list_bytes = buffered_key_count
             * (LIST_ENTRY_BYTES + if plan.is_index_only { TYPICAL_KEY_BYTES } else { 0 });
         let pair_bytes = if plan.is_index_only {
             TYPICAL_KEY_BYTES
@@ -66,7 +70,7 @@ impl View {
         if range_bytes <= SMALL_RANGE_BYTES && keys_to_read == key_count && !plan.is_index_only {
             return RangeEstimate { bytes: range_bytes, list_bytes, pair_bytes };
         }
-        if !plan.is_plain && keys_to_read < key_count && !plan.is_index_only {
+        if !plan.is_plain_scan && keys_to_read < key_count && !plan.is_index_only {
             return RangeEstimate {
                 bytes: range_bytes / key_count * keys_to_read,
                 list_bytes,
@@ -79,7 +83,7 @@ impl View {
         let mut examined_keys = 0;
         self.index.walk_items(&range.start, &mut |key, item| {
             if let Some(put) = item
-                .put_at(past_revision.unwrap_or(i64::MAX))
+                .last_put_at(past_revision.unwrap_or(i64::MAX))
                 .filter(|_| measured_keys < keys_to_read)
             {
                 measured_bytes +=

@@ -18,7 +18,7 @@ pub struct KvHash {
 }
 
 impl View {
-    /// Hashes every row up to `revision` (0: the current one), except those that a finished
+    /// Hashes every row up to `revision` (0 means the current one), except those that a finished
     /// compaction would have deleted. Reads the whole history, so it must not run on a thread that
     /// serves requests.
     ///
@@ -36,9 +36,9 @@ impl View {
         let last_revision = if revision == 0 { self.revision } else { revision };
         let mut kept_revisions = self.revisions_kept_at(last_revision);
         if kept_revisions.is_empty() {
-            // In this case etcd hashes all rows in the file. But which rows exist depends on
-            // the progress of the compaction, which differs between members and across
-            // restarts. Hash the rows that the finished compaction leaves instead.
+            // If no key exists, etcd hashes all rows in the file. Those depend on the progress
+            // of the compaction, which differs between members and across restarts. To get a
+            // stable hash, use only the rows that remain once the compaction has finished.
             kept_revisions = self.revisions_kept_at(compact_revision);
         }
 
@@ -50,7 +50,7 @@ impl View {
     ///
     /// It equals the result of [`View::hash_kv`] before the compaction, with `prev_compaction`
     /// as the compacted revision. The view must be taken after the compaction was applied and
-    /// before its rows are deleted. Rows that the previous compaction deletes do not matter.
+    /// before its rows are deleted. The previous compaction does not need to have finished.
     ///
     /// # Errors
     /// Fails if the rows cannot be read from disk.
@@ -61,8 +61,8 @@ impl View {
     ) -> Result<KvHash, MvccError> {
         let mut kept_revisions = self.revisions_kept_at(revision);
         if kept_revisions.is_empty() && !self.has_tombstone_at(revision)? {
-            // The same special case as in `hash_kv`. It does not apply if there is a tombstone
-            // at `revision`: a compaction keeps it, so etcd's set of kept rows is not empty.
+            // If a compaction keeps no rows, etcd hashes all rows, as explained in `hash_kv`. A
+            // tombstone at exactly `revision` counts as a kept row here.
             kept_revisions = self.revisions_kept_at(prev_compaction);
         }
 
@@ -89,10 +89,13 @@ impl View {
         kept_revisions: &[Revision],
     ) -> Result<u32, MvccError> {
         let mut hash = crc32c::crc32c(b"key");
-        let mut kept_iter = kept_revisions.iter().peekable();
+        let mut remaining_revisions = kept_revisions.iter().peekable();
         self.rows().for_each_row(last_revision, &mut |revision, tombstone, value| {
-            while kept_iter.next_if(|kept_revision| **kept_revision < revision).is_some() {}
-            let is_kept = kept_iter.peek().is_some_and(|kept_revision| **kept_revision == revision);
+            while remaining_revisions.next_if(|kept_revision| **kept_revision < revision).is_some()
+            {
+            }
+            let is_kept =
+                remaining_revisions.peek().is_some_and(|kept_revision| **kept_revision == revision);
             if (revision.main <= compact_revision && !is_kept)
                 || (revision.main == compact_revision && tombstone)
             {

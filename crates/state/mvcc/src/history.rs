@@ -7,8 +7,8 @@ use mainstay_types::{KeyRange, Revision};
 use crate::error::MvccError;
 use crate::view::View;
 
-/// Maximum number of rows that one slice reads, whether or not they match.
-const SLICE_ROWS_MAX: usize = 50_000;
+/// Maximum number of rows that one history read scans, whether or not their keys are in the range.
+const SCANNED_ROWS_MAX: usize = 50_000;
 
 /// An event from the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct HistoricalEvent {
 /// A bounded sequence of past events, as returned by [`View::history`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventHistory {
-    /// Events of the range, in order. Each revision is complete.
+    /// The events of the range, in order. A revision is never split between two reads.
     pub events: Vec<HistoricalEvent>,
     /// The main revision to continue with. All events of the range before it are in `events`.
     pub next_revision: i64,
@@ -35,7 +35,7 @@ pub struct EventHistory {
 impl View {
     /// Returns the events in `range`, starting at main revision `start_revision`.
     ///
-    /// The slice ends at the next revision boundary once it has `bytes_max` bytes, or
+    /// The read stops at the next revision boundary once it has `bytes_max` bytes, or
     /// `revisions_max` revisions whose first row is in the range. It also ends after a fixed number
     /// of rows, matching or not, which bounds the duration of the call.
     ///
@@ -63,15 +63,16 @@ impl View {
         while let Some(row) = rows.next()? {
             let revision = row.revision.main;
             scanned_rows += 1;
-            let is_full = scanned_rows > SLICE_ROWS_MAX
+            let has_reached_limit = scanned_rows > SCANNED_ROWS_MAX
                 || revision_count >= revisions_max
                 || total_bytes >= bytes_max;
-            if revision != last_revision && is_full {
+            if revision != last_revision && has_reached_limit {
                 history.next_revision = revision;
                 break;
             }
 
-            let decode_error = MvccError::Row { revision: row.revision, what: "not a key-value" };
+            let decode_error =
+                MvccError::Row { revision: row.revision, problem: "not a key-value" };
             let kv = KeyValueRef::decode(&row.value).ok_or(decode_error)?;
             let is_in_range = range.contains(kv.key);
             if revision != last_revision && is_in_range {

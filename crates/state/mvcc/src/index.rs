@@ -3,7 +3,7 @@
 //! The writer and any number of snapshots share the nodes. The writer copies a node before it
 //! changes one that a snapshot uses, so taking a snapshot only increments a reference count. Every
 //! branch stores the number and the size of the keys below each child. Counting a range therefore
-//! reads two paths instead of the whole range.
+//! visits only the two paths from the root to the ends of the range.
 
 mod builder;
 mod keys;
@@ -27,7 +27,7 @@ pub(crate) use walk::WalkStep;
 const FANOUT: usize = 48;
 
 #[derive(Clone, Debug)]
-pub(crate) enum Node {
+pub(crate) enum IndexNode {
     Leaf(Leaf),
     Branch(Branch),
 }
@@ -37,22 +37,28 @@ pub(crate) enum Node {
 #[derive(Clone, Debug)]
 pub(crate) struct Branch {
     separators: PackedKeys,
-    children: Vec<Child>,
+    children: Vec<ChildNode>,
 }
 
 /// A reference to a subtree, with a summary of its keys.
 #[derive(Clone, Debug)]
-pub(crate) struct Child {
+pub(crate) struct ChildNode {
     sizes: KeySizes,
     /// Upper bound on the main revisions at which the subtree's keys were created or deleted.
     existence_changed_at: i64,
-    node: Arc<Node>,
+    node: Arc<IndexNode>,
 }
 
-impl Child {
-    fn new(node: Arc<Node>) -> Child {
-        Child { sizes: node.sizes(), existence_changed_at: node.existence_changed_at(), node }
+impl ChildNode {
+    fn new(node: Arc<IndexNode>) -> ChildNode {
+        ChildNode { sizes: node.sizes(), existence_changed_at: node.existence_changed_at(), node }
     }
+}
+/// The result of splitting a node, to be inserted into its parent.
+struct NodeSplit {
+    /// The key that separates the original node from `right_node`.
+    separator: Vec<u8>,
+    right_node: IndexNode,
 }
 
 /// A change to record for a key.
@@ -92,24 +98,24 @@ pub(crate) struct EditResult {
 
 impl EditResult {
     /// Updates the totals of a subtree that contains the edited key.
-    fn apply_to(&self, sum: &mut KeySizes) {
-        *sum += self.new_sizes;
-        *sum -= self.old_sizes;
+    fn update_subtree_sizes(&self, total_sizes: &mut KeySizes) {
+        *total_sizes += self.new_sizes;
+        *total_sizes -= self.old_sizes;
     }
 }
 
-impl Node {
+impl IndexNode {
     fn sizes(&self) -> KeySizes {
         match self {
-            Node::Leaf(leaf) => leaf.sizes_before(leaf.len()),
-            Node::Branch(branch) => branch.children.iter().map(|child| child.sizes).sum(),
+            IndexNode::Leaf(leaf) => leaf.sizes_before(leaf.len()),
+            IndexNode::Branch(branch) => branch.children.iter().map(|child| child.sizes).sum(),
         }
     }
 
     fn key_bytes(&self) -> usize {
         match self {
-            Node::Leaf(leaf) => leaf.keys().memory_bytes(),
-            Node::Branch(branch) => {
+            IndexNode::Leaf(leaf) => leaf.keys().memory_bytes(),
+            IndexNode::Branch(branch) => {
                 branch.children.iter().map(|child| child.node.key_bytes()).sum()
             }
         }
@@ -117,8 +123,8 @@ impl Node {
 
     fn existence_changed_at(&self) -> i64 {
         match self {
-            Node::Leaf(leaf) => leaf.existence_changed_at(),
-            Node::Branch(branch) => {
+            IndexNode::Leaf(leaf) => leaf.existence_changed_at(),
+            IndexNode::Branch(branch) => {
                 branch.children.iter().map(|child| child.existence_changed_at).max().unwrap_or(0)
             }
         }
@@ -144,25 +150,28 @@ impl Branch {
         &mut self,
         child_index: usize,
         separator: &[u8],
-        right_node: Arc<Node>,
-    ) -> Option<(Vec<u8>, Node)> {
-        let left_child = Child::new(Arc::clone(&self.children[child_index].node));
+        right_node: Arc<IndexNode>,
+    ) -> Option<NodeSplit> {
+        let left_child = ChildNode::new(Arc::clone(&self.children[child_index].node));
         self.children[child_index] = left_child;
-        self.children.insert(child_index + 1, Child::new(right_node));
+        self.children.insert(child_index + 1, ChildNode::new(right_node));
         self.separators.insert(child_index, separator);
         if self.children.len() <= FANOUT {
             return None;
         }
 
-        // With ascending keys, nothing is inserted into the left half any more, so it stays almost
-        // full.
+        // If the last child was split, keys are probably being inserted in ascending order. The
+        // left node will then receive no more keys, so leave it almost full.
         let split_index =
             if child_index + 2 == self.children.len() { FANOUT - 4 } else { FANOUT / 2 };
         let children = self.children.split_off(split_index);
         let separators = self.separators.split_off(split_index);
         let separator = self.separators.key(split_index - 1);
         self.separators.remove(split_index - 1);
-        Some((separator, Node::Branch(Branch { separators, children })))
+        Some(NodeSplit {
+            separator,
+            right_node: IndexNode::Branch(Branch { separators, children }),
+        })
     }
 }
 
@@ -170,15 +179,15 @@ impl Branch {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionLimits {
     /// Maximum number of keys to examine.
-    pub(crate) keys: usize,
+    pub(crate) examined_keys_max: usize,
     /// Maximum number of keys to compact, i.e. keys with older revisions or a deletion.
-    pub(crate) histories: usize,
+    pub(crate) compacted_keys_max: usize,
 }
 
 /// Index of all keys with the revisions of their changes.
 #[derive(Clone, Debug)]
 pub struct KeyIndex {
-    root: Arc<Node>,
+    root: Arc<IndexNode>,
     sizes: KeySizes,
     change_count: u64,
 }
@@ -186,7 +195,7 @@ pub struct KeyIndex {
 impl Default for KeyIndex {
     fn default() -> KeyIndex {
         KeyIndex {
-            root: Arc::new(Node::Leaf(Leaf::default())),
+            root: Arc::new(IndexNode::Leaf(Leaf::default())),
             sizes: KeySizes::default(),
             change_count: 0,
         }
@@ -208,8 +217,8 @@ impl KeyIndex {
         let mut node = &*self.root;
         loop {
             match node {
-                Node::Leaf(leaf) => return leaf.get(key),
-                Node::Branch(branch) => node = &branch.children[branch.child_index(key)].node,
+                IndexNode::Leaf(leaf) => return leaf.get(key),
+                IndexNode::Branch(branch) => node = &branch.children[branch.child_index(key)].node,
             }
         }
     }
@@ -245,16 +254,16 @@ impl KeyIndex {
 
     fn edit(&mut self, key: &[u8], edit: KeyEdit) -> EditResult {
         let (result, split) = edit_subtree(&mut self.root, key, edit);
-        result.apply_to(&mut self.sizes);
+        result.update_subtree_sizes(&mut self.sizes);
         self.change_count += 1;
 
         // If the root was split, the tree grows by one level.
-        if let Some((separator, right_node)) = split {
+        if let Some(NodeSplit { separator, right_node }) = split {
             let mut separators = PackedKeys::default();
             separators.insert(0, &separator);
-            let left_child = Child::new(Arc::clone(&self.root));
-            let children = vec![left_child, Child::new(Arc::new(right_node))];
-            self.root = Arc::new(Node::Branch(Branch { separators, children }));
+            let left_child = ChildNode::new(Arc::clone(&self.root));
+            let children = vec![left_child, ChildNode::new(Arc::new(right_node))];
+            self.root = Arc::new(IndexNode::Branch(Branch { separators, children }));
         }
         result
     }
@@ -278,19 +287,21 @@ impl KeyIndex {
         sizes
     }
 
-    /// Returns the sizes of the keys smaller than `key`.
+    /// Returns the count and total size of the keys that sort before `key`.
     fn sizes_before(&self, key: &[u8]) -> KeySizes {
         let mut node = &*self.root;
-        let mut sum = KeySizes::default();
+        let mut total_sizes = KeySizes::default();
         loop {
             match node {
-                Node::Leaf(leaf) => {
-                    sum += leaf.sizes_before(leaf.find(key).unwrap_or_else(|position| position));
-                    return sum;
+                IndexNode::Leaf(leaf) => {
+                    total_sizes +=
+                        leaf.sizes_before(leaf.find(key).unwrap_or_else(|position| position));
+                    return total_sizes;
                 }
-                Node::Branch(branch) => {
+                IndexNode::Branch(branch) => {
                     let child_index = branch.child_index(key);
-                    sum += branch.children[..child_index].iter().map(|child| child.sizes).sum();
+                    total_sizes +=
+                        branch.children[..child_index].iter().map(|child| child.sizes).sum();
                     node = &branch.children[child_index].node;
                 }
             }
@@ -352,7 +363,9 @@ impl KeyIndex {
         let mut examined_keys = 0;
         let mut next_key = None;
         self.walk_items(start_key, &mut |key, item| {
-            if examined_keys == limits.keys || keys_to_compact.len() == limits.histories {
+            if examined_keys == limits.examined_keys_max
+                || keys_to_compact.len() == limits.compacted_keys_max
+            {
                 next_key = Some(key.to_vec());
                 return WalkStep::Stop;
             }
@@ -373,7 +386,7 @@ impl KeyIndex {
         }
 
         // A branch without children is replaced by an empty leaf.
-        if let Node::Branch(branch) = &*self.root
+        if let IndexNode::Branch(branch) = &*self.root
             && branch.children.is_empty()
         {
             *self = KeyIndex::default();
@@ -385,27 +398,31 @@ impl KeyIndex {
 /// Edits a key in the subtree of `node`. If that splits the node, also returns the separator key
 /// and the new right sibling.
 fn edit_subtree(
-    node: &mut Arc<Node>,
+    node: &mut Arc<IndexNode>,
     key: &[u8],
     edit: KeyEdit,
-) -> (EditResult, Option<(Vec<u8>, Node)>) {
+) -> (EditResult, Option<NodeSplit>) {
     match Arc::make_mut(node) {
-        Node::Leaf(leaf) => {
+        IndexNode::Leaf(leaf) => {
             let (result, sibling) = leaf.edit(key, edit);
-            (result, sibling.map(|sibling| (leaf.separator(&sibling), Node::Leaf(sibling))))
+            let split = sibling.map(|sibling| NodeSplit {
+                separator: leaf.separator(&sibling),
+                right_node: IndexNode::Leaf(sibling),
+            });
+            (result, split)
         }
-        Node::Branch(branch) => {
+        IndexNode::Branch(branch) => {
             let child_index = branch.child_index(key);
             let child = &mut branch.children[child_index];
             let (result, split) = edit_subtree(&mut child.node, key, edit);
-            result.apply_to(&mut child.sizes);
+            result.update_subtree_sizes(&mut child.sizes);
             if result.changes_existence {
                 child.existence_changed_at =
                     child.existence_changed_at.max(result.change.revision().main);
             }
 
-            let Some((separator, sibling)) = split else { return (result, None) };
-            (result, branch.split_child(child_index, &separator, Arc::new(sibling)))
+            let Some(NodeSplit { separator, right_node }) = split else { return (result, None) };
+            (result, branch.split_child(child_index, &separator, Arc::new(right_node)))
         }
     }
 }
@@ -413,14 +430,14 @@ fn edit_subtree(
 /// Counts the keys in `start_key..end_key` that existed at `revision` in the subtree of `node`. A
 /// bound is `None` if it excludes no key of the subtree.
 fn count_in_subtree(
-    node: &Node,
+    node: &IndexNode,
     start_key: Option<&[u8]>,
     end_key: Option<&[u8]>,
     revision: i64,
 ) -> usize {
     let branch = match node {
-        Node::Leaf(leaf) => return leaf.count_at(start_key, end_key, revision),
-        Node::Branch(branch) => branch,
+        IndexNode::Leaf(leaf) => return leaf.count_at(start_key, end_key, revision),
+        IndexNode::Branch(branch) => branch,
     };
 
     let first_child = start_key.map_or(0, |key| branch.child_index(key));
@@ -444,22 +461,22 @@ fn count_in_subtree(
 /// Compacts one key below `node`, and removes empty nodes. Only deleted keys are removed, so the
 /// number of live keys does not change. Returns the size of the removed changes.
 fn compact_subtree(
-    node: &mut Arc<Node>,
+    node: &mut Arc<IndexNode>,
     key: &[u8],
     revision: i64,
     on_remove: &mut impl FnMut(KeyChange),
 ) -> u64 {
     match Arc::make_mut(node) {
-        Node::Leaf(leaf) => leaf.compact(key, revision, on_remove),
-        Node::Branch(branch) => {
+        IndexNode::Leaf(leaf) => leaf.compact(key, revision, on_remove),
+        IndexNode::Branch(branch) => {
             let child_index = branch.child_index(key);
             let removed_bytes =
                 compact_subtree(&mut branch.children[child_index].node, key, revision, on_remove);
             branch.children[child_index].sizes.stored_bytes -= removed_bytes;
 
             let is_empty = match &*branch.children[child_index].node {
-                Node::Leaf(leaf) => leaf.is_empty(),
-                Node::Branch(child_branch) => child_branch.children.is_empty(),
+                IndexNode::Leaf(leaf) => leaf.is_empty(),
+                IndexNode::Branch(child_branch) => child_branch.children.is_empty(),
             };
             if is_empty {
                 branch.remove_child(child_index);
@@ -476,15 +493,15 @@ fn merge_leaves(branch: &mut Branch, child_index: usize) {
     let Some([left_child, right_child]) = branch.children.get(child_index..child_index + 2) else {
         return;
     };
-    let Node::Leaf(left_leaf) = &*left_child.node else { return };
-    let Node::Leaf(right_leaf) = &*right_child.node else { return };
+    let IndexNode::Leaf(left_leaf) = &*left_child.node else { return };
+    let IndexNode::Leaf(right_leaf) = &*right_child.node else { return };
     if !left_leaf.can_merge_with(right_leaf) {
         return;
     }
 
     let mut merged_leaf = left_leaf.clone();
     merged_leaf.extend(right_leaf);
-    branch.children[child_index] = Child::new(Arc::new(Node::Leaf(merged_leaf)));
+    branch.children[child_index] = ChildNode::new(Arc::new(IndexNode::Leaf(merged_leaf)));
     branch.remove_child(child_index + 1);
 }
 

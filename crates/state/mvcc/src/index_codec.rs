@@ -64,10 +64,16 @@ impl KeyIndex {
 
 fn encode_change(change: KeyChange, out: &mut Vec<u8>) {
     let Revision { main, sub } = change.revision();
-    let age = if change.is_live() { main.wrapping_sub(change.create_revision) } else { 0 };
-    for number in
-        [main, sub, change.bytes.into(), change.version(), change.extra_bytes().into(), age]
-    {
+    let revisions_since_creation =
+        if change.is_live() { main.wrapping_sub(change.create_revision) } else { 0 };
+    for number in [
+        main,
+        sub,
+        change.bytes.into(),
+        change.version(),
+        change.extra_bytes().into(),
+        revisions_since_creation,
+    ] {
         encode_varint(number as u64, out);
     }
 }
@@ -80,8 +86,9 @@ fn decode_change(bytes: &mut &[u8]) -> Option<KeyChange> {
     let size = read_varint(u32::MAX.into())?;
     let version = read_varint(KEY_VERSION_MAX)?;
     let extra_bytes = read_varint(u8::MAX.into())?;
-    let age = decode_varint(bytes).ok()? as i64;
-    let create_revision = if version > 0 { revision.main.wrapping_sub(age) } else { 0 };
+    let revisions_since_creation = decode_varint(bytes).ok()? as i64;
+    let create_revision =
+        if version > 0 { revision.main.wrapping_sub(revisions_since_creation) } else { 0 };
     Some(
         KeyChange::new(revision, create_revision, version, size as usize)
             .with_extra_bytes(extra_bytes as u8),

@@ -1,4 +1,4 @@
-//! Changes of one key: the newest one, and a list of older ones.
+//! The history of one key in the index: its newest change, and a linked list of older changes.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub(crate) struct KeyChange {
     /// Main revision of the put that created the key; 0 for a deletion.
     pub(crate) create_revision: i64,
     /// The version in the upper 56 bits, and [`KeyChange::extra_bytes`] in the lowest byte.
-    version_and_extra: u64,
+    version_and_extra_bytes: u64,
 }
 
 /// Value of [`KeyChange::extra_bytes`] for a row whose length cannot be derived from the change.
@@ -49,24 +49,24 @@ impl KeyChange {
             sub,
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             create_revision,
-            version_and_extra: (version as u64) << 8,
+            version_and_extra_bytes: (version as u64) << 8,
         }
     }
 
     /// Returns the number of puts since the key was created, or 0 for a deletion.
     pub(crate) fn version(&self) -> i64 {
-        (self.version_and_extra >> 8) as i64
+        (self.version_and_extra_bytes >> 8) as i64
     }
 
     /// Returns the part of the row's length that the other fields do not account for. This is
     /// normally the length of the lease field.
     pub(crate) fn extra_bytes(&self) -> u8 {
-        self.version_and_extra as u8
+        self.version_and_extra_bytes as u8
     }
 
     pub(crate) fn with_extra_bytes(self, extra_bytes: u8) -> KeyChange {
         KeyChange {
-            version_and_extra: self.version_and_extra & !0xff | u64::from(extra_bytes),
+            version_and_extra_bytes: self.version_and_extra_bytes & !0xff | u64::from(extra_bytes),
             ..self
         }
     }
@@ -77,7 +77,7 @@ impl KeyChange {
 
     /// Records the length of a row that was read from the database.
     pub(crate) fn with_row_len(self, key: &[u8], row_len: usize) -> KeyChange {
-        let extra_bytes = row_len.checked_sub(self.len_without_extra(key));
+        let extra_bytes = row_len.checked_sub(self.row_len_without_lease(key));
         self.with_extra_bytes(
             extra_bytes
                 .and_then(|extra_bytes| u8::try_from(extra_bytes).ok())
@@ -85,23 +85,24 @@ impl KeyChange {
         )
     }
 
-    /// Returns the encoded length of a put's row. It is known for all rows that etcd writes.
+    /// Returns the encoded length of a put's row, or `None` if the index cannot derive it. That
+    /// never happens for a row written by etcd.
     pub(crate) fn row_len(&self, key: &[u8]) -> Option<usize> {
         let extra_bytes = self.extra_bytes();
         (extra_bytes != UNKNOWN_EXTRA_BYTES)
-            .then(|| self.len_without_extra(key) + usize::from(extra_bytes))
+            .then(|| self.row_len_without_lease(key) + usize::from(extra_bytes))
     }
 
     /// Returns the length of a `KeyValue` without value and lease.
-    pub(crate) fn len_without_value(&self, key: &[u8]) -> usize {
+    pub(crate) fn row_len_without_value(&self, key: &[u8]) -> usize {
         bytes_field_len(key.len())
             + int_field_len(self.create_revision)
             + int_field_len(self.main)
             + int_field_len(self.version())
     }
 
-    fn len_without_extra(&self, key: &[u8]) -> usize {
-        self.len_without_value(key)
+    fn row_len_without_lease(&self, key: &[u8]) -> usize {
+        self.row_len_without_value(key)
             + bytes_field_len((self.bytes as usize).saturating_sub(key.len()))
     }
 
@@ -193,11 +194,11 @@ impl IndexItem {
 
     /// Returns the state of the key at main revision `revision`.
     pub(crate) fn state_at(&self, revision: i64) -> Option<KeyState> {
-        self.put_at(revision).map(|put| put.key_state())
+        self.last_put_at(revision).map(|put_change| put_change.key_state())
     }
 
     /// Returns the last change up to main revision `revision`, unless it is a deletion.
-    pub(crate) fn put_at(&self, revision: i64) -> Option<KeyChange> {
+    pub(crate) fn last_put_at(&self, revision: i64) -> Option<KeyChange> {
         self.changes().find(|change| change.main <= revision).filter(KeyChange::is_live)
     }
 
@@ -209,10 +210,9 @@ impl IndexItem {
     /// Returns the revision of this key that HashKV treats as kept by a compaction at
     /// `revision`.
     ///
-    /// The result is `None` if the transaction at exactly `revision` deleted the key, even if
-    /// it then put the key again. In this case etcd only considers the generation that ends
-    /// with the deletion. etcd's overlap check allows such a put only after a delete without
-    /// an upper bound.
+    /// The result is `None` if the transaction at exactly `revision` deleted the key, even if it
+    /// then put the key again, because etcd looks only at the history up to the deletion. Such a
+    /// transaction passes etcd's check for duplicate keys only if the delete has no upper bound.
     pub(crate) fn revision_in_hash(&self, revision: i64) -> Option<Revision> {
         let put_revision = self.state_at(revision)?.mod_revision;
         let was_deleted = self
@@ -228,7 +228,7 @@ impl IndexItem {
         if self.newest.is_live() { self.newest.create_revision } else { self.newest.main }
     }
 
-    /// Whether a compaction may have something to remove.
+    /// Whether the key has older changes or is deleted, so that a compaction may remove something.
     pub(crate) fn has_history(&self) -> bool {
         self.older.is_some() || !self.newest.is_live()
     }
@@ -291,26 +291,26 @@ impl IndexItem {
 mod tests {
     use super::*;
 
-    fn put(main: i64, create_revision: i64, version: i64) -> KeyChange {
+    fn put_change(main: i64, create_revision: i64, version: i64) -> KeyChange {
         KeyChange::new(Revision::new(main, 0), create_revision, version, 0)
     }
 
-    fn deletion(main: i64) -> KeyChange {
-        put(main, 0, 0)
+    fn delete_change(main: i64) -> KeyChange {
+        put_change(main, 0, 0)
     }
 
-    fn recreated_key() -> IndexItem {
-        let mut item = IndexItem::new(put(2, 2, 1));
-        item.push(put(4, 2, 2));
-        item.push(deletion(6));
-        item.push(put(8, 8, 1));
+    fn recreated_key_history() -> IndexItem {
+        let mut item = IndexItem::new(put_change(2, 2, 1));
+        item.push(put_change(4, 2, 2));
+        item.push(delete_change(6));
+        item.push(put_change(8, 8, 1));
         item
     }
 
     #[test]
     fn key_state_is_found_at_each_past_revision() {
         let state_at = |revision| {
-            recreated_key()
+            recreated_key_history()
                 .state_at(revision)
                 .map(|state| (state.mod_revision.main, state.create_revision, state.version))
         };
@@ -321,8 +321,9 @@ mod tests {
         assert_eq!(state_at(9), Some((8, 8, 1)));
     }
 
-    /// disk.md 5.2: the newest change at or below the revision is kept, unless it is a deletion
-    /// below the revision. A deletion at exactly the revision is kept (3.5.16).
+    /// A compaction keeps the newest change at or below its revision, unless that change is a
+    /// deletion below the revision. As in etcd 3.5.16, a deletion at exactly the revision is kept
+    /// (disk.md 5.2).
     #[test]
     fn compaction_preserves_key_state_from_compact_revision_onward() {
         for (revision, expected_removals, has_changes) in [
@@ -332,7 +333,7 @@ mod tests {
             (7, vec![6, 4, 2], true),
             (8, vec![6, 4, 2], true),
         ] {
-            let mut item = recreated_key();
+            let mut item = recreated_key_history();
             let mut removals = Vec::new();
             assert_eq!(
                 item.compact(revision, &mut |change| removals.push(change.main)),
@@ -342,7 +343,7 @@ mod tests {
             for read_revision in revision..10 {
                 assert_eq!(
                     item.state_at(read_revision),
-                    recreated_key().state_at(read_revision),
+                    recreated_key_history().state_at(read_revision),
                     "compacted at {revision}, read at {read_revision}"
                 );
             }
@@ -351,8 +352,8 @@ mod tests {
 
     #[test]
     fn compaction_keeps_tombstone_only_at_compact_revision() {
-        let mut item = IndexItem::new(put(2, 2, 1));
-        item.push(deletion(3));
+        let mut item = IndexItem::new(put_change(2, 2, 1));
+        item.push(delete_change(3));
         assert!(item.clone().compact(3, &mut |_| {}), "a deletion at the revision must be kept");
         assert!(!item.compact(4, &mut |_| {}), "an older deletion must be removed");
     }
@@ -364,10 +365,10 @@ mod tests {
         let new_change = |main, sub, version| {
             KeyChange::new(Revision::new(main, sub), if version > 0 { main } else { 0 }, version, 0)
         };
-        let mut item = IndexItem::new(put(2, 2, 1));
+        let mut item = IndexItem::new(put_change(2, 2, 1));
         item.push(new_change(5, 6, 0));
         item.push(new_change(5, 21, 1));
-        item.push(put(7, 5, 2));
+        item.push(put_change(7, 5, 2));
 
         for compact_revision in [None, Some(5)] {
             let mut item = item.clone();
@@ -386,9 +387,9 @@ mod tests {
 
     #[test]
     fn dropping_long_key_history_does_not_overflow_stack() {
-        let mut item = IndexItem::new(put(1, 1, 1));
+        let mut item = IndexItem::new(put_change(1, 1, 1));
         for revision in 2..200_000 {
-            item.push(put(revision, 1, revision));
+            item.push(put_change(revision, 1, revision));
         }
         drop(item);
     }

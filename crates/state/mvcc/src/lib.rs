@@ -1,9 +1,13 @@
 //! Multi-version key-value store: index, revisions, ranges, transactions, compaction and hashes.
 //!
-//! The apply thread owns the [`MvccStore`]. Readers use a [`View`], an immutable snapshot of the key
-//! space at a revision, which is created in constant time. The in-memory [`KeyIndex`] holds only
-//! keys, revisions and sizes; the values stay in the backend. Start reading at [`MvccStore`] and
-//! [`WriteTxn`].
+//! The apply thread owns the [`MvccStore`]. Readers use a [`View`], an immutable snapshot of the
+//! key space at a revision, which is created in constant time. The in-memory [`KeyIndex`] holds
+//! only keys, revisions and sizes; the values stay in the backend. Start reading at [`MvccStore`]
+//! and [`WriteTxn`].
+//!
+//! Each put or deletion is stored as one *row* of the database. A row is identified by the *main
+//! revision* of its transaction and its *sub revision*, the position within that transaction. The
+//! row of a deletion is a *tombstone*, and a key is *live* if its newest row is not a tombstone.
 //!
 //! The crate does not depend on Raft, networking, authentication or watchers, and treats lease ids
 //! as opaque. It never writes to the backend itself: it returns rows for the caller to append.
@@ -13,15 +17,15 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use mainstay_backend::{Backend, Batch, OpenOptions};
+//! use mainstay_backend::{Backend, BackendOptions, Batch};
 //! use mainstay_env_sim::SimDisk;
 //! use mainstay_mvcc::StoreLoader;
 //! use mainstay_types::{Index, LeaseId, Term};
 //!
 //! let disk = Arc::new(SimDisk::new(1));
 //! let mut loader = StoreLoader::default();
-//! let mut on_row = |revision, tombstone, value: &[u8]| loader.row(revision, tombstone, value);
-//! let backend = Backend::open(disk, "/db".as_ref(), OpenOptions::default(), &mut on_row)?;
+//! let mut on_row = |revision, tombstone, value: &[u8]| loader.add_row(revision, tombstone, value);
+//! let backend = Backend::open(disk, "/db".as_ref(), BackendOptions::default(), &mut on_row)?;
 //! let mut store = loader.finish(&backend)?.store;
 //! let old_view = store.view();
 //!

@@ -17,7 +17,7 @@ use crate::store::MvccStore;
 const NOT_A_KEY_VALUE: &str = "not a key-value";
 const REVISION_TOO_LARGE: &str = "above the highest possible revision";
 
-/// Builds a [`MvccStore`] from the rows that it receives, in order, while the database is opened.
+/// Builds an [`MvccStore`] from the rows that it receives, in order, while the database is opened.
 #[derive(Default)]
 pub struct StoreLoader {
     index: KeyIndex,
@@ -36,8 +36,8 @@ pub struct LoadedStore {
 }
 
 impl StoreLoader {
-    /// Resumes loading from an index and its attached keys as of main revision `revision`.
-    /// Only newer rows may be added.
+    /// Resumes loading from a saved index and the lease of each key, both taken at main revision
+    /// `revision`. Only newer rows may be added.
     pub fn resume(index: KeyIndex, revision: i64, leases: BTreeMap<Bytes, LeaseId>) -> StoreLoader {
         StoreLoader {
             index,
@@ -69,8 +69,9 @@ impl StoreLoader {
             return;
         }
 
-        // A bumped revision leaves a row without a key (disk.md 8.1). No request can name that key,
-        // but compaction and hashes count it, as in etcd's index.
+        // A restore with `--bump-revision` writes a row with an empty key (disk.md 8.1). No request
+        // can access that key, but it is indexed anyway, so that compactions and hashes match
+        // etcd's.
         let change = if tombstone {
             KeyChange::new(revision, 0, 0, kv.key.len())
         } else {
@@ -93,19 +94,19 @@ impl StoreLoader {
     /// # Errors
     /// Fails if a row was invalid, or if the `meta` bucket is invalid or cannot be read.
     pub fn finish(mut self, backend: &Backend) -> Result<LoadedStore, MvccError> {
-        if let Some((revision, what)) = self.first_error {
-            return Err(MvccError::Row { revision, what });
+        if let Some((revision, problem)) = self.first_error {
+            return Err(MvccError::Row { revision, problem });
         }
         self.sort_buffer.flush(&mut self.index);
 
         let meta = backend.meta()?;
-        let finished_compaction = meta.finished_compaction.unwrap_or(-1);
-        let scheduled_compaction = meta.scheduled_compaction.unwrap_or(-1);
-        let compact_revision = finished_compaction.max(scheduled_compaction);
+        let finished_revision = meta.finished_compaction.unwrap_or(-1);
+        let scheduled_revision = meta.scheduled_compaction.unwrap_or(-1);
+        let compact_revision = finished_revision.max(scheduled_revision);
         if compact_revision > REVISION_MAX {
             return Err(MvccError::Row {
                 revision: Revision::new(compact_revision, 0),
-                what: REVISION_TOO_LARGE,
+                problem: REVISION_TOO_LARGE,
             });
         }
 
@@ -115,8 +116,8 @@ impl StoreLoader {
             index: self.index,
             revision,
             compact_revision,
-            compaction: (scheduled_compaction > finished_compaction)
-                .then(|| RunningCompaction::new(scheduled_compaction, None)),
+            compaction: (scheduled_revision > finished_revision)
+                .then(|| RunningCompaction::new(scheduled_revision, None)),
         };
         Ok(LoadedStore { store, attached_keys: self.leases.into_iter().collect() })
     }

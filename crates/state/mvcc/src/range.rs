@@ -37,12 +37,12 @@ pub(crate) trait RangeSource {
 }
 
 /// Unwraps the values of `revisions`. Fails if one is missing.
-pub(crate) fn require_all(
+pub(crate) fn require_all_values(
     revisions: &[Revision],
     values: Vec<Option<Bytes>>,
 ) -> Result<Vec<Bytes>, MvccError> {
     let require_value = |(value, revision): (Option<Bytes>, &Revision)| {
-        value.ok_or(MvccError::Row { revision: *revision, what: "missing" })
+        value.ok_or(MvccError::Row { revision: *revision, problem: "missing" })
     };
     values.into_iter().zip(revisions).map(require_value).collect()
 }
@@ -66,14 +66,14 @@ pub(crate) fn execute_range(
     }
 
     let plan = RangePlan::from_request(request);
-    let mut keys = Vec::with_capacity(plan.fetch_max.min(plan.buffered_max).min(count));
+    let mut keys = Vec::with_capacity(plan.fetched_keys_max.min(plan.buffered_keys_max).min(count));
     source.index().walk(&range, read_revision, &mut |key, state| {
         let key = if request.keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
         keys.push((key, state));
         prune_to_limit(request, &plan, &mut keys);
-        if keys.len() >= plan.fetch_max { WalkStep::Stop } else { WalkStep::Continue }
+        if keys.len() >= plan.fetched_keys_max { WalkStep::Stop } else { WalkStep::Continue }
     });
-    if !plan.is_plain {
+    if !plan.is_plain_scan {
         filter_and_sort(request, &mut keys);
     }
 
@@ -107,13 +107,13 @@ pub(crate) fn resolve_past_revision(
 /// The execution strategy for a range request.
 pub(crate) struct RangePlan {
     /// Maximum number of keys to read from the index.
-    pub(crate) fetch_max: usize,
+    pub(crate) fetched_keys_max: usize,
     /// Maximum number of fetched keys that are held in memory at a time.
-    pub(crate) buffered_max: usize,
+    pub(crate) buffered_keys_max: usize,
     /// Maximum number of keys in the response, or `None` for no limit.
     pub(crate) limit: Option<usize>,
     /// Whether the result needs no filters and no sorting.
-    pub(crate) is_plain: bool,
+    pub(crate) is_plain_scan: bool,
     /// Whether the index suffices because no values are requested. The lease is then reported
     /// as 0 (semantics 2.8).
     pub(crate) is_index_only: bool,
@@ -130,7 +130,7 @@ impl RangePlan {
         let can_limit_early =
             order == SortOrder::None || (target == SortTarget::Key && order == SortOrder::Ascend);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        let fetch_max = match limit {
+        let fetched_keys_max = match limit {
             // One extra key reveals whether `more` must be set.
             Some(limit) if can_limit_early && !has_filters => limit.saturating_add(1),
             _ => usize::MAX,
@@ -139,12 +139,12 @@ impl RangePlan {
         // Keys cannot be pruned during the walk if their order depends on the values.
         let prune_limit = limit.filter(|_| target != SortTarget::Value);
         RangePlan {
-            fetch_max,
-            buffered_max: prune_limit
+            fetched_keys_max,
+            buffered_keys_max: prune_limit
                 .map_or(usize::MAX, |limit| limit.saturating_mul(2).saturating_add(1_024)),
             limit,
             // A sort target without an order sorts in ascending order (semantics 2.6).
-            is_plain: !has_filters && can_limit_early && target == SortTarget::Key,
+            is_plain_scan: !has_filters && can_limit_early && target == SortTarget::Key,
             is_index_only: request.keys_only && target != SortTarget::Value,
         }
     }
@@ -177,37 +177,41 @@ fn encode_from_index(key: &[u8], state: &KeyState) -> Bytes {
     })
 }
 
-/// Applies the revision filters, and sorts by any target except the value. Ties stay in key order,
-/// as they do in etcd for up to twelve elements.
+/// Applies the revision filters, and sorts by any target except the value. Ties stay in key order.
+/// etcd's sort preserves that order only for up to twelve keys.
 pub(crate) fn filter_and_sort<T>(request: &pb::RangeRequest, keys: &mut Vec<(T, KeyState)>) {
-    let is_within =
+    let is_within_bounds =
         |value: i64, min: i64, max: i64| (max == 0 || value <= max) && (min == 0 || value >= min);
     keys.retain(|(_, state)| {
-        is_within(state.mod_revision.main, request.min_mod_revision, request.max_mod_revision)
-            && is_within(
-                state.create_revision,
-                request.min_create_revision,
-                request.max_create_revision,
-            )
+        is_within_bounds(
+            state.mod_revision.main,
+            request.min_mod_revision,
+            request.max_mod_revision,
+        ) && is_within_bounds(
+            state.create_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        )
     });
 
-    let sign = if request.sort_order() == SortOrder::Descend { -1 } else { 1 };
+    let sort_direction = if request.sort_order() == SortOrder::Descend { -1 } else { 1 };
     match request.sort_target() {
-        SortTarget::Key if sign < 0 => keys.reverse(),
+        SortTarget::Key if sort_direction < 0 => keys.reverse(),
         SortTarget::Key | SortTarget::Value => {}
-        SortTarget::Version => keys.sort_by_key(|(_, state)| sign * state.version),
-        SortTarget::Create => keys.sort_by_key(|(_, state)| sign * state.create_revision),
-        SortTarget::Mod => keys.sort_by_key(|(_, state)| sign * state.mod_revision.main),
+        SortTarget::Version => keys.sort_by_key(|(_, state)| sort_direction * state.version),
+        SortTarget::Create => keys.sort_by_key(|(_, state)| sort_direction * state.create_revision),
+        SortTarget::Mod => keys.sort_by_key(|(_, state)| sort_direction * state.mod_revision.main),
     }
 }
 
-/// Drops the keys that the limit will exclude, once [`RangePlan::listed_max`] keys are buffered.
+/// Drops the keys that the limit will exclude, once [`RangePlan::buffered_keys_max`] keys are
+/// buffered.
 pub(crate) fn prune_to_limit<T>(
     request: &pb::RangeRequest,
     plan: &RangePlan,
     keys: &mut Vec<(T, KeyState)>,
 ) {
-    if let Some(limit) = plan.limit.filter(|_| keys.len() >= plan.buffered_max) {
+    if let Some(limit) = plan.limit.filter(|_| keys.len() >= plan.buffered_keys_max) {
         filter_and_sort(request, keys);
         // One extra key reveals whether `more` must be set.
         keys.truncate(limit + 1);
@@ -252,7 +256,7 @@ fn read_sorted_by_value(
 }
 
 fn strip_value(revision: Revision, encoded_kv: &[u8]) -> Result<Bytes, MvccError> {
-    let decode_error = MvccError::Row { revision, what: "not a key-value" };
+    let decode_error = MvccError::Row { revision, problem: "not a key-value" };
     let kv = KeyValueRef::decode(encoded_kv).ok_or(decode_error)?;
     Ok(encode_key_value(&KeyValueRef { value: b"", ..kv }))
 }
@@ -265,16 +269,17 @@ pub(crate) fn all_match(
 ) -> Result<Option<bool>, MvccError> {
     let mut result = Ok(None);
     source.index().walk(range, None, &mut |_, state| {
-        let pair =
-            source.value(state.mod_revision).and_then(|value| decode(state.mod_revision, value));
-        result = pair.map(|kv| Some(predicate(&kv)));
+        let kv_result = source
+            .value(state.mod_revision)
+            .and_then(|value| decode_row(state.mod_revision, value));
+        result = kv_result.map(|kv| Some(predicate(&kv)));
         if matches!(result, Ok(Some(true))) { WalkStep::Continue } else { WalkStep::Stop }
     });
     result
 }
 
 /// Decodes the row of a revision.
-pub(crate) fn decode(revision: Revision, value: Bytes) -> Result<mvccpb::KeyValue, MvccError> {
+pub(crate) fn decode_row(revision: Revision, value: Bytes) -> Result<mvccpb::KeyValue, MvccError> {
     mvccpb::KeyValue::decode(value)
-        .map_err(|_| MvccError::Row { revision, what: "not a key-value" })
+        .map_err(|_| MvccError::Row { revision, problem: "not a key-value" })
 }

@@ -63,8 +63,9 @@ impl RangeChunks {
         let limit = plan.limit.unwrap_or(usize::MAX);
         let keys_only = plan.is_index_only;
 
-        let mut sorted_keys = (!plan.is_plain)
-            .then(|| Vec::with_capacity(count.min(plan.fetch_max).min(plan.buffered_max)));
+        let mut sorted_keys = (!plan.is_plain_scan).then(|| {
+            Vec::with_capacity(count.min(plan.fetched_keys_max).min(plan.buffered_keys_max))
+        });
         let mut key_count = 0;
         // Becomes `None` if the length of any row is unknown.
         let mut total_bytes = Some(0);
@@ -78,21 +79,21 @@ impl RangeChunks {
             let key = if keys_only { Bytes::copy_from_slice(key) } else { Bytes::new() };
             sorted_keys.push((SortedKey { key, field_len: len.unwrap_or(0) }, put.key_state()));
             prune_to_limit(request, &plan, sorted_keys);
-            if key_count < plan.fetch_max { WalkStep::Continue } else { WalkStep::Stop }
+            if key_count < plan.fetched_keys_max { WalkStep::Continue } else { WalkStep::Stop }
         });
 
         let Some(mut remaining_bytes) = total_bytes else { return Ok(None) };
-        let mut matching_keys = count;
+        let mut matching_key_count = count;
         if let Some(sorted_keys) = &mut sorted_keys {
             filter_and_sort(request, sorted_keys);
-            matching_keys = sorted_keys.len();
+            matching_key_count = sorted_keys.len();
             sorted_keys.truncate(limit);
             remaining_bytes = sorted_keys.iter().map(|(key, _)| key.field_len).sum();
         }
 
         let reply = RangeReply {
             kvs: Vec::new(),
-            more: matching_keys > limit,
+            more: matching_key_count > limit,
             count: count as i64,
             revision: view.revision,
         };
@@ -101,7 +102,7 @@ impl RangeChunks {
             range,
             read_revision,
             keys_only,
-            remaining_keys: matching_keys.min(limit),
+            remaining_keys: matching_key_count.min(limit),
             remaining_bytes,
             sorted_keys: sorted_keys.map(Vec::into_iter),
         };
@@ -175,6 +176,6 @@ impl RangeChunks {
 
 /// Returns the length of a `KeyValue` with the tag and the length that precede it in a response.
 fn field_len(key: &[u8], put: KeyChange, keys_only: bool) -> Option<usize> {
-    let len = if keys_only { put.len_without_value(key) } else { put.row_len(key)? };
+    let len = if keys_only { put.row_len_without_value(key) } else { put.row_len(key)? };
     Some(1 + encoded_len_varint(len as u64) + len)
 }

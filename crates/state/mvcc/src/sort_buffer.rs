@@ -8,7 +8,8 @@ use crate::item::KeyChange;
 const ROWS_MAX: usize = 1 << 19;
 /// Maximum number of key bytes sorted in one batch, not counting the last key.
 const BYTES_MAX: usize = 32 << 20;
-/// Number of key bytes compared per sorting pass. The eighth byte of a word holds their count.
+/// Number of key bytes compared per sorting pass. They are packed into a 64-bit word, whose eighth
+/// byte holds their count.
 const KEY_BYTES_PER_WORD: usize = 7;
 
 /// Buffer of changes for the index, in the order of their revisions.
@@ -62,12 +63,12 @@ impl SortBuffer {
         while let Some((run, key_offset)) = unsorted_runs.pop() {
             let rows = &mut entries[run.clone()];
             for (word, row_index) in rows.iter_mut() {
-                *word = sort_word(self.key(*row_index), key_offset);
+                *word = pack_sort_key(self.key(*row_index), key_offset);
             }
             rows.sort_unstable();
 
             let mut start = run.start;
-            for tied_rows in rows.chunk_by(|a, b| a.0 == b.0) {
+            for tied_rows in rows.chunk_by(|(word, _), (next_word, _)| word == next_word) {
                 let end = start + tied_rows.len();
                 let (word, _) = tied_rows[0];
                 let may_have_more_bytes = word & 0xff == KEY_BYTES_PER_WORD as u64;
@@ -83,7 +84,7 @@ impl SortBuffer {
 
 /// Packs up to seven bytes of `key`, starting at `offset`, and their count into one word. The words
 /// sort in the same order as the keys.
-fn sort_word(key: &[u8], offset: usize) -> u64 {
+fn pack_sort_key(key: &[u8], offset: usize) -> u64 {
     let suffix = key.get(offset..).unwrap_or_default();
     let length = suffix.len().min(KEY_BYTES_PER_WORD);
     let mut word = [0; 8];

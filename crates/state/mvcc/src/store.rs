@@ -49,7 +49,7 @@ impl MvccStore {
     }
 
     /// Compacts at `revision`, below which no read is possible from now on.
-    /// [`MvccStore::compaction_slice`] deletes the obsolete rows later.
+    /// [`MvccStore::run_compaction_step`] deletes the obsolete rows later.
     ///
     /// # Errors
     /// Returns `Compacted` if `revision` is at or below the last compaction, and

@@ -11,7 +11,7 @@ use mainstay_types::{KeyRange, LeaseId, Revision};
 use crate::error::MvccError;
 use crate::index::WalkStep;
 use crate::item::KeyState;
-use crate::range::{self, RangeReply, RangeSource, decode};
+use crate::range::{self, RangeReply, RangeSource, decode_row};
 use crate::store::MvccStore;
 
 /// A change that a transaction made to one key, to be published to watchers.
@@ -75,7 +75,7 @@ pub struct WriteTxn<'s> {
     rows: Vec<KeyRow>,
     events: Vec<TxnEvent>,
     /// Number of reads since [`WriteTxn::end_comparisons`].
-    ranges: Cell<u64>,
+    read_count: Cell<u64>,
     /// All other operations, and the reads before [`WriteTxn::end_comparisons`].
     counts: MvccOpCounts,
 }
@@ -88,7 +88,7 @@ impl<'s> WriteTxn<'s> {
             main_revision,
             rows: Vec::new(),
             events: Vec::new(),
-            ranges: Cell::new(0),
+            read_count: Cell::new(0),
             counts: MvccOpCounts::default(),
         }
     }
@@ -103,15 +103,16 @@ impl<'s> WriteTxn<'s> {
         self.store.compact_revision
     }
 
-    /// Marks the end of the comparisons. etcd counts their reads as a separate transaction.
+    /// Marks the end of the comparisons. etcd's metrics count their reads as a separate
+    /// transaction.
     pub fn end_comparisons(&mut self) {
-        let ranges = self.ranges.take();
-        self.counts.ranges += ranges;
-        self.counts.txns += u64::from(ranges > 1);
+        let read_count = self.read_count.take();
+        self.counts.ranges += read_count;
+        self.counts.txns += u64::from(read_count > 1);
     }
 
-    fn count_read(&self) {
-        self.ranges.set(self.ranges.get() + 1);
+    fn increment_read_count(&self) {
+        self.read_count.set(self.read_count.get() + 1);
     }
 
     /// Returns the current `KeyValue` of a key.
@@ -119,15 +120,15 @@ impl<'s> WriteTxn<'s> {
     /// # Errors
     /// Fails if the row is damaged or cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
-        self.count_read();
+        self.increment_read_count();
         let Some(state) = self.store.index.get(key) else { return Ok(None) };
-        decode(state.mod_revision, self.value(state.mod_revision)?).map(Some)
+        decode_row(state.mod_revision, self.value(state.mod_revision)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
     /// and lease are empty.
     pub fn get_revisions(&self, key: &[u8]) -> Option<mvccpb::KeyValue> {
-        self.count_read();
+        self.increment_read_count();
         self.store.index.get(key).map(key_value_from_state)
     }
 
@@ -141,7 +142,7 @@ impl<'s> WriteTxn<'s> {
         range: &KeyRange,
         predicate: &mut dyn FnMut(&mvccpb::KeyValue) -> bool,
     ) -> Result<Option<bool>, MvccError> {
-        self.count_read();
+        self.increment_read_count();
         range::all_match(self, range, predicate)
     }
 
@@ -153,7 +154,7 @@ impl<'s> WriteTxn<'s> {
         &self,
         request: &mainstay_proto::etcdserverpb::RangeRequest,
     ) -> Result<RangeReply, MvccError> {
-        self.count_read();
+        self.increment_read_count();
         range::execute_range(self, request)
     }
 
@@ -181,7 +182,7 @@ impl<'s> WriteTxn<'s> {
         self.events.push(TxnEvent {
             deleted: false,
             revision,
-            key: slice_key(&kv, key),
+            key: key_from_encoded_kv(&kv, key),
             kv,
             prev_revision: prev_state.map(|state| state.mod_revision),
         });
@@ -199,7 +200,7 @@ impl<'s> WriteTxn<'s> {
     ) -> Result<Vec<DeletedKey>, MvccError> {
         self.counts.deletes += 1;
         if needs_prev_kv {
-            self.count_read();
+            self.increment_read_count();
         }
 
         let mut keys = Vec::new();
@@ -212,7 +213,7 @@ impl<'s> WriteTxn<'s> {
         for (key, state) in keys {
             let prev_kv = if needs_prev_kv {
                 let row = range::detach_from_page(self.value(state.mod_revision)?);
-                Some(decode(state.mod_revision, row)?)
+                Some(decode_row(state.mod_revision, row)?)
             } else {
                 None
             };
@@ -246,9 +247,9 @@ impl<'s> WriteTxn<'s> {
         self.store.revision = revision;
 
         let mut counts = self.counts;
-        let ranges = self.ranges.get();
-        counts.ranges += ranges;
-        counts.txns += u64::from(ranges + counts.puts + counts.deletes > 1);
+        let read_count = self.read_count.get();
+        counts.ranges += read_count;
+        counts.txns += u64::from(read_count + counts.puts + counts.deletes > 1);
         FinishedTxn { revision, rows: self.rows, events: self.events, counts }
     }
 
@@ -271,7 +272,7 @@ impl RangeSource for WriteTxn<'_> {
     }
 
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError> {
-        let missing_row_error = MvccError::Row { revision, what: "missing" };
+        let missing_row_error = MvccError::Row { revision, problem: "missing" };
         if revision.main == self.main_revision {
             let row = self.rows.get(revision.sub as usize);
             return row.map(|row| row.value.clone()).ok_or(missing_row_error);
@@ -287,7 +288,7 @@ impl RangeSource for WriteTxn<'_> {
             .filter(|revision| revision.main != self.main_revision)
             .collect();
         let rows = self.store.backend.snapshot().values(&stored_revisions)?;
-        let mut stored_values = range::require_all(&stored_revisions, rows)?.into_iter();
+        let mut stored_values = range::require_all_values(&stored_revisions, rows)?.into_iter();
 
         let take_value = |revision: &Revision| {
             if revision.main == self.main_revision {
@@ -300,16 +301,16 @@ impl RangeSource for WriteTxn<'_> {
     }
 }
 
-/// Returns the key as a slice of the encoded `KeyValue`, which begins with it.
-fn slice_key(kv: &Bytes, key: &[u8]) -> Bytes {
+/// Returns the key as a slice of the encoded `KeyValue`, which avoids copying it.
+fn key_from_encoded_kv(kv: &Bytes, key: &[u8]) -> Bytes {
     // Skip the tag and find the last byte of the varint that holds the key's length.
     let mut offset = 1;
     while kv.get(offset).is_some_and(|byte| byte & 0x80 != 0) {
         offset += 1;
     }
-    let slice = kv.slice(offset + 1..offset + 1 + key.len());
-    assert!(slice == key, "an encoded KeyValue must begin with its key");
-    slice
+    let shared_key = kv.slice(offset + 1..offset + 1 + key.len());
+    assert!(shared_key == key, "an encoded KeyValue must begin with its key");
+    shared_key
 }
 
 /// Returns a `KeyValue` with only the revisions and the version.

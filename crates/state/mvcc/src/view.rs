@@ -9,8 +9,9 @@ use crate::error::MvccError;
 use crate::index::{KeyIndex, WalkStep};
 use crate::range::{self, RangeReply, RangeSource};
 
-/// The key space at a revision, with its history back to the compacted revision. Reads take only
-/// locks that writers hold briefly. Values are read from the disk.
+/// An immutable snapshot of the key space, with its history back to the compacted revision. Values
+/// are read from the disk. A read never waits long for a writer, because writers hold locks only
+/// briefly.
 #[derive(Clone)]
 pub struct View {
     pub(crate) index: KeyIndex,
@@ -59,7 +60,7 @@ impl View {
     /// Fails if the row is damaged or cannot be read.
     pub fn get(&self, key: &[u8]) -> Result<Option<mvccpb::KeyValue>, MvccError> {
         let Some(state) = self.index.get(key) else { return Ok(None) };
-        range::decode(state.mod_revision, self.value(state.mod_revision)?).map(Some)
+        range::decode_row(state.mod_revision, self.value(state.mod_revision)?).map(Some)
     }
 
     /// Returns the revisions and the version of a key from the index, without a disk access. Value
@@ -131,10 +132,10 @@ impl RangeSource for View {
     }
 
     fn value(&self, revision: Revision) -> Result<Bytes, MvccError> {
-        self.rows.value(revision)?.ok_or(MvccError::Row { revision, what: "missing" })
+        self.rows.value(revision)?.ok_or(MvccError::Row { revision, problem: "missing" })
     }
 
     fn values(&self, revisions: &[Revision]) -> Result<Vec<Bytes>, MvccError> {
-        range::require_all(revisions, self.rows.values(revisions)?)
+        range::require_all_values(revisions, self.rows.values(revisions)?)
     }
 }

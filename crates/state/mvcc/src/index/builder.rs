@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::keys::PackedKeysBuilder;
 use super::leaf::{LEAF_KEYS_MAX, Leaf};
-use super::{Branch, Child, FANOUT, KeyIndex, Node};
+use super::{Branch, ChildNode, FANOUT, IndexNode, KeyIndex};
 use crate::item::IndexItem;
 
 /// An index under construction.
@@ -14,7 +14,7 @@ pub(crate) struct IndexBuilder {
     keys: PackedKeysBuilder,
     items: Vec<IndexItem>,
     /// The finished leaves, each with its first key.
-    leaves: Vec<(Vec<u8>, Child)>,
+    leaves: Vec<(Vec<u8>, ChildNode)>,
     change_count: u64,
 }
 
@@ -32,7 +32,7 @@ impl IndexBuilder {
     fn finish_leaf(&mut self) {
         let items = std::mem::replace(&mut self.items, Vec::with_capacity(LEAF_KEYS_MAX));
         let leaf = Leaf::new(self.keys.take(), items);
-        self.leaves.push((leaf.keys().key(0), Child::new(Arc::new(Node::Leaf(leaf)))));
+        self.leaves.push((leaf.keys().key(0), ChildNode::new(Arc::new(IndexNode::Leaf(leaf)))));
     }
 
     pub(crate) fn finish(mut self) -> KeyIndex {
@@ -40,17 +40,17 @@ impl IndexBuilder {
             self.finish_leaf();
         }
 
-        let mut level = self.leaves;
-        while level.len() > 1 {
-            level = level.chunks(FANOUT).map(build_branch).collect();
+        let mut nodes = self.leaves;
+        while nodes.len() > 1 {
+            nodes = nodes.chunks(FANOUT).map(build_branch).collect();
         }
-        let Some((_, root)) = level.pop() else { return KeyIndex::default() };
+        let Some((_, root)) = nodes.pop() else { return KeyIndex::default() };
         KeyIndex { root: root.node, sizes: root.sizes, change_count: self.change_count }
     }
 }
 
 /// Builds the parent of `nodes`. Each node, including the result, is paired with its first key.
-fn build_branch(nodes: &[(Vec<u8>, Child)]) -> (Vec<u8>, Child) {
+fn build_branch(nodes: &[(Vec<u8>, ChildNode)]) -> (Vec<u8>, ChildNode) {
     let mut separators = PackedKeysBuilder::default();
     for (first_key, _) in &nodes[1..] {
         separators.push(first_key);
@@ -58,5 +58,6 @@ fn build_branch(nodes: &[(Vec<u8>, Child)]) -> (Vec<u8>, Child) {
 
     let children = nodes.iter().map(|(_, child)| child.clone()).collect();
     let branch = Branch { separators: separators.take(), children };
-    (nodes[0].0.clone(), Child::new(Arc::new(Node::Branch(branch))))
+    let (first_key, _) = &nodes[0];
+    (first_key.clone(), ChildNode::new(Arc::new(IndexNode::Branch(branch))))
 }

@@ -10,21 +10,21 @@ pub(crate) struct PackedKeys {
     /// The prefix, then the suffix of each key.
     bytes: Vec<u8>,
     /// The end of each suffix in `bytes`.
-    ends: Vec<u32>,
+    suffix_ends: Vec<u32>,
     /// The first four bytes of each suffix, padded with zeros.
-    heads: Vec<u32>,
+    suffix_heads: Vec<u32>,
     /// Length of the stored prefix, which may be shorter than the longest common prefix.
     prefix_len: usize,
 }
 
 impl PackedKeys {
     pub(crate) fn len(&self) -> usize {
-        self.ends.len()
+        self.suffix_ends.len()
     }
 
     /// Returns the heap memory used by the keys.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.bytes.capacity() + 4 * (self.ends.capacity() + self.heads.capacity())
+        self.bytes.capacity() + 4 * (self.suffix_ends.capacity() + self.suffix_heads.capacity())
     }
 
     pub(crate) fn prefix(&self) -> &[u8] {
@@ -32,7 +32,7 @@ impl PackedKeys {
     }
 
     pub(crate) fn suffix(&self, index: usize) -> &[u8] {
-        &self.bytes[self.suffix_start(index)..self.ends[index] as usize]
+        &self.bytes[self.suffix_start(index)..self.suffix_ends[index] as usize]
     }
 
     /// Returns a copy of a whole key.
@@ -41,7 +41,7 @@ impl PackedKeys {
     }
 
     fn suffix_start(&self, index: usize) -> usize {
-        if index == 0 { self.prefix_len } else { self.ends[index - 1] as usize }
+        if index == 0 { self.prefix_len } else { self.suffix_ends[index - 1] as usize }
     }
 
     /// Returns `Ok` with the index of `key`, or `Err` with the index at which to insert it.
@@ -53,10 +53,11 @@ impl PackedKeys {
             Ordering::Equal => {}
         }
 
-        // Narrow the search to the keys with the same head, then compare whole suffixes.
+        // Narrow the search by the first four bytes of the suffix, then compare whole suffixes.
         let head = suffix_head(suffix);
-        let mut low = self.heads.partition_point(|other_head| *other_head < head);
-        let mut high = low + self.heads[low..].partition_point(|other_head| *other_head == head);
+        let mut low = self.suffix_heads.partition_point(|other_head| *other_head < head);
+        let mut high =
+            low + self.suffix_heads[low..].partition_point(|other_head| *other_head == head);
         while low < high {
             let middle = usize::midpoint(low, high);
             match self.suffix(middle).cmp(suffix) {
@@ -80,27 +81,27 @@ impl PackedKeys {
         let start = self.suffix_start(index);
         let suffix = &key[self.prefix_len..];
         let suffix_len = u32::try_from(suffix.len()).expect("a key is shorter than a request");
-        reserve_tightly(&mut self.bytes, suffix.len());
-        reserve_tightly(&mut self.ends, 1);
-        reserve_tightly(&mut self.heads, 1);
+        reserve_without_doubling(&mut self.bytes, suffix.len());
+        reserve_without_doubling(&mut self.suffix_ends, 1);
+        reserve_without_doubling(&mut self.suffix_heads, 1);
 
         self.bytes.splice(start..start, suffix.iter().copied());
-        self.ends.insert(index, start as u32 + suffix_len);
-        for end in &mut self.ends[index + 1..] {
+        self.suffix_ends.insert(index, start as u32 + suffix_len);
+        for end in &mut self.suffix_ends[index + 1..] {
             *end += suffix_len;
         }
-        self.heads.insert(index, suffix_head(suffix));
+        self.suffix_heads.insert(index, suffix_head(suffix));
     }
 
     pub(crate) fn remove(&mut self, index: usize) {
         let start = self.suffix_start(index);
-        let end = self.ends[index] as usize;
+        let end = self.suffix_ends[index] as usize;
         self.bytes.drain(start..end);
-        self.ends.remove(index);
-        for later_end in &mut self.ends[index..] {
+        self.suffix_ends.remove(index);
+        for later_end in &mut self.suffix_ends[index..] {
             *later_end -= (end - start) as u32;
         }
-        self.heads.remove(index);
+        self.suffix_heads.remove(index);
     }
 
     /// Removes and returns the keys at and after `index`.
@@ -143,16 +144,16 @@ impl PackedKeys {
         bytes.extend_from_slice(kept_prefix);
         bytes.extend_from_slice(&self.suffix(range.start)[..trim_len]);
 
-        let mut ends = Vec::with_capacity(range.len());
-        let mut heads = Vec::with_capacity(range.len());
+        let mut suffix_ends = Vec::with_capacity(range.len());
+        let mut suffix_heads = Vec::with_capacity(range.len());
         for index in range {
             let start = bytes.len();
             bytes.extend_from_slice(prefix_tail);
             bytes.extend_from_slice(&self.suffix(index)[trim_len..]);
-            ends.push(bytes.len() as u32);
-            heads.push(suffix_head(&bytes[start..]));
+            suffix_ends.push(bytes.len() as u32);
+            suffix_heads.push(suffix_head(&bytes[start..]));
         }
-        PackedKeys { bytes, ends, heads, prefix_len }
+        PackedKeys { bytes, suffix_ends, suffix_heads, prefix_len }
     }
 }
 
@@ -163,21 +164,22 @@ pub(crate) struct PackedKeysBuilder(PackedKeys);
 impl PackedKeysBuilder {
     pub(crate) fn push(&mut self, key: &[u8]) {
         self.0.bytes.extend_from_slice(key);
-        self.0.ends.push(self.0.bytes.len() as u32);
+        self.0.suffix_ends.push(self.0.bytes.len() as u32);
     }
 
     /// Returns the collected keys and resets the builder.
     pub(crate) fn take(&mut self) -> PackedKeys {
         let keys = self.0.copy_range(0..self.0.len());
         self.0.bytes.clear();
-        self.0.ends.clear();
+        self.0.suffix_ends.clear();
         keys
     }
 }
 
 /// Reserves capacity for `additional` elements, growing by an eighth instead of doubling. A copied
-/// node has no spare capacity, so doubling would leave a third of the index's memory unused.
-pub(crate) fn reserve_tightly<T>(list: &mut Vec<T>, additional: usize) {
+/// node has no spare capacity, so the next insertion always grows it. With doubling, a third of the
+/// index's memory would be unused.
+pub(crate) fn reserve_without_doubling<T>(list: &mut Vec<T>, additional: usize) {
     if list.capacity() - list.len() < additional {
         list.reserve_exact(additional.max(list.len() / 8).max(4));
     }

@@ -1,6 +1,6 @@
-//! A leaf of the index: packed keys, and an item for each.
+//! A leaf node of the key index, which holds sorted keys and the changes of each.
 
-use super::keys::{PackedKeys, common_prefix_len, reserve_tightly};
+use super::keys::{PackedKeys, common_prefix_len, reserve_without_doubling};
 use super::{EditResult, KeyEdit};
 use crate::item::{IndexItem, KeyChange};
 use crate::sizes::KeySizes;
@@ -101,14 +101,14 @@ impl Leaf {
             }
             Err(index) => {
                 self.keys.insert(index, key);
-                reserve_tightly(&mut self.items, 1);
+                reserve_without_doubling(&mut self.items, 1);
                 self.items.insert(index, IndexItem::new(change));
                 if self.len() <= LEAF_KEYS_MAX {
                     return (result, None);
                 }
 
-                // With ascending keys, nothing is inserted into the left leaf any more, so it stays
-                // full.
+                // If the new key is the last one, keys are probably being inserted in ascending
+                // order. The left leaf will then receive no more keys, so leave it full.
                 let split_index =
                     if index + 1 == self.len() { LEAF_KEYS_MAX } else { LEAF_KEYS_MAX / 2 };
                 (result, Some(self.split(split_index)))
@@ -134,8 +134,8 @@ impl Leaf {
         first_right_key[..first_right_key.len().min(common_len + 1)].to_vec()
     }
 
-    /// Compacts one key. A key without remaining changes, which is always a deleted one, is
-    /// removed. Returns the size of the removed changes.
+    /// Removes the obsolete changes of one key and returns their size in bytes. If no change
+    /// remains, which happens only to a deleted key, the key itself is removed as well.
     pub(crate) fn compact(
         &mut self,
         key: &[u8],

@@ -8,13 +8,14 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Every change of each key: (main revision, exists).
+/// A reference model of the index. For each change of a key, it stores the main revision and
+/// whether the key existed afterwards.
 #[derive(Default)]
-struct Model {
+struct IndexModel {
     keys: BTreeMap<Vec<u8>, Vec<(i64, bool)>>,
 }
 
-impl Model {
+impl IndexModel {
     fn exists(&self, key: &[u8], revision: i64) -> bool {
         let changes = self.keys.get(key).map(Vec::as_slice).unwrap_or_default();
         changes
@@ -30,17 +31,17 @@ impl Model {
     }
 }
 
-fn key(seed: u16) -> Vec<u8> {
+fn key_from_seed(seed: u16) -> Vec<u8> {
     format!("key-{:04x}", seed % 400).into_bytes()
 }
 
-fn range(start_seed: u16, end_seed: u16) -> KeyRange {
+fn range_from_seed(start_seed: u16, end_seed: u16) -> KeyRange {
     let end = match end_seed % 5 {
         0 => RangeEnd::Unbounded,
         1 => RangeEnd::Single,
-        _ => RangeEnd::Before(Bytes::from(key(end_seed))),
+        _ => RangeEnd::Before(Bytes::from(key_from_seed(end_seed))),
     };
-    KeyRange { start: Bytes::from(key(start_seed)), end }
+    KeyRange { start: Bytes::from(key_from_seed(start_seed)), end }
 }
 
 fn collect_keys(index: &KeyIndex, range: &KeyRange, revision: Option<i64>) -> Vec<Vec<u8>> {
@@ -52,7 +53,7 @@ fn collect_keys(index: &KeyIndex, range: &KeyRange, revision: Option<i64>) -> Ve
     keys
 }
 
-fn encode(index: &KeyIndex) -> Vec<Vec<u8>> {
+fn encode_index(index: &KeyIndex) -> Vec<Vec<u8>> {
     let mut blocks = Vec::new();
     let Ok(()) = index.encode::<std::convert::Infallible>(100, &mut |block| {
         blocks.push(block.to_vec());
@@ -61,7 +62,7 @@ fn encode(index: &KeyIndex) -> Vec<Vec<u8>> {
     blocks
 }
 
-fn decode(blocks: &[Vec<u8>], compact_at: Option<i64>) -> Option<KeyIndex> {
+fn decode_index(blocks: &[Vec<u8>], compact_at: Option<i64>) -> Option<KeyIndex> {
     let mut decoder = crate::IndexDecoder::new(i64::MAX, compact_at);
     for block in blocks {
         decoder.add_block(block)?;
@@ -90,16 +91,18 @@ fn arbitrary_changes() -> impl Strategy<Value = Vec<(Vec<u8>, bool)>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn compacting_during_decode_matches_index_compaction(
+    fn index_compacted_while_decoding_equals_index_compacted_in_memory(
         changes in arbitrary_changes(),
         revision in 1i64..600,
     ) {
         let mut index = build_index(&changes);
-        let decoded_index = decode(&encode(&index), Some(revision)).expect("intact");
-        let no_limits = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
+        let decoded_index =
+            decode_index(&encode_index(&index), Some(revision)).expect("valid blocks");
+        let no_limits =
+            CompactionLimits { examined_keys_max: usize::MAX, compacted_keys_max: usize::MAX };
         index.compact(b"", no_limits, revision, &mut |_, _| {});
 
-        prop_assert_eq!(encode(&decoded_index), encode(&index));
+        prop_assert_eq!(encode_index(&decoded_index), encode_index(&index));
         prop_assert_eq!(decoded_index.sizes, index.sizes);
         prop_assert_eq!(decoded_index.change_count, index.change_count);
         prop_assert!(changes.iter().all(|(key, _)| decoded_index.get(key) == index.get(key)));
@@ -111,10 +114,10 @@ proptest! {
         offset: usize,
         byte: u8,
     ) {
-        let mut bytes = encode(&build_index(&changes)).concat();
+        let mut bytes = encode_index(&build_index(&changes)).concat();
         let offset = offset % bytes.len();
         bytes[offset] = byte;
-        decode(&[bytes], Some(300));
+        decode_index(&[bytes], Some(300));
     }
 }
 
@@ -126,13 +129,13 @@ proptest! {
         queries in prop::collection::vec((any::<u16>(), any::<u16>(), any::<u16>()), 20),
     ) {
         let mut index = KeyIndex::default();
-        let mut model = Model::default();
+        let mut model = IndexModel::default();
         let mut snapshots = Vec::new();
         let mut revision = 1;
         let mut compact_revision = 0;
 
         for (seed, op) in ops {
-            let key = key(seed);
+            let key = key_from_seed(seed);
             match op {
                 0..=5 => {
                     revision += 1;
@@ -146,7 +149,7 @@ proptest! {
                 }
                 8 if revision > compact_revision + 5 => {
                     compact_revision = revision - i64::from(seed % 5);
-                    let limits = CompactionLimits { keys: 7, histories: 3 };
+                    let limits = CompactionLimits { examined_keys_max: 7, compacted_keys_max: 3 };
                     let mut next_key = Some(Vec::new());
                     while let Some(start_key) = next_key {
                         next_key =
@@ -154,7 +157,7 @@ proptest! {
                     }
                 }
                 9 if seed.is_multiple_of(4) => {
-                    index = decode(&encode(&index), None).expect("intact");
+                    index = decode_index(&encode_index(&index), None).expect("valid blocks");
                 }
                 _ => snapshots.push((index.clone(), revision)),
             }
@@ -162,7 +165,7 @@ proptest! {
         snapshots.push((index, revision));
 
         for (start_seed, end_seed, revision_seed) in queries {
-            let range = range(start_seed, end_seed);
+            let range = range_from_seed(start_seed, end_seed);
             let (snapshot, snapshot_revision) =
                 &snapshots[usize::from(revision_seed) % snapshots.len()];
             let live_keys = model.live_keys(&range, *snapshot_revision);
@@ -177,8 +180,9 @@ proptest! {
                     stored_bytes += if is_put { change.revision as u64 } else { key.len() as u64 };
                 }
             }
+            let put_bytes = |key: &Vec<u8>| snapshot.get(key).unwrap().mod_revision.main as u64;
             let live_bytes: u64 =
-                live_keys.iter().map(|key| snapshot.get(key).unwrap().mod_revision.main as u64).sum();
+                live_keys.iter().map(put_bytes).sum();
             let sizes = snapshot.sizes(&range);
             prop_assert_eq!(sizes.live_bytes, live_bytes);
             prop_assert_eq!(sizes.stored_bytes, stored_bytes);
@@ -195,7 +199,7 @@ proptest! {
 }
 
 #[test]
-fn compaction_after_deleting_all_keys_leaves_usable_empty_index() {
+fn index_stays_usable_after_compaction_removes_all_keys() {
     let mut index = KeyIndex::default();
     for n in 0..5000u32 {
         index.put(
@@ -210,7 +214,8 @@ fn compaction_after_deleting_all_keys_leaves_usable_empty_index() {
     }
 
     let mut removed_count = 0;
-    let no_limits = CompactionLimits { keys: usize::MAX, histories: usize::MAX };
+    let no_limits =
+        CompactionLimits { examined_keys_max: usize::MAX, compacted_keys_max: usize::MAX };
     assert_eq!(index.compact(b"", no_limits, 20_000, &mut |_, _| removed_count += 1), None);
     assert_eq!((removed_count, index.len()), (10_000, 0));
 
@@ -221,10 +226,10 @@ fn compaction_after_deleting_all_keys_leaves_usable_empty_index() {
 
 #[test]
 fn decoded_multi_level_index_supports_lookups_and_inserts() {
-    // The last branch of each level has one child.
+    // With 48 entries per node, the one extra key ends up alone in its leaf and its branch.
     let keys: Vec<_> =
         (0..48 * 48 + 1).map(|n| (format!("{:06}", 2 * n).into_bytes(), false)).collect();
-    let mut index = decode(&encode(&build_index(&keys)), None).expect("intact");
+    let mut index = decode_index(&encode_index(&build_index(&keys)), None).expect("valid blocks");
 
     for n in 0..keys.len() {
         index.put(

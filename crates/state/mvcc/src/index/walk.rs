@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use mainstay_types::{KeyRange, RangeEnd};
 
-use super::{KeyIndex, Node};
+use super::{IndexNode, KeyIndex};
 use crate::item::{IndexItem, KeyChange, KeyState};
 use crate::sizes::KeySummary;
 
@@ -34,7 +34,7 @@ impl KeyIndex {
         revision: Option<i64>,
         visit: &mut impl FnMut(&[u8], KeyChange) -> WalkStep,
     ) {
-        let find_put = |item: &IndexItem| item.put_at(revision.unwrap_or(i64::MAX));
+        let find_put = |item: &IndexItem| item.last_put_at(revision.unwrap_or(i64::MAX));
         if range.is_empty() {
             return;
         }
@@ -89,13 +89,13 @@ impl KeyIndex {
 /// Walks the keys in the subtree of `node`. `start_key` is `None` if all of them are included. Each
 /// key is assembled from its prefix and suffix in `key_buffer`.
 fn walk_node(
-    node: &Node,
+    node: &IndexNode,
     start_key: Option<&[u8]>,
     key_buffer: &mut Vec<u8>,
     visit: &mut impl FnMut(&[u8], &IndexItem) -> WalkStep,
 ) -> WalkStep {
     match node {
-        Node::Leaf(leaf) => {
+        IndexNode::Leaf(leaf) => {
             let first_index =
                 start_key.map_or(0, |start_key| leaf.find(start_key).unwrap_or_else(|index| index));
             let keys = leaf.keys();
@@ -109,7 +109,7 @@ fn walk_node(
                 }
             }
         }
-        Node::Branch(branch) => {
+        IndexNode::Branch(branch) => {
             let first_index = start_key.map_or(0, |start_key| branch.child_index(start_key));
             for (index, child) in branch.children.iter().enumerate().skip(first_index) {
                 let start_key = if index == first_index { start_key } else { None };

@@ -1,4 +1,4 @@
-//! Tests that compactions delete rows in bounded slices and in file order.
+//! Tests that compactions delete rows in bounded steps and in file order.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use mainstay_types::{LeaseId, Revision};
 use crate::support::{new_batch, new_disk, open_store};
 
 const KEY_COUNT: i64 = 40;
-/// Large enough that a compaction in slices of one row needs several collection passes.
+/// Large enough that a compaction with a limit of one row cannot collect all obsolete rows at once.
 const WRITES_PER_KEY: i64 = 60;
 
-/// A slice must be short, because no entry can be applied meanwhile.
+/// Each step of a compaction must be short, because no log entry can be applied during it.
 #[test]
-fn compaction_slice_is_bounded_even_with_huge_limit() {
+fn compaction_step_is_bounded_even_with_huge_row_limit() {
     let disk = new_disk(1);
     let (backend, mut store) = open_store(&disk);
     for index in 1..=1_000 {
@@ -29,19 +29,19 @@ fn compaction_slice_is_bounded_even_with_huge_limit() {
 
     let mut compact_batch = new_batch(1_000);
     store.compact(store.revision(), &mut compact_batch).unwrap();
-    let mut slice_count = 0;
+    let mut step_count = 0;
     let mut deleted_rows = 0;
-    while let Some(slice) = store.run_compaction_slice(usize::MAX, &mut new_batch(1_000)) {
-        assert!(slice.deleted_rows <= COMPACTION_SLICE_ROWS, "{slice:?}");
-        slice_count += 1;
-        deleted_rows += slice.deleted_rows;
+    while let Some(step) = store.run_compaction_slice(usize::MAX, &mut new_batch(1_000)) {
+        assert!(step.deleted_rows <= COMPACTION_SLICE_ROWS, "{step:?}");
+        step_count += 1;
+        deleted_rows += step.deleted_rows;
     }
 
     assert_eq!(deleted_rows, 999);
-    assert!(slice_count >= 10, "{slice_count}");
+    assert!(step_count >= 10, "{step_count}");
 }
 
-/// A newer compaction replaces an unfinished one, in slices of one row. Every slice respects its
+/// A newer compaction replaces an unfinished one, in steps of one row. Every step respects its
 /// limit. Rows are deleted in revision order within each collection pass. At the end, only the
 /// newest row of each key remains.
 #[test]
@@ -52,8 +52,9 @@ fn compaction_deletes_all_obsolete_rows_in_revision_order() {
     for n in 0..KEY_COUNT * WRITES_PER_KEY {
         index += 1;
         let mut batch = new_batch(index);
-        // Neighbouring rows in the file belong to distant keys. The second change of each revision
-        // needs its own entry in the set of collected rows.
+        // Adjacent rows in the file belong to keys that are far apart. The second put makes the
+        // compaction reach its memory limit, because it needs a bitmap of its own in
+        // `RowsToDelete`.
         let mut txn = store.write();
         txn.put(format!("k{}", n * 17 % KEY_COUNT).as_bytes(), b"v", LeaseId(0));
         txn.put(format!("l{}", n * 17 % KEY_COUNT).as_bytes(), b"v", LeaseId(0));
@@ -70,20 +71,20 @@ fn compaction_deletes_all_obsolete_rows_in_revision_order() {
     let mut extra_passes = 0;
     let mut last_deleted_row = Revision::default();
     let current_revision = store.revision();
-    for (compact_revision, slices_max) in
+    for (compact_revision, steps_max) in
         [(current_revision / 2, 1800), (current_revision, u64::MAX)]
     {
         let mut batch = new_batch(index);
         store.compact(compact_revision, &mut batch).unwrap();
         backend.append(batch);
 
-        let mut remaining_slices = slices_max;
-        while store.is_compacting() && remaining_slices > 0 {
-            remaining_slices -= 1;
+        let mut remaining_steps = steps_max;
+        while store.is_compacting() && remaining_steps > 0 {
+            remaining_steps -= 1;
             let mut batch = new_batch(index);
-            let slice = store.run_compaction_slice(1, &mut batch).unwrap();
-            assert_eq!(batch.len(), slice.deleted_rows + usize::from(slice.is_finished));
-            assert!(slice.deleted_rows <= 1);
+            let step = store.run_compaction_slice(1, &mut batch).unwrap();
+            assert_eq!(batch.len(), step.deleted_rows + usize::from(step.is_finished));
+            assert!(step.deleted_rows <= 1);
             backend.append(batch);
             backend.commit().unwrap();
 

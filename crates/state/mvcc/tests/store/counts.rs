@@ -37,7 +37,7 @@ fn txn_operation_counts_match_upstream_metrics() {
 fn range_estimate_uses_sizes_of_requested_keys_at_requested_revision() {
     let (backend, mut store) = open_store(&new_disk(1));
     let mut index = 0;
-    let mut put = |store: &mut MvccStore, key: String, value_len: usize| {
+    let mut put_value = |store: &mut MvccStore, key: String, value_len: usize| {
         index += 1;
         let mut batch = new_batch(index);
         put_into_batch(store, &mut batch, key.as_bytes(), &vec![0; value_len]);
@@ -46,16 +46,16 @@ fn range_estimate_uses_sizes_of_requested_keys_at_requested_revision() {
 
     // Ten large values sort before many small ones, and are then replaced by small values.
     for n in 0..3_000 {
-        put(&mut store, format!("b{n}"), 1);
+        put_value(&mut store, format!("b{n}"), 1);
     }
     for n in 0..10 {
-        put(&mut store, format!("a{n}"), 100_000);
+        put_value(&mut store, format!("a{n}"), 100_000);
     }
-    let large_view = store.view();
+    let view_with_large_values = store.view();
     for n in 0..10 {
-        put(&mut store, format!("a{n}"), 1);
+        put_value(&mut store, format!("a{n}"), 1);
     }
-    let small_view = store.view();
+    let view_with_small_values = store.view();
 
     let page_request = |revision, limit| RangeRequest {
         key: "a".into(),
@@ -66,13 +66,15 @@ fn range_estimate_uses_sizes_of_requested_keys_at_requested_revision() {
     };
     for limit in [0, 9, 2_500] {
         let estimates = [
-            large_view.estimate(&page_request(0, limit)).bytes,
-            small_view.estimate(&page_request(large_view.revision(), limit)).bytes,
+            view_with_large_values.estimate(&page_request(0, limit)).bytes,
+            view_with_small_values
+                .estimate(&page_request(view_with_large_values.revision(), limit))
+                .bytes,
         ];
         assert!(
             estimates.iter().all(|bytes| (900_000..1_200_000).contains(bytes)),
             "{estimates:?}"
         );
-        assert!(small_view.estimate(&page_request(0, limit)).bytes < 100_000);
+        assert!(view_with_small_values.estimate(&page_request(0, limit)).bytes < 100_000);
     }
 }

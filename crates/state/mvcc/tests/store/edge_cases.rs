@@ -10,14 +10,14 @@ use mainstay_env_sim::{CrashEffect, FailingCall, SimDisk};
 use mainstay_types::{KeyRange, Revision};
 
 use crate::support::{
-    DB_PATH, hash_rows, new_batch, new_disk, open_store, put, put_into_batch, try_load,
+    DB_PATH, hash_rows, new_batch, new_disk, open_store, put, put_into_batch, try_load_store,
 };
 
 /// `etcdutl snapshot restore --bump-revision N --mark-compacted` leaves a row without a key and a
 /// scheduled compaction (disk.md 8.1). etcd indexes that row under the empty key, so it is kept and
 /// hashed.
 #[test]
-fn hash_kv_includes_keyless_row_of_bumped_snapshot() {
+fn kv_hash_includes_empty_row_written_by_revision_bump() {
     let disk = new_disk(1);
     let (backend, mut store) = open_store(&disk);
     put(&mut store, &backend, 1, b"a");
@@ -54,7 +54,7 @@ fn hash_kv_includes_keyless_row_of_bumped_snapshot() {
 
 /// A damaged database must cause an error, not a failed assertion.
 #[test]
-fn load_rejects_revision_stored_as_both_put_and_tombstone() {
+fn store_loader_rejects_revision_that_is_both_put_and_tombstone() {
     let disk = new_disk(1);
     let path = DB_PATH.as_ref();
     let mut bolt = bolt::Bolt::open(&disk, path, bolt::BoltOptions::default()).unwrap();
@@ -74,7 +74,7 @@ fn load_rejects_revision_stored_as_both_put_and_tombstone() {
     bolt.commit(write_batch).unwrap();
     drop(bolt);
 
-    let Err(error) = try_load(&disk) else { panic!("the damaged database was loaded") };
+    let Err(error) = try_load_store(&disk) else { panic!("the damaged database was loaded") };
     assert!(error.to_string().contains("there twice"), "{error}");
 }
 
@@ -146,7 +146,7 @@ fn power_loss_never_leaves_partially_applied_entry() {
 
 /// The progress of the writer, which bounds the applied index that a crash may leave.
 #[derive(Default)]
-struct CrashProgress {
+struct WriterProgress {
     committed_index: u64,
     appended_index: u64,
     crash_count: u64,
@@ -155,12 +155,12 @@ struct CrashProgress {
 /// Runs a workload and checks recovery after each disk operation. Returns the number of crashes.
 fn crash_at_every_disk_operation(seed: u64) -> u64 {
     let disk = new_disk(seed);
-    let progress = Arc::new(Mutex::new(CrashProgress::default()));
+    let progress = Arc::new(Mutex::new(WriterProgress::default()));
     let observer_progress = Arc::clone(&progress);
-    let mut step = 0;
+    let mut operation_count = 0;
     disk.observe(move |disk, _| {
-        step += 1;
-        for crash_mode in [CrashEffect::ALL[step % 4], CrashEffect::Scattered] {
+        operation_count += 1;
+        for crash_mode in [CrashEffect::ALL[operation_count % 4], CrashEffect::Scattered] {
             crash_and_check_recovery(disk, crash_mode, &mut observer_progress.lock().unwrap());
         }
     });
@@ -187,7 +187,11 @@ fn crash_at_every_disk_operation(seed: u64) -> u64 {
     progress.lock().unwrap().crash_count
 }
 
-fn crash_and_check_recovery(disk: &SimDisk, crash_mode: CrashEffect, progress: &mut CrashProgress) {
+fn crash_and_check_recovery(
+    disk: &SimDisk,
+    crash_mode: CrashEffect,
+    progress: &mut WriterProgress,
+) {
     progress.crash_count += 1;
     let crashed_disk = disk.crash_with(crash_mode, progress.crash_count);
     if crashed_disk.contents(DB_PATH).is_none() {
@@ -208,7 +212,7 @@ fn crash_and_check_recovery(disk: &SimDisk, crash_mode: CrashEffect, progress: &
 /// must not count. Otherwise the hash would differ between members with the same data, and before
 /// and after a commit.
 #[test]
-fn hash_kv_without_live_keys_is_independent_of_compaction_progress() {
+fn kv_hash_of_emptied_store_does_not_depend_on_compaction_progress() {
     let disk = new_disk(1);
     let (backend, mut store) = open_store(&disk);
     for (index, key) in [(1, b"a"), (2, b"b"), (3, b"a"), (4, b"b")] {
@@ -223,27 +227,27 @@ fn hash_kv_without_live_keys_is_independent_of_compaction_progress() {
     }
     store.compact(4, &mut delete_batch).unwrap();
     backend.append(delete_batch);
-    let hash_before_slice = store.view().hash_kv(0).unwrap();
+    let hash_before_step = store.view().hash_kv(0).unwrap();
 
-    let mut slice_batch = new_batch(6);
-    store.run_compaction_slice(100, &mut slice_batch);
-    backend.append(slice_batch);
-    let hash_after_slice = store.view().hash_kv(0).unwrap();
+    let mut step_batch = new_batch(6);
+    store.run_compaction_slice(100, &mut step_batch);
+    backend.append(step_batch);
+    let hash_after_step = store.view().hash_kv(0).unwrap();
 
     backend.commit().unwrap();
     drop((backend, store));
     let (backend, store) = open_store(&disk);
     let hash_after_restart = store.view().hash_kv(0).unwrap();
 
-    assert_eq!(hash_before_slice, hash_after_restart);
-    assert_eq!(hash_after_slice, hash_after_restart);
+    assert_eq!(hash_before_step, hash_after_restart);
+    assert_eq!(hash_after_step, hash_after_restart);
     let rows = backend.read_bucket(Bucket::Key).unwrap();
     assert_eq!(hash_after_restart.hash, hash_rows(rows.iter().map(|(key, value)| (key, value))));
 }
 
-/// Revisions and versions that later writes would overflow are treated as damage.
+/// A revision or version so large that later writes would overflow it indicates a damaged database.
 #[test]
-fn load_rejects_revisions_and_versions_near_overflow() {
+fn store_loader_rejects_revisions_and_versions_near_overflow() {
     const MAX: i64 = i64::MAX;
     for (main, sub, version, compact_revision) in
         [(MAX, 0, 1, 1), (MAX - 1, 0, 1, 1), (2, MAX, 1, 1), (2, 0, MAX, 1), (2, 0, 1, MAX)]
@@ -258,12 +262,16 @@ fn load_rejects_revisions_and_versions_near_overflow() {
         let kv = KeyValueRef { key: b"a", version, ..Default::default() };
         let key = encode_revision(Revision::new(main, sub), false);
         write_batch.put(b"key", key, encode_key_value(&kv));
-        let compaction = encode_revision(Revision::new(compact_revision, 0), false);
-        write_batch.put(b"meta", Bytes::from_static(meta::FINISHED_COMPACT_REV), compaction);
+        let encoded_compact_revision = encode_revision(Revision::new(compact_revision, 0), false);
+        write_batch.put(
+            b"meta",
+            Bytes::from_static(meta::FINISHED_COMPACT_REV),
+            encoded_compact_revision,
+        );
         bolt.commit(write_batch).unwrap();
         drop(bolt);
 
-        let Err(error) = try_load(&disk) else { panic!("the damaged database was loaded") };
+        let Err(error) = try_load_store(&disk) else { panic!("the damaged database was loaded") };
         assert!(error.to_string().contains("highest possible revision"), "{error}");
     }
 }

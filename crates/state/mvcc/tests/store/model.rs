@@ -12,7 +12,7 @@ use crate::support::hash_rows;
 
 /// One change. The `KeyValue` of a deletion has only its key.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
+pub(crate) struct ChangeRecord {
     pub(crate) revision: Revision,
     pub(crate) deleted: bool,
     pub(crate) kv: KeyValue,
@@ -20,8 +20,8 @@ pub(crate) struct Record {
 
 /// Every change so far, in order.
 #[derive(Debug)]
-pub(crate) struct Model {
-    pub(crate) records: Vec<Record>,
+pub(crate) struct StoreModel {
+    pub(crate) records: Vec<ChangeRecord>,
     /// The current revision.
     pub(crate) revision: i64,
     /// The compacted revision, or -1.
@@ -50,13 +50,13 @@ pub(crate) struct StoredRow {
     value: Bytes,
 }
 
-impl Model {
-    pub(crate) fn new() -> Model {
-        Model { records: Vec::new(), revision: 1, compact_revision: -1 }
+impl StoreModel {
+    pub(crate) fn new() -> StoreModel {
+        StoreModel { records: Vec::new(), revision: 1, compact_revision: -1 }
     }
 
     /// Returns the keys that existed at main revision `revision`.
-    pub(crate) fn state_at(&self, revision: i64) -> BTreeMap<Bytes, &Record> {
+    pub(crate) fn state_at(&self, revision: i64) -> BTreeMap<Bytes, &ChangeRecord> {
         let mut state = BTreeMap::new();
         for record in self.records.iter().filter(|record| record.revision.main <= revision) {
             if record.deleted {
@@ -68,7 +68,7 @@ impl Model {
         state
     }
 
-    pub(crate) fn live_keys(&self) -> BTreeMap<Bytes, &Record> {
+    pub(crate) fn live_keys(&self) -> BTreeMap<Bytes, &ChangeRecord> {
         self.state_at(i64::MAX)
     }
 
@@ -77,7 +77,7 @@ impl Model {
         if query.revision <= 0 { self.revision } else { query.revision }
     }
 
-    /// Executes a query (semantics 2).
+    /// Returns the expected response to a range request, following semantics 2.
     pub(crate) fn range(&self, query: &pb::RangeRequest) -> Result<ExpectedRange, ModelError> {
         let read_revision = self.read_revision(query);
         if query.revision > self.revision {
@@ -136,7 +136,7 @@ impl Model {
         };
         let mut kept_revisions = revisions_kept_at(last_revision);
         if kept_revisions.is_empty() {
-            // etcd hashes every row in this case, i.e. the rows that the last compaction kept.
+            // If no key exists, etcd hashes every row that the last compaction kept.
             kept_revisions = revisions_kept_at(self.compact_revision);
         }
 
@@ -160,7 +160,7 @@ impl Model {
             newest_revisions.insert(&record.kv.key, record.revision);
         }
 
-        let is_kept = |record: &&Record| {
+        let is_kept = |record: &&ChangeRecord| {
             let revision = record.revision;
             if record.deleted {
                 revision.main >= self.compact_revision

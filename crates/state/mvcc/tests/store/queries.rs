@@ -8,7 +8,7 @@ use mainstay_env_sim::SimRng;
 use mainstay_mvcc::{MvccError, View};
 use mainstay_proto::{Message as _, etcdserverpb as pb, mvccpb::KeyValue};
 
-use crate::model::{Model, ModelError, Record, strip_value};
+use crate::model::{ChangeRecord, ModelError, StoreModel, strip_value};
 
 /// Returns one of sixty keys: long ones with common prefixes, binary ones, and short text ones with
 /// or without a trailing null byte.
@@ -40,7 +40,7 @@ pub(crate) fn all_keys_request() -> pb::RangeRequest {
     pb::RangeRequest { key: null_key.clone(), range_end: null_key, ..Default::default() }
 }
 
-pub(crate) fn random_request(rng: &mut SimRng, model: &Model) -> pb::RangeRequest {
+pub(crate) fn random_request(rng: &mut SimRng, model: &StoreModel) -> pb::RangeRequest {
     let (key, range_end) = random_range(rng);
     let current_revision = model.revision as u64;
     let random_bound =
@@ -74,7 +74,7 @@ pub(crate) fn random_request(rng: &mut SimRng, model: &Model) -> pb::RangeReques
 fn sort_key(
     query: &pb::RangeRequest,
     kv: &KeyValue,
-    state: &BTreeMap<Bytes, &Record>,
+    state: &BTreeMap<Bytes, &ChangeRecord>,
 ) -> (i64, Bytes) {
     match query.sort_target {
         1 => (kv.version, Bytes::new()),
@@ -87,7 +87,7 @@ fn sort_key(
 
 pub(crate) fn assert_range_matches_model(
     view: &View,
-    model: &Model,
+    model: &StoreModel,
     query: &pb::RangeRequest,
     context: &str,
 ) {

@@ -12,19 +12,19 @@ use mainstay_proto::{Message as _, mvccpb::KeyValue};
 use mainstay_testing::gate_or_soak;
 use mainstay_types::{KeyRange, LeaseId, Revision};
 
-use crate::model::{Model, Record, commit_and_read_rows};
+use crate::model::{ChangeRecord, StoreModel, commit_and_read_rows};
 use crate::queries::{
     all_keys_request, assert_range_matches_model, random_key, random_range, random_request,
 };
-use crate::support::{new_batch, new_disk, try_load};
+use crate::support::{new_batch, new_disk, try_load_store};
 
 /// A store and a model that receive the same random operations.
-struct RandomRun {
+struct StoreSimulation {
     disk: SimDisk,
     rng: SimRng,
     backend: Backend,
     store: MvccStore,
-    model: Model,
+    model: StoreModel,
     /// The index of the last entry.
     index: u64,
     /// Older views with their full content.
@@ -35,16 +35,16 @@ struct RandomRun {
     context: String,
 }
 
-impl RandomRun {
-    fn new(seed: u64) -> RandomRun {
+impl StoreSimulation {
+    fn new(seed: u64) -> StoreSimulation {
         let disk = new_disk(seed);
-        let (backend, loaded_store) = try_load(&disk).unwrap();
-        RandomRun {
+        let (backend, loaded_store) = try_load_store(&disk).unwrap();
+        StoreSimulation {
             disk,
             rng: SimRng::new(seed),
             backend,
             store: loaded_store.store,
-            model: Model::new(),
+            model: StoreModel::new(),
             index: 0,
             pinned_views: Vec::new(),
             compaction_checks: 0,
@@ -75,7 +75,7 @@ impl RandomRun {
     }
 
     fn write_random_txn(&mut self, batch: &mut Batch) {
-        let RandomRun { rng, store, model, context, .. } = self;
+        let StoreSimulation { rng, store, model, context, .. } = self;
         let mut model_txn = ModelTxn {
             main: model.revision + 1,
             live_keys: clone_kvs(model.live_keys()),
@@ -110,15 +110,23 @@ impl RandomRun {
     }
 
     fn compact_at_random_revision(&mut self, batch: &mut Batch) {
-        let Model { revision, compact_revision, .. } = self.model;
-        let target = self.rng.below(revision as u64 + 3) as i64 - 1;
-        match self.store.compact(target, batch) {
+        let StoreModel { revision, compact_revision, .. } = self.model;
+        let target_revision = self.rng.below(revision as u64 + 3) as i64 - 1;
+        match self.store.compact(target_revision, batch) {
             Ok(()) => {
-                assert!(target > compact_revision && target <= revision, "{}", self.context);
-                self.model.compact_revision = target;
+                assert!(
+                    target_revision > compact_revision && target_revision <= revision,
+                    "{}",
+                    self.context
+                );
+                self.model.compact_revision = target_revision;
             }
-            Err(MvccError::Compacted) => assert!(target <= compact_revision, "{}", self.context),
-            Err(MvccError::FutureRevision) => assert!(target > revision, "{}", self.context),
+            Err(MvccError::Compacted) => {
+                assert!(target_revision <= compact_revision, "{}", self.context)
+            }
+            Err(MvccError::FutureRevision) => {
+                assert!(target_revision > revision, "{}", self.context)
+            }
             Err(error) => panic!("{}: {error}", self.context),
         }
     }
@@ -130,11 +138,11 @@ impl RandomRun {
         // The old store must be dropped before the file can be locked again, so replace it
         // with a placeholder first.
         let scratch_disk = new_disk(0);
-        let (placeholder_backend, placeholder) = try_load(&scratch_disk).unwrap();
+        let (placeholder_backend, placeholder) = try_load_store(&scratch_disk).unwrap();
         self.backend = placeholder_backend;
         self.store = placeholder.store;
 
-        let (backend, loaded_store) = try_load(&self.disk).unwrap();
+        let (backend, loaded_store) = try_load_store(&self.disk).unwrap();
         self.backend = backend;
         self.store = loaded_store.store;
 
@@ -159,7 +167,7 @@ impl RandomRun {
     /// Queries a new view, and sometimes the older ones and the rows in the file.
     fn check_reads(&mut self) {
         let view = self.store.view();
-        let Model { revision, compact_revision, .. } = self.model;
+        let StoreModel { revision, compact_revision, .. } = self.model;
         assert_eq!(view.revision(), revision, "{}", self.context);
         assert_eq!(view.compact_revision(), compact_revision, "{}", self.context);
         assert_eq!(view.len(), self.model.live_keys().len(), "{}", self.context);
@@ -204,23 +212,28 @@ impl RandomRun {
 
     fn check_hashes(&mut self) {
         let rows = commit_and_read_rows(&self.backend);
-        let Model { revision, compact_revision, .. } = self.model;
+        let StoreModel { revision, compact_revision, .. } = self.model;
         let random_revision = self.rng.below(revision as u64 + 1) as i64;
-        for target in [0, compact_revision.max(0), revision, random_revision] {
-            let result = self.store.view().hash_kv(target);
-            if target > 0 && target < compact_revision {
+        for target_revision in [0, compact_revision.max(0), revision, random_revision] {
+            let result = self.store.view().hash_kv(target_revision);
+            if target_revision > 0 && target_revision < compact_revision {
                 assert!(matches!(result, Err(MvccError::Compacted)), "{}", self.context);
                 continue;
             }
-            let expected_hash = self.model.hash(&rows, target);
-            assert_eq!(result.unwrap().hash, expected_hash, "{}: hash at {target}", self.context);
+            let expected_hash = self.model.hash(&rows, target_revision);
+            assert_eq!(
+                result.unwrap().hash,
+                expected_hash,
+                "{}: hash at {target_revision}",
+                self.context
+            );
         }
     }
 
-    /// Reads the events of a random range in small slices, starting at a random revision. The
+    /// Reads the events of a random range a few at a time, starting at a random revision. The
     /// compacted revision itself is not compared, because only some of its events are kept.
     fn check_history(&mut self, view: &View) {
-        let Model { revision, compact_revision, .. } = self.model;
+        let StoreModel { revision, compact_revision, .. } = self.model;
         let oldest_revision = compact_revision.max(1);
         let start_revision =
             oldest_revision + self.rng.below((revision - oldest_revision + 1) as u64) as i64;
@@ -231,26 +244,28 @@ impl RandomRun {
         let mut next_revision = start_revision;
         while next_revision <= revision {
             let revisions_max = 1 + self.rng.below(3) as usize;
-            let slice = view.history(&range, next_revision, revisions_max, 1 << 20).unwrap();
-            assert!(slice.next_revision > next_revision, "{}", self.context);
-            next_revision = slice.next_revision;
-            let events = slice.events.iter().filter(|event| event.revision.main > compact_revision);
+            let history = view.history(&range, next_revision, revisions_max, 1 << 20).unwrap();
+            assert!(history.next_revision > next_revision, "{}", self.context);
+            next_revision = history.next_revision;
+            let events =
+                history.events.iter().filter(|event| event.revision.main > compact_revision);
             actual_events
                 .extend(events.map(|event| (event.revision, event.deleted, event.key.clone())));
         }
 
-        let is_expected = |record: &&Record| {
+        let is_expected = |record: &&ChangeRecord| {
             let main = record.revision.main;
             main >= start_revision && main > compact_revision && range.contains(&record.kv.key)
         };
-        let to_event = |record: &Record| (record.revision, record.deleted, record.kv.key.clone());
+        let to_event =
+            |record: &ChangeRecord| (record.revision, record.deleted, record.kv.key.clone());
         let expected_events: Vec<_> =
             self.model.records.iter().filter(is_expected).map(to_event).collect();
         assert_eq!(actual_events, expected_events, "{}", self.context);
     }
 }
 
-fn clone_kvs(live_keys: BTreeMap<Bytes, &Record>) -> BTreeMap<Bytes, KeyValue> {
+fn clone_kvs(live_keys: BTreeMap<Bytes, &ChangeRecord>) -> BTreeMap<Bytes, KeyValue> {
     live_keys.into_iter().map(|(key, record)| (key, record.kv.clone())).collect()
 }
 
@@ -258,13 +273,13 @@ fn clone_kvs(live_keys: BTreeMap<Bytes, &Record>) -> BTreeMap<Bytes, KeyValue> {
 struct ModelTxn {
     main: i64,
     live_keys: BTreeMap<Bytes, KeyValue>,
-    records: Vec<Record>,
+    records: Vec<ChangeRecord>,
 }
 
 impl ModelTxn {
     fn push_record(&mut self, deleted: bool, kv: KeyValue) {
         let revision = Revision::new(self.main, self.records.len() as i64);
-        self.records.push(Record { revision, deleted, kv });
+        self.records.push(ChangeRecord { revision, deleted, kv });
     }
 
     fn delete(&mut self, store_txn: &mut WriteTxn<'_>, range: &KeyRange, context: &str) {
@@ -308,12 +323,12 @@ impl ModelTxn {
 fn store_matches_model_under_random_operations() {
     let mut compaction_checks = 0;
     for seed in 0..gate_or_soak(15, 60) {
-        let mut run = RandomRun::new(seed);
+        let mut simulation = StoreSimulation::new(seed);
         for step in 0..300 {
-            run.context = format!("seed {seed} step {step}");
-            run.step();
+            simulation.context = format!("seed {seed} step {step}");
+            simulation.step();
         }
-        compaction_checks += run.compaction_checks;
+        compaction_checks += simulation.compaction_checks;
     }
     assert!(
         compaction_checks > gate_or_soak(60, 300),

@@ -19,7 +19,7 @@ pub(crate) fn new_disk(seed: u64) -> SimDisk {
     disk
 }
 
-pub(crate) fn try_load(disk: &SimDisk) -> anyhow::Result<(Backend, LoadedStore)> {
+pub(crate) fn try_load_store(disk: &SimDisk) -> anyhow::Result<(Backend, LoadedStore)> {
     let mut loader = StoreLoader::default();
     let disk = Arc::new(disk.clone());
     let backend = Backend::open(
@@ -35,7 +35,7 @@ pub(crate) fn try_load(disk: &SimDisk) -> anyhow::Result<(Backend, LoadedStore)>
 }
 
 pub(crate) fn open_store(disk: &SimDisk) -> (Backend, MvccStore) {
-    let (backend, loaded_store) = try_load(disk).unwrap();
+    let (backend, loaded_store) = try_load_store(disk).unwrap();
     (backend, loaded_store.store)
 }
 
