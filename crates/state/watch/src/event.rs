@@ -8,7 +8,7 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 pub enum EventKind {
     /// The key was written.
     Put,
-    /// The key was deleted, by a request or with its lease.
+    /// The key was deleted, either by a request or because its lease was revoked.
     Delete,
 }
 
@@ -50,7 +50,7 @@ impl WatchEvent {
 
     /// Whether the event created the key: a put whose create and mod revision are equal.
     pub fn is_create(&self) -> bool {
-        self.kind == EventKind::Put && is_creation(&self.kv).unwrap_or(false)
+        self.kind == EventKind::Put && has_equal_create_and_mod_revision(&self.kv).unwrap_or(false)
     }
 
     /// Encodes the event as field 11 (`events`) of a `WatchResponse`: tag, length, `mvccpb.Event`.
@@ -79,12 +79,12 @@ impl WatchEvent {
     }
 }
 
-/// The tag of field 11, length-delimited.
+/// The protobuf tag of `WatchResponse.events`: field 11, length-delimited.
 const EVENTS_TAG: u8 = 11 << 3 | 2;
 
 /// Whether create and mod revision of an encoded `KeyValue` are equal; `None` when the encoding is
 /// not canonical.
-fn is_creation(mut kv: &[u8]) -> Option<bool> {
+fn has_equal_create_and_mod_revision(mut kv: &[u8]) -> Option<bool> {
     // Skip field 1 (`key`).
     if kv.first() == Some(&0x0a) {
         kv = &kv[1..];
@@ -100,12 +100,13 @@ fn is_creation(mut kv: &[u8]) -> Option<bool> {
             *revision = decode_varint(&mut kv).ok()?;
         }
     }
-    Some(revisions[0] == revisions[1])
+    let [create_revision, mod_revision] = revisions;
+    Some(create_revision == mod_revision)
 }
 
 /// A batch that caches its encoded events, with and without previous values, for all watchers.
 #[derive(Debug)]
-pub(crate) struct SharedBatch {
+pub(crate) struct SharedEventBatch {
     pub(crate) batch: std::sync::Arc<EventBatch>,
     /// Whether the events already carry every previous value that exists. Otherwise a missing
     /// one must be read on demand.
@@ -122,11 +123,11 @@ pub type PrevKvError = Box<dyn std::error::Error + Send + Sync>;
 /// A callback that reads the encoded `KeyValue` of a key at a revision.
 pub(crate) type PrevKvReader<'p> = dyn FnMut(&[u8], i64) -> Result<Option<Bytes>, PrevKvError> + 'p;
 
-impl SharedBatch {
+impl SharedEventBatch {
     /// Wraps a newly published batch, whose previous values are read on demand.
-    pub(crate) fn from_published(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
+    pub(crate) fn from_published(batch: std::sync::Arc<EventBatch>) -> SharedEventBatch {
         let bytes = batch.memory_bytes();
-        SharedBatch {
+        SharedEventBatch {
             batch,
             has_all_prev_kvs: false,
             encoded_without_prev: Vec::new(),
@@ -141,19 +142,22 @@ impl SharedBatch {
     }
 
     /// Wraps a batch that was read from history, including its previous values.
-    pub(crate) fn from_history(batch: std::sync::Arc<EventBatch>) -> SharedBatch {
-        SharedBatch { has_all_prev_kvs: true, ..SharedBatch::from_published(batch) }
+    pub(crate) fn from_history(batch: std::sync::Arc<EventBatch>) -> SharedEventBatch {
+        SharedEventBatch { has_all_prev_kvs: true, ..SharedEventBatch::from_published(batch) }
     }
 
     /// Returns the encoding of an event, which is computed on first use.
     pub(crate) fn encode_event(
         &mut self,
         event_index: usize,
-        with_prev: bool,
+        needs_prev_kv: bool,
         read_prev_kv: &mut PrevKvReader<'_>,
     ) -> Result<Bytes, PrevKvError> {
-        let cache =
-            if with_prev { &mut self.encoded_with_prev } else { &mut self.encoded_without_prev };
+        let cache = if needs_prev_kv {
+            &mut self.encoded_with_prev
+        } else {
+            &mut self.encoded_without_prev
+        };
         if cache.is_empty() {
             cache.resize(self.batch.events.len(), None);
         }
@@ -162,7 +166,7 @@ impl SharedBatch {
         }
 
         let event = &self.batch.events[event_index];
-        let prev_kv = if !with_prev || event.is_create() {
+        let prev_kv = if !needs_prev_kv || event.is_create() {
             None
         } else if event.prev_kv.is_some() || self.has_all_prev_kvs {
             event.prev_kv.clone()

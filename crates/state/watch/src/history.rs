@@ -1,5 +1,7 @@
-//! Catch-up of lagging watchers in bounded slices. Watchers that need about the same revisions
-//! share a slice. Slices come from the recent batches, or from a history read outside the hub.
+//! Brings lagging watchers up to date, one bounded *chunk* of past revisions at a time.
+//!
+//! Watchers that need about the same revisions share a chunk. A chunk comes from the recent batches
+//! in memory if possible. Otherwise the hub asks its host to read the chunk from the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,8 +12,8 @@ use mainstay_types::limits::{
 };
 use mainstay_types::{KeyRange, RangeEnd};
 
-use crate::event::{EventBatch, SharedBatch};
-use crate::hub::{SelectionCache, WatchHost, WatchHub, WatcherPhase};
+use crate::event::{EventBatch, SharedEventBatch};
+use crate::hub::{EncodedEventCache, WatchHost, WatchHub, WatcherPhase};
 use crate::index::WatcherIndex;
 use crate::response::WatchResponseBody;
 
@@ -19,10 +21,10 @@ use crate::response::WatchResponseBody;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryReadId(pub(crate) u64);
 
-/// A request for a slice of history, to be read from the newest view.
+/// A request for a chunk of history, to be read from the newest view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryRead {
-    /// The id to pass to [`WatchHub::history_done`].
+    /// The id to pass to [`WatchHub::complete_history_read`].
     pub id: HistoryReadId,
     /// The keys to read.
     pub range: KeyRange,
@@ -32,13 +34,14 @@ pub struct HistoryRead {
     pub start_revision: i64,
     /// Maximum number of distinct revisions.
     pub revisions_max: usize,
-    /// The slice ends with the revision at which its `KeyValue`s, including previous values,
+    /// The chunk ends with the revision at which its `KeyValue`s, including previous values,
     /// reach this many bytes.
     pub bytes_max: usize,
 }
 
 /// The result of a [`HistoryRead`].
 #[derive(Clone, Debug)]
+// RENAME HistorySlice=HistoryChunk
 pub struct HistorySlice {
     /// The batches that have events in the range, in revision order. Each contains all of its
     /// revision's events in the range.
@@ -58,15 +61,21 @@ pub enum HistoryError {
     /// The disk failed. The watchers are canceled with this reason.
     Failed(String),
 }
+/// A watcher that is waiting for a history read.
+struct WaitingWatcher {
+    slot: u32,
+    /// The watcher's serial number, which reveals whether the slot has been reused since.
+    serial: u64,
+}
 
 /// The hub's bookkeeping for bringing lagging watchers up to date.
 #[derive(Default)]
 pub(crate) struct CatchUpState {
-    /// The watchers (slot and serial) for which each read was started.
-    pending_reads: BTreeMap<HistoryReadId, Vec<(u32, u64)>>,
+    /// The watchers for which each read was started.
+    pending_reads: BTreeMap<HistoryReadId, Vec<WaitingWatcher>>,
     /// The revision at which the search for lagging watchers resumes, so that they are served
     /// round-robin.
-    cursor: i64,
+    round_robin_revision: i64,
 }
 
 impl WatchHub {
@@ -75,19 +84,19 @@ impl WatchHub {
         self.process_ready_progress_requests(host);
 
         let Some(start_revision) = self.choose_start_revision() else { return false };
-        let slots = self.take_unsynced(start_revision);
+        let slots = self.take_unsynced_watchers(start_revision);
         if slots.is_empty() {
             return true;
         }
 
         if self
-            .recent
+            .recent_batches
             .oldest_revision()
             .is_some_and(|oldest_revision| oldest_revision <= start_revision)
         {
-            self.deliver_recent_slice(start_revision, &slots, host);
+            self.deliver_recent_chunk(start_revision, &slots, host);
         } else {
-            self.start_read(start_revision, &slots, host);
+            self.start_shared_history_read(start_revision, &slots, host);
         }
         true
     }
@@ -106,22 +115,22 @@ impl WatchHub {
             self.catch_up.pending_reads.remove(&id).expect("each read completes only once");
         let slots: Vec<u32> = waiters
             .iter()
-            .filter(|&&(slot, serial)| self.is_awaiting_read(slot, serial))
-            .map(|&(slot, _)| slot)
+            .filter(|waiter| self.is_awaiting_read(waiter.slot, waiter.serial))
+            .map(|waiter| waiter.slot)
             .collect();
 
         match result {
-            Ok(slice) => {
-                let HistorySlice { batches, next_revision, view_revision: at_revision } = slice;
-                let mut batches: Vec<SharedBatch> =
-                    batches.into_iter().map(SharedBatch::from_history).collect();
-                self.deliver_slice(&slots, &mut batches, next_revision, at_revision, host);
+            Ok(chunk) => {
+                let HistorySlice { batches, next_revision, view_revision } = chunk;
+                let mut batches: Vec<SharedEventBatch> =
+                    batches.into_iter().map(SharedEventBatch::from_history).collect();
+                self.deliver_chunk(&slots, &mut batches, next_revision, view_revision, host);
             }
             Err(HistoryError::Compacted(revision)) => {
                 self.on_compaction(revision, host);
                 for slot in slots {
                     if self.watcher(slot).phase == WatcherPhase::CatchingUp {
-                        self.assign_phase(slot, host);
+                        self.assign_watcher_phase(slot, host);
                     }
                 }
             }
@@ -133,29 +142,30 @@ impl WatchHub {
             }
         }
 
-        self.trim_recent();
-        // Respond now: the next batch may follow a gap, which makes the watchers lag again.
+        self.clear_recent_batches_if_unused();
+        // Respond to progress requests while the watchers are synced. If the next published batch
+        // skips revisions, they will lag again.
         self.process_ready_progress_requests(host);
     }
 
-    /// Returns the first revision of the next slice, which is the revision needed by the next
+    /// Returns the first revision of the next chunk, which is the revision needed by the next
     /// lagging watcher that can be served now.
     fn choose_start_revision(&self) -> Option<i64> {
-        // At the limit of pending reads, only the recent batches are available.
+        // If no further history read may start, serve only watchers whose revisions are in memory.
         let min_revision = if self.catch_up.pending_reads.len() < WATCH_HISTORY_READS_MAX {
             i64::MIN
         } else {
-            self.recent.oldest_revision()?
+            self.recent_batches.oldest_revision()?
         };
         let find_watcher_from = |revision: i64| self.unsynced.range((revision, 0)..).next();
-        find_watcher_from(min_revision.max(self.catch_up.cursor))
+        find_watcher_from(min_revision.max(self.catch_up.round_robin_revision))
             .or_else(|| find_watcher_from(min_revision))
             .map(|&(next_revision, _)| next_revision)
     }
 
-    /// Dequeues the unsynced watchers that a slice from `start_revision` can serve, and returns
+    /// Dequeues the unsynced watchers that a chunk from `start_revision` can serve, and returns
     /// their slots. Watchers on paused streams are blocked instead.
-    fn take_unsynced(&mut self, start_revision: i64) -> Vec<u32> {
+    fn take_unsynced_watchers(&mut self, start_revision: i64) -> Vec<u32> {
         let end_revision = start_revision.saturating_add(WATCH_CATCHUP_REVISIONS_MAX as i64);
         let candidates: Vec<(i64, u32)> = self
             .unsynced
@@ -166,8 +176,8 @@ impl WatchHub {
 
         let mut slots = Vec::with_capacity(candidates.len());
         for (next_revision, slot) in candidates {
-            self.catch_up.cursor = next_revision;
-            self.detach(slot);
+            self.catch_up.round_robin_revision = next_revision;
+            self.detach_watcher(slot);
             if self.streams[&self.watcher(slot).stream].is_paused {
                 self.block_watcher(slot);
             } else {
@@ -177,8 +187,8 @@ impl WatchHub {
         slots
     }
 
-    /// Serves watchers with one slice of the recent batches.
-    fn deliver_recent_slice(
+    /// Serves watchers with one chunk of the recent batches.
+    fn deliver_recent_chunk(
         &mut self,
         start_revision: i64,
         slots: &[u32],
@@ -189,22 +199,27 @@ impl WatchHub {
             prev_kv_watchers.add(&self.watcher(slot).range, slot);
         }
 
-        let mut recent_batches = std::mem::take(&mut self.recent);
-        recent_batches.with_slice(
+        let mut recent_batches = std::mem::take(&mut self.recent_batches);
+        recent_batches.with_chunk(
             start_revision,
             host,
             |shared_batch, host| read_prev_kvs(shared_batch, &mut prev_kv_watchers, host),
-            |slice, host| {
-                let next_revision = start_revision + slice.len() as i64;
-                self.deliver_slice(slots, slice, next_revision, self.revision, host);
+            |chunk, host| {
+                let next_revision = start_revision + chunk.len() as i64;
+                self.deliver_chunk(slots, chunk, next_revision, self.revision, host);
             },
         );
-        self.recent = recent_batches;
-        self.trim_recent();
+        self.recent_batches = recent_batches;
+        self.clear_recent_batches_if_unused();
     }
 
     /// Starts one history read that covers the ranges of all watchers in `slots`.
-    fn start_read(&mut self, start_revision: i64, slots: &[u32], host: &mut dyn WatchHost) {
+    fn start_shared_history_read(
+        &mut self,
+        start_revision: i64,
+        slots: &[u32],
+        host: &mut dyn WatchHost,
+    ) {
         let id = self.new_read_id();
         let watchers = slots.iter().map(|&slot| self.watcher(slot));
         let range = covering_range(watchers.clone().map(|watcher| &watcher.range))
@@ -213,7 +228,10 @@ impl WatchHub {
             watchers.filter(|watcher| watcher.prev_kv).map(|watcher| &watcher.range),
         );
 
-        let waiters = slots.iter().map(|&slot| (slot, self.watcher(slot).serial)).collect();
+        let waiters = slots
+            .iter()
+            .map(|&slot| WaitingWatcher { slot, serial: self.watcher(slot).serial })
+            .collect();
         self.catch_up.pending_reads.insert(id, waiters);
         host.start_history_read(HistoryRead {
             id,
@@ -227,10 +245,10 @@ impl WatchHub {
 
     /// Sends watchers the events of `batches` that they have not received, and updates their phase.
     /// `batches` must contain every relevant event before revision `next_revision`.
-    fn deliver_slice(
+    fn deliver_chunk(
         &mut self,
         slots: &[u32],
-        batches: &mut [SharedBatch],
+        batches: &mut [SharedEventBatch],
         next_revision: i64,
         header_revision: i64,
         host: &mut dyn WatchHost,
@@ -248,45 +266,49 @@ impl WatchHub {
         for (batch_index, shared_batch) in batches.iter().enumerate() {
             for (event_index, event) in shared_batch.batch.events.iter().enumerate() {
                 index.for_each_matching_group(&event.key, |group_id, group| {
-                    if group.hits.is_empty() {
+                    if group.matching_events.is_empty() {
                         matched_groups.push(group_id);
                     }
-                    group.hits.push(batch_index as u32, event_index as u32);
+                    group.matching_events.push(batch_index as u32, event_index as u32);
                 });
             }
         }
 
         for group_id in matched_groups {
             let group = index.group_mut(group_id);
-            let mut selection_cache = SelectionCache::default();
+            let mut event_cache = EncodedEventCache::default();
             for &slot in &group.slots {
                 let selection = self.watcher(slot).selection(self.watcher(slot).next_revision);
-                let events =
-                    match selection_cache.get_or_encode(selection, &group.hits, batches, host) {
-                        Ok(Some(events)) => events,
-                        Ok(None) => continue,
-                        Err(error) => {
-                            self.cancel_watcher(
-                                slot,
-                                self.store_revision,
-                                WatchResponseBody::Failed(error.to_string().into()),
-                                host,
-                            );
-                            continue;
-                        }
-                    };
+                let events = match event_cache.get_or_encode(
+                    selection,
+                    &group.matching_events,
+                    batches,
+                    host,
+                ) {
+                    Ok(Some(events)) => events,
+                    Ok(None) => continue,
+                    Err(error) => {
+                        self.cancel_watcher(
+                            slot,
+                            self.store_revision,
+                            WatchResponseBody::Failed(error.to_string().into()),
+                            host,
+                        );
+                        continue;
+                    }
+                };
                 if !self.send_events(slot, header_revision, events, host) {
                     self.block_watcher(slot);
                 }
             }
         }
 
-        // Watchers that were neither blocked nor canceled have now received the whole slice.
+        // Watchers that were neither blocked nor canceled have now received the whole chunk.
         for &slot in slots {
             if self.watcher(slot).phase == WatcherPhase::CatchingUp {
                 let watcher = self.watcher_mut(slot);
                 watcher.next_revision = watcher.next_revision.max(next_revision);
-                self.assign_phase(slot, host);
+                self.assign_watcher_phase(slot, host);
             }
         }
     }
@@ -294,7 +316,7 @@ impl WatchHub {
 
 /// Reads the previous values of the events that concern `watchers`.
 fn read_prev_kvs(
-    shared_batch: &mut SharedBatch,
+    shared_batch: &mut SharedEventBatch,
     watchers: &mut WatcherIndex,
     host: &mut dyn WatchHost,
 ) {
@@ -309,7 +331,7 @@ fn read_prev_kvs(
 
         let mut read_prev_kv = |key: &[u8], revision| host.read_prev_kv(key, revision);
         if shared_batch.encode_event(event_index, true, &mut read_prev_kv).is_err() {
-            // `deliver_slice` hits the same error and cancels the watchers.
+            // `deliver_chunk` hits the same error and cancels the watchers.
             return;
         }
     }

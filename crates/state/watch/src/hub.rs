@@ -1,4 +1,7 @@
-//! The watch hub: streams, watchers, and the progress of each.
+//! The watch hub, which tracks streams and their watchers and publishes events to them.
+//!
+//! All watchers are stored in one vector, and a watcher's index in it is called its *slot*.
+//! Watchers of the same key range form a *group*.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_types::KeyRange;
 
-use crate::event::{EventBatch, EventKind, PrevKvError, SharedBatch};
+use crate::event::{EventBatch, EventKind, PrevKvError, SharedEventBatch};
 use crate::history::{CatchUpState, HistoryRead, HistoryReadId};
-use crate::index::{EventPositions, WatcherIndex};
+use crate::index::{EventPosition, EventPositions, GroupPosition, WatcherIndex};
 use crate::recent::RecentBatches;
 use crate::response::{EncodedEvents, WatchReply, WatchResponseBody};
 
@@ -21,7 +24,7 @@ pub struct WatchStreamId(pub u64);
 /// The hub's interface to the streams' outboxes and to the store.
 pub trait WatchHost {
     /// Queues a response, or returns `false` when the stream's outbox is full. After `false`, the
-    /// caller must call [`WatchHub::outbox_drained`] once there is space.
+    /// caller must call [`WatchHub::on_outbox_drained`] once there is space.
     fn try_send(&mut self, stream: WatchStreamId, response: WatchReply) -> bool;
 
     /// Queues a response even if the outbox is full. Each such response acknowledges a request
@@ -37,7 +40,7 @@ pub trait WatchHost {
     /// message, because an event without its previous value would look like a creation.
     fn read_prev_kv(&mut self, key: &[u8], revision: i64) -> Result<Option<Bytes>, PrevKvError>;
 
-    /// Starts a history read. The caller passes its result to [`WatchHub::history_done`].
+    /// Starts a history read. The caller passes its result to [`WatchHub::complete_history_read`].
     fn start_history_read(&mut self, read: HistoryRead);
 }
 
@@ -111,7 +114,7 @@ pub struct WatcherState {
 pub(crate) enum WatcherPhase {
     /// Receives each batch as it is published. The fields are the watcher's position in the index.
     Synced { group: u32, position: u32 },
-    /// Lagging, and queued for the next slice of history.
+    /// Lagging, and queued for the next chunk of history.
     Unsynced,
     /// Lagging, and waiting for the stream's outbox to drain.
     Blocked,
@@ -130,10 +133,10 @@ pub(crate) struct Watcher {
     pub(crate) prev_kv: bool,
     pub(crate) progress_notify: bool,
     pub(crate) fragment: bool,
-    /// Whether no events were sent since the last scheduled notification.
+    /// Whether no events were sent since the last periodic progress notification was due.
     pub(crate) is_idle: bool,
-    /// The next revision to send. It is not advanced while the watcher is synced, so the hub's
-    /// next revision applies if that is later.
+    /// The next revision to send. This field is not updated while the watcher is synced. A synced
+    /// watcher continues at this revision or at the hub's next one, whichever is later.
     pub(crate) next_revision: i64,
     pub(crate) phase: WatcherPhase,
     /// Distinguishes the watcher from a later one in the same slot.
@@ -167,13 +170,15 @@ pub(crate) struct StreamState {
 /// The revisions that the pending progress requests of a stream are waiting for.
 #[derive(Clone, Copy)]
 pub(crate) struct PendingProgress {
-    /// The next notification is due at this revision. Later requests do not move it.
+    /// The revision at which the oldest request can get its response. Later requests do not raise
+    /// it, so they cannot delay that response.
     pub(crate) oldest_revision: i64,
     /// A notification at this revision or later satisfies all pending requests.
     pub(crate) newest_revision: i64,
 }
 
-/// The selection of events for a watcher. Watchers with equal selections share the encoded events.
+/// The options that determine which events of its range a watcher receives, and in what form.
+/// Watchers with equal options share the encoded events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventSelection {
     start_revision: i64,
@@ -183,7 +188,7 @@ pub(crate) struct EventSelection {
 
 /// Dispatches events to watchers. The crate's documentation lists the guarantees.
 ///
-/// After any other call, the caller must call [`WatchHub::work`] until it returns `false`.
+/// After calling any other method, call [`WatchHub::run_catch_up_step`] until it returns `false`.
 pub struct WatchHub {
     /// The last revision that was published or skipped.
     pub(crate) revision: i64,
@@ -201,15 +206,15 @@ pub struct WatchHub {
     pub(crate) unsynced: BTreeSet<(i64, u32)>,
     /// Number of watchers in `Unsynced`, `Blocked` or `CatchingUp`.
     lagging_count: usize,
-    pub(crate) recent: RecentBatches,
+    pub(crate) recent_batches: RecentBatches,
     pub(crate) catch_up: CatchUpState,
     /// Streams with progress requests, ordered by [`PendingProgress::oldest_revision`].
     pub(crate) progress_queue: BTreeSet<(i64, WatchStreamId)>,
     pub(crate) deadlines: BTreeSet<(Duration, WatchStreamId)>,
     pub(crate) progress_interval: Duration,
     pub(crate) seed: u64,
-    /// Number of random values drawn so far for the jitter of progress intervals.
-    pub(crate) jitter_draws: u64,
+    /// Number of random values generated so far for the jitter of progress intervals.
+    pub(crate) jitter_counter: u64,
     /// Scratch buffer for `publish`, kept to avoid an allocation per batch.
     matched_groups: Vec<u32>,
 }
@@ -228,13 +233,13 @@ impl WatchHub {
             synced: WatcherIndex::default(),
             unsynced: BTreeSet::new(),
             lagging_count: 0,
-            recent: RecentBatches::default(),
+            recent_batches: RecentBatches::default(),
             catch_up: CatchUpState::default(),
             progress_queue: BTreeSet::new(),
             deadlines: BTreeSet::new(),
             progress_interval: config.progress_interval,
             seed: config.seed,
-            jitter_draws: 0,
+            jitter_counter: 0,
             matched_groups: Vec::new(),
         }
     }
@@ -280,9 +285,9 @@ impl WatchHub {
         }))
     }
 
-    /// Reports the newest revision that is visible to readers of the store. The batches up to
-    /// it may not have reached the hub yet. New watchers without a start revision begin after
-    /// it.
+    /// Records the newest revision that is visible to readers of the store, whose events may not
+    /// have been published yet. New watchers without a start revision begin after this revision.
+    // RENAME observe_store=observe_store_revision
     pub fn observe_store(&mut self, revision: i64) {
         self.store_revision = self.store_revision.max(revision);
     }
@@ -322,7 +327,7 @@ impl WatchHub {
             self.remove_watcher(slot);
         }
         self.streams.remove(&stream);
-        self.trim_recent();
+        self.clear_recent_batches_if_unused();
     }
 
     /// Creates or rejects a watcher, and sends the response (semantics 6.1 to 6.4).
@@ -334,7 +339,7 @@ impl WatchHub {
     ) {
         let revision = self.store_revision;
         let Some(stream_state) = self.streams.get_mut(&stream) else { return };
-        let id = match stream_state.choose_id(&request) {
+        let id = match stream_state.choose_watch_id(&request) {
             Ok(id) => id,
             Err(reason) => return host.force_send(stream, WatchReply::refused(revision, reason)),
         };
@@ -379,11 +384,12 @@ impl WatchHub {
                 body: WatchResponseBody::Created,
             },
         );
-        self.assign_phase(slot, host);
+        self.assign_watcher_phase(slot, host);
     }
 
     /// Rejects a create request that failed one of the caller's checks. Sending the response
     /// through the hub keeps it in order with the responses to earlier requests.
+    // RENAME refuse=reject_create_request
     pub fn refuse(
         &mut self,
         stream: WatchStreamId,
@@ -400,8 +406,8 @@ impl WatchHub {
         let Some(stream_state) = self.streams.get(&stream) else { return };
         let Some(&slot) = stream_state.watchers.get(&watch_id) else { return };
         self.remove_watcher(slot);
-        self.trim_recent();
-        self.resume_progress(stream);
+        self.clear_recent_batches_if_unused();
+        self.resume_progress_requests(stream);
 
         let revision = self.store_revision;
         host.force_send(
@@ -412,6 +418,7 @@ impl WatchHub {
 
     /// Cancels a watcher like [`WatchHub::cancel`], but only if its stream had created `ordinal`
     /// watchers before it. A later watcher that reuses the id is not affected.
+    // RENAME revoke=revoke_watcher
     pub fn revoke(
         &mut self,
         stream: WatchStreamId,
@@ -440,21 +447,21 @@ impl WatchHub {
         let mut matched_groups = std::mem::take(&mut self.matched_groups);
         for (event_index, event) in batch.events.iter().enumerate() {
             self.synced.for_each_matching_group(&event.key, |group_id, group| {
-                if group.hits.is_empty() {
+                if group.matching_events.is_empty() {
                     matched_groups.push(group_id);
                 }
-                group.hits.push(0, event_index as u32);
+                group.matching_events.push(0, event_index as u32);
             });
         }
 
-        let mut shared_batch = SharedBatch::from_published(batch);
+        let mut shared_batch = SharedEventBatch::from_published(batch);
         for group in matched_groups.drain(..) {
-            self.fan_out(group, &mut shared_batch, host);
+            self.send_batch_to_group(group, &mut shared_batch, host);
         }
         self.matched_groups = matched_groups;
 
         if self.lagging_count > 0 {
-            self.recent.push(shared_batch);
+            self.recent_batches.push(shared_batch);
         }
         self.process_ready_progress_requests(host);
     }
@@ -470,16 +477,16 @@ impl WatchHub {
         let next_revision = self.revision + 1;
         self.revision = revision;
         self.observe_store(revision);
-        self.recent.clear();
+        self.recent_batches.clear();
 
         for slot in self.occupied_slots() {
             if let WatcherPhase::Synced { .. } = self.watcher(slot).phase
                 && self.watcher(slot).next_revision <= revision
             {
-                self.detach(slot);
+                self.detach_watcher(slot);
                 let watcher = self.watcher_mut(slot);
                 watcher.next_revision = watcher.next_revision.max(next_revision);
-                self.assign_phase(slot, host);
+                self.assign_watcher_phase(slot, host);
             }
         }
         self.process_ready_progress_requests(host);
@@ -496,10 +503,10 @@ impl WatchHub {
                 WatcherPhase::Unsynced | WatcherPhase::Blocked | WatcherPhase::CatchingUp
             );
             if is_lagging && watcher.next_revision < self.compact_revision {
-                self.cancel_compacted(slot, host);
+                self.cancel_compacted_watcher(slot, host);
             }
         }
-        self.trim_recent();
+        self.clear_recent_batches_if_unused();
     }
 
     /// Reports that a stream's outbox has space again after it refused a response.
@@ -512,17 +519,23 @@ impl WatchHub {
             let next_revision = watcher.next_revision;
             self.unsynced.insert((next_revision, slot));
         }
-        self.resume_progress(stream);
+        self.resume_progress_requests(stream);
     }
 
     /// Sends the batch to a group's watchers. A watcher whose outbox is full starts to lag.
-    fn fan_out(&mut self, group_id: u32, shared_batch: &mut SharedBatch, host: &mut dyn WatchHost) {
+    fn send_batch_to_group(
+        &mut self,
+        group_id: u32,
+        shared_batch: &mut SharedEventBatch,
+        host: &mut dyn WatchHost,
+    ) {
         let revision = shared_batch.batch.revision;
-        let mut hits = std::mem::take(&mut self.synced.group_mut(group_id).hits);
-        let mut selection_cache = SelectionCache::default();
+        let mut matching_events =
+            std::mem::take(&mut self.synced.group_mut(group_id).matching_events);
+        let mut event_cache = EncodedEventCache::default();
 
-        // Iterate backwards: removing a watcher moves the group's last one into its
-        // position, and that one must already have been served.
+        // Removing a watcher moves the group's last watcher into its position. Iterate backwards,
+        // so that the moved watcher has already been served and is not skipped.
         for position in (0..self.synced.group_mut(group_id).slots.len()).rev() {
             let slot = self.synced.group_mut(group_id).slots[position];
             if self.watcher(slot).next_revision > revision {
@@ -530,7 +543,8 @@ impl WatchHub {
             }
             let selection = self.watcher(slot).selection(0);
             let batches = std::slice::from_mut(shared_batch);
-            let events = match selection_cache.get_or_encode(selection, &hits, batches, host) {
+            let events = match event_cache.get_or_encode(selection, &matching_events, batches, host)
+            {
                 Ok(Some(events)) => events,
                 Ok(None) => continue,
                 Err(error) => {
@@ -540,14 +554,14 @@ impl WatchHub {
                 }
             };
             if !self.send_events(slot, revision, events, host) {
-                self.detach(slot);
+                self.detach_watcher(slot);
                 self.watcher_mut(slot).next_revision = revision;
-                self.assign_phase(slot, host);
+                self.assign_watcher_phase(slot, host);
             }
         }
 
-        hits.clear();
-        self.synced.group_mut(group_id).hits = hits;
+        matching_events.clear();
+        self.synced.group_mut(group_id).matching_events = matching_events;
     }
 
     /// Queues events for a watcher. Returns `false` if the stream's outbox is full.
@@ -574,23 +588,23 @@ impl WatchHub {
         was_queued
     }
 
-    /// Moves a watcher from [`WatcherPhase::CatchingUp`] to the phase that its next revision
-    /// calls for.
-    pub(crate) fn assign_phase(&mut self, slot: u32, host: &mut dyn WatchHost) {
+    /// Moves a watcher out of [`WatcherPhase::CatchingUp`]. Depending on its next revision and its
+    /// stream's outbox, it becomes synced, unsynced, blocked or canceled.
+    pub(crate) fn assign_watcher_phase(&mut self, slot: u32, host: &mut dyn WatchHost) {
         let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
         debug_assert_eq!(watcher.phase, WatcherPhase::CatchingUp);
         let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
         if watcher.next_revision > self.revision {
-            let (group, position) = self.synced.add(&watcher.range, slot);
+            let GroupPosition { group, position } = self.synced.add(&watcher.range, slot);
             watcher.phase = WatcherPhase::Synced { group, position };
             stream_state.unsynced_watchers -= 1;
             self.lagging_count -= 1;
             if stream_state.unsynced_watchers == 0 {
                 let stream = watcher.stream;
-                self.resume_progress(stream);
+                self.resume_progress_requests(stream);
             }
         } else if watcher.next_revision < self.compact_revision {
-            self.cancel_compacted(slot, host);
+            self.cancel_compacted_watcher(slot, host);
         } else if stream_state.is_paused {
             self.block_watcher(slot);
         } else {
@@ -608,7 +622,7 @@ impl WatchHub {
 
     /// Removes a watcher from the index or queue of its phase, and leaves it in `CatchingUp`.
     /// The phase must not be `Canceled`.
-    pub(crate) fn detach(&mut self, slot: u32) {
+    pub(crate) fn detach_watcher(&mut self, slot: u32) {
         let watcher = self.watchers[slot as usize].as_mut().expect(SLOT_IS_OCCUPIED);
         let stream_state = self.streams.get_mut(&watcher.stream).expect(STREAM_IS_OPEN);
         match std::mem::replace(&mut watcher.phase, WatcherPhase::CatchingUp) {
@@ -630,11 +644,11 @@ impl WatchHub {
         }
     }
 
-    fn cancel_compacted(&mut self, slot: u32, host: &mut dyn WatchHost) {
+    fn cancel_compacted_watcher(&mut self, slot: u32, host: &mut dyn WatchHost) {
         self.cancel_watcher(slot, 0, WatchResponseBody::Compacted(self.compact_revision), host);
     }
 
-    /// Cancels a watcher on the hub's initiative.
+    /// Cancels a watcher without a client request, and sends `body` as the reason.
     pub(crate) fn cancel_watcher(
         &mut self,
         slot: u32,
@@ -642,7 +656,7 @@ impl WatchHub {
         body: WatchResponseBody,
         host: &mut dyn WatchHost,
     ) {
-        self.detach(slot);
+        self.detach_watcher(slot);
         self.lagging_count -= 1;
 
         let watcher = self.watcher_mut(slot);
@@ -657,7 +671,7 @@ impl WatchHub {
     /// Removes a watcher and frees its id.
     fn remove_watcher(&mut self, slot: u32) {
         if self.watcher(slot).phase != WatcherPhase::Canceled {
-            self.detach(slot);
+            self.detach_watcher(slot);
             self.lagging_count -= 1;
         }
 
@@ -670,9 +684,9 @@ impl WatchHub {
     }
 
     /// Drops the recent batches when no watcher lags.
-    pub(crate) fn trim_recent(&mut self) {
+    pub(crate) fn clear_recent_batches_if_unused(&mut self) {
         if self.lagging_count == 0 {
-            self.recent.clear();
+            self.recent_batches.clear();
         }
     }
 
@@ -710,7 +724,7 @@ const STREAM_IS_OPEN: &str = "closing a stream forgets its watchers";
 
 impl StreamState {
     /// Chooses the id of a new watcher, or returns etcd's message for rejecting the request.
-    fn choose_id(&mut self, request: &CreateWatcher) -> Result<i64, &'static str> {
+    fn choose_watch_id(&mut self, request: &CreateWatcher) -> Result<i64, &'static str> {
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
         }
@@ -738,19 +752,20 @@ impl Watcher {
     }
 }
 
-/// The encoded events of one group for each distinct selection.
+/// Caches the encoded events of one watcher group, once for each distinct [`EventSelection`].
 #[derive(Default)]
-pub(crate) struct SelectionCache {
+pub(crate) struct EncodedEventCache {
     entries: Vec<(EventSelection, Option<EncodedEvents>)>,
 }
 
-impl SelectionCache {
-    /// Returns the encoded events among `hits` that match `selection`, or `None` if none do.
+impl EncodedEventCache {
+    /// Returns the encoded events among `matching_events` that match `selection`, or `None` if none
+    /// do.
     pub(crate) fn get_or_encode(
         &mut self,
         selection: EventSelection,
-        hits: &EventPositions,
-        batches: &mut [SharedBatch],
+        matching_events: &EventPositions,
+        batches: &mut [SharedEventBatch],
         host: &mut dyn WatchHost,
     ) -> Result<Option<EncodedEvents>, PrevKvError> {
         if let Some((_, events)) = self.entries.iter().rev().find(|(key, _)| *key == selection) {
@@ -761,7 +776,7 @@ impl SelectionCache {
         self.entries.retain(|(key, _)| key.start_revision == selection.start_revision);
 
         let mut encoded_events = Vec::new();
-        for (batch_index, event_index) in hits.iter() {
+        for EventPosition { batch_index, event_index } in matching_events.iter() {
             let shared_batch = &mut batches[batch_index as usize];
             let is_filtered_out = match shared_batch.batch.events[event_index as usize].kind {
                 EventKind::Put => selection.filters.no_put,

@@ -17,11 +17,27 @@ pub(crate) struct WatcherGroup {
     /// The watchers' slots in the hub, in a deterministic but arbitrary order.
     pub(crate) slots: Vec<u32>,
     /// The events that match the range. Only filled while events are being delivered.
-    pub(crate) hits: EventPositions,
+    pub(crate) matching_events: EventPositions,
 }
 
-/// Positions of events as (batch, event), in order. Consecutive events take one entry, so that a
-/// deletion of a million keys does not need a million entries in each group.
+/// The location of a watcher in a [`WatcherIndex`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct GroupPosition {
+    /// The id of the watcher's group.
+    pub(crate) group: u32,
+    /// The watcher's index in [`WatcherGroup::slots`].
+    pub(crate) position: u32,
+}
+
+/// The location of an event in a list of batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct EventPosition {
+    pub(crate) batch_index: u32,
+    pub(crate) event_index: u32,
+}
+
+/// An ordered list of [`EventPosition`]s. Each entry holds a batch index and a range of consecutive
+/// events, so that a deletion of a million keys does not need a million entries in each group.
 #[derive(Default)]
 pub(crate) struct EventPositions(Vec<(u32, Range<u32>)>);
 
@@ -41,9 +57,11 @@ impl EventPositions {
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = EventPosition> {
         self.0.iter().flat_map(|(batch_index, events)| {
-            events.clone().map(|event_index| (*batch_index, event_index))
+            events
+                .clone()
+                .map(|event_index| EventPosition { batch_index: *batch_index, event_index })
         })
     }
 
@@ -65,7 +83,7 @@ pub(crate) struct WatcherIndex {
 
 impl WatcherIndex {
     /// Adds the watcher in `slot`. Returns its group id and its position in the group.
-    pub(crate) fn add(&mut self, range: &KeyRange, slot: u32) -> (u32, u32) {
+    pub(crate) fn add(&mut self, range: &KeyRange, slot: u32) -> GroupPosition {
         let existing_group = match &range.end {
             RangeEnd::Single => self.keys.get(&range.start).copied(),
             RangeEnd::Before(end) => self.ranges.get(&range.start, &Some(end.clone())),
@@ -75,7 +93,7 @@ impl WatcherIndex {
 
         let slots = &mut self.groups[group_id as usize].slots;
         slots.push(slot);
-        (group_id, slots.len() as u32 - 1)
+        GroupPosition { group: group_id, position: slots.len() as u32 - 1 }
     }
 
     /// Removes the watcher at `position`. Returns the slot of the watcher moved into its place.
@@ -112,7 +130,7 @@ impl WatcherIndex {
         let new_group = WatcherGroup {
             range: range.clone(),
             slots: Vec::new(),
-            hits: EventPositions::default(),
+            matching_events: EventPositions::default(),
         };
         let group_id = match self.free_group_ids.pop() {
             Some(group_id) => {
@@ -138,7 +156,7 @@ impl WatcherIndex {
 
     fn remove_group(&mut self, group_id: u32) {
         let group = &mut self.groups[group_id as usize];
-        // `hits` is kept, because a delivery to the group may be in progress.
+        // `matching_events` is kept, because a delivery to the group may be in progress.
         let range = std::mem::replace(&mut group.range, KeyRange::single(Bytes::new()));
         match range.end {
             RangeEnd::Single => {

@@ -13,7 +13,7 @@ type UpperBound = Option<Bytes>;
 
 const NO_NODE: u32 = u32::MAX;
 
-struct Node {
+struct IntervalNode {
     start: Bytes,
     end: UpperBound,
     /// The largest end in this node's subtree.
@@ -23,19 +23,29 @@ struct Node {
     priority: u64,
     group: u32,
 }
+/// The roots of the two subtrees that result from a split.
+struct SplitRoots {
+    left_id: u32,
+    right_id: u32,
+}
 
 /// A map from distinct key ranges to watcher group ids.
 pub(crate) struct IntervalTree {
-    nodes: Vec<Node>,
+    nodes: Vec<IntervalNode>,
     free_node_ids: Vec<u32>,
     root: u32,
     /// Number of insertions so far, from which the next priority is derived.
-    sequence: u64,
+    insert_count: u64,
 }
 
 impl Default for IntervalTree {
     fn default() -> IntervalTree {
-        IntervalTree { nodes: Vec::new(), free_node_ids: Vec::new(), root: NO_NODE, sequence: 0 }
+        IntervalTree {
+            nodes: Vec::new(),
+            free_node_ids: Vec::new(),
+            root: NO_NODE,
+            insert_count: 0,
+        }
     }
 }
 
@@ -57,10 +67,11 @@ impl IntervalTree {
     /// Inserts a range, which must be new.
     pub(crate) fn insert(&mut self, start: Bytes, end: UpperBound, group: u32) {
         debug_assert!(self.get(&start, &end).is_none(), "a range has one group");
-        self.sequence += 1;
-        let priority = splitmix64(self.sequence);
+        self.insert_count += 1;
+        let priority = splitmix64(self.insert_count);
         let max_end = end.clone();
-        let node = Node { start, end, max_end, left: NO_NODE, right: NO_NODE, priority, group };
+        let node =
+            IntervalNode { start, end, max_end, left: NO_NODE, right: NO_NODE, priority, group };
 
         let new_id = match self.free_node_ids.pop() {
             Some(node_id) => {
@@ -109,7 +120,7 @@ impl IntervalTree {
             return new_id;
         }
         if self.node(new_id).priority > self.node(node_id).priority {
-            let (left_id, right_id) = self.split(node_id, new_id);
+            let SplitRoots { left_id, right_id } = self.split(node_id, new_id);
             let node = self.node_mut(new_id);
             node.left = left_id;
             node.right = right_id;
@@ -137,7 +148,8 @@ impl IntervalTree {
         match compare_range(start, end, self.node(node_id)) {
             Ordering::Equal => {
                 let node = self.node_mut(node_id);
-                // A free slot must not keep a client's buffer in memory.
+                // Clear the keys, so that the unused node does not keep a client's buffer in
+                // memory.
                 node.start = Bytes::new();
                 node.end = None;
                 node.max_end = None;
@@ -158,24 +170,24 @@ impl IntervalTree {
     }
 
     /// Splits a subtree into the parts before and after the node `pivot_id`.
-    fn split(&mut self, node_id: u32, pivot_id: u32) -> (u32, u32) {
+    fn split(&mut self, node_id: u32, pivot_id: u32) -> SplitRoots {
         if node_id == NO_NODE {
-            return (NO_NODE, NO_NODE);
+            return SplitRoots { left_id: NO_NODE, right_id: NO_NODE };
         }
         if self.is_before(pivot_id, node_id) {
-            let (lower_part, upper_part) = self.split(self.node(node_id).left, pivot_id);
-            self.node_mut(node_id).left = upper_part;
+            let SplitRoots { left_id, right_id } = self.split(self.node(node_id).left, pivot_id);
+            self.node_mut(node_id).left = right_id;
             self.update_max_end(node_id);
-            (lower_part, node_id)
+            SplitRoots { left_id, right_id: node_id }
         } else {
-            let (lower_part, upper_part) = self.split(self.node(node_id).right, pivot_id);
-            self.node_mut(node_id).right = lower_part;
+            let SplitRoots { left_id, right_id } = self.split(self.node(node_id).right, pivot_id);
+            self.node_mut(node_id).right = left_id;
             self.update_max_end(node_id);
-            (node_id, upper_part)
+            SplitRoots { left_id: node_id, right_id }
         }
     }
 
-    /// Merges two subtrees. All of `left_id` must be before `right_id`.
+    /// Merges two subtrees. Every range in the left one must sort before those in the right one.
     fn merge(&mut self, left_id: u32, right_id: u32) -> u32 {
         if left_id == NO_NODE || right_id == NO_NODE {
             return if left_id == NO_NODE { right_id } else { left_id };
@@ -215,16 +227,16 @@ impl IntervalTree {
         compare_range(&node.start, &node.end, self.node(other_id)).is_lt()
     }
 
-    fn node(&self, node_id: u32) -> &Node {
+    fn node(&self, node_id: u32) -> &IntervalNode {
         &self.nodes[node_id as usize]
     }
 
-    fn node_mut(&mut self, node_id: u32) -> &mut Node {
+    fn node_mut(&mut self, node_id: u32) -> &mut IntervalNode {
         &mut self.nodes[node_id as usize]
     }
 }
 
-fn compare_range(start: &[u8], end: &UpperBound, node: &Node) -> Ordering {
+fn compare_range(start: &[u8], end: &UpperBound, node: &IntervalNode) -> Ordering {
     start.cmp(node.start.as_ref()).then_with(|| compare_ends(end, &node.end))
 }
 

@@ -1,9 +1,10 @@
 //! Watches: tracks the progress of every watcher, and decides what to send next.
 //!
-//! The [`WatchHub`] tracks all watch streams and their watchers. A *synced* watcher receives each batch
-//! of events as it is published. A lagging watcher receives bounded slices of *history*, read from
-//! a view, until it has caught up. When a stream's outbox is full, its watchers start to lag.
-//! Publishing never waits for them.
+//! The [`WatchHub`] tracks all watch streams and their watchers. A *batch* holds the events of one
+//! revision, and a *synced* watcher receives each batch as it is published. A *lagging* watcher
+//! instead receives past events in bounded *chunks* until it has caught up. Each stream queues its
+//! responses in an *outbox*. When the outbox is full, the stream's watchers start to lag, so
+//! publishing never waits for a slow client.
 //!
 //! Each watcher receives the events of its range from its start revision on: in order, exactly
 //! once, and only complete revisions. A progress notification at revision R means that every event
@@ -23,45 +24,45 @@
 //! use mainstay_types::KeyRange;
 //! use mainstay_watch::*;
 //!
-//! struct Outbox(Vec<Response>);
+//! struct Outbox(Vec<WatchReply>);
 //!
-//! impl Port for Outbox {
-//!     fn try_send(&mut self, _: StreamId, response: Response) -> bool {
+//! impl WatchHost for Outbox {
+//!     fn try_send(&mut self, _: WatchStreamId, response: WatchReply) -> bool {
 //!         self.0.push(response);
 //!         true
 //!     }
 //!     // ...
-//! #   fn push(&mut self, _: StreamId, response: Response) {
+//! #   fn force_send(&mut self, _: WatchStreamId, response: WatchReply) {
 //! #       self.0.push(response);
 //! #   }
-//! #   fn previous(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PreviousError> {
+//! #   fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PrevKvError> {
 //! #       Ok(None)
 //! #   }
-//! #   fn read(&mut self, _: HistoryRead) {}
+//! #   fn start_history_read(&mut self, _: HistoryRead) {}
 //! }
 //!
 //! let progress_interval = Duration::from_secs(600);
-//! let config = Config { revision: 1, compact_revision: 0, progress_interval, seed: 0 };
-//! let mut hub = Hub::new(config);
+//! let config = WatchHubConfig { revision: 1, compact_revision: 0, progress_interval, seed: 0 };
+//! let mut hub = WatchHub::new(config);
 //! let mut outbox = Outbox(Vec::new());
-//! let request = Create {
+//! let request = CreateWatcher {
 //!     range: KeyRange::single("key".into()),
 //!     start_revision: 0,
-//!     filters: Filters::default(),
+//!     filters: WatchFilters::default(),
 //!     prev_kv: false,
 //!     progress_notify: false,
 //!     fragment: false,
 //!     watch_id: 0,
 //! };
-//! hub.open_stream(StreamId(1), Duration::ZERO);
-//! hub.create(StreamId(1), request, &mut outbox);
-//! assert_eq!(outbox.0[0].body, Body::Created);
+//! hub.open_stream(WatchStreamId(1), Duration::ZERO);
+//! hub.create(WatchStreamId(1), request, &mut outbox);
+//! assert_eq!(outbox.0[0].body, WatchResponseBody::Created);
 //!
-//! let event = Event { kind: EventKind::Put, key: "key".into(), kv: Bytes::new(), prev: None };
+//! let event =
+//!     WatchEvent { kind: EventKind::Put, key: "key".into(), kv: Bytes::new(), prev_kv: None };
 //! hub.publish(Arc::new(EventBatch { revision: 2, events: vec![event] }), &mut outbox);
 //! assert_eq!(outbox.0[1].events().len(), 1);
 //! ```
-
 mod event;
 mod history;
 mod hub;

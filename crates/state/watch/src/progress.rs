@@ -22,7 +22,7 @@ impl WatchHub {
         let newest_revision = self.store_revision;
         let oldest_revision =
             stream_state.progress.map_or(newest_revision, |requests| requests.oldest_revision);
-        self.queue_progress(stream, PendingProgress { oldest_revision, newest_revision });
+        self.queue_progress_requests(stream, PendingProgress { oldest_revision, newest_revision });
         self.process_ready_progress_requests(host);
     }
 
@@ -34,14 +34,14 @@ impl WatchHub {
         }
     }
 
-    fn queue_progress(&mut self, stream: WatchStreamId, requests: PendingProgress) {
+    fn queue_progress_requests(&mut self, stream: WatchStreamId, requests: PendingProgress) {
         self.streams.get_mut(&stream).expect(STREAM_IS_OPEN).progress = Some(requests);
         self.progress_queue.insert((requests.oldest_revision, stream));
     }
 
     /// Checks the progress requests of a stream again, after a watcher has caught up or the outbox
     /// has drained.
-    pub(crate) fn resume_progress(&mut self, stream: WatchStreamId) {
+    pub(crate) fn resume_progress_requests(&mut self, stream: WatchStreamId) {
         if let Some(requests) =
             self.streams.get(&stream).and_then(|stream_state| stream_state.progress)
         {
@@ -60,7 +60,8 @@ impl WatchHub {
     }
 
     /// Responds to the progress requests of a stream, drops them, or defers them. Deferred
-    /// requests are either queued for a later revision or wait for [`WatchHub::resume_progress`].
+    /// requests are either queued for a later revision or wait for
+    /// [`WatchHub::resume_progress_requests`].
     fn process_progress_requests(&mut self, stream: WatchStreamId, host: &mut dyn WatchHost) {
         let stream_state = self.streams.get(&stream).expect(STREAM_IS_OPEN);
         let PendingProgress { newest_revision, .. } =
@@ -77,19 +78,22 @@ impl WatchHub {
             return self.drop_progress_requests(stream);
         }
 
-        // A watcher is ahead of the hub if it was created, or read history, while the hub lagged.
+        // A watcher can be ahead of the hub, if it was created or read history while the hub lagged
+        // behind the store. Wait for the hub to catch up, so that progress never goes backwards.
         let watcher_revisions =
             watchers.map(|watcher| watcher.start_revision.max(watcher.next_revision - 1));
         let oldest_revision = watcher_revisions.fold(self.revision, i64::max);
         if oldest_revision > self.revision {
-            return self
-                .queue_progress(stream, PendingProgress { oldest_revision, newest_revision });
+            return self.queue_progress_requests(
+                stream,
+                PendingProgress { oldest_revision, newest_revision },
+            );
         }
 
         if self.send_progress(stream, NO_WATCHER, host) {
             self.drop_progress_requests(stream);
             if newest_revision > self.revision {
-                self.queue_progress(
+                self.queue_progress_requests(
                     stream,
                     PendingProgress { oldest_revision: newest_revision, newest_revision },
                 );
@@ -97,7 +101,8 @@ impl WatchHub {
         }
     }
 
-    /// Sends the scheduled notifications that are due. Call it at [`WatchHub::next_deadline`] or later.
+    /// Sends the periodic progress notifications that are due. Call this at
+    /// [`WatchHub::next_deadline`] or later.
     pub fn tick(&mut self, now: Duration, host: &mut dyn WatchHost) {
         while let Some(&(deadline, stream)) = self.deadlines.first() {
             if deadline > now {
@@ -132,8 +137,8 @@ impl WatchHub {
     /// Returns a stream's interval between notifications: the configured one plus up to a tenth, so
     /// that streams opened together are not notified together.
     pub(crate) fn jittered_progress_interval(&mut self) -> Duration {
-        self.jitter_draws += 1;
-        let random_value = splitmix64(self.seed ^ splitmix64(self.jitter_draws));
+        self.jitter_counter += 1;
+        let random_value = splitmix64(self.seed ^ splitmix64(self.jitter_counter));
         let jitter_max_nanos =
             u64::try_from(self.progress_interval.as_nanos() / 10).unwrap_or(u64::MAX);
         self.progress_interval + Duration::from_nanos(random_value % jitter_max_nanos.max(1))

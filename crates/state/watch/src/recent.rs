@@ -1,4 +1,4 @@
-//! The newest batches, kept only while some watcher lags.
+//! A cache of the most recent event batches, which are kept only while some watcher lags.
 //!
 //! They let a watcher that has almost caught up become synced without another history read, even
 //! if new revisions arrive quickly.
@@ -10,12 +10,12 @@ use mainstay_types::limits::{
     WATCH_RECENT_REVISIONS_MAX,
 };
 
-use crate::event::SharedBatch;
+use crate::event::SharedEventBatch;
 
 /// Batches of consecutive revisions, up to the newest.
 #[derive(Default)]
 pub(crate) struct RecentBatches {
-    batches: VecDeque<SharedBatch>,
+    batches: VecDeque<SharedEventBatch>,
     bytes: usize,
 }
 
@@ -26,7 +26,7 @@ impl RecentBatches {
     }
 
     /// Adds the newest batch, and evicts the oldest ones if a limit is exceeded.
-    pub(crate) fn push(&mut self, shared_batch: SharedBatch) {
+    pub(crate) fn push(&mut self, shared_batch: SharedEventBatch) {
         if let Some(last_batch) = self.batches.back() {
             assert_eq!(
                 last_batch.batch.revision + 1,
@@ -36,11 +36,11 @@ impl RecentBatches {
         }
         self.bytes += shared_batch.memory_bytes();
         self.batches.push_back(shared_batch);
-        self.trim();
+        self.evict_excess_batches();
     }
 
     /// Evicts the oldest batches until the count and size are within their limits.
-    fn trim(&mut self) {
+    fn evict_excess_batches(&mut self) {
         while self.batches.len() > WATCH_RECENT_REVISIONS_MAX || self.bytes > WATCH_RECENT_BYTES_MAX
         {
             let Some(oldest_batch) = self.batches.pop_front() else { break };
@@ -55,35 +55,37 @@ impl RecentBatches {
         }
     }
 
-    /// Passes a bounded slice of batches to `serve`, beginning at `start_revision`, which must
-    /// be available. `prepare` reads a batch's previous values, which count toward the size.
-    pub(crate) fn with_slice<P: ?Sized>(
+    /// Passes a bounded chunk of batches to `serve`, beginning at `start_revision`, which must be
+    /// in the cache. `prepare` is called first for each batch to read its previous values, because
+    /// they count toward the size limit of the chunk.
+    pub(crate) fn with_chunk<Host: ?Sized>(
         &mut self,
         start_revision: i64,
-        host: &mut P,
-        mut prepare: impl FnMut(&mut SharedBatch, &mut P),
-        serve: impl FnOnce(&mut [SharedBatch], &mut P),
+        host: &mut Host,
+        mut prepare: impl FnMut(&mut SharedEventBatch, &mut Host),
+        serve: impl FnOnce(&mut [SharedEventBatch], &mut Host),
     ) {
         let oldest_revision = self.oldest_revision().expect("the start revision is available");
         let first_index = usize::try_from(start_revision - oldest_revision)
             .expect("the start revision is available");
         let batches = &mut self.batches.make_contiguous()[first_index..];
 
-        let mut count = 0;
-        let mut slice_bytes = 0;
+        let mut batch_count = 0;
+        let mut chunk_bytes = 0;
         for shared_batch in batches.iter_mut().take(WATCH_CATCHUP_REVISIONS_MAX) {
             // The callbacks may grow the batch. Its new size is added back below.
             self.bytes -= shared_batch.memory_bytes();
             prepare(shared_batch, host);
-            count += 1;
-            slice_bytes += shared_batch.memory_bytes();
-            if slice_bytes >= WATCH_CATCHUP_BYTES_MAX {
+            batch_count += 1;
+            chunk_bytes += shared_batch.memory_bytes();
+            if chunk_bytes >= WATCH_CATCHUP_BYTES_MAX {
                 break;
             }
         }
 
-        serve(&mut batches[..count], host);
-        self.bytes += batches[..count].iter().map(SharedBatch::memory_bytes).sum::<usize>();
-        self.trim();
+        serve(&mut batches[..batch_count], host);
+        self.bytes +=
+            batches[..batch_count].iter().map(SharedEventBatch::memory_bytes).sum::<usize>();
+        self.evict_excess_batches();
     }
 }

@@ -9,15 +9,16 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::tail::MessageTail;
 
-/// Encoded events, shared by all watchers with the same selection. Each one is a complete `events`
-/// field: tag, length, `mvccpb.Event`.
+/// Encoded events, shared by all watchers with the same range and options. Each one is a complete
+/// `events` field: tag, length, `mvccpb.Event`.
 #[derive(Clone, Debug)]
 pub enum EncodedEvents {
     /// A single event, the most frequent case, without an allocated list.
     One(Bytes),
     /// Several events, in order.
     Many(Arc<[Bytes]>),
-    /// Events whose memory is reserved until the last clone and the last [`MessageTail`] are dropped.
+    /// Events that count against a memory budget until the last clone and the last [`MessageTail`]
+    /// are dropped.
     Reserved(Arc<dyn ReservedEvents>),
 }
 
@@ -175,7 +176,8 @@ impl WatchReply {
     }
 }
 
-/// A `WatchResponse` message: a small head and shared event bytes.
+/// A `WatchResponse` message. Its *head* consists of all fields except the events, and is encoded
+/// for each watcher. Its *tail* consists of the encoded events, which watchers share.
 #[derive(Clone, Copy, Debug)]
 pub struct WatchMessage<'a> {
     response: &'a WatchReply,
@@ -200,8 +202,8 @@ impl<'a> WatchMessage<'a> {
         }
     }
 
-    /// Encodes everything but the events. Their bytes ([`WatchMessage::tail`]) follow the head on the
-    /// wire, and can be sent without a copy.
+    /// Encodes everything but the events. Their bytes ([`WatchMessage::tail`]) follow the head on
+    /// the wire, and can be sent without a copy.
     pub fn encode_head(&self, out: &mut impl BufMut) {
         // Encode into a stack buffer first, because `out` checks its capacity for every byte.
         let mut buffer = [0; 10 * VARINT_FIELD_BYTES_MAX];

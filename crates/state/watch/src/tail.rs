@@ -15,13 +15,14 @@ pub struct MessageTail(TailEvents);
 #[derive(Clone, Debug)]
 enum TailEvents {
     One(Bytes),
-    /// Boxed to keep `MessageTail` small: most messages have one event, and thousands may be queued.
-    Many(Box<EventRun>),
+    /// Boxed to keep `MessageTail` small: most messages have one event, and thousands may be
+    /// queued.
+    Many(Box<EventCursor>),
 }
 
 /// A read cursor over consecutive events of a list.
 #[derive(Clone, Debug)]
-struct EventRun {
+struct EventCursor {
     events: EncodedEvents,
     /// Position of the current event in the list.
     event_index: usize,
@@ -40,7 +41,7 @@ impl MessageTail {
     ) -> MessageTail {
         let remaining_bytes =
             events.as_slice()[first_index..first_index + count].iter().map(Bytes::len).sum();
-        MessageTail(TailEvents::Many(Box::new(EventRun {
+        MessageTail(TailEvents::Many(Box::new(EventCursor {
             events: events.clone(),
             event_index: first_index,
             event_offset: 0,
@@ -66,20 +67,22 @@ impl Buf for MessageTail {
     fn remaining(&self) -> usize {
         match &self.0 {
             TailEvents::One(bytes) => bytes.len(),
-            TailEvents::Many(run) => run.remaining_bytes,
+            TailEvents::Many(cursor) => cursor.remaining_bytes,
         }
     }
 
     fn chunk(&self) -> &[u8] {
         match &self.0 {
             TailEvents::One(bytes) => bytes,
-            TailEvents::Many(run) if run.remaining_bytes == 0 => &[],
-            TailEvents::Many(run) => &run.events.as_slice()[run.event_index][run.event_offset..],
+            TailEvents::Many(cursor) if cursor.remaining_bytes == 0 => &[],
+            TailEvents::Many(cursor) => {
+                &cursor.events.as_slice()[cursor.event_index][cursor.event_offset..]
+            }
         }
     }
 
     fn chunks_vectored<'a>(&'a self, out: &mut [IoSlice<'a>]) -> usize {
-        let TailEvents::Many(run) = &self.0 else {
+        let TailEvents::Many(cursor) = &self.0 else {
             let has_chunk = self.has_remaining() && !out.is_empty();
             if has_chunk {
                 out[0] = IoSlice::new(self.chunk());
@@ -87,10 +90,10 @@ impl Buf for MessageTail {
             return usize::from(has_chunk);
         };
 
-        let mut remaining_bytes = run.remaining_bytes;
-        let mut event_offset = run.event_offset;
+        let mut remaining_bytes = cursor.remaining_bytes;
+        let mut event_offset = cursor.event_offset;
         let mut filled_count = 0;
-        for (event, slot) in run.events.as_slice()[run.event_index..].iter().zip(out) {
+        for (event, slot) in cursor.events.as_slice()[cursor.event_index..].iter().zip(out) {
             if remaining_bytes == 0 {
                 break;
             }
@@ -103,22 +106,23 @@ impl Buf for MessageTail {
     }
 
     fn advance(&mut self, mut count: usize) {
-        let run = match &mut self.0 {
+        let cursor = match &mut self.0 {
             TailEvents::One(bytes) => return bytes.advance(count),
-            TailEvents::Many(run) => run,
+            TailEvents::Many(cursor) => cursor,
         };
-        assert!(count <= run.remaining_bytes, "{count} of {} bytes", run.remaining_bytes);
-        run.remaining_bytes -= count;
+        assert!(count <= cursor.remaining_bytes, "{count} of {} bytes", cursor.remaining_bytes);
+        cursor.remaining_bytes -= count;
 
         while count > 0 {
-            let unread_len = run.events.as_slice()[run.event_index].len() - run.event_offset;
+            let unread_len =
+                cursor.events.as_slice()[cursor.event_index].len() - cursor.event_offset;
             if count < unread_len {
-                run.event_offset += count;
+                cursor.event_offset += count;
                 return;
             }
             count -= unread_len;
-            run.event_index += 1;
-            run.event_offset = 0;
+            cursor.event_index += 1;
+            cursor.event_offset = 0;
         }
     }
 }

@@ -142,7 +142,7 @@ struct Outbox {
     watchers: BTreeMap<i64, ClientWatcher>,
 }
 
-/// A watcher from its client's point of view.
+/// The state that a simulated client tracks for one of its watchers.
 struct ClientWatcher {
     request: CreateWatcher,
     /// The next expected revision; `None` until the created message arrives.
@@ -196,17 +196,17 @@ enum StoreMessage {
 }
 
 /// A hub and its environment, driven by random operations.
-struct RandomRun {
+struct HubSimulation {
     rng: SplitMix64,
     hub: WatchHub,
     host: ModelHost,
-    in_flight: VecDeque<StoreMessage>,
+    in_flight_messages: VecDeque<StoreMessage>,
     now: Duration,
     next_stream_id: u64,
 }
 
-impl RandomRun {
-    fn new(seed: u64) -> RandomRun {
+impl HubSimulation {
+    fn new(seed: u64) -> HubSimulation {
         let mut rng = SplitMix64::new(seed);
         let host = ModelHost {
             store: ModelStore {
@@ -225,23 +225,23 @@ impl RandomRun {
 
         let progress_interval = Duration::from_secs(600);
         let config = WatchHubConfig { revision: 1, compact_revision: 0, progress_interval, seed };
-        RandomRun {
+        HubSimulation {
             rng,
             hub: WatchHub::new(config),
             host,
-            in_flight: VecDeque::new(),
+            in_flight_messages: VecDeque::new(),
             now: Duration::ZERO,
             next_stream_id: 0,
         }
     }
 
-    fn run_step(&mut self) {
+    fn run_random_operation(&mut self) {
         match self.rng.below(24) {
             0..=5 => {
                 let batch = self.host.store.write_random_batch(&mut self.rng);
                 // Sometimes a batch is lost on its way to the hub.
                 if self.rng.below(20) != 0 {
-                    self.in_flight.push_back(StoreMessage::Batch(batch));
+                    self.in_flight_messages.push_back(StoreMessage::Batch(batch));
                 }
             }
             6..=10 => self.deliver_store_message(),
@@ -262,11 +262,11 @@ impl RandomRun {
                 self.now += Duration::from_secs(self.rng.below(700));
                 self.hub.tick(self.now, &mut self.host);
             }
-            _ => self.run_rare_step(),
+            _ => self.run_rare_operation(),
         }
     }
 
-    fn run_rare_step(&mut self) {
+    fn run_rare_operation(&mut self) {
         match self.rng.below(4) {
             0 => {
                 let history_len =
@@ -275,13 +275,13 @@ impl RandomRun {
                     self.host.store.compact_revision + self.rng.below(history_len + 1) as i64;
                 if compact_revision > self.host.store.compact_revision {
                     self.host.store.compact_revision = compact_revision;
-                    self.in_flight.push_back(StoreMessage::Compacted(compact_revision));
+                    self.in_flight_messages.push_back(StoreMessage::Compacted(compact_revision));
                 }
             }
             1 => {
                 // A snapshot was installed, so the pending batches never arrive.
-                self.in_flight.clear();
-                self.skip_to_store();
+                self.in_flight_messages.clear();
+                self.skip_to_store_revision();
             }
             2 if self.next_stream_id < 6 => {
                 let stream = WatchStreamId(self.next_stream_id);
@@ -299,7 +299,7 @@ impl RandomRun {
         }
     }
 
-    fn skip_to_store(&mut self) {
+    fn skip_to_store_revision(&mut self) {
         self.hub.on_compaction(self.host.store.compact_revision, &mut self.host);
         self.hub.skip_to(self.host.store.revision, &mut self.host);
     }
@@ -313,7 +313,7 @@ impl RandomRun {
     }
 
     fn deliver_store_message(&mut self) {
-        match self.in_flight.pop_front() {
+        match self.in_flight_messages.pop_front() {
             Some(StoreMessage::Batch(batch)) => self.hub.publish(batch, &mut self.host),
             Some(StoreMessage::Compacted(revision)) => {
                 self.hub.on_compaction(revision, &mut self.host)
@@ -483,10 +483,10 @@ impl RandomRun {
 
     /// Delivers everything that is pending. After that, no watcher may lack an event.
     fn deliver_all(&mut self) {
-        while !self.in_flight.is_empty() {
+        while !self.in_flight_messages.is_empty() {
             self.deliver_store_message();
         }
-        self.skip_to_store();
+        self.skip_to_store_revision();
 
         for _ in 0..10_000 {
             let mut is_busy = self.hub.run_catch_up_step(&mut self.host);
@@ -606,16 +606,16 @@ fn watchers_receive_exactly_their_events_under_random_operations() {
     let mut progress_count = 0;
     let mut compaction_count = 0;
     for seed in 0..gate_or_soak(400, 1500) {
-        let mut run = RandomRun::new(seed);
+        let mut simulation = HubSimulation::new(seed);
         for _ in 0..3 {
             for _ in 0..200 {
-                run.run_step();
+                simulation.run_random_operation();
             }
-            run.deliver_all();
+            simulation.deliver_all();
         }
-        event_count += run.host.event_count;
-        progress_count += run.host.progress_count;
-        compaction_count += run.host.compaction_count;
+        event_count += simulation.host.event_count;
+        progress_count += simulation.host.progress_count;
+        compaction_count += simulation.host.compaction_count;
     }
 
     // The random runs must have covered all these cases.

@@ -37,7 +37,7 @@ fn encoded_event_decodes_as_watch_response_field() {
 }
 
 #[test]
-fn is_create_requires_put_with_equal_create_and_mod_revision() {
+fn only_put_with_equal_create_and_mod_revision_counts_as_creation() {
     assert!(event(EventKind::Put, &kv("k", 500, 500)).is_create());
     assert!(!event(EventKind::Put, &kv("k", 500, 501)).is_create());
     assert!(event(EventKind::Put, &kv("", 500, 500)).is_create());
@@ -47,12 +47,12 @@ fn is_create_requires_put_with_equal_create_and_mod_revision() {
 #[test]
 fn prev_kv_is_read_once_and_only_on_demand() {
     let batch = EventBatch { revision: 9, events: vec![event(EventKind::Put, &kv("k", 3, 9))] };
-    let mut shared_batch = SharedBatch::from_published(std::sync::Arc::new(batch));
-    let mut lookups = 0;
+    let mut shared_batch = SharedEventBatch::from_published(std::sync::Arc::new(batch));
+    let mut lookup_count = 0;
     let prev_kv = Bytes::from(kv("k", 3, 8).encode_to_vec());
     let mut read_prev_kv = |key: &[u8], revision: i64| {
         assert_eq!((key, revision), (b"k".as_slice(), 8));
-        lookups += 1;
+        lookup_count += 1;
         Ok(Some(prev_kv.clone()))
     };
 
@@ -60,7 +60,7 @@ fn prev_kv_is_read_once_and_only_on_demand() {
     let event_with_prev = shared_batch.encode_event(0, true, &mut read_prev_kv).unwrap();
     let cached_event = shared_batch.encode_event(0, true, &mut read_prev_kv).unwrap();
 
-    assert_eq!(lookups, 1);
+    assert_eq!(lookup_count, 1);
     assert_eq!(event_with_prev.as_ptr(), cached_event.as_ptr(), "the encoding must be shared");
     assert!(event_with_prev.len() > event_without_prev.len() + 300);
 }

@@ -13,7 +13,7 @@ struct TestHost {
     outbox: VecDeque<(u64, WatchReply)>,
     reads: Vec<HistoryRead>,
     prev_kv_reads: usize,
-    is_damaged: bool,
+    should_fail_prev_kv_reads: bool,
     prev_kv: Option<Bytes>,
 }
 
@@ -32,7 +32,11 @@ impl WatchHost for TestHost {
 
     fn read_prev_kv(&mut self, _: &[u8], _: i64) -> Result<Option<Bytes>, PrevKvError> {
         self.prev_kv_reads += 1;
-        if self.is_damaged { Err("page 7 is damaged".into()) } else { Ok(self.prev_kv.clone()) }
+        if self.should_fail_prev_kv_reads {
+            Err("page 7 is damaged".into())
+        } else {
+            Ok(self.prev_kv.clone())
+        }
     }
 
     fn start_history_read(&mut self, read: HistoryRead) {
@@ -63,7 +67,7 @@ impl HubFixture {
                 outbox: VecDeque::new(),
                 reads: Vec::new(),
                 prev_kv_reads: 0,
-                is_damaged: false,
+                should_fail_prev_kv_reads: false,
                 prev_kv: None,
             },
         }
@@ -119,24 +123,27 @@ fn response(watch_id: i64, revision: i64, body: WatchResponseBody) -> Option<Wat
     Some(WatchReply { watch_id, revision, fragment: false, body })
 }
 
-fn rejection(reason: &'static str) -> WatchReply {
+fn rejection_response(reason: &'static str) -> WatchReply {
     WatchReply::refused(10, reason)
 }
 
-/// semantics 6.1 and 6.2
+/// A watcher needs a non-empty range and a non-negative start revision (semantics 6.1 and 6.2).
 #[test]
-fn watch_create_rejects_empty_range_and_negative_revision() {
+fn watcher_with_empty_range_or_negative_revision_is_rejected() {
     let mut fixture = HubFixture::new();
     let response = fixture
         .create_watcher(|request| request.range = KeyRange::from_wire("b".into(), "b".into()));
-    assert_eq!(response, rejection("mvcc: watcher range is empty"));
+    assert_eq!(response, rejection_response("mvcc: watcher range is empty"));
 
     let response = fixture.create_watcher(|request| request.start_revision = -1);
-    assert_eq!(response, rejection("etcdserver: mvcc: required revision has been compacted"));
+    assert_eq!(
+        response,
+        rejection_response("etcdserver: mvcc: required revision has been compacted")
+    );
     assert_eq!(fixture.hub.counts().watchers, 0);
 }
 
-/// semantics 6.3
+/// Assigned ids skip those in use, and requesting an id that is in use fails (semantics 6.3).
 #[test]
 fn watch_ids_are_unique_until_client_cancels_watcher() {
     let mut fixture = HubFixture::new();
@@ -146,7 +153,7 @@ fn watch_ids_are_unique_until_client_cancels_watcher() {
     let duplicate_response = fixture.create_watcher(|request| request.watch_id = 2);
     assert_eq!(
         duplicate_response,
-        rejection("mvcc: duplicate watch ID provided on the WatchStream")
+        rejection_response("mvcc: duplicate watch ID provided on the WatchStream")
     );
 
     // A watcher canceled by a compaction keeps its id until the client cancels it, too.
@@ -161,7 +168,7 @@ fn watch_ids_are_unique_until_client_cancels_watcher() {
     assert_eq!(fixture.create_watcher(|request| request.watch_id = 9).watch_id, 9);
 }
 
-/// semantics 6.5
+/// A watcher that starts below the compacted revision is created and then canceled (semantics 6.5).
 #[test]
 fn watch_can_start_at_but_not_below_compact_revision() {
     let mut fixture = HubFixture::new();
@@ -178,7 +185,7 @@ fn watch_can_start_at_but_not_below_compact_revision() {
     assert_eq!(fixture.next_response(), response(1, 0, WatchResponseBody::Compacted(5)));
 }
 
-/// semantics 6.10
+/// Filtering out every event of a revision must not produce an empty response (semantics 6.10).
 #[test]
 fn watch_sends_no_response_when_all_events_are_filtered() {
     let mut fixture = HubFixture::new();
@@ -192,7 +199,7 @@ fn watch_sends_no_response_when_all_events_are_filtered() {
     );
 }
 
-/// semantics 6.11
+/// All watchers that request `prev_kv` (semantics 6.11) share one read of the previous value.
 #[test]
 fn prev_kv_is_read_once_per_event_and_only_if_requested() {
     let mut fixture = HubFixture::new();
@@ -210,7 +217,8 @@ fn prev_kv_is_read_once_per_event_and_only_if_requested() {
     assert_eq!(fixture.host.prev_kv_reads, 1);
 }
 
-/// semantics 6.12
+/// A watcher with `progress_notify` is notified after each interval without events (semantics
+/// 6.12).
 #[test]
 fn periodic_progress_is_sent_only_to_idle_watchers() {
     let mut fixture = HubFixture::new();
@@ -239,7 +247,8 @@ fn periodic_progress_is_sent_only_to_idle_watchers() {
     assert_eq!(fixture.next_response(), None);
 }
 
-/// semantics 6.13
+/// A progress request is ignored if the stream has no watchers, or if one of them starts in the
+/// future or was canceled by the server (semantics 6.13).
 #[test]
 fn progress_request_gets_response_only_if_all_watchers_are_active() {
     let mut fixture = HubFixture::new();
@@ -315,9 +324,9 @@ fn progress_request_waits_for_watcher_reading_history() {
     fixture.hub.skip_to(12, &mut fixture.host);
     fixture.run_until_idle();
     let read = fixture.host.reads.pop().unwrap();
-    let slice =
+    let chunk =
         HistorySlice { batches: vec![put_batch(13, &["a"])], next_revision: 14, view_revision: 13 };
-    fixture.hub.complete_history_read(read.id, Ok(slice), &mut fixture.host);
+    fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);
     assert_eq!(fixture.next_response(), None, "progress at 12 must not follow an event at 13");
@@ -355,9 +364,9 @@ fn progress_request_waits_until_full_outbox_drains() {
     assert_eq!(fixture.next_response(), response(-1, 11, WatchResponseBody::Progress));
 }
 
-/// semantics 6.15
+/// The server acknowledges a cancel request only if the watcher exists (semantics 6.15).
 #[test]
-fn cancel_stops_events_and_ignores_unknown_watch_id() {
+fn cancel_request_stops_events_only_for_matching_watch_id() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
     fixture.hub.cancel(STREAM, 3, &mut fixture.host);
@@ -370,7 +379,7 @@ fn cancel_stops_events_and_ignores_unknown_watch_id() {
 }
 
 #[test]
-fn late_revoke_does_not_cancel_new_watcher_with_same_id() {
+fn revoking_old_watcher_does_not_cancel_new_one_with_same_id() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|request| request.watch_id = 5);
     fixture.hub.cancel(STREAM, 5, &mut fixture.host);
@@ -383,7 +392,8 @@ fn late_revoke_does_not_cancel_new_watcher_with_same_id() {
     assert_eq!(fixture.next_response(), response(5, 10, WatchResponseBody::Canceled));
 }
 
-/// semantics 6.19
+/// After a snapshot is installed, watchers must read the skipped revisions from history, unless
+/// they start after those revisions (semantics 6.19).
 #[test]
 fn snapshot_install_does_not_affect_watcher_with_future_start_revision() {
     let mut fixture = HubFixture::new();
@@ -400,7 +410,7 @@ fn snapshot_install_does_not_affect_watcher_with_future_start_revision() {
 }
 
 #[test]
-fn slow_watch_stream_catches_up_from_memory_in_bounded_slices() {
+fn slow_watch_stream_catches_up_from_memory_in_bounded_chunks() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|_| ());
     fixture.host.capacity = 1;
@@ -428,7 +438,7 @@ fn slow_watch_stream_catches_up_from_memory_in_bounded_slices() {
     );
     assert_eq!(fixture.hub.counts().slow_watchers, 0);
     assert_eq!(
-        fixture.hub.recent.oldest_revision(),
+        fixture.hub.recent_batches.oldest_revision(),
         None,
         "batches are kept only while a watcher lags"
     );
@@ -438,7 +448,7 @@ fn slow_watch_stream_catches_up_from_memory_in_bounded_slices() {
 }
 
 #[test]
-fn prev_kv_size_counts_toward_slice_and_recent_batch_limits() {
+fn previous_values_count_toward_watch_catch_up_size_limits() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|request| request.prev_kv = true);
     fixture.host.capacity = 0;
@@ -454,12 +464,16 @@ fn prev_kv_size_counts_toward_slice_and_recent_batch_limits() {
     assert_eq!(
         fixture.next_response().unwrap().events().len(),
         2,
-        "11 is small, and 12 fills the slice"
+        "11 is small, and 12 fills the chunk"
     );
 
     fixture.hub.run_catch_up_step(&mut fixture.host);
     assert_eq!(fixture.next_response().unwrap().events().len(), 1);
-    assert_eq!(fixture.hub.recent.oldest_revision(), Some(13), "two previous values do not fit");
+    assert_eq!(
+        fixture.hub.recent_batches.oldest_revision(),
+        Some(13),
+        "two previous values do not fit"
+    );
 }
 
 #[test]
@@ -480,8 +494,8 @@ fn watcher_catches_up_while_new_revisions_arrive() {
     fixture.publish_puts(11, &["a"]);
     fixture.publish_puts(12, &["ab"]);
     let batches = vec![put_batch(8, &["a", "ab"])];
-    let slice = HistorySlice { batches, next_revision: 11, view_revision: 10 };
-    fixture.hub.complete_history_read(read.id, Ok(slice), &mut fixture.host);
+    let chunk = HistorySlice { batches, next_revision: 11, view_revision: 10 };
+    fixture.hub.complete_history_read(read.id, Ok(chunk), &mut fixture.host);
     fixture.run_until_idle();
     assert!(fixture.host.reads.is_empty(), "the newer revisions are served from memory");
 
@@ -496,7 +510,7 @@ fn watcher_catches_up_while_new_revisions_arrive() {
 }
 
 #[test]
-fn failed_history_read_cancels_only_remaining_watchers() {
+fn failed_history_read_cancels_watchers_still_waiting_for_it() {
     let mut fixture = HubFixture::new();
     fixture.create_watcher(|request| request.start_revision = 6);
     fixture.create_watcher(|request| request.start_revision = 6);
@@ -515,7 +529,8 @@ fn failed_history_read_cancels_only_remaining_watchers() {
     assert_eq!(fixture.hub.next_deadline(), None);
 }
 
-/// An event without its previous value would look like a creation.
+/// The watchers must be canceled, because an event without its previous value would look like the
+/// creation of the key.
 #[test]
 fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
     let mut fixture = HubFixture::new();
@@ -523,7 +538,7 @@ fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
     fixture.create_watcher(|request| request.prev_kv = true);
     fixture.create_watcher(|request| request.prev_kv = true);
 
-    fixture.host.is_damaged = true;
+    fixture.host.should_fail_prev_kv_reads = true;
     fixture.publish_puts(11, &["a"]);
     let mut responses: Vec<_> = std::iter::from_fn(|| fixture.next_response()).collect();
     responses.sort_by_key(|response| response.watch_id);
@@ -532,7 +547,7 @@ fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
     assert_eq!(responses[0].events().len(), 1, "the watcher without prev_kv gets the event");
     assert_eq!(responses[1..], [failure_response(1).unwrap(), failure_response(2).unwrap()]);
 
-    fixture.host.is_damaged = false;
+    fixture.host.should_fail_prev_kv_reads = false;
     fixture.publish_puts(12, &["a"]);
     assert_eq!(fixture.next_response().map(|response| response.watch_id), Some(0));
     assert_eq!(fixture.next_response(), None);
@@ -542,7 +557,7 @@ fn unreadable_prev_kv_cancels_only_watchers_that_requested_it() {
 }
 
 #[test]
-fn thousand_watchers_share_one_encoded_event() {
+fn watchers_of_same_range_share_one_encoded_event() {
     let mut fixture = HubFixture::new();
     for _ in 0..1_000 {
         fixture.create_watcher(|_| ());

@@ -17,10 +17,10 @@ fn interval_tree_matches_linear_search() {
     for seed in 0..20 {
         let mut tree = IntervalTree::default();
         let mut model: Vec<ModelRange> = Vec::new();
-        let mut draw_count = 0;
+        let mut rng_counter = 0;
         let mut next_random = || {
-            draw_count += 1;
-            splitmix64(seed << 32 | draw_count)
+            rng_counter += 1;
+            splitmix64(seed << 32 | rng_counter)
         };
 
         for group in 0..600 {
@@ -61,12 +61,12 @@ fn interval_tree_matches_linear_search() {
 
 #[test]
 fn interval_tree_stays_shallow_with_many_sorted_inserts() {
-    fn depth(tree: &IntervalTree, node_id: u32) -> usize {
+    fn subtree_depth(tree: &IntervalTree, node_id: u32) -> usize {
         if node_id == NO_NODE {
             return 0;
         }
         let node = tree.node(node_id);
-        1 + depth(tree, node.left).max(depth(tree, node.right))
+        1 + subtree_depth(tree, node.left).max(subtree_depth(tree, node.right))
     }
 
     let mut tree = IntervalTree::default();
@@ -75,7 +75,7 @@ fn interval_tree_stays_shallow_with_many_sorted_inserts() {
         let end = format!("/registry/{n:06}0");
         tree.insert(start.into(), Some(end.into()), n);
     }
-    assert!(depth(&tree, tree.root) < 50);
+    assert!(subtree_depth(&tree, tree.root) < 50);
 
     let mut groups = Vec::new();
     tree.for_each_containing(b"/registry/012345/pod", &mut |group| groups.push(group));

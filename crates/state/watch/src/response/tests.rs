@@ -37,7 +37,7 @@ fn encoded_events(count: usize) -> EncodedEvents {
 }
 
 #[test]
-fn watch_response_encodes_status_fields_for_each_body() {
+fn every_watch_response_type_encodes_correct_status_fields() {
     let header_at = |revision| pb::ResponseHeader {
         cluster_id: u64::MAX,
         member_id: 77,
