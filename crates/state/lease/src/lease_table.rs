@@ -10,12 +10,12 @@ use rpds::RedBlackTreeSetSync;
 /// Number of items per tree node. A node that is shared with a clone is copied on write.
 const ITEMS_PER_NODE: usize = 32;
 
-/// A lease as it is stored. The attached keys are stored with the key-value pairs.
+/// A row of the `lease` bucket. It does not list the attached keys: each key stores its lease id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The lease id, never [`LeaseId::NONE`].
     pub id: LeaseId,
-    /// The granted time to live in seconds, at least the minimum.
+    /// The granted time to live in seconds, which is never below the table's minimum TTL.
     pub ttl: i64,
     /// The remaining time to live from the last checkpoint, in seconds; 0 without a checkpoint.
     pub remaining_ttl: i64,
@@ -46,7 +46,7 @@ pub enum GrantError {
 
 /// A [`Lease`] without its id, which is the key of the map.
 #[derive(Clone, Copy, Debug)]
-struct LeaseTimes {
+struct StoredTtls {
     ttl: i64,
     remaining_ttl: i64,
 }
@@ -58,26 +58,27 @@ struct LeaseTimes {
 #[derive(Clone, Debug)]
 pub struct LeaseTable {
     ttl_min: i64,
-    leases: Map<LeaseId, LeaseTimes, ITEMS_PER_NODE>,
+    leases: Map<LeaseId, StoredTtls, ITEMS_PER_NODE>,
     /// The lease that each key is attached to.
-    owners: Map<Bytes, LeaseId, ITEMS_PER_NODE>,
-    // The pairs of `owners`, ordered by lease. One sorted set is smaller than a set per lease,
-    // because most of a million leases have a single key. It is not a `Set` like the others,
+    lease_by_key: Map<Bytes, LeaseId, ITEMS_PER_NODE>,
+    // The entries of `lease_by_key`, ordered by lease. Most leases have a single key, so one
+    // sorted set needs less memory than a set per lease. The `Set` type is unsuitable here,
     // because `Set::range` visits every node before the start of the range.
     keys_by_lease: RedBlackTreeSetSync<(LeaseId, Bytes)>,
-    /// Leases with a checkpoint.
+    /// The leases whose remaining TTL has been checkpointed.
     checkpointed: Set<LeaseId, ITEMS_PER_NODE>,
     change_count: u64,
 }
 
 impl LeaseTable {
-    /// Creates an empty table. Shorter times to live are raised to `ttl_min` seconds. etcd uses
-    /// `ceil(1.5 * election timeout)`, so the members only agree if their configurations do.
+    /// Creates an empty table, in which every lease lasts at least `ttl_min` seconds. etcd uses
+    /// `ceil(1.5 * election timeout)`, so members with different election timeouts may store
+    /// different TTLs.
     pub fn new(ttl_min: i64) -> LeaseTable {
         LeaseTable {
             ttl_min,
             leases: Map::new(),
-            owners: Map::new(),
+            lease_by_key: Map::new(),
             keys_by_lease: RedBlackTreeSetSync::new_sync(),
             checkpointed: Set::new(),
             change_count: 0,
@@ -89,9 +90,9 @@ impl LeaseTable {
     pub fn load(ttl_min: i64, rows: impl IntoIterator<Item = Lease>) -> LeaseTable {
         let mut table = LeaseTable::new(ttl_min);
         for row in rows {
-            let times = LeaseTimes { ttl: row.ttl.max(ttl_min), remaining_ttl: row.remaining_ttl };
-            table.leases.insert_cow(row.id, times);
-            table.update_checkpointed(row.id, row.remaining_ttl);
+            let ttls = StoredTtls { ttl: row.ttl.max(ttl_min), remaining_ttl: row.remaining_ttl };
+            table.leases.insert_cow(row.id, ttls);
+            table.update_checkpointed_set(row.id, row.remaining_ttl);
         }
         table
     }
@@ -111,10 +112,10 @@ impl LeaseTable {
             return Err(GrantError::Exists);
         }
 
-        let times = LeaseTimes { ttl: ttl.max(self.ttl_min), remaining_ttl: 0 };
-        self.leases.insert_cow(id, times);
+        let ttls = StoredTtls { ttl: ttl.max(self.ttl_min), remaining_ttl: 0 };
+        self.leases.insert_cow(id, ttls);
         self.change_count += 1;
-        Ok(Lease { id, ttl: times.ttl, remaining_ttl: 0 })
+        Ok(Lease { id, ttl: ttls.ttl, remaining_ttl: 0 })
     }
 
     /// Removes a lease and returns its keys in byte order, in which the caller must delete them.
@@ -126,7 +127,7 @@ impl LeaseTable {
 
         let keys: Vec<Bytes> = self.keys(id).cloned().collect();
         for key in &keys {
-            self.owners.remove_cow(key);
+            self.lease_by_key.remove_cow(key);
             self.keys_by_lease.remove_mut(&(id, key.clone()));
         }
         Some(keys)
@@ -135,15 +136,15 @@ impl LeaseTable {
     /// Sets the remaining time to live of a lease (0 clears the checkpoint) and returns the changed
     /// lease. As in etcd, a missing lease is not an error.
     pub fn checkpoint(&mut self, id: LeaseId, remaining_ttl: i64) -> Option<Lease> {
-        let times = self.leases.get_mut_cow(&id)?;
-        times.remaining_ttl = remaining_ttl;
-        let ttl = times.ttl;
+        let ttls = self.leases.get_mut_cow(&id)?;
+        ttls.remaining_ttl = remaining_ttl;
+        let ttl = ttls.ttl;
         self.change_count += 1;
-        self.update_checkpointed(id, remaining_ttl);
+        self.update_checkpointed_set(id, remaining_ttl);
         Some(Lease { id, ttl, remaining_ttl })
     }
 
-    fn update_checkpointed(&mut self, id: LeaseId, remaining_ttl: i64) {
+    fn update_checkpointed_set(&mut self, id: LeaseId, remaining_ttl: i64) {
         if remaining_ttl > 0 {
             self.checkpointed.insert_cow(id);
         } else {
@@ -152,6 +153,7 @@ impl LeaseTable {
     }
 
     /// Returns the leases with a checkpoint, ordered by id.
+    // RENAME checkpointed=checkpointed_lease_ids
     pub fn checkpointed(&self) -> impl Iterator<Item = LeaseId> {
         self.checkpointed.into_iter().copied()
     }
@@ -162,13 +164,13 @@ impl LeaseTable {
         if !self.contains(id) {
             return false;
         }
-        if self.owners.get(key) == Some(&id) {
+        if self.lease_by_key.get(key) == Some(&id) {
             return true;
         }
 
         self.detach(key);
         let key = Bytes::copy_from_slice(key);
-        self.owners.insert_cow(key.clone(), id);
+        self.lease_by_key.insert_cow(key.clone(), id);
         self.keys_by_lease.insert_mut((id, key));
         self.change_count += 1;
         true
@@ -177,28 +179,29 @@ impl LeaseTable {
     /// Detaches `key` from its lease, if it has one, and returns the lease.
     pub fn detach(&mut self, key: &[u8]) -> Option<LeaseId> {
         // Few keys have a lease, so check first to avoid copying shared nodes.
-        let (key, id) = self.owners.get_full(key).map(|(key, id)| (key.clone(), *id))?;
+        let (key, id) = self.lease_by_key.get_full(key).map(|(key, id)| (key.clone(), *id))?;
 
-        self.owners.remove_cow(&key);
+        self.lease_by_key.remove_cow(&key);
         self.change_count += 1;
         self.keys_by_lease.remove_mut(&(id, key));
         Some(id)
     }
 
     /// Returns the lease to which `key` is attached.
+    // RENAME owner=lease_of_key
     pub fn owner(&self, key: &[u8]) -> Option<LeaseId> {
-        self.owners.get(key).copied()
+        self.lease_by_key.get(key).copied()
     }
 
     /// Returns all attached keys in byte order, each with its lease.
     pub fn attached_keys(&self) -> impl Iterator<Item = (&Bytes, LeaseId)> {
-        self.owners.into_iter().map(|(key, id)| (key, *id))
+        self.lease_by_key.into_iter().map(|(key, id)| (key, *id))
     }
 
     /// Looks up a lease by its id.
     pub fn lease(&self, id: LeaseId) -> Option<Lease> {
-        let times = self.leases.get(&id)?;
-        Some(Lease { id, ttl: times.ttl, remaining_ttl: times.remaining_ttl })
+        let ttls = self.leases.get(&id)?;
+        Some(Lease { id, ttl: ttls.ttl, remaining_ttl: ttls.remaining_ttl })
     }
 
     /// Whether the lease exists.
@@ -222,10 +225,10 @@ impl LeaseTable {
 
     /// Returns all leases, ordered by id.
     pub fn leases(&self) -> impl Iterator<Item = Lease> {
-        self.leases.into_iter().map(|(id, times)| Lease {
+        self.leases.into_iter().map(|(id, ttls)| Lease {
             id: *id,
-            ttl: times.ttl,
-            remaining_ttl: times.remaining_ttl,
+            ttl: ttls.ttl,
+            remaining_ttl: ttls.remaining_ttl,
         })
     }
 
@@ -243,7 +246,7 @@ impl LeaseTable {
     pub fn memory_bytes(&self) -> usize {
         const LEASE_BYTES: usize = 160;
         const KEY_BYTES: usize = 200;
-        self.len() * LEASE_BYTES + self.owners.len() * KEY_BYTES
+        self.len() * LEASE_BYTES + self.lease_by_key.len() * KEY_BYTES
     }
 
     /// Whether the table contains no leases.

@@ -33,7 +33,8 @@ pub enum LeaseRenewal {
     Renewed(i64),
     /// The lease has an applied or in-flight checkpoint, which must be cleared through the
     /// log before the renewal is acknowledged. Otherwise the next leader would count down
-    /// from the checkpoint. Pass the number to [`LeaseTimer::cleared`].
+    /// from the checkpoint. The field is the number of checkpoints proposed so far. Pass it to
+    /// [`LeaseTimer::on_checkpoint_cleared`].
     ClearCheckpoint(u32),
     /// The lease has expired and will be revoked. The caller must wait for the revocation.
     Expired,
@@ -49,6 +50,15 @@ pub struct TtlCheckpoint {
     /// The remaining seconds, rounded up.
     pub remaining_ttl: i64,
 }
+/// The granted and the remaining time to live of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseTtl {
+    /// The full TTL, which each renewal restores.
+    pub granted_secs: i64,
+    /// The time until the lease expires, rounded toward zero. It is negative while an expired lease
+    /// awaits revocation.
+    pub remaining_secs: i64,
+}
 
 /// A lease with the state that only the leader keeps.
 #[derive(Clone, Copy, Debug)]
@@ -57,13 +67,13 @@ struct TimedLease {
     remaining_ttl: i64,
     expiry: Duration,
     /// When the next checkpoint is due. Queue entries with a different time are stale.
-    checkpoint_at: Option<Duration>,
+    next_checkpoint_at: Option<Duration>,
     /// Number of checkpoints that were proposed.
-    proposed_count: u32,
-    /// Number of applied checkpoints. Stays below `proposed_count` if a proposal is lost.
-    applied_count: u32,
-    /// Number of proposed checkpoints that a committed entry has cleared, applied or not.
-    cleared_count: u32,
+    proposed_checkpoints: u32,
+    /// Number of applied checkpoints. Stays below `proposed_checkpoints` if a proposal is lost.
+    applied_checkpoints: u32,
+    /// Number of proposed checkpoints that have been cleared, whether or not they were applied.
+    cleared_checkpoints: u32,
 }
 
 impl TimedLease {
@@ -72,10 +82,10 @@ impl TimedLease {
             ttl: lease.ttl,
             remaining_ttl: lease.remaining_ttl,
             expiry,
-            checkpoint_at: None,
-            proposed_count: 0,
-            applied_count: 0,
-            cleared_count: 0,
+            next_checkpoint_at: None,
+            proposed_checkpoints: 0,
+            applied_checkpoints: 0,
+            cleared_checkpoints: 0,
         }
     }
 
@@ -89,15 +99,15 @@ impl TimedLease {
 /// every grant, revocation and checkpoint to the timer.
 ///
 /// The expiry queue has one entry per lease, plus stale entries of revoked leases. A renewal only
-/// updates the lease's expiry, which costs one map lookup. When a queue entry turns out to be
-/// early, it is queued again with the current expiry.
+/// updates the lease's expiry, which costs one map lookup. If a lease turns out to have been
+/// renewed when its queue entry is due, it is queued again with the new expiry.
 #[derive(Debug)]
 pub struct LeaseTimer {
     options: LeaseTimerOptions,
     leases: BTreeMap<LeaseId, TimedLease>,
     expiry_queue: BinaryHeap<Reverse<(Duration, LeaseId)>>,
     checkpoint_queue: BinaryHeap<Reverse<(Duration, LeaseId)>>,
-    /// Leases with a checkpoint.
+    /// The leases whose remaining TTL has been checkpointed.
     checkpointed_leases: BTreeSet<LeaseId>,
 }
 
@@ -105,6 +115,7 @@ impl LeaseTimer {
     /// Creates the timer of a new leader. Each lease gets its remaining TTL plus `extension`
     /// (etcd: one election timeout). With 1000 or more leases, the expiries are spread out
     /// to 750 per second.
+    // RENAME promote=for_new_leader
     pub fn promote(
         options: LeaseTimerOptions,
         now: Duration,
@@ -166,7 +177,9 @@ impl LeaseTimer {
         }
         if self.checkpoint_queue.len() > queue_len_max {
             self.checkpoint_queue.retain(|Reverse((due_time, id))| {
-                timed_leases.get(id).is_some_and(|lease| lease.checkpoint_at == Some(*due_time))
+                timed_leases
+                    .get(id)
+                    .is_some_and(|lease| lease.next_checkpoint_at == Some(*due_time))
             });
         }
     }
@@ -177,7 +190,8 @@ impl LeaseTimer {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.remaining_ttl = remaining_ttl;
         if remaining_ttl > 0 {
-            lease.applied_count = lease.proposed_count.min(lease.applied_count + 1);
+            lease.applied_checkpoints =
+                lease.proposed_checkpoints.min(lease.applied_checkpoints + 1);
             self.checkpointed_leases.insert(id);
         } else {
             self.checkpointed_leases.remove(&id);
@@ -185,18 +199,21 @@ impl LeaseTimer {
         self.schedule_checkpoint(now, id);
     }
 
-    /// Records the commit of the entry that was proposed for a [`LeaseRenewal::ClearCheckpoint`]
-    /// with `proposed_count`. Checkpoints proposed earlier cannot follow that entry in the
-    /// log, so they no longer block renewals.
-    pub fn on_checkpoint_cleared(&mut self, id: LeaseId, proposed_count: u32) {
+    /// Records that the log entry which clears a lease's checkpoint has been committed.
+    /// `proposed_checkpoints` is the number from [`LeaseRenewal::ClearCheckpoint`].
+    ///
+    /// Those checkpoints were proposed before the clearing entry, so they either precede it in the
+    /// log or were lost. They therefore no longer block renewals.
+    pub fn on_checkpoint_cleared(&mut self, id: LeaseId, proposed_checkpoints: u32) {
         if let Some(lease) = self.leases.get_mut(&id) {
-            lease.cleared_count = lease.cleared_count.max(proposed_count).min(lease.proposed_count);
+            lease.cleared_checkpoints =
+                lease.cleared_checkpoints.max(proposed_checkpoints).min(lease.proposed_checkpoints);
         }
     }
 
     /// Returns up to `limit` leases with a checkpoint, so that a leader with checkpoints
-    /// disabled can clear them. A later leader without checkpoint support would renew such a
-    /// lease only for its remaining TTL, but report the full TTL.
+    /// disabled can clear them. Otherwise, an upstream leader with checkpoints disabled would later
+    /// renew such a lease only for the checkpointed TTL, but report the full TTL.
     pub fn checkpointed_leases(&self, limit: usize) -> Vec<LeaseId> {
         self.checkpointed_leases.iter().take(limit).copied().collect()
     }
@@ -212,12 +229,12 @@ impl LeaseTimer {
         // checkpoints include the extension.
         lease.expiry = lease.expiry.max(now + duration_from_secs(lease.ttl));
         let has_inflight_checkpoint =
-            lease.applied_count.max(lease.cleared_count) < lease.proposed_count;
+            lease.applied_checkpoints.max(lease.cleared_checkpoints) < lease.proposed_checkpoints;
         if lease.remaining_ttl > 0 || has_inflight_checkpoint {
-            // This applies even if checkpoints are disabled. In that case etcd renews the
-            // lease only for its remaining TTL, so the lease expires before a client that
-            // relies on the reported TTL renews it again.
-            return LeaseRenewal::ClearCheckpoint(lease.proposed_count);
+            // Clear the checkpoint even if checkpoints are disabled. etcd does not: it renews the
+            // lease only for the checkpointed TTL but reports the full TTL, so the lease can expire
+            // before the client renews it again.
+            return LeaseRenewal::ClearCheckpoint(lease.proposed_checkpoints);
         }
         LeaseRenewal::Renewed(lease.ttl)
     }
@@ -227,15 +244,14 @@ impl LeaseTimer {
         self.leases.get(&id).is_some_and(|lease| lease.expiry <= now)
     }
 
-    /// Returns the granted and the remaining TTL of a lease, in seconds. The remaining TTL is
-    /// rounded toward zero, and is negative while an expired lease awaits revocation.
-    pub fn time_to_live(&self, now: Duration, id: LeaseId) -> Option<(i64, i64)> {
+    /// Returns the granted and the remaining TTL of a lease, or `None` if it does not exist.
+    pub fn time_to_live(&self, now: Duration, id: LeaseId) -> Option<LeaseTtl> {
         let lease = self.leases.get(&id)?;
-        let remaining_ttl = match lease.expiry.checked_sub(now) {
+        let remaining_secs = match lease.expiry.checked_sub(now) {
             Some(time_left) => whole_secs(time_left),
             None => -whole_secs(now - lease.expiry),
         };
-        Some((lease.ttl, remaining_ttl))
+        Some(LeaseTtl { granted_secs: lease.ttl, remaining_secs })
     }
 
     /// Returns up to `limit` expired leases, the earliest first. Each is returned again after the
@@ -262,8 +278,8 @@ impl LeaseTimer {
         expired_ids
     }
 
-    /// Returns the next time at which [`LeaseTimer::expired`] may have results. The time may be too
-    /// early.
+    /// Returns when to call [`LeaseTimer::poll_expired`] next. That call may find nothing, if the
+    /// lease has been renewed or revoked.
     pub fn next_expiry(&self) -> Option<Duration> {
         self.expiry_queue.peek().map(|Reverse((due_time, _))| *due_time)
     }
@@ -271,8 +287,8 @@ impl LeaseTimer {
     /// Returns up to `limit` due checkpoints (etcd batches 1000); none when checkpoints are
     /// disabled. A checkpoint that gets lost is due again after the interval.
     ///
-    /// The caller must propose the checkpoints before it calls [`LeaseTimer::renew`] again, so that an
-    /// entry which clears them follows them in the log.
+    /// The caller must propose the checkpoints before it calls [`LeaseTimer::renew`] again.
+    /// Otherwise a checkpoint could enter the log after the entry that is meant to clear it.
     pub fn poll_due_checkpoints(&mut self, now: Duration, limit: usize) -> Vec<TtlCheckpoint> {
         let mut checkpoints = Vec::new();
         while checkpoints.len() < limit {
@@ -282,7 +298,7 @@ impl LeaseTimer {
             }
             let Some(Reverse((due_time, id))) = self.checkpoint_queue.pop() else { break };
             let Some(lease) = self.leases.get_mut(&id) else { continue };
-            if lease.checkpoint_at != Some(due_time) {
+            if lease.next_checkpoint_at != Some(due_time) {
                 continue;
             }
             let Some(time_left) =
@@ -293,7 +309,7 @@ impl LeaseTimer {
 
             let remaining_ttl = whole_secs(time_left) + i64::from(time_left.subsec_nanos() > 0);
             if remaining_ttl < lease.ttl {
-                lease.proposed_count += 1;
+                lease.proposed_checkpoints += 1;
                 checkpoints.push(TtlCheckpoint { id, remaining_ttl });
             }
             self.schedule_checkpoint(now, id);
@@ -306,25 +322,27 @@ impl LeaseTimer {
         self.leases.iter().map(|(id, lease)| (lease.expiry, *id)).collect()
     }
 
-    /// Schedules the next checkpoint, at most one per lease. etcd schedules another whenever
-    /// one is set or cleared, so their number doubles in each interval with a renewal.
+    /// Schedules the next checkpoint of a lease, replacing any that is already scheduled. etcd
+    /// instead adds one whenever a checkpoint is set or cleared, which doubles the number of
+    /// scheduled checkpoints in every interval in which the lease is renewed.
     fn schedule_checkpoint(&mut self, now: Duration, id: LeaseId) {
         let Some(interval) = self.options.checkpoint_interval else { return };
         let Some(lease) = self.leases.get_mut(&id) else { return };
         if lease.countdown_secs() > whole_secs(interval) {
             let due_time = now + interval;
-            if lease.checkpoint_at.replace(due_time) != Some(due_time) {
+            if lease.next_checkpoint_at.replace(due_time) != Some(due_time) {
                 self.checkpoint_queue.push(Reverse((due_time, id)));
             }
         } else {
-            lease.checkpoint_at = None;
+            lease.next_checkpoint_at = None;
         }
     }
 }
 
 /// Spreads expiries so that at most [`EXPIRIES_PER_SECOND_MAX`] fall into one second (etcd,
-/// `lessor.Promote`). A window begins at the expiry of a lease. Every further lease in the window
-/// beyond the limit is delayed in proportion.
+/// `lessor.Promote`). Leases are counted in time windows, each of which begins at an expiry. Once a
+/// window exceeds the limit, each further lease is delayed in proportion to its position in the
+/// count.
 fn spread_expiries(
     now: Duration,
     extension: Duration,

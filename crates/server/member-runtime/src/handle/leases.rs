@@ -183,9 +183,9 @@ impl MemberHandle {
 
         let granted_ttl = lease_timers.with_timer(|timer, now, timer_term| {
             // Fail if the term has changed, because the new timer has not seen this renewal.
-            let (granted_ttl, _) = timer.time_to_live(now, lease).filter(|_| timer_term == term)?;
+            let ttl = timer.time_to_live(now, lease).filter(|_| timer_term == term)?;
             timer.on_checkpoint_cleared(lease, proposed_checkpoints);
-            Some(granted_ttl)
+            Some(ttl.granted_secs)
         });
         granted_ttl.flatten().ok_or(RequestError::NoLeader)
     }

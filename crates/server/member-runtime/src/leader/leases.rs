@@ -190,9 +190,8 @@ impl LeaseTimers {
 
     /// Returns the granted and remaining TTL, or `None` if there is no timer or no such lease.
     pub(crate) fn time_to_live(&self, id: LeaseId) -> Option<LeaseTimes> {
-        let (granted, remaining) =
-            self.with_timer(|timer, now, _| timer.time_to_live(now, id))??;
-        Some(LeaseTimes { granted, remaining })
+        let ttl = self.with_timer(|timer, now, _| timer.time_to_live(now, id))??;
+        Some(LeaseTimes { granted: ttl.granted_secs, remaining: ttl.remaining_secs })
     }
 
     /// Returns the leases in the order in which they expire (etcd's order of `LeaseLeases`), or

@@ -6,74 +6,77 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn id(raw_id: i64) -> LeaseId {
+fn lease_id(raw_id: i64) -> LeaseId {
     LeaseId(raw_id)
 }
 
 #[test]
 fn grant_validates_lease_id_and_ttl_in_upstream_order() {
     let mut table = LeaseTable::new(2);
-    assert_eq!(table.grant(id(0), i64::MAX), Err(GrantError::ZeroId));
-    assert_eq!(table.grant(id(1), LEASE_TTL_SECONDS_MAX + 1), Err(GrantError::TtlTooLarge));
-    assert_eq!(table.grant(id(1), -5), Ok(Lease { id: id(1), ttl: 2, remaining_ttl: 0 }));
-    assert_eq!(table.grant(id(1), 10), Err(GrantError::Exists));
+    assert_eq!(table.grant(lease_id(0), i64::MAX), Err(GrantError::ZeroId));
+    assert_eq!(table.grant(lease_id(1), LEASE_TTL_SECONDS_MAX + 1), Err(GrantError::TtlTooLarge));
     assert_eq!(
-        table.grant(id(2), LEASE_TTL_SECONDS_MAX).map(|lease| lease.ttl),
+        table.grant(lease_id(1), -5),
+        Ok(Lease { id: lease_id(1), ttl: 2, remaining_ttl: 0 })
+    );
+    assert_eq!(table.grant(lease_id(1), 10), Err(GrantError::Exists));
+    assert_eq!(
+        table.grant(lease_id(2), LEASE_TTL_SECONDS_MAX).map(|lease| lease.ttl),
         Ok(LEASE_TTL_SECONDS_MAX)
     );
-    assert_eq!(table.grant(id(-3), 10).map(|lease| lease.id), Ok(id(-3)));
+    assert_eq!(table.grant(lease_id(-3), 10).map(|lease| lease.id), Ok(lease_id(-3)));
 }
 
 #[test]
-fn attach_moves_key_between_leases_and_revoke_returns_sorted_keys() {
+fn key_is_attached_to_at_most_one_lease() {
     let mut table = LeaseTable::new(1);
-    table.grant(id(1), 10).unwrap();
-    table.grant(id(2), 10).unwrap();
-    assert!(!table.attach(id(3), b"a"));
+    table.grant(lease_id(1), 10).unwrap();
+    table.grant(lease_id(2), 10).unwrap();
+    assert!(!table.attach(lease_id(3), b"a"));
 
     for key in [&b"c"[..], b"a", b"b"] {
-        assert!(table.attach(id(1), key));
+        assert!(table.attach(lease_id(1), key));
     }
-    assert!(table.attach(id(2), b"b"));
-    assert_eq!(table.owner(b"b"), Some(id(2)));
-    assert_eq!(table.keys(id(1)).collect::<Vec<_>>(), [&b"a"[..], b"c"]);
+    assert!(table.attach(lease_id(2), b"b"));
+    assert_eq!(table.owner(b"b"), Some(lease_id(2)));
+    assert_eq!(table.keys(lease_id(1)).collect::<Vec<_>>(), [&b"a"[..], b"c"]);
 
-    assert_eq!(table.revoke(id(1)).unwrap(), [&b"a"[..], b"c"]);
-    assert_eq!(table.revoke(id(1)), None);
+    assert_eq!(table.revoke(lease_id(1)).unwrap(), [&b"a"[..], b"c"]);
+    assert_eq!(table.revoke(lease_id(1)), None);
     assert_eq!(table.owner(b"a"), None);
 
-    assert_eq!(table.detach(b"b"), Some(id(2)));
+    assert_eq!(table.detach(b"b"), Some(lease_id(2)));
     assert_eq!(table.detach(b"b"), None);
-    assert_eq!(table.revoke(id(2)).unwrap(), Vec::<Bytes>::new());
+    assert_eq!(table.revoke(lease_id(2)).unwrap(), Vec::<Bytes>::new());
 }
 
 #[test]
-fn load_raises_lease_ttl_to_minimum() {
-    let table = LeaseTable::load(5, [Lease { id: id(7), ttl: 1, remaining_ttl: 3 }]);
-    assert_eq!(table.lease(id(7)), Some(Lease { id: id(7), ttl: 5, remaining_ttl: 3 }));
-    assert_eq!(table.lease(id(7)).unwrap().countdown_secs(), 3);
+fn loading_leases_raises_short_ttl_to_minimum() {
+    let table = LeaseTable::load(5, [Lease { id: lease_id(7), ttl: 1, remaining_ttl: 3 }]);
+    assert_eq!(table.lease(lease_id(7)), Some(Lease { id: lease_id(7), ttl: 5, remaining_ttl: 3 }));
+    assert_eq!(table.lease(lease_id(7)).unwrap().countdown_secs(), 3);
 }
 
 #[test]
-fn table_tracks_which_leases_have_checkpoint() {
+fn lease_table_tracks_leases_with_checkpointed_ttl() {
     let rows = [(1, 0), (2, 40), (3, 50)];
     let to_lease =
-        |(raw_id, remaining)| Lease { id: id(raw_id), ttl: 100, remaining_ttl: remaining };
+        |(raw_id, remaining)| Lease { id: lease_id(raw_id), ttl: 100, remaining_ttl: remaining };
     let mut table = LeaseTable::load(1, rows.map(to_lease));
-    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(2), id(3)]);
+    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [lease_id(2), lease_id(3)]);
 
-    table.checkpoint(id(1), 7);
-    table.checkpoint(id(2), 0);
-    assert_eq!(table.checkpoint(id(9), 7), None);
-    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(1), id(3)]);
+    table.checkpoint(lease_id(1), 7);
+    table.checkpoint(lease_id(2), 0);
+    assert_eq!(table.checkpoint(lease_id(9), 7), None);
+    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [lease_id(1), lease_id(3)]);
 
-    table.revoke(id(1));
-    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [id(3)]);
+    table.revoke(lease_id(1));
+    assert_eq!(table.checkpointed().collect::<Vec<_>>(), [lease_id(3)]);
 }
 
 /// Returns the keys that the model has attached to `lease`, in byte order.
-fn model_keys(owners: &BTreeMap<Vec<u8>, i64>, lease: i64) -> Vec<Vec<u8>> {
-    owners.iter().filter(|(_, owner)| **owner == lease).map(|(key, _)| key.clone()).collect()
+fn keys_in_model(lease_by_key: &BTreeMap<Vec<u8>, i64>, lease: i64) -> Vec<Vec<u8>> {
+    lease_by_key.iter().filter(|(_, owner)| **owner == lease).map(|(key, _)| key.clone()).collect()
 }
 
 proptest! {
@@ -82,49 +85,50 @@ proptest! {
     fn lease_table_matches_model(ops in prop::collection::vec((0u8..5, 1i64..6, 0u8..8), 1..200)) {
         let mut table = LeaseTable::new(1);
         let mut remaining_ttls: BTreeMap<i64, i64> = BTreeMap::new();
-        let mut owners: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
+        let mut lease_by_key: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
 
         for (op, lease, operand) in ops {
             let key = vec![b'k', operand];
             let lease_exists = remaining_ttls.contains_key(&lease);
             match op {
                 0 => {
-                    prop_assert_eq!(table.grant(id(lease), 9).is_ok(), !lease_exists);
+                    prop_assert_eq!(table.grant(lease_id(lease), 9).is_ok(), !lease_exists);
                     if !lease_exists {
                         remaining_ttls.insert(lease, 0);
                     }
                 }
                 1 => {
-                    let expected_keys = lease_exists.then(|| model_keys(&owners, lease));
+                    let expected_keys = lease_exists.then(|| keys_in_model(&lease_by_key, lease));
                     remaining_ttls.remove(&lease);
-                    owners.retain(|_, owner| *owner != lease);
+                    lease_by_key.retain(|_, owner| *owner != lease);
                     let revoked_keys = table
-                        .revoke(id(lease))
+                        .revoke(lease_id(lease))
                         .map(|keys| keys.iter().map(|key| key.to_vec()).collect());
                     prop_assert_eq!(revoked_keys, expected_keys);
                 }
                 2 => {
-                    prop_assert_eq!(table.attach(id(lease), &key), lease_exists);
+                    prop_assert_eq!(table.attach(lease_id(lease), &key), lease_exists);
                     if lease_exists {
-                        owners.insert(key, lease);
+                        lease_by_key.insert(key, lease);
                     }
                 }
-                3 => prop_assert_eq!(table.detach(&key), owners.remove(&key).map(id)),
+                3 => prop_assert_eq!(table.detach(&key), lease_by_key.remove(&key).map(lease_id)),
                 _ => {
                     let remaining_ttl = i64::from(operand);
                     if lease_exists {
                         remaining_ttls.insert(lease, remaining_ttl);
                     }
-                    let updated_lease = table.checkpoint(id(lease), remaining_ttl);
+                    let updated_lease = table.checkpoint(lease_id(lease), remaining_ttl);
                     prop_assert_eq!(updated_lease.is_some(), lease_exists);
                 }
             }
 
             prop_assert_eq!(table.len(), remaining_ttls.len());
             for (lease, remaining_ttl) in &remaining_ttls {
-                prop_assert_eq!(table.lease(id(*lease)).unwrap().remaining_ttl, *remaining_ttl);
-                let keys: Vec<_> = table.keys(id(*lease)).map(|key| key.to_vec()).collect();
-                prop_assert_eq!(keys, model_keys(&owners, *lease));
+                let stored_lease = table.lease(lease_id(*lease)).unwrap();
+                prop_assert_eq!(stored_lease.remaining_ttl, *remaining_ttl);
+                let keys: Vec<_> = table.keys(lease_id(*lease)).map(|key| key.to_vec()).collect();
+                prop_assert_eq!(keys, keys_in_model(&lease_by_key, *lease));
             }
         }
     }
