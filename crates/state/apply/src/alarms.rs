@@ -8,8 +8,9 @@ use mainstay_proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// The alarm that Mainstay raises while too few members have free disk space to form a quorum.
 ///
-/// Its member ID is a placeholder, so every member can distinguish it from a quota alarm and
-/// disarm it. Upstream members accept the alarm because etcd does not validate the ID.
+/// The alarm has the type NOSPACE and a placeholder member ID. From that ID, any member can tell
+/// that this is not a quota alarm, and can disarm it. Upstream members accept the alarm because
+/// etcd does not validate the ID.
 pub const FULL_DISK_ALARM: AlarmMember =
     AlarmMember { member_id: 0xd15c, alarm: AlarmType::Nospace as i32 };
 
@@ -40,9 +41,9 @@ impl Alarms {
     }
 
     /// Returns whether an alarm of this type is active for any member.
-    pub fn has_type(&self, kind: AlarmType) -> bool {
-        let kind = kind as i32;
-        self.active_alarms.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
+    pub fn has_type(&self, alarm_type: AlarmType) -> bool {
+        let alarm_type = alarm_type as i32;
+        self.active_alarms.range((alarm_type, 0)..=(alarm_type, u64::MAX)).next().is_some()
     }
 
     /// Returns whether an alarm with the same type and member ID is active.
@@ -56,10 +57,12 @@ impl Alarms {
     }
 
     /// Returns the alarms of one type, or all alarms for `NONE`, as the Alarm RPC does.
-    pub fn list(&self, kind: i32) -> Vec<AlarmMember> {
+    pub fn list(&self, alarm_type: i32) -> Vec<AlarmMember> {
         self.active_alarms
             .iter()
-            .filter(|(alarm_kind, _)| kind == AlarmType::None as i32 || *alarm_kind == kind)
+            .filter(|(active_type, _)| {
+                alarm_type == AlarmType::None as i32 || *active_type == alarm_type
+            })
             .map(|(alarm, member_id)| AlarmMember { member_id: *member_id, alarm: *alarm })
             .collect()
     }

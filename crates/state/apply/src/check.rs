@@ -1,8 +1,8 @@
 //! Validation of client requests before they are proposed or served as reads.
 //!
 //! etcd performs these checks in its API layer (`v3rpc/key.go`), on the member that received the
-//! request. The checks must not change the effect of an entry in the log. The first failing check
-//! determines the error that a client receives.
+//! request. They must not run when an entry is applied, because upstream members apply the entry
+//! without them. The first failing check determines the error that a client receives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -94,8 +94,9 @@ pub fn validate_txn(request: &pb::TxnRequest, ops_max: usize) -> Result<(), Inva
 /// Returns whether a put with `ignore_value` or `ignore_lease` targets a key that the transaction
 /// may already have deleted.
 ///
-/// The overlap checks miss this case if the delete has no upper bound. etcd panics when it applies
-/// such a transaction, on every member and again at every startup, so it must never be proposed.
+/// The checks for duplicate keys miss this case if the delete has no upper bound. Applying such a
+/// transaction makes every upstream member panic, and panic again at each startup. Mainstay must
+/// therefore never propose one.
 ///
 /// `first_deleted_key` is the lowest start key of the unbounded deletes that may run before `txn`.
 /// It is updated to include the deletes in both branches of `txn`.
@@ -139,16 +140,17 @@ fn min_key<'a>(first_key: Option<&'a [u8]>, second_key: Option<&'a [u8]>) -> Opt
 
 /// Validates the size of a transaction and each of its operations.
 ///
-/// Each nesting level reduces `remaining_ops` by the length of its longest list, so the default
-/// limit of 128 operations also bounds the depth. `remaining_depth` bounds it for larger limits.
+/// Each nesting level reduces `remaining_ops` by the length of its longest list of comparisons or
+/// operations, so the default limit of 128 operations also bounds the nesting depth. If a higher
+/// limit is configured, `remaining_depth` bounds the depth instead.
 fn validate_txn_ops(
     request: &pb::TxnRequest,
     remaining_ops: usize,
     remaining_depth: usize,
 ) -> Result<(), InvalidRequestError> {
-    let success = &request.success;
-    let failure = &request.failure;
-    let longest_list_len = request.compare.len().max(success.len()).max(failure.len());
+    let success_ops = &request.success;
+    let failure_ops = &request.failure;
+    let longest_list_len = request.compare.len().max(success_ops.len()).max(failure_ops.len());
     if longest_list_len > remaining_ops || remaining_depth == 0 {
         return Err(InvalidRequestError::TooManyOps);
     }
@@ -156,7 +158,7 @@ fn validate_txn_ops(
         return Err(InvalidRequestError::EmptyKey);
     }
 
-    for op in success.iter().chain(failure) {
+    for op in success_ops.iter().chain(failure_ops) {
         match &op.request {
             Some(TxnOp::RequestRange(request)) => validate_range(request)?,
             Some(TxnOp::RequestPut(request)) => validate_put(request)?,
@@ -178,7 +180,8 @@ struct TxnWriteSet<'a> {
     deletes: IntervalSet<'a>,
 }
 
-/// Collects the writes of one branch, and fails with [`InvalidRequestError::DuplicateKey`] if they overlap.
+/// Collects the writes of one branch, and fails with [`InvalidRequestError::DuplicateKey`] if they
+/// overlap.
 ///
 /// The order matches etcd's `checkIntervals`: first the branch's own deletes, then each nested
 /// transaction, then the branch's own puts. A delete in a nested transaction therefore conflicts
@@ -215,8 +218,8 @@ fn collect_write_set(ops: &[pb::RequestOp]) -> Result<TxnWriteSet<'_>, InvalidRe
 }
 
 impl<'a> TxnWriteSet<'a> {
-    /// Records a put. It conflicts with a delete of the key, and with an earlier put of the key
-    /// unless that is in `other_branch_puts`.
+    /// Records a put of `key`. Fails if the key is also deleted or was already put. An earlier put
+    /// is allowed if it is in `other_branch_puts`, because only one of the two branches runs.
     fn add_put(
         &mut self,
         key: &'a [u8],
@@ -279,7 +282,8 @@ impl<'a> IntervalSet<'a> {
             let next_start = *next_start;
             match *next_end {
                 IntervalEnd::Exclusive(end_key) => merged_end = merged_end.max(end_key),
-                // The exclusive end does not cover a single key at exactly this position.
+                // The merged range excludes its end key, so a single key there stays a separate
+                // entry.
                 IntervalEnd::SingleKey if next_start == merged_end => break,
                 IntervalEnd::SingleKey => {}
             }

@@ -6,8 +6,8 @@ use pb::request_op::Request as TxnOp;
 
 use crate::{ApplyError, txn};
 
-/// Executes a read-only transaction ([`is_read_only`]) on a view, without the log and without the
-/// writer's lock. For a linearizable transaction the caller must first wait for the read index.
+/// Executes a read-only transaction ([`is_read_only`]) on a view, bypassing the Raft log and the
+/// state machine. For a linearizable transaction the caller must first wait for the read index.
 ///
 /// # Errors
 /// Fails if a requested revision is compacted or in the future, or if a disk read fails.
@@ -26,17 +26,17 @@ pub fn execute_read_only_txn(
 /// branches must be a range. A nested transaction counts as a write, regardless of its contents
 /// (`IsTxnReadonly` in etcd).
 pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
-    has_only_matching_ranges(txn, |_| true)
+    all_ops_are_ranges_matching(txn, |_| true)
 }
 
 /// Returns whether a transaction may be executed on local state without the leader's read index.
 /// All operations must be serializable ranges. An empty transaction is serializable, too (etcd,
 /// `IsTxnSerializable`).
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
-    has_only_matching_ranges(txn, |range| range.serializable)
+    all_ops_are_ranges_matching(txn, |range| range.serializable)
 }
 
-fn has_only_matching_ranges(
+fn all_ops_are_ranges_matching(
     txn: &pb::TxnRequest,
     predicate: impl Fn(&pb::RangeRequest) -> bool,
 ) -> bool {
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_is_read_only_only_if_all_operations_are_ranges() {
+    fn read_only_txn_must_consist_of_range_requests() {
         let mut txn = pb::TxnRequest::default();
         assert!(is_read_only(&txn) && is_serializable(&txn));
 

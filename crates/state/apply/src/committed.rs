@@ -40,8 +40,8 @@ pub fn committed_state(backend: &Backend) -> Result<CommittedState, StateLoadErr
     Ok(CommittedState { snapshot, reader })
 }
 
-/// Derives the Raft configuration from a membership. Like etcd 3.7, a member uses this at startup
-/// and ignores the configurations stored on disk.
+/// Derives the Raft configuration from a membership. As in etcd 3.7, a member starts with the
+/// derived configuration and ignores those stored on disk.
 pub(crate) fn derive_conf_state(membership: &Membership) -> ConfState {
     ConfState {
         voters: membership.voters(),

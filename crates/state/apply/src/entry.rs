@@ -101,7 +101,7 @@ pub fn decode(entry: &Entry) -> Result<DecodedEntry, FatalApplyError> {
 }
 
 /// Removes the password and the token from an `Authenticate` entry, and returns other entries
-/// unchanged. A replay needs neither, and the token could still be valid.
+/// unchanged. Replaying the entry needs neither of them, and the token could still grant access.
 pub fn without_credentials(entry: Entry) -> Entry {
     let request_field = TopLevelFields::scan(&entry.data).ok().and_then(|fields| fields.request);
     let is_login =
@@ -159,10 +159,10 @@ impl RequestOrigin {
 }
 
 fn decode_request(data: &Bytes) -> Result<(RequestOrigin, Request), EntryFault> {
-    let top_level = match TopLevelFields::scan(data) {
-        Ok(top_level) if top_level.v2_request.is_none() => top_level,
-        // etcd 3.5 writes a v2 request either wrapped in an `InternalRaftRequest` or bare.
-        // Both forms have a field 2, so try each.
+    let top_level_fields = match TopLevelFields::scan(data) {
+        Ok(top_level_fields) if top_level_fields.v2_request.is_none() => top_level_fields,
+        // etcd 3.5 writes a v2 request either wrapped in an `InternalRaftRequest` or on its own.
+        // The field numbers do not tell the two forms apart, so try to decode both.
         Ok(TopLevelFields { v2_request: Some(v2_body), .. }) => {
             let request = pb::Request::decode(v2_body.clone())
                 .or_else(|_| pb::Request::decode(data.clone()))
@@ -176,21 +176,22 @@ fn decode_request(data: &Bytes) -> Result<(RequestOrigin, Request), EntryFault> 
         }
     };
 
-    let header = top_level.header.map(decode_with_names::<pb::RequestHeader>).transpose()?;
+    let header =
+        top_level_fields.header.map(decode_escaping_names::<pb::RequestHeader>).transpose()?;
     let pb::RequestHeader { id, username: user, auth_revision: revision } =
         header.unwrap_or_default();
-    let id = if top_level.id == 0 { id } else { top_level.id };
+    let id = if top_level_fields.id == 0 { id } else { top_level_fields.id };
     let origin = RequestOrigin { id, auth_info: AuthInfo { user, revision } };
 
-    match top_level.request {
-        Some((field_number, body)) if top_level.extra_field_numbers.is_empty() => {
+    match top_level_fields.request {
+        Some((field_number, body)) if top_level_fields.extra_field_numbers.is_empty() => {
             Ok((origin, decode_request_field(field_number, body)?))
         }
         first_request => {
             let fields = first_request
                 .map(|(field_number, _)| field_number)
                 .into_iter()
-                .chain(top_level.extra_field_numbers)
+                .chain(top_level_fields.extra_field_numbers)
                 .collect();
             Err(EntryFault::UnknownRequest { supported_version: ETCD_VERSION, fields })
         }
@@ -228,7 +229,9 @@ fn decode_message<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault
 
 /// Decodes a message with user or role names, which etcd does not require to be valid UTF-8.
 /// Such names are escaped so that their bytes survive in a `String`.
-pub(crate) fn decode_with_names<M: prost::Name + Default>(body: Bytes) -> Result<M, EntryFault> {
+pub(crate) fn decode_escaping_names<M: prost::Name + Default>(
+    body: Bytes,
+) -> Result<M, EntryFault> {
     let escaped_body =
         if name::may_need_escapes(&body) { lenient::rewrite::<M>(&body) } else { None };
     decode_message(escaped_body.unwrap_or(body))
@@ -330,7 +333,7 @@ struct TopLevelFields {
 impl TopLevelFields {
     /// Splits a protobuf message into its fields, or fails if it is malformed.
     fn scan(data: &Bytes) -> Result<TopLevelFields, ()> {
-        let mut top_level = TopLevelFields::default();
+        let mut fields = TopLevelFields::default();
         let mut offset = 0;
         while offset < data.len() {
             let tag = read_varint(data, &mut offset)?;
@@ -340,14 +343,14 @@ impl TopLevelFields {
                 0 => {
                     let value = read_varint(data, &mut offset)?;
                     if field_number == FIELD_ID {
-                        top_level.id = value;
+                        fields.id = value;
                     }
                 }
                 1 => offset += 8,
                 2 => {
                     let len = usize::try_from(read_varint(data, &mut offset)?).map_err(|_| ())?;
                     let end = offset.checked_add(len).filter(|end| *end <= data.len()).ok_or(())?;
-                    top_level.add_field(field_number, data.slice(offset..end))?;
+                    fields.add_field(field_number, data.slice(offset..end))?;
                     offset = end;
                 }
                 5 => offset += 4,
@@ -355,7 +358,7 @@ impl TopLevelFields {
             }
         }
 
-        if offset == data.len() { Ok(top_level) } else { Err(()) }
+        if offset == data.len() { Ok(fields) } else { Err(()) }
     }
 
     fn add_field(&mut self, field_number: u32, body: Bytes) -> Result<(), ()> {

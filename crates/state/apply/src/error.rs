@@ -6,8 +6,9 @@ use mainstay_types::{Index, Version};
 
 /// The reason a request is rejected when it is applied. The messages match etcd's.
 ///
-/// Every member reaches the same result. The exception is an exceeded quota, which depends on the
-/// local database size and therefore does not prevent the state change.
+/// A rejected request changes nothing, and every member rejects it. The exception is an exceeded
+/// quota, which depends on the local database size. Such a request still takes effect, so that the
+/// members do not diverge.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The requested revision is below the compacted one.

@@ -10,16 +10,16 @@ use mainstay_proto::membershippb::DowngradeInfoSetRequest;
 use mainstay_proto::{Message as _, leasepb};
 use mainstay_types::{ETCD_VERSION, KeyRange, LeaseId, MemberId, Version};
 
+use crate::alarm_guard::ExecutionError;
 use crate::entry::Request;
-use crate::guard::ExecutionError;
-use crate::keys::{KeySpaceTxn, to_range_response};
-use crate::machine::{EntryContext, StateMachine};
+use crate::key_space::{KeySpaceTxn, to_range_response};
 use crate::reply::{AppliedCompaction, ApplyReply, LeaseChange};
+use crate::state_machine::{EntryContext, StateMachine};
 use crate::txn::{self, KeySpaceWriter as _, response_header};
 use crate::{ApplyError, EntryFault};
 
 /// The cluster version from which lease checkpoints are always persisted.
-const CHECKPOINTS_PERSISTED_SINCE: Version = Version::major_minor(3, 6);
+const LEASE_CHECKPOINTS_PERSISTED_SINCE: Version = Version::major_minor(3, 6);
 
 impl StateMachine {
     /// Executes a request that has passed the alarm and permission checks.
@@ -47,7 +47,7 @@ impl StateMachine {
             Request::Auth(request) => self.execute_auth(context, *request),
             Request::ClusterVersionSet(version) => self.set_cluster_version(context, version),
             Request::MemberAttributesSet(id, attributes) => {
-                self.set_attributes(context, id, attributes)
+                self.set_member_attributes(context, id, attributes)
             }
             Request::DowngradeInfoSet(request) => Ok(self.set_downgrade(context, request)),
             Request::DowngradeVersionTest | Request::V2NoOp => Ok(ApplyReply::Done),
@@ -61,8 +61,8 @@ impl StateMachine {
         operation: impl FnOnce(&mut KeySpaceTxn<'_>, bool) -> Result<ApplyReply, ApplyError>,
     ) -> Result<ApplyReply, ExecutionError> {
         let mut key_space = KeySpaceTxn::new(self.store.write(), &mut self.leases);
-        // A request is rejected before its first change, so no rollback is necessary. A storage
-        // error can occur later, and stops the member.
+        // An error needs no rollback. An invalid request is rejected before it changes anything. A
+        // storage error can occur after a change, but then the member stops.
         let reply = operation(&mut key_space, context.is_local)?;
         context.add_txn(key_space.finish());
         Ok(reply)
@@ -107,8 +107,8 @@ impl StateMachine {
                 GrantError::Exists => ApplyError::LeaseExists,
             })?;
 
-        write_lease(context, lease);
-        context.leases.push(LeaseChange::Granted(lease));
+        write_lease_row(context, lease);
+        context.lease_changes.push(LeaseChange::Granted(lease));
         Ok(ApplyReply::LeaseGrant(pb::LeaseGrantResponse {
             header: response_header(self.store.revision()),
             id: lease.id.0,
@@ -131,7 +131,7 @@ impl StateMachine {
         context.add_txn(key_space.finish());
 
         context.batch.delete(Bucket::Lease, lease_key(id));
-        context.leases.push(LeaseChange::Revoked(id));
+        context.lease_changes.push(LeaseChange::Revoked(id));
         Ok(ApplyReply::LeaseRevoke(pb::LeaseRevokeResponse {
             header: response_header(self.store.revision()),
         }))
@@ -146,16 +146,16 @@ impl StateMachine {
             || self
                 .membership
                 .version()
-                .is_some_and(|version| version >= CHECKPOINTS_PERSISTED_SINCE);
+                .is_some_and(|version| version >= LEASE_CHECKPOINTS_PERSISTED_SINCE);
 
         for checkpoint in &request.checkpoints {
             let id = LeaseId(checkpoint.id);
             let remaining_ttl_secs = checkpoint.remaining_ttl;
             let Some(lease) = self.leases.checkpoint(id, remaining_ttl_secs) else { continue };
             if should_persist {
-                write_lease(context, lease);
+                write_lease_row(context, lease);
             }
-            context.leases.push(LeaseChange::Checkpointed(id, remaining_ttl_secs));
+            context.lease_changes.push(LeaseChange::Checkpointed(id, remaining_ttl_secs));
         }
 
         ApplyReply::LeaseCheckpoint(pb::LeaseCheckpointResponse {
@@ -231,7 +231,7 @@ impl StateMachine {
         Ok(ApplyReply::Done)
     }
 
-    fn set_attributes(
+    fn set_member_attributes(
         &mut self,
         context: &mut EntryContext,
         id: MemberId,
@@ -241,7 +241,7 @@ impl StateMachine {
         let updated_member =
             membership.update_attributes(id, attributes).map_err(EntryFault::from)?;
         if updated_member.is_some() {
-            self.write_member(&mut context.batch, id);
+            self.write_member_rows(&mut context.batch, id);
             context.effects.membership_changed = true;
         }
         Ok(ApplyReply::Done)
@@ -252,8 +252,8 @@ impl StateMachine {
         context: &mut EntryContext,
         request: DowngradeInfoSetRequest,
     ) -> ApplyReply {
-        let target = if request.enabled { request.ver } else { String::new() };
-        let downgrade = ClusterDowngrade { target, enabled: request.enabled };
+        let target_version = if request.enabled { request.ver } else { String::new() };
+        let downgrade = ClusterDowngrade { target: target_version, enabled: request.enabled };
         context.batch.put(Bucket::Cluster, &b"downgrade"[..], downgrade.to_json());
         Arc::make_mut(&mut self.membership).set_downgrade(downgrade);
         context.effects.membership_changed = true;
@@ -261,7 +261,7 @@ impl StateMachine {
     }
 }
 
-fn write_lease(context: &mut EntryContext, lease: Lease) {
+fn write_lease_row(context: &mut EntryContext, lease: Lease) {
     let row = leasepb::Lease { id: lease.id.0, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl };
     context.batch.put(Bucket::Lease, lease_key(lease.id), row.encode_to_vec());
 }

@@ -1,6 +1,8 @@
 //! Checkpoints of the key index (docs/design/index-checkpoint.md).
 //!
 //! At startup a member loads the checkpoint and scans only the database rows written after it.
+//! A checkpoint is valid only within its *lineage*, an unbroken series of commits by Mainstay to
+//! one database. *Attached keys* are the keys that have a lease.
 //!
 //! ```text
 //! file:   header block | blocks of the index | blocks of attached keys | end block
@@ -26,7 +28,7 @@ use mainstay_types::limits::REVISION_MAX;
 use mainstay_types::{Index, LeaseId, Revision};
 
 use crate::load::StateLoadError;
-use crate::machine::{StateMachine, StateMachineOptions};
+use crate::state_machine::{StateMachine, StateMachineOptions};
 
 const MAGIC: &[u8; 8] = b"msindex2";
 /// The target size of a block. A block may exceed it by one key.
@@ -49,7 +51,7 @@ pub enum IndexCheckpointError {
     /// The block that ends at this byte offset is damaged or has an unknown format version.
     #[error("it is damaged before offset {0}")]
     Damaged(u64),
-    /// The database and the checkpoint belong to different lineages.
+    /// The database was replaced or modified outside of the checkpoint's [`Lineage`].
     #[error(
         "another etcd has written to the database, the database was replaced, or power was lost"
     )]
@@ -71,18 +73,19 @@ impl From<BackendError> for IndexCheckpointError {
     }
 }
 
-/// Identifies the database state at which a checkpoint was taken.
+/// Identifies the database state at which an index checkpoint was taken.
 #[derive(Clone, Copy, Debug)]
-struct CheckpointHeader {
+struct IndexCheckpointHeader {
     lineage: Lineage,
     applied_index: Index,
     revision: i64,
     compact_revision: i64,
-    /// Distinguishes diverged copies of a data directory, which still share their lineage.
+    /// The checksum of the first row of `revision`. Two copies of a data directory have the same
+    /// lineage, so this is needed to detect that they have diverged.
     newest_row_checksum: u32,
 }
 
-impl CheckpointHeader {
+impl IndexCheckpointHeader {
     fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.put_u64_le(self.lineage.0);
@@ -93,9 +96,9 @@ impl CheckpointHeader {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Option<CheckpointHeader> {
+    fn decode(bytes: &[u8]) -> Option<IndexCheckpointHeader> {
         let mut fields = bytes.strip_prefix(MAGIC)?;
-        Some(CheckpointHeader {
+        Some(IndexCheckpointHeader {
             lineage: Lineage(fields.try_get_u64_le().ok()?),
             applied_index: Index(fields.try_get_u64_le().ok()?),
             revision: fields
@@ -109,7 +112,10 @@ impl CheckpointHeader {
 
     /// Checks that replaying the committed rows above `revision` on top of the checkpoint yields
     /// the state of the database.
-    fn check_against(&self, backend: &Backend) -> Result<BackendMeta, IndexCheckpointError> {
+    fn check_matches_database(
+        &self,
+        backend: &Backend,
+    ) -> Result<BackendMeta, IndexCheckpointError> {
         let meta = backend.meta()?;
         if backend.lineage() != self.lineage {
             return Err(IndexCheckpointError::LineageMismatch);
@@ -122,7 +128,7 @@ impl CheckpointHeader {
         {
             return Err(IndexCheckpointError::NewerThanDatabase);
         }
-        if row_checksum(backend, self.revision)? != self.newest_row_checksum {
+        if first_row_checksum(backend, self.revision)? != self.newest_row_checksum {
             return Err(IndexCheckpointError::LineageMismatch);
         }
         Ok(meta)
@@ -130,7 +136,7 @@ impl CheckpointHeader {
 }
 
 /// Returns the checksum of the first row of `revision`, or 0 if it is missing or a tombstone.
-fn row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
+fn first_row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
     let mut rows = backend.snapshot().rows(Revision::new(revision, 0), revision)?;
     Ok(rows.next()?.filter(|row| !row.tombstone).map_or(0, |row| crc32c::crc32c(&row.value)))
 }
@@ -138,7 +144,7 @@ fn row_checksum(backend: &Backend, revision: i64) -> Result<u32, BackendError> {
 /// An index checkpoint in memory. It shares its data with the state machine and does not pin any
 /// database pages.
 pub struct IndexCheckpoint {
-    header: CheckpointHeader,
+    header: IndexCheckpointHeader,
     index: KeyIndex,
     leases: LeaseTable,
 }
@@ -157,10 +163,10 @@ impl IndexCheckpoint {
     /// Checks that a restart could use this checkpoint with the committed state of the database.
     ///
     /// # Errors
-    /// Fails if the checkpoint does not match the database. Only [`IndexCheckpointError::Ahead`] is
-    /// temporary: a later commit resolves it.
+    /// Fails if the checkpoint does not match the database. Only
+    /// [`IndexCheckpointError::NewerThanDatabase`] is temporary: a later commit resolves it.
     pub fn check(&self, backend: &Backend) -> Result<(), IndexCheckpointError> {
-        self.header.check_against(backend).map(drop)
+        self.header.check_matches_database(backend).map(drop)
     }
 
     /// Passes the bytes of the file to `write`, one block at a time.
@@ -202,19 +208,20 @@ impl IndexCheckpoint {
 }
 
 impl StateMachine {
-    /// Takes a checkpoint of the current state in constant time.
+    /// Takes a checkpoint of the key index and the attached keys, in constant time.
     ///
     /// This must not be called during a compaction, when the index lacks rows that are still in
     /// the database.
     pub fn index_checkpoint(&self) -> IndexCheckpoint {
         let view = self.store.view();
-        let header = CheckpointHeader {
+        let header = IndexCheckpointHeader {
             lineage: self.backend.lineage(),
             applied_index: self.last_applied().0,
             revision: view.revision(),
             compact_revision: view.compact_revision(),
-            // After a read error the checksum does not match, so the checkpoint is never written.
-            newest_row_checksum: row_checksum(&self.backend, view.revision()).unwrap_or(0),
+            // A read error can be ignored. `IndexCheckpoint::check` rejects a wrong checksum before
+            // the checkpoint is written.
+            newest_row_checksum: first_row_checksum(&self.backend, view.revision()).unwrap_or(0),
         };
         IndexCheckpoint { header, index: view.key_index().clone(), leases: self.leases.clone() }
     }
@@ -226,24 +233,25 @@ impl StateMachine {
     /// caller can fall back to [`StateMachine::open`].
     pub fn resume(
         disk: Arc<dyn Disk>,
-        (db_path, checkpoint_path): (&Path, &Path),
-        open_options: BackendOptions,
+        db_path: &Path,
+        checkpoint_path: &Path,
+        backend_options: BackendOptions,
         options: StateMachineOptions,
     ) -> Result<StateMachine, IndexCheckpointError> {
         let mut reader = BlockReader::open(&*disk, checkpoint_path)?;
         let header = match reader.read_block()? {
-            (HEADER_BLOCK, content) => CheckpointHeader::decode(content),
+            (HEADER_BLOCK, content) => IndexCheckpointHeader::decode(content),
             _ => None,
         };
-        let header = header.ok_or(reader.damage_error())?;
+        let header = header.ok_or(reader.damaged_block_error())?;
 
-        let backend = Backend::resume(disk, db_path, open_options, header.lineage)?
+        let backend = Backend::resume(disk, db_path, backend_options, header.lineage)?
             .ok_or(IndexCheckpointError::LineageMismatch)?;
-        let meta = header.check_against(&backend)?;
-        let later_compaction =
+        let meta = header.check_matches_database(&backend)?;
+        let newer_compact_revision =
             meta.finished_compaction.filter(|revision| *revision > header.compact_revision);
 
-        let mut loader = reader.load_index(header.revision, later_compaction)?;
+        let mut loader = reader.load_index(header.revision, newer_compact_revision)?;
         let mut newer_rows =
             backend.snapshot().rows(Revision::new(header.revision + 1, 0), i64::MAX)?;
         while let Some(row) = newer_rows.next()? {
@@ -269,7 +277,7 @@ impl BlockReader {
         Ok(BlockReader { file_len: file.len()?, file, offset: 0, checksum: 0, body: Vec::new() })
     }
 
-    fn damage_error(&self) -> IndexCheckpointError {
+    fn damaged_block_error(&self) -> IndexCheckpointError {
         IndexCheckpointError::Damaged(self.offset)
     }
 
@@ -284,14 +292,14 @@ impl BlockReader {
         let body_offset = self.offset + BLOCK_PREFIX_BYTES as u64;
         self.offset = body_offset + u64::from(body_len);
         if body_len == 0 || self.offset > self.file_len {
-            return Err(self.damage_error());
+            return Err(self.damaged_block_error());
         }
 
         self.body.resize(body_len as usize, 0);
         self.file.read_exact_at(body_offset, &mut self.body)?;
         self.checksum = crc32c::crc32c_append(self.checksum, &self.body);
         if self.checksum != expected_checksum {
-            return Err(self.damage_error());
+            return Err(self.damaged_block_error());
         }
         Ok((self.body[0], &self.body[1..]))
     }
@@ -318,7 +326,7 @@ impl BlockReader {
                 }
                 _ => None,
             };
-            decode_result.ok_or(self.damage_error())?;
+            decode_result.ok_or(self.damaged_block_error())?;
         }
     }
 }

@@ -13,7 +13,7 @@ use mainstay_proto::{Message as _, leasepb};
 use mainstay_types::{ETCD_VERSION, LeaseId, Version};
 
 use crate::alarms::Alarms;
-use crate::machine::{LoadedState, StateMachine, StateMachineOptions};
+use crate::state_machine::{LoadedState, StateMachine, StateMachineOptions};
 
 /// The reason why the state cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -72,12 +72,12 @@ impl StateMachine {
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
-        open_options: BackendOptions,
+        backend_options: BackendOptions,
         options: StateMachineOptions,
     ) -> Result<StateMachine, StateLoadError> {
         let mut loader = StoreLoader::default();
         let backend =
-            Backend::open(disk, path, open_options, &mut |revision, is_tombstone, value| {
+            Backend::open(disk, path, backend_options, &mut |revision, is_tombstone, value| {
                 loader.add_row(revision, is_tombstone, value);
             })?;
         StateMachine::load(backend, loader, options)
@@ -106,7 +106,7 @@ impl StateMachine {
 
         let mut leases = load_leases(&backend, options.lease_ttl_min)?;
         for (key, lease) in attached_keys {
-            // A key whose lease does not exist is kept, as in etcd. No revocation will delete it.
+            // If the lease does not exist, the key is kept and never expires, as in etcd.
             leases.attach(lease, &key);
         }
 
@@ -146,11 +146,11 @@ fn check_storage_version(meta: &BackendMeta) -> Result<Option<Version>, StateLoa
     let version: Version = version_string
         .parse()
         .map_err(|error| row_error("meta", b"storageVersion", format!("{error}")))?;
-    check_version("storage version", version)?;
+    check_version_is_supported("storage version", version)?;
     Ok(Some(version.without_patch()))
 }
 
-fn check_version(
+fn check_version_is_supported(
     version_kind: &'static str,
     stored_version: Version,
 ) -> Result<(), StateLoadError> {
@@ -189,7 +189,7 @@ pub(crate) fn load_membership(view: &BackendView) -> Result<Membership, StateLoa
     }
 
     if let Some(version) = membership.version() {
-        check_version("cluster version", version)?;
+        check_version_is_supported("cluster version", version)?;
     }
     Ok(membership)
 }

@@ -11,7 +11,7 @@ use crate::entry::{EntryCommand, Request, decode};
 /// Keys longer than this many bytes are truncated.
 const KEY_BYTES_MAX: usize = 512;
 /// The maximum number of comparisons, or of operations per branch, to print for a transaction.
-const ITEMS_MAX: usize = 4;
+const TXN_ITEMS_MAX: usize = 4;
 
 fn quote_key(key: &[u8]) -> String {
     let prefix = &key[..key.len().min(KEY_BYTES_MAX)];
@@ -68,13 +68,14 @@ pub fn format_txn(request: &pb::TxnRequest) -> String {
     format!("compare:<{comparisons}> success:<{success_ops}> failure:<{failure_ops}>")
 }
 
-/// Formats the first [`ITEMS_MAX`] items, followed by the number of omitted items.
+/// Formats the first [`TXN_ITEMS_MAX`] items, followed by the number of omitted items.
 fn format_list<T>(items: &[T], format_item: fn(&T) -> String) -> String {
-    let mut parts: Vec<String> = items.iter().take(ITEMS_MAX).map(format_item).collect();
-    if items.len() > ITEMS_MAX {
-        parts.push(format!("and {} more", items.len() - ITEMS_MAX));
+    let mut formatted_items: Vec<String> =
+        items.iter().take(TXN_ITEMS_MAX).map(format_item).collect();
+    if items.len() > TXN_ITEMS_MAX {
+        formatted_items.push(format!("and {} more", items.len() - TXN_ITEMS_MAX));
     }
-    parts.join(" ")
+    formatted_items.join(" ")
 }
 
 fn format_compare(compare: &pb::Compare) -> String {

@@ -17,7 +17,7 @@ use crate::entry::read_varint;
 /// # Errors
 /// Fails if the bytes are malformed or the transaction is nested more deeply.
 pub fn decode_txn(bytes: Bytes) -> Result<pb::TxnRequest, DecodeError> {
-    // Cloning a `Bytes` only increments a counter. The generated decoder nearly always succeeds.
+    // Try the generated decoder first, because it nearly always succeeds. The clone is cheap.
     pb::TxnRequest::decode(bytes.clone())
         .or_else(|error| decode_txn_recursively(&bytes, TXN_DEPTH_MAX).ok_or(error))
 }
@@ -33,9 +33,9 @@ pub fn estimate_decoded_bytes(bytes: &Bytes) -> usize {
 /// Malformed input is left for the decoder to report.
 fn count_txn_items(txn: &Bytes, remaining_depth: usize) -> usize {
     let mut count = 0;
-    visit_fields(txn, &mut |_, item| {
+    visit_protobuf_fields(txn, &mut |_, item| {
         count += 1;
-        let _ = visit_fields(&item, &mut |field_number, body| {
+        let _ = visit_protobuf_fields(&item, &mut |field_number, body| {
             // Field 4 of an operation is a nested transaction.
             if field_number == 4 && remaining_depth > 0 {
                 count += count_txn_items(&body, remaining_depth - 1);
@@ -50,7 +50,7 @@ fn count_txn_items(txn: &Bytes, remaining_depth: usize) -> usize {
 fn decode_txn_recursively(bytes: &Bytes, remaining_depth: usize) -> Option<pb::TxnRequest> {
     let remaining_depth = remaining_depth.checked_sub(1)?;
     let mut txn = pb::TxnRequest::default();
-    visit_fields(bytes, &mut |field_number, body| {
+    visit_protobuf_fields(bytes, &mut |field_number, body| {
         match field_number {
             1 => txn.compare.push(pb::Compare::decode(body).ok()?),
             2 => txn.success.push(decode_operation(&body, remaining_depth)?),
@@ -66,7 +66,7 @@ fn decode_txn_recursively(bytes: &Bytes, remaining_depth: usize) -> Option<pb::T
 /// the same field are merged, which is equivalent to decoding their concatenated bytes.
 fn decode_operation(bytes: &Bytes, remaining_depth: usize) -> Option<pb::RequestOp> {
     let mut last_field: Option<(u64, Bytes)> = None;
-    visit_fields(bytes, &mut |field_number, body| {
+    visit_protobuf_fields(bytes, &mut |field_number, body| {
         if (1..=4).contains(&field_number) {
             last_field = Some(match last_field.take() {
                 Some((previous_number, previous_body)) if previous_number == field_number => (
@@ -93,7 +93,10 @@ fn decode_operation(bytes: &Bytes, remaining_depth: usize) -> Option<pb::Request
 
 /// Calls `visit` with the number and body of every length-delimited field, and skips unknown fields
 /// of other wire types. Returns `None` if the message is malformed or `visit` returns `None`.
-fn visit_fields(bytes: &Bytes, visit: &mut dyn FnMut(u64, Bytes) -> Option<()>) -> Option<()> {
+fn visit_protobuf_fields(
+    bytes: &Bytes,
+    visit: &mut dyn FnMut(u64, Bytes) -> Option<()>,
+) -> Option<()> {
     let mut offset = 0;
     while offset < bytes.len() {
         let tag = read_varint(bytes, &mut offset).ok()?;
@@ -167,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_operation_merges_repeated_fields_and_keeps_last_type() {
+    fn txn_operation_decoder_follows_protobuf_oneof_merge_rules() {
         let key_only_put = pb::PutRequest { key: "k".into(), ..Default::default() };
         let value_only_put = pb::PutRequest { value: "v".into(), ..Default::default() };
         let range = pb::RangeRequest { key: "r".into(), ..Default::default() };
@@ -176,19 +179,20 @@ mod tests {
         let value_op = encode_op(TxnOp::RequestPut(value_only_put));
         let range_op = encode_op(TxnOp::RequestRange(range));
 
-        for parts in [
+        for encoded_fields in [
             vec![&key_op, &value_op],
             vec![&range_op, &key_op, &value_op],
             vec![&key_op, &range_op],
         ] {
-            let bytes = Bytes::from(parts.into_iter().flatten().copied().collect::<Vec<u8>>());
+            let bytes =
+                Bytes::from(encoded_fields.into_iter().flatten().copied().collect::<Vec<u8>>());
             let expected_op = pb::RequestOp::decode(bytes.clone()).expect("the operation is valid");
             assert_eq!(decode_operation(&bytes, 1), Some(expected_op));
         }
     }
 
     #[test]
-    fn decode_operation_rejects_truncated_input() {
+    fn txn_operation_decoder_rejects_truncated_input() {
         let truncated_op = Bytes::from_static(&[0x12, 5, 1]);
         assert_eq!(decode_operation(&truncated_op, 1), None);
     }

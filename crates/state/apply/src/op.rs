@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn op_list_is_in_discriminant_order_and_labels_match_variants() {
+    fn apply_op_list_matches_enum_order_and_variant_names() {
         for (position, op) in ApplyOp::ALL.into_iter().enumerate() {
             assert_eq!(op as usize, position);
             if op != ApplyOp::Unknown {

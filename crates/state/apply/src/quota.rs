@@ -10,23 +10,26 @@ const KV_OVERHEAD_BYTES: u64 = 256;
 const LEASE_OVERHEAD_BYTES: u64 = 64;
 
 /// Returns the estimated size of a put in bytes.
+// RENAME put_cost=put_cost_bytes
 pub fn put_cost(request: &pb::PutRequest) -> u64 {
     KV_OVERHEAD_BYTES + request.key.len() as u64 + request.value.len() as u64
 }
 
 /// Returns the estimated size in bytes of the larger branch of a transaction. Reads and deletes
 /// need no space.
+// RENAME txn_cost=txn_cost_bytes
 pub fn txn_cost(request: &pb::TxnRequest) -> u64 {
-    let branch_cost = |ops: &[pb::RequestOp]| ops.iter().map(op_cost).sum::<u64>();
+    let branch_cost = |ops: &[pb::RequestOp]| ops.iter().map(op_cost_bytes).sum::<u64>();
     branch_cost(&request.success).max(branch_cost(&request.failure))
 }
 
 /// Returns the estimated size of a new lease in bytes.
+// RENAME lease_cost=lease_cost_bytes
 pub fn lease_cost() -> u64 {
     LEASE_OVERHEAD_BYTES
 }
 
-fn op_cost(op: &pb::RequestOp) -> u64 {
+fn op_cost_bytes(op: &pb::RequestOp) -> u64 {
     match &op.request {
         Some(TxnOp::RequestPut(request)) => put_cost(request),
         Some(TxnOp::RequestTxn(request)) => txn_cost(request),
@@ -72,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn txn_cost_is_cost_of_larger_branch() {
+    fn txn_quota_cost_is_size_of_larger_branch() {
         let nested_txn =
             pb::TxnRequest { success: vec![put_op(b"k", b"vv")], ..Default::default() };
         let delete = pb::DeleteRangeRequest { key: "k".into(), ..Default::default() };
@@ -95,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn quota_allows_requests_below_limit_or_without_cost() {
+    fn quota_allows_requests_that_fit_or_need_no_space() {
         let quota = Quota::from_flag(1000);
         assert!(quota.allows(900, 99));
         assert!(!quota.allows(900, 100));

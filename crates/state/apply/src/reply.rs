@@ -70,7 +70,7 @@ pub enum TokenChange {
         /// The name of the user.
         user: String,
         /// The new token, which every member accepts. If the cluster does not use simple tokens,
-        /// the proposer responds with a token of its own.
+        /// the proposer ignores this one and generates the client's token itself.
         token: SimpleToken,
     },
     /// All tokens of this user are invalid, because the password changed or the user was deleted.
@@ -86,7 +86,7 @@ pub enum LeaseChange {
     Granted(Lease),
     /// A lease and its keys were deleted.
     Revoked(LeaseId),
-    /// The remaining TTL of a lease was recorded, in seconds. 0 clears the checkpoint.
+    /// The remaining TTL of a lease was recorded, in seconds. A value of 0 clears the recorded TTL.
     Checkpointed(LeaseId, i64),
 }
 
@@ -96,7 +96,7 @@ pub struct AppliedCompaction {
     /// The compacted revision. Readers no longer see older revisions, and their rows can now be
     /// deleted.
     pub revision: i64,
-    /// Whether the client waits for the deletion.
+    /// Whether the client waits until the compacted rows are deleted.
     pub physical: bool,
 }
 

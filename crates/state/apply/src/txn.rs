@@ -48,6 +48,12 @@ pub(crate) trait KeySpaceReader {
     ) -> Result<Option<bool>, ApplyError>;
 }
 
+/// The result of [`KeySpaceWriter::delete_range`].
+pub(crate) struct DeletedRange {
+    pub(crate) key_count: i64,
+    /// The last key-value pairs of the deleted keys, if they were requested.
+    pub(crate) prev_kvs: Vec<KeyValue>,
+}
 /// The destination of a transaction's writes. Implementations also maintain lease attachments: a
 /// put moves its key to the given lease, if any, and a delete detaches the key.
 pub(crate) trait KeySpaceWriter: KeySpaceReader {
@@ -65,7 +71,7 @@ pub(crate) trait KeySpaceWriter: KeySpaceReader {
         &mut self,
         range: &KeyRange,
         needs_prev_kvs: bool,
-    ) -> Result<(i64, Vec<KeyValue>), ApplyError>;
+    ) -> Result<DeletedRange, ApplyError>;
 
     /// Marks the end of the comparisons and checks. This affects only the read metrics.
     fn end_comparisons(&mut self) {}
@@ -77,7 +83,7 @@ pub(crate) fn execute_put(
     request: pb::PutRequest,
     is_local: bool,
 ) -> Result<pb::PutResponse, ApplyError> {
-    check_lease(key_space, &request)?;
+    check_lease_exists(key_space, &request)?;
     let prev_kv = read_prev_kv_if_needed(key_space, &request, is_local)?;
     if prev_kv.is_none() && (request.ignore_value || request.ignore_lease) {
         return Err(ApplyError::KeyNotFound);
@@ -92,10 +98,11 @@ pub(crate) fn execute_delete_range(
     is_local: bool,
 ) -> Result<pb::DeleteRangeResponse, ApplyError> {
     let range = KeyRange::from_wire(request.key, request.range_end);
-    let (deleted_count, prev_kvs) = key_space.delete_range(&range, request.prev_kv && is_local)?;
+    let DeletedRange { key_count, prev_kvs } =
+        key_space.delete_range(&range, request.prev_kv && is_local)?;
     Ok(pb::DeleteRangeResponse {
         header: response_header(key_space.revision()),
-        deleted: deleted_count,
+        deleted: key_count,
         prev_kvs,
     })
 }
@@ -107,14 +114,14 @@ pub(crate) fn execute_txn(
     request: pb::TxnRequest,
     is_local: bool,
 ) -> Result<pb::TxnResponse, ApplyError> {
-    let mut branch_path = Vec::new();
-    evaluate_comparisons(key_space, &request, &mut branch_path)?;
-    validate_ops(key_space, &request, &mut branch_path.iter())?;
+    let mut comparison_results = Vec::new();
+    evaluate_comparisons(key_space, &request, &mut comparison_results)?;
+    validate_ops(key_space, &request, &mut comparison_results.iter())?;
     key_space.end_comparisons();
 
     let mut remaining_bytes = is_local.then_some(RESPONSE_BYTES_MAX);
     let mut response =
-        execute_ops(key_space, request, &mut branch_path.iter(), &mut remaining_bytes)?;
+        execute_ops(key_space, request, &mut comparison_results.iter(), &mut remaining_bytes)?;
     response.header = response_header(key_space.revision());
     Ok(response)
 }
@@ -124,11 +131,11 @@ pub(crate) fn execute_read_only_txn(
     key_space: &impl KeySpaceReader,
     request: &pb::TxnRequest,
 ) -> Result<pb::TxnResponse, ApplyError> {
-    let mut branch_path = Vec::new();
-    evaluate_comparisons(key_space, request, &mut branch_path)?;
-    validate_ops(key_space, request, &mut branch_path.iter())?;
+    let mut comparison_results = Vec::new();
+    evaluate_comparisons(key_space, request, &mut comparison_results)?;
+    validate_ops(key_space, request, &mut comparison_results.iter())?;
 
-    let succeeded = branch_path[0];
+    let succeeded = comparison_results[0];
     let ops = if succeeded { &request.success } else { &request.failure };
     let mut responses = Vec::with_capacity(ops.len());
     let mut response_bytes = 0;
@@ -161,11 +168,11 @@ fn selected_branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
 }
 
 /// Evaluates the comparisons of `txn`, then those of the nested transactions on the chosen branch.
-/// The outcomes are appended to `branch_path` in the order of execution.
+/// One result per transaction is appended to `comparison_results`, in the order of execution.
 fn evaluate_comparisons(
     key_space: &impl KeySpaceReader,
     txn: &pb::TxnRequest,
-    branch_path: &mut Vec<bool>,
+    comparison_results: &mut Vec<bool>,
 ) -> Result<(), ApplyError> {
     let mut succeeded = true;
     for compare in &txn.compare {
@@ -174,11 +181,11 @@ fn evaluate_comparisons(
             break;
         }
     }
-    branch_path.push(succeeded);
+    comparison_results.push(succeeded);
 
     for op in selected_branch(txn, succeeded) {
         if let Some(TxnOp::RequestTxn(nested_txn)) = &op.request {
-            evaluate_comparisons(key_space, nested_txn, branch_path)?;
+            evaluate_comparisons(key_space, nested_txn, comparison_results)?;
         }
     }
     Ok(())
@@ -198,23 +205,25 @@ fn evaluate_compare(
             _ => key_space.get(&compare.key)?,
         };
         return Ok(match current_kv {
-            Some(kv) => kv_matches(compare, &kv),
-            None => missing_key_matches(compare),
+            Some(kv) => kv_satisfies_compare(compare, &kv),
+            None => missing_key_satisfies_compare(compare),
         });
     }
 
     let range = KeyRange::from_wire(compare.key.clone(), compare.range_end.clone());
-    let range_result = key_space.all_keys_match(&range, &mut |kv| kv_matches(compare, kv))?;
-    Ok(range_result.unwrap_or_else(|| missing_key_matches(compare)))
+    let range_result =
+        key_space.all_keys_match(&range, &mut |kv| kv_satisfies_compare(compare, kv))?;
+    Ok(range_result.unwrap_or_else(|| missing_key_satisfies_compare(compare)))
 }
 
 /// Returns the result of a comparison with a missing key. A comparison of its value always fails,
 /// and all other fields count as 0.
-fn missing_key_matches(compare: &pb::Compare) -> bool {
-    compare.target != CompareTarget::Value as i32 && kv_matches(compare, &KeyValue::default())
+fn missing_key_satisfies_compare(compare: &pb::Compare) -> bool {
+    compare.target != CompareTarget::Value as i32
+        && kv_satisfies_compare(compare, &KeyValue::default())
 }
 
-fn kv_matches(compare: &pb::Compare, kv: &KeyValue) -> bool {
+fn kv_satisfies_compare(compare: &pb::Compare, kv: &KeyValue) -> bool {
     let operand = compare.target_union.as_ref();
     // An operand of the wrong type for the target counts as zero or empty.
     let ordering = match CompareTarget::try_from(compare.target) {
@@ -255,20 +264,21 @@ fn kv_matches(compare: &pb::Compare, kv: &KeyValue) -> bool {
 fn validate_ops<'p>(
     key_space: &impl KeySpaceReader,
     txn: &pb::TxnRequest,
-    branch_path: &mut impl Iterator<Item = &'p bool>,
+    comparison_results: &mut impl Iterator<Item = &'p bool>,
 ) -> Result<(), ApplyError> {
-    let succeeded = *branch_path.next().expect("each executed transaction has a comparison result");
+    let succeeded =
+        *comparison_results.next().expect("each executed transaction has a comparison result");
     for op in selected_branch(txn, succeeded) {
         match &op.request {
-            Some(TxnOp::RequestRange(range)) => check_revision(key_space, range.revision)?,
+            Some(TxnOp::RequestRange(range)) => check_read_revision(key_space, range.revision)?,
             Some(TxnOp::RequestPut(put)) => {
-                check_lease(key_space, put)?;
+                check_lease_exists(key_space, put)?;
                 if (put.ignore_value || put.ignore_lease) && key_space.get(&put.key)?.is_none() {
                     return Err(ApplyError::KeyNotFound);
                 }
             }
             Some(TxnOp::RequestTxn(nested_txn)) => {
-                validate_ops(key_space, nested_txn, branch_path)?
+                validate_ops(key_space, nested_txn, comparison_results)?
             }
             Some(TxnOp::RequestDeleteRange(_)) | None => {}
         }
@@ -278,7 +288,7 @@ fn validate_ops<'p>(
 
 /// Checks a requested revision like etcd's `checkRange`. A negative revision counts as compacted
 /// here, although a range request outside of a transaction treats it as the current revision.
-fn check_revision(key_space: &impl KeySpaceReader, revision: i64) -> Result<(), ApplyError> {
+fn check_read_revision(key_space: &impl KeySpaceReader, revision: i64) -> Result<(), ApplyError> {
     if revision == 0 {
         return Ok(());
     }
@@ -291,7 +301,10 @@ fn check_revision(key_space: &impl KeySpaceReader, revision: i64) -> Result<(), 
     Ok(())
 }
 
-fn check_lease(key_space: &impl KeySpaceReader, put: &pb::PutRequest) -> Result<(), ApplyError> {
+fn check_lease_exists(
+    key_space: &impl KeySpaceReader,
+    put: &pb::PutRequest,
+) -> Result<(), ApplyError> {
     if put.lease != 0 && !key_space.has_lease(LeaseId(put.lease)) {
         return Err(ApplyError::LeaseNotFound);
     }
@@ -305,10 +318,11 @@ fn check_lease(key_space: &impl KeySpaceReader, put: &pb::PutRequest) -> Result<
 fn execute_ops<'p>(
     key_space: &mut impl KeySpaceWriter,
     txn: pb::TxnRequest,
-    branch_path: &mut impl Iterator<Item = &'p bool>,
+    comparison_results: &mut impl Iterator<Item = &'p bool>,
     remaining_bytes: &mut Option<usize>,
 ) -> Result<pb::TxnResponse, ApplyError> {
-    let succeeded = *branch_path.next().expect("each executed transaction has a comparison result");
+    let succeeded =
+        *comparison_results.next().expect("each executed transaction has a comparison result");
     let ops = if succeeded { txn.success } else { txn.failure };
     let mut responses = Vec::with_capacity(ops.len());
 
@@ -332,7 +346,7 @@ fn execute_ops<'p>(
             Some(TxnOp::RequestTxn(nested_txn)) => Response::ResponseTxn(execute_ops(
                 key_space,
                 nested_txn,
-                branch_path,
+                comparison_results,
                 remaining_bytes,
             )?),
             None => {

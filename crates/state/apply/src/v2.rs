@@ -14,7 +14,7 @@ use mainstay_raft::{ConfState, Entry, EntryKind};
 use mainstay_types::MemberId;
 
 use crate::entry::{EntryCommand, Request, decode};
-use crate::machine::{EntryContext, StateMachine, conf_state_json};
+use crate::state_machine::{EntryContext, StateMachine, conf_state_json};
 use crate::{EntryFault, FatalApplyError, StateLoadError};
 
 impl StateMachine {
@@ -26,7 +26,8 @@ impl StateMachine {
     /// result has no members, the rows are kept. Call this right after opening the database or
     /// installing a snapshot, before any other use of the state machine.
     ///
-    /// Returns the members whose rows are stale, which [`StateMachine::take_repair_batch`] corrects.
+    /// Returns the members whose rows are stale, which [`StateMachine::take_repair_batch`]
+    /// corrects.
     ///
     /// # Errors
     /// Fails if an entry cannot be decoded or refers to an unknown member.
@@ -56,8 +57,9 @@ impl StateMachine {
             membership.set_version(version);
         }
 
-        // A restore by etcd 3.4 leaves the old cluster's rows in place, and their IDs can be
-        // reused, so the removed status is compared as well.
+        // A restore by etcd 3.4 keeps the old cluster's rows, and the new cluster may reuse an ID
+        // that they list as removed. A member's rows are therefore also stale if they disagree with
+        // the v2 store about its removal.
         let stored_membership = &*self.membership;
         let member_ids =
             membership.members().chain(stored_membership.members()).map(|member| member.id);
@@ -125,7 +127,7 @@ impl StateMachine {
     ) -> Result<(), FatalApplyError> {
         match decode(entry)?.command {
             EntryCommand::ConfChange { change, .. } => {
-                let learners_max = self.learners_max_at(entry, change.member_id());
+                let learners_max = self.learner_limit_for_replay(entry, change.member_id());
                 if membership.validate(&change, learners_max).is_ok() {
                     membership.apply(change);
                 }
@@ -143,18 +145,19 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Returns a learner limit under which a change to member `id` has its original result.
+    /// Returns the learner limit to use when replaying `entry`, which changes member `id`. The
+    /// replay must accept the change exactly if it was accepted when the entry was first applied.
     ///
     /// `--max-learners` may have changed since the entry was applied. If the database has a row
     /// for the member, the change was accepted, whatever the limit is now.
-    fn learners_max_at(&self, entry: &Entry, id: MemberId) -> usize {
+    fn learner_limit_for_replay(&self, entry: &Entry, id: MemberId) -> usize {
         if entry.index > self.last_applied().0 {
             self.options.learners_max
         } else if self.membership.member(id).is_some() || self.membership.is_removed(id) {
             usize::MAX
         } else {
-            // The change was rejected or its row is missing. Accept only the first learner, which
-            // any nonzero limit would have allowed.
+            // The member has no row, so either the change was rejected or the row was lost. Accept
+            // only the first learner, which any nonzero limit would have allowed.
             self.options.learners_max.min(1)
         }
     }
@@ -166,8 +169,8 @@ impl StateMachine {
         }
     }
 
-    /// Returns a batch that corrects the rows that [`StateMachine::adopt_v2_membership`] found to be
-    /// wrong, if any. The caller must append the batch immediately, so that no snapshot of the
+    /// Returns a batch that corrects the rows that [`StateMachine::adopt_v2_membership`] found to
+    /// be wrong, if any. The caller must append the batch immediately, so that no snapshot of the
     /// database file contains the wrong rows.
     pub fn take_repair_batch(&mut self) -> Option<Batch> {
         let stale_ids = std::mem::take(&mut self.members_to_repair);
@@ -183,7 +186,7 @@ impl StateMachine {
     }
 
     fn repair_member(&self, batch: &mut Batch, id: MemberId) {
-        self.write_member(batch, id);
+        self.write_member_rows(batch, id);
         if !self.membership.is_removed(id) {
             batch.delete(Bucket::MembersRemoved, id.to_string());
         }

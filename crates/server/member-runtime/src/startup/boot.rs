@@ -357,7 +357,8 @@ fn load_from_index_checkpoint(
     let db_options = checksummed_db_options(options, identity, seed);
     match StateMachine::resume(
         Arc::clone(disk),
-        (&db_path, &path),
+        &db_path,
+        &path,
         db_options,
         state_machine_options(options),
     ) {

@@ -7,10 +7,10 @@ use mainstay_backend::Batch;
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::ApplyError;
+use crate::alarm_guard::ExecutionError;
 use crate::auth::AuthRequest;
-use crate::guard::ExecutionError;
-use crate::machine::{EntryContext, StateMachine};
 use crate::reply::{ApplyReply, SimpleToken, TokenChange};
+use crate::state_machine::{EntryContext, StateMachine};
 use crate::txn::response_header;
 
 impl StateMachine {
@@ -33,7 +33,7 @@ impl StateMachine {
 
         let was_enabled = self.auth.is_enabled();
         let previous_auth_revision = self.auth.revision();
-        let invalidated_user = user_losing_tokens(&request);
+        let invalidated_user = user_whose_tokens_are_invalidated(&request);
 
         let auth = Arc::make_mut(&mut self.auth);
         let reply = execute_auth_change(auth, &mut context.batch, request, self.store.revision())
@@ -85,8 +85,9 @@ impl StateMachine {
 
     /// Issues a simple token on every member. The proposer has already verified the password.
     ///
-    /// The token consists of random letters chosen by the proposer and the index of the previous
-    /// entry. A member cannot validate the token until it has applied the log past that index.
+    /// The token has the form `LETTERS.INDEX`. The proposer chose the random letters, and `INDEX`
+    /// is the index of the previous log entry. A member cannot validate the token until it has
+    /// applied the log past that index.
     fn authenticate(
         &self,
         context: &mut EntryContext,
@@ -105,7 +106,7 @@ impl StateMachine {
 }
 
 /// Returns the user whose tokens become invalid if the request succeeds.
-fn user_losing_tokens(request: &AuthRequest) -> Option<String> {
+fn user_whose_tokens_are_invalidated(request: &AuthRequest) -> Option<String> {
     match request {
         AuthRequest::UserDelete(request) => Some(request.name.clone()),
         AuthRequest::UserChangePassword(request) => Some(request.name.clone()),

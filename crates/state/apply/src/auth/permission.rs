@@ -1,8 +1,8 @@
 //! Permission checks for requests, with the same results as in etcd 3.7.1.
 //!
-//! Compactions, alarms and membership changes require the root role, but etcd checks this only on
-//! the proposing member. This module does not repeat those checks either, because an entry must
-//! have the same effect on Mainstay and upstream members.
+//! Compactions, alarms and membership changes require the root role, but etcd checks this only
+//! before it proposes them. Mainstay must not check them again when they are applied, because it
+//! could then reject an entry that upstream members accept.
 
 use bytes::Bytes;
 use mainstay_auth::{AuthError, AuthInfo, AuthStore};
@@ -49,8 +49,8 @@ pub(crate) fn check_request(
     }
 }
 
-/// Checks the permissions for a put before it is proposed. Access to the other keys of its lease
-/// is checked only when the put is applied.
+/// Checks the permissions for a put before it is proposed. If the put names a lease, the user also
+/// needs access to the other keys of that lease, which is checked only when the put is applied.
 ///
 /// # Errors
 /// Fails if the user may not write the key, or requests `prev_kv` and may not read it.
@@ -160,8 +160,9 @@ impl PermissionChecker<'_> {
     }
 
     /// Checks that the user may attach a key to a lease, or revoke the lease. Both require write
-    /// permission for all keys of the lease. Users with the root role pass at any auth revision.
-    /// A missing lease also passes, and fails later with `LeaseNotFound`.
+    /// permission for all keys of the lease. Users with the root role pass even if their auth
+    /// revision is stale. If the lease does not exist, this check passes and the request later
+    /// fails with `LeaseNotFound`.
     fn check_lease(&self, id: LeaseId) -> Result<(), AuthError> {
         let Some(leases) = self.leases.filter(|leases| leases.contains(id)) else { return Ok(()) };
         if self.auth.check_admin(self.auth_info).is_ok() {

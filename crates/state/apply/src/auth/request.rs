@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstay_proto::etcdserverpb as pb;
 
 use crate::EntryFault;
-use crate::entry::decode_with_names;
+use crate::entry::decode_escaping_names;
 
 /// A request to manage users and roles, log in, or enable or disable authentication.
 #[derive(Clone, PartialEq)]
@@ -31,7 +31,7 @@ pub enum AuthRequest {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// Prints only the name, because the requests contain passwords, hashes and tokens.
+/// Prints only the request type, because the requests contain passwords, hashes and tokens.
 impl fmt::Debug for AuthRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
@@ -46,32 +46,29 @@ impl AuthRequest {
     ) -> Result<Option<AuthRequest>, EntryFault> {
         Ok(Some(match field_number {
             1000 => {
-                decode_with_names::<pb::AuthEnableRequest>(body).map(|_| AuthRequest::Enable)?
+                decode_escaping_names::<pb::AuthEnableRequest>(body).map(|_| AuthRequest::Enable)?
             }
-            1011 => {
-                decode_with_names::<pb::AuthDisableRequest>(body).map(|_| AuthRequest::Disable)?
-            }
-            1012 => AuthRequest::Authenticate(decode_with_names(body)?),
+            1011 => decode_escaping_names::<pb::AuthDisableRequest>(body)
+                .map(|_| AuthRequest::Disable)?,
+            1012 => AuthRequest::Authenticate(decode_escaping_names(body)?),
             1013 => {
-                decode_with_names::<pb::AuthStatusRequest>(body).map(|_| AuthRequest::Status)?
+                decode_escaping_names::<pb::AuthStatusRequest>(body).map(|_| AuthRequest::Status)?
             }
-            1100 => AuthRequest::UserAdd(decode_with_names(body)?),
-            1101 => AuthRequest::UserDelete(decode_with_names(body)?),
-            1102 => AuthRequest::UserGet(decode_with_names(body)?),
-            1103 => AuthRequest::UserChangePassword(decode_with_names(body)?),
-            1104 => AuthRequest::UserGrantRole(decode_with_names(body)?),
-            1105 => AuthRequest::UserRevokeRole(decode_with_names(body)?),
-            1106 => {
-                decode_with_names::<pb::AuthUserListRequest>(body).map(|_| AuthRequest::UserList)?
-            }
-            1107 => {
-                decode_with_names::<pb::AuthRoleListRequest>(body).map(|_| AuthRequest::RoleList)?
-            }
-            1200 => AuthRequest::RoleAdd(decode_with_names(body)?),
-            1201 => AuthRequest::RoleDelete(decode_with_names(body)?),
-            1202 => AuthRequest::RoleGet(decode_with_names(body)?),
-            1203 => AuthRequest::RoleGrantPermission(decode_with_names(body)?),
-            1204 => AuthRequest::RoleRevokePermission(decode_with_names(body)?),
+            1100 => AuthRequest::UserAdd(decode_escaping_names(body)?),
+            1101 => AuthRequest::UserDelete(decode_escaping_names(body)?),
+            1102 => AuthRequest::UserGet(decode_escaping_names(body)?),
+            1103 => AuthRequest::UserChangePassword(decode_escaping_names(body)?),
+            1104 => AuthRequest::UserGrantRole(decode_escaping_names(body)?),
+            1105 => AuthRequest::UserRevokeRole(decode_escaping_names(body)?),
+            1106 => decode_escaping_names::<pb::AuthUserListRequest>(body)
+                .map(|_| AuthRequest::UserList)?,
+            1107 => decode_escaping_names::<pb::AuthRoleListRequest>(body)
+                .map(|_| AuthRequest::RoleList)?,
+            1200 => AuthRequest::RoleAdd(decode_escaping_names(body)?),
+            1201 => AuthRequest::RoleDelete(decode_escaping_names(body)?),
+            1202 => AuthRequest::RoleGet(decode_escaping_names(body)?),
+            1203 => AuthRequest::RoleGrantPermission(decode_escaping_names(body)?),
+            1204 => AuthRequest::RoleRevokePermission(decode_escaping_names(body)?),
             _ => return Ok(None),
         }))
     }

@@ -34,15 +34,15 @@ fn default_options() -> StateMachineOptions {
 /// A state machine on a simulated disk, to which requests are applied on behalf of users.
 struct AuthFixture {
     disk: SimDisk,
-    machine: StateMachine,
+    state_machine: StateMachine,
 }
 
 impl AuthFixture {
     fn with_options(options: StateMachineOptions) -> AuthFixture {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).unwrap();
-        let machine = AuthFixture::open(&disk, options).unwrap();
-        AuthFixture { disk, machine }
+        let state_machine = AuthFixture::open(&disk, options).unwrap();
+        AuthFixture { disk, state_machine }
     }
 
     fn open(disk: &SimDisk, options: StateMachineOptions) -> Result<StateMachine, StateLoadError> {
@@ -55,15 +55,15 @@ impl AuthFixture {
     fn with_auth_enabled() -> AuthFixture {
         let mut fixture = AuthFixture::with_options(default_options());
         for request in auth_setup_requests() {
-            fixture.apply_as("", request).outcome.unwrap();
+            fixture.apply_as_user("", request).outcome.unwrap();
         }
         fixture
     }
 
     /// Applies a request as `user`, at the current auth revision. An empty name is anonymous.
-    fn apply_as(&mut self, user: &str, request: RaftRequest) -> AppliedEntry {
-        let revision = if user.is_empty() { 0 } else { self.machine.auth().revision() };
-        self.apply_at_auth_revision(user, revision, request)
+    fn apply_as_user(&mut self, user: &str, request: RaftRequest) -> AppliedEntry {
+        let auth_revision = if user.is_empty() { 0 } else { self.state_machine.auth().revision() };
+        self.apply_at_auth_revision(user, auth_revision, request)
     }
 
     fn apply_at_auth_revision(
@@ -78,27 +78,27 @@ impl AuthFixture {
 
     fn apply(&mut self, request: RaftRequest, is_local: bool) -> AppliedEntry {
         let data = request.encode_to_vec().into();
-        let index = self.machine.last_applied().0.next();
+        let index = self.state_machine.last_applied().0.next();
         let entry = Entry { term: Term(2), index, kind: EntryKind::Normal, data };
-        let result = self.machine.apply(&entry, |_| is_local).unwrap();
-        self.machine.backend().append(result.batch.clone().unwrap());
+        let result = self.state_machine.apply(&entry, |_| is_local).unwrap();
+        self.state_machine.backend().append(result.batch.clone().unwrap());
         result
     }
 
     /// Commits the rows and reopens the state machine on a copy of the database file.
     fn restart(&mut self, options: StateMachineOptions) -> Result<(), StateLoadError> {
-        self.machine.backend().commit().unwrap();
+        self.state_machine.backend().commit().unwrap();
         let new_disk = SimDisk::new(2);
         new_disk.create_dir_all(Path::new("/snap")).unwrap();
         new_disk.install("/snap/db", &self.disk.contents("/snap/db").unwrap());
-        self.machine = AuthFixture::open(&new_disk, options)?;
+        self.state_machine = AuthFixture::open(&new_disk, options)?;
         self.disk = new_disk;
         Ok(())
     }
 
     fn committed_row(&self, bucket: Bucket, key: &str) -> Option<Bytes> {
-        self.machine.backend().commit().unwrap();
-        let rows = self.machine.backend().read_bucket(bucket).unwrap();
+        self.state_machine.backend().commit().unwrap();
+        let rows = self.state_machine.backend().read_bucket(bucket).unwrap();
         rows.into_iter().find(|(row_key, _)| **row_key == *key.as_bytes()).map(|(_, value)| value)
     }
 }
@@ -129,12 +129,15 @@ fn role_add_request(name: &str) -> RaftRequest {
 
 fn grant_permission_request(
     role: &str,
-    kind: Type,
+    permission_type: Type,
     key: &'static str,
     range_end: &'static str,
 ) -> RaftRequest {
-    let permission =
-        Permission { perm_type: kind as i32, key: key.into(), range_end: range_end.into() };
+    let permission = Permission {
+        perm_type: permission_type as i32,
+        key: key.into(),
+        range_end: range_end.into(),
+    };
     let request =
         pb::AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(permission) };
     RaftRequest { auth_role_grant_permission: Some(request), ..Default::default() }
@@ -166,7 +169,7 @@ fn put_request(key: &'static str) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: "v".into(), ..Default::default() }
 }
 
-fn raft_put(request: pb::PutRequest) -> RaftRequest {
+fn raft_put_request(request: pb::PutRequest) -> RaftRequest {
     RaftRequest { put: Some(request), ..Default::default() }
 }
 
@@ -213,14 +216,17 @@ const PERMISSION_DENIED: ApplyError = ApplyError::Auth(AuthError::PermissionDeni
 fn apply_enforces_key_permissions_and_auth_revision() {
     let mut fixture = AuthFixture::with_auth_enabled();
     let mut apply_request =
-        |user: &str, request: RaftRequest| fixture.apply_as(user, request).outcome.map(drop);
+        |user: &str, request: RaftRequest| fixture.apply_as_user(user, request).outcome.map(drop);
 
-    assert_eq!(apply_request("alice", raft_put(put_request("b"))), Ok(()));
-    assert_eq!(apply_request("alice", raft_put(put_request("c"))), Err(PERMISSION_DENIED));
-    assert_eq!(apply_request("root", raft_put(put_request("c"))), Ok(()));
-    assert_eq!(apply_request("cert", raft_put(put_request("b"))), Err(PERMISSION_DENIED));
-    assert_eq!(apply_request("nobody", raft_put(put_request("b"))), Err(PERMISSION_DENIED));
-    assert_eq!(apply_request("", raft_put(put_request("b"))), Err(AuthError::UserEmpty.into()));
+    assert_eq!(apply_request("alice", raft_put_request(put_request("b"))), Ok(()));
+    assert_eq!(apply_request("alice", raft_put_request(put_request("c"))), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("root", raft_put_request(put_request("c"))), Ok(()));
+    assert_eq!(apply_request("cert", raft_put_request(put_request("b"))), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request("nobody", raft_put_request(put_request("b"))), Err(PERMISSION_DENIED));
+    assert_eq!(
+        apply_request("", raft_put_request(put_request("b"))),
+        Err(AuthError::UserEmpty.into())
+    );
 
     let raft_range = |key, range_end| RaftRequest {
         range: Some(range_request(key, range_end)),
@@ -246,9 +252,12 @@ fn apply_enforces_key_permissions_and_auth_revision() {
         "only the proposer checks for the root role"
     );
 
-    let old_auth_revision = fixture.machine.auth().revision() - 1;
-    let stale_result =
-        fixture.apply_at_auth_revision("alice", old_auth_revision, raft_put(put_request("b")));
+    let old_auth_revision = fixture.state_machine.auth().revision() - 1;
+    let stale_result = fixture.apply_at_auth_revision(
+        "alice",
+        old_auth_revision,
+        raft_put_request(put_request("b")),
+    );
     assert_eq!(stale_result.outcome, Err(AuthError::OldRevision.into()));
     assert!(stale_result.batch.unwrap().is_empty() && stale_result.events.is_empty());
 }
@@ -256,15 +265,18 @@ fn apply_enforces_key_permissions_and_auth_revision() {
 #[test]
 fn prev_kv_requires_read_permission() {
     let mut fixture = AuthFixture::with_auth_enabled();
-    fixture.apply_as("root", role_add_request("w")).outcome.unwrap();
-    fixture.apply_as("root", grant_permission_request("w", Type::Write, "a", "c")).outcome.unwrap();
-    fixture.apply_as("root", grant_role_request("cert", "w")).outcome.unwrap();
+    fixture.apply_as_user("root", role_add_request("w")).outcome.unwrap();
+    fixture
+        .apply_as_user("root", grant_permission_request("w", Type::Write, "a", "c"))
+        .outcome
+        .unwrap();
+    fixture.apply_as_user("root", grant_role_request("cert", "w")).outcome.unwrap();
     let mut apply_request =
-        |request: RaftRequest| fixture.apply_as("cert", request).outcome.map(drop);
+        |request: RaftRequest| fixture.apply_as_user("cert", request).outcome.map(drop);
 
     let put_with_prev_kv = |prev_kv| pb::PutRequest { prev_kv, ..put_request("a") };
-    assert_eq!(apply_request(raft_put(put_with_prev_kv(false))), Ok(()));
-    assert_eq!(apply_request(raft_put(put_with_prev_kv(true))), Err(PERMISSION_DENIED));
+    assert_eq!(apply_request(raft_put_request(put_with_prev_kv(false))), Ok(()));
+    assert_eq!(apply_request(raft_put_request(put_with_prev_kv(true))), Err(PERMISSION_DENIED));
 
     let delete_with_prev_kv = |prev_kv| {
         let delete_range = Some(delete_request("a", "c", prev_kv));
@@ -296,10 +308,10 @@ fn txn_permissions_are_checked_in_both_branches_at_any_depth() {
     ];
     // Returns the outcome and how far the store revision advanced.
     let mut apply_txn = |txn: pb::TxnRequest| {
-        let revision = fixture.machine.view().revision();
+        let revision = fixture.state_machine.view().revision();
         let request = RaftRequest { txn: Some(txn), ..Default::default() };
-        let outcome = fixture.apply_as("alice", request).outcome.map(drop);
-        (outcome, fixture.machine.view().revision() - revision)
+        let outcome = fixture.apply_as_user("alice", request).outcome.map(drop);
+        (outcome, fixture.state_machine.view().revision() - revision)
     };
 
     assert_eq!(apply_txn(txn_request(&["a", "x"], vec![allowed_op()], vec![])), (Ok(()), 1));
@@ -339,38 +351,45 @@ fn txn_permissions_are_checked_in_both_branches_at_any_depth() {
 }
 
 #[test]
-fn lease_attach_and_revoke_require_write_permission_on_all_lease_keys() {
+fn using_lease_requires_write_permission_on_all_its_keys() {
     let mut fixture = AuthFixture::with_auth_enabled();
-    let put_with_lease = |key, lease| raft_put(pb::PutRequest { lease, ..put_request(key) });
+    let put_with_lease =
+        |key, lease| raft_put_request(pb::PutRequest { lease, ..put_request(key) });
     assert_eq!(
-        fixture.apply_as("", lease_grant_request(1)).outcome.map(drop),
+        fixture.apply_as_user("", lease_grant_request(1)).outcome.map(drop),
         Ok(()),
         "grants are checked only before the proposal"
     );
-    fixture.apply_as("", lease_grant_request(2)).outcome.unwrap();
-    fixture.apply_as("alice", put_with_lease("a", 1)).outcome.unwrap();
-    fixture.apply_as("root", put_with_lease("z", 2)).outcome.unwrap();
+    fixture.apply_as_user("", lease_grant_request(2)).outcome.unwrap();
+    fixture.apply_as_user("alice", put_with_lease("a", 1)).outcome.unwrap();
+    fixture.apply_as_user("root", put_with_lease("z", 2)).outcome.unwrap();
 
-    assert_eq!(fixture.apply_as("alice", put_with_lease("b", 1)).outcome.map(drop), Ok(()));
+    assert_eq!(fixture.apply_as_user("alice", put_with_lease("b", 1)).outcome.map(drop), Ok(()));
     assert_eq!(
-        fixture.apply_as("alice", put_with_lease("b", 2)).outcome,
+        fixture.apply_as_user("alice", put_with_lease("b", 2)).outcome,
         Err(PERMISSION_DENIED),
         "alice may not write the attached key z"
     );
     let op = TxnOp::RequestPut(pb::PutRequest { lease: 2, ..put_request("b") });
     let txn = RaftRequest { txn: Some(txn_request(&[], vec![op], vec![])), ..Default::default() };
-    assert_eq!(fixture.apply_as("alice", txn).outcome, Err(PERMISSION_DENIED));
+    assert_eq!(fixture.apply_as_user("alice", txn).outcome, Err(PERMISSION_DENIED));
 
-    assert_eq!(fixture.apply_as("alice", lease_revoke_request(2)).outcome, Err(PERMISSION_DENIED));
-    assert_eq!(fixture.apply_as("cert", lease_revoke_request(1)).outcome, Err(PERMISSION_DENIED));
-    let anonymous_outcome = fixture.apply_as("", lease_revoke_request(1)).outcome;
+    assert_eq!(
+        fixture.apply_as_user("alice", lease_revoke_request(2)).outcome,
+        Err(PERMISSION_DENIED)
+    );
+    assert_eq!(
+        fixture.apply_as_user("cert", lease_revoke_request(1)).outcome,
+        Err(PERMISSION_DENIED)
+    );
+    let anonymous_outcome = fixture.apply_as_user("", lease_revoke_request(1)).outcome;
     assert_eq!(anonymous_outcome, Err(AuthError::UserEmpty.into()));
     assert_eq!(
-        fixture.apply_as("alice", lease_revoke_request(3)).outcome,
+        fixture.apply_as_user("alice", lease_revoke_request(3)).outcome,
         Err(ApplyError::LeaseNotFound)
     );
 
-    let old_auth_revision = fixture.machine.auth().revision() - 1;
+    let old_auth_revision = fixture.state_machine.auth().revision() - 1;
     let stale_outcome =
         fixture.apply_at_auth_revision("alice", old_auth_revision, lease_revoke_request(1)).outcome;
     assert_eq!(stale_outcome, Err(AuthError::OldRevision.into()));
@@ -382,11 +401,11 @@ fn lease_attach_and_revoke_require_write_permission_on_all_lease_keys() {
         Ok(()),
         "root may use a stale auth revision, as in etcd"
     );
-    assert_eq!(fixture.apply_as("alice", lease_revoke_request(1)).outcome.map(drop), Ok(()));
+    assert_eq!(fixture.apply_as_user("alice", lease_revoke_request(1)).outcome.map(drop), Ok(()));
 
-    fixture.apply_as("", lease_grant_request(4)).outcome.unwrap();
+    fixture.apply_as_user("", lease_grant_request(4)).outcome.unwrap();
     assert_eq!(
-        fixture.apply_as("", lease_revoke_request(4)).outcome.map(drop),
+        fixture.apply_as_user("", lease_revoke_request(4)).outcome.map(drop),
         Ok(()),
         "the lease has no keys"
     );
@@ -399,14 +418,14 @@ fn permission_check_runs_after_alarms_and_before_quota() {
         ..default_options()
     });
     for request in auth_setup_requests() {
-        fixture.apply_as("", request).outcome.unwrap();
+        fixture.apply_as_user("", request).outcome.unwrap();
     }
 
-    let denied_put = fixture.apply_as("alice", raft_put(put_request("z")));
+    let denied_put = fixture.apply_as_user("alice", raft_put_request(put_request("z")));
     assert_eq!(denied_put.outcome, Err(PERMISSION_DENIED));
     assert!(!denied_put.effects.raise_nospace);
 
-    let permitted_put = fixture.apply_as("alice", raft_put(put_request("a")));
+    let permitted_put = fixture.apply_as_user("alice", raft_put_request(put_request("a")));
     assert_eq!(permitted_put.outcome, Err(ApplyError::NoSpace));
     assert!(permitted_put.effects.raise_nospace);
 
@@ -415,13 +434,16 @@ fn permission_check_runs_after_alarms_and_before_quota() {
         (pb::AlarmType::Corrupt, ApplyError::Corrupt),
     ] {
         let alarm = Some(pb::AlarmRequest { action: 1, member_id: 7, alarm: kind as i32 });
-        fixture.apply_as("", RaftRequest { alarm, ..Default::default() }).outcome.unwrap();
-        assert_eq!(fixture.apply_as("alice", raft_put(put_request("z"))).outcome, Err(error));
+        fixture.apply_as_user("", RaftRequest { alarm, ..Default::default() }).outcome.unwrap();
+        assert_eq!(
+            fixture.apply_as_user("alice", raft_put_request(put_request("z"))).outcome,
+            Err(error)
+        );
     }
 }
 
 #[test]
-fn auth_management_requires_root_except_reading_own_user_and_roles() {
+fn non_root_user_may_only_read_own_account_and_roles() {
     let mut fixture = AuthFixture::with_auth_enabled();
     let user_get_request = |name: &str| {
         let auth_user_get = Some(pb::AuthUserGetRequest { name: name.to_owned() });
@@ -431,14 +453,17 @@ fn auth_management_requires_root_except_reading_own_user_and_roles() {
         let auth_role_get = Some(pb::AuthRoleGetRequest { role: role.to_owned() });
         RaftRequest { auth_role_get, ..Default::default() }
     };
-    let user_list = RaftRequest { auth_user_list: Some(Default::default()), ..Default::default() };
-    let role_list = RaftRequest { auth_role_list: Some(Default::default()), ..Default::default() };
-    let status = RaftRequest { auth_status: Some(Default::default()), ..Default::default() };
+    let user_list_request =
+        RaftRequest { auth_user_list: Some(Default::default()), ..Default::default() };
+    let role_list_request =
+        RaftRequest { auth_role_list: Some(Default::default()), ..Default::default() };
+    let status_request =
+        RaftRequest { auth_status: Some(Default::default()), ..Default::default() };
     let mut apply_request =
-        |user: &str, request: &RaftRequest| fixture.apply_as(user, request.clone()).outcome;
+        |user: &str, request: &RaftRequest| fixture.apply_as_user(user, request.clone()).outcome;
 
-    let changes = auth_setup_requests().into_iter().chain([auth_disable_request()]);
-    for request in changes.chain([user_list.clone(), role_list.clone()]) {
+    let change_requests = auth_setup_requests().into_iter().chain([auth_disable_request()]);
+    for request in change_requests.chain([user_list_request.clone(), role_list_request.clone()]) {
         assert_eq!(apply_request("alice", &request), Err(PERMISSION_DENIED));
         assert_eq!(apply_request("nobody", &request), Err(AuthError::UserNotFound.into()));
         assert_eq!(apply_request("", &request), Err(AuthError::UserEmpty.into()));
@@ -461,16 +486,16 @@ fn auth_management_requires_root_except_reading_own_user_and_roles() {
     };
     assert_eq!(reply.perm.len(), 2);
 
-    let Ok(ApplyReply::AuthUserList(reply)) = apply_request("root", &user_list) else {
+    let Ok(ApplyReply::AuthUserList(reply)) = apply_request("root", &user_list_request) else {
         panic!("root may list users and roles")
     };
     assert_eq!(reply.users, ["alice", "cert", "root"]);
-    let Ok(ApplyReply::AuthRoleList(reply)) = apply_request("root", &role_list) else {
+    let Ok(ApplyReply::AuthRoleList(reply)) = apply_request("root", &role_list_request) else {
         panic!("root may list users and roles")
     };
     assert_eq!(reply.roles, ["r"]);
 
-    let Ok(ApplyReply::AuthStatus(reply)) = apply_request("", &status) else {
+    let Ok(ApplyReply::AuthStatus(reply)) = apply_request("", &status_request) else {
         panic!("anyone may read the auth status")
     };
     assert_eq!((reply.enabled, reply.auth_revision), (true, 9));
@@ -478,8 +503,8 @@ fn auth_management_requires_root_except_reading_own_user_and_roles() {
 }
 
 #[test]
-fn auth_changes_produce_expected_replies_rows_and_effects() {
-    let mut fixture = AuthFixture::with_auth_enabled();
+fn users_and_roles_are_stored_in_upstream_format() {
+    let fixture = AuthFixture::with_auth_enabled();
     assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[1][..]);
     assert_eq!(
         fixture.committed_row(Bucket::Auth, "authRevision").unwrap(),
@@ -491,6 +516,13 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
     assert_eq!(fixture.committed_row(Bucket::AuthUsers, "cert").unwrap(), &cert_row[..]);
     let role_row = b"\x0a\x01r\x12\x08\x08\x02\x12\x01a\x1a\x01c\x12\x03\x12\x01x";
     assert_eq!(fixture.committed_row(Bucket::AuthRoles, "r").unwrap(), &role_row[..]);
+}
+
+#[test]
+fn auth_changes_produce_expected_replies_rows_and_effects() {
+    let mut fixture = AuthFixture::with_auth_enabled();
+    // Commit the users and roles, so that deleting them has to remove rows from the file.
+    fixture.state_machine.backend().commit().unwrap();
 
     let user_name = || "alice".to_owned();
     let password_change = pb::AuthUserChangePasswordRequest {
@@ -498,7 +530,7 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
         hashed_password: "bmV3".into(),
         ..Default::default()
     };
-    let result = fixture.apply_as(
+    let result = fixture.apply_as_user(
         "root",
         RaftRequest { auth_user_change_password: Some(password_change), ..Default::default() },
     );
@@ -509,37 +541,41 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
         Some(&TokenChange::InvalidatedForUser(user_name()))
     );
 
-    let revoke = pb::AuthRoleRevokePermissionRequest {
+    let revoke_request = pb::AuthRoleRevokePermissionRequest {
         role: "r".into(),
         key: "x".into(),
         ..Default::default()
     };
-    let request = RaftRequest { auth_role_revoke_permission: Some(revoke), ..Default::default() };
+    let request =
+        RaftRequest { auth_role_revoke_permission: Some(revoke_request), ..Default::default() };
     assert!(matches!(
-        fixture.apply_as("root", request).outcome,
+        fixture.apply_as_user("root", request).outcome,
         Ok(ApplyReply::AuthRoleRevokePermission(_))
     ));
 
-    let revoke = pb::AuthUserRevokeRoleRequest { name: user_name(), role: "r".into() };
-    let request = RaftRequest { auth_user_revoke_role: Some(revoke), ..Default::default() };
-    let result = fixture.apply_as("root", request);
+    let revoke_request = pb::AuthUserRevokeRoleRequest { name: user_name(), role: "r".into() };
+    let request = RaftRequest { auth_user_revoke_role: Some(revoke_request), ..Default::default() };
+    let result = fixture.apply_as_user("root", request);
     assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserRevokeRole(_))));
     assert_eq!(result.effects.token_change, None);
 
     let auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "r".into() });
     let request = RaftRequest { auth_role_delete, ..Default::default() };
-    assert!(matches!(fixture.apply_as("root", request).outcome, Ok(ApplyReply::AuthRoleDelete(_))));
+    assert!(matches!(
+        fixture.apply_as_user("root", request).outcome,
+        Ok(ApplyReply::AuthRoleDelete(_))
+    ));
 
     let auth_user_delete = Some(pb::AuthUserDeleteRequest { name: user_name() });
     let request = RaftRequest { auth_user_delete, ..Default::default() };
-    let result = fixture.apply_as("root", request.clone());
+    let result = fixture.apply_as_user("root", request.clone());
     assert!(matches!(result.outcome, Ok(ApplyReply::AuthUserDelete(_))));
     assert_eq!(
         result.effects.token_change.as_deref(),
         Some(&TokenChange::InvalidatedForUser(user_name()))
     );
 
-    let repeated_delete = fixture.apply_as("root", request);
+    let repeated_delete = fixture.apply_as_user("root", request);
     assert_eq!(repeated_delete.outcome, Err(AuthError::UserNotFound.into()));
     assert!(
         !repeated_delete.effects.auth_changed && repeated_delete.effects.token_change.is_none()
@@ -547,15 +583,15 @@ fn auth_changes_produce_expected_replies_rows_and_effects() {
     assert_eq!(fixture.committed_row(Bucket::AuthUsers, "alice"), None);
     assert_eq!(fixture.committed_row(Bucket::AuthRoles, "r"), None);
 
-    let repeated_enable = fixture.apply_as("root", auth_enable_request());
+    let repeated_enable = fixture.apply_as_user("root", auth_enable_request());
     assert!(matches!(repeated_enable.outcome, Ok(ApplyReply::AuthEnable(_))));
     assert!(!repeated_enable.effects.auth_changed && !repeated_enable.effects.auth_enabled);
 
-    let disable_result = fixture.apply_as("root", auth_disable_request());
+    let disable_result = fixture.apply_as_user("root", auth_disable_request());
     assert!(matches!(disable_result.outcome, Ok(ApplyReply::AuthDisable(_))));
     assert_eq!(disable_result.effects.token_change.as_deref(), Some(&TokenChange::InvalidatedAll));
     assert_eq!(fixture.committed_row(Bucket::Auth, "authEnabled").unwrap(), &[0][..]);
-    assert!(fixture.apply_as("", raft_put(put_request("z"))).outcome.is_ok());
+    assert!(fixture.apply_as_user("", raft_put_request(put_request("z"))).outcome.is_ok());
 }
 
 #[test]
@@ -574,7 +610,7 @@ fn authenticate_issues_token_on_every_member() {
     assert_eq!(auth_disabled_result.outcome, Err(AuthError::NotEnabled.into()));
 
     let mut fixture = AuthFixture::with_auth_enabled();
-    let previous_index = fixture.machine.last_applied().0;
+    let previous_index = fixture.state_machine.last_applied().0;
     let local_result = fixture.apply(login_request("alice"), true);
     let Ok(ApplyReply::Authenticate(reply)) = local_result.outcome else {
         panic!("expected a token")
@@ -605,7 +641,7 @@ fn authenticate_issues_token_on_every_member() {
 }
 
 #[test]
-fn restart_with_auth_enabled_requires_allow_auth_option() {
+fn database_with_auth_enabled_opens_only_if_options_allow_auth() {
     let options_without_auth = StateMachineOptions { allow_auth: false, ..default_options() };
     let mut fixture = AuthFixture::with_options(options_without_auth);
     let mut last_result = None;
@@ -619,28 +655,30 @@ fn restart_with_auth_enabled_requires_allow_auth_option() {
     assert!(matches!(fixture.restart(options_without_auth), Err(StateLoadError::AuthEnabled)));
 
     fixture.restart(default_options()).unwrap();
-    assert!(fixture.machine.auth().is_enabled());
-    assert_eq!(fixture.machine.auth().revision(), 9);
+    assert!(fixture.state_machine.auth().is_enabled());
+    assert_eq!(fixture.state_machine.auth().revision(), 9);
     assert_eq!(
-        fixture.apply_as("alice", raft_put(put_request("z"))).outcome,
+        fixture.apply_as_user("alice", raft_put_request(put_request("z"))).outcome,
         Err(PERMISSION_DENIED)
     );
-    assert!(fixture.apply_as("alice", raft_put(put_request("a"))).outcome.is_ok());
+    assert!(fixture.apply_as_user("alice", raft_put_request(put_request("a"))).outcome.is_ok());
 }
 
 #[test]
-fn first_entry_stores_initial_auth_revision_once() {
+fn initial_auth_revision_is_stored_only_by_first_entry() {
     let mut fixture = AuthFixture::with_options(default_options());
     assert_eq!(fixture.committed_row(Bucket::Auth, "authRevision"), None);
-    fixture.apply_as("", raft_put(put_request("a"))).outcome.unwrap();
+    fixture.apply_as_user("", raft_put_request(put_request("a"))).outcome.unwrap();
     assert_eq!(
         fixture.committed_row(Bucket::Auth, "authRevision").unwrap(),
         &1u64.to_be_bytes()[..]
     );
 
     fixture.restart(default_options()).unwrap();
-    let result = fixture
-        .apply_as("", RaftRequest { auth_status: Some(Default::default()), ..Default::default() });
+    let result = fixture.apply_as_user(
+        "",
+        RaftRequest { auth_status: Some(Default::default()), ..Default::default() },
+    );
     assert!(result.batch.unwrap().is_empty());
 }
 
@@ -654,10 +692,11 @@ fn auth_rows_and_effects_match_on_proposer_and_other_members() {
         ..Default::default()
     };
     let legacy_request = RaftRequest { auth_user_add: Some(plaintext_user), ..Default::default() };
-    let user_list = RaftRequest { auth_user_list: Some(Default::default()), ..Default::default() };
+    let user_list_request =
+        RaftRequest { auth_user_list: Some(Default::default()), ..Default::default() };
 
     for request in [legacy_request].into_iter().chain(auth_setup_requests()).chain([
-        user_list,
+        user_list_request,
         auth_disable_request(),
         auth_disable_request(),
     ]) {

@@ -113,7 +113,7 @@ fn txn_validation_rejects_overlapping_writes_in_one_branch() {
     assert_eq!(validate_branch(vec![delete_op("a", ""), put_op("a")]), duplicate_key_error);
     assert_eq!(validate_branch(vec![delete_op("a", "c"), delete_op("b", "d")]), Ok(()));
 
-    // etcd does not treat a delete without an upper bound as a range here.
+    // In etcd, a delete without an upper bound never conflicts with a put.
     assert_eq!(validate_branch(vec![delete_op("a", "\0"), put_op("b")]), Ok(()));
 
     let put_in_both_branches = pb::TxnRequest {
@@ -127,24 +127,24 @@ fn txn_validation_rejects_overlapping_writes_in_one_branch() {
 #[test]
 fn nested_txn_write_conflicts_depend_on_operation_order() {
     let duplicate_key_error = Err(InvalidRequestError::DuplicateKey);
-    let put_a = || txn_op(vec![put_op("a")], vec![]);
-    let delete_a = || txn_op(vec![delete_op("a", "")], vec![]);
+    let nested_put = || txn_op(vec![put_op("a")], vec![]);
+    let nested_delete = || txn_op(vec![delete_op("a", "")], vec![]);
 
     assert_eq!(validate_branch(vec![txn_op(vec![put_op("a")], vec![put_op("a")])]), Ok(()));
-    assert_eq!(validate_branch(vec![put_a(), put_a()]), duplicate_key_error);
+    assert_eq!(validate_branch(vec![nested_put(), nested_put()]), duplicate_key_error);
     assert_eq!(
-        validate_branch(vec![put_a(), txn_op(vec![], vec![put_op("a")])]),
+        validate_branch(vec![nested_put(), txn_op(vec![], vec![put_op("a")])]),
         duplicate_key_error
     );
-    assert_eq!(validate_branch(vec![put_a(), put_op("a")]), duplicate_key_error);
-    assert_eq!(validate_branch(vec![put_a(), delete_op("a", "")]), duplicate_key_error);
-    assert_eq!(validate_branch(vec![delete_a(), put_a()]), duplicate_key_error);
+    assert_eq!(validate_branch(vec![nested_put(), put_op("a")]), duplicate_key_error);
+    assert_eq!(validate_branch(vec![nested_put(), delete_op("a", "")]), duplicate_key_error);
+    assert_eq!(validate_branch(vec![nested_delete(), nested_put()]), duplicate_key_error);
     assert_eq!(
-        validate_branch(vec![put_a(), delete_a()]),
+        validate_branch(vec![nested_put(), nested_delete()]),
         Ok(()),
         "etcd does not detect this overlap"
     );
-    assert_eq!(validate_branch(vec![delete_a(), put_op("a")]), duplicate_key_error);
+    assert_eq!(validate_branch(vec![nested_delete(), put_op("a")]), duplicate_key_error);
 }
 
 proptest! {
@@ -167,10 +167,10 @@ proptest! {
     }
 }
 
-/// etcd panics when it applies such a transaction (mvcc: "unexpected error during txn with
-/// writes").
+/// A put with `ignore_value` must not follow an unbounded delete of its key. etcd panics when it
+/// applies such a transaction (mvcc: "unexpected error during txn with writes").
 #[test]
-fn txn_validation_rejects_ignore_value_after_unbounded_delete() {
+fn txn_validation_rejects_put_that_reuses_value_of_deleted_key() {
     let ignore_value_put = |key: &str| {
         let key = key.to_owned().into();
         let put = pb::PutRequest { key, ignore_value: true, ..Default::default() };

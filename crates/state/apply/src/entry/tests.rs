@@ -11,7 +11,7 @@ fn request_entry(message: pb::InternalRaftRequest) -> Entry {
 }
 
 fn v2_request(method: &str, path: &str, value: &str) -> pb::Request {
-    // Go writes every scalar field of this message.
+    // etcd encodes every scalar field of this message, even if it has the default value.
     pb::Request {
         id: Some(77),
         method: Some(method.to_owned()),
@@ -45,9 +45,10 @@ fn decode_returns_request_id_user_and_command() {
         (decoded_entry.request_id, decoded_entry.index, decoded_entry.term),
         (5, Index(9), Term(2))
     );
-    assert!(
-        matches!(decoded_entry.command, EntryCommand::Request(Request::Put(request)) if request == put)
-    );
+    assert!(matches!(
+        decoded_entry.command,
+        EntryCommand::Request(Request::Put(request)) if request == put
+    ));
 
     let header = pb::RequestHeader { id: 6, username: "u".into(), auth_revision: 1 };
     let entry = request_entry(pb::InternalRaftRequest {
@@ -111,7 +112,7 @@ fn decode_maps_every_field_number_to_its_request() {
 }
 
 #[test]
-fn decode_accepts_bare_and_wrapped_v2_attributes_and_version_requests() {
+fn v2_membership_requests_decode_with_or_without_wrapper() {
     let attributes_request = v2_request(
         "PUT",
         "/0/members/2e1259d415f2a040/attributes",
@@ -159,7 +160,7 @@ fn v2_qget_and_sync_decode_as_no_op() {
 }
 
 #[test]
-fn unsupported_v2_request_error_names_request_and_entry() {
+fn error_for_unsupported_v2_request_includes_request_and_index() {
     let conditional_put =
         pb::Request { prev_exist: Some(true), ..v2_request("PUT", "/0/version", "3.5.0") };
     for (request, expected_fragment) in [
@@ -213,9 +214,9 @@ fn encode_field(number: u32, value: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn decode_skips_fields_that_go_ignores_at_every_txn_depth() {
+fn decoder_skips_fields_ignored_by_upstream_even_in_nested_txns() {
     let put = pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
-    // 150 nested groups. The innermost contains field 1, which must not overwrite the key.
+    // 150 nested protobuf groups. The innermost has a field 1, which must not overwrite the key.
     let groups = [[0x9b, 6].repeat(150), encode_field(1, b"other"), [0x9c, 6].repeat(150)].concat();
     let oversized_tag_field = vec![0x98, 0x86, 0x80, 0x80, 0x80, 1, 0];
 

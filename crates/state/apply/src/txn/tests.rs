@@ -137,14 +137,14 @@ impl KeySpaceWriter for KeySpaceModel {
         &mut self,
         range: &KeyRange,
         _needs_prev_kvs: bool,
-    ) -> Result<(i64, Vec<KeyValue>), ApplyError> {
+    ) -> Result<DeletedRange, ApplyError> {
         let deleted_kvs: Vec<KeyValue> =
             self.current_state().into_values().filter(|kv| range.contains(&kv.key)).collect();
         self.has_pending_writes |= !deleted_kvs.is_empty();
         for kv in &deleted_kvs {
             self.log.push(KeyChange { revision: self.revision(), key: kv.key.clone(), kv: None });
         }
-        Ok((deleted_kvs.len() as i64, deleted_kvs))
+        Ok(DeletedRange { key_count: deleted_kvs.len() as i64, prev_kvs: deleted_kvs })
     }
 }
 
@@ -219,9 +219,9 @@ fn txn_range_sees_earlier_writes_of_same_txn() {
 #[test]
 fn nested_comparisons_use_state_before_txn() {
     let mut model = KeySpaceModel::new();
-    let key_exists = compare_on_key_a(CompareTarget::Version, CompareResult::Greater, None);
+    let key_exists_compare = compare_on_key_a(CompareTarget::Version, CompareResult::Greater, None);
     let nested_txn = pb::TxnRequest {
-        compare: vec![key_exists],
+        compare: vec![key_exists_compare],
         success: vec![put_op("seen", "1")],
         failure: vec![put_op("unseen", "1")],
     };
@@ -263,15 +263,16 @@ fn txn_with_invalid_operation_writes_nothing() {
         assert_eq!(model.run_txn(request), Err(error));
 
         // Operations on the other branch are not checked.
-        let txn_skipping_op = pb::TxnRequest { failure: vec![invalid_op], ..Default::default() };
-        assert!(model.run_txn(txn_skipping_op).unwrap().responses.is_empty());
+        let txn_with_unreached_op =
+            pb::TxnRequest { failure: vec![invalid_op], ..Default::default() };
+        assert!(model.run_txn(txn_with_unreached_op).unwrap().responses.is_empty());
     }
 
     assert!(model.log.is_empty() && model.revision == 1);
 }
 
 #[test]
-fn compare_on_missing_key_fails_for_value_and_uses_zero_otherwise() {
+fn missing_key_compares_as_zero_but_never_matches_value() {
     let model = KeySpaceModel::new();
     for result in
         [CompareResult::Equal, CompareResult::NotEqual, CompareResult::Less, CompareResult::Greater]
@@ -318,7 +319,7 @@ fn range_compare_requires_every_key_to_match() {
 }
 
 #[test]
-fn txn_delete_reports_count_and_advances_revision_only_if_keys_change() {
+fn txn_delete_advances_revision_only_if_keys_are_deleted() {
     let mut model = KeySpaceModel::new();
     model.run_txn(unconditional_txn(vec![put_op("a", "1"), put_op("b", "2")])).unwrap();
 
@@ -342,7 +343,7 @@ fn txn_delete_reports_count_and_advances_revision_only_if_keys_change() {
 }
 
 #[test]
-fn ignore_value_keeps_value_and_ignore_lease_requires_existing_key() {
+fn put_with_ignore_flags_depends_on_existing_key() {
     let mut model = KeySpaceModel::new();
     let initial_put =
         pb::PutRequest { key: "a".into(), value: "1".into(), lease: 7, ..Default::default() };
@@ -379,7 +380,7 @@ fn non_proposer_skips_txn_ranges_but_writes_same_keys() {
 }
 
 #[test]
-fn ignore_value_after_unbounded_delete_writes_empty_value() {
+fn put_reusing_value_of_key_deleted_in_same_txn_writes_empty_value() {
     let mut model = KeySpaceModel::new();
     model.run_txn(unconditional_txn(vec![put_op("b", "1")])).unwrap();
 

@@ -24,7 +24,7 @@ fn test_member(id: u64, is_learner: bool) -> Member {
 fn disk_with_stale_rows(storage_version: Option<&'static str>) -> SimDisk {
     let disk = SimDisk::new(1);
     disk.create_dir_all(Path::new("/snap")).unwrap();
-    let machine = open_machine(&disk);
+    let state_machine = open_state_machine(&disk);
 
     let mut batch = Batch::new((Index(3), Term(2)));
     for member in [test_member(1, false), test_member(2, true)] {
@@ -36,12 +36,12 @@ fn disk_with_stale_rows(storage_version: Option<&'static str>) -> SimDisk {
         batch.put(Bucket::Meta, meta::STORAGE_VERSION, version);
     }
 
-    machine.backend().append(batch);
-    machine.backend().commit().unwrap();
+    state_machine.backend().append(batch);
+    state_machine.backend().commit().unwrap();
     disk
 }
 
-fn open_machine(disk: &SimDisk) -> StateMachine {
+fn open_state_machine(disk: &SimDisk) -> StateMachine {
     open_with_learner_limit(disk, 1)
 }
 
@@ -83,96 +83,105 @@ fn v2_membership() -> Membership {
 #[test]
 fn v2_membership_overrides_stale_learner_row() {
     let disk = disk_with_stale_rows(None);
-    let mut machine = open_machine(&disk);
-    assert_eq!(machine.conf_state().voters, [MemberId(1)]);
+    let mut state_machine = open_state_machine(&disk);
+    assert_eq!(state_machine.conf_state().voters, [MemberId(1)]);
 
     let stale_ids =
-        machine.adopt_v2_membership(v2_membership(), &entries_after_snapshot()).unwrap();
+        state_machine.adopt_v2_membership(v2_membership(), &entries_after_snapshot()).unwrap();
     assert_eq!(stale_ids.into_iter().collect::<Vec<_>>(), [MemberId(2)]);
-    assert_eq!(machine.conf_state().voters, [MemberId(1), MemberId(2)]);
-    assert!(machine.membership().is_removed(MemberId(3)));
-    assert_eq!(machine.membership().version(), Some(Version::major_minor(3, 5)));
+    assert_eq!(state_machine.conf_state().voters, [MemberId(1), MemberId(2)]);
+    assert!(state_machine.membership().is_removed(MemberId(3)));
+    assert_eq!(state_machine.membership().version(), Some(Version::major_minor(3, 5)));
 
-    let result = machine.apply(&entries_after_snapshot()[2], |_| false).unwrap();
-    machine.backend().append(result.batch.unwrap());
-    machine.backend().commit().unwrap();
-    drop(machine);
+    let result = state_machine.apply(&entries_after_snapshot()[2], |_| false).unwrap();
+    state_machine.backend().append(result.batch.unwrap());
+    state_machine.backend().commit().unwrap();
+    drop(state_machine);
 
-    let machine = open_machine(&disk);
-    assert_eq!(machine.conf_state().voters, [MemberId(2)], "the row of member 2 was repaired");
-    assert!(machine.conf_state().learners.is_empty());
+    let state_machine = open_state_machine(&disk);
+    assert_eq!(
+        state_machine.conf_state().voters,
+        [MemberId(2)],
+        "the row of member 2 was repaired"
+    );
+    assert!(state_machine.conf_state().learners.is_empty());
 }
 
 #[test]
 fn v2_membership_is_ignored_since_storage_version_3_6() {
-    let mut machine = open_machine(&disk_with_stale_rows(Some("3.6.0")));
-    let stored_membership = Arc::clone(machine.membership());
+    let mut state_machine = open_state_machine(&disk_with_stale_rows(Some("3.6.0")));
+    let stored_membership = Arc::clone(state_machine.membership());
     assert!(
-        machine.adopt_v2_membership(v2_membership(), &entries_after_snapshot()).unwrap().is_empty()
+        state_machine
+            .adopt_v2_membership(v2_membership(), &entries_after_snapshot())
+            .unwrap()
+            .is_empty()
     );
-    assert_eq!(*machine.membership(), stored_membership);
+    assert_eq!(*state_machine.membership(), stored_membership);
 }
 
 #[test]
 fn member_rows_are_kept_without_v2_store() {
-    let mut machine = open_machine(&disk_with_stale_rows(None));
-    let stored_membership = Arc::clone(machine.membership());
-    assert!(machine.adopt_v2_membership(Membership::default(), &[]).unwrap().is_empty());
-    assert_eq!(*machine.membership(), stored_membership);
+    let mut state_machine = open_state_machine(&disk_with_stale_rows(None));
+    let stored_membership = Arc::clone(state_machine.membership());
+    assert!(state_machine.adopt_v2_membership(Membership::default(), &[]).unwrap().is_empty());
+    assert_eq!(*state_machine.membership(), stored_membership);
 }
 
 #[test]
 fn adopting_v2_membership_repairs_missing_and_extra_member_rows() {
     let disk = disk_with_stale_rows(None);
-    let mut machine = open_machine(&disk);
+    let mut state_machine = open_state_machine(&disk);
     let mut membership = v2_membership();
     membership.apply(MembershipChange::Add(test_member(4, false)));
     membership.apply(MembershipChange::Remove(MemberId(2)));
-    assert_eq!(machine.adopt_v2_membership(membership.clone(), &[]).unwrap().len(), 2);
+    assert_eq!(state_machine.adopt_v2_membership(membership.clone(), &[]).unwrap().len(), 2);
 
     let empty_entry = Entry {
         kind: EntryKind::Normal,
         data: bytes::Bytes::new(),
         ..conf_change_entry(4, &MembershipChange::Remove(MemberId(9)))
     };
-    let result = machine.apply(&empty_entry, |_| false).unwrap();
-    machine.backend().append(result.batch.unwrap());
-    machine.backend().commit().unwrap();
-    drop(machine);
+    let result = state_machine.apply(&empty_entry, |_| false).unwrap();
+    state_machine.backend().append(result.batch.unwrap());
+    state_machine.backend().commit().unwrap();
+    drop(state_machine);
 
-    let machine = open_machine(&disk);
+    let state_machine = open_state_machine(&disk);
     assert_eq!(
-        machine.membership().members().collect::<Vec<_>>(),
+        state_machine.membership().members().collect::<Vec<_>>(),
         membership.members().collect::<Vec<_>>()
     );
-    assert!(machine.membership().is_removed(MemberId(2)));
+    assert!(state_machine.membership().is_removed(MemberId(2)));
 }
 
 #[test]
 fn repair_batch_deletes_member_rows_from_before_restore() {
     let disk = disk_with_stale_rows(None);
-    let mut machine = open_machine(&disk);
-    machine.adopt_v2_membership(Membership::new([test_member(3, false)]), &[]).unwrap();
-    let batch = machine.take_repair_batch().unwrap();
-    machine.backend().append(batch);
-    machine.backend().commit().unwrap();
-    drop(machine);
+    let mut state_machine = open_state_machine(&disk);
+    state_machine.adopt_v2_membership(Membership::new([test_member(3, false)]), &[]).unwrap();
+    let batch = state_machine.take_repair_batch().unwrap();
+    state_machine.backend().append(batch);
+    state_machine.backend().commit().unwrap();
+    drop(state_machine);
 
-    let machine = open_machine(&disk);
-    assert_eq!(machine.conf_state().voters, [MemberId(3)]);
-    assert!(machine.conf_state().learners.is_empty());
-    assert_eq!(machine.membership().removed_ids().len(), 0, "ID 3 is in use again");
+    let state_machine = open_state_machine(&disk);
+    assert_eq!(state_machine.conf_state().voters, [MemberId(3)]);
+    assert!(state_machine.conf_state().learners.is_empty());
+    assert_eq!(state_machine.membership().removed_ids().len(), 0, "ID 3 is in use again");
 }
 
 #[test]
-fn replayed_learner_additions_ignore_changed_max_learners() {
+fn changing_learner_limit_does_not_affect_replayed_learner_additions() {
     // Learners 2 and 3 have rows, so both were accepted. Learner 4 was rejected.
     let entries = [2, 3, 4]
         .map(|id| conf_change_entry(id - 1, &MembershipChange::Add(test_member(id, true))));
     for learners_max in [1, 3] {
-        let mut machine = open_with_learner_limit(&disk_with_stale_rows(None), learners_max);
-        machine.adopt_v2_membership(Membership::new([test_member(1, false)]), &entries).unwrap();
-        assert_eq!(machine.conf_state().learners, [MemberId(2), MemberId(3)]);
+        let mut state_machine = open_with_learner_limit(&disk_with_stale_rows(None), learners_max);
+        state_machine
+            .adopt_v2_membership(Membership::new([test_member(1, false)]), &entries)
+            .unwrap();
+        assert_eq!(state_machine.conf_state().learners, [MemberId(2), MemberId(3)]);
     }
 }
 
@@ -185,19 +194,19 @@ fn conf_state_row_is_repaired_if_it_differs_from_membership() {
         (Some(r#"{"voters":[8,9]}"#), false),
         (None, false),
     ] {
-        let machine = open_machine(&disk_with_stale_rows(None));
-        let mut batch = Batch::new(machine.last_applied());
+        let state_machine = open_state_machine(&disk_with_stale_rows(None));
+        let mut batch = Batch::new(state_machine.last_applied());
         if let Some(json) = json {
             batch.put(Bucket::Meta, meta::CONF_STATE, json);
         }
-        machine.backend().append(batch);
-        machine.backend().commit().unwrap();
-        assert_eq!(machine.has_matching_conf_state().unwrap(), should_match, "{json:?}");
+        state_machine.backend().append(batch);
+        state_machine.backend().commit().unwrap();
+        assert_eq!(state_machine.has_matching_conf_state().unwrap(), should_match, "{json:?}");
 
-        if let Some(batch) = machine.conf_state_repair_batch().unwrap() {
-            machine.backend().append(batch);
-            machine.backend().commit().unwrap();
+        if let Some(batch) = state_machine.conf_state_repair_batch().unwrap() {
+            state_machine.backend().append(batch);
+            state_machine.backend().commit().unwrap();
         }
-        assert!(machine.has_matching_conf_state().unwrap(), "{json:?}");
+        assert!(state_machine.has_matching_conf_state().unwrap(), "{json:?}");
     }
 }

@@ -1,5 +1,5 @@
 // Runs requests through the appliers of upstream etcd 3.7.1, and records their responses and the
-// resulting database rows. See ../oracle_371.rs for how to run it.
+// resulting database rows. See ../upstream_3_7.rs for how to run it.
 package apply
 
 import (

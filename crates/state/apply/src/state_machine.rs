@@ -13,11 +13,11 @@ use mainstay_types::gojson;
 use mainstay_types::{Index, MemberId, Term, Version};
 use serde::Serialize;
 
+use crate::alarm_guard::{self, ExecutionError};
 use crate::alarms::Alarms;
 use crate::auth::permission;
 use crate::committed::derive_conf_state;
 use crate::entry::{EntryCommand, Request, decode};
-use crate::guard::{self, ExecutionError};
 use crate::quota::Quota;
 use crate::reply::{
     AppliedEntry, ApplyReply, ConfChangeEffect, EntryEffects, LeaseChange, MemberChange,
@@ -39,6 +39,7 @@ pub struct StateMachineOptions {
     pub quota: Quota,
     /// Whether lease checkpoints are persisted below cluster version 3.6 (feature gate
     /// `LeaseCheckpointPersist`).
+    // RENAME persist_checkpoints=persist_lease_checkpoints
     pub persist_checkpoints: bool,
     /// Whether a data directory with authentication enabled may be opened. Only a caller that
     /// authenticates every client may set this option.
@@ -48,8 +49,9 @@ pub struct StateMachineOptions {
 /// All replicated state of a member. One thread owns the state and applies the entries in order.
 /// [`StateMachine::view`] returns an immutable view for readers.
 ///
-/// After each [`StateMachine::apply`] the caller must append the batch to [`StateMachine::backend`] before
-/// any other use of the machine. Later operations read the rows of the entry from there.
+/// After each [`StateMachine::apply`], the caller must append the resulting batch to
+/// [`StateMachine::backend`] before it uses the state machine again. Later operations read the rows
+/// of the entry from the backend.
 pub struct StateMachine {
     pub(crate) options: StateMachineOptions,
     pub(crate) backend: Backend,
@@ -83,7 +85,7 @@ pub(crate) struct LoadedState {
 pub(crate) struct EntryContext {
     pub(crate) batch: Batch,
     pub(crate) events: Vec<TxnEvent>,
-    pub(crate) leases: Vec<LeaseChange>,
+    pub(crate) lease_changes: Vec<LeaseChange>,
     pub(crate) effects: EntryEffects,
     pub(crate) op: Option<ApplyOp>,
     pub(crate) counts: MvccOpCounts,
@@ -149,7 +151,7 @@ impl StateMachine {
         let mut context = EntryContext {
             batch: Batch::new((decoded_entry.index, decoded_entry.term)),
             events: Vec::new(),
-            leases: Vec::new(),
+            lease_changes: Vec::new(),
             effects: EntryEffects::default(),
             op: None,
             counts: MvccOpCounts::default(),
@@ -192,39 +194,32 @@ impl StateMachine {
 
         self.applied_index = decoded_entry.index;
         self.applied_term = decoded_entry.term;
-        let EntryContext { batch, events, leases, effects, op, counts, is_local: _ } = context;
+        let EntryContext { batch, events, lease_changes, effects, op, counts, is_local: _ } =
+            context;
         let batch = Some(batch);
-        Ok(AppliedEntry {
-            request_id,
-            batch,
-            outcome,
-            events,
-            lease_changes: leases,
-            op,
-            counts,
-            effects,
-        })
+        Ok(AppliedEntry { request_id, batch, outcome, events, lease_changes, op, counts, effects })
     }
 
     /// Checks alarms and permissions, executes the request, and then reports an exceeded quota.
-    /// This is the order of etcd's nested appliers.
+    /// etcd performs these steps in the same order.
     fn check_and_execute(
         &mut self,
         context: &mut EntryContext,
         auth_info: &AuthInfo,
         request: Request,
     ) -> Result<ApplyReply, ExecutionError> {
-        let cost_bytes = guard::request_cost(&request);
+        let cost_bytes = alarm_guard::request_cost_bytes(&request);
         let is_within_quota =
             cost_bytes == 0 || self.options.quota.allows(self.backend.size(), cost_bytes);
 
-        guard::check_alarms(&self.alarms, &request)?;
+        alarm_guard::check_alarms(&self.alarms, &request)?;
         permission::check_request(&self.auth, &self.leases, auth_info, &request)
             .map_err(ApplyError::from)?;
 
         let reply = self.execute(context, request)?;
         if !is_within_quota {
-            // The NOSPACE alarm is not active, because the guard would have rejected the request.
+            // The NOSPACE alarm still has to be raised. If it were active, `check_alarms` would
+            // have rejected the request.
             context.effects.raise_nospace = true;
             return Err(ApplyError::NoSpace.into());
         }
@@ -246,14 +241,14 @@ impl StateMachine {
         let id = change.member_id();
         let membership = Arc::make_mut(&mut self.membership);
         membership.apply(change.clone());
-        let outcome = match change {
+        let member_change = match change {
             MembershipChange::Add(member) => MemberChange::Added(member),
             MembershipChange::Promote(id) => MemberChange::Promoted(id),
             MembershipChange::Remove(id) => MemberChange::Removed(id),
             MembershipChange::UpdatePeerUrls(id, urls) => MemberChange::PeerUrls(id, urls),
         };
 
-        self.write_member(&mut context.batch, id);
+        self.write_member_rows(&mut context.batch, id);
         let conf_state = self.conf_state();
         context.batch.put(Bucket::Meta, meta::CONF_STATE, conf_state_json(&conf_state));
 
@@ -261,14 +256,14 @@ impl StateMachine {
         context.effects.conf_change = Some(Box::new(ConfChangeEffect {
             raft_change,
             conf_state: Some(conf_state),
-            outcome: Ok(outcome),
+            outcome: Ok(member_change),
         }));
         Ok(ApplyReply::Members(self.membership.members().cloned().collect()))
     }
 
     /// Sets the storage version to the cluster version (etcd 3.6+, `UpdateStorageVersionIfNeeded`).
     /// Below 3.6 the row is deleted, because etcd 3.5 does not support it. This row is the only
-    /// difference between the schemas.
+    /// difference between the storage formats of these versions.
     pub(crate) fn update_storage_version(&mut self, context: &mut EntryContext) {
         let version = self
             .membership
@@ -289,7 +284,7 @@ impl StateMachine {
     }
 
     /// Writes the rows of member `id` according to the current membership.
-    pub(crate) fn write_member(&self, batch: &mut Batch, id: MemberId) {
+    pub(crate) fn write_member_rows(&self, batch: &mut Batch, id: MemberId) {
         let key = id.to_string();
         match self.membership.member(id) {
             Some(member) => batch.put(Bucket::Members, key, member.to_json()),
@@ -320,6 +315,7 @@ impl StateMachine {
 
     /// Sets the term of the last applied entry. If the term changes, returns a batch that the
     /// caller must append.
+    // RENAME correct_term=correct_applied_term
     pub fn correct_term(&mut self, term: Term) -> Option<Batch> {
         if self.applied_term == term {
             return None;
@@ -328,8 +324,8 @@ impl StateMachine {
         Some(Batch::new(self.last_applied()))
     }
 
-    /// Returns the Raft configuration for the current membership. Like etcd 3.7, a member uses this
-    /// at startup and ignores the configurations stored on disk.
+    /// Returns the Raft configuration for the current membership. As in etcd 3.7, a member starts
+    /// with this configuration and ignores those stored on disk.
     pub fn conf_state(&self) -> ConfState {
         derive_conf_state(&self.membership)
     }
@@ -340,7 +336,8 @@ impl StateMachine {
         &self.membership
     }
 
-    /// Returns the active alarms. The caller must publish them after [`EntryEffects::alarms_changed`].
+    /// Returns the active alarms. The caller must publish them after
+    /// [`EntryEffects::alarms_changed`].
     pub fn alarms(&self) -> &Arc<Alarms> {
         &self.alarms
     }
@@ -379,15 +376,16 @@ impl StateMachine {
 
     /// Advances the running compaction by up to about `limit` rows, or returns `None` if there is
     /// no compaction. The caller must append the batch immediately.
+    // RENAME compaction_slice=run_compaction_step
     pub fn compaction_slice(&mut self, limit: usize) -> Option<(Batch, CompactionSlice)> {
         let mut batch = Batch::new(self.last_applied());
-        let slice = self.store.run_compaction_slice(limit, &mut batch)?;
-        Some((batch, slice))
+        let step = self.store.run_compaction_slice(limit, &mut batch)?;
+        Some((batch, step))
     }
 }
 
-/// Returns the effect of a rejected membership change. Raft receives it without a member ID, which
-/// leaves the configuration as it is but unblocks the next change.
+/// Returns the effect of a rejected membership change. The change is passed to Raft without a
+/// member ID. Raft then keeps its configuration, but no longer considers a change to be pending.
 fn rejected_change_effect(
     raft_change: ConfChange,
     error: MembershipChangeError,

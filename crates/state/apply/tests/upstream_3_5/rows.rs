@@ -20,8 +20,8 @@ fn read_bucket(reader: &BoltReader, bucket: Bucket) -> Vec<(Bytes, Bytes)> {
     rows
 }
 
-/// Compares every row of every bucket byte by byte, and returns the number of rows.
-pub(crate) fn compare_rows(disk: &SimDisk, is_3_5_16: bool) -> usize {
+/// Asserts that both databases have identical rows in every bucket, and returns the number of rows.
+pub(crate) fn assert_rows_match_and_count(disk: &SimDisk, is_3_5_16: bool) -> usize {
     let upstream_db = BoltReader::open(disk, Path::new("/upstream/db")).unwrap();
     let mainstay_db = BoltReader::open(disk, Path::new("/snap/db")).unwrap();
 

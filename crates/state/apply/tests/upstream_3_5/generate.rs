@@ -33,8 +33,8 @@ impl RequestGenerator {
 
     fn random_range_end(&mut self, key: &[u8]) -> bytes::Bytes {
         match self.next_below(6) {
-            // No unbounded deletes in transactions: upstream etcd panics if a later put uses
-            // `ignore_value` on a deleted key.
+            // Transactions must not contain unbounded deletes, because etcd panics if a later put
+            // uses `ignore_value` on a deleted key.
             0 if !self.is_in_txn => bytes::Bytes::from_static(b"\0"),
             1 | 2 => {
                 let mut end = key.to_vec();
@@ -80,7 +80,7 @@ impl RequestGenerator {
             _ => 0,
         };
 
-        // Only orders without ties are used, because Go's sort is not stable.
+        // Use only sort orders without ties, because etcd's sort is not stable.
         let (sort_order, sort_target) = match self.next_below(4) {
             0 => (2, 0),
             1 => (1, 0),

@@ -7,15 +7,10 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-#[path = "upstream/auth.rs"]
 mod auth;
-#[path = "upstream/entry_types.rs"]
 mod entry_types;
-#[path = "upstream/gateway.rs"]
 mod gateway;
-#[path = "upstream/generate.rs"]
 mod generate;
-#[path = "upstream/rows.rs"]
 mod rows;
 
 use std::path::{Path, PathBuf};
@@ -231,10 +226,10 @@ fn assert_response_matches(expected: &ExpectedResponse, mainstay_response: &Valu
     // and the key of a put before its lease. etcd 3.7 and Mainstay follow the order of the
     // operations, and check the lease of a put first. Both reject the transaction, but possibly
     // with different errors.
-    let reasons = ["key not found", "lease not found", "required revision"];
+    let order_dependent_errors = ["key not found", "lease not found", "required revision"];
     let is_rejection = |response: &Value| {
         let message = response["message"].as_str().unwrap_or_default();
-        reasons.iter().any(|reason| message.contains(reason))
+        order_dependent_errors.iter().any(|reason| message.contains(reason))
     };
     let is_txn = expected.request.starts_with("/v3/kv/txn");
     let depends_on_check_order =
@@ -270,19 +265,20 @@ fn seed_from_env() -> u64 {
 
 /// Applies the WAL on `disk` to an empty state machine, and calls `on_applied` for each entry.
 fn replay_log(disk: &SimDisk, mut on_applied: impl FnMut(&Entry, AppliedEntry)) -> StateMachine {
-    let replay = mainstay_wal::read(disk, Path::new("/wal"), &SnapshotMark::default()).unwrap();
-    let mut machine = open_machine(disk);
-    for entry in &replay.entries {
-        let mut result = machine.apply(entry, |_| true).unwrap();
-        machine.backend().append(result.batch.take().expect("every entry is new"));
-        while let Some((batch, _)) = machine.compaction_slice(100) {
-            machine.backend().append(batch);
+    let wal_contents =
+        mainstay_wal::read(disk, Path::new("/wal"), &SnapshotMark::default()).unwrap();
+    let mut state_machine = open_state_machine(disk);
+    for entry in &wal_contents.entries {
+        let mut result = state_machine.apply(entry, |_| true).unwrap();
+        state_machine.backend().append(result.batch.take().expect("every entry is new"));
+        while let Some((batch, _)) = state_machine.compaction_slice(100) {
+            state_machine.backend().append(batch);
         }
         on_applied(entry, result);
     }
 
-    machine.backend().commit().unwrap();
-    machine
+    state_machine.backend().commit().unwrap();
+    state_machine
 }
 
 /// Copies an upstream data directory to a simulated disk. The WAL goes to `/wal`, and the database
@@ -312,11 +308,11 @@ fn copy_to_sim_disk(dir: &Path) -> SimDisk {
     disk
 }
 
-fn open_machine(disk: &SimDisk) -> StateMachine {
-    open_machine_at(disk, "/snap/db")
+fn open_state_machine(disk: &SimDisk) -> StateMachine {
+    open_state_machine_at(disk, "/snap/db")
 }
 
-fn open_machine_at(disk: &SimDisk, path: &str) -> StateMachine {
+fn open_state_machine_at(disk: &SimDisk, path: &str) -> StateMachine {
     let options = StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -329,8 +325,14 @@ fn open_machine_at(disk: &SimDisk, path: &str) -> StateMachine {
     StateMachine::open(disk, Path::new(path), BackendOptions::default(), options).unwrap()
 }
 
-/// Returns the hash and the compacted revision from `etcdctl endpoint hashkv`.
-fn fetch_upstream_hash(etcdctl: &str, etcd: &UpstreamEtcd) -> (u64, i64) {
+/// The response of upstream etcd to a HashKV request.
+struct UpstreamHash {
+    hash: u64,
+    compact_revision: i64,
+}
+
+/// Runs `etcdctl endpoint hashkv` and parses its output.
+fn fetch_upstream_hash(etcdctl: &str, etcd: &UpstreamEtcd) -> UpstreamHash {
     let output = Command::new(etcdctl)
         .env("ETCDCTL_API", "3")
         .args(["--endpoints", &format!("127.0.0.1:{}", etcd.port)])
@@ -341,7 +343,8 @@ fn fetch_upstream_hash(etcdctl: &str, etcd: &UpstreamEtcd) -> (u64, i64) {
     let json: Value = serde_json::from_slice(&output.stdout).expect("hashkv prints JSON");
     let response = &json[0]["HashKV"];
     let compact_revision = response["compact_revision"].as_i64().unwrap_or(0);
-    (response["hash"].as_u64().expect("the hash is a number"), compact_revision)
+    let hash = response["hash"].as_u64().expect("the hash is a number");
+    UpstreamHash { hash, compact_revision }
 }
 
 #[test]
@@ -353,28 +356,28 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
     let seed = seed_from_env();
     let etcd = UpstreamEtcd::start(&binary, seed);
     let expected_responses = send_random_kv_requests(&etcd, seed);
-    let (hash, compact_revision) = fetch_upstream_hash(&etcdctl, &etcd);
+    let UpstreamHash { hash, compact_revision } = fetch_upstream_hash(&etcdctl, &etcd);
     let disk = copy_to_sim_disk(&etcd.dir);
     drop(etcd);
 
     let wal_dir = Path::new("/wal");
-    let replay = mainstay_wal::read(&disk, wal_dir, &SnapshotMark::default()).unwrap();
-    let mut machine = open_machine(&disk);
+    let wal_contents = mainstay_wal::read(&disk, wal_dir, &SnapshotMark::default()).unwrap();
+    let mut state_machine = open_state_machine(&disk);
     let mut remaining_responses = expected_responses.iter();
-    let mut is_warming_up = true;
-    for entry in &replay.entries {
-        let result = machine.apply(entry, |_| true).unwrap();
-        machine.backend().append(result.batch.expect("every entry is new"));
-        while let Some((batch, _)) = machine.compaction_slice(100) {
-            machine.backend().append(batch);
+    let mut expects_readiness_put = true;
+    for entry in &wal_contents.entries {
+        let result = state_machine.apply(entry, |_| true).unwrap();
+        state_machine.backend().append(result.batch.expect("every entry is new"));
+        while let Some((batch, _)) = state_machine.compaction_slice(100) {
+            state_machine.backend().append(batch);
         }
 
         if entry.kind != EntryKind::Normal || matches!(result.outcome, Ok(ApplyReply::Done)) {
             continue;
         }
         // The first put comes from the readiness check.
-        if is_warming_up && matches!(&result.outcome, Ok(ApplyReply::Put(_))) {
-            is_warming_up = false;
+        if expects_readiness_put && matches!(&result.outcome, Ok(ApplyReply::Put(_))) {
+            expects_readiness_put = false;
             continue;
         }
         assert_response_matches(
@@ -384,26 +387,26 @@ fn replaying_etcd_3_5_log_reproduces_responses_and_hash_kv() {
     }
     assert!(remaining_responses.next().is_none(), "every request is in the log");
 
-    let assert_hash_matches = |machine: &StateMachine| {
-        let hash_result = machine.view().hash_kv(0).unwrap();
+    let assert_hash_matches = |state_machine: &StateMachine| {
+        let hash_result = state_machine.view().hash_kv(0).unwrap();
         assert_eq!(
             (u64::from(hash_result.hash), hash_result.compact_revision.max(0)),
             (hash, compact_revision)
         );
     };
-    assert_hash_matches(&machine);
-    machine.backend().commit().unwrap();
-    assert_hash_matches(&machine);
+    assert_hash_matches(&state_machine);
+    state_machine.backend().commit().unwrap();
+    assert_hash_matches(&state_machine);
 
-    let voters = machine.conf_state().voters;
-    let last_applied = machine.last_applied();
-    drop(machine);
-    let reopened_machine = open_machine(&disk);
-    assert_hash_matches(&reopened_machine);
+    let voters = state_machine.conf_state().voters;
+    let last_applied = state_machine.last_applied();
+    drop(state_machine);
+    let reopened_state_machine = open_state_machine(&disk);
+    assert_hash_matches(&reopened_state_machine);
     assert_eq!(
-        (reopened_machine.conf_state().voters, reopened_machine.last_applied()),
+        (reopened_state_machine.conf_state().voters, reopened_state_machine.last_applied()),
         (voters, last_applied)
     );
-    let json = String::from_utf8(reopened_machine.snapshot_v2_json()).unwrap();
+    let json = String::from_utf8(reopened_state_machine.snapshot_v2_json()).unwrap();
     assert!(json.contains(r#"\"name\":\"n1\""#) && json.contains("3.5.0"), "{json}");
 }

@@ -9,7 +9,7 @@ use mainstay_proto::mvccpb::KeyValue;
 use mainstay_types::{KeyRange, LeaseId};
 
 use crate::ApplyError;
-use crate::txn::{KeySpaceReader, KeySpaceWriter, response_header};
+use crate::txn::{DeletedRange, KeySpaceReader, KeySpaceWriter, response_header};
 
 impl From<MvccError> for ApplyError {
     fn from(error: MvccError) -> ApplyError {
@@ -89,16 +89,16 @@ impl KeySpaceWriter for KeySpaceTxn<'_> {
         &mut self,
         range: &KeyRange,
         needs_prev_kvs: bool,
-    ) -> Result<(i64, Vec<KeyValue>), ApplyError> {
+    ) -> Result<DeletedRange, ApplyError> {
         let deleted_keys = self.txn.delete_range(range, needs_prev_kvs)?;
-        let count = deleted_keys.len() as i64;
+        let key_count = deleted_keys.len() as i64;
 
         let mut prev_kvs = Vec::with_capacity(if needs_prev_kvs { deleted_keys.len() } else { 0 });
         for deleted_key in deleted_keys {
             self.leases.detach(&deleted_key.key);
             prev_kvs.extend(deleted_key.prev_kv);
         }
-        Ok((count, prev_kvs))
+        Ok(DeletedRange { key_count, prev_kvs })
     }
 
     fn end_comparisons(&mut self) {

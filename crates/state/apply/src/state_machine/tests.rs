@@ -31,7 +31,7 @@ fn default_options() -> StateMachineOptions {
 /// A state machine on a simulated disk.
 struct StateMachineFixture {
     disk: SimDisk,
-    machine: StateMachine,
+    state_machine: StateMachine,
     options: StateMachineOptions,
 }
 
@@ -43,8 +43,8 @@ impl StateMachineFixture {
     fn with_options(options: StateMachineOptions) -> StateMachineFixture {
         let disk = SimDisk::new(1);
         disk.create_dir_all(Path::new("/snap")).unwrap();
-        let machine = StateMachineFixture::open(&disk, options).unwrap();
-        StateMachineFixture { disk, machine, options }
+        let state_machine = StateMachineFixture::open(&disk, options).unwrap();
+        StateMachineFixture { disk, state_machine, options }
     }
 
     fn open(disk: &SimDisk, options: StateMachineOptions) -> Result<StateMachine, StateLoadError> {
@@ -55,7 +55,7 @@ impl StateMachineFixture {
     fn next_entry(&self, kind: EntryKind, data: Vec<u8>) -> Entry {
         Entry {
             term: Term(2),
-            index: self.machine.last_applied().0.next(),
+            index: self.state_machine.last_applied().0.next(),
             kind,
             data: data.into(),
         }
@@ -63,10 +63,10 @@ impl StateMachineFixture {
 
     fn apply_entry(&mut self, kind: EntryKind, data: Vec<u8>) -> AppliedEntry {
         let entry = self.next_entry(kind, data);
-        let mut result = self.machine.apply(&entry, |_| true).unwrap();
+        let mut result = self.state_machine.apply(&entry, |_| true).unwrap();
         let batch = result.batch.take().expect("a new entry has a batch");
         assert_eq!(batch.log_position(), (entry.index, entry.term));
-        self.machine.backend().append(batch);
+        self.state_machine.backend().append(batch);
         result
     }
 
@@ -99,17 +99,17 @@ impl StateMachineFixture {
         self.apply_request(pb::InternalRaftRequest { alarm, ..Default::default() })
     }
 
-    fn apply_change(&mut self, change: &MembershipChange) -> AppliedEntry {
+    fn apply_membership_change(&mut self, change: &MembershipChange) -> AppliedEntry {
         self.apply_entry(EntryKind::ConfChange, change.encode(9).encode_to_vec())
     }
 
     /// Commits the rows and reopens the state machine on a copy of the database file.
     fn restart(&mut self) {
-        self.machine.backend().commit().unwrap();
+        self.state_machine.backend().commit().unwrap();
         let new_disk = SimDisk::new(2);
         new_disk.create_dir_all(Path::new("/snap")).unwrap();
         new_disk.install("/snap/db", &self.disk.contents("/snap/db").unwrap());
-        self.machine = StateMachineFixture::open(&new_disk, self.options).unwrap();
+        self.state_machine = StateMachineFixture::open(&new_disk, self.options).unwrap();
         self.disk = new_disk;
     }
 }
@@ -140,18 +140,21 @@ fn applied_index_advances_for_every_entry_and_survives_restart() {
     assert!(fixture.apply_entry(EntryKind::Normal, Vec::new()).effects.first_of_term);
     assert_eq!(header_revision(&fixture.put_key("a", 0)), 2);
     assert_eq!(fixture.put_key("b", 77), Err(ApplyError::LeaseNotFound));
-    assert_eq!(fixture.machine.last_applied(), (Index(3), Term(2)));
+    assert_eq!(fixture.state_machine.last_applied(), (Index(3), Term(2)));
 
     fixture.restart();
-    assert_eq!(fixture.machine.last_applied(), (Index(3), Term(2)));
-    assert_eq!(fixture.machine.view().revision(), 2);
+    assert_eq!(fixture.state_machine.last_applied(), (Index(3), Term(2)));
+    assert_eq!(fixture.state_machine.view().revision(), 2);
 
     let replayed_entry =
         Entry { index: Index(2), ..fixture.next_entry(EntryKind::Normal, vec![0xff]) };
-    assert!(fixture.machine.apply(&replayed_entry, |_| true).is_err(), "old entries are decoded");
+    assert!(
+        fixture.state_machine.apply(&replayed_entry, |_| true).is_err(),
+        "old entries are decoded"
+    );
     let replayed_entry =
         Entry { index: Index(2), ..fixture.next_entry(EntryKind::Normal, Vec::new()) };
-    assert!(fixture.machine.apply(&replayed_entry, |_| true).unwrap().batch.is_none());
+    assert!(fixture.state_machine.apply(&replayed_entry, |_| true).unwrap().batch.is_none());
     assert_eq!(header_revision(&fixture.put_key("a", 0)), 3);
 }
 
@@ -168,7 +171,7 @@ fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
     }
     fixture.put_key("x", 0).unwrap();
     fixture.restart();
-    assert_eq!(fixture.machine.leases().keys(LeaseId(5)).count(), 3);
+    assert_eq!(fixture.state_machine.leases().keys(LeaseId(5)).count(), 3);
 
     let revoke_result = fixture.revoke_lease(5);
     assert_eq!(header_revision(&revoke_result.outcome), 7);
@@ -179,8 +182,8 @@ fn lease_revoke_deletes_keys_in_sorted_order_in_one_revision() {
     assert_eq!(fixture.revoke_lease(5).outcome, Err(ApplyError::LeaseNotFound));
 
     fixture.restart();
-    assert!(fixture.machine.leases().is_empty());
-    assert_eq!(fixture.machine.view().len(), 1);
+    assert!(fixture.state_machine.leases().is_empty());
+    assert_eq!(fixture.state_machine.view().len(), 1);
 }
 
 #[test]
@@ -196,7 +199,7 @@ fn delete_detaches_key_from_lease() {
         .outcome
         .unwrap();
     let attached_keys = |fixture: &StateMachineFixture| {
-        fixture.machine.leases().keys(LeaseId(5)).cloned().collect::<Vec<_>>()
+        fixture.state_machine.leases().keys(LeaseId(5)).cloned().collect::<Vec<_>>()
     };
     assert_eq!(attached_keys(&fixture), ["b"]);
     fixture.restart();
@@ -226,14 +229,14 @@ fn lease_checkpoints_are_persisted_since_cluster_version_3_6() {
         let result = fixture
             .apply_request(pb::InternalRaftRequest { lease_checkpoint, ..Default::default() });
         assert_eq!(result.lease_changes, [LeaseChange::Checkpointed(LeaseId(5), 40)]);
-        assert_eq!(fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining_ttl, 40);
+        assert_eq!(fixture.state_machine.leases().lease(LeaseId(5)).unwrap().remaining_ttl, 40);
 
         fixture.restart();
         assert_eq!(
-            fixture.machine.leases().lease(LeaseId(5)).unwrap().remaining_ttl,
+            fixture.state_machine.leases().lease(LeaseId(5)).unwrap().remaining_ttl,
             persisted_ttl_secs
         );
-        assert_eq!(fixture.machine.membership().version(), version.parse().ok());
+        assert_eq!(fixture.state_machine.membership().version(), version.parse().ok());
     }
 }
 
@@ -243,8 +246,8 @@ fn nospace_and_corrupt_alarms_reject_same_requests_as_etcd() {
     fixture.grant_lease(5, 60).outcome.unwrap();
     fixture.put_key("a", 5).unwrap();
 
-    let activation = fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace);
-    assert!(activation.effects.alarms_changed);
+    let activate_result = fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace);
+    assert!(activate_result.effects.alarms_changed);
     assert!(
         !fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace).effects.alarms_changed,
         "the alarm is already active"
@@ -294,16 +297,16 @@ fn put_over_quota_is_executed_but_returns_no_space() {
     assert_eq!(result.outcome, Err(ApplyError::NoSpace));
     assert!(result.effects.raise_nospace);
     assert_eq!(result.events.len(), 1);
-    assert_eq!(fixture.machine.view().revision(), 2);
+    assert_eq!(fixture.state_machine.view().revision(), 2);
 
     fixture.apply_alarm(AlarmAction::Activate, pb::AlarmType::Nospace);
     let second_outcome = fixture.put_key("a", 0);
     assert_eq!(second_outcome, Err(ApplyError::NoSpace));
-    assert_eq!(fixture.machine.view().revision(), 2, "the alarm prevents the second write");
+    assert_eq!(fixture.state_machine.view().revision(), 2, "the alarm prevents the second write");
 }
 
 #[test]
-fn compaction_rejects_future_and_repeated_revisions_and_survives_restart() {
+fn compaction_revision_is_validated_and_survives_restart() {
     let mut fixture = StateMachineFixture::new();
     for _ in 0..5 {
         fixture.put_key("a", 0).unwrap();
@@ -322,26 +325,27 @@ fn compaction_rejects_future_and_repeated_revisions_and_survives_restart() {
     assert_eq!(compact_at(4).outcome, Err(ApplyError::Compacted));
 
     let mut is_finished = false;
-    while let Some((batch, slice)) = fixture.machine.compaction_slice(10) {
-        fixture.machine.backend().append(batch);
-        is_finished = slice.is_finished;
+    while let Some((batch, step)) = fixture.state_machine.compaction_slice(10) {
+        fixture.state_machine.backend().append(batch);
+        is_finished = step.is_finished;
     }
-    assert!(is_finished && !fixture.machine.is_compacting());
+    assert!(is_finished && !fixture.state_machine.is_compacting());
 
     fixture.restart();
-    assert_eq!(fixture.machine.view().compact_revision(), 4);
+    assert_eq!(fixture.state_machine.view().compact_revision(), 4);
 }
 
 #[test]
 fn conf_change_updates_member_rows_and_conf_state() {
     let mut fixture = StateMachineFixture::new();
-    let result = fixture.apply_change(&MembershipChange::Add(test_member(1, false)));
+    let result = fixture.apply_membership_change(&MembershipChange::Add(test_member(1, false)));
     let effect = result.effects.conf_change.unwrap();
     assert_eq!(effect.raft_change.node, MemberId(1));
     assert_eq!(effect.conf_state.unwrap().voters, [MemberId(1)]);
 
-    fixture.apply_change(&MembershipChange::Add(test_member(2, true)));
-    let rejected_add = fixture.apply_change(&MembershipChange::Add(test_member(3, true)));
+    fixture.apply_membership_change(&MembershipChange::Add(test_member(2, true)));
+    let rejected_add =
+        fixture.apply_membership_change(&MembershipChange::Add(test_member(3, true)));
     assert_eq!(
         rejected_add.outcome,
         Err(ApplyError::Membership(MembershipChangeError::TooManyLearners))
@@ -353,21 +357,22 @@ fn conf_change_updates_member_rows_and_conf_state() {
     );
     assert_eq!(effect.conf_state, None);
 
-    fixture.machine.backend().commit().unwrap();
-    let json = fixture.machine.backend().meta().unwrap().conf_state.unwrap();
+    fixture.state_machine.backend().commit().unwrap();
+    let json = fixture.state_machine.backend().meta().unwrap().conf_state.unwrap();
     assert_eq!(json, &br#"{"voters":[1],"learners":[2],"auto_leave":false}"#[..]);
 
-    fixture.apply_change(&MembershipChange::Promote(MemberId(2)));
-    let removal = fixture.apply_change(&MembershipChange::Remove(MemberId(1)));
+    fixture.apply_membership_change(&MembershipChange::Promote(MemberId(2)));
+    let remove_result = fixture.apply_membership_change(&MembershipChange::Remove(MemberId(1)));
     assert_eq!(
-        removal.effects.conf_change.unwrap().outcome,
+        remove_result.effects.conf_change.unwrap().outcome,
         Ok(MemberChange::Removed(MemberId(1)))
     );
 
     fixture.restart();
-    assert_eq!(fixture.machine.conf_state().voters, [MemberId(2)]);
-    assert!(fixture.machine.membership().is_removed(MemberId(1)));
-    let add_after_removal = fixture.apply_change(&MembershipChange::Add(test_member(1, false)));
+    assert_eq!(fixture.state_machine.conf_state().voters, [MemberId(2)]);
+    assert!(fixture.state_machine.membership().is_removed(MemberId(1)));
+    let add_after_removal =
+        fixture.apply_membership_change(&MembershipChange::Add(test_member(1, false)));
     assert_eq!(
         add_after_removal.outcome,
         Err(ApplyError::Membership(MembershipChangeError::IdRemoved))
@@ -377,7 +382,10 @@ fn conf_change_updates_member_rows_and_conf_state() {
 #[test]
 fn member_attributes_cluster_version_and_downgrade_survive_restart() {
     let mut fixture = StateMachineFixture::new();
-    fixture.apply_change(&MembershipChange::Add(Member { id: MEMBER_ID, ..test_member(1, false) }));
+    fixture.apply_membership_change(&MembershipChange::Add(Member {
+        id: MEMBER_ID,
+        ..test_member(1, false)
+    }));
     let attributes = membershippb::Attributes { name: "n1".into(), client_urls: vec!["c".into()] };
     let attributes_request = membershippb::ClusterMemberAttrSetRequest {
         member_id: MEMBER_ID.0,
@@ -405,11 +413,11 @@ fn member_attributes_cluster_version_and_downgrade_survive_restart() {
     fixture.apply_request(pb::InternalRaftRequest { downgrade_info_set, ..Default::default() });
 
     fixture.restart();
-    let membership = fixture.machine.membership();
+    let membership = fixture.state_machine.membership();
     assert_eq!(membership.member(MEMBER_ID).unwrap().name, "n1");
     assert_eq!(membership.version(), Some(Version::major_minor(3, 6)));
     assert_eq!(membership.downgrade().target, "3.5.0");
-    let json = String::from_utf8(fixture.machine.snapshot_v2_json()).unwrap();
+    let json = String::from_utf8(fixture.state_machine.snapshot_v2_json()).unwrap();
     assert!(json.contains("/0/members/2e1259d415f2a040/attributes") && json.contains("3.6.0"));
 }
 
@@ -419,7 +427,7 @@ fn unsupported_cluster_version_and_unknown_member_are_fatal() {
     let apply_expecting_fault = |fixture: &mut StateMachineFixture,
                                  request: pb::InternalRaftRequest| {
         let entry = fixture.next_entry(EntryKind::Normal, request.encode_to_vec());
-        fixture.machine.apply(&entry, |_| true).unwrap_err().reason
+        fixture.state_machine.apply(&entry, |_| true).unwrap_err().reason
     };
 
     let version_request = membershippb::ClusterVersionSetRequest { ver: "3.8.0".into() };
@@ -432,18 +440,18 @@ fn unsupported_cluster_version_and_unknown_member_are_fatal() {
         EntryFault::InvalidDowngrade { .. }
     ));
 
-    let unknown_member =
+    let unknown_member_request =
         membershippb::ClusterMemberAttrSetRequest { member_id: 4, ..Default::default() };
     let request = pb::InternalRaftRequest {
-        cluster_member_attr_set: Some(unknown_member),
+        cluster_member_attr_set: Some(unknown_member_request),
         ..Default::default()
     };
     assert!(matches!(apply_expecting_fault(&mut fixture, request), EntryFault::Attributes(_)));
 
-    assert_eq!(fixture.machine.last_applied().0, Index(0));
-    let status =
+    assert_eq!(fixture.state_machine.last_applied().0, Index(0));
+    let status_request =
         pb::InternalRaftRequest { auth_status: Some(Default::default()), ..Default::default() };
-    assert!(matches!(fixture.apply_request(status).outcome, Ok(ApplyReply::AuthStatus(_))));
+    assert!(matches!(fixture.apply_request(status_request).outcome, Ok(ApplyReply::AuthStatus(_))));
 }
 
 #[test]
@@ -459,8 +467,8 @@ fn open_rejects_enabled_auth_newer_versions_and_malformed_rows() {
         let fixture = StateMachineFixture::new();
         let mut batch = Batch::new((Index(1), Term(1)));
         batch.put(bucket, key.as_bytes(), value);
-        fixture.machine.backend().append(batch);
-        fixture.machine.backend().commit().unwrap();
+        fixture.state_machine.backend().append(batch);
+        fixture.state_machine.backend().commit().unwrap();
 
         let new_disk = SimDisk::new(2);
         new_disk.create_dir_all(Path::new("/snap")).unwrap();
@@ -485,14 +493,15 @@ fn txn_rows_and_events_match_on_proposer_and_other_members() {
 
     for _ in 0..3 {
         let entry = proposer.next_entry(EntryKind::Normal, request.encode_to_vec());
-        let proposer_result = proposer.machine.apply(&entry, |_| true).unwrap();
-        let peer_result = peer.machine.apply(&entry, |_| false).unwrap();
+        let proposer_result = proposer.state_machine.apply(&entry, |_| true).unwrap();
+        let peer_result = peer.state_machine.apply(&entry, |_| false).unwrap();
         assert_eq!(proposer_result.batch, peer_result.batch);
         assert_eq!(proposer_result.events, peer_result.events);
-        proposer.machine.backend().append(proposer_result.batch.unwrap());
-        peer.machine.backend().append(peer_result.batch.unwrap());
+        proposer.state_machine.backend().append(proposer_result.batch.unwrap());
+        peer.state_machine.backend().append(peer_result.batch.unwrap());
     }
 
-    let hash_keys = |fixture: &StateMachineFixture| fixture.machine.view().hash_kv(0).unwrap();
+    let hash_keys =
+        |fixture: &StateMachineFixture| fixture.state_machine.view().hash_kv(0).unwrap();
     assert_eq!(hash_keys(&proposer), hash_keys(&peer));
 }

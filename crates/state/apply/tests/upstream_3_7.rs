@@ -8,7 +8,7 @@
 //! reads the expected results from the path in `MAINSTAY_ORACLE_ANSWERS`:
 //!
 //! ```text
-//! MAINSTAY_ORACLE_REQUESTS=requests cargo test -p mainstay-apply --test oracle_371
+//! MAINSTAY_ORACLE_REQUESTS=requests cargo test -p mainstay-apply --test upstream_3_7
 //! ORACLE_REQUESTS=requests ORACLE_ANSWERS=371.txt \
 //!     go test -overlay overlay.json -run TestOracle ./etcdserver/apply
 //! ```
@@ -56,7 +56,7 @@ impl XorShift64Star {
 
 struct RequestGenerator {
     rng: XorShift64Star,
-    /// The current auth revision. Most requests carry it, and some deliberately deviate.
+    /// The current auth revision. Most requests carry it, and some deliberately carry a wrong one.
     auth_revision: u64,
     /// The current store revision, near which compactions are requested.
     revision: i64,
@@ -202,7 +202,7 @@ impl RequestGenerator {
     fn random_kv_request(&mut self) -> RaftRequest {
         let mut request = RaftRequest::default();
         let (key, range_end) = self.random_range();
-        let id = 1 + self.rng.next_below(4) as i64;
+        let lease_id = 1 + self.rng.next_below(4) as i64;
 
         match self.rng.next_below(24) {
             0..6 => request.put = Some(self.random_put()),
@@ -213,8 +213,11 @@ impl RequestGenerator {
             8..10 => {
                 request.range = Some(pb::RangeRequest { key, range_end, ..Default::default() })
             }
-            10..13 => request.lease_grant = Some(pb::LeaseGrantRequest { id, ttl: 1 + id * 40 }),
-            13 | 14 => request.lease_revoke = Some(pb::LeaseRevokeRequest { id }),
+            10..13 => {
+                request.lease_grant =
+                    Some(pb::LeaseGrantRequest { id: lease_id, ttl: 1 + lease_id * 40 })
+            }
+            13 | 14 => request.lease_revoke = Some(pb::LeaseRevokeRequest { id: lease_id }),
             15 if self.rng.one_in(4) => {
                 let revision = self.revision - self.rng.next_below(5) as i64;
                 request.compaction = Some(pb::CompactionRequest { revision, physical: true });
@@ -372,19 +375,19 @@ fn format_outcome(result: Result<ApplyReply, ApplyError>) -> String {
 }
 
 /// Formats a bucket for the golden file, as its name, row count and hash.
-fn summarize_bucket(machine: &StateMachine, bucket: Bucket) -> String {
+fn summarize_bucket(state_machine: &StateMachine, bucket: Bucket) -> String {
     let mut hasher = Sha256::new();
-    let rows = machine.backend().read_bucket(bucket).unwrap();
-    for part in rows.iter().flat_map(|(key, value)| [key, value]) {
-        hasher.update((part.len() as u64).to_be_bytes());
-        hasher.update(part);
+    let rows = state_machine.backend().read_bucket(bucket).unwrap();
+    for key_or_value in rows.iter().flat_map(|(key, value)| [key, value]) {
+        hasher.update((key_or_value.len() as u64).to_be_bytes());
+        hasher.update(key_or_value);
     }
 
     let name = String::from_utf8_lossy(bucket.name());
     format!("{name} {} {}", rows.len(), to_hex(&hasher.finalize()[..8]))
 }
 
-fn open_machine() -> StateMachine {
+fn open_state_machine() -> StateMachine {
     let options = StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -401,17 +404,17 @@ fn open_machine() -> StateMachine {
 
 /// Applies an entry, finishes any compaction that it starts, and returns its outcome.
 fn apply_entry(
-    machine: &mut StateMachine,
+    state_machine: &mut StateMachine,
     index: usize,
     kind: EntryKind,
     data: Vec<u8>,
 ) -> Result<ApplyReply, ApplyError> {
     let entry = Entry { term: Term(1), index: Index(index as u64), kind, data: data.into() };
-    let result = machine.apply(&entry, |_| true).unwrap();
-    machine.backend().append(result.batch.unwrap());
+    let result = state_machine.apply(&entry, |_| true).unwrap();
+    state_machine.backend().append(result.batch.unwrap());
 
-    while let Some((batch, _)) = machine.compaction_slice(100) {
-        machine.backend().append(batch);
+    while let Some((batch, _)) = state_machine.compaction_slice(100) {
+        state_machine.backend().append(batch);
     }
     result.outcome
 }
@@ -419,27 +422,36 @@ fn apply_entry(
 #[test]
 fn random_requests_match_etcd_3_7_1_responses_and_rows() {
     let seed = std::env::var("MAINSTAY_SEED").map_or(371, |seed| seed.parse().unwrap());
-    let mut machine = open_machine();
+    let mut state_machine = open_state_machine();
     let mut generator =
         RequestGenerator { rng: XorShift64Star(seed), auth_revision: 1, revision: 1 };
-    let add_member = MembershipChange::Add(Member { id: MEMBER_ID, ..Member::default() });
-    apply_entry(&mut machine, 1, EntryKind::ConfChange, add_member.encode(1).encode_to_vec())
-        .unwrap();
+    let membership_change = MembershipChange::Add(Member { id: MEMBER_ID, ..Member::default() });
+    apply_entry(
+        &mut state_machine,
+        1,
+        EntryKind::ConfChange,
+        membership_change.encode(1).encode_to_vec(),
+    )
+    .unwrap();
 
     let mut encoded_requests = Vec::new();
     let mut actual_lines = Vec::new();
     for index in 2..=REQUEST_COUNT + 1 {
-        generator.auth_revision = machine.auth().revision();
-        generator.revision = machine.view().revision();
+        generator.auth_revision = state_machine.auth().revision();
+        generator.revision = state_machine.view().revision();
         let data = generator.next_request().encode_to_vec();
         encoded_requests.extend((data.len() as u32).to_be_bytes());
         encoded_requests.extend(&data);
 
-        let outcome = apply_entry(&mut machine, index, EntryKind::Normal, data);
-        actual_lines.push(format!("{} {}", machine.view().revision(), format_outcome(outcome)));
+        let outcome = apply_entry(&mut state_machine, index, EntryKind::Normal, data);
+        actual_lines.push(format!(
+            "{} {}",
+            state_machine.view().revision(),
+            format_outcome(outcome)
+        ));
     }
 
-    machine.backend().commit().unwrap();
+    state_machine.backend().commit().unwrap();
     actual_lines.extend(
         [
             Bucket::Alarm,
@@ -451,7 +463,7 @@ fn random_requests_match_etcd_3_7_1_responses_and_rows() {
             Bucket::Lease,
             Bucket::Members,
         ]
-        .map(|bucket| summarize_bucket(&machine, bucket)),
+        .map(|bucket| summarize_bucket(&state_machine, bucket)),
     );
 
     if let Ok(path) = std::env::var("MAINSTAY_ORACLE_REQUESTS") {

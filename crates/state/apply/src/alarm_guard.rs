@@ -8,14 +8,14 @@ use crate::quota::{lease_cost, put_cost, txn_cost};
 use crate::{ApplyError, EntryFault};
 
 /// A check that can reject a request before it has any effect.
-type Guard = fn(&Alarms, &Request) -> Result<(), ApplyError>;
+type AlarmGuard = fn(&Alarms, &Request) -> Result<(), ApplyError>;
 
 /// All guards, in etcd's order. The first guard to reject a request determines the error, and the
 /// permission check (`auth::permission`) runs after them.
 ///
 /// The quota is not a guard, because database sizes differ between members. A request that exceeds
 /// the quota is still executed (semantics 9.4).
-const GUARDS: [Guard; 2] = [check_corrupt_alarm, check_nospace_alarm];
+const ALARM_GUARDS: [AlarmGuard; 2] = [check_corrupt_alarm, check_nospace_alarm];
 
 /// The reason why a request produced no reply.
 pub(crate) enum ExecutionError {
@@ -28,7 +28,8 @@ pub(crate) enum ExecutionError {
 impl From<ApplyError> for ExecutionError {
     fn from(error: ApplyError) -> ExecutionError {
         match error {
-            // A storage error is local. Other members apply the entry, so this one must stop.
+            // Only this member has the storage error, and the others apply the entry. This member
+            // must stop, because its state would otherwise diverge.
             ApplyError::Storage(reason) => ExecutionError::Fatal(EntryFault::Storage(reason)),
             rejection => ExecutionError::Rejected(rejection),
         }
@@ -43,7 +44,7 @@ impl From<EntryFault> for ExecutionError {
 
 /// Runs the guards in order and returns the first error.
 pub(crate) fn check_alarms(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
-    for guard in GUARDS {
+    for guard in ALARM_GUARDS {
         guard(alarms, request)?;
     }
     Ok(())
@@ -78,7 +79,7 @@ fn check_corrupt_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyEr
 /// Rejects requests that need space while the NOSPACE alarm of any member is active (semantics
 /// 9.5).
 fn check_nospace_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyError> {
-    if request_cost(request) > 0 && alarms.has_type(AlarmType::Nospace) {
+    if request_cost_bytes(request) > 0 && alarms.has_type(AlarmType::Nospace) {
         return Err(if alarms.has_full_disk() {
             ApplyError::DiskFull
         } else {
@@ -89,7 +90,7 @@ fn check_nospace_alarm(alarms: &Alarms, request: &Request) -> Result<(), ApplyEr
 }
 
 /// Returns the estimated number of bytes that a request adds to the store (semantics 9.2).
-pub(crate) fn request_cost(request: &Request) -> u64 {
+pub(crate) fn request_cost_bytes(request: &Request) -> u64 {
     match request {
         Request::Put(put) => put_cost(put),
         Request::Txn(txn) => txn_cost(txn),

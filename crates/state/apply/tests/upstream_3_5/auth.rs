@@ -32,42 +32,42 @@ const ROLES: [&str; 6] = ["root", "r", "r", "s", "t", ""];
 
 /// Converts a Mainstay auth response to the gateway's JSON format.
 pub(crate) fn reply_json(reply: &ApplyReply) -> Value {
-    let header_only =
+    let build_header_json =
         |header: &Option<pb::ResponseHeader>| GatewayJson::with_header(header.as_ref());
-    let header_with_list = |header, name, list: &[String]| {
-        let mut response = header_only(header);
+    let build_list_json = |header, name, list: &[String]| {
+        let mut response = build_header_json(header);
         response.insert_list(name, list.iter().map(|item| json!(item)).collect());
         response
     };
 
     let response = match reply {
-        ApplyReply::AuthEnable(reply) => header_only(&reply.header),
-        ApplyReply::AuthDisable(reply) => header_only(&reply.header),
-        ApplyReply::AuthUserAdd(reply) => header_only(&reply.header),
-        ApplyReply::AuthUserDelete(reply) => header_only(&reply.header),
-        ApplyReply::AuthUserChangePassword(reply) => header_only(&reply.header),
-        ApplyReply::AuthUserGrantRole(reply) => header_only(&reply.header),
-        ApplyReply::AuthUserRevokeRole(reply) => header_only(&reply.header),
-        ApplyReply::AuthRoleAdd(reply) => header_only(&reply.header),
-        ApplyReply::AuthRoleDelete(reply) => header_only(&reply.header),
-        ApplyReply::AuthRoleGrantPermission(reply) => header_only(&reply.header),
-        ApplyReply::AuthRoleRevokePermission(reply) => header_only(&reply.header),
-        ApplyReply::AuthUserGet(reply) => header_with_list(&reply.header, "roles", &reply.roles),
-        ApplyReply::AuthUserList(reply) => header_with_list(&reply.header, "users", &reply.users),
-        ApplyReply::AuthRoleList(reply) => header_with_list(&reply.header, "roles", &reply.roles),
+        ApplyReply::AuthEnable(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthDisable(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthUserAdd(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthUserDelete(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthUserChangePassword(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthUserGrantRole(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthUserRevokeRole(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthRoleAdd(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthRoleDelete(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthRoleGrantPermission(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthRoleRevokePermission(reply) => build_header_json(&reply.header),
+        ApplyReply::AuthUserGet(reply) => build_list_json(&reply.header, "roles", &reply.roles),
+        ApplyReply::AuthUserList(reply) => build_list_json(&reply.header, "users", &reply.users),
+        ApplyReply::AuthRoleList(reply) => build_list_json(&reply.header, "roles", &reply.roles),
         ApplyReply::AuthRoleGet(reply) => {
-            let mut response = header_only(&reply.header);
+            let mut response = build_header_json(&reply.header);
             response.insert_list("perm", reply.perm.iter().map(permission_json).collect());
             response
         }
         ApplyReply::AuthStatus(reply) => {
-            let mut response = header_only(&reply.header);
+            let mut response = build_header_json(&reply.header);
             response.insert_flag("enabled", reply.enabled);
             response.insert_number("authRevision", reply.auth_revision as i64);
             response
         }
         ApplyReply::Authenticate(reply) => {
-            let mut response = header_only(&reply.header).into_value();
+            let mut response = build_header_json(&reply.header).into_value();
             response["token"] = json!(reply.token);
             return response;
         }
@@ -118,9 +118,10 @@ impl AuthWorkload<'_> {
         }
 
         let api_layer_errors = ["invalid auth token", "invalid user ID", "no password user"];
-        let is_rejected_early = api_layer_errors.iter().any(|error| message.contains(error));
+        let is_rejected_before_proposal =
+            api_layer_errors.iter().any(|error| message.contains(error));
         let is_failed_login = path.ends_with("/authenticate") && response.get("token").is_none();
-        if !is_rejected_early && !is_failed_login {
+        if !is_rejected_before_proposal && !is_failed_login {
             let request = format!("{path} {body} as {token:?}");
             self.expected_responses.push(ExpectedResponse { request, response: response.clone() });
         }
@@ -135,8 +136,9 @@ impl AuthWorkload<'_> {
         }
     }
 
-    /// Picks a token, or occasionally none. One time in `any_user_odds` it may belong to any user,
-    /// and otherwise it is root's. Returns `None` while authentication is disabled.
+    /// Picks a random token, or occasionally none. The token is usually root's, but with a chance
+    /// of one in `any_user_odds` it may belong to any user. Returns `None` while authentication is
+    /// disabled.
     fn pick_token(&mut self, any_user_odds: u64) -> Option<String> {
         if !self.is_auth_enabled || self.tokens.is_empty() {
             return None;
@@ -183,9 +185,12 @@ impl AuthWorkload<'_> {
             1 => range_end = key.clone(),
             _ => {}
         }
-        let kind = self.pick_from(&["READ", "WRITE", "READWRITE"]);
-        let permission =
-            json!({ "permType": kind, "key": to_base64(&key), "range_end": to_base64(&range_end) });
+        let permission_type = self.pick_from(&["READ", "WRITE", "READWRITE"]);
+        let permission = json!({
+            "permType": permission_type,
+            "key": to_base64(&key),
+            "range_end": to_base64(&range_end),
+        });
 
         let (path, body) = match self.rng.next_below(60) {
             0..6 => {
@@ -284,12 +289,12 @@ impl AuthWorkload<'_> {
 
     fn send_key_request(&mut self) {
         let token = self.pick_token(1);
-        let lease = json!({ "ID": (1 + self.rng.next_below(4)).to_string(), "TTL": "3600" });
+        let lease_body = json!({ "ID": (1 + self.rng.next_below(4)).to_string(), "TTL": "3600" });
         let (path, body) = match self.rng.next_below(12) {
             0..4 => ("kv/put", gateway::put_request_json(&self.random_put(true))),
             4..6 => ("kv/deleterange", gateway::delete_request_json(&self.random_delete())),
-            6 => ("lease/grant", lease),
-            7 => ("lease/revoke", json!({ "ID": lease["ID"] })),
+            6 => ("lease/grant", lease_body),
+            7 => ("lease/revoke", json!({ "ID": lease_body["ID"] })),
             _ => {
                 let txn = self.random_txn();
                 if classify::is_read_only(&txn) || check::validate_txn(&txn, 128).is_err() {
@@ -364,7 +369,8 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
 
     // etcd 3.5.16 reads users through a buffer that sometimes returns an outdated row after a
     // commit. The cause is an off-by-one error in `bucketBuffer.Range`, which 3.7.1 does not have.
-    // With a commit after every change the error can affect only the newest row.
+    // The flags make etcd commit after every change, so that the bug can affect only the newest
+    // row.
     let flags = ["--bcrypt-cost", "4", "--unsafe-no-fsync", "--backend-batch-limit", "1"];
     let mut etcd = UpstreamEtcd::start_with_flags(&binary, "auth", &flags);
     let mut workload = AuthWorkload {
@@ -388,10 +394,10 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
     };
 
     let mut remaining_responses = expected_responses.iter();
-    let mut is_warming_up = true;
+    let mut expects_readiness_put = true;
     let mut denied_count = 0;
     let mut token_count = 0;
-    let machine = replay_log(&disk, |entry, result| {
+    let state_machine = replay_log(&disk, |entry, result| {
         if matches!(result.effects.token_change.as_deref(), Some(TokenChange::Issued { .. })) {
             token_count += 1;
         }
@@ -399,10 +405,10 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
             return;
         }
         // The initial puts come from the readiness check.
-        if is_warming_up && matches!(&result.outcome, Ok(ApplyReply::Put(_))) {
+        if expects_readiness_put && matches!(&result.outcome, Ok(ApplyReply::Put(_))) {
             return;
         }
-        is_warming_up = false;
+        expects_readiness_put = false;
 
         let actual_response = outcome_json(result.outcome);
         if actual_response["message"].as_str().is_some_and(|message| message.contains("denied")) {
@@ -421,10 +427,10 @@ fn replaying_etcd_3_5_auth_log_reproduces_responses_and_rows() {
     assert!(remaining_responses.all(may_be_missing_from_log), "every request is in the log");
 
     let permission_counts = ["r", "s", "t"].map(|role| {
-        machine.auth().role_permissions(role).map_or(0, |permissions| permissions.len())
+        state_machine.auth().role_permissions(role).map_or(0, |permissions| permissions.len())
     });
-    drop(machine);
-    let row_count = rows::compare_rows(&disk, is_3_5_16);
+    drop(state_machine);
+    let row_count = rows::assert_rows_match_and_count(&disk, is_3_5_16);
     eprintln!(
         "{} requests, {denied_count} denied, {token_count} tokens, {row_count} rows, \
          permissions {permission_counts:?}",
