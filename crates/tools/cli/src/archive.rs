@@ -1,4 +1,7 @@
 //! The `etcdctl archive` commands. `etcdutl` also accepts the ones that do not need a cluster.
+//!
+//! An archive is a continuous backup (docs/archive.md). It consists of base snapshots, which the
+//! help text calls bases, and of the changes that follow them.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -30,7 +33,7 @@ pub enum ArchiveCommand {
 impl ArchiveCommand {
     /// Treats a lone positional argument of `export` or `get` as the file or key.
     ///
-    /// clap assigns it to the optional URL, because that comes first.
+    /// clap assigns a lone argument to the optional URL, which is declared first.
     pub fn allow_missing_url(&mut self) {
         match self {
             ArchiveCommand::Export(ArchiveExportArgs { source, file: file @ None, .. }) => {

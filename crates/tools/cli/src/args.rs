@@ -115,7 +115,8 @@ pub fn parse_with_matches<P: CliDefinition>(
         return Err(ParseArgsError::Help(render_help(root_command, &path)));
     }
 
-    // clap discards a trailing `--`, so append an empty argument to let the command detect it.
+    // clap discards a trailing `--`, but `watch` must report it as an error. An empty argument
+    // is appended so that the command can tell that the separator was there.
     let subcommand = path
         .iter()
         .fold(&root_command, |parent, name| parent.find_subcommand(name).unwrap_or(parent));
@@ -136,8 +137,8 @@ pub fn parse_with_matches<P: CliDefinition>(
         ErrorKind::DisplayHelp
         | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
         | ErrorKind::MissingSubcommand => ParseArgsError::Help(render_help(root_command, &path)),
-        // For an unknown subcommand of a group, cobra prints help and exits with code 0. Only
-        // upstream's groups keep that behavior, because it hides typos in scheduled jobs.
+        // For an unknown subcommand of a group, cobra prints help and exits with code 0. That hides
+        // typos in scheduled jobs, so it is imitated only for the groups that upstream has.
         ErrorKind::InvalidSubcommand
             if path
                 .first()
@@ -155,7 +156,7 @@ fn split_command(
     mainstay_only_commands: &[&str],
     args: &[OsString],
 ) -> (Vec<String>, Vec<OsString>) {
-    let mut path = Vec::new();
+    let mut command_path = Vec::new();
     let mut remaining_args = Vec::new();
     let mut current_command = root_command;
     let mut args = args.iter().peekable();
@@ -168,22 +169,23 @@ fn split_command(
         if word.starts_with('-') && word != "--" {
             remaining_args.push(arg.clone());
 
-            // The same flag, such as `--prefix`, can be a switch in one command and take a value in
-            // another. cobra assumes that the next argument is its value, unless it has already
-            // consumed the flag itself as the value of the preceding flag.
+            // Decide whether the next argument is this flag's value. The command is not known yet,
+            // and a flag such as `--prefix` is boolean in one command but takes a value in another.
+            // cobra assumes that a value follows, unless it has just skipped this flag as the
+            // supposed value of the preceding flag.
             let follows_flag = remaining_args.iter().nth_back(1).is_some_and(is_flag);
-            let is_switch = follows_flag && has_flag(root_command, &word, false);
-            let is_value = |next_arg: &&OsString| {
+            let may_be_boolean = follows_flag && has_flag(root_command, &word, false);
+            let is_flag_value = |next_arg: &&OsString| {
                 let is_flag_or_subcommand =
                     is_flag(next_arg) || current_command.find_subcommand(next_arg).is_some();
-                has_flag(root_command, &word, true) && !(is_switch && is_flag_or_subcommand)
+                has_flag(root_command, &word, true) && !(may_be_boolean && is_flag_or_subcommand)
             };
-            remaining_args.extend(args.next_if(is_value).cloned());
+            remaining_args.extend(args.next_if(is_flag_value).cloned());
             continue;
         }
 
         let is_upstream_command = |command: &&Command| {
-            let full_path = path.iter().map(String::as_str).chain([command.get_name()]);
+            let full_path = command_path.iter().map(String::as_str).chain([command.get_name()]);
             !mainstay_only_commands.contains(&full_path.collect::<Vec<_>>().join(" ").as_str())
         };
         let prefix_matches = || {
@@ -200,12 +202,12 @@ fn split_command(
             break;
         };
 
-        path.push(subcommand.get_name().to_owned());
+        command_path.push(subcommand.get_name().to_owned());
         current_command = subcommand;
     }
 
     remaining_args.extend(args.cloned());
-    (path, remaining_args)
+    (command_path, remaining_args)
 }
 
 fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
@@ -214,7 +216,7 @@ fn exactly_one<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
 }
 
 /// Returns whether `command` or any of its subcommands defines `flag`. `takes_value` selects
-/// between flags that take a value and switches.
+/// between flags that take a value and boolean flags.
 fn has_flag(command: &Command, flag: &str, takes_value: bool) -> bool {
     let matches_name = |arg: &Arg| {
         arg.get_long().is_some_and(|long| flag.strip_prefix("--") == Some(long))
@@ -246,7 +248,7 @@ fn apply_pflag_syntax_to_flag(flag: Arg) -> Arg {
     }
 
     if !flag.get_action().takes_values() {
-        // A switch also accepts an explicit value, as in `--prefix=false`.
+        // A boolean flag also accepts an explicit value, as in `--prefix=false`.
         let has_default = !flag.get_default_values().is_empty();
         let flag = if has_default { flag } else { flag.default_value("false") };
         let flag = flag.action(ArgAction::Set).num_args(0..=1).require_equals(true);

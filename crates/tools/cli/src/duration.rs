@@ -13,7 +13,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_accepts_only_non_negative_go_durations() {
+    fn duration_parser_accepts_only_non_negative_go_durations() {
         assert_eq!(parse("1m30s"), Some(Duration::from_secs(90)));
         assert_eq!(parse("1.5h"), Some(Duration::from_secs(5400)));
         assert_eq!(parse("250ms"), Some(Duration::from_millis(250)));

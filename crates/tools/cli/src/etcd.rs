@@ -200,6 +200,7 @@ pub struct GrpcProxyArgs {
 /// the member if the others still have a quorum. This is `EX_DATAERR` from `sysexits.h`.
 pub const EXIT_REPLACE: u8 = 65;
 
-/// Exit code of a member whose committed entries conflict with the leader's. It may hold the only
-/// copy of acknowledged writes, so an administrator must intervene. This is `EX_PROTOCOL`.
+/// Exit code of a member whose committed entries conflict with the leader's. The member may hold
+/// the only copy of acknowledged writes, so an administrator must intervene. This is `EX_PROTOCOL`
+/// from `sysexits.h`.
 pub const EXIT_DIVERGED: u8 = 76;

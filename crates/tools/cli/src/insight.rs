@@ -213,7 +213,7 @@ fn parse_time_or_time_of_day(text: &str) -> Result<TimestampArg, crate::archive:
 
 /// Parses a local time of day and returns its most recent occurrence, today or yesterday.
 fn parse_time_of_day(text: &str) -> Option<TimestampArg> {
-    // jiff would also accept a full date and time, and ignore the date.
+    // Reject longer input, because jiff would accept a full date and time and ignore the date.
     if text.len() > "03:10:00".len() {
         return None;
     }

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_flag_int_follows_go_literal_syntax() {
+    fn integer_flags_follow_go_literal_syntax() {
         for (text, number) in [("0x10", 16), ("-0x10", -16), ("010", 8), ("1_000", 1000), ("0", 0)]
         {
             assert_eq!(parse_flag_int(text), Ok(number));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_flag_uint_rejects_values_outside_u64_range() {
+    fn unsigned_flags_reject_values_outside_u64_range() {
         assert_eq!(parse_flag_uint("18446744073709551615"), Ok(u64::MAX));
         let error = parse_flag_uint("18446744073709551616").expect_err("too large");
         let expected_message =

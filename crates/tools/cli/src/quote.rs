@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn display_bytes_escapes_every_byte_in_hex_mode() {
+    fn hex_output_escapes_every_byte() {
         assert_eq!(display_bytes(b"a\n", true), br"\x61\x0a");
     }
 }

@@ -1,5 +1,7 @@
 //! The Unix socket protocol between `etcdctl archive promote` and a standby.
 //!
+//! A standby is an `etcd` process that follows an archive until it is promoted to a member.
+//!
 //! The client sends a one-byte request. The standby responds with a text message and closes the
 //! connection. Only users with access to the data directory can connect.
 

@@ -152,7 +152,7 @@ fn args_after_double_dash_are_not_parsed_as_flags() {
 }
 
 #[test]
-fn parse_returns_help_for_command_groups_and_help_requests() {
+fn help_is_returned_for_help_flag_or_missing_subcommand() {
     for (command_line, expected_text) in [
         ("", "make-mirror"),
         ("--help", "make-mirror"),
@@ -232,8 +232,8 @@ fn usage_error_messages_match_cobra() {
     assert_eq!(missing_flags_message, r#"required flag(s) "data-dir", "target-version" not set"#);
 }
 
-/// If an argument shares its ID with a global flag, clap copies its value to that flag, even if
-/// their types differ.
+/// If an argument shares its ID with a global flag, clap copies the argument's value to the flag,
+/// even if their types differ.
 #[test]
 fn subcommand_arg_ids_do_not_collide_with_global_flags() {
     fn assert_no_global_ids(command: &clap::Command, global_ids: &[&clap::Id]) {
