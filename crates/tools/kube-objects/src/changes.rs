@@ -71,7 +71,7 @@ impl DecodedValue {
         let is_masked = self.is_masked || older_object.is_masked;
         let mut changes = Vec::new();
         match (&older_object.content, &self.content) {
-            (ValueContent::Tree(_, old), ValueContent::Tree(_, new)) if is_masked => {
+            (ValueContent::Structured(_, old), ValueContent::Structured(_, new)) if is_masked => {
                 // Array items are matched by position, because their names may be secret.
                 collect_changes("", Some(old), Some(new), false, &mut changes);
 
@@ -95,7 +95,7 @@ impl DecodedValue {
                         .unwrap_or_else(|| "changed".to_owned());
                 }
             }
-            (ValueContent::Tree(..), ValueContent::Tree(..))
+            (ValueContent::Structured(..), ValueContent::Structured(..))
             | (ValueContent::Text(_), ValueContent::Text(_))
                 if !is_masked =>
             {
@@ -116,7 +116,7 @@ impl DecodedValue {
         changes
     }
 
-    /// Returns a line diff of [`DecodedValue::text`] from `older_object` to this object.
+    /// Returns a line diff of [`DecodedValue::to_text`] from `older_object` to this object.
     pub fn changed_lines(&self, older_object: &DecodedValue) -> Vec<DiffLine> {
         let is_masked = self.is_masked || older_object.is_masked;
         let [old_text, new_text] = [older_object, self].map(|object| {
@@ -194,7 +194,8 @@ fn collect_changes(
     }
 }
 
-/// Keys the items by `[NAME]` or `[TYPE]` if requested and unique, and otherwise by `[POSITION]`.
+/// Maps each array item to a path segment. The segment is the item's `name` or `type` field if
+/// `matches_by_name` is set and those fields are unique, and otherwise the item's index.
 fn index_array_items(list: &[Value], matches_by_name: bool) -> BTreeMap<String, &Value> {
     let format_name =
         |item: &Value| Some(format!("[{}]", item["name"].as_str().or(item["type"].as_str())?));

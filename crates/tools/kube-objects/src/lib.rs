@@ -35,7 +35,7 @@ const HEX_DUMP_BYTES_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq)]
 enum ValueContent {
     /// A structured value: the name of its storage format, and its fields as JSON.
-    Tree(&'static str, Value),
+    Structured(&'static str, Value),
     /// A value that kube-apiserver has encrypted at rest.
     Encrypted {
         provider: String,
@@ -46,7 +46,7 @@ enum ValueContent {
     Undecodable(KubeDecodeError, Vec<u8>),
 }
 
-/// A decoded etcd value. The content of a Secret stays masked until [`DecodedValue::reveal`] is called.
+/// A decoded etcd value. The content of a Secret stays masked until [`Self::reveal`] is called.
 #[derive(Clone)]
 pub struct DecodedValue {
     content: ValueContent,
@@ -65,9 +65,9 @@ impl DecodedValue {
             .rsplit(|byte| *byte == b'/')
             .skip(1)
             .any(|segment| segment.eq_ignore_ascii_case(b"secrets"));
-        if let ValueContent::Tree(_, tree) = &mut content {
+        if let ValueContent::Structured(_, tree) = &mut content {
             is_masked |= tree["kind"] == "Secret";
-            // kube-apiserver does not store this field.
+            // Add `resourceVersion`, which kube-apiserver does not store with the object.
             if is_kubernetes_object(tree) && tree["metadata"].is_object() {
                 tree["metadata"]["resourceVersion"] = revision.to_string().into();
             }
@@ -102,7 +102,7 @@ impl DecodedValue {
     /// Returns the kind and storage format, such as `ConfigMap v1, protobuf`.
     pub fn describe(&self) -> String {
         match &self.content {
-            ValueContent::Tree(format, tree) => {
+            ValueContent::Structured(format, tree) => {
                 match (tree["kind"].as_str(), tree["apiVersion"].as_str()) {
                     (Some(kind), Some(version)) => {
                         printable(format!("{kind} {version}, {format}").as_bytes())
@@ -121,7 +121,7 @@ impl DecodedValue {
 
     /// Returns the field manager that most recently wrote the object.
     pub fn last_field_manager(&self) -> Option<String> {
-        let ValueContent::Tree(_, tree) = &self.content else { return None };
+        let ValueContent::Structured(_, tree) = &self.content else { return None };
         let managers =
             tree["metadata"]["managedFields"].as_array().filter(|_| is_kubernetes_object(tree))?;
         let newest_entry = managers.iter().max_by_key(|entry| entry["time"].as_str())?;
@@ -147,7 +147,7 @@ impl DecodedValue {
     }
 
     fn remove_fields(&mut self, pointer: &str, names: &[&str]) {
-        if let ValueContent::Tree(_, tree) = &mut self.content
+        if let ValueContent::Structured(_, tree) = &mut self.content
             && is_kubernetes_object(tree)
             && let Some(Value::Object(fields)) = tree.pointer_mut(pointer)
         {
@@ -159,8 +159,8 @@ impl DecodedValue {
     /// binary data, and null if it is encrypted.
     pub fn to_json(&self) -> Value {
         match &self.content {
-            ValueContent::Tree(_, tree) if self.is_masked => mask_secret(tree),
-            ValueContent::Tree(_, tree) => tree.clone(),
+            ValueContent::Structured(_, tree) if self.is_masked => mask_secret(tree),
+            ValueContent::Structured(_, tree) => tree.clone(),
             ValueContent::Encrypted { .. } => Value::Null,
             _ if self.is_masked => size_placeholder(self.stored_len),
             ValueContent::Text(text) => json!(text),
@@ -173,7 +173,8 @@ impl DecodedValue {
     /// Returns pretty-printed JSON, or `None` if the value is not structured. Unlike YAML, JSON
     /// has no unquoted strings that kubectl could interpret differently.
     pub fn to_pretty_json(&self) -> Option<String> {
-        matches!(self.content, ValueContent::Tree(..)).then(|| format_pretty_json(&self.to_json()))
+        matches!(self.content, ValueContent::Structured(..))
+            .then(|| format_pretty_json(&self.to_json()))
     }
 
     /// Formats the value as YAML, plain text or a hex dump. Falls back from YAML to JSON if a
@@ -181,8 +182,9 @@ impl DecodedValue {
     pub fn to_text(&self) -> String {
         let heading = format!("# {}, {} bytes\n", self.describe(), self.stored_len);
         let text = match &self.content {
-            // A YAML parser would read the escapes added by `printable_text` literally.
-            ValueContent::Tree(..) => serde_saphyr::to_string(&self.to_json())
+            // Use JSON if the YAML would need escaping. A YAML parser would take the escapes added
+            // by `printable_text` literally, and so read a different value.
+            ValueContent::Structured(..) => serde_saphyr::to_string(&self.to_json())
                 .ok()
                 .filter(|yaml| printable_text(yaml) == *yaml)
                 .unwrap_or_else(|| format_pretty_json(&self.to_json())),
@@ -231,15 +233,15 @@ fn decode_content(value: &[u8], is_in_registry: bool) -> Result<ValueContent, Ku
         });
     }
     if let Some(envelope) = value.strip_prefix(PROTOBUF_MAGIC) {
-        return Ok(ValueContent::Tree("protobuf", protobuf::decode(envelope)?));
+        return Ok(ValueContent::Structured("protobuf", protobuf::decode(envelope)?));
     }
     if let Some(item) = value.strip_prefix(CBOR_MAGIC) {
-        return Ok(ValueContent::Tree("CBOR", cbor::decode(item)?));
+        return Ok(ValueContent::Structured("CBOR", cbor::decode(item)?));
     }
 
     let json = value.trim_ascii_start().starts_with(b"{").then(|| serde_json::from_slice(value));
     match (json, str::from_utf8(value)) {
-        (Some(Ok(tree)), _) => Ok(ValueContent::Tree("JSON", tree)),
+        (Some(Ok(tree)), _) => Ok(ValueContent::Structured("JSON", tree)),
         // `IgnoredAny` has no depth limit, so it distinguishes deep JSON from invalid JSON.
         (Some(Err(_)), _) if is_in_registry => match serde_json::from_slice(value) {
             Ok(serde::de::IgnoredAny) => Err(KubeDecodeError::TooDeep),

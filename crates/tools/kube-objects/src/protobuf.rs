@@ -16,7 +16,7 @@ use crate::error::KubeDecodeError::{self, Protobuf};
 
 /// Maximum nesting depth of messages. A Pod has about ten levels.
 const DEPTH_MAX: usize = 64;
-/// The message type used for unknown kinds. It fits them all, since field 1 is always metadata.
+/// The message type used for unknown kinds. It can decode any kind, as field 1 is always metadata.
 const FALLBACK_MESSAGE: &str = "meta.k8s.io/v1.PartialObjectMetadata";
 
 struct FieldSchema {

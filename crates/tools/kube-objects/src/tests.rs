@@ -34,7 +34,7 @@ fn secret_with_password(password: &str) -> DecodedValue {
 }
 
 #[test]
-fn decode_protobuf_matches_api_server_json() {
+fn decoded_protobuf_object_matches_api_server_json() {
     let metadata = [encode_field(1, "web"), encode_field(2, ""), encode_field(8, [8, 60])].concat();
     let target_port = encode_field(4, [&[8, 1][..], &encode_field(3, "http")].concat());
     let port = [&[3 << 3, 80][..], &target_port].concat();
@@ -61,7 +61,7 @@ fn decode_protobuf_matches_api_server_json() {
 }
 
 #[test]
-fn decode_protobuf_reads_metadata_of_unknown_kind() {
+fn protobuf_decoder_reads_metadata_of_unknown_kind() {
     let unknown_object =
         encode_object("example.org/v1", "Thing", &[encode_field(1, encode_field(1, "one"))]);
     assert_eq!(
@@ -71,7 +71,7 @@ fn decode_protobuf_reads_metadata_of_unknown_kind() {
 }
 
 #[test]
-fn describe_reports_storage_format_or_decode_error() {
+fn value_description_names_storage_format_or_decode_error() {
     for (key, value, expected_description) in [
         (&b"/registry/a"[..], &b"{\"kind\":\"A\",\"apiVersion\":\"b/v1\"}"[..], "A b/v1, JSON"),
         (b"/registry/a", b"\xd9\xd9\xf7\xa1\x41a\xd6\x41x", "CBOR"),
@@ -88,7 +88,7 @@ fn describe_reports_storage_format_or_decode_error() {
 }
 
 #[test]
-fn decode_cbor_converts_tagged_bytes_to_base64() {
+fn cbor_decoder_converts_tagged_bytes_to_base64() {
     assert_eq!(
         DecodedValue::decode(b"a", b"\xd9\xd9\xf7\xa1\x41a\xd6\x41x", 1).to_json(),
         json!({"a": "eA=="})
@@ -137,7 +137,7 @@ fn masked_secret_reports_value_sizes_and_changed_fields() {
 }
 
 #[test]
-fn field_diff_matches_reordered_array_items_by_type() {
+fn field_diff_pairs_reordered_conditions_by_type_field() {
     let object_with_conditions = |conditions: Value, revision| {
         let tree =
             json!({"apiVersion": "v1", "kind": "A", "metadata": {}, "conditions": conditions});
@@ -155,7 +155,7 @@ fn field_diff_matches_reordered_array_items_by_type() {
 }
 
 #[test]
-fn printable_escapes_control_characters_and_invalid_utf8() {
+fn displayed_key_has_control_characters_and_invalid_utf8_escaped() {
     assert_eq!(
         printable(b"a\x1b[2J\xff\\\n\xe2\x80\xae\xc3\xa9"),
         r"a\x1b[2J\xff\\\x0a\xe2\x80\xaeé"
@@ -189,7 +189,7 @@ fn decoded_value_output_contains_no_terminal_control_characters() {
 }
 
 #[test]
-fn text_output_round_trips_invisible_character_as_json_escape() {
+fn invisible_character_is_printed_as_lossless_json_escape() {
     let tree = json!({"data": {"word": "fa\u{200c}x"}});
     let text = DecodedValue::decode(b"/a", tree.to_string().as_bytes(), 1).to_text();
     assert!(text.is_ascii(), "{text}");
@@ -216,7 +216,7 @@ fn field_diff_limits_change_count_and_path_length() {
 }
 
 #[test]
-fn decode_distinguishes_deeply_nested_json_from_invalid_json() {
+fn decoder_distinguishes_deeply_nested_json_from_invalid_json() {
     let decode_error = |closing_braces: usize| {
         let value = r#"{"a":"#.repeat(200) + "1" + &"}".repeat(closing_braces);
         DecodedValue::decode(b"/registry/a/b", value.as_bytes(), 1).error()
@@ -227,7 +227,7 @@ fn decode_distinguishes_deeply_nested_json_from_invalid_json() {
 }
 
 #[test]
-fn with_field_preserves_other_protobuf_fields() {
+fn setting_one_protobuf_field_preserves_other_fields() {
     let encode_volume = |version: &str, policy: &str| {
         let spec = [encode_field(5, policy), encode_field(99, "unknown")].concat();
         encode_object(
