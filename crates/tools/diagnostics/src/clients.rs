@@ -4,15 +4,15 @@ use mainstay_proto::mainstaypb as pb;
 
 use crate::InspectedCluster;
 use crate::report::{DiagnosticReport, ReportCell, format_count, pluralize};
-use crate::traffic::{Traffic, client_name, sum_traffic_by};
+use crate::traffic::{ClusterTraffic, client_name, sum_traffic_by};
 
-/// Lists the watchers that [`InspectedCluster::watchers`] has counted.
+/// Lists the watcher groups returned by [`InspectedCluster::fetch_watchers`].
 pub fn watches_report(
-    state: &InspectedCluster,
+    cluster: &InspectedCluster,
     groups: &[(String, pb::WatcherGroup)],
 ) -> DiagnosticReport {
     let count_watchers_from_metrics = || {
-        state
+        cluster
             .members
             .iter()
             .filter_map(|member| member.metrics.get("etcd_debugging_mvcc_watcher_total"))
@@ -21,7 +21,7 @@ pub fn watches_report(
     let total_watchers: u64 = groups.iter().map(|(_, group)| group.watchers).sum();
 
     let summary = match groups.first() {
-        _ if state.snapshot.is_some() => String::new(),
+        _ if cluster.snapshot.is_some() => String::new(),
         Some((_, group)) if group.blocked > 0 => format!(
             "{} is not reading events and is {} behind.",
             group.client,
@@ -65,7 +65,7 @@ pub fn watches_report(
     let columns = &["client", "prefix", "watchers", "lag", "state", "member"];
     DiagnosticReport::new(summary)
         .with_rows(columns, groups.iter().map(build_row))
-        .with_notes(state.missing_data_notes("watchers"))
+        .with_notes(cluster.missing_data_notes("watchers"))
 }
 
 /// Returns the number of leases without a key.
@@ -74,8 +74,8 @@ pub(crate) fn count_empty_leases(leases: &pb::LeaseGroupsResponse) -> u64 {
 }
 
 /// Returns a sentence about the client that has granted the most leases.
-pub(crate) fn describe_top_lease_granter(state: &InspectedCluster) -> Option<String> {
-    let traffic = Traffic::since(state, 0);
+pub(crate) fn describe_top_lease_granter(cluster: &InspectedCluster) -> Option<String> {
+    let traffic = ClusterTraffic::since(cluster, 0);
     let grants_by_client =
         sum_traffic_by(traffic.groups.iter().filter(|row| row.operation == "lease grant"), |row| {
             &row.client
@@ -91,7 +91,7 @@ pub(crate) fn describe_top_lease_granter(state: &InspectedCluster) -> Option<Str
 
 /// Lists the leases by TTL and prefix.
 pub fn leases_report(
-    state: &InspectedCluster,
+    cluster: &InspectedCluster,
     leases: &pb::LeaseGroupsResponse,
 ) -> DiagnosticReport {
     let summary = match (count_empty_leases(leases), leases.leases) {
@@ -123,5 +123,5 @@ pub fn leases_report(
 
     DiagnosticReport::new(summary)
         .with_rows(&["prefix", "ttl", "leases", "keys"], leases.groups.iter().map(build_row))
-        .with_notes(describe_top_lease_granter(state))
+        .with_notes(describe_top_lease_granter(cluster))
 }

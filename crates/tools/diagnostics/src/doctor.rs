@@ -63,6 +63,7 @@ enum RuleInput {
     Members,
     Status,
     Metrics,
+    /// Metrics and activity that only Mainstay members report.
     Mainstay,
     Archive,
     Traffic,
@@ -92,7 +93,7 @@ struct EncryptionUsage {
 struct ClusterFacts {
     /// The current time in milliseconds since the Unix epoch.
     now_ms: i64,
-    state: InspectedCluster,
+    cluster: InspectedCluster,
     storage: StorageUsage,
     largest_keys: Vec<pb::KeyRow>,
     /// Each group of watchers, with the name of the member that serves it.
@@ -102,7 +103,7 @@ struct ClusterFacts {
     values: Option<ValueScan>,
 }
 
-/// The result of all rules.
+/// The combined result of all `etcdctl doctor` rules.
 #[derive(Clone, Debug, Default)]
 pub struct Diagnosis {
     /// The detected problems, most severe first.
@@ -121,34 +122,41 @@ pub struct Diagnosis {
 ///
 /// # Errors
 /// Fails if the source does not respond or denies access.
-pub async fn examine(source: &ReportSource, should_scan_values: bool) -> Result<Diagnosis, Error> {
-    let state = source.fetch_state(ReportSpan::ending_now(3600, 30)).await?;
+pub async fn run_checks(
+    source: &ReportSource,
+    should_scan_values: bool,
+) -> Result<Diagnosis, Error> {
+    let cluster = source.fetch_state(ReportSpan::ending_now(3600, 30)).await?;
     let has_leader =
-        state.snapshot.is_some() || state.members.iter().any(InspectedMember::is_leader);
-    let (watchers, has_all_watchers) = state.fetch_watchers().await;
+        cluster.snapshot.is_some() || cluster.members.iter().any(InspectedMember::is_leader);
+    let watchers = cluster.fetch_watchers().await;
 
     let facts = ClusterFacts {
         now_ms: unix_now_ms(),
         storage: StorageUsage::fetch(source, Bytes::new()).await?,
         largest_keys: source
-            .keys(pb::KeysRequest { order: Order::Size.into(), limit: 1, ..Default::default() })
+            .list_keys(pb::KeysRequest {
+                order: Order::Size.into(),
+                limit: 1,
+                ..Default::default()
+            })
             .await?
             .rows,
-        watchers,
-        lacks_watchers: !has_all_watchers,
+        watchers: watchers.groups,
+        lacks_watchers: !watchers.is_complete,
         // Without a leader, upstream etcd would block on the lease requests.
-        leases: if has_leader { source.leases().await.ok() } else { None },
+        leases: if has_leader { source.fetch_leases().await.ok() } else { None },
         values: if should_scan_values { Some(scan_values(source).await?) } else { None },
-        state,
+        cluster,
     };
     Ok(facts.diagnose())
 }
 
 async fn scan_values(source: &ReportSource) -> Result<ValueScan, Error> {
-    let mut values = ValueScan::default();
-    source.scan(b"", &mut |kv| values.add(&kv.key, &kv.value)).await?;
-    values.encryption.retain(|_, usages| usages.keys().any(Option::is_some));
-    Ok(values)
+    let mut value_scan = ValueScan::default();
+    source.scan(b"", &mut |kv| value_scan.add(&kv.key, &kv.value)).await?;
+    value_scan.encryption.retain(|_, usages| usages.keys().any(Option::is_some));
+    Ok(value_scan)
 }
 
 impl ValueScan {
@@ -171,8 +179,8 @@ impl ValueScan {
         }
     }
 
-    /// Returns a line for each group with encrypted values.
-    fn encryption_lines(&self) -> impl Iterator<Item = String> {
+    /// Returns one line for each key group with encrypted values, listing its encryption keys.
+    fn describe_encryption_usage(&self) -> impl Iterator<Item = String> {
         self.encryption.iter().map(|(group, usages)| {
             let describe_usage = |(name, usage): (&Option<String>, &EncryptionUsage)| {
                 let encryption = name.as_deref().unwrap_or("no encryption");
@@ -190,8 +198,9 @@ impl ValueScan {
 impl ClusterFacts {
     /// Returns the prerequisite for `input` that this source is known to lack, if any.
     fn missing_prerequisite(&self, input: RuleInput) -> Option<&'static str> {
-        let members = &self.state.members;
-        // A member that did not respond might have the feature enabled, so it prevents a skip.
+        let members = &self.cluster.members;
+        // A member that did not respond might have the feature enabled. In that case, the rules
+        // for the feature are not skipped.
         let is_disabled_everywhere = |is_enabled: fn(&InspectedMember) -> bool| {
             members
                 .iter()
@@ -219,7 +228,7 @@ impl ClusterFacts {
     /// Returns why `input` is incomplete, if it is. A rule cannot pass on incomplete data.
     fn missing_data_reason(&self, input: RuleInput) -> Option<String> {
         let describe_missing_member = |has_reported: fn(&InspectedMember) -> bool| {
-            let member = self.state.members.iter().find(|member| !has_reported(member))?;
+            let member = self.cluster.members.iter().find(|member| !has_reported(member))?;
             let reason = member.missing_data_reason.as_deref().unwrap_or("no response");
             Some(format!("data of {} is missing ({reason})", member.name))
         };
@@ -230,7 +239,7 @@ impl ClusterFacts {
                 "the leases could not be listed, which needs a leader and root".to_owned()
             }),
             RuleInput::Compaction => {
-                let revision = self.state.db().and_then(|db| db.compact_revision);
+                let revision = self.cluster.db().and_then(|db| db.compact_revision);
                 revision.is_none().then(|| "the last compaction was not reported".to_owned())
             }
             RuleInput::Status => describe_missing_member(|member| member.status.is_some()),
@@ -258,8 +267,8 @@ impl ClusterFacts {
             }
         }
 
-        if self.state.members.iter().any(|member| member.is_mainstay) {
-            let upstream_members = self.state.members.iter().filter(|member| member.is_upstream);
+        if self.cluster.members.iter().any(|member| member.is_mainstay) {
+            let upstream_members = self.cluster.members.iter().filter(|member| member.is_upstream);
             diagnosis.notes.extend(upstream_members.map(|member| {
                 format!("The rules that need Mainstay do not cover {}.", member.name)
             }));
@@ -267,8 +276,8 @@ impl ClusterFacts {
 
         diagnosis.findings.sort_by_key(|finding| Reverse(finding.severity));
         if let Some(values) = &self.values {
-            diagnosis.notes.extend(values.encryption_lines());
-            // The finding itself names the first key.
+            diagnosis.notes.extend(values.describe_encryption_usage());
+            // Skip the first undecodable key, which the finding already names.
             let remaining_keys = values.undecodable.iter().skip(1);
             diagnosis.notes.extend(remaining_keys.map(|(key, error)| {
                 format!("Also undecodable: {} ({error}).", ReportCell::Key(key.clone()).to_text())

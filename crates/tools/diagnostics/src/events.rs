@@ -34,15 +34,15 @@ pub struct ReportedEvent {
 }
 
 /// Returns the events, oldest first.
-pub fn collect_events(state: &InspectedCluster) -> Vec<ReportedEvent> {
+pub fn collect_events(cluster: &InspectedCluster) -> Vec<ReportedEvent> {
     let replace_ids_with_names = |text: &str| {
-        state.members.iter().fold(text.to_owned(), |text, member| {
+        cluster.members.iter().fold(text.to_owned(), |text, member| {
             text.replace(&format!("{:x}", member.id), &member.name)
         })
     };
 
     let mut events = Vec::new();
-    for member in &state.members {
+    for member in &cluster.members {
         events.extend(member.activity.events.iter().map(|event| {
             let repeat_suffix = if event.repeats > 0 {
                 format!(" ({} times)", event.repeats + 1)
@@ -62,7 +62,7 @@ pub fn collect_events(state: &InspectedCluster) -> Vec<ReportedEvent> {
         }));
         events.extend(collect_stall_events(member));
     }
-    events.sort_by_key(|entry| entry.time);
+    events.sort_by_key(|event| event.time);
 
     // All members record each election and membership change, so keep only the first copy.
     let mut seen_events = std::collections::BTreeSet::new();
@@ -81,16 +81,16 @@ pub fn collect_events(state: &InspectedCluster) -> Vec<ReportedEvent> {
             let (ElectionCause::Planned(text) | ElectionCause::Unplanned(text)) = cause;
             election.detail = text;
             election.member_id = election.subject;
-            election.member = leader_name(state, election.subject);
+            election.member = leader_name(cluster, election.subject);
         }
     }
     events
 }
 
-fn leader_name(state: &InspectedCluster, id: u64) -> String {
-    match state.members.iter().find(|member| member.id == id) {
+fn leader_name(cluster: &InspectedCluster, id: u64) -> String {
+    match cluster.members.iter().find(|member| member.id == id) {
         Some(member) => member.name.clone(),
-        // The events of release 0.1.0 have no subject.
+        // Release 0.1.0 did not record the winner's ID in election events.
         None if id == 0 => "a member".to_owned(),
         None => format!("{id:x}"),
     }
@@ -104,14 +104,14 @@ fn collect_stall_events(member: &InspectedMember) -> Vec<ReportedEvent> {
     let mut delays: Vec<&pb::Delay> = member.activity.delays.iter().filter(is_stall).collect();
     delays.sort_by_key(|delay| delay.kind);
 
-    let merge_delays = |run: &[&pb::Delay]| {
+    let merge_delays = |consecutive_delays: &[&pb::Delay]| {
         let text = format!(
             "{} lost to {}",
-            format_micros(run.iter().map(|delay| delay.micros).sum()),
-            describe_delay(run[0].kind(), member)
+            format_micros(consecutive_delays.iter().map(|delay| delay.micros).sum()),
+            describe_delay(consecutive_delays[0].kind(), member)
         );
         ReportedEvent {
-            time: run[0].start,
+            time: consecutive_delays[0].start,
             member: member.name.clone(),
             member_id: member.id,
             subject: 0,
@@ -136,20 +136,20 @@ enum ElectionCause {
 
 /// Infers the cause of the election at `events[index]` from the events around it.
 fn find_election_cause(events: &[ReportedEvent], index: usize) -> ElectionCause {
-    let previous_election = events[..index].iter().rfind(|entry| entry.kind == EventKind::Election);
+    let previous_election = events[..index].iter().rfind(|event| event.kind == EventKind::Election);
     let window_start = (events[index].time - ELECTION_CAUSE_WINDOW_MILLIS)
-        .max(previous_election.map_or(0, |entry| entry.time - 1000));
+        .max(previous_election.map_or(0, |event| event.time - 1000));
     // The window extends past the election, because a member may notice a lost peer or its own
     // pause only after the others have voted.
-    let window = &(window_start..events[index].time + 2000);
+    let cause_window = &(window_start..events[index].time + 2000);
     let events_in_window = |kind| {
-        events.iter().filter(move |entry| entry.kind == kind && window.contains(&entry.time))
+        events.iter().filter(move |event| event.kind == kind && cause_window.contains(&event.time))
     };
 
     let old_leader = previous_election.filter(|election| election.member_id != 0);
     let could_be_old_leader = |id| old_leader.is_none_or(|leader| leader.member_id == id);
     let find_on_old_leader =
-        |kind| events_in_window(kind).find(|entry| could_be_old_leader(entry.member_id));
+        |kind| events_in_window(kind).find(|event| could_be_old_leader(event.member_id));
 
     if let Some(delay) = find_on_old_leader(EventKind::Delay) {
         return ElectionCause::Unplanned(format!("after {}", delay.text));
@@ -167,7 +167,7 @@ fn find_election_cause(events: &[ReportedEvent], index: usize) -> ElectionCause 
     }
 
     let peer_loss = events_in_window(EventKind::Peer)
-        .find(|entry| could_be_old_leader(entry.subject) || could_be_old_leader(entry.member_id));
+        .find(|event| could_be_old_leader(event.subject) || could_be_old_leader(event.member_id));
     if let Some(startup) = events_in_window(EventKind::Start).next()
         && (previous_election.is_none() || peer_loss.is_none())
     {
@@ -183,9 +183,9 @@ fn find_election_cause(events: &[ReportedEvent], index: usize) -> ElectionCause 
 }
 
 /// Lists the events, newest first.
-pub fn report(state: &InspectedCluster) -> DiagnosticReport {
-    let events = collect_events(state);
-    let span_text = state.span.describe_event_span();
+pub fn report(cluster: &InspectedCluster) -> DiagnosticReport {
+    let events = collect_events(cluster);
+    let span_text = cluster.span.describe_event_span();
     let elections: Vec<_> =
         events.iter().filter(|event| event.kind == EventKind::Election).collect();
     let summary = match elections.last() {
@@ -212,10 +212,10 @@ pub fn report(state: &InspectedCluster) -> DiagnosticReport {
         &["time", "member", "kind", "event", "detail"],
         events.iter().rev().map(build_row),
     );
-    if state.members.iter().any(|member| member.is_mainstay) {
-        return report.with_notes(state.missing_data_notes("events"));
+    if cluster.members.iter().any(|member| member.is_mainstay) {
+        return report.with_notes(cluster.missing_data_notes("events"));
     }
-    state.no_data_report("events").unwrap_or(report)
+    cluster.no_data_report("events").unwrap_or(report)
 }
 
 #[cfg(test)]
@@ -242,14 +242,14 @@ mod tests {
             build_event(201, EventKind::Election, 0xb2),
         ];
 
-        let entries = collect_events(&InspectedCluster {
+        let events = collect_events(&InspectedCluster {
             members: members.into(),
             ..InspectedCluster::default()
         });
 
-        assert_eq!(entries[0].member, "old");
-        assert_eq!(entries[2].member, "new");
-        assert_eq!(entries[2].detail, "after new lost its connection to old");
-        assert!(!entries[2].is_planned);
+        assert_eq!(events[0].member, "old");
+        assert_eq!(events[2].member, "new");
+        assert_eq!(events[2].detail, "after new lost its connection to old");
+        assert!(!events[2].is_planned);
     }
 }

@@ -76,17 +76,17 @@ impl DecodedKeyHistory {
         limit: usize,
         should_reveal: bool,
     ) -> Result<DecodedKeyHistory, Error> {
-        let listing = source
-            .revisions(pb::HistoryRequest { key: key.clone(), limit: limit as u32 + 1 })
+        let revision_list = source
+            .list_revisions(pb::HistoryRequest { key: key.clone(), limit: limit as u32 + 1 })
             .await?;
 
         let mut revisions = Vec::<DecodedRevision>::new();
         let mut read_revision = 0;
         while revisions.len() <= limit {
-            // Upstream etcd provides no listing. There, each value is found by reading just
-            // below the `mod_revision` of its successor.
-            if let Some(listing) = &listing {
-                let Some(entry) = listing.revisions.get(revisions.len()) else { break };
+            // Upstream etcd cannot list a key's revisions. Without a list, each older value is
+            // found by reading at one less than the `mod_revision` of the value that replaced it.
+            if let Some(revision_list) = &revision_list {
+                let Some(entry) = revision_list.revisions.get(revisions.len()) else { break };
                 if entry.is_deletion {
                     revisions.push(DecodedRevision {
                         revision: entry.revision,
@@ -97,8 +97,9 @@ impl DecodedKeyHistory {
                     });
                     continue;
                 }
-                // A value written before the compaction can only be read from that revision on.
-                read_revision = entry.revision.max(listing.compact_revision);
+                // Reads below the compaction revision fail, so a value that was written earlier
+                // must be read at the compaction revision.
+                read_revision = entry.revision.max(revision_list.compact_revision);
             }
 
             let kv = match source.get(&key, read_revision).await {
@@ -120,7 +121,7 @@ impl DecodedKeyHistory {
         }
 
         let writers = source
-            .writers(revisions.iter().take(limit).map(|entry| entry.revision).collect())
+            .fetch_writers(revisions.iter().take(limit).map(|entry| entry.revision).collect())
             .await;
         for entry in &mut revisions {
             entry.writer = writers.iter().find(|writer| writer.revision == entry.revision).cloned();
@@ -129,7 +130,7 @@ impl DecodedKeyHistory {
         let truncation_note = match revisions.last() {
             Some(_) if revisions.len() > limit => Some("There are older revisions."),
             Some(oldest) if oldest.version != 1 => Some("Older revisions are compacted."),
-            None if listing.is_none() => Some(
+            None if revision_list.is_none() => Some(
                 "Upstream etcd cannot look up a deleted key. To search a snapshot of it, pass \
                  --snapshot FILE.",
             ),
@@ -222,13 +223,14 @@ impl DecodedKeyHistory {
                 let time = entry.writer.as_ref().map(|writer| ReportCell::Time(writer.time));
                 let client = entry.writer.as_ref().map(|writer| writer.client.as_str());
                 let size = entry.object.as_ref().map(|_| ReportCell::Bytes(entry.bytes));
-                let manager = entry.object.as_ref().and_then(DecodedValue::last_field_manager);
+                let field_manager =
+                    entry.object.as_ref().and_then(DecodedValue::last_field_manager);
                 vec![
                     ReportCell::Revision(entry.revision),
                     time.into(),
                     size.into(),
                     client.into(),
-                    manager.into(),
+                    field_manager.into(),
                     change.into(),
                 ]
             };

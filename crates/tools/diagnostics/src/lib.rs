@@ -1,8 +1,13 @@
 //! Reports about a cluster or a snapshot, for the terminal and the console (docs/insight.md).
 //!
-//! A [`ReportSource`] fetches data from Mainstay, from upstream etcd or from a snapshot file. The other
-//! modules turn that data into a [`DiagnosticReport`], whose notes say what the source could not provide.
-//! [`doctor`] checks the same data for known problems.
+//! A [`ReportSource`] fetches data from Mainstay, from upstream etcd or from a snapshot file. The
+//! other modules turn that data into a [`DiagnosticReport`], whose notes say what the source could
+//! not provide. [`doctor`] checks the same data for known problems.
+//!
+//! Two terms come from the `mainstaypb.Insight` service:
+//!
+//! - A *period* is the record of a member's activity during one sampling interval.
+//! - A *key group* is the set of keys with the same leading directories, such as `/registry/pods/`.
 //!
 //! The crate does not print anything, and knows nothing about command-line parsing or HTML.
 //! Start reading at [`ReportSource`], then follow [`TopView::report`] to the individual reports.
@@ -26,7 +31,8 @@ pub use report::{
 };
 pub use source::{Error, ReportSource};
 pub use state::{
-    DatabaseOverview, InspectedCluster, InspectedMember, ReportSpan, total_request_counts,
+    ClusterWatchers, DatabaseOverview, InspectedCluster, InspectedMember, ReportSpan,
+    total_request_counts,
 };
 
 /// One of the tables that `etcdctl top` can show.
@@ -57,24 +63,28 @@ impl TopView {
     ];
 
     /// Builds the report for this view. If data cannot be fetched, the report explains why.
-    pub async fn report(self, source: &ReportSource, state: &InspectedCluster) -> DiagnosticReport {
+    pub async fn report(
+        self,
+        source: &ReportSource,
+        cluster: &InspectedCluster,
+    ) -> DiagnosticReport {
         match self {
-            TopView::Prefixes => traffic::prefixes_report(state),
-            TopView::Keys => traffic::hot_keys_report(state),
-            TopView::Clients => traffic::clients_report(state),
-            TopView::Slow => slow::report(state),
+            TopView::Prefixes => traffic::prefixes_report(cluster),
+            TopView::Keys => traffic::hot_keys_report(cluster),
+            TopView::Clients => traffic::clients_report(cluster),
+            TopView::Slow => slow::report(cluster),
             TopView::Watches => {
-                let (watchers, is_complete) = state.fetch_watchers().await;
+                let ClusterWatchers { groups, is_complete } = cluster.fetch_watchers().await;
                 let note =
                     (!is_complete).then(|| "A member did not report its watchers.".to_owned());
-                clients::watches_report(state, &watchers).with_notes(note)
+                clients::watches_report(cluster, &groups).with_notes(note)
             }
-            TopView::Leases => match source.leases().await {
-                Ok(leases) => clients::leases_report(state, &leases),
+            TopView::Leases => match source.fetch_leases().await {
+                Ok(leases) => clients::leases_report(cluster, &leases),
                 Err(error) => DiagnosticReport::new(format!("The leases cannot be read: {error}.")),
             },
-            TopView::Events => events::report(state),
-            TopView::Memory => state.memory_report(),
+            TopView::Events => events::report(cluster),
+            TopView::Memory => cluster.memory_report(),
         }
     }
 }

@@ -78,7 +78,7 @@ impl ScrapedMetrics {
     }
 
     /// Returns the activity since `previous_scrape`. The caller sets the start and end times.
-    pub(crate) fn period_since(&self, previous_scrape: &ScrapedMetrics) -> pb::Period {
+    pub(crate) fn activity_since_scrape(&self, previous_scrape: &ScrapedMetrics) -> pb::Period {
         let read_gauge = |name| self.get(name).unwrap_or_default();
         let counter_increase =
             |name| read_gauge(name) - previous_scrape.get(name).unwrap_or_default();
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn period_since_computes_deltas_between_metric_scrapes() {
+    fn upstream_activity_is_computed_from_difference_between_metric_scrapes() {
         let scrape = |calls: u32, syncs: u32| {
             ScrapedMetrics::parse(&format!(
                 "# HELP x\n\
@@ -147,7 +147,7 @@ mod tests {
             ))
         };
 
-        let period = scrape(30, 9).period_since(&scrape(10, 6));
+        let period = scrape(30, 9).activity_since_scrape(&scrape(10, 6));
 
         assert_eq!(period.writes.unwrap().requests, 20);
         assert_eq!(period.resident_bytes, 1_500_000);

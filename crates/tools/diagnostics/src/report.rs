@@ -171,6 +171,13 @@ impl ReportCell {
     }
 }
 
+/// How one column of a table is laid out on a terminal.
+struct ColumnLayout {
+    column: usize,
+    width: usize,
+    is_numeric: bool,
+}
+
 impl ReportTable {
     /// Returns whether a column contains numbers, and is therefore right-aligned.
     pub fn is_numeric(&self, column: usize) -> bool {
@@ -185,7 +192,7 @@ impl ReportTable {
     }
 
     /// Returns the width that a column needs on a terminal.
-    pub fn width(&self, column: usize) -> usize {
+    pub fn column_width(&self, column: usize) -> usize {
         let widths = self.rows.iter().map(|row| row[column].to_text().width());
         widths.fold(self.columns[column].len(), usize::max).min(COLUMN_WIDTH_MAX)
     }
@@ -195,11 +202,15 @@ impl ReportTable {
         let layout: Vec<_> = self
             .populated_columns()
             .into_iter()
-            .map(|column| (column, self.width(column), self.is_numeric(column)))
+            .map(|column| ColumnLayout {
+                column,
+                width: self.column_width(column),
+                is_numeric: self.is_numeric(column),
+            })
             .collect();
 
         let format_line = |cell_text: &dyn Fn(usize) -> String| {
-            let pad_cell = |(column, width, is_numeric): &(usize, usize, bool)| {
+            let pad_cell = |ColumnLayout { column, width, is_numeric }: &ColumnLayout| {
                 let text = cell_text(*column);
                 let padding = " ".repeat(width.saturating_sub(text.width()));
                 if *is_numeric { padding + &text } else { text + &padding }
@@ -222,8 +233,8 @@ impl ReportTable {
 
 impl DiagnosticReport {
     /// Returns a report without rows.
-    pub fn new(sentence: impl Into<String>) -> DiagnosticReport {
-        DiagnosticReport { summary: sentence.into(), ..DiagnosticReport::default() }
+    pub fn new(summary: impl Into<String>) -> DiagnosticReport {
+        DiagnosticReport { summary: summary.into(), ..DiagnosticReport::default() }
     }
 
     pub(crate) fn with_rows(
@@ -247,7 +258,7 @@ impl DiagnosticReport {
 
     /// Truncates the table to `max_rows` and notes how many rows were removed. 0 means no limit.
     #[must_use]
-    pub fn limit(mut self, max_rows: usize) -> DiagnosticReport {
+    pub fn limit_rows(mut self, max_rows: usize) -> DiagnosticReport {
         let hidden_rows = self.table.rows.len().saturating_sub(max_rows);
         if max_rows > 0 && hidden_rows > 0 {
             self.table.rows.truncate(max_rows);

@@ -73,7 +73,7 @@ fn find_dominant_delay(
 
 /// Describes the most likely reason why `request` was slow on `member`.
 fn explain_slow_request(
-    state: &InspectedCluster,
+    cluster: &InspectedCluster,
     member: &InspectedMember,
     request: &pb::SlowRequest,
 ) -> String {
@@ -95,7 +95,7 @@ fn explain_slow_request(
             match longest_stage {
                 Stage::Disk => Some(describe_delay(Delay::Disk, member)),
                 Stage::Apply => Some(describe_delay(Delay::Apply, member)),
-                Stage::Quorum => Some(explain_quorum_wait(state, member, request)),
+                Stage::Quorum => Some(explain_quorum_wait(cluster, member, request)),
                 Stage::Queue | Stage::Read | Stage::Other => {
                     let mut concurrent_requests =
                         member.activity.slow.iter().filter(|other_request| {
@@ -112,14 +112,14 @@ fn explain_slow_request(
     cause.unwrap_or_else(|| format!("\"{}\" itself", request.operation))
 }
 
-/// Describes why `request` waited for a quorum. The network is blamed if nothing else explains it.
+/// Describes why `request` waited for a quorum. Assumes a slow network if no other cause is found.
 fn explain_quorum_wait(
-    state: &InspectedCluster,
+    cluster: &InspectedCluster,
     member: &InspectedMember,
     request: &pb::SlowRequest,
 ) -> String {
     let mut peers: Vec<&InspectedMember> =
-        state.members.iter().filter(|peer| peer.id != member.id && !peer.is_learner).collect();
+        cluster.members.iter().filter(|peer| peer.id != member.id && !peer.is_learner).collect();
     // Check the leader first.
     peers.sort_by_key(|peer| !peer.is_leader());
 
@@ -127,10 +127,10 @@ fn explain_quorum_wait(
         event.kind == EventKind::Election.name()
             && (request.start..=end_time_ms(request)).contains(&event.time)
     };
-    let kinds = [Delay::Throttled, Delay::Paused, Delay::Disk];
+    let delay_kinds = [Delay::Throttled, Delay::Paused, Delay::Disk];
     let cause = peers
         .iter()
-        .find_map(|peer| find_dominant_delay(peer, request, &kinds))
+        .find_map(|peer| find_dominant_delay(peer, request, &delay_kinds))
         .or_else(|| {
             member.activity.events.iter().any(is_election).then(|| "an election".to_owned())
         })
@@ -150,24 +150,23 @@ fn explain_quorum_wait(
 }
 
 /// Lists the slow requests, newest first.
-pub fn report(state: &InspectedCluster) -> DiagnosticReport {
-    let mut slow_requests: Vec<_> =
-        state
-            .members
-            .iter()
-            .flat_map(|member| {
-                member.activity.slow.iter().map(move |request| {
-                    (member, request, explain_slow_request(state, member, request))
-                })
+pub fn report(cluster: &InspectedCluster) -> DiagnosticReport {
+    let mut slow_requests: Vec<_> = cluster
+        .members
+        .iter()
+        .flat_map(|member| {
+            member.activity.slow.iter().map(move |request| {
+                (member, request, explain_slow_request(cluster, member, request))
             })
-            .collect();
+        })
+        .collect();
     slow_requests.sort_by_key(|(_, request, _)| Reverse(request.start));
 
     let mut micros_by_cause = BTreeMap::<&str, u64>::new();
     for (_, request, cause) in &slow_requests {
         *micros_by_cause.entry(cause).or_default() += request.micros;
     }
-    let span_text = state.span.describe_event_span();
+    let span_text = cluster.span.describe_event_span();
     let summary = match micros_by_cause.iter().max_by_key(|(_, micros)| **micros) {
         Some((cause, micros)) => {
             let percent = ReportCell::Percent(fraction_of(*micros, micros_by_cause.values().sum()));
@@ -216,22 +215,24 @@ pub fn report(state: &InspectedCluster) -> DiagnosticReport {
     let build_report = || {
         DiagnosticReport::new(summary)
             .with_rows(columns, slow_requests.iter().map(build_row))
-            .with_notes(state.missing_data_notes("slow requests"))
+            .with_notes(cluster.missing_data_notes("slow requests"))
     };
-    state.no_data_report("slow requests").unwrap_or_else(build_report)
+    cluster.no_data_report("slow requests").unwrap_or_else(build_report)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Explains a request on `m0` that spent 200 ms in `stage`. `delays` gives the delay of `m0`
-    /// and of `m1` at that time, in milliseconds.
-    fn explain_scenario(
+    /// Explains a request on member `m0` that spent 200 ms in `stage`. The delays of `m0` and of
+    /// its peer `m1` at that time are each given as a kind and a duration in milliseconds.
+    fn explain_simulated_request(
         stage: Stage,
         response_bytes: u64,
-        delays: [Option<(Delay, u64)>; 2],
+        local_delay: Option<(Delay, u64)>,
+        peer_delay: Option<(Delay, u64)>,
     ) -> String {
+        let delays = [local_delay, peer_delay];
         let build_member = |id: u64| {
             let build_delay = |(kind, millis): (Delay, u64)| pb::Delay {
                 kind: kind.into(),
@@ -251,7 +252,7 @@ mod tests {
                 ..InspectedMember::default()
             }
         };
-        let state = InspectedCluster {
+        let cluster = InspectedCluster {
             members: (0..2).map(build_member).collect(),
             ..InspectedCluster::default()
         };
@@ -265,24 +266,27 @@ mod tests {
             stages,
             ..Default::default()
         };
-        explain_slow_request(&state, &state.members[0], &request)
+        explain_slow_request(&cluster, &cluster.members[0], &request)
     }
 
     #[test]
     fn slow_request_cause_depends_on_longest_stage_and_concurrent_delays() {
-        assert_eq!(explain_scenario(Stage::Disk, 0, [None; 2]), "the disk of m0");
+        assert_eq!(explain_simulated_request(Stage::Disk, 0, None, None), "the disk of m0");
         assert_eq!(
-            explain_scenario(Stage::Disk, 0, [Some((Delay::Throttled, 800)), None]),
+            explain_simulated_request(Stage::Disk, 0, Some((Delay::Throttled, 800)), None),
             "the CPU limit of m0"
         );
         assert_eq!(
-            explain_scenario(Stage::Quorum, 0, [None, Some((Delay::Disk, 300))]),
+            explain_simulated_request(Stage::Quorum, 0, None, Some((Delay::Disk, 300))),
             "the disk of m1"
         );
         assert_eq!(
-            explain_scenario(Stage::Quorum, 0, [Some((Delay::CpuWait, 300)), None]),
+            explain_simulated_request(Stage::Quorum, 0, Some((Delay::CpuWait, 300)), None),
             "the network of m0"
         );
-        assert_eq!(explain_scenario(Stage::Read, 9 << 20, [None; 2]), "large lists of app");
+        assert_eq!(
+            explain_simulated_request(Stage::Read, 9 << 20, None, None),
+            "large lists of app"
+        );
     }
 }

@@ -91,10 +91,10 @@ impl ReportSource {
         ))))
     }
 
-    /// Creates a source for the snapshot that `machine` has opened.
-    pub fn from_snapshot(machine: &StateMachine) -> ReportSource {
-        let view = machine.view();
-        let backend = machine.backend();
+    /// Creates a source for the snapshot that `state_machine` has opened.
+    pub fn from_snapshot(state_machine: &StateMachine) -> ReportSource {
+        let view = state_machine.view();
+        let backend = state_machine.backend();
         let db = DatabaseOverview {
             bytes: backend.size(),
             bytes_in_use: backend.size_in_use(),
@@ -103,8 +103,8 @@ impl ReportSource {
             compact_revision: Some(view.compact_revision()),
         };
 
-        let leases = mainstay_insight::report_lease_groups(machine.leases());
-        let alarms = machine.alarms().list(0);
+        let leases = mainstay_insight::report_lease_groups(state_machine.leases());
+        let alarms = state_machine.alarms().list(0);
         ReportSource::new(SourceKind::Snapshot { view, db, leases, alarms })
     }
 
@@ -140,11 +140,11 @@ impl ReportSource {
     }
 
     /// Waits until the member has applied all acknowledged writes, by making a linearizable read
-    /// of `key`. Marks the source as stale if that fails, so the caller needs access to `key`.
+    /// of `key`. Any failure marks the source as stale, so `key` must be one the user may read.
     async fn wait_until_up_to_date(&self, key: &[u8]) {
         let SourceKind::Cluster(cluster) = &self.kind else { return };
-        let request =
-            api::RangeRequest { key: prefix_range(key).0, count_only: true, ..Default::default() };
+        let (key, _) = prefix_range(key);
+        let request = api::RangeRequest { key, count_only: true, ..Default::default() };
         let quorum_result =
             call_with_timeout(QUORUM_TIMEOUT, cluster.client.kv().range(request)).await;
         self.is_stale.store(quorum_result.is_err(), Ordering::Relaxed);
@@ -173,7 +173,7 @@ impl ReportSource {
         }
     }
 
-    /// Like [`ReportSource::state`], but queries only one member and omits whatever cannot be fetched.
+    /// Like [`Self::fetch_state`], but queries only one member and omits what cannot be fetched.
     pub async fn fetch_single_member_state(&self, span: ReportSpan) -> InspectedCluster {
         match &self.kind {
             SourceKind::Cluster(cluster) => InspectedCluster {
@@ -333,7 +333,7 @@ impl ReportSource {
     ///
     /// # Errors
     /// Fails if the member does not respond or denies access to any part of the prefix.
-    pub async fn usage(&self, request: pb::UsageRequest) -> Result<pb::UsageResponse, Error> {
+    pub async fn fetch_usage(&self, request: pb::UsageRequest) -> Result<pb::UsageResponse, Error> {
         self.wait_until_up_to_date(&request.prefix).await;
         let response = match &self.kind {
             SourceKind::Snapshot { view, .. } => {
@@ -358,7 +358,7 @@ impl ReportSource {
     ///
     /// # Errors
     /// Fails if the member does not respond or denies access to any part of the prefix.
-    pub async fn keys(&self, request: pb::KeysRequest) -> Result<pb::KeysResponse, Error> {
+    pub async fn list_keys(&self, request: pb::KeysRequest) -> Result<pb::KeysResponse, Error> {
         self.wait_until_up_to_date(&request.prefix).await;
         let response = match &self.kind {
             SourceKind::Snapshot { view, .. } => {
@@ -382,7 +382,7 @@ impl ReportSource {
     }
 
     /// Lists the revisions of a key, or returns `None` for upstream etcd.
-    pub(crate) async fn revisions(
+    pub(crate) async fn list_revisions(
         &self,
         request: pb::HistoryRequest,
     ) -> Result<Option<pb::HistoryResponse>, Error> {
@@ -400,7 +400,7 @@ impl ReportSource {
     }
 
     /// Returns the time and client of each revision that some member still has a record of.
-    pub(crate) async fn writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
+    pub(crate) async fn fetch_writers(&self, revisions: Vec<i64>) -> Vec<pb::Writer> {
         match &self.kind {
             SourceKind::Cluster(cluster) if !revisions.is_empty() => {
                 cluster.fetch_writers(revisions).await
@@ -413,7 +413,7 @@ impl ReportSource {
     ///
     /// # Errors
     /// Fails if the member does not respond or the user does not have the root role.
-    pub async fn leases(&self) -> Result<pb::LeaseGroupsResponse, Error> {
+    pub async fn fetch_leases(&self) -> Result<pb::LeaseGroupsResponse, Error> {
         let cluster = match &self.kind {
             SourceKind::Snapshot { leases, .. } => return Ok(leases.clone()),
             SourceKind::Cluster(cluster) => cluster,

@@ -21,7 +21,7 @@ pub struct ReportSpan {
     pub until: i64,
     /// The length of the span over which rates are computed.
     pub seconds: u32,
-    /// The maximum number of periods into which the span is divided.
+    /// The maximum number of sampling intervals into which the span is divided.
     pub periods: u32,
     /// The length of the span in which slow requests and events are listed.
     pub event_seconds: u32,
@@ -72,7 +72,7 @@ pub struct InspectedMember {
     pub is_learner: bool,
     /// The member's `Status` response, or `None` if it is down.
     pub status: Option<api::StatusResponse>,
-    /// Recent activity. For an upstream member, this has only periods without traffic rows.
+    /// Recent activity. For an upstream member, this has totals but no data per key or client.
     pub activity: pb::ActivityResponse,
     /// Whether the member served the `Activity` call, which only Mainstay implements.
     pub is_mainstay: bool,
@@ -112,7 +112,7 @@ impl InspectedMember {
             .map_or(0, |(_, bytes)| bytes as u64)
     }
 
-    /// Merges all periods that end at or after `since_ms` (Unix time) into one.
+    /// Sums the activity of all sampling intervals that end at or after `since_ms` (Unix time).
     pub fn activity_since(&self, since_ms: i64) -> pb::Period {
         merge_periods(self.activity.periods.iter().filter(|period| period.end >= since_ms).cloned())
     }
@@ -153,9 +153,18 @@ impl InspectedMember {
     }
 }
 
-/// Returns the length of a period in seconds. The result is at least 1, so it is a safe divisor.
+/// Returns the length of a sampling interval in seconds. It is at least 1, and so a safe divisor.
 pub(crate) fn period_seconds(period: &pb::Period) -> f64 {
     period.end.saturating_sub(period.start).max(1000) as f64 / 1000.0
+}
+
+/// The watchers reported by the Mainstay members of a cluster.
+#[derive(Debug)]
+pub struct ClusterWatchers {
+    /// Each group of watchers, with its member's name. Blocked groups come first, then the largest.
+    pub groups: Vec<(String, pb::WatcherGroup)>,
+    /// Whether every Mainstay member responded.
+    pub is_complete: bool,
 }
 
 /// The state of a cluster or a snapshot at one point in time.
@@ -183,7 +192,7 @@ impl InspectedCluster {
     }
 
     /// Returns how many entries `member` lags behind the highest applied index in the cluster.
-    pub fn lag(&self, member: &InspectedMember) -> Option<u64> {
+    pub fn applied_index_lag(&self, member: &InspectedMember) -> Option<u64> {
         let applied_index = |member: &InspectedMember| {
             member.status.as_ref().map(|status| status.raft_applied_index)
         };
@@ -213,9 +222,8 @@ impl InspectedCluster {
             .then(|| DiagnosticReport::new(summary).with_notes(self.missing_data_notes(subject)))
     }
 
-    /// Fetches the watcher groups of all Mainstay members, each with the member's name. Blocked
-    /// groups come first, then the largest. Also returns whether all those members responded.
-    pub async fn fetch_watchers(&self) -> (Vec<(String, pb::WatcherGroup)>, bool) {
+    /// Fetches the watchers of all Mainstay members, grouped by client and prefix.
+    pub async fn fetch_watchers(&self) -> ClusterWatchers {
         let responses = join_all(self.members.iter().filter(|member| member.is_mainstay).map(
             |member| async move {
                 let (client, timeout) = member.client.as_ref()?;
@@ -237,37 +245,41 @@ impl InspectedCluster {
         let is_complete = responses.iter().all(Option::is_some);
         let mut groups: Vec<_> = responses.into_iter().flatten().flatten().collect();
         groups.sort_by_key(|(_, group)| std::cmp::Reverse((group.blocked > 0, group.watchers)));
-        (groups, is_complete)
+        ClusterWatchers { groups, is_complete }
     }
 
     /// Lists the members with their load since `since_ms` (Unix time).
     pub fn members_report(&self, since_ms: i64) -> DiagnosticReport {
         let build_row = |member: &InspectedMember| {
-            let period = Some(member.activity_since(since_ms)).filter(|period| period.end > 0);
-            let period_cell = |build_cell: &dyn Fn(&pb::Period) -> Option<ReportCell>| {
-                ReportCell::from(period.as_ref().and_then(build_cell))
+            let activity =
+                Some(member.activity_since(since_ms)).filter(|activity| activity.end > 0);
+            let activity_cell = |build_cell: &dyn Fn(&pb::Period) -> Option<ReportCell>| {
+                ReportCell::from(activity.as_ref().and_then(build_cell))
             };
-            let rate_cell = |period: &pb::Period, counts: &Option<pb::Counts>| {
-                Some(ReportCell::Rate(counts.as_ref()?.requests as f64 / period_seconds(period)))
+            let rate_cell = |activity: &pb::Period, counts: &Option<pb::Counts>| {
+                Some(ReportCell::Rate(counts.as_ref()?.requests as f64 / period_seconds(activity)))
             };
             let product_name = if member.is_mainstay { "Mainstay" } else { "etcd" };
 
             vec![
                 member.name.as_str().into(),
                 member.role().into(),
-                self.lag(member).map(ReportCell::Count).into(),
-                period_cell(&|period| rate_cell(period, &period.reads)),
-                period_cell(&|period| rate_cell(period, &period.writes)),
-                period_cell(&|period| {
-                    percentile(&total_request_counts(period).latency, 0.99).map(ReportCell::Micros)
+                self.applied_index_lag(member).map(ReportCell::Count).into(),
+                activity_cell(&|activity| rate_cell(activity, &activity.reads)),
+                activity_cell(&|activity| rate_cell(activity, &activity.writes)),
+                activity_cell(&|activity| {
+                    percentile(&total_request_counts(activity).latency, 0.99)
+                        .map(ReportCell::Micros)
                 }),
-                period_cell(&|period| percentile(&period.syncs, 0.99).map(ReportCell::Micros)),
-                period_cell(&|period| {
+                activity_cell(&|activity| {
+                    percentile(&activity.syncs, 0.99).map(ReportCell::Micros)
+                }),
+                activity_cell(&|activity| {
                     Some(ReportCell::Percent(
-                        period.cpu_micros as f64 / 1e6 / period_seconds(period),
+                        activity.cpu_micros as f64 / 1e6 / period_seconds(activity),
                     ))
                 }),
-                period_cell(&|period| Some(ReportCell::Bytes(period.resident_bytes))),
+                activity_cell(&|activity| Some(ReportCell::Bytes(activity.resident_bytes))),
                 member.db().map(|db| ReportCell::Bytes(db.bytes)).into(),
                 member
                     .status
@@ -301,7 +313,7 @@ impl InspectedCluster {
         let build_row = |member: &InspectedMember| {
             let metrics = &member.metrics;
             let budget = ReportCell::Bytes(metrics.get("mainstay_memory_budget_bytes")? as u64);
-            // The columns between `budget` and `waiting` are named after their accounts.
+            // Each column between `budget` and `waiting` is named after its memory account.
             let accounts = COLUMNS[2..COLUMNS.len() - 1]
                 .iter()
                 .map(|account| ReportCell::Bytes(member.memory_account_bytes(account)));
@@ -358,7 +370,7 @@ impl InspectedCluster {
     }
 }
 
-/// Returns the combined counts of the reads and writes in a period.
+/// Returns the combined counts of the reads and writes in one sampling interval.
 pub fn total_request_counts(period: &pb::Period) -> pb::Counts {
     let mut counts = period.reads.clone().unwrap_or_default();
     add_counts(&mut counts, period.writes.as_ref());

@@ -26,7 +26,7 @@ pub struct StorageUsage {
     /// A warning if no quorum has confirmed the sizes.
     pub staleness_warning: Option<String>,
     /// One member's activity in the last hour, from which growth is computed.
-    pub state: InspectedCluster,
+    pub cluster: InspectedCluster,
 }
 
 /// Returns the combined size of a row's live data and history, in bytes.
@@ -35,8 +35,8 @@ pub fn stored_bytes(row: &pb::UsageRow) -> u64 {
 }
 
 /// Returns the growth rate of the largest database in bytes per hour, if it is growing.
-pub(crate) fn hourly_growth(state: &InspectedCluster) -> Option<u64> {
-    let periods = &state.member_with_largest_db()?.activity.periods;
+pub(crate) fn db_growth_bytes_per_hour(cluster: &InspectedCluster) -> Option<u64> {
+    let periods = &cluster.member_with_largest_db()?.activity.periods;
     let first_period = periods.first()?;
     let last_period = periods.last()?;
     let window_ms = last_period.end.saturating_sub(first_period.end);
@@ -53,9 +53,12 @@ pub(crate) fn hourly_growth(state: &InspectedCluster) -> Option<u64> {
 }
 
 /// Returns the hours until the database reaches its quota, if it is growing.
-pub(crate) fn hours_until_full(state: &InspectedCluster) -> Option<f64> {
-    let db = state.db()?;
-    Some(db.quota?.saturating_sub(db.bytes_in_use) as f64 / hourly_growth(state)? as f64)
+pub(crate) fn hours_until_quota_reached(cluster: &InspectedCluster) -> Option<f64> {
+    let db = cluster.db()?;
+    Some(
+        db.quota?.saturating_sub(db.bytes_in_use) as f64
+            / db_growth_bytes_per_hour(cluster)? as f64,
+    )
 }
 
 impl StorageUsage {
@@ -66,7 +69,7 @@ impl StorageUsage {
     /// Fails if the member does not respond or denies access to any part of the prefix.
     pub async fn fetch(source: &ReportSource, prefix: Bytes) -> Result<StorageUsage, Error> {
         let usage = source
-            .usage(pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit: 0 })
+            .fetch_usage(pb::UsageRequest { by_group: prefix.is_empty(), prefix, limit: 0 })
             .await?;
         let has_history = !source.is_upstream();
         let span = ReportSpan { event_seconds: 0, ..ReportSpan::ending_now(3600, 12) };
@@ -75,30 +78,30 @@ impl StorageUsage {
             rows: usage.rows,
             has_history,
             staleness_warning: source.staleness_warning(),
-            state: source.fetch_single_member_state(span).await,
+            cluster: source.fetch_single_member_state(span).await,
         })
     }
 
     /// Breaks the database size down into live, history, overhead and free bytes. Returns `None`
     /// if the usage was fetched for a prefix, or the database size is unknown.
     pub fn db_breakdown(&self) -> Option<(DatabaseOverview, Vec<(&'static str, u64)>)> {
-        let db = self.state.db().filter(|_| self.total.prefix.is_empty())?;
+        let db = self.cluster.db().filter(|_| self.total.prefix.is_empty())?;
 
-        let mut parts = vec![("live", self.total.live_bytes)];
+        let mut size_categories = vec![("live", self.total.live_bytes)];
         if self.has_history {
-            parts.push(("history", self.total.history_bytes));
+            size_categories.push(("history", self.total.history_bytes));
         }
-        parts.push((
+        size_categories.push((
             if self.has_history { "overhead" } else { "history and overhead" },
             db.bytes_in_use.saturating_sub(stored_bytes(&self.total)),
         ));
-        parts.push(("free", db.bytes.saturating_sub(db.bytes_in_use)));
-        Some((db, parts))
+        size_categories.push(("free", db.bytes.saturating_sub(db.bytes_in_use)));
+        Some((db, size_categories))
     }
 
     /// Describes the size, quota usage and growth of the whole database in one line.
     pub fn describe_db(&self) -> Option<String> {
-        let (db, parts) = self.db_breakdown()?;
+        let (db, size_categories) = self.db_breakdown()?;
         let quota_text = db.quota.map(|quota_bytes| {
             format!(
                 " of {} ({})",
@@ -106,10 +109,13 @@ impl StorageUsage {
                 ReportCell::Percent(fraction_of(db.bytes, quota_bytes)).to_text()
             )
         });
-        let parts: Vec<_> =
-            parts.iter().map(|(name, bytes)| format!("{name} {}", format_bytes(*bytes))).collect();
-        let forecast =
-            hours_until_full(&self.state).filter(|hours| *hours < 24.0 * 30.0).map(|hours| {
+        let size_categories: Vec<_> = size_categories
+            .iter()
+            .map(|(name, bytes)| format!("{name} {}", format_bytes(*bytes)))
+            .collect();
+        let forecast = hours_until_quota_reached(&self.cluster)
+            .filter(|hours| *hours < 24.0 * 30.0)
+            .map(|hours| {
                 format!(
                     " At this rate it will be full in {}.",
                     format_micros((hours * 3.6e9) as u64)
@@ -120,14 +126,14 @@ impl StorageUsage {
             "The database uses {}{}: {}.{}",
             format_bytes(db.bytes),
             quota_text.unwrap_or_default(),
-            parts.join(", "),
+            size_categories.join(", "),
             forecast.unwrap_or_default()
         ))
     }
 
-    /// Returns the change in a row's size since the oldest period that recorded sizes.
+    /// Returns how much a prefix has grown since the oldest activity record that includes sizes.
     fn growth_bytes(&self, row: &pb::UsageRow) -> Option<i64> {
-        let periods = &self.state.member_with_largest_db()?.activity.periods;
+        let periods = &self.cluster.member_with_largest_db()?.activity.periods;
         let now_ms = periods.last()?.end;
         let oldest_period = periods
             .iter()
@@ -139,7 +145,7 @@ impl StorageUsage {
     }
 
     /// Returns the cell that names a row: a prefix that can be broken down further, or a key.
-    pub fn name_cell(&self, row: &pb::UsageRow) -> ReportCell {
+    pub fn key_or_prefix_cell(&self, row: &pb::UsageRow) -> ReportCell {
         let is_prefix =
             row.prefix.is_empty() || row.prefix.ends_with(b"/") && row.prefix != self.total.prefix;
         if is_prefix {
@@ -156,7 +162,7 @@ impl StorageUsage {
         let summary = match self.rows.first() {
             Some(usage) => format!(
                 "{} holds {} of {} in {key_count_text}.",
-                self.name_cell(usage).to_text(),
+                self.key_or_prefix_cell(usage).to_text(),
                 ReportCell::Percent(fraction_of(stored_bytes(usage), total_bytes)).to_text(),
                 format_bytes(total_bytes)
             ),
@@ -173,7 +179,7 @@ impl StorageUsage {
             let history = self.has_history.then_some(ReportCell::Bytes(usage.history_bytes));
             let growth = self.growth_bytes(usage).map(ReportCell::Growth);
             vec![
-                self.name_cell(usage),
+                self.key_or_prefix_cell(usage),
                 ReportCell::Count(usage.keys),
                 ReportCell::Bytes(usage.live_bytes),
                 history.into(),
@@ -182,7 +188,7 @@ impl StorageUsage {
             ]
         };
 
-        let is_never_compacted = self.state.db().is_some_and(|db| {
+        let is_never_compacted = self.cluster.db().is_some_and(|db| {
             db.compact_revision.is_some_and(|revision| revision <= 0) && db.revision > 1
         });
         let notes = [
@@ -210,7 +216,7 @@ pub async fn keys_report(
     request: pb::KeysRequest,
 ) -> Result<DiagnosticReport, Error> {
     let order = request.order();
-    let response = source.keys(request).await?;
+    let response = source.list_keys(request).await?;
     if matches!(order, Order::Deletion | Order::Change) {
         return Ok(changes_report(source, order, &response)
             .await
@@ -255,7 +261,8 @@ async fn changes_report(
     order: Order,
     response: &pb::KeysResponse,
 ) -> DiagnosticReport {
-    let writers = source.writers(response.rows.iter().map(|row| row.mod_revision).collect()).await;
+    let writers =
+        source.fetch_writers(response.rows.iter().map(|row| row.mod_revision).collect()).await;
     let build_row = |row: &pb::KeyRow| {
         let writer = writers.iter().find(|writer| writer.revision == row.mod_revision);
         let change = match row.version {

@@ -12,12 +12,14 @@ use crate::state::period_seconds;
 use crate::{InspectedCluster, total_request_counts};
 
 /// The request counts of all Mainstay members over one time span.
-pub(crate) struct Traffic {
+pub(crate) struct ClusterTraffic {
+    /// Requests by client, operation and key group.
     pub(crate) groups: Vec<pb::TrafficRow>,
+    /// Requests to the busiest individual keys.
     pub(crate) keys: Vec<pb::TrafficRow>,
     total: pb::Counts,
     pub(crate) seconds: f64,
-    end: i64,
+    end_ms: i64,
 }
 
 /// The total of the traffic rows that share a grouping key.
@@ -46,27 +48,27 @@ pub(crate) fn sum_traffic_by<'a, K: Ord>(
             std::cmp::max_by_key(row, sum.heaviest_row, |row| row.counts.as_ref().map(load_weight));
     }
 
-    let mut sums = Vec::from_iter(sums_by_key.into_values());
-    sums.sort_by_key(|sum| Reverse(load_weight(&sum.counts)));
-    sums
+    let mut traffic_sums = Vec::from_iter(sums_by_key.into_values());
+    traffic_sums.sort_by_key(|sum| Reverse(load_weight(&sum.counts)));
+    traffic_sums
 }
 
 pub(crate) fn client_name(row: &pb::TrafficRow) -> &str {
     if row.client.is_empty() { "(several)" } else { &row.client }
 }
 
-impl Traffic {
-    /// Combines the periods that end at or after `since_ms` (Unix time).
-    pub(crate) fn since(state: &InspectedCluster, since_ms: i64) -> Traffic {
-        let mut traffic = Traffic {
+impl ClusterTraffic {
+    /// Sums the requests of all sampling intervals that end at or after `since_ms` (Unix time).
+    pub(crate) fn since(cluster: &InspectedCluster, since_ms: i64) -> ClusterTraffic {
+        let mut traffic = ClusterTraffic {
             groups: Vec::new(),
             keys: Vec::new(),
             total: pb::Counts::default(),
             seconds: 1.0,
-            end: 0,
+            end_ms: 0,
         };
 
-        for period in state
+        for period in cluster
             .members
             .iter()
             .filter(|member| member.is_mainstay)
@@ -74,7 +76,7 @@ impl Traffic {
         {
             add_counts(&mut traffic.total, Some(&total_request_counts(&period)));
             traffic.seconds = traffic.seconds.max(period_seconds(&period));
-            traffic.end = traffic.end.max(period.end);
+            traffic.end_ms = traffic.end_ms.max(period.end);
             traffic.groups.extend(period.groups);
             traffic.keys.extend(period.keys);
         }
@@ -82,7 +84,7 @@ impl Traffic {
     }
 
     /// Returns the cells for the columns `requests/s` through `errors`.
-    fn load_cells(&self, counts: &pb::Counts) -> Vec<ReportCell> {
+    fn request_stats_cells(&self, counts: &pb::Counts) -> Vec<ReportCell> {
         let throughput_cell = |bytes: u64| ReportCell::Bytes((bytes as f64 / self.seconds) as u64);
         let percent_cell = |requests: u64| {
             (requests > 0)
@@ -105,14 +107,14 @@ impl Traffic {
     /// Builds a report without rows, whose summary names the largest contributor to the load.
     fn summary_report(
         &self,
-        state: &InspectedCluster,
+        cluster: &InspectedCluster,
         top_contributor: Option<(String, &pb::Counts)>,
     ) -> DiagnosticReport {
         let length = format_micros((self.seconds * 1e6) as u64);
-        let span_text = if state.span.until == 0 {
+        let span_text = if cluster.span.until == 0 {
             format!("the last {length}")
         } else {
-            format!("the {length} before {}", format_local_time(self.end))
+            format!("the {length} before {}", format_local_time(self.end_ms))
         };
 
         let rate = ReportCell::Rate(self.total.requests as f64 / self.seconds).to_text();
@@ -131,16 +133,16 @@ impl Traffic {
             None => format!("No requests were recorded in {span_text}."),
         };
 
-        state.no_data_report("requests").unwrap_or_else(|| {
-            DiagnosticReport::new(summary).with_notes(state.missing_data_notes("requests"))
+        cluster.no_data_report("requests").unwrap_or_else(|| {
+            DiagnosticReport::new(summary).with_notes(cluster.missing_data_notes("requests"))
         })
     }
 }
 
 /// Lists the load by key group and operation.
-pub fn prefixes_report(state: &InspectedCluster) -> DiagnosticReport {
-    let traffic = Traffic::since(state, 0);
-    let sums = sum_traffic_by(&traffic.groups, |row| (&row.name, &row.operation));
+pub fn prefixes_report(cluster: &InspectedCluster) -> DiagnosticReport {
+    let traffic = ClusterTraffic::since(cluster, 0);
+    let traffic_sums = sum_traffic_by(&traffic.groups, |row| (&row.name, &row.operation));
 
     let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
@@ -148,7 +150,7 @@ pub fn prefixes_report(state: &InspectedCluster) -> DiagnosticReport {
                 ReportCell::Prefix(heaviest_row.name.clone()),
                 heaviest_row.operation.as_str().into(),
             ],
-            traffic.load_cells(counts),
+            traffic.request_stats_cells(counts),
             vec![client_name(heaviest_row).into()],
         ]
         .concat()
@@ -170,16 +172,16 @@ pub fn prefixes_report(state: &InspectedCluster) -> DiagnosticReport {
 
     traffic
         .summary_report(
-            state,
-            sums.first().map(|sum| (describe_row(sum.heaviest_row), &sum.counts)),
+            cluster,
+            traffic_sums.first().map(|sum| (describe_row(sum.heaviest_row), &sum.counts)),
         )
-        .with_rows(columns, sums.iter().map(build_row))
+        .with_rows(columns, traffic_sums.iter().map(build_row))
 }
 
 /// Lists the load on the busiest individual keys.
-pub fn hot_keys_report(state: &InspectedCluster) -> DiagnosticReport {
-    let traffic = Traffic::since(state, 0);
-    let sums = sum_traffic_by(&traffic.keys, |row| (&row.name, &row.operation));
+pub fn hot_keys_report(cluster: &InspectedCluster) -> DiagnosticReport {
+    let traffic = ClusterTraffic::since(cluster, 0);
+    let traffic_sums = sum_traffic_by(&traffic.keys, |row| (&row.name, &row.operation));
 
     let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
@@ -187,27 +189,30 @@ pub fn hot_keys_report(state: &InspectedCluster) -> DiagnosticReport {
                 ReportCell::Key(heaviest_row.name.clone()),
                 heaviest_row.operation.as_str().into(),
             ],
-            traffic.load_cells(counts),
+            traffic.request_stats_cells(counts),
         ]
         .concat()
     };
     let columns =
         &["key", "operation", "requests/s", "in/s", "out/s", "p99", "conflicts", "errors"];
 
-    let top_contributor = sums
+    let top_contributor = traffic_sums
         .first()
         .map(|sum| (ReportCell::Key(sum.heaviest_row.name.clone()).to_text(), &sum.counts));
-    traffic.summary_report(state, top_contributor).with_rows(columns, sums.iter().map(build_row))
+    traffic
+        .summary_report(cluster, top_contributor)
+        .with_rows(columns, traffic_sums.iter().map(build_row))
 }
 
 /// Lists the load by client, operation and key group.
-pub fn clients_report(state: &InspectedCluster) -> DiagnosticReport {
-    let traffic = Traffic::since(state, 0);
+pub fn clients_report(cluster: &InspectedCluster) -> DiagnosticReport {
+    let traffic = ClusterTraffic::since(cluster, 0);
     let client_sums =
         sum_traffic_by(traffic.groups.iter().filter(|row| !row.client.is_empty()), |row| {
             &row.client
         });
-    let sums = sum_traffic_by(&traffic.groups, |row| (&row.client, &row.operation, &row.name));
+    let traffic_sums =
+        sum_traffic_by(&traffic.groups, |row| (&row.client, &row.operation, &row.name));
 
     let build_row = |TrafficSum { counts, heaviest_row }: &TrafficSum<'_>| {
         [
@@ -216,7 +221,7 @@ pub fn clients_report(state: &InspectedCluster) -> DiagnosticReport {
                 heaviest_row.operation.as_str().into(),
                 ReportCell::Prefix(heaviest_row.name.clone()),
             ],
-            traffic.load_cells(counts),
+            traffic.request_stats_cells(counts),
         ]
         .concat()
     };
@@ -234,10 +239,10 @@ pub fn clients_report(state: &InspectedCluster) -> DiagnosticReport {
 
     traffic
         .summary_report(
-            state,
+            cluster,
             client_sums.first().map(|sum| (sum.heaviest_row.client.clone(), &sum.counts)),
         )
-        .with_rows(columns, sums.iter().map(build_row))
+        .with_rows(columns, traffic_sums.iter().map(build_row))
 }
 
 /// Returns the request rate of each key group over time, busiest group first.
@@ -245,15 +250,16 @@ pub fn clients_report(state: &InspectedCluster) -> DiagnosticReport {
 /// The time from `start_ms` to `end_ms` is divided into `steps` equal intervals, and each group has
 /// one rate per interval, in requests per second.
 pub fn request_heat_map(
-    state: &InspectedCluster,
-    (start_ms, end_ms): (i64, i64),
+    cluster: &InspectedCluster,
+    start_ms: i64,
+    end_ms: i64,
     steps: usize,
 ) -> Vec<(Bytes, Vec<f64>)> {
     let mut rates_by_group = BTreeMap::<&Bytes, Vec<f64>>::new();
     let step_ms = (end_ms - start_ms).max(1) as f64 / steps as f64;
 
-    for period in state.members.iter().flat_map(|member| &member.activity.periods) {
-        // These are fractional, because periods are not aligned with steps.
+    for period in cluster.members.iter().flat_map(|member| &member.activity.periods) {
+        // The step numbers are fractional, because sampling intervals are not aligned with steps.
         let start_step = period.start.saturating_sub(start_ms) as f64 / step_ms;
         let end_step = period.end.saturating_sub(start_ms) as f64 / step_ms;
         let period_ms = ((end_step - start_step) * step_ms).max(1.0);

@@ -16,8 +16,8 @@ use crate::events;
 use crate::metrics::label_value;
 use crate::report::{ReportCell, format_count, format_micros, fraction_of, pluralize, shell_quote};
 use crate::state::period_seconds;
-use crate::storage::{hourly_growth, hours_until_full, stored_bytes};
-use crate::traffic::{Traffic, client_name, sum_traffic_by};
+use crate::storage::{db_growth_bytes_per_hour, hours_until_quota_reached, stored_bytes};
+use crate::traffic::{ClusterTraffic, client_name, sum_traffic_by};
 
 type Rule = fn(&ClusterFacts) -> Option<Finding>;
 
@@ -36,7 +36,7 @@ pub(super) const RULES: &[(&str, RuleInput, Rule)] = &[
     ("compaction", RuleInput::Compaction, check_compaction),
     ("dominant-prefix", RuleInput::Keys, check_dominant_prefix),
     ("prefix-quota", RuleInput::Mainstay, check_prefix_quota),
-    ("rewritten-key", RuleInput::Traffic, check_rewritten_key),
+    ("rewritten-key", RuleInput::Traffic, check_frequently_rewritten_key),
     ("large-value", RuleInput::Keys, check_large_value),
     ("slow-sync", RuleInput::Metrics, check_slow_sync),
     ("slow-peer", RuleInput::Metrics, check_slow_peer),
@@ -54,7 +54,7 @@ pub(super) const RULES: &[(&str, RuleInput, Rule)] = &[
 
 /// Upstream's default quota, assumed if the source does not report one.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
-/// How far back the rules about load look.
+/// Length of the recent time window that the traffic, disk and CPU rules examine.
 const LOAD_WINDOW_MILLIS: i64 = 300_000;
 const SECONDS_PER_DAY: f64 = 86_400.0;
 
@@ -72,21 +72,27 @@ fn format_percent(part: u64, whole: u64) -> String {
     ReportCell::Percent(fraction_of(part, whole)).to_text()
 }
 
+/// The likely cause of a problem, and what the user should do about it.
+struct CauseAndRemedy {
+    cause: String,
+    next_step: String,
+}
+
 impl ClusterFacts {
     fn quota_bytes(&self) -> u64 {
-        self.state.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA_BYTES)
+        self.cluster.db().and_then(|db| db.quota).unwrap_or(DEFAULT_QUOTA_BYTES)
     }
 
     fn find_member(
         &self,
         predicate: impl Fn(&InspectedMember) -> bool,
     ) -> Option<&InspectedMember> {
-        self.state.members.iter().find(|member| predicate(member))
+        self.cluster.members.iter().find(|member| predicate(member))
     }
 
     /// Returns the first member on which `metric` is positive, and the metric's value.
     fn find_positive_metric(&self, metric: &str) -> Option<(&InspectedMember, f64)> {
-        self.state.members.iter().find_map(|member| {
+        self.cluster.members.iter().find_map(|member| {
             Some((member, member.metrics.get(metric).filter(|value| *value > 0.0)?))
         })
     }
@@ -101,41 +107,48 @@ impl ClusterFacts {
     }
 
     /// Returns a sentence about what uses most of the database, and a command to run next.
-    fn explain_db_size(&self) -> (String, String) {
+    fn explain_db_size(&self) -> CauseAndRemedy {
         let total = &self.storage.total;
-        let db = self.state.db().unwrap_or_default();
+        let db = self.cluster.db().unwrap_or_default();
         let free_bytes = db.bytes.saturating_sub(db.bytes_in_use);
 
         match self.storage.rows.first() {
-            _ if free_bytes > db.bytes / 2 => (
-                format!("{} of the file consists of free pages.", format_bytes(free_bytes)),
-                "etcdctl defrag --cluster".into(),
-            ),
-            _ if self.history_bytes() > total.live_bytes => (
-                format!("History uses {}.", format_bytes(self.history_bytes())),
-                format!("etcdctl compaction {} && etcdctl defrag --cluster", db.revision),
-            ),
+            _ if free_bytes > db.bytes / 2 => CauseAndRemedy {
+                cause: format!("{} of the file consists of free pages.", format_bytes(free_bytes)),
+                next_step: "etcdctl defrag --cluster".into(),
+            },
+            _ if self.history_bytes() > total.live_bytes => CauseAndRemedy {
+                cause: format!("History uses {}.", format_bytes(self.history_bytes())),
+                next_step: format!(
+                    "etcdctl compaction {} && etcdctl defrag --cluster",
+                    db.revision
+                ),
+            },
             Some(largest_row) => {
                 let cause = format!(
                     "{} holds {} of the data.",
-                    self.storage.name_cell(largest_row).to_text(),
+                    self.storage.key_or_prefix_cell(largest_row).to_text(),
                     format_percent(stored_bytes(largest_row), stored_bytes(total))
                 );
-                (cause, format!("etcdctl du {}", shell_quote(&largest_row.prefix)))
+                let next_step = format!("etcdctl du {}", shell_quote(&largest_row.prefix));
+                CauseAndRemedy { cause, next_step }
             }
-            None => ("The database has no keys.".into(), "etcdctl du".into()),
+            None => CauseAndRemedy {
+                cause: "The database has no keys.".into(),
+                next_step: "etcdctl du".into(),
+            },
         }
     }
 
     /// Returns the size of the history. For upstream etcd this is a conservative estimate, which
     /// allows for the pages of live keys being half empty.
     fn history_bytes(&self) -> u64 {
-        let total = &self.storage.total;
-        let db = self.state.db().unwrap_or_default();
+        let total_usage = &self.storage.total;
+        let db = self.cluster.db().unwrap_or_default();
         if self.storage.has_history {
-            total.history_bytes
+            total_usage.history_bytes
         } else {
-            db.bytes_in_use.saturating_sub(2 * total.live_bytes + 100 * total.keys)
+            db.bytes_in_use.saturating_sub(2 * total_usage.live_bytes + 100 * total_usage.keys)
         }
     }
 }
@@ -148,7 +161,7 @@ fn check_quorum(facts: &ClusterFacts) -> Option<Finding> {
         return None;
     }
 
-    let voters = || facts.state.members.iter().filter(|member| !member.is_learner);
+    let voters = || facts.cluster.members.iter().filter(|member| !member.is_learner);
     let responding_voters = voters().filter(|member| member.status.is_some()).count();
     let voter_count = voters().count();
 
@@ -176,7 +189,7 @@ fn check_quorum(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_alarms(facts: &ClusterFacts) -> Option<Finding> {
-    let alarm = facts.state.alarms.iter().map(|alarm| alarm.alarm()).max()?;
+    let alarm = facts.cluster.alarms.iter().map(|alarm| alarm.alarm()).max()?;
     if alarm == AlarmType::Corrupt {
         let cause = "The data of a member differs from that of the others.";
         return report_finding(
@@ -187,10 +200,12 @@ fn check_alarms(facts: &ClusterFacts) -> Option<Finding> {
         );
     }
 
-    let (cause, next_step) = match facts.find_positive_metric("mainstay_disk_full") {
-        Some((member, _)) => {
-            (format!("The disk of {} is full.", member.name), "Free up disk space".to_owned())
-        }
+    let CauseAndRemedy { cause, next_step } = match facts.find_positive_metric("mainstay_disk_full")
+    {
+        Some((member, _)) => CauseAndRemedy {
+            cause: format!("The disk of {} is full.", member.name),
+            next_step: "Free up disk space".to_owned(),
+        },
         None => facts.explain_db_size(),
     };
 
@@ -231,12 +246,13 @@ fn check_damaged_pages(facts: &ClusterFacts) -> Option<Finding> {
 
 /// Checks the archive's health. Combines the members' metrics in the same way as the alert rules.
 fn check_archive(facts: &ClusterFacts) -> Option<Finding> {
-    let members = &facts.state.members;
+    let members = &facts.cluster.members;
     let read_lag = |member: &InspectedMember| member.metrics.get("mainstay_archive_lag_seconds");
-    // Only the member that writes the archive reads it back, so its result takes precedence.
-    let writers =
+    // Prefer the lag reported by the member that writes the archive, because only that member
+    // checks the archive by reading it back.
+    let archiving_members =
         members.iter().filter(|member| member.metrics.get("mainstay_archive_active") > Some(0.0));
-    let lag_seconds = writers
+    let lag_seconds = archiving_members
         .filter_map(read_lag)
         .reduce(f64::min)
         .or_else(|| members.iter().filter_map(read_lag).reduce(f64::min))?;
@@ -248,7 +264,7 @@ fn check_archive(facts: &ClusterFacts) -> Option<Finding> {
 
     let now_ms = facts.now_ms.cast_unsigned();
     let health = ArchiveHealth {
-        // The lag does not depend on this machine's clock.
+        // Derive this time from the reported lag, so that a wrong local clock cancels out.
         restorable_until: now_ms.saturating_sub((lag_seconds * 1000.0) as u64),
         oldest_base: latest_timestamp_ms("mainstay_archive_oldest_base_timestamp_seconds"),
         newest_base: latest_timestamp_ms("mainstay_archive_base_timestamp_seconds"),
@@ -284,7 +300,7 @@ fn check_undecodable_values(facts: &ClusterFacts) -> Option<Finding> {
 fn check_member_down(facts: &ClusterFacts) -> Option<Finding> {
     let member = facts.find_member(|member| member.status.is_none())?;
     let unreachable_names = facts
-        .state
+        .cluster
         .members
         .iter()
         .filter(|member| member.status.is_none())
@@ -315,9 +331,13 @@ fn check_member_lag(facts: &ClusterFacts) -> Option<Finding> {
     }
 
     // Upstream rejects proposals once the applied index is this far behind the commit index.
-    let member = facts.find_member(|member| facts.state.lag(member) > Some(5000))?;
-    let problem =
-        format!("{} is {} entries behind.", member.name, format_count(facts.state.lag(member)?));
+    let member =
+        facts.find_member(|member| facts.cluster.applied_index_lag(member) > Some(5000))?;
+    let problem = format!(
+        "{} is {} entries behind.",
+        member.name,
+        format_count(facts.cluster.applied_index_lag(member)?)
+    );
     report_finding(
         Warning,
         problem,
@@ -359,13 +379,13 @@ fn check_disk_space(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_quota(facts: &ClusterFacts) -> Option<Finding> {
-    let db = facts.state.db().filter(|_| facts.state.alarms.is_empty())?;
+    let db = facts.cluster.db().filter(|_| facts.cluster.alarms.is_empty())?;
     let used_fraction = fraction_of(db.bytes, db.quota?);
-    let hours_to_quota =
-        hours_until_full(&facts.state).filter(|hours| *hours < 24.0 && used_fraction > 0.25);
+    let hours_to_quota = hours_until_quota_reached(&facts.cluster)
+        .filter(|hours| *hours < 24.0 && used_fraction > 0.25);
 
-    let (cause, next_step) = facts.explain_db_size();
-    let (problem, cause) = match hours_to_quota.zip(hourly_growth(&facts.state)) {
+    let CauseAndRemedy { cause, next_step } = facts.explain_db_size();
+    let (problem, cause) = match hours_to_quota.zip(db_growth_bytes_per_hour(&facts.cluster)) {
         Some((hours, growth_bytes)) => (
             format!(
                 "The database will reach its quota in about {}.",
@@ -388,7 +408,7 @@ fn check_quota(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_compaction(facts: &ClusterFacts) -> Option<Finding> {
-    let db = facts.state.db()?;
+    let db = facts.cluster.db()?;
     let history_bytes = facts.history_bytes();
     let live_bytes = facts.storage.total.live_bytes;
     if history_bytes <= live_bytes.saturating_mul(2).max(facts.quota_bytes() / 100) {
@@ -400,7 +420,7 @@ fn check_compaction(facts: &ClusterFacts) -> Option<Finding> {
             .metric_age_seconds(member, "etcd_debugging_mvcc_db_compaction_last")
             .or_else(|| facts.metric_age_seconds(member, "process_start_time_seconds"))
     };
-    let cause = match facts.state.member_with_largest_db().and_then(seconds_since_compaction) {
+    let cause = match facts.cluster.member_with_largest_db().and_then(seconds_since_compaction) {
         _ if db.compact_revision? <= 0 => "The history has never been compacted.",
         Some(seconds) if seconds > SECONDS_PER_DAY => {
             "The history has not been compacted for a day."
@@ -432,7 +452,7 @@ fn check_dominant_prefix(facts: &ClusterFacts) -> Option<Finding> {
 
     let problem = format!(
         "{} holds {} of the live data.",
-        facts.storage.name_cell(largest_row).to_text(),
+        facts.storage.key_or_prefix_cell(largest_row).to_text(),
         format_percent(largest_row.live_bytes, total_bytes)
     );
     let cause = format!(
@@ -449,7 +469,7 @@ fn check_dominant_prefix(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_prefix_quota(facts: &ClusterFacts) -> Option<Finding> {
-    facts.state.members.iter().find_map(|member| {
+    facts.cluster.members.iter().find_map(|member| {
         let mut quotas_with_usage = member
             .metrics
             .samples("mainstay_prefix_quota_bytes")
@@ -475,25 +495,26 @@ fn check_prefix_quota(facts: &ClusterFacts) -> Option<Finding> {
     })
 }
 
-fn check_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
-    let traffic = Traffic::since(&facts.state, facts.now_ms - LOAD_WINDOW_MILLIS);
+fn check_frequently_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
+    let traffic = ClusterTraffic::since(&facts.cluster, facts.now_ms - LOAD_WINDOW_MILLIS);
     let writes = traffic
         .keys
         .iter()
         .filter(|row| matches!(row.operation.as_str(), "put" | "update" | "txn"));
-    let top_key = sum_traffic_by(writes, |row| &row.name)
+    let busiest_key = sum_traffic_by(writes, |row| &row.name)
         .into_iter()
         .max_by_key(|sum| sum.counts.request_bytes)?;
 
-    let writes_per_second = top_key.counts.requests as f64 / traffic.seconds;
-    let bytes_per_second = top_key.counts.request_bytes as f64 / traffic.seconds;
-    if top_key.counts.requests < 100 || writes_per_second < 1.0 || bytes_per_second < 100_000.0 {
+    let writes_per_second = busiest_key.counts.requests as f64 / traffic.seconds;
+    let bytes_per_second = busiest_key.counts.request_bytes as f64 / traffic.seconds;
+    if busiest_key.counts.requests < 100 || writes_per_second < 1.0 || bytes_per_second < 100_000.0
+    {
         return None;
     }
 
     let problem = format!(
         "{} is written {} times per second.",
-        ReportCell::Key(top_key.heaviest_row.name.clone()).to_text(),
+        ReportCell::Key(busiest_key.heaviest_row.name.clone()).to_text(),
         ReportCell::Rate(writes_per_second).to_text()
     );
     let cause = format!(
@@ -504,7 +525,7 @@ fn check_rewritten_key(facts: &ClusterFacts) -> Option<Finding> {
         Warning,
         problem,
         cause,
-        format!("etcdctl history {}", shell_quote(&top_key.heaviest_row.name)),
+        format!("etcdctl history {}", shell_quote(&busiest_key.heaviest_row.name)),
     )
 }
 
@@ -526,7 +547,7 @@ fn check_large_value(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_slow_sync(facts: &ClusterFacts) -> Option<Finding> {
-    facts.state.members.iter().find_map(|member| {
+    facts.cluster.members.iter().find_map(|member| {
         let sync_buckets = if member.is_mainstay {
             member.activity_since(facts.now_ms - LOAD_WINDOW_MILLIS).syncs
         } else {
@@ -547,7 +568,7 @@ fn check_slow_sync(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_slow_peer(facts: &ClusterFacts) -> Option<Finding> {
-    let members = &facts.state.members;
+    let members = &facts.cluster.members;
     members.iter().flat_map(|member| members.iter().map(move |peer| (member, peer))).find_map(
         |(member, peer)| {
             let round_trip_buckets = member
@@ -572,9 +593,10 @@ fn check_slow_peer(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_cpu_limit(facts: &ClusterFacts) -> Option<Finding> {
-    facts.state.members.iter().find_map(|member| {
-        let period = member.activity_since(facts.now_ms - LOAD_WINDOW_MILLIS);
-        let throttled_fraction = period.throttled_micros as f64 / 1e6 / period_seconds(&period);
+    facts.cluster.members.iter().find_map(|member| {
+        let recent_activity = member.activity_since(facts.now_ms - LOAD_WINDOW_MILLIS);
+        let throttled_fraction =
+            recent_activity.throttled_micros as f64 / 1e6 / period_seconds(&recent_activity);
         if throttled_fraction <= 0.1 {
             return None;
         }
@@ -593,12 +615,14 @@ fn check_cpu_limit(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_memory(facts: &ClusterFacts) -> Option<Finding> {
-    facts.state.members.iter().find_map(|member| {
-        if let Some(holder) = member.activity.memory_holders.last() {
-            let client = &holder.client;
-            let size = format_bytes(holder.bytes);
-            let cause =
-                format!("The client at {client} holds most of it: {size} for {}.", holder.account);
+    facts.cluster.members.iter().find_map(|member| {
+        if let Some(memory_consumer) = member.activity.memory_holders.last() {
+            let client = &memory_consumer.client;
+            let size = format_bytes(memory_consumer.bytes);
+            let cause = format!(
+                "The client at {client} holds most of it: {size} for {}.",
+                memory_consumer.account
+            );
             let next_step =
                 "Make that client request less data at a time, or raise the memory limit.";
             return report_finding(
@@ -627,7 +651,7 @@ fn check_memory(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
-    let mut unplanned_elections = events::collect_events(&facts.state);
+    let mut unplanned_elections = events::collect_events(&facts.cluster);
     unplanned_elections.retain(|event| event.kind == EventKind::Election && !event.is_planned);
     if let [_, _, .., last_election] = &unplanned_elections[..] {
         let problem =
@@ -641,7 +665,7 @@ fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
     }
 
     // Upstream members record no events, so use the average rate since their startup.
-    facts.state.members.iter().filter(|member| !member.is_mainstay).find_map(|member| {
+    facts.cluster.members.iter().filter(|member| !member.is_mainstay).find_map(|member| {
         let leader_changes = member.metrics.get("etcd_server_leader_changes_seen_total")?;
         let uptime_hours = facts.metric_age_seconds(member, "process_start_time_seconds")? / 3600.0;
         let is_too_frequent = leader_changes > 2.0 + 3.0 * uptime_hours.max(1.0);
@@ -664,25 +688,26 @@ fn check_elections(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_large_lists(facts: &ClusterFacts) -> Option<Finding> {
-    let traffic = Traffic::since(&facts.state, facts.now_ms - LOAD_WINDOW_MILLIS);
-    let lists =
+    let traffic = ClusterTraffic::since(&facts.cluster, facts.now_ms - LOAD_WINDOW_MILLIS);
+    let unpaginated_lists =
         sum_traffic_by(traffic.groups.iter().filter(|row| row.operation == "list all"), |row| {
             (&row.client, &row.name)
         });
     // A single full list at client startup is normal, so only repeated lists are reported.
-    let sum = lists.iter().find(|sum| {
-        sum.counts.requests >= 5 && sum.counts.response_bytes / sum.counts.requests >= 8 << 20
+    let list_traffic = unpaginated_lists.iter().find(|list_traffic| {
+        list_traffic.counts.requests >= 5
+            && list_traffic.counts.response_bytes / list_traffic.counts.requests >= 8 << 20
     })?;
 
     let problem = format!(
         "{} repeatedly lists {} without a limit.",
-        client_name(sum.heaviest_row),
-        ReportCell::Prefix(sum.heaviest_row.name.clone()).to_text()
+        client_name(list_traffic.heaviest_row),
+        ReportCell::Prefix(list_traffic.heaviest_row.name.clone()).to_text()
     );
     let cause = format!(
         "Each of {} responses used {} of memory.",
-        format_count(sum.counts.requests),
-        format_bytes(sum.counts.response_bytes / sum.counts.requests)
+        format_count(list_traffic.counts.requests),
+        format_bytes(list_traffic.counts.response_bytes / list_traffic.counts.requests)
     );
     report_finding(
         Warning,
@@ -723,7 +748,7 @@ fn check_empty_leases(facts: &ClusterFacts) -> Option<Finding> {
         return None;
     }
 
-    let cause = describe_top_lease_granter(&facts.state)
+    let cause = describe_top_lease_granter(&facts.cluster)
         .unwrap_or_else(|| "A client grants leases but neither uses nor revokes them.".to_owned());
     report_finding(
         Warning,
@@ -738,7 +763,7 @@ fn check_empty_leases(facts: &ClusterFacts) -> Option<Finding> {
 }
 
 fn check_certificate_expiry(facts: &ClusterFacts) -> Option<Finding> {
-    let expiries = facts.state.members.iter().flat_map(|member| {
+    let expiries = facts.cluster.members.iter().flat_map(|member| {
         member
             .metrics
             .samples("mainstay_tls_not_after_timestamp_seconds")
@@ -792,7 +817,7 @@ fn check_encryption(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_mixed_versions(facts: &ClusterFacts) -> Option<Finding> {
     let versions = facts
-        .state
+        .cluster
         .members
         .iter()
         .flat_map(|member| &member.status)
@@ -817,7 +842,7 @@ fn check_mixed_versions(facts: &ClusterFacts) -> Option<Finding> {
 
 fn check_settings(facts: &ClusterFacts) -> Option<Finding> {
     let mut all_settings =
-        facts.state.members.iter().flat_map(|member| {
+        facts.cluster.members.iter().flat_map(|member| {
             member.activity.settings.iter().map(move |setting| (member, setting))
         });
     // A change with an expiry time (`until`) is meant to be temporary, so it is not reported.
@@ -840,7 +865,7 @@ fn check_settings(facts: &ClusterFacts) -> Option<Finding> {
     }
 
     let quotas: BTreeSet<u64> = facts
-        .state
+        .cluster
         .members
         .iter()
         .filter(|member| member.is_mainstay)

@@ -59,13 +59,13 @@ fn healthy_cluster_facts() -> ClusterFacts {
         ..StorageUsage::default()
     };
 
-    let state = InspectedCluster {
+    let cluster = InspectedCluster {
         members: (1..=3).map(build_member).collect(),
         ..InspectedCluster::default()
     };
     ClusterFacts {
         now_ms: NOW_MS,
-        state,
+        cluster,
         storage,
         leases: Some(Default::default()),
         values: Some(ValueScan::default()),
@@ -74,14 +74,14 @@ fn healthy_cluster_facts() -> ClusterFacts {
 }
 
 fn last_member(facts: &mut ClusterFacts) -> &mut InspectedMember {
-    &mut facts.state.members[2]
+    &mut facts.cluster.members[2]
 }
 
 fn last_member_status(facts: &mut ClusterFacts) -> &mut api::StatusResponse {
     last_member(facts).status.as_mut().unwrap()
 }
 
-fn last_member_period(facts: &mut ClusterFacts) -> &mut pb::Period {
+fn last_member_activity(facts: &mut ClusterFacts) -> &mut pb::Period {
     &mut last_member(facts).activity.periods[0]
 }
 
@@ -101,18 +101,18 @@ fn traffic_row(operation: &str, requests: u64, bytes: u64) -> pb::TrafficRow {
 }
 
 /// A rule name, text expected in the rule's output, and a function that injects the fault.
-type Fault = (&'static str, &'static str, fn(&mut ClusterFacts));
+type FaultCase = (&'static str, &'static str, fn(&mut ClusterFacts));
 
 /// At least one fault for each rule.
-const FAULTS: &[Fault] = &[
+const FAULTS: &[FaultCase] = &[
     ("quorum", "cannot reach each other", |facts| {
-        for status in facts.state.members.iter_mut().flat_map(|member| &mut member.status) {
+        for status in facts.cluster.members.iter_mut().flat_map(|member| &mut member.status) {
             status.leader = 0;
         }
     }),
     ("alarm", "/registry/pods/", |facts| {
         facts
-            .state
+            .cluster
             .alarms
             .push(api::AlarmMember { alarm: AlarmType::Nospace.into(), ..Default::default() })
     }),
@@ -170,13 +170,13 @@ const FAULTS: &[Fault] = &[
         )
     }),
     ("rewritten-key", "10 times per second", |facts| {
-        last_member_period(facts).keys.push(traffic_row("update", 600, 9_000_000))
+        last_member_activity(facts).keys.push(traffic_row("update", 600, 9_000_000))
     }),
     ("large-value", "1.4 MB", |facts| {
         facts.largest_keys.push(pb::KeyRow { live_bytes: 1_400_000, ..Default::default() })
     }),
     ("slow-sync", "m3", |facts| {
-        last_member_period(facts).syncs.resize(latency_bucket_index(1_000_000) + 1, 20)
+        last_member_activity(facts).syncs.resize(latency_bucket_index(1_000_000) + 1, 20)
     }),
     ("slow-peer", "m3 to m1", |facts| {
         set_last_member_metrics(
@@ -184,7 +184,7 @@ const FAULTS: &[Fault] = &[
             "etcd_network_peer_round_trip_time_seconds_bucket{To=\"1\",le=\"0.4096\"} 9",
         )
     }),
-    ("cpu-limit", "50 %", |facts| last_member_period(facts).throttled_micros = 30_000_000),
+    ("cpu-limit", "50 %", |facts| last_member_activity(facts).throttled_micros = 30_000_000),
     ("memory", "10.0.0.9:7 holds most of it: 50 MB for responses", |facts| {
         let account = "responses".into();
         let client = "10.0.0.9:7".into();
@@ -210,7 +210,7 @@ const FAULTS: &[Fault] = &[
         last_member(facts).activity.events = (7..10).map(election_event).collect();
     }),
     ("large-lists", "app repeatedly lists /a/", |facts| {
-        last_member_period(facts).groups.push(traffic_row("list all", 6, 600_000_000))
+        last_member_activity(facts).groups.push(traffic_row("list all", 6, 600_000_000))
     }),
     ("watchers", "20,000 watchers", |facts| {
         facts
@@ -281,7 +281,7 @@ fn every_doctor_rule_is_tested_and_documented() {
 
 #[test]
 fn doctor_reports_rule_as_unknown_when_data_is_missing() {
-    let cases: [Fault; 4] = [
+    let cases: [FaultCase; 4] = [
         ("damage", "m3", |facts| last_member(facts).is_mainstay = false),
         ("slow-sync", "m3", |facts| set_last_member_metrics(facts, "")),
         ("watchers", "watchers", |facts| facts.lacks_watchers = true),
@@ -303,7 +303,7 @@ fn doctor_reports_rule_as_unknown_when_data_is_missing() {
 #[test]
 fn doctor_skips_rules_for_disabled_features() {
     let mut facts = healthy_cluster_facts();
-    for member in &mut facts.state.members {
+    for member in &mut facts.cluster.members {
         member.metrics = ScrapedMetrics::parse("etcd_debugging_mvcc_compact_revision 7");
         member.activity.counts_requests = false;
     }

@@ -12,10 +12,10 @@ use tonic::{Code, Response, Status};
 
 use crate::{InspectedCluster, InspectedMember, ReportSpan, ScrapedMetrics};
 
-/// Minimum length of a period between two scrapes of an upstream member. The first report waits
+/// Minimum time between two recorded metric scrapes of an upstream member. The first report waits
 /// this long, because rates need two scrapes.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of periods kept for each upstream member.
+/// Maximum number of sampling intervals whose activity is kept for each upstream member.
 const SCRAPED_PERIODS_MAX: usize = 720;
 /// A member that takes longer than this to report its status is considered down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ struct MemberConnection {
     status: api::StatusResponse,
 }
 
-/// The latest metrics of an upstream member, and the periods computed from earlier scrapes.
+/// The latest metrics of an upstream member, and the activity computed from earlier scrapes.
 struct ScrapeHistory {
     last_scrape_ms: i64,
     last_metrics: ScrapedMetrics,
@@ -270,10 +270,10 @@ impl ClusterConnections {
         needs_rates: bool,
     ) -> InspectedMember {
         let is_first_scrape = !self.scrapes.lock().contains_key(&member.id);
-        let mut metrics = self.scrape(&member, needs_rates).await;
+        let mut metrics = self.scrape_metrics(&member, needs_rates).await;
         if is_first_scrape && needs_rates && !metrics.is_empty() {
             tokio::time::sleep(SCRAPE_INTERVAL).await;
-            metrics = self.scrape(&member, true).await;
+            metrics = self.scrape_metrics(&member, true).await;
         }
 
         let end_ms = if span.until > 0 { span.until } else { unix_now_ms() };
@@ -306,21 +306,25 @@ impl ClusterConnections {
     }
 
     /// Fetches a member's metrics. The result is empty if the request fails.
-    async fn scrape(&self, member: &InspectedMember, should_record_period: bool) -> ScrapedMetrics {
+    async fn scrape_metrics(
+        &self,
+        member: &InspectedMember,
+        should_record_activity: bool,
+    ) -> ScrapedMetrics {
         let request = http_get(&member.url, &self.options, "/metrics");
         let Ok(Ok(body)) = tokio::time::timeout(self.timeout, request).await else {
             return ScrapedMetrics::default();
         };
 
         let metrics = ScrapedMetrics::parse(&body);
-        if should_record_period {
-            self.record_period(member.id, &metrics);
+        if should_record_activity {
+            self.record_scraped_activity(member.id, &metrics);
         }
         metrics
     }
 
-    /// Records the period since the member's previous scrape, unless it would be too short.
-    fn record_period(&self, member_id: u64, metrics: &ScrapedMetrics) {
+    /// Records the activity since the member's previous scrape, unless that scrape is too recent.
+    fn record_scraped_activity(&self, member_id: u64, metrics: &ScrapedMetrics) {
         let now_ms = unix_now_ms();
         let mut scrapes = self.scrapes.lock();
         let history = scrapes.entry(member_id).or_insert_with(|| ScrapeHistory {
@@ -335,7 +339,7 @@ impl ClusterConnections {
         history.periods.push_back(pb::Period {
             start: history.last_scrape_ms,
             end: now_ms,
-            ..metrics.period_since(&history.last_metrics)
+            ..metrics.activity_since_scrape(&history.last_metrics)
         });
         history.periods.drain(..history.periods.len().saturating_sub(SCRAPED_PERIODS_MAX));
         history.last_scrape_ms = now_ms;
