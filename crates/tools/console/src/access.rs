@@ -23,7 +23,7 @@ pub(crate) struct AccessControl {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Admission<'a> {
+pub(crate) enum AccessDecision<'a> {
     /// The request is forbidden. Holds the message for the user.
     Refused(&'static str),
     /// The login token was valid: set `cookie` and redirect to `location`.
@@ -61,26 +61,30 @@ impl AccessControl {
         (self.announce_link)(&format!("http://127.0.0.1:{}/?token={token}", self.port));
     }
 
-    pub(crate) fn check<'a>(&self, request: &'a Parts) -> Admission<'a> {
+    pub(crate) fn check<'a>(&self, request: &'a Parts) -> AccessDecision<'a> {
         let header_value = |name: HeaderName| {
             request.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
         };
 
-        // Any other hostname that resolves to loopback belongs to a foreign site (DNS
-        // rebinding). The port is ignored because a tunnel may change it.
+        // Accept only loopback names. With DNS rebinding, an attacker's site can make its own
+        // hostname resolve to loopback. The port is ignored because a tunnel may change it.
         let host = header_value(header::HOST);
         let hostname = host
             .rsplit_once(':')
             .filter(|(_, port)| port.parse::<u16>().is_ok())
             .map_or(host, |(hostname, _)| hostname);
         if !["127.0.0.1", "localhost", "[::1]"].contains(&hostname) {
-            return Admission::Refused("The console responds only to 127.0.0.1 and localhost.\n");
+            return AccessDecision::Refused(
+                "The console responds only to 127.0.0.1 and localhost.\n",
+            );
         }
 
         let is_same_origin_post = request.method == Method::POST
             && header_value(header::ORIGIN).strip_prefix("http://") == Some(host);
         if request.method != Method::GET && !is_same_origin_post {
-            return Admission::Refused("Only the console's own pages may send this request.\n");
+            return AccessDecision::Refused(
+                "Only the console's own pages may send this request.\n",
+            );
         }
 
         let mut token = self.token.lock();
@@ -89,7 +93,7 @@ impl AccessControl {
             self.renew_token(&mut token);
             let cookie =
                 format!("{}; Path={}; HttpOnly; SameSite=Strict", self.cookie, self.base_path);
-            return Admission::LoggedIn { cookie, location: self.base_path.clone() };
+            return AccessDecision::LoggedIn { cookie, location: self.base_path.clone() };
         }
 
         let has_session_cookie = || {
@@ -101,9 +105,9 @@ impl AccessControl {
             Some((path, name))
                 if constant_time_eq(path, &self.base_path) && has_session_cookie() =>
             {
-                Admission::Admitted(name)
+                AccessDecision::Admitted(name)
             }
-            _ => Admission::Refused(
+            _ => AccessDecision::Refused(
                 "Open the most recent link printed by etcdctl console. Each link works only \
                  once.\n",
             ),
@@ -124,7 +128,7 @@ mod tests {
                 builder = builder.header(*name, *value);
             }
             let (request, ()) = builder.body(()).unwrap().into_parts();
-            matches!(access.check(&request), Admission::Refused(_))
+            matches!(access.check(&request), AccessDecision::Refused(_))
         };
         let host = ("host", "localhost:9");
         let cookie = ("cookie", access.cookie.as_str());

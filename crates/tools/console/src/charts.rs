@@ -1,5 +1,7 @@
 //! SVG charts. The content security policy forbids `style` attributes, so sizes are set with shape
 //! attributes and colors with CSS classes.
+//!
+//! Each data point comes from a [`pb::Period`], a member's activity during one sampling interval.
 
 use std::fmt::Write as _;
 
@@ -24,7 +26,7 @@ const TREEMAP_ASPECT_RATIO: f64 = 3.0;
 /// A quantity that a line chart plots over time.
 pub(crate) struct ChartMetric {
     pub(crate) title: &'static str,
-    /// Computes the value from a period and its length in seconds.
+    /// Computes the value from the activity in a sampling interval and its length in seconds.
     pub(crate) value: fn(&pb::Period, f64) -> Option<f64>,
     /// Attaches the unit to a value for display.
     pub(crate) unit: fn(f64) -> ReportCell,
@@ -41,9 +43,9 @@ fn format_percent(fraction: f64) -> String {
 }
 
 impl TimeAxis {
-    /// Starts the axis at the first recorded period, so that a new cluster fills its charts.
-    pub(crate) fn from_state(state: &InspectedCluster) -> TimeAxis {
-        let activities = || state.members.iter().map(|member| &member.activity);
+    /// Starts the axis at the first recorded activity, so that a new cluster fills its charts.
+    pub(crate) fn from_cluster(cluster: &InspectedCluster) -> TimeAxis {
+        let activities = || cluster.members.iter().map(|member| &member.activity);
         let end_ms = activities().map(|activity| activity.until).max().unwrap_or_default();
         let first_period_ms = activities()
             .filter_map(|activity| activity.periods.first())
@@ -51,7 +53,7 @@ impl TimeAxis {
             .min()
             .unwrap_or(end_ms);
 
-        let span_ms = i64::from(state.span.seconds) * 1000;
+        let span_ms = i64::from(cluster.span.seconds) * 1000;
         TimeAxis { start_ms: first_period_ms.clamp(end_ms - span_ms, end_ms - 1000), end_ms }
     }
 
@@ -74,7 +76,7 @@ impl TimeAxis {
     fn compute_points(&self, periods: &[pb::Period], metric: &ChartMetric) -> Vec<ChartPoint> {
         periods
             .iter()
-            // A period that has only just started is too short for a meaningful rate.
+            // An interval that has only just started is too short for a meaningful rate.
             .filter(|period| period.end.abs_diff(period.start) >= 900)
             .map(|period| ChartPoint {
                 start: self.position(period.start),
@@ -87,16 +89,16 @@ impl TimeAxis {
     /// Renders a chart with one line per member and a vertical marker for each of `events`.
     pub(crate) fn render_line_chart(
         &self,
-        state: &InspectedCluster,
+        cluster: &InspectedCluster,
         metric: &ChartMetric,
         events: &[ReportedEvent],
     ) -> Markup {
-        let series: Vec<_> = state
+        let points_by_member: Vec<_> = cluster
             .members
             .iter()
             .map(|member| (member, self.compute_points(&member.activity.periods, metric)))
             .collect();
-        let max_value = series
+        let max_value = points_by_member
             .iter()
             .flat_map(|(_, points)| points)
             .filter_map(|point| point.value)
@@ -122,8 +124,8 @@ impl TimeAxis {
                         {
                             path.grid d="M0 0H1000M0 50H1000M0 100H1000" {}
                             (self.render_event_markers(events))
-                            @for (index, (_, points)) in series.iter().enumerate() {
-                                @let (line, area) = build_svg_paths(points, axis_max);
+                            @for (index, (_, points)) in points_by_member.iter().enumerate() {
+                                @let SvgPaths { line, area } = build_svg_paths(points, axis_max);
                                 g class={ "s" (index % COLOR_COUNT) } {
                                     path.area d=(area) {}
                                     path.line d=(line) {}
@@ -134,7 +136,7 @@ impl TimeAxis {
                         (self.render_labels())
                     }
                     ul.legend {
-                        @for (index, (member, points)) in series.iter().enumerate() {
+                        @for (index, (member, points)) in points_by_member.iter().enumerate() {
                             @let last_value = points.last().and_then(|point| point.value);
                             @let label = format_value(last_value);
                             @let cursor_labels = (0..TIME_STEPS)
@@ -163,8 +165,8 @@ impl TimeAxis {
     }
 
     /// Renders one row for each of the busiest prefixes. Darker cells mean more requests.
-    pub(crate) fn render_heatmap(&self, query: &PageQuery, state: &InspectedCluster) -> Markup {
-        let mut rows = traffic::request_heat_map(state, (self.start_ms, self.end_ms), TIME_STEPS);
+    pub(crate) fn render_heatmap(&self, query: &PageQuery, cluster: &InspectedCluster) -> Markup {
+        let mut rows = traffic::request_heat_map(cluster, self.start_ms, self.end_ms, TIME_STEPS);
         rows.truncate(10);
         let max_rate = rows.iter().flat_map(|(_, rates)| rates).copied().fold(1.0, f64::max);
 
@@ -203,7 +205,7 @@ impl TimeAxis {
     /// Renders one timeline per member, showing its events and when it was the leader.
     pub(crate) fn render_member_timelines(
         &self,
-        state: &InspectedCluster,
+        cluster: &InspectedCluster,
         events: &[ReportedEvent],
     ) -> Markup {
         let elections: Vec<_> =
@@ -211,7 +213,7 @@ impl TimeAxis {
 
         html! {
             div.lanes {
-                @for member in &state.members {
+                @for member in &cluster.members {
                     @let is_initial_leader = member.activity.periods.first().is_some_and(|period| {
                         period.is_leader
                             && elections.first().is_none_or(|election| election.time > period.end)
@@ -223,7 +225,9 @@ impl TimeAxis {
                             circle class=(event_color(event.kind))
                                 cx=(format_percent(self.position(event.time))) cy="50%" r="5"
                             {
-                                title { (format_local_time(event.time)) " " (sanitize_line(&event.text)) }
+                                title {
+                                    (format_local_time(event.time)) " " (sanitize_line(&event.text))
+                                }
                             }
                         }
                     }
@@ -275,21 +279,28 @@ fn event_color(kind: EventKind) -> &'static str {
     }
 }
 
-/// The value of a metric in one period. `start` and `end` are axis positions from 0 to 1.
+/// A metric's value in one sampling interval. `start` and `end` are axis positions from 0 to 1.
 struct ChartPoint {
     start: f64,
     end: f64,
     value: Option<f64>,
 }
 
-/// Returns the value of the period that contains the middle of time step `step`.
+/// Returns the value of the data point that covers the middle of time step `step`.
 fn value_at_step(points: &[ChartPoint], step: usize) -> Option<f64> {
     let position = (step as f64 + 0.5) / TIME_STEPS as f64;
     points.iter().find(|point| (point.start..=point.end).contains(&position))?.value
 }
 
-/// Returns the SVG path data of a line and of the area below it. Missing values leave gaps.
-fn build_svg_paths(points: &[ChartPoint], axis_max: f64) -> (String, String) {
+/// The SVG path data of one member's line in a chart.
+struct SvgPaths {
+    line: String,
+    /// The outline of the filled area below the line.
+    area: String,
+}
+
+/// Connects the points to form a line. Missing values leave gaps.
+fn build_svg_paths(points: &[ChartPoint], axis_max: f64) -> SvgPaths {
     let are_connected = |point: &ChartPoint, next_point: &ChartPoint| {
         point.value.is_some() && next_point.value.is_some() && next_point.start - point.end < 0.02
     };
@@ -316,7 +327,7 @@ fn build_svg_paths(points: &[ChartPoint], axis_max: f64) -> (String, String) {
             let _ = write!(area, "M{start_x:.1},100{coordinates} {end_x:.1},100Z");
         }
     }
-    (line, area)
+    SvgPaths { line, area }
 }
 
 /// Rounds up to an even multiple of a power of ten, so that the middle axis label is round too.
@@ -394,7 +405,7 @@ pub(crate) fn render_treemap(tiles: &[TreemapTile]) -> Markup {
 
     html! {
         svg.treemap role="img" aria-label="Sizes as areas" {
-            @for (index, (tile, bounds)) in tiles.iter().zip(squarify(&sizes)).enumerate() {
+            @for (index, (tile, bounds)) in tiles.iter().zip(lay_out_treemap(&sizes)).enumerate() {
                 a href=[&tile.link] {
                     svg x=(format_percent(bounds.x / TREEMAP_ASPECT_RATIO))
                         y=(format_percent(bounds.y))
@@ -427,7 +438,7 @@ struct TileBounds {
 }
 
 /// Lays out one tile per size (Bruls, Huizing and van Wijk, "Squarified Treemaps").
-fn squarify(sizes: &[f64]) -> Vec<TileBounds> {
+fn lay_out_treemap(sizes: &[f64]) -> Vec<TileBounds> {
     let scale = TREEMAP_ASPECT_RATIO / sizes.iter().sum::<f64>();
     let areas: Vec<f64> = sizes.iter().map(|size| size * scale).collect();
 
@@ -438,33 +449,37 @@ fn squarify(sizes: &[f64]) -> Vec<TileBounds> {
     while !remaining_areas.is_empty() {
         let is_wide = TREEMAP_ASPECT_RATIO - x >= 1.0 - y;
         let short_side = f64::min(TREEMAP_ASPECT_RATIO - x, 1.0 - y).max(1e-9);
-        let row_depth = |count: usize| remaining_areas[..count].iter().sum::<f64>() / short_side;
-        let worst_aspect_ratio = |count: usize| {
-            let depth_squared = row_depth(count).powi(2);
-            f64::max(remaining_areas[0] / depth_squared, depth_squared / remaining_areas[count - 1])
+        let compute_thickness =
+            |tile_count: usize| remaining_areas[..tile_count].iter().sum::<f64>() / short_side;
+        let worst_aspect_ratio = |tile_count: usize| {
+            let thickness_squared = compute_thickness(tile_count).powi(2);
+            f64::max(
+                remaining_areas[0] / thickness_squared,
+                thickness_squared / remaining_areas[tile_count - 1],
+            )
         };
 
         // Fill a row along the short side until one more tile would make its tiles less square.
-        let count = (1..remaining_areas.len())
-            .find(|count| worst_aspect_ratio(count + 1) > worst_aspect_ratio(*count))
+        let tile_count = (1..remaining_areas.len())
+            .find(|tile_count| worst_aspect_ratio(tile_count + 1) > worst_aspect_ratio(*tile_count))
             .unwrap_or(remaining_areas.len());
-        let depth = row_depth(count);
+        let row_thickness = compute_thickness(tile_count);
         let mut offset = 0.0;
-        for length in remaining_areas[..count].iter().map(|area| area / depth) {
+        for length in remaining_areas[..tile_count].iter().map(|area| area / row_thickness) {
             tiles.push(if is_wide {
-                TileBounds { x, y: y + offset, width: depth, height: length }
+                TileBounds { x, y: y + offset, width: row_thickness, height: length }
             } else {
-                TileBounds { x: x + offset, y, width: length, height: depth }
+                TileBounds { x: x + offset, y, width: length, height: row_thickness }
             });
             offset += length;
         }
 
         if is_wide {
-            x += depth;
+            x += row_thickness;
         } else {
-            y += depth;
+            y += row_thickness;
         }
-        remaining_areas = &remaining_areas[count..];
+        remaining_areas = &remaining_areas[tile_count..];
     }
     tiles
 }
@@ -474,9 +489,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn squarify_returns_proportional_tiles_within_treemap_bounds() {
+    fn treemap_tiles_are_proportional_and_within_bounds() {
         let sizes = [600.0, 200.0, 100.0, 60.0, 39.0, 1.0];
-        for (size, TileBounds { x, y, width, height }) in sizes.iter().zip(squarify(&sizes)) {
+        for (size, TileBounds { x, y, width, height }) in sizes.iter().zip(lay_out_treemap(&sizes))
+        {
             assert!((width * height / TREEMAP_ASPECT_RATIO - size / 1000.0).abs() < 1e-9);
             assert!(x + width < TREEMAP_ASPECT_RATIO + 1e-9 && y + height < 1.0 + 1e-9);
         }

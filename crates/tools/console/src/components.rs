@@ -42,7 +42,7 @@ pub(crate) fn render_card(heading: &str, controls: Option<Markup>, body: &Markup
 
 /// Renders the table of a report, followed by its notes.
 pub(crate) fn render_table(query: &PageQuery, report: DiagnosticReport) -> Markup {
-    let DiagnosticReport { table, notes, .. } = report.limit(TABLE_ROWS_MAX);
+    let DiagnosticReport { table, notes, .. } = report.limit_rows(TABLE_ROWS_MAX);
     let columns: Vec<_> = table
         .populated_columns()
         .into_iter()

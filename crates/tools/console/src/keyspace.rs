@@ -64,7 +64,7 @@ pub(crate) async fn storage_page(source: &ReportSource, query: &PageQuery) -> Re
     let size_metric = query.get("by");
     let storage = StorageUsage::fetch(source, prefix.clone()).await?;
     let mut report = storage.report();
-    // The database card already shows this note.
+    // Omit the note about the database size, which the database card already shows.
     report.notes.retain(|note| Some(note) != storage.describe_db().as_ref());
 
     let metric_tabs = html! {
@@ -104,16 +104,16 @@ pub(crate) async fn storage_page(source: &ReportSource, query: &PageQuery) -> Re
 }
 
 fn render_database_card(storage: &StorageUsage) -> Markup {
-    let Some((db, parts)) = storage.db_breakdown() else { return html! {} };
+    let Some((db, size_categories)) = storage.db_breakdown() else { return html! {} };
     let colors =
         ["s0", "s2", "s1", "s5"].into_iter().filter(|color| storage.has_history || *color != "s2");
-    let colored_parts: Vec<_> = colors.zip(parts).collect();
+    let colored_categories: Vec<_> = colors.zip(size_categories).collect();
 
     // Scale the bar to the quota only if the database is large enough to remain visible.
     let quota_bytes = db.quota.filter(|quota| db.bytes > quota / 4).unwrap_or_default();
-    let total_bytes = colored_parts.iter().map(|(_, (_, bytes))| *bytes).sum();
+    let total_bytes = colored_categories.iter().map(|(_, (_, bytes))| *bytes).sum();
     let full_scale_bytes = quota_bytes.max(total_bytes).max(1);
-    let segments: Vec<_> = colored_parts
+    let segments: Vec<_> = colored_categories
         .iter()
         .map(|(color, (_, bytes))| (*color, *bytes as f64 / full_scale_bytes as f64))
         .collect();
@@ -121,7 +121,7 @@ fn render_database_card(storage: &StorageUsage) -> Markup {
     let body = html! {
         div.wide { (charts::render_stacked_bar(&segments)) }
         ul.legend {
-            @for (color, (name, bytes)) in &colored_parts {
+            @for (color, (name, bytes)) in &colored_categories {
                 li class=(color) { (name) " " b { (ReportCell::Bytes(*bytes).to_text()) } }
             }
         }
@@ -150,13 +150,13 @@ fn build_tiles(query: &PageQuery, storage: &StorageUsage, size_metric: &[u8]) ->
             .prefix
             .strip_prefix(common_prefix)
             .filter(|suffix| !suffix.is_empty())
-            .map_or_else(|| storage.name_cell(row).to_text(), printable);
+            .map_or_else(|| storage.key_or_prefix_cell(row).to_text(), printable);
         let history_fraction = if size_metric.is_empty() {
             row.history_bytes as f64 / stored_bytes(row) as f64
         } else {
             0.0
         };
-        let link = cell_link(query, &storage.name_cell(row));
+        let link = cell_link(query, &storage.key_or_prefix_cell(row));
         TreemapTile { link, name, size: to_cell(row_size(row)), history_fraction }
     };
     let mut tiles: Vec<_> = rows.iter().map(build_tile).collect();
@@ -226,12 +226,12 @@ pub(crate) async fn key_history_page(
     let report = history.report();
 
     // Default to the newest revision with a value, so that a deleted key shows its last value.
-    let selection = history.revisions().find(|(entry, _)| {
+    let selected_entry = history.revisions().find(|(entry, _)| {
         query
             .get_number("rev")
             .map_or(entry.object.is_some(), |revision| revision == entry.revision)
     });
-    let selected_revision = selection.map(|(entry, _)| entry.revision);
+    let selected_revision = selected_entry.map(|(entry, _)| entry.revision);
 
     let revision_list = html! {
         ol.revisions {
@@ -244,7 +244,7 @@ pub(crate) async fn key_history_page(
     };
     let render_placeholder =
         |message: &str| render_card("Value", None, &html! { p.empty { (message) } });
-    let value_card = match selection {
+    let value_card = match selected_entry {
         Some((DecodedRevision { object: Some(object), revision, .. }, previous_object)) => {
             render_value_card(query, *revision, object, previous_object)
         }
@@ -339,13 +339,17 @@ fn render_diff(object: &DecodedValue, previous_object: &DecodedValue) -> Markup 
     html! {
         ul.changes {
             @for change in changes.iter().take(TABLE_ROWS_MAX) {
-                li { code { (sanitize_line(&change.path)) } " " (sanitize_line(&change.description)) }
+                li {
+                    code { (sanitize_line(&change.path)) } " " (sanitize_line(&change.description))
+                }
             }
         }
         @if changes.is_empty() { p.empty { "No field has changed." } }
         pre.diff {
             @for line in object.changed_lines(previous_object) {
-                span.added[line.kind == DiffLineKind::Added].removed[line.kind == DiffLineKind::Removed] {
+                @let is_added = line.kind == DiffLineKind::Added;
+                @let is_removed = line.kind == DiffLineKind::Removed;
+                span.added[is_added].removed[is_removed] {
                     (line) "\n"
                 }
             }

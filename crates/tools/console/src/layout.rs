@@ -111,7 +111,11 @@ fn render_layout(
                             }
                         }
                         span #state.live[is_live] {
-                            @if is_live { "live" } @else { "until " (format_local_time(span.until)) }
+                            @if is_live {
+                                "live"
+                            } @else {
+                                "until " (format_local_time(span.until))
+                            }
                         }
                     }
                 }

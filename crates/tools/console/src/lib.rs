@@ -3,8 +3,8 @@
 //! Every page is rendered on the server, with SVG charts. A single script refreshes the page and
 //! moves the chart cursor. No request modifies the cluster.
 //!
-//! All data comes from a [`ReportSource`], so this crate knows nothing about command-line flags or how
-//! to connect to a cluster. Start reading at [`serve`]; `layout::render_page` routes the requests.
+//! All data comes from a [`ReportSource`], so this crate knows nothing about command-line flags or
+//! how to connect to a cluster. Start reading at [`serve`]; `layout::render_page` routes requests.
 
 mod access;
 mod charts;
@@ -25,7 +25,7 @@ use axum::response::{IntoResponse as _, Response};
 use mainstay_diagnostics::ReportSource;
 use tokio::net::TcpListener;
 
-use access::{AccessControl, Admission};
+use access::{AccessControl, AccessDecision};
 use query::PageQuery;
 
 /// Headers added to every response.
@@ -37,7 +37,8 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ),
     ("x-content-type-options", "nosniff"),
     ("cache-control", "no-store"),
-    // With `no-referrer` a browser would send no `Origin` with the form that reveals a Secret.
+    // `no-referrer` would be too strict: browsers would then omit the origin from the form that
+    // reveals a Secret, and the access check would reject that form.
     ("referrer-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
 ];
@@ -106,24 +107,26 @@ pub async fn serve(
 async fn handle_request(State(console): State<Arc<ConsoleState>>, request: Request) -> Response {
     let (request, _) = request.into_parts();
     let mut response = match console.access.check(&request) {
-        Admission::Refused(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
-        Admission::LoggedIn { cookie, location } => {
+        AccessDecision::Refused(reason) => (StatusCode::FORBIDDEN, reason).into_response(),
+        AccessDecision::LoggedIn { cookie, location } => {
             (StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, location)])
                 .into_response()
         }
-        Admission::Admitted(name) => match STATIC_FILES.iter().find(|file| file.name == name) {
-            Some(file) => {
-                ([(header::CONTENT_TYPE, file.content_type)], file.content).into_response()
+        AccessDecision::Admitted(name) => {
+            match STATIC_FILES.iter().find(|file| file.name == name) {
+                Some(file) => {
+                    ([(header::CONTENT_TYPE, file.content_type)], file.content).into_response()
+                }
+                None => {
+                    // The only form that uses POST is the one that reveals a Secret.
+                    let reveals_secret = request.method == Method::POST;
+                    let query_string = request.uri.query().unwrap_or_default();
+                    let query = PageQuery::parse(name, query_string, reveals_secret);
+                    let (status, page) = layout::render_page(&console, &query).await;
+                    (status, axum::response::Html(page.into_string())).into_response()
+                }
             }
-            None => {
-                // The only form that uses POST is the one that reveals a Secret.
-                let reveals_secret = request.method == Method::POST;
-                let query_string = request.uri.query().unwrap_or_default();
-                let query = PageQuery::parse(name, query_string, reveals_secret);
-                let (status, page) = layout::render_page(&console, &query).await;
-                (status, axum::response::Html(page.into_string())).into_response()
-            }
-        },
+        }
     };
 
     for (name, value) in SECURITY_HEADERS {

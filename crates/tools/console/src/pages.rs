@@ -71,23 +71,23 @@ const WATCHER_COUNT: ChartMetric = ChartMetric {
     unit: |count| ReportCell::Count(count as u64),
 };
 
-fn render_charts(state: &InspectedCluster, metrics: &[ChartMetric]) -> Markup {
-    let axis = TimeAxis::from_state(state);
-    let mut events = events::collect_events(state);
+fn render_charts(cluster: &InspectedCluster, metrics: &[ChartMetric]) -> Markup {
+    let axis = TimeAxis::from_cluster(cluster);
+    let mut events = events::collect_events(cluster);
     events.retain(|event| matches!(event.kind, Election | Compaction | Defragmentation | Alarm));
 
     html! {
-        @if state.snapshot.is_none() {
+        @if cluster.snapshot.is_none() {
             div.charts {
-                @for metric in metrics { (axis.render_line_chart(state, metric, &events)) }
+                @for metric in metrics { (axis.render_line_chart(cluster, metric, &events)) }
             }
         }
     }
 }
 
 pub(crate) async fn overview_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
-    let state = source.fetch_state(query.span()).await?;
-    let diagnosis = doctor::examine(source, false).await;
+    let cluster = source.fetch_state(query.span()).await?;
+    let diagnosis = doctor::run_checks(source, false).await;
     let verdict = match diagnosis.as_ref().map(|diagnosis| diagnosis.findings.len()) {
         Ok(0) if diagnosis.as_ref().is_ok_and(|diagnosis| !diagnosis.unknown.is_empty()) => {
             "Some checks could not be completed.".to_owned()
@@ -99,7 +99,8 @@ pub(crate) async fn overview_page(source: &ReportSource, query: &PageQuery) -> R
     };
     let diagnosis = diagnosis.unwrap_or_default();
 
-    let end_ms = state.members.iter().map(|member| member.activity.until).max().unwrap_or_default();
+    let end_ms =
+        cluster.members.iter().map(|member| member.activity.until).max().unwrap_or_default();
     let render_preview = |mut report: DiagnosticReport, max_columns: usize| {
         report.table.rows.truncate(5);
         report.table.columns = &report.table.columns[..max_columns.min(report.table.columns.len())];
@@ -107,23 +108,23 @@ pub(crate) async fn overview_page(source: &ReportSource, query: &PageQuery) -> R
     };
     let body = html! {
         @for finding in &diagnosis.findings { (render_finding(query, finding)) }
-        @if state.snapshot.is_none() {
-            @let members_report = state.members_report(end_ms - 10_000);
+        @if cluster.snapshot.is_none() {
+            @let members_report = cluster.members_report(end_ms - 10_000);
             (render_card("Members", None, &render_table(query, members_report)))
-            (render_charts(&state, &[REQUEST_RATE, REQUEST_LATENCY, DB_SIZE, RESIDENT_MEMORY]))
-            @if state.members.iter().any(|member| member.is_mainstay) {
-                (render_card("Memory budget", None, &render_table(query, state.memory_report())))
+            (render_charts(&cluster, &[REQUEST_RATE, REQUEST_LATENCY, DB_SIZE, RESIDENT_MEMORY]))
+            @if cluster.members.iter().any(|member| member.is_mainstay) {
+                (render_card("Memory budget", None, &render_table(query, cluster.memory_report())))
             }
             div.charts {
                 (render_card(
                     "Busiest prefixes",
                     Some(render_tab(&query.link_to("traffic", &[]), "Traffic", false)),
-                    &render_preview(TopView::Prefixes.report(source, &state).await, 3),
+                    &render_preview(TopView::Prefixes.report(source, &cluster).await, 3),
                 ))
                 (render_card(
                     "Latest events",
                     Some(render_tab(&query.link_to("events", &[]), "All events", false)),
-                    &render_preview(events::report(&state), 4),
+                    &render_preview(events::report(&cluster), 4),
                 ))
             }
         }
@@ -131,7 +132,7 @@ pub(crate) async fn overview_page(source: &ReportSource, query: &PageQuery) -> R
     };
 
     Ok(Page {
-        headline: format!("{} {verdict}", state.summary()),
+        headline: format!("{} {verdict}", cluster.summary()),
         command: "etcdctl doctor".into(),
         body,
     })
@@ -181,7 +182,7 @@ fn render_checks_card(diagnosis: &Diagnosis) -> Markup {
 
 /// Builds a page that shows one view of `etcdctl top` below the related charts.
 pub(crate) async fn activity_page(source: &ReportSource, query: &PageQuery) -> Result<Page, Error> {
-    let state = source.fetch_state(query.span()).await?;
+    let cluster = source.fetch_state(query.span()).await?;
     let (view, heading) = match (query.page.as_str(), &query.get("by")[..]) {
         ("traffic", b"keys") => (TopView::Keys, "Busiest keys"),
         ("traffic", b"clients") => (TopView::Clients, "Clients"),
@@ -192,31 +193,32 @@ pub(crate) async fn activity_page(source: &ReportSource, query: &PageQuery) -> R
         _ => (TopView::Events, "Events"),
     };
 
-    let report = view.report(source, &state).await;
-    let axis = TimeAxis::from_state(&state);
+    let report = view.report(source, &cluster).await;
+    let axis = TimeAxis::from_cluster(&cluster);
     let traffic_tabs = html! {
         @for (tab_view, name) in &TopView::ALL[..3] {
             (render_tab(&query.link_with(&[("by", name.as_bytes())]), name, *tab_view == view))
         }
     };
     let (charts, controls) = match view {
-        _ if state.snapshot.is_some() => (html! {}, None),
+        _ if cluster.snapshot.is_some() => (html! {}, None),
         TopView::Slow => {
             let legend = html! {
                 ul.legend { @for (color, name) in STAGE_COLORS { li class=(color) { (name) } } }
             };
-            (render_charts(&state, &[REQUEST_LATENCY, WAL_SYNC_LATENCY, CPU_USAGE]), Some(legend))
+            (render_charts(&cluster, &[REQUEST_LATENCY, WAL_SYNC_LATENCY, CPU_USAGE]), Some(legend))
         }
-        TopView::Watches => (render_charts(&state, &[WATCHER_COUNT]), None),
+        TopView::Watches => (render_charts(&cluster, &[WATCHER_COUNT]), None),
         TopView::Leases => (html! {}, None),
         TopView::Events => {
-            let timelines = axis.render_member_timelines(&state, &events::collect_events(&state));
+            let timelines =
+                axis.render_member_timelines(&cluster, &events::collect_events(&cluster));
             (render_card("Members", None, &timelines), None)
         }
         _ => {
             let charts = html! {
-                (render_charts(&state, &[WRITE_RATE, RESPONSE_BYTE_RATE, RESIDENT_MEMORY]))
-                (render_card("Requests by prefix", None, &axis.render_heatmap(query, &state)))
+                (render_charts(&cluster, &[WRITE_RATE, RESPONSE_BYTE_RATE, RESIDENT_MEMORY]))
+                (render_card("Requests by prefix", None, &axis.render_heatmap(query, &cluster)))
             };
             (charts, Some(traffic_tabs))
         }
