@@ -22,6 +22,7 @@ use crate::session::Session;
 
 /// A workload size that `--load` can select. The numbers match upstream.
 struct Workload {
+    /// The short and the long name of this size.
     names: [&'static str; 2],
     client_count: usize,
     /// The target write rate of `check perf`.
@@ -76,7 +77,7 @@ pub(crate) async fn run_check_perf(
     args: &CheckLoadArgs,
 ) -> Result<(), EtcdctlError> {
     let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-perf/".as_ref());
-    let (workload, clients) = prepare_check(session, args, prefix, "'").await?;
+    let (workload, clients) = prepare_load_check(session, args, prefix, "'").await?;
 
     let start_time = Instant::now();
     let interval = Duration::from_secs(1) / workload.puts_per_second;
@@ -91,11 +92,8 @@ pub(crate) async fn run_check_perf(
     let put_size = PutSize { key_len: 256, value_len: 1_024 };
     let stats = run_put_load(&clients, prefix, put_size, schedule).await?;
 
-    if let Err(failure) = clean_up(session, args, prefix, &clients[0]).await {
-        print_line(&format!(
-            "FAIL: Cleanup failed during key deletion: ERROR({})",
-            failure.message
-        ));
+    if let Err(error) = clean_up_after_check(session, args, prefix, &clients[0]).await {
+        print_line(&format!("FAIL: Cleanup failed during key deletion: ERROR({})", error.message));
     }
 
     report_perf(workload, &stats)
@@ -146,7 +144,7 @@ pub(crate) async fn run_check_data_scale(
     args: &CheckLoadArgs,
 ) -> Result<(), EtcdctlError> {
     let prefix = args.prefix.as_deref().unwrap_or("/etcdctl-check-datascale/".as_ref());
-    let (workload, clients) = prepare_check(session, args, prefix, "").await?;
+    let (workload, clients) = prepare_load_check(session, args, prefix, "").await?;
     let memory_before = fetch_resident_bytes(session, "before").await?;
 
     print_line(&format!(
@@ -169,7 +167,7 @@ pub(crate) async fn run_check_data_scale(
 
     // Clean up even if the memory usage cannot be read.
     let memory_after = fetch_resident_bytes(session, "after").await;
-    clean_up(session, args, prefix, &clients[0]).await?;
+    clean_up_after_check(session, args, prefix, &clients[0]).await?;
 
     let used_mib = (memory_after? - memory_before) / f64::from(1 << 20);
     if stats.has_errors() {
@@ -184,7 +182,7 @@ pub(crate) async fn run_check_data_scale(
 ///
 /// `quote_mark` surrounds the suggested command in that error, because upstream quotes it for
 /// `check perf` but not for `check datascale`.
-async fn prepare_check(
+async fn prepare_load_check(
     session: &Session,
     args: &CheckLoadArgs,
     prefix: &OsStr,
@@ -360,8 +358,8 @@ async fn run_put_worker(
     value: Bytes,
     schedule: Arc<Mutex<PutSchedule>>,
 ) -> PutStats {
-    /// Odd, so that distinct sequence numbers map to distinct keys, and large, so that the keys
-    /// are spread across the key space.
+    /// Turns a sequence number into a key. The multiplier is odd, so that distinct numbers map to
+    /// distinct keys, and large, so that the keys are spread across the key space.
     const SCATTER_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
     let mut stats = PutStats::default();
@@ -385,7 +383,7 @@ async fn run_put_worker(
 }
 
 /// Deletes the keys that the check wrote, then compacts and defragments if requested.
-async fn clean_up(
+async fn clean_up_after_check(
     session: &Session,
     args: &CheckLoadArgs,
     prefix: &OsStr,

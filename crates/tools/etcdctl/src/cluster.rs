@@ -53,12 +53,10 @@ async fn fetch_members(session: &Session) -> Result<Vec<pb::Member>, EtcdctlErro
         session.with_command_timeout(client.cluster().member_list(request)).await
     };
 
-    let response =
-        list_future.await.map_err(|EtcdctlError { exit_code: code, message, usage }| {
-            let message =
-                format!("failed to fetch endpoints from etcd cluster member list: {message}");
-            EtcdctlError { exit_code: code, message, usage }
-        })?;
+    let response = list_future.await.map_err(|EtcdctlError { exit_code, message, usage }| {
+        let message = format!("failed to fetch endpoints from etcd cluster member list: {message}");
+        EtcdctlError { exit_code, message, usage }
+    })?;
     Ok(response.into_inner().members)
 }
 
@@ -131,11 +129,11 @@ async fn collect_as_completed<T>(futures: impl Iterator<Item = impl Future<Outpu
 async fn check_endpoint_health(session: &Session, endpoint: String) -> EndpointHealth {
     let start_time = Instant::now();
     let error = match session.connect_to_endpoint(&endpoint).await {
-        Err(failure) => Some(failure.message),
+        Err(error) => Some(error.message),
         Ok(client) => match session.with_command_timeout(probe_health(&client)).await {
             Ok(alarms) if alarms.is_empty() => None,
             Ok(alarms) => Some(format!("Active Alarm(s): {alarms}")),
-            Err(failure) => Some(failure.message),
+            Err(error) => Some(error.message),
         },
     };
     EndpointHealth { endpoint, elapsed: start_time.elapsed(), error }
@@ -167,7 +165,7 @@ pub(crate) async fn run_endpoint_status(
     let mut has_failed = false;
     for endpoint in select_endpoints(session, args).await? {
         let result = match session.connect_to_endpoint(&endpoint).await {
-            Err(failure) => Err(failure),
+            Err(error) => Err(error),
             Ok(client) => {
                 session
                     .with_command_timeout(client.maintenance().status(pb::StatusRequest {}))
@@ -177,8 +175,8 @@ pub(crate) async fn run_endpoint_status(
 
         match result {
             Ok(response) => responses.push((endpoint, response.into_inner())),
-            Err(failure) => {
-                let reason = &failure.message;
+            Err(error) => {
+                let reason = &error.message;
                 print_error(&format!("Failed to get the status of endpoint {endpoint} ({reason})"));
                 has_failed = true;
             }
@@ -194,10 +192,10 @@ pub(crate) async fn run_endpoint_hash_kv(
     args: &EndpointHashKvArgs,
 ) -> Result<(), EtcdctlError> {
     let mut responses = Vec::new();
-    let mut last_failure = None;
+    let mut last_error = None;
     for endpoint in select_endpoints(session, &args.endpoints).await? {
         let result = match session.connect_to_endpoint(&endpoint).await {
-            Err(failure) => Err(failure),
+            Err(error) => Err(error),
             Ok(client) => {
                 let request = pb::HashKvRequest { revision: args.rev };
                 session.with_command_timeout(client.maintenance().hash_kv(request)).await
@@ -206,18 +204,18 @@ pub(crate) async fn run_endpoint_hash_kv(
 
         match result {
             Ok(response) => responses.push((endpoint, response.into_inner())),
-            Err(failure) => {
+            Err(error) => {
                 print_error(&format!(
                     "Failed to get the hash of endpoint {endpoint} ({})",
-                    failure.message
+                    error.message
                 ));
-                last_failure = Some(failure);
+                last_error = Some(error);
             }
         }
     }
 
     session.printer.print_hash_kv(&responses)?;
-    last_failure.map_or(Ok(()), Err)
+    last_error.map_or(Ok(()), Err)
 }
 
 pub(crate) async fn run_alarm_list(session: &Session) -> Result<(), EtcdctlError> {
@@ -263,7 +261,7 @@ pub(crate) async fn run_defrag(
         // Defragmenting a large database takes longer than the default timeout, so the timeout
         // applies only if it was set explicitly.
         let result = match session.connect_to_endpoint(&endpoint).await {
-            Err(failure) => Err(failure.message),
+            Err(error) => Err(error.message),
             Ok(client) => {
                 let mut maintenance = client.maintenance();
                 let defrag_call = maintenance.defragment(pb::DefragmentRequest {});
@@ -272,7 +270,7 @@ pub(crate) async fn run_defrag(
                         .with_command_timeout(defrag_call)
                         .await
                         .map(drop)
-                        .map_err(|failure| failure.message)
+                        .map_err(|error| error.message)
                 } else {
                     defrag_call.await.map(drop).map_err(|status| format_grpc_status(&status))
                 }

@@ -15,18 +15,25 @@ use crate::output::print_error;
 const CONFLICT_MESSAGE: &str = "conflicting environment variable is shadowed by corresponding \
                         command-line flag (either unset environment variable or disable flag))";
 
-/// Parses the arguments again, adding the flags that are set by environment variables. Also
-/// returns whether `--command-timeout` was set, either as a flag or as a variable.
+/// The command line, combined with the environment variables and the defaults of `--kubeadm`.
+pub(crate) struct ResolvedArgs {
+    pub(crate) cli: EtcdctlArgs,
+    /// Whether `--command-timeout` was set, either as a flag or as a variable.
+    pub(crate) has_command_timeout: bool,
+}
+
+/// Parses the arguments again, adding the flags that are set by environment variables.
 ///
 /// Fails if both a variable and its flag are set. Unknown or invalid variables cause a warning.
 pub(crate) fn reparse_with_env_flags(
     args: &[OsString],
     command: &EtcdctlCommand,
     matches: &ArgMatches,
-) -> Result<(EtcdctlArgs, bool), EtcdctlError> {
+) -> Result<ResolvedArgs, EtcdctlError> {
     let root_command = EtcdctlArgs::command();
     let mut flags: Vec<_> = root_command.get_arguments().map(|flag| (flag, matches)).collect();
-    // Upstream defines `--cluster` on the `endpoint` group. No other group has its own flags.
+    // Upstream defines `--cluster` on the `endpoint` command group, so `ETCDCTL_CLUSTER` applies
+    // to its subcommands. No other group has its own flags.
     let endpoint_group = EndpointSelectionArgs::augment_args(clap::Command::new("endpoint"));
     if let Some((_, sub_matches)) =
         matches.subcommand_matches("endpoint").and_then(ArgMatches::subcommand)
@@ -86,10 +93,10 @@ pub(crate) fn reparse_with_env_flags(
             print_flag(flag, &matches);
         }
     }
-    Ok((cli, is_set_explicitly(&matches, "command_timeout")))
+    Ok(ResolvedArgs { cli, has_command_timeout: is_set_explicitly(&matches, "command_timeout") })
 }
 
-/// Builds the `--flag=value` argument for an environment variable. As upstream does, this
+/// Builds the `--flag=value` argument for an environment variable. Like upstream etcdctl, this
 /// tolerates an invalid value: a boolean flag becomes false, and any other flag is left unset.
 fn build_flag_arg(flag: &Arg, value: &OsStr) -> Option<OsString> {
     let flag_prefix = format!("--{}=", flag.get_long().unwrap_or_default());

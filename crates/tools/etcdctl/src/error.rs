@@ -33,8 +33,8 @@ pub(crate) struct EtcdctlError {
 }
 
 impl EtcdctlError {
-    pub(crate) fn new(code: u8, message: impl Into<String>) -> EtcdctlError {
-        EtcdctlError { exit_code: code, message: message.into(), usage: String::new() }
+    pub(crate) fn new(exit_code: u8, message: impl Into<String>) -> EtcdctlError {
+        EtcdctlError { exit_code, message: message.into(), usage: String::new() }
     }
 
     /// Creates an error with the general exit code, 1.

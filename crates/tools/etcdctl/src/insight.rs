@@ -57,7 +57,7 @@ pub(crate) async fn run(session: &Session, command: &InsightCommand) -> Result<(
         InsightCommand::Doctor(args) => match run_doctor(session, args).await {
             Ok(0) => Ok(()),
             Ok(code) => Err(EtcdctlError::new(code, "")),
-            Err(failure) => Err(EtcdctlError { exit_code: doctor::UNKNOWN_EXIT_CODE, ..failure }),
+            Err(error) => Err(EtcdctlError { exit_code: doctor::UNKNOWN_EXIT_CODE, ..error }),
         },
         InsightCommand::Console(args) => run_console(session, args).await,
         InsightCommand::Settings(args) => settings::run(session, args).await,
@@ -252,16 +252,18 @@ async fn run_du(session: &Session, args: &DiskUsageArgs) -> Result<(), EtcdctlEr
     }
 
     let storage = StorageUsage::fetch(&source, prefix).await?;
-    let report = storage.report().limit(args.limit as usize);
+    let report = storage.report().limit_rows(args.limit as usize);
     if !is_json_output(session) {
         print_line(&report.to_text());
         return Ok(());
     }
 
     let mut document = report.to_json();
-    if let Some((db, parts)) = storage.db_breakdown() {
-        document["db"] =
-            parts.into_iter().map(|(name, bytes)| (name.replace(' ', "_"), bytes)).collect();
+    if let Some((db, size_categories)) = storage.db_breakdown() {
+        document["db"] = size_categories
+            .into_iter()
+            .map(|(name, bytes)| (name.replace(' ', "_"), bytes))
+            .collect();
         document["db"]["size"] = db.bytes.into();
         document["db"]["quota"] = db.quota.into();
     }
@@ -280,15 +282,15 @@ async fn print_recent_events(
         event_seconds: saturating_seconds(args.since),
         ..ReportSpan::ending_now(1, 1)
     };
-    let state = source.fetch_state(span).await?;
-    print_report(session, &build_report(&state).limit(args.limit as usize));
+    let cluster = source.fetch_state(span).await?;
+    print_report(session, &build_report(&cluster).limit_rows(args.limit as usize));
     Ok(())
 }
 
 /// Prints the diagnosis and returns the exit code for it.
 async fn run_doctor(session: &Session, args: &DoctorArgs) -> Result<u8, EtcdctlError> {
     let (source, _snapshot_copy) = open_source(session, &args.offline).await?;
-    let diagnosis = doctor::examine(&source, args.values).await?;
+    let diagnosis = doctor::run_checks(&source, args.values).await?;
     let output = if is_json_output(session) {
         printable_json(&diagnosis.to_json())
     } else {
@@ -306,14 +308,14 @@ async fn run_console(session: &Session, args: &ConsoleArgs) -> Result<(), Etcdct
         .as_ref()
         .map_or_else(|| session.endpoints().join(", "), |path| path.display().to_string());
 
-    let to_failure = |error| {
+    let to_listen_error = |error| {
         EtcdctlError::general(format!(
             "the console cannot listen on port {} (--port): {error}",
             args.port
         ))
     };
-    let listener = mainstay_console::listen(args.port).await.map_err(to_failure)?;
-    let port = listener.local_addr().map_err(to_failure)?.port();
+    let listener = mainstay_console::listen(args.port).await.map_err(to_listen_error)?;
+    let port = listener.local_addr().map_err(to_listen_error)?.port();
 
     let is_json = is_json_output(session);
     if !is_json {
@@ -332,5 +334,5 @@ async fn run_console(session: &Session, args: &ConsoleArgs) -> Result<(), Etcdct
     };
     mainstay_console::serve(listener, source, source_name, Box::new(announce_link))
         .await
-        .map_err(to_failure)
+        .map_err(to_listen_error)
 }

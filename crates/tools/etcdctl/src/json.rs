@@ -1,7 +1,7 @@
 //! Converts responses to the JSON that upstream etcdctl prints.
 //!
-//! Upstream serializes most responses from generated protobuf structs, which [`message`] imitates.
-//! For watches and leases, the Go client has its own structs with different field names.
+//! Upstream serializes most responses from generated protobuf structs, which [`from_message`]
+//! imitates. For watches and leases, the Go client has its own structs with different field names.
 
 use mainstay_cli::json::{Json, JsonObjectBuilder, message_fields};
 use mainstay_proto::etcdserverpb as pb;

@@ -113,7 +113,10 @@ fn apply_sort_flags(args: &GetArgs, request: &mut pb::RangeRequest) -> Result<()
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
         _ => {
-            return Err(EtcdctlError::new(EXIT_BAD_FEATURE, format!("bad sort order {order_name}")));
+            return Err(EtcdctlError::new(
+                EXIT_BAD_FEATURE,
+                format!("bad sort order {order_name}"),
+            ));
         }
     };
 
@@ -207,7 +210,7 @@ pub(crate) fn build_put_request(
     let Some(key) = positional_args.next() else { return Err(usage_error()) };
     let ignore_value = args.ignore_value;
 
-    // Extra arguments are ignored, as they are upstream.
+    // Like upstream etcdctl, ignore any arguments after the value.
     let value = match (positional_args.next(), ignore_value) {
         (Some(_), true) => {
             return Err(EtcdctlError::bad_args(
@@ -308,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn get_derives_range_end_from_args_and_flags() {
+    fn get_command_derives_range_end_from_args_and_flags() {
         let parse_range_end =
             |command_line: &str| parse_get(command_line).expect("valid get").range_end;
         assert_eq!(parse_range_end("get a").as_ref(), b"");
@@ -320,14 +323,14 @@ mod tests {
     }
 
     #[test]
-    fn get_rejects_conflicting_or_invalid_flags() {
+    fn get_command_rejects_conflicting_or_invalid_flags() {
         assert!(parse_get("get a b --prefix").is_err());
         assert!(parse_get("get a --prefix --from-key").is_err());
         assert!(parse_get("get a --order sideways").is_err());
     }
 
     #[test]
-    fn put_reads_value_from_argument_or_stdin() {
+    fn put_command_reads_value_from_argument_or_stdin() {
         assert_eq!(parse_put_value("put a b").expect("valid put").as_ref(), b"b");
         assert_eq!(parse_put_value("put a").expect("valid put").as_ref(), b"from input");
         assert_eq!(parse_put_value("put a -- -b").expect("valid put").as_ref(), b"-b");

@@ -20,12 +20,12 @@ pub(crate) async fn run_move_leader(
         .map_err(|error| EtcdctlError::bad_args(error.to_string()))?;
 
     let endpoints = session.endpoints();
-    let mut last_failure = None;
+    let mut last_error = None;
     for endpoint in &endpoints {
         let client = match session.connect_to_endpoint(endpoint).await {
             Ok(client) => client,
-            Err(failure) => {
-                last_failure = Some(failure);
+            Err(error) => {
+                last_error = Some(error);
                 continue;
             }
         };
@@ -34,8 +34,8 @@ pub(crate) async fn run_move_leader(
         let status =
             match session.with_command_timeout(maintenance.status(pb::StatusRequest {})).await {
                 Ok(status) => status.into_inner(),
-                Err(failure) => {
-                    last_failure = Some(failure);
+                Err(error) => {
+                    last_error = Some(error);
                     continue;
                 }
             };
@@ -53,7 +53,7 @@ pub(crate) async fn run_move_leader(
     let endpoint_list = endpoints.join(" ");
     let no_leader_error =
         EtcdctlError::bad_args(format!("no leader endpoint given at [{endpoint_list}]"));
-    Err(last_failure.unwrap_or(no_leader_error))
+    Err(last_error.unwrap_or(no_leader_error))
 }
 
 pub(crate) async fn run_downgrade(

@@ -39,7 +39,7 @@ pub(crate) async fn run_lease_grant(
     let response = session
         .with_command_timeout(client.lease().lease_grant(request))
         .await
-        .map_err(|failure| add_error_context("grant", failure))?;
+        .map_err(|error| add_error_context("grant", error))?;
     session.printer.print_lease_grant(&response.into_inner())
 }
 
@@ -53,13 +53,13 @@ pub(crate) async fn run_lease_revoke(
     let response = session
         .with_command_timeout(client.lease().lease_revoke(request))
         .await
-        .map_err(|failure| add_error_context("revoke", failure))?;
+        .map_err(|error| add_error_context("revoke", error))?;
     session.printer.print_lease_revoke(id, &response.into_inner())
 }
 
-fn add_error_context(action: &str, failure: EtcdctlError) -> EtcdctlError {
-    let message = format!("failed to {action} lease ({})", failure.message);
-    EtcdctlError { message, ..failure }
+fn add_error_context(action: &str, error: EtcdctlError) -> EtcdctlError {
+    let message = format!("failed to {action} lease ({})", error.message);
+    EtcdctlError { message, ..error }
 }
 
 /// Parses a hexadecimal lease ID.
@@ -133,7 +133,8 @@ pub(crate) async fn renew_until_expired(
     let first_renewal_deadline = Instant::now() + session.flags.command_timeout;
     while let Some(stream_error) = renew_on_stream(session, client, renewal, &mut expiry).await? {
         let Some(deadline) = expiry else {
-            // No renewal has succeeded yet, so the lease's time to live is unknown.
+            // No renewal has succeeded yet, so the lease's expiry is unknown. Retry only until the
+            // command timeout.
             match tokio::time::timeout_at(
                 first_renewal_deadline,
                 session.can_resume(client, &stream_error),

@@ -83,7 +83,7 @@ pub(crate) async fn run_elect(session: &Session, args: &ElectArgs) -> Result<(),
     let queue = ContenderQueue::new(session, name).await?;
     let Some(proposal) = proposal else {
         return tokio::select! {
-            result = queue.observe() => result,
+            result = queue.observe_leaders() => result,
             _ = stop_signals.recv() => Ok(()),
         };
     };
@@ -218,7 +218,7 @@ impl<'a> ContenderQueue<'a> {
     }
 
     /// Prints the current leader, and then every change of the leader or its value.
-    async fn observe(&self) -> Result<(), EtcdctlError> {
+    async fn observe_leaders(&self) -> Result<(), EtcdctlError> {
         let mut last_printed_revision = None;
         let mut print_leader = |kv: &mvccpb::KeyValue, header| {
             if last_printed_revision == Some(kv.mod_revision) {
@@ -336,10 +336,8 @@ async fn with_lease(
             return EtcdctlError::general(expired_message);
         }
 
-        let reason = renewal_result
-            .err()
-            .map(|failure| format!(" ({})", failure.message))
-            .unwrap_or_default();
+        let reason =
+            renewal_result.err().map(|error| format!(" ({})", error.message)).unwrap_or_default();
         print_error(&format!(
             "Warning: lease {id:016x} was lost{reason} while the command is still running, so \
              the lock is released: another holder may run at the same time"
@@ -347,7 +345,7 @@ async fn with_lease(
         std::future::pending().await
     };
     let operation_result = tokio::select! {
-        failure = renewal_future => return Err(failure),
+        error = renewal_future => return Err(error),
         result = operation(id) => result,
     };
 

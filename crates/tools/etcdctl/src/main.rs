@@ -53,15 +53,15 @@ fn main() -> ExitCode {
 
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            let message = if failure.message.is_empty() {
+        Err(error) => {
+            let message = if error.message.is_empty() {
                 String::new()
             } else {
-                format!("Error: {}\n", failure.message)
+                format!("Error: {}\n", error.message)
             };
             // The exit code also reports the failure, so a closed standard error is ignored.
-            let _ = write!(std::io::stderr(), "{message}{}", failure.usage);
-            ExitCode::from(failure.exit_code)
+            let _ = write!(std::io::stderr(), "{message}{}", error.usage);
+            ExitCode::from(error.exit_code)
         }
     }
 }
@@ -80,7 +80,7 @@ fn run(args: &[OsString]) -> Result<(), EtcdctlError> {
         return Ok(());
     }
 
-    let (cli, has_command_timeout) =
+    let environment::ResolvedArgs { cli, has_command_timeout } =
         environment::reparse_with_env_flags(args, &cli.command, &matches)?;
     if let EtcdctlCommand::Archive(command) = &cli.command
         && !matches!(command, ArchiveCommand::Undo(_))

@@ -173,7 +173,8 @@ async fn promote_when_ready(
 
 /// Returns whether the same request may succeed later.
 fn is_transient(status: &Status) -> bool {
-    // An error that a follower relays from the leader may have lost its code.
+    // An error that a follower relays from the leader may have lost its gRPC code, so look the
+    // code up by message first.
     if let Some(error) = mainstay_grpc::errors::find_by_message(status.message()) {
         return error.code == mainstay_grpc::Code::Unavailable;
     }

@@ -104,7 +104,7 @@ impl Mirror<'_> {
         }
     }
 
-    /// Copies all keys as of a single revision, and returns that revision.
+    /// Copies all keys, reading them at a single revision, and returns that revision.
     async fn copy_existing_keys(
         &self,
         source: &Client,

@@ -247,8 +247,8 @@ impl Printer {
         })
     }
 
-    /// Prints the response to a lease command. The protobuf format contains only the header, as
-    /// it does upstream, whose lease response types embed the header and inherit its encoding.
+    /// Prints the response to a lease command. To match upstream, the protobuf format contains only
+    /// the header: the Go client's lease responses embed the header and inherit its encoding.
     fn print_lease_response(
         &self,
         simple_output: &str,
@@ -402,7 +402,7 @@ impl Printer {
         Ok(())
     }
 
-    /// Prints a status in the fields format. As upstream has done since 3.7.2, this prints the Raft
+    /// Prints a status in the fields format. Like upstream 3.7.2 and later, this prints the Raft
     /// term only in the header.
     fn print_status_fields(&self, endpoint: &str, response: &pb::StatusResponse) {
         self.print_header_fields(response.header.as_ref());

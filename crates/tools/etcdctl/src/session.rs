@@ -24,7 +24,7 @@ pub(crate) struct Session {
     pub(crate) has_command_timeout: bool,
     pub(crate) printer: Printer,
     endpoints: Vec<String>,
-    login: Option<ClientCredentials>,
+    credentials: Option<ClientCredentials>,
 }
 
 impl Session {
@@ -51,8 +51,8 @@ impl Session {
         }
 
         let endpoints = resolve_endpoints(&flags).await?;
-        let login = resolve_login(&flags)?;
-        Ok(Session { flags, has_command_timeout, printer, endpoints, login })
+        let credentials = resolve_credentials(&flags)?;
+        Ok(Session { flags, has_command_timeout, printer, endpoints, credentials })
     }
 
     /// Returns a session for the destination of `make-mirror`.
@@ -170,12 +170,12 @@ impl Session {
             server_name: Some(&flags.discovery_srv)
                 .filter(|domain| !domain.is_empty() && !flags.insecure_discovery)
                 .cloned(),
-            login: self.login.clone(),
+            login: self.credentials.clone(),
             uses_proxy_variables: true,
             ..Default::default()
         };
 
-        let requires_tls = self.login.is_some() && options.uses_tls_for_all(&self.endpoints);
+        let requires_tls = self.credentials.is_some() && options.uses_tls_for_all(&self.endpoints);
         ClientOptions { requires_tls, ..options }
     }
 
@@ -253,7 +253,7 @@ async fn resolve_endpoints(flags: &GlobalArgs) -> Result<Vec<String>, EtcdctlErr
 
 /// Returns the credentials from the flags. A token takes precedence over a password. Prompts for
 /// the password if only a user name is given.
-fn resolve_login(flags: &GlobalArgs) -> Result<Option<ClientCredentials>, EtcdctlError> {
+fn resolve_credentials(flags: &GlobalArgs) -> Result<Option<ClientCredentials>, EtcdctlError> {
     let token = flags.auth_jwt_token.as_str();
     if !token.is_empty() {
         return Ok(Some(ClientCredentials::Token(token.to_owned())));

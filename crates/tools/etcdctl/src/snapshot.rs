@@ -54,10 +54,10 @@ pub(crate) async fn run_snapshot_save(
     let mut temp_path = path.clone().into_os_string();
     temp_path.push(".part");
     let temp_path = PathBuf::from(temp_path);
-    let keys = EncryptionKeys::new(args.encryption_provider_config.as_deref());
-    keys.check().map_err(|error| EtcdctlError::general(error.to_string()))?;
+    let encryption_keys = EncryptionKeys::new(args.encryption_provider_config.as_deref());
+    encryption_keys.check().map_err(|error| EtcdctlError::general(error.to_string()))?;
 
-    let download = download_snapshot(session, endpoint, &temp_path, &keys);
+    let download = download_snapshot(session, endpoint, &temp_path, &encryption_keys);
     let download_result = if session.has_command_timeout {
         tokio::time::timeout(session.flags.command_timeout, download)
             .await
@@ -66,19 +66,19 @@ pub(crate) async fn run_snapshot_save(
         download.await
     };
     let save_result = match download_result {
-        Ok(version) => rename_durably(&temp_path, &path).map(|()| version),
-        Err(failure) => Err(failure),
+        Ok(storage_version) => rename_durably(&temp_path, &path).map(|()| storage_version),
+        Err(error) => Err(error),
     };
     if save_result.is_err() {
         // An incomplete file must not be mistaken for a snapshot.
         let _ = fs::remove_file(&temp_path);
     }
-    let version = save_result?;
+    let storage_version = save_result?;
 
     info!(path = %path.display(), "saved");
     print_line(&format!("Snapshot saved at {}", path.display()));
-    if !version.is_empty() {
-        print_line(&format!("Server version {version}"));
+    if !storage_version.is_empty() {
+        print_line(&format!("Server version {storage_version}"));
     }
     Ok(())
 }
@@ -92,7 +92,7 @@ async fn download_snapshot(
     session: &Session,
     endpoint: &str,
     temp_path: &Path,
-    keys: &EncryptionKeys,
+    encryption_keys: &EncryptionKeys,
 ) -> Result<String, EtcdctlError> {
     let file = UncachedWriter::create(temp_path).map_err(|error| {
         let temp_path = temp_path.display();
@@ -107,7 +107,7 @@ async fn download_snapshot(
     let client = session
         .connect_to_cluster()
         .await
-        .map_err(|failure| EtcdctlError { exit_code: EXIT_INTERRUPTED, ..failure })?;
+        .map_err(|error| EtcdctlError { exit_code: EXIT_INTERRUPTED, ..error })?;
     let to_rpc_error = |status: tonic::Status| snapshot_error(format_grpc_status(&status));
     let mut stream = client
         .maintenance()
@@ -122,7 +122,7 @@ async fn download_snapshot(
         snapshot_error(format!("could not write snapshot: {reason}"))
     };
     let mut verifier = ChecksumVerifier::new();
-    let mut version = String::new();
+    let mut storage_version = String::new();
     let mut received_bytes = 0;
     let mut next_chunk = stream.message().await.map_err(to_rpc_error)?;
 
@@ -131,7 +131,7 @@ async fn download_snapshot(
         .as_ref()
         .map_or(0, |chunk| (chunk.blob.len() as u64).saturating_add(chunk.remaining_bytes));
     file.reserve(db_size.saturating_add(CHECKSUM_LEN as u64)).map_err(to_write_error)?;
-    let mut writer = keys.writer(file).map_err(to_write_error)?;
+    let mut writer = encryption_keys.writer(file).map_err(to_write_error)?;
 
     let progress = progress::new_bytes_bar("receiving", 0, ProgressDrawTarget::stderr());
     while let Some(chunk) = next_chunk {
@@ -139,7 +139,7 @@ async fn download_snapshot(
         verifier.update(&chunk.blob);
         received_bytes += chunk.blob.len() as u64;
         if !chunk.version.is_empty() {
-            version = chunk.version;
+            storage_version = chunk.version;
         }
         progress.set_length(received_bytes.saturating_add(chunk.remaining_bytes));
         progress.set_position(received_bytes);
@@ -165,11 +165,11 @@ async fn download_snapshot(
         endpoint,
         size = format_bytes(received_bytes),
         took = format_duration(start_time.elapsed()),
-        "etcd-version" = version,
+        "etcd-version" = storage_version,
         revision = mainstay_snapshot_file::read_latest_revision(&OsDisk::new(), temp_path).ok(),
         "fetched snapshot"
     );
-    Ok(version)
+    Ok(storage_version)
 }
 
 /// Formats an OS error as Go does: starting in lowercase, and without the error number.
@@ -234,8 +234,8 @@ pub(crate) fn run_etcdutl(
     let mut stdout = io::stdout();
     let mut stderr = io::stderr();
     let mut context = EtcdutlContext::new(Arc::new(OsDisk::new()), &mut stdout, &mut stderr);
-    command(&mut context).map_err(|failure| {
-        let etcdutl::EtcdutlFailure { code, message, usage } = failure;
+    command(&mut context).map_err(|error| {
+        let etcdutl::EtcdutlFailure { code, message, usage } = error;
         EtcdctlError { exit_code: code, message, usage }
     })
 }

@@ -2,7 +2,8 @@
 //!
 //! A private member, called the copy, starts from a snapshot of the source cluster. Each revision
 //! that a watch reports is applied to the copy as one transaction, so both sides have the same keys
-//! at the same revisions.
+//! at the same revisions. While this replication runs, the copy is said to follow the cluster. If
+//! it falls too far behind, the trial restarts from a new snapshot.
 
 mod compare;
 mod copy;
@@ -32,7 +33,7 @@ use crate::error::{EXIT_BAD_FEATURE, EtcdctlError};
 use crate::kubeadm;
 use crate::output::{OutputFormat, print_error, print_line};
 use crate::session::Session;
-use compare::Comparator;
+use compare::TrialComparator;
 use copy::{TrialCopy, TrialDir};
 use feed::{ChangeFeed, ChangeReceiver};
 use member_config::MemberConfig;
@@ -41,7 +42,7 @@ use resources::{MemoryLimit, run_at_low_priority};
 
 /// How often the cluster's revision and the metrics are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the copy may take to reach the cluster's revision before the final comparison.
+/// How long the trial member may take to reach the cluster's revision before the final comparison.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of snapshots that a trial requests within an hour.
 const SNAPSHOTS_PER_HOUR_MAX: u32 = 4;
@@ -71,7 +72,7 @@ pub(crate) async fn run(session: &Session, args: &TrialArgs) -> Result<(), Etcdc
     let member_config = config_path.as_deref().map(read_config).transpose()?;
 
     resources::raise_oom_score();
-    let run = TrialRun {
+    let trial_run = TrialRun {
         session,
         args,
         memory_limit,
@@ -81,32 +82,32 @@ pub(crate) async fn run(session: &Session, args: &TrialArgs) -> Result<(), Etcdc
         is_finishing: Cell::new(false),
     };
 
-    let trial = async {
-        run.check_startup(member_config).await?;
-        run.follow_with_restarts().await
+    let trial_future = async {
+        trial_run.check_startup(member_config).await?;
+        trial_run.replicate_with_restarts().await
     };
     let interruption = async {
         tokio::select! {
             _ = signals.recv() => {}
-            () = run.wait_for_duration() => {}
+            () = trial_run.wait_for_trial_duration() => {}
         }
-        run.is_finishing.set(true);
-        // Let the final comparison run unless another signal arrives. If the copy is not
-        // following yet, there is nothing to compare, so stop immediately.
-        if run.outcome.borrow().is_following {
+        trial_run.is_finishing.set(true);
+        // Let the final comparison run unless another signal arrives. If replication has not
+        // started yet, there is nothing to compare, so stop immediately.
+        if trial_run.outcome.borrow().is_following {
             signals.recv().await;
         }
     };
     tokio::select! {
-        result = trial => run.outcome.borrow_mut().error = result.err(),
+        result = trial_future => trial_run.outcome.borrow_mut().error = result.err(),
         () = interruption => {
-            // If a restart is in progress, keep its cause, which is more informative.
+            // If a restart is in progress, report its cause instead, which is more informative.
             let reason = "the trial was interrupted before its final comparison".to_owned();
-            run.outcome.borrow_mut().error.get_or_insert(TrialError::Failed(reason));
+            trial_run.outcome.borrow_mut().error.get_or_insert(TrialError::Failed(reason));
         }
     }
 
-    let outcome = run.outcome.borrow();
+    let outcome = trial_run.outcome.borrow();
     match session.printer.format {
         OutputFormat::Json => print_line(&outcome.to_json().to_string()),
         _ => print_line(&outcome.to_text()),
@@ -128,8 +129,8 @@ struct TrialRun<'a> {
 }
 
 impl TrialRun<'_> {
-    /// Waits until the copy has followed the cluster for `--duration`, or forever if that is zero.
-    async fn wait_for_duration(&self) {
+    /// Waits until replication has run for `--duration`, or forever if that is zero.
+    async fn wait_for_trial_duration(&self) {
         while self.args.duration.is_zero() || !self.outcome.borrow().is_following {
             sleep(POLL_INTERVAL / 10).await;
         }
@@ -144,13 +145,14 @@ impl TrialRun<'_> {
 
         if let Some(config) = config {
             let findings =
-                run_at_low_priority(move || Ok(startup::check_member(config, &status))).await?;
+                run_at_low_priority(move || Ok(startup::check_member_config(config, &status)))
+                    .await?;
             self.outcome.borrow_mut().findings = findings;
         }
         Ok(())
     }
 
-    async fn follow_with_restarts(&self) -> Result<(), TrialError> {
+    async fn replicate_with_restarts(&self) -> Result<(), TrialError> {
         loop {
             let reason = match self.run_attempt().await {
                 Err(TrialError::Restart(reason)) if !self.is_finishing.get() => reason,
@@ -178,21 +180,22 @@ impl TrialRun<'_> {
         }
     }
 
-    /// Creates a copy and follows the cluster with it, within the limits of memory and disk space.
+    /// Starts a trial member and replicates the cluster to it, within the memory and disk limits.
     async fn run_attempt(&self) -> Result<(), TrialError> {
         let (endpoint, status) = self.find_reachable_member().await?;
         if self.args.hash {
-            compare::check_hash_cost(&status)?;
+            compare::check_db_small_enough_to_hash(&status)?;
         }
 
         let mainstay_binary = copy::find_mainstay_binary(self.args)?;
-        self.memory_limit.check_space(&self.args.dir, copy::required_disk_bytes(status.db_size))?;
-        let directory = TrialDir::new(&self.args.dir)?;
-        let root = directory.path();
+        self.memory_limit
+            .check_disk_space(&self.args.dir, copy::required_disk_bytes(status.db_size))?;
+        let trial_dir = TrialDir::new(&self.args.dir)?;
+        let trial_dir_path = trial_dir.path();
 
         let attempt = async {
             let quota_bytes = self.quota_bytes(&status);
-            let snapshot_path = root.join(copy::SNAPSHOT_FILE_NAME);
+            let snapshot_path = trial_dir_path.join(copy::SNAPSHOT_FILE_NAME);
             self.snapshot_times.borrow_mut().push(Instant::now());
             let (mut feed, changes) =
                 ChangeFeed::start(self.session.connect_to_cluster().await?, self.memory_limit)
@@ -211,7 +214,7 @@ impl TrialRun<'_> {
             let copy = TrialCopy::start(
                 &mainstay_binary,
                 upstream_binary,
-                root,
+                trial_dir_path,
                 has_tls,
                 self.memory_limit,
             )
@@ -225,14 +228,15 @@ impl TrialRun<'_> {
 
         tokio::select! {
             result = attempt => result,
-            Err(error) = self.memory_limit.enforce(root) => Err(error.into()),
+            Err(error) = self.memory_limit.enforce(trial_dir_path) => Err(error.into()),
         }
     }
 
     /// Returns the member's quota. etcd 3.5 reports it only as a metric.
     fn quota_bytes(&self, status: &pb::StatusResponse) -> Option<u64> {
-        let metric = self.outcome.borrow().baseline_metrics.get("etcd_server_quota_backend_bytes");
-        let candidates = [status.db_size_quota, metric.unwrap_or(0.0) as i64];
+        let quota_metric =
+            self.outcome.borrow().baseline_metrics.get("etcd_server_quota_backend_bytes");
+        let candidates = [status.db_size_quota, quota_metric.unwrap_or(0.0) as i64];
         let quota = candidates.into_iter().find(|bytes| *bytes != 0)?;
         // A negative quota is unlimited.
         Some(u64::try_from(quota).unwrap_or(u64::MAX))
@@ -247,7 +251,7 @@ impl TrialRun<'_> {
         status: &pb::StatusResponse,
     ) -> Result<(), TrialError> {
         let comparator =
-            Comparator { session: self.session, source: &self.source, copy: &copy.client };
+            TrialComparator { session: self.session, source: &self.source, copy: &copy.client };
         let applied_revision = Cell::new(compare::read_header(&copy.client).await?.revision);
         let list_members =
             async || self.source.cluster().member_list(pb::MemberListRequest::default()).await;
@@ -257,7 +261,7 @@ impl TrialRun<'_> {
         {
             let mut outcome = self.outcome.borrow_mut();
             if outcome.source_description.is_empty() {
-                outcome.findings.extend(startup::check_cluster(
+                outcome.findings.extend(startup::check_cluster_compatibility(
                     status,
                     member_count,
                     copy.had_auth,
@@ -296,11 +300,12 @@ impl TrialRun<'_> {
         for endpoint in self.session.endpoints() {
             match self.fetch_status(&endpoint).await {
                 Ok(status) => return Ok((endpoint, status)),
-                Err(failure) => last_error = format!("{endpoint}: {}", failure.message),
+                Err(error) => last_error = format!("{endpoint}: {}", error.message),
             }
         }
 
-        // After a restart the endpoints are known to be valid, so the outage may be temporary.
+        // If the trial is restarting, the endpoints have worked before. The outage may then be
+        // temporary, so try again instead of failing.
         Err(if self.outcome.borrow().restarts > 0 {
             TrialError::Restart(last_error)
         } else {
@@ -318,7 +323,7 @@ impl TrialRun<'_> {
     /// Returns after the final comparison.
     async fn compare_periodically(
         &self,
-        comparator: Comparator<'_>,
+        comparator: TrialComparator<'_>,
         copy: &TrialCopy,
         applied_revision: &Cell<i64>,
         endpoint: &str,
@@ -357,20 +362,20 @@ impl TrialRun<'_> {
             if is_final || Instant::now() >= next_comparison_time {
                 attempts += 1;
                 let summary = comparator.compare(applied_revision.get(), self.args.hash).await?;
-                let is_round_over = summary.is_some() || attempts >= COMPARISON_ATTEMPTS_MAX;
+                let should_stop_retrying = summary.is_some() || attempts >= COMPARISON_ATTEMPTS_MAX;
                 if let Some(summary) = summary {
-                    let metrics = self.fetch_both_metrics(copy, endpoint).await;
-                    let list_timings = comparator.time_lists(&summary).await?;
+                    let metrics = self.fetch_source_and_copy_metrics(copy, endpoint).await;
+                    let list_timings = comparator.measure_list_durations(&summary).await?;
                     self.outcome.borrow_mut().add_comparison(summary, metrics, list_timings);
                     if is_final {
                         return Ok(());
                     }
-                } else if is_final && is_round_over {
+                } else if is_final && should_stop_retrying {
                     let reason = "compactions or outages kept interrupting the final comparison";
                     return Err(TrialError::Failed(reason.to_owned()));
                 }
 
-                if is_round_over {
+                if should_stop_retrying {
                     attempts = 0;
                     next_comparison_time = Instant::now() + self.args.compare_every;
                 }
@@ -389,7 +394,7 @@ impl TrialRun<'_> {
         endpoint: &str,
     ) -> Result<(), TrialError> {
         let comparator =
-            Comparator { session: self.session, source: &self.source, copy: &copy.client };
+            TrialComparator { session: self.session, source: &self.source, copy: &copy.client };
         let live_view = if std::io::stderr().is_terminal() {
             Some(progress::start_spinner("following"))
         } else {
@@ -407,7 +412,7 @@ impl TrialRun<'_> {
                     ));
                 }
                 if let Some(live_view) = &live_view {
-                    let metrics = self.fetch_both_metrics(copy, endpoint).await;
+                    let metrics = self.fetch_source_and_copy_metrics(copy, endpoint).await;
                     self.outcome.borrow_mut().update_metrics(metrics);
                     let lag = header.revision.saturating_sub(applied_revision.get()).max(0);
                     self.update_live_view(live_view, lag);
@@ -427,7 +432,7 @@ impl TrialRun<'_> {
         live_view.set_message(format!("{table}\n\n{lag} revisions behind; {hint}"));
     }
 
-    async fn fetch_both_metrics(
+    async fn fetch_source_and_copy_metrics(
         &self,
         copy: &TrialCopy,
         endpoint: &str,

@@ -108,7 +108,7 @@ fn parse_compare(bytes: &[u8]) -> Result<pb::Compare, EtcdctlError> {
         }
     };
 
-    let result = match &**operator {
+    let compare_result = match &**operator {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         "<" => CompareResult::Less,
@@ -122,7 +122,7 @@ fn parse_compare(bytes: &[u8]) -> Result<pb::Compare, EtcdctlError> {
     };
 
     Ok(pb::Compare {
-        result: result as i32,
+        result: compare_result as i32,
         target: target as i32,
         key: key.clone().into(),
         target_union: Some(target_union),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn read_txn_parses_compare_success_and_failure_sections() {
+    fn txn_parser_reads_compare_success_and_failure_sections() {
         let mut text = "mod(\"a\\\"b\") > \"0\"\nvalue(\"k\") = \"v w\"\n\nput a \"x y\"\nget a --prefix\n\ndel 'b c'\n\n".as_bytes();
         let txn = read_txn(&mut text, false).expect("valid transaction");
 
@@ -267,7 +267,7 @@ mod tests {
 
     /// Keys may be any bytes, with and without quotes.
     #[test]
-    fn read_txn_accepts_non_utf8_keys_and_values() {
+    fn txn_parser_accepts_non_utf8_keys_and_values() {
         let mut input = &b"value(\"k\xe9\") = \"\xff\"\n\nput k\xe9 \"\xff\"\n\n\n"[..];
         let txn = read_txn(&mut input, false).expect("valid transaction");
 
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn read_txn_rejects_malformed_input() {
+    fn txn_parser_rejects_malformed_input() {
         for text in
             ["mod(\"a\") ~ \"0\"\n\n\n\n", "mod(a) = \"0\"\n\n\n\n", "\nwatch a b\n\n\n", "\n\n"]
         {

@@ -3,6 +3,9 @@
 //! The command uses only range requests and transactions, so it also works with upstream etcd.
 //! Each key is written in its own revision, because a Kubernetes watch resumes after the last
 //! revision it saw and could otherwise miss the rest of a transaction.
+//!
+//! The plan has one step for each key that differs between the archived ("old") state and the live
+//! cluster. Steps are grouped into stages, which are written in order with a pause between them.
 
 mod cluster;
 mod kinds;
@@ -40,13 +43,14 @@ const STAGE_PAUSE: Duration = Duration::from_secs(2);
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(session: &Session, args: &ArchiveUndoArgs) -> Result<(), EtcdctlError> {
-    let selector = KeySelector::new(&args.selection).map_err(to_failure)?.ok_or_else(|| {
-        EtcdctlError::bad_args("select keys with --namespace, --prefix or --match")
-    })?;
+    let selector =
+        KeySelector::new(&args.selection).map_err(to_etcdctl_error)?.ok_or_else(|| {
+            EtcdctlError::bad_args("select keys with --namespace, --prefix or --match")
+        })?;
 
     // Connect first, so that an error is reported before the replay, which may take minutes.
     let cluster = LiveCluster { session, client: session.connect_to_cluster().await? };
-    let past_state = replay_archive(&cluster, args, &selector).await?;
+    let archived_keyspace = replay_archive(&cluster, args, &selector).await?;
 
     let mut live_kvs = BTreeMap::new();
     let collect_kv = |kv: KeyValue| {
@@ -55,7 +59,7 @@ pub(crate) async fn run(session: &Session, args: &ArchiveUndoArgs) -> Result<(),
     };
     let header = cluster.scan(&selector, collect_kv).await?;
     if let Some(archive_cluster_id) =
-        past_state.cluster_id.filter(|id| *id != header.cluster_id && !args.force)
+        archived_keyspace.cluster_id.filter(|id| *id != header.cluster_id && !args.force)
     {
         return Err(EtcdctlError::general(format!(
             "the archive belongs to cluster {archive_cluster_id:x}, but the endpoint belongs \
@@ -64,17 +68,17 @@ pub(crate) async fn run(session: &Session, args: &ArchiveUndoArgs) -> Result<(),
         )));
     }
 
-    let old_kvs = past_state.read(&selector).map_err(to_failure)?;
+    let old_kvs = archived_keyspace.read(&selector).map_err(to_etcdctl_error)?;
     let mut steps = plan::build_steps(old_kvs, live_kvs, args);
     let live_objects = LiveObjects::read(&cluster, &steps).await?;
-    kubernetes::arrange_steps(&mut steps, &live_objects);
-    kubernetes::check_plan(&cluster, &past_state, &steps, args.force).await?;
+    kubernetes::order_and_filter_steps(&mut steps, &live_objects);
+    kubernetes::check_plan(&cluster, &archived_keyspace, &steps, args.force).await?;
     services::check_address_conflicts(&cluster, &steps).await?;
 
     if args.apply {
         let apply_and_verify = async {
             apply_steps(&cluster, &mut steps, &live_objects).await?;
-            mark_deleted_again(&cluster, &selector, &mut steps).await
+            detect_keys_deleted_again(&cluster, &selector, &mut steps).await
         };
         apply_and_verify.await.map_err(|error| EtcdctlError {
             message: format!("{}; run the command again to continue", error.message),
@@ -82,24 +86,24 @@ pub(crate) async fn run(session: &Session, args: &ArchiveUndoArgs) -> Result<(),
         })?;
     }
 
-    print_steps(session, &steps, past_state.revision(), args.apply);
+    print_steps(session, &steps, archived_keyspace.revision(), args.apply);
     if !args.apply && args.point_in_time.to_time.is_some() {
         print_error(&format!(
             "to apply this plan, pass --to-revision {} --apply",
-            past_state.revision()
+            archived_keyspace.revision()
         ));
     }
     check_outcome(&steps)
 }
 
-fn to_failure(error: impl std::fmt::Display) -> EtcdctlError {
+fn to_etcdctl_error(error: impl std::fmt::Display) -> EtcdctlError {
     EtcdctlError::general(printable_text(&format!("{error:#}")))
 }
 
 async fn run_blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, EtcdctlError> {
-    tokio::task::spawn_blocking(work).await.map_err(to_failure)?.map_err(to_failure)
+    tokio::task::spawn_blocking(work).await.map_err(to_etcdctl_error)?.map_err(to_etcdctl_error)
 }
 
 /// Replays the archive to the requested point in time. With `--namespace`, the default is just
@@ -109,10 +113,10 @@ async fn replay_archive(
     args: &ArchiveUndoArgs,
     selector: &KeySelector,
 ) -> Result<HistoricalKeyspace, EtcdctlError> {
-    let ArchiveUndoArgs { source, point_in_time: mut moment, selection, scratch, .. } =
-        args.clone();
-    let has_explicit_target =
-        moment.to_time.is_some() || moment.to_revision.is_some() || moment.latest;
+    let ArchiveUndoArgs { source, mut point_in_time, selection, scratch, .. } = args.clone();
+    let has_explicit_target = point_in_time.to_time.is_some()
+        || point_in_time.to_revision.is_some()
+        || point_in_time.latest;
 
     let mut deletions = None;
     if let Some(name) = selection.namespace.filter(|_| !has_explicit_target) {
@@ -129,10 +133,10 @@ async fn replay_archive(
             NamespaceDeletions::find(&args, &selector, &key, current_revision)
         })
         .await?;
-        moment.to_revision = deletions.as_ref().map(NamespaceDeletions::target_revision);
-        match moment.to_revision {
-            // The user may want to undo a later mistake, but would get the objects of an
-            // earlier namespace with the same name.
+        point_in_time.to_revision = deletions.as_ref().map(NamespaceDeletions::target_revision);
+        match point_in_time.to_revision {
+            // The namespace exists again, so the user may want to undo a more recent mistake in it.
+            // Refuse the default, which would restore an earlier namespace with the same name.
             Some(target_revision) if namespace_exists => {
                 return Err(EtcdctlError::general(format!(
                     "namespace {name} exists: pass --to-revision {target_revision} for the state \
@@ -147,17 +151,16 @@ async fn replay_archive(
         }
     }
 
-    let past_state =
-        run_blocking(move || HistoricalKeyspace::open(&source, moment, &scratch)).await?;
-    let ambiguity = match deletions {
-        Some(deletions) => {
-            deletions.describe_ambiguity(&past_state.read(selector).map_err(to_failure)?)
-        }
-        None => past_state.staleness_warning.clone(),
+    let archived_keyspace =
+        run_blocking(move || HistoricalKeyspace::open(&source, point_in_time, &scratch)).await?;
+    let ambiguity_message = match deletions {
+        Some(deletions) => deletions
+            .describe_ambiguity(&archived_keyspace.read(selector).map_err(to_etcdctl_error)?),
+        None => archived_keyspace.staleness_warning.clone(),
     };
-    match ambiguity {
+    match ambiguity_message {
         Some(message) => Err(EtcdctlError::general(message)),
-        None => Ok(past_state),
+        None => Ok(archived_keyspace),
     }
 }
 
@@ -204,7 +207,7 @@ async fn apply_steps(
 }
 
 /// Reads the restored keys back, and marks those that have been deleted since they were written.
-async fn mark_deleted_again(
+async fn detect_keys_deleted_again(
     cluster: &LiveCluster<'_>,
     selector: &KeySelector,
     steps: &mut [UndoStep],
@@ -250,7 +253,7 @@ fn check_outcome(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
         steps.iter().find_map(|step| Some((&step.kv.key, step.rejection.as_ref()?)));
 
     Err(match first_rejection {
-        Some((key, status)) => to_failure(format!(
+        Some((key, status)) => to_etcdctl_error(format!(
             "some keys were rejected, such as {}: {}",
             format_key(key),
             status.message()

@@ -195,7 +195,8 @@ impl Watcher {
         let last_kv = response.events.last().and_then(|event| event.kv.as_ref());
         let last_seen_revision = match (last_kv, &response.header) {
             (Some(kv), _) => kv.mod_revision,
-            // The watch was just created, and has yet to receive events from its start revision.
+            // The watch was just created and has not received its past events yet, so keep the
+            // start revision that the user requested.
             (None, _) if response.created && self.create_request.start_revision != 0 => return,
             (None, Some(header)) => header.revision,
             (None, None) => return,
@@ -324,8 +325,8 @@ fn read_interactive_commands(command_tx: &mpsc::Sender<InteractiveCommand>, env:
                 }
             }
             Ok(Err(error)) => print_error(&error.to_string()),
-            Err(failure) => {
-                print_error(&format!("Error: {}", failure.message));
+            Err(error) => {
+                print_error(&format!("Error: {}", error.message));
                 std::process::exit(i32::from(EXIT_BAD_ARGS));
             }
         }

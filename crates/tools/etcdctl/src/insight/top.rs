@@ -19,7 +19,7 @@ use ratatui::crossterm::event::{self, Event};
 use crate::error::EtcdctlError;
 use crate::output::print_line;
 use crate::session::Session;
-use screen::{Screen, ScreenData};
+use screen::{ScreenData, TopScreen};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How far back slow requests and events are listed.
@@ -68,7 +68,7 @@ pub(super) async fn run(session: &Session, args: &TopArgs) -> Result<(), Etcdctl
     };
     // Fetch before taking over the terminal, so that a connection error is printed normally.
     let initial_data = fetch_screen_data(&source, &query).await?;
-    let screen = Screen::new(query, initial_data, super::should_use_color());
+    let screen = TopScreen::new(query, initial_data, super::should_use_color());
 
     let result = run_event_loop(&source, screen).await;
     ratatui::restore();
@@ -82,12 +82,13 @@ async fn print_once(
     span: ReportSpan,
 ) -> Result<(), EtcdctlError> {
     let (source, _snapshot_copy) = super::open_source(session, &args.offline).await?;
-    let state = source.fetch_state(span).await?;
+    let cluster = source.fetch_state(span).await?;
 
-    let mut reports = vec![("members", state.members_report(0))];
+    let mut reports = vec![("members", cluster.members_report(0))];
     for (view, name) in TopView::ALL {
         if selected_view.is_none_or(|selected_view| selected_view == view) {
-            reports.push((name, view.report(&source, &state).await.limit(args.limit as usize)));
+            reports
+                .push((name, view.report(&source, &cluster).await.limit_rows(args.limit as usize)));
         }
     }
 
@@ -111,9 +112,9 @@ async fn fetch_screen_data(
     source: &ReportSource,
     query: &ScreenQuery,
 ) -> Result<ScreenData, Error> {
-    let state = source.fetch_state(query.span).await?;
-    let list = match query.detail_stack.last().cloned() {
-        None => Ok(query.view.report(source, &state).await),
+    let cluster = source.fetch_state(query.span).await?;
+    let list_report = match query.detail_stack.last().cloned() {
+        None => Ok(query.view.report(source, &cluster).await),
         Some(DetailView::Key(key)) => {
             DecodedKeyHistory::fetch(source, key, 30, false).await.map(|history| history.report())
         }
@@ -152,15 +153,15 @@ async fn fetch_screen_data(
         .collect();
 
     Ok(ScreenData {
-        members: state.members_report(0),
-        list: list.unwrap_or_else(|error| {
+        members: cluster.members_report(0),
+        list: list_report.unwrap_or_else(|error| {
             DiagnosticReport::new(format!("Cannot read the data: {error}."))
         }),
         trend,
     })
 }
 
-async fn run_event_loop(source: &ReportSource, mut screen: Screen) -> std::io::Result<()> {
+async fn run_event_loop(source: &ReportSource, mut screen: TopScreen) -> std::io::Result<()> {
     let mut terminal = ratatui::try_init()?;
     let mut signals = StopSignals::listen()?;
     let (sender, mut events) = tokio::sync::mpsc::channel(16);

@@ -170,8 +170,8 @@ impl Printer {
 
         print_line(&format!("cluster version: {}", version_or_none(&response.cluster_version)));
         print_line(&format!("storage version: {}", version_or_none(&response.storage_version)));
-        for hold in &response.holds {
-            print_line(&format!("held: {hold}"));
+        for upgrade_blocker in &response.holds {
+            print_line(&format!("held: {upgrade_blocker}"));
         }
         if !response.target_version.is_empty()
             && response.target_version != response.cluster_version
@@ -188,8 +188,8 @@ impl Printer {
         print_line(&format!("\"ClusterVersion\" : {}", quote(response.cluster_version.as_bytes())));
         print_line(&format!("\"StorageVersion\" : {}", quote(response.storage_version.as_bytes())));
         print_line(&format!("\"TargetVersion\" : {}", quote(response.target_version.as_bytes())));
-        for hold in &response.holds {
-            print_line(&format!("\"Hold\" : {}", quote(hold.as_bytes())));
+        for upgrade_blocker in &response.holds {
+            print_line(&format!("\"Hold\" : {}", quote(upgrade_blocker.as_bytes())));
         }
 
         for member in &response.members {

@@ -12,8 +12,8 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
-/// The size of each write. It delays other writers by less than a millisecond, and larger writes
-/// are barely faster.
+/// The size of each write. A write of this size delays other writers by less than a millisecond,
+/// and larger writes are barely faster.
 const CHUNK_BYTES: usize = 256 << 10;
 /// A buffer and file offset alignment that every disk accepts for direct I/O.
 const ALIGNMENT: usize = 4096;
@@ -131,7 +131,7 @@ impl io::Write for UncachedWriter {
         self.append(bytes).map(|()| bytes.len())
     }
 
-    /// Does nothing, because only full chunks can be written before [`UncachedWriter::end`].
+    /// Does nothing, because only full chunks can be written before [`UncachedWriter::finish`].
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn reserve_fails_when_size_exceeds_disk_capacity() {
+    fn file_preallocation_fails_when_size_exceeds_disk_capacity() {
         let path = std::env::temp_dir().join(format!("etcdctl-reserve-{}", std::process::id()));
         let file = UncachedWriter::create(&path).expect("create the file");
         let result = file.reserve(1 << 60);

@@ -38,7 +38,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads from the source cluster and from its copy in order to compare them.
 #[derive(Clone, Copy)]
-pub(super) struct Comparator<'a> {
+pub(super) struct TrialComparator<'a> {
     pub(super) session: &'a Session,
     pub(super) source: &'a Client,
     pub(super) copy: &'a Client,
@@ -51,7 +51,7 @@ pub(super) async fn read_header(client: &Client) -> Result<pb::ResponseHeader, S
 }
 
 /// Fails if `HashKV` would noticeably pause the member's writes.
-pub(super) fn check_hash_cost(status: &pb::StatusResponse) -> Result<(), TrialError> {
+pub(super) fn check_db_small_enough_to_hash(status: &pb::StatusResponse) -> Result<(), TrialError> {
     let used_bytes = status.db_size_in_use.unsigned_abs();
     if used_bytes > HASH_BYTES_MAX {
         return Err(TrialError::Failed(format!(
@@ -63,11 +63,11 @@ pub(super) fn check_hash_cost(status: &pb::StatusResponse) -> Result<(), TrialEr
 }
 
 /// Sleeps for as long as the read took, so that the trial loads the cluster only half the time.
-async fn pause_after_read(start: Instant) {
-    tokio::time::sleep(start.elapsed().min(PAUSE_MAX)).await;
+async fn pause_after_read(start_time: Instant) {
+    tokio::time::sleep(start_time.elapsed().min(PAUSE_MAX)).await;
 }
 
-impl Comparator<'_> {
+impl TrialComparator<'_> {
     pub(super) async fn source_header(&self) -> Result<pb::ResponseHeader, TrialError> {
         Ok(self.session.retry(self.source, async || read_header(self.source).await).await?)
     }
@@ -118,8 +118,9 @@ impl Comparator<'_> {
             return Ok(None);
         }
 
-        // Bisect with reads of one key. A watch would report the revision directly, but a member
-        // that has not compacted yet would read its whole history for it.
+        // Find the compaction revision by binary search, with reads of one key. A watch from an old
+        // revision would report it directly, but a member that has not compacted yet would read
+        // its whole history to serve that watch.
         let mut revision = applied_revision;
         while revision - unreadable_revision > 1 {
             let middle_revision = unreadable_revision.midpoint(revision);
@@ -157,11 +158,12 @@ impl Comparator<'_> {
                 continue;
             }
 
-            // etcd counts every key in a range regardless of the limit, so end the range with the
-            // chunk. The limit allows one extra key, to detect a key that the copy lacks.
+            // etcd counts every key in a range regardless of the limit. To keep the read cheap, end
+            // the range after the chunk's last key. The limit allows one extra key, to detect a
+            // key that the copy lacks.
             request.range_end = mainstay_kvs.last().map_or(NUL_KEY, |kv| successor_key(&kv.key));
             request.limit = mainstay_kvs.len() as i64 + 1;
-            let start = Instant::now();
+            let start_time = Instant::now();
             let Some(upstream_response) = self.read_source_range(&request).await? else {
                 return Ok(None);
             };
@@ -179,7 +181,7 @@ impl Comparator<'_> {
             }
             key_count += mainstay_kvs.len() as u64;
             request.key = request.range_end.clone();
-            pause_after_read(start).await;
+            pause_after_read(start_time).await;
         }
 
         if should_compare_hashes && !self.compare_hashes(revision).await? {
@@ -197,37 +199,38 @@ impl Comparator<'_> {
     /// comparison.
     async fn compare_hashes(&self, revision: i64) -> Result<bool, TrialError> {
         let request = pb::HashKvRequest { revision };
-        let mainstay = match self.copy.maintenance().hash_kv(request).await {
+        let mainstay_response = match self.copy.maintenance().hash_kv(request).await {
             // Nothing was written since the last compaction, so there is no history.
             Err(status) if status.code() == Code::OutOfRange => return Ok(true),
             result => result?.into_inner(),
         };
-        if mainstay.compact_revision >= revision {
+        if mainstay_response.compact_revision >= revision {
             return Ok(true);
         }
 
         let fetch_status = async || self.source.maintenance().status(pb::StatusRequest {}).await;
         let Some(status) = self.call_source(fetch_status).await? else { return Ok(false) };
-        check_hash_cost(&status)?;
+        check_db_small_enough_to_hash(&status)?;
 
         let fetch_hash = async || self.source.maintenance().hash_kv(request).await;
-        let Some(upstream) = self.call_source(fetch_hash).await? else { return Ok(false) };
-        if upstream.compact_revision == mainstay.compact_revision && upstream.hash != mainstay.hash
+        let Some(upstream_response) = self.call_source(fetch_hash).await? else { return Ok(false) };
+        if upstream_response.compact_revision == mainstay_response.compact_revision
+            && upstream_response.hash != mainstay_response.hash
         {
-            let upstream_hash = upstream.hash;
-            let mainstay_hash = mainstay.hash;
+            let upstream_hash = upstream_response.hash;
+            let mainstay_hash = mainstay_response.hash;
             let message = format!(
                 "the keys are equal at revision {revision}, but their histories are not: \
                  HashKV returns {upstream_hash} in etcd and {mainstay_hash} in Mainstay"
             );
             return Err(TrialError::Failed(message));
         }
-        Ok(upstream.hash == mainstay.hash)
+        Ok(upstream_response.hash == mainstay_response.hash)
     }
 
     /// Times listing the largest prefixes on both sides. Skips a list that fails on the cluster,
     /// for example because of a compaction.
-    pub(super) async fn time_lists(
+    pub(super) async fn measure_list_durations(
         &self,
         summary: &ComparisonSummary,
     ) -> Result<Vec<ListTiming>, TrialError> {
@@ -236,16 +239,20 @@ impl Comparator<'_> {
             let request = pb::RangeRequest {
                 key: stats.start.clone(),
                 range_end: stats.end.clone(),
-                limit: (PAGE_BYTES / stats.pair_bytes_max.max(1)).clamp(1, PAGE_KEYS) as i64,
+                limit: (PAGE_BYTES / stats.max_kv_bytes.max(1)).clamp(1, PAGE_KEYS) as i64,
                 serializable: true,
                 revision: summary.revision,
                 ..Default::default()
             };
-            if let Ok(upstream) = time_list(self.source, request.clone()).await {
-                let mainstay = time_list(self.copy, request).await?;
+            if let Ok(upstream_duration) = measure_list_duration(self.source, request.clone()).await
+            {
+                let mainstay_duration = measure_list_duration(self.copy, request).await?;
                 timings.push(ListTiming {
                     prefix: prefix.clone(),
-                    durations: SideBySide { upstream, mainstay },
+                    durations: SideBySide {
+                        upstream: upstream_duration,
+                        mainstay: mainstay_duration,
+                    },
                 });
             }
         }
@@ -254,23 +261,26 @@ impl Comparator<'_> {
 }
 
 /// Returns the duration of a paginated list, minus the network round-trip time of each page.
-async fn time_list(client: &Client, mut request: pb::RangeRequest) -> Result<Duration, Status> {
+async fn measure_list_duration(
+    client: &Client,
+    mut request: pb::RangeRequest,
+) -> Result<Duration, Status> {
     let mut kv_client = client.kv();
     let mut min_round_trip = Duration::MAX;
     for _ in 0..3 {
-        let start = Instant::now();
+        let start_time = Instant::now();
         kv_client
             .range(pb::RangeRequest { key: NUL_KEY, serializable: true, ..Default::default() })
             .await?;
-        min_round_trip = min_round_trip.min(start.elapsed());
+        min_round_trip = min_round_trip.min(start_time.elapsed());
     }
 
     let mut total_time = Duration::ZERO;
     for _ in 0..PAGES_MAX {
-        let start = Instant::now();
+        let start_time = Instant::now();
         let page = kv_client.range(request.clone()).await?.into_inner();
-        total_time += start.elapsed().saturating_sub(min_round_trip);
-        pause_after_read(start).await;
+        total_time += start_time.elapsed().saturating_sub(min_round_trip);
+        pause_after_read(start_time).await;
 
         let Some(last_kv) = page.kvs.last().filter(|_| page.more) else { break };
         request.key = successor_key(&last_kv.key);
@@ -306,13 +316,14 @@ impl PrefixCounter {
                 end: previous_end.clone(),
                 ..PrefixStats::default()
             });
-        let pair_bytes = (kv.key.len() + kv.value.len()) as u64;
-        stats.total_bytes += pair_bytes;
-        // The range must not span the keys of a longer prefix, which are not counted here.
+        let kv_bytes = (kv.key.len() + kv.value.len()) as u64;
+        stats.total_bytes += kv_bytes;
+        // Extend the timed range only while this prefix's keys are contiguous. Otherwise the range
+        // would include the keys of a nested prefix, which `key_count` does not cover.
         if stats.end == previous_end && stats.key_count < LIST_KEYS_MAX {
             stats.end = self.end.clone();
             stats.key_count += 1;
-            stats.pair_bytes_max = stats.pair_bytes_max.max(pair_bytes);
+            stats.max_kv_bytes = stats.max_kv_bytes.max(kv_bytes);
         }
     }
 
@@ -358,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefix_counter_ends_range_at_key_limit_or_nested_prefix() {
+    fn timed_list_range_ends_at_key_limit_or_nested_prefix() {
         let mut prefix_counter = PrefixCounter::default();
         let nested_keys = (0..2 * LIST_KEYS_MAX).map(|index| format!("/a/b/{index:05}"));
         for key in ["/a/a".to_owned()].into_iter().chain(nested_keys).chain(["/a/c".to_owned()]) {
@@ -371,15 +382,15 @@ mod tests {
     }
 
     #[test]
-    fn check_hash_cost_rejects_large_database() {
+    fn trial_refuses_to_hash_large_database() {
         let status_with_size =
             |db_size_in_use| pb::StatusResponse { db_size_in_use, ..Default::default() };
-        assert!(check_hash_cost(&status_with_size(1 << 20)).is_ok());
-        assert!(check_hash_cost(&status_with_size(1 << 30)).is_err());
+        assert!(check_db_small_enough_to_hash(&status_with_size(1 << 20)).is_ok());
+        assert!(check_db_small_enough_to_hash(&status_with_size(1 << 30)).is_err());
     }
 
     #[test]
-    fn first_difference_reports_missing_extra_and_changed_keys() {
+    fn trial_comparison_reports_missing_extra_and_changed_keys() {
         let kv = |key: &'static str| KeyValue { key: key.into(), ..Default::default() };
         let upstream_kvs = [kv("a"), kv("c")];
         assert_eq!(first_difference(&upstream_kvs, &upstream_kvs), None);

@@ -34,7 +34,7 @@ const WAL_BYTES: u64 = 7 * 64_000_000;
 const MEMBER_NAME: &str = "trial";
 /// A placeholder peer URL that is never dialed.
 const PEER_URL: &str = "http://127.0.0.1:1";
-/// Waits for standard input to close, which happens however this process exits. Then kills the
+/// Waits for standard input to close, which happens no matter how etcdctl exits. Then kills the
 /// member and removes its directory, `$0`.
 const CLEANUP_SCRIPT: &str = r#"read -r _; kill -9 $(cat "$0/pid"); rm -rf -- "$0""#;
 
@@ -51,18 +51,18 @@ pub(super) struct TrialCopy {
 }
 
 impl TrialCopy {
-    /// Starts `binary` from the snapshot in `root`. First times the startup of `upstream_binary`
-    /// on the same snapshot, if one is given.
+    /// Starts `binary` from the snapshot in `trial_dir`. First times the startup of
+    /// `upstream_binary` on the same snapshot, if one is given.
     pub(super) async fn start(
         binary: &Path,
         upstream_binary: Option<&Path>,
-        root: &Path,
+        trial_dir: &Path,
         has_tls: bool,
         memory_limit: MemoryLimit,
     ) -> Result<TrialCopy> {
         let _spinner = progress::start_spinner("starting the copy");
         let scheme = if has_tls { "unixs" } else { "unix" };
-        let url = format!("{scheme}://{}", root.join("client").display());
+        let url = format!("{scheme}://{}", trial_dir.join("client").display());
         let options = ClientOptions {
             skip_verify: has_tls,
             send_bytes_max: i32::MAX as usize,
@@ -71,32 +71,32 @@ impl TrialCopy {
 
         let mut startup_times = SideBySide::default();
         if let Some(upstream_binary) = upstream_binary {
-            restore_snapshot(root).await?;
+            restore_snapshot(trial_dir).await?;
             let (member, startup_time) =
-                MemberProcess::start(upstream_binary, &[], root, &url, &options).await?;
+                MemberProcess::start(upstream_binary, &[], trial_dir, &url, &options).await?;
             drop(member);
             startup_times.upstream = Some(startup_time);
 
-            let data_dir = root.join("data");
+            let data_dir = trial_dir.join("data");
             run_at_low_priority(|| {
                 fs::remove_dir_all(data_dir).context("cannot remove etcd's copy")
             })
             .await?;
         }
 
-        let had_auth = restore_snapshot(root).await?;
-        let snapshot_path = root.join(SNAPSHOT_FILE_NAME);
+        let had_auth = restore_snapshot(trial_dir).await?;
+        let snapshot_path = trial_dir.join(SNAPSHOT_FILE_NAME);
         run_at_low_priority(|| {
             fs::remove_file(snapshot_path).context("cannot remove the snapshot")
         })
         .await?;
 
         let flags = [
-            &format!("--limits=memory-bytes={}", memory_limit.member_bytes()),
+            &format!("--limits=memory-bytes={}", memory_limit.member_budget_bytes()),
             "--disk-reserve-megabytes=0",
         ];
         let (member, startup_time) =
-            MemberProcess::start(binary, &flags, root, &url, &options).await?;
+            MemberProcess::start(binary, &flags, trial_dir, &url, &options).await?;
         startup_times.mainstay = Some(startup_time);
 
         let client = Client::connect(&url, &options).await.context("the copy does not respond")?;
@@ -144,9 +144,9 @@ pub(super) fn required_disk_bytes(db_bytes: i64) -> u64 {
 
 /// Restores the snapshot with authentication disabled and all leases set to the maximum TTL, so
 /// that none expires. Returns whether authentication was enabled.
-async fn restore_snapshot(root: &Path) -> Result<bool> {
-    let snapshot_path = root.join(SNAPSHOT_FILE_NAME);
-    let data_dir = root.join("data");
+async fn restore_snapshot(trial_dir: &Path) -> Result<bool> {
+    let snapshot_path = trial_dir.join(SNAPSHOT_FILE_NAME);
+    let data_dir = trial_dir.join("data");
     let restore_and_patch = move || {
         let members = BTreeMap::from([(MEMBER_NAME.to_owned(), vec![PEER_URL.to_owned()])]);
         let restore_options = RestoreOptions {
@@ -225,7 +225,7 @@ impl Drop for TrialDir {
 /// An `etcd` process that runs in the trial directory and is killed on drop.
 struct MemberProcess {
     process: RefCell<Child>,
-    root: PathBuf,
+    trial_dir: PathBuf,
 }
 
 impl MemberProcess {
@@ -233,27 +233,28 @@ impl MemberProcess {
     async fn start(
         binary: &Path,
         flags: &[&str],
-        root: &Path,
+        trial_dir: &Path,
         url: &str,
         options: &ClientOptions,
     ) -> Result<(MemberProcess, Duration)> {
         let mut command = Command::new(binary);
-        command.args(["--name", MEMBER_NAME, "--data-dir"]).arg(root.join("data")).args(flags);
+        command.args(["--name", MEMBER_NAME, "--data-dir"]).arg(trial_dir.join("data")).args(flags);
         command.args(["--listen-client-urls", url, "--advertise-client-urls", PEER_URL]);
-        command.arg(format!("--listen-peer-urls=unix://{}", root.join("peer").display()));
+        command.arg(format!("--listen-peer-urls=unix://{}", trial_dir.join("peer").display()));
         command.args(options.skip_verify.then_some("--auto-tls"));
-        // A single transaction replays a whole revision, which may delete a large range.
+        // Raise the request limits: one transaction replays a whole revision, which may delete
+        // a large number of keys.
         command.args(["--max-txn-ops=1000000000", "--max-request-bytes=268435456"]);
         command.args(["--quota-backend-bytes=-1", "--unsafe-no-fsync", "--log-level=error"]);
         // A separate process group lets the member survive Ctrl-C for the final comparison.
         command.env_clear().process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
 
-        let start = Instant::now();
-        let root = root.to_owned();
+        let start_time = Instant::now();
+        let trial_dir = trial_dir.to_owned();
         let spawn_member = move || {
-            let process = command.stderr(fs::File::create(root.join("log"))?).spawn()?;
-            let member = MemberProcess { process: RefCell::new(process), root };
-            fs::write(member.root.join("pid"), member.process.borrow().id().to_string())?;
+            let process = command.stderr(fs::File::create(trial_dir.join("log"))?).spawn()?;
+            let member = MemberProcess { process: RefCell::new(process), trial_dir };
+            fs::write(member.trial_dir.join("pid"), member.process.borrow().id().to_string())?;
             Ok(member)
         };
         let member = run_at_low_priority(spawn_member)
@@ -266,12 +267,12 @@ impl MemberProcess {
             member.check_running()?;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        Ok((member, start.elapsed()))
+        Ok((member, start_time.elapsed()))
     }
 
     fn check_running(&self) -> Result<()> {
         let Some(status) = self.process.borrow_mut().try_wait()? else { return Ok(()) };
-        let log = fs::read_to_string(self.root.join("log")).unwrap_or_default();
+        let log = fs::read_to_string(self.trial_dir.join("log")).unwrap_or_default();
         let error_line = log.lines().rfind(|line| line.starts_with('{')).or(log.lines().next());
         bail!("the private member has exited ({status}): {}", error_line.unwrap_or_default())
     }
@@ -282,7 +283,7 @@ impl Drop for MemberProcess {
         // Errors only mean that the process or file is already gone. Remove the PID file before
         // reaping the process, so that the cleanup script cannot kill a reused PID.
         let _ = self.process.get_mut().kill();
-        let _ = fs::remove_file(self.root.join("pid"));
+        let _ = fs::remove_file(self.trial_dir.join("pid"));
         let _ = self.process.get_mut().wait();
     }
 }

@@ -31,11 +31,11 @@ use crate::snapshot::UncachedWriter;
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the member may take to respond to a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a probe after which the kernel kills this process.
+/// If this process is suspended for this long during the download, a kernel timer kills it.
 const SUSPENSION_MAX: Duration = Duration::from_secs(10);
 /// The deadline of a download is this time plus one second per megabyte.
 const DEADLINE_BASE: Duration = Duration::from_secs(60);
-/// Growth that is tolerated even in a small database.
+/// Database growth during the download that is tolerated even if the database is small.
 const GROWTH_BYTES_MIN: u64 = 64 << 20;
 /// etcd's default quota, assumed if the member does not report its own.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -107,7 +107,8 @@ async fn monitor_source(
     growth_bytes_max: u64,
 ) -> Result<Infallible, TrialError> {
     // A suspended process cannot cancel the download, and over TLS etcd ignores the deadline of a
-    // blocked stream. Only SIGKILL reaches such a process and closes its connections.
+    // blocked stream. So a timer, which each probe resets, kills this process if it is suspended.
+    // The signal must be SIGKILL, the only one that terminates a suspended process.
     let kill_event =
         SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGKILL, si_value: 0 });
     let mut timer =

@@ -7,7 +7,8 @@
 //!   bounded queue, so the watch never waits for the copy.
 //! - Every watch has a short deadline, and is replaced before it expires. etcd enforces the
 //!   deadline itself, even if this process is suspended or the network stalls.
-//! - Each replacement reports the current revision. A feed that lags stops instead of catching up.
+//! - Each new watch reports the cluster's revision, which reveals the lag. If the lag is too large,
+//!   the feed stops instead of catching up.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const REPLAY_REVISIONS_MAX: i64 = 128;
 /// Maximum number of requests for the same past revisions.
 const REPLAYS_MAX: u32 = 3;
-/// Backlog at which a watch is canceled ahead of its deadline.
+/// Estimated size of the unreceived events at which a watch is canceled ahead of its deadline.
 const BACKLOG_BYTES_MAX: u64 = 16 << 20;
 /// Approximate memory overhead of an event or a queue entry, beyond its encoded size.
 const OVERHEAD_BYTES: usize = 256;
@@ -61,7 +62,7 @@ impl ChangeFeed {
         client: Client,
         memory_limit: MemoryLimit,
     ) -> Result<(ChangeFeed, ChangeReceiver), TrialError> {
-        let watch = KeyspaceWatch::open(&client, 0, memory_limit.message_bytes())
+        let watch = KeyspaceWatch::open(&client, 0, memory_limit.max_watch_response_bytes())
             .await
             .map_err(TrialError::from_source)?;
         let (queue, changes) = mpsc::unbounded_channel();
@@ -69,7 +70,7 @@ impl ChangeFeed {
             client,
             memory_limit,
             queue,
-            capacity: Arc::new(Semaphore::new(memory_limit.queue_bytes())),
+            queue_capacity: Arc::new(Semaphore::new(memory_limit.change_queue_bytes())),
             revision: watch.creation_revision,
             mean_revision_bytes: 0,
             replay_count: 0,
@@ -181,7 +182,7 @@ struct FeedTask {
     memory_limit: MemoryLimit,
     queue: mpsc::UnboundedSender<QueuedResponse>,
     /// Free bytes in the queue.
-    capacity: Arc<Semaphore>,
+    queue_capacity: Arc<Semaphore>,
     /// The last revision received.
     revision: i64,
     /// Moving average of the size of a revision.
@@ -209,24 +210,30 @@ impl FeedTask {
     }
 
     async fn open(&self, start_revision: i64) -> Result<KeyspaceWatch, Status> {
-        KeyspaceWatch::open(&self.client, start_revision, self.memory_limit.message_bytes()).await
+        KeyspaceWatch::open(
+            &self.client,
+            start_revision,
+            self.memory_limit.max_watch_response_bytes(),
+        )
+        .await
     }
 
     /// Continues after a failed watch, provided that only a few revisions were missed.
     async fn resume(&mut self) -> Result<Infallible, WatchError> {
-        let start = Instant::now();
+        let start_time = Instant::now();
         let mut watch = self.open(0).await?;
-        let lag = watch.creation_revision.saturating_sub(self.revision);
-        if lag > REPLAY_REVISIONS_MAX || self.replay_count >= REPLAYS_MAX {
-            return Err(lag_error(lag));
+        let lag_revisions = watch.creation_revision.saturating_sub(self.revision);
+        if lag_revisions > REPLAY_REVISIONS_MAX || self.replay_count >= REPLAYS_MAX {
+            return Err(lag_error(lag_revisions));
         }
-        if start.elapsed() > WATCH_DEADLINE {
+        if start_time.elapsed() > WATCH_DEADLINE {
             return Err(Status::deadline_exceeded("the measured lag is out of date").into());
         }
 
-        if lag > 0 {
-            // etcd may have lost the deletions at its compaction revision (etcd#18089). Starting
-            // one revision early makes it reject the watch in that case.
+        if lag_revisions > 0 {
+            // If etcd has compacted at exactly the first missed revision, it may have lost that
+            // revision's deletions (etcd#18089). Start one revision earlier, so that etcd rejects
+            // the watch as compacted instead of silently omitting events.
             watch = self.open(self.revision).await?;
             self.replay_count += 1;
         }
@@ -239,7 +246,8 @@ impl FeedTask {
         loop {
             let renewal_time = Instant::now() + RENEW_INTERVAL;
             while Instant::now() < renewal_time {
-                // Switch only after receiving every revision that precedes the replacement.
+                // Switch to the new watch only after the old one has delivered every revision up to
+                // the new watch's start, so that no event is missed.
                 if let Some(next_watch) =
                     replacement.take_if(|next_watch| next_watch.creation_revision <= self.revision)
                 {
@@ -250,12 +258,14 @@ impl FeedTask {
                 }
             }
 
-            // Nothing is read until the lag is known, because a blocked watcher costs etcd little.
+            // Stop reading from the old watch while the new one measures the lag. Leaving a watcher
+            // blocked in the meantime costs etcd little.
             let next_watch = self.open(0).await?;
-            let lag = next_watch.creation_revision.saturating_sub(self.revision);
-            let backlog_bytes = lag.unsigned_abs().saturating_mul(self.mean_revision_bytes);
-            if lag > REPLAY_REVISIONS_MAX && backlog_bytes > BACKLOG_BYTES_MAX {
-                return Err(lag_error(lag));
+            let lag_revisions = next_watch.creation_revision.saturating_sub(self.revision);
+            let backlog_bytes =
+                lag_revisions.unsigned_abs().saturating_mul(self.mean_revision_bytes);
+            if lag_revisions > REPLAY_REVISIONS_MAX && backlog_bytes > BACKLOG_BYTES_MAX {
+                return Err(lag_error(lag_revisions));
             }
             replacement = Some(next_watch);
         }
@@ -286,7 +296,8 @@ impl FeedTask {
         // Queue a re-encoded copy: decoded events would pin receive buffers of unknown size.
         let payload = response.encode_to_vec();
         let entry_bytes = u32::try_from(payload.len() + OVERHEAD_BYTES).unwrap_or(u32::MAX);
-        let Ok(permit) = Arc::clone(&self.capacity).try_acquire_many_owned(entry_bytes) else {
+        let Ok(permit) = Arc::clone(&self.queue_capacity).try_acquire_many_owned(entry_bytes)
+        else {
             return Err(restart_error(
                 "the changes waiting for the copy exceeded a quarter of --memory",
             ));

@@ -41,7 +41,7 @@ pub(super) async fn replicate_changes(
     while !is_done.get() {
         let Ok(events) = tokio::time::timeout(IDLE_TIMEOUT, changes.next()).await else {
             let copy_revision = read_header(copy).await?.revision;
-            replicator.check_revision(copy_revision, applied_revision.get()).await?;
+            replicator.check_copy_revision(copy_revision, applied_revision.get()).await?;
             continue;
         };
         for events in events.chunk_by(|a, b| event_revision(a) == event_revision(b)) {
@@ -50,14 +50,15 @@ pub(super) async fn replicate_changes(
     }
 
     let copy_revision = read_header(copy).await?.revision;
-    replicator.check_revision(copy_revision, applied_revision.get()).await
+    replicator.check_copy_revision(copy_revision, applied_revision.get()).await
 }
 
 struct Replicator<'a> {
     copy: &'a Client,
     applied_revision: &'a Cell<i64>,
     outcome: &'a RefCell<TrialOutcome>,
-    /// The leases of the copy. They never expire: the watch reports the deletion of their keys.
+    /// The IDs of the copy's leases. They never expire there, because the watch already reports the
+    /// key deletions when a lease expires in the source cluster.
     leases: BTreeSet<i64>,
     /// When the copy has more leases than this, the leases without keys are revoked.
     lease_cleanup_threshold: usize,
@@ -126,7 +127,7 @@ impl Replicator<'_> {
                 description: "is missing in Mainstay",
             });
         }
-        self.check_revision(actual_revision, expected_revision).await?;
+        self.check_copy_revision(actual_revision, expected_revision).await?;
 
         self.applied_revision.set(expected_revision);
         self.outcome.borrow_mut().revisions += 1;
@@ -136,8 +137,8 @@ impl Replicator<'_> {
         Ok(())
     }
 
-    /// Fails if the copy has created a revision of its own, and reports the changed key.
-    async fn check_revision(
+    /// Fails if the copy has a revision that was not replicated to it, and reports the changed key.
+    async fn check_copy_revision(
         &self,
         actual_revision: i64,
         expected_revision: i64,

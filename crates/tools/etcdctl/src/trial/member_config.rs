@@ -42,7 +42,7 @@ impl MemberConfig {
             config.read_pod(spec.pointer("/template/spec").unwrap_or(spec))?;
         } else if text.lines().any(sets_etcd_variable) {
             config.env = text.lines().filter_map(parse_assignment).collect();
-            // Debian's unit passes this variable as flags.
+            // Debian's systemd unit passes the contents of `DAEMON_ARGS` to etcd as flags.
             config.read_command(config.split_variable("DAEMON_ARGS"))?;
         } else {
             let is_set_in_yaml =
@@ -65,7 +65,7 @@ impl MemberConfig {
     ///
     /// # Errors
     /// Fails if the path is relative to an unknown directory, or cannot be opened.
-    pub(super) fn locate(&self, path: &Path) -> Result<PathBuf> {
+    pub(super) fn resolve_host_path(&self, path: &Path) -> Result<PathBuf> {
         let path = self.working_dir.clone().unwrap_or_default().join(path);
         ensure!(
             path.is_absolute(),
@@ -94,18 +94,19 @@ impl MemberConfig {
             // The kubelet supplies some values, usually a name or an address. Use a placeholder.
             let value =
                 self.expand_variables(variable["value"].as_str().unwrap_or("127.0.0.1"), "$(", ")");
-            let source = &variable["valueFrom"];
-            let is_unknown = source.is_object() && name.starts_with("ETCD_") && name != "ETCD_NAME";
-            let is_from_secret_or_config_map =
-                source["secretKeyRef"].is_object() || source["configMapKeyRef"].is_object();
+            let value_source = &variable["valueFrom"];
+            let is_unresolvable =
+                value_source.is_object() && name.starts_with("ETCD_") && name != "ETCD_NAME";
+            let is_from_secret_or_config_map = value_source["secretKeyRef"].is_object()
+                || value_source["configMapKeyRef"].is_object();
 
-            if is_unknown
+            if is_unresolvable
                 || (is_from_secret_or_config_map
                     && container.to_string().contains(&format!("$({name})")))
             {
                 self.unresolved.push(name.to_owned());
             }
-            if !is_unknown {
+            if !is_unresolvable {
                 self.env.push((name.to_owned(), value));
             }
         }

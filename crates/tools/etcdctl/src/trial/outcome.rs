@@ -43,8 +43,8 @@ impl TrialError {
 }
 
 impl From<EtcdctlError> for TrialError {
-    fn from(failure: EtcdctlError) -> TrialError {
-        TrialError::Failed(failure.message)
+    fn from(error: EtcdctlError) -> TrialError {
+        TrialError::Failed(error.message)
     }
 }
 
@@ -95,13 +95,13 @@ pub(super) struct StartupFinding {
 pub(super) struct ComparisonSummary {
     pub(super) revision: i64,
     pub(super) key_count: u64,
-    /// Whether the hashes were compared too.
+    /// Whether the `HashKV` results were also compared, and found equal.
     pub(super) has_equal_history: bool,
     /// The prefixes with the most bytes.
     pub(super) largest_prefixes: Vec<(Bytes, PrefixStats)>,
 }
 
-/// The total size of a prefix, and the range of its first keys that is used to time a list.
+/// The total size of a prefix, and the key range within it on which a list request is timed.
 #[derive(Debug, Default)]
 pub(super) struct PrefixStats {
     pub(super) total_bytes: u64,
@@ -110,7 +110,7 @@ pub(super) struct PrefixStats {
     /// Number of keys in the range.
     pub(super) key_count: u64,
     /// Size of the largest key and value in the range.
-    pub(super) pair_bytes_max: u64,
+    pub(super) max_kv_bytes: u64,
 }
 
 /// The same measurement for upstream etcd and for Mainstay.
@@ -177,7 +177,7 @@ impl TrialOutcome {
     }
 
     /// Returns whether Mainstay would start, or `None` if that is not known.
-    fn would_start(&self) -> Option<bool> {
+    fn would_mainstay_start(&self) -> Option<bool> {
         let has_finding =
             |severity| self.findings.iter().any(|finding| finding.severity == severity);
         if has_finding(Severity::Refused) {
@@ -190,7 +190,7 @@ impl TrialOutcome {
     }
 
     /// Returns whether the data is equal, or `None` if that is not known.
-    fn is_equal(&self) -> Option<bool> {
+    fn has_equal_data(&self) -> Option<bool> {
         match self.error {
             Some(TrialError::KeyMismatch { .. }) => Some(false),
             Some(_) => None,
@@ -199,12 +199,13 @@ impl TrialOutcome {
     }
 
     pub(super) fn is_success(&self) -> bool {
-        // Without a configuration, only the comparison was requested.
-        self.would_start().unwrap_or(self.config_path.is_none()) && self.is_equal() == Some(true)
+        // Without `--config`, the startup is not checked, so equal data is enough for success.
+        self.would_mainstay_start().unwrap_or(self.config_path.is_none())
+            && self.has_equal_data() == Some(true)
     }
 
     fn startup_report(&self) -> DiagnosticReport {
-        let verdict = match (&self.config_path, self.would_start()) {
+        let verdict = match (&self.config_path, self.would_mainstay_start()) {
             (_, Some(false)) => "Not without changes.".to_owned(),
             (Some(config_path), Some(true)) => format!("Yes, with {config_path}."),
             (Some(_), None) => "Unknown, because not everything could be checked.".to_owned(),
@@ -333,9 +334,9 @@ impl TrialOutcome {
         };
 
         json!({
-            "would_start": self.would_start(),
+            "would_start": self.would_mainstay_start(),
             "findings": self.findings.iter().map(finding_to_json).collect::<Vec<_>>(),
-            "equal": self.is_equal(),
+            "equal": self.has_equal_data(),
             "revision": self.last_comparison.as_ref().map(|summary| summary.revision),
             "difference": difference,
             "data": self.data_report().to_json(),

@@ -37,22 +37,22 @@ impl MemoryLimit {
     }
 
     /// Returns the memory budget of the private member.
-    pub(super) fn member_bytes(self) -> u64 {
+    pub(super) fn member_budget_bytes(self) -> u64 {
         self.0 / 4 * 3
     }
 
     /// Returns the capacity of the queue of changes.
-    pub(super) fn queue_bytes(self) -> usize {
+    pub(super) fn change_queue_bytes(self) -> usize {
         (self.0 / 4) as usize
     }
 
     /// Returns the maximum size of a watch response, which is several times larger once decoded.
-    pub(super) fn message_bytes(self) -> usize {
+    pub(super) fn max_watch_response_bytes(self) -> usize {
         (self.0 / 32) as usize
     }
 
     /// Fails unless `directory` can hold `bytes` more. On tmpfs, they must also fit this limit.
-    pub(super) fn check_space(self, directory: &Path, bytes: u64) -> Result<()> {
+    pub(super) fn check_disk_space(self, directory: &Path, bytes: u64) -> Result<()> {
         let name = directory.display();
         let stats = rustix::fs::statvfs(directory).with_context(|| format!("--dir {name}"))?;
         let free_bytes = stats.f_bavail.saturating_mul(stats.f_frsize);
@@ -70,17 +70,17 @@ impl MemoryLimit {
         Ok(())
     }
 
-    /// Runs until the trial in `root` exceeds this limit or its disk is nearly full. The member's
-    /// own budget is not enough, because its key index grows with the data.
-    pub(super) async fn enforce(self, root: &Path) -> Result<Infallible> {
+    /// Runs until the trial exceeds this limit or the disk of `trial_dir` is nearly full. The
+    /// member's own memory budget cannot enforce the limit, as its key index grows with the data.
+    pub(super) async fn enforce(self, trial_dir: &Path) -> Result<Infallible> {
         loop {
-            self.check_space(root, 0)?;
+            self.check_disk_space(trial_dir, 0)?;
 
             let process_bytes =
                 anonymous_memory_bytes("self").context("cannot read /proc/self/status")?;
-            let pid = fs::read_to_string(root.join("pid")).ok();
+            let pid = fs::read_to_string(trial_dir.join("pid")).ok();
             let member_bytes = pid.and_then(|pid| anonymous_memory_bytes(&pid)).unwrap_or(0);
-            let tmpfs_bytes = if is_on_tmpfs(root) { allocated_bytes(root) } else { 0 };
+            let tmpfs_bytes = if is_on_tmpfs(trial_dir) { allocated_bytes(trial_dir) } else { 0 };
             ensure!(
                 process_bytes + member_bytes + tmpfs_bytes <= self.0,
                 "the trial reached its memory limit of {}: raise --memory, on a host with at \
@@ -117,7 +117,7 @@ pub(super) fn raise_oom_score() {
 }
 
 /// Runs `work` on a thread with low CPU priority, which child processes inherit. The main thread
-/// keeps its priority so that etcd never has to wait for it.
+/// keeps its priority, because it must read etcd's snapshot and watch streams promptly.
 pub(super) async fn run_at_low_priority<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

@@ -38,7 +38,7 @@ fn note_finding(subject: impl Into<String>, text: impl Into<String>) -> StartupF
 }
 
 /// Checks a member's settings, and the files and data directory they refer to.
-pub(super) fn check_member(
+pub(super) fn check_member_config(
     mut member_config: MemberConfig,
     status: &pb::StatusResponse,
 ) -> Vec<StartupFinding> {
@@ -48,7 +48,8 @@ pub(super) fn check_member(
         member_config.unresolved.iter().map(|name| unchecked_finding(name, reason)).collect();
     let Some(config) = check_settings(&mut member_config, &mut findings) else { return findings };
 
-    for (subject, result) in mainstay_etcd::check_files(&config, &|path| member_config.locate(path))
+    for (subject, result) in
+        mainstay_etcd::check_files(&config, &|path| member_config.resolve_host_path(path))
     {
         match result {
             Ok(()) => {}
@@ -85,13 +86,13 @@ fn check_settings(
     findings: &mut Vec<StartupFinding>,
 ) -> Option<Box<Config>> {
     member_config.flags.retain(|args| {
-        let input = ConfigSources {
+        let sources = ConfigSources {
             args,
             env: &[],
             read_file: &|_| Ok(String::new()),
             default_host: &|| None,
         };
-        let ConfigOutcome::Print { stderr, .. } = load(&input) else { return true };
+        let ConfigOutcome::Print { stderr, .. } = load(&sources) else { return true };
         let error = stderr.lines().next().unwrap_or("does not start a member");
         findings.push(refusal_finding(
             format!("--{}", flag_name(&args[0])),
@@ -101,7 +102,7 @@ fn check_settings(
     });
 
     let access_error = Cell::new(None);
-    let read_file = &|path: &str| match member_config.locate(Path::new(path)) {
+    let read_file = &|path: &str| match member_config.resolve_host_path(Path::new(path)) {
         Ok(path) => std::fs::read_to_string(path),
         Err(error) => {
             access_error.set(Some(error));
@@ -126,7 +127,7 @@ fn check_settings(
             );
             return Some(config);
         }
-        ConfigOutcome::Refused { error: invalid, .. } => invalid.to_string(),
+        ConfigOutcome::Refused { error, .. } => error.to_string(),
         ConfigOutcome::Print { .. } => "these flags do not start a member".to_owned(),
     };
 
@@ -147,7 +148,8 @@ fn notice_to_finding(notice: ConfigNotice) -> Option<StartupFinding> {
         ConfigNotice::UnknownVariable { name, .. } => {
             Some(note_finding(name, "is ignored by Mainstay"))
         }
-        // Both implementations accept a flag's old name, whereas etcd 3.5 rejects the new one.
+        // Do not suggest a flag's new name. Mainstay accepts the old name too, whereas etcd 3.5
+        // rejects the new one, which would prevent a rollback.
         ConfigNotice::Renamed { .. }
         | ConfigNotice::Info(_)
         | ConfigNotice::UsedVariable { .. }
@@ -171,23 +173,23 @@ fn find_v2_keys(
 ) -> Result<Option<V2Content>> {
     let layout =
         DataDir::with_wal_dir(&config.data_dir, config.wal_dir.clone().unwrap_or_default());
-    let snap_dir = member_config.locate(&layout.snap)?;
-    let wal_dir = member_config.locate(&layout.wal)?;
+    let snap_dir = member_config.resolve_host_path(&layout.snap)?;
+    let wal_dir = member_config.resolve_host_path(&layout.wal)?;
 
-    let owner = mainstay_wal::read_owner(&OsDisk, &wal_dir)?;
+    let wal_owner = mainstay_wal::read_owner(&OsDisk, &wal_dir)?;
     ensure!(
-        owner.cluster.0 == status.header.unwrap_or_default().cluster_id,
+        wal_owner.cluster.0 == status.header.unwrap_or_default().cluster_id,
         "{} belongs to another cluster. Pass the settings of the running member to --config",
         wal_dir.display()
     );
 
     v2store::find_v2_content(&OsDisk, &wal_dir, &snap_dir)
-        .map_err(|failure| anyhow::anyhow!(failure.message))
+        .map_err(|error| anyhow::anyhow!(error.message))
 }
 
 /// Checks the version and alarms of a cluster. `has_auth` comes from the snapshot, because calling
 /// `AuthStatus` would append an entry to etcd's Raft log.
-pub(super) fn check_cluster(
+pub(super) fn check_cluster_compatibility(
     status: &pb::StatusResponse,
     member_count: usize,
     has_auth: bool,
@@ -232,7 +234,7 @@ mod tests {
 
         let storage_version = storage_version.to_owned();
         let status = pb::StatusResponse { storage_version, ..Default::default() };
-        check_member(MemberConfig::read(&path).expect("valid settings"), &status)
+        check_member_config(MemberConfig::read(&path).expect("valid settings"), &status)
     }
 
     fn systemd_unit_with_flags(flags: &str) -> String {
@@ -241,8 +243,9 @@ mod tests {
         )
     }
 
+    /// An invalid file would prevent the startup, whereas a missing file cannot be checked.
     #[test]
-    fn check_member_reports_invalid_file_as_refused_and_missing_file_as_unknown() {
+    fn trial_distinguishes_invalid_files_from_missing_files() {
         for flags in [
             "--peer-cert-file=FILE --peer-key-file=FILE",
             "--cert-file=FILE --key-file=FILE --listen-metrics-urls=https://127.0.0.1:1",
@@ -262,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn check_member_reports_unresolvable_settings_as_unknown() {
+    fn trial_reports_unresolvable_settings_as_unknown() {
         let pod = "{kind: Pod, spec: {containers: [{command: [etcd], env: \
                    [{name: ETCD_AUTH_TOKEN, valueFrom: {secretKeyRef: {}}}]}]}}";
         for (text, storage_version) in [("ETCD_ENABLE_V2=true", ""), (pod, "3.6.0")] {
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn check_member_never_suggests_flags_rejected_by_etcd_3_5() {
+    fn trial_never_suggests_flags_rejected_by_etcd_3_5() {
         let flags = "--experimental-initial-corrupt-check --experimental-enable-lease-checkpoint \
                      --experimental-watch-progress-notify-interval=5s \
                      --experimental-txn-mode-write-with-shared-buffer=false";
@@ -281,8 +284,10 @@ mod tests {
         }
     }
 
+    /// etcd 3.4 is always rejected. An old patch release of a supported version is rejected only
+    /// if the cluster has several members and authentication is enabled.
     #[test]
-    fn check_cluster_rejects_etcd_3_4_and_old_multi_member_clusters_with_auth() {
+    fn trial_rejects_incompatible_etcd_versions() {
         for (version, member_count, has_auth, is_refused) in [
             ("3.5.16", 3, true, true),
             ("3.5.16", 1, true, false),
@@ -291,7 +296,7 @@ mod tests {
             ("3.4.37", 1, false, true),
         ] {
             let status = pb::StatusResponse { version: version.to_owned(), ..Default::default() };
-            let findings = check_cluster(&status, member_count, has_auth);
+            let findings = check_cluster_compatibility(&status, member_count, has_auth);
             assert_eq!(
                 findings.iter().any(|finding| finding.severity == Severity::Refused),
                 is_refused,

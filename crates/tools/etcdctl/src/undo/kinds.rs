@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 /// Classifies an object by the effects that changing it can have outside etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RiskClass {
-    /// Only holds data, which the archive also has.
-    Passive,
+    /// Only holds data, like a ConfigMap, so any change can be reverted from the archive.
+    DataOnly,
     /// Starts and stops pods.
     Workload,
     /// Any other built-in object.
     Ordinary,
     /// May be edited, but deleting or replacing it can also delete volumes.
-    Container,
+    EditOnly,
     /// Represents something outside etcd. May be restored if missing, but not changed otherwise.
     External,
     /// Records the present state of the outside world, and is never written.
-    Observed,
+    ObservedState,
 }
 
 /// A change to the restored value that keeps the object's controller from destroying data.
@@ -55,7 +55,7 @@ const LOAD_BALANCER_KIND: ResourceKind = ResourceKind {
 const KINDS: &[ResourceKind] = &[
     ResourceKind {
         resources: &["secrets", "configmaps", "serviceaccounts"],
-        class: RiskClass::Passive,
+        class: RiskClass::DataOnly,
         ..ORDINARY_KIND
     },
     ResourceKind {
@@ -76,10 +76,10 @@ const KINDS: &[ResourceKind] = &[
         safeguards: &[Safeguard::Suspend],
         effect: Some("suspended: it starts no Jobs until you resume it"),
     },
-    ResourceKind { resources: &["namespaces"], class: RiskClass::Container, ..ORDINARY_KIND },
+    ResourceKind { resources: &["namespaces"], class: RiskClass::EditOnly, ..ORDINARY_KIND },
     ResourceKind {
         resources: &["statefulsets"],
-        class: RiskClass::Container,
+        class: RiskClass::EditOnly,
         safeguards: &[
             Safeguard::Retain(&["spec", "persistentVolumeClaimRetentionPolicy", "whenDeleted"]),
             Safeguard::Retain(&["spec", "persistentVolumeClaimRetentionPolicy", "whenScaled"]),
@@ -128,7 +128,7 @@ const KINDS: &[ResourceKind] = &[
     ResourceKind { resources: &["minions", "resourceclaims"], ..CUSTOM_RESOURCE_KIND },
     ResourceKind {
         resources: &["volumeattachments", "csinodes"],
-        class: RiskClass::Observed,
+        class: RiskClass::ObservedState,
         ..ORDINARY_KIND
     },
 ];
@@ -144,8 +144,8 @@ impl ResourceKind {
     }
 
     /// Returns whether an object of this kind may be put back without knowing its fields.
-    pub(super) fn is_harmless(&self) -> bool {
-        matches!(self.class, RiskClass::Passive | RiskClass::Workload | RiskClass::Container)
+    pub(super) fn is_safe_to_restore_unchecked(&self) -> bool {
+        matches!(self.class, RiskClass::DataOnly | RiskClass::Workload | RiskClass::EditOnly)
             && self.safeguards.is_empty()
     }
 

@@ -1,7 +1,8 @@
 //! Orders and checks an undo plan so that it is safe to apply while Kubernetes is running.
 //!
-//! The garbage collector remembers the UIDs of deleted owners. It examines an object if it sees a
-//! dependent of that object first, and deletes the object if it remembers its owner as deleted. An
+//! The garbage collector remembers the UIDs of deleted owners. Consider a Deployment that owns a
+//! ReplicaSet that owns a Pod. If the collector sees the restored Pod before the ReplicaSet, it
+//! examines the ReplicaSet, remembers the Deployment as deleted, and deletes the ReplicaSet. An
 //! object that has an owner is therefore restored one stage before its own dependents.
 //!
 //! A namespace is restored last. Until then the API server rejects new objects in it, so no
@@ -31,16 +32,16 @@ fn has_key_prefix(step: &UndoStep, prefix: &str) -> bool {
 }
 
 /// Returns whether objects of this kind normally own no others.
-fn is_leaf(step: &UndoStep) -> bool {
+fn normally_has_no_dependents(step: &UndoStep) -> bool {
     has_key_prefix(step, NAMESPACES_PREFIX)
         || step
             .old_object
             .as_ref()
-            .is_some_and(|old_object| old_object.kind.class == RiskClass::Passive)
+            .is_some_and(|old_object| old_object.kind.class == RiskClass::DataOnly)
 }
 
 /// Sorts the steps into stages, and skips those that are unsafe or that Kubernetes would revert.
-pub(super) fn arrange_steps(steps: &mut Vec<UndoStep>, live_objects: &LiveObjects) {
+pub(super) fn order_and_filter_steps(steps: &mut Vec<UndoStep>, live_objects: &LiveObjects) {
     safety::apply_safety_rules(steps, live_objects);
 
     let restores_namespace = |step: &&UndoStep| {
@@ -58,11 +59,11 @@ pub(super) fn arrange_steps(steps: &mut Vec<UndoStep>, live_objects: &LiveObject
         // If the namespace still exists, controllers will have created replacement pods.
         let is_namespace_restored =
             old_object.namespace.as_ref().is_some_and(|key| restored_namespaces.contains(key));
-        let is_replaced = has_key_prefix(step, "/registry/endpointslices/")
+        let is_recreated_by_controller = has_key_prefix(step, "/registry/endpointslices/")
             || (has_key_prefix(step, "/registry/pods/") && !is_namespace_restored);
         if old_object.is_terminating {
             step.action = UndoAction::SkipDeleted;
-        } else if old_object.has_controller && is_replaced {
+        } else if old_object.has_controller && is_recreated_by_controller {
             step.action = UndoAction::SkipControlled;
         } else if restored_namespaces.contains(&*step.kv.key) {
             step.stage = OWNER_DEPTH_MAX + 2;
@@ -72,10 +73,11 @@ pub(super) fn arrange_steps(steps: &mut Vec<UndoStep>, live_objects: &LiveObject
         } else if old_object.resource.starts_with("persistentvolume")
             && old_object.owners.is_empty()
         {
-            // A StatefulSet would replace a missing claim with an empty one.
+            // Restore volumes and their claims first. Otherwise a StatefulSet would replace a
+            // missing claim with an empty one.
             step.stage = 0;
-        } else if old_object.is_opaque {
-            // Its owners are unknown, so write it after every possible owner.
+        } else if old_object.is_unreadable {
+            // An unreadable object has unknown owners, so write it after all possible owners.
             step.stage = OWNER_DEPTH_MAX + 1;
         }
     }
@@ -116,7 +118,7 @@ fn compute_owner_tree_positions(steps: &[UndoStep]) -> Vec<OwnerTreePosition> {
         })
         .collect();
 
-    // Each round propagates the positions one level further down.
+    // Each iteration propagates the positions one level further down the ownership tree.
     for _ in 1..OWNER_DEPTH_MAX {
         let place_below_owners = |index: usize| {
             let deepest_owner = owners_of(index)
@@ -135,12 +137,12 @@ fn compute_owner_tree_positions(steps: &[UndoStep]) -> Vec<OwnerTreePosition> {
 /// Rejects a plan with objects that Kubernetes would delete again or could not read.
 pub(super) async fn check_plan(
     cluster: &LiveCluster<'_>,
-    past_state: &HistoricalKeyspace,
+    archived_keyspace: &HistoricalKeyspace,
     steps: &[UndoStep],
     is_forced: bool,
 ) -> Result<(), EtcdctlError> {
-    check_containers_exist(cluster, past_state, steps).await?;
-    check_new_kinds(steps)?;
+    check_namespaces_and_crds_exist(cluster, archived_keyspace, steps).await?;
+    check_custom_resources_with_new_crd(steps)?;
 
     // `--force` turns the remaining checks into warnings.
     let encryption_result = check_encryption(cluster, steps).await;
@@ -157,18 +159,18 @@ pub(super) async fn check_plan(
 }
 
 /// Rejects objects whose namespace or CRD is deleted and is not restored by the plan.
-async fn check_containers_exist(
+async fn check_namespaces_and_crds_exist(
     cluster: &LiveCluster<'_>,
-    past_state: &HistoricalKeyspace,
+    archived_keyspace: &HistoricalKeyspace,
     steps: &[UndoStep],
 ) -> Result<(), EtcdctlError> {
     let was_terminating = |step: &&UndoStep| {
         step.old_object.as_ref().is_some_and(|old_object| old_object.is_terminating)
     };
-    let is_container = |step: &&UndoStep| {
+    let is_namespace_or_crd = |step: &&UndoStep| {
         has_key_prefix(step, NAMESPACES_PREFIX) || has_key_prefix(step, CRD_PREFIX)
     };
-    if let Some(step) = steps.iter().filter(is_container).find(was_terminating) {
+    if let Some(step) = steps.iter().filter(is_namespace_or_crd).find(was_terminating) {
         let key = format_key(&step.kv.key);
         let message = format!(
             "{key} was already being deleted at that time: choose an earlier point in time"
@@ -178,19 +180,19 @@ async fn check_containers_exist(
 
     let put_steps = steps.iter().filter(|step| step.action.is_put());
     let old_objects = put_steps.clone().filter_map(|step| step.old_object.as_ref());
-    let mut container_keys: BTreeSet<&[u8]> =
-        old_objects.flat_map(ObjectMetadata::container_keys).collect();
+    let mut namespace_and_crd_keys: BTreeSet<&[u8]> =
+        old_objects.flat_map(ObjectMetadata::namespace_and_crd_keys).collect();
     for step in put_steps {
-        container_keys.remove(&*step.kv.key);
+        namespace_and_crd_keys.remove(&*step.kv.key);
     }
 
-    for key in container_keys {
+    for key in namespace_and_crd_keys {
         let is_missing = match cluster.get(key).await? {
             Some(live_kv) => ObjectMetadata::decode(key, &live_kv.value)
                 .is_some_and(|object| object.is_terminating),
-            None => !past_state
+            None => !archived_keyspace
                 .read(&KeySelector::from_key(key, false))
-                .map_err(super::to_failure)?
+                .map_err(super::to_etcdctl_error)?
                 .is_empty(),
         };
         if is_missing {
@@ -204,8 +206,8 @@ async fn check_containers_exist(
     Ok(())
 }
 
-/// Rejects a plan that controllers would work against. They complete any deletion in progress,
-/// and keep the dependents of an object that is overwritten by one with a different UID.
+/// Rejects a plan that controllers would work against. Controllers complete any deletion in
+/// progress, and keep the dependents of an object that is overwritten by one with a different UID.
 fn check_controller_conflicts(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
     for step in steps {
         let (Some(old_object), Some(live_object)) = (&step.old_object, &step.live_object) else {
@@ -221,9 +223,9 @@ fn check_controller_conflicts(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
         }
 
         if step.action == UndoAction::Overwrite
-            && !live_object.is_opaque
+            && !live_object.is_unreadable
             && live_object.uid != old_object.uid
-            && !is_leaf(step)
+            && !normally_has_no_dependents(step)
         {
             return Err(EtcdctlError::general(format!(
                 "{key} was recreated: omit --changed to keep the newer object. To replace it, \
@@ -240,19 +242,20 @@ fn missing_objects(steps: &[UndoStep]) -> impl Iterator<Item = (&UndoStep, &Obje
     put_back_steps.filter_map(|step| Some((step, step.old_object.as_ref()?)))
 }
 
-/// Rejects a custom resource whose dependent the garbage collector might see first, because it
-/// discovers a kind up to 30 seconds after its CRD. The resulting deletion would run finalizers.
-fn check_new_kinds(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
+/// Rejects a plan that restores a CRD together with a custom resource that has both an owner and a
+/// dependent. The garbage collector discovers a new kind up to 30 seconds after its CRD is created,
+/// so it might see the dependent first. It would then delete the resource and run its finalizers.
+fn check_custom_resources_with_new_crd(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
     let references = missing_objects(steps).flat_map(|(_, old_object)| &old_object.owners);
     let owner_uids: BTreeSet<_> = references.map(|owner| &owner.uid).collect();
-    let definition = missing_objects(steps).find(|(step, _)| has_key_prefix(step, CRD_PREFIX));
+    let crd_step = missing_objects(steps).find(|(step, _)| has_key_prefix(step, CRD_PREFIX));
     let endangered_object = missing_objects(steps).find(|(_, old_object)| {
-        old_object.definition.is_some()
+        old_object.crd_key.is_some()
             && !old_object.owners.is_empty()
             && owner_uids.contains(&old_object.uid)
     });
 
-    let Some((definition, _)) = definition else { return Ok(()) };
+    let Some((crd_step, _)) = crd_step else { return Ok(()) };
     let Some((step, _)) = endangered_object else {
         return Ok(());
     };
@@ -260,15 +263,15 @@ fn check_new_kinds(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
         "the garbage collector could delete {} again, because its kind is new: first undo only \
          the definitions, such as {}, then restart kube-controller-manager and repeat this command",
         format_key(&step.kv.key),
-        format_key(&definition.kv.key)
+        format_key(&crd_step.kv.key)
     )))
 }
 
 /// Rejects objects that cannot be ordered because their owners are unknown.
 fn check_owners_known(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
-    let opaque_object =
-        missing_objects(steps).find(|(step, old_object)| old_object.is_opaque && !is_leaf(step));
-    let Some((step, _)) = opaque_object else { return Ok(()) };
+    let unreadable_object = missing_objects(steps)
+        .find(|(step, old_object)| old_object.is_unreadable && !normally_has_no_dependents(step));
+    let Some((step, _)) = unreadable_object else { return Ok(()) };
     Err(EtcdctlError::general(format!(
         "the garbage collector could delete {} again, because it is encrypted: stop \
          kube-controller-manager on all hosts, run this command with --force, and start it again",
@@ -278,8 +281,9 @@ fn check_owners_known(steps: &[UndoStep]) -> Result<(), EtcdctlError> {
 
 /// Returns up to `count` leading segments of `bytes`, each including its trailing separator.
 fn leading_segments(bytes: &[u8], separator: u8, count: usize) -> &[u8] {
-    let parts = bytes.split_inclusive(|byte| *byte == separator).take(count);
-    let prefix_len = parts.filter(|part| part.ends_with(&[separator])).map(<[u8]>::len).sum();
+    let segments = bytes.split_inclusive(|byte| *byte == separator).take(count);
+    let prefix_len =
+        segments.filter(|segment| segment.ends_with(&[separator])).map(<[u8]>::len).sum();
     &bytes[..prefix_len]
 }
 
@@ -291,22 +295,23 @@ async fn check_encryption(
 ) -> Result<(), EtcdctlError> {
     let put_steps = steps.iter().filter(|step| step.action.is_put());
     let encrypted_steps = put_steps.filter(|step| step.kv.value.starts_with(b"k8s:enc:"));
-    // Pairs such as `/registry/secrets/` and `k8s:enc:aescbc:v1:key1:`.
-    let required_keys: BTreeSet<_> = encrypted_steps
+    // Collect pairs of a resource prefix and an encryption header, such as `/registry/secrets/`
+    // and `k8s:enc:aescbc:v1:key1:`.
+    let required_encryption_keys: BTreeSet<_> = encrypted_steps
         .map(|step| {
             (leading_segments(&step.kv.key, b'/', 3), leading_segments(&step.kv.value, b':', 5))
         })
         .collect();
 
-    for (resource, key_header) in required_keys {
-        let mut is_used = false;
+    for (resource, key_header) in required_encryption_keys {
+        let mut is_encryption_key_in_use = false;
         cluster
             .scan(&KeySelector::from_key(resource, true), |kv| {
-                is_used = kv.value.starts_with(key_header);
-                !is_used
+                is_encryption_key_in_use = kv.value.starts_with(key_header);
+                !is_encryption_key_in_use
             })
             .await?;
-        if !is_used {
+        if !is_encryption_key_in_use {
             let resource = format_key(resource);
             let key_header = format_key(key_header);
             return Err(EtcdctlError::general(format!(
@@ -350,8 +355,8 @@ mod tests {
         ]
     }
 
-    fn arrange_and_format(mut steps: Vec<UndoStep>) -> Vec<String> {
-        arrange_steps(&mut steps, &LiveObjects::default());
+    fn format_ordered_plan(mut steps: Vec<UndoStep>) -> Vec<String> {
+        order_and_filter_steps(&mut steps, &LiveObjects::default());
         let format_step = |step: &UndoStep| {
             format!("{} {:?} {}", step.stage, step.action, format_key(&step.kv.key[10..]))
         };
@@ -359,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn arrange_steps_restores_owners_first_and_namespace_last() {
+    fn undo_restores_owners_first_and_namespace_last() {
         let expected_plan = [
             "1 PutBack deployments/shop/d",
             "1 PutBack replicasets/shop/r",
@@ -368,36 +373,36 @@ mod tests {
             "17 PutBack secrets/shop/db",
             "18 PutBack namespaces/shop",
         ];
-        assert_eq!(arrange_and_format(shop_namespace_steps()), expected_plan);
+        assert_eq!(format_ordered_plan(shop_namespace_steps()), expected_plan);
     }
 
     #[test]
-    fn arrange_steps_skips_controlled_pod_in_existing_namespace() {
+    fn undo_skips_controller_owned_pod_in_existing_namespace() {
         let steps_without_namespace = shop_namespace_steps().split_off(1);
-        assert_eq!(arrange_and_format(steps_without_namespace)[3], "2 SkipControlled pods/shop/p");
+        assert_eq!(format_ordered_plan(steps_without_namespace)[3], "2 SkipControlled pods/shop/p");
     }
 
     #[test]
-    fn arrange_steps_skips_dependents_of_recreated_owner() {
+    fn undo_skips_dependents_of_recreated_owner() {
         let mut steps = shop_namespace_steps();
         steps[3].action = UndoAction::SkipChanged;
         steps[3].live_object = put_back_step("other/a", None).old_object;
 
         assert_eq!(
-            arrange_and_format(steps).iter().filter(|line| line.contains("SkipOrphan")).count(),
+            format_ordered_plan(steps).iter().filter(|line| line.contains("SkipOrphan")).count(),
             2
         );
     }
 
     #[test]
-    fn arrange_steps_terminates_on_owner_reference_cycle() {
+    fn undo_planning_terminates_despite_owner_reference_cycle() {
         let steps =
             vec![put_back_step("a/n/a", Some("a/n/b")), put_back_step("a/n/b", Some("a/n/a"))];
-        assert_eq!(arrange_and_format(steps).len(), 2);
+        assert_eq!(format_ordered_plan(steps).len(), 2);
     }
 
     #[test]
-    fn undo_checks_reject_recreated_owner_pending_deletion_and_new_crd_owner() {
+    fn undo_rejects_plans_that_conflict_with_kubernetes_controllers() {
         let mut steps = shop_namespace_steps();
         assert!(check_controller_conflicts(&steps).and(check_owners_known(&steps)).is_ok());
 
@@ -421,9 +426,14 @@ mod tests {
         // A custom resource with an owner and a dependent is rejected if its CRD is restored too.
         steps.push(put_back_step("a.io/parts/shop/m", Some("deployments/shop/d")));
         steps.push(put_back_step("jobs/shop/j", Some("a.io/parts/shop/m")));
-        assert!(check_new_kinds(&steps).is_ok());
+        assert!(check_custom_resources_with_new_crd(&steps).is_ok());
         steps
             .push(put_back_step("apiextensions.k8s.io/customresourcedefinitions/parts.a.io", None));
-        assert!(check_new_kinds(&steps).unwrap_err().message.contains("a.io/parts/shop/m"));
+        assert!(
+            check_custom_resources_with_new_crd(&steps)
+                .unwrap_err()
+                .message
+                .contains("a.io/parts/shop/m")
+        );
     }
 }

@@ -18,11 +18,12 @@ pub(super) struct OwnerReference {
     pub(super) kind: String,
 }
 
+/// What an undo needs to know about a Kubernetes object, taken from its key and its value.
 #[derive(Clone, Debug)]
 pub(super) struct ObjectMetadata {
     /// Whether the value is encrypted, damaged, or stored under another `--etcd-prefix`. If so,
     /// only the fields derived from the key are known.
-    pub(super) is_opaque: bool,
+    pub(super) is_unreadable: bool,
     /// The directory below `/registry/`, such as `pods` or `example.org/carts`.
     pub(super) resource: String,
     pub(super) kind: &'static ResourceKind,
@@ -30,7 +31,7 @@ pub(super) struct ObjectMetadata {
     /// The etcd key of the object's namespace, or `None` if it is cluster-scoped.
     pub(super) namespace: Option<Vec<u8>>,
     /// The etcd key of the CustomResourceDefinition, if the resource name includes an API group.
-    pub(super) definition: Option<Vec<u8>>,
+    pub(super) crd_key: Option<Vec<u8>>,
     pub(super) uid: String,
     pub(super) owners: Vec<OwnerReference>,
     pub(super) has_controller: bool,
@@ -45,39 +46,42 @@ impl ObjectMetadata {
         let object = decode_fields(key, value);
         let metadata = &object["metadata"];
         let is_in_registry = key.starts_with(REGISTRY_PREFIX);
-        let has_magic = value.starts_with(b"k8s\0") || value.starts_with(b"k8s:enc:");
+        let has_kubernetes_magic = value.starts_with(b"k8s\0") || value.starts_with(b"k8s:enc:");
         let has_uid = metadata["uid"].is_string() && (is_in_registry || object["kind"].is_string());
         let is_undecodable = is_in_registry
             && object.is_null()
             && (value.starts_with(b"{") || value.starts_with(b"\xd9\xd9\xf7"));
-        if !has_magic && !has_uid && !is_undecodable {
+        if !has_kubernetes_magic && !has_uid && !is_undecodable {
             return None;
         }
 
-        // If the key and the value disagree, the object belongs to another `--etcd-prefix`.
+        // If the name, namespace or API group in the value differs from the one in the key, the
+        // object was stored with another `--etcd-prefix`, and its key cannot be interpreted.
         let key_metadata = ObjectMetadata::from_key(key);
         let namespace = metadata["namespace"]
             .as_str()
             .filter(|name| !name.is_empty())
             .map(|name| format!("{NAMESPACES_PREFIX}{name}").into_bytes());
-        let has_other_name = metadata["name"].as_str().is_some_and(|name| {
+        let has_name_mismatch = metadata["name"].as_str().is_some_and(|name| {
             !name.is_empty() && (name != key_metadata.name || namespace != key_metadata.namespace)
         });
-        let has_other_group = key_metadata.definition.is_some() && object["apiVersion"] == "v1";
-        let is_misplaced = has_other_name || has_other_group;
-        if object.is_null() || !is_in_registry || is_misplaced {
+        let has_api_group_mismatch = key_metadata.crd_key.is_some() && object["apiVersion"] == "v1";
+        let uses_other_etcd_prefix = has_name_mismatch || has_api_group_mismatch;
+        if object.is_null() || !is_in_registry || uses_other_etcd_prefix {
             return Some(key_metadata);
         }
 
         let string_or_empty = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let owners = metadata["ownerReferences"].as_array().into_iter().flatten();
         // A StatefulSet adopts a pod with this label even if the pod has no owner.
-        let is_adopted = metadata["labels"]["statefulset.kubernetes.io/pod-name"].is_string();
+        let is_stateful_set_pod =
+            metadata["labels"]["statefulset.kubernetes.io/pod-name"].is_string();
         Some(ObjectMetadata {
-            is_opaque: false,
+            is_unreadable: false,
             kind: ResourceKind::classify(&key_metadata.resource, &object),
             uid: string_or_empty(&metadata["uid"]),
-            has_controller: is_adopted || owners.clone().any(|owner| owner["controller"] == true),
+            has_controller: is_stateful_set_pod
+                || owners.clone().any(|owner| owner["controller"] == true),
             owners: owners
                 .map(|owner| OwnerReference {
                     uid: string_or_empty(&owner["uid"]),
@@ -91,34 +95,34 @@ impl ObjectMetadata {
         })
     }
 
-    /// Returns opaque metadata, with only the fields that can be derived from the key.
+    /// Returns the metadata of an unreadable object, with only the fields that its key reveals.
     pub(super) fn from_key(key: &[u8]) -> ObjectMetadata {
         let path = String::from_utf8_lossy(key.strip_prefix(REGISTRY_PREFIX).unwrap_or_default());
-        let parts: Vec<&str> = path.split('/').collect();
-        let definition = match parts[..] {
+        let segments: Vec<&str> = path.split('/').collect();
+        let crd_key = match segments[..] {
             [group, plural, ..] if group.contains('.') => {
                 Some(format!("{CRD_PREFIX}{plural}.{group}").into_bytes())
             }
             _ => None,
         };
 
-        let resource_part_count =
-            if definition.is_some() || path.starts_with("services/") { 2 } else { 1 };
-        let (resource_parts, name_parts) = parts.split_at(resource_part_count);
-        let resource = resource_parts.join("/");
+        let resource_segment_count =
+            if crd_key.is_some() || path.starts_with("services/") { 2 } else { 1 };
+        let (resource_segments, name_segments) = segments.split_at(resource_segment_count);
+        let resource = resource_segments.join("/");
 
         ObjectMetadata {
-            is_opaque: true,
+            is_unreadable: true,
             kind: ResourceKind::classify(&resource, &Value::Null),
             resource,
-            name: if let [_, name] = name_parts {
+            name: if let [_, name] = name_segments {
                 (*name).to_owned()
             } else {
-                name_parts.join("/")
+                name_segments.join("/")
             },
-            namespace: (name_parts.len() == 2)
-                .then(|| format!("{NAMESPACES_PREFIX}{}", name_parts[0]).into_bytes()),
-            definition,
+            namespace: (name_segments.len() == 2)
+                .then(|| format!("{NAMESPACES_PREFIX}{}", name_segments[0]).into_bytes()),
+            crd_key,
             uid: String::new(),
             owners: Vec::new(),
             has_controller: false,
@@ -128,13 +132,14 @@ impl ObjectMetadata {
     }
 
     /// Returns whether changing or deleting the object can destroy something outside etcd.
-    pub(super) fn is_external(&self) -> bool {
-        self.has_finalizers || matches!(self.kind.class, RiskClass::External | RiskClass::Observed)
+    pub(super) fn has_effects_outside_etcd(&self) -> bool {
+        self.has_finalizers
+            || matches!(self.kind.class, RiskClass::External | RiskClass::ObservedState)
     }
 
     /// Returns the keys of the object's namespace and CRD. Deleting either deletes the object.
-    pub(super) fn container_keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.namespace.iter().chain(&self.definition).map(Vec::as_slice)
+    pub(super) fn namespace_and_crd_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.namespace.iter().chain(&self.crd_key).map(Vec::as_slice)
     }
 }
 

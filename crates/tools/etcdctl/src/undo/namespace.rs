@@ -9,7 +9,7 @@ use mainstay_proto::mvccpb::KeyValue;
 
 use super::metadata::{NAMESPACES_PREFIX, ObjectMetadata};
 
-/// Deletions this shortly before the deletion of a namespace may be part of the same mistake.
+/// An object deleted within this time before its namespace may be part of the same user mistake.
 const RELATED_DELETION_WINDOW_MILLIS: u64 = 10 * 60 * 1000;
 /// How far to look for an earlier namespace of the same name, in milliseconds.
 const LOOKBACK_MILLIS: u64 = 24 * 60 * 60 * 1000;
@@ -29,8 +29,9 @@ impl Deletion {
     fn from_change(change: &KeyChange<'_>) -> Option<Deletion> {
         let KeyValue { key, value, lease, .. } = change.previous;
         let is_namespace = key.starts_with(NAMESPACES_PREFIX.as_bytes());
-        let is_terminating =
-            |object: ObjectMetadata| object.is_terminating || (is_namespace && object.is_opaque);
+        let is_terminating = |object: ObjectMetadata| {
+            object.is_terminating || (is_namespace && object.is_unreadable)
+        };
         if *lease != 0
             || change.value.is_some_and(|new_value| {
                 !ObjectMetadata::decode(key, new_value).is_some_and(is_terminating)
@@ -46,7 +47,7 @@ impl Deletion {
                 time: change.time,
                 intact_revision: change.revision - 1,
                 key: Bytes::copy_from_slice(key),
-                uid: (!old_object.is_opaque).then_some(old_object.uid),
+                uid: (!old_object.is_unreadable).then_some(old_object.uid),
             }
         })
     }
@@ -74,11 +75,11 @@ impl NamespaceDeletions {
         // Walk back through the archive until the lookback window before the namespace's last
         // deletion is covered, or the archive is exhausted.
         let mut deletions: Vec<Deletion> = Vec::new();
-        let mut last_index = None;
+        let mut last_deletion_index = None;
         loop {
-            let period = history
+            let scan_result = history
                 .visit_older(selector, |change| deletions.extend(Deletion::from_change(&change)));
-            let period_start = match (period, last_index) {
+            let scanned_back_to_ms = match (scan_result, last_deletion_index) {
                 (Err(error), Some(index)) => {
                     let Deletion { intact_revision, .. } = deletions[index];
                     anyhow::bail!(
@@ -86,19 +87,20 @@ impl NamespaceDeletions {
                          {intact_revision} for the state before the namespace's last deletion"
                     );
                 }
-                (period, _) => period?,
+                (scan_result, _) => scan_result?,
             };
 
             deletions.sort_by_key(|deletion| deletion.intact_revision);
-            last_index = deletions.iter().rposition(|deletion| deletion.key == namespace_key);
-            let lookback_start =
-                last_index.map(|index| deletions[index].time.saturating_sub(LOOKBACK_MILLIS));
-            if period_start.is_none() || period_start <= lookback_start {
+            last_deletion_index =
+                deletions.iter().rposition(|deletion| deletion.key == namespace_key);
+            let lookback_start = last_deletion_index
+                .map(|index| deletions[index].time.saturating_sub(LOOKBACK_MILLIS));
+            if scanned_back_to_ms.is_none() || scanned_back_to_ms <= lookback_start {
                 break;
             }
         }
 
-        let Some(index) = last_index else {
+        let Some(index) = last_deletion_index else {
             anyhow::bail!(
                 "the archive has no deletion of {}: pass --to-time or --to-revision",
                 format_key(namespace_key)
@@ -129,33 +131,35 @@ impl NamespaceDeletions {
             deletion.uid.as_ref().is_none_or(|uid| !existing_uids.contains(uid))
         };
         let lost_objects: Vec<_> = self.earlier_deletions.iter().filter(is_lost).collect();
-        let is_empty = target_kvs.iter().all(exists_in_unused_namespace);
+        let was_namespace_empty = target_kvs.iter().all(exists_in_unused_namespace);
 
-        // Suggest the revision before each possible mistake, and the revision before the related
-        // deletions that led up to it.
-        let mut mistakes: Vec<_> = lost_objects
+        // Any deletion of the namespace may be the one that the user wants to undo. Suggest the
+        // revision before each, and the revision before the object deletions that led up to it.
+        let mut suspect_deletions: Vec<_> = lost_objects
             .iter()
             .copied()
             .filter(|deletion| deletion.key == self.last_deletion.key)
             .collect();
-        if is_empty && mistakes.is_empty() {
-            mistakes.extend(lost_objects.last());
+        if was_namespace_empty && suspect_deletions.is_empty() {
+            suspect_deletions.extend(lost_objects.last());
         }
-        mistakes.push(&self.last_deletion);
+        suspect_deletions.push(&self.last_deletion);
 
-        let mut choices = mistakes.clone();
-        for mistake in mistakes {
-            choices.extend(lost_objects.iter().find(|deletion| {
-                mistake.time.saturating_sub(deletion.time) <= RELATED_DELETION_WINDOW_MILLIS
+        let mut suggested_deletions = suspect_deletions.clone();
+        for suspect_deletion in suspect_deletions {
+            suggested_deletions.extend(lost_objects.iter().find(|deletion| {
+                suspect_deletion.time.saturating_sub(deletion.time)
+                    <= RELATED_DELETION_WINDOW_MILLIS
             }));
         }
-        choices.sort_by_key(|deletion| deletion.intact_revision);
-        choices.dedup_by_key(|deletion| deletion.intact_revision);
-        if choices.len() == 1 && !is_empty {
+        suggested_deletions.sort_by_key(|deletion| deletion.intact_revision);
+        suggested_deletions.dedup_by_key(|deletion| deletion.intact_revision);
+        if suggested_deletions.len() == 1 && !was_namespace_empty {
             return None;
         }
 
-        let problem = if is_empty { "was already empty" } else { "had already lost objects" };
+        let problem =
+            if was_namespace_empty { "was already empty" } else { "had already lost objects" };
         let format_choice = |deletion: &&Deletion| {
             format!(
                 "--to-revision {} (before {} was deleted)",
@@ -163,7 +167,7 @@ impl NamespaceDeletions {
                 format_key(&deletion.key)
             )
         };
-        let suggestions: Vec<_> = choices.iter().map(format_choice).collect();
+        let suggestions: Vec<_> = suggested_deletions.iter().map(format_choice).collect();
         Some(format!(
             "the namespace {problem} when it was last deleted: pass {}, or find another revision \
              with archive changes",

@@ -13,24 +13,35 @@ use super::metadata::ObjectMetadata;
 /// What happens to a key. `is_write` and `is_put` rely on the order of the first three variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum UndoAction {
+    /// Recreates a key that is missing from the cluster.
     PutBack,
     Overwrite,
     Delete,
+    /// The archived or the live key is attached to a lease.
     SkipLease,
+    /// The value has changed, but `--changed` was not given.
     SkipChanged,
+    /// The key was created later, but `--created` was not given.
     SkipCreated,
+    /// The object was already being deleted at the target revision.
     SkipDeleted,
+    /// A Kubernetes controller recreates the object by itself.
     SkipControlled,
     /// The plan skips the object's owner.
     SkipOrphan,
     /// The owner is neither in the cluster nor in the plan, or cannot be identified.
     SkipOwnerMissing,
+    /// Changing or deleting the live object could destroy something outside etcd.
     SkipExternal,
+    /// The garbage collector would delete the dependents of the live object.
     SkipDependents,
+    /// The write could stop pods, and thereby delete a PersistentVolumeClaim.
     SkipClaims,
+    /// The Job or pod had not finished, and would run again.
     SkipUnfinished,
     /// The TTL controller would delete the Job again, together with its dependents.
     SkipExpiring,
+    /// The object or a related one is unreadable, so the write cannot be shown to be safe.
     SkipUnknown,
     /// The key has changed between the plan and the write.
     Conflict,
@@ -112,7 +123,7 @@ pub(super) fn build_steps(
         let live_kv = live_kvs.remove(&kv.key);
         let action = match &live_kv {
             Some(live_kv) if live_kv.value == kv.value => continue,
-            // A lock restored without its lease would never expire.
+            // Skip keys with a lease: a lock restored without its lease would never expire.
             _ if kv.lease != 0 || live_kv.as_ref().is_some_and(|live_kv| live_kv.lease != 0) => {
                 UndoAction::SkipLease
             }

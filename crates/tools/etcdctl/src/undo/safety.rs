@@ -6,6 +6,9 @@
 //! 4. Unfinished work is not started again, and pods are not stopped if that deletes a claim.
 //! 5. An unreadable value is treated as the most dangerous object of its kind.
 //!
+//! A safeguard is a field that is changed in the restored value to prevent data loss, such as a
+//! reclaim policy of `Retain`. A claim is a PersistentVolumeClaim.
+//!
 //! No write relies on a later one for its safety, so an undo can be interrupted anywhere.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +32,7 @@ const DERIVED_RESOURCES: [&str; 4] =
 #[derive(Default)]
 pub(super) struct LiveObjects {
     objects: BTreeMap<Bytes, ObjectMetadata>,
-    /// Keys of the namespaces in which scaling a StatefulSet down may delete claims.
+    /// Keys of the namespaces in which scaling a StatefulSet down may delete volume claims.
     claim_deleting_namespaces: BTreeSet<Vec<u8>>,
 }
 
@@ -78,7 +81,7 @@ impl LiveObjects {
             }
         }
 
-        // A clone of the key would keep the whole response in memory.
+        // Copy the key's bytes. Cloning the `Bytes` would keep the whole response in memory.
         self.objects.insert(Bytes::copy_from_slice(&kv.key), object);
     }
 }
@@ -88,47 +91,49 @@ type NamespaceSet<'a> = BTreeSet<&'a Option<Vec<u8>>>;
 
 /// The direct and indirect owners of the objects that have to survive the undo.
 #[derive(Default)]
-struct NeededOwners<'a> {
+struct ProtectedOwners<'a> {
     uids: BTreeSet<&'a str>,
-    /// The namespaces in which each name is referenced, by kind. This identifies opaque owners.
+    /// Maps an owner's name and kind to the namespaces of its dependents. Unreadable owners are
+    /// looked up here, because their UIDs are unknown.
     names: BTreeMap<&'a str, BTreeMap<&'a str, NamespaceSet<'a>>>,
-    /// Namespaces in which a surviving object is opaque, so that its owners are unknown.
-    opaque_namespaces: NamespaceSet<'a>,
+    /// Namespaces in which a surviving object is unreadable, so that its owners are unknown.
+    unreadable_namespaces: NamespaceSet<'a>,
 }
 
-impl<'a> NeededOwners<'a> {
+impl<'a> ProtectedOwners<'a> {
     fn find(live_objects: &'a LiveObjects, steps: &[UndoStep]) -> Self {
         let deletions = steps.iter().filter(|step| step.action == UndoAction::Delete);
         let deleted_keys: BTreeSet<_> = deletions.map(|step| &step.kv.key).collect();
         let is_expendable = |key: &Bytes, object: &ObjectMetadata| {
-            if object.is_opaque {
-                return object.kind.class == RiskClass::Passive;
+            if object.is_unreadable {
+                return object.kind.class == RiskClass::DataOnly;
             }
             let is_derived =
                 DERIVED_RESOURCES.contains(&&*object.resource) && !object.has_finalizers;
-            let is_deletable = !object.is_external() && object.kind.class != RiskClass::Container;
+            let is_deletable =
+                !object.has_effects_outside_etcd() && object.kind.class != RiskClass::EditOnly;
             is_derived || (is_deletable && deleted_keys.contains(key))
         };
 
         // The owner of a survivor must survive too, so repeat until no survivor is added.
-        let mut needed_owners = NeededOwners::default();
+        let mut protected_owners = ProtectedOwners::default();
         let mut candidates: Vec<_> = live_objects.objects.iter().collect();
         loop {
             let must_survive = |(key, object): &mut (&Bytes, &ObjectMetadata)| {
-                !is_expendable(key, object) || needed_owners.contains(object)
+                !is_expendable(key, object) || protected_owners.contains(object)
             };
             let survivors: Vec<_> = candidates.extract_if(.., must_survive).collect();
             if survivors.is_empty() {
-                return needed_owners;
+                return protected_owners;
             }
 
             for (_, object) in survivors {
-                if object.is_opaque {
-                    needed_owners.opaque_namespaces.insert(&object.namespace);
+                if object.is_unreadable {
+                    protected_owners.unreadable_namespaces.insert(&object.namespace);
                 }
                 for owner in &object.owners {
-                    needed_owners.uids.insert(&owner.uid);
-                    let kinds = needed_owners.names.entry(&owner.name).or_default();
+                    protected_owners.uids.insert(&owner.uid);
+                    let kinds = protected_owners.names.entry(&owner.name).or_default();
                     kinds.entry(&owner.kind).or_default().insert(&object.namespace);
                 }
             }
@@ -136,10 +141,12 @@ impl<'a> NeededOwners<'a> {
     }
 
     fn contains(&self, object: &ObjectMetadata) -> bool {
-        if object.is_opaque {
-            // Only the passive resources are known to be named after their kind.
+        if object.is_unreadable {
+            // A key contains the resource name, but an owner reference contains the kind. The two
+            // are known to correspond only for data-only resources, such as `secrets` and `Secret`.
+            // Any other resource is assumed to match.
             let may_be_kind = |kind: &str| {
-                object.kind.class != RiskClass::Passive
+                object.kind.class != RiskClass::DataOnly
                     || object.resource.starts_with(&kind.to_lowercase())
             };
             let mut kinds = self.names.get(&*object.name).into_iter().flatten();
@@ -157,12 +164,12 @@ fn can_have_dependents_in(object: &ObjectMetadata, namespaces: &NamespaceSet<'_>
     namespaces.contains(&object.namespace) || (object.namespace.is_none() && !namespaces.is_empty())
 }
 
-/// Skips the unsafe steps, and sets the safeguards in the values of the others.
+/// Skips the unsafe steps, and sets protective fields such as `Retain` in the remaining values.
 pub(super) fn apply_safety_rules(steps: &mut Vec<UndoStep>, live_objects: &LiveObjects) {
-    let needed_owners = NeededOwners::find(live_objects, steps);
+    let protected_owners = ProtectedOwners::find(live_objects, steps);
     for step in steps.iter_mut() {
         if step.action.is_write() {
-            let result = match check_live_object(step, &needed_owners) {
+            let result = match check_live_object(step, &protected_owners) {
                 Ok(()) => prepare_old_value(step, live_objects),
                 error => error,
             };
@@ -170,7 +177,7 @@ pub(super) fn apply_safety_rules(steps: &mut Vec<UndoStep>, live_objects: &LiveO
                 step.action = skip_action;
             }
         } else if step.action != UndoAction::SkipLease
-            && check_live_object(step, &needed_owners) == Err(UndoAction::SkipExternal)
+            && check_live_object(step, &protected_owners) == Err(UndoAction::SkipExternal)
         {
             // Do not suggest `--changed` or `--created` if the step would still be skipped.
             step.action = UndoAction::SkipExternal;
@@ -180,42 +187,46 @@ pub(super) fn apply_safety_rules(steps: &mut Vec<UndoStep>, live_objects: &LiveO
     // Drop overwrites that an earlier run has applied: those values differ from the archive
     // only by their safeguards.
     steps.retain(|step| step.action != UndoAction::Overwrite || step.kv.value != step.live_value);
-    protect_claims(steps, live_objects);
+    protect_volume_claims(steps, live_objects);
 }
 
 /// Skips the remaining steps that relied on a write that has failed.
 pub(super) fn reapply_safety_rules(steps: &mut [UndoStep], live_objects: &LiveObjects) {
-    protect_claims(steps, live_objects);
+    protect_volume_claims(steps, live_objects);
     skip_orphans(steps, live_objects);
 }
 
 /// Checks that the live object may be overwritten or deleted. The error is the skip action.
-fn check_live_object(step: &UndoStep, needed_owners: &NeededOwners<'_>) -> Result<(), UndoAction> {
+fn check_live_object(
+    step: &UndoStep,
+    protected_owners: &ProtectedOwners<'_>,
+) -> Result<(), UndoAction> {
     let Some(live_object) = &step.live_object else { return Ok(()) };
-    let is_edit = step.old_object.as_ref().is_some_and(|old_object| {
-        !old_object.is_opaque
-            && !live_object.is_opaque
+    let keeps_uid_and_owners = step.old_object.as_ref().is_some_and(|old_object| {
+        !old_object.is_unreadable
+            && !live_object.is_unreadable
             && old_object.uid == live_object.uid
             && old_object.owners == live_object.owners
     });
     let decode_spec = |value: &[u8]| decode_fields(&step.kv.key, value)["spec"].take();
-    let only_cancels_deletion = is_edit
+    let only_cancels_deletion = keeps_uid_and_owners
         && live_object.is_terminating
         && decode_spec(&step.kv.value) == decode_spec(&step.live_value);
 
-    if live_object.is_opaque
-        && (!live_object.kind.is_harmless() || live_object.kind.class == RiskClass::Container)
+    if live_object.is_unreadable
+        && (!live_object.kind.is_safe_to_restore_unchecked()
+            || live_object.kind.class == RiskClass::EditOnly)
     {
         Err(UndoAction::SkipUnknown)
-    } else if live_object.is_external() && !only_cancels_deletion {
+    } else if live_object.has_effects_outside_etcd() && !only_cancels_deletion {
         Err(UndoAction::SkipExternal)
-    } else if is_edit {
+    } else if keeps_uid_and_owners {
         Ok(())
-    } else if live_object.kind.class == RiskClass::Container {
+    } else if live_object.kind.class == RiskClass::EditOnly {
         Err(UndoAction::SkipExternal)
-    } else if needed_owners.contains(live_object) {
+    } else if protected_owners.contains(live_object) {
         Err(UndoAction::SkipDependents)
-    } else if can_have_dependents_in(live_object, &needed_owners.opaque_namespaces) {
+    } else if can_have_dependents_in(live_object, &protected_owners.unreadable_namespaces) {
         Err(UndoAction::SkipUnknown)
     } else {
         Ok(())
@@ -225,20 +236,20 @@ fn check_live_object(step: &UndoStep, needed_owners: &NeededOwners<'_>) -> Resul
 /// Checks that the old value may be written, and sets its safeguards.
 fn prepare_old_value(step: &mut UndoStep, live_objects: &LiveObjects) -> Result<(), UndoAction> {
     let Some(old_object) = &step.old_object else { return Ok(()) };
-    if old_object.kind.class == RiskClass::Observed {
+    if old_object.kind.class == RiskClass::ObservedState {
         return Err(UndoAction::SkipControlled);
     }
 
-    if old_object.is_opaque {
-        // A namespace may have been terminating, and would then delete what it contains.
-        let is_in_container =
-            |object: &ObjectMetadata| object.container_keys().any(|key| key == step.kv.key);
-        let has_contents = old_object.kind.class == RiskClass::Container
-            && live_objects
-                .objects
-                .values()
-                .any(|object| is_in_container(object) && !object.kind.is_harmless());
-        return if old_object.kind.is_harmless() && !has_contents {
+    if old_object.is_unreadable {
+        // An unreadable namespace may have been terminating when it was archived. Restoring it
+        // would then delete the live objects in it.
+        let is_in_namespace =
+            |object: &ObjectMetadata| object.namespace_and_crd_keys().any(|key| key == step.kv.key);
+        let has_objects_at_risk = old_object.kind.class == RiskClass::EditOnly
+            && live_objects.objects.values().any(|object| {
+                is_in_namespace(object) && !object.kind.is_safe_to_restore_unchecked()
+            });
+        return if old_object.kind.is_safe_to_restore_unchecked() && !has_objects_at_risk {
             Ok(())
         } else {
             Err(UndoAction::SkipUnknown)
@@ -276,24 +287,25 @@ fn is_unfinished(resource: &str, object: &Value) -> bool {
     }
 }
 
-/// Skips the steps that can delete a claim by stopping a pod. A terminating claim exists only for
-/// as long as a pod uses it.
-fn protect_claims(steps: &mut [UndoStep], live_objects: &LiveObjects) {
-    // Only claims without an owner are written before the workloads.
+/// Skips the steps that can delete a volume claim by stopping a pod. A terminating claim exists
+/// only for as long as a pod uses it.
+fn protect_volume_claims(steps: &mut [UndoStep], live_objects: &LiveObjects) {
+    // A terminating volume claim is safe if the plan cancels its deletion before any pod is
+    // stopped. That holds only for claims without an owner, which are written before the workloads.
     let overwrites = steps.iter().filter(|step| {
         step.action == UndoAction::Overwrite
             && step.old_object.as_ref().is_some_and(|old_object| {
                 old_object.owners.is_empty() && !old_object.is_terminating
             })
     });
-    let rescued_keys: BTreeSet<_> = overwrites.map(|step| &step.kv.key).collect();
+    let keys_restored_first: BTreeSet<_> = overwrites.map(|step| &step.kv.key).collect();
 
     let mut namespaces_at_risk = BTreeSet::new();
     for (key, object) in &live_objects.objects {
-        let may_be_terminating = object.is_terminating || object.is_opaque;
+        let may_be_terminating = object.is_terminating || object.is_unreadable;
         if object.resource == "persistentvolumeclaims"
             && may_be_terminating
-            && !rescued_keys.contains(key)
+            && !keys_restored_first.contains(key)
         {
             namespaces_at_risk.insert(&object.namespace);
         }
@@ -308,7 +320,7 @@ fn protect_claims(steps: &mut [UndoStep], live_objects: &LiveObjects) {
             || step.action == UndoAction::Delete;
         let may_delete_claims_by_scaling = object.resource == "horizontalpodautoscalers"
             && object
-                .container_keys()
+                .namespace_and_crd_keys()
                 .any(|key| live_objects.claim_deleting_namespaces.contains(key));
         if (stops_pods && can_have_dependents_in(object, &namespaces_at_risk))
             || may_delete_claims_by_scaling
@@ -323,16 +335,17 @@ fn protect_claims(steps: &mut [UndoStep], live_objects: &LiveObjects) {
 pub(super) fn skip_orphans(steps: &mut [UndoStep], live_objects: &LiveObjects) {
     let intact_objects = live_objects.objects.values().filter(|object| !object.is_terminating);
     let mut existing_uids: BTreeSet<&str> = intact_objects.map(|object| &*object.uid).collect();
-    let opaque_objects = live_objects.objects.iter().filter(|(_, object)| object.is_opaque);
-    let mut opaque_keys: BTreeSet<Bytes> = opaque_objects.map(|(key, _)| key.clone()).collect();
+    let unreadable_objects = live_objects.objects.iter().filter(|(_, object)| object.is_unreadable);
+    let mut unreadable_keys: BTreeSet<Bytes> =
+        unreadable_objects.map(|(key, _)| key.clone()).collect();
 
     let mut failed_keys = BTreeSet::new();
     for step in steps.iter() {
         if matches!(step.action, UndoAction::Conflict | UndoAction::Refused) {
             failed_keys.insert(step.kv.key.clone());
         }
-        if step.old_object.as_ref().is_some_and(|old_object| old_object.is_opaque) {
-            opaque_keys.insert(step.kv.key.clone());
+        if step.old_object.as_ref().is_some_and(|old_object| old_object.is_unreadable) {
+            unreadable_keys.insert(step.kv.key.clone());
         }
         if let Some(live_object) = &step.live_object
             && (step.action.is_write() || step.action == UndoAction::Conflict)
@@ -349,10 +362,10 @@ pub(super) fn skip_orphans(steps: &mut [UndoStep], live_objects: &LiveObjects) {
             old_object.owners.iter().any(|owner| uids.contains(&*owner.uid))
         };
         if step.action.is_put() && step.write_revision.is_none() {
-            if old_object.container_keys().any(|key| failed_keys.contains(key)) {
+            if old_object.namespace_and_crd_keys().any(|key| failed_keys.contains(key)) {
                 step.action = UndoAction::SkipOrphan;
-            } else if !old_object.kind.is_harmless()
-                && old_object.container_keys().any(|key| opaque_keys.contains(key))
+            } else if !old_object.kind.is_safe_to_restore_unchecked()
+                && old_object.namespace_and_crd_keys().any(|key| unreadable_keys.contains(key))
             {
                 step.action = UndoAction::SkipUnknown;
             } else if !old_object.owners.is_empty() && !has_owner_in(&existing_uids) {

@@ -17,9 +17,9 @@ const NODE_PORTS_KEY: &[u8] = b"/registry/ranges/servicenodeports";
 /// The prefix of a protobuf-encoded Kubernetes object.
 const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 
-/// `runtime.Unknown`, the envelope of an object.
+/// Kubernetes' `runtime.Unknown` message, which wraps every stored protobuf object.
 #[derive(prost::Message)]
-struct Envelope {
+struct RangeAllocationEnvelope {
     #[prost(bytes, tag = "1")]
     kind: Vec<u8>,
     #[prost(message, required, tag = "2")]
@@ -149,7 +149,7 @@ pub(super) async fn reserve_node_ports(
 
 /// Sets the bits for `ports` in a value of [`NODE_PORTS_KEY`]. Returns `None` if it is malformed.
 fn mark_ports_allocated(value: &[u8], ports: &[u64]) -> Option<Vec<u8>> {
-    let mut envelope = Envelope::decode(value.strip_prefix(PROTOBUF_MAGIC)?).ok()?;
+    let mut envelope = RangeAllocationEnvelope::decode(value.strip_prefix(PROTOBUF_MAGIC)?).ok()?;
     let RangeAllocation { range, data: bitmap, .. } = &mut envelope.object;
     let (first_port, last_port) = range.split_once('-')?;
     let first_port = u64::from(first_port.parse::<u16>().ok()?);
@@ -172,14 +172,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mark_ports_allocated_sets_bits_in_big_endian_bitmap() {
+    fn reserved_node_ports_are_set_in_big_endian_bitmap() {
         let encode_allocation = |data: &[u8]| {
             let object = RangeAllocation {
                 metadata: Vec::new(),
                 range: "30000-32767".into(),
                 data: data.into(),
             };
-            [PROTOBUF_MAGIC, &Envelope { kind: b"kind".into(), object }.encode_to_vec()].concat()
+            [
+                PROTOBUF_MAGIC,
+                &RangeAllocationEnvelope { kind: b"kind".into(), object }.encode_to_vec(),
+            ]
+            .concat()
         };
 
         assert_eq!(

@@ -90,7 +90,7 @@ fn build_plan(
         live_objects.insert(kv);
     }
 
-    kubernetes::arrange_steps(&mut steps, &live_objects);
+    kubernetes::order_and_filter_steps(&mut steps, &live_objects);
     (steps, live_objects)
 }
 
@@ -100,7 +100,7 @@ fn planned_action(step: UndoStep, unselected_kvs: &[KeyValue]) -> UndoAction {
 }
 
 #[test]
-fn undo_never_overwrites_or_deletes_live_external_objects() {
+fn undo_never_changes_live_objects_with_effects_outside_etcd() {
     let mut objects = EXTERNAL_OBJECT_PATHS.map(|path| (path, edited_object(path))).to_vec();
     let service = "services/specs/shop/web";
     objects.push((service, json_object(service, json!({"spec": {"type": "LoadBalancer"}}))));

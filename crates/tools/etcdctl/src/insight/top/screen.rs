@@ -24,7 +24,7 @@ pub(super) struct ScreenData {
     pub(super) trend: Vec<u64>,
 }
 
-pub(super) struct Screen {
+pub(super) struct TopScreen {
     pub(super) query: ScreenQuery,
     pub(super) is_paused: bool,
     data: ScreenData,
@@ -54,10 +54,10 @@ fn row_label(row: &[ReportCell]) -> String {
     identifying_cells.map(ReportCell::to_text).collect::<Vec<_>>().join(" ")
 }
 
-impl Screen {
-    pub(super) fn new(query: ScreenQuery, data: ScreenData, has_colors: bool) -> Screen {
+impl TopScreen {
+    pub(super) fn new(query: ScreenQuery, data: ScreenData, has_colors: bool) -> TopScreen {
         let accent_style = if has_colors { Style::new().fg(Color::Cyan) } else { Style::new() };
-        Screen {
+        TopScreen {
             query,
             is_paused: false,
             data,
@@ -290,15 +290,17 @@ fn build_table_widget(
     let mut columns: Vec<(usize, u16)> = table
         .populated_columns()
         .into_iter()
-        .map(|column| (column, table.width(column) as u16 + u16::from(sort_column == Some(column))))
+        .map(|column| {
+            (column, table.column_width(column) as u16 + u16::from(sort_column == Some(column)))
+        })
         .collect();
 
-    let is_narrow =
+    let is_table_too_wide =
         columns.iter().map(|(_, width)| width + COLUMN_GAP).sum::<u16>() > area.width + COLUMN_GAP;
     let mut remaining_width = area.width;
     let last_column = columns.last().map(|(column, _)| *column);
     columns.retain_mut(|(column, width)| {
-        let desired_width = if is_narrow && Some(*column) != last_column {
+        let desired_width = if is_table_too_wide && Some(*column) != last_column {
             (*width).min(area.width * 2 / 5)
         } else {
             *width
@@ -330,7 +332,7 @@ fn build_table_widget(
         .column_spacing(COLUMN_GAP)
 }
 
-/// Returns the cell's text. A long key loses its beginning, which other keys usually share.
+/// Returns the cell's text. A long key is truncated on the left, since keys often share a prefix.
 fn truncate_key_cell(cell: &ReportCell, width: usize) -> String {
     let text = cell.to_text();
     match (cell, text.chars().count().saturating_sub(width)) {
@@ -368,8 +370,8 @@ mod tests {
         }
     }
 
-    fn screen_with_rows(rows: &[(&'static str, f64)]) -> Screen {
-        Screen::new(
+    fn screen_with_rows(rows: &[(&'static str, f64)]) -> TopScreen {
+        TopScreen::new(
             ScreenQuery {
                 view: TopView::Keys,
                 span: mainstay_diagnostics::ReportSpan::ending_now(10, 1),
@@ -400,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn top_screen_enter_opens_selected_key_after_rows_are_reordered() {
+    fn top_screen_keeps_selected_key_when_rows_are_reordered() {
         let mut screen = screen_with_rows(&[("a", 3.0), ("b", 2.0), ("c", 1.0)]);
         screen.handle_key(KeyCode::Down.into());
         screen.update(Ok(screen_data(&[("c", 3.0), ("a", 2.0), ("b", 1.0)])));
