@@ -88,8 +88,11 @@ fn validate_host(host: &str) -> anyhow::Result<()> {
     } else {
         host.rfind(':').map_or("", |index| &host[index..])
     };
-    let digits = port.strip_prefix(':').unwrap_or(port);
-    if digits.len() + 1 < port.len() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+    let is_valid_port = match port.strip_prefix(':') {
+        Some(digits) => digits.bytes().all(|byte| byte.is_ascii_digit()),
+        None => port.is_empty(),
+    };
+    if !is_valid_port {
         bail!("invalid port {} after host", quote(port.as_bytes()));
     }
 
@@ -132,6 +135,7 @@ mod tests {
             ),
             (":1", "parse \":1\": missing protocol scheme"),
             ("http://a:x", "parse \"http://a:x\": invalid port \":x\" after host"),
+            ("http://[::1]80", "parse \"http://[::1]80\": invalid port \"80\" after host"),
             ("http://[::1", "parse \"http://[::1\": missing ']' in host"),
             ("http://a b:1", "parse \"http://a b:1\": invalid character \" \" in host name"),
             (
