@@ -75,6 +75,10 @@ fn unescape(input: &mut &[u8], output: &mut Vec<u8>) -> Option<()> {
     let mut read_number = |digit_count: usize| {
         let (text, tail) = input.split_at_checked(digit_count)?;
         *input = tail;
+        // `from_str_radix` accepts a leading plus sign, but Go allows only digits.
+        if text.starts_with(b"+") {
+            return None;
+        }
         u32::from_str_radix(std::str::from_utf8(text).ok()?, radix).ok()
     };
 
@@ -144,6 +148,13 @@ mod tests {
         assert_eq!(unquote(br#""\08""#), None);
         assert_eq!(unquote(b"\"open"), None);
         assert_eq!(unquote(br#""\q""#), None);
+    }
+
+    #[test]
+    fn unquote_rejects_plus_sign_in_hex_escapes() {
+        for literal in [r#""\x+1""#, r#""\u+041""#, r#""\U+0000041""#] {
+            assert_eq!(unquote(literal.as_bytes()), None, "{literal}");
+        }
     }
 
     #[test]
