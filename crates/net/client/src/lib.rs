@@ -15,6 +15,7 @@ mod login;
 mod tls_stream;
 
 /// Service stubs generated from the `.proto` files.
+#[expect(clippy::missing_errors_doc, reason = "generated code")]
 pub mod stubs {
     /// The KV, Watch, Lease, Cluster, Maintenance and Auth services.
     pub mod etcdserverpb {
