@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 /// Minimum duration for an operation to count as a delay.
@@ -65,9 +66,53 @@ impl DelayHistory {
     }
 }
 
+/// Measures how long the whole process did not run, for example in a frozen virtual machine.
+///
+/// The watchdog announces each of its wake-ups in advance. It waits for neither the disk nor other
+/// threads, so it is late only if the process did not run. The part of a pause before the announced
+/// wake-up goes unnoticed.
+#[derive(Debug, Default)]
+pub(crate) struct ProcessPauses(ArcSwap<PauseState>);
+
+#[derive(Debug, Default)]
+struct PauseState {
+    /// The sum of the delays of all previous wake-ups.
+    past_pauses: Duration,
+    /// When the next wake-up is due, or `None` if the watchdog has not started.
+    next_wakeup: Option<Duration>,
+}
+
+impl ProcessPauses {
+    /// Records a wake-up at `now`, and announces the next one after `interval`.
+    pub(crate) fn record_wakeup(&self, now: Duration, interval: Duration) {
+        let state = PauseState { past_pauses: self.total(now), next_wakeup: Some(now + interval) };
+        self.0.store(state.into());
+    }
+
+    /// Returns the total length of all pauses until `now`. An overdue wake-up counts too, because
+    /// the caller may resume before the watchdog does.
+    pub(crate) fn total(&self, now: Duration) -> Duration {
+        let state = self.0.load();
+        let current_pause = now.saturating_sub(state.next_wakeup.unwrap_or(now));
+        state.past_pauses + current_pause
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn process_pause_is_counted_once_whichever_thread_resumes_first() {
+        let secs = Duration::from_secs;
+        let pauses = ProcessPauses::default();
+        pauses.record_wakeup(secs(10), secs(1));
+        assert_eq!(pauses.total(secs(11)), Duration::ZERO);
+
+        assert_eq!(pauses.total(secs(14)), secs(3));
+        pauses.record_wakeup(secs(14), secs(1));
+        assert_eq!(pauses.total(secs(15)), secs(3));
+    }
 
     #[test]
     fn total_delay_counts_only_overlap_with_slow_operations() {

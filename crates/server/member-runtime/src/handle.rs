@@ -440,6 +440,12 @@ impl MemberHandle {
         }
     }
 
+    /// Returns the total time since startup during which the whole process did not run. Each pause
+    /// is underestimated by up to one second. The result is meaningless after the shutdown.
+    pub fn total_paused_time(&self) -> Duration {
+        self.stats().process_pauses.total(self.shared.clock.now())
+    }
+
     /// Runs `work` on the read pool, so that disk reads and long scans do not block other clients.
     ///
     /// # Errors

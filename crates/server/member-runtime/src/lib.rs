@@ -272,7 +272,12 @@ fn start_watchdog(
 
     spawn("watchdog", move || {
         let mut watchdog = Watchdog::default();
-        while shutdown.recv_timeout(SAMPLE_INTERVAL) == Err(RecvError::Timeout) {
+        loop {
+            shared.stats.process_pauses.record_wakeup(shared.clock.now(), SAMPLE_INTERVAL);
+            if shutdown.recv_timeout(SAMPLE_INTERVAL) != Err(RecvError::Timeout) {
+                return;
+            }
+
             let mut threads = shared.watched_threads.activities();
             // Ignore the background thread during startup, when it may wait for peers' hashes.
             let background_name = PartName::Background.thread_name();

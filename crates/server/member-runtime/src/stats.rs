@@ -173,6 +173,8 @@ mainstay_metrics::declare! {
         pub round_interval_micros: Gauge,
         /// The watchdog's latest result, for `mainstay_stuck_threads` and the health endpoints.
         pub stuck: ArcSwap<StuckThreads>,
+        /// Pauses of the whole process, as measured by the watchdog.
+        pub(crate) process_pauses: crate::delays::ProcessPauses,
         /// Delays caused by slow WAL writes.
         pub log_delays: crate::delays::DelayHistory,
         /// Delays caused by entries that were slow to apply.

@@ -11,6 +11,8 @@ use crate::{InspectedCluster, InspectedMember};
 const ELECTION_CAUSE_WINDOW_MILLIS: i64 = 15_000;
 /// A member that is delayed this long within one second counts as stalled.
 const STALL_THRESHOLD_MICROS: u64 = 500_000;
+/// The maximum amount by which a member underestimates a pause of its process.
+const PAUSE_ERROR_MICROS: u64 = 1_000_000;
 
 /// An event prepared for display, with member IDs replaced by names.
 #[derive(Clone, Debug)]
@@ -23,6 +25,8 @@ pub struct ReportedEvent {
     member_id: u64,
     /// The ID of the member that the event is about, or 0.
     subject: u64,
+    /// The length of a stall, or 0 for other events.
+    stall_micros: u64,
     /// Whether this is an election caused by a startup, a shutdown or a leadership transfer.
     pub is_planned: bool,
     /// The category of the event, such as an election or a membership change.
@@ -54,6 +58,7 @@ pub fn collect_events(cluster: &InspectedCluster) -> Vec<ReportedEvent> {
                 member: member.name.clone(),
                 member_id: member.id,
                 subject: event.subject,
+                stall_micros: 0,
                 is_planned: false,
                 kind: EventKind::from_name(&event.kind),
                 text: replace_ids_with_names(&event.text) + &repeat_suffix,
@@ -102,12 +107,16 @@ fn collect_stall_events(member: &InspectedMember) -> Vec<ReportedEvent> {
         delay.micros >= STALL_THRESHOLD_MICROS && delay.kind() != Delay::CpuWait
     };
     let mut delays: Vec<&pb::Delay> = member.activity.delays.iter().filter(is_stall).collect();
+    let pauses: Vec<&pb::Delay> =
+        delays.iter().copied().filter(|delay| delay.kind() == Delay::Paused).collect();
+    delays.retain(|delay| !pauses.iter().any(|pause| is_explained_by_pause(delay, pause)));
     delays.sort_by_key(|delay| delay.kind);
 
     let merge_delays = |consecutive_delays: &[&pb::Delay]| {
+        let stall_micros = consecutive_delays.iter().map(|delay| delay.micros).sum();
         let text = format!(
             "{} lost to {}",
-            format_micros(consecutive_delays.iter().map(|delay| delay.micros).sum()),
+            format_micros(stall_micros),
             describe_delay(consecutive_delays[0].kind(), member)
         );
         ReportedEvent {
@@ -115,6 +124,7 @@ fn collect_stall_events(member: &InspectedMember) -> Vec<ReportedEvent> {
             member: member.name.clone(),
             member_id: member.id,
             subject: 0,
+            stall_micros,
             is_planned: false,
             kind: EventKind::Delay,
             text,
@@ -126,6 +136,14 @@ fn collect_stall_events(member: &InspectedMember) -> Vec<ReportedEvent> {
         .chunk_by(|a, b| a.kind == b.kind && b.start.saturating_sub(a.end) < 1000)
         .map(merge_delays)
         .collect()
+}
+
+/// Returns whether a WAL write or an applied entry only looks slow because `pause` interrupted it.
+fn is_explained_by_pause(delay: &pb::Delay, pause: &pb::Delay) -> bool {
+    let unexplained_micros = delay.micros.saturating_sub(pause.micros);
+    matches!(delay.kind(), Delay::Disk | Delay::Apply)
+        && delay.start == pause.start
+        && unexplained_micros < PAUSE_ERROR_MICROS + STALL_THRESHOLD_MICROS
 }
 
 /// The cause of an election, with its description.
@@ -151,8 +169,11 @@ fn find_election_cause(events: &[ReportedEvent], index: usize) -> ElectionCause 
     let find_on_old_leader =
         |kind| events_in_window(kind).find(|event| could_be_old_leader(event.member_id));
 
-    if let Some(delay) = find_on_old_leader(EventKind::Delay) {
-        return ElectionCause::Unplanned(format!("after {}", delay.text));
+    let longest_stall = events_in_window(EventKind::Delay)
+        .filter(|event| could_be_old_leader(event.member_id))
+        .max_by_key(|event| event.stall_micros);
+    if let Some(stall) = longest_stall {
+        return ElectionCause::Unplanned(format!("after {}", stall.text));
     }
     if let Some(shutdown) = find_on_old_leader(EventKind::Stop) {
         return ElectionCause::Planned(format!("when {} was stopped", shutdown.member));
@@ -221,6 +242,58 @@ pub fn report(cluster: &InspectedCluster) -> DiagnosticReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns a delay that was recorded in a period of three seconds.
+    fn build_delay(kind: Delay, start_ms: i64, length_ms: u64) -> pb::Delay {
+        pb::Delay {
+            kind: kind.into(),
+            start: start_ms,
+            end: start_ms + 3000,
+            micros: length_ms * 1000,
+        }
+    }
+
+    /// Asserts that an election at second 20 is attributed to `expected_cause`.
+    fn assert_election_cause(delays: &[pb::Delay], expected_cause: &str) {
+        let mut member =
+            InspectedMember { id: 0xa1, name: "m1".to_owned(), ..InspectedMember::default() };
+        member.activity.delays = delays.to_vec();
+        member.activity.events = vec![pb::Event {
+            time: 20_000,
+            kind: EventKind::Election.name().to_owned(),
+            ..pb::Event::default()
+        }];
+
+        let events = collect_events(&InspectedCluster {
+            members: vec![member],
+            ..InspectedCluster::default()
+        });
+
+        let election = events.last().expect("the election is the last event");
+        assert!(election.detail.ends_with(expected_cause), "{election:?}");
+    }
+
+    #[test]
+    fn pause_during_wal_write_is_not_blamed_on_disk() {
+        let slow_write = build_delay(Delay::Disk, 18_000, 2100);
+        assert_election_cause(
+            &[slow_write, build_delay(Delay::Paused, 18_000, 1100)],
+            "a pause of m1",
+        );
+
+        // A pause of at most 1.5 s does not explain this write.
+        assert_election_cause(
+            &[slow_write, build_delay(Delay::Paused, 18_000, 500)],
+            "the disk of m1",
+        );
+    }
+
+    #[test]
+    fn election_is_attributed_to_longest_stall() {
+        let delays =
+            [build_delay(Delay::Disk, 10_000, 600), build_delay(Delay::Paused, 18_000, 2000)];
+        assert_election_cause(&delays, "a pause of m1");
+    }
 
     #[test]
     fn election_winner_and_cause_do_not_depend_on_event_text() {

@@ -90,6 +90,7 @@ struct PeriodSampler {
     handle: MemberHandle,
     path: PathBuf,
     period_start: Instant,
+    total_paused_time: Duration,
     process_times: ProcessTimes,
     run_queue_waits: RunQueueWaits,
     fsync_counts: Vec<u64>,
@@ -102,6 +103,7 @@ impl PeriodSampler {
     fn new(insight: Arc<InsightCollector>, handle: MemberHandle) -> PeriodSampler {
         let path = history_path(&handle);
         let period_start = Instant::now();
+        let total_paused_time = handle.total_paused_time();
         let process_times = ProcessTimes::read();
         let fsync_counts = handle.stats().wal_fsync.counts();
         PeriodSampler {
@@ -109,6 +111,7 @@ impl PeriodSampler {
             handle,
             path,
             period_start,
+            total_paused_time,
             process_times,
             run_queue_waits: RunQueueWaits::default(),
             fsync_counts,
@@ -120,13 +123,11 @@ impl PeriodSampler {
     fn run(mut self, stop_rx: &Receiver<()>) {
         let mut saved_at = None::<Instant>;
         loop {
-            let sleep_start = Instant::now();
             let is_stopping = stop_rx.recv_timeout(PERIOD) != Err(RecvTimeoutError::Timeout);
 
             self.insight.settings.expire(unix_now_ms());
             self.record_leader_change();
-            let wakeup_delay = sleep_start.elapsed().saturating_sub(PERIOD);
-            let (period, delays) = self.measure_period(wakeup_delay);
+            let (period, delays) = self.measure_period();
 
             // If a report has the history locked, the requests count toward the next period.
             let mut encoded_history = None;
@@ -167,10 +168,13 @@ impl PeriodSampler {
         }
     }
 
-    /// Returns the member's state and the delays since the previous call. `wakeup_delay` is how
-    /// much longer than requested this thread slept.
-    fn measure_period(&mut self, wakeup_delay: Duration) -> (pb::Period, Vec<pb::Delay>) {
+    /// Returns the member's state and the delays since the previous call.
+    fn measure_period(&mut self) -> (pb::Period, Vec<pb::Delay>) {
         let period_length = std::mem::replace(&mut self.period_start, Instant::now()).elapsed();
+        // This thread cannot measure pauses itself, because it also waits for the disk.
+        let paused_time = self.handle.total_paused_time().saturating_sub(self.total_paused_time);
+        self.total_paused_time += paused_time;
+
         let previous_times = std::mem::replace(&mut self.process_times, ProcessTimes::read());
         let cpu_time = self.process_times.cpu.saturating_sub(previous_times.cpu);
         let throttled_time = self.process_times.throttled.saturating_sub(previous_times.throttled);
@@ -191,7 +195,7 @@ impl PeriodSampler {
             (Kind::Apply, recent_delays.apply),
             (Kind::Throttled, throttled_time),
             (Kind::CpuWait, cpu_wait),
-            (Kind::Paused, wakeup_delay),
+            (Kind::Paused, paused_time),
         ];
         let to_proto = |(kind, duration): (Kind, Duration)| pb::Delay {
             kind: kind.into(),
