@@ -29,10 +29,10 @@ impl LoadBalancer {
     pub(crate) fn start(address: SocketAddr, servers: &[SocketAddr]) -> io::Result<LoadBalancer> {
         let listener = TcpListener::bind(address)?;
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let new_server = |address: &SocketAddr| {
+        let new_backend = |address: &SocketAddr| {
             Arc::new(BackendServer { address: *address, is_ready: AtomicBool::new(false) })
         };
-        let servers: Vec<Arc<BackendServer>> = servers.iter().map(new_server).collect();
+        let servers: Vec<Arc<BackendServer>> = servers.iter().map(new_backend).collect();
 
         for server in &servers {
             let server = Arc::clone(server);

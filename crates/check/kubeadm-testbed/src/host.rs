@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::images::{ContainerImages, REPOSITORY};
+use crate::outages::{OutageLog, RestartObserver};
 use crate::realkube::{Realkube, expect_success};
-use crate::restarts::{OutageLog, RestartObserver};
 
 /// A control plane host that `realkube` runs in its own namespaces.
 pub struct KubeadmHost {
@@ -30,13 +30,13 @@ impl KubeadmHost {
     }
 
     /// Boots the host. A new host receives the images, the Mainstay tools and the `deploy` scripts.
-    pub(crate) fn power_on(&mut self, images: &ContainerImages, restarts: &OutageLog) {
-        let is_new = !self.path("/").exists();
-        let image_files = images.files.iter().filter(|_| is_new).map(String::as_str);
+    pub(crate) fn power_on(&mut self, images: &ContainerImages, outage_log: &OutageLog) {
+        let is_first_boot = !self.path("/").exists();
+        let image_files = images.files.iter().filter(|_| is_first_boot).map(String::as_str);
         let args: Vec<&str> = ["boot", &self.number].into_iter().chain(image_files).collect();
         self.realkube.run(&args);
 
-        if is_new {
+        if is_first_boot {
             let deploy_dir = Path::new(REPOSITORY).join("deploy");
             let scripts = fs::read_dir(deploy_dir)
                 .expect("the deploy directory exists")
@@ -52,7 +52,7 @@ impl KubeadmHost {
         }
 
         let init_proc_dir = self.realkube.init_proc_dir(&format!("host-{}", self.number));
-        self.observer = Some(RestartObserver::start(&self.name, init_proc_dir, restarts));
+        self.observer = Some(RestartObserver::start(&self.name, init_proc_dir, outage_log));
     }
 
     /// Kills all processes on the host, as a power failure would. The files are preserved.
@@ -82,16 +82,16 @@ impl KubeadmHost {
         fs::read_to_string(self.path(path)).unwrap_or_default()
     }
 
-    /// Returns all output of a container that the kubelet has retained.
-    pub fn log(&self, container: &str) -> String {
-        let mut files = self.files("/var/log/pods");
+    /// Returns a container's log, as far as the kubelet has retained it.
+    pub fn container_log(&self, container: &str) -> String {
+        let mut files = self.read_files_under("/var/log/pods");
         files.retain(|path, _| {
             path.parent().is_some_and(|directory| directory.ends_with(container))
         });
         files.values().map(|bytes| String::from_utf8_lossy(bytes)).collect()
     }
 
-    /// Builds a process that runs a shell command as root on the host.
+    /// Returns a `Command` that runs a shell command line as root on the host.
     pub fn shell(&self, command: &str) -> Command {
         self.realkube.command(&["on", &self.number, "bash", "-c", command])
     }
@@ -121,7 +121,7 @@ impl KubeadmHost {
     }
 
     /// Reads all files under a directory recursively, and returns their contents by path.
-    pub fn files(&self, directory: &str) -> BTreeMap<PathBuf, Vec<u8>> {
+    pub fn read_files_under(&self, directory: &str) -> BTreeMap<PathBuf, Vec<u8>> {
         let mut files = BTreeMap::new();
         let mut pending_dirs = vec![self.path(directory)];
         while let Some(directory) = pending_dirs.pop() {

@@ -69,25 +69,29 @@ impl ControlPlaneConnection {
     /// Creates a connection to `address` that authenticates as the first user of a kubeconfig.
     ///
     /// # Errors
-    /// Fails if `text` is not a kubeconfig with a valid CA, client certificate and client key.
-    pub fn from_kubeconfig(text: &str, address: SocketAddr) -> io::Result<ControlPlaneConnection> {
-        let kubeconfig: Value = serde_saphyr::from_str(text).map_err(io::Error::other)?;
-        let string_at = |path: &str| {
+    /// Fails if `kubeconfig_yaml` is malformed or lacks a valid CA, client certificate and key.
+    pub fn from_kubeconfig(
+        kubeconfig_yaml: &str,
+        address: SocketAddr,
+    ) -> io::Result<ControlPlaneConnection> {
+        let kubeconfig: Value =
+            serde_saphyr::from_str(kubeconfig_yaml).map_err(io::Error::other)?;
+        let read_string_field = |path: &str| {
             kubeconfig
                 .pointer(path)
                 .and_then(Value::as_str)
                 .ok_or_else(|| io::Error::other(format!("the kubeconfig has no {path}")))
         };
         // A certificate or key is either embedded in the kubeconfig or stored in a separate file.
-        let read_pem = |path: &str| match string_at(&format!("{path}-data")) {
+        let read_pem = |path: &str| match read_string_field(&format!("{path}-data")) {
             Ok(data) => decode_base64(data),
-            Err(_) => std::fs::read(string_at(path)?),
+            Err(_) => std::fs::read(read_string_field(path)?),
         };
 
-        let mut roots = RootCertStore::empty();
+        let mut root_store = RootCertStore::empty();
         let ca_pem = read_pem("/clusters/0/cluster/certificate-authority")?;
         let ca_certificate = CertificateDer::from_pem_slice(&ca_pem).map_err(io::Error::other)?;
-        roots.add(ca_certificate).map_err(io::Error::other)?;
+        root_store.add(ca_certificate).map_err(io::Error::other)?;
 
         let chain_pem = read_pem("/users/0/user/client-certificate")?;
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain_pem).collect();
@@ -95,7 +99,7 @@ impl ControlPlaneConnection {
         let tls = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
-            .with_root_certificates(roots)
+            .with_root_certificates(root_store)
             .with_client_auth_cert(chain.map_err(io::Error::other)?, key.map_err(io::Error::other)?)
             .map_err(io::Error::other)?;
 
@@ -163,7 +167,7 @@ pub fn decode_base64(text: &str) -> io::Result<Vec<u8>> {
         let digit = ALPHABET
             .iter()
             .position(|symbol| *symbol == byte)
-            .ok_or_else(|| io::Error::other("the text is no base64"))?;
+            .ok_or_else(|| io::Error::other("the text is not valid base64"))?;
         bits = bits << 6 | u32::try_from(digit).expect("a base64 digit is below 64");
         bit_count += 6;
         if bit_count >= 8 {

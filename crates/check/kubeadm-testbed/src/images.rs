@@ -38,7 +38,7 @@ impl ContainerImages {
         let image_dir = realkube.directory.join("images");
         let mut xtask = Command::new(build_dir.join("xtask"));
         xtask.current_dir(REPOSITORY).args(["image", "--root=/", "--profile=dev"]);
-        run_checked(xtask.arg("--to").arg(&image_dir));
+        run_successfully(xtask.arg("--to").arg(&image_dir));
 
         let manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
         let mainstay_image = manifest
@@ -64,17 +64,17 @@ impl ContainerImages {
     }
 }
 
-/// Writes an image containing the binary `etcd` to `file`, and returns the image name.
-fn build_upstream_image(realkube: &Realkube, etcd: &Path, file: &Path) -> String {
-    let output = run_checked(Command::new(etcd).arg("--version"));
+/// Writes an image containing the binary `etcd_binary` to `image_file`, and returns the image name.
+fn build_upstream_image(realkube: &Realkube, etcd_binary: &Path, image_file: &Path) -> String {
+    let output = run_successfully(Command::new(etcd_binary).arg("--version"));
     let version = output.lines().find_map(|line| line.strip_prefix("etcd Version: "));
-    let name = format!("localhost/go/etcd:{}-0", version.expect("etcd prints its version"));
-    run_checked(realkube.command(&["image", &name]).arg(file).arg(etcd));
-    name
+    let image_name = format!("localhost/go/etcd:{}-0", version.expect("etcd prints its version"));
+    run_successfully(realkube.command(&["image", &image_name]).arg(image_file).arg(etcd_binary));
+    image_name
 }
 
 #[track_caller]
-fn run_checked(command: &mut Command) -> String {
+fn run_successfully(command: &mut Command) -> String {
     let output = command.output().expect("the command can be spawned");
     expect_success(&format!("{command:?}"), &output)
 }

@@ -1,4 +1,4 @@
-//! Runs the script `realkube` for one cluster.
+//! Runs `realkube`, the script that creates kubeadm hosts in Linux namespaces, for one cluster.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
@@ -18,7 +18,7 @@ const DIRECTORY_PREFIX: &str = "mainstay-bed-";
 pub(crate) struct Realkube {
     /// Directory of the binaries and images that `realkube install` has unpacked.
     pub(crate) tools: PathBuf,
-    /// The test's working directory. Its `state_dir` subdirectory holds the hosts' files.
+    /// The test's working directory. Its `state` subdirectory holds the hosts' files.
     pub(crate) directory: PathBuf,
 }
 
@@ -62,7 +62,8 @@ impl Realkube {
         );
     }
 
-    /// Returns the `/proc` directory of the init process of `switch` or `host-N`.
+    /// Returns the `/proc` directory of the init process of `name`, which is either `host-N` or
+    /// `switch` (the virtual network switch).
     pub(crate) fn init_proc_dir(&self, name: &str) -> PathBuf {
         let pid = fs::read_to_string(self.state_dir().join(format!("{name}.pid")))
             .expect("the PID file exists");
@@ -79,7 +80,7 @@ impl Realkube {
 
 /// Moves the calling thread into the network namespace of a process. Threads and child processes
 /// that it spawns afterwards inherit the namespace.
-pub(crate) fn enter_network(proc_dir: &Path) {
+pub(crate) fn enter_network_namespace(proc_dir: &Path) {
     let namespace = File::open(proc_dir.join("ns/net")).expect("the process runs");
     move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
         .expect("the test runs as root");

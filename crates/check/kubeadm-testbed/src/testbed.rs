@@ -11,8 +11,8 @@ use crate::balancer::LoadBalancer;
 use crate::host::KubeadmHost;
 use crate::https::ControlPlaneConnection;
 use crate::images::{ContainerImages, InitialEtcd};
-use crate::realkube::{Realkube, SCRIPT, enter_network};
-use crate::restarts::{ComponentOutage, OutageLog};
+use crate::outages::{ComponentOutage, OutageLog};
+use crate::realkube::{Realkube, SCRIPT, enter_network_namespace};
 use crate::wait::eventually;
 
 /// Environment variable that names the directory of binaries unpacked by `.ci/kubernetes`.
@@ -56,15 +56,15 @@ impl Testbed {
             testbed.power_on(host_index);
         }
 
-        enter_network(&testbed.realkube.init_proc_dir("switch"));
+        enter_network_namespace(&testbed.realkube.init_proc_dir("switch"));
         let servers: Vec<_> =
             testbed.hosts.iter().map(|host| api_socket_address(host.address())).collect();
         let balancer = LoadBalancer::start(api_socket_address(BALANCER_IP), &servers);
         testbed.balancer = Some(balancer.expect("the API port is free in a new network namespace"));
 
-        testbed.init(&testbed.images.initial_image);
+        testbed.kubeadm_init(&testbed.images.initial_image);
         for host_index in 1..host_count {
-            testbed.join(host_index);
+            testbed.kubeadm_join(host_index);
         }
         testbed.run_as_admin("kubectl wait --for=condition=Ready node --all");
         Some(testbed)
@@ -74,7 +74,7 @@ impl Testbed {
     ///
     /// # Panics
     /// Panics if kubeadm fails.
-    pub fn init(&self, image: &str) {
+    pub fn kubeadm_init(&self, image: &str) {
         self.realkube.run(&["init", image]);
         let host_config = self.hosts[0].read("/etc/kubernetes/admin.conf");
         let admin_config = host_config.replace("//control-plane:", &format!("//{BALANCER_IP}:"));
@@ -82,11 +82,11 @@ impl Testbed {
     }
 
     /// Runs `kubeadm join` on a host.
-    pub fn join(&self, host_index: usize) {
+    pub fn kubeadm_join(&self, host_index: usize) {
         self.realkube.run(&["join", &self.hosts[host_index].number]);
     }
 
-    /// Lets the first host run ordinary pods, with DNS, Services and volumes.
+    /// Sets up DNS, Services and volumes, so that the first host can run ordinary pods.
     pub fn start_services(&self) {
         self.realkube.run(&["services"]);
     }
@@ -151,7 +151,7 @@ impl Testbed {
         self.restarts.lock().expect("no observer panics").clone()
     }
 
-    /// Runs a shell command once in the administrator's terminal, outside the hosts.
+    /// Runs a shell command once, outside the hosts and with the administrator's kubeconfig.
     pub fn try_run_as_admin(&self, command: &str) -> Output {
         let path = std::env::var("PATH").unwrap_or_default();
         Command::new("bash")
@@ -165,13 +165,14 @@ impl Testbed {
             .expect("bash is installed")
     }
 
-    /// Retries a shell command in the administrator's terminal until it succeeds, and returns its
-    /// stdout. Retries are needed because the load balancer may pick a restarting API server.
+    /// Retries [`Testbed::try_run_as_admin`] until the command succeeds, and returns its stdout.
+    /// Retries are needed because the load balancer may pick a restarting API server.
     ///
     /// # Panics
     /// Panics if the command does not succeed before [`eventually`] times out.
     pub fn run_as_admin(&self, command: &str) -> String {
-        let output = eventually(command, || self.try_run_as_admin(command), has_taken_effect);
+        let output =
+            eventually(command, || self.try_run_as_admin(command), succeeded_or_already_exists);
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -208,7 +209,7 @@ impl Drop for Testbed {
         if std::thread::panicking() {
             for host in &self.hosts {
                 let containers = ["etcd-operator", "kube-apiserver", "etcd"];
-                let logs = containers.map(|name| (name, host.log(name))).into_iter();
+                let logs = containers.map(|name| (name, host.container_log(name))).into_iter();
                 for (name, text) in logs.chain([("kubelet", host.read("/var/log/kubelet.log"))]) {
                     let lines: Vec<&str> = text.lines().collect();
                     let log_tail = lines[lines.len().saturating_sub(30)..].join("\n");
@@ -244,7 +245,8 @@ fn api_socket_address(address: &str) -> SocketAddr {
     SocketAddr::new(address.parse().expect("the IP address is valid"), API_PORT)
 }
 
-/// Returns whether a command has taken effect, possibly in an attempt whose response was lost.
-fn has_taken_effect(output: &Output) -> bool {
+/// Treats "already exists" as success, because an earlier attempt may have created the object
+/// although its response was lost.
+fn succeeded_or_already_exists(output: &Output) -> bool {
     output.status.success() || String::from_utf8_lossy(&output.stderr).contains("already exists")
 }

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Timeout of every wait. It only guards against hangs, and a key rotation can take minutes.
+/// Timeout of every wait. It is generous because a key rotation can take minutes.
 const TIMEOUT: Duration = Duration::from_secs(900);
 /// Initial delay between polls. The delay grows as the wait goes on.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ pub fn eventually<T: Debug>(
         }
         assert!(
             start.elapsed() < TIMEOUT,
-            "not within {TIMEOUT:?}: {description}; last: {value:?}"
+            "timed out after {TIMEOUT:?} waiting for {description}; last value: {value:?}"
         );
         thread::sleep((start.elapsed() / 10).clamp(MIN_POLL_INTERVAL, MIN_POLL_INTERVAL * 4));
     }

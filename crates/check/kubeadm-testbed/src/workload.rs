@@ -20,7 +20,7 @@ use crate::{Testbed, eventually};
 const REQUEST_INTERVAL: Duration = Duration::from_millis(800);
 /// Delay before retrying a request to an unavailable server.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of Secrets that the writer creates. Afterwards only the counter changes.
+/// Number of Secrets that the writer creates. Afterwards it only updates the `counter` Secret.
 const SECRET_COUNT: u64 = 20;
 /// Path of the Secrets in the API.
 const SECRETS_PATH: &str = "/api/v1/namespaces/default/secrets";
@@ -52,7 +52,7 @@ struct WorkloadState {
     is_stopping: AtomicBool,
     /// Acknowledged Secrets with their values.
     secrets: Mutex<BTreeMap<String, String>>,
-    /// Last acknowledged value of the counter.
+    /// Last acknowledged value of the Secret named `counter`.
     counter: AtomicU64,
     writes: AtomicU64,
     reads: AtomicU64,
@@ -68,16 +68,16 @@ impl SecretWorkload {
         let mut threads = Vec::new();
 
         let mut api = testbed.connect_to_balancer();
-        let writer = Arc::clone(&shared);
-        threads.push(thread::spawn(move || writer.run_writer(&mut api)));
+        let writer_state = Arc::clone(&shared);
+        threads.push(thread::spawn(move || writer_state.run_writer(&mut api)));
 
         let servers = (0..testbed.hosts.len())
             .map(|index| (format!("node-{}", index + 1), testbed.connect_to_host(index)));
         for (name, mut api) in
             servers.chain([("the load balancer".to_owned(), testbed.connect_to_balancer())])
         {
-            let reader = Arc::clone(&shared);
-            threads.push(thread::spawn(move || reader.run_reader(&name, &mut api)));
+            let reader_state = Arc::clone(&shared);
+            threads.push(thread::spawn(move || reader_state.run_reader(&name, &mut api)));
         }
 
         SecretWorkload { shared, threads }
@@ -109,7 +109,7 @@ impl SecretWorkload {
     }
 
     /// Returns the number of writes acknowledged so far.
-    pub fn writes(&self) -> u64 {
+    pub fn write_count(&self) -> u64 {
         self.shared.writes.load(Ordering::Relaxed)
     }
 
@@ -255,15 +255,17 @@ impl WorkloadState {
         server: &str,
         api: &mut ControlPlaneConnection,
         name: &str,
-        expected: &str,
+        expected_value: &str,
     ) -> bool {
-        let min_counter = self.counter.load(Ordering::Relaxed);
+        let acknowledged_counter = self.counter.load(Ordering::Relaxed);
         let Ok(response) = api.get(&format!("{SECRETS_PATH}/{name}")) else { return false };
-        let actual = secret_value(&response.json());
+        let actual_value = secret_value(&response.json());
         let body = String::from_utf8_lossy(&response.body);
         match response.status {
-            200 if actual.as_deref() == Some(expected) => {}
-            200 | 404 => self.record_violation(format!("{server}: {name} is {actual:?}: {body}")),
+            200 if actual_value.as_deref() == Some(expected_value) => {}
+            200 | 404 => {
+                self.record_violation(format!("{server}: {name} is {actual_value:?}: {body}"))
+            }
             _ if DECRYPTION_ERROR_KEYWORDS.iter().any(|word| body.contains(word)) => {
                 self.record_violation(format!("{server}: {name}: {body}"));
             }
@@ -274,9 +276,9 @@ impl WorkloadState {
 
         let Ok(response) = api.get(&format!("{SECRETS_PATH}/counter")) else { return false };
         let counter = secret_value(&response.json()).and_then(|value| value.parse::<u64>().ok());
-        if response.status == 200 && counter.is_none_or(|counter| counter < min_counter) {
+        if response.status == 200 && counter.is_none_or(|counter| counter < acknowledged_counter) {
             self.record_violation(format!(
-                "{server}: the counter is {counter:?} after {min_counter}"
+                "{server}: the counter is {counter:?} after {acknowledged_counter}"
             ));
         }
         true

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use mainstay_kubeadm_testbed::eventually;
 
-use crate::fixture::{OperatorFixture, print_progress};
+use crate::fixture::{NOT_DEGRADED, OperatorFixture, print_progress};
 
-/// A local directory, so each host has its own archive.
+/// The archive's URL. It is a local directory, so each host has its own archive.
 const ARCHIVE_URL: &str = "file:///var/lib/etcd-archive";
 /// Prefix of the commands for a host's archive, with timeouts long enough for a busy machine.
 const ARCHIVE_COMMAND: &str =
@@ -51,7 +51,7 @@ spec:
 "#;
 const CART_MANIFEST: &str =
     "{apiVersion: example.org/v1, kind: Cart, metadata: {name: one, namespace: shop}}";
-/// A StatefulSet owned by a Cart, which gives its pod a chain of two owners.
+/// A StatefulSet owned by the `Cart` custom resource, so that its pod has two levels of owners.
 const STATEFUL_SET_MANIFEST: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet
@@ -80,7 +80,7 @@ const LIST_PATHS: [&str; 10] = [
 ];
 
 pub(crate) fn enable_archive(fixture: &mut OperatorFixture) {
-    fixture.patch("etcd", &format!(r#"{{"archive": {{"url": "{ARCHIVE_URL}"}}}}"#));
+    fixture.patch_spec("etcd", &format!(r#"{{"archive": {{"url": "{ARCHIVE_URL}"}}}}"#));
     eventually(
         "the operator to observe the request",
         || fixture.status("etcd")["observedRequest"].to_string(),
@@ -91,11 +91,11 @@ pub(crate) fn enable_archive(fixture: &mut OperatorFixture) {
     for host in &fixture.testbed.hosts {
         eventually(
             "the archive to be verified",
-            || host.log("etcd-operator"),
+            || host.container_log("etcd-operator"),
             |log| log.contains("archive is verified"),
         );
     }
-    fixture.wait_for_condition("etcd", "ArchiveDegraded", ("AsExpected", ""));
+    fixture.wait_for_condition("etcd", "ArchiveDegraded", NOT_DEGRADED);
 
     // The manifest that kubeadm would write during an upgrade must keep the archive flag.
     let command = "kubectl -n kube-system get configmap kubeadm-config -o jsonpath='{.data.ClusterConfiguration}' \
@@ -110,8 +110,8 @@ pub(crate) fn enable_archive(fixture: &mut OperatorFixture) {
 
 /// Runs the commands from `docs/kubeadm.md` twice, to check that repeating them is harmless.
 pub(crate) fn enable_archive_manually(fixture: &mut OperatorFixture) {
-    let page = include_str!("../../../../../docs/kubeadm.md");
-    let section = page.split("\n## Continuous backup\n").nth(1).expect("the section exists");
+    let document = include_str!("../../../../../docs/kubeadm.md");
+    let section = document.split("\n## Continuous backup\n").nth(1).expect("the section exists");
     let commands = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh\n"));
 
     for _ in 0..2 {
@@ -120,13 +120,14 @@ pub(crate) fn enable_archive_manually(fixture: &mut OperatorFixture) {
     wait_until_restorable(fixture);
 }
 
-pub(crate) fn upgrade_with_patch(fixture: &mut OperatorFixture) {
-    crate::single_host::upgrade(fixture, "--patches /etc/kubernetes/patches");
+pub(crate) fn upgrade_with_kubeadm_patch(fixture: &mut OperatorFixture) {
+    crate::single_host::run_kubeadm_upgrade(fixture, "--patches /etc/kubernetes/patches");
     wait_until_restorable(fixture);
 }
 
-/// kubeadm regenerates the manifest with the operator's flags but without the archive volume.
-pub(crate) fn lose_volume(fixture: &mut OperatorFixture) {
+/// Lets kubeadm regenerate etcd's manifest, which keeps the archive flags but drops the volume.
+/// The operator must report this, and a redeployment must continue the same archive timeline.
+pub(crate) fn lose_archive_volume(fixture: &mut OperatorFixture) {
     let host = &fixture.testbed.hosts[0];
     let count_timelines =
         || host.run(&format!("{ARCHIVE_COMMAND} status -w json")).matches("\"timeline\"").count();
@@ -138,7 +139,7 @@ pub(crate) fn lose_volume(fixture: &mut OperatorFixture) {
     );
     eventually(
         "a member without the volume",
-        || host.log("etcd"),
+        || host.container_log("etcd"),
         |log| log.contains("has disappeared"),
     );
     fixture.wait_for_message("etcd", "ArchiveDegraded", "without the archive's volume");
@@ -149,7 +150,7 @@ pub(crate) fn lose_volume(fixture: &mut OperatorFixture) {
     assert_eq!(count_timelines(), initial_timeline_count);
 }
 
-/// Waits until the restorable time of the first host's member has passed the current time.
+/// Waits until the first host's member reports that all writes so far can be restored.
 fn wait_until_restorable(fixture: &OperatorFixture) {
     let now = jiff::Timestamp::now().as_second() as f64;
     let command = "curl -s 127.0.0.1:2381/metrics | sed -n 's/^mainstay_archive_restorable_timestamp_seconds //p'";
@@ -161,7 +162,7 @@ fn wait_until_restorable(fixture: &OperatorFixture) {
 }
 
 pub(crate) fn disable_archive(fixture: &mut OperatorFixture) {
-    fixture.patch("etcd", r#"{"archive": null}"#);
+    fixture.patch_spec("etcd", r#"{"archive": null}"#);
     let read_config =
         || fixture.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").to_string();
     eventually("a configuration for upstream etcd", read_config, |config| {
@@ -233,7 +234,7 @@ pub(crate) fn undo_namespace_deletion(fixture: &mut OperatorFixture) {
     );
 
     // Delete the namespace and compact, so that only the archive still has its objects.
-    let time = capture_restore_time(fixture);
+    let time_before_deletion = capture_restore_time(fixture);
     fixture.testbed.run_as_admin("kubectl delete --ignore-not-found --timeout=10m namespace/shop");
     fixture.create_secret("meanwhile");
     let revision =
@@ -245,7 +246,8 @@ pub(crate) fn undo_namespace_deletion(fixture: &mut OperatorFixture) {
     ));
     wait_until_archived(fixture, &capture_restore_time(fixture));
 
-    let changes = host.run(&format!("{ARCHIVE_COMMAND} changes --since {time} --namespace shop"));
+    let changes = host
+        .run(&format!("{ARCHIVE_COMMAND} changes --since {time_before_deletion} --namespace shop"));
     assert!(changes.contains("deleted  /registry/secrets/shop/db\n"), "{changes}");
 
     let start = Instant::now();
@@ -273,20 +275,22 @@ pub(crate) fn undo_namespace_deletion(fixture: &mut OperatorFixture) {
     host.run("! grep -rq plain-canary /var/lib/etcd-archive");
 }
 
-/// Runs `make_mistake`, and then restores the cluster to a point in time before it.
+/// Runs `make_unwanted_changes`, and then restores the cluster to a point in time before it.
 pub(crate) fn restore_to_time(
     fixture: &mut OperatorFixture,
-    make_mistake: impl FnOnce(&mut OperatorFixture),
+    make_unwanted_changes: impl FnOnce(&mut OperatorFixture),
 ) {
     fixture.create_secret("archived");
-    let time = capture_restore_time(fixture);
+    let restore_time = capture_restore_time(fixture);
     fixture.create_secret("too-late");
-    make_mistake(fixture);
+    make_unwanted_changes(fixture);
     fixture.stop_workload();
 
-    wait_until_archived(fixture, &time);
+    wait_until_archived(fixture, &restore_time);
     let hosts = &fixture.testbed.hosts;
-    print_progress(&hosts[0].run(&format!("cluster-restore.sh --archive --to-time {time}")));
+    print_progress(
+        &hosts[0].run(&format!("cluster-restore.sh --archive --to-time {restore_time}")),
+    );
 
     assert_eq!(fixture.etcdctl("member list").matches(" false").count(), hosts.len());
     for (host_index, host) in hosts.iter().enumerate() {

@@ -12,7 +12,7 @@ use mainstay_kubeadm_testbed::{InitialEtcd, Testbed, eventually};
 use mainstay_testing::{UpstreamBinary, find_upstream_binary, report_missing};
 
 /// Helm values for the first release, which keeps its archive in a host directory.
-const VALUES: &str = "
+const INITIAL_HELM_VALUES: &str = "
 archive: {url: 'file:///archive/etcd'}
 extraVolumes: [{name: archive, hostPath: {path: /var/archive}}]
 extraVolumeMounts: [{name: archive, mountPath: /archive}]
@@ -20,7 +20,7 @@ extraVolumeMounts: [{name: archive, mountPath: /archive}]
 const HELM_UPGRADE: &str = "helm upgrade etcd chart --reuse-values";
 const WAIT_FOR_POD_DELETION: &str =
     "kubectl wait --for=delete --timeout=10m pod -l app.kubernetes.io/component=etcd";
-const DOMAIN: &str = "etcd-headless.default.svc.cluster.local";
+const HEADLESS_SERVICE_DOMAIN: &str = "etcd-headless.default.svc.cluster.local";
 
 /// A host with `helm` and the chart.
 pub(crate) struct HelmHost {
@@ -46,7 +46,8 @@ impl HelmHost {
         let host = &testbed.hosts[0];
         fs::copy(helm, host.path("/local/bin/helm")).expect("the file can be copied");
         fs::copy(etcdctl, host.path("/local/bin/client")).expect("the file can be copied");
-        fs::write(host.path("/root/values.yaml"), VALUES).expect("the file is writable");
+        fs::write(host.path("/root/values.yaml"), INITIAL_HELM_VALUES)
+            .expect("the file is writable");
         let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/chart");
         testbed.run_as_admin(&format!("cp -r '{chart}' '{}'", host.path("/root").display()));
         host.run("install -d -o 1001 /var/archive");
@@ -58,10 +59,10 @@ impl HelmHost {
     }
 
     #[expect(clippy::print_stdout, reason = "a long test shows its progress")]
-    pub(crate) fn run(&self, name: &str, scenario: fn(&HelmHost)) {
+    pub(crate) fn run_scenario(&self, name: &str, scenario: fn(&HelmHost)) {
         let start = Instant::now();
         scenario(self);
-        let write_count = self.check_writes();
+        let write_count = self.assert_no_writes_lost();
         println!(
             "PASSED {name}: {} s, {write_count} acknowledged writes",
             start.elapsed().as_secs()
@@ -85,22 +86,25 @@ impl HelmHost {
 
     /// Builds an etcdctl command line with the first three members as endpoints.
     fn client_command(&self, arguments: &str) -> String {
-        let endpoints = [0, 1, 2].map(|ordinal| format!("etcd-{ordinal}.{DOMAIN}:2379")).join(",");
+        let endpoints = [0, 1, 2]
+            .map(|ordinal| format!("etcd-{ordinal}.{HEADLESS_SERVICE_DOMAIN}:2379"))
+            .join(",");
         let client_flags = self.client_flags.lock().expect("the lock is not poisoned");
         format!("client --endpoints {endpoints} --dial-timeout 5s {client_flags} {arguments}")
     }
 
     /// Waits until there are `size` pods, all ready, and as many voters. Returns the member list.
     fn wait_for_cluster_size(&self, size: usize) -> String {
-        let get_pods = "kubectl get pods --no-headers -l app.kubernetes.io/component=etcd";
+        let get_pods_command = "kubectl get pods --no-headers -l app.kubernetes.io/component=etcd";
         let is_ready = |line: &str| line.contains("1/1") && line.contains("Running");
-        self.retry_until(get_pods, |pods| {
+        self.retry_until(get_pods_command, |pods| {
             pods.lines().count() == size && pods.lines().all(is_ready)
         });
 
         let is_voter = |line: &str| line.contains(", started,") && line.ends_with("false");
-        let are_voters = |list: &str| list.lines().count() == size && list.lines().all(is_voter);
-        self.retry_until(&self.client_command("member list"), are_voters)
+        let has_expected_voters =
+            |list: &str| list.lines().count() == size && list.lines().all(is_voter);
+        self.retry_until(&self.client_command("member list"), has_expected_voters)
     }
 
     /// Writes while `work` runs, and returns the errors of the writes that failed.
@@ -142,7 +146,7 @@ impl HelmHost {
     }
 
     /// Asserts that every acknowledged key exists, and returns the number of such keys.
-    fn check_writes(&self) -> usize {
+    fn assert_no_writes_lost(&self) -> usize {
         let keys =
             self.retry_until(&self.client_command("get written/ --prefix --keys-only"), |_| true);
         let acknowledged_keys = self.acknowledged_keys.lock().expect("the lock is not poisoned");
@@ -167,20 +171,20 @@ impl HelmHost {
     }
 }
 
-pub(crate) fn install(host: &HelmHost) {
+pub(crate) fn install_chart(host: &HelmHost) {
     host.shell("helm install etcd chart -f values.yaml --wait --timeout 10m");
     host.wait_for_cluster_size(3);
     host.write_during(|| drop(host.shell("helm test etcd")));
     host.shell("client --endpoints etcd.default.svc.cluster.local:2379 endpoint health");
 
-    let enforce_policy =
+    let enforce_policy_command =
         "kubectl label --dry-run=server ns default pod-security.kubernetes.io/enforce=restricted";
     // The only violation of the policy must be the archive volume that this test adds.
-    let warnings = host.shell(&format!("{enforce_policy} 2>&1 | grep etcd-0"));
+    let warnings = host.shell(&format!("{enforce_policy_command} 2>&1 | grep etcd-0"));
     assert!(warnings.trim_end().ends_with(": restricted volume types"), "{warnings}");
 }
 
-pub(crate) fn lose_volume(host: &HelmHost) {
+pub(crate) fn replace_deleted_volume(host: &HelmHost) {
     let members_before = host.wait_for_cluster_size(3);
     host.write_during(|| {
         host.delete_volumes("0");
@@ -194,7 +198,7 @@ pub(crate) fn lose_volume(host: &HelmHost) {
     });
 }
 
-pub(crate) fn resize(host: &HelmHost) {
+pub(crate) fn resize_cluster(host: &HelmHost) {
     host.write_during(|| {
         host.shell(&format!("{HELM_UPGRADE} --set replicas=5"));
         host.retry_until(&host.client_command("member list"), |list| list.lines().count() > 3);
@@ -212,7 +216,7 @@ pub(crate) fn resize(host: &HelmHost) {
     host.shell("kubectl exec etcd-2 -- sh -c 'ls /var/lib/etcd/data/replaced-*/member/snap/db'");
 }
 
-pub(crate) fn stop_and_start(host: &HelmHost) {
+pub(crate) fn scale_to_zero_and_back(host: &HelmHost) {
     let members_before = host.wait_for_cluster_size(3);
     host.shell(&format!("{HELM_UPGRADE} --set replicas=0"));
     host.shell(WAIT_FOR_POD_DELETION);
@@ -220,7 +224,7 @@ pub(crate) fn stop_and_start(host: &HelmHost) {
     assert_eq!(host.wait_for_cluster_size(3), members_before);
 }
 
-pub(crate) fn upgrade(host: &HelmHost) {
+pub(crate) fn upgrade_release(host: &HelmHost) {
     host.retry_until(&host.client_command("endpoint health"), |_| true);
     let members_before = host.wait_for_cluster_size(3);
     let errors = host.write_during(|| {
@@ -232,8 +236,8 @@ pub(crate) fn upgrade(host: &HelmHost) {
     assert_eq!(members_after, members_before);
 }
 
-pub(crate) fn lose_quorum(host: &HelmHost) {
-    // The survivor has every write, so the recovery must lose none.
+pub(crate) fn recover_lost_quorum(host: &HelmHost) {
+    // Wait until all members have every write, so that recovering from any one loses nothing.
     host.retry_until(&host.client_command("endpoint health"), |_| true);
     host.delete_volumes("{0,1}");
     host.retry_until("kubectl logs etcd-0", |log| log.contains("data is on etcd-2"));
@@ -249,15 +253,15 @@ pub(crate) fn lose_quorum(host: &HelmHost) {
 }
 
 pub(crate) fn restore_archive(host: &HelmHost) {
-    let time = jiff::Timestamp::now();
-    // The archive timestamps an entry when it copies it, so let it catch up before choosing the
-    // restore time.
-    let archive_get = "etcdctl archive get file:///var/archive/etcd";
-    host.retry_until(&format!("{archive_get} --to-time {time} written/"), |_| true);
+    let start_time = jiff::Timestamp::now();
+    // An entry gets its timestamp when it is archived, not when it is written. Wait until all
+    // earlier writes are archived, so that `restore_time` is later than their timestamps.
+    let archive_get_command = "etcdctl archive get file:///var/archive/etcd";
+    host.retry_until(&format!("{archive_get_command} --to-time {start_time} written/"), |_| true);
 
     let restore_time = jiff::Timestamp::now();
     host.retry_until(&host.client_command("del written/ --prefix"), |_| true);
-    host.retry_until(&format!("{archive_get} --latest written/ --prefix"), str::is_empty);
+    host.retry_until(&format!("{archive_get_command} --latest written/ --prefix"), str::is_empty);
 
     host.uninstall();
     let restore_values =
@@ -268,7 +272,7 @@ pub(crate) fn restore_archive(host: &HelmHost) {
 
 pub(crate) fn restore_snapshot(host: &HelmHost) {
     host.retry_until(
-        &format!("client --endpoints etcd-0.{DOMAIN}:2379 snapshot save saved.db"),
+        &format!("client --endpoints etcd-0.{HEADLESS_SERVICE_DOMAIN}:2379 snapshot save saved.db"),
         |_| true,
     );
     host.uninstall();
@@ -287,7 +291,7 @@ pub(crate) fn restore_snapshot(host: &HelmHost) {
     host.retry_until(&host.client_command("auth status"), |status| status.contains("true"));
 }
 
-/// Follows `docs/from-bitnami.md`.
+/// Migrates from Bitnami's chart and rolls back again, following `docs/from-bitnami.md`.
 pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
     host.uninstall();
     host.acknowledged_keys.lock().expect("the lock is not poisoned").clear();
@@ -300,9 +304,9 @@ pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
     *host.client_flags.lock().expect("the lock is not poisoned") = "--user root:former";
     let members_before = host.wait_for_cluster_size(3);
 
-    // Mainstay needs a cluster version to preserve, and a new cluster takes seconds to set one.
-    let get_version = format!("curl -s etcd-0.{DOMAIN}:2379/version");
-    host.retry_until(&get_version, |version| version.contains(r#""etcdcluster":"3.5.0""#));
+    // Wait until the new cluster has set its cluster version, which Mainstay must then preserve.
+    let get_version_command = format!("curl -s etcd-0.{HEADLESS_SERVICE_DOMAIN}:2379/version");
+    host.retry_until(&get_version_command, |version| version.contains(r#""etcdcluster":"3.5.0""#));
     host.shell(&format!(
         "{} && {}",
         host.client_command("user add root:former"),
@@ -332,9 +336,9 @@ pub(crate) fn migrate_from_bitnami(host: &HelmHost) {
         host.shell(WAIT_FOR_POD_DELETION);
         host.shell(command);
         assert_eq!(host.wait_for_cluster_size(3), members_before);
-        let all_run_version = |status: &str| status.matches(version).count() == 3;
+        let all_members_run_version = |status: &str| status.matches(version).count() == 3;
         host.write_during(|| {
-            drop(host.retry_until(&host.client_command("endpoint status"), all_run_version))
+            drop(host.retry_until(&host.client_command("endpoint status"), all_members_run_version))
         });
     }
 }

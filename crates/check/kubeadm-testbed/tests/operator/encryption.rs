@@ -4,14 +4,18 @@ use std::fs;
 
 use mainstay_kubeadm_testbed::{decode_base64, eventually};
 
-use crate::fixture::OperatorFixture;
+use crate::fixture::{ExpectedCondition, OperatorFixture};
 
 /// Type of the status condition for encryption, named as in OpenShift.
 const ENCRYPTED_CONDITION: &str = "Encrypted";
-const ENCRYPTION_COMPLETED: (&str, &str) =
-    ("EncryptionCompleted", "All resources encrypted: secrets, configmaps");
-const DECRYPTION_COMPLETED: (&str, &str) =
-    ("DecryptionCompleted", "Encryption mode set to identity and everything is decrypted");
+const ENCRYPTION_COMPLETED: ExpectedCondition<'_> = ExpectedCondition {
+    reason: "EncryptionCompleted",
+    message: "All resources encrypted: secrets, configmaps",
+};
+const DECRYPTION_COMPLETED: ExpectedCondition<'_> = ExpectedCondition {
+    reason: "DecryptionCompleted",
+    message: "Encryption mode set to identity and everything is decrypted",
+};
 /// Prefix of a value that an API server has encrypted.
 const ENCRYPTED_VALUE_PREFIX: &str = "k8s:enc:";
 /// Path of the API server's encryption configuration on each host.
@@ -59,7 +63,7 @@ fn snapshots_contain_plaintext(fixture: &OperatorFixture) -> [bool; 3] {
     })
 }
 
-fn contains(haystack: &[u8], needle: &[u8]) -> bool {
+fn contains_bytes(haystack: &[u8], needle: &[u8]) -> bool {
     haystack.windows(needle.len()).any(|window| window == needle)
 }
 
@@ -71,7 +75,7 @@ pub(crate) fn enable_encryption(fixture: &mut OperatorFixture) {
         let conditions =
             fixture.wait_for_condition("kubeapiserver", ENCRYPTED_CONDITION, ENCRYPTION_COMPLETED);
         assert!(
-            conditions.iter().any(|(reason, _)| reason == "EncryptionInProgress"),
+            conditions.iter().any(|condition| condition.reason == "EncryptionInProgress"),
             "{conditions:#?}"
         );
     });
@@ -84,12 +88,12 @@ pub(crate) fn enable_encryption(fixture: &mut OperatorFixture) {
     );
     assert_eq!(keys_by_value_prefix(fixture, "k8s:enc:aescbc:v1:1:", false), [""; 0]);
     assert_eq!(snapshots_contain_plaintext(fixture), [false; 3]);
-    assert_key_is_secret(fixture);
+    assert_key_is_not_leaked(fixture);
 }
 
 /// Checks rule 9 of `docs/operator.md`: the key appears in no object, event, log or command line.
 /// Then leaks the key deliberately, to show that the search would find it.
-fn assert_key_is_secret(fixture: &OperatorFixture) {
+fn assert_key_is_not_leaked(fixture: &OperatorFixture) {
     let host = &fixture.testbed.hosts[0];
     let config = host.read(CONFIG_PATH);
     let key_base64 = config
@@ -102,10 +106,10 @@ fn assert_key_is_secret(fixture: &OperatorFixture) {
         let command_lines =
             host.run("cat /proc/[0-9]*/cmdline /etc/kubernetes/manifests/* || true");
         let haystack =
-            [take_snapshot(fixture), fixture.logs().into(), command_lines.into()].concat();
+            [take_snapshot(fixture), fixture.operator_logs().into(), command_lines.into()].concat();
         [key_base64.as_bytes(), &key, key_hex.as_bytes()]
             .iter()
-            .any(|encoding| contains(&haystack, encoding))
+            .any(|encoding| contains_bytes(&haystack, encoding))
     };
 
     assert!(!is_leaked());
@@ -115,35 +119,37 @@ fn assert_key_is_secret(fixture: &OperatorFixture) {
     eventually("the planted leak", is_leaked, |is_leaked| *is_leaked);
 }
 
-/// Waits until the operator has verified that all values use key `number` or a later one. The
-/// `Encrypted` condition must not change meanwhile, and nothing may restart.
-fn wait_for_key(fixture: &OperatorFixture, number: u64) {
+/// Waits until the operator has verified that all values use key `key_number` or a later one.
+/// The `Encrypted` condition must not change meanwhile, and nothing may restart.
+fn wait_for_key_rotation(fixture: &OperatorFixture, key_number: u64) {
     let read_keyring = || {
         assert_eq!(
-            fixture.condition("kubeapiserver", ENCRYPTED_CONDITION).0,
-            ENCRYPTION_COMPLETED.0
+            fixture.condition("kubeapiserver", ENCRYPTED_CONDITION).reason,
+            ENCRYPTION_COMPLETED.reason
         );
         fixture.status("kubeapiserver")["encryption"]["keyring"].take()
     };
     let restarts = fixture.restarts_during(|| {
         eventually("the next key", read_keyring, |keyring| {
-            keyring["proved"] == true && keyring["file"][0]["key"][0].as_u64() >= Some(number)
+            keyring["proved"] == true && keyring["file"][0]["key"][0].as_u64() >= Some(key_number)
         });
     });
     assert_eq!(restarts, []);
 }
 
-pub(crate) fn rotate_by_reason(fixture: &mut OperatorFixture) {
-    for number in [2, 3] {
-        let overrides = format!(r#"{{"encryption": {{"reason": "key {number}"}}}}"#);
+pub(crate) fn rotate_key_on_request(fixture: &mut OperatorFixture) {
+    for key_number in [2, 3] {
+        let overrides = format!(r#"{{"encryption": {{"reason": "key {key_number}"}}}}"#);
         assert!(
             fixture.testbed.hosts.iter().all(|host| host.read(CONFIG_PATH).contains("name: \"1\""))
         );
-        fixture
-            .patch("kubeapiserver", &format!(r#"{{"unsupportedConfigOverrides": {overrides}}}"#));
-        wait_for_key(fixture, number);
+        fixture.patch_spec(
+            "kubeapiserver",
+            &format!(r#"{{"unsupportedConfigOverrides": {overrides}}}"#),
+        );
+        wait_for_key_rotation(fixture, key_number);
         assert_eq!(
-            keys_by_value_prefix(fixture, &format!("k8s:enc:aescbc:v1:{number}:"), false),
+            keys_by_value_prefix(fixture, &format!("k8s:enc:aescbc:v1:{key_number}:"), false),
             [""; 0]
         );
     }
@@ -157,13 +163,13 @@ pub(crate) fn rotate_by_reason(fixture: &mut OperatorFixture) {
     }
 }
 
-pub(crate) fn rotate_by_time(fixture: &mut OperatorFixture) {
-    fixture.install(&["--rotation=10s"]);
+pub(crate) fn rotate_key_on_schedule(fixture: &mut OperatorFixture) {
+    fixture.install_operator(&["--rotation=10s"]);
     let read_newest_key =
         || fixture.status("kubeapiserver")["encryption"]["keyring"]["newest"].take();
     eventually("a new key", read_newest_key, |key_number| key_number == 2);
-    fixture.install(&[]);
-    wait_for_key(fixture, 2);
+    fixture.install_operator(&[]);
+    wait_for_key_rotation(fixture, 2);
     assert_eq!(keys_by_value_prefix(fixture, "k8s:enc:aescbc:v1:2:", false), [""; 0]);
 }
 
@@ -185,10 +191,12 @@ pub(crate) fn regenerate_manifest_with_kubeadm(fixture: &mut OperatorFixture) {
             "{manifest}"
         );
 
-        let directory =
+        let revision_dir =
             format!("/etc/kubernetes/static-pod-resources/kube-apiserver-pod-{revision}");
-        let read_copy = || host.read(&format!("{directory}/kube-apiserver-pod.yaml"));
-        eventually("the operator to adopt the manifest", read_copy, |copy| *copy == manifest);
+        let read_manifest_copy = || host.read(&format!("{revision_dir}/kube-apiserver-pod.yaml"));
+        eventually("the operator to adopt the manifest", read_manifest_copy, |copy| {
+            *copy == manifest
+        });
         eventually(
             "the restart",
             || fixture.testbed.restarts().len(),
@@ -211,12 +219,15 @@ pub(crate) fn encrypt_many_secrets(fixture: &mut OperatorFixture) {
     fixture.workload().create_secrets(&fixture.testbed, 10_000);
     set_encryption_type(fixture, "aescbc");
 
-    let count_batches = || fixture.logs().matches("values with another key").count();
-    for kills in 0..10 {
-        let previous_count = count_batches();
-        eventually(&format!("rewriting after {kills} kills"), count_batches, |count| {
-            *count > previous_count
-        });
+    let count_rewrite_batches =
+        || fixture.operator_logs().matches("values with another key").count();
+    for kill_count in 0..10 {
+        let previous_count = count_rewrite_batches();
+        eventually(
+            &format!("rewriting after {kill_count} kills"),
+            count_rewrite_batches,
+            |count| *count > previous_count,
+        );
         for host in &fixture.testbed.hosts {
             host.run("pkill -9 -f ^mainstay-operator || true");
         }
@@ -238,8 +249,9 @@ pub(crate) fn encrypt_many_secrets(fixture: &mut OperatorFixture) {
     }
 }
 
-/// Deletes the object that stores the salts. The operator must not overwrite the existing keys.
-pub(crate) fn lose_keyring(fixture: &mut OperatorFixture) {
+/// Deletes the `KubeAPIServer` object, which stores the salts from which the keys are derived.
+/// The operator must not overwrite the existing keys.
+pub(crate) fn delete_keyring_object(fixture: &mut OperatorFixture) {
     let read_configs = || -> Vec<String> {
         fixture.testbed.hosts.iter().map(|host| host.read(CONFIG_PATH)).collect()
     };

@@ -7,7 +7,7 @@ use mainstay_kubeadm_testbed::eventually;
 
 use crate::fixture::OperatorFixture;
 
-/// How long to check that a waiting operator changes nothing.
+/// How long a test watches the files to confirm that the operator leaves them unchanged.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(15);
 /// Kills a member, after stopping the kubelet so that the member stays down.
 const KILL_MEMBER: &str = "systemctl stop kubelet && pkill -9 -x etcd";
@@ -35,7 +35,7 @@ fn assert_files_unchanged(
     inject_fault: impl FnOnce(),
 ) {
     let read_files = || -> Vec<_> {
-        fixture.testbed.hosts.iter().map(|host| host.files("/etc/kubernetes")).collect()
+        fixture.testbed.hosts.iter().map(|host| host.read_files_under("/etc/kubernetes")).collect()
     };
     let original_files = read_files();
     inject_fault();
@@ -48,7 +48,7 @@ fn assert_files_unchanged(
 }
 
 pub(crate) fn check_rollout_waits_for_nodes(fixture: &mut OperatorFixture) {
-    let assert_waits_for = |message| {
+    let assert_rollout_waits_for = |message| {
         assert_files_unchanged(fixture, OBSERVATION_PERIOD, || {
             fixture.redeploy("etcd");
             fixture.wait_for_message("etcd", "RolloutWaiting", message);
@@ -56,17 +56,17 @@ pub(crate) fn check_rollout_waits_for_nodes(fixture: &mut OperatorFixture) {
     };
 
     let restarts = fixture.restarts_during(|| {
-        // Kill the agent too, because it is allowed to redeploy its own member while it is down.
+        // Kill the agent too. Otherwise it could install the new revision for the stopped member.
         fixture.testbed.hosts[2]
             .run(&format!("{KILL_MEMBER} && pkill -9 -f '^(sh -c .*)?mainstay-operator'"));
-        assert_waits_for("node-3");
+        assert_rollout_waits_for("node-3");
         fixture.wait_for_message("etcd", "RolloutWaiting", "node-3 is not ready");
         fixture.wait_for_message("etcd", "EtcdMembersDegraded", "2 of 3 members");
         fixture.testbed.hosts[2].run("systemctl start kubelet");
         fixture.wait_for_latest_revision("etcd");
 
         fixture.testbed.run_as_admin("kubectl cordon node-2");
-        assert_waits_for("node-2 is cordoned");
+        assert_rollout_waits_for("node-2 is cordoned");
         fixture.testbed.run_as_admin("kubectl uncordon node-2");
         fixture.wait_for_latest_revision("etcd");
     });
@@ -99,10 +99,10 @@ pub(crate) fn check_outages_change_no_files(fixture: &mut OperatorFixture) {
 }
 
 pub(crate) fn check_unsupported_clusters(fixture: &mut OperatorFixture) {
-    let assert_refuses = |message: &str| {
-        fixture.install_on(2, &[]);
+    let assert_operator_refuses = |message: &str| {
+        fixture.install_operator_on(2, &[]);
         assert_files_unchanged(fixture, OBSERVATION_PERIOD, || {
-            eventually(message, || fixture.logs(), |logs| logs.contains(message));
+            eventually(message, || fixture.operator_logs(), |logs| logs.contains(message));
         });
         assert!(!fixture.testbed.hosts[2].path("/etc/kubernetes/static-pod-resources").exists());
         let objects = fixture.testbed.run_as_admin("kubectl get crd,namespace -o name");
@@ -111,12 +111,12 @@ pub(crate) fn check_unsupported_clusters(fixture: &mut OperatorFixture) {
     };
 
     fixture.testbed.run_as_admin(CREATE_OPENSHIFT_CRD);
-    assert_refuses("this is OpenShift");
+    assert_operator_refuses("this is OpenShift");
     fixture
         .testbed
         .run_as_admin("kubectl delete crd --ignore-not-found clusterversions.config.openshift.io");
 
-    let use_etcd_at = |address: &str| {
+    let point_api_server_at_etcd = |address: &str| {
         let initial_restart_count = fixture.testbed.restarts().len();
         fixture.restarts_during(|| {
             let script = format!("s#etcd-servers=.*#etcd-servers=https://{address}:2379#");
@@ -128,7 +128,7 @@ pub(crate) fn check_unsupported_clusters(fixture: &mut OperatorFixture) {
             );
         });
     };
-    use_etcd_at(fixture.testbed.hosts[0].address());
-    assert_refuses("etcd is external");
-    use_etcd_at("127.0.0.1");
+    point_api_server_at_etcd(fixture.testbed.hosts[0].address());
+    assert_operator_refuses("etcd is external");
+    point_api_server_at_etcd("127.0.0.1");
 }

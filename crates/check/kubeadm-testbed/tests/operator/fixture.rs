@@ -23,7 +23,7 @@ const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy")
 /// Path of the operator's static pod manifest on a host.
 const OPERATOR_MANIFEST: &str = "/etc/kubernetes/manifests/mainstay-operator.yaml";
 
-/// Allows only one cluster at a time, because three hosts are enough to load a small machine.
+/// Allows only one cluster at a time, because three hosts already saturate a small machine.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// Environment variable with the numbers of the scenarios to skip, such as `2,15`.
@@ -45,8 +45,23 @@ pub(crate) enum OperatorMode {
     Killed,
 }
 
-/// Reason and message of a condition.
-pub(crate) type Condition = (String, String);
+/// A status condition as read from one of the operator's objects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ObservedCondition {
+    pub(crate) reason: String,
+    pub(crate) message: String,
+}
+
+/// The value that a scenario expects a status condition to reach.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpectedCondition<'a> {
+    pub(crate) reason: &'a str,
+    pub(crate) message: &'a str,
+}
+
+/// The value of a `*Degraded` condition while there is no problem.
+pub(crate) const NOT_DEGRADED: ExpectedCondition<'_> =
+    ExpectedCondition { reason: "AsExpected", message: "" };
 
 /// Prints progress, so that a scenario of several minutes is not silent.
 #[expect(clippy::print_stdout, reason = "a long test shows its progress")]
@@ -68,9 +83,13 @@ impl OperatorFixture {
     /// Starts three hosts without the operator. Returns `None`, and records the test as skipped, if
     /// this machine lacks a prerequisite.
     pub(crate) fn start(operator_mode: OperatorMode) -> Option<OperatorFixture> {
-        let upstream =
+        let upstream_etcd =
             std::env::var_os(UPSTREAM_ETCD_ENV).map(|etcd| InitialEtcd::Upstream(etcd.into()));
-        OperatorFixture::start_with(3, &upstream.unwrap_or(InitialEtcd::Mainstay), operator_mode)
+        OperatorFixture::start_with(
+            3,
+            &upstream_etcd.unwrap_or(InitialEtcd::Mainstay),
+            operator_mode,
+        )
     }
 
     /// Like [`OperatorFixture::start`], but with a custom host count and etcd implementation.
@@ -97,14 +116,14 @@ impl OperatorFixture {
     }
 
     /// Installs the operator on every host as documented, with additional `flags`.
-    pub(crate) fn install(&self, flags: &[&str]) {
+    pub(crate) fn install_operator(&self, flags: &[&str]) {
         for host_index in 0..self.testbed.hosts.len() {
-            self.install_on(host_index, flags);
+            self.install_operator_on(host_index, flags);
         }
     }
 
     /// Installs the operator on one host.
-    pub(crate) fn install_on(&self, host_index: usize, flags: &[&str]) {
+    pub(crate) fn install_operator_on(&self, host_index: usize, flags: &[&str]) {
         let template_path = Path::new(DEPLOY_DIR).join("mainstay-operator.yaml");
         let template = fs::read_to_string(template_path).expect("the operator's manifest");
         let command_line = "    - mainstay-operator\n";
@@ -137,7 +156,7 @@ impl OperatorFixture {
     }
 
     /// Runs one scenario of a test, and prints its duration.
-    pub(crate) fn run(&mut self, name: &str, scenario: impl FnOnce(&mut OperatorFixture)) {
+    pub(crate) fn run_scenario(&mut self, name: &str, scenario: impl FnOnce(&mut OperatorFixture)) {
         let skip_list = std::env::var(SKIP_ENV).unwrap_or_default();
         if skip_list.split(',').any(|number| name.split(' ').next() == Some(number)) {
             print_progress(&format!("SKIPPED {name}"));
@@ -152,12 +171,12 @@ impl OperatorFixture {
     }
 
     fn crash_count(&self) -> usize {
-        self.testbed.hosts.iter().map(|host| host.files(CRASH_DIR).len()).sum()
+        self.testbed.hosts.iter().map(|host| host.read_files_under(CRASH_DIR).len()).sum()
     }
 
     /// Returns the logs of all operators.
-    pub(crate) fn logs(&self) -> String {
-        self.testbed.hosts.iter().map(|host| host.log("etcd-operator")).collect()
+    pub(crate) fn operator_logs(&self) -> String {
+        self.testbed.hosts.iter().map(|host| host.container_log("etcd-operator")).collect()
     }
 
     /// Fetches an object over HTTP. Polling with kubectl would use more CPU than the cluster does.
@@ -179,8 +198,8 @@ impl OperatorFixture {
         self.get(&format!("/apis/mainstay.internal/v1/{kind}s/cluster"))["status"].take()
     }
 
-    /// Returns a condition, which is empty until the operator has set it.
-    pub(crate) fn condition(&self, kind: &str, name: &str) -> Condition {
+    /// Returns the status condition `name`. Its fields are empty until the operator has set it.
+    pub(crate) fn condition(&self, kind: &str, name: &str) -> ObservedCondition {
         let status = self.status(kind);
         let condition = status["conditions"]
             .as_array()
@@ -190,7 +209,7 @@ impl OperatorFixture {
         let read_field = |key| {
             condition.and_then(|condition| condition[key].as_str()).unwrap_or_default().to_owned()
         };
-        (read_field("reason"), read_field("message"))
+        ObservedCondition { reason: read_field("reason"), message: read_field("message") }
     }
 
     /// Waits until the message of a condition contains `substring`.
@@ -198,20 +217,22 @@ impl OperatorFixture {
         let condition = eventually(
             substring,
             || self.condition(kind, name),
-            |(_, message)| message.contains(substring),
+            |condition| condition.message.contains(substring),
         );
         print_progress(&format!("{name} of {kind}: {condition:?}"));
     }
 
-    /// Returns a condition as the runbooks' command prints it.
-    fn condition_from_kubectl(&self, kind: &str, name: &str) -> Condition {
+    /// Reads a status condition with the `kubectl` command that the runbooks use.
+    fn condition_from_kubectl(&self, kind: &str, name: &str) -> ObservedCondition {
         let command = format!(
             "kubectl get {kind} -o=jsonpath='{{range .items[0].status.conditions[?(@.type==\"{name}\")]}}\
              {{.reason}}{{\"\\n\"}}{{.message}}{{\"\\n\"}}'"
         );
         let output = self.testbed.run_as_admin(&command);
         let mut lines = output.lines().map(str::to_owned);
-        (lines.next().unwrap_or_default(), lines.next().unwrap_or_default())
+        let reason = lines.next().unwrap_or_default();
+        let message = lines.next().unwrap_or_default();
+        ObservedCondition { reason, message }
     }
 
     /// Waits until a condition has the expected reason and message. Returns every value observed.
@@ -219,9 +240,9 @@ impl OperatorFixture {
         &self,
         kind: &str,
         name: &str,
-        expected: (&str, &str),
-    ) -> Vec<Condition> {
-        let mut history: Vec<Condition> = Vec::new();
+        expected: ExpectedCondition<'_>,
+    ) -> Vec<ObservedCondition> {
+        let mut history: Vec<ObservedCondition> = Vec::new();
         let poll_condition = || {
             let condition = self.condition(kind, name);
             if history.last() != Some(&condition) {
@@ -232,8 +253,8 @@ impl OperatorFixture {
         };
 
         let description = format!("{name} of {kind}: {expected:?}");
-        eventually(&description, poll_condition, |(reason, message)| {
-            (&**reason, &**message) == expected
+        eventually(&description, poll_condition, |condition| {
+            condition.reason == expected.reason && condition.message == expected.message
         });
         eventually(
             &description,
@@ -243,22 +264,27 @@ impl OperatorFixture {
         history
     }
 
-    /// Waits until a component is at its latest revision on all nodes, and returns this revision.
+    /// Waits until all nodes run a component's latest static pod revision, and returns its number.
     pub(crate) fn wait_for_latest_revision(&self, kind: &str) -> u64 {
         let name = "NodeInstallerProgressing";
         let message_prefix = format!("{} nodes are at revision ", self.testbed.hosts.len());
         let read_condition = || self.condition(kind, name);
-        let (reason, message) = eventually(kind, read_condition, |(reason, message)| {
-            reason == "AllNodesAtLatestRevision" && message.starts_with(&message_prefix)
+        let ObservedCondition { reason, message } = eventually(kind, read_condition, |condition| {
+            condition.reason == "AllNodesAtLatestRevision"
+                && condition.message.starts_with(&message_prefix)
         });
-        self.wait_for_condition(kind, name, (&reason, &message));
+        self.wait_for_condition(
+            kind,
+            name,
+            ExpectedCondition { reason: &reason, message: &message },
+        );
 
         let revision = message.strip_prefix(&message_prefix);
         revision.and_then(|number| number.parse().ok()).expect("the message ends with a revision")
     }
 
     /// Merges JSON into the `spec` of an object.
-    pub(crate) fn patch(&self, kind: &str, spec: &str) {
+    pub(crate) fn patch_spec(&self, kind: &str, spec: &str) {
         let command =
             format!("kubectl patch {kind} cluster -p='{{\"spec\": {spec}}}' --type=merge");
         let output = self.testbed.run_as_admin(&command);
@@ -269,9 +295,9 @@ impl OperatorFixture {
     pub(crate) fn redeploy(&self, kind: &str) {
         // Read the date only once, so that a retried patch does not request a second revision.
         let reason = self.testbed.run_as_admin("echo -n recovery-$( date --rfc-3339=ns )");
-        self.patch(kind, &format!(r#"{{"forceRedeploymentReason": "{reason}"}}"#));
-        let read_request = || self.status(kind)["observedRequest"].to_string();
-        eventually(&reason, read_request, |request| request.contains(&reason));
+        self.patch_spec(kind, &format!(r#"{{"forceRedeploymentReason": "{reason}"}}"#));
+        let read_observed_request = || self.status(kind)["observedRequest"].to_string();
+        eventually(&reason, read_observed_request, |request| request.contains(&reason));
     }
 
     /// Returns the output of etcdctl on the first host.
@@ -315,8 +341,12 @@ impl OperatorFixture {
 
     /// Stops the workload and asserts that it found no violations.
     pub(crate) fn stop_workload(&mut self) {
-        let writes = self.workload().writes();
-        eventually("more writes", || self.workload().writes(), |count| *count > writes + 2);
+        let initial_write_count = self.workload().write_count();
+        eventually(
+            "more writes",
+            || self.workload().write_count(),
+            |count| *count > initial_write_count + 2,
+        );
         let summary = self.workload.take().expect("the workload is running").finish();
         print_progress(&format!("{summary:?}"));
         assert!(summary.violations.is_empty(), "{:#?}", summary.violations);

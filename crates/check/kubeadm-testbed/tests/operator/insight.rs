@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use crate::fixture::{OperatorFixture, print_progress};
 
-/// Key prefixes of kinds that are internal to the API server, or stored in an unserved version.
+/// Key prefixes of objects that cannot be fetched for comparison, because the API server keeps
+/// them internal or does not serve the version in which they are stored.
 const UNSERVED_PREFIXES: [&str; 4] = [
     "/registry/apiextensions.k8s.io/",
     "/registry/masterleases/",
@@ -30,35 +31,39 @@ fn run_etcdctl_json(fixture: &OperatorFixture, args: &str) -> Value {
 fn fetch_from_api_server(fixture: &OperatorFixture, object: &Value) -> Option<Value> {
     let version = object["apiVersion"].as_str()?;
     let metadata = &object["metadata"];
-    let group = if version == "v1" { "/api/v1".to_owned() } else { format!("/apis/{version}") };
-    let resources = fixture.get(&group);
+    let group_path =
+        if version == "v1" { "/api/v1".to_owned() } else { format!("/apis/{version}") };
+    let resources = fixture.get(&group_path);
     let resource = resources["resources"]
         .as_array()?
         .iter()
         .find(|resource| resource["kind"] == object["kind"])?;
 
-    let namespace = metadata["namespace"]
+    let namespace_path = metadata["namespace"]
         .as_str()
         .map(|name| format!("/namespaces/{name}"))
         .unwrap_or_default();
-    let path =
-        format!("{group}{namespace}/{}/{}", resource["name"].as_str()?, metadata["name"].as_str()?);
+    let path = format!(
+        "{group_path}{namespace_path}/{}/{}",
+        resource["name"].as_str()?,
+        metadata["name"].as_str()?
+    );
     Some(fixture.testbed.connect_to_balancer().get(&path).ok()?.json())
 }
 
 /// Removes nulls, zeros and empty values. Go's JSON includes them, but protobuf cannot distinguish
 /// them from absent fields.
-fn without_zeros(value: &Value) -> Value {
+fn strip_zero_values(value: &Value) -> Value {
     let is_zero = |field: &Value| {
         ["null", "0", "false", "\"\"", "[]", "{}"].contains(&field.to_string().as_str())
     };
     match value {
         Value::Object(fields) => fields
             .iter()
-            .map(|(name, field)| (name, without_zeros(field)))
+            .map(|(name, field)| (name, strip_zero_values(field)))
             .filter(|(_, field)| !is_zero(field))
             .collect(),
-        Value::Array(items) => items.iter().map(without_zeros).collect(),
+        Value::Array(items) => items.iter().map(strip_zero_values).collect(),
         other => other.clone(),
     }
 }
@@ -68,8 +73,8 @@ pub(crate) fn compare_decoded_objects(fixture: &mut OperatorFixture) {
 
     let mut kinds = std::collections::BTreeSet::new();
     let mut exact_matches = 0;
-    let keys = fixture.read_stored_values("/registry/");
-    for (key, _) in keys
+    let stored_values = fixture.read_stored_values("/registry/");
+    for (key, _) in stored_values
         .iter()
         .filter(|(key, _)| !UNSERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)))
     {
@@ -86,14 +91,14 @@ pub(crate) fn compare_decoded_objects(fixture: &mut OperatorFixture) {
                     == decoded_object["metadata"]["resourceVersion"]
             });
 
-        assert_eq!(without_zeros(&decoded_object), without_zeros(&api_object), "{key}");
+        assert_eq!(strip_zero_values(&decoded_object), strip_zero_values(&api_object), "{key}");
         kinds.insert(decoded_object["kind"].to_string());
         exact_matches += usize::from(decoded_object == api_object);
     }
 
     print_progress(&format!(
-        "{} objects of {} kinds, {exact_matches} of them equal even in their zeros",
-        keys.len(),
+        "{} objects of {} kinds, {exact_matches} of them identical including zero values",
+        stored_values.len(),
         kinds.len()
     ));
     assert!(kinds.len() >= 25, "{kinds:?}");

@@ -6,8 +6,8 @@
 //! Each test runs several scenarios on one cluster, because startup is slow. The scenarios are
 //! numbered as in `docs/operator.md`. `cargo xtask test --operator` runs all tests.
 //!
-//! The scripts in `.ci` and the documents select tests by the first words of their names, such as
-//! `one_host` and `helm_chart`, so those words must stay unique.
+//! The scripts in `.ci` and the documents select tests by module name or by the first words of the
+//! test name, such as `one_host` and `helm_chart`, so those names must stay unique.
 
 mod archive;
 mod chart;
@@ -24,8 +24,8 @@ use mainstay_kubeadm_testbed::InitialEtcd;
 use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 
 #[test]
-#[ignore = "soak: a host for some minutes; .ci/run runs it"]
-fn one_host_survives_migration_restore_and_reboot() {
+#[ignore = "soak: one host for several minutes; .ci/run runs it"]
+fn one_host_cluster_survives_migration_restore_and_reboot() {
     let Some(upstream_binary) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let initial_etcd = InitialEtcd::Upstream(upstream_binary);
     let Some(mut fixture) =
@@ -34,49 +34,52 @@ fn one_host_survives_migration_restore_and_reboot() {
         return;
     };
 
-    fixture.run("19 swap from upstream etcd", single_host::switch_to_mainstay);
-    fixture.run("20 restore and upgrade", single_host::restore);
-    fixture.run("1 installation", rollout::install);
-    fixture.run("2 redeployment of etcd", rollout::redeploy_etcd);
-    fixture.run("21 wrong flag", rollout::reject_unknown_flag);
-    fixture.run("26 reboot", single_host::reboot);
-    fixture.run("22 restore to another directory", single_host::restore_to_other_directory);
-    fixture.run("27 archive by one patch", archive::enable_archive);
-    fixture.run("28 undo of a namespace", archive::undo_namespace_deletion);
-    fixture.run("29 restore to a second", |fixture| archive::restore_to_time(fixture, |_| {}));
-    fixture.run("34 manifest without the volume", archive::lose_volume);
-    fixture.run("30 end of the archive", archive::disable_archive);
-    fixture.run("23 way back to upstream etcd", single_host::switch_to_upstream);
-    fixture.run("24 new cluster on a reset host", single_host::reset_host);
+    fixture.run_scenario("19 migration from upstream etcd", single_host::switch_to_mainstay);
+    fixture.run_scenario("20 restore and upgrade", single_host::restore_and_upgrade);
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    fixture.run_scenario("2 redeployment of etcd", rollout::redeploy_etcd);
+    fixture.run_scenario("21 invalid flag", rollout::reject_unknown_flag);
+    fixture.run_scenario("26 reboot", single_host::reboot);
+    fixture
+        .run_scenario("22 restore to another directory", single_host::restore_to_other_directory);
+    fixture.run_scenario("27 enabling the archive", archive::enable_archive);
+    fixture.run_scenario("28 undoing a namespace deletion", archive::undo_namespace_deletion);
+    fixture.run_scenario("29 point-in-time restore", |fixture| {
+        archive::restore_to_time(fixture, |_| {})
+    });
+    fixture.run_scenario("34 manifest without the archive volume", archive::lose_archive_volume);
+    fixture.run_scenario("30 disabling the archive", archive::disable_archive);
+    fixture.run_scenario("23 rollback to upstream etcd", single_host::switch_to_upstream);
+    fixture.run_scenario("24 new cluster on a reset host", single_host::reset_host);
     fixture.finish();
 }
 
 #[test]
-#[ignore = "soak: a host for some minutes"]
-fn archive_without_operator_supports_undo_and_upgrade() {
+#[ignore = "soak: one host for several minutes"]
+fn archive_without_operator_can_undo_deletion_and_survives_kubeadm_upgrade() {
     let Some(mut fixture) =
         OperatorFixture::start_with(1, &InitialEtcd::Mainstay, OperatorMode::Undisturbed)
     else {
         return;
     };
 
-    fixture.run("32 archive by the commands of the document", archive::enable_archive_manually);
-    fixture.run("28 undo of a namespace", archive::undo_namespace_deletion);
-    fixture.run("33 upgrade with the patch", archive::upgrade_with_patch);
+    fixture.run_scenario("32 manual archive setup", archive::enable_archive_manually);
+    fixture.run_scenario("28 undoing a namespace deletion", archive::undo_namespace_deletion);
+    fixture.run_scenario("33 upgrade with the patch", archive::upgrade_with_kubeadm_patch);
     fixture.finish();
 }
 
 #[test]
-#[ignore = "soak: a host for some minutes"]
-fn objects_of_kubernetes_decode_to_api_server_json() {
+#[ignore = "soak: one host for several minutes"]
+fn objects_of_kubernetes_decode_to_same_json_as_api_server_returns() {
     let Some(mut fixture) =
         OperatorFixture::start_with(1, &InitialEtcd::Mainstay, OperatorMode::Undisturbed)
     else {
         return;
     };
 
-    fixture.run("1 installation", rollout::install);
-    fixture.run("31 every object is decoded", insight::compare_decoded_objects);
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    fixture.run_scenario("31 every object is decoded", insight::compare_decoded_objects);
     fixture.finish();
 }
 
@@ -84,114 +87,131 @@ fn objects_of_kubernetes_decode_to_api_server_json() {
 #[ignore = "soak: three hosts for many minutes"]
 fn three_hosts_survive_rollout_encryption_and_restore() {
     let Some(mut fixture) = OperatorFixture::start(OperatorMode::Undisturbed) else { return };
-    fixture.run("1 installation", rollout::install);
-    fixture.run("2 redeployment of etcd", rollout::redeploy_etcd);
-    fixture.run("25 defragmentation", rollout::defragment);
-    fixture.run("4 encryption", encryption::enable_encryption);
-    fixture.run("16 scheduled backups", recovery::run_scheduled_backups);
-    fixture
-        .run("9 restore, until the API servers are back", |fixture| recovery::restore(fixture, 2));
-    fixture.finish();
-}
-
-#[test]
-#[ignore = "soak: three hosts for many minutes"]
-fn archive_and_keys_restore_state_before_key_rotation() {
-    let Some(mut fixture) = OperatorFixture::start(OperatorMode::Undisturbed) else { return };
-    fixture.run("1 installation", rollout::install);
-    fixture.run("27 archive by one patch", archive::enable_archive);
-    fixture.run("4 encryption", encryption::enable_encryption);
-    fixture.run("29 restore to before two rotations", |fixture| {
-        archive::restore_to_time(fixture, encryption::rotate_by_reason)
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    fixture.run_scenario("2 redeployment of etcd", rollout::redeploy_etcd);
+    fixture.run_scenario("25 defragmentation", rollout::defragment);
+    fixture.run_scenario("4 encryption", encryption::enable_encryption);
+    fixture.run_scenario("16 scheduled backups", recovery::run_scheduled_backups);
+    fixture.run_scenario("9 restore, until the API servers are back", |fixture| {
+        recovery::run_restore_runbook(fixture, 2)
     });
     fixture.finish();
 }
 
-fn run_rollouts_and_faults(operator_mode: OperatorMode) {
-    let Some(mut fixture) = OperatorFixture::start(operator_mode) else { return };
-    fixture.run("15 refusals", faults::check_unsupported_clusters);
-    fixture.run("1 installation", rollout::install);
-    fixture.run("2 redeployment of etcd", rollout::redeploy_etcd);
-    fixture.run("12 revision that cannot start", rollout::revert_failed_revision);
-    fixture.run("11 member down, node cordoned", faults::check_rollout_waits_for_nodes);
-    fixture.run("3 redeployment of everything", rollout::redeploy_all);
-    fixture.run("14 no quorum, host cut off", faults::check_outages_change_no_files);
+#[test]
+#[ignore = "soak: three hosts for many minutes"]
+fn archive_and_keys_allow_restore_to_time_before_key_rotation() {
+    let Some(mut fixture) = OperatorFixture::start(OperatorMode::Undisturbed) else { return };
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    fixture.run_scenario("27 enabling the archive", archive::enable_archive);
+    fixture.run_scenario("4 encryption", encryption::enable_encryption);
+    fixture.run_scenario("29 restore to before two rotations", |fixture| {
+        archive::restore_to_time(fixture, encryption::rotate_key_on_request)
+    });
     fixture.finish();
 }
 
-fn run_keys_and_recovery(operator_mode: OperatorMode) {
+fn run_rollout_and_fault_scenarios(operator_mode: OperatorMode) {
     let Some(mut fixture) = OperatorFixture::start(operator_mode) else { return };
-    fixture.run("1 installation", rollout::install);
-    fixture.run("4 encryption", encryption::enable_encryption);
-    fixture.run("8 manifest of kubeadm", encryption::regenerate_manifest_with_kubeadm);
-    recovery::back_up(&fixture);
-    fixture.run("6 rotation by reason", encryption::rotate_by_reason);
-    fixture.run("9 restore", |fixture| recovery::restore(fixture, 4));
-    fixture.run("10 lost host", recovery::replace_host);
-    fixture.run("7 decryption", encryption::disable_encryption);
-    fixture.run("18 removal of the operator", rollout::remove_operator);
+    fixture.run_scenario("15 unsupported clusters", faults::check_unsupported_clusters);
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    fixture.run_scenario("2 redeployment of etcd", rollout::redeploy_etcd);
+    fixture.run_scenario("12 revision that cannot start", rollout::revert_failed_revision);
+    fixture.run_scenario("11 member down, node cordoned", faults::check_rollout_waits_for_nodes);
+    fixture.run_scenario("3 redeployment of everything", rollout::redeploy_all);
+    fixture.run_scenario("14 no quorum, host cut off", faults::check_outages_change_no_files);
     fixture.finish();
 }
 
-fn run_many_secrets(operator_mode: OperatorMode) {
+fn run_encryption_and_recovery_scenarios(operator_mode: OperatorMode) {
+    let Some(mut fixture) = OperatorFixture::start(operator_mode) else { return };
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    fixture.run_scenario("4 encryption", encryption::enable_encryption);
+    fixture.run_scenario(
+        "8 manifest regenerated by kubeadm",
+        encryption::regenerate_manifest_with_kubeadm,
+    );
+    recovery::take_manual_backup(&fixture);
+    fixture.run_scenario("6 key rotation on request", encryption::rotate_key_on_request);
+    fixture.run_scenario("9 restore", |fixture| recovery::run_restore_runbook(fixture, 4));
+    fixture.run_scenario("10 lost host", recovery::replace_host);
+    fixture.run_scenario("7 decryption", encryption::disable_encryption);
+    fixture.run_scenario("18 removal of the operator", rollout::remove_operator);
+    fixture.finish();
+}
+
+fn run_bulk_encryption_scenarios(operator_mode: OperatorMode) {
     let Some(mut fixture) = OperatorFixture::start(operator_mode) else { return };
     fixture.restarts_immediately = true;
-    fixture.run("1 installation", rollout::install);
-    recovery::back_up(&fixture);
-    fixture.run("5 encryption of 10,000 Secrets", encryption::encrypt_many_secrets);
-    fixture.run("6 rotation by time", encryption::rotate_by_time);
-    fixture.run("17 deleted keyring", encryption::lose_keyring);
-    fixture.run("9 restore from before the encryption", |fixture| recovery::restore(fixture, 2));
+    fixture.run_scenario("1 installation", rollout::install_operator);
+    recovery::take_manual_backup(&fixture);
+    fixture.run_scenario("5 encryption of 10,000 Secrets", encryption::encrypt_many_secrets);
+    fixture.run_scenario("6 scheduled key rotation", encryption::rotate_key_on_schedule);
+    fixture.run_scenario("17 deleted keyring", encryption::delete_keyring_object);
+    fixture.run_scenario("9 restore from before the encryption", |fixture| {
+        recovery::run_restore_runbook(fixture, 2)
+    });
     fixture.finish();
 }
 
-#[test]
-#[ignore = "soak: three hosts for many minutes"]
-fn rollouts_and_faults_undisturbed_operator_loses_no_writes() {
-    run_rollouts_and_faults(OperatorMode::Undisturbed);
+mod rollouts_and_faults_undisturbed {
+    #[test]
+    #[ignore = "soak: three hosts for many minutes"]
+    fn static_pod_rollouts_lose_no_writes_despite_host_faults() {
+        crate::run_rollout_and_fault_scenarios(crate::OperatorMode::Undisturbed);
+    }
+}
+
+mod rollouts_and_faults_killed {
+    #[test]
+    #[ignore = "soak: three hosts for many minutes"]
+    fn static_pod_rollouts_lose_no_writes_despite_operator_crashes() {
+        crate::run_rollout_and_fault_scenarios(crate::OperatorMode::Killed);
+    }
+}
+
+mod keys_and_recovery_undisturbed {
+    #[test]
+    #[ignore = "soak: three hosts for many minutes"]
+    fn secrets_stay_readable_across_key_rotation_and_restore() {
+        crate::run_encryption_and_recovery_scenarios(crate::OperatorMode::Undisturbed);
+    }
+}
+
+mod keys_and_recovery_killed {
+    #[test]
+    #[ignore = "soak: three hosts for many minutes"]
+    fn secrets_stay_readable_when_operator_crashes_during_key_rotation_and_restore() {
+        crate::run_encryption_and_recovery_scenarios(crate::OperatorMode::Killed);
+    }
 }
 
 #[test]
 #[ignore = "soak: three hosts for many minutes"]
-fn rollouts_and_faults_killed_operator_loses_no_writes() {
-    run_rollouts_and_faults(OperatorMode::Killed);
+fn many_secrets_are_encrypted_and_stay_readable() {
+    run_bulk_encryption_scenarios(OperatorMode::Undisturbed);
 }
 
 #[test]
 #[ignore = "soak: three hosts for many minutes"]
-fn keys_and_recovery_undisturbed_operator_keeps_secrets_readable() {
-    run_keys_and_recovery(OperatorMode::Undisturbed);
+fn many_secrets_are_encrypted_despite_crash_after_every_operator_step() {
+    run_bulk_encryption_scenarios(OperatorMode::Killed);
 }
 
 #[test]
-#[ignore = "soak: three hosts for many minutes"]
-fn keys_and_recovery_killed_operator_keeps_secrets_readable() {
-    run_keys_and_recovery(OperatorMode::Killed);
-}
-
-#[test]
-#[ignore = "soak: three hosts for many minutes"]
-fn many_secrets_undisturbed_operator_completes_encryption() {
-    run_many_secrets(OperatorMode::Undisturbed);
-}
-
-#[test]
-#[ignore = "soak: three hosts for many minutes"]
-fn many_secrets_killed_operator_completes_encryption() {
-    run_many_secrets(OperatorMode::Killed);
-}
-
-#[test]
-#[ignore = "soak: a host for many minutes"]
+#[ignore = "soak: one host for many minutes"]
 fn helm_chart_keeps_writes_across_resize_upgrade_and_restore() {
     let Some(host) = chart::HelmHost::start() else { return };
-    host.run("installation", chart::install);
-    host.run("a deleted volume", chart::lose_volume);
-    host.run("3, 5, 3, 1 and 3 members, and all pods killed meanwhile", chart::resize);
-    host.run("zero replicas and back", chart::stop_and_start);
-    host.run("upgrade", chart::upgrade);
-    host.run("two volumes lost at once", chart::lose_quorum);
-    host.run("restore from the archive", chart::restore_archive);
-    host.run("restore from a snapshot, with TLS and a password", chart::restore_snapshot);
-    host.run("from Bitnami's layout and back", chart::migrate_from_bitnami);
+    host.run_scenario("installation", chart::install_chart);
+    host.run_scenario("a deleted volume", chart::replace_deleted_volume);
+    host.run_scenario(
+        "3, 5, 3, 1 and 3 members, and all pods killed meanwhile",
+        chart::resize_cluster,
+    );
+    host.run_scenario("zero replicas and back", chart::scale_to_zero_and_back);
+    host.run_scenario("upgrade", chart::upgrade_release);
+    host.run_scenario("two volumes lost simultaneously", chart::recover_lost_quorum);
+    host.run_scenario("restore from the archive", chart::restore_archive);
+    host.run_scenario("restore from a snapshot, with TLS and a password", chart::restore_snapshot);
+    host.run_scenario("from Bitnami's layout and back", chart::migrate_from_bitnami);
 }

@@ -20,15 +20,15 @@ fn voter_ids(fixture: &OperatorFixture) -> Vec<String> {
         .collect()
 }
 
-/// Takes a manual backup for [`restore`].
-pub(crate) fn back_up(fixture: &OperatorFixture) {
+/// Takes a manual backup for [`run_restore_runbook`].
+pub(crate) fn take_manual_backup(fixture: &OperatorFixture) {
     fixture.create_secret("before");
     assert!(fixture.has_secret(0, "before"));
     fixture.testbed.hosts[0].run(&format!("{BACKUP_COMMAND} {BACKUP_DIR}"));
 }
 
 /// Runs scheduled backups until each host has pruned one. Then copies a backup from the second host
-/// to the first, for [`restore`].
+/// to the first, for [`run_restore_runbook`].
 pub(crate) fn run_scheduled_backups(fixture: &mut OperatorFixture) {
     let list_backups = |host: &KubeadmHost| -> Vec<String> {
         let entries = fs::read_dir(host.path(SCHEDULED_BACKUP_DIR)).into_iter().flatten().flatten();
@@ -37,17 +37,18 @@ pub(crate) fn run_scheduled_backups(fixture: &mut OperatorFixture) {
     };
 
     fixture.create_secret("before");
-    fixture.patch("etcd", r#"{"backup": {"every": "1s", "keep": 2}}"#);
+    fixture.patch_spec("etcd", r#"{"backup": {"every": "1s", "keep": 2}}"#);
     for host in &fixture.testbed.hosts {
-        let count_verified = || host.log("etcd-operator").matches("verified").count();
+        let count_verified_backups =
+            || host.container_log("etcd-operator").matches("verified").count();
         eventually(
             "old backups to be pruned",
-            || (count_verified(), list_backups(host).len()),
+            || (count_verified_backups(), list_backups(host).len()),
             |(verified_count, retained_count)| *verified_count > 2 && *retained_count == 2,
         );
     }
 
-    fixture.patch("etcd", r#"{"backup": {"every": "24h", "keep": 15}}"#);
+    fixture.patch_spec("etcd", r#"{"backup": {"every": "24h", "keep": 15}}"#);
     let newest_backup =
         list_backups(&fixture.testbed.hosts[1]).into_iter().max().expect("two backups");
     let source = fixture.testbed.hosts[1].path(&format!("{SCHEDULED_BACKUP_DIR}/{newest_backup}"));
@@ -60,7 +61,7 @@ pub(crate) fn run_scheduled_backups(fixture: &mut OperatorFixture) {
 }
 
 /// Runs steps 4 to 13 of the restore runbook, redeploying the first `component_count` components.
-pub(crate) fn restore(fixture: &mut OperatorFixture, component_count: usize) {
+pub(crate) fn run_restore_runbook(fixture: &mut OperatorFixture, component_count: usize) {
     fixture.create_secret("after");
     fixture.stop_workload();
     let hosts = &fixture.testbed.hosts;
@@ -74,7 +75,7 @@ pub(crate) fn restore(fixture: &mut OperatorFixture, component_count: usize) {
             eventually(name, || host.pids(name), String::is_empty);
         }
     }
-    // Simulate an administrator who forgets this command on the third host.
+    // Move the data away only on the second host, as if the administrator had forgotten the third.
     hosts[1].run("mv /var/lib/etcd/ /tmp");
 
     // Steps 7 to 9: restore the backup on the recovery host.
@@ -85,14 +86,14 @@ pub(crate) fn restore(fixture: &mut OperatorFixture, component_count: usize) {
     }
     let list_pods =
         || fixture.testbed.run_as_admin("kubectl get pods -n openshift-etcd | grep etcd");
-    let first_pod = "etcd-node-1 ";
+    let recovery_pod_prefix = "etcd-node-1 ";
     eventually("one pod", list_pods, |pods| {
-        pods.lines().count() == 1 && pods.starts_with(first_pod)
+        pods.lines().count() == 1 && pods.starts_with(recovery_pod_prefix)
     });
     let etcd_pid = hosts[0].pids("etcd");
     assert_eq!(voter_ids(fixture).len(), 1);
-    // The restored state may still contain the one-second backup schedule.
-    fixture.patch("etcd", r#"{"backup": null}"#);
+    // Disable scheduled backups: the restored state may still request one every second.
+    fixture.patch_spec("etcd", r#"{"backup": null}"#);
 
     // Steps 10 to 12: force a redeployment of each component.
     for (position, (kind, name)) in KINDS.iter().enumerate().take(component_count) {
@@ -103,14 +104,15 @@ pub(crate) fn restore(fixture: &mut OperatorFixture, component_count: usize) {
             position >= 2 || !hosts[1..].iter().any(has_manifest),
             "{name} is back before its patch"
         );
-        // A patch only restores a manifest that the agent had already recorded as missing.
+        // Wait until the agent has noticed the missing manifest. It only reinstalls a manifest
+        // for a redeployment that was requested after that time.
         for host in hosts.iter().filter(|host| !has_manifest(host)) {
             let marker_path = format!("/etc/kubernetes/static-pod-resources/{name}-missing");
-            let is_past = |timestamp: i64| timestamp < jiff::Timestamp::now().as_second();
+            let is_in_past = |timestamp: i64| timestamp < jiff::Timestamp::now().as_second();
             eventually(
                 &marker_path,
                 || host.read(&marker_path),
-                |timestamp| timestamp.parse().is_ok_and(is_past),
+                |timestamp| timestamp.parse().is_ok_and(is_in_past),
             );
         }
 
@@ -145,8 +147,8 @@ pub(crate) fn replace_host(fixture: &mut OperatorFixture) {
 
     // The new host receives the encryption keys together with the `pki` directory.
     fixture.testbed.power_on(2);
-    fixture.testbed.join(2);
-    fixture.install_on(2, &[]);
+    fixture.testbed.kubeadm_join(2);
+    fixture.install_operator_on(2, &[]);
     for (kind, _) in KINDS {
         fixture.wait_for_latest_revision(kind);
     }

@@ -2,7 +2,7 @@
 
 use mainstay_kubeadm_testbed::{ComponentOutage, KubeadmHost, eventually};
 
-use crate::fixture::{BACKUP_COMMAND, KINDS, OperatorFixture};
+use crate::fixture::{BACKUP_COMMAND, KINDS, NOT_DEGRADED, OperatorFixture};
 
 /// Checks that a container has restarted once on each host.
 fn assert_restarted_once_per_host(
@@ -20,13 +20,13 @@ fn assert_restarted_once_per_host(
     );
 }
 
-pub(crate) fn install(fixture: &mut OperatorFixture) {
+pub(crate) fn install_operator(fixture: &mut OperatorFixture) {
     let error_output =
         fixture.testbed.hosts[0].run(&format!("! {BACKUP_COMMAND} /root/too-early 2>&1"));
     assert!(error_output.contains("use kubeadm-backup.sh"), "{error_output}");
 
     let restarts = fixture.restarts_during(|| {
-        fixture.install(&[]);
+        fixture.install_operator(&[]);
         assert_eq!(KINDS.map(|(kind, _)| fixture.wait_for_latest_revision(kind)), [1; 4]);
     });
     assert_eq!(restarts, []);
@@ -41,7 +41,7 @@ pub(crate) fn install(fixture: &mut OperatorFixture) {
 }
 
 /// Asserts that the API rejects flags that would make a member bootstrap a new cluster.
-fn assert_new_cluster_is_refused(fixture: &OperatorFixture) {
+fn assert_bootstrap_flags_are_rejected(fixture: &OperatorFixture) {
     let path = "/apis/mainstay.internal/v1/etcds/cluster?dryRun=All";
     for (flag, expected) in [("data-dir", 422), ("force-new-cluster", 422), ("log-level", 200)] {
         let patch = format!(r#"{{"spec": {{"arguments": {{"{flag}": "1"}}}}}}"#);
@@ -60,15 +60,15 @@ fn assert_new_cluster_is_refused(fixture: &OperatorFixture) {
 }
 
 /// Returns the IDs that the kubelets have assigned to the etcd pods.
-fn pod_ids(fixture: &OperatorFixture) -> Vec<String> {
+fn etcd_pod_ids(fixture: &OperatorFixture) -> Vec<String> {
     let list_pod_dirs = |host: &KubeadmHost| host.run("ls /var/log/pods | grep ^kube-system_etcd-");
     fixture.testbed.hosts.iter().map(list_pod_dirs).collect()
 }
 
 pub(crate) fn redeploy_etcd(fixture: &mut OperatorFixture) {
-    assert_new_cluster_is_refused(fixture);
+    assert_bootstrap_flags_are_rejected(fixture);
 
-    let pods = pod_ids(fixture);
+    let original_pod_ids = etcd_pod_ids(fixture);
     let restarts = fixture.restarts_during(|| {
         fixture.redeploy("etcd");
         assert_eq!(fixture.wait_for_latest_revision("etcd"), 2);
@@ -76,13 +76,13 @@ pub(crate) fn redeploy_etcd(fixture: &mut OperatorFixture) {
 
     assert_restarted_once_per_host(fixture, &restarts, "etcd");
     assert_eq!(
-        pod_ids(fixture),
-        pods,
+        etcd_pod_ids(fixture),
+        original_pod_ids,
         "recreating a pod takes its member down for almost a minute"
     );
 
-    // Polling could miss an intermediate value of the condition, but the log has all of them.
-    let logs = fixture.logs();
+    // Look for the intermediate progress message in the log, because polling could miss it.
+    let logs = fixture.operator_logs();
     let progress_message = "2 nodes are at revision 1; 1 nodes are at revision 2";
     assert!(fixture.testbed.hosts.len() != 3 || logs.contains(progress_message), "{logs}");
 }
@@ -121,17 +121,17 @@ pub(crate) fn defragment(fixture: &mut OperatorFixture) {
 
 /// The operator must not stop any member to apply a flag that etcd would reject.
 pub(crate) fn reject_unknown_flag(fixture: &mut OperatorFixture) {
-    let member_pids =
+    let list_member_pids =
         || fixture.testbed.hosts.iter().map(|host| host.pids("etcd")).collect::<Vec<_>>();
-    let original_pids = member_pids();
+    let original_pids = list_member_pids();
 
-    fixture.patch("etcd", r#"{"arguments": {"no-such-flag": "1"}}"#);
-    let error = "flag provided but not defined: -no-such-flag";
-    fixture.wait_for_message("etcd", "NodeInstallerDegraded", error);
-    assert_eq!(member_pids(), original_pids);
+    fixture.patch_spec("etcd", r#"{"arguments": {"no-such-flag": "1"}}"#);
+    let expected_error = "flag provided but not defined: -no-such-flag";
+    fixture.wait_for_message("etcd", "NodeInstallerDegraded", expected_error);
+    assert_eq!(list_member_pids(), original_pids);
 
-    fixture.patch("etcd", r#"{"arguments": null}"#);
-    fixture.wait_for_condition("etcd", "NodeInstallerDegraded", ("AsExpected", ""));
+    fixture.patch_spec("etcd", r#"{"arguments": null}"#);
+    fixture.wait_for_condition("etcd", "NodeInstallerDegraded", NOT_DEGRADED);
     fixture.wait_for_latest_revision("etcd");
 }
 
@@ -149,7 +149,8 @@ pub(crate) fn redeploy_all(fixture: &mut OperatorFixture) {
     }
 }
 
-/// A revision that cannot start must be reverted, even though it takes down the host's API server.
+/// A static pod revision that cannot start must be reverted, even though its failure also takes
+/// down the host's API server.
 pub(crate) fn revert_failed_revision(fixture: &mut OperatorFixture) {
     let read_manifests = || -> Vec<String> {
         fixture
@@ -162,18 +163,18 @@ pub(crate) fn revert_failed_revision(fixture: &mut OperatorFixture) {
     let original_manifests = read_manifests();
     let good_revision = fixture.wait_for_latest_revision("etcd");
 
-    fixture.install(&["--restart-timeout=90s"]);
+    fixture.install_operator(&["--restart-timeout=90s"]);
     let restarts = fixture.restarts_during(|| {
-        fixture.patch("etcd", r#"{"arguments": {"peer-cert-file": "/nowhere.crt"}}"#);
+        fixture.patch_spec("etcd", r#"{"arguments": {"peer-cert-file": "/nowhere.crt"}}"#);
         fixture.wait_for_message("etcd", "NodeInstallerDegraded", "was not healthy within");
-        let (_, message) = fixture.condition("etcd", "NodeInstallerDegraded");
+        let message = fixture.condition("etcd", "NodeInstallerDegraded").message;
         assert!(message.contains("/nowhere.crt"), "the member's own error: {message}");
         eventually("the former manifests", read_manifests, |manifests| {
             *manifests == original_manifests
         });
     });
 
-    assert_eq!(fixture.condition("etcd", "NodeInstallerDegraded").0, "InstallerPodFailed");
+    assert_eq!(fixture.condition("etcd", "NodeInstallerDegraded").reason, "InstallerPodFailed");
     let [failed_restart] = &restarts[..] else { panic!("only one host tries: {restarts:#?}") };
     let host = fixture
         .testbed
@@ -185,9 +186,9 @@ pub(crate) fn revert_failed_revision(fixture: &mut OperatorFixture) {
     assert!(output.contains(&format!("/etcd-pod-{good_revision}\n")), "{output}");
 
     // A corrected revision then rolls out to every host.
-    fixture.install(&[]);
+    fixture.install_operator(&[]);
     let restarts = fixture.restarts_during(|| {
-        fixture.patch(
+        fixture.patch_spec(
             "etcd",
             r#"{"arguments": {"peer-cert-file": null, "quota-backend-bytes": "8589934592"}}"#,
         );

@@ -2,18 +2,18 @@
 
 use mainstay_kubeadm_testbed::eventually;
 
-use crate::fixture::{OperatorFixture, print_progress};
+use crate::fixture::{NOT_DEGRADED, OperatorFixture, print_progress};
 
 /// Runs `kubeadm-backup.sh`. It needs long timeouts because Mainstay's etcdctl lowers its own
 /// priority, and is therefore slow to connect on a busy machine.
 const BACKUP_COMMAND: &str = "ETCDCTL_DIAL_TIMEOUT=5m ETCDCTL_COMMAND_TIMEOUT=10m \
     ETCDCTL_KEEPALIVE_TIMEOUT=5m kubeadm-backup.sh";
-/// Ignores the preflight checks that fail because the hosts lack CoreDNS and a supported system.
+/// Runs `kubeadm upgrade`, ignoring the preflight checks that cannot pass on the testbed's hosts.
 const UPGRADE_COMMAND: &str = "kubeadm upgrade apply v1.34.3 --yes \
     --ignore-preflight-errors=SystemVerification,CoreDNSUnsupportedPlugins,CoreDNSMigration";
 
 /// Sets the etcd image in kubeadm's configuration.
-fn configure_image(fixture: &OperatorFixture, image: &str) {
+fn set_kubeadm_etcd_image(fixture: &OperatorFixture, image: &str) {
     let (repository, tag) = image.split_once("/etcd:").expect("the image is named etcd");
     fixture.testbed.run_as_admin(&format!(
         "KUBE_EDITOR=\"sed -i -E '/ local:/,/imageTag/{{s#(imageRepository:).*#\\1 {repository}#; \
@@ -33,7 +33,7 @@ fn wait_for_image(fixture: &OperatorFixture, image: &str) {
 }
 
 /// Runs `kubeadm upgrade`, which regenerates the manifests. Retries until the cluster is ready.
-pub(crate) fn upgrade(fixture: &OperatorFixture, flags: &str) {
+pub(crate) fn run_kubeadm_upgrade(fixture: &OperatorFixture, flags: &str) {
     let run_upgrade = || {
         fixture.testbed.hosts[0]
             .shell(&format!("{UPGRADE_COMMAND} {flags}"))
@@ -44,7 +44,7 @@ pub(crate) fn upgrade(fixture: &OperatorFixture, flags: &str) {
 }
 
 /// Starts a pod that sleeps, and waits for its process. `seconds` also identifies the process.
-fn run_pod(fixture: &OperatorFixture, seconds: u32) {
+fn start_sleeping_pod(fixture: &OperatorFixture, seconds: u32) {
     fixture.testbed.run_as_admin(&format!(
         "kubectl run pod-{seconds} --image=localhost/realkube/pause:3.10.1 --command -- sleep {seconds}"
     ));
@@ -54,7 +54,7 @@ fn run_pod(fixture: &OperatorFixture, seconds: u32) {
 
 pub(crate) fn switch_to_mainstay(fixture: &mut OperatorFixture) {
     let image = fixture.testbed.mainstay_image();
-    configure_image(fixture, image);
+    set_kubeadm_etcd_image(fixture, image);
     fixture.restarts_during(|| {
         fixture.testbed.hosts[0].edit_manifest("etcd", &format!("s#image: .*#image: {image}#"));
         wait_for_image(fixture, image);
@@ -68,14 +68,14 @@ pub(crate) fn switch_to_mainstay(fixture: &mut OperatorFixture) {
     assert_eq!(output, "file\ncopied\n");
 }
 
-pub(crate) fn restore(fixture: &mut OperatorFixture) {
+pub(crate) fn restore_and_upgrade(fixture: &mut OperatorFixture) {
     fixture.stop_workload();
     fixture.testbed.run_as_admin("kubectl patch node node-1 -p '{\"spec\": {\"taints\": null}}'");
     fixture.create_secret("before");
     fixture.testbed.hosts[0].run(&format!("{BACKUP_COMMAND} /root/etcd.db"));
 
-    // Advance the revision seen by the kubelet beyond what the restored cluster would reach on its
-    // own during the test.
+    // Generate many writes, so that the kubelet has seen an etcd revision far beyond the backup's.
+    // The restored cluster can then exceed that revision only if the restore bumps it.
     fixture.testbed.hosts[0].run(
         "etcdctl --cacert=/etc/kubernetes/pki/etcd/ca.crt --cert=/etc/kubernetes/pki/etcd/server.crt \
          --key=/etc/kubernetes/pki/etcd/server.key check perf --load=s >/dev/null || true",
@@ -89,11 +89,11 @@ pub(crate) fn restore(fixture: &mut OperatorFixture) {
             .expect("the resource version is valid")
     });
     assert!(revision_after > revision_before + 1_000, "{revision_before}, then {revision_after}");
-    run_pod(fixture, 100_001);
+    start_sleeping_pod(fixture, 100_001);
 
     print_progress(&fixture.testbed.hosts[0].run("kubeadm-restore.sh /root/etcd.db"));
     assert!(fixture.has_secret(0, "before") && !fixture.has_secret(0, "after"));
-    run_pod(fixture, 100_002);
+    start_sleeping_pod(fixture, 100_002);
     eventually(
         "the pod created after the backup to exit",
         || fixture.testbed.hosts[0].pids("sleep 100001"),
@@ -102,11 +102,11 @@ pub(crate) fn restore(fixture: &mut OperatorFixture) {
 
     fixture.create_secret("since");
     fixture.start_workload();
-    upgrade(fixture, "");
-    assert_restored(fixture);
+    run_kubeadm_upgrade(fixture, "");
+    assert_secrets_match_restored_state(fixture);
 }
 
-fn assert_restored(fixture: &OperatorFixture) {
+fn assert_secrets_match_restored_state(fixture: &OperatorFixture) {
     assert_eq!(
         ["before", "after", "since"].map(|name| fixture.has_secret(0, name)),
         [true, false, true]
@@ -116,7 +116,7 @@ fn assert_restored(fixture: &OperatorFixture) {
 pub(crate) fn reboot(fixture: &mut OperatorFixture) {
     fixture.testbed.power_off(0);
     fixture.testbed.power_on(0);
-    assert_restored(fixture);
+    assert_secrets_match_restored_state(fixture);
 }
 
 /// Restores to another data directory, as many tutorials suggest. The operator must report this,
@@ -124,7 +124,7 @@ pub(crate) fn reboot(fixture: &mut OperatorFixture) {
 pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
     let condition = "DataPathDegraded";
     let other_dir = "/var/lib/etcd-from-backup";
-    assert_eq!(fixture.condition("etcd", condition).0, "AsExpected");
+    assert_eq!(fixture.condition("etcd", condition).reason, "AsExpected");
     fixture.stop_workload();
 
     let host = &fixture.testbed.hosts[0];
@@ -143,13 +143,13 @@ pub(crate) fn restore_to_other_directory(fixture: &mut OperatorFixture) {
 
     fixture.create_secret("elsewhere");
     host.run(&format!("{BACKUP_COMMAND} /root/third.db && kubeadm-restore.sh /root/third.db"));
-    fixture.wait_for_condition("etcd", condition, ("AsExpected", ""));
+    fixture.wait_for_condition("etcd", condition, NOT_DEGRADED);
     assert!(fixture.has_secret(0, "elsewhere") && !host.path(other_dir).join("member").exists());
     fixture.start_workload();
 }
 
 pub(crate) fn switch_to_upstream(fixture: &mut OperatorFixture) {
-    configure_image(fixture, fixture.testbed.initial_image());
+    set_kubeadm_etcd_image(fixture, fixture.testbed.initial_image());
     fixture.testbed.hosts[0].run(
         "kubectl -n kube-system get configmap kubeadm-config \
          -o jsonpath='{.data.ClusterConfiguration}' >back.yaml && \
@@ -166,14 +166,14 @@ pub(crate) fn reset_host(fixture: &mut OperatorFixture) {
         "mkdir /etc/kubernetes/encryption && echo old >/etc/kubernetes/encryption/config.yaml",
     );
 
-    let archive_files = host.files("/var/lib/etcd-archive");
+    let archive_files = host.read_files_under("/var/lib/etcd-archive");
     host.run("kubeadm reset --force");
-    assert!(host.files("/var/lib/etcd-archive") == archive_files);
+    assert!(host.read_files_under("/var/lib/etcd-archive") == archive_files);
 
-    fixture.testbed.init(fixture.testbed.mainstay_image());
-    fixture.install(&[]);
+    fixture.testbed.kubeadm_init(fixture.testbed.mainstay_image());
+    fixture.install_operator(&[]);
     assert_eq!(fixture.wait_for_latest_revision("etcd"), 1);
-    assert_eq!(fixture.condition("etcd", "NodeInstallerDegraded").0, "AsExpected");
+    assert_eq!(fixture.condition("etcd", "NodeInstallerDegraded").reason, "AsExpected");
     host.run("cd /etc/kubernetes && test ! -e encryption && test -f former-cluster-*/encryption/*");
     fixture.start_workload();
 }

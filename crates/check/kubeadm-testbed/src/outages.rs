@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs, thread};
 
 use crate::https::ControlPlaneConnection;
-use crate::realkube::enter_network;
+use crate::realkube::enter_network_namespace;
 
 /// Interval between two scans of a host's processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,9 +48,9 @@ impl fmt::Display for ComponentOutage {
         let ComponentOutage { host, container, started_at, recovered_at, .. } = self;
         match recovered_at {
             Some(recovered_at) => {
-                write!(f, "{container} of {host} was away {:.1?}", *recovered_at - *started_at)
+                write!(f, "{container} on {host} was down for {:.1?}", *recovered_at - *started_at)
             }
-            None => write!(f, "{container} of {host} is away"),
+            None => write!(f, "{container} on {host} is down"),
         }
     }
 }
@@ -69,14 +69,14 @@ impl RestartObserver {
     pub(crate) fn start(
         host: &str,
         init_proc_dir: PathBuf,
-        restarts: &OutageLog,
+        outage_log: &OutageLog,
     ) -> RestartObserver {
         let (stop_sender, stop_receiver) = channel();
         let host = host.to_owned();
-        let restarts = Arc::clone(restarts);
+        let outage_log = Arc::clone(outage_log);
 
         thread::spawn(move || {
-            enter_network(&init_proc_dir);
+            enter_network_namespace(&init_proc_dir);
             let mut monitors =
                 PROBES.map(|probe| ComponentMonitor { probe, last_ready: None, down_since: None });
             while stop_receiver.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -85,7 +85,7 @@ impl RestartObserver {
                 for monitor in &mut monitors {
                     let process =
                         processes.iter().find(|(_, name)| name == monitor.probe.container);
-                    monitor.poll(&host, &root, process.map(|(proc_dir, _)| proc_dir), &restarts);
+                    monitor.poll(&host, &root, process.map(|(proc_dir, _)| proc_dir), &outage_log);
                 }
             }
         });
@@ -108,7 +108,7 @@ struct ComponentMonitor {
     probe: ReadinessProbe,
     /// The most recent process that passed the readiness probe.
     last_ready: Option<ReadyProcess>,
-    /// When that process was first found to be missing.
+    /// When the `last_ready` process was first found to be missing.
     down_since: Option<Instant>,
 }
 
@@ -119,8 +119,9 @@ struct ReadyProcess {
 }
 
 impl ComponentMonitor {
-    /// Opens, extends or closes the component's outage, given its current `process`, if any.
-    fn poll(&mut self, host: &str, root: &Path, process: Option<&PathBuf>, restarts: &OutageLog) {
+    /// Records the start, continuation or end of an outage. `process` is the `/proc` directory of
+    /// the component's current process, if it has one.
+    fn poll(&mut self, host: &str, root: &Path, process: Option<&PathBuf>, outage_log: &OutageLog) {
         let ReadinessProbe { container, port, path } = self.probe;
         if self.last_ready.as_ref().is_some_and(|last_ready| process == Some(&last_ready.proc_dir))
         {
@@ -142,7 +143,7 @@ impl ComponentMonitor {
         let has_new_manifest =
             self.last_ready.as_ref().is_some_and(|last_ready| last_ready.manifest != manifest);
 
-        let mut outages = restarts.lock().expect("no observer panics");
+        let mut outages = outage_log.lock().expect("no observer panics");
         let is_ongoing = |outage: &ComponentOutage| {
             outage.host == host && outage.container == container && outage.recovered_at.is_none()
         };
@@ -170,9 +171,9 @@ impl ComponentMonitor {
     }
 }
 
-/// Describes each pair of consecutive outages that overlap. `restarts` must be sorted by time.
-pub fn find_overlapping_outages(restarts: &[ComponentOutage]) -> Vec<String> {
-    restarts
+/// Describes each pair of consecutive outages that overlap. `outages` must be sorted by time.
+pub fn find_overlapping_outages(outages: &[ComponentOutage]) -> Vec<String> {
+    outages
         .windows(2)
         .filter(|pair| {
             pair[0].recovered_at.is_none() || pair[0].last_seen_down_at > pair[1].started_at
@@ -186,12 +187,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outages_overlap_only_while_first_is_confirmed_down() {
+    fn outages_overlap_only_if_second_starts_while_first_component_is_down() {
         let start = Instant::now();
-        let after_secs = |seconds| start + Duration::from_secs(seconds);
-        let started_at = after_secs(30);
-        let last_seen_down_at = after_secs(38);
-        let recovered_at = Some(after_secs(40));
+        let instant_after_secs = |seconds| start + Duration::from_secs(seconds);
+        let started_at = instant_after_secs(30);
+        let last_seen_down_at = instant_after_secs(38);
+        let recovered_at = Some(instant_after_secs(40));
         let outage = ComponentOutage {
             host: "a".to_owned(),
             container: "etcd",
@@ -201,7 +202,7 @@ mod tests {
         };
         let count_overlaps = |start_secs| {
             let next_outage =
-                ComponentOutage { started_at: after_secs(start_secs), ..outage.clone() };
+                ComponentOutage { started_at: instant_after_secs(start_secs), ..outage.clone() };
             find_overlapping_outages(&[outage.clone(), next_outage]).len()
         };
 
