@@ -11,6 +11,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::StatusCondition;
+
 /// Cipher of a key, named as in Kubernetes' `EncryptionConfiguration`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -38,15 +40,20 @@ pub enum EncryptionProvider {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
     /// Entries of the encryption file. Empty until encryption is first enabled.
-    pub file: Vec<EncryptionProvider>,
+    #[serde(rename = "file")]
+    pub providers: Vec<EncryptionProvider>,
     /// Number of the most recently created key.
-    pub newest: u32,
+    #[serde(rename = "newest")]
+    pub newest_key_number: u32,
     /// Whether a scan of etcd has verified that every value uses the first provider.
-    pub proved: bool,
+    #[serde(rename = "proved")]
+    pub is_verified: bool,
     /// Whether a scan of etcd has found no plaintext value since encrypted writes were enabled.
-    pub encrypted: bool,
+    #[serde(rename = "encrypted")]
+    pub is_fully_encrypted: bool,
     /// Time of the last successful verification, in seconds since the Unix epoch.
-    pub proved_at: u64,
+    #[serde(rename = "proved_at")]
+    pub verified_at: u64,
     /// The reason given for the last requested rotation.
     pub reason: String,
 }
@@ -61,8 +68,8 @@ pub struct EncryptionInputs {
     /// The administrator's rotation reason. Changing it triggers a rotation.
     pub reason: String,
     /// Whether every API server has loaded exactly the file that the keyring describes.
-    pub is_loaded: bool,
-    /// The providers used by the stored values, or `None` if etcd was not scanned in this round.
+    pub is_file_loaded: bool,
+    /// The providers used by the stored values, or `None` if etcd has not been scanned yet.
     pub stored_providers: Option<BTreeSet<EncryptionProvider>>,
 }
 
@@ -79,17 +86,18 @@ pub enum EncryptionStep {
     ScanValues,
     /// Rewrites every value that does not use the first provider.
     Rewrite,
-    /// Stored values use keys that the keyring lacks. A new file would make them unreadable.
+    /// Does nothing, because stored values use keys that the keyring lacks. A new encryption file
+    /// would make those values unreadable.
     Refuse,
 }
 
 impl Keyring {
     /// Returns the controller's next step. `rotation_secs` is the interval between key rotations.
     pub fn next_step(&self, inputs: &EncryptionInputs, rotation_secs: u64) -> EncryptionStep {
-        let Some(write_provider) = self.file.first().copied() else {
+        let Some(write_provider) = self.providers.first().copied() else {
             return self.plan_first_key(inputs);
         };
-        if !inputs.is_loaded {
+        if !inputs.is_file_loaded {
             return EncryptionStep::Wait;
         }
 
@@ -104,7 +112,7 @@ impl Keyring {
             return EncryptionStep::StoreKeyring(self.with_write_provider(desired_provider));
         }
 
-        if self.proved {
+        if self.is_verified {
             return EncryptionStep::Done;
         }
         match &inputs.stored_providers {
@@ -124,7 +132,7 @@ impl Keyring {
                 if providers.iter().all(|provider| *provider == EncryptionProvider::Identity) =>
             {
                 let plaintext_keyring =
-                    Keyring { file: vec![EncryptionProvider::Identity], ..self.clone() };
+                    Keyring { providers: vec![EncryptionProvider::Identity], ..self.clone() };
                 EncryptionStep::StoreKeyring(plaintext_keyring.with_new_key(inputs))
             }
             _ => EncryptionStep::Refuse,
@@ -132,7 +140,7 @@ impl Keyring {
     }
 
     fn newest_key_with_cipher(&self, desired_cipher: ProviderCipher) -> Option<EncryptionProvider> {
-        let keys = self.file.iter().filter(
+        let keys = self.providers.iter().filter(
             |provider| matches!(provider, EncryptionProvider::Key(_, cipher) if *cipher == desired_cipher),
         );
         keys.max().copied()
@@ -145,28 +153,28 @@ impl Keyring {
         inputs: &EncryptionInputs,
         rotation_secs: u64,
     ) -> bool {
-        self.proved
-            && self.file.first() == Some(&key)
-            && (inputs.now >= self.proved_at.saturating_add(rotation_secs)
+        self.is_verified
+            && self.providers.first() == Some(&key)
+            && (inputs.now >= self.verified_at.saturating_add(rotation_secs)
                 || inputs.reason != self.reason)
     }
 
     /// Adds a key in second position, where it is used only for reading.
     fn with_new_key(&self, inputs: &EncryptionInputs) -> Keyring {
         let mut keyring = self.clone();
-        keyring.newest += 1;
+        keyring.newest_key_number += 1;
         let cipher = inputs.desired_cipher.unwrap_or(ProviderCipher::AesCbc);
-        keyring.file.insert(1, EncryptionProvider::Key(keyring.newest, cipher));
+        keyring.providers.insert(1, EncryptionProvider::Key(keyring.newest_key_number, cipher));
         keyring.reason.clone_from(&inputs.reason);
         keyring
     }
 
     fn with_write_provider(&self, write_provider: EncryptionProvider) -> Keyring {
         let mut keyring = self.clone();
-        keyring.file.retain(|provider| *provider != write_provider);
-        keyring.file.insert(0, write_provider);
-        keyring.proved = false;
-        keyring.encrypted &= write_provider != EncryptionProvider::Identity;
+        keyring.providers.retain(|provider| *provider != write_provider);
+        keyring.providers.insert(0, write_provider);
+        keyring.is_verified = false;
+        keyring.is_fully_encrypted &= write_provider != EncryptionProvider::Identity;
         keyring
     }
 
@@ -174,45 +182,47 @@ impl Keyring {
     /// read-only key is retained for writes that are still in flight.
     fn mark_verified(&self, now: u64) -> Keyring {
         let mut keyring = self.clone();
-        let write_provider = self.file.first().copied();
+        let write_provider = self.providers.first().copied();
         let is_read_only_key = |provider: &&EncryptionProvider| {
             matches!(provider, EncryptionProvider::Key(..)) && Some(**provider) != write_provider
         };
-        let retained_key = self.file.iter().filter(is_read_only_key).max().copied();
-        keyring.file.retain(|provider| {
+        let retained_key = self.providers.iter().filter(is_read_only_key).max().copied();
+        keyring.providers.retain(|provider| {
             *provider == EncryptionProvider::Identity
                 || Some(*provider) == write_provider
                 || Some(*provider) == retained_key
         });
 
-        keyring.proved = true;
-        keyring.encrypted = write_provider != Some(EncryptionProvider::Identity);
-        keyring.proved_at = now;
+        keyring.is_verified = true;
+        keyring.is_fully_encrypted = write_provider != Some(EncryptionProvider::Identity);
+        keyring.verified_at = now;
         keyring
     }
 
-    /// Returns the status, reason and message of the `Encrypted` condition, worded as in OpenShift.
+    /// Returns the `Encrypted` condition, worded as in OpenShift.
     pub fn encrypted_condition(
         &self,
         desired_cipher: Option<ProviderCipher>,
         resources: &str,
-    ) -> (bool, &'static str, String) {
+    ) -> StatusCondition {
         match desired_cipher {
-            Some(_) if self.encrypted => {
+            Some(_) if self.is_fully_encrypted => {
                 let message = format!("All resources encrypted: {resources}");
-                (true, "EncryptionCompleted", message)
+                StatusCondition::new(true, "EncryptionCompleted", message)
             }
-            Some(_) => (false, "EncryptionInProgress", "Encryption is ongoing".to_owned()),
-            None if self.file.is_empty() => {
-                (false, "EncryptionDisabled", "Encryption is not enabled".to_owned())
+            Some(_) => StatusCondition::new(false, "EncryptionInProgress", "Encryption is ongoing"),
+            None if self.providers.is_empty() => {
+                StatusCondition::new(false, "EncryptionDisabled", "Encryption is not enabled")
             }
-            None if self.proved && self.file.first() == Some(&EncryptionProvider::Identity) => {
+            None if self.is_verified
+                && self.providers.first() == Some(&EncryptionProvider::Identity) =>
+            {
                 let message = "Encryption mode set to identity and everything is decrypted";
-                (false, "DecryptionCompleted", message.to_owned())
+                StatusCondition::new(false, "DecryptionCompleted", message)
             }
             None => {
                 let message = "Encryption mode set to identity and decryption is not finished";
-                (false, "DecryptionInProgress", message.to_owned())
+                StatusCondition::new(false, "DecryptionInProgress", message)
             }
         }
     }

@@ -1,35 +1,36 @@
 //! Decision logic of the kubeadm operator and of the member [`supervisor`], as pure functions.
 //!
-//! In each round the operator observes the cluster, and these functions return its next step. They
-//! must not perform I/O, read a clock, use randomness or keep state. A decision therefore depends
-//! only on the observation, even after a crash, with a second controller, or in a restored cluster.
+//! In each reconciliation the operator observes the cluster, and these functions return its next
+//! step. They must not perform I/O, read a clock, use randomness or keep state. A decision
+//! therefore depends only on the observation, even after a crash, with a second controller, or in a
+//! restored cluster.
 //!
-//! Start reading at [`ObservedCluster`], the input of most decisions. The controller assigns revisions to
-//! hosts with [`next_status`], and each host's agent installs them with [`next_step`] when
-//! [`may_stop`] allows it. Here a *revision* is a numbered version of a static pod manifest, not
-//! an etcd revision.
+//! Start reading at [`ObservedCluster`], the input of most decisions. The controller assigns
+//! revisions to hosts with [`next_rollout_status`], and each host's agent installs them with
+//! [`next_agent_step`] when [`check_component_can_stop`] allows it. Here a *revision* is a numbered
+//! version of a static pod manifest, not an etcd revision.
 //!
 //! `tests/simulation` checks the safety rules of `docs/operator.md` in simulated clusters.
 
+mod agent;
 mod encryption;
-mod host;
 mod members;
+mod observed;
 mod obstacle;
 mod rollout;
 mod safety;
 pub mod supervisor;
-mod view;
 
+pub use agent::{AgentStep, next_agent_step};
 pub use encryption::{
     EncryptionInputs, EncryptionProvider, EncryptionStep, Keyring, ProviderCipher,
 };
-pub use host::{AgentStep, next_step};
 pub use members::{MemberJoinPlan, MembershipStep, next_membership_step, plan_member_join};
-pub use obstacle::RolloutObstacle;
-pub use rollout::{is_restart_abandoned, next_status, progressing_condition};
-pub use safety::{may_stop, may_stop_member};
-pub use view::{
+pub use observed::{
     AgentReport, ComponentRollout, InstalledComponent, KubeComponent, NodeRolloutStatus,
     ObservedCluster, ObservedHost, ObservedMember, OperatorTimings, RestartLock, RestartLockHolder,
-    RolloutStatus,
+    RevisionFailure, RolloutStatus, StatusCondition,
 };
+pub use obstacle::RolloutObstacle;
+pub use rollout::{is_restart_abandoned, next_rollout_status, progressing_condition};
+pub use safety::{check_component_can_stop, check_member_can_stop};

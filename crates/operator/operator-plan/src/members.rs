@@ -2,8 +2,9 @@
 
 use crate::{KubeComponent, ObservedCluster, ObservedMember, OperatorTimings, RolloutObstacle};
 
-/// Multiplier of [`OperatorTimings::silence`] for a member that has never started. It needs more time,
-/// because `kubeadm join` adds the member before it pulls the image and labels the Node.
+/// Multiplier of [`OperatorTimings::member_timeout_secs`] for a member that has never started. Such
+/// a member needs more time, because `kubeadm join` adds it before pulling the image and labeling
+/// the Node.
 const UNSTARTED_TIMEOUT_FACTOR: u64 = 10;
 
 /// A change to etcd's member list. The numbers are member IDs.
@@ -17,11 +18,11 @@ pub enum MembershipStep {
 
 /// Returns the next change to the member list, if one is needed.
 ///
-/// A member is removed only if it has no Node, it has not responded for [`OperatorTimings::silence`], and
-/// the other voters have a quorum.
+/// A member is removed only if it has no Node, it has not responded for
+/// [`OperatorTimings::member_timeout_secs`], and the other voters have a quorum.
 pub fn next_membership_step(
     cluster: &ObservedCluster,
-    periods: &OperatorTimings,
+    timings: &OperatorTimings,
 ) -> Option<MembershipStep> {
     let members = cluster.members.as_ref().filter(|_| cluster.unsupported_reason.is_none())?;
     let rollout =
@@ -37,17 +38,18 @@ pub fn next_membership_step(
     if cluster.hosts.is_empty() {
         return None;
     }
-    let is_lost = |member: &&ObservedMember| {
-        let timeout_secs = periods.member_timeout_secs
+    let has_timed_out = |member: &&ObservedMember| {
+        let timeout_secs = timings.member_timeout_secs
             * if member.has_started { 1 } else { UNSTARTED_TIMEOUT_FACTOR };
-        let silent_since = rollout.status.unresponsive_since.get(&member.id);
-        silent_since
-            .is_some_and(|silent_since| cluster.now > silent_since.saturating_add(timeout_secs))
+        let unresponsive_since = rollout.status.unresponsive_since.get(&member.id);
+        unresponsive_since.is_some_and(|unresponsive_since| {
+            cluster.now > unresponsive_since.saturating_add(timeout_secs)
+        })
     };
     let lost_member = members
         .iter()
         .filter(|member| member.host.is_none() && !member.is_healthy)
-        .find(is_lost)?;
+        .find(has_timed_out)?;
 
     let voters = members.iter().filter(|member| member.id != lost_member.id && !member.is_learner);
     let keeps_quorum =
@@ -55,7 +57,7 @@ pub fn next_membership_step(
     keeps_quorum.then_some(MembershipStep::Remove(lost_member.id))
 }
 
-/// Preparation before a host without an etcd manifest starts its member.
+/// What a host without an etcd manifest must do before it can start its member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberJoinPlan {
     /// The host's data belongs to a member of the cluster, and the member starts with it.

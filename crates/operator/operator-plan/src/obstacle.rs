@@ -36,7 +36,7 @@ pub enum RolloutObstacle {
     #[error("member {0} is a learner")]
     Learner(String),
     #[error("member {0} does not respond")]
-    MemberSilent(String),
+    MemberUnresponsive(String),
     #[error(
         "{0} has lost the data of member {1:x}: check that its disk is mounted, or else remove the \
          member with `etcdctl member remove {1:x}`"

@@ -13,7 +13,7 @@ use crate::{KubeComponent, ObservedCluster, RolloutObstacle};
 /// # Errors
 /// Returns the obstacle to wait for if a host or member is down, unknown, cordoned or restarting,
 /// or if the cluster would lose its only API server.
-pub fn may_stop(
+pub fn check_component_can_stop(
     cluster: &ObservedCluster,
     host: &str,
     component: KubeComponent,
@@ -34,7 +34,8 @@ pub fn may_stop(
 
     let local_host =
         cluster.hosts.get(host).ok_or_else(|| RolloutObstacle::NoNode(host.to_owned()))?;
-    // A kubelet that restarted without an API server can leave the old container running.
+    // Require a ready kubelet. One that restarted without an API server may leave the old
+    // container running.
     if !local_host.is_ready && !local_host.lacks_manifest(KubeComponent::ApiServer) {
         return Err(RolloutObstacle::KubeletNotReady(host.to_owned()));
     }
@@ -46,7 +47,7 @@ pub fn may_stop(
         if other_host.is_cordoned {
             return Err(RolloutObstacle::Cordoned(name.clone()));
         }
-        // The administrator removed this host's API server, so its kubelet cannot report ready.
+        // Skip a host whose API server the administrator has removed: it cannot report ready.
         if other_host.lacks_manifest(KubeComponent::ApiServer) {
             continue;
         }
@@ -58,7 +59,7 @@ pub fn may_stop(
         }
     }
 
-    may_stop_member(cluster, host)?;
+    check_member_can_stop(cluster, host)?;
     if matches!(component, KubeComponent::Etcd | KubeComponent::ApiServer)
         && cluster.has_only_api_server(host)
     {
@@ -72,12 +73,12 @@ pub fn may_stop(
 /// # Errors
 /// Fails if there is no quorum, an alarm is active, `host` has two members, or another member is
 /// unstarted, unresponsive or a learner.
-pub fn may_stop_member(cluster: &ObservedCluster, host: &str) -> Result<(), RolloutObstacle> {
+pub fn check_member_can_stop(cluster: &ObservedCluster, host: &str) -> Result<(), RolloutObstacle> {
     let members = cluster.members.as_ref().ok_or(RolloutObstacle::NoQuorum)?;
     if cluster.has_alarm {
         return Err(RolloutObstacle::Alarm);
     }
-    // A host runs only one member, so a second one is dead but still counts towards the quorum.
+    // A host runs only one member. If two are listed, one is dead but still raises the quorum size.
     if members.iter().filter(|member| member.host.as_deref() == Some(host)).count() > 1 {
         return Err(RolloutObstacle::TwoMembers(host.to_owned()));
     }
@@ -91,7 +92,7 @@ pub fn may_stop_member(cluster: &ObservedCluster, host: &str) -> Result<(), Roll
             return Err(RolloutObstacle::Learner(name));
         }
         if !member.is_healthy {
-            return Err(RolloutObstacle::MemberSilent(name));
+            return Err(RolloutObstacle::MemberUnresponsive(name));
         }
     }
     Ok(())
@@ -103,15 +104,15 @@ mod tests {
     use crate::{AgentReport, InstalledComponent, ObservedHost, ObservedMember};
 
     #[test]
-    fn may_stop_member_rejects_host_with_second_dead_member() {
-        let make_member = |id, host: &str, healthy| {
+    fn member_cannot_be_stopped_while_its_host_has_second_dead_member() {
+        let make_member = |id, host: &str, is_healthy| {
             let host = Some(host.to_owned());
             ObservedMember {
                 id,
                 host,
                 is_learner: false,
                 has_started: true,
-                is_healthy: healthy,
+                is_healthy,
                 is_leader: false,
             }
         };
@@ -126,12 +127,13 @@ mod tests {
             ..ObservedCluster::default()
         };
 
-        assert_eq!(may_stop_member(&cluster_with_members(3), "a"), Ok(()));
-        assert!(may_stop_member(&cluster_with_members(4), "a").is_err());
+        assert_eq!(check_member_can_stop(&cluster_with_members(3), "a"), Ok(()));
+        assert!(check_member_can_stop(&cluster_with_members(4), "a").is_err());
     }
 
+    /// The host must have reported the removal, have a healthy member, and not be cordoned.
     #[test]
-    fn may_stop_ignores_missing_api_server_only_if_reported_by_healthy_uncordoned_host() {
+    fn host_with_removed_api_server_does_not_block_restarts_elsewhere() {
         let try_stop = |has_report: bool, is_healthy, is_cordoned| {
             let components = [(KubeComponent::ApiServer, InstalledComponent::default())].into();
             let report = has_report.then_some(AgentReport { components });
@@ -152,7 +154,7 @@ mod tests {
                 members: Some(vec![member]),
                 ..ObservedCluster::default()
             };
-            may_stop(&cluster, "a", KubeComponent::Scheduler, 0)
+            check_component_can_stop(&cluster, "a", KubeComponent::Scheduler, 0)
         };
 
         assert_eq!(try_stop(true, true, false), Ok(()));

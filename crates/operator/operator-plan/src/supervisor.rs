@@ -13,9 +13,9 @@ pub enum VolumeState {
     New,
     /// The directory's member is damaged or was removed from the cluster.
     Unusable,
-    /// The directory holds the member with this ID, but its stored peer URL is not this host's. It
-    /// may be a copy, and starting it would then disrupt the original's cluster.
-    Foreign(u64),
+    /// The directory holds the member with this ID, but its stored peer URL is not this host's. The
+    /// directory may be a copy, and starting it would then disrupt the original member's cluster.
+    OtherAddress(u64),
     /// The member with this ID has committed entries that the leader lacks.
     Diverged(u64),
     /// The member with this ID is running.
@@ -33,9 +33,9 @@ pub enum PeerHostState {
     New,
     /// The host's supervisor is waiting with [`VolumeState::Unusable`].
     Unusable,
-    /// The host's supervisor is waiting with [`VolumeState::Foreign`]. The number is the database's
-    /// applied index, or 0 if the database cannot be read.
-    Foreign(u64),
+    /// The host's supervisor is waiting with [`VolumeState::OtherAddress`]. The number is the
+    /// database's applied index, or 0 if the database cannot be read.
+    OtherAddress(u64),
     /// The host's member is running without a quorum. The number is its commit index.
     Survivor(u64),
     /// The host's member is serving clients.
@@ -44,8 +44,11 @@ pub enum PeerHostState {
 
 impl PeerHostState {
     /// Returns whether the host has reported that it has no member that can start.
-    fn lacks_member(self) -> bool {
-        matches!(self, PeerHostState::New | PeerHostState::Unusable | PeerHostState::Foreign(_))
+    fn lacks_usable_member(self) -> bool {
+        matches!(
+            self,
+            PeerHostState::New | PeerHostState::Unusable | PeerHostState::OtherAddress(_)
+        )
     }
 }
 
@@ -54,13 +57,14 @@ impl PeerHostState {
 pub struct SupervisedMember {
     /// The etcd member ID.
     pub id: u64,
-    /// Index of the host that has the member's peer URL. Members without one are never changed.
+    /// Index of the host that has the member's peer URL. If no host has it, the supervisors never
+    /// change this member.
     pub host: Option<usize>,
     /// Whether the member is a learner.
     pub is_learner: bool,
 }
 
-/// Everything that a supervisor has observed in one round.
+/// Everything that a supervisor has observed before choosing its next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SupervisorView {
     /// Index of the host on which this supervisor runs.
@@ -92,7 +96,7 @@ pub enum SupervisorStep {
         /// ID of this host's previous member, if the cluster still lists one.
         old_member_id: Option<u64>,
     },
-    /// Start the member despite its foreign peer URL, because the cluster lists it at this host.
+    /// Start the member although its stored peer URL differs: the cluster lists it at this host.
     Start,
     /// Stop this host's member, which was removed.
     Stop,
@@ -100,7 +104,7 @@ pub enum SupervisorStep {
     Promote(u64),
     /// Transfer leadership to the member with this ID.
     MoveLeader(u64),
-    /// Remove a surplus member.
+    /// Remove the member with this ID, whose host is beyond the desired cluster size.
     Remove(u64),
     /// Wait for other hosts or for an administrator.
     Wait(SupervisorWaitReason),
@@ -115,14 +119,14 @@ pub enum SupervisorWaitReason {
     Surplus,
     /// There is no cluster to join, and the first host has not bootstrapped one.
     NoCluster,
-    /// No desired host has a member that can start.
+    /// No host within the desired cluster size has a member that can start.
     NoUsableData,
-    /// This host's directory belongs to another address, and other hosts may have a cluster.
-    ForeignData,
-    /// No desired host has a member that can start. This host has the newest data, which belongs
-    /// to another address. An administrator may bootstrap a new cluster from it.
-    OnlyForeignData,
-    /// Like [`SupervisorWaitReason::OnlyForeignData`], but the given host has the data to restore from.
+    /// This host's data was written at another address, and other hosts may have a cluster.
+    DataFromOtherAddress,
+    /// No host within the desired size has a member that can start. This host has the newest data
+    /// from another address, and an administrator may bootstrap a new cluster from it.
+    RestoreHere,
+    /// Like [`SupervisorWaitReason::RestoreHere`], but the given host has the newest data.
     RestoreOn(usize),
     /// The cluster lists this host's member (with this ID) at an address that matches no host.
     ListedElsewhere(u64),
@@ -163,10 +167,10 @@ pub fn must_leave(view: &SupervisorView) -> bool {
 }
 
 fn plan_member_startup(view: &SupervisorView) -> SupervisorStep {
-    let Some(size) = view.desired_size else {
+    let Some(desired_size) = view.desired_size else {
         return SupervisorStep::Wait(SupervisorWaitReason::SizeUnknown);
     };
-    if view.local_host >= size {
+    if view.local_host >= desired_size {
         return SupervisorStep::Wait(SupervisorWaitReason::Surplus);
     }
     if let Some(step) = protect_intact_data(view) {
@@ -180,22 +184,24 @@ fn plan_member_startup(view: &SupervisorView) -> SupervisorStep {
         return SupervisorStep::Join { old_member_id: old_member.map(|member| member.id) };
     }
 
-    let is_lost = |host: usize| host == view.local_host || view.peers[host].lacks_member();
-    let are_all_lost = (0..size.min(view.peers.len())).all(is_lost);
-    let is_survivor = |host: &usize| matches!(view.peers[*host], PeerHostState::Survivor(_));
-    let survivors: Vec<usize> = (0..view.peers.len()).filter(is_survivor).collect();
-    if matches!(view.volume, VolumeState::Foreign(_)) {
-        let may_bootstrap = are_all_lost && survivors.is_empty();
+    let lacks_usable_member =
+        |host: usize| host == view.local_host || view.peers[host].lacks_usable_member();
+    let are_all_members_lost = (0..desired_size.min(view.peers.len())).all(lacks_usable_member);
+    let runs_without_quorum =
+        |host: &usize| matches!(view.peers[*host], PeerHostState::Survivor(_));
+    let surviving_hosts: Vec<usize> = (0..view.peers.len()).filter(runs_without_quorum).collect();
+    if matches!(view.volume, VolumeState::OtherAddress(_)) {
+        let may_bootstrap = are_all_members_lost && surviving_hosts.is_empty();
         return SupervisorStep::Wait(if may_bootstrap {
-            choose_restore_host(view, size)
+            choose_restore_host(view, desired_size)
         } else {
-            SupervisorWaitReason::ForeignData
+            SupervisorWaitReason::DataFromOtherAddress
         });
     }
-    if !survivors.is_empty() {
-        return SupervisorStep::Wait(SupervisorWaitReason::Survivors(survivors));
+    if !surviving_hosts.is_empty() {
+        return SupervisorStep::Wait(SupervisorWaitReason::Survivors(surviving_hosts));
     }
-    if view.volume == VolumeState::Unusable && are_all_lost {
+    if view.volume == VolumeState::Unusable && are_all_members_lost {
         return SupervisorStep::Wait(SupervisorWaitReason::NoUsableData);
     }
 
@@ -204,14 +210,15 @@ fn plan_member_startup(view: &SupervisorView) -> SupervisorStep {
         return SupervisorStep::Wait(SupervisorWaitReason::NoCluster);
     }
 
-    // A desired host's volume claim may be created at any moment, so that host has to respond.
-    let is_empty = |host: usize| match view.peers[host] {
+    // A missing volume proves nothing for a host within the desired size, because its claim may be
+    // created at any moment. Such a host must itself report that it is empty.
+    let is_known_to_be_empty = |host: usize| match view.peers[host] {
         PeerHostState::New => true,
-        PeerHostState::Absent => host >= size,
+        PeerHostState::Absent => host >= desired_size,
         _ => false,
     };
     let hosts_with_data: Vec<usize> =
-        (1..view.peers.len()).filter(|host| !is_empty(*host)).collect();
+        (1..view.peers.len()).filter(|host| !is_known_to_be_empty(*host)).collect();
     if hosts_with_data.is_empty() {
         SupervisorStep::Bootstrap
     } else {
@@ -219,22 +226,22 @@ fn plan_member_startup(view: &SupervisorView) -> SupervisorStep {
     }
 }
 
-/// Chooses the desired host with the newest foreign data. Only one host may offer to restore its
-/// copy, because two restores would create two clusters.
-fn choose_restore_host(view: &SupervisorView, size: usize) -> SupervisorWaitReason {
+/// Chooses the host with the newest copy of data from another address. Only one host may offer to
+/// restore its copy, because two restores would create two clusters.
+fn choose_restore_host(view: &SupervisorView, desired_size: usize) -> SupervisorWaitReason {
     let rank_host = |host: &usize| match view.peers[*host] {
-        PeerHostState::Foreign(index) => Some((index, Reverse(*host))),
+        PeerHostState::OtherAddress(index) => Some((index, Reverse(*host))),
         _ => None,
     };
     if rank_host(&view.local_host).is_none() {
-        return SupervisorWaitReason::ForeignData;
+        return SupervisorWaitReason::DataFromOtherAddress;
     }
 
-    match (0..size.min(view.peers.len())).max_by_key(rank_host) {
+    match (0..desired_size.min(view.peers.len())).max_by_key(rank_host) {
         Some(best_host) if best_host != view.local_host => {
             SupervisorWaitReason::RestoreOn(best_host)
         }
-        _ => SupervisorWaitReason::OnlyForeignData,
+        _ => SupervisorWaitReason::RestoreHere,
     }
 }
 
@@ -246,7 +253,7 @@ fn protect_intact_data(view: &SupervisorView) -> Option<SupervisorStep> {
         VolumeState::Diverged(id) if !view.has_quorum || find_member(id).is_some() => {
             Some(SupervisorStep::Wait(SupervisorWaitReason::Diverged(id)))
         }
-        VolumeState::Foreign(id) if view.has_quorum => match find_member(id)?.host {
+        VolumeState::OtherAddress(id) if view.has_quorum => match find_member(id)?.host {
             None => Some(SupervisorStep::Wait(SupervisorWaitReason::ListedElsewhere(id))),
             Some(host) => (host == view.local_host).then_some(SupervisorStep::Start),
         },
@@ -268,16 +275,17 @@ fn plan_running_member(view: &SupervisorView, id: u64) -> SupervisorStep {
         }
         // Only the leader's supervisor removes members, because two removals that are each safe
         // may be unsafe together.
-        Some(_) if view.is_leader => plan_shrink(view, id),
+        Some(_) if view.is_leader => plan_scale_down(view, id),
         Some(_) => SupervisorStep::Idle,
     }
 }
 
-fn plan_shrink(view: &SupervisorView, leader_id: u64) -> SupervisorStep {
+fn plan_scale_down(view: &SupervisorView, leader_id: u64) -> SupervisorStep {
     let is_surplus =
         |member: &&SupervisedMember| member.host.is_some_and(|host| view.is_surplus(host));
     if view.is_surplus(view.local_host) {
-        // Transfer leadership first: the last voter might never learn that a leader removed itself.
+        // Transfer leadership first. If the leader removed itself, the last remaining voter might
+        // never learn that the removal was committed.
         let successor = view.voters().find(|member| !is_surplus(member) && view.is_serving(member));
         return successor
             .map_or(SupervisorStep::Wait(SupervisorWaitReason::RemovalUnsafe), |successor| {
@@ -304,7 +312,7 @@ fn plan_shrink(view: &SupervisorView, leader_id: u64) -> SupervisorStep {
 fn diagnose_missing_quorum(view: &SupervisorView) -> SupervisorWaitReason {
     let hosts = view.voters().filter_map(|member| member.host);
     let (lost_hosts, remaining_hosts): (Vec<usize>, Vec<usize>) =
-        hosts.partition(|host| view.peers[*host].lacks_member());
+        hosts.partition(|host| view.peers[*host].lacks_usable_member());
     let rank_host = |host: &usize| match view.peers[*host] {
         PeerHostState::Survivor(index) => Some((index, Reverse(*host))),
         _ => None,

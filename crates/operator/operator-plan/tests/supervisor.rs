@@ -1,8 +1,9 @@
 //! Simulates the supervisors of five hosts under random schedules.
 //!
 //! A supervisor acts on a possibly stale view, and may be killed between any two changes. Volumes
-//! are lost or damaged, and the desired size changes. The etcd model rejects only changes without a
-//! quorum and a second learner. A planted bug falsifies the view.
+//! are lost or damaged, and the desired size changes. The etcd model rejects a membership change
+//! only if there is no quorum or if it would add a second learner. A planted bug falsifies the
+//! supervisor's view of the cluster.
 
 use mainstay_operator_plan::supervisor::{
     PeerHostState, SupervisedMember, SupervisorStep, SupervisorView, SupervisorWaitReason,
@@ -14,10 +15,10 @@ const HOST_COUNT: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum PlantedBug {
-    SilentHostLooksNew,
-    SurplusVolumeIsUnseen,
-    DeadMemberServes,
-    OldListHasQuorum,
+    UnresponsiveHostLooksNew,
+    SurplusVolumeLooksAbsent,
+    DeadMemberLooksHealthy,
+    StaleMemberListLooksCurrent,
     OwnLogLooksNewest,
 }
 
@@ -28,18 +29,18 @@ struct SimulatedHost {
     is_running: bool,
     /// The step that has been chosen but not yet executed.
     pending_step: Option<SupervisorStep>,
-    /// Whether nothing has failed since that decision.
+    /// Whether no fault or promotion has happened since `pending_step` was chosen.
     is_decision_current: bool,
 }
 
 struct SupervisorSimulation {
     rng_state: u64,
     bug: Option<PlantedBug>,
-    size: usize,
+    desired_size: usize,
     hosts: [SimulatedHost; HOST_COUNT],
     members: Vec<SupervisedMember>,
-    leader: u64,
-    last_id: u64,
+    leader_id: u64,
+    last_member_id: u64,
 }
 
 impl SupervisorSimulation {
@@ -68,8 +69,8 @@ impl SupervisorSimulation {
     fn observe_cluster(&mut self, local_host: usize) -> SupervisorView {
         let running_voters: Vec<u64> =
             self.voters().filter(|member| self.is_up(member)).map(|member| member.id).collect();
-        if !running_voters.contains(&self.leader) && !running_voters.is_empty() {
-            self.leader = running_voters[self.random_below(running_voters.len())];
+        if !running_voters.contains(&self.leader_id) && !running_voters.is_empty() {
+            self.leader_id = running_voters[self.random_below(running_voters.len())];
         }
 
         let volume = self.hosts[local_host].volume.expect("a running host has a volume");
@@ -78,14 +79,18 @@ impl SupervisorSimulation {
         let observe_peer =
             |(host_index, host): (usize, &SimulatedHost)| match (host.volume, host.is_running) {
                 (None, _) => PeerHostState::Absent,
-                (_, false) if bug == Some(PlantedBug::SilentHostLooksNew) => PeerHostState::New,
+                (_, false) if bug == Some(PlantedBug::UnresponsiveHostLooksNew) => {
+                    PeerHostState::New
+                }
                 (_, false)
-                    if bug == Some(PlantedBug::SurplusVolumeIsUnseen)
-                        && host_index >= self.size =>
+                    if bug == Some(PlantedBug::SurplusVolumeLooksAbsent)
+                        && host_index >= self.desired_size =>
                 {
                     PeerHostState::Absent
                 }
-                (_, false) if bug == Some(PlantedBug::DeadMemberServes) => PeerHostState::Serving,
+                (_, false) if bug == Some(PlantedBug::DeadMemberLooksHealthy) => {
+                    PeerHostState::Serving
+                }
                 (Some(VolumeState::New), true) => PeerHostState::New,
                 (Some(VolumeState::Unusable), true) => PeerHostState::Unusable,
                 (Some(VolumeState::Member(_)), true) if has_quorum => PeerHostState::Serving,
@@ -101,15 +106,15 @@ impl SupervisorSimulation {
 
         let knows_members = has_quorum || matches!(volume, VolumeState::Member(_));
         let mut members = if knows_members { self.members.clone() } else { Vec::new() };
-        if bug == Some(PlantedBug::OldListHasQuorum) {
+        if bug == Some(PlantedBug::StaleMemberListLooksCurrent) {
             members.pop_if(|member| member.is_learner);
         }
 
-        let is_leader = volume == VolumeState::Member(self.leader);
+        let is_leader = volume == VolumeState::Member(self.leader_id);
         SupervisorView {
             local_host,
             volume,
-            desired_size: Some(self.size),
+            desired_size: Some(self.desired_size),
             peers,
             has_quorum,
             members,
@@ -146,13 +151,13 @@ impl SupervisorSimulation {
                 }
                 self.mark_decisions_stale();
             }
-            SupervisorStep::MoveLeader(id) => self.leader = id,
+            SupervisorStep::MoveLeader(id) => self.leader_id = id,
             SupervisorStep::Remove(id) => self.remove_member(id),
             SupervisorStep::Idle | SupervisorStep::Start | SupervisorStep::Wait(_) => {}
         }
 
         if had_quorum && !self.has_quorum() && self.hosts[local_host].is_decision_current {
-            return Err(format!("{step:?} of host {local_host} has taken the quorum"));
+            return Err(format!("{step:?} of host {local_host} broke the quorum"));
         }
         Ok(())
     }
@@ -169,7 +174,7 @@ impl SupervisorSimulation {
 
     fn bootstrap_cluster(&mut self, local_host: usize) -> Result<(), String> {
         if self.hosts.iter().any(|host| !matches!(host.volume, None | Some(VolumeState::New))) {
-            return Err("a second cluster is founded".to_owned());
+            return Err("a second cluster was bootstrapped".to_owned());
         }
         self.members.clear();
         self.join_as_learner(local_host);
@@ -181,19 +186,19 @@ impl SupervisorSimulation {
         if self.members.iter().any(|member| member.is_learner || member.host == Some(local_host)) {
             return;
         }
-        self.last_id += 1;
+        self.last_member_id += 1;
         self.members.push(SupervisedMember {
-            id: self.last_id,
+            id: self.last_member_id,
             host: Some(local_host),
             is_learner: true,
         });
-        self.hosts[local_host].volume = Some(VolumeState::Member(self.last_id));
+        self.hosts[local_host].volume = Some(VolumeState::Member(self.last_member_id));
     }
 
     fn stop_member(&mut self, local_host: usize) -> Result<(), String> {
         let volume = self.hosts[local_host].volume.replace(VolumeState::Unusable);
         match self.members.iter().find(|member| volume == Some(VolumeState::Member(member.id))) {
-            Some(member) => Err(format!("{member:?} is given up")),
+            Some(member) => Err(format!("{member:?} was stopped while still a member")),
             None => Ok(()),
         }
     }
@@ -211,7 +216,7 @@ impl SupervisorSimulation {
             self.hosts.iter().any(|host| host.volume == Some(VolumeState::Member(member.id)))
         };
         if self.voters().filter(has_data).count() > self.voters().count() / 2 {
-            return Err("a cluster is recovered that could get its quorum back".to_owned());
+            return Err("a recovery ran although the cluster could get its quorum back".to_owned());
         }
 
         for other_host in (0..HOST_COUNT).filter(|other_host| *other_host != local_host) {
@@ -235,7 +240,7 @@ impl SupervisorSimulation {
     }
 
     fn start_host(&mut self, host_index: usize) {
-        if host_index < self.size {
+        if host_index < self.desired_size {
             self.hosts[host_index].is_running = true;
             self.hosts[host_index].volume.get_or_insert(VolumeState::New);
         }
@@ -251,15 +256,15 @@ impl SupervisorSimulation {
                     ..SimulatedHost::default()
                 };
             }
-            2 | 3 => self.size = [0, 1, 3, 3, 5, 5][self.random_below(6)],
+            2 | 3 => self.desired_size = [0, 1, 3, 3, 5, 5][self.random_below(6)],
             _ => self.hosts[host_index] = SimulatedHost { volume, ..SimulatedHost::default() },
         }
         self.mark_decisions_stale();
     }
 
-    /// Runs without faults, and returns whether exactly the first `size` hosts end up as voters.
-    fn converges_to_size(&mut self, size: usize) -> Result<bool, String> {
-        self.size = size;
+    /// Runs without faults. Returns whether exactly the first `desired_size` hosts become voters.
+    fn converges_to_size(&mut self, desired_size: usize) -> Result<bool, String> {
+        self.desired_size = desired_size;
         for host_index in 0..HOST_COUNT {
             self.start_host(host_index);
         }
@@ -269,8 +274,9 @@ impl SupervisorSimulation {
         }
 
         let is_on_desired_host =
-            |member: &&SupervisedMember| self.is_up(member) && member.host < Some(size);
-        Ok(self.members.len() == size && self.voters().filter(is_on_desired_host).count() == size)
+            |member: &&SupervisedMember| self.is_up(member) && member.host < Some(desired_size);
+        Ok(self.members.len() == desired_size
+            && self.voters().filter(is_on_desired_host).count() == desired_size)
     }
 }
 
@@ -280,11 +286,11 @@ fn run_simulation(seed: u64, bug: Option<PlantedBug>) -> Result<(), String> {
     let mut simulation = SupervisorSimulation {
         rng_state: seed,
         bug,
-        size: 3,
+        desired_size: 3,
         hosts,
         members,
-        leader: 0,
-        last_id: 0,
+        leader_id: 0,
+        last_member_id: 0,
     };
     for _ in 0..1_500 {
         let host_index = simulation.random_below(HOST_COUNT);
@@ -306,10 +312,10 @@ fn run_simulation(seed: u64, bug: Option<PlantedBug>) -> Result<(), String> {
         return Ok(());
     }
 
-    for size in [5, 1, 3] {
-        if !simulation.converges_to_size(size)? {
+    for desired_size in [5, 1, 3] {
+        if !simulation.converges_to_size(desired_size)? {
             return Err(format!(
-                "the cluster does not reach {size} voters: {:?}",
+                "the cluster does not reach {desired_size} voters: {:?}",
                 simulation.members
             ));
         }
@@ -327,11 +333,11 @@ fn supervisors_obey_safety_rules_and_converge_to_desired_size() {
 #[test]
 fn supervisor_simulation_detects_every_planted_bug() {
     for (bug, expected_error) in [
-        (PlantedBug::SilentHostLooksNew, "a second cluster"),
-        (PlantedBug::SilentHostLooksNew, "could get its quorum back"),
-        (PlantedBug::SurplusVolumeIsUnseen, "a second cluster"),
-        (PlantedBug::DeadMemberServes, "has taken the quorum"),
-        (PlantedBug::OldListHasQuorum, "is given up"),
+        (PlantedBug::UnresponsiveHostLooksNew, "a second cluster"),
+        (PlantedBug::UnresponsiveHostLooksNew, "could get its quorum back"),
+        (PlantedBug::SurplusVolumeLooksAbsent, "a second cluster"),
+        (PlantedBug::DeadMemberLooksHealthy, "broke the quorum"),
+        (PlantedBug::StaleMemberListLooksCurrent, "was stopped while still a member"),
         (PlantedBug::OwnLogLooksNewest, "both offer the recovery"),
     ] {
         let is_caught = |seed| {
@@ -375,9 +381,9 @@ fn diverged_member_is_replaced_only_after_removal() {
 }
 
 #[test]
-fn member_with_foreign_peer_url_starts_only_if_listed_at_local_host() {
+fn member_from_other_address_starts_only_if_cluster_lists_it_at_this_host() {
     let plan_with_members =
-        |members| plan_startup(VolumeState::Foreign(7), [PeerHostState::Unknown; 3], members);
+        |members| plan_startup(VolumeState::OtherAddress(7), [PeerHostState::Unknown; 3], members);
     assert_eq!(plan_with_members(&[(7, Some(1))]), SupervisorStep::Start);
     assert_eq!(
         plan_with_members(&[(7, None)]),
@@ -390,39 +396,39 @@ fn member_with_foreign_peer_url_starts_only_if_listed_at_local_host() {
 }
 
 #[test]
-fn only_host_with_newest_foreign_data_offers_restore() {
-    let local_state = PeerHostState::Foreign(5);
+fn only_host_with_newest_copied_volume_offers_restore() {
+    let local_state = PeerHostState::OtherAddress(5);
     for (peers, reason) in [
         (
-            [PeerHostState::Foreign(4), local_state, PeerHostState::Foreign(5)],
-            SupervisorWaitReason::OnlyForeignData,
+            [PeerHostState::OtherAddress(4), local_state, PeerHostState::OtherAddress(5)],
+            SupervisorWaitReason::RestoreHere,
         ),
         (
             [PeerHostState::Unusable, local_state, PeerHostState::New],
-            SupervisorWaitReason::OnlyForeignData,
+            SupervisorWaitReason::RestoreHere,
         ),
         (
-            [PeerHostState::Foreign(5), local_state, PeerHostState::Foreign(5)],
+            [PeerHostState::OtherAddress(5), local_state, PeerHostState::OtherAddress(5)],
             SupervisorWaitReason::RestoreOn(0),
         ),
         (
-            [PeerHostState::New, local_state, PeerHostState::Foreign(6)],
+            [PeerHostState::New, local_state, PeerHostState::OtherAddress(6)],
             SupervisorWaitReason::RestoreOn(2),
         ),
         (
             [PeerHostState::New, local_state, PeerHostState::Unknown],
-            SupervisorWaitReason::ForeignData,
+            SupervisorWaitReason::DataFromOtherAddress,
         ),
         (
             [PeerHostState::New, local_state, PeerHostState::Survivor(1)],
-            SupervisorWaitReason::ForeignData,
+            SupervisorWaitReason::DataFromOtherAddress,
         ),
         (
-            [PeerHostState::Foreign(4), PeerHostState::Unknown, PeerHostState::New],
-            SupervisorWaitReason::ForeignData,
+            [PeerHostState::OtherAddress(4), PeerHostState::Unknown, PeerHostState::New],
+            SupervisorWaitReason::DataFromOtherAddress,
         ),
     ] {
-        let step = plan_startup(VolumeState::Foreign(7), peers, &[]);
+        let step = plan_startup(VolumeState::OtherAddress(7), peers, &[]);
         assert_eq!(step, SupervisorStep::Wait(reason), "{peers:?}");
     }
 }

@@ -1,4 +1,8 @@
 //! The agent, which changes the files of its own host and reports their state.
+//!
+//! A *revision* is a numbered version of a static pod manifest. The controller assigns a *target*
+//! revision to one host at a time. That host's agent installs it while holding the *restart lock*,
+//! a Lease that allows only one restart at a time in the whole cluster.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -9,18 +13,19 @@ use kube::{Api, ResourceExt as _};
 use mainstay_client::{ClientOptions, http_get};
 use mainstay_operator_plan::{
     AgentReport, AgentStep, EncryptionProvider, InstalledComponent, KubeComponent, MemberJoinPlan,
-    RestartLockHolder, may_stop_member, next_step, plan_member_join,
+    RestartLockHolder, check_member_can_stop, next_agent_step, plan_member_join,
 };
 use tracing::{info, warn};
 
 use crate::api::ignore_conflict;
 use crate::container::{self, ContainerProcesses};
 use crate::context::{
-    DATA_PATH_ANNOTATION, OperatorContext, RESTART_LEASE, RESTORE_LEASE, RoundState,
+    ClusterObservation, DATA_PATH_ANNOTATION, OperatorContext, RESTART_LEASE, RESTORE_LEASE,
     STOP_AT_ANNOTATION, unix_time_secs,
 };
 use crate::error::{Error, Result};
 use crate::etcd::LOCAL_ENDPOINT;
+use crate::keys::EncryptionFile;
 use crate::kinds::{ETCD, KINDS, NAMESPACE};
 use crate::{archive, crash, kubeadm, leases, manifest, member_flags, rewrite};
 
@@ -28,13 +33,13 @@ use crate::{archive, crash, kubeadm, leases, manifest, member_flags, rewrite};
 const SAFETY_CHECK_AGE_MAX: Duration = Duration::from_secs(10);
 /// Timeout of a health or metrics request to a component on this host.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How much older than its manifest a process may appear, because its start time is rounded.
+/// A process's start time is rounded, so it may appear to precede its manifest by this much.
 const START_TOLERANCE_SECS: f64 = 2.0;
 /// Interval at which an unchanged report is written again.
 const REPORT_INTERVAL_SECS: u64 = 10;
 /// A restore announced further ahead than this is attributed to a wrong clock and ignored.
 const STOP_DELAY_SECS_MAX: u64 = 60;
-/// How long before stopping for a restore the agent checks that it was not cancelled.
+/// How long before the announced stop time the agent checks whether the restore was cancelled.
 const CANCEL_CHECK_LEAD_SECS: u64 = 3;
 /// The metric that holds a process's start time, in seconds since the Unix epoch.
 const START_TIME_METRIC: &str = "process_start_time_seconds";
@@ -43,8 +48,8 @@ type InstalledComponents = BTreeMap<KubeComponent, InstalledComponent>;
 
 /// The observed cluster state on which the decision to stop a process is based.
 struct SafetyCheck {
-    round: RoundState,
-    /// When the observation began. No part of `round` is older than this.
+    observation: ClusterObservation,
+    /// When the observation began. No part of `observation` is older than this.
     started_at: Instant,
 }
 
@@ -53,26 +58,32 @@ struct SafetyCheck {
 /// # Errors
 /// Fails if the host is not managed, its files cannot be accessed, or an API request fails.
 pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
-    if let Some(aside_dir) = context.files.set_former_cluster_aside()? {
-        info!("the files of this host's former cluster are in {}", aside_dir.display());
+    if let Some(old_files_dir) = context.files.set_former_cluster_aside()? {
+        info!("the files of this host's former cluster are in {}", old_files_dir.display());
     }
     if let Some(path) = context.files.find_unfinished_restore()? {
         return Err(Error::UnfinishedRestore(path));
     }
 
-    let mut installed = observe_host(context).await?;
-    let observation = observe_cluster_and_report(context, &installed).await;
-    // Continue after an error: a revision that broke the API must be rolled back without it.
-    let safety_check = observation.as_ref().ok();
-    let round = safety_check.map(|check| &check.round);
-    let view = round.map(|round| &round.view);
-    if let Some(round) = round
-        && let Some(etcd) = installed.get_mut(&KubeComponent::Etcd)
+    let mut installed_components = observe_host(context).await?;
+    let check_result = observe_cluster_and_report(context, &installed_components).await;
+    // Continue even if the API is down: the cause may be a new manifest that must be rolled back.
+    let safety_check = check_result.as_ref().ok();
+    let observation = safety_check.map(|check| &check.observation);
+    let cluster = observation.map(|observation| &observation.cluster);
+    if let Some(observation) = observation
+        && let Some(etcd) = installed_components.get_mut(&KubeComponent::Etcd)
     {
-        etcd.keeps_pod = next_revision_has_same_pod(context, round, KubeComponent::Etcd);
+        etcd.next_revision_keeps_pod =
+            next_revision_has_same_pod(context, observation, KubeComponent::Etcd);
     }
 
-    let step = next_step(view, &context.node_name, &installed, &context.flags.periods());
+    let step = next_agent_step(
+        cluster,
+        &context.node_name,
+        &installed_components,
+        &context.flags.timings(),
+    );
     if let AgentStep::Revert(component, ..)
     | AgentStep::Replace(component, _)
     | AgentStep::Renumber(component, _)
@@ -80,17 +91,20 @@ pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
     {
         // An administrator may have changed the manifest while the cluster was being queried.
         let current_state = context.files.read_state(component)?;
-        if installed.get(&component).is_none_or(|state| state.revision != current_state.revision) {
+        if installed_components
+            .get(&component)
+            .is_none_or(|state| state.revision != current_state.revision)
+        {
             return Ok(());
         }
     }
-    if let Some(round) = round {
-        check_revert_is_safe(context, round, &step, context.etcd.is_healthy(LOCAL_ENDPOINT))
+    if let Some(observation) = observation {
+        check_revert_is_safe(context, observation, &step, context.etcd.is_healthy(LOCAL_ENDPOINT))
             .await?;
     }
     execute_step(context, step, safety_check).await?;
 
-    match observation?.round.view.unsupported_reason {
+    match check_result?.observation.cluster.unsupported_reason {
         Some(reason) => Err(Error::UnsupportedHost(reason)),
         None => Ok(()),
     }
@@ -100,19 +114,21 @@ pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
 /// A member can be voting although its revision counts as failed, e.g. if it serves no metrics.
 async fn check_revert_is_safe(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     step: &AgentStep,
     is_voting: impl Future<Output = bool>,
 ) -> Result<()> {
     let stops_member = matches!(step, AgentStep::Revert(KubeComponent::Etcd, _, Some(_)));
-    if stops_member && has_target_or_lock(context, round) && is_voting.await {
-        may_stop_member(&round.view, &context.node_name).map_err(Error::RevertBlocked)?;
+    if stops_member && has_target_revision_or_restart_lock(context, observation) && is_voting.await
+    {
+        check_member_can_stop(&observation.cluster, &context.node_name)
+            .map_err(Error::RevertBlocked)?;
     }
     Ok(())
 }
 
 async fn observe_host(context: &OperatorContext) -> Result<InstalledComponents> {
-    let mut installed = BTreeMap::new();
+    let mut installed_components = BTreeMap::new();
     for component in KubeComponent::ALL {
         let to_files_error = |error| Error::Files(component, error);
         let mut state = context.files.read_state(component).map_err(to_files_error)?;
@@ -120,21 +136,21 @@ async fn observe_host(context: &OperatorContext) -> Result<InstalledComponents> 
             .files
             .track_missing_manifest(component, unix_time_secs())
             .map_err(to_files_error)?;
-        installed.insert(component, state);
+        installed_components.insert(component, state);
     }
 
     let (etcd, api_server, controller_manager, scheduler) = tokio::join!(
-        is_healthy(context, KubeComponent::Etcd, &installed),
-        is_healthy(context, KubeComponent::ApiServer, &installed),
-        is_healthy(context, KubeComponent::ControllerManager, &installed),
-        is_healthy(context, KubeComponent::Scheduler, &installed),
+        is_component_healthy(context, KubeComponent::Etcd, &installed_components),
+        is_component_healthy(context, KubeComponent::ApiServer, &installed_components),
+        is_component_healthy(context, KubeComponent::ControllerManager, &installed_components),
+        is_component_healthy(context, KubeComponent::Scheduler, &installed_components),
     );
-    // The order matches the keys of `installed`.
-    let health = [etcd, api_server, controller_manager, scheduler];
-    for (state, is_healthy) in installed.values_mut().zip(health) {
-        state.healthy = is_healthy;
+    // This order matches the sorted keys of `installed_components`.
+    let health_results = [etcd, api_server, controller_manager, scheduler];
+    for (state, is_healthy) in installed_components.values_mut().zip(health_results) {
+        state.is_healthy = is_healthy;
     }
-    Ok(installed)
+    Ok(installed_components)
 }
 
 /// Observes the cluster, publishes this host's report, and updates the host's key files.
@@ -142,31 +158,35 @@ async fn observe_cluster_and_report(
     context: &OperatorContext,
     installed: &InstalledComponents,
 ) -> Result<SafetyCheck> {
-    let server = context.ready_server().await.ok_or(Error::NoApiServer)?;
+    let server = context.ready_api_server().await.ok_or(Error::NoApiServer)?;
     let started_at = Instant::now();
-    let mut round = context.observe_cluster(server).await?;
+    let mut observation = context.observe_cluster(server).await?;
 
-    if round.view.unsupported_reason.is_none() {
-        stop_for_restore(context, &round).await?;
-        publish_report(context, &round, installed).await?;
+    if observation.cluster.unsupported_reason.is_none() {
+        stop_for_restore(context, &observation).await?;
+        publish_report(context, &observation, installed).await?;
         context.files.rename_operator_pod()?;
-        sync_encryption_file(context, &round)?;
-        if round.objects.get(ETCD.name).is_some_and(|etcd| etcd.spec.archive.is_some()) {
+        sync_encryption_file(context, &observation)?;
+        if observation.objects.get(ETCD.name).is_some_and(|etcd| etcd.spec.archive.is_some()) {
             archive::write_key_and_config_files(&context.files)?;
         }
-        if has_target_or_lock(context, &round) {
-            context.probe_health(&mut round).await;
+        if has_target_revision_or_restart_lock(context, &observation) {
+            context.probe_health(&mut observation).await;
         }
     }
-    Ok(SafetyCheck { round, started_at })
+    Ok(SafetyCheck { observation, started_at })
 }
 
 /// Stops etcd and the API server at the time announced by a restore on another host.
 ///
 /// All hosts stop simultaneously, because the first ones to stop make the API unavailable to the
-/// rest. The restored cluster may contain the same Lease, but by then its stop time has passed.
-async fn stop_for_restore(context: &OperatorContext, round: &RoundState) -> Result<()> {
-    let lease = round.leases.get(RESTORE_LEASE);
+/// rest. If the restored data contains the announcement, it has no effect there, because its stop
+/// time has already passed.
+async fn stop_for_restore(
+    context: &OperatorContext,
+    observation: &ClusterObservation,
+) -> Result<()> {
+    let lease = observation.leases.get(RESTORE_LEASE);
     let restoring_host = lease
         .and_then(leases::holder)
         .filter(|restoring_host| *restoring_host != context.node_name);
@@ -187,7 +207,7 @@ async fn stop_for_restore(context: &OperatorContext, round: &RoundState) -> Resu
     // the other hosts have already stopped.
     let remaining_delay = Duration::from_secs(delay_secs.min(CANCEL_CHECK_LEAD_SECS));
     let (current_lease, ()) = tokio::join!(
-        leases::read(&round.server, RESTORE_LEASE),
+        leases::read(&observation.server, RESTORE_LEASE),
         tokio::time::sleep(remaining_delay)
     );
     if current_lease.is_ok_and(|lease| leases::holder(&lease).is_none()) {
@@ -218,14 +238,17 @@ async fn execute_step(
             context.files.mark_healthy(component, revision).map_err(Error::from)
         }
         (AgentStep::Revert(component, revision, previous_revision), _) => {
-            let timeout_secs = context.flags.periods().restart_timeout_secs;
-            let placed_at =
+            let timeout_secs = context.flags.timings().restart_timeout_secs;
+            let manifest_mtime =
                 context.files.manifest_mtime(component).unwrap_or(SystemTime::UNIX_EPOCH);
-            let logged_error = container::last_error(&context.flags.root, component, placed_at);
-            let detail =
+            let logged_error =
+                container::last_error(&context.flags.root, component, manifest_mtime);
+            let error_suffix =
                 logged_error.map(|error| format!(", and logged: {error}")).unwrap_or_default();
-            let reason =
-                format!("{} was not healthy within {timeout_secs} s{detail}", component.name());
+            let reason = format!(
+                "{} was not healthy within {timeout_secs} s{error_suffix}",
+                component.name()
+            );
             let action = match previous_revision {
                 Some(previous_revision) => format!("rolling back to {previous_revision}"),
                 None => "stays".to_owned(),
@@ -236,21 +259,22 @@ async fn execute_step(
             Ok(context.files.revert_revision(component, revision, previous_revision, &reason)?)
         }
         (AgentStep::Lock(holder), Some(check)) => {
-            set_restart_lock(&check.round, Some(&holder), false).await
+            set_restart_lock(&check.observation, Some(&holder), false).await
         }
         (AgentStep::Unlock { restarted }, Some(check)) => {
-            set_restart_lock(&check.round, None, restarted).await
+            set_restart_lock(&check.observation, None, restarted).await
         }
         (AgentStep::Replace(component, revision), Some(check)) => {
-            replace_revision(context, &check.round, component, revision, check.started_at).await
+            replace_revision(context, &check.observation, component, revision, check.started_at)
+                .await
         }
         (AgentStep::Renumber(component, revision), Some(check)) => {
             info!("{} keeps running as revision {revision}", component.name());
-            let request_time = requested_at(&check.round, component);
+            let request_time = rollout_requested_at(&check.observation, component);
             Ok(context.files.renumber_revision(component, revision, request_time)?)
         }
         (AgentStep::Start(component, revision), Some(check)) => {
-            start_component(context, &check.round, component, revision).await
+            start_component(context, &check.observation, component, revision).await
         }
         (_, None) => Err(Error::NoApiServer),
     }
@@ -259,24 +283,24 @@ async fn execute_step(
 /// Returns whether a component's next revision describes the same pod as the installed manifest.
 fn next_revision_has_same_pod(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     component: KubeComponent,
 ) -> bool {
     let old_manifest = context.files.read_manifest(component).ok().flatten();
-    let new_manifest = build_next_manifest(context, round, component, 0).ok();
+    let new_manifest = build_next_manifest(context, observation, component, 0).ok();
     old_manifest.zip(new_manifest).is_some_and(|(old, new)| manifest::is_same_pod(&old, &new))
 }
 
 /// Restarts a component with a new revision, unless its flags are known to be invalid.
 async fn replace_revision(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     component: KubeComponent,
     revision: u32,
     check_started_at: Instant,
 ) -> Result<()> {
     let old_manifest = context.files.read_manifest(component)?.unwrap_or_default();
-    let mut new_manifest = build_next_manifest(context, round, component, revision)?;
+    let mut new_manifest = build_next_manifest(context, observation, component, revision)?;
     let is_same_pod = manifest::is_same_pod(&old_manifest, &new_manifest);
 
     if component == KubeComponent::Etcd {
@@ -289,7 +313,7 @@ async fn replace_revision(
         ) {
             warn!("{error}; revision {revision} is not installed");
             context.metrics.reverts.get_or_create(&[("component", component.name())]).inc();
-            let request_time = requested_at(round, component);
+            let request_time = rollout_requested_at(observation, component);
             let reason = error.to_string();
             context.files.reject_revision(
                 component,
@@ -300,16 +324,17 @@ async fn replace_revision(
             )?;
             return Ok(());
         }
-        transfer_leadership(context, round).await;
+        transfer_leadership(context, observation).await;
     }
 
     // The kubelet does not restart an unchanged pod. Signal its processes if possible, and
     // otherwise change a label below to make it a different pod.
-    let processes = if is_same_pod && !container::has_long_backoff(&context.flags.root, component) {
-        ContainerProcesses::find_restartable(&manifest::container_command(&old_manifest)).await
-    } else {
-        None
-    };
+    let processes =
+        if is_same_pod && !container::has_long_restart_backoff(&context.flags.root, component) {
+            ContainerProcesses::find_restartable(&manifest::container_command(&old_manifest)).await
+        } else {
+            None
+        };
     if check_started_at.elapsed() > SAFETY_CHECK_AGE_MAX {
         return Err(Error::StaleSafetyCheck);
     }
@@ -319,12 +344,13 @@ async fn replace_revision(
     if is_same_pod && processes.is_none() {
         new_manifest = manifest::with_replacement_label(&new_manifest, revision);
     }
-    let request_time = requested_at(round, component);
+    let request_time = rollout_requested_at(observation, component);
     let staged_dir =
         context.files.stage_revision(component, revision, &new_manifest, request_time)?;
 
-    // Send the signal just before writing the manifest. A crash in between only costs a second
-    // restart, whereas the opposite order would leave a revision that never starts.
+    // Send the signal just before writing the manifest. If the agent crashes in between, the
+    // component is merely restarted twice. In the opposite order, a crash would leave the new
+    // manifest installed with nothing to restart the process.
     if let Some(processes) = processes {
         processes.stop();
     }
@@ -334,17 +360,20 @@ async fn replace_revision(
 /// Returns false only if the member's metrics show that it runs upstream etcd.
 async fn may_be_mainstay(etcd_manifest: &str) -> bool {
     let options = ClientOptions::default();
-    let scrape = tokio::time::timeout(
+    let metrics_request = tokio::time::timeout(
         PROBE_TIMEOUT,
         http_get(manifest::metrics_url(etcd_manifest), &options, "/metrics"),
     );
-    !matches!(scrape.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
+    !matches!(metrics_request.await, Ok(Ok(metrics)) if !metrics.contains("\nmainstay_"))
 }
 
 /// Returns whether this host has a new revision to install, or holds the restart lock.
-fn has_target_or_lock(context: &OperatorContext, round: &RoundState) -> bool {
-    let holder = round.view.restart_lock.holder.as_ref();
-    let mut rollouts = round.view.rollouts.values();
+fn has_target_revision_or_restart_lock(
+    context: &OperatorContext,
+    observation: &ClusterObservation,
+) -> bool {
+    let holder = observation.cluster.restart_lock.holder.as_ref();
+    let mut rollouts = observation.cluster.rollouts.values();
     holder.is_some_and(|holder| holder.host == context.node_name)
         || rollouts.any(|rollout| {
             let node = rollout.status.nodes.get(&context.node_name);
@@ -354,7 +383,7 @@ fn has_target_or_lock(context: &OperatorContext, round: &RoundState) -> bool {
 
 /// Returns whether a component passes its health check. Until its revision has been marked
 /// healthy, the process must also have started after the manifest was written.
-async fn is_healthy(
+async fn is_component_healthy(
     context: &OperatorContext,
     component: KubeComponent,
     installed: &InstalledComponents,
@@ -377,7 +406,7 @@ async fn is_healthy(
 
     let base_url = &url;
     let tls_options = &context.probe_options;
-    let fetch = |path| async move {
+    let fetch_body = |path| async move {
         let options = if base_url.starts_with("http://") {
             ClientOptions::default()
         } else {
@@ -390,33 +419,34 @@ async fn is_healthy(
     let is_responding = match component {
         KubeComponent::Etcd => context.etcd.is_healthy(LOCAL_ENDPOINT).await,
         KubeComponent::ApiServer => server.is_ready().await,
-        _ => fetch("/healthz").await.is_some(),
+        _ => fetch_body("/healthz").await.is_some(),
     };
 
     // The metrics are large, so they are fetched only until the revision is marked healthy.
-    if !is_responding || state.proved {
+    if !is_responding || state.was_healthy {
         return is_responding;
     }
 
     let metrics = match component {
         KubeComponent::ApiServer => server.get_text("/metrics").await.ok(),
-        _ => fetch("/metrics").await,
+        _ => fetch_body("/metrics").await,
     };
-    let placed_at = context
+    let manifest_mtime = context
         .files
         .manifest_mtime(component)
         .ok()
         .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let start_secs = metrics.and_then(|text| archive::parse_metric(&text, START_TIME_METRIC));
-    placed_at.zip(start_secs).is_some_and(|(placed_at, start_secs)| {
-        start_secs + START_TOLERANCE_SECS >= placed_at.as_secs_f64()
+    let process_start_secs =
+        metrics.and_then(|text| archive::parse_metric(&text, START_TIME_METRIC));
+    manifest_mtime.zip(process_start_secs).is_some_and(|(manifest_mtime, process_start_secs)| {
+        process_start_secs + START_TOLERANCE_SECS >= manifest_mtime.as_secs_f64()
     })
 }
 
 /// Writes this host's report to its Lease, unless the Lease is fresh and has the same content.
 async fn publish_report(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     installed: &InstalledComponents,
 ) -> Result<()> {
     let lease_name = &leases::host_lease_name(&context.node_name);
@@ -434,7 +464,7 @@ async fn publish_report(
         leases::annotate(&mut lease, key, value);
     }
 
-    let old_lease = round.leases.get(lease_name);
+    let old_lease = observation.leases.get(lease_name);
     if old_lease.is_some_and(|old_lease| {
         leases::is_fresh(old_lease, REPORT_INTERVAL_SECS)
             && leases::signed_annotations(old_lease) == leases::signed_annotations(&lease)
@@ -444,13 +474,13 @@ async fn publish_report(
 
     lease.metadata.resource_version = old_lease.and_then(|old_lease| old_lease.resource_version());
     leases::renew(&mut lease, Some(context.node_name.clone()));
-    match leases::write(&round.server, &lease).await {
-        Err(error) if error.is_not_found() => create_namespace(round).await,
+    match leases::write(&observation.server, &lease).await {
+        Err(error) if error.is_not_found() => create_namespace(observation).await,
         result => Ok(ignore_conflict(result)?),
     }
 }
 
-async fn create_namespace(round: &RoundState) -> Result<()> {
+async fn create_namespace(observation: &ClusterObservation) -> Result<()> {
     let mut namespace = Namespace::default();
     namespace.metadata.name = Some(NAMESPACE.to_owned());
     // Pod Security admission would otherwise reject mirror pods with `hostPath` volumes.
@@ -458,32 +488,34 @@ async fn create_namespace(round: &RoundState) -> Result<()> {
     let level = "privileged";
     namespace.labels_mut().insert(label.to_owned(), level.to_owned());
 
-    let request = round.server.call(|client| async {
+    let request = observation.server.call(|client| async {
         Api::<Namespace>::all(client).create(&PostParams::default(), &namespace).await
     });
     Ok(ignore_conflict(request.await)?)
 }
 
 /// Writes this host's encryption file if it does not match the keyring.
-fn sync_encryption_file(context: &OperatorContext, round: &RoundState) -> Result<()> {
-    if round.encryption.keyring.file.is_empty() {
+fn sync_encryption_file(context: &OperatorContext, observation: &ClusterObservation) -> Result<()> {
+    if observation.encryption.keyring.providers.is_empty() {
         return Ok(());
     }
     let manifest = context.files.newest_manifest(KubeComponent::ApiServer)?;
     kubeadm::check_encryption_flag(&manifest.unwrap_or_default())?;
 
-    let keyring = &round.encryption.keyring;
-    let (text, hash) = match round
-        .encryption
-        .render_file(&context.files.kubernetes_path("pki/sa.key"))
-    {
-        Ok(file) => file,
-        // After decryption no value needs a key, so a replaced `sa.key` must not block rollouts.
-        Err(_) if keyring.proved && keyring.file.first() == Some(&EncryptionProvider::Identity) => {
-            return Ok(());
-        }
-        Err(error) => return Err(error.into()),
-    };
+    let keyring = &observation.encryption.keyring;
+    let EncryptionFile { text, hash } =
+        match observation.encryption.render_file(&context.files.kubernetes_path("pki/sa.key")) {
+            Ok(file) => file,
+            // Once all values are decrypted, no key is needed. Ignore the error, so that a replaced
+            // `sa.key` does not block rollouts.
+            Err(_)
+                if keyring.is_verified
+                    && keyring.providers.first() == Some(&EncryptionProvider::Identity) =>
+            {
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        };
 
     let old_text = context.files.read_encryption_file()?;
     if old_text.as_ref() != Some(&text) {
@@ -492,17 +524,20 @@ fn sync_encryption_file(context: &OperatorContext, round: &RoundState) -> Result
     context.files.write_encryption_file(&text, &hash).map_err(Error::from)
 }
 
-/// Acquires the restart lock for `holder`, or releases it if `holder` is `None`. Releasing it with
-/// `has_restarted` starts the settle period that delays the next restart.
+/// Acquires the restart lock for `holder`, or releases it if `holder` is `None`. If it is released
+/// with `has_restarted`, the next restart must wait for the `--settle` delay.
 ///
-/// A conflict with another writer is ignored. The next round shows who holds the lock.
+/// A conflict with another writer is ignored. The next reconciliation shows who holds the lock.
 pub(crate) async fn set_restart_lock(
-    round: &RoundState,
+    observation: &ClusterObservation,
     holder: Option<&RestartLockHolder>,
     has_restarted: bool,
 ) -> Result<()> {
-    let mut lease =
-        round.leases.get(RESTART_LEASE).cloned().unwrap_or_else(|| leases::new(RESTART_LEASE));
+    let mut lease = observation
+        .leases
+        .get(RESTART_LEASE)
+        .cloned()
+        .unwrap_or_else(|| leases::new(RESTART_LEASE));
     let format_identity = |holder: &RestartLockHolder| {
         format!("{}/{}/{}", holder.host, holder.component.name(), holder.revision)
     };
@@ -511,15 +546,15 @@ pub(crate) async fn set_restart_lock(
         leases::annotate(&mut lease, "ended", unix_time_secs().to_string());
     }
 
-    let result = leases::write(&round.server, &lease).await;
+    let result = leases::write(&observation.server, &lease).await;
     crash::inject_after(format!("{lease:?}"));
     Ok(ignore_conflict(result)?)
 }
 
 /// If the local member is the leader, transfers leadership to another voter so that the restart
 /// does not interrupt writes. This is best effort: the restart proceeds either way.
-async fn transfer_leadership(context: &OperatorContext, round: &RoundState) {
-    let members = round.view.members.iter().flatten();
+async fn transfer_leadership(context: &OperatorContext, observation: &ClusterObservation) {
+    let members = observation.cluster.members.iter().flatten();
     let local_member =
         members.clone().find(|member| member.host.as_ref() == Some(&context.node_name));
     if !local_member.is_some_and(|member| member.is_leader) {
@@ -539,7 +574,7 @@ async fn transfer_leadership(context: &OperatorContext, round: &RoundState) {
 /// Returns the manifest of a new revision: kubeadm's text with the operator's additions.
 fn build_next_manifest(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     component: KubeComponent,
     revision: u32,
 ) -> Result<String> {
@@ -548,7 +583,7 @@ fn build_next_manifest(
     let mut manifest = manifest::with_revision(&base_manifest, revision);
 
     let kind = KINDS.iter().find(|kind| kind.component == Some(component));
-    if let Some(object) = kind.and_then(|kind| round.objects.get(kind.name)) {
+    if let Some(object) = kind.and_then(|kind| observation.objects.get(kind.name)) {
         for (name, value) in &object.spec.arguments {
             manifest = manifest::with_flag(&manifest, name, value);
         }
@@ -556,14 +591,15 @@ fn build_next_manifest(
             manifest = archive::with_archive_flags(&manifest, &object.spec);
         }
     }
-    if component == KubeComponent::ApiServer && !round.encryption.keyring.file.is_empty() {
-        manifest = with_encryption(&manifest);
+    if component == KubeComponent::ApiServer && !observation.encryption.keyring.providers.is_empty()
+    {
+        manifest = with_encryption_flags(&manifest);
     }
     Ok(manifest)
 }
 
 /// Adds the flags and the volume mount for the encryption file to an API server's manifest.
-pub(crate) fn with_encryption(yaml: &str) -> String {
+pub(crate) fn with_encryption_flags(yaml: &str) -> String {
     let mut yaml =
         manifest::with_mount(yaml, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
     for (name, value) in kubeadm::ENCRYPTION_FLAGS {
@@ -575,18 +611,19 @@ pub(crate) fn with_encryption(yaml: &str) -> String {
 /// Installs a component's manifest on a host that has none. etcd joins the cluster if necessary.
 async fn start_component(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     component: KubeComponent,
     revision: u32,
 ) -> Result<()> {
-    let mut manifest = build_next_manifest(context, round, component, revision)?;
+    let mut manifest = build_next_manifest(context, observation, component, revision)?;
     let (flag, path) = kubeadm::ENCRYPTION_FLAGS[0];
     if manifest::flag_value(&manifest, flag) == Some(path)
-        && round.encryption.keyring.file.is_empty()
+        && observation.encryption.keyring.providers.is_empty()
     {
-        // After restoring a backup that predates encryption, only this host has these keys.
-        // Drop the flags, provided that no stored value is encrypted.
-        if rewrite::scan_stored_values(context, round, EncryptionProvider::Identity)
+        // The manifest uses encryption but the cluster has no keys, so a backup from before
+        // encryption was restored. The other API servers could not read what this one writes, so
+        // drop the flags, provided that no stored value is encrypted.
+        if rewrite::scan_stored_values(context, observation, EncryptionProvider::Identity)
             .await?
             .outdated_keys
             .is_empty()
@@ -602,13 +639,14 @@ async fn start_component(
             return Err(Error::UnsupportedDataPath);
         }
         let join_plan =
-            plan_member_join(&round.view, &context.node_name, context.files.has_data()?)?;
-        if let MemberJoinPlan::Join { needs_member_add: add, has_old_data: set_aside } = join_plan {
-            let initial_cluster = join_cluster(context, round, &manifest, add).await?;
-            if set_aside {
-                let aside_dir = context.files.set_data_aside()?;
-                info!("data of another cluster is in {}", aside_dir.display());
-                crash::inject_after(aside_dir);
+            plan_member_join(&observation.cluster, &context.node_name, context.files.has_data()?)?;
+        if let MemberJoinPlan::Join { needs_member_add, has_old_data } = join_plan {
+            let initial_cluster =
+                join_cluster(context, observation, &manifest, needs_member_add).await?;
+            if has_old_data {
+                let old_files_dir = context.files.set_data_aside()?;
+                info!("data of another cluster is in {}", old_files_dir.display());
+                crash::inject_after(old_files_dir);
             }
             manifest = manifest::with_flag(&manifest, "initial-cluster-state", "existing");
             manifest = manifest::with_flag(&manifest, "initial-cluster", &initial_cluster);
@@ -620,28 +658,28 @@ async fn start_component(
         component,
         revision,
         &manifest,
-        requested_at(round, component),
+        rollout_requested_at(observation, component),
     )?)
 }
 
 /// Returns when a component's current rollout was requested, in seconds since the Unix epoch.
-fn requested_at(round: &RoundState, component: KubeComponent) -> u64 {
-    round.view.rollouts.get(&component).map_or(0, |rollout| rollout.status.requested_at)
+fn rollout_requested_at(observation: &ClusterObservation, component: KubeComponent) -> u64 {
+    observation.cluster.rollouts.get(&component).map_or(0, |rollout| rollout.status.requested_at)
 }
 
 /// Adds this host as a learner if necessary. Returns the value of `--initial-cluster`.
 async fn join_cluster(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     manifest: &str,
-    needs_add: bool,
+    needs_member_add: bool,
 ) -> Result<String> {
     let require_flag = |name| manifest::flag_value(manifest, name).ok_or(Error::MissingFlag(name));
     let local_name = require_flag("name")?;
     let peer_url = require_flag("initial-advertise-peer-urls")?;
 
-    let (endpoint, mut members) = context.fetch_member_list(&round.addresses).await?;
-    if needs_add {
+    let (endpoint, mut members) = context.fetch_member_list(&observation.addresses).await?;
+    if needs_member_add {
         members = context.etcd.add_learner(&endpoint, peer_url).await?;
         info!("{local_name} is a learner now");
         crash::inject_after(format!("{members:?}"));
@@ -666,19 +704,19 @@ mod tests {
     use mainstay_operator_plan::{Keyring, ObservedMember, ProviderCipher};
 
     use super::*;
-    use crate::context::tests::{offline_fixture, set_etcd_target};
+    use crate::context::tests::{offline_fixture, set_etcd_target_revision};
 
     #[test]
-    fn metric_parses_process_start_time() {
+    fn process_start_time_is_parsed_from_metrics() {
         let metrics = "# TYPE x gauge\nprocess_start_time_seconds 1.76647e+09\nother 1\n";
         assert_eq!(archive::parse_metric(metrics, START_TIME_METRIC), Some(1_766_470_000.0));
         assert_eq!(archive::parse_metric("nothing", START_TIME_METRIC), None);
     }
 
     #[tokio::test]
-    async fn revert_of_voting_member_is_rejected_while_peer_is_unhealthy() {
-        let (context, mut round) = offline_fixture("revert");
-        set_etcd_target(&mut round, "a");
+    async fn manifest_rollback_does_not_restart_voter_while_peer_is_unhealthy() {
+        let (context, mut observation) = offline_fixture("revert");
+        set_etcd_target_revision(&mut observation, "a");
         let step = AgentStep::Revert(KubeComponent::Etcd, 2, Some(1));
 
         for (is_voting, is_peer_healthy, is_rejected) in
@@ -693,8 +731,9 @@ mod tests {
                 is_healthy: is_peer_healthy,
                 is_leader: false,
             };
-            round.view.members = Some(vec![peer]);
-            let result = check_revert_is_safe(&context, &round, &step, async { is_voting }).await;
+            observation.cluster.members = Some(vec![peer]);
+            let result =
+                check_revert_is_safe(&context, &observation, &step, async { is_voting }).await;
             assert_eq!(
                 result.is_err(),
                 is_rejected,
@@ -704,8 +743,8 @@ mod tests {
     }
 
     #[test]
-    fn changed_sa_key_blocks_agent_until_decryption_is_complete() {
-        let (context, mut round) = offline_fixture("sa-key");
+    fn changed_service_account_key_blocks_agent_until_decryption_is_complete() {
+        let (context, mut observation) = offline_fixture("sa-key");
         let sa_key = context.files.kubernetes_path("pki/sa.key");
         let format_pem =
             |key| format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
@@ -714,21 +753,25 @@ mod tests {
 
         let providers =
             vec![EncryptionProvider::Key(1, ProviderCipher::AesCbc), EncryptionProvider::Identity];
-        let keyring = Keyring { file: providers, newest: 1, proved: true, ..Keyring::default() };
-        round.encryption = round.encryption.with_keyring(keyring, &sa_key).unwrap();
-        sync_encryption_file(&context, &round).unwrap();
+        let keyring =
+            Keyring { providers, newest_key_number: 1, is_verified: true, ..Keyring::default() };
+        observation.encryption = observation.encryption.with_keyring(keyring, &sa_key).unwrap();
+        sync_encryption_file(&context, &observation).unwrap();
         let original_file = context.files.read_encryption_file().unwrap();
 
         fs::write(&sa_key, format_pem("BBBB")).unwrap();
         assert!(
-            sync_encryption_file(&context, &round).unwrap_err().to_string().contains("differs")
+            sync_encryption_file(&context, &observation)
+                .unwrap_err()
+                .to_string()
+                .contains("differs")
         );
 
         // Make `Identity` the write provider, as decryption does.
-        round.encryption.keyring.file.reverse();
+        observation.encryption.keyring.providers.reverse();
         for is_verified in [false, true] {
-            round.encryption.keyring.proved = is_verified;
-            assert_eq!(sync_encryption_file(&context, &round).is_ok(), is_verified);
+            observation.encryption.keyring.is_verified = is_verified;
+            assert_eq!(sync_encryption_file(&context, &observation).is_ok(), is_verified);
         }
         assert_eq!(context.files.read_encryption_file().unwrap(), original_file);
         fs::remove_dir_all(&context.flags.root).unwrap();

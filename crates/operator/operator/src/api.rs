@@ -73,8 +73,8 @@ pub(crate) struct ApiClient {
 }
 
 impl ApiClient {
-    pub(crate) fn new(url: &str, pki: &Path) -> ApiClient {
-        ApiClient { url: url.to_owned(), pki_dir: pki.into(), client: Arc::default() }
+    pub(crate) fn new(url: &str, pki_dir: &Path) -> ApiClient {
+        ApiClient { url: url.to_owned(), pki_dir: pki_dir.into(), client: Arc::default() }
     }
 
     /// Returns whether `/readyz` responds with status 200.
@@ -131,7 +131,7 @@ impl ApiClient {
             client_key: pki_path("apiserver-kubelet-client.key"),
             ..AuthInfo::default()
         };
-        // Retrying is left to the next round, which observes the cluster again first.
+        // Do not retry here. The next reconciliation retries, based on a fresh observation.
         config.default_retry = false;
         Ok(cached_client.insert(Client::try_from(config)?).clone())
     }

@@ -37,8 +37,8 @@ pub(crate) fn with_archive_flags(yaml: &str, spec: &OperandSpec) -> String {
 
     if spec.archive.as_ref().is_some_and(|archive| archive.url.starts_with("file:")) {
         // Lets the running member see a disk that is later mounted under the volume.
-        let option = "mountPropagation: HostToContainer";
-        yaml = manifest::with_mount(&yaml, "etcd-archive", ARCHIVE_VOLUME, option);
+        let mount_option = "mountPropagation: HostToContainer";
+        yaml = manifest::with_mount(&yaml, "etcd-archive", ARCHIVE_VOLUME, mount_option);
     }
 
     for (name, value) in spec.archive_flags() {
@@ -53,7 +53,8 @@ pub(crate) fn with_archive_flags(yaml: &str, spec: &OperandSpec) -> String {
 /// # Errors
 /// Fails if a file cannot be read or written.
 pub(crate) fn write_key_and_config_files(files: &HostFiles) -> Result<()> {
-    let (name, secret) = keys::derive_archive_key(&files.kubernetes_path("pki/sa.key"))?;
+    let keys::ArchiveKey { name, secret } =
+        keys::derive_archive_key(&files.kubernetes_path("pki/sa.key"))?;
     let write_file = |path: &Path, text: &str| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         files::write_atomically(path.parent().unwrap_or(path), &name, text.as_bytes())
@@ -84,7 +85,7 @@ pub(crate) fn write_key_and_config_files(files: &HostFiles) -> Result<()> {
 /// # Errors
 /// Returns the reason why the archive is degraded, or `SpecUnknown` if the API is unavailable.
 pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
-    let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
+    let server = context.ready_api_server().await.ok_or(Error::SpecUnknown)?;
     let Some(spec) = context.fetch_etcd_object(&server).await?.and_then(|etcd| etcd.spec.archive)
     else {
         return Ok(());
@@ -92,49 +93,52 @@ pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
     let Some(manifest) = context.files.read_manifest(KubeComponent::Etcd)? else { return Ok(()) };
 
     let options = ClientOptions::default();
-    let scrape = tokio::time::timeout(
+    let metrics_request = tokio::time::timeout(
         SCRAPE_TIMEOUT,
         http_get(manifest::metrics_url(&manifest), &options, "/metrics"),
     );
-    let metrics = scrape.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
+    let metrics = metrics_request.await.ok().and_then(Result::ok).ok_or(ArchiveFault::NoMetrics)?;
 
-    let has_url = manifest::flag_value(&manifest, "archive-url") == Some(&spec.url);
-    if has_url && spec.url.starts_with("file:") && !manifest::has_mount(&manifest, ARCHIVE_VOLUME) {
+    let has_desired_url = manifest::flag_value(&manifest, "archive-url") == Some(&spec.url);
+    if has_desired_url
+        && spec.url.starts_with("file:")
+        && !manifest::has_mount(&manifest, ARCHIVE_VOLUME)
+    {
         return Err(ArchiveFault::NoVolume.into());
     }
 
-    // Continue despite lag: if a failed verification caused it, only a successful one clears it.
-    let health = match check_health(&metrics, has_url) {
+    // Do not return early if the archive lags. The lag may be the result of a failed verification,
+    // and then only a successful verification can clear it.
+    let health_result = match check_archive_health(&metrics, has_desired_url) {
         Err(fault @ (ArchiveFault::UpstreamMember | ArchiveFault::NoFlags)) => {
             return Err(fault.into());
         }
-        health => health.map_err(Error::from),
+        health_result => health_result.map_err(Error::from),
     };
 
     let metric_or_zero = |name| parse_metric(&metrics, name).unwrap_or(0.0);
-    // Only one member archives at a time, so only one agent verifies.
+    // Verify only on the host whose member writes the archive, and once a base snapshot exists.
     if metric_or_zero("mainstay_archive_active") == 0.0
         || metric_or_zero("mainstay_archive_base_timestamp_seconds") == 0.0
     {
-        return health;
+        return health_result;
     }
 
-    let interval = spec
+    let verify_interval = spec
         .verify_every
         .as_deref()
         .and_then(mainstay_cli::duration::parse)
         .unwrap_or(DEFAULT_VERIFY_INTERVAL);
-    let recent_attempt = context
-        .last_verification
-        .lock()
-        .clone()
-        .filter(|attempt| attempt.finished_at.elapsed() < interval.min(VERIFY_RETRY_DELAY_MAX));
+    let recent_verification = context.last_verification.lock().clone().filter(|attempt| {
+        attempt.finished_at.elapsed() < verify_interval.min(VERIFY_RETRY_DELAY_MAX)
+    });
     let is_recently_verified = unix_time_secs() as f64
         - metric_or_zero("mainstay_archive_verified_timestamp_seconds")
-        < interval.as_secs_f64();
+        < verify_interval.as_secs_f64();
 
-    let failure = match recent_attempt {
-        // Reuse a recent success too, as the member's metric can lag by up to a minute.
+    let verification_error = match recent_verification {
+        // Do not repeat a recent verification. This includes a successful one, because the
+        // member's metric can take up to a minute to reflect it.
         Some(attempt) => attempt.failure,
         None if is_recently_verified => None,
         None => {
@@ -146,13 +150,16 @@ pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
             });
             let result = task.await.map_err(io::Error::other)?;
 
-            let failure = result.err().map(|error| error.to_string());
-            *context.last_verification.lock() =
-                Some(ArchiveVerification { finished_at: Instant::now(), failure: failure.clone() });
-            failure
+            let verification_error = result.err().map(|error| error.to_string());
+            *context.last_verification.lock() = Some(ArchiveVerification {
+                finished_at: Instant::now(),
+                failure: verification_error.clone(),
+            });
+            verification_error
         }
     };
-    failure.map_or(health, |reason| Err(Error::from(ArchiveFault::Verification(reason))))
+    verification_error
+        .map_or(health_result, |reason| Err(Error::from(ArchiveFault::Verification(reason))))
 }
 
 /// Returns the value of an unlabeled metric in Prometheus text output.
@@ -160,12 +167,13 @@ pub(crate) fn parse_metric(metrics: &str, name: &str) -> Option<f64> {
     metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-/// Checks a member's archive metrics. `has_url` is whether its manifest has the desired URL.
-fn check_health(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
+/// Checks a member's archive metrics. `has_desired_url` is whether the member's manifest has the
+/// URL from `spec.archive`.
+fn check_archive_health(metrics: &str, has_desired_url: bool) -> Result<(), ArchiveFault> {
     if !metrics.contains("\nmainstay_") {
         return Err(ArchiveFault::UpstreamMember);
     }
-    let lag = parse_metric(metrics, "mainstay_archive_lag_seconds").filter(|_| has_url);
+    let lag = parse_metric(metrics, "mainstay_archive_lag_seconds").filter(|_| has_desired_url);
     match lag.ok_or(ArchiveFault::NoFlags)? {
         lag if lag > ARCHIVE_LAG_SECONDS_MAX as f64 => Err(ArchiveFault::Lag),
         _ if parse_metric(metrics, "mainstay_archive_conflict") > Some(0.0) => {
@@ -177,15 +185,15 @@ fn check_health(metrics: &str, has_url: bool) -> Result<(), ArchiveFault> {
 
 /// Returns the `etcdutl archive` arguments that open the local member's archive.
 pub(crate) fn etcdutl_args(files: &HostFiles, url: &str) -> [String; 3] {
-    let resolve = |path| files.host_path(path).display().to_string();
+    let resolve_host_path = |path| files.host_path(path).display().to_string();
     let url = match url.strip_prefix("file://") {
-        Some(path) => format!("file://{}", resolve(path)),
+        Some(path) => format!("file://{}", resolve_host_path(path)),
         None => url.to_owned(),
     };
     [
         url,
-        format!("--archive-config={}", resolve(ARCHIVE_CONFIG)),
-        format!("--archive-keys={}", resolve(ARCHIVE_KEYS)),
+        format!("--archive-config={}", resolve_host_path(ARCHIVE_CONFIG)),
+        format!("--archive-keys={}", resolve_host_path(ARCHIVE_KEYS)),
     ]
 }
 
@@ -209,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manifest_archive_flags_follow_spec_archive() {
+    fn etcd_manifest_gains_and_loses_archive_flags_as_spec_changes() {
         let base_manifest = include_str!("../../../../deploy/kubeadm-etcd.yaml");
         let spec = serde_json::from_str(r#"{"archive": {"url": "s3://a/b"}}"#).unwrap();
         let s3_manifest = with_archive_flags(base_manifest, &spec);
@@ -233,21 +241,24 @@ mod tests {
             let metrics = format!(
                 "\nmainstay_archive_lag_seconds {lag}\nmainstay_archive_conflict {conflict}\n"
             );
-            check_health(&metrics, true).err()
+            check_archive_health(&metrics, true).err()
         };
 
         assert_eq!(detect_fault(1, 0), None);
         assert_eq!(detect_fault(61, 0), Some(ArchiveFault::Lag));
         assert_eq!(detect_fault(1, 1), Some(ArchiveFault::Conflict));
         assert_eq!(
-            check_health("\netcd_server_has_leader 1\n", true),
+            check_archive_health("\netcd_server_has_leader 1\n", true),
             Err(ArchiveFault::UpstreamMember)
         );
-        assert_eq!(check_health("\nmainstay_stuck_threads 0\n", true), Err(ArchiveFault::NoFlags));
+        assert_eq!(
+            check_archive_health("\nmainstay_stuck_threads 0\n", true),
+            Err(ArchiveFault::NoFlags)
+        );
     }
 
     #[test]
-    fn changed_sa_key_adds_archive_key_and_keeps_old_keys() {
+    fn changed_service_account_key_adds_archive_key_and_keeps_old_keys() {
         let root = tempfile::tempdir().unwrap();
         let files = HostFiles::new(root.path());
         fs::create_dir_all(files.kubernetes_path("pki/etcd")).unwrap();

@@ -30,7 +30,7 @@ const STAGING_DIR: &str = ".new";
 /// # Errors
 /// Fails if the member is unhealthy, the disk is too full, or the snapshot is damaged.
 pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
-    let server = context.ready_server().await.ok_or(Error::SpecUnknown)?;
+    let server = context.ready_api_server().await.ok_or(Error::SpecUnknown)?;
     let Some(spec) = context.fetch_etcd_object(&server).await?.and_then(|etcd| etcd.spec.backup)
     else {
         return Ok(());
@@ -61,7 +61,7 @@ async fn back_up_if_due(
         return Ok(());
     }
 
-    // Stale data from a partitioned member must not displace good backups.
+    // Skip the backup on a partitioned member, whose stale data would displace good backups.
     if !context.etcd.is_healthy(LOCAL_ENDPOINT).await {
         return Err(Error::LocalMemberUnhealthy);
     }
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prune_keeps_new_backup_and_renamed_backups() {
+    fn pruning_keeps_just_created_and_manually_renamed_backups() {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path();
         let names = ["01_000000", "02_000000", "02_000000-kept", "03_000000"];
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn verify_checksum_rejects_damaged_snapshot() {
+    fn damaged_snapshot_fails_checksum_verification() {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let checksum = digest::digest(&digest::SHA256, b"pages");
         for (body, is_valid) in [("pages", true), ("paxes", false), ("", false)] {

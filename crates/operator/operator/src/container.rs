@@ -88,7 +88,7 @@ impl ContainerProcesses {
 
 /// Returns whether the kubelet might delay the next start of a container by more than ten seconds.
 /// The delay doubles with each consecutive restart, up to five minutes. A new pod has no delay.
-pub(crate) fn has_long_backoff(root: &Path, component: KubeComponent) -> bool {
+pub(crate) fn has_long_restart_backoff(root: &Path, component: KubeComponent) -> bool {
     let logs = list_logs(root, component, SystemTime::now() - BACKOFF_WINDOW);
     let [.., previous_log, newest_log] = &logs[..] else { return false };
 
@@ -121,8 +121,8 @@ pub(crate) fn last_error(
     component: KubeComponent,
     since: SystemTime,
 ) -> Option<String> {
-    // Search two logs: the newest container may have only just started, while much older ones
-    // may belong to the previous revision.
+    // Search the two newest logs. The newest container may not have logged its error yet, and
+    // containers before these two may have run the previous manifest.
     list_logs(root, component, since)
         .iter()
         .rev()
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn stop_signals_only_process_with_exact_command_line() {
+    async fn container_stop_signals_only_process_with_exact_command_line() {
         let seconds = format!("1000.{}", std::process::id());
         let command = ["sleep".to_owned(), seconds.clone()];
         let mut target_child = Command::new("sleep").arg(&seconds).spawn().unwrap();
@@ -182,25 +182,25 @@ mod tests {
     }
 
     #[test]
-    fn has_long_backoff_requires_two_recent_restarts() {
+    fn kubelet_backoff_counts_as_long_after_two_recent_restarts() {
         let root = mainstay_testing::temp_path("backoff");
         let directory = root.join("var/log/pods/kube-system_etcd-a_1/etcd");
         fs::create_dir_all(&directory).unwrap();
-        let touch_log_and_check = |restarts: u32, minutes_ago: u64| {
-            let log = File::create(directory.join(format!("{restarts}.log"))).unwrap();
+        let touch_log_and_check_backoff = |restart_count: u32, minutes_ago: u64| {
+            let log = File::create(directory.join(format!("{restart_count}.log"))).unwrap();
             log.set_modified(SystemTime::now() - Duration::from_secs(60 * minutes_ago)).unwrap();
-            has_long_backoff(&root, KubeComponent::Etcd)
+            has_long_restart_backoff(&root, KubeComponent::Etcd)
         };
 
-        assert!(!touch_log_and_check(0, 20));
-        assert!(!touch_log_and_check(1, 5));
-        assert!(touch_log_and_check(2, 0));
-        assert!(!touch_log_and_check(1, 19));
+        assert!(!touch_log_and_check_backoff(0, 20));
+        assert!(!touch_log_and_check_backoff(1, 5));
+        assert!(touch_log_and_check_backoff(2, 0));
+        assert!(!touch_log_and_check_backoff(1, 19));
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn find_last_error_skips_other_container_log_lines() {
+    fn last_error_is_extracted_from_container_log() {
         let format_log = |lines: &[&str]| -> String {
             lines.iter().map(|line| format!("2026-01-01T00:00:00Z stderr F {line}\n")).collect()
         };

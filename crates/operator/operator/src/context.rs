@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::etcd::{EtcdClientPool, LOCAL_ENDPOINT};
 use crate::files::HostFiles;
 use crate::flags::OperatorArgs;
-use crate::keys::Encryption;
+use crate::keys::EncryptionStatus;
 use crate::kinds::{ApiServer, ETCD, KINDS, KUBE_API_SERVER, Operand, SINGLETON_NAME};
 use crate::leases::{self, annotation, is_fresh};
 use crate::manifest;
@@ -38,7 +38,7 @@ pub(crate) const RESTORE_LEASE: &str = "mainstay-operator-restore";
 /// Annotation on the restore Lease: when to stop, in seconds since the Unix epoch.
 pub(crate) const STOP_AT_ANNOTATION: &str = "stop-at";
 
-/// Annotation on a host's Lease: the error from the agent's last round.
+/// Annotation on a host's Lease: the error from the agent's last reconciliation.
 pub(crate) const AGENT_ERROR_ANNOTATION: &str = "agent-error";
 /// Annotation on a host's Lease: the error from the last scheduled backup.
 pub(crate) const BACKUP_ERROR_ANNOTATION: &str = "backup-error";
@@ -47,7 +47,7 @@ pub(crate) const ARCHIVE_ERROR_ANNOTATION: &str = "archive-error";
 /// Annotation on a host's Lease: the `hostPath` of etcd's data, or empty if it has no manifest.
 pub(crate) const DATA_PATH_ANNOTATION: &str = "data-path";
 
-/// The configuration, clients and state that all roles on this host share across rounds.
+/// The configuration, clients and long-lived state that all roles on this host share.
 pub(crate) struct OperatorContext {
     pub(crate) flags: OperatorArgs,
     pub(crate) files: HostFiles,
@@ -60,22 +60,22 @@ pub(crate) struct OperatorContext {
     servers: Mutex<BTreeMap<String, ApiClient>>,
     /// URLs of the API servers on the control plane Nodes, as last observed.
     known_server_urls: Mutex<BTreeSet<String>>,
-    /// The API server in use. It is cleared when a round fails.
+    /// The API server in use. It is cleared when a reconciliation fails.
     current_server: Mutex<Option<ApiClient>>,
     /// Whether the cluster is known to be supported: it is not OpenShift, and etcd runs locally.
     is_supported: AtomicBool,
     /// Whether the last observation found no rollout in progress.
     pub(crate) is_idle: AtomicBool,
-    /// The error message from each role's last round, keyed by the annotation that reports it.
+    /// The error from each role's last reconciliation, keyed by the annotation that reports it.
     pub(crate) errors: Mutex<BTreeMap<&'static str, String>>,
     /// Set if the last encryption step could not proceed.
-    pub(crate) encryption_wait: Mutex<Option<EncryptionWait>>,
+    pub(crate) blocked_encryption_step: Mutex<Option<BlockedEncryptionStep>>,
     pub(crate) last_verification: Mutex<Option<ArchiveVerification>>,
 }
 
 /// An encryption step that could not proceed.
 #[derive(Clone)]
-pub(crate) struct EncryptionWait {
+pub(crate) struct BlockedEncryptionStep {
     pub(crate) failed_at: Instant,
     pub(crate) reason: String,
 }
@@ -97,9 +97,10 @@ struct EtcdHealth {
 }
 
 /// The state of the cluster as observed in one reconciliation round.
-pub(crate) struct RoundState {
+pub(crate) struct ClusterObservation {
     pub(crate) server: ApiClient,
-    pub(crate) view: ObservedCluster,
+    /// The input to the decisions in `mainstay-operator-plan`.
+    pub(crate) cluster: ObservedCluster,
     /// The operator's custom resources, by kind name.
     pub(crate) objects: BTreeMap<&'static str, Operand>,
     pub(crate) api_server: Option<ApiServer>,
@@ -109,7 +110,7 @@ pub(crate) struct RoundState {
     pub(crate) addresses: BTreeMap<String, String>,
     /// Client URLs by member ID. Members that have never started have none.
     pub(crate) client_urls: BTreeMap<u64, String>,
-    pub(crate) encryption: Encryption,
+    pub(crate) encryption: EncryptionStatus,
 }
 
 /// Returns the time in seconds since the Unix epoch.
@@ -125,14 +126,14 @@ impl OperatorContext {
     /// Returns `NoNodeName` if neither `--node-name` nor the etcd manifest names this host's Node.
     pub(crate) fn new(flags: OperatorArgs) -> Result<OperatorContext> {
         let files = HostFiles::new(&flags.root);
-        let node =
+        let node_name =
             flags.node_name.clone().or_else(|| read_node_name(&files)).ok_or(Error::NoNodeName)?;
 
         let cert_and_key_paths = |name: &str| {
             let pki_path = |extension| files.kubernetes_path(&format!("pki/{name}.{extension}"));
             Some((pki_path("crt"), pki_path("key")))
         };
-        let options = ClientOptions {
+        let probe_options = ClientOptions {
             skip_verify: true,
             receive_bytes_max: 16 << 20,
             identity: cert_and_key_paths("apiserver-kubelet-client"),
@@ -147,8 +148,8 @@ impl OperatorContext {
         Ok(OperatorContext {
             flags,
             files,
-            node_name: node,
-            probe_options: options,
+            node_name,
+            probe_options,
             metrics: OperatorMetrics::default(),
             etcd,
             servers: Mutex::default(),
@@ -157,7 +158,7 @@ impl OperatorContext {
             is_supported: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
             errors: Mutex::default(),
-            encryption_wait: Mutex::default(),
+            blocked_encryption_step: Mutex::default(),
             last_verification: Mutex::default(),
         })
     }
@@ -200,23 +201,23 @@ impl OperatorContext {
 
     /// Returns the API server in use, or selects the first ready one, starting with this host's.
     /// Others must be tried because only one host runs an API server after a restore.
-    pub(crate) async fn ready_server(&self) -> Option<ApiClient> {
+    pub(crate) async fn ready_api_server(&self) -> Option<ApiClient> {
         let current_server = self.current_server.lock().clone();
         if current_server.is_some() {
             return current_server;
         }
 
-        let server = self.find_server().await;
+        let server = self.find_ready_api_server().await;
         self.current_server.lock().clone_from(&server);
         server
     }
 
-    /// Makes the next round choose an API server again.
-    pub(crate) fn forget_server(&self) {
+    /// Makes the next call to [`Self::ready_api_server`] choose an API server again.
+    pub(crate) fn forget_api_server(&self) {
         *self.current_server.lock() = None;
     }
 
-    async fn find_server(&self) -> Option<ApiClient> {
+    async fn find_ready_api_server(&self) -> Option<ApiClient> {
         let local_server = self.local_server();
         if local_server.is_ready().await {
             return Some(local_server);
@@ -251,8 +252,8 @@ impl OperatorContext {
     ///
     /// # Errors
     /// Fails if an API request fails or `status.encryption` is malformed.
-    pub(crate) async fn observe_cluster(&self, server: ApiClient) -> Result<RoundState> {
-        let mut view = ObservedCluster { now: unix_time_secs(), ..ObservedCluster::default() };
+    pub(crate) async fn observe_cluster(&self, server: ApiClient) -> Result<ClusterObservation> {
+        let mut cluster = ObservedCluster { now: unix_time_secs(), ..ObservedCluster::default() };
         let node_selector = &ListParams::default().labels("node-role.kubernetes.io/control-plane");
         let operand_requests = KINDS.iter().map(|kind| {
             server.call(move |client| async move { kind.api(client).get_opt(SINGLETON_NAME).await })
@@ -273,20 +274,22 @@ impl OperatorContext {
             .collect();
         let encryption_status =
             objects.get(KUBE_API_SERVER.name).and_then(|object| object.status.encryption.as_ref());
-        let encryption = Encryption::from_status(encryption_status)?;
-        let has_keys = !encryption.keyring.file.is_empty();
+        let encryption = EncryptionStatus::from_status(encryption_status)?;
+        let has_encryption_keys = !encryption.keyring.providers.is_empty();
         for kind in &KINDS {
             if let (Some(component), Some(object)) = (kind.component, objects.get(kind.name)) {
-                let needs_keys = has_keys && component == KubeComponent::ApiServer;
-                view.rollouts.insert(component, object.to_rollout(needs_keys));
+                let needs_encryption_flags =
+                    has_encryption_keys && component == KubeComponent::ApiServer;
+                cluster.rollouts.insert(component, object.to_rollout(needs_encryption_flags));
             }
         }
-        view.restart_lock = leases.get(RESTART_LEASE).map(parse_restart_lock).unwrap_or_default();
+        cluster.restart_lock =
+            leases.get(RESTART_LEASE).map(parse_restart_lock).unwrap_or_default();
 
         let mut addresses = BTreeMap::new();
         for node in &nodes {
             let report_lease = leases.get(&leases::host_lease_name(&node.name_any()));
-            view.hosts.insert(node.name_any(), host_from_node(node, report_lease));
+            cluster.hosts.insert(node.name_any(), host_from_node(node, report_lease));
             // On a multi-homed host, the kubelet may report a different address than kubeadm uses.
             let advertised_address = report_lease
                 .and_then(|lease| annotation(lease, "address"))
@@ -296,32 +299,31 @@ impl OperatorContext {
                 addresses.insert(node.name_any(), address);
             }
             if node.annotations().contains_key("cluster.x-k8s.io/machine") {
-                view.unsupported_reason = Some("the nodes belong to Cluster API".to_owned());
+                cluster.unsupported_reason = Some("the nodes belong to Cluster API".to_owned());
             }
         }
 
         let urls = addresses.values().map(|address| self.server_url(address)).collect();
         *self.known_server_urls.lock() = urls;
         if let Some(reason) = self.unsupported_reason(&server).await? {
-            view.unsupported_reason = Some(reason);
+            cluster.unsupported_reason = Some(reason);
         }
 
-        let is_idle = view.rollouts.len() == KubeComponent::ALL.len()
-            && view.rollouts.values().all(|rollout| {
+        let is_idle = cluster.rollouts.len() == KubeComponent::ALL.len()
+            && cluster.rollouts.values().all(|rollout| {
                 rollout.desired_spec == rollout.status.observed_spec
-                    && !progressing_condition(&rollout.status).0
+                    && !progressing_condition(&rollout.status).is_true
             });
         self.is_idle.store(is_idle, Ordering::Relaxed);
 
-        let clients = BTreeMap::new();
-        Ok(RoundState {
+        Ok(ClusterObservation {
             server,
-            view,
+            cluster,
             objects,
             api_server,
             leases,
             addresses,
-            client_urls: clients,
+            client_urls: BTreeMap::new(),
             encryption,
         })
     }
@@ -332,11 +334,11 @@ impl OperatorContext {
             return Ok(None);
         }
 
-        let openshift_crd = server.call(|client| async {
+        let openshift_crd_request = server.call(|client| async {
             let definitions = Api::<CustomResourceDefinition>::all(client);
             definitions.get_metadata_opt("clusterversions.config.openshift.io").await
         });
-        if openshift_crd.await?.is_some() {
+        if openshift_crd_request.await?.is_some() {
             return Ok(Some("this is OpenShift, which has its own operators".to_owned()));
         }
 
@@ -350,24 +352,24 @@ impl OperatorContext {
             .iter()
             .any(|loopback| etcd_servers.contains(loopback));
         let etcd_manifest = self.files.newest_manifest(KubeComponent::Etcd)?;
-        let is_local = uses_loopback && etcd_manifest.is_some();
-        self.is_supported.store(is_local, Ordering::Relaxed);
-        Ok((!is_local).then(|| format!("etcd is external ({etcd_servers})")))
+        let is_etcd_local = uses_loopback && etcd_manifest.is_some();
+        self.is_supported.store(is_etcd_local, Ordering::Relaxed);
+        Ok((!is_etcd_local).then(|| format!("etcd is external ({etcd_servers})")))
     }
 
-    /// Adds the health of every API server, kubelet and member to `round`. A restart is never
-    /// allowed without this information.
-    pub(crate) async fn probe_health(&self, round: &mut RoundState) {
+    /// Adds the health of every API server, kubelet and member to `observation`. A restart is
+    /// never allowed without this information.
+    pub(crate) async fn probe_health(&self, observation: &mut ClusterObservation) {
         // Fetch the Leases individually, because a list would include one for every worker Node.
-        let lease_requests = round.view.hosts.keys().map(|node| {
-            round.server.call(move |client| async move {
+        let lease_requests = observation.cluster.hosts.keys().map(|node| {
+            observation.server.call(move |client| async move {
                 Api::<Lease>::namespaced(client, "kube-node-lease").get_opt(node).await
             })
         });
         let (kubelet_leases, api_ready_nodes, etcd_health) = tokio::join!(
             try_join_all(lease_requests),
-            self.probe_api_servers(&round.addresses),
-            self.probe_members(&round.addresses),
+            self.probe_api_servers(&observation.addresses),
+            self.probe_members(&observation.addresses),
         );
 
         let kubelet_leases = kubelet_leases.unwrap_or_default();
@@ -377,15 +379,15 @@ impl OperatorContext {
             .filter(|lease| is_fresh(lease, LEASE_AGE_SECS_MAX))
             .map(|lease| lease.name_any())
             .collect();
-        for (node, host) in &mut round.view.hosts {
+        for (node, host) in &mut observation.cluster.hosts {
             host.is_ready &= live_nodes.contains(node);
             host.is_api_ready = api_ready_nodes.contains(node);
         }
 
         if let Ok(health) = etcd_health {
-            round.view.members = Some(health.members);
-            round.client_urls = health.client_urls;
-            round.view.has_alarm = health.has_alarm;
+            observation.cluster.members = Some(health.members);
+            observation.client_urls = health.client_urls;
+            observation.cluster.has_alarm = health.has_alarm;
         }
     }
 
@@ -524,9 +526,9 @@ fn parse_restart_lock(lease: &Lease) -> RestartLock {
             revision: revision.parse().ok()?,
         })
     });
-    let last_restart_end =
+    let last_finished_at =
         annotation(lease, "ended").and_then(|value| value.parse().ok()).unwrap_or(0);
-    RestartLock { holder, last_finished_at: last_restart_end }
+    RestartLock { holder, last_finished_at }
 }
 
 #[cfg(test)]
@@ -535,39 +537,39 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns a context for Node `a`, which has no files, and a round with no objects or members.
-    pub(crate) fn offline_fixture(name: &str) -> (OperatorContext, RoundState) {
+    /// Returns a context for Node `a`, which has no files, and an observation of an empty cluster.
+    pub(crate) fn offline_fixture(name: &str) -> (OperatorContext, ClusterObservation) {
         let mut flags = OperatorArgs::parse_from(["operator", "--node-name=a"]);
         flags.root = mainstay_testing::temp_path(name);
         let context = OperatorContext::new(flags).unwrap();
-        let round = RoundState {
+        let observation = ClusterObservation {
             server: context.local_server(),
-            view: ObservedCluster { members: Some(Vec::new()), ..ObservedCluster::default() },
+            cluster: ObservedCluster { members: Some(Vec::new()), ..ObservedCluster::default() },
             objects: BTreeMap::new(),
             api_server: None,
             leases: BTreeMap::new(),
             addresses: BTreeMap::new(),
             client_urls: BTreeMap::new(),
-            encryption: Encryption::default(),
+            encryption: EncryptionStatus::default(),
         };
-        (context, round)
+        (context, observation)
     }
 
-    /// Sets the target etcd revision of `host` to 2.
-    pub(crate) fn set_etcd_target(round: &mut RoundState, host: &str) {
-        let rollout = round.view.rollouts.entry(KubeComponent::Etcd).or_default();
+    /// Assigns revision 2 of etcd's manifest as the rollout target of `host`.
+    pub(crate) fn set_etcd_target_revision(observation: &mut ClusterObservation, host: &str) {
+        let rollout = observation.cluster.rollouts.entry(KubeComponent::Etcd).or_default();
         rollout.status.nodes.entry(host.to_owned()).or_default().target_revision = Some(2);
     }
 
     #[test]
-    fn parse_url_host_strips_port_and_ipv6_brackets() {
+    fn url_host_is_parsed_without_port_and_ipv6_brackets() {
         assert_eq!(parse_url_host("https://10.0.0.1:2380").as_deref(), Some("10.0.0.1"));
         assert_eq!(parse_url_host("https://[fd00::1]:2380/").as_deref(), Some("fd00::1"));
         assert_eq!(parse_url_host("nonsense"), None);
     }
 
     #[test]
-    fn parse_restart_lock_returns_host_component_and_revision() {
+    fn restart_lock_holder_is_parsed_from_kubernetes_lease() {
         let mut lease = leases::new(RESTART_LEASE);
         assert_eq!(parse_restart_lock(&lease), RestartLock::default());
 

@@ -9,8 +9,8 @@ use kube::api::{DeleteParams, Patch, PostParams};
 use kube::{Api, ResourceExt as _};
 use mainstay_operator_plan::{
     EncryptionInputs, EncryptionProvider, EncryptionStep, KubeComponent, MembershipStep,
-    RolloutStatus, is_restart_abandoned, may_stop, next_membership_step, next_status,
-    progressing_condition,
+    RevisionFailure, RolloutStatus, check_component_can_stop, is_restart_abandoned,
+    next_membership_step, next_rollout_status, progressing_condition,
 };
 use serde_json::Value;
 use tracing::info;
@@ -19,7 +19,8 @@ use crate::agent::set_restart_lock;
 use crate::api::{ApiClient, force_apply_params, ignore_conflict};
 use crate::context::{
     AGENT_ERROR_ANNOTATION, ARCHIVE_ERROR_ANNOTATION, BACKUP_ERROR_ANNOTATION,
-    DATA_PATH_ANNOTATION, EncryptionWait, OperatorContext, RoundState, unix_time_secs,
+    BlockedEncryptionStep, ClusterObservation, DATA_PATH_ANNOTATION, OperatorContext,
+    unix_time_secs,
 };
 use crate::error::{EncryptionObstacle, Error, Result};
 use crate::kinds::{
@@ -38,13 +39,14 @@ const RENEW_INTERVAL_SECS: u64 = 5;
 /// Delay before retrying an encryption step, which may read large metrics or all Secrets.
 const ENCRYPTION_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs one controller round if this operator holds or can acquire the leader Lease.
+/// Reconciles the cluster once, if this operator holds or can acquire the leader Lease.
 ///
 /// # Errors
-/// Fails if an object or member cannot be changed, or the Lease is lost. The next round retries.
+/// Fails if an object or member cannot be changed, or the Lease is lost. The caller retries.
 pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
-    let Some(server) = context.ready_server().await else { return Ok(()) };
-    // Only the leader continues, unless the cluster is unsupported, which every operator reports.
+    let Some(server) = context.ready_api_server().await else { return Ok(()) };
+    // Normally only the leader continues. An unsupported cluster has no election, so every
+    // operator continues in order to report the problem.
     if context.unsupported_reason(&server).await?.is_none()
         && !acquire_or_renew_leadership(context, &server).await?
     {
@@ -70,45 +72,51 @@ pub(crate) async fn reconcile(context: &OperatorContext) -> Result<()> {
 }
 
 async fn reconcile_as_leader(context: &OperatorContext, server: ApiClient) -> Result<()> {
-    let mut round = context.observe_cluster(server).await?;
-    if let Some(reason) = round.view.unsupported_reason.clone() {
-        return report_unsupported_cluster(&round, &reason).await;
+    let mut observation = context.observe_cluster(server).await?;
+    if let Some(reason) = observation.cluster.unsupported_reason.clone() {
+        return report_unsupported_cluster(&observation, &reason).await;
     }
-    if round.objects.len() < KINDS.len() || round.api_server.is_none() {
-        return create_crds_and_objects(&round).await;
-    }
-
-    context.probe_health(&mut round).await;
-    if is_restart_abandoned(&round.view) {
-        set_restart_lock(&round, None, true).await?;
+    if observation.objects.len() < KINDS.len() || observation.api_server.is_none() {
+        return create_crds_and_objects(&observation).await;
     }
 
-    let encryption_progress = advance_encryption_with_backoff(context, &round).await;
+    context.probe_health(&mut observation).await;
+    if is_restart_abandoned(&observation.cluster) {
+        set_restart_lock(&observation, None, true).await?;
+    }
+
+    let encryption_progress = advance_encryption_with_backoff(context, &observation).await;
     for kind in &KINDS {
-        update_status(context, &round, kind, &encryption_progress).await?;
+        update_status(context, &observation, kind, &encryption_progress).await?;
     }
 
-    reconcile_membership(context, &round).await?;
-    delete_stale_pods(&round).await
+    reconcile_membership(context, &observation).await?;
+    delete_stale_pods(&observation).await
 }
 
-/// Deletes etcd mirror pods that appear ready although their host has no member. After a restore,
-/// those hosts' kubelets cannot reach an API server, yet the runbook waits for only one pod to
-/// remain.
-async fn delete_stale_pods(round: &RoundState) -> Result<()> {
-    for (node, _) in
-        round.view.hosts.iter().filter(|(_, host)| host.lacks_manifest(KubeComponent::Etcd))
+/// Deletes etcd mirror pods that appear ready although their host has no member.
+///
+/// The restore runbook waits until only one pod remains. The kubelets of the stopped hosts cannot
+/// delete their own pods, because they cannot reach an API server.
+async fn delete_stale_pods(observation: &ClusterObservation) -> Result<()> {
+    for (node, _) in observation
+        .cluster
+        .hosts
+        .iter()
+        .filter(|(_, host)| host.lacks_manifest(KubeComponent::Etcd))
     {
         let pod_name = &format!("etcd-{node}");
         let pod_api = |client| Api::<Pod>::namespaced(client, NAMESPACE);
-        let pod =
-            round.server.call(|client| async move { pod_api(client).get(pod_name).await }).await;
+        let pod = observation
+            .server
+            .call(|client| async move { pod_api(client).get(pod_name).await })
+            .await;
         let containers = pod.ok().and_then(|pod| pod.status?.container_statuses);
         if containers
             .is_some_and(|statuses| statuses.first().is_some_and(|container| container.ready))
         {
             let delete_params = &DeleteParams::default().grace_period(0);
-            round
+            observation
                 .server
                 .call(|client| async move { pod_api(client).delete(pod_name, delete_params).await })
                 .await?;
@@ -118,13 +126,13 @@ async fn delete_stale_pods(round: &RoundState) -> Result<()> {
 }
 
 /// Sets `Degraded` on the component objects that already exist. Always returns an error.
-async fn report_unsupported_cluster(round: &RoundState, reason: &str) -> Result<()> {
+async fn report_unsupported_cluster(observation: &ClusterObservation, reason: &str) -> Result<()> {
     for kind in KINDS.iter().filter(|kind| kind.component.is_some()) {
-        let Some(old_object) = round.objects.get(kind.name) else { continue };
+        let Some(old_object) = observation.objects.get(kind.name) else { continue };
         let mut object = old_object.clone();
         let state = ConditionState::new(true, "ClusterNotSupported", reason);
         object.set_condition("Degraded", state, &now_rfc3339());
-        write_status(round, kind, old_object, &object).await?;
+        write_status(observation, kind, old_object, &object).await?;
     }
     Err(Error::UnsupportedCluster(reason.to_owned()))
 }
@@ -163,10 +171,10 @@ async fn acquire_or_renew_leadership(
 }
 
 /// Applies the CRDs and creates any missing `cluster` objects.
-async fn create_crds_and_objects(round: &RoundState) -> Result<()> {
-    let server = &round.server;
+async fn create_crds_and_objects(observation: &ClusterObservation) -> Result<()> {
+    let server = &observation.server;
     let params = &PostParams::default();
-    for definition in &kinds::definitions() {
+    for definition in &kinds::all_crds() {
         let request = server.call(|client| async move {
             let name = definition.name_any();
             let patch = Patch::Apply(definition);
@@ -178,13 +186,13 @@ async fn create_crds_and_objects(round: &RoundState) -> Result<()> {
     }
 
     let mut results = Vec::new();
-    for kind in KINDS.iter().filter(|kind| !round.objects.contains_key(kind.name)) {
+    for kind in KINDS.iter().filter(|kind| !observation.objects.contains_key(kind.name)) {
         let create_object =
             |client| async move { kind.api(client).create(params, &kind.default_object()).await };
         results.push(ignore_conflict(server.call(create_object).await));
     }
-    if round.api_server.is_none() {
-        let object = &ApiServer::from_keyring(&round.encryption.keyring);
+    if observation.api_server.is_none() {
+        let object = &ApiServer::from_keyring(&observation.encryption.keyring);
         let create_object =
             |client| async move { Api::<ApiServer>::all(client).create(params, object).await };
         results.push(ignore_conflict(server.call(create_object).await));
@@ -198,54 +206,52 @@ async fn create_crds_and_objects(round: &RoundState) -> Result<()> {
 /// Recomputes the status of the object of `kind`, and writes it if it has changed.
 async fn update_status(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     kind: &OperandKind,
     encryption: &EncryptionProgress,
 ) -> Result<()> {
-    let Some(old_object) = round.objects.get(kind.name) else {
+    let Some(old_object) = observation.objects.get(kind.name) else {
         return Ok(());
     };
     let mut object = old_object.clone();
     let now = now_rfc3339();
 
     if let Some(component) = kind.component
-        && let Some(status) = next_status(&round.view, component)
+        && let Some(status) = next_rollout_status(&observation.cluster, component)
     {
         object.set_status(&status);
         object.set_condition("Degraded", ConditionState::AS_EXPECTED, &now);
 
-        let (is_progressing, reason, message) = progressing_condition(&status);
-        let state = ConditionState::new(is_progressing, reason, &message);
-        object.set_condition("NodeInstallerProgressing", state, &now);
+        let progress = progressing_condition(&status);
+        object.set_condition("NodeInstallerProgressing", ConditionState::from(&progress), &now);
 
         let failures = describe_failures(&status);
         let state = ConditionState::from_problem("InstallerPodFailed", &failures);
         object.set_condition("NodeInstallerDegraded", state, &now);
 
-        let obstacle = describe_rollout_obstacle(context, round, component, &status);
+        let obstacle = describe_rollout_obstacle(context, observation, component, &status);
         let state = ConditionState::from_problem("Waiting", &obstacle);
         object.set_condition("RolloutWaiting", state, &now);
     }
 
     if kind.component == Some(KubeComponent::Etcd) {
-        set_member_conditions(&mut object, round, &now);
-        set_host_conditions(&mut object, round, &now);
-        if let Err(error) = persist_archive_flags(context, round, old_object).await {
+        set_member_conditions(&mut object, observation, &now);
+        set_host_conditions(&mut object, observation, &now);
+        if let Err(error) = persist_archive_flags(context, observation, old_object).await {
             let message = error.to_string();
             let state = ConditionState::new(true, "KubeadmWouldUndoFlags", &message);
             object.set_condition("ArchiveDegraded", state, &now);
         }
         // Without its ConfigMap kubeadm cannot regenerate manifests, so there is nothing to check.
-        if let Ok(data_dir) = kubeadm::fetch_data_dir(&round.server).await {
-            set_data_path_condition(&mut object, round, &data_dir, &now);
+        if let Ok(data_dir) = kubeadm::fetch_data_dir(&observation.server).await {
+            set_data_path_condition(&mut object, observation, &data_dir, &now);
         }
     }
 
     if let Some(resources) = kind.encrypted_resources {
-        let keyring = &round.encryption.keyring;
-        let (is_done, reason, message) =
-            keyring.encrypted_condition(desired_cipher(round), resources);
-        object.set_condition("Encrypted", ConditionState::new(is_done, reason, &message), &now);
+        let keyring = &observation.encryption.keyring;
+        let condition = keyring.encrypted_condition(desired_cipher(observation), resources);
+        object.set_condition("Encrypted", ConditionState::from(&condition), &now);
     }
     if kind.component == Some(KubeComponent::ApiServer) {
         let state = match encryption {
@@ -258,12 +264,12 @@ async fn update_status(
         }
     }
 
-    write_status(round, kind, old_object, &object).await
+    write_status(observation, kind, old_object, &object).await
 }
 
 /// Writes the status of `object` if it differs from `old_object`, and logs the changed conditions.
 async fn write_status(
-    round: &RoundState,
+    observation: &ClusterObservation,
     kind: &OperandKind,
     old_object: &Operand,
     object: &Operand,
@@ -281,10 +287,10 @@ async fn write_status(
         }
     }
 
-    let request = round.server.call(|client| async {
+    let request = observation.server.call(|client| async {
         kind.api(client).replace_status(SINGLETON_NAME, &PostParams::default(), object).await
     });
-    // On a conflict, the next round starts from the other writer's result.
+    // On a conflict, the next reconciliation starts from the other writer's result.
     ignore_conflict(request.await)?;
     crash::inject_after(format!(
         "{:?}",
@@ -294,16 +300,20 @@ async fn write_status(
 }
 
 /// Returns the error that the operator on `node` has reported in the annotation `key`.
-fn reported_error<'a>(round: &'a RoundState, node: &str, key: &str) -> Option<&'a str> {
-    if round.view.hosts.get(node)?.report.is_none() {
+fn reported_error<'a>(
+    observation: &'a ClusterObservation,
+    node: &str,
+    key: &str,
+) -> Option<&'a str> {
+    if observation.cluster.hosts.get(node)?.report.is_none() {
         return Some("the operator is not reporting");
     }
-    let lease = round.leases.get(&leases::host_lease_name(node))?;
+    let lease = observation.leases.get(&leases::host_lease_name(node))?;
     annotation(lease, key).filter(|reason| !reason.is_empty())
 }
 
 /// Copies the hosts' errors into conditions, since they would otherwise appear only in the logs.
-fn set_host_conditions(object: &mut Operand, round: &RoundState, now: &str) {
+fn set_host_conditions(object: &mut Operand, observation: &ClusterObservation, now: &str) {
     let has_backups = object.spec.backup.is_some();
     let has_archive = object.spec.archive.is_some();
     for (name, key, is_enabled) in [
@@ -311,39 +321,48 @@ fn set_host_conditions(object: &mut Operand, round: &RoundState, now: &str) {
         ("BackupsDegraded", BACKUP_ERROR_ANNOTATION, has_backups),
         ("ArchiveDegraded", ARCHIVE_ERROR_ANNOTATION, has_archive),
     ] {
-        let nodes = round.view.hosts.keys().filter(|_| is_enabled);
-        let errors =
-            nodes.filter_map(|node| Some(format!("{node}: {}", reported_error(round, node, key)?)));
+        let nodes = observation.cluster.hosts.keys().filter(|_| is_enabled);
+        let errors = nodes.filter_map(|node| {
+            Some(format!("{node}: {}", reported_error(observation, node, key)?))
+        });
         let message = errors.collect::<Vec<_>>().join("; ");
         object.set_condition(name, ConditionState::from_problem("HostFailed", &message), now);
     }
 }
 
 /// Stores the archive flags in kubeadm's configuration, but only once the local member has run
-/// successfully with them, because upstream etcd would refuse to start.
+/// successfully with them. A member that runs upstream etcd would not start with these flags.
 async fn persist_archive_flags(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     etcd: &Operand,
 ) -> Result<()> {
     let flags = etcd.spec.archive_flags();
     let manifest = context.files.read_manifest(KubeComponent::Etcd)?.unwrap_or_default();
     let has_flags =
         flags.iter().all(|(name, value)| manifest::flag_value(&manifest, name) == Some(value));
-    if has_flags && context.files.read_state(KubeComponent::Etcd)?.proved {
-        kubeadm::set_archive_flags(&round.server, &flags).await?;
+    if has_flags && context.files.read_state(KubeComponent::Etcd)?.was_healthy {
+        kubeadm::set_archive_flags(&observation.server, &flags).await?;
     }
     Ok(())
 }
 
 /// Reports the hosts on which `kubeadm upgrade` would switch etcd to a different data directory.
-fn set_data_path_condition(object: &mut Operand, round: &RoundState, data_dir: &str, now: &str) {
+fn set_data_path_condition(
+    object: &mut Operand,
+    observation: &ClusterObservation,
+    data_dir: &str,
+    now: &str,
+) {
     let describe_mismatch = |node: &String| {
-        let path =
-            annotation(round.leases.get(&leases::host_lease_name(node))?, DATA_PATH_ANNOTATION)?;
+        let path = annotation(
+            observation.leases.get(&leases::host_lease_name(node))?,
+            DATA_PATH_ANNOTATION,
+        )?;
         (!path.is_empty() && path != data_dir).then(|| format!("{node} has its data in {path}; "))
     };
-    let mismatches: String = round.view.hosts.keys().filter_map(describe_mismatch).collect();
+    let mismatches: String =
+        observation.cluster.hosts.keys().filter_map(describe_mismatch).collect();
     let message = format!(
         "{mismatches}kubeadm upgrade would serve what is in {data_dir} instead: move the data \
          there first (docs/kubeadm.md)"
@@ -359,7 +378,7 @@ fn set_data_path_condition(object: &mut Operand, round: &RoundState, data_dir: &
 /// Lists the hosts on which the latest revision has failed. The result is empty if none has.
 fn describe_failures(status: &RolloutStatus) -> String {
     let messages = status.nodes.iter().filter_map(|(name, node)| {
-        let (revision, reason) = node.last_failure.as_ref()?;
+        let RevisionFailure { revision, reason } = node.last_failure.as_ref()?;
         let is_latest = *revision == status.latest_revision;
         is_latest.then(|| format!("{name} has failed at revision {revision}: {reason}"))
     });
@@ -369,32 +388,41 @@ fn describe_failures(status: &RolloutStatus) -> String {
 /// Explains what the component's next restart is waiting for, or returns an empty string.
 fn describe_rollout_obstacle(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     component: KubeComponent,
     status: &RolloutStatus,
 ) -> String {
-    let lacks_report =
-        |name: &&String| round.view.hosts.get(*name).is_some_and(|host| host.report.is_none());
-    let silent_host = round.view.hosts.keys().find(lacks_report);
+    let lacks_report = |name: &&String| {
+        observation.cluster.hosts.get(*name).is_some_and(|host| host.report.is_none())
+    };
+    let host_without_report = observation.cluster.hosts.keys().find(lacks_report);
     let target_host = status.nodes.iter().find(|(_, node)| node.target_revision.is_some());
     let has_outdated_host =
         status.nodes.values().any(|node| node.current_revision < status.latest_revision);
 
-    match (target_host, silent_host) {
+    match (target_host, host_without_report) {
         (Some((name, _)), _) => {
-            let is_missing =
-                round.view.hosts.get(name).is_some_and(|host| host.lacks_manifest(component));
-            let safety_check =
-                may_stop(&round.view, name, component, context.flags.periods().settle_secs);
+            let lacks_manifest = observation
+                .cluster
+                .hosts
+                .get(name)
+                .is_some_and(|host| host.lacks_manifest(component));
+            let safety_check = check_component_can_stop(
+                &observation.cluster,
+                name,
+                component,
+                context.flags.timings().settle_secs,
+            );
             let safety_obstacle =
-                safety_check.err().filter(|_| !is_missing).map(|obstacle| obstacle.to_string());
+                safety_check.err().filter(|_| !lacks_manifest).map(|obstacle| obstacle.to_string());
             let obstacle = safety_obstacle.or_else(|| {
                 let dependency = component.dependency()?;
-                let state = round.view.hosts.get(name)?.component_state(dependency)?;
-                (!state.healthy).then(|| format!("its {} is not healthy", dependency.name()))
+                let state = observation.cluster.hosts.get(name)?.component_state(dependency)?;
+                (!state.is_healthy).then(|| format!("its {} is not healthy", dependency.name()))
             });
-            let reason =
-                obstacle.as_deref().or_else(|| reported_error(round, name, AGENT_ERROR_ANNOTATION));
+            let reason = obstacle
+                .as_deref()
+                .or_else(|| reported_error(observation, name, AGENT_ERROR_ANNOTATION));
             reason.map(|reason| format!("{name} waits: {reason}")).unwrap_or_default()
         }
         (None, Some(name)) if has_outdated_host => {
@@ -402,15 +430,15 @@ fn describe_rollout_obstacle(
         }
         _ => {
             let host_without_manifest =
-                round.view.hosts.iter().find(|(_, host)| host.lacks_manifest(component));
+                observation.cluster.hosts.iter().find(|(_, host)| host.lacks_manifest(component));
             let advice = "has no manifest: set a new forceRedeploymentReason";
             host_without_manifest.map(|(name, _)| format!("{name} {advice}")).unwrap_or_default()
         }
     }
 }
 
-fn set_member_conditions(object: &mut Operand, round: &RoundState, now: &str) {
-    let Some(members) = &round.view.members else {
+fn set_member_conditions(object: &mut Operand, observation: &ClusterObservation, now: &str) {
+    let Some(members) = &observation.cluster.members else {
         let state =
             ConditionState::new(false, "NoQuorum", "etcd does not serve linearizable reads");
         object.set_condition("EtcdMembersAvailable", state, now);
@@ -429,20 +457,23 @@ fn set_member_conditions(object: &mut Operand, round: &RoundState, now: &str) {
         now,
     );
 
-    let has_unhealthy = healthy_count < voter_count;
-    let reason = if has_unhealthy { "UnhealthyMembers" } else { "AsExpected" };
+    let has_unhealthy_voter = healthy_count < voter_count;
+    let reason = if has_unhealthy_voter { "UnhealthyMembers" } else { "AsExpected" };
     object.set_condition(
         "EtcdMembersDegraded",
-        ConditionState::new(has_unhealthy, reason, &message),
+        ConditionState::new(has_unhealthy_voter, reason, &message),
         now,
     );
 }
 
-async fn reconcile_membership(context: &OperatorContext, round: &RoundState) -> Result<()> {
-    let Some(step) = next_membership_step(&round.view, &context.flags.periods()) else {
+async fn reconcile_membership(
+    context: &OperatorContext,
+    observation: &ClusterObservation,
+) -> Result<()> {
+    let Some(step) = next_membership_step(&observation.cluster, &context.flags.timings()) else {
         return Ok(());
     };
-    let (endpoint, members) = context.fetch_member_list(&round.addresses).await?;
+    let (endpoint, members) = context.fetch_member_list(&observation.addresses).await?;
     match step {
         MembershipStep::Promote(id) => {
             // etcd rejects the promotion until the learner has caught up.
@@ -453,11 +484,12 @@ async fn reconcile_membership(context: &OperatorContext, round: &RoundState) -> 
             Ok(())
         }
         MembershipStep::Remove(id) => {
-            // A Node that merely lost its label is also absent from the view, so look it up.
+            // Confirm that the Node was deleted. It would also be missing from the observation if
+            // it had merely lost its control plane label.
             if let Some(member) =
                 members.iter().find(|member| member.id == id && !member.name.is_empty())
             {
-                let node = round
+                let node = observation
                     .server
                     .call(|client| async { Api::<Node>::all(client).get(&member.name).await })
                     .await;
@@ -473,11 +505,13 @@ async fn reconcile_membership(context: &OperatorContext, round: &RoundState) -> 
     }
 }
 
-fn desired_cipher(round: &RoundState) -> Option<mainstay_operator_plan::ProviderCipher> {
-    round.api_server.as_ref()?.cipher()
+fn desired_cipher(
+    observation: &ClusterObservation,
+) -> Option<mainstay_operator_plan::ProviderCipher> {
+    observation.api_server.as_ref()?.cipher()
 }
 
-/// The outcome of one round's encryption step.
+/// The outcome of one encryption step.
 enum EncryptionProgress {
     /// `status.encryption` stays as it is.
     Unchanged,
@@ -490,20 +524,19 @@ enum EncryptionProgress {
 /// Calls [`advance_encryption`], unless it failed less than [`ENCRYPTION_RETRY_DELAY`] ago.
 async fn advance_encryption_with_backoff(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
 ) -> EncryptionProgress {
-    let last_wait = context.encryption_wait.lock().clone();
-    if let Some(wait) = last_wait
-        && wait.failed_at.elapsed() < ENCRYPTION_RETRY_DELAY
+    let last_blocked_step = context.blocked_encryption_step.lock().clone();
+    if let Some(blocked_step) = last_blocked_step
+        && blocked_step.failed_at.elapsed() < ENCRYPTION_RETRY_DELAY
     {
-        return EncryptionProgress::Waiting(wait.reason);
+        return EncryptionProgress::Waiting(blocked_step.reason);
     }
 
-    let result = advance_encryption(context, round).await;
-    *context.encryption_wait.lock() = result
-        .as_ref()
-        .err()
-        .map(|error| EncryptionWait { failed_at: Instant::now(), reason: error.to_string() });
+    let result = advance_encryption(context, observation).await;
+    *context.blocked_encryption_step.lock() = result.as_ref().err().map(|error| {
+        BlockedEncryptionStep { failed_at: Instant::now(), reason: error.to_string() }
+    });
     match result {
         Ok(Some(status)) => EncryptionProgress::Advanced(status),
         Ok(None) => EncryptionProgress::Unchanged,
@@ -514,61 +547,67 @@ async fn advance_encryption_with_backoff(
 /// Executes the next encryption step. Returns the new `status.encryption` if it has changed.
 async fn advance_encryption(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
 ) -> Result<Option<Value>> {
-    let rotation_secs = context.flags.periods().rotation_secs;
-    let keyring = &round.encryption.keyring;
-    let overrides = round
+    let rotation_secs = context.flags.timings().rotation_secs;
+    let keyring = &observation.encryption.keyring;
+    let overrides = observation
         .objects
         .get(KUBE_API_SERVER.name)
         .and_then(|object| object.spec.unsupported_config_overrides.as_ref());
     let rotation_reason = overrides.and_then(|overrides| overrides.pointer("/encryption/reason"));
-    let mut facts = EncryptionInputs {
+    let mut inputs = EncryptionInputs {
         now: unix_time_secs(),
-        desired_cipher: desired_cipher(round),
+        desired_cipher: desired_cipher(observation),
         reason: rotation_reason.and_then(Value::as_str).unwrap_or_default().to_owned(),
-        is_loaded: true,
+        is_file_loaded: true,
         stored_providers: None,
     };
 
-    // `is_loaded` is only assumed so far. It is verified below if there is anything to do.
-    let mut step = keyring.next_step(&facts, rotation_secs);
+    // Plan as if every API server had loaded the encryption file. Checking that is expensive, so
+    // it is done below, and only if the plan has work to do.
+    let mut step = keyring.next_step(&inputs, rotation_secs);
     if matches!(step, EncryptionStep::Done) {
         return Ok(None);
     }
 
-    if round.view.rollouts.get(&KubeComponent::ApiServer).is_none_or(|rollout| !rollout.is_managed)
+    if observation
+        .cluster
+        .rollouts
+        .get(&KubeComponent::ApiServer)
+        .is_none_or(|rollout| !rollout.is_managed)
     {
         return Err(EncryptionObstacle::Unmanaged.into());
     }
     let manifest = context.files.newest_manifest(KubeComponent::ApiServer)?;
     kubeadm::check_encryption_flag(&manifest.unwrap_or_default())?;
-    if !keyring.file.is_empty() {
-        rewrite::check_encryption_file_loaded(context, round).await?;
+    if !keyring.providers.is_empty() {
+        rewrite::check_encryption_file_loaded(context, observation).await?;
     }
 
     if step == EncryptionStep::ScanValues {
-        let write_provider = keyring.file.first().copied().unwrap_or(EncryptionProvider::Identity);
-        let scan = rewrite::scan_stored_values(context, round, write_provider).await?;
-        facts.stored_providers = Some(scan.providers);
-        step = keyring.next_step(&facts, rotation_secs);
+        let write_provider =
+            keyring.providers.first().copied().unwrap_or(EncryptionProvider::Identity);
+        let scan = rewrite::scan_stored_values(context, observation, write_provider).await?;
+        inputs.stored_providers = Some(scan.providers);
+        step = keyring.next_step(&inputs, rotation_secs);
         if step == EncryptionStep::Refuse {
             let key = scan.outdated_keys.first().map_or("a value", String::as_str);
             return Err(EncryptionObstacle::UnknownKey(key.to_owned()).into());
         } else if step == EncryptionStep::Rewrite {
-            rewrite::rewrite_objects(&round.server, &scan.outdated_keys).await?;
-        } else if !keyring.encrypted && write_provider != EncryptionProvider::Identity {
-            rewrite::purge_plaintext(context, round, scan.revision).await?;
+            rewrite::rewrite_objects(&observation.server, &scan.outdated_keys).await?;
+        } else if !keyring.is_fully_encrypted && write_provider != EncryptionProvider::Identity {
+            rewrite::purge_plaintext(context, observation, scan.revision).await?;
         }
     }
 
     let EncryptionStep::StoreKeyring(next_keyring) = step else { return Ok(None) };
-    if keyring.file.is_empty() {
-        kubeadm::add_encryption(&round.server).await?;
+    if keyring.providers.is_empty() {
+        kubeadm::add_encryption_flags(&observation.server).await?;
     }
-    info!("API servers read values with {:?}", next_keyring.file);
-    let next_status = round
+    info!("API servers read values with {:?}", next_keyring.providers);
+    let new_status = observation
         .encryption
         .with_keyring(next_keyring, &context.files.kubernetes_path("pki/sa.key"))?;
-    Ok(Some(serde_json::to_value(next_status)?))
+    Ok(Some(serde_json::to_value(new_status)?))
 }

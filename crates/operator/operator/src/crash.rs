@@ -12,7 +12,7 @@ use rustix::process::{Signal, getpid, kill_process};
 /// The environment variable that enables crashes. It names a directory with one file per crash.
 const CRASH_DIR_ENV_VAR: &str = "MAINSTAY_OPERATOR_CRASHES";
 
-/// Kills this process with SIGKILL if crashes are enabled and `change` has not caused one yet.
+/// Kills this process with SIGKILL if crash injection is enabled, at most once for each `change`.
 pub(crate) fn inject_after(change: impl Hash) {
     let Some(directory) = std::env::var_os(CRASH_DIR_ENV_VAR).filter(|_| cfg!(debug_assertions))
     else {

@@ -125,12 +125,12 @@ impl EtcdClientPool {
 
     /// Returns whether the member serves a linearizable read.
     pub(crate) async fn is_healthy(&self, endpoint: &str) -> bool {
-        let read = async {
+        let read_request = async {
             let client = self.client(endpoint).await?;
             let request = pb::RangeRequest { key: "health".into(), ..Default::default() };
             client.kv().range(request).await.map_err(EtcdError::Refused)
         };
-        self.call_with_timeout(REQUEST_TIMEOUT, read).await.is_ok()
+        self.call_with_timeout(REQUEST_TIMEOUT, read_request).await.is_ok()
     }
 
     /// Returns whether a member has raised an alarm.
@@ -255,8 +255,9 @@ impl EtcdClientPool {
                 ..Default::default()
             };
             let mut kv = client.kv();
-            let call = async { kv.range(request).await.map_err(EtcdError::Refused) };
-            let response = self.call_with_timeout(REQUEST_TIMEOUT * 5, call).await?.into_inner();
+            let range_call = async { kv.range(request).await.map_err(EtcdError::Refused) };
+            let response =
+                self.call_with_timeout(REQUEST_TIMEOUT * 5, range_call).await?.into_inner();
 
             // Read all later pages at the revision of the first.
             if revision == 0 {

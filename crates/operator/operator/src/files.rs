@@ -1,5 +1,8 @@
 //! The files on the operator's host: manifests, revision directories and etcd's data directory.
 //!
+//! A *revision* is a numbered version of a component's static pod manifest. Each revision has a
+//! directory under `static-pod-resources`, with a copy of the manifest and marker files.
+//!
 //! A revision's directory receives its final name only after its manifest has been renamed into
 //! place. So even after a crash, every revision directory belongs to a revision that was either
 //! installed or rejected. Only marker files are ever deleted.
@@ -17,13 +20,13 @@ use mainstay_types::DataDir;
 
 use crate::{crash, manifest};
 
-/// Marker file in the directory of a revision that has been healthy.
+/// Marker file in a revision directory. It shows that the pod has run healthily with that manifest.
 pub(crate) const HEALTHY_MARKER: &str = "healthy";
 /// Marker file in the directory of a failed revision. It contains the reason.
 const FAILED_MARKER: &str = "failed";
 /// File in a revision directory that records when the revision's rollout was requested.
 const REQUEST_TIME_FILE: &str = "requested";
-/// Copy of the encryption file in an API server revision, so that backups include the keys.
+/// Copy of the encryption file in a kube-apiserver revision directory, so that backups include it.
 pub(crate) const ENCRYPTION_CONFIG_COPY: &str = "encryption-config.yaml";
 /// Copy of the CA certificate, which identifies the cluster that the revisions belong to.
 const CA_COPY_FILE: &str = "ca.crt";
@@ -132,8 +135,9 @@ impl HostFiles {
 
     /// Returns the rollback script of a `cluster-restore.sh` run that is in progress or has failed.
     pub(crate) fn find_unfinished_restore(&self) -> io::Result<Option<PathBuf>> {
-        let attempts = none_if_not_found(fs::read_dir(self.kubernetes_path("manifests-stopped")))?;
-        for attempt in attempts.into_iter().flatten() {
+        let attempt_dirs =
+            none_if_not_found(fs::read_dir(self.kubernetes_path("manifests-stopped")))?;
+        for attempt in attempt_dirs.into_iter().flatten() {
             let attempt = attempt?;
             let script = attempt.path().join("go-back.sh");
             if attempt.file_type()?.is_dir() && script.try_exists()? {
@@ -155,25 +159,25 @@ impl HostFiles {
             return Ok(None);
         };
 
-        // Distinguish a CA rotation from a reset: during a rotation the file holds both CAs for a
-        // while, and a reset removes all manifests.
-        let mut has_revision = false;
+        // The CA has changed. This is only a CA rotation, not a reset, if the files share a
+        // certificate, or if a manifest written by the operator remains (a reset removes them all).
+        let mut has_operator_manifest = false;
         for component in KubeComponent::ALL {
-            has_revision |=
+            has_operator_manifest |=
                 self.read_manifest(component)?.as_deref().and_then(manifest::revision).is_some();
         }
-        if have_common_certificate(&recorded_ca, &current_ca) || has_revision {
+        if have_common_certificate(&recorded_ca, &current_ca) || has_operator_manifest {
             write_text(&self.resources_dir(), CA_COPY_FILE, &current_ca)?;
             return Ok(None);
         }
 
-        let aside_name = format!("former-cluster-{}", Timestamp::now().as_second());
-        // Backups stay within their directory, which may be a separate file system.
+        let old_files_dir_name = format!("former-cluster-{}", Timestamp::now().as_second());
+        // Move the backups into a subdirectory, because they may be on a separate file system.
         let backups_dir = self.root.join(BACKUPS_DIR);
         for backup in none_if_not_found(list_backups(&backups_dir))?.unwrap_or_default() {
-            let aside_dir = backups_dir.join(&aside_name);
-            create_private_dir(&aside_dir)?;
-            fs::rename(&backup, aside_dir.join(backup.file_name().unwrap_or_default()))?;
+            let old_files_dir = backups_dir.join(&old_files_dir_name);
+            create_private_dir(&old_files_dir)?;
+            fs::rename(&backup, old_files_dir.join(backup.file_name().unwrap_or_default()))?;
         }
 
         // The keys are still in use if they were copied here for a join, or if only the CA changed.
@@ -181,21 +185,22 @@ impl HostFiles {
         let are_keys_used =
             manifest::flag_value(&api_server_manifest, "encryption-provider-config").is_some();
         let keys_dir = (!are_keys_used).then_some("encryption");
-        let aside_dir = self.kubernetes_path(&aside_name);
-        create_private_dir(&aside_dir)?;
-        // Move the directory with the recorded CA last, so that a crash causes a retry.
+        let old_files_dir = self.kubernetes_path(&old_files_dir_name);
+        create_private_dir(&old_files_dir)?;
+        // Move the directory with the recorded CA last. After a crash, the mismatch is then
+        // detected again and the remaining directories are moved.
         for directory in keys_dir.into_iter().chain(["manifests-stopped", "static-pod-resources"]) {
             none_if_not_found(fs::rename(
                 self.kubernetes_path(directory),
-                aside_dir.join(directory),
+                old_files_dir.join(directory),
             ))?;
         }
-        Ok(Some(aside_dir))
+        Ok(Some(old_files_dir))
     }
 
     /// Renames the operator's pod to `etcd`, the name that OpenShift's runbooks expect.
-    /// The manifest ships with a different name, because on OpenShift this one would displace the
-    /// member's pod.
+    /// The manifest ships with a different name, because a pod named `etcd` would displace the
+    /// member's pod if the operator were installed on OpenShift by mistake.
     pub(crate) fn rename_operator_pod(&self) -> io::Result<()> {
         let directory = self.kubernetes_path("manifests");
         let name = "mainstay-operator.yaml";
@@ -225,10 +230,10 @@ impl HostFiles {
             return Ok(None);
         }
 
-        if read_number(&path)?.is_none() {
+        if read_number_from_file(&path)?.is_none() {
             write_text(&self.resources_dir(), &name, &now.to_string())?;
         }
-        read_number(&path)
+        read_number_from_file(&path)
     }
 
     /// Returns the path and contents of each file in every component's newest healthy revision.
@@ -260,37 +265,40 @@ impl HostFiles {
         let directories = self.list_revision_dirs(component)?;
         let newest_revision = directories.keys().next_back().copied().unwrap_or(0);
         let yaml = self.read_manifest(component)?;
-        let mut state =
-            InstalledComponent { newest: newest_revision, ..InstalledComponent::default() };
-        state.requested_at =
-            read_number(&self.revision_dir(component, newest_revision).join(REQUEST_TIME_FILE))?
-                .unwrap_or(0);
+        let mut state = InstalledComponent { newest_revision, ..InstalledComponent::default() };
+        state.requested_at = read_number_from_file(
+            &self.revision_dir(component, newest_revision).join(REQUEST_TIME_FILE),
+        )?
+        .unwrap_or(0);
 
         for (number, directory) in directories.iter().rev() {
-            if state.failed.is_none()
+            if state.failed_revision.is_none()
                 && let Some(reason) =
                     none_if_not_found(fs::read_to_string(directory.join(FAILED_MARKER)))?
             {
-                state.failed = Some(*number);
-                state.failure = reason;
+                state.failed_revision = Some(*number);
+                state.failure_reason = reason;
             }
         }
 
         let Some(yaml) = yaml else { return Ok(state) };
-        let revision = manifest::revision(&yaml).unwrap_or_else(|| adopted_revision(&directories));
+        let revision = manifest::revision(&yaml)
+            .unwrap_or_else(|| revision_for_kubeadm_manifest(&directories));
         state.revision = Some(revision);
         if let Some(directory) = directories.get(&revision) {
             let saved_yaml =
                 none_if_not_found(fs::read_to_string(manifest_copy_path(directory, component)))?;
-            // Treat the restore pod as recorded, so that it never overwrites kubeadm's manifest.
-            state.recorded = saved_yaml.as_ref() == Some(&yaml)
+            // Treat a manifest that is not kubeadm's, such as the restore pod's, as already saved.
+            // Saving it would overwrite the copy of kubeadm's manifest.
+            state.is_recorded = saved_yaml.as_ref() == Some(&yaml)
                 || !manifest::has_kubeadm_labels(&yaml, component.name());
-            state.proved = directory.join(HEALTHY_MARKER).exists();
+            state.was_healthy = directory.join(HEALTHY_MARKER).exists();
         }
 
-        let placed_at = self.manifest_mtime(component)?;
-        state.age_secs = placed_at.elapsed().unwrap_or(Duration::ZERO).as_secs();
-        state.former = self.find_rollback_revision(component, revision, &yaml, &directories)?;
+        let manifest_mtime = self.manifest_mtime(component)?;
+        state.age_secs = manifest_mtime.elapsed().unwrap_or(Duration::ZERO).as_secs();
+        state.rollback_revision =
+            self.find_rollback_revision(component, revision, &yaml, &directories)?;
         Ok(state)
     }
 
@@ -311,16 +319,16 @@ impl HostFiles {
                 continue;
             };
 
-            // With its flags from before joining, a member without data bootstraps an empty
-            // cluster.
+            // Never roll back to the flags from before a join. With those flags, a member that has
+            // no data yet would bootstrap an empty cluster.
             let has_same_flag =
                 |name| manifest::flag_value(&saved_yaml, name) == manifest::flag_value(yaml, name);
             let is_compatible = component != KubeComponent::Etcd
                 || manifest::image(&saved_yaml) == manifest::image(yaml)
                     && has_same_flag("initial-cluster")
                     && has_same_flag("initial-cluster-state");
-            // After restoring a backup that predates encryption, only this host would have the
-            // keys.
+            // Never re-enable encryption. After the restore of a backup that predates encryption,
+            // the other API servers would lack the keys to read what this one writes.
             let has_encryption =
                 |yaml| manifest::flag_value(yaml, "encryption-provider-config").is_some();
             let adds_encryption = has_encryption(&saved_yaml) && !has_encryption(yaml);
@@ -356,7 +364,8 @@ impl HostFiles {
     /// Records that a revision has been healthy, which makes it eligible for rollbacks and backups.
     pub(crate) fn mark_healthy(&self, component: KubeComponent, revision: u32) -> io::Result<()> {
         let directory = self.revision_dir(component, revision);
-        // With nothing to roll back to, a timed-out revision stays installed and may recover later.
+        // A manifest that timed out stays installed if there is nothing to roll back to. It can
+        // still become healthy, so clear any earlier failure.
         none_if_not_found(fs::remove_file(directory.join(FAILED_MARKER)))?;
         write_text(&directory, HEALTHY_MARKER, "")
     }
@@ -526,15 +535,15 @@ impl HostFiles {
     /// Moves the data of another cluster aside, within etcd's data directory.
     pub(crate) fn set_data_aside(&self) -> io::Result<PathBuf> {
         let data_dir = self.root.join("var/lib/etcd");
-        let aside_dir = data_dir.join(format!("replaced-{}", Timestamp::now().as_second()));
-        create_private_dir(&aside_dir)?;
-        fs::rename(data_dir.join(DataDir::MEMBER), aside_dir.join(DataDir::MEMBER))?;
+        let old_files_dir = data_dir.join(format!("replaced-{}", Timestamp::now().as_second()));
+        create_private_dir(&old_files_dir)?;
+        fs::rename(data_dir.join(DataDir::MEMBER), old_files_dir.join(DataDir::MEMBER))?;
         mainstay_env_os::sync_directory(&data_dir)?;
-        Ok(aside_dir)
+        Ok(old_files_dir)
     }
 }
 
-/// Lists the scheduled backups, oldest first. Other directories belong to the administrator.
+/// Lists the scheduled backups, oldest first. Entries whose name is not a timestamp are skipped.
 pub(crate) fn list_backups(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut backups = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -549,7 +558,7 @@ pub(crate) fn list_backups(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the revision assigned to a manifest that kubeadm wrote, which carries no revision
 /// itself: the newest revision that has not failed, or 1 if there is none.
-fn adopted_revision(directories: &BTreeMap<u32, PathBuf>) -> u32 {
+fn revision_for_kubeadm_manifest(directories: &BTreeMap<u32, PathBuf>) -> u32 {
     let newest_entry =
         directories.iter().rfind(|(_, directory)| !directory.join(FAILED_MARKER).exists());
     newest_entry.map_or(1, |(number, _)| *number)
@@ -561,11 +570,12 @@ fn missing_marker_name(component: KubeComponent) -> String {
 
 /// Returns whether two PEM files have a certificate in common.
 fn have_common_certificate(pem: &str, other_pem: &str) -> bool {
-    let mut bodies = pem.split("-----").map(str::trim).filter(|part| !part.contains("CERTIFICATE"));
-    bodies.any(|body| !body.is_empty() && other_pem.contains(body))
+    let mut certificate_bodies =
+        pem.split("-----").map(str::trim).filter(|part| !part.contains("CERTIFICATE"));
+    certificate_bodies.any(|body| !body.is_empty() && other_pem.contains(body))
 }
 
-fn read_number(path: &Path) -> io::Result<Option<u64>> {
+fn read_number_from_file(path: &Path) -> io::Result<Option<u64>> {
     Ok(none_if_not_found(fs::read_to_string(path))?.and_then(|text| text.parse().ok()))
 }
 
@@ -598,8 +608,9 @@ fn write_if_changed(directory: &Path, name: &str, text: &str) -> io::Result<()> 
 }
 
 fn write_text(directory: &Path, name: &str, text: &str) -> io::Result<()> {
-    let add_path = |error| io::Error::other(format!("{}: {error}", directory.join(name).display()));
-    write_atomically(directory, name, text.as_bytes()).map_err(add_path)?;
+    let add_path_to_error =
+        |error| io::Error::other(format!("{}: {error}", directory.join(name).display()));
+    write_atomically(directory, name, text.as_bytes()).map_err(add_path_to_error)?;
     crash::inject_after((directory, name, text));
     Ok(())
 }
@@ -644,21 +655,24 @@ mod tests {
     }
 
     #[test]
-    fn revert_of_failed_revision_restores_kubeadm_manifest() {
+    fn reverting_failed_pod_revision_restores_kubeadm_manifest() {
         let (root, files) = create_kubeadm_host("revisions");
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.newest, state.recorded), (Some(1), 0, false));
+        assert_eq!((state.revision, state.newest_revision, state.is_recorded), (Some(1), 0, false));
 
         files.record_revision(KubeComponent::Etcd, 1).unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert!(state.recorded && state.proved && state.newest == 1, "{state:?}");
+        assert!(state.is_recorded && state.was_healthy && state.newest_revision == 1, "{state:?}");
 
         files
             .install_revision(KubeComponent::Etcd, 2, &manifest::with_revision(ETCD_MANIFEST, 2), 7)
             .unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.newest, state.former), (Some(2), 2, Some(1)));
-        assert!(state.recorded && !state.proved, "{state:?}");
+        assert_eq!(
+            (state.revision, state.newest_revision, state.rollback_revision),
+            (Some(2), 2, Some(1))
+        );
+        assert!(state.is_recorded && !state.was_healthy, "{state:?}");
 
         files.revert_revision(KubeComponent::Etcd, 2, Some(1), "no start").unwrap();
         assert_eq!(
@@ -666,13 +680,13 @@ mod tests {
             Some(ETCD_MANIFEST)
         );
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.failed), (Some(1), Some(2)));
-        assert_eq!((state.failure.as_str(), state.proved), ("no start", true));
+        assert_eq!((state.revision, state.failed_revision), (Some(1), Some(2)));
+        assert_eq!((state.failure_reason.as_str(), state.was_healthy), ("no start", true));
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn rollback_never_selects_revision_that_reenables_encryption() {
+    fn rollback_never_selects_manifest_that_reenables_encryption() {
         let (root, files) = create_kubeadm_host("old-keys");
         let component = KubeComponent::ApiServer;
         let manifest_with_keys =
@@ -683,33 +697,33 @@ mod tests {
         files
             .install_revision(component, 2, &manifest::with_revision(&manifest_with_keys, 2), 7)
             .unwrap();
-        assert_eq!(files.read_state(component).unwrap().former, Some(1));
+        assert_eq!(files.read_state(component).unwrap().rollback_revision, Some(1));
 
         files
             .install_revision(component, 3, &manifest::with_revision(ETCD_MANIFEST, 3), 8)
             .unwrap();
-        assert_eq!(files.read_state(component).unwrap().former, None);
+        assert_eq!(files.read_state(component).unwrap().rollback_revision, None);
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn record_revision_recovers_from_crash_after_manifest_write() {
+    fn pod_revision_directory_is_completed_after_crash_during_install() {
         let (root, files) = create_kubeadm_host("crash");
         files.record_revision(KubeComponent::Etcd, 1).unwrap();
         let yaml = manifest::with_revision(ETCD_MANIFEST, 2);
         files.write_staging_dir(KubeComponent::Etcd, 2, &yaml).unwrap();
         files.write_manifest(KubeComponent::Etcd, &yaml).unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.newest, state.recorded), (Some(2), 1, false));
+        assert_eq!((state.revision, state.newest_revision, state.is_recorded), (Some(2), 1, false));
 
         files.record_revision(KubeComponent::Etcd, 2).unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert!(state.recorded && !state.proved && state.newest == 2, "{state:?}");
+        assert!(state.is_recorded && !state.was_healthy && state.newest_revision == 2, "{state:?}");
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn upgraded_kubeadm_manifest_is_recorded_but_restore_pod_is_not() {
+    fn saved_manifest_copy_follows_kubeadm_upgrade_but_ignores_restore_pod() {
         let (root, files) = create_kubeadm_host("adopted");
         files.record_revision(KubeComponent::Etcd, 1).unwrap();
         files
@@ -720,12 +734,12 @@ mod tests {
         let upgraded_manifest = ETCD_MANIFEST.replace("image: localhost", "image: upgraded");
         files.write_manifest(KubeComponent::Etcd, &upgraded_manifest).unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.recorded, state.proved), (Some(2), false, true));
+        assert_eq!((state.revision, state.is_recorded, state.was_healthy), (Some(2), false, true));
         files.record_revision(KubeComponent::Etcd, 2).unwrap();
 
         let restore_pod = include_str!("../../../../deploy/restore-etcd-pod.yaml");
         files.write_manifest(KubeComponent::Etcd, restore_pod).unwrap();
-        assert!(files.read_state(KubeComponent::Etcd).unwrap().recorded);
+        assert!(files.read_state(KubeComponent::Etcd).unwrap().is_recorded);
         assert_eq!(
             files.newest_manifest(KubeComponent::Etcd).unwrap().as_deref(),
             Some(&*upgraded_manifest)
@@ -746,7 +760,7 @@ mod tests {
             .install_revision(KubeComponent::Etcd, 2, &manifest::with_revision(&yaml, 2), 7)
             .unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.former, state.requested_at), (None, 7));
+        assert_eq!((state.rollback_revision, state.requested_at), (None, 7));
 
         fs::remove_file(files.manifest_path(KubeComponent::Etcd)).unwrap();
         assert_eq!(files.track_missing_manifest(KubeComponent::Etcd, 8).unwrap(), Some(8));
@@ -754,16 +768,19 @@ mod tests {
     }
 
     #[test]
-    fn rejected_and_renumbered_revisions_leave_pod_unchanged() {
+    fn rejecting_or_renumbering_pod_revision_leaves_pod_unchanged() {
         let (root, files) = create_kubeadm_host("no-restart");
         files.record_revision(KubeComponent::Etcd, 1).unwrap();
         files.reject_revision(KubeComponent::Etcd, 2, "wrong", 7, "no such flag").unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.failed, state.proved), (Some(1), Some(2), true));
+        assert_eq!(
+            (state.revision, state.failed_revision, state.was_healthy),
+            (Some(1), Some(2), true)
+        );
 
         files.renumber_revision(KubeComponent::Etcd, 3, 8).unwrap();
         let state = files.read_state(KubeComponent::Etcd).unwrap();
-        assert_eq!((state.revision, state.proved, state.requested_at), (Some(3), true, 8));
+        assert_eq!((state.revision, state.was_healthy, state.requested_at), (Some(3), true, 8));
         assert!(manifest::is_same_pod(
             &files.read_manifest(KubeComponent::Etcd).unwrap().unwrap(),
             ETCD_MANIFEST
@@ -772,7 +789,7 @@ mod tests {
     }
 
     #[test]
-    fn former_cluster_files_are_set_aside_except_keys_in_use() {
+    fn files_from_before_kubeadm_reset_are_moved_aside_except_keys_in_use() {
         for are_keys_used in [false, true] {
             let (root, files) = create_kubeadm_host("reset");
             let backup = root.join(BACKUPS_DIR).join("2026-01-01_000000");
@@ -799,9 +816,11 @@ mod tests {
                 );
                 files.write_manifest(KubeComponent::ApiServer, &yaml).unwrap();
             }
-            let aside_dir = files.set_former_cluster_aside().unwrap().unwrap();
-            assert!(aside_dir.join("static-pod-resources/etcd-pod-3").exists() && !backup.exists());
-            assert_eq!(files.read_state(KubeComponent::Etcd).unwrap().newest, 0);
+            let old_files_dir = files.set_former_cluster_aside().unwrap().unwrap();
+            assert!(
+                old_files_dir.join("static-pod-resources/etcd-pod-3").exists() && !backup.exists()
+            );
+            assert_eq!(files.read_state(KubeComponent::Etcd).unwrap().newest_revision, 0);
             assert_eq!(files.read_encryption_file().unwrap().is_some(), are_keys_used);
             assert_eq!(files.set_former_cluster_aside().unwrap(), None);
             fs::remove_dir_all(root).unwrap();
@@ -809,15 +828,15 @@ mod tests {
     }
 
     #[test]
-    fn set_data_aside_moves_member_directory() {
+    fn old_member_directory_is_moved_aside_instead_of_deleted() {
         let (root, files) = create_kubeadm_host("data");
-        let aside_dir = files.set_data_aside().unwrap();
-        assert!(aside_dir.join("member").is_dir() && !files.has_data().unwrap());
+        let old_files_dir = files.set_data_aside().unwrap();
+        assert!(old_files_dir.join("member").is_dir() && !files.has_data().unwrap());
         fs::remove_dir_all(root).unwrap();
     }
 
     #[test]
-    fn write_encryption_file_keeps_copy_of_old_keys() {
+    fn replacing_encryption_file_keeps_copy_of_old_keys() {
         let (root, files) = create_kubeadm_host("key-copies");
         files.write_encryption_file("first", "1111").unwrap();
         files.write_encryption_file("second", "2222").unwrap();

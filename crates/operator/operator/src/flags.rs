@@ -47,8 +47,8 @@ pub(crate) enum OperatorCommand {
     Crds,
     /// Run an etcd member and keep it in its cluster. Does not require a running operator.
     ///
-    /// The hosts of the cluster are listed in the member's --initial-cluster. A host with an empty or
-    /// unusable data directory replaces its former member. The first host bootstraps the cluster
+    /// The hosts of the cluster are listed in the member's --initial-cluster. A host with an empty
+    /// or unusable data directory replaces its former member. The first host bootstraps the cluster
     /// if all are empty. Data is moved aside, never deleted.
     Supervise(Box<supervisor::SuperviseArgs>),
     #[command(flatten)]
@@ -56,7 +56,7 @@ pub(crate) enum OperatorCommand {
 }
 
 impl OperatorArgs {
-    pub(crate) fn periods(&self) -> OperatorTimings {
+    pub(crate) fn timings(&self) -> OperatorTimings {
         OperatorTimings {
             settle_secs: self.settle.as_secs(),
             restart_timeout_secs: self.restart_timeout.as_secs(),
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn duration_flags_require_unit_and_reject_overflow() {
         let parse = |arg: &str| OperatorArgs::try_parse_from(["operator", arg]);
-        assert_eq!(parse("--rotation=2h").unwrap().periods().rotation_secs, 7200);
+        assert_eq!(parse("--rotation=2h").unwrap().timings().rotation_secs, 7200);
         assert_eq!(parse("--interval=200ms").unwrap().interval(), Duration::from_millis(200));
         for invalid_arg in ["--settle=30", "--rotation=99999999999999999h", "--nothing=1"] {
             assert!(parse(invalid_arg).is_err(), "{invalid_arg}");

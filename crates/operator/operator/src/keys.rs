@@ -40,29 +40,48 @@ pub(crate) enum KeyDerivationError {
 
 /// Field `status.encryption` of `KubeAPIServer`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Encryption {
+pub(crate) struct EncryptionStatus {
     pub(crate) keyring: Keyring,
     /// The salt of every key ever created, by key number.
-    pub(crate) salts: BTreeMap<u32, Salt>,
+    pub(crate) salts: BTreeMap<u32, KeySalt>,
 }
 
 /// The public values from which a host derives one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Salt {
+pub(crate) struct KeySalt {
     /// Random bytes, hex-encoded.
     salt: String,
     /// A fingerprint with which a host verifies that it has the same `sa.key` as the key's creator.
-    check: String,
+    #[serde(rename = "check")]
+    sa_key_fingerprint: String,
 }
 
-impl Encryption {
+/// A rendered `EncryptionConfiguration`. It contains keys, so only tests may print it.
+#[cfg_attr(test, derive(Debug, PartialEq))]
+pub(crate) struct EncryptionFile {
+    pub(crate) text: String,
+    /// The hex-encoded SHA-256 of `text`, which API servers report once they have loaded the file.
+    pub(crate) hash: String,
+}
+
+/// The key that encrypts the archive.
+pub(crate) struct ArchiveKey {
+    /// A name that contains a fingerprint of `sa.key`.
+    pub(crate) name: String,
+    /// The key material, in base64.
+    pub(crate) secret: String,
+}
+
+impl EncryptionStatus {
     /// Parses `status.encryption`. A missing field yields an empty keyring.
     ///
     /// # Errors
     /// Fails if the field is malformed, in which case no encryption file may be written.
-    pub(crate) fn from_status(field: Option<&Value>) -> Result<Encryption, KeyDerivationError> {
+    pub(crate) fn from_status(
+        field: Option<&Value>,
+    ) -> Result<EncryptionStatus, KeyDerivationError> {
         field
-            .map_or(Ok(Encryption::default()), Encryption::deserialize)
+            .map_or(Ok(EncryptionStatus::default()), EncryptionStatus::deserialize)
             .map_err(KeyDerivationError::Status)
     }
 
@@ -74,30 +93,30 @@ impl Encryption {
         &self,
         keyring: Keyring,
         sa_key_path: &Path,
-    ) -> Result<Encryption, KeyDerivationError> {
-        let mut encryption = Encryption { keyring, salts: self.salts.clone() };
-        if encryption.keyring.newest > self.keyring.newest {
+    ) -> Result<EncryptionStatus, KeyDerivationError> {
+        let mut encryption = EncryptionStatus { keyring, salts: self.salts.clone() };
+        if encryption.keyring.newest_key_number > self.keyring.newest_key_number {
             let mut salt = [0; 32];
             rand::fill(&mut salt)?;
             let fingerprint = hex::encode(
                 &derive_key(&read_sa_key(sa_key_path)?, &salt, FINGERPRINT_PURPOSE)?[..8],
             );
             encryption.salts.insert(
-                encryption.keyring.newest,
-                Salt { salt: hex::encode(salt), check: fingerprint },
+                encryption.keyring.newest_key_number,
+                KeySalt { salt: hex::encode(salt), sa_key_fingerprint: fingerprint },
             );
         }
         Ok(encryption)
     }
 
-    /// Returns the text of the encryption file, and its SHA-256 as API servers report it.
+    /// Derives the keys in the keyring, and renders the API servers' encryption file.
     ///
     /// # Errors
     /// Fails if `sa.key` cannot be read, or is not the one from which the keys were first derived.
     pub(crate) fn render_file(
         &self,
         sa_key_path: &Path,
-    ) -> Result<(String, String), KeyDerivationError> {
+    ) -> Result<EncryptionFile, KeyDerivationError> {
         let mut text = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\n\
                         resources:\n- resources:\n"
             .to_owned();
@@ -106,23 +125,23 @@ impl Encryption {
         }
 
         text += "  providers:\n";
-        for provider in &self.keyring.file {
+        for provider in &self.keyring.providers {
             let EncryptionProvider::Key(number, cipher) = provider else {
                 text += "  - identity: {}\n";
                 continue;
             };
 
             let salt = self.salts.get(number).ok_or(KeyDerivationError::Salt(*number))?;
-            let secret = read_sa_key(sa_key_path)?;
+            let sa_key = read_sa_key(sa_key_path)?;
             let salt_bytes =
                 hex::decode(&salt.salt).map_err(|_| KeyDerivationError::Salt(*number))?;
-            if hex::encode(&derive_key(&secret, &salt_bytes, FINGERPRINT_PURPOSE)?[..8])
-                != salt.check
+            if hex::encode(&derive_key(&sa_key, &salt_bytes, FINGERPRINT_PURPOSE)?[..8])
+                != salt.sa_key_fingerprint
             {
                 return Err(KeyDerivationError::SaKeyMismatch(sa_key_path.to_owned()));
             }
 
-            let key = base64::encode(&derive_key(&secret, &salt_bytes, RESOURCE_KEY_PURPOSE)?);
+            let key = base64::encode(&derive_key(&sa_key, &salt_bytes, RESOURCE_KEY_PURPOSE)?);
             let cipher = cipher_name(*cipher);
             text += &format!(
                 "  - {cipher}:\n      keys:\n      - name: \"{number}\"\n        secret: {key}\n"
@@ -130,22 +149,21 @@ impl Encryption {
         }
 
         let hash = hex::encode(digest::digest(&digest::SHA256, text.as_bytes()).as_ref());
-        Ok((text, hash))
+        Ok(EncryptionFile { text, hash })
     }
 }
 
-/// Returns the name of the archive's key, and its secret in base64. The name depends on `sa.key`.
+/// Derives the archive's encryption key from `sa.key`.
 ///
 /// # Errors
 /// Fails if `sa.key` cannot be read.
-pub(crate) fn derive_archive_key(
-    sa_key_path: &Path,
-) -> Result<(String, String), KeyDerivationError> {
+pub(crate) fn derive_archive_key(sa_key_path: &Path) -> Result<ArchiveKey, KeyDerivationError> {
     // No salt is used, because a restore must derive the key from the `pki` directory alone.
-    let secret = read_sa_key(sa_key_path)?;
+    let sa_key = read_sa_key(sa_key_path)?;
     let name =
-        format!("sa-key-{}", hex::encode(&derive_key(&secret, &[], FINGERPRINT_PURPOSE)?[..4]));
-    Ok((name, base64::encode(&derive_key(&secret, &[], ARCHIVE_KEY_PURPOSE)?)))
+        format!("sa-key-{}", hex::encode(&derive_key(&sa_key, &[], FINGERPRINT_PURPOSE)?[..4]));
+    let secret = base64::encode(&derive_key(&sa_key, &[], ARCHIVE_KEY_PURPOSE)?);
+    Ok(ArchiveKey { name, secret })
 }
 
 /// Returns the key with which the operators sign their Leases.
@@ -178,11 +196,11 @@ fn read_sa_key(sa_key_path: &Path) -> Result<PrivateKeyDer<'static>, KeyDerivati
 }
 
 fn derive_key(
-    secret: &PrivateKeyDer<'_>,
+    sa_key: &PrivateKeyDer<'_>,
     salt: &[u8],
     purpose: &[u8],
 ) -> Result<[u8; 32], KeyDerivationError> {
-    let pseudorandom_key = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret.secret_der());
+    let pseudorandom_key = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(sa_key.secret_der());
     let mut key = [0; 32];
     pseudorandom_key.expand(&[purpose], hkdf::HKDF_SHA256)?.fill(&mut key)?;
     Ok(key)
@@ -201,22 +219,26 @@ mod tests {
     }
 
     #[test]
-    fn encryption_file_is_derived_from_sa_key_and_status_has_no_secret() {
+    fn encryption_keys_are_derived_from_service_account_key_and_not_stored_in_status() {
         let directory = tempfile::tempdir().unwrap();
         let sa_key = write_sa_key(directory.path());
         let key = EncryptionProvider::Key(1, ProviderCipher::AesCbc);
         let providers = vec![key, EncryptionProvider::Identity];
-        let keyring = Keyring { file: providers, newest: 1, ..Keyring::default() };
-        let encryption = Encryption::default().with_keyring(keyring, &sa_key).unwrap();
+        let keyring = Keyring { providers, newest_key_number: 1, ..Keyring::default() };
+        let encryption = EncryptionStatus::default().with_keyring(keyring, &sa_key).unwrap();
 
-        let (text, hash) = encryption.render_file(&sa_key).unwrap();
-        assert_eq!(encryption.render_file(&sa_key).unwrap(), (text.clone(), hash));
-        let secret = text.lines().find_map(|line| line.trim().strip_prefix("secret: ")).unwrap();
+        let encryption_file = encryption.render_file(&sa_key).unwrap();
+        assert_eq!(encryption.render_file(&sa_key).unwrap(), encryption_file);
+        let secret = encryption_file
+            .text
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("secret: "))
+            .unwrap();
         assert_eq!(secret.len(), 44);
 
         let status_json = serde_json::json!(encryption);
         assert!(!status_json.to_string().contains(secret));
-        assert_eq!(Encryption::from_status(Some(&status_json)).unwrap(), encryption);
+        assert_eq!(EncryptionStatus::from_status(Some(&status_json)).unwrap(), encryption);
 
         let pem = "-----BEGIN PRIVATE KEY-----\nAAECAwQFBgg=\n-----END PRIVATE KEY-----\n";
         std::fs::write(&sa_key, pem).unwrap();
@@ -224,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn detect_provider_parses_cipher_and_key_number() {
+    fn cipher_and_key_number_are_detected_from_stored_value_prefix() {
         assert_eq!(
             detect_provider(b"k8s:enc:aescbc:v1:12:\x00\xff"),
             EncryptionProvider::Key(12, ProviderCipher::AesCbc)

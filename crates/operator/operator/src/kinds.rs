@@ -1,7 +1,8 @@
 //! The operator's custom resources. Each kind has a single object, named `cluster`.
 //!
-//! Five kinds share the same fields, and are read as an [`Operand`]. Doc comments on types that
-//! derive `JsonSchema` become part of the CRDs, and are shown by `kubectl explain`.
+//! An *operand* is a component that the operator manages. The five operand kinds share the same
+//! fields, and are all read as an [`Operand`]. Doc comments on types that derive `JsonSchema`
+//! become part of the CRDs, and are shown by `kubectl explain`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use kube::api::{ApiResource, GroupVersionKind};
 use kube::{Api, Client, CustomResource, CustomResourceExt as _};
 use mainstay_operator_plan::{
     ComponentRollout, EncryptionProvider, Keyring, KubeComponent, NodeRolloutStatus,
-    ProviderCipher, RolloutStatus,
+    ProviderCipher, RevisionFailure, RolloutStatus, StatusCondition,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ pub(crate) const NAMESPACE: &str = "openshift-etcd";
 /// Name of the only object of each kind.
 pub(crate) const SINGLETON_NAME: &str = "cluster";
 
-/// A kind whose object is an [`Operand`].
+/// A custom resource kind, such as `Etcd`, that describes a managed component.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OperandKind {
     pub(crate) name: &'static str,
@@ -73,7 +74,7 @@ pub(crate) fn encrypted_resources() -> impl Iterator<Item = &'static str> {
 }
 
 /// Returns the CRDs of all kinds.
-pub(crate) fn definitions() -> Vec<CustomResourceDefinition> {
+pub(crate) fn all_crds() -> Vec<CustomResourceDefinition> {
     KINDS.iter().map(OperandKind::definition).chain([ApiServer::crd()]).collect()
 }
 
@@ -202,7 +203,7 @@ pub(crate) struct OperandStatus {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(skip)]
     silent_members: BTreeMap<String, u64>,
-    /// The keyring, which `Encryption::read` checks.
+    /// The keyring and salts, which `EncryptionStatus::from_status` parses.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub(crate) encryption: Option<Value>,
@@ -227,9 +228,15 @@ impl<'a> ConditionState<'a> {
         Self { is_true, reason, message }
     }
 
-    /// Returns a true condition, or [`Self::AS_EXPECTED`] if `message` is empty.
+    /// Returns a condition with status `True`, or [`Self::AS_EXPECTED`] if `message` is empty.
     pub(crate) fn from_problem(reason: &'a str, message: &'a str) -> Self {
         if message.is_empty() { Self::AS_EXPECTED } else { Self::new(true, reason, message) }
+    }
+}
+
+impl<'a> From<&'a StatusCondition> for ConditionState<'a> {
+    fn from(condition: &'a StatusCondition) -> Self {
+        Self::new(condition.is_true, condition.reason, &condition.message)
     }
 }
 
@@ -283,7 +290,7 @@ impl ApiServer {
     /// Returns a new object with the cipher currently in use, so that deleting the object does not
     /// trigger decryption.
     pub(crate) fn from_keyring(keyring: &Keyring) -> ApiServer {
-        let cipher = match keyring.file.first() {
+        let cipher = match keyring.providers.first() {
             Some(EncryptionProvider::Key(_, cipher)) => cipher_name(*cipher),
             _ => "identity",
         };
@@ -401,19 +408,18 @@ impl kube::Resource for Operand {
 }
 
 impl Operand {
-    /// Converts this object to the planner's representation of a rollout. `has_keys` is whether the
-    /// component needs the encryption flags.
-    pub(crate) fn to_rollout(&self, has_keys: bool) -> ComponentRollout {
-        // Any change to this string triggers a new revision.
-        let mut request = self.spec.force_redeployment_reason.clone();
+    /// Converts this object to the representation that `mainstay-operator-plan` uses.
+    pub(crate) fn to_rollout(&self, needs_encryption_flags: bool) -> ComponentRollout {
+        // Any change to this string triggers the rollout of a new static pod revision.
+        let mut desired_spec = self.spec.force_redeployment_reason.clone();
         for (name, value) in &self.spec.arguments {
-            request += &format!(" --{name}={value}");
+            desired_spec += &format!(" --{name}={value}");
         }
         for (name, value) in self.spec.archive_flags() {
-            request += &format!(" --{name}={value}");
+            desired_spec += &format!(" --{name}={value}");
         }
-        if has_keys {
-            request += " encryption";
+        if needs_encryption_flags {
+            desired_spec += " encryption";
         }
 
         let to_node_status = |node: &NodeRevisionStatus| {
@@ -421,11 +427,13 @@ impl Operand {
             let status = NodeRolloutStatus {
                 current_revision: node.current_revision.unwrap_or(0),
                 target_revision: node.target_revision,
-                last_failure: node.last_failed_revision.map(|revision| (revision, reason)),
+                last_failure: node
+                    .last_failed_revision
+                    .map(|revision| RevisionFailure { revision, reason }),
             };
             (node.node_name.clone(), status)
         };
-        let parse_silent_member =
+        let parse_unresponsive_member =
             |(id, since): (&String, &u64)| Some((u64::from_str_radix(id, 16).ok()?, *since));
 
         let status = RolloutStatus {
@@ -437,11 +445,11 @@ impl Operand {
                 .status
                 .silent_members
                 .iter()
-                .filter_map(parse_silent_member)
+                .filter_map(parse_unresponsive_member)
                 .collect(),
         };
         ComponentRollout {
-            desired_spec: request,
+            desired_spec,
             is_managed: self.spec.management_state == ManagementState::Managed,
             status,
         }
@@ -453,22 +461,22 @@ impl Operand {
             node_name: name.clone(),
             current_revision: Some(node.current_revision),
             target_revision: node.target_revision,
-            last_failed_revision: node.last_failure.as_ref().map(|(revision, _)| *revision),
+            last_failed_revision: node.last_failure.as_ref().map(|failure| failure.revision),
             last_failed_reason: node.last_failure.as_ref().map(|_| "InstallerFailed".to_owned()),
             last_failed_revision_errors: node
                 .last_failure
                 .iter()
-                .map(|(_, reason)| reason.clone())
+                .map(|failure| failure.reason.clone())
                 .collect(),
         };
-        let silent_members =
+        let unresponsive_members =
             status.unresponsive_since.iter().map(|(id, since)| (format!("{id:x}"), *since));
 
         self.status.observed_request = Some(status.observed_spec.clone());
         self.status.latest_available_revision = Some(status.latest_revision);
         self.status.requested_at = Some(status.requested_at);
         self.status.node_statuses = status.nodes.iter().map(to_status_entry).collect();
-        self.status.silent_members = silent_members.collect();
+        self.status.silent_members = unresponsive_members.collect();
     }
 
     /// Sets a condition. `lastTransitionTime` is updated only if its status changes.
@@ -501,11 +509,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operand_status_round_trips_and_preserves_unknown_fields() {
+    fn custom_resource_status_round_trips_and_preserves_unknown_fields() {
         let failed_node = NodeRolloutStatus {
             current_revision: 2,
             target_revision: None,
-            last_failure: Some((3, "no start".to_owned())),
+            last_failure: Some(RevisionFailure { revision: 3, reason: "no start".to_owned() }),
         };
         let updating_node = NodeRolloutStatus {
             current_revision: 2,
@@ -529,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn rollout_request_is_empty_until_arguments_are_set() {
+    fn desired_spec_of_rollout_is_empty_until_arguments_are_set() {
         let mut object = ETCD.default_object();
         assert_eq!(object.to_rollout(false).desired_spec, "");
         object.spec.arguments.insert("quota-backend-bytes".to_owned(), "7".to_owned());
@@ -541,12 +549,12 @@ mod tests {
     fn recreated_apiserver_object_keeps_current_cipher() {
         let providers =
             vec![EncryptionProvider::Key(1, ProviderCipher::AesGcm), EncryptionProvider::Identity];
-        let object = ApiServer::from_keyring(&Keyring { file: providers, ..Keyring::default() });
+        let object = ApiServer::from_keyring(&Keyring { providers, ..Keyring::default() });
         assert_eq!(serde_json::to_value(object).unwrap()["spec"]["encryption"]["type"], "aesgcm");
     }
 
     #[test]
-    fn set_condition_updates_transition_time_only_on_status_change() {
+    fn condition_transition_time_changes_only_when_status_changes() {
         let mut object = ETCD.default_object();
         let mut set_encrypted = |state, now| {
             object.set_condition("Encrypted", state, now);
@@ -563,8 +571,8 @@ mod tests {
     }
 
     #[test]
-    fn only_etcd_crd_has_backup_archive_and_forbidden_flags() {
-        for definition in definitions() {
+    fn only_etcd_crd_has_backup_fields_and_flag_validation() {
+        for definition in all_crds() {
             let crd_json = serde_json::to_string(&definition).unwrap();
             let has_pattern = ["\"backup\"", "\"archive\"", "force-new-cluster"]
                 .map(|pattern| crd_json.contains(pattern));

@@ -52,15 +52,19 @@ pub(crate) fn check_encryption_flag(yaml: &str) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the ConfigMap cannot be read or written, or has an unknown format.
-pub(crate) async fn add_encryption(server: &ApiClient) -> Result<()> {
-    edit_cluster_config(server, with_encryption, EncryptionObstacle::KubeadmConfiguration.into())
-        .await
+pub(crate) async fn add_encryption_flags(server: &ApiClient) -> Result<()> {
+    edit_cluster_config(
+        server,
+        with_encryption_flags,
+        EncryptionObstacle::KubeadmConfiguration.into(),
+    )
+    .await
 }
 
 /// Replaces the archive flags in `ClusterConfiguration` with `flags`.
 ///
 /// # Errors
-/// Fails in the same cases as [`add_encryption`].
+/// Fails in the same cases as [`add_encryption_flags`].
 pub(crate) async fn set_archive_flags(server: &ApiClient, flags: &[(&str, &str)]) -> Result<()> {
     edit_cluster_config(
         server,
@@ -143,7 +147,7 @@ fn with_archive_flags(yaml: &str, flags: &[(&str, &str)]) -> Option<String> {
 
 /// Adds the encryption flags and volume to the configuration. Returns `None` if its format is
 /// unknown or it already has different encryption flags.
-fn with_encryption(yaml: &str) -> Option<String> {
+fn with_encryption_flags(yaml: &str) -> Option<String> {
     let [(config_flag, config_path), (reload_flag, _)] = ENCRYPTION_FLAGS;
     if yaml.contains(config_flag) {
         let has_operator_flags = yaml.contains(config_path) && yaml.contains(reload_flag);
@@ -168,17 +172,17 @@ fn with_encryption(yaml: &str) -> Option<String> {
 
     // Find the `apiServer` section. If there is none, it is appended.
     let lines: Vec<&str> = yaml.lines().collect();
-    let start = match lines.iter().position(|line| line.starts_with("apiServer:")) {
+    let section_start = match lines.iter().position(|line| line.starts_with("apiServer:")) {
         Some(index) if matches!(lines[index], "apiServer:" | "apiServer: {}") => index,
         Some(_) => return None,
         None => lines.len(),
     };
-    let end = (start + 1..lines.len())
+    let section_end = (section_start + 1..lines.len())
         .find(|&index| !lines[index].starts_with([' ', '-']))
         .unwrap_or(lines.len());
-    let section = lines.get(start + 1..end).unwrap_or_default();
+    let section = lines.get(section_start + 1..section_end).unwrap_or_default();
 
-    // Create the keys that are missing, and extend the existing ones.
+    // Add `extraArgs` and `extraVolumes` if they are missing, and otherwise extend them.
     let mut new_section = "apiServer:\n".to_owned();
     let has_key = |name: &str| section.iter().any(|line| line.trim_end() == name);
     for (name, addition) in [("  extraArgs:", &*flags), ("  extraVolumes:", volume)] {
@@ -195,9 +199,9 @@ fn with_encryption(yaml: &str) -> Option<String> {
         }
     }
 
-    let leading_lines = lines[..start].iter().map(|line| format!("{line}\n"));
+    let leading_lines = lines[..section_start].iter().map(|line| format!("{line}\n"));
     let trailing_lines =
-        lines.get(end..).unwrap_or_default().iter().map(|line| format!("{line}\n"));
+        lines.get(section_end..).unwrap_or_default().iter().map(|line| format!("{line}\n"));
     Some(leading_lines.chain([new_section]).chain(trailing_lines).collect())
 }
 
@@ -206,10 +210,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_encryption_merges_flags_into_existing_extra_args() {
+    fn encryption_flags_are_merged_into_existing_kubeadm_extra_args() {
         let yaml = "apiServer:\n  extraArgs:\n  - name: v\n    value: \"2\"\n\
                     apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\n";
-        let new_yaml = with_encryption(yaml).unwrap();
+        let new_yaml = with_encryption_flags(yaml).unwrap();
         assert_eq!(new_yaml.matches("extraArgs:").count(), 1);
         assert!(
             new_yaml.contains("  extraArgs:\n  - name: encryption-provider-config\n"),
@@ -220,7 +224,7 @@ mod tests {
             "{new_yaml}"
         );
         assert!(new_yaml.ends_with("kind: ClusterConfiguration\n"));
-        assert_eq!(with_encryption(&new_yaml).as_deref(), Some(&*new_yaml));
+        assert_eq!(with_encryption_flags(&new_yaml).as_deref(), Some(&*new_yaml));
     }
 
     #[test]
@@ -233,9 +237,9 @@ mod tests {
             let parse = |yaml: &str| serde_saphyr::from_str::<Value>(yaml).unwrap();
 
             let archive_first_yaml =
-                with_encryption(&with_archive_flags(&yaml, &flags).unwrap()).unwrap();
+                with_encryption_flags(&with_archive_flags(&yaml, &flags).unwrap()).unwrap();
             let encryption_first_yaml =
-                with_archive_flags(&with_encryption(&yaml).unwrap(), &flags).unwrap();
+                with_archive_flags(&with_encryption_flags(&yaml).unwrap(), &flags).unwrap();
             assert_eq!(parse(&archive_first_yaml), parse(&encryption_first_yaml));
             assert_eq!(
                 with_archive_flags(&archive_first_yaml, &flags).as_ref(),
@@ -250,7 +254,8 @@ mod tests {
             let yaml_with_volume =
                 yaml.replace(" {}", "\n  extraVolumes:\n  - name: v\n    hostPath: /v");
             let combined_yaml =
-                with_encryption(&with_archive_flags(&yaml_with_volume, &flags).unwrap()).unwrap();
+                with_encryption_flags(&with_archive_flags(&yaml_with_volume, &flags).unwrap())
+                    .unwrap();
             assert_eq!(
                 parse(&combined_yaml)["apiServer"]["extraVolumes"].as_array().unwrap().len(),
                 2
@@ -259,17 +264,17 @@ mod tests {
     }
 
     #[test]
-    fn with_encryption_fills_empty_api_server_section() {
+    fn encryption_flags_are_added_to_empty_api_server_section() {
         let yaml = "apiServer: {}\napiVersion: kubeadm.k8s.io/v1beta4\n";
-        let new_yaml = with_encryption(yaml).unwrap();
+        let new_yaml = with_encryption_flags(yaml).unwrap();
         assert!(new_yaml.starts_with("apiServer:\n  extraArgs:\n  - name: "), "{new_yaml}");
         assert!(new_yaml.contains("  extraVolumes:\n  - hostPath: "));
     }
 
     #[test]
-    fn with_encryption_writes_extra_args_as_map_for_v1beta3() {
+    fn encryption_flags_are_written_as_map_for_kubeadm_v1beta3() {
         let yaml = "apiVersion: kubeadm.k8s.io/v1beta3\nkind: ClusterConfiguration\n";
-        let new_yaml = with_encryption(yaml).unwrap();
+        let new_yaml = with_encryption_flags(yaml).unwrap();
         assert!(
             new_yaml.contains("  extraArgs:\n    encryption-provider-config: \"/etc"),
             "{new_yaml}"
@@ -277,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn with_encryption_rejects_unknown_kubeadm_api_version() {
-        assert_eq!(with_encryption("apiVersion: kubeadm.k8s.io/v9\n"), None);
+    fn kubeadm_config_with_unknown_api_version_is_not_edited() {
+        assert_eq!(with_encryption_flags("apiVersion: kubeadm.k8s.io/v9\n"), None);
     }
 }

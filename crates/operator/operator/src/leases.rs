@@ -1,9 +1,9 @@
 //! The operator's Kubernetes Leases: leader election, the restart lock, restore announcements and
 //! each host's report.
 //!
-//! Many accounts may write Leases for their own leader elections. The operators therefore sign
-//! their Leases with a key derived from `pki/sa.key`, and treat one without a valid signature as
-//! empty.
+//! Many service accounts have permission to write Leases, for their own leader elections, and could
+//! forge these. The operators therefore sign their Leases with a key derived from `pki/sa.key`, and
+//! treat a Lease without a valid signature as empty.
 
 use std::collections::BTreeMap;
 
@@ -73,7 +73,7 @@ pub(crate) fn signed_annotations(lease: &Lease) -> Vec<(&str, &str)> {
     annotations.filter(|(name, _)| *name != SIGNATURE_ANNOTATION).collect()
 }
 
-/// Serializes the fields that the signature covers, which are all that the operator relies on.
+/// Serializes the signed fields of a Lease. They include every field that the operator relies on.
 fn signature_payload(lease: &Lease) -> String {
     let renew_time =
         lease.spec.as_ref().and_then(|spec| Some(spec.renew_time.as_ref()?.0.as_second()));
@@ -89,7 +89,7 @@ fn sign_lease(key: &hmac::Key, mut lease: Lease) -> Lease {
 
 /// Returns the Lease if its signature is valid. Otherwise returns an empty Lease with the same
 /// resource version, so that writing it replaces the invalid one.
-fn verify_or_clear(key: &hmac::Key, lease: Lease) -> Lease {
+fn clear_unless_signed(key: &hmac::Key, lease: Lease) -> Lease {
     let signature = hex::decode(annotation(&lease, SIGNATURE_ANNOTATION).unwrap_or_default());
     let payload = signature_payload(&lease);
     if signature.is_ok_and(|signature| hmac::verify(key, payload.as_bytes(), &signature).is_ok()) {
@@ -108,7 +108,7 @@ fn signing_key(server: &ApiClient) -> Result<hmac::Key, ApiError> {
 /// Reads a Lease. Returns an empty one if it is missing or its signature is invalid.
 pub(crate) async fn read(server: &ApiClient, name: &str) -> Result<Lease, ApiError> {
     let lease = server.call(|client| async { api(client).get_opt(name).await }).await?;
-    Ok(verify_or_clear(&signing_key(server)?, lease.unwrap_or_else(|| new(name))))
+    Ok(clear_unless_signed(&signing_key(server)?, lease.unwrap_or_else(|| new(name))))
 }
 
 /// Returns all Leases by name.
@@ -116,7 +116,10 @@ pub(crate) async fn read_all(server: &ApiClient) -> Result<BTreeMap<String, Leas
     let leases =
         server.call(|client| async { api(client).list(&ListParams::default()).await }).await?;
     let key = signing_key(server)?;
-    Ok(leases.into_iter().map(|lease| (lease.name_any(), verify_or_clear(&key, lease))).collect())
+    Ok(leases
+        .into_iter()
+        .map(|lease| (lease.name_any(), clear_unless_signed(&key, lease)))
+        .collect())
 }
 
 /// Signs a Lease and creates it, or replaces it if it has a resource version. Fails with a conflict
@@ -137,14 +140,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsigned_or_tampered_lease_is_read_as_empty() {
+    fn unsigned_or_tampered_kubernetes_lease_is_read_as_empty() {
         let [key, other_key] = [b"a", b"b"].map(|secret| hmac::Key::new(hmac::HMAC_SHA256, secret));
         let mut lease = new("restore");
         renew(&mut lease, Some("node-1".to_owned()));
         annotate(&mut lease, "stop-at", "12".to_owned());
         lease.metadata.resource_version = Some("7".to_owned());
         let signed_lease = sign_lease(&key, lease.clone());
-        assert_eq!(verify_or_clear(&key, signed_lease.clone()), signed_lease);
+        assert_eq!(clear_unless_signed(&key, signed_lease.clone()), signed_lease);
 
         let changes: [fn(&mut Lease); 4] = [
             |lease| annotate(lease, "stop-at", "13".to_owned()),
@@ -162,7 +165,7 @@ mod tests {
         for forged_lease in
             tampered_leases.into_iter().chain([lease.clone(), sign_lease(&other_key, lease)])
         {
-            let result = verify_or_clear(&key, forged_lease);
+            let result = clear_unless_signed(&key, forged_lease);
             assert_eq!((holder(&result), signed_annotations(&result)), (None, Vec::new()));
             assert_eq!(result.resource_version().as_deref(), Some("7"));
         }

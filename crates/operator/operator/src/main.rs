@@ -2,9 +2,12 @@
 //!
 //! One operator runs on each control plane host. Its *agent* changes only the files of that host.
 //! The operator that holds the leader Lease is also the *controller*, which changes Kubernetes
-//! objects, etcd's membership and the encryption keys. Both work in *rounds*: they observe the
-//! current state, and then act on it. `docs/operator.md` lists what the operator does and never
-//! does.
+//! objects, etcd's membership and the encryption keys. Both work in *reconciliation rounds*: they
+//! observe the current state, and then act on it. `docs/operator.md` lists what the operator does
+//! and never does.
+//!
+//! As in OpenShift, a component's *revision* is a numbered version of its static pod manifest. It
+//! is unrelated to etcd's MVCC revision.
 //!
 //! The same binary provides the manual backup and restore commands (`runbooks`) and the `supervise`
 //! command (`supervisor`).
@@ -93,7 +96,7 @@ fn main() -> ExitCode {
 }
 
 fn print_crds() -> error::Result<()> {
-    let items = kinds::definitions();
+    let items = kinds::all_crds();
     let list = serde_json::json!({"apiVersion": "v1", "kind": "List", "items": items});
     Ok(writeln!(std::io::stdout(), "{list:#}")?)
 }
@@ -114,17 +117,17 @@ async fn run(context: Arc<OperatorContext>) -> error::Result<()> {
     let mut signals = StopSignals::listen()?;
 
     tokio::spawn(metrics::listen(context.flags.metrics_address, context.metrics.registry()));
-    let agent = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Agent));
-    let controller = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Controller));
-    let archive = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Archive));
-    let backups = tokio::spawn(run_role(context, OperatorRole::Backups));
+    let agent_task = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Agent));
+    let controller_task = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Controller));
+    let archive_task = tokio::spawn(run_role(Arc::clone(&context), OperatorRole::Archive));
+    let backup_task = tokio::spawn(run_role(context, OperatorRole::Backups));
 
     tokio::select! {
         _ = signals.recv() => {}
-        _ = agent => error!("the agent has exited"),
-        _ = controller => error!("the controller has exited"),
-        _ = archive => error!("the archive checks have stopped"),
-        _ = backups => error!("the backups have stopped"),
+        _ = agent_task => error!("the agent has exited"),
+        _ = controller_task => error!("the controller has exited"),
+        _ = archive_task => error!("the archive checks have stopped"),
+        _ = backup_task => error!("the backups have stopped"),
     }
     Ok(())
 }
@@ -149,11 +152,11 @@ impl OperatorRole {
     }
 }
 
-/// Runs the rounds of one role forever. A repeated error is logged only once.
+/// Runs one role's reconciliation loop forever. A repeated error is logged only once.
 async fn run_role(context: Arc<OperatorContext>, role: OperatorRole) {
     let mut last_error = String::new();
     loop {
-        let round_start = Instant::now();
+        let reconcile_start = Instant::now();
         let result = match role {
             OperatorRole::Agent => agent::reconcile(&context).await,
             OperatorRole::Controller => controller::reconcile(&context).await,
@@ -161,7 +164,8 @@ async fn run_role(context: Arc<OperatorContext>, role: OperatorRole) {
             OperatorRole::Archive => archive::reconcile(&context).await,
         };
 
-        // Nothing was checked, so keep the previous result. The agent reports API outages.
+        // The role could not read its settings from the API and so checked nothing. Keep its
+        // previous result, and leave it to the agent to report the API outage.
         if matches!(result, Err(error::Error::SpecUnknown)) {
             tokio::time::sleep(BACKUP_CHECK_INTERVAL).await;
             continue;
@@ -173,21 +177,21 @@ async fn run_role(context: Arc<OperatorContext>, role: OperatorRole) {
 
         let error_message = result.err().map(|error| error.to_string()).unwrap_or_default();
         if !error_message.is_empty() {
-            context.forget_server();
+            context.forget_api_server();
             if error_message != last_error {
                 warn!(role = role.name(), "{error_message}");
             }
         }
 
-        let annotation = match role {
+        let error_annotation = match role {
             OperatorRole::Agent => Some(AGENT_ERROR_ANNOTATION),
             OperatorRole::Backups => Some(BACKUP_ERROR_ANNOTATION),
             OperatorRole::Archive => Some(ARCHIVE_ERROR_ANNOTATION),
             OperatorRole::Controller => None,
         };
-        if let Some(annotation) = annotation {
+        if let Some(error_annotation) = error_annotation {
             let mut errors = context.errors.lock();
-            errors.insert(annotation, error_message.chars().take(ERROR_CHARS_MAX).collect());
+            errors.insert(error_annotation, error_message.chars().take(ERROR_CHARS_MAX).collect());
         }
         last_error = error_message;
 
@@ -197,7 +201,7 @@ async fn run_role(context: Arc<OperatorContext>, role: OperatorRole) {
             OperatorRole::Backups | OperatorRole::Archive => BACKUP_CHECK_INTERVAL,
             _ if context.is_idle.load(Ordering::Relaxed) => idle_interval,
             // Back off when the API server is slow.
-            _ => (round_start.elapsed() * IDLE_INTERVAL_FACTOR)
+            _ => (reconcile_start.elapsed() * IDLE_INTERVAL_FACTOR)
                 .clamp(context.flags.interval(), idle_interval),
         };
         tokio::time::sleep(delay).await;

@@ -1,6 +1,7 @@
 //! Reads and edits kubeadm's static pod manifests line by line, which preserves their formatting.
 
-/// Prefix of the comment that holds the revision. Changing a comment does not replace the pod.
+/// Prefix of the YAML comment that holds the manifest's revision number. A comment is used because
+/// changing it does not make the kubelet replace the pod.
 const REVISION_COMMENT: &str = "# revision: ";
 /// Label that makes the kubelet replace a pod which is otherwise the same.
 const REPLACEMENT_LABEL: &str = "    replaced-for-revision: ";
@@ -28,7 +29,7 @@ fn without_revision(yaml: &str) -> String {
         .collect()
 }
 
-/// Returns whether two manifests differ at most in their revisions.
+/// Returns whether two manifests are equal apart from their revision comments.
 pub(crate) fn is_same_pod(yaml: &str, other_yaml: &str) -> bool {
     without_revision(yaml) == without_revision(other_yaml)
 }
@@ -135,7 +136,8 @@ pub(crate) fn metrics_url(yaml: &str) -> &str {
     urls.and_then(|urls| urls.split(',').next()).unwrap_or("http://127.0.0.1:2381")
 }
 
-/// Returns a flag's value without comments, quotes or trailing slashes. It must not contain spaces.
+/// Returns a flag's value without comments, quotes or trailing slashes. The value is cut off at
+/// its first space.
 pub(crate) fn normalized_flag_value<'a>(yaml: &'a str, name: &str) -> Option<&'a str> {
     normalize_value(flag_value(yaml, name)?)
 }
@@ -158,9 +160,10 @@ pub(crate) fn without_flag(yaml: &str, name: &str) -> String {
 /// Returns the manifest with `--name=value` in the command of its container.
 pub(crate) fn with_flag(yaml: &str, name: &str, value: &str) -> String {
     let item = format!("--{name}={value}");
-    let is_plain = item.bytes().all(|byte| byte.is_ascii_graphic()) && !item.ends_with(':');
+    let is_plain_yaml_scalar =
+        item.bytes().all(|byte| byte.is_ascii_graphic()) && !item.ends_with(':');
     // Quote the item as JSON, since a JSON string is also a valid YAML string.
-    let item = if is_plain { item } else { serde_json::Value::from(item).to_string() };
+    let item = if is_plain_yaml_scalar { item } else { serde_json::Value::from(item).to_string() };
     let flag_line = format!("    - {item}");
     let has_flag = yaml.lines().any(|line| parse_flag_line(line, name).is_some());
 
@@ -183,7 +186,7 @@ pub(crate) fn has_mount(yaml: &str, path: &str) -> bool {
     yaml.lines().any(|line| line == format!("    - mountPath: {path}"))
 }
 
-/// Mounts the host directory `path` at the same path in the container, unless it already is.
+/// Mounts the host directory `path` at the same path in the container, if it is not mounted yet.
 /// `option` is an additional YAML line for the mount, such as `readOnly: true`.
 pub(crate) fn with_mount(yaml: &str, name: &str, path: &str, option: &str) -> String {
     if has_mount(yaml, path) {
@@ -216,7 +219,7 @@ mod tests {
     const MANIFEST: &str = include_str!("../../../../deploy/kubeadm-etcd.yaml");
 
     #[test]
-    fn with_revision_replaces_previous_revision_comment() {
+    fn new_revision_comment_replaces_previous_one_in_manifest() {
         assert_eq!(revision(MANIFEST), None);
         let revised_manifest = with_revision(&with_revision(MANIFEST, 1), 2);
         assert_eq!(revision(&revised_manifest), Some(2));
@@ -233,14 +236,14 @@ mod tests {
     }
 
     #[test]
-    fn container_command_returns_unquoted_arguments() {
+    fn container_arguments_are_unquoted_when_read_from_manifest() {
         let args = container_command(&with_flag(MANIFEST, "v", "a b"));
         assert_eq!(args[..2], ["etcd", "--v=a b"]);
         assert_eq!(args.last().unwrap(), "--watch-progress-notify-interval=5s");
     }
 
     #[test]
-    fn data_path_handles_manual_edits_and_subdirectories() {
+    fn host_data_path_is_found_in_manually_edited_manifest() {
         assert_eq!(data_path(MANIFEST).as_deref(), Some("/var/lib/etcd"));
 
         let edited_manifest =
@@ -253,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn with_address_leaves_etcd_servers_flag_unchanged() {
+    fn changing_advertise_address_leaves_etcd_servers_flag_unchanged() {
         let build_manifest = |address| {
             format!(
                 "    - --advertise-address={address}\n    - --etcd-servers=https://192.0.2.1:2379\n        \
@@ -267,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn with_flag_replaces_existing_flag_or_adds_new_one() {
+    fn setting_manifest_flag_replaces_existing_value_or_adds_flag() {
         let yaml = with_flag(MANIFEST, "snapshot-count", "5");
         assert_eq!(flag_value(&yaml, "snapshot-count"), Some("5"));
         assert_eq!(yaml.lines().count(), MANIFEST.lines().count());
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn with_flag_quotes_value_to_prevent_yaml_injection() {
+    fn manifest_flag_value_is_quoted_to_prevent_yaml_injection() {
         let yaml = with_flag(MANIFEST, "v", "1\n    image: other");
         assert!(yaml.contains(r#"    - "--v=1\n    image: other""#), "{yaml}");
         assert_eq!(with_flag(&yaml, "v", "2"), with_flag(MANIFEST, "v", "2"));
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn with_mount_is_idempotent() {
+    fn adding_volume_mount_to_manifest_is_idempotent() {
         let yaml =
             with_mount(MANIFEST, "encryption", "/etc/kubernetes/encryption", "readOnly: true");
         assert_eq!(yaml.matches("/etc/kubernetes/encryption").count(), 2);

@@ -1,4 +1,4 @@
-//! Validates the flags of a new etcd revision before the running member is stopped.
+//! Validates the flags in a new etcd manifest before the running member is stopped.
 
 use std::path::Path;
 
@@ -19,8 +19,8 @@ pub(crate) enum MemberFlagError {
 
 /// Validates the flags in `new_manifest` with Mainstay's configuration parser.
 ///
-/// If the parser also rejects `running_manifest`, it evidently does not match the member's version,
-/// so the check is skipped.
+/// The check is skipped if the parser also rejects `running_manifest`. The member is running with
+/// those flags, so it must be a version whose flags this parser does not know.
 ///
 /// # Errors
 /// Fails if the member would not start with the new flags.
@@ -39,16 +39,17 @@ pub(crate) fn check_new_flags(
 fn check_manifest(root: &Path, yaml: &str, is_mainstay: bool) -> Result<(), MemberFlagError> {
     let command = manifest::container_command(yaml);
     let args = command.get(1..).unwrap_or_default();
-    let mut names = args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next());
-    if let Some(name) = names.find(|name| !is_mainstay && table::is_extension(name)) {
+    let mut flag_names =
+        args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next());
+    if let Some(name) = flag_names.find(|name| !is_mainstay && table::is_extension(name)) {
         return Err(MemberFlagError::Extension(name.to_owned()));
     }
 
     let read_file = |path: &str| std::fs::read_to_string(root.join(path.trim_start_matches('/')));
-    let input = ConfigSources { args, env: &[], read_file: &read_file, default_host: &|| None };
-    let error = match load(&input) {
+    let sources = ConfigSources { args, env: &[], read_file: &read_file, default_host: &|| None };
+    let error = match load(&sources) {
         ConfigOutcome::Run { .. } => return Ok(()),
-        ConfigOutcome::Refused { error: invalid, .. } => invalid.to_string(),
+        ConfigOutcome::Refused { error, .. } => error.to_string(),
         ConfigOutcome::Print { code: 0, .. } => "it would print a message and exit".to_owned(),
         ConfigOutcome::Print { stderr, .. } => stderr.lines().next().unwrap_or_default().to_owned(),
     };
@@ -74,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn check_new_flags_rejects_invalid_flags_with_etcd_error_message() {
+    fn invalid_manifest_flags_are_rejected_with_etcd_error_message() {
         for (name, value, expected_message) in [
             ("no-such-flag", "1", "flag provided but not defined: -no-such-flag"),
             ("quota-backend-bytes", "much", "invalid value \"much\""),
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn check_new_flags_is_skipped_if_running_member_has_unknown_flag() {
+    fn flag_validation_is_skipped_if_running_member_has_unknown_flag() {
         let running_manifest = manifest::with_flag(MANIFEST, "of-a-later-version", "1");
         assert_eq!(validation_error(&running_manifest, "snapshot-count", "5", true), "");
     }

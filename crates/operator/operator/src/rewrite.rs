@@ -1,4 +1,7 @@
 //! Re-encryption: finds out which key encrypts each stored value, and rewrites outdated values.
+//!
+//! A *provider* is an entry in the API servers' encryption file. The first entry, the *write
+//! provider*, encrypts new values.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +13,14 @@ use mainstay_operator_plan::{EncryptionProvider, KubeComponent, RolloutObstacle}
 use tracing::info;
 
 use crate::api::{ApiClient, ApiError};
-use crate::context::{OperatorContext, RoundState};
+use crate::context::{ClusterObservation, OperatorContext};
 use crate::error::{EncryptionObstacle, Result};
 use crate::{crash, keys, kinds};
 
 /// Maximum number of objects that are rewritten concurrently.
 const CONCURRENT_WRITES_MAX: usize = 8;
-/// Limits the duration of a round, because rollouts and conditions wait for it to finish.
+/// Maximum number of objects rewritten per reconciliation, so that rollouts and status updates
+/// are not delayed for long.
 const REWRITES_PER_ROUND_MAX: usize = 2000;
 
 /// The result of scanning the stored values of all encrypted resources.
@@ -25,46 +29,53 @@ pub(crate) struct EncryptionScan {
     pub(crate) providers: BTreeSet<EncryptionProvider>,
     /// Up to [`REWRITES_PER_ROUND_MAX`] etcd keys whose values do not use the write provider.
     pub(crate) outdated_keys: Vec<String>,
-    /// Revision of the last read.
+    /// The etcd revision at which the last resource was read.
     pub(crate) revision: i64,
 }
 
 /// Checks that every API server reports the hash of the current encryption file in its metrics.
 pub(crate) async fn check_encryption_file_loaded(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
 ) -> Result<()> {
-    // Wait for a rollout to finish: metrics are large, and the remaining servers are already busy.
-    let nodes =
-        round.view.rollouts.get(&KubeComponent::ApiServer).map(|rollout| &rollout.status.nodes);
+    // Do not scrape during a rollout. The metrics are large, and the API servers that are still up
+    // already carry extra load.
+    let nodes = observation
+        .cluster
+        .rollouts
+        .get(&KubeComponent::ApiServer)
+        .map(|rollout| &rollout.status.nodes);
     if let Some((name, _)) =
         nodes.into_iter().flatten().find(|(_, node)| node.target_revision.is_some())
     {
         return Err(EncryptionObstacle::Rollout(name.clone()).into());
     }
-    let (_, hash) = round.encryption.render_file(&context.files.kubernetes_path("pki/sa.key"))?;
+    let hash =
+        observation.encryption.render_file(&context.files.kubernetes_path("pki/sa.key"))?.hash;
 
     // An API server that belongs to no Node would escape the check below.
-    let endpoint_slices = round.server.call(|client| async {
+    let endpoint_slices = observation.server.call(|client| async {
         let selector = ListParams::default().labels("kubernetes.io/service-name=kubernetes");
         Api::<EndpointSlice>::namespaced(client, "default").list(&selector).await
     });
     let endpoints = endpoint_slices.await?.into_iter().flat_map(|slice| slice.endpoints);
     for address in endpoints.filter_map(|endpoint| endpoint.addresses.into_iter().next()) {
-        if !round.addresses.values().any(|node_address| *node_address == address) {
+        if !observation.addresses.values().any(|node_address| *node_address == address) {
             return Err(EncryptionObstacle::UnknownApiServer(address).into());
         }
     }
 
-    for node in round.view.hosts.keys() {
-        let address =
-            round.addresses.get(node).ok_or_else(|| EncryptionObstacle::NoAddress(node.clone()))?;
+    for node in observation.cluster.hosts.keys() {
+        let address = observation
+            .addresses
+            .get(node)
+            .ok_or_else(|| EncryptionObstacle::NoAddress(node.clone()))?;
         let metrics = context.server_at(address).get_text("/metrics").await?;
-        let has_hash = metrics.lines().any(|line| {
+        let has_loaded_file = metrics.lines().any(|line| {
             line.starts_with("apiserver_encryption_config_controller_last_config_info")
                 && line.contains(&format!("hash=\"sha256:{hash}\""))
         });
-        if !has_hash {
+        if !has_loaded_file {
             return Err(EncryptionObstacle::NotLoaded(node.clone()).into());
         }
     }
@@ -82,10 +93,10 @@ fn encrypted_prefixes() -> impl Iterator<Item = String> {
 /// Reads the encrypted resources directly from etcd, and detects the provider of each value.
 pub(crate) async fn scan_stored_values(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     write_provider: EncryptionProvider,
 ) -> Result<EncryptionScan> {
-    let (endpoint, _) = context.fetch_member_list(&round.addresses).await?;
+    let (endpoint, _) = context.fetch_member_list(&observation.addresses).await?;
     let mut scan =
         EncryptionScan { providers: BTreeSet::new(), outdated_keys: Vec::new(), revision: 0 };
     for prefix in encrypted_prefixes() {
@@ -126,7 +137,7 @@ fn api_path(key: &str) -> Option<String> {
 /// Writes each object back unchanged, which makes the API server store it with the write provider.
 ///
 /// # Errors
-/// Fails if the API server rejects an object or does not respond. The next round starts over.
+/// Fails if the API server rejects an object or does not respond. The next reconciliation retries.
 pub(crate) async fn rewrite_objects(server: &ApiClient, keys: &[String]) -> Result<()> {
     info!("re-encrypting {} values with another key", keys.len());
     let writes: Vec<_> = keys.iter().map(|key| rewrite_object(server, key)).collect();
@@ -149,7 +160,7 @@ async fn rewrite_object(server: &ApiClient, key: &str) -> Result<Option<Encrypti
     let (collection, name) = path.rsplit_once('/').unwrap_or_default();
 
     // Keep the object as text, because deserializing it would drop unknown fields.
-    let round_trip = server.call(|client| async move {
+    let get_and_replace = server.call(|client| async move {
         let builder = kube::core::Request::new(collection);
         let get_request =
             builder.get(name, &GetParams::default()).map_err(kube::Error::BuildRequest)?;
@@ -160,7 +171,7 @@ async fn rewrite_object(server: &ApiClient, key: &str) -> Result<Option<Encrypti
         client.request_text(put_request).await
     });
 
-    match round_trip.await {
+    match get_and_replace.await {
         Ok(_) => Ok(None),
         // Another writer has already stored the object with the new provider, or deleted it.
         Err(error) if error.is_conflict() || error.is_not_found() => Ok(None),
@@ -174,16 +185,17 @@ async fn rewrite_object(server: &ApiClient, key: &str) -> Result<Option<Encrypti
 /// Removes unencrypted values from etcd's history and free pages, both of which snapshots include.
 pub(crate) async fn purge_plaintext(
     context: &OperatorContext,
-    round: &RoundState,
+    observation: &ClusterObservation,
     revision: i64,
 ) -> Result<()> {
-    let members = round.view.members.as_ref().ok_or(RolloutObstacle::NoQuorum)?;
-    if let Some(holder) = &round.view.restart_lock.holder {
+    let members = observation.cluster.members.as_ref().ok_or(RolloutObstacle::NoQuorum)?;
+    if let Some(holder) = &observation.cluster.restart_lock.holder {
         return Err(EncryptionObstacle::Restart(holder.host.clone()).into());
     }
     // A host with a target revision could take the restart lock at any moment. No new target can
     // appear meanwhile, because only this controller assigns them.
-    let nodes = round.view.rollouts.get(&KubeComponent::Etcd).map(|rollout| &rollout.status.nodes);
+    let nodes =
+        observation.cluster.rollouts.get(&KubeComponent::Etcd).map(|rollout| &rollout.status.nodes);
     if let Some((name, _)) =
         nodes.into_iter().flatten().find(|(_, node)| node.target_revision.is_some())
     {
@@ -195,14 +207,14 @@ pub(crate) async fn purge_plaintext(
 
     info!("removing unencrypted values from etcd's history");
     let (leader, followers): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.is_leader);
-    // A physical compaction waits only for the member that receives it, so each member gets its
-    // own. Every compaction needs a higher revision than the previous one.
+    // A physical compaction waits only for the member that receives the request, so send one to
+    // each member. etcd requires each of them to have a higher revision than the previous one.
     for (member, revision) in followers.iter().chain(&leader).zip(revision..) {
         let client_url =
-            round.client_urls.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
+            observation.client_urls.get(&member.id).ok_or(EncryptionObstacle::MembersNotVoting)?;
         context.etcd.compact(client_url, revision).await?;
-        // Defragmentation blocks an upstream member, so all other members must be healthy.
-        for endpoint in round.client_urls.values() {
+        // Upstream etcd serves no requests while it defragments, so all members must be healthy.
+        for endpoint in observation.client_urls.values() {
             if !context.etcd.is_healthy(endpoint).await {
                 return Err(EncryptionObstacle::MemberUnhealthy(endpoint.clone()).into());
             }
@@ -215,10 +227,10 @@ pub(crate) async fn purge_plaintext(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::tests::{offline_fixture, set_etcd_target};
+    use crate::context::tests::{offline_fixture, set_etcd_target_revision};
 
     #[test]
-    fn api_path_maps_etcd_keys_to_object_urls() {
+    fn etcd_keys_map_to_kubernetes_api_paths() {
         let to_path = |key| api_path(key).unwrap();
         assert_eq!(
             to_path("/registry/secrets/default/s1"),
@@ -240,11 +252,11 @@ mod tests {
 
     #[tokio::test]
     async fn defragmentation_waits_for_pending_etcd_rollout() {
-        let (context, mut round) = offline_fixture("defragmentation");
-        purge_plaintext(&context, &round, 1).await.unwrap();
+        let (context, mut observation) = offline_fixture("defragmentation");
+        purge_plaintext(&context, &observation, 1).await.unwrap();
 
-        set_etcd_target(&mut round, "b");
-        let message = purge_plaintext(&context, &round, 1).await.unwrap_err().to_string();
+        set_etcd_target_revision(&mut observation, "b");
+        let message = purge_plaintext(&context, &observation, 1).await.unwrap_err().to_string();
         assert!(message.contains("new revision of etcd on b"), "{message}");
     }
 }

@@ -93,7 +93,8 @@ pub(crate) struct ClusterRestoreArgs {
     #[arg(long, value_name = "URL", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     #[arg(requires = "moment")]
     archive: Option<String>,
-    /// With --archive: the time to restore, such as 2026-12-22T10:14:59Z, or -15m for 15 minutes ago.
+    /// With --archive: the time to restore, such as 2026-12-22T10:14:59Z, or -15m for 15
+    /// minutes ago.
     #[arg(long, value_name = "TIME", group = "moment", allow_hyphen_values = true)]
     to_time: Option<String>,
     /// With --archive: the revision to restore.
@@ -115,7 +116,7 @@ pub(crate) struct ClusterRestoreArgs {
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// Under kubeadm: etcd.local.dataDir of kubeadm-config (default: /var/lib/etcd).
-    #[arg(long, value_name = "DIR", value_parser = parse_plain_path)]
+    #[arg(long, value_name = "DIR", value_parser = parse_yaml_safe_path)]
     data_dir: Option<String>,
     /// Under kubeadm: raise the revision by N (default: up to 10,000 per second since 1970).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..))]
@@ -123,31 +124,31 @@ pub(crate) struct ClusterRestoreArgs {
     /// Manifest of the restore-etcd pod (default: the host's own).
     #[arg(long, value_name = "FILE")]
     restore_pod: Option<PathBuf>,
-    #[arg(long, hide = true, value_parser = reject_to_flag)]
+    #[arg(long, hide = true, value_parser = reject_unsupported_to_flag)]
     to: Option<String>,
     #[command(flatten)]
     host: HostRootArgs,
 }
 
 /// Parses an absolute path that can be written to a manifest without quoting.
-fn parse_plain_path(text: &str) -> anyhow::Result<String> {
+fn parse_yaml_safe_path(text: &str) -> anyhow::Result<String> {
     let path = text.trim_end_matches('/');
-    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
+    let has_only_safe_chars = path.chars().all(|c| c.is_ascii_alphanumeric() || "._/-".contains(c));
     ensure!(
-        path.starts_with('/') && is_plain,
+        path.starts_with('/') && has_only_safe_chars,
         "specify an absolute path of letters, digits and ._/-"
     );
     Ok(path.to_owned())
 }
 
-fn reject_to_flag(_: &str) -> anyhow::Result<String> {
+fn reject_unsupported_to_flag(_: &str) -> anyhow::Result<String> {
     bail!("omit --to: kubeadm upgrade would switch from another directory back to the old data")
 }
 
 impl RunbookCommand {
     /// Runs the command. The exit code is 1 after a failure, and 130 after SIGINT or SIGTERM.
     pub(crate) fn run(&self) -> ExitCode {
-        // The files written here contain all of the cluster's Secrets.
+        // Keep all new files private, because backups contain all of the cluster's Secrets.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
 
         let (RunbookCommand::ClusterBackup(ClusterBackupArgs { host, .. })
@@ -170,12 +171,12 @@ impl RunbookCommand {
                 (None, url) => from_archive::run(&host, args, url.as_deref().unwrap_or_default()),
             },
             RunbookCommand::WaitForEtcdToStop(_) => {
-                restore::wait_for_stop(&host, HostLayout::Kubeadm, "etcd", u32::MAX)
+                restore::wait_for_container_exit(&host, HostLayout::Kubeadm, "etcd", u32::MAX)
             }
         };
 
         let Err(error) = result else { return ExitCode::SUCCESS };
         print_warning(format_args!("{error:#}"));
-        ExitCode::from(if host.check_signals().is_err() { 130 } else { 1 })
+        ExitCode::from(if host.check_not_interrupted().is_err() { 130 } else { 1 })
     }
 }

@@ -1,10 +1,12 @@
 //! The `supervise` command runs one member and keeps it in its cluster
 //! (`docs/design/supervisor.md`).
 //!
-//! Each round observes the cluster and executes the step chosen by [`next_step`]. If the data
-//! directory holds a member with this host's address, it starts immediately, without contacting
-//! other hosts. The member is only started on a directory that has a WAL, so its own flags never
-//! cause it to bootstrap or join a cluster.
+//! The supervisor repeatedly observes the cluster and executes the step chosen by [`next_step`]. A
+//! member whose stored address is this host's is started immediately, without contacting other
+//! hosts. The member is only started on a directory that has a WAL, so its own flags never cause it
+//! to bootstrap or join a cluster.
+//!
+//! A *surplus* member is one whose host is beyond the desired cluster size after a scale-down.
 
 mod address;
 mod bootstrap;
@@ -35,13 +37,14 @@ pub(crate) use settings::SuperviseArgs;
 use settings::SupervisorSettings;
 use stateful_set::StatefulSet;
 
-/// Interval between rounds while a change is in progress.
+/// Interval between observations of the cluster while a change is in progress.
 const ACTIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between rounds while there is nothing to do.
+/// Interval between observations of the cluster while there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a failed member is retried, and an unchanged wait message is logged again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a surplus member waits to be removed. The Helm chart's grace period is longer.
+/// How long a member waits to be removed after a scale-down. It must be shorter than the Helm
+/// chart's termination grace period.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 const RECOVERY_IGNORED_MESSAGE: &str =
@@ -79,7 +82,7 @@ struct Supervisor<'a> {
     member: Option<ChildProcess>,
     /// Whether authentication has been set up. This is done only once per process, so that an
     /// administrator can disable it afterwards.
-    has_seen_auth: bool,
+    is_auth_initialized: bool,
     last_wait_message: String,
     last_wait_logged_at: Instant,
 }
@@ -88,9 +91,9 @@ struct Supervisor<'a> {
 enum MemberStopReason {
     /// The process exited by itself.
     Exited(ExitStatus),
-    /// It was stopped because it had been removed from the cluster.
+    /// The supervisor stopped the member because it had been removed from the cluster.
     Removed,
-    /// It was stopped for a recovery, which may have failed.
+    /// The supervisor stopped the member to recover from quorum loss. The recovery may have failed.
     Recovered,
 }
 
@@ -98,7 +101,7 @@ impl<'a> Supervisor<'a> {
     fn new(settings: &'a SupervisorSettings<'a>) -> Result<Supervisor<'a>> {
         Ok(Supervisor {
             settings,
-            data_dir: SupervisedDataDir::new(&settings.member.data_dir),
+            data_dir: SupervisedDataDir::new(&settings.member_config.data_dir),
             hosts: HostProber::new(settings),
             stateful_set: settings
                 .flags
@@ -108,7 +111,7 @@ impl<'a> Supervisor<'a> {
                 .transpose()?,
             api_error: String::new(),
             member: None,
-            has_seen_auth: false,
+            is_auth_initialized: false,
             last_wait_message: String::new(),
             last_wait_logged_at: Instant::now(),
         })
@@ -116,9 +119,10 @@ impl<'a> Supervisor<'a> {
 
     async fn supervise(&mut self) -> Result<ExitCode> {
         if self.data_dir.has_member()?
-            && let Some(id) = address::detect_foreign_member(self.settings, &self.data_dir)?
+            && let Some(id) =
+                address::detect_member_from_other_address(self.settings, &self.data_dir)?
         {
-            self.prepare_data_dir(VolumeState::Foreign(id.0)).await?;
+            self.prepare_data_dir(VolumeState::OtherAddress(id.0)).await?;
         }
 
         loop {
@@ -131,10 +135,12 @@ impl<'a> Supervisor<'a> {
             let volume = match self.monitor_member().await? {
                 MemberStopReason::Recovered => continue,
                 MemberStopReason::Removed => VolumeState::Unusable,
-                MemberStopReason::Exited(status) => match self.volume_after_exit(status).await {
-                    Some(volume) => volume,
-                    None => return Ok(process::exit_code(status)),
-                },
+                MemberStopReason::Exited(status) => {
+                    match self.classify_volume_after_exit(status).await {
+                        Some(volume) => volume,
+                        None => return Ok(process::exit_code(status)),
+                    }
+                }
             };
             if volume == VolumeState::Unusable {
                 warn!(
@@ -161,23 +167,26 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Runs rounds while no member is running, until the data directory holds one worth starting.
+    /// Reconciles while no member is running, until the data directory holds a startable member.
     async fn prepare_data_dir(&mut self, volume: VolumeState) -> Result<()> {
         let start = Instant::now();
-        let may_retry = !matches!(volume, VolumeState::Foreign(_));
+        let may_retry_member = !matches!(volume, VolumeState::OtherAddress(_));
         // Discard any earlier recovery request, which may have been copied with the volume.
         self.data_dir.take_recovery_request();
         // Binding the peer port also ensures that no other process runs a member on this host.
-        let state_server = self.hosts.serve_volume_state(volume, &self.data_dir)?;
+        let volume_state_server = self.hosts.serve_volume_state(volume, &self.data_dir)?;
 
-        let rounds = async {
-            while !(may_retry && self.data_dir.has_member()? && start.elapsed() > RETRY_INTERVAL) {
+        let reconcile_loop = async {
+            while !(may_retry_member
+                && self.data_dir.has_member()?
+                && start.elapsed() > RETRY_INTERVAL)
+            {
                 let (view, quorum) = self.observe_cluster(volume).await;
                 let planned_step = next_step(&view);
                 let is_recovery_requested = self.data_dir.take_recovery_request();
                 let step = match (planned_step, is_recovery_requested) {
                     (SupervisorStep::Start, _) => break,
-                    (SupervisorStep::Wait(SupervisorWaitReason::OnlyForeignData), true) => {
+                    (SupervisorStep::Wait(SupervisorWaitReason::RestoreHere), true) => {
                         SupervisorStep::Bootstrap
                     }
                     (step, true) => {
@@ -205,12 +214,12 @@ impl<'a> Supervisor<'a> {
         };
 
         tokio::select! {
-            result = rounds => result,
-            never = state_server => match never {},
+            result = reconcile_loop => result,
+            never = volume_state_server => match never {},
         }
     }
 
-    /// Runs rounds while the member is running, until it exits or has to be stopped.
+    /// Reconciles while the member is running, until it exits or has to be stopped.
     async fn monitor_member(&mut self) -> Result<MemberStopReason> {
         let mut interval = ACTIVE_INTERVAL;
         loop {
@@ -245,12 +254,13 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Classifies the volume after the member has exited, or returns `None` if it is not the cause.
-    async fn volume_after_exit(&mut self, status: ExitStatus) -> Option<VolumeState> {
+    /// Returns the volume's state after the member has exited, or `None` if the exit was unrelated
+    /// to the member's data.
+    async fn classify_volume_after_exit(&mut self, status: ExitStatus) -> Option<VolumeState> {
         match status.code().and_then(|code| u8::try_from(code).ok()) {
             Some(EXIT_REPLACE) => Some(VolumeState::Unusable),
             Some(EXIT_DIVERGED) => {
-                Some(VolumeState::Diverged(self.data_dir.owner().ok()?.member.0))
+                Some(VolumeState::Diverged(self.data_dir.read_wal_metadata().ok()?.member.0))
             }
             _ => {
                 let (view, _) = self.observe_as_member().await?;
@@ -268,7 +278,7 @@ impl<'a> Supervisor<'a> {
         Ok(MemberStopReason::Recovered)
     }
 
-    /// Stops the member. A surplus member first keeps serving until it has been removed.
+    /// Stops the member. After a scale-down, the member keeps serving until it has been removed.
     async fn shut_down(&mut self) -> Result<ExitCode> {
         let leave_cluster = async {
             while self.member.as_mut().is_some_and(ChildProcess::is_running)
@@ -315,15 +325,15 @@ impl<'a> Supervisor<'a> {
     /// Observes the cluster on behalf of the local member. Returns `None` if its WAL cannot be
     /// read, or belongs to a different cluster than the other members.
     async fn observe_as_member(&mut self) -> Option<(SupervisorView, Option<QuorumConnection>)> {
-        let owner = self.data_dir.owner().ok()?;
-        let (view, quorum) = self.observe_cluster(VolumeState::Member(owner.member.0)).await;
+        let wal_metadata = self.data_dir.read_wal_metadata().ok()?;
+        let (view, quorum) = self.observe_cluster(VolumeState::Member(wal_metadata.member.0)).await;
         if let Some(quorum) = &quorum
-            && quorum.cluster_id != owner.cluster.0
+            && quorum.cluster_id != wal_metadata.cluster.0
         {
-            let local_id = owner.cluster;
-            let remote_id = ClusterId(quorum.cluster_id);
+            let local_cluster_id = wal_metadata.cluster;
+            let remote_cluster_id = ClusterId(quorum.cluster_id);
             self.log_waiting(format!(
-                "this volume belongs to cluster {local_id}, and the other members to {remote_id}. \
+                "this volume belongs to cluster {local_cluster_id}, and the other members to {remote_cluster_id}. \
                  It may be the last copy of its cluster. To join the others and keep it, rename \
                  the directory `member` on it and restart this host"
             ));
@@ -336,9 +346,9 @@ impl<'a> Supervisor<'a> {
         &mut self,
         volume: VolumeState,
     ) -> (SupervisorView, Option<QuorumConnection>) {
-        let size = self.desired_size().await;
+        let desired_size = self.desired_size().await;
         let (mut view, quorum) = self.hosts.observe_hosts(volume).await;
-        view.desired_size = size;
+        view.desired_size = desired_size;
 
         // An unreachable host without a volume claim cannot hold any data.
         if volume == VolumeState::New
@@ -347,7 +357,7 @@ impl<'a> Supervisor<'a> {
             for (host, peer) in self.settings.hosts.iter().zip(&mut view.peers) {
                 if quorum.is_none()
                     && *peer == PeerHostState::Unknown
-                    && stateful_set.lacks_claim(&host.name).await
+                    && stateful_set.lacks_volume_claim(&host.name).await
                 {
                     *peer = PeerHostState::Absent;
                 }
@@ -361,7 +371,7 @@ impl<'a> Supervisor<'a> {
         step: &SupervisorStep,
         quorum: Option<&QuorumConnection>,
     ) -> Result<()> {
-        let QuorumConnection { etcd, endpoint, cluster_id: cluster } = match (step, quorum) {
+        let QuorumConnection { etcd, endpoint, cluster_id } = match (step, quorum) {
             (SupervisorStep::Wait(reason), _) => bail!(self.explain_wait(reason)),
             (SupervisorStep::Bootstrap, _) => {
                 return bootstrap::bootstrap_cluster(self.settings, &self.data_dir).await;
@@ -370,14 +380,14 @@ impl<'a> Supervisor<'a> {
         };
 
         match *step {
-            SupervisorStep::Join { old_member_id: old_id } => {
-                // Do this first, so that the cluster is unchanged if the directory is not writable.
-                self.data_dir.set_aside()?;
-                if let Some(old_id) = old_id {
-                    etcd.remove_member(endpoint, old_id)
+            SupervisorStep::Join { old_member_id } => {
+                // Move the data first, so that a failure to do so leaves the cluster unchanged.
+                self.data_dir.set_member_aside()?;
+                if let Some(old_member_id) = old_member_id {
+                    etcd.remove_member(endpoint, old_member_id)
                         .await
                         .context("cannot remove the former member")?;
-                    info!("removed member {}, which this host ran before", MemberId(old_id));
+                    info!("removed member {}, which this host ran before", MemberId(old_member_id));
                 }
 
                 let peer_url = self.settings.hosts[self.settings.local_index].peer_url.to_string();
@@ -385,7 +395,7 @@ impl<'a> Supervisor<'a> {
                     etcd.add_learner(endpoint, &peer_url).await.context("cannot join yet")?;
                 let learner = members.iter().find(|member| member.peer_ur_ls.contains(&peer_url));
                 let id = MemberId(learner.context("the response lacks the new member")?.id);
-                self.data_dir.create_member(ClusterId(*cluster), id)?;
+                self.data_dir.create_member(ClusterId(*cluster_id), id)?;
                 info!("joining as learner {id}");
             }
             SupervisorStep::Promote(id) => {
@@ -399,12 +409,12 @@ impl<'a> Supervisor<'a> {
                 etcd.remove_member(endpoint, id).await.context("cannot remove a surplus member")?;
                 info!("removed surplus member {}", MemberId(id));
             }
-            _ if self.has_seen_auth => {}
+            _ if self.is_auth_initialized => {}
             _ => {
                 if let Some(password) = self.settings.root_password()? {
                     etcd.enable_auth(endpoint, &password).await.context("cannot enable auth")?;
                 }
-                self.has_seen_auth = true;
+                self.is_auth_initialized = true;
             }
         }
         Ok(())
@@ -413,7 +423,7 @@ impl<'a> Supervisor<'a> {
     /// Returns a log message that explains the wait and what an administrator can do about it.
     #[expect(clippy::too_many_lines, reason = "one message for each reason")]
     fn explain_wait(&self, reason: &SupervisorWaitReason) -> String {
-        let join_names = |hosts: &[usize]| {
+        let join_host_names = |hosts: &[usize]| {
             let names = hosts.iter().map(|host| self.settings.hosts[*host].name.as_str());
             names.collect::<Vec<_>>().join(", ")
         };
@@ -442,7 +452,7 @@ impl<'a> Supervisor<'a> {
             ),
             SupervisorWaitReason::RecoverOn(host) => format!(
                 "the quorum is lost. The log of {} shows the command that recovers the cluster",
-                join_names(&[*host])
+                join_host_names(&[*host])
             ),
             SupervisorWaitReason::NoQuorum(hosts) if hosts.is_empty() => {
                 "waiting for a quorum".into()
@@ -453,31 +463,31 @@ impl<'a> Supervisor<'a> {
             SupervisorWaitReason::NoCluster => format!(
                 "waiting for a cluster with a quorum to join. If none appears, read the log of a \
                  host that has its data, or that of {}",
-                join_names(&[0])
+                join_host_names(&[0])
             ),
             SupervisorWaitReason::MayHoldData(hosts) => format!(
                 "no cluster with a quorum responds, and none is bootstrapped while {} may hold \
                  data. If this persists, start them and read their logs. Keep their volumes, \
                  which may be the last copy",
-                join_names(hosts)
+                join_host_names(hosts)
             ),
             SupervisorWaitReason::NoQuorum(hosts) => format!(
                 "waiting for a quorum: {} do not respond. Start them. Only if their volumes are \
                  lost permanently, start them with empty ones, never with older copies",
-                join_names(hosts)
+                join_host_names(hosts)
             ),
             SupervisorWaitReason::QuorumLost(hosts) => format!(
                 "the quorum is lost with the data of {}. To continue with the data of this \
                  member, which may lack the latest writes, run: {}",
-                join_names(hosts),
+                join_host_names(hosts),
                 self.recovery_command()
             ),
             SupervisorWaitReason::Survivors(hosts) => format!(
                 "waiting for a quorum. The cluster's data is on {}, and may be the last copy: keep \
                  those volumes. If this persists, the log there shows what to do",
-                join_names(hosts)
+                join_host_names(hosts)
             ),
-            SupervisorWaitReason::ForeignData => {
+            SupervisorWaitReason::DataFromOtherAddress => {
                 "this volume belongs to another address. Once the other hosts have a quorum, its \
                  data is set aside and this host joins them. If all volumes are copies, start all \
                  hosts, and this log will show what to do"
@@ -486,9 +496,9 @@ impl<'a> Supervisor<'a> {
             SupervisorWaitReason::RestoreOn(host) => format!(
                 "this volume belongs to another address, and no host has a usable member. The log \
                  of {} shows the command that restores a separate cluster from the newest copy",
-                join_names(&[*host])
+                join_host_names(&[*host])
             ),
-            SupervisorWaitReason::OnlyForeignData => format!(
+            SupervisorWaitReason::RestoreHere => format!(
                 "this volume belongs to another address, and no host has a usable member. To \
                  restore a separate cluster from its database, which may lack the latest writes, \
                  run: {}",
@@ -510,10 +520,9 @@ impl<'a> Supervisor<'a> {
     }
 
     fn recovery_command(&self) -> String {
-        let exec_prefix = self
-            .stateful_set
-            .as_ref()
-            .map(|stateful_set| stateful_set.kubectl_exec_prefix(&self.settings.member.name));
+        let exec_prefix = self.stateful_set.as_ref().map(|stateful_set| {
+            stateful_set.kubectl_exec_prefix(&self.settings.member_config.name)
+        });
         format!(
             "{}touch {}",
             exec_prefix.unwrap_or_default(),

@@ -6,12 +6,12 @@ use anyhow::bail;
 use mainstay_operator_plan::{
     AgentStep, EncryptionInputs, EncryptionProvider, EncryptionStep, Keyring, KubeComponent,
     MemberJoinPlan, MembershipStep, RestartLock, RolloutStatus, is_restart_abandoned,
-    next_membership_step, next_status, next_step, plan_member_join,
+    next_agent_step, next_membership_step, next_rollout_status, plan_member_join,
 };
 
-use crate::world::{
-    ClusterSimulation, PlantedBug, RevisionDirectory, SimulatedMember, SimulatedProcess, TIMINGS,
-    Versioned,
+use crate::cluster::{
+    ClusterSimulation, PlantedBug, RevisionDirectory, SimulatedMember, SimulatedObservation,
+    SimulatedProcess, StoredReport, TIMINGS, Versioned,
 };
 
 /// A decision that has been made but not yet executed.
@@ -60,32 +60,39 @@ impl ClusterSimulation {
     }
 
     fn decide_as_agent(&mut self, host: &str) -> Option<PendingAction> {
-        for disk in self.machines.get_mut(host)?.disks.values_mut() {
-            disk.missing_at =
-                disk.manifest_revision.is_none().then(|| disk.missing_at.unwrap_or(self.now));
+        for files in self.machines.get_mut(host)?.component_files.values_mut() {
+            files.missing_at =
+                files.manifest_revision.is_none().then(|| files.missing_at.unwrap_or(self.now));
         }
 
-        let installed = self.component_states(host);
-        if self.has_api() && !self.random.one_in(5) {
-            let report = mainstay_operator_plan::AgentReport { components: installed.clone() };
-            self.store.reports.insert(host.to_owned(), (self.now, report));
+        let installed_components = self.component_states(host);
+        if self.is_api_available() && !self.random.one_in(5) {
+            let report =
+                mainstay_operator_plan::AgentReport { components: installed_components.clone() };
+            self.api_objects
+                .reports
+                .insert(host.to_owned(), StoredReport { written_at: self.now, report });
         }
 
         let observed_state = self.observe_cluster(host);
-        let file = self.store.keyring.value.file.clone();
-        let is_partial = observed_state.as_ref().is_some_and(|(_, is_partial)| *is_partial);
-        let view = observed_state.map(|(view, _)| view);
-        let may_write = view.as_ref().is_some_and(|view| view.unsupported_reason.is_none());
-        if may_write && !file.is_empty() && self.machines[host].encryption_file != file {
-            return Some(PendingAction::WriteEncryptionFile(file));
+        let providers = self.api_objects.keyring.value.providers.clone();
+        let is_partial = observed_state.as_ref().is_some_and(|state| state.is_partial);
+        let cluster = observed_state.map(|state| state.cluster);
+        let may_write_files =
+            cluster.as_ref().is_some_and(|cluster| cluster.unsupported_reason.is_none());
+        if may_write_files
+            && !providers.is_empty()
+            && self.machines[host].encryption_file != providers
+        {
+            return Some(PendingAction::WriteEncryptionFile(providers));
         }
 
-        let step = next_step(view.as_ref(), host, &installed, &TIMINGS);
+        let step = next_agent_step(cluster.as_ref(), host, &installed_components, &TIMINGS);
         let time = self.now;
         let fault_count = self.fault_count;
-        let lock_version = self.store.restart_lock.version;
+        let lock_version = self.api_objects.restart_lock.version;
         let requested_at = KubeComponent::ALL.map(|component| {
-            self.store.statuses.get(&component).map_or(0, |status| status.value.requested_at)
+            self.api_objects.statuses.get(&component).map_or(0, |status| status.value.requested_at)
         });
         Some(PendingAction::Agent {
             step,
@@ -94,10 +101,10 @@ impl ClusterSimulation {
     }
 
     fn decide_as_controller(&mut self, actor: &str) -> Option<PendingAction> {
-        let (view, _) = self.observe_cluster(actor)?;
+        let cluster = self.observe_cluster(actor)?.cluster;
         let plan_status_update = |component| {
-            let old_status = self.store.statuses.get(&component).cloned().unwrap_or_default();
-            let new_status = next_status(&view, component)?;
+            let old_status = self.api_objects.statuses.get(&component).cloned().unwrap_or_default();
+            let new_status = next_rollout_status(&cluster, component)?;
             (new_status != old_status.value)
                 .then_some((component, Versioned::new(old_status.version, new_status)))
         };
@@ -105,17 +112,19 @@ impl ClusterSimulation {
 
         let mut actions = ControllerActions {
             statuses,
-            unlock_version: is_restart_abandoned(&view).then_some(self.store.restart_lock.version),
+            unlock_version: is_restart_abandoned(&cluster)
+                .then_some(self.api_objects.restart_lock.version),
             keyring: None,
             should_rewrite: false,
-            member: next_membership_step(&view, &TIMINGS),
+            member: next_membership_step(&cluster, &TIMINGS),
             fault_count: self.fault_count,
         };
 
-        if view.unsupported_reason.is_none() {
+        if cluster.unsupported_reason.is_none() {
             match self.next_encryption_step() {
                 EncryptionStep::StoreKeyring(keyring) => {
-                    actions.keyring = Some(Versioned::new(self.store.keyring.version, keyring));
+                    actions.keyring =
+                        Some(Versioned::new(self.api_objects.keyring.version, keyring));
                 }
                 EncryptionStep::Rewrite => actions.should_rewrite = true,
                 _ => {}
@@ -125,12 +134,12 @@ impl ClusterSimulation {
     }
 
     fn next_encryption_step(&mut self) -> EncryptionStep {
-        let keyring = self.store.keyring.value.clone();
-        let nodes = self.store.nodes.clone();
+        let keyring = self.api_objects.keyring.value.clone();
+        let nodes = self.api_objects.nodes.clone();
         let has_loaded_file = |host: &String| {
             self.is_ready(host, KubeComponent::ApiServer)
                 && self.machines[host].processes[&KubeComponent::ApiServer].loaded_providers
-                    == keyring.file
+                    == keyring.providers
         };
         // The controller discovers API servers without a Node through the `kubernetes` Service.
         let is_server_without_node =
@@ -138,9 +147,9 @@ impl ClusterSimulation {
 
         let mut inputs = EncryptionInputs {
             now: self.now,
-            desired_cipher: self.store.cipher,
-            reason: self.store.rotation_reason.to_string(),
-            is_loaded: nodes.iter().all(has_loaded_file)
+            desired_cipher: self.api_objects.cipher,
+            reason: self.api_objects.rotation_reason.to_string(),
+            is_file_loaded: nodes.iter().all(has_loaded_file)
                 && !self.machines.keys().any(is_server_without_node)
                 || self.bug == Some(PlantedBug::FilesSeemLoaded),
             stored_providers: None,
@@ -151,12 +160,12 @@ impl ClusterSimulation {
         }
 
         let mut stored_providers: BTreeSet<EncryptionProvider> =
-            self.store.values.iter().copied().collect();
-        let are_encrypted = !stored_providers.contains(&EncryptionProvider::Identity);
-        if self.bug == Some(PlantedBug::ValuesSeemWritten)
-            || (self.bug == Some(PlantedBug::KeysSeemUnused) && are_encrypted)
+            self.api_objects.values.iter().copied().collect();
+        let are_all_values_encrypted = !stored_providers.contains(&EncryptionProvider::Identity);
+        if self.bug == Some(PlantedBug::ValuesSeemRewritten)
+            || (self.bug == Some(PlantedBug::KeysSeemUnused) && are_all_values_encrypted)
         {
-            stored_providers = keyring.file.first().copied().into_iter().collect();
+            stored_providers = keyring.providers.first().copied().into_iter().collect();
         }
         inputs.stored_providers = Some(stored_providers);
         keyring.next_step(&inputs, TIMINGS.rotation_secs)
@@ -169,9 +178,9 @@ impl ClusterSimulation {
         self.trace(|| format!("{actor} {action:?} crashes {should_crash}"));
 
         match action {
-            PendingAction::WriteEncryptionFile(file) => {
+            PendingAction::WriteEncryptionFile(providers) => {
                 if let Some(machine) = self.machines.get_mut(actor) {
-                    machine.encryption_file = file;
+                    machine.encryption_file = providers;
                 }
                 Ok(())
             }
@@ -196,9 +205,10 @@ impl ClusterSimulation {
         if self.is_unsupported && step != AgentStep::Wait {
             bail!("rule 11: {step:?}");
         }
-        let changes_objects = matches!(step, AgentStep::Lock(_) | AgentStep::Unlock { .. });
-        if changes_objects
-            && (!self.has_api() || self.store.restart_lock.version != observation.lock_version)
+        let changes_restart_lock = matches!(step, AgentStep::Lock(_) | AgentStep::Unlock { .. });
+        if changes_restart_lock
+            && (!self.is_api_available()
+                || self.api_objects.restart_lock.version != observation.lock_version)
         {
             return Ok(());
         }
@@ -206,33 +216,36 @@ impl ClusterSimulation {
         match step {
             AgentStep::Wait => {}
             AgentStep::Record(component, revision) => {
-                let disk = self.disk_mut(host, component);
-                let is_first_revision = disk.directories.is_empty();
-                disk.directories.insert(
+                let files = self.component_files_mut(host, component);
+                let is_first_revision = files.directories.is_empty();
+                files.directories.insert(
                     revision,
                     RevisionDirectory {
                         was_healthy: is_first_revision,
                         has_failed: false,
-                        requested_at: disk.staged_request_time,
+                        requested_at: files.staged_request_time,
                     },
                 );
             }
             AgentStep::MarkHealthy(component, revision) => {
-                let directory =
-                    self.disk_mut(host, component).directories.entry(revision).or_default();
+                let directory = self
+                    .component_files_mut(host, component)
+                    .directories
+                    .entry(revision)
+                    .or_default();
                 directory.was_healthy = true;
                 directory.has_failed = false;
             }
             AgentStep::Revert(component, revision, previous_revision) => {
-                self.disk_mut(host, component)
+                self.component_files_mut(host, component)
                     .directories
                     .entry(revision)
                     .or_default()
                     .has_failed = true;
-                let is_in_place =
-                    self.disk_mut(host, component).manifest_revision == Some(revision);
+                let is_still_installed =
+                    self.component_files_mut(host, component).manifest_revision == Some(revision);
                 if let Some(previous_revision) =
-                    previous_revision.filter(|_| !should_crash && is_in_place)
+                    previous_revision.filter(|_| !should_crash && is_still_installed)
                 {
                     // Reverting a revision that never ran does not count as an additional restart.
                     let process = self.machines[host].processes.get(&component);
@@ -241,23 +254,23 @@ impl ClusterSimulation {
                 }
             }
             AgentStep::Lock(holder) => {
-                let finished_at = self.store.restart_lock.value.last_finished_at;
-                let lock = RestartLock { holder: Some(holder), last_finished_at: finished_at };
-                self.store.restart_lock = Versioned::new(observation.lock_version + 1, lock);
+                let last_finished_at = self.api_objects.restart_lock.value.last_finished_at;
+                let lock = RestartLock { holder: Some(holder), last_finished_at };
+                self.api_objects.restart_lock = Versioned::new(observation.lock_version + 1, lock);
             }
             AgentStep::Unlock { restarted: is_restart } => {
-                let finished_at = if is_restart {
+                let last_finished_at = if is_restart {
                     self.now
                 } else {
-                    self.store.restart_lock.value.last_finished_at
+                    self.api_objects.restart_lock.value.last_finished_at
                 };
-                let lock = RestartLock { holder: None, last_finished_at: finished_at };
-                self.store.restart_lock = Versioned::new(observation.lock_version + 1, lock);
+                let lock = RestartLock { holder: None, last_finished_at };
+                self.api_objects.restart_lock = Versioned::new(observation.lock_version + 1, lock);
             }
             AgentStep::Replace(component, revision) => {
-                // Like the production agent, discard observations older than four seconds.
+                // Like the production agent, do not stop a process based on a stale observation.
                 if self.now > observation.time + 4
-                    || self.disk_mut(host, component).manifest_revision.is_none()
+                    || self.component_files_mut(host, component).manifest_revision.is_none()
                 {
                     return Ok(());
                 }
@@ -289,10 +302,10 @@ impl ClusterSimulation {
         let Some(process) = machine.processes.get_mut(&component) else { return };
         process.revision = revision;
 
-        let disk = self.disk_mut(host, component);
+        let files = self.component_files_mut(host, component);
         let requested_at = observation.requested_at[component as usize];
-        disk.manifest_revision = Some(revision);
-        disk.directories.insert(
+        files.manifest_revision = Some(revision);
+        files.directories.insert(
             revision,
             RevisionDirectory { was_healthy: true, has_failed: false, requested_at },
         );
@@ -306,25 +319,25 @@ impl ClusterSimulation {
         observation: Observation,
         should_crash: bool,
     ) {
-        let disk = self.disk_mut(host, component);
-        disk.staged_request_time = observation.requested_at[component as usize];
-        if let Some(revision) = disk.manifest_revision.filter(|_| !should_crash) {
-            disk.directories.insert(
+        let files = self.component_files_mut(host, component);
+        files.staged_request_time = observation.requested_at[component as usize];
+        if let Some(revision) = files.manifest_revision.filter(|_| !should_crash) {
+            files.directories.insert(
                 revision,
                 RevisionDirectory {
-                    requested_at: disk.staged_request_time,
+                    requested_at: files.staged_request_time,
                     ..RevisionDirectory::default()
                 },
             );
         }
     }
 
-    pub(crate) fn disk_mut(
+    pub(crate) fn component_files_mut(
         &mut self,
         host: &str,
         component: KubeComponent,
-    ) -> &mut crate::world::ComponentFiles {
-        self.machines.get_mut(host).unwrap().disks.entry(component).or_default()
+    ) -> &mut crate::cluster::ComponentFiles {
+        self.machines.get_mut(host).unwrap().component_files.entry(component).or_default()
     }
 
     /// Installs a manifest and replaces the process, as the kubelet would.
@@ -339,11 +352,11 @@ impl ClusterSimulation {
         let startup_secs = 3 + self.random.below(15) as u64;
         let is_broken = self.broken_revisions.contains(&(component, revision));
 
-        let disk = self.disk_mut(host, component);
-        disk.manifest_revision = Some(revision);
-        disk.installed_at = now;
-        disk.removed_at = None;
-        disk.missing_at = None;
+        let files = self.component_files_mut(host, component);
+        files.manifest_revision = Some(revision);
+        files.installed_at = now;
+        files.removed_at = None;
+        files.missing_at = None;
 
         let machine = self.machines.get_mut(host).unwrap();
         let ready_at = if is_broken { u64::MAX } else { now + startup_secs };
@@ -361,11 +374,12 @@ impl ClusterSimulation {
         observation: Observation,
     ) -> anyhow::Result<()> {
         let voter_count = self.members.iter().filter(|member| !member.is_learner).count();
-        // The agent cannot be blamed for a fault that happened after its observation.
+        // A fault that happened after the agent's observation excuses a rule violation.
         let has_new_fault = self.fault_count != observation.fault_count;
-        let disk = self.disk_mut(host, component);
-        let directory = disk.manifest_revision.and_then(|revision| disk.directories.get(&revision));
-        // A revision that has never been healthy serves no client.
+        let files = self.component_files_mut(host, component);
+        let directory =
+            files.manifest_revision.and_then(|revision| files.directories.get(&revision));
+        // A pod that has never been healthy serves no clients, so stopping it is always safe.
         if component != KubeComponent::Etcd
             && directory.is_some_and(|directory| directory.has_failed)
         {
@@ -373,7 +387,7 @@ impl ClusterSimulation {
         }
 
         let is_in_cluster = |name: &String| {
-            self.store.nodes.contains(name)
+            self.api_objects.nodes.contains(name)
                 || self.members.iter().any(|member| member.host == *name)
         };
         if observation.is_partial {
@@ -406,7 +420,7 @@ impl ClusterSimulation {
 
         let serves_api = |name: &String| self.is_ready(name, KubeComponent::ApiServer);
         let is_only_api_server =
-            self.store.nodes.iter().all(|name| serves_api(name) == (name == host));
+            self.api_objects.nodes.iter().all(|name| serves_api(name) == (name == host));
         if component <= KubeComponent::ApiServer && is_only_api_server && !has_new_fault {
             bail!("rule 12: {host} stops {component:?} under the only API server");
         }
@@ -421,18 +435,20 @@ impl ClusterSimulation {
         should_crash: bool,
     ) -> anyhow::Result<bool> {
         let requested_at = self.request_times.get(&component).copied().unwrap_or(0);
-        let disk = self.disk_mut(host, component);
-        if disk.manifest_revision.is_some() {
+        let files = self.component_files_mut(host, component);
+        if files.manifest_revision.is_some() {
             return Ok(false);
         }
-        if disk.removed_at.is_some_and(|removed_at| requested_at < removed_at) {
+        if files.removed_at.is_some_and(|removed_at| requested_at < removed_at) {
             bail!("rule 8: {host} puts {component:?} {revision} back");
         }
 
         if component == KubeComponent::Etcd && !self.join_cluster(host, should_crash)? {
             return Ok(false);
         }
-        if component == KubeComponent::ApiServer && self.store.keyring.value.file.is_empty() {
+        if component == KubeComponent::ApiServer
+            && self.api_objects.keyring.value.providers.is_empty()
+        {
             // The agent removes the encryption flags from the manifest.
             self.machines.get_mut(host).unwrap().encryption_file.clear();
         }
@@ -442,16 +458,21 @@ impl ClusterSimulation {
 
     /// Prepares the member of a host. Returns whether etcd can start.
     fn join_cluster(&mut self, host: &str, should_crash: bool) -> anyhow::Result<bool> {
-        let Some((mut view, _)) = self.observe_cluster(host) else { return Ok(false) };
-        if self.bug == Some(PlantedBug::DataSeemsForeign) {
-            let other_members =
-                view.members.iter().flatten().filter(|member| member.host.as_deref() != Some(host));
-            view.members = Some(other_members.cloned().collect());
+        let Some(SimulatedObservation { mut cluster, .. }) = self.observe_cluster(host) else {
+            return Ok(false);
+        };
+        if self.bug == Some(PlantedBug::DataSeemsFromOtherCluster) {
+            let other_members = cluster
+                .members
+                .iter()
+                .flatten()
+                .filter(|member| member.host.as_deref() != Some(host));
+            cluster.members = Some(other_members.cloned().collect());
         }
 
         let data_cluster_id = self.machines[host].data_cluster_id;
         let (needs_member_add, has_old_data) =
-            match plan_member_join(&view, host, data_cluster_id.is_some()) {
+            match plan_member_join(&cluster, host, data_cluster_id.is_some()) {
                 Err(_) => return Ok(false),
                 Ok(MemberJoinPlan::Resume) => return Ok(true),
                 Ok(MemberJoinPlan::Join { needs_member_add, has_old_data }) => {
@@ -488,7 +509,7 @@ impl ClusterSimulation {
         actions: ControllerActions,
         should_crash: bool,
     ) -> anyhow::Result<()> {
-        if !self.has_api() {
+        if !self.is_api_available() {
             return Ok(());
         }
         if self.is_unsupported && (actions.member.is_some() || !actions.statuses.is_empty()) {
@@ -496,7 +517,7 @@ impl ClusterSimulation {
         }
 
         for (component, Versioned { version, value: status }) in actions.statuses {
-            let stored_status = self.store.statuses.entry(component).or_default();
+            let stored_status = self.api_objects.statuses.entry(component).or_default();
             if stored_status.version == version {
                 if stored_status.value.observed_spec != status.observed_spec {
                     self.request_times.insert(component, self.now);
@@ -508,20 +529,20 @@ impl ClusterSimulation {
             }
         }
 
-        if actions.unlock_version == Some(self.store.restart_lock.version) {
-            self.store.restart_lock = Versioned::new(
-                self.store.restart_lock.version + 1,
+        if actions.unlock_version == Some(self.api_objects.restart_lock.version) {
+            self.api_objects.restart_lock = Versioned::new(
+                self.api_objects.restart_lock.version + 1,
                 RestartLock { holder: None, last_finished_at: self.now },
             );
         }
         if let Some(Versioned { version, value: keyring }) = actions.keyring
-            && version == self.store.keyring.version
+            && version == self.api_objects.keyring.version
         {
-            self.store.keyring = Versioned::new(version + 1, keyring);
+            self.api_objects.keyring = Versioned::new(version + 1, keyring);
         }
 
         if actions.should_rewrite {
-            for index in 0..self.store.values.len() {
+            for index in 0..self.api_objects.values.len() {
                 if !self.random.one_in(4) || self.is_fault_free {
                     self.write_value(index);
                 }
@@ -557,9 +578,10 @@ impl ClusterSimulation {
 
     /// Writes a value through a randomly chosen API server.
     pub(crate) fn write_value(&mut self, index: usize) {
-        // The operator cannot know about a host that is down and has no Node (docs/operator.md).
+        // Use only hosts that have a Node. The operator cannot know about a host that was down and
+        // has no Node, so that host's keys may be outdated.
         let ready_hosts: Vec<&String> = self
-            .store
+            .api_objects
             .nodes
             .iter()
             .filter(|host| self.is_ready(host, KubeComponent::ApiServer))
@@ -570,7 +592,7 @@ impl ClusterSimulation {
 
         let host = ready_hosts[self.random.below(ready_hosts.len())];
         let providers = &self.machines[host].processes[&KubeComponent::ApiServer].loaded_providers;
-        self.store.values[index] =
+        self.api_objects.values[index] =
             providers.first().copied().unwrap_or(EncryptionProvider::Identity);
     }
 }

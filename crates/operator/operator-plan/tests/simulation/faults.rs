@@ -1,10 +1,13 @@
 //! Injected faults and administrator actions that the operator must tolerate.
+//!
+//! In a *chaos step*, one random actor or fault advances. In a *round*, every agent and controller
+//! observes the cluster and acts once.
 
 use std::collections::BTreeMap;
 
 use mainstay_operator_plan::{KubeComponent, ProviderCipher};
 
-use crate::world::{
+use crate::cluster::{
     ClusterSimulation, ComponentFiles, HOSTS, SimulatedHost, SimulatedMember, SimulatedProcess,
 };
 
@@ -21,20 +24,20 @@ impl ClusterSimulation {
             8 => {
                 let host = HOSTS[self.random.below(3)];
                 self.reload_encryption_file(host);
-                let index = self.random.below(self.store.values.len());
+                let index = self.random.below(self.api_objects.values.len());
                 self.write_value(index);
             }
-            _ if self.random.one_in(2) => self.inject_disturbance(),
+            _ if self.random.one_in(2) => self.inject_fault_or_admin_action(),
             _ => {}
         }
 
         self.check_invariants()
     }
 
-    /// Runs up to 60 orderly rounds, so that later faults also hit clusters that have encryption
-    /// keys and several revisions.
+    /// Runs every actor up to 60 times in a fixed order, so that later faults also hit clusters
+    /// that have encryption keys and several manifest revisions.
     pub(crate) fn warm_up(&mut self) -> anyhow::Result<()> {
-        self.store.cipher = (!self.random.one_in(4)).then_some(ProviderCipher::AesCbc);
+        self.api_objects.cipher = (!self.random.one_in(4)).then_some(ProviderCipher::AesCbc);
         let should_restore = self.random.one_in(4);
 
         for round in 0..self.random.below(60) {
@@ -45,29 +48,30 @@ impl ClusterSimulation {
                 _ => {}
             }
             match self.random.below(20) {
-                0 => self.backup = self.store.clone(),
+                0 => self.backup = self.api_objects.clone(),
                 1 => self.request_redeployment(KubeComponent::Etcd),
-                2..=5 => self.store.rotation_reason += 1,
+                2..=5 => self.api_objects.rotation_reason += 1,
                 _ => {}
             }
-            self.run_round(round)?;
+            self.run_all_actors_once(round)?;
         }
         Ok(())
     }
 
-    /// Runs one round after fault injection has stopped.
+    /// Lets every actor act once, after fault injection has stopped.
     pub(crate) fn run_recovery_round(&mut self, round: usize) -> anyhow::Result<()> {
-        // The operator has to notice a missing manifest before the patch that replaces it.
-        self.rounds_with_api += usize::from(self.has_api());
-        if self.rounds_with_api == 40 && self.has_api() {
+        // Delay the redeployment, because it only reinstalls manifests that the agents have already
+        // noticed to be missing.
+        self.rounds_with_api += usize::from(self.is_api_available());
+        if self.rounds_with_api == 40 && self.is_api_available() {
             for component in KubeComponent::ALL {
                 self.request_redeployment(component);
             }
         }
-        self.run_round(round)
+        self.run_all_actors_once(round)
     }
 
-    fn run_round(&mut self, round: usize) -> anyhow::Result<()> {
+    fn run_all_actors_once(&mut self, round: usize) -> anyhow::Result<()> {
         self.now += 5;
         for actor in ACTORS.iter().cycle().skip(round % 5).take(5) {
             self.choose_action(actor);
@@ -88,15 +92,15 @@ impl ClusterSimulation {
             return;
         };
 
-        let file = machine.encryption_file.clone();
+        let providers = machine.encryption_file.clone();
         if let Some(server) = machine.processes.get_mut(&KubeComponent::ApiServer)
             && !server.loaded_providers.is_empty()
         {
-            server.loaded_providers = file;
+            server.loaded_providers = providers;
         }
     }
 
-    fn inject_disturbance(&mut self) {
+    fn inject_fault_or_admin_action(&mut self) {
         let host = HOSTS[self.random.below(3)].to_owned();
         let component = KubeComponent::ALL[self.random.below(4)];
         let kind = self.random.below(16);
@@ -104,9 +108,9 @@ impl ClusterSimulation {
 
         match kind {
             0..=3 => self.request_redeployment(component),
-            4 if self.has_api() => {
+            4 if self.is_api_available() => {
                 let latest_revision = self
-                    .store
+                    .api_objects
                     .statuses
                     .get(&component)
                     .map_or(0, |status| status.value.latest_revision);
@@ -116,17 +120,17 @@ impl ClusterSimulation {
                 }
                 self.request_redeployment(component);
             }
-            5 | 6 if self.has_api() => {
+            5 | 6 if self.is_api_available() => {
                 let ciphers = [
                     None,
                     Some(ProviderCipher::AesCbc),
                     Some(ProviderCipher::AesCbc),
                     Some(ProviderCipher::AesGcm),
                 ];
-                self.store.cipher = ciphers[self.random.below(4)];
+                self.api_objects.cipher = ciphers[self.random.below(4)];
                 self.fault_count += 1;
             }
-            7 if self.has_api() => self.store.rotation_reason += 1,
+            7 if self.is_api_available() => self.api_objects.rotation_reason += 1,
             8 | 9 => self.crash_process(&host, component),
             10 => {
                 let now = self.now;
@@ -144,7 +148,7 @@ impl ClusterSimulation {
                 }
             }
             12 => self.remove_manifest(&host, component),
-            13 if self.has_api() => self.backup = self.store.clone(),
+            13 if self.is_api_available() => self.backup = self.api_objects.clone(),
             14 if self.random.one_in(2) => self.restore_backup(&host),
             15 => self.delete_node(&host),
             _ => {}
@@ -152,11 +156,11 @@ impl ClusterSimulation {
     }
 
     fn request_redeployment(&mut self, component: KubeComponent) {
-        if self.has_api() {
+        if self.is_api_available() {
             // The fault counter makes each reason unique, even across a restore.
             self.fault_count += 1;
             let reason = u32::try_from(self.fault_count).unwrap();
-            self.store.redeployment_reasons.insert(component, reason);
+            self.api_objects.redeployment_reasons.insert(component, reason);
         }
     }
 
@@ -173,9 +177,9 @@ impl ClusterSimulation {
 
     fn remove_manifest(&mut self, host: &str, component: KubeComponent) {
         let Some(machine) = self.machines.get_mut(host) else { return };
-        let disk = machine.disks.get_mut(&component).unwrap();
-        if disk.manifest_revision.take().is_some() {
-            disk.removed_at = Some(self.now);
+        let files = machine.component_files.get_mut(&component).unwrap();
+        if files.manifest_revision.take().is_some() {
+            files.removed_at = Some(self.now);
             machine.processes.remove(&component);
             self.fault_count += 1;
         }
@@ -187,9 +191,9 @@ impl ClusterSimulation {
             return;
         }
 
-        // A restore outlasts any request of the operator, so no pending action survives it.
+        // A restore takes longer than the operator's request timeout, so drop all pending actions.
         self.pending_actions.clear();
-        self.store = self.backup.clone();
+        self.api_objects = self.backup.clone();
         self.cluster_id += 1;
         self.fault_count += 1;
         let id = self.cluster_id * 100;
@@ -205,28 +209,28 @@ impl ClusterSimulation {
         }
 
         let now = self.now;
-        let file = self.store.keyring.value.file.clone();
+        let providers = self.api_objects.keyring.value.providers.clone();
         let machine = self.machines.get_mut(host).unwrap();
         machine.data_cluster_id = Some(self.cluster_id);
-        machine.encryption_file.clone_from(&file);
-        for (component, disk) in &mut machine.disks {
-            let newest_healthy =
-                disk.directories.iter().rev().find(|(_, directory)| directory.was_healthy);
-            let revision = newest_healthy.map_or(1, |(revision, _)| *revision);
-            disk.manifest_revision = Some(revision);
-            disk.removed_at = None;
-            disk.missing_at = None;
+        machine.encryption_file.clone_from(&providers);
+        for (component, files) in &mut machine.component_files {
+            let newest_healthy_revision =
+                files.directories.iter().rev().find(|(_, directory)| directory.was_healthy);
+            let revision = newest_healthy_revision.map_or(1, |(revision, _)| *revision);
+            files.manifest_revision = Some(revision);
+            files.removed_at = None;
+            files.missing_at = None;
             let process = SimulatedProcess {
                 revision,
                 ready_at: now + 5,
-                loaded_providers: file.clone(),
+                loaded_providers: providers.clone(),
                 is_restart: false,
             };
             machine.processes.insert(*component, process);
         }
 
         for component in KubeComponent::ALL {
-            self.store
+            self.api_objects
                 .redeployment_reasons
                 .insert(component, u32::try_from(self.fault_count).unwrap());
         }
@@ -234,10 +238,10 @@ impl ClusterSimulation {
 
     /// Deletes a Node as an administrator would. In half of the cases its host goes down too.
     fn delete_node(&mut self, host: &str) {
-        if !self.has_api() || self.store.nodes.len() < 3 || self.members.len() < 3 {
+        if !self.is_api_available() || self.api_objects.nodes.len() < 3 || self.members.len() < 3 {
             return;
         }
-        self.store.nodes.remove(host);
+        self.api_objects.nodes.remove(host);
         self.fault_count += 1;
         if self.random.one_in(2) {
             self.machines.get_mut(host).unwrap().is_up = false;
@@ -262,7 +266,7 @@ impl ClusterSimulation {
         }
 
         for host in HOSTS {
-            if !self.store.nodes.contains(host) {
+            if !self.api_objects.nodes.contains(host) {
                 self.rejoin_host(host, cluster_id);
             }
         }
@@ -276,29 +280,29 @@ impl ClusterSimulation {
     /// Restores a manually removed manifest, if the host's member is still in the cluster.
     fn restore_manifest(&mut self, host: &str, component: KubeComponent) {
         let is_member = self.members.iter().any(|member| member.host == host && member.has_started);
-        let file = self.store.keyring.value.file.clone();
+        let providers = self.api_objects.keyring.value.providers.clone();
         let now = self.now;
         let cluster_id = self.cluster_id;
         let machine = self.machines.get_mut(host).unwrap();
-        let disk = machine.disks.get_mut(&component).unwrap();
+        let files = machine.component_files.get_mut(&component).unwrap();
         if !is_member
-            || disk.manifest_revision.is_some()
+            || files.manifest_revision.is_some()
             || machine.data_cluster_id != Some(cluster_id)
         {
             return;
         }
 
-        let newest_healthy =
-            disk.directories.iter().rev().find(|(_, directory)| directory.was_healthy);
-        let revision = newest_healthy.map_or(1, |(revision, _)| *revision);
-        disk.manifest_revision = Some(revision);
-        disk.removed_at = None;
-        disk.missing_at = None;
-        machine.encryption_file.clone_from(&file);
+        let newest_healthy_revision =
+            files.directories.iter().rev().find(|(_, directory)| directory.was_healthy);
+        let revision = newest_healthy_revision.map_or(1, |(revision, _)| *revision);
+        files.manifest_revision = Some(revision);
+        files.removed_at = None;
+        files.missing_at = None;
+        machine.encryption_file.clone_from(&providers);
         let process = SimulatedProcess {
             revision,
             ready_at: now + 5,
-            loaded_providers: file,
+            loaded_providers: providers,
             is_restart: false,
         };
         machine.processes.insert(component, process);
@@ -306,7 +310,7 @@ impl ClusterSimulation {
 
     /// Wipes a host whose Node was deleted, and joins it again with the current encryption file.
     fn rejoin_host(&mut self, host: &str, cluster_id: u64) {
-        let file = self.store.keyring.value.file.clone();
+        let providers = self.api_objects.keyring.value.providers.clone();
         let revision = 1;
         let new_process = |loaded_providers| SimulatedProcess {
             revision,
@@ -314,20 +318,20 @@ impl ClusterSimulation {
             loaded_providers,
             is_restart: false,
         };
-        let new_disk =
+        let new_component_files =
             || ComponentFiles { manifest_revision: Some(revision), ..ComponentFiles::default() };
         let machine = SimulatedHost {
             is_up: true,
             is_cordoned: false,
-            disks: KubeComponent::ALL
+            component_files: KubeComponent::ALL
                 .into_iter()
-                .map(|component| (component, new_disk()))
+                .map(|component| (component, new_component_files()))
                 .collect(),
             processes: KubeComponent::ALL
                 .into_iter()
-                .map(|component| (component, new_process(file.clone())))
+                .map(|component| (component, new_process(providers.clone())))
                 .collect::<BTreeMap<_, _>>(),
-            encryption_file: file.clone(),
+            encryption_file: providers.clone(),
             data_cluster_id: Some(cluster_id),
         };
 
@@ -340,6 +344,6 @@ impl ClusterSimulation {
             has_started: true,
         });
         self.machines.insert(host.to_owned(), machine);
-        self.store.nodes.insert(host.to_owned());
+        self.api_objects.nodes.insert(host.to_owned());
     }
 }

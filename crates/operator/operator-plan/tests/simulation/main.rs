@@ -14,30 +14,32 @@
 )]
 
 mod actors;
+mod cluster;
 mod faults;
-mod world;
 
 use anyhow::anyhow;
 use mainstay_testing::gate_or_soak;
 
 use std::collections::BTreeSet;
 
-use world::{ClusterSimulation, PlantedBug};
+use cluster::{ClusterSimulation, PlantedBug};
 
 /// Number of steps during which faults are injected.
 const FAULT_STEPS: usize = 220;
 /// Number of fault-free rounds within which the cluster must converge.
 const RECOVERY_ROUNDS_MAX: usize = 900;
+/// Seeds that are a multiple of this also check that the cluster converges.
 const LIVENESS_SEED_INTERVAL: u64 = 10;
+/// Seeds that are a multiple of this run a warm-up phase before the faults.
 const WARM_UP_SEED_INTERVAL: u64 = 3;
 
 fn run_simulation(seed: u64, bug: Option<PlantedBug>) -> anyhow::Result<()> {
-    let mut world = ClusterSimulation::new(seed, bug);
+    let mut simulation = ClusterSimulation::new(seed, bug);
     if seed.is_multiple_of(WARM_UP_SEED_INTERVAL) {
-        world.warm_up()?;
+        simulation.warm_up()?;
     }
     for _ in 0..FAULT_STEPS {
-        world.run_chaos_step()?;
+        simulation.run_chaos_step()?;
     }
 
     // Convergence takes ten times as long as the fault phase, so only some seeds check it.
@@ -45,15 +47,17 @@ fn run_simulation(seed: u64, bug: Option<PlantedBug>) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    world.repair_hosts();
+    simulation.repair_hosts();
     for round in 0..RECOVERY_ROUNDS_MAX {
-        world.run_recovery_round(round)?;
-        if round % 10 == 9 && world.rounds_with_api > 50 && world.describe_pending_work().is_none()
+        simulation.run_recovery_round(round)?;
+        if round % 10 == 9
+            && simulation.rounds_with_api > 50
+            && simulation.describe_pending_work().is_none()
         {
             return Ok(());
         }
     }
-    Err(anyhow!("liveness: {}", world.describe_pending_work().unwrap_or_default()))
+    Err(anyhow!("liveness: {}", simulation.describe_pending_work().unwrap_or_default()))
 }
 
 #[test]

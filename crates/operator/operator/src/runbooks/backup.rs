@@ -46,7 +46,7 @@ fn write_backup_files(
     created_files: &mut Vec<PathBuf>,
 ) -> anyhow::Result<()> {
     host.require_root("keys and Secrets are read")?;
-    let revisions = find_newest_revisions(host)?;
+    let revisions = find_newest_revision_dirs(host)?;
     mainstay_env_os::create_private_directory(directory)
         .with_context(|| directory.display().to_string())?;
 
@@ -76,8 +76,8 @@ fn write_backup_files(
     Ok(())
 }
 
-/// Returns the name of the newest revision of each static pod.
-fn find_newest_revisions(host: &RunbookHost) -> anyhow::Result<Vec<String>> {
+/// Returns the name of each static pod's newest revision directory, such as `etcd-pod-3`.
+fn find_newest_revision_dirs(host: &RunbookHost) -> anyhow::Result<Vec<String>> {
     let is_kubeadm = host.has_admin_conf();
     ensure!(
         !is_kubeadm || host.has_operator_revisions(),
@@ -91,7 +91,7 @@ fn find_newest_revisions(host: &RunbookHost) -> anyhow::Result<Vec<String>> {
         format!("{dir_name} cannot be read: not a control plane host, or permission denied")
     })?;
 
-    let find_newest = |pod: &str| {
+    let find_newest_revision_dir = |pod: &str| {
         // Under kubeadm, a restore needs a revision that the operator has marked healthy.
         let name = host
             .newest_revision(pod, is_kubeadm)
@@ -104,7 +104,7 @@ fn find_newest_revisions(host: &RunbookHost) -> anyhow::Result<Vec<String>> {
         print_line(format_args!("found latest {pod}-pod: {RESOURCES_DIR}/{name}"));
         Ok(name)
     };
-    KUBERNETES_PODS.into_iter().chain(["etcd"]).map(find_newest).collect()
+    KUBERNETES_PODS.into_iter().chain(["etcd"]).map(find_newest_revision_dir).collect()
 }
 
 /// Saves a snapshot and prints its status in `format`. Removes the file if verification fails.
@@ -121,7 +121,7 @@ fn save_snapshot(
         tool_command("etcdutl").args(["snapshot", "status", "-w", format]).arg(file),
     )
     .context("the snapshot failed verification")
-    .and_then(|()| host.check_signals());
+    .and_then(|()| host.check_not_interrupted());
     if result.is_err() {
         let _ = fs::remove_file(file);
     }
@@ -160,14 +160,14 @@ fn resolve_kubeadm_member(
         .or_else(|| manifest::client_url(&manifest))
         .with_context(|| format!("etcd.yaml has no client URL: {ADVICE}"))?;
 
-    let mut tls = EtcdctlTarget::tls_files_from_manifest(host, &manifest);
-    for (file, override_path) in tls.iter_mut().zip(tls_overrides) {
+    let mut tls_files = EtcdctlTarget::tls_files_from_manifest(host, &manifest);
+    for (file, override_path) in tls_files.iter_mut().zip(tls_overrides) {
         if override_path.is_some() {
             file.clone_from(override_path);
         }
     }
-    for file in tls.iter().flatten() {
+    for file in tls_files.iter().flatten() {
         File::open(file).with_context(|| format!("{} cannot be read", file.display()))?;
     }
-    Ok(EtcdctlTarget { endpoint: endpoint.to_owned(), tls })
+    Ok(EtcdctlTarget { endpoint: endpoint.to_owned(), tls: tls_files })
 }

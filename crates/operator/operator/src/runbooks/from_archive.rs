@@ -28,11 +28,12 @@ use super::restore::{self, poll_until_ok};
 use super::restore_plan::{HostRestorePlan, read_local_manifest, remove_directory};
 use crate::api::ApiClient;
 use crate::context::{
-    OperatorContext, RESTORE_LEASE, RoundState, STOP_AT_ANNOTATION, parse_url_host, unix_time_secs,
+    ClusterObservation, OperatorContext, RESTORE_LEASE, STOP_AT_ANNOTATION, parse_url_host,
+    unix_time_secs,
 };
 use crate::files::{self, HostFiles};
 use crate::flags::OperatorArgs;
-use crate::keys::Encryption;
+use crate::keys::EncryptionStatus;
 use crate::kinds::{
     API_GROUP, ARCHIVE_KEYS, ETCD, KUBE_API_SERVER, Operand, OperandKind, SINGLETON_NAME,
 };
@@ -54,11 +55,11 @@ struct BlockingClusterClient {
 /// Everything that is gathered and checked before any host is stopped.
 struct PreparedRestore {
     plan: HostRestorePlan,
-    cluster: BlockingClusterClient,
+    cluster_client: BlockingClusterClient,
     /// The other control plane hosts, excluding those named by `--lost`.
     other_hosts: HostAddresses,
     /// The current cluster state, or `None` if it could not be read.
-    round: Option<RoundState>,
+    observation: Option<ClusterObservation>,
 }
 
 /// Restores the archive at `url`, or the one in etcd's manifest if `url` is empty.
@@ -68,8 +69,8 @@ pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, url: &str) -> a
     let result = prepare_restore(host, args, url, &scratch_dir);
     // The exported snapshot stays readable, because the plan holds it open.
     remove_directory(&scratch_dir)?;
-    let PreparedRestore { plan, cluster, other_hosts, round } =
-        result.map_err(restore::add_unchanged_note)?;
+    let PreparedRestore { plan, cluster_client, other_hosts, observation } =
+        result.map_err(restore::add_nothing_changed_note)?;
 
     let restart_command =
         format!("mv {KUBERNETES_DIR}/{}/*.yaml {MANIFESTS_DIR}", files::STOPPED_FOR_RESTORE_DIR);
@@ -82,11 +83,11 @@ pub(super) fn run(host: &RunbookHost, args: &ClusterRestoreArgs, url: &str) -> a
              {restart_command}"
         )
     };
-    stop_other_hosts(host, &cluster, round.as_ref(), &other_hosts, args.timeout)
+    stop_other_hosts(host, &cluster_client, observation.as_ref(), &other_hosts, args.timeout)
         .map_err(add_restart_hint)?;
     restore::execute_plan(host, plan, args.timeout).map_err(add_restart_hint)?;
 
-    rejoin_other_hosts(host, &cluster, !other_hosts.is_empty(), args).context(
+    rejoin_other_hosts(host, &cluster_client, !other_hosts.is_empty(), args).context(
         "the data is restored; continue with steps 3 and 4 of the restore in docs/operator.md",
     )?;
     print_line("the control plane is restored");
@@ -106,23 +107,25 @@ fn prepare_restore(
     let snapshot = export_snapshot(host, args, url, &etcd_manifest, scratch_dir)?;
     let mut plan = HostRestorePlan::new(host, args, &snapshot)?;
     plan.source = "the archive".to_owned();
-    set_encryption(host, &mut plan, &snapshot, scratch_dir)?;
+    add_encryption_keys_to_plan(host, &mut plan, &snapshot, scratch_dir)?;
 
     let mut flags = OperatorArgs::parse_from(["mainstay-operator"]);
     flags.root.clone_from(&host.root);
     flags.node_name = manifest::normalized_flag_value(&etcd_manifest, "name").map(str::to_owned);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let cluster = BlockingClusterClient { context: OperatorContext::new(flags)?, runtime };
-    let round = cluster
+    let cluster_client = BlockingClusterClient { context: OperatorContext::new(flags)?, runtime };
+    let observation = cluster_client
         .find_ready_server()
-        .and_then(|server| Ok(cluster.runtime.block_on(cluster.context.observe_cluster(server))?))
+        .and_then(|server| {
+            Ok(cluster_client.runtime.block_on(cluster_client.context.observe_cluster(server))?)
+        })
         .ok();
 
-    // Use both sources: the incident may have deleted Nodes, and other hosts may have joined after
-    // the restore point.
+    // Combine the hosts in the snapshot with the current Nodes. Either list may be incomplete:
+    // Nodes may have been deleted, or may have joined, after the restore point.
     let mut hosts = read_snapshot_hosts(&snapshot)?;
-    hosts.extend(round.iter().flat_map(|round| round.addresses.clone()));
-    hosts.remove(&cluster.context.node_name);
+    hosts.extend(observation.iter().flat_map(|observation| observation.addresses.clone()));
+    hosts.remove(&cluster_client.context.node_name);
     for lost_host in &args.lost {
         let address = hosts
             .remove(lost_host)
@@ -139,14 +142,14 @@ fn prepare_restore(
         hosts.into_iter().map(parse_address).collect::<Result<_, _>>()?;
 
     let has_agent = |name: &String| {
-        round
+        observation
             .as_ref()
-            .and_then(|round| round.view.hosts.get(name))
+            .and_then(|observation| observation.cluster.hosts.get(name))
             .is_some_and(|host| host.report.is_some())
     };
     let unreachable_hosts: Vec<&str> = other_hosts
         .iter()
-        .filter(|(name, address)| !has_agent(name) && !is_stopped(**address))
+        .filter(|(name, address)| !has_agent(name) && !is_control_plane_stopped(**address))
         .map(|(name, _)| name.as_str())
         .collect();
     ensure!(
@@ -156,7 +159,7 @@ fn prepare_restore(
          with --lost. Then run this command again",
         unreachable_hosts.join(" and ")
     );
-    Ok(PreparedRestore { plan, cluster, other_hosts, round })
+    Ok(PreparedRestore { plan, cluster_client, other_hosts, observation })
 }
 
 /// Exports the requested restore point to a snapshot file in `scratch_dir`, and returns its path.
@@ -173,12 +176,13 @@ fn export_snapshot(
     } else {
         url
     };
-    let is_managed = match manifest::normalized_flag_value(etcd_manifest, "archive-keys") {
-        Some(keys_path) => keys_path == ARCHIVE_KEYS,
-        None => manifest_url.is_none(),
-    };
+    let is_managed_by_operator =
+        match manifest::normalized_flag_value(etcd_manifest, "archive-keys") {
+            Some(keys_path) => keys_path == ARCHIVE_KEYS,
+            None => manifest_url.is_none(),
+        };
     ensure!(
-        is_managed,
+        is_managed_by_operator,
         "the archive of etcd.yaml is not managed by the operator: restore a file written by \
          etcdctl archive export"
     );
@@ -200,7 +204,7 @@ fn export_snapshot(
 }
 
 /// Configures the API server in `plan` with the keys that encrypt the exported Secrets.
-fn set_encryption(
+fn add_encryption_keys_to_plan(
     host: &RunbookHost,
     plan: &mut HostRestorePlan,
     snapshot: &Path,
@@ -220,17 +224,17 @@ fn set_encryption(
         "that state lacks the object kubeapiserver, which names the keys of the Secrets"
     );
     let object: Operand = serde_json::from_str(&object_json)?;
-    let encryption = Encryption::from_status(object.status.encryption.as_ref())?;
+    let encryption = EncryptionStatus::from_status(object.status.encryption.as_ref())?;
 
     let api_server_manifest = plan
         .local_manifests
         .get_mut("kube-apiserver")
         .context("this host has no kube-apiserver.yaml")?;
-    if !encryption.keyring.file.is_empty() {
-        let (encryption_file, _) =
+    if !encryption.keyring.providers.is_empty() {
+        let encryption_file =
             encryption.render_file(&host.path(KUBERNETES_DIR).join("pki/sa.key"))?;
-        plan.encryption_file = Some(encryption_file.into_bytes());
-        *api_server_manifest = agent::with_encryption(api_server_manifest);
+        plan.encryption_file = Some(encryption_file.text.into_bytes());
+        *api_server_manifest = agent::with_encryption_flags(api_server_manifest);
     } else if kubeadm::check_encryption_flag(api_server_manifest).is_ok() {
         // The restored state predates encryption. If this API server kept its newer keys, the
         // others could not read what it writes.
@@ -261,7 +265,7 @@ fn read_snapshot_hosts(snapshot: &Path) -> anyhow::Result<BTreeMap<String, Strin
 }
 
 /// Returns whether a host is reachable but refuses connections on the etcd and API server ports.
-fn is_stopped(address: IpAddr) -> bool {
+fn is_control_plane_stopped(address: IpAddr) -> bool {
     CONTROL_PLANE_PORTS.iter().all(|port| {
         connect(address, *port).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
     })
@@ -274,30 +278,34 @@ fn connect(address: IpAddr, port: u16) -> std::io::Result<TcpStream> {
 /// Announces a stop time to the other hosts' agents, and waits until those hosts have stopped.
 fn stop_other_hosts(
     host: &RunbookHost,
-    cluster: &BlockingClusterClient,
-    round: Option<&RoundState>,
+    cluster_client: &BlockingClusterClient,
+    observation: Option<&ClusterObservation>,
     other_hosts: &HostAddresses,
     timeout_secs: u32,
 ) -> anyhow::Result<()> {
-    if let Some(round) = round
-        && !other_hosts.values().all(|address| is_stopped(*address))
+    if let Some(observation) = observation
+        && !other_hosts.values().all(|address| is_control_plane_stopped(*address))
     {
         print_line(format_args!(
             "etcd and kube-apiserver of the other hosts stop in {STOP_DELAY_SECS} s"
         ));
-        let mut lease =
-            round.leases.get(RESTORE_LEASE).cloned().unwrap_or_else(|| leases::new(RESTORE_LEASE));
-        leases::renew(&mut lease, Some(cluster.context.node_name.clone()));
+        let mut lease = observation
+            .leases
+            .get(RESTORE_LEASE)
+            .cloned()
+            .unwrap_or_else(|| leases::new(RESTORE_LEASE));
+        leases::renew(&mut lease, Some(cluster_client.context.node_name.clone()));
         let stop_time = unix_time_secs() + STOP_DELAY_SECS;
         leases::annotate(&mut lease, STOP_AT_ANNOTATION, stop_time.to_string());
-        let mut lease = cluster.runtime.block_on(leases::write(&round.server, &lease))?;
+        let mut lease =
+            cluster_client.runtime.block_on(leases::write(&observation.server, &lease))?;
 
         if let Err(error) = poll_until_ok(host, u32::MAX, || {
             (unix_time_secs() >= stop_time).then_some(()).context("too early")
         }) {
             // Interrupted by a signal: withdraw the stop request.
             leases::renew(&mut lease, None);
-            cluster.runtime.block_on(leases::write(&round.server, &lease))?;
+            cluster_client.runtime.block_on(leases::write(&observation.server, &lease))?;
             return Err(error);
         }
     }
@@ -306,7 +314,7 @@ fn stop_other_hosts(
         print_line(format_args!("Waiting for {name} to stop"));
         poll_until_ok(host, timeout_secs, || {
             ensure!(
-                is_stopped(*address),
+                is_control_plane_stopped(*address),
                 "{name} is still running: move its etcd.yaml and kube-apiserver.yaml away"
             );
             Ok(())
@@ -315,16 +323,17 @@ fn stop_other_hosts(
     Ok(())
 }
 
-/// Performs steps 3 and 4 of the restore in `docs/operator.md`. The controller manager and the
-/// scheduler need no redeployment, because the revision bump makes them relist.
+/// Deletes the lost Nodes and redeploys etcd and kube-apiserver (steps 3 and 4 of the restore in
+/// `docs/operator.md`). The controller manager and the scheduler need no redeployment, because
+/// the bumped etcd revision makes them list all objects again.
 fn rejoin_other_hosts(
     host: &RunbookHost,
-    cluster: &BlockingClusterClient,
+    cluster_client: &BlockingClusterClient,
     has_other_hosts: bool,
     args: &ClusterRestoreArgs,
 ) -> anyhow::Result<()> {
     print_line("Waiting for the API server");
-    poll_until_ok(host, args.timeout, || cluster.find_ready_server())?;
+    poll_until_ok(host, args.timeout, || cluster_client.find_ready_server())?;
 
     for name in &args.lost {
         print_line(format_args!("deleting the Node {name}"));
@@ -332,7 +341,10 @@ fn rejoin_other_hosts(
             let delete_node = |client| async {
                 Api::<Node>::all(client).delete(name, &DeleteParams::default()).await
             };
-            match cluster.runtime.block_on(cluster.find_ready_server()?.call(delete_node)) {
+            match cluster_client
+                .runtime
+                .block_on(cluster_client.find_ready_server()?.call(delete_node))
+            {
                 Err(error) if !error.is_not_found() => Err(error.into()),
                 _ => Ok(()),
             }
@@ -346,18 +358,20 @@ fn rejoin_other_hosts(
         print_line(format_args!("Waiting for {} on all hosts", kind.name.to_lowercase()));
         let reason = format!("restore-{}", host.timestamp);
         // Allow extra time, because the hosts start one after another.
-        poll_until_ok(host, args.timeout.saturating_mul(3), || cluster.redeploy(kind, &reason))?;
+        poll_until_ok(host, args.timeout.saturating_mul(3), || {
+            cluster_client.redeploy(kind, &reason)
+        })?;
     }
     Ok(())
 }
 
 impl BlockingClusterClient {
     fn find_ready_server(&self) -> anyhow::Result<ApiClient> {
-        self.context.forget_server();
-        self.runtime.block_on(self.context.ready_server()).context("no API server is ready")
+        self.context.forget_api_server();
+        self.runtime.block_on(self.context.ready_api_server()).context("no API server is ready")
     }
 
-    /// Requests a new revision. Fails until all hosts run it, so it is meant to be polled.
+    /// Requests a redeployment. Fails until all hosts have completed it, so callers poll it.
     fn redeploy(&self, kind: &OperandKind, reason: &str) -> anyhow::Result<()> {
         let patch = Patch::Merge(json!({"spec": {"forceRedeploymentReason": reason}}));
         let apply_patch = |client| async {
@@ -366,10 +380,11 @@ impl BlockingClusterClient {
         let object = self.runtime.block_on(self.find_ready_server()?.call(apply_patch))?;
 
         let status = object.to_rollout(false).status;
-        let (is_progressing, _, message) = progressing_condition(&status);
+        let progress = progressing_condition(&status);
         ensure!(
-            status.observed_spec.starts_with(reason) && !is_progressing,
-            "{message}; see the RolloutWaiting condition"
+            status.observed_spec.starts_with(reason) && !progress.is_true,
+            "{}; see the RolloutWaiting condition",
+            progress.message
         );
         Ok(())
     }

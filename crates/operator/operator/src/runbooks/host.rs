@@ -57,8 +57,8 @@ pub(super) struct RunbookHost {
 }
 
 impl RunbookHost {
-    /// Also installs signal handlers: SIGINT and SIGTERM no longer terminate the process, but make
-    /// [`RunbookHost::check_signals`] fail.
+    /// Resolves `root` and installs signal handlers. SIGINT and SIGTERM then no longer terminate
+    /// the process, but make [`RunbookHost::check_not_interrupted`] fail.
     pub(super) fn new(root: &Path) -> anyhow::Result<RunbookHost> {
         let root = root.canonicalize().with_context(|| format!("--root {}", root.display()))?;
         let is_interrupted = Arc::new(AtomicBool::new(false));
@@ -68,12 +68,12 @@ impl RunbookHost {
         Ok(RunbookHost { root, timestamp: local_timestamp(), is_interrupted })
     }
 
-    pub(super) fn check_signals(&self) -> anyhow::Result<()> {
+    pub(super) fn check_not_interrupted(&self) -> anyhow::Result<()> {
         ensure!(!self.is_interrupted.load(Ordering::Relaxed), "interrupted by a signal");
         Ok(())
     }
 
-    /// Fails with `reason` unless the process runs as root or `--root` is not `/`.
+    /// Fails with `reason` if the user is not root. The check is skipped for a custom `--root`.
     pub(super) fn require_root(&self, reason: &str) -> anyhow::Result<()> {
         let is_allowed = self.root != Path::new("/") || rustix::process::geteuid().is_root();
         ensure!(is_allowed, "it must be run as root: {reason}");
@@ -97,7 +97,7 @@ impl RunbookHost {
             && recorded_ca == fs::read(self.path(KUBERNETES_DIR).join("pki/ca.crt")).ok()
     }
 
-    /// Returns the newest revision of a pod, as `NAME-pod-N`.
+    /// Returns the name of a static pod's newest revision directory, `NAME-pod-N`.
     pub(super) fn newest_revision(&self, pod: &str, only_healthy: bool) -> Option<String> {
         let prefix = format!("{pod}-pod-");
         let revisions =
@@ -128,7 +128,7 @@ impl RunbookHost {
         };
         let host_netns = read_netns(Path::new("/proc/self"));
         let kubernetes_dir = format!("{}/", self.path(KUBERNETES_DIR).display());
-        let is_match = |process: &Path| {
+        let is_container_process = |process: &Path| {
             let cmdline = fs::read(process.join("cmdline")).unwrap_or_default();
             let cmdline = String::from_utf8_lossy(&cmdline);
             let executable = Path::new(cmdline.split('\0').next().unwrap_or_default());
@@ -138,7 +138,10 @@ impl RunbookHost {
         };
 
         let processes = list_dir(Path::new("/proc")).into_iter();
-        Ok(processes.filter(|(_, process)| is_match(process)).map(|(id, _)| id).collect())
+        Ok(processes
+            .filter(|(_, process)| is_container_process(process))
+            .map(|(id, _)| id)
+            .collect())
     }
 }
 
@@ -168,14 +171,15 @@ impl EtcdctlTarget {
             (!file.is_empty()).then(|| host.path(file))
         };
 
-        let mut tls = EtcdctlTarget::tls_files_from_manifest(host, manifest.unwrap_or_default());
-        for (file, (name, _)) in tls.iter_mut().zip(TLS_FILES) {
+        let mut tls_files =
+            EtcdctlTarget::tls_files_from_manifest(host, manifest.unwrap_or_default());
+        for (file, (name, _)) in tls_files.iter_mut().zip(TLS_FILES) {
             *file = non_empty_env_var(name)
                 .map(PathBuf::from)
                 .or(file.take())
                 .or_else(|| find_in_env_file(name));
         }
-        EtcdctlTarget { endpoint: endpoint.to_owned(), tls }
+        EtcdctlTarget { endpoint: endpoint.to_owned(), tls: tls_files }
     }
 
     /// Returns the paths of the server's CA, certificate and key from an etcd manifest.

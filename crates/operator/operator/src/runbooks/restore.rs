@@ -48,7 +48,7 @@ pub(super) fn run(
     args: &ClusterRestoreArgs,
     backup: &Path,
 ) -> anyhow::Result<()> {
-    let plan = HostRestorePlan::new(host, args, backup).map_err(add_unchanged_note)?;
+    let plan = HostRestorePlan::new(host, args, backup).map_err(add_nothing_changed_note)?;
     execute_plan(host, plan, args.timeout)?;
     print_line(
         "with the operator, patch etcd now (docs/operator.md); without it, add each other member \
@@ -59,7 +59,7 @@ pub(super) fn run(
 }
 
 /// Appends a note to `error` saying that the host was not changed.
-pub(super) fn add_unchanged_note(error: anyhow::Error) -> anyhow::Error {
+pub(super) fn add_nothing_changed_note(error: anyhow::Error) -> anyhow::Error {
     anyhow!("{error:#}\nnothing was stopped and nothing was changed")
 }
 
@@ -69,7 +69,7 @@ pub(super) fn execute_plan(
     plan: HostRestorePlan,
     timeout_secs: u32,
 ) -> anyhow::Result<()> {
-    let rollback = RollbackScript::begin(host).map_err(add_unchanged_note)?;
+    let rollback = RollbackScript::begin(host).map_err(add_nothing_changed_note)?;
     let mut attempt = RestoreAttempt { host, plan, rollback, timeout_secs };
     let steps: [(&str, RestoreStep); 8] = [
         ("stopping the static pods", RestoreAttempt::stop_pods),
@@ -89,7 +89,7 @@ pub(super) fn execute_plan(
     ];
 
     for (description, step) in steps {
-        host.check_signals().and_then(|()| step(&mut attempt)).map_err(|error| {
+        host.check_not_interrupted().and_then(|()| step(&mut attempt)).map_err(|error| {
             anyhow!(
                 "failed while {description}: {error:#}\nto continue: fix the cause and run the \
                  same command again; it moves existing data aside\nto roll back, run:\n{}",
@@ -107,7 +107,7 @@ impl RestoreAttempt<'_> {
         for pod in KUBERNETES_PODS.into_iter().chain(["etcd"]) {
             let name = self.plan.layout.manifest_file_name(pod);
             let path = self.host.path(MANIFESTS_DIR).join(&name);
-            if exists(&path)? {
+            if path_exists(&path)? {
                 print_line(format_args!("...stopping {name}"));
                 self.rollback.move_aside(&path, &self.rollback.directory.join(&name))?;
             } else {
@@ -118,18 +118,18 @@ impl RestoreAttempt<'_> {
         }
 
         for name in CONTAINERS {
-            wait_for_stop(self.host, self.plan.layout, name, self.timeout_secs)?;
+            wait_for_container_exit(self.host, self.plan.layout, name, self.timeout_secs)?;
         }
         Ok(())
     }
 
     fn set_data_aside(&mut self) -> anyhow::Result<()> {
-        let aside_dir = self.host.path(OLD_DATA_DIR);
+        let old_data_dir = self.host.path(OLD_DATA_DIR);
         let data_dir = self.plan.data_dir.clone();
         let mut former_data_dir =
             self.plan.kubeadm.as_ref().map(|kubeadm| kubeadm.former_data_dir.clone());
-        if exists(&aside_dir)? {
-            let renamed_dir = self.move_previous_old_data()?;
+        if path_exists(&old_data_dir)? {
+            let renamed_dir = self.rename_existing_old_data_dir()?;
             // The member's data may have been inside the directory that was just renamed.
             former_data_dir = former_data_dir.map(|path| match path.strip_prefix(OLD_DATA_DIR) {
                 Some(suffix) if suffix.is_empty() || suffix.starts_with('/') => {
@@ -138,25 +138,26 @@ impl RestoreAttempt<'_> {
                 _ => path,
             });
         }
-        fs::create_dir(&aside_dir).with_context(|| aside_dir.display().to_string())?;
+        fs::create_dir(&old_data_dir).with_context(|| old_data_dir.display().to_string())?;
 
         for (name, path) in list_dir(&self.host.path(&data_dir)) {
-            // Only the restore pod needs an empty directory. Otherwise, files such as backups stay.
-            let may_stay =
+            // The restore-etcd pod needs an empty data directory. A kubeadm restore does not, so
+            // it leaves other files, such as backups, in place.
+            let may_stay_in_place =
                 former_data_dir.is_some() || name == "lost+found" || name.starts_with('.');
-            if name == DataDir::MEMBER || !may_stay {
+            if name == DataDir::MEMBER || !may_stay_in_place {
                 print_line(format_args!(
                     "Moving etcd data-dir {data_dir}/{name} to {OLD_DATA_DIR}"
                 ));
                 let prefix = if name.starts_with("snapshot.db") { "old-" } else { "" };
-                self.rollback.move_aside(&path, &aside_dir.join(format!("{prefix}{name}")))?;
+                self.rollback.move_aside(&path, &old_data_dir.join(format!("{prefix}{name}")))?;
             }
         }
 
         // Under kubeadm, the old manifest may have used a different data directory.
         let Some(former_data_dir) = former_data_dir else { return Ok(()) };
         let member_dir = self.host.path(&former_data_dir).join(DataDir::MEMBER);
-        if exists(&member_dir)? {
+        if path_exists(&member_dir)? {
             let destination = format!(
                 "{OLD_DATA_DIR}/member-of-{}",
                 former_data_dir.rsplit('/').next().unwrap_or_default()
@@ -171,7 +172,7 @@ impl RestoreAttempt<'_> {
     }
 
     /// Renames the directory that an earlier restore set aside, and returns its new host path.
-    fn move_previous_old_data(&mut self) -> anyhow::Result<String> {
+    fn rename_existing_old_data_dir(&mut self) -> anyhow::Result<String> {
         let timestamp = &self.rollback.timestamp;
         let renamed_dir = format!("{OLD_DATA_DIR}-{timestamp}");
         print_line(format_args!("Moving {OLD_DATA_DIR} of an earlier restore to {renamed_dir}"));
@@ -203,24 +204,24 @@ impl RestoreAttempt<'_> {
 
     fn start_member(&mut self) -> anyhow::Result<()> {
         print_line("starting restore-etcd static pod");
-        let aside_dir = self.host.path(OLD_DATA_DIR);
+        let old_data_dir = self.host.path(OLD_DATA_DIR);
         let data_dir = self.host.path(&self.plan.data_dir);
 
         // The rollback script runs in reverse: it removes the pod, waits for the container to exit,
         // and then moves the restored data away.
         let member_dir = shell_quote(data_dir.join(DataDir::MEMBER));
-        let discard_dir = shell_quote(aside_dir.join("restored-member"));
+        let discard_dir = shell_quote(old_data_dir.join("restored-member"));
         self.rollback.prepend_command(format_args!(
             "[ ! -e {member_dir} ] || mv {member_dir} {discard_dir}"
         ))?;
 
         if self.plan.kubeadm.is_some() {
-            // Stage inside the data directory, which may be a separate file system.
-            // etcdutl gives each file the owner of that directory as it creates the file.
+            // Restore into a subdirectory of the data directory, which may be a separate file
+            // system. This also makes etcdutl create each file with the data directory's owner.
             let staging_dir = data_dir.join(format!("restoring-{}", self.rollback.timestamp));
             let restore_result = self
                 .plan
-                .restore_snapshot(&aside_dir.join("snapshot.db"), &staging_dir)
+                .restore_snapshot(&old_data_dir.join("snapshot.db"), &staging_dir)
                 .and_then(|()| {
                     move_path(&staging_dir.join(DataDir::MEMBER), &data_dir.join(DataDir::MEMBER))
                 });
@@ -256,15 +257,16 @@ impl RestoreAttempt<'_> {
         let plan = &self.plan;
         print_line(format_args!("Waiting for etcd at {} to answer", plan.member.endpoint));
         let (alarms, served_revision) = poll_until_ok(self.host, self.timeout_secs, || {
-            // `alarm list` goes through Raft but, unlike `endpoint health`, succeeds despite
-            // alarms.
+            // Probe with `alarm list`. Like `endpoint health` it needs a working Raft leader, but
+            // it also succeeds while an alarm is active.
             let alarms = parse_alarms(&plan.run_etcdctl(&["alarm", "list", "-w", "json"])?)?;
             let revision =
                 parse_revision(&plan.run_etcdctl(&["endpoint", "status", "-w", "fields"])?)?;
             Ok((alarms, revision))
         })?;
 
-        // A member that does not see the restored directory bootstraps an empty cluster instead.
+        // Check that the member serves the restored data. If its volume points elsewhere, it has
+        // bootstrapped an empty cluster instead.
         let restored_revision = plan.kubeadm.as_ref().map_or(0, |kubeadm| kubeadm.revision);
         ensure!(
             served_revision >= restored_revision,
@@ -295,7 +297,7 @@ impl RestoreAttempt<'_> {
         let directory = self.host.path(KUBERNETES_DIR).join("encryption");
         fs::create_dir_all(&directory).with_context(|| directory.display().to_string())?;
         let path = directory.join("config.yaml");
-        if exists(&path)? {
+        if path_exists(&path)? {
             let backup_path = directory.join(format!("config.yaml-{}", self.rollback.timestamp));
             self.rollback.move_aside(&path, &backup_path)?;
         }
@@ -375,7 +377,7 @@ impl RestoreAttempt<'_> {
 }
 
 /// Returns whether a path exists. Unlike `Path::exists`, this reports I/O errors.
-fn exists(path: &std::path::Path) -> anyhow::Result<bool> {
+fn path_exists(path: &std::path::Path) -> anyhow::Result<bool> {
     path.try_exists().with_context(|| path.display().to_string())
 }
 
@@ -396,7 +398,7 @@ fn parse_alarms(json: &str) -> anyhow::Result<Vec<i32>> {
 }
 
 /// Waits up to `timeout_secs` until no container named `name` is running.
-pub(super) fn wait_for_stop(
+pub(super) fn wait_for_container_exit(
     host: &RunbookHost,
     layout: HostLayout,
     name: &str,
@@ -419,7 +421,7 @@ pub(super) fn poll_until_ok<T>(
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + Duration::from_secs(timeout_secs.into());
     let result = loop {
-        if let Err(error) = host.check_signals() {
+        if let Err(error) = host.check_not_interrupted() {
             break Err(error);
         }
         match attempt() {

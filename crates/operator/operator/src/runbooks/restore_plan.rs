@@ -54,7 +54,7 @@ pub(super) struct HostRestorePlan {
 pub(super) struct KubeadmRestore {
     /// Flags of `etcdutl snapshot restore`.
     pub(super) flags: Vec<String>,
-    /// Revision of the restored data.
+    /// The etcd revision of the restored data, including the revision bump.
     pub(super) revision: i64,
     /// The host directory that held the data according to the manifest before the restore.
     pub(super) former_data_dir: String,
@@ -75,7 +75,7 @@ impl HostRestorePlan {
         let snapshot = File::open(&snapshot_path).with_context(error_context)?;
 
         let read_manifest = |pod| read_local_manifest(host, pod, resources.is_some());
-        let own_manifests = KUBERNETES_PODS
+        let local_manifests = KUBERNETES_PODS
             .into_iter()
             .filter_map(|pod| Some((pod, read_manifest(pod).ok()?)))
             .collect();
@@ -109,7 +109,7 @@ impl HostRestorePlan {
             snapshot_path,
             snapshot,
             resources,
-            local_manifests: own_manifests,
+            local_manifests,
             etcd_manifest,
             data_dir,
             kubeadm,
@@ -167,7 +167,7 @@ impl HostRestorePlan {
         Ok(())
     }
 
-    /// Performs a trial restore and discards the result. Only a restore reads the entire snapshot.
+    /// Validates the snapshot with a trial restore, because no other command reads the entire file.
     fn check_snapshot(&self, host: &RunbookHost) -> anyhow::Result<()> {
         let trial_dir = host.path(format!("{OLD_DATA_DIR}-trial-{}", host.timestamp));
         let restore_result = self.restore_snapshot(&self.snapshot_path, &trial_dir);
@@ -189,7 +189,7 @@ impl HostRestorePlan {
                  itself"
             );
         }
-        host.check_signals()
+        host.check_not_interrupted()
     }
 
     /// Restores `snapshot` into the new data directory `target_dir`.
@@ -316,14 +316,14 @@ fn plan_kubeadm_restore(
     };
     let name = require_flag("name")?;
     let peer_urls = require_flag("initial-advertise-peer-urls")?;
-    let manifest_dir = require_flag("data-dir")?;
+    let manifest_data_dir = require_flag("data-dir")?;
     let data_dir = args.data_dir.as_deref().unwrap_or(DEFAULT_DATA_DIR);
-    let (former_data, new_manifest) = manifest::data_path(etcd_manifest)
+    let (former_data_dir, new_manifest) = manifest::data_path(etcd_manifest)
         .zip(manifest::with_data_path(etcd_manifest, data_dir))
         .context("etcd.yaml lacks the volume etcd-data, as kubeadm writes it")?;
     ensure!(
-        args.data_dir.is_some() || manifest_dir == DEFAULT_DATA_DIR,
-        "etcd.yaml has --data-dir={manifest_dir}: pass --data-dir with the dataDir of \
+        args.data_dir.is_some() || manifest_data_dir == DEFAULT_DATA_DIR,
+        "etcd.yaml has --data-dir={manifest_data_dir}: pass --data-dir with the dataDir of \
          kubeadm-config, which is usually {DEFAULT_DATA_DIR}"
     );
 
@@ -337,32 +337,33 @@ fn plan_kubeadm_restore(
         format!("--initial-cluster-token=restored-{}", host.timestamp),
     ];
 
-    let status = capture_output(
+    let status_output = capture_output(
         tool_command("etcdutl").args(["snapshot", "status", "-w", "fields"]).arg(snapshot),
     );
-    let snapshot_revision = status
+    let snapshot_revision = status_output
         .and_then(|fields| parse_revision(&fields))
         .with_context(|| format!("{} cannot be restored", snapshot.display()))?;
 
-    // Kubelets and controllers relist only if the revision exceeds every one they have seen. A
-    // revision derived from the clock exceeds the old cluster's, even after an earlier restore. At
-    // 10,000 revisions per second it stays below 10^14, where Lua's JSON encoding starts to round.
-    let clock_bump =
+    // Kubelets and controllers relist only if the revision exceeds every one they have seen. So
+    // derive the new revision from the clock, which exceeds the old cluster's revision even if an
+    // earlier restore bumped it. At 10,000 revisions per second the result stays below 10^14,
+    // above which clients written in Lua would round it when encoding JSON.
+    let clock_based_bump =
         (jiff::Timestamp::now().as_microsecond() / 100).saturating_sub(snapshot_revision);
-    let bump = args.bump_revision.unwrap_or(if clock_bump > 0 {
-        clock_bump
+    let revision_bump = args.bump_revision.unwrap_or(if clock_based_bump > 0 {
+        clock_based_bump
     } else {
         FALLBACK_REVISION_BUMP
     });
-    if bump > 0 {
-        flags.extend([format!("--bump-revision={bump}"), "--mark-compacted".to_owned()]);
+    if revision_bump > 0 {
+        flags.extend([format!("--bump-revision={revision_bump}"), "--mark-compacted".to_owned()]);
     }
     Ok((
         new_manifest,
         KubeadmRestore {
             flags,
-            revision: snapshot_revision.saturating_add(bump),
-            former_data_dir: former_data,
+            revision: snapshot_revision.saturating_add(revision_bump),
+            former_data_dir,
         },
     ))
 }

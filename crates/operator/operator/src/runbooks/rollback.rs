@@ -1,7 +1,7 @@
 //! Writes `go-back.sh`, the shell script that undoes the steps of a restore in reverse order.
 //!
 //! Each command is synced to disk before its step begins, so the script survives a kill or a
-//! reboot. Each command is therefore also safe to run if its step never happened.
+//! reboot. Because the step may then never happen, each command must also be safe in that case.
 
 use std::fmt::Display;
 use std::fs;
@@ -90,7 +90,7 @@ impl RollbackScript {
         move_path(from, to)
     }
 
-    /// Returns the command that runs the script, and the script as comments.
+    /// Returns the command that runs the script, followed by the script's lines as shell comments.
     pub(super) fn describe(&self) -> String {
         let comments = self.commands.iter().rev().flat_map(|line| ["\n  # ", line]);
         format!(

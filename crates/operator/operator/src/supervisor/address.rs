@@ -19,31 +19,34 @@ use tracing::warn;
 use super::data_dir::SupervisedDataDir;
 use super::settings::SupervisorSettings;
 
-/// Returns the ID of the directory's member if it belongs to another address.
+/// Returns the ID of the member in `data_dir` if its stored peer URL is not this host's.
 ///
 /// # Errors
 /// Fails if an I/O error prevents reading the WAL, so that the address is unknown.
-pub(super) fn detect_foreign_member(
+pub(super) fn detect_member_from_other_address(
     settings: &SupervisorSettings<'_>,
     data_dir: &SupervisedDataDir,
 ) -> Result<Option<MemberId>> {
-    let id = none_if_damaged(data_dir.owner())?.map_or(MemberId::NONE, |owner| owner.member);
-    let local_urls = &settings.member.initial_advertise_peer_urls;
-    let is_local_member =
-        |member: &Member| member.id == id && local_urls.iter().any(|url| has_address(member, url));
+    let id =
+        none_if_damaged(data_dir.read_wal_metadata())?.map_or(MemberId::NONE, |owner| owner.member);
+    let local_urls = &settings.member_config.initial_advertise_peer_urls;
+    let is_local_member = |member: &Member| {
+        member.id == id && local_urls.iter().any(|url| has_peer_address(member, url))
+    };
 
     let mut members = read_db_members(data_dir).unwrap_or_default();
     if members.iter().any(is_local_member) {
         return Ok(None);
     }
 
-    // The database may be damaged or lag behind the log, and etcd 3.5 leaves its rows outdated.
+    // Consult the WAL too. The database may be damaged or lag behind the log, and etcd 3.5 does
+    // not keep the member rows up to date.
     members.extend(read_wal_members(data_dir)?);
     if members.is_empty() || members.iter().any(is_local_member) {
         return Ok(None);
     }
 
-    // A single member has no peers to disturb, so it may move to the first host.
+    // The member of a single-member cluster has no peers to disturb, so it may move to host 0.
     if settings.local_index == 0 && members.iter().all(|member| member.id == id) {
         warn!(
             "this member was moved here, and is still listed at its former address. No other host \
@@ -53,10 +56,11 @@ pub(super) fn detect_foreign_member(
         return Ok(None);
     }
 
-    // A learner that is still catching up knows only other members.
+    // A learner that is still catching up has no record of itself yet. Accept its data if a member
+    // that it does know is on one of this cluster's hosts.
     let local_record = members.iter().rfind(|member| member.id == id);
     let is_on_known_host =
-        |member| settings.hosts.iter().any(|host| has_address(member, &host.peer_url));
+        |member| settings.hosts.iter().any(|host| has_peer_address(member, &host.peer_url));
     if local_record.is_none() && members.iter().any(is_on_known_host) {
         return Ok(None);
     }
@@ -72,7 +76,7 @@ pub(super) fn detect_foreign_member(
 }
 
 /// Compares only host and port, because the scheme changes when peer TLS is enabled.
-fn has_address(member: &Member, url: &Url) -> bool {
+fn has_peer_address(member: &Member, url: &Url) -> bool {
     let host_and_port = |url: &Url| {
         (url.normalized().host().trim_end_matches('.').to_ascii_lowercase(), url.port())
     };
@@ -113,7 +117,7 @@ fn read_wal_members(data_dir: &SupervisedDataDir) -> Result<Vec<Member>> {
         members.extend(store.membership.members().cloned());
     }
 
-    for entry in none_if_damaged(read_entries(data_dir))?.unwrap_or_default() {
+    for entry in none_if_damaged(read_wal_entries(data_dir))?.unwrap_or_default() {
         if let Ok(Some(change)) = ConfChangeV2::from_entry(&entry) {
             // Removals and promotions have no URLs.
             let member = Member::from_json(&change.context).ok();
@@ -123,19 +127,20 @@ fn read_wal_members(data_dir: &SupervisedDataDir) -> Result<Vec<Member>> {
     Ok(members)
 }
 
-/// Returns the entries after the newest snapshot. For a damaged log, returns the membership changes
-/// in which the member's repair would look for peers.
-fn read_entries(data_dir: &SupervisedDataDir) -> Result<Vec<Entry>, WalError> {
-    let wal = data_dir.wal_dir();
-    let replay = mainstay_wal::valid_snapshots(&OsDisk, &wal).and_then(|mut snapshots| {
-        mainstay_wal::read(&OsDisk, &wal, &snapshots.pop().unwrap_or_default())
-    });
-    match replay {
+/// Returns the WAL entries after the newest snapshot. If the WAL is damaged, returns the membership
+/// changes that can be salvaged, because the member would contact those peers to repair itself.
+fn read_wal_entries(data_dir: &SupervisedDataDir) -> Result<Vec<Entry>, WalError> {
+    let wal_dir = data_dir.wal_dir();
+    let replay_result =
+        mainstay_wal::valid_snapshots(&OsDisk, &wal_dir).and_then(|mut snapshots| {
+            mainstay_wal::read(&OsDisk, &wal_dir, &snapshots.pop().unwrap_or_default())
+        });
+    match replay_result {
         Err(error) if error.is_corrupt() => {
-            let salvage = SalvagedLog::open_without_end(&(Arc::new(OsDisk) as _), &wal)?;
-            Ok(salvage.conf_changes().to_vec())
+            let salvaged_log = SalvagedLog::open_without_end(&(Arc::new(OsDisk) as _), &wal_dir)?;
+            Ok(salvaged_log.conf_changes().to_vec())
         }
-        replay => Ok(replay?.entries),
+        replay_result => Ok(replay_result?.entries),
     }
 }
 
@@ -144,12 +149,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn has_address_ignores_scheme_and_case_but_not_host_or_port() {
+    fn peer_address_comparison_ignores_scheme_and_case() {
         let member =
             Member { peer_urls: vec!["http://etcd-0.prod:2380".into()], ..Member::default() };
-        let matches = |url| has_address(&member, &Url::parse(url).unwrap());
-        assert!(matches("https://ETCD-0.prod.:2380"));
-        assert!(!matches("http://etcd-0.staging:2380"));
-        assert!(!matches("http://etcd-0.prod:2381"));
+        let matches_peer_url = |url| has_peer_address(&member, &Url::parse(url).unwrap());
+        assert!(matches_peer_url("https://ETCD-0.prod.:2380"));
+        assert!(!matches_peer_url("http://etcd-0.staging:2380"));
+        assert!(!matches_peer_url("http://etcd-0.prod:2381"));
     }
 }

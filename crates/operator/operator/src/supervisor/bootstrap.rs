@@ -38,17 +38,17 @@ pub(super) async fn bootstrap_cluster(
     ];
     identity_flags.extend(["--data-dir".into(), prepared_dir.clone().into()]);
 
-    let is_copy = data_dir.has_member()?;
-    let source = if is_copy {
+    let is_copied_volume = data_dir.has_member()?;
+    let restore_source = if is_copied_volume {
         Some(data_dir.db_path())
     } else {
         prepare_initial_snapshot(settings, &staging_dir).await?
     };
-    if let Some(snapshot) = source {
+    if let Some(snapshot) = restore_source {
         let mut etcdutl = tool_command("etcdutl")?;
         etcdutl.args(["snapshot", "restore"]).arg(&snapshot).args(&identity_flags);
         // Unlike a snapshot file, a member's database does not end with a hash.
-        etcdutl.args(is_copy.then_some("--skip-hash-check"));
+        etcdutl.args(is_copied_volume.then_some("--skip-hash-check"));
         run_tool(&mut etcdutl)
             .await
             .with_context(|| format!("cannot restore {}", snapshot.display()))?;
@@ -67,7 +67,7 @@ async fn prepare_initial_snapshot(
     staging_dir: &Path,
 ) -> Result<Option<PathBuf>> {
     let flags = settings.flags;
-    let archive = settings.member.archive.as_ref();
+    let archive = settings.member_config.archive.as_ref();
     if let Some(file) = &flags.restore_snapshot {
         ensure!(file.exists(), "waiting for the snapshot file {}", file.display());
         return Ok(Some(file.clone()));
@@ -121,20 +121,22 @@ async fn initialize_in_staging(
 ) -> Result<()> {
     let [client_url, peer_url] =
         ["c", "p"].map(|name| format!("unix://{}", staging_dir.join(name).display()));
-    let mut etcd = Command::new(&settings.flags.command[0]);
+    let mut etcd_command = Command::new(&settings.flags.command[0]);
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_member_env_var(name)) {
-        etcd.env_remove(name);
+        etcd_command.env_remove(name);
     }
 
-    let version = settings.member.initial_cluster_version;
-    etcd.args(identity_flags)
-        .arg(format!("--initial-cluster-version={}.{}", version.major, version.minor));
-    etcd.arg(format!("--bcrypt-cost={}", settings.member.auth.bcrypt_cost));
-    etcd.args(["--log-level=error", "--listen-peer-urls", &peer_url]);
-    etcd.args(["--listen-client-urls", &client_url, "--advertise-client-urls"]);
-    etcd.arg(settings.hosts[settings.local_index].client_url.as_str());
+    let cluster_version = settings.member_config.initial_cluster_version;
+    etcd_command.args(identity_flags).arg(format!(
+        "--initial-cluster-version={}.{}",
+        cluster_version.major, cluster_version.minor
+    ));
+    etcd_command.arg(format!("--bcrypt-cost={}", settings.member_config.auth.bcrypt_cost));
+    etcd_command.args(["--log-level=error", "--listen-peer-urls", &peer_url]);
+    etcd_command.args(["--listen-client-urls", &client_url, "--advertise-client-urls"]);
+    etcd_command.arg(settings.hosts[settings.local_index].client_url.as_str());
 
-    let mut member = ChildProcess::start(&mut etcd)?;
+    let mut member = ChildProcess::start(&mut etcd_command)?;
 
     while mainstay_client::http_get(&client_url, &ClientOptions::default(), "/version")
         .await

@@ -17,14 +17,14 @@ use anyhow::{Context as _, Result};
 use mainstay_backend::{Backend, BackendOptions, Bucket, bolt, meta};
 use mainstay_env_os::{OsDisk, sync_directory, sync_directory_if_supported};
 use mainstay_operator_plan::supervisor::VolumeState;
-use mainstay_types::{ClusterId, DataDir as Layout, MemberId};
+use mainstay_types::{ClusterId, DataDir, MemberId};
 use mainstay_wal::{Wal, WalError, WalMetadata};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tracing::warn;
 
 use super::process::{run_tool, tool_command};
 
-const MEMBER: &str = Layout::MEMBER;
+const MEMBER: &str = DataDir::MEMBER;
 const REPLACED_PREFIX: &str = "replaced-";
 
 /// The data directory of the supervised member.
@@ -43,24 +43,24 @@ impl SupervisedDataDir {
 
     /// Returns whether a WAL exists. Without one, etcd would create a new member from its flags.
     pub(super) fn has_member(&self) -> Result<bool> {
-        Ok(mainstay_wal::exists(&OsDisk, &Layout::new(&self.path).wal)?)
+        Ok(mainstay_wal::exists(&OsDisk, &DataDir::new(&self.path).wal)?)
     }
 
     /// Reads the member ID and cluster ID from the WAL.
-    pub(super) fn owner(&self) -> Result<WalMetadata, WalError> {
+    pub(super) fn read_wal_metadata(&self) -> Result<WalMetadata, WalError> {
         mainstay_wal::read_owner(&OsDisk, &self.wal_dir())
     }
 
     pub(super) fn wal_dir(&self) -> PathBuf {
-        Layout::new(&self.path).wal
+        DataDir::new(&self.path).wal
     }
 
     pub(super) fn snap_dir(&self) -> PathBuf {
-        Layout::new(&self.path).snap
+        DataDir::new(&self.path).snap
     }
 
     pub(super) fn db_path(&self) -> PathBuf {
-        Layout::new(&self.path).db
+        DataDir::new(&self.path).db
     }
 
     /// Returns the index of the last entry that the database has applied.
@@ -78,7 +78,7 @@ impl SupervisedDataDir {
         self.with_path_context(
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path),
         )?;
-        // The parent of a mount point may be on a read-only image.
+        // The parent may be on a read-only container file system that does not support syncing.
         if let Some(parent) = self.path.parent() {
             self.with_path_context(sync_directory_if_supported(parent))?;
         }
@@ -100,7 +100,7 @@ impl SupervisedDataDir {
     }
 
     /// Moves the member's files, if there are any, to a new `replaced-TIME` directory.
-    pub(super) fn set_aside(&self) -> Result<()> {
+    pub(super) fn set_member_aside(&self) -> Result<()> {
         if !self.with_path_context(self.path.join(MEMBER).try_exists())? {
             return Ok(());
         }
@@ -114,7 +114,7 @@ impl SupervisedDataDir {
         }
 
         self.with_path_context(sync_directory(&replaced_dir).and(sync_directory(&self.path)))?;
-        log_former_data(&replaced_dir);
+        log_old_data_location(&replaced_dir);
         Ok(())
     }
 
@@ -137,7 +137,7 @@ impl SupervisedDataDir {
             // Sync before the swap. Otherwise a power failure could leave the former member in
             // `staging`, which is deleted.
             self.with_path_context(sync_directory(&self.path))?;
-            self.exchange_member(&replaced_dir)?;
+            self.swap_member_dirs(&replaced_dir)?;
         } else {
             self.with_path_context(fs::rename(prepared_dir.join(MEMBER), self.path.join(MEMBER)))?;
         }
@@ -146,12 +146,12 @@ impl SupervisedDataDir {
         self.with_path_context(fs::remove_dir_all(self.path.join("staging")))
     }
 
-    /// Creates an empty database and WAL for a newly added member, which fixes its ID. If etcd
-    /// looked up the ID by peer URL, a lagging peer could return the former member, whose log is
-    /// lost.
+    /// Creates an empty database and WAL for a newly added member, so that it starts with this ID.
+    /// Otherwise etcd would ask its peers for the ID, and a lagging peer could return the ID of
+    /// this host's former member, whose log is lost.
     pub(super) fn create_member(&self, cluster: ClusterId, member: MemberId) -> Result<()> {
         let staging_dir = self.create_staging_dir()?;
-        let Layout { snap, db, wal, .. } = Layout::new(&staging_dir);
+        let DataDir { snap, db, wal, .. } = DataDir::new(&staging_dir);
         self.with_path_context(fs::DirBuilder::new().recursive(true).mode(0o700).create(&snap))?;
 
         Backend::open(Arc::new(OsDisk), &db, BackendOptions::default(), &mut |_, _, _| {})?;
@@ -173,7 +173,7 @@ impl SupervisedDataDir {
         fs::remove_file(self.recovery_request_path()).is_ok()
     }
 
-    /// Makes the stopped member the only one of its cluster. Its old files are kept.
+    /// Turns the stopped member into a single-member cluster. Its old files are kept.
     pub(super) async fn recover(&self) -> Result<()> {
         let replaced_dir = self.new_replaced_path();
         run_tool(
@@ -183,23 +183,23 @@ impl SupervisedDataDir {
                 .arg(&self.path),
         )
         .await?;
-        self.exchange_member(&replaced_dir)
+        self.swap_member_dirs(&replaced_dir)
     }
 
     /// Swaps this directory's member with the member of `other_dir`, atomically.
-    fn exchange_member(&self, other_dir: &Path) -> Result<()> {
+    fn swap_member_dirs(&self, other_dir: &Path) -> Result<()> {
         let old_member_dir = self.path.join(MEMBER);
         let new_member_dir = other_dir.join(MEMBER);
         self.with_path_context(
             renameat_with(CWD, &old_member_dir, CWD, &new_member_dir, RenameFlags::EXCHANGE)
                 .map_err(Into::into),
         )?;
-        log_former_data(other_dir);
+        log_old_data_location(other_dir);
         self.with_path_context(sync_directory(other_dir).and(sync_directory(&self.path)))
     }
 }
 
-fn log_former_data(directory: &Path) {
+fn log_old_data_location(directory: &Path) {
     warn!(
         "the former data is in {}. Keep it until you have checked that the cluster has your data, \
          and have taken a backup",

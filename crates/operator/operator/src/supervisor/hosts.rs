@@ -1,9 +1,9 @@
 //! Queries members and other supervisors, and responds to other supervisors' queries.
 //!
 //! While no member runs on a host, its supervisor serves plain HTTP on the peer port. It responds
-//! with its peer URL and `new`, `unusable`, `diverged` or `foreign INDEX`. Every response is
-//! checked against the requested URL, because a pod's cached address may have been reassigned to
-//! another pod.
+//! with its peer URL and its [`VolumeState`]: `new`, `unusable`, `diverged`, or `foreign INDEX` for
+//! data from another address. Every response is checked against the requested URL, because a pod's
+//! cached address may have been reassigned to another pod.
 
 use std::convert::Infallible;
 use std::io;
@@ -47,7 +47,7 @@ pub(super) struct HostProber<'a> {
 
 impl<'a> HostProber<'a> {
     pub(super) fn new(settings: &'a SupervisorSettings<'a>) -> HostProber<'a> {
-        let mut options = tls_options(&settings.member.client_tls);
+        let mut options = tls_options(&settings.member_config.client_tls);
         options.ca_file = settings.flags.cacert.clone().or(options.ca_file);
         HostProber { settings, options, clients: Vec::new(), credential_error: None }
     }
@@ -114,7 +114,7 @@ impl<'a> HostProber<'a> {
         self.clients[host].status(endpoint).await.is_ok_and(|status| status.leader == id)
     }
 
-    /// Builds the planner's member record, identifying the member's host by its peer URL.
+    /// Builds a [`SupervisedMember`], identifying the member's host by its peer URL.
     fn resolve_member(&self, id: u64, peer_urls: &[String], is_learner: bool) -> SupervisedMember {
         let has_url =
             |host: &ClusterHost| peer_urls.iter().any(|url| url == host.peer_url.as_str());
@@ -129,10 +129,10 @@ impl<'a> HostProber<'a> {
     ) -> Option<(usize, pb::MemberListResponse)> {
         let SupervisorSettings { hosts, local_index, .. } = self.settings;
         let password = self.settings.root_password().ok().flatten();
-        let login = password
+        let credentials = password
             .map(|password| ClientCredentials::Password { user: "root".to_owned(), password });
-        if self.clients.is_empty() || login != self.options.login {
-            self.options.login = login;
+        if self.clients.is_empty() || credentials != self.options.login {
+            self.options.login = credentials;
             self.clients =
                 hosts.iter().map(|_| EtcdClientPool::new(self.options.clone())).collect();
         }
@@ -188,7 +188,8 @@ impl<'a> HostProber<'a> {
 
         let url = host.peer_url.as_str();
         let body =
-            get_with_timeout(url, &tls_options(&self.settings.member.peer_tls), "/members").await?;
+            get_with_timeout(url, &tls_options(&self.settings.member_config.peer_tls), "/members")
+                .await?;
         let members: Vec<ListedMember> = serde_json::from_str(&body).ok()?;
         Some(
             members
@@ -198,8 +199,9 @@ impl<'a> HostProber<'a> {
         )
     }
 
-    /// Returns the prefix of the response from the supervisor on `host`. It includes the first
-    /// host, because hosts that list each other in different orders would otherwise both bootstrap.
+    /// Returns the prefix of the response from the supervisor on `host`. The prefix includes the
+    /// URL of host 0, so supervisors that disagree on the order of the hosts ignore each other.
+    /// Otherwise two of them could each consider themselves host 0 and bootstrap a cluster.
     fn response_prefix(&self, host: &ClusterHost) -> String {
         format!("{} {}", self.settings.hosts[0].peer_url, host.peer_url)
     }
@@ -221,7 +223,7 @@ impl<'a> HostProber<'a> {
             Some(" unusable") => PeerHostState::Unusable,
             state => state
                 .and_then(|state| state.strip_prefix(" foreign ")?.parse().ok())
-                .map_or(PeerHostState::Unknown, PeerHostState::Foreign),
+                .map_or(PeerHostState::Unknown, PeerHostState::OtherAddress),
         }
     }
 
@@ -230,7 +232,8 @@ impl<'a> HostProber<'a> {
     /// equally.
     async fn fetch_commit_index(&self, host: &ClusterHost) -> Option<u64> {
         let is_wildcard = |url: &&Url| matches!(url.host(), "0.0.0.0" | "::");
-        let Some(url) = self.settings.member.listen_metrics_urls.iter().find(is_wildcard) else {
+        let Some(url) = self.settings.member_config.listen_metrics_urls.iter().find(is_wildcard)
+        else {
             return Some(0);
         };
 
@@ -257,7 +260,12 @@ impl<'a> HostProber<'a> {
         volume: VolumeState,
         data_dir: &SupervisedDataDir,
     ) -> Result<impl Future<Output = Infallible> + use<>> {
-        let url = self.settings.member.listen_peer_urls.first().context("no --listen-peer-urls")?;
+        let url = self
+            .settings
+            .member_config
+            .listen_peer_urls
+            .first()
+            .context("no --listen-peer-urls")?;
         let address =
             mainstay_types::url::UrlOrigin::parse(url.as_str()).context("no peer port")?;
         let listener = mainstay_connections::bind_tcp(address.host(), false)
@@ -267,10 +275,11 @@ impl<'a> HostProber<'a> {
 
         let state = match volume {
             VolumeState::New => "new".to_owned(),
-            // Other hosts do not count this data as lost, and so offer no recovery without it.
+            // Diverged data is not reported as unusable, so other hosts do not offer a recovery
+            // that would discard it.
             VolumeState::Diverged(_) => "diverged".to_owned(),
-            // A copy is restored from its database alone, so its log does not count.
-            VolumeState::Foreign(_) => {
+            // Report the database's applied index, because restoring a copy ignores its WAL.
+            VolumeState::OtherAddress(_) => {
                 let index = data_dir.applied_index().unwrap_or_else(|error| {
                     warn!(
                         "cannot read {}, so other copies are preferred: {error:#}",
@@ -296,7 +305,8 @@ impl<'a> HostProber<'a> {
                 };
                 let response = response.clone();
                 tokio::spawn(timeout(HTTP_TIMEOUT, async move {
-                    // Members connect here too, and must not mistake this for a peer's response.
+                    // Other etcd members connect to this port too. Send them nothing, so that
+                    // they do not mistake the supervisor for a peer.
                     let mut request = [0; 1024];
                     let len = socket.read(&mut request).await?;
                     let is_supervisor_request = request[..len].starts_with(b"GET /supervisor ");
@@ -321,22 +331,22 @@ fn describe_credential_error(error: &EtcdError) -> Option<String> {
     let is_tls_failure = causes
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == io::ErrorKind::InvalidData);
-    let is_denied = [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY]
+    let is_auth_error = [AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY]
         .iter()
         .any(|api_error| error.is_api_error(api_error));
-    let is_bad_file =
+    let is_tls_file_error =
         matches!(error, EtcdError::Connect(cause) if matches!(**cause, ConnectError::File { .. }));
-    (is_tls_failure || is_denied || is_bad_file).then(|| error.to_string())
+    (is_tls_failure || is_auth_error || is_tls_file_error).then(|| error.to_string())
 }
 
 /// Returns the options of a client that has the member's own certificate.
 fn tls_options(files: &TlsFiles) -> ClientOptions {
-    let clone_pair =
+    let clone_cert_and_key =
         |cert: &Option<_>, key: &Option<_>| Option::zip(Clone::clone(cert), Clone::clone(key));
     ClientOptions {
         ca_file: files.trusted_ca.clone(),
-        identity: clone_pair(&files.client_cert, &files.client_key)
-            .or(clone_pair(&files.cert, &files.key)),
+        identity: clone_cert_and_key(&files.client_cert, &files.client_key)
+            .or(clone_cert_and_key(&files.cert, &files.key)),
         skip_verify: files.auto,
         ..ClientOptions::default()
     }

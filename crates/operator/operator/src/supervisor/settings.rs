@@ -43,7 +43,7 @@ pub(super) struct ClusterHost {
 /// The supervisor's validated configuration.
 pub(super) struct SupervisorSettings<'a> {
     pub(super) flags: &'a SuperviseArgs,
-    pub(super) member: Box<Config>,
+    pub(super) member_config: Box<Config>,
     /// All hosts, in the order of `--initial-cluster`.
     pub(super) hosts: Vec<ClusterHost>,
     /// The index of this host in `hosts`.
@@ -61,11 +61,11 @@ impl SupervisorSettings<'_> {
             .collect();
         let args = &flags.command[1..];
         let read_file = &|path: &str| fs::read_to_string(path);
-        let input = ConfigSources { args, env: &env, read_file, default_host: &|| None };
-        let member = match mainstay_config::load(&input) {
+        let sources = ConfigSources { args, env: &env, read_file, default_host: &|| None };
+        let member_config = match mainstay_config::load(&sources) {
             ConfigOutcome::Run { config, .. } => config,
-            ConfigOutcome::Refused { error: invalid, .. } => {
-                bail!("the member's settings are invalid: {invalid}")
+            ConfigOutcome::Refused { error, .. } => {
+                bail!("the member's settings are invalid: {error}")
             }
             ConfigOutcome::Print { stderr, .. } => {
                 bail!(
@@ -76,16 +76,16 @@ impl SupervisorSettings<'_> {
         };
 
         ensure!(
-            member.wal_dir.is_none(),
+            member_config.wal_dir.is_none(),
             "--wal-dir is not supported: the log must be in --data-dir"
         );
         ensure!(
-            !member.force_new_cluster,
+            !member_config.force_new_cluster,
             "--force-new-cluster would bootstrap a cluster on every host"
         );
 
         let client_url =
-            member.advertise_client_urls.first().context("no --advertise-client-urls")?;
+            member_config.advertise_client_urls.first().context("no --advertise-client-urls")?;
         let parse_host = |entry: &str| {
             let (name, url) = entry.split_once('=').unwrap_or((entry, ""));
             let peer_url =
@@ -93,7 +93,7 @@ impl SupervisorSettings<'_> {
             let client_url = client_url.with_host(peer_url.host());
             Ok(ClusterHost { name: name.to_owned(), peer_url, client_url })
         };
-        let entries = member.initial_cluster.split(',').filter(|entry| !entry.is_empty());
+        let entries = member_config.initial_cluster.split(',').filter(|entry| !entry.is_empty());
         let hosts = entries.map(parse_host).collect::<Result<Vec<ClusterHost>>>()?;
 
         let is_unique = |host: &ClusterHost| {
@@ -109,17 +109,18 @@ impl SupervisorSettings<'_> {
 
         let local_index = hosts
             .iter()
-            .position(|host| host.name == member.name)
-            .with_context(|| format!("--initial-cluster lacks {}", member.name))?;
-        // A host that was given another host's name would replace that host's member.
+            .position(|host| host.name == member_config.name)
+            .with_context(|| format!("--initial-cluster lacks {}", member_config.name))?;
+        // Check that the name matches the address. A host that was given another host's name by
+        // mistake would otherwise replace that host's member.
         let listed_url = &hosts[local_index].peer_url;
         ensure!(
-            member.initial_advertise_peer_urls.contains(listed_url),
+            member_config.initial_advertise_peer_urls.contains(listed_url),
             "--initial-cluster has {}={listed_url}, which is missing from \
              --initial-advertise-peer-urls",
-            member.name
+            member_config.name
         );
-        Ok(SupervisorSettings { flags, member, hosts, local_index })
+        Ok(SupervisorSettings { flags, member_config, hosts, local_index })
     }
 
     /// Reads the password, which may change while the supervisor runs.

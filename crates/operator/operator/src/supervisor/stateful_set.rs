@@ -34,7 +34,7 @@ impl StatefulSet {
     }
 
     /// Returns whether the API server confirms that a pod has no volume.
-    pub(super) async fn lacks_claim(&self, pod: &str) -> bool {
+    pub(super) async fn lacks_volume_claim(&self, pod: &str) -> bool {
         let api = Api::<PersistentVolumeClaim>::default_namespaced(self.client.clone());
         matches!(timeout(REQUEST_TIMEOUT, api.get_opt(&format!("data-{pod}"))).await, Ok(Ok(None)))
     }

@@ -31,17 +31,17 @@ pub(crate) enum PlantedBug {
     /// API servers seem to have loaded each file.
     FilesSeemLoaded,
     /// All stored values seem to use the current write provider.
-    ValuesSeemWritten,
+    ValuesSeemRewritten,
     /// Values encrypted with an older key seem to use the current one.
     KeysSeemUnused,
-    /// Members of lost hosts seem down.
+    /// Members whose Node was deleted always seem to be down.
     MembersWithoutNodeSeemDown,
     /// Missing responses are treated as healthy.
     MissingResponsesSeemHealthy,
     /// A manually removed manifest seems to have been missing since before the last request.
     ManualRemovalIsIgnored,
-    /// Data of the host's own member seems foreign.
-    DataSeemsForeign,
+    /// The data of the host's own member seems to belong to another cluster.
+    DataSeemsFromOtherCluster,
     /// An unsupported cluster seems to be supported.
     UnsupportedClusterIsAccepted,
     /// Hosts without an API server seem to have a ready one.
@@ -54,11 +54,11 @@ impl PlantedBug {
         (PlantedBug::LockSeemsFree, "rule 2:"),
         (PlantedBug::FilesSeemLoaded, "rule 3:"),
         (PlantedBug::KeysSeemUnused, "rule 4:"),
-        (PlantedBug::DataSeemsForeign, "rule 5:"),
+        (PlantedBug::DataSeemsFromOtherCluster, "rule 5:"),
         (PlantedBug::MembersWithoutNodeSeemDown, "rule 6:"),
         (PlantedBug::MissingResponsesSeemHealthy, "rule 7:"),
         (PlantedBug::ManualRemovalIsIgnored, "rule 8:"),
-        (PlantedBug::ValuesSeemWritten, "rule 10:"),
+        (PlantedBug::ValuesSeemRewritten, "rule 10:"),
         (PlantedBug::UnsupportedClusterIsAccepted, "rule 11:"),
         (PlantedBug::ServersSeemPresent, "rule 12:"),
     ];
@@ -118,7 +118,7 @@ pub(crate) struct SimulatedProcess {
 pub(crate) struct SimulatedHost {
     pub(crate) is_up: bool,
     pub(crate) is_cordoned: bool,
-    pub(crate) disks: BTreeMap<KubeComponent, ComponentFiles>,
+    pub(crate) component_files: BTreeMap<KubeComponent, ComponentFiles>,
     pub(crate) processes: BTreeMap<KubeComponent, SimulatedProcess>,
     pub(crate) encryption_file: Vec<EncryptionProvider>,
     /// ID of the cluster to which the host's etcd data belongs.
@@ -138,6 +138,20 @@ impl<T> Versioned<T> {
     }
 }
 
+/// An agent's report, as stored in its host's Lease.
+#[derive(Clone, Default)]
+pub(crate) struct StoredReport {
+    pub(crate) written_at: u64,
+    pub(crate) report: AgentReport,
+}
+
+/// The cluster as an agent or controller sees it.
+pub(crate) struct SimulatedObservation {
+    pub(crate) cluster: ObservedCluster,
+    /// Whether a response about another host was lost.
+    pub(crate) is_partial: bool,
+}
+
 /// Everything that the Kubernetes API stores. A restore replaces it with an old copy.
 #[derive(Clone, Default)]
 pub(crate) struct ApiObjects {
@@ -147,8 +161,8 @@ pub(crate) struct ApiObjects {
     pub(crate) keyring: Versioned<Keyring>,
     pub(crate) cipher: Option<ProviderCipher>,
     pub(crate) rotation_reason: u32,
-    /// The latest report from each host, with the time at which it was written.
-    pub(crate) reports: BTreeMap<String, (u64, AgentReport)>,
+    /// The latest report from each host.
+    pub(crate) reports: BTreeMap<String, StoredReport>,
     pub(crate) nodes: BTreeSet<String>,
     /// The provider with which each stored value was written.
     pub(crate) values: Vec<EncryptionProvider>,
@@ -166,7 +180,7 @@ pub(crate) struct ClusterSimulation {
     pub(crate) random: SplitMix64,
     pub(crate) bug: Option<PlantedBug>,
     pub(crate) now: u64,
-    pub(crate) store: ApiObjects,
+    pub(crate) api_objects: ApiObjects,
     pub(crate) backup: ApiObjects,
     pub(crate) machines: BTreeMap<String, SimulatedHost>,
     pub(crate) members: Vec<SimulatedMember>,
@@ -176,11 +190,11 @@ pub(crate) struct ClusterSimulation {
     pub(crate) fault_count: u64,
     pub(crate) pending_actions: BTreeMap<String, PendingAction>,
     pub(crate) broken_revisions: BTreeSet<(KubeComponent, u32)>,
-    /// Time at which the controller last stored a new request for each component.
+    /// When the controller last recorded a rollout request for each component.
     pub(crate) request_times: BTreeMap<KubeComponent, u64>,
     pub(crate) is_unsupported: bool,
     pub(crate) is_fault_free: bool,
-    /// Rounds without faults in which an API server was ready.
+    /// How often all actors have run with a ready API server since fault injection stopped.
     pub(crate) rounds_with_api: usize,
     is_tracing: bool,
 }
@@ -192,9 +206,9 @@ impl ClusterSimulation {
             let mut machine =
                 SimulatedHost { is_up: true, data_cluster_id: Some(1), ..SimulatedHost::default() };
             for component in KubeComponent::ALL {
-                let disk =
+                let files =
                     ComponentFiles { manifest_revision: Some(1), ..ComponentFiles::default() };
-                machine.disks.insert(component, disk);
+                machine.component_files.insert(component, files);
                 let process = SimulatedProcess {
                     revision: 1,
                     ready_at: 0,
@@ -212,7 +226,7 @@ impl ClusterSimulation {
             is_learner: false,
             has_started: true,
         });
-        let store = ApiObjects {
+        let api_objects = ApiObjects {
             nodes: HOSTS.iter().map(|name| (*name).to_owned()).collect(),
             values: vec![EncryptionProvider::Identity; 4],
             ..ApiObjects::default()
@@ -224,8 +238,8 @@ impl ClusterSimulation {
             random,
             bug,
             now: 1000,
-            backup: store.clone(),
-            store,
+            backup: api_objects.clone(),
+            api_objects,
             machines,
             members: members.collect(),
             cluster_id: 1,
@@ -281,7 +295,7 @@ impl ClusterSimulation {
     }
 
     /// Returns whether any API server is ready.
-    pub(crate) fn has_api(&self) -> bool {
+    pub(crate) fn is_api_available(&self) -> bool {
         self.machines.keys().any(|host| self.is_ready(host, KubeComponent::ApiServer))
     }
 
@@ -291,19 +305,19 @@ impl ClusterSimulation {
         host: &str,
     ) -> BTreeMap<KubeComponent, InstalledComponent> {
         let machine = &self.machines[host];
-        let observe_component = |(component, disk): (&KubeComponent, &ComponentFiles)| {
-            let revision = disk.manifest_revision;
-            let directory = revision.and_then(|revision| disk.directories.get(&revision));
+        let observe_component = |(component, files): (&KubeComponent, &ComponentFiles)| {
+            let revision = files.manifest_revision;
+            let directory = revision.and_then(|revision| files.directories.get(&revision));
             let process = machine.processes.get(component);
             let is_running = process.is_some_and(|process| Some(process.revision) == revision);
-            let older_revisions = disk.directories.range(..revision.unwrap_or(0)).rev();
+            let older_revisions = files.directories.range(..revision.unwrap_or(0)).rev();
             let mut failed_revisions =
-                disk.directories.iter().rev().filter(|(_, directory)| directory.has_failed);
+                files.directories.iter().rev().filter(|(_, directory)| directory.has_failed);
 
             let installed = InstalledComponent {
                 revision,
-                newest: disk.directories.keys().next_back().copied().unwrap_or(0),
-                requested_at: disk
+                newest_revision: files.directories.keys().next_back().copied().unwrap_or(0),
+                requested_at: files
                     .directories
                     .values()
                     .next_back()
@@ -311,30 +325,31 @@ impl ClusterSimulation {
                 missing_at: if self.bug == Some(PlantedBug::ManualRemovalIsIgnored) {
                     Some(0)
                 } else {
-                    disk.missing_at
+                    files.missing_at
                 },
-                recorded: directory.is_some(),
-                proved: directory.is_some_and(|directory| directory.was_healthy),
-                healthy: is_running && self.is_ready(host, *component),
-                age_secs: self.now - disk.installed_at,
-                keeps_pod: *component == KubeComponent::Etcd && self.keeps_pod(),
-                former: older_revisions
+                is_recorded: directory.is_some(),
+                was_healthy: directory.is_some_and(|directory| directory.was_healthy),
+                is_healthy: is_running && self.is_ready(host, *component),
+                age_secs: self.now - files.installed_at,
+                next_revision_keeps_pod: *component == KubeComponent::Etcd
+                    && self.next_revision_keeps_pod(),
+                rollback_revision: older_revisions
                     .filter(|(_, directory)| directory.was_healthy)
                     .map(|(revision, _)| *revision)
                     .next(),
-                failed: failed_revisions.next().map(|(revision, _)| *revision),
-                failure: String::new(),
+                failed_revision: failed_revisions.next().map(|(revision, _)| *revision),
+                failure_reason: String::new(),
             };
             (*component, installed)
         };
-        machine.disks.iter().map(observe_component).collect()
+        machine.component_files.iter().map(observe_component).collect()
     }
 
     /// Returns whether etcd's latest revision changes only the redeployment reason. The simulation
     /// assumes this for every even revision that is not broken.
-    fn keeps_pod(&self) -> bool {
+    fn next_revision_keeps_pod(&self) -> bool {
         let latest_revision = self
-            .store
+            .api_objects
             .statuses
             .get(&KubeComponent::Etcd)
             .map_or(0, |status| status.value.latest_revision);
@@ -342,21 +357,21 @@ impl ClusterSimulation {
             && !self.broken_revisions.contains(&(KubeComponent::Etcd, latest_revision))
     }
 
-    /// Observes the cluster on behalf of `actor`. Returns the observation and whether a response
-    /// about another host was lost, or `None` if no API server responds.
-    pub(crate) fn observe_cluster(&mut self, actor: &str) -> Option<(ObservedCluster, bool)> {
-        if !self.has_api() || self.random.one_in(30) {
+    /// Observes the cluster on behalf of `actor`. Returns `None` if no API server responds.
+    pub(crate) fn observe_cluster(&mut self, actor: &str) -> Option<SimulatedObservation> {
+        if !self.is_api_available() || self.random.one_in(30) {
             return None;
         }
 
         let mut is_partial = false;
         let mut hosts = BTreeMap::new();
-        for name in self.store.nodes.clone() {
+        for name in self.api_objects.nodes.clone() {
             let is_response_lost = !self.is_fault_free && self.random.one_in(12);
             let is_responsive =
                 !is_response_lost || self.bug == Some(PlantedBug::MissingResponsesSeemHealthy);
-            let (time, report) = self.store.reports.get(&name).cloned().unwrap_or_default();
-            let is_fresh = time > 0 && self.now < time + REPORT_AGE_SECS_MAX;
+            let StoredReport { written_at, report } =
+                self.api_objects.reports.get(&name).cloned().unwrap_or_default();
+            let is_fresh = written_at > 0 && self.now < written_at + REPORT_AGE_SECS_MAX;
             // A lost response is only acceptable if a fresh report shows that the host has no API
             // server. A server that has started since then cannot make a restart less safe, and the
             // host's member must respond in any case.
@@ -378,11 +393,11 @@ impl ClusterSimulation {
             hosts.insert(name, host);
         }
 
-        let mut view = ObservedCluster {
+        let mut cluster = ObservedCluster {
             now: self.now,
             hosts,
             rollouts: self.rollouts(),
-            restart_lock: self.store.restart_lock.value.clone(),
+            restart_lock: self.api_objects.restart_lock.value.clone(),
             members: Some(self.observe_members(actor, &mut is_partial)),
             has_alarm: false,
             unsupported_reason: self.is_unsupported.then(|| "this is OpenShift".to_owned()),
@@ -390,23 +405,24 @@ impl ClusterSimulation {
 
         match self.bug {
             Some(PlantedBug::LockSeemsFree) if self.random.one_in(2) => {
-                view.restart_lock = RestartLock::default()
+                cluster.restart_lock = RestartLock::default()
             }
-            Some(PlantedBug::UnsupportedClusterIsAccepted) => view.unsupported_reason = None,
+            Some(PlantedBug::UnsupportedClusterIsAccepted) => cluster.unsupported_reason = None,
             Some(PlantedBug::ServersSeemPresent) if HOSTS.contains(&actor) => {
-                for (_, host) in view.hosts.iter_mut().filter(|(name, _)| *name != actor) {
+                for (_, host) in cluster.hosts.iter_mut().filter(|(name, _)| *name != actor) {
                     host.is_api_ready = true;
                     host.report = None;
                 }
             }
             _ => {}
         }
-        Some((view, is_partial))
+        Some(SimulatedObservation { cluster, is_partial })
     }
 
     fn rollouts(&self) -> BTreeMap<KubeComponent, ComponentRollout> {
         let build_rollout = |component| {
-            let status = self.store.statuses.get(&component).cloned().unwrap_or_default().value;
+            let status =
+                self.api_objects.statuses.get(&component).cloned().unwrap_or_default().value;
             (
                 component,
                 ComponentRollout {
@@ -421,12 +437,12 @@ impl ClusterSimulation {
 
     /// Returns the settings of a component whose modification triggers a new revision.
     fn desired_spec(&self, component: KubeComponent) -> String {
-        let reason = self.store.redeployment_reasons.get(&component).copied().unwrap_or(0);
-        let has_file =
-            component == KubeComponent::ApiServer && !self.store.keyring.value.file.is_empty();
-        match (reason, has_file) {
+        let reason = self.api_objects.redeployment_reasons.get(&component).copied().unwrap_or(0);
+        let has_encryption_file = component == KubeComponent::ApiServer
+            && !self.api_objects.keyring.value.providers.is_empty();
+        match (reason, has_encryption_file) {
             (0, false) => String::new(),
-            _ => format!("{reason} {has_file}"),
+            _ => format!("{reason} {has_encryption_file}"),
         }
     }
 
@@ -435,7 +451,8 @@ impl ClusterSimulation {
         for member in self.members.clone() {
             let is_response_lost = !self.is_fault_free && self.random.one_in(12);
             *is_partial |= is_response_lost && member.host != actor;
-            let host = Some(member.host.clone()).filter(|host| self.store.nodes.contains(host));
+            let host =
+                Some(member.host.clone()).filter(|host| self.api_objects.nodes.contains(host));
 
             let mut is_healthy = self.is_member_running(&member.host) && !is_response_lost;
             is_healthy |=
@@ -458,15 +475,16 @@ impl ClusterSimulation {
         members
     }
 
-    /// Checks the encryption rules (3, 4 and 10), which must hold after every step.
+    /// Checks rules 3, 4 and 10 of `docs/operator.md`: every API server can read what the others
+    /// write and what is stored, and encryption is not reported complete while plaintext remains.
     pub(crate) fn check_invariants(&self) -> anyhow::Result<()> {
         let servers = self.machines.iter().filter(|(name, machine)| {
             machine.is_up
                 && machine.processes.contains_key(&KubeComponent::ApiServer)
-                && self.store.nodes.contains(*name)
+                && self.api_objects.nodes.contains(*name)
                 && self.is_ready(name, KubeComponent::ApiServer)
         });
-        let files: Vec<(&String, &[EncryptionProvider])> = servers
+        let providers_by_host: Vec<(&String, &[EncryptionProvider])> = servers
             .map(|(name, machine)| {
                 let loaded_providers =
                     &machine.processes[&KubeComponent::ApiServer].loaded_providers;
@@ -481,22 +499,27 @@ impl ClusterSimulation {
             })
             .collect();
 
-        for (name, file) in &files {
-            for (other_host, other_file) in &files {
-                if !other_file.contains(&file[0]) {
-                    bail!("rule 3: {name} writes {:?}, {other_host} reads {other_file:?}", file[0]);
+        for (name, providers) in &providers_by_host {
+            for (other_host, other_providers) in &providers_by_host {
+                if !other_providers.contains(&providers[0]) {
+                    bail!(
+                        "rule 3: {name} writes {:?}, {other_host} reads {other_providers:?}",
+                        providers[0]
+                    );
                 }
             }
-            for value in &self.store.values {
-                if !file.contains(value) {
-                    bail!("rule 4: {name} cannot read {value:?} with {file:?}");
+            for value in &self.api_objects.values {
+                if !providers.contains(value) {
+                    bail!("rule 4: {name} cannot read {value:?} with {providers:?}");
                 }
             }
         }
 
-        let keyring = &self.store.keyring.value;
-        let (is_reported_encrypted, ..) = keyring.encrypted_condition(self.store.cipher, "secrets");
-        if is_reported_encrypted && self.store.values.contains(&EncryptionProvider::Identity) {
+        let keyring = &self.api_objects.keyring.value;
+        let is_reported_encrypted =
+            keyring.encrypted_condition(self.api_objects.cipher, "secrets").is_true;
+        if is_reported_encrypted && self.api_objects.values.contains(&EncryptionProvider::Identity)
+        {
             bail!("rule 10: not everything is encrypted with {keyring:?}");
         }
         Ok(())
@@ -508,27 +531,28 @@ impl ClusterSimulation {
             return None;
         }
 
-        for (component, Versioned { value: status, .. }) in &self.store.statuses {
+        for (component, Versioned { value: status, .. }) in &self.api_objects.statuses {
             let is_outdated =
                 status.nodes.values().any(|node| node.current_revision < status.latest_revision);
             if is_outdated || status.observed_spec != self.desired_spec(*component) {
                 return Some(format!("{component:?} {status:?}"));
             }
         }
-        if let Some(holder) = &self.store.restart_lock.value.holder {
+        if let Some(holder) = &self.api_objects.restart_lock.value.holder {
             return Some(format!("{holder:?} holds the lock"));
         }
 
-        let keyring = &self.store.keyring.value;
-        let is_done = keyring.proved && keyring.encrypted == self.store.cipher.is_some();
-        if !is_done && !keyring.file.is_empty() {
-            return Some(format!("{keyring:?}, wanted {:?}", self.store.cipher));
+        let keyring = &self.api_objects.keyring.value;
+        let is_encryption_finished =
+            keyring.is_verified && keyring.is_fully_encrypted == self.api_objects.cipher.is_some();
+        if !is_encryption_finished && !keyring.providers.is_empty() {
+            return Some(format!("{keyring:?}, wanted {:?}", self.api_objects.cipher));
         }
 
-        let unsettled_member = self
+        let member_to_promote_or_remove = self
             .members
             .iter()
-            .find(|member| member.is_learner || !self.store.nodes.contains(&member.host));
-        unsettled_member.map(|member| format!("{member:?}"))
+            .find(|member| member.is_learner || !self.api_objects.nodes.contains(&member.host));
+        member_to_promote_or_remove.map(|member| format!("{member:?}"))
     }
 }

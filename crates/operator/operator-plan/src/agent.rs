@@ -1,16 +1,19 @@
-//! Decides the next step of a host's agent.
+//! Decides the next step of a host's agent, which installs static pod manifests on that host.
+//!
+//! A *revision* is a numbered version of a manifest. The *restart lock* allows only one restart at
+//! a time in the whole cluster.
 
 use std::collections::BTreeMap;
 
 use crate::{
     InstalledComponent, KubeComponent, ObservedCluster, OperatorTimings, RestartLockHolder,
-    may_stop,
+    check_component_can_stop,
 };
 
 /// A step that an agent takes on its own host. The numbers are manifest revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentStep {
-    /// There is nothing to do in this round.
+    /// There is nothing to do for now.
     Wait,
     /// Copies the current manifest to the directory of its revision.
     Record(KubeComponent, u32),
@@ -22,13 +25,14 @@ pub enum AgentStep {
     Lock(RestartLockHolder),
     /// Replaces the manifest of a running component. The agent holds the lock.
     Replace(KubeComponent, u32),
-    /// Gives a running component the new revision without a restart.
+    /// Assigns a new revision number to the installed manifest, without a restart.
     Renumber(KubeComponent, u32),
     /// Installs a manifest for a component that has none.
     Start(KubeComponent, u32),
     /// Releases the restart lock.
     Unlock {
-        /// Whether the component was restarted. If so, the next restart waits for it to settle.
+        /// Whether the component was restarted. If so, the next restart is delayed by
+        /// [`OperatorTimings::settle_secs`].
         restarted: bool,
     },
 }
@@ -37,20 +41,20 @@ pub enum AgentStep {
 ///
 /// `cluster` is `None` if no API server responds. The agent then only finishes work that it has
 /// already started: it records success, or reverts a revision that never became healthy.
-pub fn next_step(
+pub fn next_agent_step(
     cluster: Option<&ObservedCluster>,
     host: &str,
     installed: &BTreeMap<KubeComponent, InstalledComponent>,
-    periods: &OperatorTimings,
+    timings: &OperatorTimings,
 ) -> AgentStep {
-    let may_finish = |installed: &InstalledComponent| match cluster {
+    let may_finish_install = |installed: &InstalledComponent| match cluster {
         Some(cluster) => cluster.unsupported_reason.is_none(),
         // A revision directory proves that the operator has found this cluster supported before.
-        None => installed.newest > 0,
+        None => installed.newest_revision > 0,
     };
     for (component, state) in installed {
-        if may_finish(state)
-            && let Some(step) = plan_completion(*component, state, periods)
+        if may_finish_install(state)
+            && let Some(step) = plan_install_completion(*component, state, timings)
         {
             return step;
         }
@@ -60,52 +64,55 @@ pub fn next_step(
         return AgentStep::Wait;
     };
     match &cluster.restart_lock.holder {
-        Some(holder) if holder.host == host => plan_with_lock(cluster, holder, installed, periods),
-        _ => plan_new_revision(cluster, host, installed, periods),
+        Some(holder) if holder.host == host => {
+            plan_as_lock_holder(cluster, holder, installed, timings)
+        }
+        _ => plan_new_revision(cluster, host, installed, timings),
     }
 }
 
 /// Returns the step that completes an installation left unfinished by an earlier step or a crash.
-fn plan_completion(
+fn plan_install_completion(
     component: KubeComponent,
     installed: &InstalledComponent,
-    periods: &OperatorTimings,
+    timings: &OperatorTimings,
 ) -> Option<AgentStep> {
     let revision = installed.revision?;
-    if !installed.recorded {
+    if !installed.is_recorded {
         return Some(AgentStep::Record(component, revision));
     }
-    if installed.proved {
+    if installed.was_healthy {
         return None;
     }
-    if installed.healthy {
+    if installed.is_healthy {
         return Some(AgentStep::MarkHealthy(component, revision));
     }
 
-    let has_failed = installed.failed == Some(revision);
-    let has_timed_out = !has_failed && installed.age_secs > periods.restart_timeout_secs;
-    let can_revert = has_failed && installed.former.is_some();
+    let has_failed = installed.failed_revision == Some(revision);
+    let has_timed_out = !has_failed && installed.age_secs > timings.restart_timeout_secs;
+    let can_revert = has_failed && installed.rollback_revision.is_some();
     (has_timed_out || can_revert).then_some(AgentStep::Revert(
         component,
         revision,
-        installed.former,
+        installed.rollback_revision,
     ))
 }
 
 /// Returns the next step of the host that holds the lock.
-fn plan_with_lock(
+fn plan_as_lock_holder(
     cluster: &ObservedCluster,
     holder: &RestartLockHolder,
     installed: &BTreeMap<KubeComponent, InstalledComponent>,
-    periods: &OperatorTimings,
+    timings: &OperatorTimings,
 ) -> AgentStep {
     let Some(state) = installed.get(&holder.component) else { return AgentStep::Wait };
     let is_installed = state.revision == Some(holder.revision);
-    if is_installed || state.failed == Some(holder.revision) {
-        // Holding the lock forever would also block the revision that repairs the component.
+    if is_installed || state.failed_revision == Some(holder.revision) {
+        // Release the lock even if the component stays unhealthy. Keeping it would also block a
+        // later manifest that repairs the component.
         let cannot_recover =
-            state.revision.is_none() || state.age_secs > periods.restart_timeout_secs;
-        let is_finished = state.healthy || cannot_recover;
+            state.revision.is_none() || state.age_secs > timings.restart_timeout_secs;
+        let is_finished = state.is_healthy || cannot_recover;
         return if is_finished { AgentStep::Unlock { restarted: true } } else { AgentStep::Wait };
     }
 
@@ -113,10 +120,16 @@ fn plan_with_lock(
     let is_still_desired = target_revision(cluster, &holder.host, holder.component)
         == Some(holder.revision)
         && state.revision.is_some()
-        && state.newest < holder.revision;
+        && state.newest_revision < holder.revision;
     if is_still_desired
         && (has_failed_revision_installed(holder.component, state)
-            || may_stop(cluster, &holder.host, holder.component, periods.settle_secs).is_ok())
+            || check_component_can_stop(
+                cluster,
+                &holder.host,
+                holder.component,
+                timings.settle_secs,
+            )
+            .is_ok())
     {
         return AgentStep::Replace(holder.component, holder.revision);
     }
@@ -128,12 +141,14 @@ fn plan_new_revision(
     cluster: &ObservedCluster,
     host: &str,
     installed: &BTreeMap<KubeComponent, InstalledComponent>,
-    periods: &OperatorTimings,
+    timings: &OperatorTimings,
 ) -> AgentStep {
     for (component, state) in installed {
         let Some(revision) = target_revision(cluster, host, *component) else { continue };
         let dependency = component.dependency().and_then(|dependency| installed.get(&dependency));
-        if state.newest >= revision || dependency.is_some_and(|dependency| !dependency.healthy) {
+        if state.newest_revision >= revision
+            || dependency.is_some_and(|dependency| !dependency.is_healthy)
+        {
             continue;
         }
 
@@ -141,22 +156,22 @@ fn plan_new_revision(
             if cluster
                 .rollouts
                 .get(component)
-                .is_some_and(|rollout| !state.is_withdrawn(&rollout.status))
+                .is_some_and(|rollout| !state.is_manually_removed(&rollout.status))
             {
                 return AgentStep::Start(*component, revision);
             }
             continue;
         }
 
-        // The restore runbook waits for this revision before it starts the other API servers, so
-        // it has to be installed without stopping the only one.
-        if state.keeps_pod && state.healthy && cluster.has_only_api_server(host) {
+        // After a restore, this host has the only API server, which must not be stopped. But the
+        // runbook starts the others only after this rollout, so complete it without a restart.
+        if state.next_revision_keeps_pod && state.is_healthy && cluster.has_only_api_server(host) {
             return AgentStep::Renumber(*component, revision);
         }
 
         if cluster.restart_lock.holder.is_none()
             && (has_failed_revision_installed(*component, state)
-                || may_stop(cluster, host, *component, periods.settle_secs).is_ok())
+                || check_component_can_stop(cluster, host, *component, timings.settle_secs).is_ok())
         {
             let host = host.to_owned();
             return AgentStep::Lock(RestartLockHolder { host, component: *component, revision });
@@ -167,13 +182,14 @@ fn plan_new_revision(
 
 /// Returns whether the installed revision has failed without ever becoming healthy.
 ///
-/// Replacing it interrupts nothing, so it needs no safety check. With the check, two such hosts
-/// would wait for each other. etcd is excluded, because an unhealthy member may still vote.
+/// Replacing such a manifest interrupts nothing, so it needs no safety check. If the check applied,
+/// two hosts in this state would each wait for the other to become healthy. etcd is excluded,
+/// because an unhealthy member may still vote.
 fn has_failed_revision_installed(component: KubeComponent, state: &InstalledComponent) -> bool {
     component != KubeComponent::Etcd
-        && !state.healthy
-        && !state.proved
-        && state.failed == state.revision
+        && !state.is_healthy
+        && !state.was_healthy
+        && state.failed_revision == state.revision
 }
 
 fn target_revision(cluster: &ObservedCluster, host: &str, component: KubeComponent) -> Option<u32> {

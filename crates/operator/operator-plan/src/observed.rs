@@ -1,4 +1,7 @@
-//! The state of a cluster as observed in one round of the operator.
+//! The state of a cluster as observed in one reconciliation of the operator.
+//!
+//! A *revision* is a numbered version of a component's static pod manifest. Each host keeps a
+//! *revision directory* for every revision that it has installed or rejected.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +34,7 @@ impl KubeComponent {
     ];
 
     /// Returns the component on the same host that must be healthy before this one is updated.
-    /// Otherwise a good revision would appear to fail.
+    /// If that dependency were down, a correct new manifest would appear to fail.
     pub fn dependency(self) -> Option<KubeComponent> {
         match self {
             KubeComponent::Etcd => None,
@@ -58,7 +61,7 @@ impl KubeComponent {
 pub struct OperatorTimings {
     /// Minimum time between the end of one restart and the start of the next.
     pub settle_secs: u64,
-    /// Time within which a new revision must become healthy.
+    /// Time within which a pod must become healthy after its manifest is replaced.
     pub restart_timeout_secs: u64,
     /// Time between the end of one key rotation and the beginning of the next one.
     pub rotation_secs: u64,
@@ -66,8 +69,8 @@ pub struct OperatorTimings {
     pub member_timeout_secs: u64,
 }
 
-/// Everything that the operator has observed in one round. A missing response is represented as
-/// `None` or `false`, never as a healthy state.
+/// Everything that the operator has observed in one reconciliation. A missing response is
+/// represented as `None` or `false`, never as a healthy state.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedCluster {
     /// Time of the observation, in seconds since the Unix epoch.
@@ -135,36 +138,43 @@ pub struct AgentReport {
 pub struct InstalledComponent {
     /// Revision of the current manifest, or `None` if there is no manifest.
     pub revision: Option<u32>,
-    /// Highest revision that has a directory.
-    pub newest: u32,
-    /// The [`RolloutStatus::requested_at`] for which `newest` was installed, or 0 if kubeadm wrote it.
+    /// The highest manifest revision that has a directory on this host.
+    #[serde(rename = "newest")]
+    pub newest_revision: u32,
+    /// The [`RolloutStatus::requested_at`] of the rollout that created `newest_revision`, or 0 if
+    /// kubeadm wrote that manifest.
     pub requested_at: u64,
     /// When the agent first found the manifest missing, in seconds since the Unix epoch.
     pub missing_at: Option<u64>,
     /// Whether the directory of `revision` has a copy of the current manifest.
-    pub recorded: bool,
+    #[serde(rename = "recorded")]
+    pub is_recorded: bool,
     /// Whether `revision` has been healthy at least once.
-    pub proved: bool,
+    #[serde(rename = "proved")]
+    pub was_healthy: bool,
     /// Whether a process that started after the manifest was written is healthy.
-    pub healthy: bool,
+    #[serde(rename = "healthy")]
+    pub is_healthy: bool,
     /// Seconds since the manifest was installed.
     #[serde(skip)]
     pub age_secs: u64,
     /// Whether the next revision would leave the pod unchanged. Only set for etcd.
     #[serde(skip)]
-    pub keeps_pod: bool,
+    pub next_revision_keeps_pod: bool,
     /// The older revision to revert to if `revision` fails.
-    pub former: Option<u32>,
-    /// Highest revision that has failed.
-    pub failed: Option<u32>,
+    #[serde(rename = "former")]
+    pub rollback_revision: Option<u32>,
+    /// The highest manifest revision that has failed on this host.
+    #[serde(rename = "failed")]
+    pub failed_revision: Option<u32>,
     /// Message that explains the failure.
-    #[serde(default)]
-    pub failure: String,
+    #[serde(default, rename = "failure")]
+    pub failure_reason: String,
 }
 
 impl InstalledComponent {
-    /// Returns whether an administrator removed the manifest and has requested no revision since.
-    pub fn is_withdrawn(&self, status: &RolloutStatus) -> bool {
+    /// Returns whether an administrator removed the manifest and has not requested a rollout since.
+    pub fn is_manually_removed(&self, status: &RolloutStatus) -> bool {
         self.revision.is_none()
             && self.missing_at.is_none_or(|missing_at| missing_at >= status.requested_at)
     }
@@ -185,12 +195,12 @@ pub struct ComponentRollout {
 /// The rollout status of a component across all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RolloutStatus {
-    /// The value of [`ComponentRollout::wanted`] when the latest revision was created.
+    /// The value of [`ComponentRollout::desired_spec`] when the latest revision was created.
     pub observed_spec: String,
-    /// The latest revision, or 0 until the first status is written.
+    /// The latest manifest revision, or 0 until the first status is written.
     pub latest_revision: u32,
-    /// When [`RolloutStatus::observed`] last changed, in seconds since the Unix epoch. Unlike a revision
-    /// number, this value is not reused after a restore.
+    /// When [`RolloutStatus::observed_spec`] last changed, in seconds since the Unix epoch. Unlike
+    /// a revision number, this value is not reused after a restore.
     pub requested_at: u64,
     /// State of each host.
     pub nodes: BTreeMap<String, NodeRolloutStatus>,
@@ -204,10 +214,36 @@ pub struct RolloutStatus {
 pub struct NodeRolloutStatus {
     /// The last revision that became healthy, or 0 if the host has no manifest.
     pub current_revision: u32,
-    /// Revision that the host's agent has to install.
+    /// The manifest revision that the host's agent has to install.
     pub target_revision: Option<u32>,
-    /// Revision that has failed on this host, and the reason.
-    pub last_failure: Option<(u32, String)>,
+    /// The most recent failed installation on this host.
+    pub last_failure: Option<RevisionFailure>,
+}
+
+/// A static pod revision that was rejected, or did not become healthy in time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RevisionFailure {
+    /// The number of the failed revision.
+    pub revision: u32,
+    /// The agent's explanation of the failure.
+    pub reason: String,
+}
+
+/// The value of a condition in the status of a Kubernetes object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StatusCondition {
+    /// Whether the condition's status is `True`.
+    pub is_true: bool,
+    /// A machine-readable reason, such as `EncryptionCompleted`. May be empty.
+    pub reason: &'static str,
+    /// A description for the administrator.
+    pub message: String,
+}
+
+impl StatusCondition {
+    pub(crate) fn new(is_true: bool, reason: &'static str, message: impl Into<String>) -> Self {
+        Self { is_true, reason, message: message.into() }
+    }
 }
 
 /// The cluster-wide lock that a host holds while it restarts a component.
@@ -226,7 +262,7 @@ pub struct RestartLockHolder {
     pub host: String,
     /// The component being restarted.
     pub component: KubeComponent,
-    /// New revision of the component.
+    /// The manifest revision that is being installed.
     pub revision: u32,
 }
 
