@@ -57,7 +57,7 @@ impl SimulatedHosts {
         // before the bridge has claimed its address.
         let _network_lock = std::fs::File::open("/sys/class/net")
             .and_then(|directory| directory.lock().map(|()| directory));
-        remove_leftovers()?;
+        remove_orphaned_namespaces()?;
         let pid = std::process::id();
         let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
         let network = find_free_network(pid.wrapping_mul(31).wrapping_add(serial))?;
@@ -165,7 +165,7 @@ impl SimulatedHosts {
     pub fn heal(&self) -> Result<(), HostsError> {
         for host in 0..self.count {
             let priority = DROP_RULE_PRIORITY.to_string();
-            let output = self.capture_ip_on_host(host, &["rule", "show", "pref", &priority])?;
+            let output = self.read_ip_output_on_host(host, &["rule", "show", "pref", &priority])?;
             for _ in output.lines() {
                 self.run_ip_on_host(host, &["rule", "del", "pref", &priority])?;
             }
@@ -174,11 +174,11 @@ impl SimulatedHosts {
     }
 
     fn run_ip_on_host(&self, host: usize, args: &[&str]) -> Result<(), HostsError> {
-        self.capture_ip_on_host(host, args).map(drop)
+        self.read_ip_output_on_host(host, args).map(drop)
     }
 
-    fn capture_ip_on_host(&self, host: usize, args: &[&str]) -> Result<String, HostsError> {
-        capture_ip(&[&["-n", self.namespace_name(host).as_str()], args].concat())
+    fn read_ip_output_on_host(&self, host: usize, args: &[&str]) -> Result<String, HostsError> {
+        read_ip_output(&[&["-n", self.namespace_name(host).as_str()], args].concat())
     }
 
     fn namespace_name(&self, host: usize) -> String {
@@ -197,7 +197,8 @@ impl SimulatedHosts {
 
 impl Drop for SimulatedHosts {
     fn drop(&mut self) {
-        // Errors are ignored: once this process has exited, `SimulatedHosts::new` removes its leftovers.
+        // Errors are ignored: once this process has exited, `SimulatedHosts::new` removes its
+        // leftovers.
         for host in 0..self.count {
             let _ = run_ip(&["netns", "delete", &self.namespace_name(host)]);
             let _ = run_ip(&["link", "delete", &self.link_name(host)]);
@@ -207,13 +208,13 @@ impl Drop for SimulatedHosts {
 }
 
 /// Removes namespaces and bridges whose owning process no longer exists.
-fn remove_leftovers() -> Result<(), HostsError> {
+fn remove_orphaned_namespaces() -> Result<(), HostsError> {
     let is_orphaned = |tag: &str| {
         let pid = tag.split('-').next().unwrap_or_default();
         !pid.is_empty() && !Path::new("/proc").join(pid).exists()
     };
 
-    for line in capture_ip(&["netns", "list"])?.lines() {
+    for line in read_ip_output(&["netns", "list"])?.lines() {
         let name = line.split_ascii_whitespace().next().unwrap_or_default();
         if name.strip_prefix(NAMESPACE_PREFIX).is_some_and(is_orphaned) {
             // Another process may remove them at the same time.
@@ -221,7 +222,7 @@ fn remove_leftovers() -> Result<(), HostsError> {
         }
     }
 
-    for line in capture_ip(&["-o", "link", "show", "type", "bridge"])?.lines() {
+    for line in read_ip_output(&["-o", "link", "show", "type", "bridge"])?.lines() {
         let name = line.split([' ', ':']).find(|word| word.starts_with("mb")).unwrap_or_default();
         let tag = name.strip_prefix("mb").filter(|tag| tag.contains('-'));
         if tag.is_some_and(is_orphaned) {
@@ -233,7 +234,7 @@ fn remove_leftovers() -> Result<(), HostsError> {
 
 /// Returns a network that no interface of this machine uses. The search starts at `search_start`.
 fn find_free_network(search_start: u32) -> Result<u32, HostsError> {
-    let used_addresses = capture_ip(&["-o", "-4", "address", "show"])?;
+    let used_addresses = read_ip_output(&["-o", "-4", "address", "show"])?;
     let is_free = |network: &u32| {
         let address_prefix = format!(" 198.{}.{}.", 18 + network / 256, network % 256);
         !used_addresses.contains(&address_prefix)
@@ -248,10 +249,10 @@ fn find_free_network(search_start: u32) -> Result<u32, HostsError> {
 }
 
 fn run_ip(args: &[&str]) -> Result<(), HostsError> {
-    capture_ip(args).map(drop)
+    read_ip_output(args).map(drop)
 }
 
-fn capture_ip(args: &[&str]) -> Result<String, HostsError> {
+fn read_ip_output(args: &[&str]) -> Result<String, HostsError> {
     let Output { status, stdout, stderr } =
         Command::new("ip").args(args).output().map_err(HostsError::IpToolMissing)?;
     if status.success() {
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_reachable_unless_cut_or_disconnected() {
+    fn simulated_hosts_reach_each_other_unless_link_is_cut_or_down() {
         let hosts = match SimulatedHosts::new(3) {
             Ok(hosts) => hosts,
             // Creating namespaces requires root.
@@ -318,6 +319,8 @@ mod tests {
 
         let namespace = hosts.namespace_name(0);
         drop(hosts);
-        assert!(!capture_ip(&["netns", "list"]).expect("ip succeeds as root").contains(&namespace));
+        assert!(
+            !read_ip_output(&["netns", "list"]).expect("ip succeeds as root").contains(&namespace)
+        );
     }
 }

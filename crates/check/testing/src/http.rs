@@ -168,7 +168,7 @@ struct CallbackConnector(Box<dyn Fn() -> io::Result<Box<dyn TestHttpStream>> + S
 
 impl fmt::Debug for CallbackConnector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Opener")
+        f.write_str("CallbackConnector")
     }
 }
 
@@ -194,7 +194,7 @@ struct StreamTransport {
 
 impl fmt::Debug for StreamTransport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Open")
+        f.write_str("StreamTransport")
     }
 }
 

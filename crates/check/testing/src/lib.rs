@@ -5,8 +5,8 @@
 //! modules are independent of each other; start reading with the functions in this file.
 //!
 //! Some tests need third-party binaries or privileges that not every machine has. They request
-//! them with [`find_upstream_binary`], [`tool`] or [`namespace`]. If a prerequisite is unavailable, all or
-//! part of the test is skipped, and [`missing`] records its name.
+//! them with [`find_upstream_binary`], [`find_tool`] or [`unshare_command`]. If a prerequisite is
+//! unavailable, all or part of the test is skipped, and [`report_missing`] records its name.
 //!
 //! The last test binary of `cargo test --workspace` (`xtask/tests/missing.rs`) prints the skipped
 //! tests with installation instructions. If `MAINSTAY_REQUIRE_PEERS` is set, a missing prerequisite
@@ -115,7 +115,7 @@ pub fn find_upstream_binary(binary: UpstreamBinary) -> Option<PathBuf> {
             None => path,
         });
     let Some(path) = path.filter(|path| path.is_file()) else {
-        let name = binary.sibling_name().unwrap_or("real etcd");
+        let name = binary.sibling_name().unwrap_or("upstream etcd");
         report_missing(
             &format!("{name} {expected_version} ({variable})"),
             "eval \"$(bash .ci/peers DIRECTORY)\"",

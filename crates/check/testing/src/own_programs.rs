@@ -32,7 +32,7 @@ pub fn build(
     let workspace_root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let status =
         command.env("CARGO_TARGET_DIR", target_dir).current_dir(workspace_root).status()?;
-    if status.success() { Ok(()) } else { Err(io::Error::other("our own programs do not build")) }
+    if status.success() { Ok(()) } else { Err(io::Error::other("failed to build the binaries")) }
 }
 
 /// Returns the `target/PROFILE` directory of the running binary or test.

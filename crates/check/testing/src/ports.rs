@@ -37,7 +37,7 @@ impl PortReservation {
 
     fn allocate_port(&mut self) -> u16 {
         for _ in 0..BLOCK_COUNT {
-            if let Some(port) = self.unused_ports.find(|port| is_free(*port)) {
+            if let Some(port) = self.unused_ports.find(|port| is_port_free(*port)) {
                 return port;
             }
             self.reserve_block();
@@ -64,7 +64,7 @@ impl PortReservation {
 ///
 /// Probing with a listener would be racy: a child process that another thread is spawning inherits
 /// the socket until it calls `exec`, which would keep the port in use.
-fn is_free(port: u16) -> bool {
+fn is_port_free(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_err()
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn separate_reservations_allocate_distinct_ports() {
+    fn separate_port_reservations_do_not_overlap() {
         let mut first_reservation = PortReservation::EMPTY;
         let mut second_reservation = PortReservation::EMPTY;
         let ports = (0..150)

@@ -68,7 +68,7 @@ pub(crate) fn record_current_test(prerequisite: &str, remedy: &str) {
 
     let write_result = records_path().map(|path| append_line(&path, &line));
     if !matches!(write_result, Some(Ok(()))) {
-        eprintln!("the list of tests that did not run lacks this one: {write_result:?}");
+        eprintln!("failed to record this test as skipped: {write_result:?}");
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_records_sorts_and_deduplicates() {
+    fn skipped_test_records_are_sorted_and_deduplicated() {
         let contents =
             "zeppelin\tbuild one\tinterop\ta::test\nairship\tbuild one\tinterop\tb::test\n";
         let records = parse_records(&contents.repeat(2));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_records_ignores_incomplete_line() {
+    fn incomplete_skipped_test_record_is_ignored() {
         assert_eq!(parse_records("half a line\tof"), []);
     }
 

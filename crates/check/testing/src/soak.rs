@@ -20,7 +20,8 @@ pub fn enable_soak() {
     IS_SOAK.store(true, Ordering::Relaxed);
 }
 
-/// Returns `soak` in a soak run and `gate` otherwise, for example to choose a number of seeds.
+/// Returns `soak` in a soak run and `gate` in a regular test run, for example to choose a number of
+/// seeds.
 pub fn gate_or_soak<T>(gate: T, soak: T) -> T {
     if is_soak() { soak } else { gate }
 }
