@@ -1,8 +1,9 @@
 //! Test clusters that mix Mainstay and upstream members.
 //!
-//! [`ProcessCluster`] owns the processes and sends requests to them. [`ClusterLoad`] writes, reads and watches
-//! through all members and checks the results. [`PeerRelays`] forwards the traffic between peers and
-//! can block it. Members are identified by their index in [`ProcessCluster::nodes`].
+//! [`ProcessCluster`] owns the processes and sends requests to them. [`ClusterLoad`] writes, reads
+//! and watches through all members and checks the results. [`PeerRelays`] forwards the traffic
+//! between peers and can block it. Members are identified by their index in
+//! [`ProcessCluster::nodes`].
 
 mod implementation;
 mod load;
@@ -38,7 +39,8 @@ pub struct ClusterSpec {
     pub name: &'static str,
     /// Implementation of each member.
     pub implementations: Vec<Implementation>,
-    /// Initial value of [`ClusterNode::binary`], which overrides the implementation's default binary.
+    /// Initial value of [`ClusterNode::binary`], which overrides the implementation's default
+    /// binary.
     pub binary: Option<PathBuf>,
     /// Command-line flags passed to every member.
     pub flags: Vec<String>,
@@ -125,11 +127,11 @@ impl ClusterSpec {
             login: None,
             hosts,
             runtime,
-            plan: self,
+            spec: self,
             directory,
         };
 
-        for implementation in cluster.plan.implementations.clone() {
+        for implementation in cluster.spec.implementations.clone() {
             cluster.new_node(implementation);
         }
 
@@ -174,12 +176,12 @@ pub struct ProcessCluster {
     pub relays: Option<Arc<PeerRelays>>,
     /// Credentials for the requests of [`ProcessCluster::query`].
     pub login: Option<ClientCredentials>,
-    /// Periods in which an upstream leader tried and failed to transfer leadership. It drops all
-    /// proposals while a transfer is pending.
+    /// Time spans in which an upstream leader tried and failed to transfer leadership. Requests may
+    /// fail during them, because upstream drops all proposals while a transfer is pending.
     failed_upstream_transfers: Vec<std::ops::Range<Instant>>,
     hosts: Option<Arc<SimulatedHosts>>,
     runtime: tokio::runtime::Runtime,
-    plan: ClusterSpec,
+    spec: ClusterSpec,
     /// Declared last, so that the processes are killed before their data is removed.
     directory: TestDirectory,
 }
@@ -198,16 +200,16 @@ impl ProcessCluster {
         let mut used_ports: BTreeSet<u16> = self.nodes.iter().flat_map(node_ports).collect();
         let mut node = loop {
             let node =
-                ClusterNode::new(&name, implementation, data_dir.clone(), self.plan.flags.clone());
+                ClusterNode::new(&name, implementation, data_dir.clone(), self.spec.flags.clone());
             if node_ports(&node).iter().all(|port| !used_ports.contains(port)) {
                 break node;
             }
         };
         used_ports.extend(node_ports(&node));
 
-        node.snapshot_catchup_entries = self.plan.snapshot_catchup_entries;
-        node.binary = self.plan.binary.clone();
-        node.mainstay_flags = self.plan.mainstay_flags.clone();
+        node.snapshot_catchup_entries = self.spec.snapshot_catchup_entries;
+        node.binary = self.spec.binary.clone();
+        node.mainstay_flags = self.spec.mainstay_flags.clone();
         if let Some(hosts) = &self.hosts {
             node.assign_host(hosts, member);
         }
@@ -332,7 +334,10 @@ impl ProcessCluster {
                         format!("--- {} {:?}\n{}", node.name, node.implementation, node.log_tail())
                     })
                     .collect();
-                panic!("not within {TIMEOUT:?}: {description}\n{}", log_tails.join("\n"));
+                panic!(
+                    "timed out after {TIMEOUT:?} waiting for: {description}\n{}",
+                    log_tails.join("\n")
+                );
             }
 
             // Each poll may spawn a process, so back off as the wait gets longer.

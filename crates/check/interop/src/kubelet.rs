@@ -222,6 +222,7 @@ impl PodSupervisor {
         container: &ContainerSpec,
         host_paths: &BTreeMap<String, String>,
     ) -> ContainerProcess {
+        // Pairs of mount path and host directory.
         let mounts: Vec<(String, String)> = container
             .mounts
             .iter()

@@ -4,9 +4,9 @@
 //! test can run against either implementation. `mainstay-testing` locates the upstream binaries
 //! and records the tests that were skipped because one is missing.
 //!
-//! Start reading at [`LaunchSpec`], which launches a single member. [`cluster`] runs mixed clusters, and
-//! [`differential`] compares the two implementations on random operations. The tests themselves
-//! are in `tests/interop`.
+//! Start reading at [`LaunchSpec`], which launches a single member. [`cluster`] runs mixed
+//! clusters, and [`differential`] compares the two implementations on random operations. The tests
+//! themselves are in `tests/interop`.
 
 pub mod cluster;
 mod crash_loop;

@@ -1,8 +1,8 @@
 //! Generates load on a single member and verifies its data after a restart.
 //!
 //! Several writers, a watcher and a reader run until the member is killed or enough operations are
-//! acknowledged ([`DurabilityLoad::run`]). Afterwards [`DurabilityLoad::verify`] reads the whole history since the last
-//! check from the restarted member, and checks that
+//! acknowledged ([`DurabilityLoad::run`]). Afterwards [`DurabilityLoad::verify`] reads the whole
+//! history since the last check from the restarted member, and checks that
 //!
 //! * each acknowledged operation appears exactly once and in full, with the right revision, value,
 //!   version, create revision and lease;

@@ -1,6 +1,5 @@
 //! Starts and stops a single-member cluster of either Mainstay or upstream etcd.
 
-use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -13,22 +12,12 @@ use crate::signal::{self, Signal};
 use crate::{mainstay_binary, secrets};
 
 /// Which etcd implementation a standalone member runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EtcdKind {
     /// Mainstay, built from this workspace.
     Mainstay,
     /// Upstream etcd: 3.5.16, unless `MAINSTAY_MIXED_WITH` selects another version.
     Upstream,
-}
-
-/// Writes the label used in file names. Some tests open `<data dir>.Ours.log` by name.
-impl fmt::Debug for EtcdKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            EtcdKind::Mainstay => "Ours",
-            EtcdKind::Upstream => "Real",
-        })
-    }
 }
 
 /// Describes how to launch a standalone member.
@@ -105,12 +94,17 @@ impl LaunchSpec {
         Some(command)
     }
 
+    /// Returns the path of the member's log file. Each implementation has its own.
+    pub fn log_path(&self) -> PathBuf {
+        self.data_dir.with_extension(format!("{:?}.log", self.kind))
+    }
+
     /// Starts the member and waits until it is healthy. Returns `None` if upstream etcd is missing.
     ///
     /// # Panics
     /// Panics with the member's log if it exits or does not become healthy in time.
     pub fn run(&self) -> Option<StandaloneMember> {
-        let log_path = self.data_dir.with_extension(format!("{:?}.log", self.kind));
+        let log_path = self.log_path();
         let log_file = fs::OpenOptions::new()
             .create(true)
             .append(true)

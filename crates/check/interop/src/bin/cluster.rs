@@ -15,13 +15,13 @@ use mainstay_interop::cluster::{ClusterLoadReport, Implementation};
 /// Default range for the duration of a pause or a partition, in milliseconds.
 const FAULT_DURATION_MS: std::ops::Range<u64> = 3_000..10_000;
 
-/// Runs a mixed cluster of Mainstay and the real etcd under load.
+/// Runs a mixed cluster of Mainstay and upstream etcd under load.
 #[derive(Parser)]
 #[command(name = "cluster")]
 struct ClusterArgs {
-    /// What happens to the cluster.
-    scene: Scenario,
-    /// Seed of the mix of implementations, and of the faults.
+    /// Scenario to run.
+    scenario: Scenario,
+    /// Seed that selects the mix of implementations and the faults.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Number of faults.
@@ -53,7 +53,7 @@ enum Scenario {
 fn main() -> anyhow::Result<()> {
     mainstay_testing::enable_soak();
     let args = ClusterArgs::parse();
-    let plan = FaultRounds {
+    let fault_rounds = FaultRounds {
         seed: args.seed,
         implementations: alternate_implementations(args.seed, args.size),
         count: args.times,
@@ -65,11 +65,12 @@ fn main() -> anyhow::Result<()> {
     };
 
     let start = Instant::now();
-    let report = match args.scene {
+    let report = match args.scenario {
         Scenario::Roll => scenarios::run_rolling_swap(args.seed, args.size, args.writes),
-        Scenario::Rounds => scenarios::run_fault_rounds(&plan),
+        Scenario::Rounds => scenarios::run_fault_rounds(&fault_rounds),
     };
-    print_report(args.scene, args.seed, &start, &report.context("a peer is missing")?)
+    let report = report.context("upstream etcd or another prerequisite is missing")?;
+    print_report(args.scenario, args.seed, &start, &report)
 }
 
 /// Assigns the two implementations to the members in turn. The seed decides which comes first.

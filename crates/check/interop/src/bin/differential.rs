@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::Parser;
 use mainstay_interop::differential::{DifferentialPlan, ImplementationPair, run};
 
-/// Compares the responses of Mainstay and the real etcd to random operations.
+/// Compares the responses of Mainstay and upstream etcd to random operations.
 #[derive(Parser)]
 #[command(name = "differential")]
 struct DifferentialArgs {
@@ -23,13 +23,13 @@ struct DifferentialArgs {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Number of pairs of servers that run at once.
+    /// Number of pairs of servers that run concurrently.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..))]
     pairs: u64,
     /// Number of operations for each seed.
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..))]
     episode: u64,
-    /// Time for finding a shorter sequence with the same difference.
+    /// Time limit for finding a shorter sequence that reproduces a difference.
     #[arg(long, default_value_t = 300, value_name = "SECONDS")]
     shrink: u64,
 }
@@ -37,10 +37,16 @@ struct DifferentialArgs {
 fn main() -> ExitCode {
     mainstay_testing::enable_soak();
     let DifferentialArgs { ops, seed, pairs, episode, shrink } = DifferentialArgs::parse();
-    let pairing = ImplementationPair::MAINSTAY_AND_UPSTREAM;
+    let implementations = ImplementationPair::MAINSTAY_AND_UPSTREAM;
     let shrink_time = Duration::from_secs(shrink);
-    let plan =
-        DifferentialPlan { pairing, seed, ops, ops_per_episode: episode, pairs, shrink_time };
+    let plan = DifferentialPlan {
+        pairing: implementations,
+        seed,
+        ops,
+        ops_per_episode: episode,
+        pairs,
+        shrink_time,
+    };
 
     let Some(report) = run(plan, print_line) else { return ExitCode::from(2) };
 

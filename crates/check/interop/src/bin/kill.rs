@@ -20,7 +20,7 @@ struct KillArgs {
     /// Seed of the load.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Kill the real etcd instead.
+    /// Kill upstream etcd instead of Mainstay.
     #[arg(long)]
     real: bool,
 }
@@ -36,18 +36,19 @@ fn main() -> anyhow::Result<()> {
 
     let start = Instant::now();
     let mut stdout = std::io::stdout();
-    for round in 0..times {
-        let op_count = 1 + (round.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed) % OPS_PER_RUN_MAX;
+    for kill_index in 0..times {
+        let op_count =
+            1 + (kill_index.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed) % OPS_PER_RUN_MAX;
         if let Err(error) = crash_loop.run_and_kill(usize::try_from(op_count)?) {
-            writeln!(stdout, "seed {seed}, kill {round}: {error}")?;
+            writeln!(stdout, "seed {seed}, kill {kill_index}: {error}")?;
             // Panic instead of returning, so that the data directory is kept for inspection.
-            panic!("the member does not hold what it promised");
+            panic!("the member's data failed verification after a kill");
         }
-        if round % 20 == 19 {
+        if kill_index % 20 == 19 {
             writeln!(
                 stdout,
                 "{} kills, {:?}, {:?}",
-                round + 1,
+                kill_index + 1,
                 start.elapsed(),
                 crash_loop.stats()
             )?;
@@ -57,7 +58,7 @@ fn main() -> anyhow::Result<()> {
     crash_loop.check_and_stop()?;
     writeln!(
         stdout,
-        "seed {seed}: {times} kills held, {:?}: {:?}",
+        "seed {seed}: survived {times} kills in {:?}: {:?}",
         start.elapsed(),
         crash_loop.stats()
     )?;

@@ -1,7 +1,6 @@
 //! Implementations of etcd that a test cluster can run.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -16,22 +15,12 @@ const VERSION_VARIABLE: &str = "MAINSTAY_MIXED_WITH";
 const NEWEST_35_PATH_VARIABLE: &str = "MAINSTAY_ETCD_35";
 
 /// Which etcd implementation a cluster member runs.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Implementation {
     /// Mainstay, built from this workspace.
     Mainstay,
-    /// Upstream etcd, in the version selected by [`UpstreamVersion::of_this_run`].
+    /// Upstream etcd, in the version selected by [`UpstreamVersion::from_env`].
     Upstream,
-}
-
-/// Writes the label used in member logs and progress output.
-impl fmt::Debug for Implementation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Implementation::Mainstay => "Ours",
-            Implementation::Upstream => "Go",
-        })
-    }
 }
 
 impl Implementation {
@@ -81,7 +70,7 @@ impl UpstreamVersion {
             Ok("newest") => UpstreamVersion::Newest35,
             Ok("3.6") => UpstreamVersion::V36,
             Ok("3.7") => UpstreamVersion::V37,
-            Ok(other) => panic!("{VERSION_VARIABLE} is {other:?}; newest, 3.6 and 3.7 are known"),
+            Ok(other) => panic!("{VERSION_VARIABLE} is {other:?}, expected newest, 3.6 or 3.7"),
         }
     }
 
@@ -99,8 +88,8 @@ impl UpstreamVersion {
         format!("{}.0", self.cluster_version())
     }
 
-    /// Returns whether this version applies some entries differently while authentication is on
-    /// (before 3.5.33, 3.6.14 and 3.7.1).
+    /// Returns whether this version predates the change, in etcd 3.5.33, 3.6.14 and 3.7.1, to how
+    /// some Raft entries are applied while authentication is enabled.
     pub fn has_legacy_auth_apply(self) -> bool {
         matches!(self, UpstreamVersion::V3516 | UpstreamVersion::Newest35)
     }
@@ -112,18 +101,18 @@ impl UpstreamVersion {
     pub fn binary(self) -> Option<PathBuf> {
         match self {
             UpstreamVersion::V3516 => find_upstream_binary(UpstreamBinary::Etcd),
-            UpstreamVersion::Newest35 => find_newest_35(),
+            UpstreamVersion::Newest35 => find_newest_etcd_3_5(),
             UpstreamVersion::V36 => build_upstream_member("v36", "3.6.17"),
             UpstreamVersion::V37 => build_upstream_member("v37", "3.7.4"),
         }
     }
 }
 
-fn find_newest_35() -> Option<PathBuf> {
+fn find_newest_etcd_3_5() -> Option<PathBuf> {
     let path =
         std::env::var_os(NEWEST_35_PATH_VARIABLE).map(PathBuf::from).filter(|path| path.is_file());
     let Some(path) = path else {
-        report_missing(NEWEST_35_PATH_VARIABLE, "let it name the newest etcd 3.5");
+        report_missing(NEWEST_35_PATH_VARIABLE, "set it to the path of the newest etcd 3.5");
         return None;
     };
     assert_version(&path, "3.5.");
@@ -161,10 +150,10 @@ fn assert_version(path: &Path, expected_version: &str) {
         .unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let first_line =
         String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("").to_owned();
-    eprintln!("peer of mixed clusters: {first_line}");
+    eprintln!("upstream version in mixed clusters: {first_line}");
     assert!(
         first_line.contains(expected_version),
-        "{} is {first_line:?}, and not {expected_version}",
+        "{} reports {first_line:?}, expected {expected_version}",
         path.display()
     );
 }

@@ -47,7 +47,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request that takes longer than this to fail counts as hung.
 const HUNG_THRESHOLD: Duration = Duration::from_millis(500);
-/// A member that is shutting down must still reply to requests sent up to this long before.
+/// A member must still reply to requests that were sent at most this long before its shutdown.
 const DRAIN_TIME: Duration = Duration::from_millis(200);
 
 /// Returns whether the connection broke before the reply.
@@ -57,7 +57,7 @@ fn is_connection_lost(message: &str) -> bool {
 
 /// Records each member's current term, to detect elections before the first or after the last
 /// reply.
-fn record_terms(record: &Mutex<LoadRecord>, cluster: &mut ProcessCluster) {
+fn record_raft_terms(record: &Mutex<LoadRecord>, cluster: &mut ProcessCluster) {
     for member in cluster.running_members() {
         let term = cluster
             .eventually("the member reports its status", |cluster| cluster.status(member).ok())
@@ -118,7 +118,7 @@ impl ClusterLoad {
             cluster.read_linearizable_revision(first_member).ok()
         });
         let record = Arc::new(Mutex::new(LoadRecord::new(initial_revision)));
-        record_terms(&record, cluster);
+        record_raft_terms(&record, cluster);
 
         let (commands, command_receiver) = mpsc::unbounded_channel();
         let (stopped_sender, clients_stopped) = mpsc::unbounded_channel();
@@ -147,7 +147,7 @@ impl ClusterLoad {
 
     /// Adds writers and a reader for `member`.
     pub fn add_member(&self, cluster: &ProcessCluster, member: usize) {
-        // If the load has failed, [`ClusterLoad::finish`] reports the reason.
+        // Sending fails only if the load has failed, in which case `finish` reports the reason.
         let _ = self.commands.send(LoadCommand::AddMember(LoadTarget::new(cluster, member)));
     }
 
@@ -244,10 +244,10 @@ impl ClusterLoad {
         });
 
         let final_revision = cluster.check_equal_hashes();
-        record_terms(&self.record, cluster);
-        for period in &cluster.failed_upstream_transfers {
+        record_raft_terms(&self.record, cluster);
+        for transfer_span in &cluster.failed_upstream_transfers {
             for member in 0..cluster.nodes.len() {
-                self.with_record(|record| record.allow_failures_during(member, period));
+                self.with_record(|record| record.allow_failures_during(member, transfer_span));
             }
         }
 
@@ -266,6 +266,6 @@ impl ClusterLoad {
                 .map_err(|error| anyhow!("history of member {}: {error}", member + 1))?;
         }
 
-        check::check_run(&record, &watched_history, final_revision)
+        check::verify_recorded_requests(&record, &watched_history, final_revision)
     }
 }

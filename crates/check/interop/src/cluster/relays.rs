@@ -15,8 +15,15 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Blocked links, as `(sender, receiver)` member indexes.
-type CutLinks = BTreeSet<(usize, usize)>;
+/// One direction of the traffic between two members, which are given by their indexes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PeerLink {
+    from: usize,
+    to: usize,
+}
+
+/// Links whose traffic is currently blocked.
+type CutLinks = BTreeSet<PeerLink>;
 
 /// The relays of one cluster, one per member, and the links that are currently cut.
 pub struct PeerRelays {
@@ -101,7 +108,7 @@ impl PeerRelays {
 
     /// Blocks traffic from member `from` to member `to`, in that direction only.
     pub fn cut(&self, from: usize, to: usize) {
-        self.cut_links.send_modify(|cut_links| cut_links.extend([(from, to)]));
+        self.cut_links.send_modify(|cut_links| cut_links.extend([PeerLink { from, to }]));
     }
 
     /// Restores every link that was cut.
@@ -149,7 +156,9 @@ async fn relay_connection(
 ) {
     // A connection from outside the cluster gets an index that is never blocked.
     let source_member = source_member.unwrap_or(usize::MAX);
-    wait_until_unblocked(&mut cut_links.clone(), (source_member, target_member)).await;
+    let request_link = PeerLink { from: source_member, to: target_member };
+    let response_link = PeerLink { from: target_member, to: source_member };
+    wait_until_unblocked(&mut cut_links.clone(), request_link).await;
 
     let Ok(outbound) = TcpStream::connect(("127.0.0.1", peer_port)).await else { return };
     // Disable Nagle's algorithm, as members do, so that small messages are not delayed.
@@ -159,17 +168,12 @@ async fn relay_connection(
     let (inbound_reader, inbound_writer) = inbound.into_split();
     let (outbound_reader, outbound_writer) = outbound.into_split();
     tokio::join!(
-        forward_data(
-            inbound_reader,
-            outbound_writer,
-            (source_member, target_member),
-            cut_links.clone()
-        ),
-        forward_data(outbound_reader, inbound_writer, (target_member, source_member), cut_links),
+        forward_data(inbound_reader, outbound_writer, request_link, cut_links.clone()),
+        forward_data(outbound_reader, inbound_writer, response_link, cut_links),
     );
 }
 
-async fn wait_until_unblocked(cut_links: &mut watch::Receiver<CutLinks>, link: (usize, usize)) {
+async fn wait_until_unblocked(cut_links: &mut watch::Receiver<CutLinks>, link: PeerLink) {
     // An error means that the relays are being dropped.
     let _ = cut_links.wait_for(|cut_links| !cut_links.contains(&link)).await;
 }
@@ -177,7 +181,7 @@ async fn wait_until_unblocked(cut_links: &mut watch::Receiver<CutLinks>, link: (
 async fn forward_data(
     mut reader: OwnedReadHalf,
     mut writer: OwnedWriteHalf,
-    link: (usize, usize),
+    link: PeerLink,
     mut cut_links: watch::Receiver<CutLinks>,
 ) {
     let mut buffer = vec![0; 64 << 10];

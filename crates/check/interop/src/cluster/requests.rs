@@ -43,11 +43,11 @@ where
         let client = Client::connect(&endpoint, &options).await?;
         send_request(client).await.map_err(|e| anyhow!("{}", e.message()))
     };
-    tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| anyhow!("no answer"))?
+    tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| anyhow!("no response"))?
 }
 
 fn require_header(header: Option<pb::ResponseHeader>) -> Result<pb::ResponseHeader, tonic::Status> {
-    header.ok_or_else(|| tonic::Status::internal("an answer without a header"))
+    header.ok_or_else(|| tonic::Status::internal("the response has no header"))
 }
 
 impl ProcessCluster {
@@ -275,7 +275,7 @@ impl ProcessCluster {
             .eventually("the member reports its status", |cluster| cluster.status(members[0]).ok())
             .applied_index;
 
-        let mut reference = None;
+        let mut first_hash_and_member = None;
         for member in members {
             let hash = self.eventually(&format!("hash of member {}", member + 1), |cluster| {
                 let status = cluster.status(member).ok()?;
@@ -293,7 +293,8 @@ impl ProcessCluster {
 
             let name = &self.nodes[member].name;
             let implementation = self.nodes[member].implementation;
-            let (reference_hash, reference_member) = *reference.get_or_insert((hash, member));
+            let (reference_hash, reference_member) =
+                *first_hash_and_member.get_or_insert((hash, member));
             assert_eq!(
                 reference_hash, hash,
                 "{name} ({implementation:?}) and member {reference_member} differ at revision \

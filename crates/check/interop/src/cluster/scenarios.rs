@@ -50,12 +50,12 @@ impl std::str::FromStr for ClusterFault {
         let list_names = || FAULTS.map(|(_, name)| name).join(", ");
         entry
             .map(|(fault, _)| fault)
-            .with_context(|| format!("{name:?} is none of {}", list_names()))
+            .with_context(|| format!("unknown fault {name:?}, expected one of {}", list_names()))
     }
 }
 
 /// Restarts `member` on the same data with the other implementation, as an operator would, and
-/// waits until it has acknowledged `writes` writes.
+/// waits until it has acknowledged `write_count` writes.
 ///
 /// If `should_move_leader` is set and the member is the leader, leadership is transferred first.
 ///
@@ -66,7 +66,7 @@ pub fn swap_implementation(
     load: &ClusterLoad,
     member: usize,
     should_move_leader: bool,
-    writes: usize,
+    write_count: usize,
 ) {
     let is_leader = cluster.wait_for_leader() == member;
     if is_leader && should_move_leader {
@@ -86,8 +86,8 @@ pub fn swap_implementation(
     cluster.restart(member);
     load.forbid_failures(member);
     eprintln!(
-        "member {}: {old_implementation:?} (leader: {is_leader}) ended in {shutdown_time:?} \
-         with {} answers lost, {} of them after they hung, {:?} healthy in {:?}",
+        "member {}: {old_implementation:?} (leader: {is_leader}) exited in {shutdown_time:?} \
+        with {} replies lost, {} of them after hanging, {:?} healthy in {:?}",
         member + 1,
         load.lost_reply_count(member) - initial_lost_replies,
         load.hung_request_count(member) - initial_hung_requests,
@@ -104,7 +104,7 @@ pub fn swap_implementation(
         );
     }
 
-    load.wait_for_writes_via(cluster, member, writes);
+    load.wait_for_writes_via(cluster, member, write_count);
     for peer in cluster.running_members() {
         let version = cluster.cluster_version(peer);
         assert_eq!(
@@ -121,21 +121,25 @@ pub fn swap_implementation(
 ///
 /// # Panics
 /// Panics if a member does not start or stop, or the load fails verification.
-pub fn run_rolling_swap(seed: u64, size: usize, writes: usize) -> Option<ClusterLoadReport> {
-    let plan = ClusterSpec::new("roll", &vec![Implementation::Upstream; size])
+pub fn run_rolling_swap(
+    seed: u64,
+    member_count: usize,
+    writes_per_swap: usize,
+) -> Option<ClusterLoadReport> {
+    let spec = ClusterSpec::new("roll", &vec![Implementation::Upstream; member_count])
         .flag("--snapshot-count=500");
-    let mut cluster = plan.start()?;
+    let mut cluster = spec.start()?;
     let mut rng = SplitMix64::new(seed);
     cluster.wait_for_cluster_version();
     let load = ClusterLoad::start(seed, &mut cluster, true);
-    load.wait_for_writes(&mut cluster, writes);
+    load.wait_for_writes(&mut cluster, writes_per_swap);
 
     for _ in 0..2 {
-        let mut remaining_members: Vec<usize> = (0..size).collect();
+        let mut remaining_members: Vec<usize> = (0..member_count).collect();
         while !remaining_members.is_empty() {
             let member =
                 remaining_members.swap_remove(rng.below(remaining_members.len() as u64) as usize);
-            swap_implementation(&mut cluster, &load, member, rng.below(2) == 0, writes);
+            swap_implementation(&mut cluster, &load, member, rng.below(2) == 0, writes_per_swap);
         }
     }
 
@@ -153,7 +157,7 @@ pub struct FaultRounds {
     pub implementations: Vec<Implementation>,
     /// Number of faults.
     pub count: usize,
-    /// Range from which the duration of each pause or partition is drawn, in milliseconds.
+    /// Range for the random duration of each pause or partition, in milliseconds.
     pub duration_ms: std::ops::Range<u64>,
     /// If set, every round injects this fault.
     pub fixed_fault: Option<ClusterFault>,
@@ -169,9 +173,9 @@ pub struct FaultRounds {
 pub fn run_fault_rounds(config: &FaultRounds) -> Option<ClusterLoadReport> {
     let seed = config.seed;
     let implementations = &config.implementations;
-    let plan = ClusterSpec::new("rounds", implementations).flag("--snapshot-count=2000");
-    let plan = if config.on_hosts { plan.on_hosts() } else { plan.with_relays() };
-    let mut cluster = plan.start()?;
+    let spec = ClusterSpec::new("rounds", implementations).flag("--snapshot-count=2000");
+    let spec = if config.on_hosts { spec.on_hosts() } else { spec.with_relays() };
+    let mut cluster = spec.start()?;
     let mut rng = SplitMix64::new(seed);
     let load = ClusterLoad::start(seed, &mut cluster, true);
     load.wait_for_writes(&mut cluster, 100);
@@ -207,7 +211,7 @@ pub fn run_fault_rounds(config: &FaultRounds) -> Option<ClusterLoadReport> {
         load.wait_for_writes(&mut cluster, 100);
         eprintln!(
             "round {round}: {fault:?} of {implementation:?} member {} for {fault_time:?}, \
-             whole after {:?}",
+             recovered after {:?}",
             target + 1,
             start.elapsed()
         );
@@ -261,7 +265,9 @@ fn inject_fault(
                 cluster.nodes[member].resume();
             }
         }
-        ClusterFault::Isolate => partition_for(cluster, load, &[leader], &followers, duration),
+        ClusterFault::Isolate => {
+            partition_temporarily(cluster, load, &[leader], &followers, duration)
+        }
         ClusterFault::PartitionImplementations => {
             let implementation = cluster.nodes[leader].implementation;
             let (leader_group, other_group): (Vec<usize>, Vec<usize>) = members
@@ -272,7 +278,7 @@ fn inject_fault(
             } else {
                 (other_group, leader_group)
             };
-            partition_for(cluster, load, &minority, &majority, duration);
+            partition_temporarily(cluster, load, &minority, &majority, duration);
         }
         ClusterFault::CutOneLink => {
             load.allow_failures(followers[0]);
@@ -291,7 +297,7 @@ fn inject_fault(
     }
 }
 
-fn partition_for(
+fn partition_temporarily(
     cluster: &ProcessCluster,
     load: &ClusterLoad,
     minority: &[usize],

@@ -31,9 +31,9 @@ pub(crate) struct ServiceStubs {
     watch: stubs::watch_client::WatchClient<ClientTransport>,
 }
 
-/// A watcher on [`FUTURE_STREAM`]. Progress requests cannot show that it is synced, so the client
-/// computes how many events it must receive.
-struct FutureWatcher {
+/// A watcher that starts at a future revision. Progress requests cannot show that such a watcher
+/// is synced, so the client computes how many events to wait for.
+struct FutureRevisionWatcher {
     watch_id: i64,
     request: pb::WatchCreateRequest,
     expected_event_count: usize,
@@ -49,9 +49,9 @@ pub(crate) struct MemberConnection {
     revision: i64,
     streams: [Option<RecordingWatchStream>; STREAM_COUNT],
     all_keys_stream: RecordingWatchStream,
-    /// Every event from `all_keys_stream`, with its revision.
-    history: Vec<(i64, mvccpb::Event)>,
-    future_watchers: Vec<FutureWatcher>,
+    /// Every event from `all_keys_stream`.
+    history: Vec<mvccpb::Event>,
+    future_watchers: Vec<FutureRevisionWatcher>,
 }
 
 impl MemberConnection {
@@ -77,7 +77,7 @@ impl MemberConnection {
         };
         let response = all_keys_stream.create_watcher(request, TIMEOUT).await;
         let header = response.and_then(|response| response.header);
-        let revision = header.context("no watcher on everything")?.revision;
+        let revision = header.context("failed to create the watcher for all keys")?.revision;
 
         Ok(MemberConnection {
             kind: member.spec().kind,
@@ -158,13 +158,13 @@ impl MemberConnection {
                 OpReply::Done
             }
             DifferentialOp::WaitForWatchers => OpReply::Done,
-            DifferentialOp::ShortLease(request) => self.exercise_short_lease(request).await,
+            DifferentialOp::ShortLease(request) => self.grant_query_and_revoke_lease(request).await,
             DifferentialOp::Compact(request) => self.compact(request).await,
             stateless_op => send_with_timeout(self.stubs.clone(), stateless_op).await,
         };
 
-        for part in reply.parts_mut() {
-            if let Some(header) = part.header_mut() {
+        for single_reply in reply.parts_mut() {
+            if let Some(header) = single_reply.header_mut() {
                 self.revision = self.revision.max(header.revision);
             }
         }
@@ -181,7 +181,7 @@ impl MemberConnection {
             .get_or_insert_with(|| RecordingWatchStream::open(client.clone()));
         let Some(response) = stream.create_watcher(request.clone(), TIMEOUT).await else {
             return OpReply::Missing(format!(
-                "no watcher; the stream: {:?}",
+                "the watcher was not created; stream close reason: {:?}",
                 stream.close_reason()
             ));
         };
@@ -189,7 +189,7 @@ impl MemberConnection {
         if stream_index == FUTURE_STREAM && !response.canceled {
             let watch_id = response.watch_id;
             self.future_watchers.retain(|watcher| watcher.watch_id != watch_id);
-            self.future_watchers.push(FutureWatcher {
+            self.future_watchers.push(FutureRevisionWatcher {
                 watch_id,
                 request,
                 expected_event_count: 0,
@@ -200,7 +200,7 @@ impl MemberConnection {
     }
 
     /// Checks how Mainstay rejects a negative start revision. Upstream 3.5 would accept it, so its
-    /// reply is replaced by the one that 3.7 gives; see `negative-watch-start`.
+    /// reply is replaced by the one that 3.7 gives (known difference `negative-watch-start`).
     async fn watch_negative_revision(&mut self, request: pb::WatchCreateRequest) -> OpReply {
         let rejection = pb::WatchResponse {
             header: Some(pb::ResponseHeader { revision: self.revision, ..Default::default() }),
@@ -223,7 +223,7 @@ impl MemberConnection {
                 }
                 OpReply::Watch(Box::new(response))
             }
-            None => OpReply::Missing("no answer to a negative start".to_owned()),
+            None => OpReply::Missing("no response to a negative start revision".to_owned()),
         }
     }
 
@@ -236,11 +236,12 @@ impl MemberConnection {
         if is_confirmed {
             OpReply::Done
         } else {
-            OpReply::Missing("no end of a watcher".to_owned())
+            OpReply::Missing("the cancellation was not confirmed".to_owned())
         }
     }
 
-    /// Compacts and waits until the old revisions are deleted; see `hash-while-compacting`.
+    /// Compacts and waits until the old revisions are deleted, because upstream's `HashKV` can
+    /// include them until then (known difference `hash-while-compacting`).
     async fn compact(&mut self, request: pb::CompactionRequest) -> OpReply {
         let reply = send_with_timeout(self.stubs.clone(), DifferentialOp::Compact(request)).await;
         if matches!(reply, OpReply::Compact(_)) && !request.physical {
@@ -251,7 +252,7 @@ impl MemberConnection {
         reply
     }
 
-    async fn exercise_short_lease(&mut self, request: pb::LeaseGrantRequest) -> OpReply {
+    async fn grant_query_and_revoke_lease(&mut self, request: pb::LeaseGrantRequest) -> OpReply {
         let start = Instant::now();
         let grant_reply =
             send_with_timeout(self.stubs.clone(), DifferentialOp::Grant(request)).await;
@@ -293,14 +294,16 @@ impl MemberConnection {
             }
         }
 
-        add_deliveries(&mut deliveries, ALL_KEYS_STREAM, self.all_keys_stream.drain());
+        add_watch_deliveries(&mut deliveries, ALL_KEYS_STREAM, self.all_keys_stream.drain());
         self.extend_history(&deliveries);
 
         if let Some(stream) = &self.streams[FUTURE_STREAM] {
             for watcher in &mut self.future_watchers {
                 let new_events = &self.history[watcher.scanned_history_len..];
-                watcher.expected_event_count +=
-                    new_events.iter().filter(|event| must_deliver(&watcher.request, event)).count();
+                watcher.expected_event_count += new_events
+                    .iter()
+                    .filter(|event| event_matches_watch(&watcher.request, event))
+                    .count();
                 watcher.scanned_history_len = self.history.len();
 
                 let is_live = stream.is_live(watcher.watch_id);
@@ -316,16 +319,17 @@ impl MemberConnection {
 
         for (stream_index, stream) in self.streams.iter().enumerate() {
             let Some(stream) = stream else { continue };
-            add_deliveries(&mut deliveries, stream_index, stream.drain());
+            add_watch_deliveries(&mut deliveries, stream_index, stream.drain());
             if let Some(reason) = stream.close_reason() {
-                let fault = WatchStreamItem::Violation(format!("the stream ended: {reason}"));
-                deliveries.entry((stream_index, -1)).or_default().push(fault);
+                let violation = WatchStreamItem::Violation(format!("the stream ended: {reason}"));
+                deliveries.entry((stream_index, -1)).or_default().push(violation);
             }
         }
 
         for watcher_key in lagging_watchers {
-            let fault = WatchStreamItem::Violation("not in step in time".to_owned());
-            deliveries.entry(watcher_key).or_default().push(fault);
+            let violation =
+                WatchStreamItem::Violation("the watcher did not sync in time".to_owned());
+            deliveries.entry(watcher_key).or_default().push(violation);
         }
         deliveries
     }
@@ -333,14 +337,13 @@ impl MemberConnection {
     fn extend_history(&mut self, deliveries: &WatchDeliveries) {
         for item in deliveries.values().flatten() {
             if let WatchStreamItem::Event(event) = item {
-                let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                self.history.push((revision, event.clone()));
+                self.history.push(event.clone());
             }
         }
     }
 }
 
-fn add_deliveries(
+fn add_watch_deliveries(
     deliveries: &mut WatchDeliveries,
     stream_index: usize,
     items: BTreeMap<i64, Vec<WatchStreamItem>>,
@@ -349,13 +352,10 @@ fn add_deliveries(
 }
 
 /// Reason in [`OpReply::Missing`] when a short lease may have expired before it was revoked.
-pub(crate) const SHORT_LEASE_EXPIRED: &str = "too slow to say";
+pub(crate) const SHORT_LEASE_EXPIRED: &str = "the lease may have expired";
 
 /// Returns whether a watcher created by `request` must receive this event.
-fn must_deliver(
-    request: &pb::WatchCreateRequest,
-    (revision, event): &(i64, mvccpb::Event),
-) -> bool {
+fn event_matches_watch(request: &pb::WatchCreateRequest, event: &mvccpb::Event) -> bool {
     let Some(kv) = &event.kv else { return false };
     let key = if request.key.is_empty() { &b"\0"[..] } else { &request.key[..] };
     let is_in_range = match &request.range_end[..] {
@@ -363,7 +363,9 @@ fn must_deliver(
         b"\0" => &kv.key[..] >= key,
         end => &kv.key[..] >= key && &kv.key[..] < end,
     };
-    is_in_range && *revision >= request.start_revision && !request.filters.contains(&event.r#type)
+    is_in_range
+        && kv.mod_revision >= request.start_revision
+        && !request.filters.contains(&event.r#type)
 }
 
 /// Sends a request that does not need the watch streams.
@@ -371,7 +373,7 @@ pub(crate) async fn send_with_timeout(stubs: ServiceStubs, op: DifferentialOp) -
     match tokio::time::timeout(TIMEOUT, send_request(stubs, op)).await {
         Ok(Ok(reply)) => reply,
         Ok(Err(status)) => OpReply::from_status(&status),
-        Err(_) => OpReply::Missing(format!("no answer in {TIMEOUT:?}")),
+        Err(_) => OpReply::Missing(format!("no response within {TIMEOUT:?}")),
     }
 }
 
@@ -417,6 +419,6 @@ async fn send_request(
         DifferentialOp::Alarm(request) => {
             OpReply::Alarm(stubs.maintenance.alarm(request).await?.into_inner())
         }
-        other => OpReply::Missing(format!("{other} is no plain request")),
+        other => OpReply::Missing(format!("{other} cannot be sent as a single request")),
     })
 }

@@ -20,6 +20,14 @@ const ALARM_MEMBER_ID: u64 = 7;
 /// Depth at which transactions contain no further transactions.
 const TXN_DEPTH_MAX: u32 = 3;
 
+/// A request that clears an active alarm after a delay.
+#[derive(Debug)]
+struct PendingAlarmDisarm {
+    /// Number of operations until `op` is sent.
+    delay_ops: u64,
+    op: DifferentialOp,
+}
+
 /// Generates the operations of one episode, in alternating bursts of reads and writes.
 #[derive(Debug)]
 pub struct OpGenerator {
@@ -27,8 +35,8 @@ pub struct OpGenerator {
     keys: Vec<Bytes>,
     remaining_burst_ops: u64,
     is_read_burst: bool,
-    /// Requests that clear the active alarms, each with the number of operations until it is due.
-    pending_disarms: Vec<(u64, DifferentialOp)>,
+    /// One entry for each alarm that was activated and is not yet disarmed.
+    pending_disarms: Vec<PendingAlarmDisarm>,
 }
 
 impl OpGenerator {
@@ -61,13 +69,11 @@ impl OpGenerator {
     }
 
     fn next_op(&mut self) -> DifferentialOp {
-        for (delay_ops, _) in &mut self.pending_disarms {
-            *delay_ops = delay_ops.saturating_sub(1);
+        for disarm in &mut self.pending_disarms {
+            disarm.delay_ops = disarm.delay_ops.saturating_sub(1);
         }
-        if let Some(index) = self.pending_disarms.iter().position(|(delay_ops, _)| *delay_ops == 0)
-        {
-            let (_, disarm) = self.pending_disarms.remove(index);
-            return disarm;
+        if let Some(index) = self.pending_disarms.iter().position(|disarm| disarm.delay_ops == 0) {
+            return self.pending_disarms.remove(index).op;
         }
 
         if self.remaining_burst_ops == 0 {
@@ -76,20 +82,20 @@ impl OpGenerator {
                 if self.is_read_burst { 4 + self.rng.below(16) } else { 1 + self.rng.below(6) };
         }
         self.remaining_burst_ops -= 1;
-        if self.is_read_burst { self.draw_read() } else { self.draw_write() }
+        if self.is_read_burst { self.random_read() } else { self.random_write() }
     }
 
-    fn draw_read(&mut self) -> DifferentialOp {
+    fn random_read(&mut self) -> DifferentialOp {
         match self.rng.below(1000) {
-            0..760 => DifferentialOp::Range(self.draw_range(true)),
-            760..860 => DifferentialOp::Txn(self.draw_read_only_txn()),
+            0..760 => DifferentialOp::Range(self.random_range(true)),
+            760..860 => DifferentialOp::Txn(self.random_read_only_txn()),
             860..920 => DifferentialOp::TimeToLive(pb::LeaseTimeToLiveRequest {
-                id: self.draw_lease_id(),
+                id: self.random_lease_id(),
                 keys: self.rng.chance(2, 3),
             }),
             920..950 => DifferentialOp::Leases,
             950..990 => {
-                DifferentialOp::HashKv(pb::HashKvRequest { revision: self.draw_revision() })
+                DifferentialOp::HashKv(pb::HashKvRequest { revision: self.random_revision() })
             }
             _ => DifferentialOp::Members(pb::MemberListRequest {
                 linearizable: self.rng.chance(1, 2),
@@ -97,43 +103,45 @@ impl OpGenerator {
         }
     }
 
-    fn draw_write(&mut self) -> DifferentialOp {
+    fn random_write(&mut self) -> DifferentialOp {
         match self.rng.below(1000) {
             0..430 => {
                 let allow_ignore_flags = true;
-                DifferentialOp::Put(self.draw_put(allow_ignore_flags))
+                DifferentialOp::Put(self.random_put(allow_ignore_flags))
             }
-            430..570 => DifferentialOp::Delete(self.draw_delete(true)),
-            570..790 => DifferentialOp::Txn(self.draw_txn()),
-            790..810 => DifferentialOp::Compact(self.draw_compaction()),
+            430..570 => DifferentialOp::Delete(self.random_delete(true)),
+            570..790 => DifferentialOp::Txn(self.random_txn()),
+            790..810 => DifferentialOp::Compact(self.random_compaction()),
             810..850 => DifferentialOp::Grant(pb::LeaseGrantRequest {
-                id: self.draw_lease_id(),
-                ttl: self.draw_long_ttl(),
+                id: self.random_lease_id(),
+                ttl: self.random_long_ttl(),
             }),
-            850..854 => DifferentialOp::ShortLease(self.draw_short_lease()),
+            850..854 => DifferentialOp::ShortLease(self.random_short_lease()),
             854..880 => {
-                DifferentialOp::Revoke(pb::LeaseRevokeRequest { id: self.draw_any_lease_id() })
+                DifferentialOp::Revoke(pb::LeaseRevokeRequest { id: self.random_any_lease_id() })
             }
             880..915 => DifferentialOp::KeepAlive(pb::LeaseKeepAliveRequest {
-                id: self.draw_any_lease_id(),
+                id: self.random_any_lease_id(),
             }),
-            915..930 => self.draw_alarm(),
-            930..965 => self.draw_watch(),
-            965..968 => DifferentialOp::WatchNegativeRevision(self.draw_negative_revision_watch()),
+            915..930 => self.random_alarm(),
+            930..965 => self.random_watch(),
+            965..968 => {
+                DifferentialOp::WatchNegativeRevision(self.random_negative_revision_watch())
+            }
             968..990 => {
                 let id = self.rng.between(-1, 8);
-                DifferentialOp::CancelWatch(self.draw_stream_index(), id)
+                DifferentialOp::CancelWatch(self.random_stream_index(), id)
             }
-            990..996 => DifferentialOp::CloseStream(self.draw_stream_index()),
+            990..996 => DifferentialOp::CloseStream(self.random_stream_index()),
             _ => DifferentialOp::WaitForWatchers,
         }
     }
 
-    fn draw_stream_index(&mut self) -> usize {
+    fn random_stream_index(&mut self) -> usize {
         usize::try_from(self.rng.below(STREAM_COUNT as u64)).expect("the number is small")
     }
 
-    fn draw_key(&mut self) -> Bytes {
+    fn random_key(&mut self) -> Bytes {
         if self.rng.chance(1, 120) {
             return Bytes::new();
         }
@@ -142,8 +150,8 @@ impl OpGenerator {
 
     /// Returns a key and a range end that select one of: a single key, all keys, all keys from a
     /// given key, a prefix, an empty range, or the range between two arbitrary keys.
-    fn draw_key_range(&mut self) -> (Bytes, Bytes) {
-        let key = self.draw_key();
+    fn random_key_range(&mut self) -> (Bytes, Bytes) {
+        let key = self.random_key();
         match self.rng.below(16) {
             0..6 => (key, Bytes::new()),
             6 => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -153,11 +161,11 @@ impl OpGenerator {
                 (Bytes::from_static(start), prefix_end(start))
             }
             12 => (key.clone(), key),
-            _ => (key, self.draw_key()),
+            _ => (key, self.random_key()),
         }
     }
 
-    fn draw_value(&mut self) -> Bytes {
+    fn random_value(&mut self) -> Bytes {
         match self.rng.below(4000) {
             // Just below and just above the default request size limit of 1.5 MiB.
             0 => Bytes::from(vec![b'x'; 1_500_000]),
@@ -175,20 +183,20 @@ impl OpGenerator {
         }
     }
 
-    fn draw_lease_id(&mut self) -> i64 {
+    fn random_lease_id(&mut self) -> i64 {
         self.rng.pick(&LEASE_IDS)
     }
 
     /// Usually returns one of [`LEASE_IDS`], and occasionally an ID that is never granted.
-    fn draw_any_lease_id(&mut self) -> i64 {
+    fn random_any_lease_id(&mut self) -> i64 {
         if self.rng.chance(1, 12) {
             self.rng.pick(&[0, 99, i64::MIN])
         } else {
-            self.draw_lease_id()
+            self.random_lease_id()
         }
     }
 
-    fn draw_long_ttl(&mut self) -> i64 {
+    fn random_long_ttl(&mut self) -> i64 {
         let extreme_ttls = [9_000_000_000, 9_000_000_001, i64::MAX, 1 << 32];
         if self.rng.chance(1, 8) {
             self.rng.pick(&extreme_ttls)
@@ -197,15 +205,15 @@ impl OpGenerator {
         }
     }
 
-    fn draw_short_lease(&mut self) -> pb::LeaseGrantRequest {
+    fn random_short_lease(&mut self) -> pb::LeaseGrantRequest {
         if self.rng.chance(1, 3) {
-            return pb::LeaseGrantRequest { id: 0, ttl: self.draw_long_ttl() };
+            return pb::LeaseGrantRequest { id: 0, ttl: self.random_long_ttl() };
         }
         pb::LeaseGrantRequest { id: 777, ttl: self.rng.pick(&[0, 1, 2, -1, i64::MIN]) }
     }
 
     /// Returns a revision that is usually recent, but sometimes old, in the future or invalid.
-    fn draw_revision(&mut self) -> i64 {
+    fn random_revision(&mut self) -> i64 {
         match self.rng.below(20) {
             0..9 => 0,
             9..15 => relative_revision(-self.rng.between(0, 12)),
@@ -217,7 +225,7 @@ impl OpGenerator {
     }
 
     /// Returns a bound such as `min_mod_revision`. Usually 0, which disables the filter.
-    fn draw_revision_filter(&mut self) -> i64 {
+    fn random_revision_filter(&mut self) -> i64 {
         match self.rng.below(24) {
             0 => relative_revision(-self.rng.between(0, 60)),
             1 if self.rng.chance(1, 8) => -1,
@@ -225,8 +233,8 @@ impl OpGenerator {
         }
     }
 
-    fn draw_range(&mut self, allow_invalid_sort: bool) -> pb::RangeRequest {
-        let (key, range_end) = self.draw_key_range();
+    fn random_range(&mut self, allow_invalid_sort: bool) -> pb::RangeRequest {
+        let (key, range_end) = self.random_key_range();
         let is_sorted = self.rng.chance(1, 4);
         let mut request = pb::RangeRequest {
             key,
@@ -237,16 +245,16 @@ impl OpGenerator {
                 10 => self.rng.between(5, 30),
                 _ => self.rng.pick(&[-1, i64::MIN, i64::MAX, 1]),
             },
-            revision: if self.rng.chance(1, 2) { self.draw_revision() } else { 0 },
+            revision: if self.rng.chance(1, 2) { self.random_revision() } else { 0 },
             sort_order: if is_sorted { self.rng.pick(&[0, 1, 2]) } else { 0 },
             sort_target: if is_sorted { self.rng.pick(&[0, 1, 2, 3, 4]) } else { 0 },
             serializable: self.rng.chance(1, 3),
             keys_only: self.rng.chance(1, 6),
             count_only: self.rng.chance(1, 8),
-            min_mod_revision: self.draw_revision_filter(),
-            max_mod_revision: self.draw_revision_filter(),
-            min_create_revision: self.draw_revision_filter(),
-            max_create_revision: self.draw_revision_filter(),
+            min_mod_revision: self.random_revision_filter(),
+            max_mod_revision: self.random_revision_filter(),
+            min_create_revision: self.random_revision_filter(),
+            max_create_revision: self.random_revision_filter(),
         };
 
         if allow_invalid_sort && self.rng.chance(1, 80) {
@@ -256,7 +264,7 @@ impl OpGenerator {
         request
     }
 
-    fn draw_put(&mut self, allow_ignore_flags: bool) -> pb::PutRequest {
+    fn random_put(&mut self, allow_ignore_flags: bool) -> pb::PutRequest {
         let ignore_value = allow_ignore_flags && self.rng.chance(1, 10);
         let ignore_lease = allow_ignore_flags && self.rng.chance(1, 10);
         // Setting a value or lease together with its `ignore_*` flag makes the request invalid.
@@ -264,38 +272,38 @@ impl OpGenerator {
         let has_lease = self.rng.chance(1, 4) && (!ignore_lease || allow_conflicting_fields);
 
         pb::PutRequest {
-            key: self.draw_key(),
+            key: self.random_key(),
             value: if ignore_value && !allow_conflicting_fields {
                 Bytes::new()
             } else {
-                self.draw_value()
+                self.random_value()
             },
-            lease: if has_lease { self.draw_lease_id() } else { 0 },
+            lease: if has_lease { self.random_lease_id() } else { 0 },
             prev_kv: self.rng.chance(1, 3),
             ignore_value,
             ignore_lease,
         }
     }
 
-    fn draw_delete(&mut self, allow_open_range: bool) -> pb::DeleteRangeRequest {
-        let (key, mut range_end) = self.draw_key_range();
+    fn random_delete(&mut self, allow_open_range: bool) -> pb::DeleteRangeRequest {
+        let (key, mut range_end) = self.random_key_range();
         if &range_end[..] == b"\0" && (!allow_open_range || self.rng.chance(4, 5)) {
             range_end = Bytes::new();
         }
         pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(1, 3) }
     }
 
-    fn draw_compare(&mut self) -> pb::Compare {
+    fn random_compare(&mut self) -> pb::Compare {
         let mut target = self.rng.below(5);
         // Occasionally the operand does not match the target, or is missing.
         let operand_kind = if self.rng.chance(1, 20) { self.rng.below(6) } else { target };
         let version = self.rng.between(0, 3);
         let target_union = match operand_kind {
             0 => Some(TargetUnion::Version(version)),
-            1 => Some(TargetUnion::CreateRevision(self.draw_compared_revision())),
-            2 => Some(TargetUnion::ModRevision(self.draw_compared_revision())),
-            3 => Some(TargetUnion::Value(self.draw_value())),
-            4 => Some(TargetUnion::Lease(self.draw_any_lease_id())),
+            1 => Some(TargetUnion::CreateRevision(self.random_compared_revision())),
+            2 => Some(TargetUnion::ModRevision(self.random_compared_revision())),
+            3 => Some(TargetUnion::Value(self.random_value())),
+            4 => Some(TargetUnion::Lease(self.random_any_lease_id())),
             _ => None,
         };
 
@@ -308,7 +316,7 @@ impl OpGenerator {
             result = self.rng.pick(&[4, 17, -1]);
         }
 
-        let (key, mut range_end) = self.draw_key_range();
+        let (key, mut range_end) = self.random_key_range();
         if self.rng.chance(2, 3) {
             range_end = Bytes::new();
         }
@@ -316,69 +324,69 @@ impl OpGenerator {
         pb::Compare { result, target, key, range_end, target_union }
     }
 
-    fn draw_compared_revision(&mut self) -> i64 {
+    fn random_compared_revision(&mut self) -> i64 {
         if self.rng.chance(1, 3) { 0 } else { relative_revision(-self.rng.between(0, 40)) }
     }
 
-    fn draw_read_only_txn(&mut self) -> pb::TxnRequest {
-        let draw_count = |rng: &mut EpisodeRng| rng.below(4);
-        let compare_count = draw_count(&mut self.rng);
-        let success_count = draw_count(&mut self.rng);
-        let failure_count = draw_count(&mut self.rng);
-        let draw_range_op = |generator: &mut OpGenerator| pb::RequestOp {
-            request: Some(Request::RequestRange(generator.draw_range(true))),
+    fn random_read_only_txn(&mut self) -> pb::TxnRequest {
+        let random_count = |rng: &mut EpisodeRng| rng.below(4);
+        let compare_count = random_count(&mut self.rng);
+        let success_count = random_count(&mut self.rng);
+        let failure_count = random_count(&mut self.rng);
+        let random_range_op = |generator: &mut OpGenerator| pb::RequestOp {
+            request: Some(Request::RequestRange(generator.random_range(true))),
         };
 
         pb::TxnRequest {
-            compare: (0..compare_count).map(|_| self.draw_compare()).collect(),
-            success: (0..success_count).map(|_| draw_range_op(self)).collect(),
-            failure: (0..failure_count).map(|_| draw_range_op(self)).collect(),
+            compare: (0..compare_count).map(|_| self.random_compare()).collect(),
+            success: (0..success_count).map(|_| random_range_op(self)).collect(),
+            failure: (0..failure_count).map(|_| random_range_op(self)).collect(),
         }
     }
 
-    fn draw_txn(&mut self) -> pb::TxnRequest {
+    fn random_txn(&mut self) -> pb::TxnRequest {
         // Upstream panics on a put with `ignore_value` after an open-ended delete, because its
         // overlap check treats the range end "\0" as an ordinary key. So a transaction may use
         // one or the other, but never both.
         let allow_ignore_flags = self.rng.chance(1, 2);
         // Do not nest while an alarm is active; see the known difference `cost-of-nested-puts`.
         let depth = if self.pending_disarms.is_empty() { 0 } else { TXN_DEPTH_MAX };
-        self.draw_txn_at_depth(depth, allow_ignore_flags)
+        self.random_txn_at_depth(depth, allow_ignore_flags)
     }
 
-    fn draw_txn_at_depth(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::TxnRequest {
+    fn random_txn_at_depth(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::TxnRequest {
         let mut request = pb::TxnRequest::default();
         for _ in 0..self.rng.below(3) {
-            request.compare.push(self.draw_compare());
+            request.compare.push(self.random_compare());
         }
         for branch in [&mut request.success, &mut request.failure] {
             for _ in 0..self.rng.below(4) {
-                branch.push(self.draw_request_op(depth, allow_ignore_flags));
+                branch.push(self.random_request_op(depth, allow_ignore_flags));
             }
         }
 
         // Occasionally probe the default limit of 128 operations per transaction.
         if depth == 0 && self.rng.chance(1, 150) {
-            let op = self.draw_request_op(TXN_DEPTH_MAX, allow_ignore_flags);
+            let op = self.random_request_op(TXN_DEPTH_MAX, allow_ignore_flags);
             request.success = vec![op; self.rng.pick(&[127, 128, 129])];
         }
         request
     }
 
-    fn draw_request_op(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::RequestOp {
+    fn random_request_op(&mut self, depth: u32, allow_ignore_flags: bool) -> pb::RequestOp {
         let request = match self.rng.below(100) {
             0..2 => None,
-            2..45 => Some(Request::RequestPut(self.draw_put(allow_ignore_flags))),
-            45..65 => Some(Request::RequestDeleteRange(self.draw_delete(!allow_ignore_flags))),
+            2..45 => Some(Request::RequestPut(self.random_put(allow_ignore_flags))),
+            45..65 => Some(Request::RequestDeleteRange(self.random_delete(!allow_ignore_flags))),
             65..85 if depth < TXN_DEPTH_MAX => {
-                Some(Request::RequestTxn(self.draw_txn_at_depth(depth + 1, allow_ignore_flags)))
+                Some(Request::RequestTxn(self.random_txn_at_depth(depth + 1, allow_ignore_flags)))
             }
-            _ => Some(Request::RequestRange(self.draw_range(false))),
+            _ => Some(Request::RequestRange(self.random_range(false))),
         };
         pb::RequestOp { request }
     }
 
-    fn draw_compaction(&mut self) -> pb::CompactionRequest {
+    fn random_compaction(&mut self) -> pb::CompactionRequest {
         let revision = match self.rng.below(12) {
             0..9 => relative_revision(-self.rng.between(0, 80)),
             9 => relative_revision(0),
@@ -389,7 +397,7 @@ impl OpGenerator {
     }
 
     /// Returns an alarm request, usually a `GET`. An activated alarm is disarmed soon afterwards.
-    fn draw_alarm(&mut self) -> DifferentialOp {
+    fn random_alarm(&mut self) -> DifferentialOp {
         // The actions are 0 for `GET`, 1 for `ACTIVATE` and 2 for `DEACTIVATE`.
         let build_request =
             |action, member_id, alarm| pb::AlarmRequest { action, member_id, alarm };
@@ -399,10 +407,8 @@ impl OpGenerator {
             0 => DifferentialOp::Alarm(build_request(2, ALARM_MEMBER_ID, alarm)),
             1 => {
                 let delay_ops = 1 + self.rng.below(12);
-                self.pending_disarms.push((
-                    delay_ops,
-                    DifferentialOp::Alarm(build_request(2, ALARM_MEMBER_ID, alarm)),
-                ));
+                let op = DifferentialOp::Alarm(build_request(2, ALARM_MEMBER_ID, alarm));
+                self.pending_disarms.push(PendingAlarmDisarm { delay_ops, op });
                 DifferentialOp::Alarm(build_request(1, ALARM_MEMBER_ID, alarm))
             }
             _ => {
@@ -411,8 +417,8 @@ impl OpGenerator {
         }
     }
 
-    fn draw_watch_request(&mut self) -> pb::WatchCreateRequest {
-        let (key, range_end) = self.draw_key_range();
+    fn random_watch_request(&mut self) -> pb::WatchCreateRequest {
+        let (key, range_end) = self.random_key_range();
         let mut filters = Vec::new();
         if self.rng.chance(1, 4) {
             filters = self.rng.pick(&[vec![0], vec![1], vec![0, 1], vec![7], vec![1, 1]]);
@@ -430,9 +436,9 @@ impl OpGenerator {
         }
     }
 
-    fn draw_watch(&mut self) -> DifferentialOp {
-        let stream = self.draw_stream_index();
-        let mut request = self.draw_watch_request();
+    fn random_watch(&mut self) -> DifferentialOp {
+        let stream = self.random_stream_index();
+        let mut request = self.random_watch_request();
         request.start_revision = match self.rng.below(10) {
             _ if stream == FUTURE_STREAM => relative_revision(self.rng.between(1, 15)),
             0..4 => 0,
@@ -448,8 +454,8 @@ impl OpGenerator {
         DifferentialOp::Watch(stream, request)
     }
 
-    fn draw_negative_revision_watch(&mut self) -> pb::WatchCreateRequest {
-        let mut request = self.draw_watch_request();
+    fn random_negative_revision_watch(&mut self) -> pb::WatchCreateRequest {
+        let mut request = self.random_watch_request();
         request.start_revision = self.rng.pick(&[-1, i64::MIN]);
         request
     }

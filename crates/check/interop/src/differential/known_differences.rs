@@ -21,12 +21,12 @@ pub struct KnownDifference {
     pub name: &'static str,
     /// Reason why the difference is accepted.
     pub reason: &'static str,
-    mitigation: Mitigation,
+    handling: DifferenceHandling,
 }
 
 /// How a known difference is kept from failing the comparison.
 #[derive(Clone, Copy)]
-enum Mitigation {
+enum DifferenceHandling {
     /// Rewrites both outcomes so that they are equal wherever they are allowed to differ.
     Normalize(fn(&DifferentialOp, &mut OpOutcome, &mut OpOutcome)),
     /// The generator or the client avoids the difference, so the comparison never sees it.
@@ -37,102 +37,102 @@ enum Mitigation {
 pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     KnownDifference {
         name: "identity",
-        reason: "header.cluster_id and member_id, and the ids and ports in a member list, come \
-                 from the URLs; both sides must have some",
-        mitigation: Mitigation::Normalize(normalize_identity),
+        reason: "header.cluster_id and member_id, and the IDs and ports in a member list, are \
+                 derived from the URLs; the IDs only have to be nonzero on both sides",
+        handling: DifferenceHandling::Normalize(normalize_ids_and_ports),
     },
     KnownDifference {
         name: "raft-term",
-        reason: "how many elections a start takes is a matter of time; both sides must have one",
-        mitigation: Mitigation::Normalize(normalize_raft_term),
+        reason: "the number of elections at startup depends on timing; both terms must be nonzero",
+        handling: DifferenceHandling::Normalize(normalize_raft_term),
     },
     KnownDifference {
         name: "remaining-ttl",
-        reason: "the seconds a lease has left depend on when it is asked for; within 120 of each \
-                 other, or of the most that the lease may have",
-        mitigation: Mitigation::Normalize(normalize_remaining_ttl),
+        reason: "a lease's remaining TTL depends on timing; the two values must be within 120 \
+                 seconds, and Mainstay's must not exceed the granted TTL",
+        handling: DifferenceHandling::Normalize(normalize_remaining_ttl),
     },
     KnownDifference {
         name: "order-of-lease-keys",
         reason: "LeaseTimeToLive lists keys in the order of a Go map",
-        mitigation: Mitigation::Normalize(sort_lease_keys),
+        handling: DifferenceHandling::Normalize(sort_lease_keys),
     },
     KnownDifference {
         name: "order-of-leases",
-        reason: "LeaseLeases sorts by the moment of expiry, and two leases may be granted or \
-                 renewed closer to each other than the clocks tell",
-        mitigation: Mitigation::Normalize(sort_leases),
+        reason: "LeaseLeases sorts by expiry time, so the order of leases that expire at nearly \
+                 the same time depends on timing",
+        handling: DifferenceHandling::Normalize(sort_leases),
     },
     KnownDifference {
         name: "chosen-lease-id",
-        reason: "an id that the member chooses holds its own id and the time; both must choose one",
-        mitigation: Mitigation::Normalize(normalize_assigned_lease_id),
+        reason: "a server-assigned lease ID contains the member ID and the time; both must be set",
+        handling: DifferenceHandling::Normalize(normalize_assigned_lease_id),
     },
     KnownDifference {
         name: "brief-lease",
-        reason: "a lease of two seconds may have ended by itself when the machine was slow",
-        mitigation: Mitigation::Normalize(normalize_expired_short_lease),
+        reason: "a two-second lease may expire before it is revoked if the machine is slow",
+        handling: DifferenceHandling::Normalize(normalize_expired_short_lease),
     },
     KnownDifference {
         name: "keys-only-lease",
-        reason: "3.7 answers keys_only from the index, which does not know leases; 3.5 tells them",
-        mitigation: Mitigation::Normalize(normalize_keys_only_lease),
+        reason: "3.7 serves keys_only from the index, which has no lease IDs; 3.5 returns them",
+        handling: DifferenceHandling::Normalize(normalize_keys_only_lease),
     },
     KnownDifference {
         name: "hash-revision",
         reason: "HashKVResponse.hash_revision is new in 3.6",
-        mitigation: Mitigation::Normalize(normalize_hash_revision),
+        handling: DifferenceHandling::Normalize(normalize_hash_revision),
     },
     KnownDifference {
         name: "unknown-sort-option",
-        reason: "3.7 refuses sort orders and targets without a name; 3.5 takes the orders and \
-                 stops with a panic at a target, so it is asked without them",
-        mitigation: Mitigation::Normalize(normalize_unknown_sort_option),
+        reason: "3.7 rejects undefined sort orders and targets; 3.5 accepts such orders and \
+                 panics on such targets, so they are removed from its requests",
+        handling: DifferenceHandling::Normalize(normalize_unknown_sort_option),
     },
     KnownDifference {
         name: "ties",
         reason: "Go's sort is not stable above twelve elements: the order among equal versions or \
                  values, and which of them a limit cuts off, is not specified",
-        mitigation: Mitigation::Normalize(normalize_sort_ties),
+        handling: DifferenceHandling::Normalize(normalize_sort_ties),
     },
     KnownDifference {
         name: "order-of-txn-checks",
-        reason: "when several operations of a txn are refused at apply, 3.5 tells the first put's \
-                 reason (key before lease) before a range's; 3.7 goes in order, lease before key",
-        mitigation: Mitigation::Normalize(normalize_txn_check_order),
+        reason: "if several operations of a txn fail at apply time, 3.5 checks puts (key, then \
+                 lease) before ranges; 3.7 checks in request order (lease, then key)",
+        handling: DifferenceHandling::Normalize(normalize_txn_check_order),
     },
     KnownDifference {
         name: "hash-while-compacting",
-        reason: "when no key is left at the revision, etcd's HashKV takes in every row that the \
-                 compaction behind the scenes has not deleted yet; so each side is given the \
-                 time to finish it",
-        mitigation: Mitigation::AvoidedByClient,
+        reason: "if no key exists at the revision, etcd's HashKV includes every row that the \
+                 background compaction has not deleted yet, so the client waits for each \
+                 compaction to finish",
+        handling: DifferenceHandling::AvoidedByClient,
     },
     KnownDifference {
         name: "cost-of-nested-puts",
-        reason: "under a NOSPACE alarm 3.7 refuses a txn for puts in a txn inside it, 3.5 only \
-                 for its own, and then both hold different keys; no such txn is sent while an \
-                 alarm is up",
-        mitigation: Mitigation::AvoidedByClient,
+        reason: "under a NOSPACE alarm, 3.7 rejects a txn with nested puts whereas 3.5 checks \
+                 only top-level puts, so the data would diverge; no nested txn is sent while an \
+                 alarm is active",
+        handling: DifferenceHandling::AvoidedByClient,
     },
     KnownDifference {
         name: "negative-watch-start",
-        reason: "3.7 refuses a watcher with a negative start; 3.5 makes one and treats it as \
-                 compacted or as from the beginning, so only ours is asked",
-        mitigation: Mitigation::AvoidedByClient,
+        reason: "3.7 rejects a negative start revision; 3.5 treats it as compacted or as the \
+                 start of the history, so only Mainstay receives the request",
+        handling: DifferenceHandling::AvoidedByClient,
     },
     KnownDifference {
         name: "event-batches",
-        reason: "how many revisions come in one response, and the revision in its header, depend \
-                 on when the catch-up loop ran; each response is checked by itself instead",
-        mitigation: Mitigation::AvoidedByClient,
+        reason: "the number of revisions per watch response, and its header revision, depend \
+                 on when the sync loop ran; each response is validated on its own instead",
+        handling: DifferenceHandling::AvoidedByClient,
     },
     KnownDifference {
         name: "progress-answers",
-        reason: "a progress request is not answered while a watcher lags, so it is repeated, and \
-                 how often is a matter of time; 3.5 answers despite a watcher that starts in the \
-                 future, so streams with such watchers are never asked",
-        mitigation: Mitigation::AvoidedByClient,
+        reason: "a progress request is ignored while a watcher lags, so the number of retries \
+                 depends on timing; 3.5 responds even if a watcher starts at a future revision, \
+                 so streams with such watchers get no progress requests",
+        handling: DifferenceHandling::AvoidedByClient,
     },
 ];
 
@@ -151,7 +151,7 @@ pub(crate) fn normalize_until_equal(
     upstream: &mut OpOutcome,
 ) -> Option<&'static str> {
     for known_difference in KNOWN_DIFFERENCES {
-        if let Mitigation::Normalize(normalize) = known_difference.mitigation {
+        if let DifferenceHandling::Normalize(normalize) = known_difference.handling {
             normalize(op, mainstay, upstream);
             if mainstay == upstream {
                 return Some(known_difference.name);
@@ -175,7 +175,7 @@ fn clear_if_both_set<T: PartialEq + Default>(left: &mut T, right: &mut T) {
     }
 }
 
-fn normalize_identity(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
+fn normalize_ids_and_ports(_: &DifferentialOp, mainstay: &mut OpOutcome, upstream: &mut OpOutcome) {
     for (left, right) in zip_replies(mainstay, upstream) {
         if let (Some(left), Some(right)) = (left.header_mut(), right.header_mut()) {
             clear_if_both_set(&mut left.cluster_id, &mut right.cluster_id);

@@ -88,7 +88,7 @@ pub struct EpisodeResult {
 
 /// Two freshly started, empty members whose replies are compared.
 pub struct MemberPair {
-    pairing: ImplementationPair,
+    implementations: ImplementationPair,
     left: StandaloneMember,
     right: StandaloneMember,
     _directory: TestDirectory,
@@ -99,7 +99,7 @@ impl MemberPair {
     ///
     /// # Panics
     /// Panics if a member does not start.
-    pub fn start(pairing: ImplementationPair) -> Option<MemberPair> {
+    pub fn start(implementations: ImplementationPair) -> Option<MemberPair> {
         let directory = TestDirectory::new("differential");
         let start_member = |kind: EtcdKind, name: &str| {
             LaunchSpec::new(kind, &directory.path().join(name))
@@ -108,9 +108,9 @@ impl MemberPair {
                 .run()
         };
 
-        let left = start_member(pairing.left, "left.etcd")?;
-        let right = start_member(pairing.right, "right.etcd")?;
-        Some(MemberPair { pairing, left, right, _directory: directory })
+        let left = start_member(implementations.left, "left.etcd")?;
+        let right = start_member(implementations.right, "right.etcd")?;
+        Some(MemberPair { implementations, left, right, _directory: directory })
     }
 
     /// Sends `ops` to both members and compares the replies. Call this only once per pair.
@@ -132,7 +132,7 @@ impl MemberPair {
             );
             let outcomes = left_outcomes.into_iter().zip(right_outcomes);
             for (index, (op, (mainstay, mut upstream))) in chunk.iter().zip(outcomes).enumerate() {
-                if let Some(mutation) = self.pairing.mutation {
+                if let Some(mutation) = self.implementations.mutation {
                     mutation(op, &mut upstream);
                 }
                 if let Err(mut difference) = compare_outcomes(op, mainstay, upstream, &mut stats) {

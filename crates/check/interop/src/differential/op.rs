@@ -1,4 +1,4 @@
-//! Operations with relative revisions, which keep their meaning when a list is abbreviate.
+//! The operations that the differential test sends to both members.
 //!
 //! Revisions are expressed relative to the member's current revision. An operation that reads
 //! "three revisions ago" therefore still does so after shrinking has removed earlier operations.
@@ -108,6 +108,7 @@ impl DifferentialOp {
     /// Returns the operation as it is sent to a member of this `kind`. Upstream gets no unknown
     /// sort options; see `unknown-sort-option` in [`super::known_differences`].
     #[must_use]
+    // RENAME for_kind=for_implementation
     pub(crate) fn for_kind(&self, kind: EtcdKind) -> DifferentialOp {
         let mut op = self.clone();
         if kind == EtcdKind::Upstream {
@@ -216,18 +217,18 @@ impl fmt::Display for DifferentialOp {
 /// Replaces each overly long section of `text` with its first characters and its length.
 pub(crate) fn abbreviate(text: &str) -> String {
     let mut output = String::new();
-    for (index, part) in text.split('"').enumerate() {
+    for (index, section) in text.split('"').enumerate() {
         if index > 0 {
             output.push('"');
         }
 
         let is_quoted = index % 2 == 1;
         let max_len = if is_quoted { 80 } else { 1500 };
-        if part.len() > max_len {
-            let prefix: String = part.chars().take(24).collect();
-            output.push_str(&format!("{prefix}..({} characters)", part.len()));
+        if section.len() > max_len {
+            let prefix: String = section.chars().take(24).collect();
+            output.push_str(&format!("{prefix}..({} characters)", section.len()));
         } else {
-            output.push_str(part);
+            output.push_str(section);
         }
     }
     output

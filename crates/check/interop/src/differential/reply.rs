@@ -47,7 +47,7 @@ pub enum OpReply {
     Watch(Box<pb::WatchResponse>),
     /// Replies to an operation that consists of several requests.
     Multiple(Vec<OpReply>),
-    /// The operation has no direct reply. Its effects show up in a later [`OpOutcome::delivered`].
+    /// The operation has no direct reply. Its effects show up in a later [`OpOutcome::deliveries`].
     Done,
     /// No reply arrived, for the given reason.
     Missing(String),
@@ -92,10 +92,11 @@ impl OpReply {
         }
     }
 
-    /// Returns the individual replies in a [`OpReply::Several`], or else just this reply.
+    /// Returns the individual replies in an [`OpReply::Multiple`], or else just this reply.
+    // RENAME parts_mut=individual_replies_mut
     pub(crate) fn parts_mut(&mut self) -> Vec<&mut OpReply> {
         match self {
-            OpReply::Multiple(parts) => parts.iter_mut().collect(),
+            OpReply::Multiple(replies) => replies.iter_mut().collect(),
             reply => vec![reply],
         }
     }
@@ -116,12 +117,12 @@ pub fn diff_outcomes(mainstay: &OpOutcome, upstream: &OpOutcome) -> Vec<String> 
         let mainstay_field = mainstay_fields.get(index).unwrap_or(&placeholder);
         let upstream_field = upstream_fields.get(index).unwrap_or(&placeholder);
         if mainstay_field != upstream_field {
-            lines.push(format!("ours {mainstay_field}"));
-            lines.push(format!("real {upstream_field}"));
+            lines.push(format!("mainstay {mainstay_field}"));
+            lines.push(format!("upstream {upstream_field}"));
         }
 
         if lines.len() >= 12 {
-            lines.push("and so on".to_owned());
+            lines.push("(truncated)".to_owned());
             break;
         }
     }

@@ -1,4 +1,4 @@
-//! Runs many episodes, on several pairs of members concurrently.
+//! Runs many episodes concurrently. An episode is the list of operations generated from one seed.
 
 use std::fmt::{self, Write as _};
 use std::sync::Mutex;
@@ -16,6 +16,7 @@ const PRINTED_OPS_MAX: usize = 40;
 #[derive(Clone, Copy, Debug)]
 pub struct DifferentialPlan {
     /// Implementations to compare.
+    // RENAME pairing=implementations
     pub pairing: ImplementationPair,
     /// Seed of the first episode. Each later episode uses the next number.
     pub seed: u64,
@@ -105,7 +106,7 @@ pub fn run(plan: DifferentialPlan, report_progress: fn(&str)) -> Option<Differen
 
                     let total_ops = completed_ops.fetch_add(op_count, Ordering::Relaxed) + op_count;
                     report_progress(&format!(
-                        "seed {seed}: {op_count} the same; {total_ops} in {:.0?}",
+                        "seed {seed}: {op_count} replies matched; {total_ops} in {:.0?}",
                         start.elapsed()
                     ));
                 }
@@ -136,7 +137,7 @@ fn run_episode(
         OpGenerator::new(seed).take(usize::try_from(op_count).expect("an episode fits in memory"));
 
     runtime.block_on(async {
-        let pair = MemberPair::start(plan.pairing).context("the real etcd has gone missing")?;
+        let pair = MemberPair::start(plan.pairing).context("upstream etcd is missing")?;
         let result = pair.run(&ops).await.map_err(|error| anyhow!("seed {seed}: {error}"))?;
         let Some(difference) = result.difference else { return Ok(result.stats) };
         drop(pair);
@@ -145,13 +146,13 @@ fn run_episode(
         let failing_ops = &ops[..ops.len().min(difference.op_index + 1)];
         match shrink(plan.pairing, failing_ops, plan.shrink_time).await {
             Ok(Some((minimal_ops, difference))) => {
-                let _ = writeln!(description, "cut down to {} operations:", minimal_ops.len());
+                let _ = writeln!(description, "shrunk to {} operations:", minimal_ops.len());
                 for op in minimal_ops.iter().take(PRINTED_OPS_MAX) {
                     let _ = writeln!(description, "  {op}");
                 }
                 let _ = write!(description, "  {difference}");
             }
-            Ok(None) => description.push_str("it did not come again on a fresh pair\n"),
+            Ok(None) => description.push_str("not reproducible on a fresh pair of members\n"),
             Err(error) => description.push_str(&error.to_string()),
         }
         Err(anyhow!(description))

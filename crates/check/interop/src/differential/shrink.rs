@@ -14,13 +14,15 @@ use super::{DifferentialOp, ImplementationPair, MemberPair, ReplyDifference};
 /// # Errors
 /// Fails if a member is unreachable or upstream etcd is missing.
 pub async fn shrink(
-    pairing: ImplementationPair,
+    implementations: ImplementationPair,
     ops: &[DifferentialOp],
     time_limit: Duration,
 ) -> anyhow::Result<Option<(Vec<DifferentialOp>, ReplyDifference)>> {
     let deadline = Instant::now() + time_limit;
     let mut ops = ops.to_vec();
-    let Some(mut last_difference) = find_difference(pairing, &ops).await? else { return Ok(None) };
+    let Some(mut last_difference) = find_difference(implementations, &ops).await? else {
+        return Ok(None);
+    };
     ops.truncate(last_difference.op_index + 1);
 
     let mut chunk_len = ops.len().div_ceil(2);
@@ -30,7 +32,7 @@ pub async fn shrink(
         while chunk_start < ops.len() && Instant::now() < deadline {
             let mut candidate = ops.clone();
             candidate.drain(chunk_start..(chunk_start + chunk_len).min(ops.len()));
-            match find_difference(pairing, &candidate).await? {
+            match find_difference(implementations, &candidate).await? {
                 Some(difference) => {
                     candidate.truncate(difference.op_index + 1);
                     ops = candidate;
@@ -49,9 +51,9 @@ pub async fn shrink(
 }
 
 async fn find_difference(
-    pairing: ImplementationPair,
+    implementations: ImplementationPair,
     ops: &[DifferentialOp],
 ) -> anyhow::Result<Option<ReplyDifference>> {
-    let pair = MemberPair::start(pairing).context("the real etcd has gone missing")?;
+    let pair = MemberPair::start(implementations).context("upstream etcd is missing")?;
     Ok(pair.run(ops).await?.difference)
 }

@@ -68,15 +68,19 @@ impl DifferentialStats {
 impl fmt::Display for DifferentialStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (label, counts) in &self.replies_by_op {
-            writeln!(f, "{label}: {} answered", counts.successes)?;
+            writeln!(f, "{label}: {} succeeded", counts.successes)?;
             for (message, count) in &counts.errors_by_message {
                 writeln!(f, "    {count} {message}")?;
             }
         }
 
-        writeln!(f, "events: {} told, {} watchers ended", self.events, self.canceled_watchers)?;
+        writeln!(
+            f,
+            "events: {} delivered, {} watchers canceled",
+            self.events, self.canceled_watchers
+        )?;
         for (name, count) in &self.known_differences {
-            writeln!(f, "excused by {name}: {count}")?;
+            writeln!(f, "known difference {name}: {count}")?;
         }
         Ok(())
     }
@@ -87,11 +91,11 @@ fn op_label(op: &DifferentialOp) -> &'static str {
         DifferentialOp::Range(_) => "range",
         DifferentialOp::Put(_) => "put",
         DifferentialOp::Delete(_) => "delete",
-        DifferentialOp::Txn(_) if op.is_read() => "txn of ranges",
+        DifferentialOp::Txn(_) if op.is_read() => "read-only txn",
         DifferentialOp::Txn(_) => "txn",
         DifferentialOp::Compact(_) => "compact",
         DifferentialOp::Grant(_) => "grant",
-        DifferentialOp::ShortLease(_) => "brief lease",
+        DifferentialOp::ShortLease(_) => "short lease",
         DifferentialOp::Revoke(_) => "revoke",
         DifferentialOp::TimeToLive(_) => "time to live",
         DifferentialOp::Leases => "leases",
@@ -102,6 +106,6 @@ fn op_label(op: &DifferentialOp) -> &'static str {
         DifferentialOp::Watch(..) | DifferentialOp::WatchNegativeRevision(_) => "watch",
         DifferentialOp::CancelWatch(..) => "cancel a watcher",
         DifferentialOp::CloseStream(_) => "close a watch stream",
-        DifferentialOp::WaitForWatchers => "settle",
+        DifferentialOp::WaitForWatchers => "wait for watchers",
     }
 }

@@ -267,7 +267,7 @@ impl StreamState {
             } else if !self.live_watchers.contains(&watch_id) {
                 self.push(
                     watch_id,
-                    WatchStreamItem::Violation("progress of a watcher that is not".to_owned()),
+                    WatchStreamItem::Violation("progress for an unknown watcher".to_owned()),
                 );
             }
         } else {
@@ -283,7 +283,7 @@ impl StreamState {
             self.push(
                 watch_id,
                 WatchStreamItem::Violation(format!(
-                    "revision {first_revision} comes in two responses"
+                    "revision {first_revision} is split across two responses"
                 )),
             );
         }
@@ -295,7 +295,7 @@ impl StreamState {
         if !self.live_watchers.contains(&watch_id) {
             self.push(
                 watch_id,
-                WatchStreamItem::Violation("events of a watcher that is not".to_owned()),
+                WatchStreamItem::Violation("events for an unknown watcher".to_owned()),
             );
         }
 

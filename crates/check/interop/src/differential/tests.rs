@@ -12,7 +12,7 @@ fn find_difference(
     compare_outcomes(op, mainstay, upstream, &mut DifferentialStats::default()).err()
 }
 
-fn outcome(reply: OpReply) -> OpOutcome {
+fn outcome_with_reply(reply: OpReply) -> OpOutcome {
     OpOutcome { reply, deliveries: WatchDeliveries::new(), current_revision: 5 }
 }
 
@@ -33,7 +33,7 @@ fn comparison_ignores_member_id_but_not_header_revision() {
     let put_outcome = |revision, member_id| {
         let mut header = header(revision).expect("the fixture has a header");
         header.member_id = member_id;
-        outcome(OpReply::Put(pb::PutResponse { header: Some(header), prev_kv: None }))
+        outcome_with_reply(OpReply::Put(pb::PutResponse { header: Some(header), prev_kv: None }))
     };
 
     assert!(find_difference(&op, put_outcome(7, 3), put_outcome(7, 4)).is_none());
@@ -55,13 +55,15 @@ fn comparison_ignores_member_id_but_not_header_revision() {
 #[test]
 fn comparison_of_error_messages_is_case_sensitive() {
     let op = DifferentialOp::Leases;
-    let error_outcome =
-        |message: &str| outcome(OpReply::Failed { code: 5, message: message.to_owned() });
+    let error_outcome = |message: &str| {
+        outcome_with_reply(OpReply::Failed { code: 5, message: message.to_owned() })
+    };
     assert!(find_difference(&op, error_outcome("not found"), error_outcome("not Found")).is_some());
 }
 
+/// Go's sort is stable only up to 12 elements, so beyond that upstream orders ties arbitrarily.
 #[test]
-fn comparison_ignores_tie_order_only_in_sorted_ranges_over_12_keys() {
+fn comparison_ignores_order_of_ties_in_large_sorted_ranges() {
     let kv = |key: &'static str, version| mvccpb::KeyValue {
         key: key.into(),
         version,
@@ -69,7 +71,12 @@ fn comparison_ignores_tie_order_only_in_sorted_ranges_over_12_keys() {
     };
     let range_outcome = |kvs: &[mvccpb::KeyValue], count| {
         let kvs = kvs.to_vec();
-        outcome(OpReply::Range(pb::RangeResponse { header: header(5), kvs, more: false, count }))
+        outcome_with_reply(OpReply::Range(pb::RangeResponse {
+            header: header(5),
+            kvs,
+            more: false,
+            count,
+        }))
     };
     let ordered_kvs = [kv("a", 1), kv("b", 1), kv("c", 2)];
     let swapped_kvs = [kv("b", 1), kv("a", 1), kv("c", 2)];
@@ -101,7 +108,7 @@ fn comparison_reports_hash_kv_mismatch_at_compact_revision() {
     let op = DifferentialOp::HashKv(pb::HashKvRequest { revision: 4 });
     let hash_outcome = |hash, compact_revision| {
         let header = header(5);
-        outcome(OpReply::HashKv(pb::HashKvResponse {
+        outcome_with_reply(OpReply::HashKv(pb::HashKvResponse {
             header,
             hash,
             compact_revision,

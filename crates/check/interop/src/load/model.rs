@@ -12,6 +12,7 @@ use pb::request_op::Request;
 
 /// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+// RENAME Row=KeyState
 pub(crate) struct Row {
     pub(crate) value: Bytes,
     pub(crate) create_revision: i64,

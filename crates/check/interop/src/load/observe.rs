@@ -62,6 +62,7 @@ async fn open_watch(
 }
 
 /// Appends the events of `response` to `history`. Fails if the watch was canceled.
+// RENAME add_response=append_watch_events
 pub(crate) fn add_response(
     history: &mut ChangeHistory,
     response: &pb::WatchResponse,
@@ -71,7 +72,7 @@ pub(crate) fn add_response(
     }
 
     for event in &response.events {
-        let kv = event.kv.as_ref().context("an event without a key")?;
+        let kv = event.kv.as_ref().context("the event has no key")?;
         let is_delete = event.r#type == mvccpb::event::EventType::Delete as i32;
         let change =
             KeyChange { key: kv.key.clone(), row: (!is_delete).then(|| Row::from_key_value(kv)) };
@@ -102,17 +103,13 @@ pub(crate) async fn run_reader(
     prefix: String,
     observations: Rc<RefCell<Observations>>,
 ) {
-    while let Ok((revision, rows)) = read_rows(&client, &prefix).await {
-        observations.borrow_mut().last_read =
-            Some(PrefixRead { revision, prefix: prefix.clone(), rows });
+    while let Ok(read) = read_prefix(&client, &prefix).await {
+        observations.borrow_mut().last_read = Some(read);
     }
 }
 
-/// Returns the current revision and all rows under `prefix`.
-pub(crate) async fn read_rows(
-    client: &Client,
-    prefix: &str,
-) -> anyhow::Result<(i64, Vec<(Bytes, Row)>)> {
+/// Reads all keys under `prefix` at the current revision.
+pub(crate) async fn read_prefix(client: &Client, prefix: &str) -> anyhow::Result<PrefixRead> {
     let request = pb::RangeRequest {
         key: prefix.to_owned().into(),
         range_end: prefix_end(prefix),
@@ -120,10 +117,8 @@ pub(crate) async fn read_rows(
     };
     let response = client.kv().range(request).await?.into_inner();
     let revision = response.header.as_ref().context("no header")?.revision;
-    Ok((
-        revision,
-        response.kvs.iter().map(|kv| (kv.key.clone(), Row::from_key_value(kv))).collect(),
-    ))
+    let rows = response.kvs.iter().map(|kv| (kv.key.clone(), Row::from_key_value(kv))).collect();
+    Ok(PrefixRead { revision, prefix: prefix.to_owned(), rows })
 }
 
 /// Uses a watch to read all changes from `start_revision` to `end_revision`, inclusive.

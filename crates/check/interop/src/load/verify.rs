@@ -10,7 +10,7 @@ use mainstay_testing::TIMEOUT;
 
 use super::model::{KeyChange, Row, WriterOp, WriterState};
 use super::observe::{
-    ChangeHistory, Observations, PrefixRead, prefix_end, read_history, read_rows,
+    ChangeHistory, Observations, PrefixRead, prefix_end, read_history, read_prefix,
 };
 use super::writer::Writer;
 use super::{DurabilityLoad, LOAD_KEY_PREFIX, connect};
@@ -50,9 +50,10 @@ impl DurabilityLoad {
     /// match what the clients observed.
     pub async fn verify(&mut self, endpoint: &str) -> anyhow::Result<VerificationStats> {
         let client = connect(endpoint).await?;
-        let (revision, actual_rows) = read_rows(&client, LOAD_KEY_PREFIX).await?;
+        let PrefixRead { revision, rows: actual_rows, .. } =
+            read_prefix(&client, LOAD_KEY_PREFIX).await?;
         if revision < self.verified_revision {
-            bail!("revision {revision}, and it was {} before", self.verified_revision);
+            bail!("the revision went back from {} to {revision}", self.verified_revision);
         }
 
         let history = tokio::time::timeout(
@@ -61,7 +62,7 @@ impl DurabilityLoad {
         )
         .await
         .map_err(|_| anyhow!("no history up to revision {revision}"))??;
-        check_gapless(&history, self.verified_revision, revision)?;
+        check_no_revision_gaps(&history, self.verified_revision, revision)?;
         let leases = list_leases(&client).await?;
 
         let mut stats =
@@ -69,14 +70,14 @@ impl DurabilityLoad {
         let mut unexplained_changes = history.clone();
         let initial_states: Vec<WriterState> = self.initial_states.clone();
         for (writer, initial_state) in self.writers.iter_mut().zip(&initial_states) {
-            replay_writer(writer, initial_state, &mut unexplained_changes, &leases, &mut stats)
+            replay_writer_ops(writer, initial_state, &mut unexplained_changes, &leases, &mut stats)
                 .map_err(|error| anyhow!("writer {}: {error}", writer.index))?;
         }
         if let Some((revision, changes)) = unexplained_changes.first_key_value() {
-            bail!("nobody did what revision {revision} did: {changes:?}");
+            bail!("no operation explains revision {revision}: {changes:?}");
         }
 
-        check_rows(&self.writers, &actual_rows)?;
+        check_keys_match_model(&self.writers, &actual_rows)?;
         check_leases(&self.writers, &leases)?;
         stats.watched =
             check_observations(&self.observations, &history, &initial_states, revision)?;
@@ -101,14 +102,17 @@ impl DurabilityLoad {
         };
         match client.kv().range(request).await {
             Err(status) if status.message().contains("has been compacted") => Ok(()),
-            other => Err(anyhow!("compacted to {}, and {other:?} below it", self.compact_revision)),
+            other => Err(anyhow!(
+                "a read below compact revision {} gave {other:?}",
+                self.compact_revision
+            )),
         }
     }
 }
 
 /// Checks that `history` contains exactly the revisions after `verified_revision`, up to and
 /// including `current_revision`.
-fn check_gapless(
+fn check_no_revision_gaps(
     history: &ChangeHistory,
     verified_revision: i64,
     current_revision: i64,
@@ -132,7 +136,7 @@ fn check_gapless(
 
 /// Replays a writer's operations on its initial state, and removes the changes that they account
 /// for from `unexplained_changes`.
-fn replay_writer(
+fn replay_writer_ops(
     writer: &mut Writer,
     initial_state: &WriterState,
     unexplained_changes: &mut ChangeHistory,
@@ -144,7 +148,8 @@ fn replay_writer(
 
     for sent_op in std::mem::take(&mut writer.sent_ops) {
         // Only a writer's last operation can be unacknowledged, so any remaining change to its keys
-        // must come from that operation. One that changes only leases needs no revision.
+        // must come from that operation. An operation that changes only leases creates no
+        // revision, so 0 serves as a placeholder.
         let applied_revision = match sent_op.revision {
             Some(revision) => Some(revision),
             None => unexplained_changes
@@ -153,7 +158,7 @@ fn replay_writer(
                     changes.iter().any(|change| change.key.starts_with(prefix.as_bytes()))
                 })
                 .map(|(revision, _)| *revision)
-                .or_else(|| has_taken_effect(&state, &sent_op.op, leases).then_some(0)),
+                .or_else(|| was_lease_op_applied(&state, &sent_op.op, leases).then_some(0)),
         };
         let Some(revision) = applied_revision else {
             stats.unanswered_lost += 1;
@@ -163,7 +168,7 @@ fn replay_writer(
         let expected_changes = state.apply(&sent_op.op, revision);
         if !expected_changes.is_empty() {
             let actual_changes = unexplained_changes.remove(&revision).unwrap_or_default();
-            check_changes(&sent_op.op, revision, &expected_changes, &actual_changes)?;
+            check_op_key_changes(&sent_op.op, revision, &expected_changes, &actual_changes)?;
         }
         match sent_op.revision {
             Some(_) => stats.acknowledged += 1,
@@ -176,7 +181,7 @@ fn replay_writer(
 }
 
 /// Returns whether an operation without key changes has taken effect on the leases.
-fn has_taken_effect(state: &WriterState, op: &WriterOp, leases: &BTreeSet<i64>) -> bool {
+fn was_lease_op_applied(state: &WriterState, op: &WriterOp, leases: &BTreeSet<i64>) -> bool {
     match op {
         WriterOp::Grant(id) => leases.contains(id),
         WriterOp::Revoke(id) => {
@@ -187,7 +192,7 @@ fn has_taken_effect(state: &WriterState, op: &WriterOp, leases: &BTreeSet<i64>) 
     }
 }
 
-fn check_changes(
+fn check_op_key_changes(
     op: &WriterOp,
     revision: i64,
     expected: &[KeyChange],
@@ -197,7 +202,7 @@ fn check_changes(
         return Ok(());
     }
     Err(abbreviated_error(&format!(
-        "{op:?} at {revision} should be {expected:?} and is {actual:?}"
+        "{op:?} at revision {revision}: expected {expected:?}, found {actual:?}"
     )))
 }
 
@@ -207,7 +212,7 @@ fn abbreviated_error(message: &str) -> anyhow::Error {
 }
 
 /// Checks that the member's current rows match the writers' models.
-fn check_rows(writers: &[Writer], actual_rows: &[(Bytes, Row)]) -> anyhow::Result<()> {
+fn check_keys_match_model(writers: &[Writer], actual_rows: &[(Bytes, Row)]) -> anyhow::Result<()> {
     let expected_rows: BTreeMap<&Bytes, &Row> =
         writers.iter().flat_map(|writer| &writer.state.rows).collect();
     let actual_rows: BTreeMap<&Bytes, &Row> =
@@ -218,7 +223,7 @@ fn check_rows(writers: &[Writer], actual_rows: &[(Bytes, Row)]) -> anyhow::Resul
         let actual_row = actual_rows.get(key);
         if expected_row != actual_row {
             return Err(abbreviated_error(&format!(
-                "{key:?} should be {expected_row:?} and is {actual_row:?}"
+                "{key:?}: expected {expected_row:?}, found {actual_row:?}"
             )));
         }
     }
@@ -239,7 +244,7 @@ fn check_leases(writers: &[Writer], actual_ids: &BTreeSet<i64>) -> anyhow::Resul
 
     let lost_ids: Vec<_> = expected_ids.difference(actual_ids).collect();
     let unexpected_ids: Vec<_> = actual_ids.difference(&expected_ids).collect();
-    Err(anyhow!("leases {lost_ids:?} are lost, and {unexpected_ids:?} are nobody's"))
+    Err(anyhow!("lost leases: {lost_ids:?}, unexpected leases: {unexpected_ids:?}"))
 }
 
 /// Checks what the watcher and the reader saw against the history after the restart. Returns the
@@ -262,17 +267,17 @@ fn check_observations(
         }
     }
     if watched_history.len() > history.len() {
-        bail!("a watcher saw more than there is now");
+        bail!("the watcher saw revisions that no longer exist");
     }
 
     if let Some(read) = &observations.last_read {
-        check_read(read, history, initial_states, current_revision)?;
+        check_read_matches_history(read, history, initial_states, current_revision)?;
     }
     Ok(watched_history.len())
 }
 
 /// Checks that `read` returned the rows that existed at its revision according to `history`.
-fn check_read(
+fn check_read_matches_history(
     read: &PrefixRead,
     history: &ChangeHistory,
     initial_states: &[WriterState],
@@ -280,7 +285,7 @@ fn check_read(
 ) -> anyhow::Result<()> {
     let PrefixRead { revision, prefix, rows } = read;
     if *revision > current_revision {
-        bail!("a reader was at revision {revision}, and it is {current_revision} now");
+        bail!("the reader saw revision {revision}, but the member is at {current_revision}");
     }
 
     let has_prefix = |key: &Bytes| *key >= prefix.as_bytes() && *key < prefix_end(prefix);
@@ -301,7 +306,7 @@ fn check_read(
     let actual_rows: BTreeMap<&Bytes, &Row> = rows.iter().map(|(key, row)| (key, row)).collect();
     if actual_rows != expected_rows {
         return Err(abbreviated_error(&format!(
-            "a reader saw {actual_rows:?} at {revision}, where {expected_rows:?} was"
+            "the reader saw {actual_rows:?} at revision {revision}, expected {expected_rows:?}"
         )));
     }
     Ok(())

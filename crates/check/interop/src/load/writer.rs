@@ -24,6 +24,7 @@ pub(crate) struct SentOp {
 
 /// Client that sends one operation at a time.
 #[derive(Clone, Debug)]
+// RENAME Writer=LoadWriter
 pub(crate) struct Writer {
     pub(crate) index: usize,
     pub(crate) state: WriterState,
@@ -48,35 +49,35 @@ impl Writer {
         format!("{}{:03}0", super::LOAD_KEY_PREFIX, self.index)
     }
 
-    /// Draws an operation that is valid given all operations acknowledged so far.
+    /// Returns a random operation that is valid given all operations acknowledged so far.
     pub(crate) fn next_op(&mut self) -> WriterOp {
         self.sequence += 1;
         match self.rng.below(100) {
-            0..60 => WriterOp::Put(self.draw_put()),
+            0..60 => WriterOp::Put(self.random_put()),
             60..70 => WriterOp::Delete(pb::DeleteRangeRequest {
-                key: self.draw_key(),
+                key: self.random_key(),
                 ..Default::default()
             }),
             70..72 => WriterOp::Delete(pb::DeleteRangeRequest {
-                key: self.draw_key(),
+                key: self.random_key(),
                 range_end: self.prefix_end().into(),
                 ..Default::default()
             }),
-            72..88 => WriterOp::Txn(self.draw_txn()),
+            72..88 => WriterOp::Txn(self.random_txn()),
             88..95 if self.state.leases.len() < LEASES_PER_WRITER_MAX => {
                 WriterOp::Grant(self.new_lease_id())
             }
             95..100 if !self.state.leases.is_empty() => WriterOp::Revoke(self.pick_lease()),
-            _ => WriterOp::Put(self.draw_put()),
+            _ => WriterOp::Put(self.random_put()),
         }
     }
 
-    fn draw_key(&mut self) -> Bytes {
+    fn random_key(&mut self) -> Bytes {
         format!("{}{:02}", self.prefix(), self.rng.below(KEYS_PER_WRITER)).into()
     }
 
     /// Returns a unique value, made of the writer's index, the sequence number and random padding.
-    fn draw_value(&mut self) -> Bytes {
+    fn random_value(&mut self) -> Bytes {
         let mut value = format!("{}-{}-", self.index, self.sequence).into_bytes();
         let max_padding = match self.rng.below(100) {
             0..2 => 60_000,
@@ -97,20 +98,20 @@ impl Writer {
         self.state.leases[self.rng.below(lease_count) as usize]
     }
 
-    fn draw_put(&mut self) -> pb::PutRequest {
+    fn random_put(&mut self) -> pb::PutRequest {
         let has_lease = !self.state.leases.is_empty() && self.rng.below(5) == 0;
         let lease = if has_lease { self.pick_lease() } else { 0 };
         pb::PutRequest {
-            key: self.draw_key(),
-            value: self.draw_value(),
+            key: self.random_key(),
+            value: self.random_value(),
             lease,
             ..Default::default()
         }
     }
 
     /// Returns a transaction that compares one key's version. One in four comparisons fails.
-    fn draw_txn(&mut self) -> pb::TxnRequest {
-        let key = self.draw_key();
+    fn random_txn(&mut self) -> pb::TxnRequest {
+        let key = self.random_key();
         let version = self.state.rows.get(&key).map_or(0, |row| row.version);
         let compared_version = if self.rng.below(4) == 0 { version + 1 } else { version };
         let compare = pb::Compare {
@@ -121,14 +122,14 @@ impl Writer {
             ..Default::default()
         };
 
-        let success = self.draw_txn_branch();
-        let failure = self.draw_txn_branch();
+        let success = self.random_txn_branch();
+        let failure = self.random_txn_branch();
         pb::TxnRequest { compare: vec![compare], success, failure }
     }
 
     /// Returns up to four operations on distinct keys: a delete followed by puts.
-    fn draw_txn_branch(&mut self) -> Vec<pb::RequestOp> {
-        let mut keys: Vec<Bytes> = (0..self.rng.below(5)).map(|_| self.draw_key()).collect();
+    fn random_txn_branch(&mut self) -> Vec<pb::RequestOp> {
+        let mut keys: Vec<Bytes> = (0..self.rng.below(5)).map(|_| self.random_key()).collect();
         keys.sort_unstable();
         keys.dedup();
 
@@ -137,15 +138,15 @@ impl Writer {
             let request = if position == 0 {
                 Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() })
             } else {
-                Request::RequestPut(pb::PutRequest { key, ..self.draw_put() })
+                Request::RequestPut(pb::PutRequest { key, ..self.random_put() })
             };
             ops.push(pb::RequestOp { request: Some(request) });
         }
         ops
     }
 
-    /// Sends one operation and records the result. Returns `false` without a reply: the effect is
-    /// then unknown, and the writer must stop.
+    /// Sends one operation and records the result. Returns `false` if no reply arrives. The effect
+    /// is then unknown, so the writer must stop.
     pub(crate) async fn send_next_op(&mut self, client: &Client) -> bool {
         let op = self.next_op();
         let result = send_op(client, &op).await;

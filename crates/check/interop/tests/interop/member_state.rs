@@ -11,10 +11,10 @@ use mainstay_proto::mvccpb;
 use crate::patient;
 
 /// Approximate number of older revisions at which all keys are read.
-const OLD_REVISIONS: i64 = 8;
+const SAMPLED_REVISION_COUNT: i64 = 8;
 /// Approximate number of revisions to hash. Each hash covers all older rows, so hashing every
 /// revision would take quadratic time.
-const HASHED_REVISIONS: i64 = 50;
+const HASHED_REVISION_COUNT: i64 = 50;
 
 /// A member's state as seen through its API. Members with the same data compare equal.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,7 +25,7 @@ pub(crate) struct MemberState {
     pub(crate) compact_revision: i64,
     /// All key-value pairs at a sample of revisions, including the current one.
     pub(crate) rows: BTreeMap<i64, Vec<mvccpb::KeyValue>>,
-    /// The granted TTL in seconds and the sorted keys of every lease, by lease ID.
+    /// Every lease, by ID.
     pub(crate) leases: LeasesById,
     /// Result of a linearizable `MemberList`.
     pub(crate) members: Vec<pb::Member>,
@@ -121,14 +121,14 @@ async fn query_state(client: &Client, version_json: &str) -> Result<MemberState,
     let first_revision = compact_revision.max(0) + 1;
 
     let mut hashes = BTreeMap::new();
-    let step = ((revision - first_revision) / HASHED_REVISIONS).max(1) as usize;
+    let step = ((revision - first_revision) / HASHED_REVISION_COUNT).max(1) as usize;
     for revision in (first_revision..=revision).rev().step_by(step) {
         let response =
             client.maintenance().hash_kv(pb::HashKvRequest { revision }).await?.into_inner();
         hashes.insert(revision, response.hash);
     }
 
-    let step = ((revision - first_revision) / OLD_REVISIONS).max(1) as usize;
+    let step = ((revision - first_revision) / SAMPLED_REVISION_COUNT).max(1) as usize;
     let mut rows = BTreeMap::new();
     for sampled_revision in (first_revision..=revision).step_by(step).chain([revision]) {
         rows.insert(sampled_revision, read_all_keys(client, sampled_revision).await?);
@@ -162,7 +162,13 @@ async fn read_all_keys(
     Ok(client.kv().range(request).await?.into_inner().kvs)
 }
 
-type LeasesById = BTreeMap<i64, (i64, Vec<bytes::Bytes>)>;
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ObservedLease {
+    granted_ttl_secs: i64,
+    sorted_keys: Vec<bytes::Bytes>,
+}
+
+type LeasesById = BTreeMap<i64, ObservedLease>;
 
 async fn read_leases(client: &Client) -> Result<LeasesById, tonic::Status> {
     let lease_list =
@@ -172,7 +178,10 @@ async fn read_leases(client: &Client) -> Result<LeasesById, tonic::Status> {
         let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: true };
         let mut response = client.lease().lease_time_to_live(request).await?.into_inner();
         response.keys.sort_unstable();
-        leases.insert(lease.id, (response.granted_ttl, response.keys));
+        leases.insert(
+            lease.id,
+            ObservedLease { granted_ttl_secs: response.granted_ttl, sorted_keys: response.keys },
+        );
     }
     Ok(leases)
 }

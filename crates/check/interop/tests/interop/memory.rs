@@ -9,7 +9,7 @@ use mainstay_proto::etcdserverpb as pb;
 
 use crate::patient;
 
-const LIMIT_MIB: u64 = 192;
+const MEMORY_LIMIT_MIB: u64 = 192;
 /// Number of 1 MiB puts. Their Raft entries alone would exceed the limit if they stayed in memory.
 const PUT_COUNT: u64 = 200;
 
@@ -24,9 +24,9 @@ fn peak_rss_mib(pid: u32) -> u64 {
 #[tokio::test]
 async fn member_stays_within_gomemlimit_during_large_puts_and_restart() {
     let directory = TestDirectory::new("memory-limit");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
-        .env("GOMEMLIMIT", &format!("{LIMIT_MIB}MiB"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+        .env("GOMEMLIMIT", &format!("{MEMORY_LIMIT_MIB}MiB"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let client = Client::connect(&member.endpoint(), &patient::options())
         .await
         .expect("the client connects");
@@ -43,10 +43,10 @@ async fn member_stays_within_gomemlimit_during_large_puts_and_restart() {
         }
     }
     let peak_mib = peak_rss_mib(member.pid());
-    assert!(peak_mib < LIMIT_MIB, "{peak_mib} MiB");
+    assert!(peak_mib < MEMORY_LIMIT_MIB, "{peak_mib} MiB");
 
     member.kill();
-    let member = start.run().expect("the Mainstay binary exists");
+    let member = spec.run().expect("the Mainstay binary exists");
     let peak_mib = peak_rss_mib(member.pid());
-    assert!(peak_mib < LIMIT_MIB, "{peak_mib} MiB after the restart");
+    assert!(peak_mib < MEMORY_LIMIT_MIB, "{peak_mib} MiB after the restart");
 }

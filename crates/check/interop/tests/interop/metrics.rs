@@ -38,7 +38,7 @@ struct MetricFamily {
 type MetricFamilies = BTreeMap<String, MetricFamily>;
 
 /// Parses the Prometheus text format.
-fn parse_families(text: &str) -> MetricFamilies {
+fn parse_metric_families(text: &str) -> MetricFamilies {
     let mut families = MetricFamilies::new();
     let mut current_name = String::new();
     for line in text.lines() {
@@ -94,10 +94,10 @@ fn collect_metrics(kind: EtcdKind) -> Option<MetricFamilies> {
 
     let text = member.http_get("/metrics").expect("fetch the metrics");
     member.stop();
-    Some(parse_families(&text))
+    Some(parse_metric_families(&text))
 }
 
-fn is_listed(name: &str, list: &[(&str, &str)]) -> bool {
+fn matches_listed_prefix(name: &str, list: &[(&str, &str)]) -> bool {
     list.iter().any(|(prefix, _)| name.starts_with(prefix))
 }
 
@@ -112,7 +112,7 @@ fn metric_names_types_and_labels_match_upstream() {
     let mut differences = Vec::new();
     for (name, MetricFamily { metric_type, label_sets }) in &upstream {
         let difference = match mainstay.get(name) {
-            None if is_listed(name, UPSTREAM_ONLY_METRICS) => continue,
+            None if matches_listed_prefix(name, UPSTREAM_ONLY_METRICS) => continue,
             None => format!("{name}: only upstream has this {metric_type} with {label_sets:?}"),
             Some(family) if family.metric_type != *metric_type => {
                 format!("{name}: a {}, not a {metric_type}", family.metric_type)
@@ -126,7 +126,7 @@ fn metric_names_types_and_labels_match_upstream() {
     }
 
     for name in mainstay.keys() {
-        if !upstream.contains_key(name) && !is_listed(name, MAINSTAY_ONLY_METRICS) {
+        if !upstream.contains_key(name) && !matches_listed_prefix(name, MAINSTAY_ONLY_METRICS) {
             differences.push(format!("{name}: etcd has no such family"));
         }
     }

@@ -21,15 +21,21 @@ fn run_node_client_tests(kind: EtcdKind) {
         fs::copy(source_dir.join(file), directory.join(file)).expect("the file is copied");
     }
 
-    let mut install = Command::new(npm);
-    install.args(["install", "--no-audit", "--no-fund", "--ignore-scripts", "--no-package-lock"]);
-    if !third_party::install(&directory, &pins_file, &mut [install]) {
+    let mut install_command = Command::new(npm);
+    install_command.args([
+        "install",
+        "--no-audit",
+        "--no-fund",
+        "--ignore-scripts",
+        "--no-package-lock",
+    ]);
+    if !third_party::install(&directory, &pins_file, &mut [install_command]) {
         return;
     }
 
-    let mut client = Command::new(node);
-    client.args(["--test", "etcd3.test.js"]).current_dir(&directory);
-    third_party::check_client(kind, "node-client", client, " pass 14");
+    let mut test_command = Command::new(node);
+    test_command.args(["--test", "etcd3.test.js"]).current_dir(&directory);
+    third_party::check_client(kind, "node-client", test_command, " pass 14");
 }
 
 #[test]

@@ -67,7 +67,7 @@ async fn commit_txn(
 }
 
 /// Keeps overwriting the remaining keys until `is_small_enough(file_bytes, used_bytes)` holds.
-async fn put_until(
+async fn put_until_database_shrinks(
     endpoint: &str,
     db_path: &Path,
     is_small_enough: impl Fn(u64, u64) -> bool,
@@ -101,18 +101,19 @@ async fn count_live_keys(endpoint: &str) -> anyhow::Result<i64> {
     Ok(response.into_inner().count)
 }
 
+/// Upstream etcd must also be able to start on the resulting file.
 #[test]
-fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
+fn online_defrag_loses_no_keys_when_member_is_killed() {
     let directory = TestDirectory::new("space");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let mainstay_start = start.clone().flag("--initial-cluster-version=3.5");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let mainstay_spec = spec.clone().flag("--initial-cluster-version=3.5");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("the runtime starts");
     let assert_ok = |step: &str, result: anyhow::Result<()>| {
         result.unwrap_or_else(|error| panic!("{step}: {error}"));
     };
-    let db_path = start.data_dir.join("member/snap/db");
-    let start_member = || -> StandaloneMember { mainstay_start.run().expect("Mainstay is built") };
+    let db_path = spec.data_dir.join("member/snap/db");
+    let start_member = || -> StandaloneMember { mainstay_spec.run().expect("Mainstay is built") };
 
     let mut member = start_member();
     assert_ok("prepare", runtime.block_on(fragment_database(&member.endpoint())));
@@ -122,11 +123,12 @@ fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
 
     let is_defragmented =
         |file_bytes: u64, used_bytes: u64| file_bytes < used_bytes + TOLERATED_FREE_BYTES;
-    for round in 0..KILL_COUNT {
+    for kill_index in 0..KILL_COUNT {
         let has_shrunk = |file_bytes: u64, used_bytes: u64| {
             file_bytes < previous_bytes || is_defragmented(file_bytes, used_bytes)
         };
-        let result = runtime.block_on(put_until(&member.endpoint(), &db_path, has_shrunk));
+        let result =
+            runtime.block_on(put_until_database_shrinks(&member.endpoint(), &db_path, has_shrunk));
         assert_ok("shrink", result);
 
         member.kill();
@@ -137,18 +139,19 @@ fn kill_during_online_defrag_keeps_all_keys_and_upstream_compatible_file() {
         assert_eq!(
             key_count,
             KEY_COUNT as i64 / 10,
-            "after kill {round}, at {previous_bytes} bytes"
+            "after kill {kill_index}, at {previous_bytes} bytes"
         );
     }
 
-    let result = runtime.block_on(put_until(&member.endpoint(), &db_path, is_defragmented));
+    let result =
+        runtime.block_on(put_until_database_shrinks(&member.endpoint(), &db_path, is_defragmented));
     assert_ok("shrink", result);
     let file_bytes = std::fs::metadata(&db_path).expect("the file exists").len();
     assert!(file_bytes < initial_bytes, "the puts have filled the file of {file_bytes} bytes");
 
     let mainstay_state = runtime.block_on(read_state(&member)).expect("the state is readable");
     member.stop();
-    let Some(upstream) = start.with_kind(EtcdKind::Upstream).run() else { return };
+    let Some(upstream) = spec.with_kind(EtcdKind::Upstream).run() else { return };
     let upstream_state = runtime.block_on(read_state(&upstream)).expect("the state is readable");
     assert_eq!(upstream_state.differences(&mainstay_state), "");
     upstream.stop();

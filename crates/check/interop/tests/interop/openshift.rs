@@ -67,11 +67,11 @@ impl ControlPlaneHost {
         }
 
         for pod_name in OTHER_PODS {
-            for revision in [2, 9, 10] {
+            for pod_revision in [2, 9, 10] {
                 write_pod_resources(
                     &root,
                     pod_name,
-                    revision,
+                    pod_revision,
                     &pod_manifest(&[(pod_name, idle_command())]),
                 );
             }
@@ -116,10 +116,10 @@ impl ControlPlaneHost {
     /// Returns the manifest from `deploy/`, with this host's name and addresses, and without TLS.
     fn restore_pod_manifest(&self) -> String {
         let template = include_str!("../../../../../deploy/restore-etcd-pod.yaml");
-        let tls_flag_parts = ["-cert", "-key-file", "-ca-file"];
+        let tls_flag_substrings = ["-cert", "-key-file", "-ca-file"];
         let lines = template.lines().filter(|line| {
             !(line.trim_start().starts_with("--")
-                && tls_flag_parts.iter().any(|part| line.contains(part)))
+                && tls_flag_substrings.iter().any(|substring| line.contains(substring)))
         });
         lines
             .map(|line| format!("{line}\n"))
@@ -151,8 +151,8 @@ impl ControlPlaneHost {
             ("etcd", command),
             ("etcd-metrics", idle_command()),
         ]);
-        for revision in [1, 3] {
-            write_pod_resources(&self.root, "etcd", revision, &manifest);
+        for pod_revision in [1, 3] {
+            write_pod_resources(&self.root, "etcd", pod_revision, &manifest);
         }
         fs::write(self.path(&format!("{MANIFESTS_DIR}/etcd-pod.yaml")), manifest)
             .expect("the file is writable");
@@ -238,10 +238,11 @@ impl ControlPlaneHost {
     }
 }
 
-fn write_pod_resources(root: &Path, name: &str, revision: u32, manifest: &str) {
-    let directory = root.join(RESOURCES_DIR).join(format!("{name}-pod-{revision}"));
+/// Writes the resources of one revision of a static pod. OpenShift numbers each rollout of a pod.
+fn write_pod_resources(root: &Path, name: &str, pod_revision: u32, manifest: &str) {
+    let directory = root.join(RESOURCES_DIR).join(format!("{name}-pod-{pod_revision}"));
     fs::create_dir_all(directory.join("secrets")).expect("the directory is created");
-    fs::write(directory.join("secrets/key"), format!("{name} {revision}"))
+    fs::write(directory.join("secrets/key"), format!("{name} {pod_revision}"))
         .expect("the file is writable");
     fs::write(directory.join(format!("{name}-pod.yaml")), manifest).expect("the file is writable");
 }
@@ -498,9 +499,11 @@ fn cluster_backup_script_leaves_no_files_on_failure() {
         host.path(&format!("{RESOURCES_DIR}/kube-scheduler-pod-10/kube-scheduler-pod.yaml"));
     fs::remove_file(&manifest).expect("the file exists");
     assert_rejected(host.backup(&backup_dir), "is a rollout in progress?");
-    for revision in [2, 9, 10] {
-        fs::remove_dir_all(host.path(&format!("{RESOURCES_DIR}/kube-scheduler-pod-{revision}")))
-            .expect("the directory exists");
+    for pod_revision in [2, 9, 10] {
+        fs::remove_dir_all(
+            host.path(&format!("{RESOURCES_DIR}/kube-scheduler-pod-{pod_revision}")),
+        )
+        .expect("the directory exists");
     }
     assert_rejected(host.backup(&backup_dir), "kube-scheduler-pod-N");
 
@@ -557,9 +560,10 @@ fn run_script_unprivileged(directory: &Path, name: &str, backup_dir: &Path) -> O
     fs::copy(source, &script).expect("the file is copied");
 
     // The unprivileged user may have no access to the build directory.
-    let operator = directory.join("mainstay-operator");
-    let mut copy = Command::new("install");
-    let status = copy.arg(mainstay_binary("mainstay-operator")).arg(operator).status();
+    let operator_path = directory.join("mainstay-operator");
+    let mut install_command = Command::new("install");
+    let status =
+        install_command.arg(mainstay_binary("mainstay-operator")).arg(operator_path).status();
     assert!(status.expect("install runs").success());
 
     let mut command = Command::new("bash");
@@ -573,7 +577,7 @@ fn run_script_unprivileged(directory: &Path, name: &str, backup_dir: &Path) -> O
     command.output().expect("bash runs")
 }
 
-/// Returns a tarball with two of the three manifests.
+/// Returns a backup tarball that lacks the manifest of kube-controller-manager.
 fn incomplete_tarball(host: &ControlPlaneHost, directory: &Path) -> Vec<u8> {
     let tarball_path = directory.join("poor.tar.gz");
     let status = Command::new("tar")
@@ -640,9 +644,9 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
         backup_dir
     };
 
-    let db = fs::read(&snapshot).expect("the file is readable");
-    let tar = fs::read(&tarball).expect("the file is readable");
-    let mut corrupt_db = db.clone();
+    let snapshot_bytes = fs::read(&snapshot).expect("the file is readable");
+    let tarball_bytes = fs::read(&tarball).expect("the file is readable");
+    let mut corrupt_db = snapshot_bytes.clone();
     let flip_offset = corrupt_db.len() - 40;
     corrupt_db[flip_offset] ^= 1;
     let restore = |backup_dir: &Path| host.restore(backup_dir, &[]);
@@ -653,35 +657,46 @@ fn cluster_restore_script_changes_nothing_if_precondition_fails() {
         "static-pod-resources/etcd-certs/ca.crt, which cannot be read",
     );
     assert_rejected(restore(&directory.path().join("missing")), "is not a directory");
-    assert_rejected(restore(&write_backup("no-db", &[], &[&tar])), "has 0 files snapshot_*.db");
     assert_rejected(
-        restore(&write_backup("two-dbs", &[&db, &db], &[&tar])),
+        restore(&write_backup("no-db", &[], &[&tarball_bytes])),
+        "has 0 files snapshot_*.db",
+    );
+    assert_rejected(
+        restore(&write_backup("two-dbs", &[&snapshot_bytes, &snapshot_bytes], &[&tarball_bytes])),
         "has 2 files snapshot_*.db",
     );
     assert_rejected(
-        restore(&write_backup("no-tar", &[&db], &[])),
+        restore(&write_backup("no-tar", &[&snapshot_bytes], &[])),
         "has 0 files static_kuberesources_*.tar.gz",
     );
     assert_rejected(
-        restore(&write_backup("two-tars", &[&db], &[&tar, &tar])),
+        restore(&write_backup("two-tars", &[&snapshot_bytes], &[&tarball_bytes, &tarball_bytes])),
         "has 2 files static_kuberesources",
     );
     assert_rejected(
-        restore(&write_backup("flipped", &[&corrupt_db], &[&tar])),
+        restore(&write_backup("flipped", &[&corrupt_db], &[&tarball_bytes])),
         "cannot be restored",
     );
     assert_rejected(
-        restore(&write_backup("cut", &[&db[..db.len() / 2]], &[&tar])),
+        restore(&write_backup(
+            "cut",
+            &[&snapshot_bytes[..snapshot_bytes.len() / 2]],
+            &[&tarball_bytes],
+        )),
         "cannot be restored",
     );
     assert_rejected(
-        restore(&write_backup("cut-tar", &[&db], &[&tar[..tar.len() / 2]])),
+        restore(&write_backup(
+            "cut-tar",
+            &[&snapshot_bytes],
+            &[&tarball_bytes[..tarball_bytes.len() / 2]],
+        )),
         "is damaged",
     );
 
     let incomplete_tar = incomplete_tarball(&host, directory.path());
     assert_rejected(
-        restore(&write_backup("poor", &[&db], &[&incomplete_tar])),
+        restore(&write_backup("poor", &[&snapshot_bytes], &[&incomplete_tar])),
         "has 0 manifests of kube-controller-manager",
     );
     assert_rejected(

@@ -117,8 +117,10 @@ fn static_binaries_form_cluster_by_hostname_in_empty_chroot() {
                 .contains(".symtab")
         };
         assert!(!has_symbols(program) && has_symbols(&format!("{program}.debug")), "{program}");
-        let Some(mut help) = namespaced_command() else { return };
-        run_for_stdout(help.arg("--root").arg(&root).arg(format!("/{program}")).arg("--help"));
+        let Some(mut help_command) = namespaced_command() else { return };
+        run_for_stdout(
+            help_command.arg("--root").arg(&root).arg(format!("/{program}")).arg("--help"),
+        );
     }
 
     let mut script = namespaced_command().expect("namespaces are available");
@@ -132,13 +134,13 @@ fn static_binaries_form_cluster_by_hostname_in_empty_chroot() {
 fn container_image_matches_deploy_manifests_and_serves_requests() {
     let Some(_) = find_tool("busybox") else { return };
     let directory = TestDirectory::new("image");
-    let image = directory.path().join("image");
+    let image_dir = directory.path().join("image");
     unpack(
         &find_single_entry(&build_package(&directory, "image", &["--root", "/"]), Path::is_file),
-        &image,
+        &image_dir,
     );
 
-    let docker_manifest = &read_json(&image.join("manifest.json"))[0];
+    let docker_manifest = &read_json(&image_dir.join("manifest.json"))[0];
     let image_name = docker_manifest["RepoTags"][0].as_str().expect("the image has a tag");
     for manifest in ["kubeadm-etcd.yaml", "restore-etcd-pod.yaml", "mainstay-operator.yaml"] {
         let text = fs::read_to_string(repository_root().join("deploy").join(manifest))
@@ -149,25 +151,25 @@ fn container_image_matches_deploy_manifests_and_serves_requests() {
         );
     }
 
-    let index = &read_json(&image.join("index.json"))["manifests"][0];
-    assert_eq!(index["annotations"]["io.containerd.image.name"], image_name);
+    let index_entry = &read_json(&image_dir.join("index.json"))["manifests"][0];
+    assert_eq!(index_entry["annotations"]["io.containerd.image.name"], image_name);
     let verified_blob_path = |digest: &serde_json::Value| {
         let (_, checksum) =
             digest.as_str().and_then(|text| text.split_once(':')).expect("a valid digest");
-        let path = image.join("blobs/sha256").join(checksum);
+        let path = image_dir.join("blobs/sha256").join(checksum);
         assert!(
             run_for_stdout(Command::new("sha256sum").arg(&path)).starts_with(checksum),
             "{checksum}"
         );
         path
     };
-    let platforms = read_json(&verified_blob_path(&index["digest"]));
-    let manifest = read_json(&verified_blob_path(&platforms["manifests"][0]["digest"]));
+    let platform_index = read_json(&verified_blob_path(&index_entry["digest"]));
+    let manifest = read_json(&verified_blob_path(&platform_index["manifests"][0]["digest"]));
     let config = read_json(&verified_blob_path(&manifest["config"]["digest"]));
     assert_eq!(config["config"]["WorkingDir"], "/");
     let layer = verified_blob_path(&manifest["layers"][0]["digest"]);
     assert_eq!(
-        image.join(docker_manifest["Layers"][0].as_str().expect("the image has a layer")),
+        image_dir.join(docker_manifest["Layers"][0].as_str().expect("the image has a layer")),
         layer
     );
 
@@ -217,9 +219,15 @@ fn container_image_matches_deploy_manifests_and_serves_requests() {
     assert_eq!(listing, "etc/passwd\n");
 }
 
-/// Unpacks a Debian package and verifies its checksums. Returns the directories of its control
-/// files and of its installed files.
-fn unpack_package(output_dir: &Path, name: &str) -> (PathBuf, PathBuf) {
+struct UnpackedDebianPackage {
+    /// Directory with the control file and the maintainer scripts.
+    control_dir: PathBuf,
+    /// Directory with the files that the package installs.
+    root: PathBuf,
+}
+
+/// Unpacks a Debian package and verifies its checksums.
+fn unpack_package(output_dir: &Path, name: &str) -> UnpackedDebianPackage {
     let mut files = fs::read_dir(output_dir)
         .expect("the directory is readable")
         .map(|file| file.expect("a file"));
@@ -240,7 +248,7 @@ fn unpack_package(output_dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     run_for_stdout(
         Command::new("md5sum").arg("-c").arg(control_dir.join("md5sums")).current_dir(&root),
     );
-    (control_dir, root)
+    UnpackedDebianPackage { control_dir, root }
 }
 
 #[test]
@@ -249,7 +257,7 @@ fn debian_packages_contain_expected_files_with_valid_checksums() {
     let Some(_) = find_tool("dpkg-deb") else { return };
     let directory = TestDirectory::new("deb");
     let output_dir = build_package(&directory, "deb", &[]);
-    let (control_dir, root) = unpack_package(&output_dir, "etcd-client");
+    let UnpackedDebianPackage { control_dir, root } = unpack_package(&output_dir, "etcd-client");
     run_for_stdout(Command::new(root.join("usr/bin/etcdutl")).arg("version"));
     run_for_stdout(
         Command::new(root.join("usr/bin/mainstay-operator")).args(["kubeadm-restore", "--help"]),
@@ -257,13 +265,14 @@ fn debian_packages_contain_expected_files_with_valid_checksums() {
     assert!(root.join("usr/bin/etcdctl").exists() && !root.join("usr/bin/etcd").exists());
     assert!(!control_dir.join("postinst").exists() && !root.join("usr/lib/systemd").exists());
 
-    let (control_dir, root) = unpack_package(&output_dir, "etcd-server");
-    let control = fs::read_to_string(control_dir.join("control")).expect("the file is readable");
-    let depends = control
+    let UnpackedDebianPackage { control_dir, root } = unpack_package(&output_dir, "etcd-server");
+    let control_text =
+        fs::read_to_string(control_dir.join("control")).expect("the file is readable");
+    let depends_line = control_text
         .lines()
         .find(|line| line.starts_with("Depends: "))
         .expect("the package declares dependencies");
-    assert_eq!(depends, "Depends: adduser");
+    assert_eq!(depends_line, "Depends: adduser");
     for script in ["postinst", "prerm", "postrm"] {
         run_for_stdout(Command::new("sh").arg("-n").arg(control_dir.join(script)));
     }
@@ -291,7 +300,7 @@ fn debian_packages_contain_expected_files_with_valid_checksums() {
 
 #[test]
 #[ignore = "soak"]
-fn release_matches_upstream_layout_and_is_reproducible() {
+fn release_artifacts_match_upstream_layout_and_are_reproducible() {
     let Some(_) = find_tool("busybox").and(find_tool("dpkg-deb")) else { return };
     let arch = run_for_stdout(Command::new("dpkg").arg("--print-architecture"));
     let options = ["--root=/", "--repository=example.org/team", "--arch", arch.trim()];

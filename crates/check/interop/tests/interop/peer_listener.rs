@@ -70,9 +70,9 @@ fn send_request(port: u16, request: &TestRequest, member_id: &str) -> TestRespon
 
 fn collect_responses(kind: EtcdKind, ports: (u16, u16)) -> Option<Vec<TestResponse>> {
     let directory = TestDirectory::new("peer-face");
-    let mut start = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
-    start.ports = ports;
-    let member = start.run()?;
+    let mut spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+    spec.ports = ports;
+    let member = spec.run()?;
 
     let (_, peer_port) = ports;
     let member_list = send_request(peer_port, &REQUESTS[0], "").body;

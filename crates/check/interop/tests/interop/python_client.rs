@@ -12,23 +12,25 @@ fn run_python_client_tests(kind: EtcdKind, flags: &[&str], module: &str, expecte
     let directory = third_party::install_dir("python");
     let pins_file = source_dir.join("requirements.txt");
 
-    let mut create_venv = Command::new(python);
-    create_venv.args(["-m", "venv", "venv"]);
-    let mut install = Command::new(directory.join("venv/bin/pip"));
-    install.args(["install", "--quiet", "--disable-pip-version-check", "-r"]).arg(&pins_file);
-    if !third_party::install(&directory, &pins_file, &mut [create_venv, install]) {
+    let mut venv_command = Command::new(python);
+    venv_command.args(["-m", "venv", "venv"]);
+    let mut install_command = Command::new(directory.join("venv/bin/pip"));
+    install_command
+        .args(["install", "--quiet", "--disable-pip-version-check", "-r"])
+        .arg(&pins_file);
+    if !third_party::install(&directory, &pins_file, &mut [venv_command, install_command]) {
         return;
     }
 
-    let mut client = Command::new(directory.join("venv/bin/python"));
-    client
+    let mut test_command = Command::new(directory.join("venv/bin/python"));
+    test_command
         .args(["-m", "unittest", module])
         .current_dir(source_dir)
         .env("PYTHONDONTWRITEBYTECODE", "1")
         // The client's generated messages are for protobuf 3.19 or older, and newer versions only
         // accept them with the pure-Python parser.
         .env("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python");
-    third_party::check_client_with_flags(kind, flags, module, client, expected_summary);
+    third_party::check_client_with_flags(kind, flags, module, test_command, expected_summary);
 }
 
 #[test]

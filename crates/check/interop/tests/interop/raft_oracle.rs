@@ -18,10 +18,10 @@ fn mainstay_raft_matches_published_raft_crate() {
     }
 
     let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../consensus/raft/oracle");
-    let mut fetch = Command::new(env!("CARGO"));
-    fetch.args(["fetch", "--locked", "--manifest-path"]).arg(source_dir.join("Cargo.toml"));
+    let mut fetch_command = Command::new(env!("CARGO"));
+    fetch_command.args(["fetch", "--locked", "--manifest-path"]).arg(source_dir.join("Cargo.toml"));
     let install_dir = third_party::install_dir("raft-oracle");
-    if !third_party::install(&install_dir, &source_dir.join("Cargo.lock"), &mut [fetch]) {
+    if !third_party::install(&install_dir, &source_dir.join("Cargo.lock"), &mut [fetch_command]) {
         return;
     }
 

@@ -59,7 +59,7 @@ fn truncate_db_mid_page(dir: &Path) {
 
 /// Writes the damage marker of a member that has found a damaged page while running.
 fn write_damage_marker(dir: &Path) {
-    let (cluster, member) = read_wal_owner(dir);
+    let (cluster, member) = read_ids_from_wal(dir);
     let file = db_path(dir).display().to_string();
     let description = "a page whose checksum is another".to_owned();
     let damage = RecordedDamage { cluster, member, file, offset: 8192, description };
@@ -68,7 +68,7 @@ fn write_damage_marker(dir: &Path) {
 }
 
 /// Returns the newest segment of the log.
-fn newest_segment(dir: &Path) -> PathBuf {
+fn newest_wal_segment(dir: &Path) -> PathBuf {
     let wal_dir = dir.join("member/wal");
     let entries = fs::read_dir(&wal_dir).expect("the directory is readable");
     let mut paths: Vec<PathBuf> =
@@ -79,8 +79,8 @@ fn newest_segment(dir: &Path) -> PathBuf {
 }
 
 /// Overwrites the last 300 used bytes of the WAL.
-fn damage_log_end(dir: &Path) {
-    modify_file(&newest_segment(dir), |bytes| {
+fn damage_wal_tail(dir: &Path) {
+    modify_file(&newest_wal_segment(dir), |bytes| {
         let end = mainstay_wal::used_len(bytes);
         bytes[end - 300..end].fill(0xa5);
     });
@@ -88,8 +88,8 @@ fn damage_log_end(dir: &Path) {
 
 /// Zeroes an aligned block of `zeroed_len` bytes in the middle of the newest WAL segment. If
 /// `zeroed_len` is 0, flips a single bit there instead.
-fn damage_log(dir: &Path, zeroed_len: usize) {
-    modify_file(&newest_segment(dir), |bytes| {
+fn damage_wal_middle(dir: &Path, zeroed_len: usize) {
+    modify_file(&newest_wal_segment(dir), |bytes| {
         let end = mainstay_wal::used_len(bytes) - 1;
         match zeroed_len {
             0 => {
@@ -119,7 +119,7 @@ pub(crate) fn find_last_record_byte(segment: &[u8], min_offset: usize) -> usize 
     }
 }
 
-fn read_wal_owner(dir: &Path) -> (ClusterId, MemberId) {
+fn read_ids_from_wal(dir: &Path) -> (ClusterId, MemberId) {
     let owner =
         mainstay_wal::read_owner(&OsDisk, &dir.join("member/wal")).expect("the WAL is readable");
     (owner.cluster, owner.member)
@@ -129,96 +129,104 @@ fn read_wal_owner(dir: &Path) -> (ClusterId, MemberId) {
 fn check_db_repair(
     cluster: &mut ProcessCluster,
     load: &ClusterLoad,
-    n: usize,
+    member: usize,
     description: &str,
     damage: impl FnOnce(&Path),
 ) {
-    eprintln!("member {}: {description}", n + 1);
-    load.allow_failures(n);
-    cluster.stop(n);
-    damage(cluster.nodes[n].data_dir());
+    eprintln!("member {}: {description}", member + 1);
+    load.allow_failures(member);
+    cluster.stop(member);
+    damage(cluster.nodes[member].data_dir());
     load.wait_for_writes(cluster, 150);
 
-    cluster.restart(n);
-    let log = cluster.nodes[n].log();
-    assert!(log.contains(DB_REPLACED_MESSAGE), "{description}:\n{}", cluster.nodes[n].log_tail());
-    let metrics = cluster.http_get(n, "/metrics").expect("the member serves metrics");
+    cluster.restart(member);
+    let log = cluster.nodes[member].log();
+    assert!(
+        log.contains(DB_REPLACED_MESSAGE),
+        "{description}:\n{}",
+        cluster.nodes[member].log_tail()
+    );
+    let metrics = cluster.http_get(member, "/metrics").expect("the member serves metrics");
     assert!(metrics.contains("\nmainstay_databases_refetched_total 1\n"), "{description}");
 
-    load.forbid_failures(n);
-    load.wait_for_writes_via(cluster, n, 30);
+    load.forbid_failures(member);
+    load.wait_for_writes_via(cluster, member, 30);
 }
 
 /// Like [`check_db_repair`], but for WAL damage. Returns whether the member also had to fetch a
 /// peer's database.
-fn check_log_repair(
+fn check_wal_repair(
     cluster: &mut ProcessCluster,
     load: &ClusterLoad,
-    n: usize,
+    member: usize,
     description: &str,
     damage: impl FnOnce(&Path),
 ) -> bool {
-    eprintln!("member {}: {description}", n + 1);
-    load.allow_failures(n);
-    cluster.stop(n);
-    damage(cluster.nodes[n].data_dir());
+    eprintln!("member {}: {description}", member + 1);
+    load.allow_failures(member);
+    cluster.stop(member);
+    damage(cluster.nodes[member].data_dir());
     load.wait_for_writes(cluster, 60);
 
-    cluster.restart(n);
-    let log = cluster.nodes[n].log();
-    assert!(log.contains(WAL_REPLACED_MESSAGE), "{description}:\n{}", cluster.nodes[n].log_tail());
-    load.forbid_failures(n);
-    load.wait_for_writes_via(cluster, n, 30);
+    cluster.restart(member);
+    let log = cluster.nodes[member].log();
+    assert!(
+        log.contains(WAL_REPLACED_MESSAGE),
+        "{description}:\n{}",
+        cluster.nodes[member].log_tail()
+    );
+    load.forbid_failures(member);
+    load.wait_for_writes_via(cluster, member, 30);
 
     // The new WAL must be valid at the next startup.
-    load.allow_failures(n);
-    cluster.stop(n);
-    cluster.restart(n);
+    load.allow_failures(member);
+    cluster.stop(member);
+    cluster.restart(member);
     assert!(
-        !cluster.nodes[n].log().contains(WAL_REPLACED_MESSAGE),
+        !cluster.nodes[member].log().contains(WAL_REPLACED_MESSAGE),
         "{description}: the WAL was replaced again"
     );
-    load.forbid_failures(n);
-    load.wait_for_writes_via(cluster, n, 30);
+    load.forbid_failures(member);
+    load.wait_for_writes_via(cluster, member, 30);
     log.contains(DB_REPLACED_MESSAGE)
 }
 
 fn find_follower(cluster: &mut ProcessCluster) -> usize {
     let leader = cluster.wait_for_leader();
     (0..cluster.nodes.len())
-        .find(|n| *n != leader && cluster.nodes[*n].is_running())
+        .find(|member| *member != leader && cluster.nodes[*member].is_running())
         .expect("a follower is running")
 }
 
 #[test]
 fn damaged_missing_or_outdated_database_is_repaired_from_peer() {
-    let plan = ClusterSpec::new("repair", &[Implementation::Mainstay; 3]).with_short_logs();
-    let Some(mut cluster) = plan.start() else { return };
+    let spec = ClusterSpec::new("repair", &[Implementation::Mainstay; 3]).with_short_logs();
+    let Some(mut cluster) = spec.start() else { return };
     let load = ClusterLoad::start(21, &mut cluster, true);
     load.wait_for_writes(&mut cluster, 150);
 
-    let n = find_follower(&mut cluster);
+    let member = find_follower(&mut cluster);
     let old_db = cluster.directory().join("old.db");
-    load.allow_failures(n);
-    cluster.stop(n);
-    fs::copy(db_path(cluster.nodes[n].data_dir()), &old_db).expect("the file is copied");
-    cluster.restart(n);
-    load.forbid_failures(n);
+    load.allow_failures(member);
+    cluster.stop(member);
+    fs::copy(db_path(cluster.nodes[member].data_dir()), &old_db).expect("the file is copied");
+    cluster.restart(member);
+    load.forbid_failures(member);
 
     // The copy counts as outdated only once the WAL has recorded a newer snapshot.
-    let applied_at_copy = cluster
-        .eventually("the member reports its status", |cluster| cluster.status(n).ok())
+    let applied_index_at_copy = cluster
+        .eventually("the member reports its status", |cluster| cluster.status(member).ok())
         .applied_index;
-    load.wait_for_writes_via(&mut cluster, n, 150);
+    load.wait_for_writes_via(&mut cluster, member, 150);
     cluster.eventually("the WAL has a snapshot newer than the copy", |cluster| {
-        let wal_dir = cluster.nodes[n].data_dir().join("member/wal");
-        let marks = mainstay_wal::valid_snapshots(&OsDisk, &wal_dir).ok()?;
-        marks.iter().any(|mark| mark.index.0 > applied_at_copy).then_some(())
+        let wal_dir = cluster.nodes[member].data_dir().join("member/wal");
+        let snapshots = mainstay_wal::valid_snapshots(&OsDisk, &wal_dir).ok()?;
+        snapshots.iter().any(|snapshot| snapshot.index.0 > applied_index_at_copy).then_some(())
     });
     let restore_old_db = |dir: &Path| {
         fs::copy(&old_db, db_path(dir)).expect("the file is copied");
     };
-    check_db_repair(&mut cluster, &load, n, "an old copy of the db", restore_old_db);
+    check_db_repair(&mut cluster, &load, member, "an old copy of the db", restore_old_db);
 
     type DamageFn = fn(&Path);
     let cases: [(&str, DamageFn); 6] = [
@@ -232,14 +240,14 @@ fn damaged_missing_or_outdated_database_is_repaired_from_peer() {
     for (description, damage) in
         cases.into_iter().skip(gate_or_soak(1, 0)).step_by(gate_or_soak(2, 1))
     {
-        let n = find_follower(&mut cluster);
-        check_db_repair(&mut cluster, &load, n, description, damage);
-        let broken_db = cluster.nodes[n].data_dir().join("member/snap/db.broken");
+        let member = find_follower(&mut cluster);
+        check_db_repair(&mut cluster, &load, member, description, damage);
+        let broken_db = cluster.nodes[member].data_dir().join("member/snap/db.broken");
         assert!(
             description == "no db" || broken_db.exists(),
             "{description}: db.broken is missing"
         );
-        let marker = marker_path(&cluster.nodes[n].data_dir().join("member"));
+        let marker = marker_path(&cluster.nodes[member].data_dir().join("member"));
         assert!(!marker.exists(), "{description}: the damage marker was not removed");
     }
 
@@ -259,36 +267,39 @@ fn member_recovers_from_damage_in_middle_of_wal() {
     load.wait_for_writes(&mut cluster, 200);
 
     for (description, zeroed_len) in [("a bit of the log", 0), ("a sector of the log", 512)] {
-        let n = find_follower(&mut cluster);
+        let member = find_follower(&mut cluster);
         // The member must have applied the entry in the middle of its log.
-        load.wait_for_writes_via(&mut cluster, n, 30);
-        let has_fetched_db = check_log_repair(&mut cluster, &load, n, description, |dir| {
-            damage_log(dir, zeroed_len)
+        load.wait_for_writes_via(&mut cluster, member, 30);
+        let has_fetched_db = check_wal_repair(&mut cluster, &load, member, description, |dir| {
+            damage_wal_middle(dir, zeroed_len)
         });
         assert!(!has_fetched_db, "the member's own database has the lost entries");
     }
 
-    let n = find_follower(&mut cluster);
-    let damage_log_and_delete_db = |dir: &Path| {
-        damage_log(dir, 0);
+    let member = find_follower(&mut cluster);
+    let damage_wal_and_delete_db = |dir: &Path| {
+        damage_wal_middle(dir, 0);
         delete_db(dir);
     };
-    assert!(check_log_repair(
+    assert!(check_wal_repair(
         &mut cluster,
         &load,
-        n,
+        member,
         "the log, and no db",
-        damage_log_and_delete_db
+        damage_wal_and_delete_db
     ));
 
     let leader = cluster.wait_for_leader();
-    check_log_repair(&mut cluster, &load, leader, "the leader's log", |dir| damage_log(dir, 0));
+    check_wal_repair(&mut cluster, &load, leader, "the leader's log", |dir| {
+        damage_wal_middle(dir, 0)
+    });
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}", report.summary_line());
 }
 
-/// Losing the tail of the WAL may lose votes. The peers know the highest term in which the member
-/// may have voted, and elect a leader without it. After that, it takes part in elections again.
+/// Losing the tail of the WAL may lose votes, so the member could vote twice in a term. The peers
+/// know the highest term in which it may have voted, and elect a leader without it. After that,
+/// the member takes part in elections again.
 #[test]
 fn member_recovers_from_damaged_wal_tail_and_votes_again() {
     let Some(mut cluster) = ClusterSpec::new("repair-end", &[Implementation::Mainstay; 3]).start()
@@ -299,34 +310,39 @@ fn member_recovers_from_damaged_wal_tail_and_votes_again() {
     load.wait_for_writes(&mut cluster, 100);
 
     for (description, is_leader) in [("a follower's", false), ("the leader's", true)] {
-        let n = if is_leader { cluster.wait_for_leader() } else { find_follower(&mut cluster) };
-        eprintln!("member {}: {description} log has lost its end", n + 1);
-        load.allow_failures(n);
-        cluster.stop(n);
-        damage_log_end(cluster.nodes[n].data_dir());
+        let member =
+            if is_leader { cluster.wait_for_leader() } else { find_follower(&mut cluster) };
+        eprintln!("member {}: {description} log has lost its end", member + 1);
+        load.allow_failures(member);
+        cluster.stop(member);
+        damage_wal_tail(cluster.nodes[member].data_dir());
         load.wait_for_writes(&mut cluster, 60);
 
-        cluster.restart(n);
-        let log = cluster.nodes[n].log();
+        cluster.restart(member);
+        let log = cluster.nodes[member].log();
         let expected_message = "the damaged log was restarted; the leader sends the lost entries";
-        assert!(log.contains(expected_message), "{description}:\n{}", cluster.nodes[n].log_tail());
-        load.forbid_failures(n);
-        load.wait_for_writes_via(&mut cluster, n, 30);
+        assert!(
+            log.contains(expected_message),
+            "{description}:\n{}",
+            cluster.nodes[member].log_tail()
+        );
+        load.forbid_failures(member);
+        load.wait_for_writes_via(&mut cluster, member, 30);
 
-        let log = cluster.nodes[n].log();
+        let log = cluster.nodes[member].log();
         let first_election = log
             .lines()
             .find(|line| line.contains(" elected leader "))
             .expect("an election is logged");
-        let self_elected_message = format!(" elected leader {:x} ", cluster.nodes[n].id);
+        let self_elected_message = format!(" elected leader {:x} ", cluster.nodes[member].id);
         assert!(
             !first_election.contains(&self_elected_message),
             "the first leader is another member: {first_election}"
         );
 
         // A later election may choose the repaired member.
-        if cluster.wait_for_leader() == n {
-            cluster.move_leader((n + 1) % 3);
+        if cluster.wait_for_leader() == member {
+            cluster.move_leader((member + 1) % 3);
         }
         // Without the leader, the remaining two members need each other's votes.
         let leader = cluster.wait_for_leader();
@@ -343,22 +359,22 @@ fn member_recovers_from_damaged_wal_tail_and_votes_again() {
 }
 
 /// Starts a member whose startup must fail, and returns the log line with the reason.
-fn expect_startup_failure(cluster: &mut ProcessCluster, n: usize, flags: &[String]) -> String {
-    cluster.spawn(n, flags);
-    let status = cluster.wait_for_exit(n);
+fn expect_startup_failure(cluster: &mut ProcessCluster, member: usize, flags: &[String]) -> String {
+    cluster.spawn(member, flags);
+    let status = cluster.wait_for_exit(member);
     assert!(!status.success());
-    let log = cluster.nodes[n].log();
+    let log = cluster.nodes[member].log();
     let error = log.lines().rev().find(|line| line.contains("failed to start etcd"));
     error.unwrap_or_else(|| panic!("no reason:\n{log}")).to_owned()
 }
 
 #[test]
 fn startup_fails_with_advice_if_no_peer_can_send_database() {
-    let plan = ClusterSpec::new(
+    let spec = ClusterSpec::new(
         "repair-not",
         &[Implementation::Mainstay, Implementation::Upstream, Implementation::Upstream],
     );
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = spec.start() else { return };
     let load = ClusterLoad::start(22, &mut cluster, false);
     load.wait_for_writes(&mut cluster, 100);
 
@@ -388,12 +404,12 @@ fn startup_fails_with_advice_if_no_peer_can_send_database() {
 
 #[test]
 fn database_is_repaired_from_mainstay_follower_under_upstream_leader() {
-    let plan = ClusterSpec::new(
+    let spec = ClusterSpec::new(
         "repair-mixed",
         &[Implementation::Upstream, Implementation::Mainstay, Implementation::Mainstay],
     )
     .with_short_logs();
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = spec.start() else { return };
     let load = ClusterLoad::start(23, &mut cluster, false);
     load.wait_for_writes(&mut cluster, 150);
 
@@ -415,12 +431,12 @@ fn database_is_repaired_from_last_running_peer_without_quorum() {
     load.wait_for_writes(&mut cluster, 100);
 
     let leader = cluster.wait_for_leader();
-    let followers: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
-    for n in 0..3 {
-        load.allow_failures(n);
+    let followers: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
+    for member in 0..3 {
+        load.allow_failures(member);
     }
-    for n in &followers {
-        cluster.stop(*n);
+    for member in &followers {
+        cluster.stop(*member);
     }
 
     delete_db(cluster.nodes[followers[0]].data_dir());
@@ -428,8 +444,8 @@ fn database_is_repaired_from_last_running_peer_without_quorum() {
     assert!(cluster.nodes[followers[0]].log().contains(DB_REPLACED_MESSAGE));
 
     cluster.restart(followers[1]);
-    for n in 0..3 {
-        load.forbid_failures(n);
+    for member in 0..3 {
+        load.forbid_failures(member);
     }
     load.wait_for_writes(&mut cluster, 50);
     load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));

@@ -13,22 +13,22 @@ fn run_rust_client_tests(kind: EtcdKind) {
     }
 
     let source_dir = third_party::source_dir("rust-client");
-    let mut fetch = Command::new(env!("CARGO"));
-    fetch.args(["fetch", "--locked", "--manifest-path"]).arg(source_dir.join("Cargo.toml"));
+    let mut fetch_command = Command::new(env!("CARGO"));
+    fetch_command.args(["fetch", "--locked", "--manifest-path"]).arg(source_dir.join("Cargo.toml"));
     if !third_party::install(
         &third_party::install_dir("rust"),
         &source_dir.join("Cargo.lock"),
-        &mut [fetch],
+        &mut [fetch_command],
     ) {
         return;
     }
 
-    let mut client = Command::new(env!("CARGO"));
-    client
+    let mut test_command = Command::new(env!("CARGO"));
+    test_command
         .args(["test", "--quiet", "--locked", "--tests", "--", "--test-threads=4"])
         .current_dir(source_dir)
         .env("CARGO_TARGET_DIR", third_party::install_dir("rust"));
-    third_party::check_client(kind, "rust-client", client, "9 passed");
+    third_party::check_client(kind, "rust-client", test_command, "9 passed");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Members with a lot of data: range responses that are sent in chunks, memory limits, and startup
-//! from an index checkpoint.
+//! from an index checkpoint (a saved copy of the in-memory key index).
 
 use std::time::Duration;
 
@@ -99,8 +99,9 @@ async fn compact(client: &Client, revision: i64) {
         .expect("the compaction succeeds");
 }
 
+/// The responses must match even if the client stops reading while the keys are compacted.
 #[tokio::test]
-async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_compaction() {
+async fn chunked_range_response_matches_unchunked_response() {
     let directory = TestDirectory::new("pieces");
     let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
@@ -143,7 +144,7 @@ async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_comp
     }
     let expected = range_in_txn(&client, all_keys_request()).await;
 
-    // The JSON gateway returns the same response both ways, too.
+    // Through the JSON gateway, too, a plain range and a range in a txn must be equal.
     let post_json = |path: &str, body: &str| {
         let client = mainstay_testing::http::TestHttpClient::tcp(
             &member.endpoint().replace("http://", ""),
@@ -185,12 +186,13 @@ async fn chunked_range_matches_unchunked_range_even_if_client_pauses_across_comp
     assert!(read_range_response(paused_body).await == expected);
 }
 
-/// The ranges exceed the memory budget. One that has started must never wait for a later one.
+/// Together, the responses exceed the memory budget. A response that has started must never wait
+/// for memory held by a later one, or a client that reads them in order would deadlock.
 #[tokio::test]
 async fn ranges_exceeding_memory_budget_can_be_read_in_request_order() {
     let directory = TestDirectory::new("lists-in-order");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=memory-bytes=256MiB").run().expect("Mainstay is built");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.flag("--limits=memory-bytes=256MiB").run().expect("Mainstay is built");
     put_keys(&connect(&member).await, 0..4_000, 4_000, 0).await;
 
     for call in start_full_ranges(&member, 300).await.iter_mut().take(3) {
@@ -200,13 +202,14 @@ async fn ranges_exceeding_memory_budget_can_be_read_in_request_order() {
     }
 }
 
-/// The ranges fill the memory budget, so their unsent parts cannot be buffered after compaction.
+/// Unread range responses fill the memory budget. The member therefore cannot buffer the rest of
+/// the slow response when its revision is compacted, but must still complete it.
 #[tokio::test]
 async fn slow_but_steady_range_reader_survives_compaction() {
     let directory = TestDirectory::new("steady-lists");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
     let member =
-        start.flag("--limits=stall-seconds=1,memory-bytes=1GiB").run().expect("Mainstay is built");
+        spec.flag("--limits=stall-seconds=1,memory-bytes=1GiB").run().expect("Mainstay is built");
     let client = connect(&member).await;
     put_keys(&client, 0..8_000, 4_000, 0).await;
 
@@ -217,8 +220,8 @@ async fn slow_but_steady_range_reader_survives_compaction() {
     let mut slow_body = bodies.remove(0);
     compact(&client, delete_range(&client, "k", "l").await).await;
 
-    // Simulate a 1 MB/s link. The transfer takes longer than the member would tolerate a compacted
-    // view or a stalled client.
+    // Simulate a 1 MB/s link. The transfer then outlasts the member's time limits for stalled
+    // clients and for reads of a compacted revision.
     let read_start = tokio::time::Instant::now();
     let mut received_bytes = 0;
     while let Some(data) = slow_body.data().await {
@@ -286,10 +289,10 @@ pub(crate) fn txn_request(ops: Vec<Op>) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn write_with_response_exceeding_memory_limit_is_rejected_before_execution() {
+async fn write_is_rejected_if_its_response_would_exceed_memory_limit() {
     let directory = TestDirectory::new("large-responses");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=memory-bytes=64MiB").run().expect("Mainstay is built");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.flag("--limits=memory-bytes=64MiB").run().expect("Mainstay is built");
     let client = connect(&member).await;
     put_keys(&client, 0..8_000, 4_000, 0).await;
 
@@ -342,8 +345,8 @@ async fn write_with_response_exceeding_memory_limit_is_rejected_before_execution
 #[tokio::test]
 async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
     let directory = TestDirectory::new("response-budget");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec
         .flag("--limits=memory-bytes=256MiB,stall-seconds=999")
         .run()
         .expect("Mainstay is built");
@@ -385,8 +388,8 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
         let unread_responses = start_grpc_calls(&member.endpoint(), method, &request, 200).await;
         wait_for_blocked_calls(true).await;
 
-        let mut doctor = patient::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
-        let output = doctor
+        let mut doctor_command = patient::etcdctl(mainstay_interop::mainstay_binary("etcdctl"));
+        let output = doctor_command
             .args(["doctor", "--endpoints", &member.endpoint()])
             .output()
             .expect("the command runs");
@@ -401,8 +404,8 @@ async fn range_and_txn_calls_wait_when_response_budget_is_exhausted() {
 #[tokio::test]
 async fn watch_creation_is_rejected_at_memory_limit() {
     let directory = TestDirectory::new("watcher-bytes");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=memory-bytes=32MiB").run().expect("Mainstay is built");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.flag("--limits=memory-bytes=32MiB").run().expect("Mainstay is built");
 
     let create_request = |key_len| {
         let key = vec![1; key_len].into();
@@ -441,11 +444,11 @@ async fn watch_creation_is_rejected_at_memory_limit() {
 }
 
 #[tokio::test]
-async fn auth_bytes_and_alarm_count_limits_are_enforced() {
+async fn limits_on_auth_data_size_and_alarm_count_are_enforced() {
     use pb::alarm_request::AlarmAction;
     let directory = TestDirectory::new("auth-bytes");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.flag("--limits=auth-bytes=8KiB,alarms=1").run().expect("Mainstay is built");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.flag("--limits=auth-bytes=8KiB,alarms=1").run().expect("Mainstay is built");
     let client = connect(&member).await;
     let mut auth = client.auth();
 
@@ -494,14 +497,15 @@ async fn auth_bytes_and_alarm_count_limits_are_enforced() {
     }
 }
 
-/// Unread responses fill the budget. Another watcher waits until their client is disconnected.
+/// A client that does not read its watch responses fills the memory budget. A second watcher then
+/// has to wait until the member disconnects that client.
 #[tokio::test]
 async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() {
     let directory = TestDirectory::new("watch-responses");
-    let start =
+    let spec =
         LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd")).flag("--enable-v2");
-    let start = start.flag("--limits=memory-bytes=96MiB,stall-seconds=1");
-    let member = start.run().expect("Mainstay is built");
+    let spec = spec.flag("--limits=memory-bytes=96MiB,stall-seconds=1");
+    let member = spec.run().expect("Mainstay is built");
     for n in 0..8 {
         let value = format!("value={}", "v".repeat(1 << 20));
         start_http_request(&member, &format!("PUT /v2/keys/{n}"), &value).await;
@@ -527,7 +531,7 @@ async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() 
     member.stop();
 
     for protocol in ["gRPC", "JSON", "websocket", "v2"] {
-        let member = start.run().expect("Mainstay is built");
+        let member = spec.run().expect("Mainstay is built");
         let mut unread_streams: Vec<Box<dyn std::any::Any>> = Vec::new();
         let stream_count = if protocol == "gRPC" { 2 } else { 1 };
         for _ in 0..stream_count {
@@ -697,16 +701,16 @@ async fn read_keys_and_leased_count(
 #[tokio::test]
 async fn startup_loads_index_checkpoint_unless_upstream_modified_database() {
     let directory = TestDirectory::new("index-checkpoint");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let mainstay_start = start.clone().flag("--initial-cluster-version=3.5");
-    let member = mainstay_start.run().expect("Mainstay is built");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let mainstay_spec = spec.clone().flag("--initial-cluster-version=3.5");
+    let member = mainstay_spec.run().expect("Mainstay is built");
     let client = connect(&member).await;
     let lease = grant_lease(&client, 5).await;
     put_keys(&client, 0..1_000, 9, lease).await;
     let early_revision = delete_range(&client, "k0000010", "k0000020").await;
     put_keys(&client, 500..200_000, 9, 0).await;
-    let checkpoint = directory.path().join("m.etcd/member/mainstay/index");
-    until("a checkpoint is written", || checkpoint.exists());
+    let index_checkpoint_path = directory.path().join("m.etcd/member/mainstay/index");
+    until("a checkpoint is written", || index_checkpoint_path.exists());
 
     // Change the data after the checkpoint was written.
     compact(&client, early_revision + 1).await;
@@ -720,16 +724,16 @@ async fn startup_loads_index_checkpoint_unless_upstream_modified_database() {
     );
     member.kill();
 
-    let member = mainstay_start.run().expect("Mainstay is built");
+    let member = mainstay_spec.run().expect("Mainstay is built");
     assert!(member.log().contains("loaded the key index checkpoint"), "{}", member.log());
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
     member.stop();
 
-    let Some(member) = start.with_kind(EtcdKind::Upstream).run() else { return };
+    let Some(member) = spec.with_kind(EtcdKind::Upstream).run() else { return };
     delete_range(&connect(&member).await, "k0000050", "k0000060").await;
     let expected_state = read_keys_and_leased_count(&member, lease).await;
     member.stop();
-    let member = mainstay_start.run().expect("Mainstay is built");
+    let member = mainstay_spec.run().expect("Mainstay is built");
     assert!(member.log().contains("ignoring the key index checkpoint"), "{}", member.log());
     assert!(read_keys_and_leased_count(&member, lease).await == expected_state);
 }

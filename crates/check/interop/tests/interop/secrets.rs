@@ -72,24 +72,31 @@ fn extract_token(response: &str) -> String {
     rest.split('"').next().expect("the token is quoted").to_owned()
 }
 
-/// Creates users and enables authentication. Returns the tokens of root and alice.
-fn set_up_auth(member: &StandaloneMember) -> [String; 2] {
+struct UserTokens {
+    root: String,
+    alice: String,
+}
+
+/// Creates two users, enables authentication, and logs both in.
+fn set_up_auth(member: &StandaloneMember) -> UserTokens {
     for (name, password) in [("root", ROOT_PASSWORD), ("alice", ALICE_PASSWORD)] {
         post_ok(member, "/v3/auth/user/add", "", &json!({"name": name, "password": password}));
     }
     post_ok(member, "/v3/auth/user/grant", "", &json!({"user": "root", "role": "root"}));
     post_ok(member, "/v3/auth/enable", "", &json!({}));
-    [("root", ROOT_PASSWORD), ("alice", ALICE_PASSWORD)].map(|(name, password)| {
-        let login = json!({"name": name, "password": password});
-        extract_token(&post_ok(member, "/v3/auth/authenticate", "", &login))
-    })
+    let log_in = |name: &str, password: &str| {
+        let credentials = json!({"name": name, "password": password});
+        extract_token(&post_ok(member, "/v3/auth/authenticate", "", &credentials))
+    };
+    UserTokens { root: log_in("root", ROOT_PASSWORD), alice: log_in("alice", ALICE_PASSWORD) }
 }
 
 /// Sends valid, invalid and malformed requests over HTTP.
 #[expect(clippy::too_many_lines, reason = "mostly a table of requests")]
 fn send_secrets_over_http(
     member: &StandaloneMember,
-    [root_token, alice_token]: &[String; 2],
+    root_token: &str,
+    alice_token: &str,
     outputs: &mut CapturedOutputs,
 ) {
     let value = base64(SECRET_VALUE.as_bytes());
@@ -157,7 +164,7 @@ fn send_secrets_over_http(
     let upgrade_headers = "Connection: Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
-    for token in [root_token, &forged_token] {
+    for token in [root_token, FORGED_TOKEN] {
         let request = format!(
             "GET /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\n{upgrade_headers}\
              Sec-WebSocket-Protocol: Bearer, {token}\r\n\r\n"
@@ -179,7 +186,7 @@ fn send_secrets_over_http(
 /// Sends requests over gRPC with etcdctl, whose output is searched, too.
 fn send_secrets_with_etcdctl(
     member: &StandaloneMember,
-    [root_token, _]: &[String; 2],
+    root_token: &str,
     outputs: &mut CapturedOutputs,
 ) {
     let user_flag = |name: &str, password: &str| format!("--user={name}:{password}");
@@ -247,7 +254,7 @@ fn collect_files(directory: &Path, outputs: &mut CapturedOutputs) {
 fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &TestDirectory) {
     let data_dir = directory.path().join(format!("{mode}.etcd"));
     let audit_log_path = directory.path().join(format!("{mode}.audit"));
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &data_dir)
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &data_dir)
         .flag("--bcrypt-cost=4")
         .flag(auth_token_flag)
         .flag("--log-level=debug")
@@ -256,21 +263,20 @@ fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &TestDirectory) 
         .flag("--warning-unary-request-duration=1ns")
         .flag("--warning-apply-duration=1ns")
         .flag(&format!("--audit-log-path={}", audit_log_path.display()));
-    let member = start.run().expect("Mainstay is built");
+    let member = spec.run().expect("Mainstay is built");
     let tokens = set_up_auth(&member);
 
     let mut outputs = CapturedOutputs::default();
-    send_secrets_over_http(&member, &tokens, &mut outputs);
-    send_secrets_with_etcdctl(&member, &tokens, &mut outputs);
+    send_secrets_over_http(&member, &tokens.root, &tokens.alice, &mut outputs);
+    send_secrets_with_etcdctl(&member, &tokens.root, &mut outputs);
     for page in DIAGNOSTIC_PATHS {
         let request =
             format!("GET {page} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n");
         outputs.add(*page, send_raw_request(&member, &request));
     }
     outputs.add("the log while it runs", member.log());
-    let log_path = data_dir.with_extension("Ours.log");
     member.stop();
-    outputs.add("the log", fs::read(&log_path).expect("the file is readable"));
+    outputs.add("the log", fs::read(spec.log_path()).expect("the file is readable"));
     outputs.add("the audit log", fs::read(&audit_log_path).expect("the file is readable"));
 
     for secret in [
@@ -281,15 +287,22 @@ fn check_no_leaks(mode: &str, auth_token_flag: &str, directory: &TestDirectory) 
         JWT_SECRET,
         SECRET_VALUE,
         FORGED_TOKEN,
-        &tokens[0],
-        &tokens[1],
+        &tokens.root,
+        &tokens.alice,
     ] {
         assert_eq!(find_leaks(&outputs, secret), Vec::<String>::new(), "{mode}: {secret} leaked");
     }
-    for token in &tokens {
+    for token in [&tokens.root, &tokens.alice] {
         // The distinctive part of a token: its random letters, or its signature.
-        let part = token.split('.').max_by_key(|part| part.len()).expect("a token is not empty");
-        assert_eq!(outputs.find(part), Vec::<String>::new(), "{mode}: a part of a token leaked");
+        let token_segment = token
+            .split('.')
+            .max_by_key(|token_segment| token_segment.len())
+            .expect("a token is not empty");
+        assert_eq!(
+            outputs.find(token_segment),
+            Vec::<String>::new(),
+            "{mode}: a part of a token leaked"
+        );
     }
     let sources_with_name = outputs.find(UNKNOWN_USER);
     assert!(

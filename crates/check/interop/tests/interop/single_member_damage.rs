@@ -39,15 +39,19 @@ type DamageCase = (&'static str, fn(&Path), RecoveryOutcome);
 const PURGED_LOG_CASES: &[DamageCase] = &[
     ("newest .snap empty", |dir| truncate(&newest_file(dir, "snap"), 0), RecoveryOutcome::Starts),
     ("no .snap", remove_snap_files, RecoveryOutcome::Starts),
-    ("database older than the snapshot", use_old_db, RecoveryOutcome::Repaired),
+    ("database older than the snapshot", restore_outdated_db, RecoveryOutcome::Repaired),
     ("root page zeroed", zero_root_page, RecoveryOutcome::Repaired),
-    ("newest leaf zeroed", |dir| zero_leaf(dir, KEY_COUNT), RecoveryOutcome::Repaired),
-    ("old leaf zeroed", |dir| zero_leaf(dir, 5), RecoveryOutcome::RepairedWithLoss),
+    (
+        "newest leaf zeroed",
+        |dir| zero_pages_containing_key(dir, KEY_COUNT),
+        RecoveryOutcome::Repaired,
+    ),
+    ("old leaf zeroed", |dir| zero_pages_containing_key(dir, 5), RecoveryOutcome::RepairedWithLoss),
     ("database missing", |dir| remove_file(&db_path(dir)), RecoveryOutcome::Refused),
-    ("record overwritten", overwrite_record, RecoveryOutcome::Starts),
+    ("record overwritten", overwrite_wal_record, RecoveryOutcome::Starts),
     ("unapplied record overwritten", overwrite_unapplied_record, RecoveryOutcome::RepairedWithLoss),
-    ("segment cut", truncate_log, RecoveryOutcome::StartsWithWarning),
-    ("end of the log zeroed", zero_log_end, RecoveryOutcome::StartsWithWarning),
+    ("segment cut", truncate_wal, RecoveryOutcome::StartsWithWarning),
+    ("end of the log zeroed", zero_wal_tail, RecoveryOutcome::StartsWithWarning),
     (
         "newest segment missing",
         |dir| remove_file(&newest_file(dir, "wal")),
@@ -63,28 +67,29 @@ const PURGED_LOG_CASES: &[DamageCase] = &[
         |dir| remove_file(&list_files(dir, "wal")[1]),
         RecoveryOutcome::Starts,
     ),
-    ("log removed", remove_log, RecoveryOutcome::Refused),
+    ("log removed", remove_wal, RecoveryOutcome::Refused),
 ];
 
 /// Cases for a log that still has every entry.
 const COMPLETE_LOG_CASES: &[DamageCase] = &[
     ("database missing", |dir| remove_file(&db_path(dir)), RecoveryOutcome::Starts),
     ("database empty", |dir| truncate(&db_path(dir), 0), RecoveryOutcome::Starts),
-    ("old leaf zeroed", |dir| zero_leaf(dir, 5), RecoveryOutcome::Repaired),
+    ("old leaf zeroed", |dir| zero_pages_containing_key(dir, 5), RecoveryOutcome::Repaired),
 ];
 
 #[test]
-fn single_member_recovers_from_damage() {
-    check_all_cases(EtcdKind::Mainstay);
+fn single_member_recovers_from_damaged_wal_or_database() {
+    check_all_damage_cases(EtcdKind::Mainstay);
 }
 
 #[test]
 #[ignore = "soak: starts upstream etcd after each recovery"]
 fn single_member_recovers_damaged_upstream_data_dir() {
-    check_all_cases(EtcdKind::Upstream);
+    check_all_damage_cases(EtcdKind::Upstream);
 }
 
-/// The log of a restored member starts at index 1, but lacks the restored keys.
+/// The WAL of a restored member starts at index 1, but lacks the restored keys. Rebuilding the
+/// database from that WAL would therefore silently lose data.
 #[test]
 fn restored_member_fails_to_start_without_database() {
     let directory = TestDirectory::new("restored-without-db");
@@ -93,26 +98,29 @@ fn restored_member_fails_to_start_without_database() {
     put_key(&member, 1);
     member.stop();
 
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("restored"));
-    let mut restore = Command::new(mainstay_binary("etcdutl"));
-    restore.args(["snapshot", "restore", "--skip-hash-check"]).arg(db_path(&source.data_dir));
-    let output = restore.arg("--data-dir").arg(&start.data_dir).output().expect("etcdutl runs");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("restored"));
+    let mut restore_command = Command::new(mainstay_binary("etcdutl"));
+    restore_command
+        .args(["snapshot", "restore", "--skip-hash-check"])
+        .arg(db_path(&source.data_dir));
+    let output =
+        restore_command.arg("--data-dir").arg(&spec.data_dir).output().expect("etcdutl runs");
     assert!(output.status.success(), "{output:?}");
-    start.run().expect("Mainstay is built").stop();
+    spec.run().expect("Mainstay is built").stop();
 
-    remove_file(&db_path(&start.data_dir));
-    check_outcome(&start, RecoveryOutcome::Refused);
-    fs::write(db_path(&start.data_dir), "").expect("the file is writable");
-    remove_snap_files(&start.data_dir);
-    check_outcome(&start, RecoveryOutcome::Refused);
+    remove_file(&db_path(&spec.data_dir));
+    check_recovery_outcome(&spec, RecoveryOutcome::Refused);
+    fs::write(db_path(&spec.data_dir), "").expect("the file is writable");
+    remove_snap_files(&spec.data_dir);
+    check_recovery_outcome(&spec, RecoveryOutcome::Refused);
 }
 
-fn check_all_cases(writer_kind: EtcdKind) {
+fn check_all_damage_cases(writer_kind: EtcdKind) {
     let directory = TestDirectory::new("single-member-damage");
     let intact_dir = directory.path().join("intact");
-    let start = LaunchSpec::new(writer_kind, &intact_dir).flag("--snapshot-count=15");
+    let spec = LaunchSpec::new(writer_kind, &intact_dir).flag("--snapshot-count=15");
     for keys in [1..=80, 81..=KEY_COUNT] {
-        let Some(member) = start.run() else { return };
+        let Some(member) = spec.run() else { return };
         for number in keys {
             put_key(&member, number);
         }
@@ -122,7 +130,7 @@ fn check_all_cases(writer_kind: EtcdKind) {
         }
     }
 
-    split_log(&intact_dir);
+    split_wal_into_segments(&intact_dir);
     // With an index checkpoint, the member would detect damaged pages only when it reads them.
     let _ = fs::remove_file(intact_dir.join("member/mainstay/index"));
 
@@ -133,20 +141,20 @@ fn check_all_cases(writer_kind: EtcdKind) {
             crate::etcdutl::copy_dir_recursively(&intact_dir, &data_dir);
             damage(&data_dir);
 
-            let start = LaunchSpec { data_dir, ..start.with_kind(EtcdKind::Mainstay) };
-            let key_count = check_outcome(&start, *expected);
+            let spec = LaunchSpec { data_dir, ..spec.with_kind(EtcdKind::Mainstay) };
+            let key_count = check_recovery_outcome(&spec, *expected);
             // Unlike Mainstay and etcd 3.7, etcd 3.5 needs a `.snap` file for a purged log.
             let lacks_snap_file =
-                log_state == "purged" && list_files(&start.data_dir, "snap").is_empty();
+                log_state == "purged" && list_files(&spec.data_dir, "snap").is_empty();
             if writer_kind == EtcdKind::Upstream
                 && *expected != RecoveryOutcome::Refused
                 && !lacks_snap_file
             {
                 let upstream =
-                    start.with_kind(EtcdKind::Upstream).run().expect("upstream etcd is installed");
+                    spec.with_kind(EtcdKind::Upstream).run().expect("upstream etcd is installed");
                 assert_eq!(count_keys(&upstream), key_count);
             }
-            fs::remove_dir_all(&start.data_dir).expect("the copy exists");
+            fs::remove_dir_all(&spec.data_dir).expect("the copy exists");
         }
 
         // Purge the first segment for the next set of cases.
@@ -155,12 +163,12 @@ fn check_all_cases(writer_kind: EtcdKind) {
 }
 
 /// Starts the member, after a repair if necessary, and returns its number of keys.
-fn check_outcome(start: &LaunchSpec, expected: RecoveryOutcome) -> usize {
+fn check_recovery_outcome(spec: &LaunchSpec, expected: RecoveryOutcome) -> usize {
     if !matches!(expected, RecoveryOutcome::Starts | RecoveryOutcome::StartsWithWarning) {
-        assert_startup_fails(start);
-        let mut repair = Command::new(mainstay_binary("etcdutl"));
-        repair.args(["repair", "--apply", "--data-dir"]).arg(&start.data_dir);
-        let output = repair.output().expect("etcdutl runs");
+        assert_startup_fails(spec);
+        let mut repair_command = Command::new(mainstay_binary("etcdutl"));
+        repair_command.args(["repair", "--apply", "--data-dir"]).arg(&spec.data_dir);
+        let output = repair_command.output().expect("etcdutl runs");
         let report = String::from_utf8_lossy(&output.stdout);
         assert_eq!(output.status.success(), expected != RecoveryOutcome::Refused, "{output:?}");
         assert_eq!(
@@ -173,7 +181,7 @@ fn check_outcome(start: &LaunchSpec, expected: RecoveryOutcome) -> usize {
         return 0;
     }
 
-    let member = start.run().expect("Mainstay is built");
+    let member = spec.run().expect("Mainstay is built");
     let key_count = count_keys(&member);
     if expected == RecoveryOutcome::RepairedWithLoss {
         assert!((KEY_COUNT - 15..KEY_COUNT).contains(&key_count), "{key_count} keys");
@@ -188,10 +196,10 @@ fn check_outcome(start: &LaunchSpec, expected: RecoveryOutcome) -> usize {
     key_count
 }
 
-fn assert_startup_fails(start: &LaunchSpec) {
-    let mut command = start.command().expect("Mainstay is built");
+fn assert_startup_fails(spec: &LaunchSpec) {
+    let mut command = spec.command().expect("Mainstay is built");
     let mut child = command.stderr(std::process::Stdio::null()).spawn().expect("etcd runs");
-    let client = http::TestHttpClient::tcp(&format!("127.0.0.1:{}", start.ports.0), TIMEOUT);
+    let client = http::TestHttpClient::tcp(&format!("127.0.0.1:{}", spec.ports.0), TIMEOUT);
     let has_exited = until_some("an exit or a healthy member", || {
         if child.try_wait().expect("the child can be waited for").is_some() {
             return Some(true);
@@ -234,7 +242,7 @@ fn count_keys(member: &StandaloneMember) -> usize {
 }
 
 /// Rewrites the log as four segments, the last of which has more than ten keys.
-fn split_log(dir: &Path) {
+fn split_wal_into_segments(dir: &Path) {
     let wal_dir = dir.join("member/wal");
     let owner = mainstay_wal::read_owner(&OsDisk, &wal_dir).expect("the WAL is readable");
     let name = mainstay_wal::list_segments(&OsDisk, &wal_dir).expect("the WAL is readable")[0];
@@ -247,14 +255,16 @@ fn split_log(dir: &Path) {
         match content {
             WalRecordContent::Entry(entry) => wal.save(None, &[entry], false),
             WalRecordContent::State(hard_state) => wal.save(Some(&hard_state), &[], false),
-            WalRecordContent::Snapshot(mark) if mark.index.0 > 0 => wal.save_snapshot(&mark),
+            WalRecordContent::Snapshot(snapshot) if snapshot.index.0 > 0 => {
+                wal.save_snapshot(&snapshot)
+            }
             _ => Ok(()),
         }
     });
     result.expect("the records are copied");
     wal.close().expect("the new log closes");
 
-    remove_log(dir);
+    remove_wal(dir);
     fs::rename(new_dir, wal_dir).expect("the rename succeeds");
     assert_eq!(list_files(dir, "wal").len(), 4);
 }
@@ -279,7 +289,7 @@ fn newest_file(dir: &Path, extension: &str) -> PathBuf {
 }
 
 /// Returns the offset at which a key first occurs in a file.
-fn find_key(path: &Path, number: usize) -> Option<usize> {
+fn find_key_offset(path: &Path, number: usize) -> Option<usize> {
     let key = key(number);
     let bytes = fs::read(path).expect("the file is readable");
     bytes.windows(key.len()).position(|window| window == key.as_bytes())
@@ -288,7 +298,8 @@ fn find_key(path: &Path, number: usize) -> Option<usize> {
 /// Returns the newest segment, and an offset within one of its last values.
 fn locate_recent_value(dir: &Path) -> (PathBuf, usize) {
     let segment = newest_file(dir, "wal");
-    let offset = find_key(&segment, KEY_COUNT - 4).expect("the key is in the newest segment");
+    let offset =
+        find_key_offset(&segment, KEY_COUNT - 4).expect("the key is in the newest segment");
     (segment, offset + 60)
 }
 
@@ -308,7 +319,7 @@ fn remove_file(path: &Path) {
     fs::remove_file(path).expect("the file exists");
 }
 
-fn remove_log(dir: &Path) {
+fn remove_wal(dir: &Path) {
     fs::remove_dir_all(dir.join("member/wal")).expect("the log exists");
 }
 
@@ -318,7 +329,7 @@ fn remove_snap_files(dir: &Path) {
     }
 }
 
-fn use_old_db(dir: &Path) {
+fn restore_outdated_db(dir: &Path) {
     fs::copy(dir.join("old.db"), db_path(dir)).expect("the file is copied");
 }
 
@@ -333,28 +344,28 @@ fn zero_root_page(dir: &Path) {
     overwrite(&db_path(dir), read_u64(meta_offset + 32) as usize * PAGE_BYTES, &[0; PAGE_BYTES]);
 }
 
-fn zero_leaf(dir: &Path, number: usize) {
-    while let Some(offset) = find_key(&db_path(dir), number) {
+fn zero_pages_containing_key(dir: &Path, number: usize) {
+    while let Some(offset) = find_key_offset(&db_path(dir), number) {
         overwrite(&db_path(dir), offset - offset % PAGE_BYTES, &[0; PAGE_BYTES]);
     }
 }
 
-fn overwrite_record(dir: &Path) {
+fn overwrite_wal_record(dir: &Path) {
     let (segment, offset) = locate_recent_value(dir);
     overwrite(&segment, offset, &[b'?'; 64]);
 }
 
 fn overwrite_unapplied_record(dir: &Path) {
-    use_old_db(dir);
-    overwrite_record(dir);
+    restore_outdated_db(dir);
+    overwrite_wal_record(dir);
 }
 
-fn truncate_log(dir: &Path) {
+fn truncate_wal(dir: &Path) {
     let (segment, offset) = locate_recent_value(dir);
     truncate(&segment, offset);
 }
 
-fn zero_log_end(dir: &Path) {
+fn zero_wal_tail(dir: &Path) {
     let (segment, offset) = locate_recent_value(dir);
     overwrite(&segment, offset - offset % 512, &[0; 2 * PAGE_BYTES]);
 }

@@ -14,12 +14,12 @@ use mainstay_interop::{
 };
 use mainstay_testing::gate_or_soak;
 
-/// Number of turns per directory in a soak run.
-const SOAK_TURNS: usize = 4;
-/// Acknowledged operations per turn.
-const OPERATIONS_PER_TURN: usize = 250;
+/// Number of times that a soak run swaps the implementation on one directory.
+const SOAK_SWAP_COUNT: usize = 4;
+/// Number of acknowledged operations between two swaps.
+const OPERATIONS_PER_SWAP: usize = 250;
 
-/// How a member is stopped at the end of its turn.
+/// How a member is stopped before the other implementation takes over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopMode {
     Clean,
@@ -31,41 +31,45 @@ struct SwapFixture {
     load: DurabilityLoad,
     runtime: tokio::runtime::Runtime,
     gobolt: Option<PathBuf>,
-    turn_number: usize,
+    swap_number: usize,
 }
 
 impl SwapFixture {
     fn block_on<T>(&self, future: impl Future<Output = anyhow::Result<T>>) -> T {
-        let turn_number = self.turn_number;
-        self.runtime.block_on(future).unwrap_or_else(|error| panic!("turn {turn_number}: {error}"))
+        let swap_number = self.swap_number;
+        self.runtime.block_on(future).unwrap_or_else(|error| panic!("swap {swap_number}: {error}"))
     }
 
     /// Starts the given implementation on the directory, at cluster version 3.5.
-    fn start(start: &LaunchSpec, kind: EtcdKind) -> StandaloneMember {
-        let mut start = start.with_kind(kind).flag("--snapshot-count=100");
+    fn start(spec: &LaunchSpec, kind: EtcdKind) -> StandaloneMember {
+        let mut spec = spec.with_kind(kind).flag("--snapshot-count=100");
         if kind == EtcdKind::Mainstay {
-            start = start.flag("--initial-cluster-version=3.5");
+            spec = spec.flag("--initial-cluster-version=3.5");
         }
-        start.run().expect("the etcd binary exists")
+        spec.run().expect("the etcd binary exists")
     }
 
     /// Writes to the member, then stops or kills it. For a clean shutdown, also verifies its data
     /// and returns its final state.
-    fn run_turn(&mut self, member: StandaloneMember, stop_mode: StopMode) -> Option<MemberState> {
+    fn run_load_and_stop(
+        &mut self,
+        member: StandaloneMember,
+        stop_mode: StopMode,
+    ) -> Option<MemberState> {
         let endpoint = member.endpoint();
-        let SwapFixture { load, runtime, turn_number, .. } = self;
-        let fail = |message: String| -> ! { panic!("turn {turn_number}: {message}") };
+        let SwapFixture { load, runtime, swap_number, .. } = self;
+        let fail = |message: String| -> ! { panic!("swap {swap_number}: {message}") };
 
         if stop_mode == StopMode::Kill {
-            let workload = load.run(&endpoint, OPERATIONS_PER_TURN, || member.kill());
+            let workload = load.run(&endpoint, OPERATIONS_PER_SWAP, || member.kill());
             runtime.block_on(workload).unwrap_or_else(|error| fail(error.to_string()));
             return None;
         }
 
         let result = runtime.block_on(async {
-            load.run(&endpoint, OPERATIONS_PER_TURN, || {}).await?;
+            load.run(&endpoint, OPERATIONS_PER_SWAP, || {}).await?;
             load.verify(&endpoint).await?;
-            if turn_number.is_multiple_of(2) {
+            if swap_number.is_multiple_of(2) {
                 raise_alarm(&endpoint).await?;
             }
             read_state(&member).await
@@ -79,48 +83,48 @@ impl SwapFixture {
     /// new member, which takes over the directory.
     fn switch_implementation(
         &mut self,
-        start: &LaunchSpec,
+        spec: &LaunchSpec,
         old_kind: EtcdKind,
     ) -> (MemberState, StandaloneMember) {
-        let copy = self.directory.path().join(format!("copy-{}.etcd", self.turn_number));
-        copy_dir_recursively(&start.data_dir, &copy);
-        self.check_db(&copy);
-        let copy_start = LaunchSpec { data_dir: copy, ..start.clone() };
-        let member = SwapFixture::start(&copy_start, old_kind);
+        let copy = self.directory.path().join(format!("copy-{}.etcd", self.swap_number));
+        copy_dir_recursively(&spec.data_dir, &copy);
+        self.check_db_integrity(&copy);
+        let copy_spec = LaunchSpec { data_dir: copy, ..spec.clone() };
+        let member = SwapFixture::start(&copy_spec, old_kind);
         let old_state = self.block_on(read_state(&member));
         member.stop();
-        self.check_db(&copy_start.data_dir);
+        self.check_db_integrity(&copy_spec.data_dir);
 
-        let new_kind = other_kind(old_kind);
-        let member = SwapFixture::start(start, new_kind);
+        let new_kind = other_implementation(old_kind);
+        let member = SwapFixture::start(spec, new_kind);
         let new_state = self.block_on(read_state(&member));
         let differences = new_state.differences(&old_state);
-        assert_eq!(differences, "", "turn {}: {new_kind:?} after {old_kind:?}", self.turn_number);
+        assert_eq!(differences, "", "swap {}: {new_kind:?} after {old_kind:?}", self.swap_number);
 
         let endpoint = member.endpoint();
         let verification = self.runtime.block_on(self.load.verify(&endpoint));
         let stats =
-            verification.unwrap_or_else(|error| panic!("turn {}: {error}", self.turn_number));
+            verification.unwrap_or_else(|error| panic!("swap {}: {error}", self.swap_number));
         eprintln!(
-            "turn {}: {old_kind:?} to {new_kind:?}: {stats:?}, {new_state}",
-            self.turn_number
+            "swap {}: {old_kind:?} to {new_kind:?}: {stats:?}, {new_state}",
+            self.swap_number
         );
         (new_state, member)
     }
 
     /// Checks the database's integrity with Go's bbolt, if Go is installed.
-    fn check_db(&self, data_dir: &Path) {
+    fn check_db_integrity(&self, data_dir: &Path) {
         let Some(gobolt) = &self.gobolt else { return };
         let db = data_dir.join("member/snap/db");
         let copy = self.directory.path().join("checked.db");
         fs::copy(&db, &copy).unwrap_or_else(|error| panic!("{}: {error}", db.display()));
         let output = Command::new(gobolt).arg("check").arg(&copy).output().expect("gobolt runs");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "turn {}: {}: {stderr}", self.turn_number, db.display());
+        assert!(output.status.success(), "swap {}: {}: {stderr}", self.swap_number, db.display());
     }
 }
 
-fn other_kind(kind: EtcdKind) -> EtcdKind {
+fn other_implementation(kind: EtcdKind) -> EtcdKind {
     match kind {
         EtcdKind::Mainstay => EtcdKind::Upstream,
         EtcdKind::Upstream => EtcdKind::Mainstay,
@@ -145,43 +149,43 @@ fn build_gobolt(directory: &Path) -> Option<PathBuf> {
 }
 
 /// Lets both implementations take turns on a directory that `initial_kind` creates.
-fn check_turns(initial_kind: EtcdKind, stop_mode: StopMode) {
+fn check_implementation_swaps(initial_kind: EtcdKind, stop_mode: StopMode) {
     let directory = TestDirectory::new(&format!("swap-{initial_kind:?}-{stop_mode:?}"));
-    let start = LaunchSpec::new(initial_kind, &directory.path().join("m.etcd"));
-    if start.with_kind(EtcdKind::Upstream).command().is_none() {
+    let spec = LaunchSpec::new(initial_kind, &directory.path().join("m.etcd"));
+    if spec.with_kind(EtcdKind::Upstream).command().is_none() {
         return;
     }
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let mut fixture = SwapFixture {
-        load: DurabilityLoad::new(SOAK_TURNS as u64 + initial_kind as u64, 8),
+        load: DurabilityLoad::new(SOAK_SWAP_COUNT as u64 + initial_kind as u64, 8),
         runtime: runtime.expect("the runtime starts"),
         gobolt: build_gobolt(directory.path()),
-        turn_number: 0,
+        swap_number: 0,
         directory,
     };
 
     let mut kind = initial_kind;
-    let mut member = SwapFixture::start(&start, kind);
-    for turn_number in 0..gate_or_soak(2, SOAK_TURNS) {
-        fixture.turn_number = turn_number;
-        let final_state = fixture.run_turn(member, stop_mode);
-        let (new_state, next_member) = fixture.switch_implementation(&start, kind);
+    let mut member = SwapFixture::start(&spec, kind);
+    for swap_number in 0..gate_or_soak(2, SOAK_SWAP_COUNT) {
+        fixture.swap_number = swap_number;
+        let final_state = fixture.run_load_and_stop(member, stop_mode);
+        let (new_state, next_member) = fixture.switch_implementation(&spec, kind);
         assert_eq!(new_state.cluster_version, "3.5.0", "the cluster version must not change");
         if let Some(final_state) = final_state {
             assert_eq!(
                 new_state.differences(&final_state),
                 "",
-                "turn {turn_number}: the state changed since the shutdown"
+                "swap {swap_number}: the state changed since the shutdown"
             );
         }
 
         fixture.block_on(disarm_alarm(&next_member.endpoint()));
         member = next_member;
-        kind = other_kind(kind);
+        kind = other_implementation(kind);
     }
 
-    assert!(has_snap_file(&start.data_dir), "no startup used a .snap file");
+    assert!(has_snap_file(&spec.data_dir), "no startup used a .snap file");
     member.stop();
 }
 
@@ -195,21 +199,21 @@ fn has_snap_file(data_dir: &Path) -> bool {
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn mainstay_data_dir_swaps_to_upstream_and_back_after_clean_shutdown() {
-    check_turns(EtcdKind::Mainstay, StopMode::Clean);
+    check_implementation_swaps(EtcdKind::Mainstay, StopMode::Clean);
 }
 
 #[test]
 fn mainstay_data_dir_swaps_to_upstream_and_back_after_sigkill() {
-    check_turns(EtcdKind::Mainstay, StopMode::Kill);
+    check_implementation_swaps(EtcdKind::Mainstay, StopMode::Kill);
 }
 
 #[test]
 fn upstream_data_dir_swaps_to_mainstay_and_back_after_clean_shutdown() {
-    check_turns(EtcdKind::Upstream, StopMode::Clean);
+    check_implementation_swaps(EtcdKind::Upstream, StopMode::Clean);
 }
 
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn upstream_data_dir_swaps_to_mainstay_and_back_after_sigkill() {
-    check_turns(EtcdKind::Upstream, StopMode::Kill);
+    check_implementation_swaps(EtcdKind::Upstream, StopMode::Kill);
 }

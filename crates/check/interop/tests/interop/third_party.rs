@@ -31,10 +31,10 @@ pub(crate) fn install(directory: &Path, pins_file: &Path, commands: &mut [Comman
     static INSTALL_LOCK: Mutex<()> = Mutex::new(());
     let _guard = INSTALL_LOCK.lock();
 
-    let pins =
+    let pinned_versions =
         fs::read(pins_file).unwrap_or_else(|error| panic!("{}: {error}", pins_file.display()));
     let stamp_file = directory.join("pins");
-    if fs::read(&stamp_file).is_ok_and(|installed_pins| installed_pins == pins) {
+    if fs::read(&stamp_file).is_ok_and(|installed_pins| installed_pins == pinned_versions) {
         return true;
     }
 
@@ -51,7 +51,7 @@ pub(crate) fn install(directory: &Path, pins_file: &Path, commands: &mut [Comman
         return false;
     }
 
-    fs::write(&stamp_file, pins)
+    fs::write(&stamp_file, pinned_versions)
         .unwrap_or_else(|error| panic!("{}: {error}", stamp_file.display()));
     true
 }
@@ -71,8 +71,8 @@ pub(crate) fn check_client_with_flags(
     expected_summary: &str,
 ) {
     let directory = TestDirectory::new(name);
-    let start = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
-    let Some(member) = flags.iter().copied().fold(start, LaunchSpec::flag).run() else { return };
+    let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+    let Some(member) = flags.iter().copied().fold(spec, LaunchSpec::flag).run() else { return };
 
     let result = client.env("INTEROP_ENDPOINT", member.endpoint()).output();
     let output = result.unwrap_or_else(|error| panic!("{client:?}: {error}"));

@@ -79,21 +79,21 @@ impl TlsMember {
 
         let path_of = |name: &str| directory.path().join(name).display().to_string();
         let (port, _) = free_ports();
-        let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-        let metrics_port = start.ports.0;
-        let mut start = start
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+        let metrics_port = spec.ports.0;
+        let mut spec = spec
             .flag(&format!("--listen-client-urls=https://127.0.0.1:{port}"))
             .flag(&format!("--advertise-client-urls=https://127.0.0.1:{port}"))
             .flag(&format!("--listen-metrics-urls=http://127.0.0.1:{metrics_port}"))
             .flag(&format!("--cert-file={}", path_of("server.crt")))
             .flag(&format!("--key-file={}", path_of("server.key")));
         if is_mutual {
-            start = start
+            spec = spec
                 .flag("--client-cert-auth=true")
                 .flag(&format!("--trusted-ca-file={}", path_of("ca.crt")));
         }
 
-        let member = start.run().expect("Mainstay is built");
+        let member = spec.run().expect("Mainstay is built");
         TlsMember { member, directory, port }
     }
 
@@ -116,7 +116,7 @@ impl TlsMember {
         command
     }
 
-    fn check_accepted(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) {
+    fn assert_client_accepted(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) {
         let output = self.put_command(etcdctl, ca, client_cert).output().expect("etcdctl starts");
         assert_eq!(
             String::from_utf8_lossy(&output.stdout),
@@ -127,7 +127,7 @@ impl TlsMember {
         assert!(output.status.success());
     }
 
-    fn check_rejected(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) {
+    fn assert_client_rejected(&self, etcdctl: &Path, ca: &str, client_cert: Option<&str>) {
         // A rejected client retries until it times out.
         let output = self
             .put_command(etcdctl, ca, client_cert)
@@ -139,14 +139,18 @@ impl TlsMember {
         assert!(stderr.lines().any(|line| line.starts_with("Error: ")), "{stderr}");
     }
 
-    /// Waits for a log line that contains all `parts`. Earlier clients may have timed out before
-    /// their handshake, so this keeps provoking rejections with `ca` and no client certificate.
-    fn wait_for_log(&self, ca: &str, parts: &[&str]) {
+    /// Waits for a log line that contains all `substrings`. Earlier clients may have timed out
+    /// before their handshake, so this keeps connecting with `ca` and no client certificate.
+    fn wait_for_log(&self, ca: &str, substrings: &[&str]) {
         let deadline = Instant::now() + TIMEOUT;
-        let is_match = |line: &str| parts.iter().all(|part| line.contains(part));
+        let is_match = |line: &str| substrings.iter().all(|substring| line.contains(substring));
         while !self.member.log().lines().any(is_match) {
-            assert!(Instant::now() < deadline, "no line with {parts:?}:\n{}", self.member.log());
-            self.check_rejected(&mainstay_binary("etcdctl"), ca, None);
+            assert!(
+                Instant::now() < deadline,
+                "no line with {substrings:?}:\n{}",
+                self.member.log()
+            );
+            self.assert_client_rejected(&mainstay_binary("etcdctl"), ca, None);
         }
     }
 }
@@ -183,8 +187,8 @@ fn etcdctl_without_cacert_uses_system_trust_store() {
 fn tls_connection_fails_with_wrong_ca_or_plaintext() {
     let server = TlsMember::start(false);
     for etcdctl in etcdctl_binaries() {
-        server.check_accepted(&etcdctl, "ca.crt", None);
-        server.check_rejected(&etcdctl, "other-ca.crt", None);
+        server.assert_client_accepted(&etcdctl, "ca.crt", None);
+        server.assert_client_rejected(&etcdctl, "other-ca.crt", None);
         let plaintext_output = Command::new(&etcdctl)
             .args(["get", "a", "--command-timeout=1s"])
             .arg(format!("--endpoints=http://127.0.0.1:{}", server.port))
@@ -203,11 +207,11 @@ fn tls_connection_fails_with_wrong_ca_or_plaintext() {
 fn mutual_tls_rejects_missing_untrusted_and_expired_certificates() {
     let server = TlsMember::start(true);
     for etcdctl in etcdctl_binaries() {
-        server.check_accepted(&etcdctl, "ca.crt", Some("client"));
+        server.assert_client_accepted(&etcdctl, "ca.crt", Some("client"));
         for invalid_cert in [None, Some("stranger"), Some("expired")] {
-            server.check_rejected(&etcdctl, "ca.crt", invalid_cert);
+            server.assert_client_rejected(&etcdctl, "ca.crt", invalid_cert);
         }
-        server.check_accepted(&etcdctl, "ca.crt", Some("client"));
+        server.assert_client_accepted(&etcdctl, "ca.crt", Some("client"));
     }
 
     server.wait_for_log("ca.crt", &["rejected connection on client endpoint", "remote-addr"]);
@@ -220,14 +224,14 @@ fn mutual_tls_rejects_missing_untrusted_and_expired_certificates() {
 fn server_certificate_is_reloaded_without_restart() {
     let server = TlsMember::start(false);
     let etcdctl = mainstay_binary("etcdctl");
-    server.check_accepted(&etcdctl, "ca.crt", None);
+    server.assert_client_accepted(&etcdctl, "ca.crt", None);
 
     let new_ca = CertificateAuthority::new("next");
     write_atomically(server.directory.path(), "next-ca.crt", &new_ca.pem);
     new_ca.issue(server.directory.path(), "server", 2096);
 
-    server.check_accepted(&etcdctl, "next-ca.crt", None);
-    server.check_rejected(&etcdctl, "ca.crt", None);
+    server.assert_client_accepted(&etcdctl, "next-ca.crt", None);
+    server.assert_client_rejected(&etcdctl, "ca.crt", None);
     server.member.stop();
 }
 

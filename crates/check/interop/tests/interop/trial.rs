@@ -1,4 +1,7 @@
 //! Runs `etcdctl trial` against an upstream etcd member.
+//!
+//! A trial starts a local Mainstay member (the "copy") from a snapshot of the cluster, mirrors all
+//! later changes into it, and compares the two.
 
 mod safety;
 
@@ -98,22 +101,23 @@ fn start_upstream(directory: &TestDirectory) -> Option<StandaloneMember> {
         .run()
 }
 
-/// Writes every kind of change: puts, leased puts, a range deletion and, in odd rounds, a revoke.
-fn write_changes(endpoint: &str, round: usize, flags: &str) {
+/// Writes every kind of change: puts, leased puts, a range deletion and, if `batch` is odd, a
+/// lease revocation.
+fn write_changes(endpoint: &str, batch: usize, flags: &str) {
     let grant_output = run_etcdctl(endpoint, &format!("lease grant 600{flags}"));
     let lease_id = grant_output.split(' ').nth(1).expect("the output contains the lease ID");
     for n in 0..4 {
-        run_etcdctl(endpoint, &format!("put /a/{n}/k {round}{flags}"));
-        run_etcdctl(endpoint, &format!("put /b/{round}/{n} v --lease {lease_id}{flags}"));
+        run_etcdctl(endpoint, &format!("put /a/{n}/k {batch}{flags}"));
+        run_etcdctl(endpoint, &format!("put /b/{batch}/{n} v --lease {lease_id}{flags}"));
     }
     run_etcdctl(endpoint, &format!("del /a/1 /a/3{flags}"));
-    if round % 2 == 1 {
+    if batch % 2 == 1 {
         run_etcdctl(endpoint, &format!("lease revoke {lease_id}{flags}"));
     }
 }
 
 #[test]
-fn trial_copy_matches_upstream_across_compaction_and_restart() {
+fn etcdctl_trial_stays_in_sync_across_upstream_compaction_and_restart() {
     let directory = TestDirectory::new("trial");
     let Some(member) = start_upstream(&directory) else { return };
     let endpoint = member.endpoint();
@@ -151,9 +155,9 @@ fn trial_copy_matches_upstream_across_compaction_and_restart() {
     until("the lock has expired", || {
         run_etcdctl(&endpoint, &format!("get l/ --prefix{root_flag}")).is_empty()
     });
-    let start = member.spec().clone();
+    let spec = member.spec().clone();
     member.kill();
-    let _member = start.run().expect("the etcd binary exists");
+    let _member = spec.run().expect("the etcd binary exists");
     write_changes(&endpoint, 3, root_flag);
 
     let last_revision = current_revision(&endpoint, root_flag);
@@ -180,7 +184,7 @@ fn trial_copy_matches_upstream_across_compaction_and_restart() {
 }
 
 #[test]
-fn trial_makes_no_proposals_and_reports_unsupported_flags() {
+fn etcdctl_trial_is_read_only_and_reports_unsupported_flags() {
     let directory = TestDirectory::new("trial-reads");
     let Some(member) = start_upstream(&directory) else { return };
     write_changes(&member.endpoint(), 0, "");
@@ -235,7 +239,7 @@ fn trial_makes_no_proposals_and_reports_unsupported_flags() {
 }
 
 #[test]
-fn trial_reports_key_that_differs_in_copy() {
+fn etcdctl_trial_reports_key_that_differs_from_upstream() {
     let directory = TestDirectory::new("trial-differs");
     let Some(member) = start_upstream(&directory) else { return };
     write_changes(&member.endpoint(), 0, "");
@@ -266,8 +270,9 @@ fn trial_reports_key_that_differs_in_copy() {
     assert_eq!((code, &report["difference"]["key"]), (Some(1), &"/changed".into()), "{report}");
 }
 
+/// Also checks that the copy's process and files disappear when the trial is killed.
 #[test]
-fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
+fn etcdctl_trial_takes_new_snapshot_after_falling_behind_compaction() {
     let directory = TestDirectory::new("trial-behind");
     let Some(member) = start_upstream(&directory) else { return };
     let endpoint = member.endpoint();
@@ -278,9 +283,9 @@ fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
 
     // While the trial is suspended, break its watch and compact the revisions that it needs.
     trial.process.signal(Signal::STOP);
-    let start = member.spec().clone();
+    let spec = member.spec().clone();
     member.kill();
-    let _member = start.run().expect("the etcd binary exists");
+    let _member = spec.run().expect("the etcd binary exists");
     write_changes(&endpoint, 1, "");
     run_etcdctl(&endpoint, &format!("compact {}", current_revision(&endpoint, "")));
     trial.process.signal(Signal::CONT);
@@ -302,7 +307,7 @@ fn trial_restarts_copy_after_missed_compaction_and_cleans_up_after_sigkill() {
 }
 
 #[test]
-fn trial_reports_no_verdict_if_final_comparison_cannot_run() {
+fn etcdctl_trial_is_inconclusive_if_final_comparison_cannot_run() {
     let directory = TestDirectory::new("trial-unfinished");
     let Some(member) = start_upstream(&directory) else { return };
     let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
@@ -310,7 +315,8 @@ fn trial_reports_no_verdict_if_final_comparison_cannot_run() {
     write_changes(&member.endpoint(), 0, "");
     let copy_endpoint = trial.wait_for_revision(current_revision(&member.endpoint(), ""));
 
-    // The copy is compacted between two comparisons.
+    // The trial compacts its copy between comparisons, so two compactions prove that at least one
+    // comparison has completed.
     for revision in [2, 3] {
         run_etcdctl(&member.endpoint(), &format!("compact {revision}"));
         let expected_field = format!("\"compact_revision\":{revision}");
@@ -328,7 +334,7 @@ fn trial_reports_no_verdict_if_final_comparison_cannot_run() {
 
 #[test]
 #[ignore = "soak: needs the kube-apiserver of .ci/kubernetes"]
-fn trial_copy_matches_upstream_under_kube_apiserver_load() {
+fn etcdctl_trial_stays_in_sync_under_kube_apiserver_load() {
     let directory = TestDirectory::new("trial-kube");
     let Some(member) = start_upstream(&directory) else { return };
     let flags = ["--etcd-compaction-interval=2s"];
@@ -344,9 +350,9 @@ fn trial_copy_matches_upstream_under_kube_apiserver_load() {
     });
     trial.wait_for_revision(current_revision(&endpoint, "") + 10);
 
-    let start = member.spec().clone();
+    let spec = member.spec().clone();
     member.kill();
-    let _member = start.run().expect("the etcd binary exists");
+    let _member = spec.run().expect("the etcd binary exists");
     trial.wait_for_revision(current_revision(&endpoint, "") + 10);
 
     let (code, report) = trial.interrupt();

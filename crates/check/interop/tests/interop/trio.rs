@@ -35,32 +35,32 @@ impl ThreeMemberCluster {
         let directory = TestDirectory::new("trio");
         let mut cluster = ThreeMemberCluster { kind, directory, ports, members: BTreeMap::new() };
         let peers: Vec<String> =
-            (0..3).map(|n| format!("m{}={}", n + 1, cluster.peer_url(n))).collect();
+            (0..3).map(|member| format!("m{}={}", member + 1, cluster.peer_url(member))).collect();
         let cluster_flag = format!("--initial-cluster={}", peers.join(","));
 
-        for n in 0..3 {
-            cluster.spawn(n, &[&cluster_flag])?;
+        for member in 0..3 {
+            cluster.spawn(member, &[&cluster_flag])?;
         }
-        for n in 0..3 {
-            cluster.wait_healthy(n);
+        for member in 0..3 {
+            cluster.wait_healthy(member);
         }
         Some(cluster)
     }
 
-    /// Starts member `n` with additional flags.
-    pub(crate) fn spawn(&mut self, n: usize, flags: &[&str]) -> Option<()> {
+    /// Starts member `member` with additional flags.
+    pub(crate) fn spawn(&mut self, member: usize, flags: &[&str]) -> Option<()> {
         let binary = match self.kind {
             EtcdKind::Mainstay => mainstay_binary("etcd"),
             EtcdKind::Upstream => find_upstream_binary(UpstreamBinary::Etcd)?,
         };
-        let dir = self.directory.path().join(format!("m{}.etcd", n + 1));
+        let dir = self.directory.path().join(format!("m{}.etcd", member + 1));
         let log = File::create(dir.with_extension("log")).expect("the file is writable");
-        let client_url = self.client_url(n);
-        let peer_url = self.peer_url(n);
+        let client_url = self.client_url(member);
+        let peer_url = self.peer_url(member);
 
         let child = Command::new(binary)
             .envs(mainstay_testing::go_env_vars())
-            .arg(format!("--name=m{}", n + 1))
+            .arg(format!("--name=m{}", member + 1))
             .arg(format!("--data-dir={}", dir.display()))
             .arg(format!("--listen-client-urls={client_url}"))
             .arg(format!("--advertise-client-urls={client_url}"))
@@ -74,48 +74,48 @@ impl ThreeMemberCluster {
             .stderr(log)
             .spawn()
             .expect("etcd starts");
-        self.members.insert(n, child);
+        self.members.insert(member, child);
         Some(())
     }
 
-    /// Kills member `n`, if it is running.
-    pub(crate) fn kill(&mut self, n: usize) {
-        if let Some(mut child) = self.members.remove(&n) {
+    /// Kills member `member`, if it is running.
+    pub(crate) fn kill(&mut self, member: usize) {
+        if let Some(mut child) = self.members.remove(&member) {
             // The process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 
-    /// Waits until member `n` exits on its own, and returns its exit status.
-    pub(crate) fn wait_for_exit(&mut self, n: usize) -> ExitStatus {
-        let mut child = self.members.remove(&n).expect("the member was started");
+    /// Waits until member `member` exits on its own, and returns its exit status.
+    pub(crate) fn wait_for_exit(&mut self, member: usize) -> ExitStatus {
+        let mut child = self.members.remove(&member).expect("the member was started");
         eventually("the member exits", || child.try_wait().expect("the child can be waited for"))
     }
 
-    /// Returns the client address of member `n` as `host:port`.
-    pub(crate) fn endpoint(&self, n: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[n].0)
+    /// Returns the client address of member `member` as `host:port`.
+    pub(crate) fn endpoint(&self, member: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[member].0)
     }
 
     /// Returns the endpoints of the first three members.
     pub(crate) fn endpoints(&self) -> String {
-        (0..3).map(|n| self.endpoint(n)).collect::<Vec<_>>().join(",")
+        (0..3).map(|member| self.endpoint(member)).collect::<Vec<_>>().join(",")
     }
 
-    fn client_url(&self, n: usize) -> String {
-        format!("http://{}", self.endpoint(n))
+    fn client_url(&self, member: usize) -> String {
+        format!("http://{}", self.endpoint(member))
     }
 
-    /// Returns the peer URL of member `n`.
-    pub(crate) fn peer_url(&self, n: usize) -> String {
-        format!("http://127.0.0.1:{}", self.ports[n].1)
+    /// Returns the peer URL of member `member`.
+    pub(crate) fn peer_url(&self, member: usize) -> String {
+        format!("http://127.0.0.1:{}", self.ports[member].1)
     }
 
-    fn wait_healthy(&self, n: usize) {
+    fn wait_healthy(&self, member: usize) {
         let etcdctl = mainstay_binary("etcdctl");
-        let endpoint = self.endpoint(n);
-        eventually(&format!("member {} is healthy", n + 1), || {
+        let endpoint = self.endpoint(member);
+        eventually(&format!("member {} is healthy", member + 1), || {
             let line = format!("endpoint health --endpoints={endpoint} --command-timeout=1s");
             (run_etcdctl_line(&etcdctl, &line).code == Some(0)).then_some(())
         });
@@ -125,8 +125,8 @@ impl ThreeMemberCluster {
 impl Drop for ThreeMemberCluster {
     fn drop(&mut self) {
         let members: Vec<usize> = self.members.keys().copied().collect();
-        for n in members {
-            self.kill(n);
+        for member in members {
+            self.kill(member);
         }
     }
 }
@@ -177,7 +177,10 @@ pub(crate) fn eventually<T>(description: &str, mut poll: impl FnMut() -> Option<
         if let Some(value) = poll() {
             return value;
         }
-        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
+        assert!(
+            start.elapsed() < TIMEOUT,
+            "timed out after {TIMEOUT:?} waiting for: {description}"
+        );
         // Back off, because each poll spawns a process, which would otherwise keep a core busy.
         std::thread::sleep((start.elapsed() / 4).min(Duration::from_millis(500)));
     }

@@ -42,8 +42,8 @@ fn v2_etcdctl_commands_give_same_results_as_upstream() {
     let Some(etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl34) else { return };
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
         let directory = TestDirectory::new("v2-etcdctl");
-        let start = LaunchSpec::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
-        let Some(member) = start.run() else { return };
+        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd")).flag("--enable-v2");
+        let Some(member) = spec.run() else { return };
 
         for (line, expected_code, expected_output) in COMMANDS {
             let (exit_code, output) = run_v2_etcdctl(&etcdctl, &member, line);
@@ -59,12 +59,12 @@ fn v2_etcdctl_commands_give_same_results_as_upstream() {
 #[test]
 fn startup_accepts_upstream_wal_with_v2_health_checks() {
     let directory = TestDirectory::new("v2-health");
-    let start =
+    let spec =
         LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd")).flag("--enable-v2");
     // `run` polls `/health` until the member is healthy.
-    let Some(upstream) = start.run() else { return };
+    let Some(upstream) = spec.run() else { return };
     upstream.stop();
-    start.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built").stop();
+    spec.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built").stop();
 }
 
 /// Follows the steps of docs/v2.md.
@@ -72,12 +72,13 @@ fn startup_accepts_upstream_wal_with_v2_health_checks() {
 fn startup_warns_about_v2_keys_in_upstream_snapshot() {
     let Some(etcdctl) = find_upstream_binary(UpstreamBinary::Etcdctl34) else { return };
     let directory = TestDirectory::new("v2-keys");
-    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
-    let Some(upstream) = start.clone().flag("--enable-v2").run() else { return };
-    assert_eq!(run_v2_etcdctl(&etcdctl, &upstream, "set /old value").0, Some(0));
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let Some(upstream) = spec.clone().flag("--enable-v2").run() else { return };
+    let (exit_code, _) = run_v2_etcdctl(&etcdctl, &upstream, "set /old value");
+    assert_eq!(exit_code, Some(0));
     upstream.stop();
 
-    start.clone().flag("--snapshot-count=1").run().expect("etcd has run before").stop();
-    let mainstay = start.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built");
+    spec.clone().flag("--snapshot-count=1").run().expect("etcd has run before").stop();
+    let mainstay = spec.with_kind(EtcdKind::Mainstay).run().expect("Mainstay is built");
     assert!(mainstay.log().contains("holds keys of etcd's v2 API"), "{}", mainstay.log());
 }

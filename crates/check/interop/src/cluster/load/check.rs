@@ -12,7 +12,7 @@ use crate::load::observe::ChangeHistory;
 
 /// Maximum delay between the first and the last member learning of a new leader.
 const LEADER_NOTICE_TIME: Duration = Duration::from_millis(500);
-/// Minimum time without a reply that can explain a pre-vote: half the default election timeout.
+/// A pre-vote is plausible only after this long without a reply: half the default election timeout.
 const PRE_VOTE_SILENCE_MIN: Duration = Duration::from_millis(500);
 /// Maximum duration of an election on a busy machine.
 const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
@@ -44,9 +44,9 @@ impl ClusterLoadReport {
     /// Formats the statistics on one line.
     pub fn summary_line(&self) -> String {
         format!(
-            "{} acknowledged writes all there, {} of {} unanswered happened, {} linearizable \
-             reads, {} revisions watched over {} resumptions, {} requests failed through members \
-             being stopped and {} in elections",
+            "{} acknowledged writes verified, {} of {} unacknowledged writes applied, {} \
+            linearizable reads, {} revisions watched over {} resumptions, {} requests failed on \
+            stopping members and {} during elections",
             self.acknowledged,
             self.unanswered_applied,
             self.unanswered_applied + self.unanswered_lost,
@@ -69,7 +69,7 @@ pub(super) fn check_histories_match(
             && watched_changes != changes
         {
             return Err(abbreviated_error(&format!(
-                "revision {revision} is {changes:?} and was {watched_changes:?}"
+                "revision {revision} is {changes:?}, but the watcher saw {watched_changes:?}"
             )));
         }
     }
@@ -77,7 +77,7 @@ pub(super) fn check_histories_match(
 }
 
 /// Checks the recorded requests against the watcher's history, which must have no gaps.
-pub(super) fn check_run(
+pub(super) fn verify_recorded_requests(
     record: &LoadRecord,
     watched_history: &ChangeHistory,
     final_revision: i64,
@@ -129,7 +129,7 @@ fn check_history(
                 report.unanswered_applied += 1;
                 unacknowledged_commits.insert((write.member, write.sent_at));
             }
-            apply_and_compare(&mut rows, write, &load_changes, *revision)?;
+            check_write_against_model(&mut rows, write, &load_changes, *revision)?;
         }
 
         while let Some(read) = reads.next_if(|read| read.revision <= *revision) {
@@ -138,19 +138,19 @@ fn check_history(
                 .map(|row| (String::from_utf8_lossy(&row.value).into_owned(), row.mod_revision));
             if expected_entry != read.entry {
                 return Err(abbreviated_error(&format!(
-                    "{read:?}, and the history says {expected_entry:?}"
+                    "{read:?} contradicts the history, which has {expected_entry:?}"
                 )));
             }
         }
     }
 
     if let Some(read) = reads.next() {
-        return Err(abbreviated_error(&format!("{read:?} is of the future")));
+        return Err(abbreviated_error(&format!("{read:?} is newer than the final revision")));
     }
 
     for write in writes_by_value.values() {
         if write.revision.is_some() {
-            return Err(abbreviated_error(&format!("acknowledged and lost: {write:?}")));
+            return Err(abbreviated_error(&format!("an acknowledged write was lost: {write:?}")));
         }
         report.unanswered_lost += 1;
     }
@@ -167,7 +167,7 @@ fn take_matching_write<'a>(
     let value = first_row.and_then(|row| std::str::from_utf8(&row.value).ok()).unwrap_or_default();
     let Some(write) = writes_by_value.remove(value) else {
         return Err(abbreviated_error(&format!(
-            "revision {revision} is nobody's, or again: {changes:?}"
+            "revision {revision} matches no write, or repeats one: {changes:?}"
         )));
     };
 
@@ -180,7 +180,7 @@ fn take_matching_write<'a>(
 }
 
 /// Applies `write` to the model in `rows` and checks that it yields `actual_changes`.
-fn apply_and_compare(
+fn check_write_against_model(
     rows: &mut BTreeMap<String, Row>,
     write: &RecordedWrite,
     actual_changes: &[&KeyChange],
@@ -211,11 +211,11 @@ fn apply_and_compare(
         return Ok(());
     }
     Err(abbreviated_error(&format!(
-        "revision {revision} should be {expected_changes:?} and is {actual_changes:?}"
+        "revision {revision}: expected {expected_changes:?}, found {actual_changes:?}"
     )))
 }
 
-/// Checks that every failure has an accepted reason.
+/// Checks that every failed request is explained by an injected fault or by an election.
 fn check_failures(
     record: &LoadRecord,
     unacknowledged_commits: &BTreeSet<(usize, Duration)>,
@@ -236,9 +236,9 @@ fn check_failures(
 
         let was_applied = failure.request_kind == "write"
             && unacknowledged_commits.contains(&(failure.member, failure.sent_at));
-        let applied_suffix = if was_applied { " (it happened)" } else { "" };
+        let applied_suffix = if was_applied { " (applied)" } else { "" };
         let hung_suffix =
-            if failure.failed_at - failure.sent_at > HUNG_THRESHOLD { " (after long)" } else { "" };
+            if failure.failed_at - failure.sent_at > HUNG_THRESHOLD { " (hung)" } else { "" };
         let description = format!(
             "{reason}: {}: {}{applied_suffix}{hung_suffix}",
             failure.request_kind, failure.message
@@ -255,7 +255,7 @@ fn check_failures(
         .map(|failure| describe_failure(record, failure))
         .collect();
     Err(anyhow!(
-        "{} requests failed without an excuse:\n{}",
+        "{} requests failed unexpectedly:\n{}",
         unexplained_failures.len(),
         examples.join("\n")
     ))
@@ -265,8 +265,8 @@ fn describe_failure(record: &LoadRecord, failure: &RecordedFailure) -> String {
     let replies = record.replies.get(&failure.member);
     let (previous_reply, next_reply) = surrounding_replies(record, failure);
     format!(
-        "{failure:?}; of {} answers of the member the last before is {previous_reply:?} and the \
-         first after is {next_reply:?}; excused {:?}",
+        "{failure:?}; replies from this member: {}, previous: {previous_reply:?}, \
+        next: {next_reply:?}; failure windows: {:?}",
         replies.map_or(0, Vec::len),
         record.failure_windows
     )
@@ -339,8 +339,9 @@ fn abbreviated_error(message: &str) -> anyhow::Error {
 mod tests {
     use super::*;
 
+    /// The term does not change here, so only a pre-vote can explain the error.
     #[test]
-    fn leader_changed_error_within_term_is_tolerated_only_after_long_silence() {
+    fn leader_changed_error_is_tolerated_after_long_gap_in_replies() {
         let ms = Duration::from_millis;
         let mut record = LoadRecord::new(1);
         record

@@ -146,11 +146,11 @@ async fn with_timeout<T>(
     match tokio::time::timeout(REPLY_TIMEOUT, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(anyhow!("{:?}: {}", status.code(), status.message())),
-        Err(_) => Err(anyhow!("no answer in {REPLY_TIMEOUT:?}")),
+        Err(_) => Err(anyhow!("no response within {REPLY_TIMEOUT:?}")),
     }
 }
 
-/// What was known when a request was sent, against which its reply is checked.
+/// A request in flight, with the state at send time that is needed to detect a stale reply.
 struct PendingRequest {
     /// Either `"read"` or `"write"`.
     kind: &'static str,
@@ -285,7 +285,7 @@ async fn send_write(
         with_timeout(client.kv().txn(txn)).await?.header
     };
 
-    header.context("an answer without a header")
+    header.context("the response has no header")
 }
 
 /// Sends linearizable reads of random keys to `target` and records their results.
@@ -325,7 +325,7 @@ async fn send_read(
     let client = connection.get_or_connect().await?;
     let response = with_timeout(client.kv().range(request)).await?;
 
-    let header = response.header.context("an answer without a header")?;
+    let header = response.header.context("the response has no header")?;
     let entry = response
         .kvs
         .first()
@@ -337,14 +337,14 @@ async fn send_read(
 /// Periodically compacts revisions that the watcher has already seen, rotating through the members.
 /// Failures are ignored.
 async fn run_compactor(shared: Rc<SharedLoadState>) {
-    let mut round = 0;
+    let mut attempt = 0;
     while !shared.should_stop.get() {
         let next_compaction = tokio::time::Instant::now() + COMPACTION_INTERVAL;
         while !shared.should_stop.get() && tokio::time::Instant::now() < next_compaction {
             tokio::time::sleep(RETRY_PAUSE).await;
         }
 
-        round += 1;
+        attempt += 1;
         let endpoint = {
             let targets = shared.targets.borrow();
             let healthy_targets: Vec<&LoadTarget> = targets
@@ -354,7 +354,7 @@ async fn run_compactor(shared: Rc<SharedLoadState>) {
             if healthy_targets.is_empty() {
                 continue;
             }
-            healthy_targets[round % healthy_targets.len()].endpoint.clone()
+            healthy_targets[attempt % healthy_targets.len()].endpoint.clone()
         };
 
         let revision =

@@ -59,7 +59,7 @@ pub(super) struct ReplyTimes {
     pub(super) term: u64,
 }
 
-/// Period during which requests to a member are allowed to fail.
+/// Time span during which requests to a member are allowed to fail.
 #[derive(Debug)]
 pub(super) struct FailureWindow {
     pub(super) member: usize,
@@ -149,13 +149,13 @@ impl LoadRecord {
     pub(super) fn allow_failures_during(
         &mut self,
         member: usize,
-        period: &std::ops::Range<Instant>,
+        time_span: &std::ops::Range<Instant>,
     ) {
         let to_timestamp = |instant: Instant| instant.saturating_duration_since(self.start_time);
         self.failure_windows.push(FailureWindow {
             member,
-            start: to_timestamp(period.start),
-            end: Some(to_timestamp(period.end)),
+            start: to_timestamp(time_span.start),
+            end: Some(to_timestamp(time_span.end)),
         });
     }
 
@@ -166,6 +166,7 @@ impl LoadRecord {
         }
     }
 
+    // RENAME may_fail=are_failures_allowed
     pub(super) fn may_fail(&self, member: usize) -> bool {
         self.failure_windows.iter().any(|window| window.is_open_for(member))
     }
@@ -189,8 +190,8 @@ impl LoadRecord {
         let revision = header.revision;
         if revision < min_revision {
             bail!(
-                "member {} answered at revision {revision}, and {min_revision} was acknowledged \
-                 before",
+                "member {} replied with stale revision {revision}, expected at least \
+                {min_revision}",
                 member + 1
             );
         }

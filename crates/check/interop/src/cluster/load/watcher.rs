@@ -59,7 +59,7 @@ fn add_next_response(
         let is_next_revision = revision == last_revision + 1;
         let continues_revision = revision == last_revision && last_revision != history_end;
         if !is_next_revision && !continues_revision {
-            bail!("revision {revision} comes after {last_revision} (answer after {history_end})");
+            bail!("revision {revision} follows {last_revision} (history ended at {history_end})");
         }
         last_revision = revision;
     }
@@ -71,12 +71,12 @@ fn add_next_response(
 pub(super) async fn watch(shared: Rc<SharedLoadState>) -> anyhow::Result<ChangeHistory> {
     let start_revision = shared.with_record(|record| record.initial_revision) + 1;
     let mut history = ChangeHistory::new();
-    let mut round = 0;
+    let mut attempt = 0;
     let mut deadline: Option<Instant> = None;
 
     loop {
         if shared.has_failed() {
-            bail!("failed");
+            bail!("another task of the load failed");
         }
 
         let last_revision =
@@ -87,25 +87,26 @@ pub(super) async fn watch(shared: Rc<SharedLoadState>) -> anyhow::Result<ChangeH
             }
             let deadline = deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
             if Instant::now() > *deadline {
-                bail!("watched up to {last_revision}, and the end is {final_revision}");
+                bail!("the watcher stalled at revision {last_revision} of {final_revision}");
             }
         }
 
-        round += 1;
-        let Some(LoadTarget { member, endpoint }) = pick_target(&shared, round) else {
+        attempt += 1;
+        let Some(LoadTarget { member, endpoint }) = pick_target(&shared, attempt) else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let mut stream = match timeout(SILENCE_MAX, open_watch(&endpoint, last_revision + 1)).await
-        {
-            Ok(Ok(stream)) => stream,
+        let watch_result = timeout(SILENCE_MAX, open_watch(&endpoint, last_revision + 1)).await;
+        let (_request_sender, mut responses) = match watch_result {
+            Ok(Ok(channels)) => channels,
             _ => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
             }
         };
 
-        if let Err(cause) = read_stream(&shared, &mut stream, &mut history, start_revision).await {
+        if let Err(cause) = read_stream(&shared, &mut responses, &mut history, start_revision).await
+        {
             let error =
                 anyhow!("watching member {} from {}: {cause}", member + 1, last_revision + 1);
             shared.fail(anyhow!("{error}"));
@@ -118,7 +119,7 @@ pub(super) async fn watch(shared: Rc<SharedLoadState>) -> anyhow::Result<ChangeH
 /// Reads one member's stream until it is time to move on. A closed stream is not an error.
 async fn read_stream(
     shared: &SharedLoadState,
-    (_request_sender, responses): &mut WatchChannels,
+    responses: &mut Streaming<pb::WatchResponse>,
     history: &mut ChangeHistory,
     start_revision: i64,
 ) -> anyhow::Result<()> {
@@ -146,7 +147,7 @@ async fn read_stream(
 }
 
 /// Picks a member round-robin, preferring members that are not currently allowed to fail.
-fn pick_target(shared: &SharedLoadState, round: usize) -> Option<LoadTarget> {
+fn pick_target(shared: &SharedLoadState, attempt: usize) -> Option<LoadTarget> {
     let is_removed = |member| shared.with_record(|record| record.removed_members.contains(&member));
     let may_fail = |member| shared.with_record(|record| record.may_fail(member));
 
@@ -160,7 +161,7 @@ fn pick_target(shared: &SharedLoadState, round: usize) -> Option<LoadTarget> {
     if candidates.is_empty() {
         return None;
     }
-    Some(candidates[round % candidates.len()].clone())
+    Some(candidates[attempt % candidates.len()].clone())
 }
 
 /// Reads one member's changes from `start_revision` to `end_revision`, inclusive.
@@ -182,6 +183,8 @@ pub(super) async fn read_history(
         anyhow::Ok(())
     };
 
-    timeout(TIMEOUT, read_changes).await.map_err(|_| anyhow!("it does not come"))??;
+    timeout(TIMEOUT, read_changes)
+        .await
+        .map_err(|_| anyhow!("timed out reading the history"))??;
     Ok(history)
 }

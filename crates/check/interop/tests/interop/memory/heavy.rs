@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use crate::patient;
 use crate::scale::{all_keys_request, start_grpc_calls, txn_request};
 
-const LIMIT_MIB: u64 = 256;
+const MEMORY_LIMIT_MIB: u64 = 256;
 const VALUE_BYTES: usize = 100_000;
 /// How long a client stays connected without reading its responses.
 const STALL_DURATION: Duration = Duration::from_secs(3);
@@ -85,7 +85,7 @@ async fn connect(endpoint: &str) -> Client {
 }
 
 /// Sends a POST to the JSON gateway, and returns the length of the response body.
-async fn post(endpoint: String, path: &'static str, body: String) -> usize {
+async fn post_to_gateway(endpoint: String, path: &'static str, body: String) -> usize {
     let send_request = move || {
         let client = http::TestHttpClient::tcp(&endpoint.replace("http://", ""), TIMEOUT);
         let response = client.request_once("POST", path, &[], body.as_bytes()).expect(path);
@@ -131,7 +131,7 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
         }
         HeavyWorkload::JsonWriters => {
             let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(1_800_000));
-            post(endpoint, "/v3/kv/put", body).await;
+            post_to_gateway(endpoint, "/v3/kv/put", body).await;
         }
         HeavyWorkload::Lists => assert_eq!(count_keys(all_keys_request()).await, remaining_keys),
         HeavyWorkload::SortedLists => {
@@ -141,7 +141,10 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
         }
         HeavyWorkload::JsonLists => {
             let body = r#"{"key":"aw==","range_end":"bA=="}"#.to_owned();
-            assert!(post(endpoint, "/v3/kv/range", body).await > remaining_keys * VALUE_BYTES);
+            assert!(
+                post_to_gateway(endpoint, "/v3/kv/range", body).await
+                    > remaining_keys * VALUE_BYTES
+            );
         }
         HeavyWorkload::RangeStreams => {
             let mut chunks = client
@@ -188,7 +191,8 @@ async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
     }
 }
 
-/// Writes and reads a small value until `is_done` is set. Returns the time of the slowest round.
+/// Writes and reads a small value until `is_done` is set. Returns the longest time that one write
+/// and read took together.
 async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duration {
     let client = connect(&endpoint).await;
     let mut max_latency = Duration::ZERO;
@@ -207,13 +211,14 @@ async fn run_light_client(endpoint: String, is_done: Arc<AtomicBool>) -> Duratio
     max_latency
 }
 
-/// Runs each mix in turn, and asserts that no member exceeds its memory limit.
+/// Runs each mix, and asserts that no member exceeds its memory limit. A mix lists workloads that
+/// run concurrently, each with its number of clients.
 #[expect(clippy::print_stdout, reason = "a soak test reports its measurements")]
-fn run_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
+fn run_workload_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
     let cluster = ClusterSpec::new("heavy-clients", &vec![Implementation::Mainstay; member_count])
         .flag("--quota-backend-bytes=-1")
         .flag("--election-timeout=5000")
-        .mainstay_flag(&format!("--limits=memory-bytes={LIMIT_MIB}MiB"))
+        .mainstay_flag(&format!("--limits=memory-bytes={MEMORY_LIMIT_MIB}MiB"))
         .start()
         .expect("the Mainstay binary exists");
     let endpoints: Vec<_> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
@@ -251,21 +256,22 @@ fn run_mixes(member_count: usize, mixes: &[Vec<(HeavyWorkload, usize)>]) {
             "{mix:?}: {:.1?}, light client {max_latency:.1?}, peak {peak_mib:?} MiB",
             start_time.elapsed()
         );
-        assert!(peak_mib < Some(LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
+        assert!(peak_mib < Some(MEMORY_LIMIT_MIB), "{peak_mib:?} MiB with {mix:?}");
     }
 
     let http_client = http::TestHttpClient::tcp(&endpoints[0].replace("http://", ""), TIMEOUT);
     mainstay_testing::until("all memory reservations are released", || {
         let metrics =
             http_client.request("GET", "/metrics", &[], b"").expect("fetch the metrics").text();
-        let is_empty = |name| metrics.contains(&format!("_bytes{{account=\"{name}\"}} 0\n"));
-        ["calls", "untrusted", "requests", "responses"].into_iter().all(is_empty)
+        let is_account_empty =
+            |name| metrics.contains(&format!("_bytes{{account=\"{name}\"}} 0\n"));
+        ["calls", "untrusted", "requests", "responses"].into_iter().all(is_account_empty)
     });
 }
 
 #[test]
 fn all_heavy_workloads_together_stay_within_memory_limit() {
-    run_mixes(
+    run_workload_mixes(
         1,
         &[HeavyWorkload::ALL.map(|(workload, count)| (workload, count.div_ceil(2))).into()],
     );
@@ -279,6 +285,6 @@ fn random_heavy_workload_mixes_stay_within_memory_limit() {
         |_| HeavyWorkload::ALL[(rng.next_u64() % HeavyWorkload::ALL.len() as u64) as usize];
     for member_count in [1, 3] {
         let mixes: Vec<_> = (0..5).map(|_| (0..4).map(&mut pick_workload).collect()).collect();
-        run_mixes(member_count, &mixes);
+        run_workload_mixes(member_count, &mixes);
     }
 }

@@ -49,43 +49,43 @@ fn put_without_credentials(cluster: &ProcessCluster, via_member: usize) -> anyho
     cluster.query(via_member, |client| async move { client.kv().put(request).await.map(drop) })
 }
 
-/// Checks that member `n` requires valid credentials, except for `/health` and `/metrics`.
-fn check_authentication(cluster: &mut ProcessCluster, n: usize) {
+/// Checks that `member` requires valid credentials, except for `/health` and `/metrics`.
+fn check_authentication(cluster: &mut ProcessCluster, member: usize) {
     cluster.eventually("anonymous puts are rejected", |cluster| {
-        put_without_credentials(cluster, n)
+        put_without_credentials(cluster, member)
             .is_err_and(|error| error.to_string().contains("user name is empty"))
             .then_some(())
     });
 
-    let login_error = run_etcdctl(cluster, n, &["--user=root:wrong", "get", "k"])
+    let login_error = run_etcdctl(cluster, member, &["--user=root:wrong", "get", "k"])
         .expect_err("the request is rejected");
     assert!(login_error.to_string().contains("authentication failed"), "{login_error}");
-    run_etcdctl(cluster, n, &[ROOT_USER_FLAG, "get", "k"]).expect("root can log in");
+    run_etcdctl(cluster, member, &[ROOT_USER_FLAG, "get", "k"]).expect("root can log in");
 
-    let health = cluster.http_get(n, "/health").expect("the member responds");
+    let health = cluster.http_get(member, "/health").expect("the member responds");
     assert!(health.contains(r#""health":"true""#), "{health}");
-    let metrics = cluster.http_get(n, "/metrics").expect("the member responds");
+    let metrics = cluster.http_get(member, "/metrics").expect("the member responds");
     assert!(metrics.contains("etcd_server_has_leader 1"), "{metrics}");
 }
 
 /// Returns a numeric field of a member's `endpoint status`, queried as root.
-fn read_status_field(cluster: &ProcessCluster, n: usize, name: &str) -> Option<u64> {
+fn read_status_field(cluster: &ProcessCluster, member: usize, name: &str) -> Option<u64> {
     let output =
-        run_etcdctl(cluster, n, &[ROOT_USER_FLAG, "endpoint", "status", "-w", "json"]).ok()?;
+        run_etcdctl(cluster, member, &[ROOT_USER_FLAG, "endpoint", "status", "-w", "json"]).ok()?;
     let (_, rest) = output.split_once(&format!("\"{name}\":"))?;
     rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "the steps share one cluster of processes")]
-fn mainstay_follows_and_leads_upstream_members_with_auth_enabled() {
-    let plan = ClusterSpec::new(
+fn auth_works_in_mixed_cluster_with_mainstay_as_follower_or_leader() {
+    let spec = ClusterSpec::new(
         "auth",
         &[Implementation::Upstream, Implementation::Upstream, Implementation::Mainstay],
     );
     // A stall of the test machine must not trigger an election.
-    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
-    let Some(mut cluster) = plan.mainstay_flag("--unsafe-old-members-with-auth").start() else {
+    let spec = spec.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let Some(mut cluster) = spec.mainstay_flag("--unsafe-old-members-with-auth").start() else {
         return;
     };
     put_without_credentials(&cluster, 2).expect("auth is still disabled");
@@ -172,12 +172,12 @@ fn mainstay_follows_and_leads_upstream_members_with_auth_enabled() {
 
 #[test]
 fn mainstay_rejects_incompatible_upstream_peers_when_auth_is_enabled() {
-    let plan = ClusterSpec::new(
+    let spec = ClusterSpec::new(
         "auth-old",
         &[Implementation::Upstream, Implementation::Upstream, Implementation::Mainstay],
     );
-    let plan = plan.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
-    let Some(mut cluster) = plan.start() else { return };
+    let spec = spec.flag("--bcrypt-cost=4").flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
+    let Some(mut cluster) = spec.start() else { return };
 
     // A Mainstay leader could disconnect from the upstream members before they learn that
     // `auth enable` is committed, so let one of them lead.

@@ -16,8 +16,8 @@ use mainstay_testing::TIMEOUT;
 /// memory immediately.
 const MAX_MEMORY_GROWTH_KB: u64 = 240 << 10;
 
-fn resident_memory_kb(cluster: &ProcessCluster, n: usize) -> u64 {
-    let pid = cluster.nodes[n].pid().expect("the member is running");
+fn resident_memory_kb(cluster: &ProcessCluster, member: usize) -> u64 {
+    let pid = cluster.nodes[member].pid().expect("the member is running");
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the file is readable");
     let line = status
         .lines()
@@ -169,9 +169,9 @@ fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
         Implementation::Mainstay,
     ];
     // A stall of the test machine must not change the term.
-    let plan = ClusterSpec::new("hostile", &implementations)
+    let spec = ClusterSpec::new("hostile", &implementations)
         .flag(crate::patient::LONG_ELECTION_TIMEOUT_FLAG);
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = spec.start() else { return };
     let load = ClusterLoad::start(12, &mut cluster, false);
     load.wait_for_writes(&mut cluster, 50);
 
@@ -190,8 +190,9 @@ fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
     let port = cluster.nodes[0].peer_port;
 
     // Garbage, an HTTP/2 preface, and a truncated body.
-    for round in 0..20u8 {
-        let garbage: Vec<u8> = (0..4096u32).map(|n| (n as u8).wrapping_mul(31) ^ round).collect();
+    for xor_mask in 0..20u8 {
+        let garbage: Vec<u8> =
+            (0..4096u32).map(|n| (n as u8).wrapping_mul(31) ^ xor_mask).collect();
         send_and_close(port, &garbage);
         send_and_close(port, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
         send_and_close(
@@ -204,8 +205,8 @@ fn peer_listener_rejects_garbage_and_forged_messages_with_bounded_memory() {
 
     // A heartbeat from a different cluster.
     let heartbeat_from = |sender_id| encode_raft_message(&[(1, 8), (2, target_id), (3, sender_id)]);
-    let foreign_sender = PeerIdentity::new(upstream_id, cluster_id ^ 1);
-    let response = post_raft_message(&cluster, foreign_sender, &heartbeat_from(upstream_id));
+    let other_cluster_sender = PeerIdentity::new(upstream_id, cluster_id ^ 1);
+    let response = post_raft_message(&cluster, other_cluster_sender, &heartbeat_from(upstream_id));
     assert!(response.starts_with("HTTP/1.1 412"), "{response}");
 
     // As in etcd, a removed member gets 403 for a message and 410 for a stream request.

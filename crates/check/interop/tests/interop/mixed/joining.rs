@@ -7,8 +7,9 @@ use mainstay_interop::cluster::{
 use mainstay_interop::{UpstreamBinary, find_upstream_binary, mainstay_binary, patient};
 use mainstay_testing::gate_or_soak;
 
-/// Adds node `n` as a learner with the etcdctl of the cluster's implementation, and records its ID.
-fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, n: usize) {
+/// Adds `new_member` as a learner with the etcdctl of the cluster's implementation, and records its
+/// ID.
+fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, new_member: usize) {
     let etcdctl = match cluster.nodes[0].implementation {
         Implementation::Mainstay => mainstay_binary("etcdctl"),
         Implementation::Upstream => {
@@ -20,8 +21,8 @@ fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, n: usize) {
     let stdout = cluster.eventually("the learner is added", |cluster| {
         let output = patient::etcdctl(&etcdctl)
             .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
-            .args(["member", "add", &cluster.nodes[n].name, "--learner"])
-            .arg(format!("--peer-urls={}", cluster.nodes[n].peer_url()))
+            .args(["member", "add", &cluster.nodes[new_member].name, "--learner"])
+            .arg(format!("--peer-urls={}", cluster.nodes[new_member].peer_url()))
             .env("ETCDCTL_API", "3")
             .output()
             .expect("etcdctl runs");
@@ -31,13 +32,13 @@ fn add_learner_with_etcdctl(cluster: &mut ProcessCluster, n: usize) {
     });
 
     let id = stdout.split_ascii_whitespace().nth(1).expect("the output starts with the member ID");
-    cluster.nodes[n].id = u64::from_str_radix(id, 16).expect("the output contains an ID");
+    cluster.nodes[new_member].id = u64::from_str_radix(id, 16).expect("the output contains an ID");
 }
 
-fn check_join(name: &'static str, implementation: Implementation) {
-    let plan =
+fn check_other_implementation_joins(name: &'static str, implementation: Implementation) {
+    let spec =
         ClusterSpec::new(name, &[implementation; 3]).flag(patient::LONG_ELECTION_TIMEOUT_FLAG);
-    let Some(mut cluster) = plan.with_short_logs().start() else { return };
+    let Some(mut cluster) = spec.with_short_logs().start() else { return };
     if implementation.other().binary().is_none() {
         return;
     }
@@ -46,21 +47,21 @@ fn check_join(name: &'static str, implementation: Implementation) {
     // Write many more entries than the log retains, so that the new member needs a snapshot.
     load.wait_for_writes(&mut cluster, 300);
 
-    let n = cluster.new_node(implementation.other());
-    add_learner_with_etcdctl(&mut cluster, n);
-    cluster.join(n, &[0, 1, 2]);
-    cluster.promote(0, n);
-    cluster.wait_healthy(n);
-    let has_applied_snapshot = cluster.nodes[n].log().contains("applied snapshot");
+    let new_member = cluster.new_node(implementation.other());
+    add_learner_with_etcdctl(&mut cluster, new_member);
+    cluster.join(new_member, &[0, 1, 2]);
+    cluster.promote(0, new_member);
+    cluster.wait_healthy(new_member);
+    let has_applied_snapshot = cluster.nodes[new_member].log().contains("applied snapshot");
     assert!(
         has_applied_snapshot,
         "the new member received no snapshot:\n{}",
-        cluster.nodes[n].log_tail()
+        cluster.nodes[new_member].log_tail()
     );
-    load.add_member(&cluster, n);
-    load.wait_for_writes_via(&mut cluster, n, 50);
+    load.add_member(&cluster, new_member);
+    load.wait_for_writes_via(&mut cluster, new_member, 50);
 
-    cluster.move_leader(n);
+    cluster.move_leader(new_member);
     for member_index in 0..4 {
         load.wait_for_writes_via(&mut cluster, member_index, 50);
         let version = cluster.cluster_version(member_index);
@@ -73,11 +74,11 @@ fn check_join(name: &'static str, implementation: Implementation) {
     }
 
     // The data from the snapshot must survive a restart.
-    load.allow_failures(n);
-    cluster.stop(n);
-    cluster.restart(n);
-    load.forbid_failures(n);
-    load.wait_for_writes_via(&mut cluster, n, 50);
+    load.allow_failures(new_member);
+    cluster.stop(new_member);
+    cluster.restart(new_member);
+    load.forbid_failures(new_member);
+    load.wait_for_writes_via(&mut cluster, new_member, 50);
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
@@ -85,12 +86,12 @@ fn check_join(name: &'static str, implementation: Implementation) {
 
 #[test]
 fn mainstay_joins_upstream_cluster_via_snapshot_and_becomes_leader() {
-    check_join("join-theirs", Implementation::Upstream);
+    check_other_implementation_joins("join-upstream", Implementation::Upstream);
 }
 
 #[test]
 fn upstream_joins_mainstay_cluster_via_snapshot_and_becomes_leader() {
-    check_join("join-ours", Implementation::Mainstay);
+    check_other_implementation_joins("join-mainstay", Implementation::Mainstay);
 }
 
 /// etcd 3.5 takes the learner flag from the update entry itself, so a peer URL update proposed by
@@ -99,13 +100,13 @@ fn upstream_joins_mainstay_cluster_via_snapshot_and_becomes_leader() {
 fn member_update_preserves_learner_flag_in_mixed_cluster() {
     let implementations =
         [Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay];
-    let plan =
+    let spec =
         ClusterSpec::new("update", &implementations).flag(patient::LONG_ELECTION_TIMEOUT_FLAG);
-    let Some(mut cluster) = plan.start() else { return };
-    let n = cluster.new_node(Implementation::Mainstay);
-    add_learner_with_etcdctl(&mut cluster, n);
+    let Some(mut cluster) = spec.start() else { return };
+    let new_member = cluster.new_node(Implementation::Mainstay);
+    add_learner_with_etcdctl(&mut cluster, new_member);
 
-    let id = format!("{:x}", cluster.nodes[n].id);
+    let id = format!("{:x}", cluster.nodes[new_member].id);
     let url = "http://127.0.0.1:9".to_owned();
     let output = patient::etcdctl(mainstay_binary("etcdctl"))
         .arg(format!("--endpoints={}", cluster.nodes[0].endpoint()))
@@ -139,8 +140,8 @@ fn lagging_member_catches_up_via_snapshot_in_mixed_cluster() {
     let load = ClusterLoad::start(8, &mut cluster, true);
     load.wait_for_writes(&mut cluster, 100);
 
-    // etcd keeps its log for half a minute after it has sent a snapshot, so each leader sends only
-    // one here.
+    // For half a minute after sending a snapshot, etcd does not compact its log, so no other member
+    // would need one. Consecutive cases therefore use different leaders.
     for (leader, lagging_member) in [(0, 1), (1, 0), (0, 2)].into_iter().take(gate_or_soak(2, 3)) {
         // Retry, because a leader that has just sent a snapshot to a slow member still has its log.
         cluster.eventually(&format!("member {} gets a snapshot", lagging_member + 1), |cluster| {

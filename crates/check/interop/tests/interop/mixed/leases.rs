@@ -73,7 +73,11 @@ impl RenewedLease {
 }
 
 /// Keeps renewing all leases for `duration`, each through its own member.
-fn renew_all(cluster: &mut ProcessCluster, leases: &mut [RenewedLease], duration: Duration) {
+fn keep_renewing_leases(
+    cluster: &mut ProcessCluster,
+    leases: &mut [RenewedLease],
+    duration: Duration,
+) {
     let start = Instant::now();
     while start.elapsed() < duration {
         for lease in leases.iter_mut() {
@@ -83,11 +87,11 @@ fn renew_all(cluster: &mut ProcessCluster, leases: &mut [RenewedLease], duration
     }
 }
 
-fn defragment(cluster: &ProcessCluster, n: usize) {
-    let result = cluster.query(n, |client| async move {
+fn defragment(cluster: &ProcessCluster, member: usize) {
+    let result = cluster.query(member, |client| async move {
         client.maintenance().defragment(pb::DefragmentRequest {}).await.map(drop)
     });
-    result.unwrap_or_else(|error| panic!("defragment member {}: {error}", n + 1));
+    result.unwrap_or_else(|error| panic!("defragment member {}: {error}", member + 1));
 }
 
 #[test]
@@ -116,28 +120,28 @@ fn leases_renew_and_expire_under_mainstay_and_upstream_leaders() {
 
     for leader in [0, 1] {
         cluster.move_leader(leader);
-        renew_all(&mut cluster, &mut leases, Duration::from_secs(2));
+        keep_renewing_leases(&mut cluster, &mut leases, Duration::from_secs(2));
         defragment(&cluster, leader);
         defragment(&cluster, leader + 2);
-        renew_all(&mut cluster, &mut leases, Duration::from_secs(2));
+        keep_renewing_leases(&mut cluster, &mut leases, Duration::from_secs(2));
     }
 
     // Kill a leader. Member 4 is the only one through which no lease is renewed.
     cluster.move_leader(4);
     load.allow_failures(4);
     cluster.nodes[4].kill();
-    renew_all(&mut cluster, &mut leases, Duration::from_secs(4));
+    keep_renewing_leases(&mut cluster, &mut leases, Duration::from_secs(4));
     cluster.restart(4);
     load.forbid_failures(4);
-    renew_all(&mut cluster, &mut leases, Duration::from_secs(1));
+    keep_renewing_leases(&mut cluster, &mut leases, Duration::from_secs(1));
 
-    check_expiry(&mut cluster, &leases);
+    check_leases_expire_on_time(&mut cluster, &leases);
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
 }
 
 /// Checks that, without further renewals, an upstream leader expires every lease, but none early.
-fn check_expiry(cluster: &mut ProcessCluster, leases: &[RenewedLease]) {
+fn check_leases_expire_on_time(cluster: &mut ProcessCluster, leases: &[RenewedLease]) {
     cluster.move_leader(1);
     let start = Instant::now();
     let mut live_leases: Vec<&RenewedLease> = leases.iter().collect();
@@ -177,13 +181,14 @@ fn wait_for_remaining_ttl(cluster: &mut ProcessCluster, via_member: usize, id: i
     })
 }
 
-/// An upstream leader would not clear a checkpoint on renewal, so it must not inherit one.
+/// A lease checkpoint stores the remaining TTL. An upstream leader would not clear it when the
+/// lease is renewed, so Mainstay must clear all checkpoints before an upstream member can lead.
 #[test]
 fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() {
-    let plan = ClusterSpec::new("checkpoints", &[Implementation::Mainstay; 3])
+    let spec = ClusterSpec::new("checkpoints", &[Implementation::Mainstay; 3])
         .mainstay_flag("--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true")
         .mainstay_flag("--lease-checkpoint-interval=1s");
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = spec.start() else { return };
     if Implementation::Upstream.binary().is_none() {
         return;
     }
@@ -216,7 +221,8 @@ fn lease_checkpoints_carry_over_to_mainstay_leader_but_not_to_upstream_leader() 
             (cluster.status(next_leader).ok()?.term == term + 1)
                 .then_some((next_leader, remaining_ttl))
         });
-    // Without any of the last five checkpoints, the next leader would start from 600.
+    // The TTL ran down by eight seconds. Without lease checkpoints, the next leader would reset it
+    // to 600.
     assert!(remaining_ttl <= 598, "{remaining_ttl} s left of 600 under the next leader");
 
     // After the leader is killed, the next one continues from the checkpoints.
@@ -279,20 +285,20 @@ fn nospace_alarm_applies_to_mainstay_and_upstream_members() {
     for alarmed_member in [0, 1] {
         cluster.move_leader(1 - alarmed_member);
         set_nospace_alarm(&mut cluster, alarmed_member, Activate, alarmed_member);
-        for n in 0..3 {
+        for member in 0..3 {
             cluster.eventually("puts fail with NOSPACE", |cluster| {
-                try_put(cluster, n)
+                try_put(cluster, member)
                     .is_err_and(|error| error.to_string().contains("space exceeded"))
                     .then_some(())
             });
-            let health = cluster.http_get(n, "/health").expect("the member responds");
+            let health = cluster.http_get(member, "/health").expect("the member responds");
             assert!(health.contains("NOSPACE"), "{health}");
         }
 
         // Clear the alarm through a member of the other implementation.
         set_nospace_alarm(&mut cluster, 1 - alarmed_member, Deactivate, alarmed_member);
-        for n in 0..3 {
-            cluster.eventually("puts succeed again", |cluster| try_put(cluster, n).ok());
+        for member in 0..3 {
+            cluster.eventually("puts succeed again", |cluster| try_put(cluster, member).ok());
         }
     }
 

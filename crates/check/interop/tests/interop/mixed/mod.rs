@@ -1,11 +1,11 @@
 //! Tests of clusters that contain both Mainstay and upstream etcd members.
 
 mod auth;
-mod control;
 mod hostile;
 mod joining;
+mod leader_faults;
 mod leases;
+mod negative_control;
 mod removal;
+mod roll_script;
 mod rolling;
-mod rounds;
-mod script;

@@ -12,24 +12,24 @@ use mainstay_testing::gate_or_soak;
 const REMOVAL_MESSAGE: &str = "the member has been permanently removed from the cluster";
 
 /// Removes a running member, and a stopped one that learns of its removal only when it restarts.
-fn check_removed_members(
+fn remove_members_and_check_exit(
     cluster: &mut ProcessCluster,
     load: &ClusterLoad,
     online_member: usize,
     offline_member: usize,
 ) {
     let mut exit_codes = Vec::new();
-    for n in [online_member, offline_member] {
-        load.remove_member(n);
-        if n == offline_member {
-            cluster.nodes[n].kill();
+    for member in [online_member, offline_member] {
+        load.remove_member(member);
+        if member == offline_member {
+            cluster.nodes[member].kill();
         }
         let via_member = cluster
             .running_members()
             .into_iter()
-            .find(|candidate| *candidate != n && *candidate != online_member);
+            .find(|candidate| *candidate != member && *candidate != online_member);
         cluster.eventually("the member is removed", |cluster| {
-            match cluster.remove_member(via_member.expect("another member is running"), n) {
+            match cluster.remove_member(via_member.expect("another member is running"), member) {
                 Ok(()) => Some(()),
                 Err(error) if error.to_string().contains("member not found") => Some(()),
                 Err(error) => {
@@ -39,11 +39,11 @@ fn check_removed_members(
             }
         });
 
-        if n == offline_member {
-            cluster.spawn(n, &[]);
+        if member == offline_member {
+            cluster.spawn(member, &[]);
         }
-        let status = cluster.wait_for_exit(n);
-        let node = &cluster.nodes[n];
+        let status = cluster.wait_for_exit(member);
+        let node = &cluster.nodes[member];
         assert!(
             node.log().contains(REMOVAL_MESSAGE),
             "{:?}:\n{}",
@@ -54,12 +54,17 @@ fn check_removed_members(
         exit_codes.push(status.code());
     }
 
-    for (n, code) in [online_member, offline_member].into_iter().zip(exit_codes) {
+    for (member, code) in [online_member, offline_member].into_iter().zip(exit_codes) {
         // Upstream exits with 1 ("listener failed") if it learns of its removal during startup.
-        let failed_during_startup = cluster.nodes[n].implementation == Implementation::Upstream
-            && n == offline_member
+        let failed_during_startup = cluster.nodes[member].implementation
+            == Implementation::Upstream
+            && member == offline_member
             && code == Some(1);
-        assert!(code == Some(0) || failed_during_startup, "{}: {code:?}", cluster.nodes[n].name);
+        assert!(
+            code == Some(0) || failed_during_startup,
+            "{}: {code:?}",
+            cluster.nodes[member].name
+        );
     }
 
     // A removed member must not be able to rejoin by restarting on its old data.
@@ -75,7 +80,7 @@ fn check_removed_members(
     );
 }
 
-fn check_removal(
+fn check_member_removal_under_load(
     name: &'static str,
     implementations: &[Implementation; 5],
     online_member: usize,
@@ -87,7 +92,7 @@ fn check_removal(
 
     // This also covers the removal of the leader.
     cluster.move_leader(online_member);
-    check_removed_members(&mut cluster, &load, online_member, offline_member);
+    remove_members_and_check_exit(&mut cluster, &load, online_member, offline_member);
 
     load.wait_for_writes(&mut cluster, 100);
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
@@ -96,8 +101,8 @@ fn check_removal(
 
 #[test]
 fn removed_mainstay_members_exit_and_cannot_rejoin() {
-    check_removal(
-        "out-ours",
+    check_member_removal_under_load(
+        "out-mainstay",
         &[
             Implementation::Upstream,
             Implementation::Mainstay,
@@ -112,8 +117,8 @@ fn removed_mainstay_members_exit_and_cannot_rejoin() {
 
 #[test]
 fn removed_upstream_members_exit_and_cannot_rejoin() {
-    check_removal(
-        "out-theirs",
+    check_member_removal_under_load(
+        "out-upstream",
         &[
             Implementation::Mainstay,
             Implementation::Upstream,
@@ -157,31 +162,31 @@ fn mixed_cluster_survives_full_restart_and_force_new_cluster() {
 
     for is_graceful in [true, false, true].into_iter().take(gate_or_soak(2, 3)) {
         load.wait_for_writes(&mut cluster, gate_or_soak(160, 200));
-        for n in 0..5 {
-            load.allow_failures(n);
+        for member_index in 0..5 {
+            load.allow_failures(member_index);
         }
-        for n in 0..5 {
+        for member_index in 0..5 {
             if is_graceful {
-                cluster.stop(n);
+                cluster.stop(member_index);
             } else {
-                cluster.nodes[n].kill();
+                cluster.nodes[member_index].kill();
             }
         }
 
-        for n in 0..5 {
-            cluster.spawn(n, &[]);
+        for member_index in 0..5 {
+            cluster.spawn(member_index, &[]);
         }
         cluster.wait_all_healthy();
-        for n in 0..5 {
-            load.forbid_failures(n);
+        for member_index in 0..5 {
+            load.forbid_failures(member_index);
         }
     }
 
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
     let revision = cluster.check_equal_hashes();
-    for n in 0..5 {
-        cluster.stop(n);
+    for member_index in 0..5 {
+        cluster.stop(member_index);
     }
 
     // Each implementation forces a new cluster from the other's data and restarts on it. The
@@ -193,19 +198,19 @@ fn mixed_cluster_survives_full_restart_and_force_new_cluster() {
     ] {
         let dir = directory.path().join(format!("{source_member}.etcd"));
         copy_dir_recursively(cluster.nodes[source_member].data_dir(), &dir);
-        let force_new_start = LaunchSpec::new(kinds[0], &dir).flag("--force-new-cluster");
-        for start in [
-            force_new_start.clone(),
-            force_new_start.with_kind(kinds[0]),
-            force_new_start.with_kind(kinds[1]),
+        let force_new_spec = LaunchSpec::new(kinds[0], &dir).flag("--force-new-cluster");
+        for spec in [
+            force_new_spec.clone(),
+            force_new_spec.with_kind(kinds[0]),
+            force_new_spec.with_kind(kinds[1]),
         ] {
-            let member = start.run().expect("the etcd binary exists");
+            let member = spec.run().expect("the etcd binary exists");
             let health = member.http_get("/health").expect("the member responds");
             assert!(health.contains("true"), "{health}");
             let (hash, member_count) = query_hash_and_member_count(&member.endpoint(), revision);
             eprintln!(
                 "{:?} alone on the data of {:?}: hash {hash}",
-                start.kind, implementations[source_member]
+                spec.kind, implementations[source_member]
             );
             assert_eq!(member_count, 1);
             member.stop();

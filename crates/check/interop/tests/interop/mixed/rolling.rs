@@ -20,39 +20,39 @@ fn rolling_replacement_from_upstream_to_mainstay_and_back_keeps_data() {
 /// Checks the upgrade guarantee of docs/stability.md. Both versions write to the same archive.
 #[test]
 #[ignore = "soak: builds an earlier commit"]
-fn rolling_upgrade_from_previous_mainstay_and_downgrade_keep_data() {
+fn rolling_upgrade_and_downgrade_between_mainstay_releases_keep_data() {
     let previous_binary = build_previous_release();
     let directory = TestDirectory::new("earlier");
     let url = format!("file://{}/archive", directory.path().display());
-    let plan = ClusterSpec::new("earlier", &[Implementation::Mainstay; 3]).with_short_logs();
-    let plan = ClusterSpec {
+    let spec = ClusterSpec::new("earlier", &[Implementation::Mainstay; 3]).with_short_logs();
+    let spec = ClusterSpec {
         binary: Some(previous_binary.clone()),
-        ..plan.flag(&format!("--archive-url={url}"))
+        ..spec.flag(&format!("--archive-url={url}"))
     };
-    let mut cluster = plan.start().expect("both binaries exist");
+    let mut cluster = spec.start().expect("both binaries exist");
     let load = ClusterLoad::start(1, &mut cluster, true);
 
     for binary in [mainstay_binary("etcd"), previous_binary] {
-        for n in 0..3 {
+        for member in 0..3 {
             load.wait_for_writes(&mut cluster, 150);
-            load.allow_failures(n);
-            cluster.stop(n);
+            load.allow_failures(member);
+            cluster.stop(member);
             // Write until the log is compacted past this member, so that it needs a snapshot.
             load.wait_for_writes(&mut cluster, 250);
-            cluster.nodes[n].binary = Some(binary.clone());
-            cluster.restart(n);
-            load.forbid_failures(n);
-            cluster.move_leader(n);
-            load.wait_for_writes_via(&mut cluster, n, 150);
+            cluster.nodes[member].binary = Some(binary.clone());
+            cluster.restart(member);
+            load.forbid_failures(member);
+            cluster.move_leader(member);
+            load.wait_for_writes_via(&mut cluster, member, 150);
         }
     }
 
     eprintln!("{}", load.finish(&mut cluster).expect("the history is consistent").summary_line());
     let revision = cluster.check_equal_hashes().to_string();
     until("the archive restores the last revision", || {
-        let mut export = patient::etcdctl(mainstay_binary("etcdctl"));
-        export.args(["archive", "export", &url, "--to-revision", &revision]);
-        export
+        let mut export_command = patient::etcdctl(mainstay_binary("etcdctl"));
+        export_command.args(["archive", "export", &url, "--to-revision", &revision]);
+        export_command
             .arg(directory.path().join("last.db"))
             .output()
             .expect("the command runs")

@@ -35,15 +35,13 @@ fn restore_accepts_etcd_3_4_snapshot() {
 
     let mut results = Vec::new();
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let start = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}")));
-        restore(&mainstay_binary("etcdutl"), &snapshot_file, &start, &[]);
-        let reference_start = LaunchSpec {
-            data_dir: directory.path().join(format!("{kind:?}-ref")),
-            ..start.clone()
-        };
-        restore(&upstream_etcdutl, &snapshot_file, &reference_start, &[]);
+        let spec = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}")));
+        restore(&mainstay_binary("etcdutl"), &snapshot_file, &spec, &[]);
+        let reference_spec =
+            LaunchSpec { data_dir: directory.path().join(format!("{kind:?}-ref")), ..spec.clone() };
+        restore(&upstream_etcdutl, &snapshot_file, &reference_spec, &[]);
 
-        let member = start.run().expect("the etcd binary exists");
+        let member = spec.run().expect("the etcd binary exists");
         let endpoint_flag = format!("--endpoints={}", member.endpoint());
         let key_values =
             run_ok(&mainstay_binary("etcdctl"), &["get", "--prefix", "k", &endpoint_flag]).stdout;
@@ -59,23 +57,24 @@ fn restore_accepts_etcd_3_4_snapshot() {
         results.push((key_values, hash[0]["HashKV"]["hash"].clone()));
         member.stop();
 
-        // The rows differ from upstream's only in the cluster version. A Mainstay member would keep
-        // a version below 3.5, so Mainstay's etcdutl does not restore it.
-        let converted_start = LaunchSpec {
+        // The restored database must differ from upstream's in the cluster version. Mainstay's
+        // etcdutl does not restore a version below 3.5, because a Mainstay member would keep it.
+        let converted_spec = LaunchSpec {
             data_dir: directory.path().join(format!("{kind:?}-again")),
-            ..start.clone()
+            ..spec.clone()
         };
         restore(
             &mainstay_binary("etcdutl"),
             &snapshot_file,
-            &converted_start,
+            &converted_spec,
             &["--target-version=3.5"],
         );
         let comparison = std::panic::catch_unwind(|| {
-            assert_same_contents(&converted_start.data_dir, &reference_start.data_dir, "3.4")
+            assert_same_contents(&converted_spec.data_dir, &reference_spec.data_dir, "3.4")
         });
-        let payload = comparison.expect_err("the cluster versions differ");
-        let message = payload.downcast_ref::<String>().map(String::as_str).unwrap_or_default();
+        let panic_payload = comparison.expect_err("the cluster versions differ");
+        let message =
+            panic_payload.downcast_ref::<String>().map(String::as_str).unwrap_or_default();
         assert!(message.contains("clusterVersion"), "{message}");
     }
 

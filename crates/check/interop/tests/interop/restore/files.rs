@@ -10,6 +10,7 @@ use mainstay_membership::V2Snapshot;
 use mainstay_wal::{SnapshotMark, snap};
 
 /// Asserts that two restored directories have the same WAL, `.snap` file and database rows.
+// RENAME assert_same_contents=assert_data_dirs_match
 pub(crate) fn assert_same_contents(mainstay_dir: &Path, upstream_dir: &Path, context: &str) {
     assert_eq!(read_wal(mainstay_dir), read_wal(upstream_dir), "{context}: the WAL");
 
@@ -35,8 +36,8 @@ fn read_wal(dir: &Path) -> (mainstay_wal::WalReplay, Vec<SnapshotMark>) {
     let wal_dir = dir.join("member/wal");
     let replay = mainstay_wal::read(&disk, &wal_dir, &SnapshotMark::default());
     let replay = replay.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display()));
-    let marks = mainstay_wal::valid_snapshots(&disk, &wal_dir);
-    (replay, marks.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display())))
+    let snapshots = mainstay_wal::valid_snapshots(&disk, &wal_dir);
+    (replay, snapshots.unwrap_or_else(|error| panic!("{}: {error}", wal_dir.display())))
 }
 
 #[derive(Debug, PartialEq)]

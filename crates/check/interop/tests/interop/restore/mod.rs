@@ -3,9 +3,9 @@
 
 mod etcd_34;
 mod files;
-mod refusals;
+mod invalid_commands;
 mod revisions;
-mod rounds;
+mod round_trips;
 mod support;
-mod trio;
+mod three_members;
 mod versions;

@@ -17,14 +17,14 @@ fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
     let bump_flag = format!("--bump-revision={REVISION_BUMP}");
     let mut hashes = Vec::new();
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let start = snapshot.start(kind, &format!("bump-{kind:?}"));
+        let spec = snapshot.start(kind, &format!("bump-{kind:?}"));
         restore(
             &mainstay_binary("etcdutl"),
             &snapshot.file,
-            &start,
+            &spec,
             &[&bump_flag, "--mark-compacted"],
         );
-        let member = start.run().expect("the etcd binary exists");
+        let member = spec.run().expect("the etcd binary exists");
         check_bumped_revision(&member, snapshot.state.revision, &format!("{kind:?}"));
         let verification =
             snapshot.runtime.block_on(snapshot.load.borrow_mut().verify(&member.endpoint()));

@@ -53,14 +53,14 @@ pub(crate) fn run_ok(program: &Path, args: &[&str]) -> CommandOutput {
     output
 }
 
-/// Returns the arguments that restore `file` as the single member described by `start`.
-pub(crate) fn restore_args(file: &Path, start: &LaunchSpec) -> Vec<String> {
-    let peer_url = format!("http://127.0.0.1:{}", start.ports.1);
+/// Returns the arguments that restore `file` as the single member described by `spec`.
+pub(crate) fn restore_args(file: &Path, spec: &LaunchSpec) -> Vec<String> {
+    let peer_url = format!("http://127.0.0.1:{}", spec.ports.1);
     vec![
         "snapshot".to_owned(),
         "restore".to_owned(),
         file.display().to_string(),
-        format!("--data-dir={}", start.data_dir.display()),
+        format!("--data-dir={}", spec.data_dir.display()),
         "--name=m1".to_owned(),
         format!("--initial-cluster=m1={peer_url}"),
         format!("--initial-advertise-peer-urls={peer_url}"),
@@ -71,10 +71,10 @@ pub(crate) fn restore_args(file: &Path, start: &LaunchSpec) -> Vec<String> {
 pub(crate) fn restore(
     program: &Path,
     file: &Path,
-    start: &LaunchSpec,
+    spec: &LaunchSpec,
     extra_flags: &[&str],
 ) -> CommandOutput {
-    let args = restore_args(file, start);
+    let args = restore_args(file, spec);
     let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
     args.extend(extra_flags);
     run_ok(program, &args)
@@ -123,19 +123,23 @@ impl SavedSnapshot {
     }
 
     /// Returns the settings for a restored member whose data directory is `name`.
+    // RENAME start=launch_spec
     pub(crate) fn start(&self, kind: EtcdKind, name: &str) -> LaunchSpec {
         LaunchSpec::new(kind, &self.directory.path().join(name))
     }
 
     /// Starts a restored member, and checks that it has the saved state and accepts writes.
-    pub(crate) fn check_serves(&self, start: &LaunchSpec, context: &str) -> StandaloneMember {
-        let member = start.run().expect("the etcd binary exists");
+    // RENAME check_serves=start_and_verify_member
+    pub(crate) fn check_serves(&self, spec: &LaunchSpec, context: &str) -> StandaloneMember {
+        let member = spec.run().expect("the etcd binary exists");
         self.check_state_matches(&member, context);
 
-        let endpoint = format!("--endpoints={}", member.endpoint());
-        run_ok(&mainstay_binary("etcdctl"), &["put", "new", "value", &endpoint]);
-        let output =
-            run_ok(&mainstay_binary("etcdctl"), &["get", "new", "--print-value-only", &endpoint]);
+        let endpoint_flag = format!("--endpoints={}", member.endpoint());
+        run_ok(&mainstay_binary("etcdctl"), &["put", "new", "value", &endpoint_flag]);
+        let output = run_ok(
+            &mainstay_binary("etcdctl"),
+            &["get", "new", "--print-value-only", &endpoint_flag],
+        );
         assert_eq!(output.stdout, "value\n", "{context}");
         member
     }
@@ -149,9 +153,9 @@ pub(crate) fn save_snapshot(kind: EtcdKind, name: &str, flags: &[&str]) -> Optio
         EtcdKind::Upstream => find_upstream_binary(UpstreamBinary::Etcdctl)?,
     };
     let directory = TestDirectory::new(&format!("restore-{name}"));
-    let mut start = LaunchSpec::new(kind, &directory.path().join("source.etcd"));
-    start.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-    let member = start.run()?;
+    let mut spec = LaunchSpec::new(kind, &directory.path().join("source.etcd"));
+    spec.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    let member = spec.run()?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("the runtime starts");
@@ -173,7 +177,7 @@ pub(crate) fn save_snapshot(kind: EtcdKind, name: &str, flags: &[&str]) -> Optio
     Some(SavedSnapshot {
         directory,
         file,
-        data_dir: start.data_dir,
+        data_dir: spec.data_dir,
         state,
         load: RefCell::new(load),
         runtime,
@@ -188,13 +192,13 @@ pub(crate) struct MemberProcess {
 }
 
 impl MemberProcess {
-    /// Starts member `name` of `cluster`, the value of `--initial-cluster`.
+    /// Starts the member `name`. `initial_cluster` is the value of `--initial-cluster`.
     pub(crate) fn start(
         etcd: &Path,
         dir: &Path,
         name: &str,
         ports: (u16, u16),
-        cluster: &str,
+        initial_cluster: &str,
         flags: &[&str],
     ) -> MemberProcess {
         let client_url = format!("http://127.0.0.1:{}", ports.0);
@@ -209,7 +213,7 @@ impl MemberProcess {
             .arg(format!("--advertise-client-urls={client_url}"))
             .arg(format!("--listen-peer-urls={peer_url}"))
             .arg(format!("--initial-advertise-peer-urls={peer_url}"))
-            .arg(format!("--initial-cluster={cluster}"))
+            .arg(format!("--initial-cluster={initial_cluster}"))
             .args(flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -226,8 +230,8 @@ impl MemberProcess {
         ports: (u16, u16),
         flags: &[&str],
     ) -> MemberProcess {
-        let cluster = format!("m1=http://127.0.0.1:{}", ports.1);
-        let mut member = MemberProcess::start(etcd, dir, "m1", ports, &cluster, flags);
+        let initial_cluster = format!("m1=http://127.0.0.1:{}", ports.1);
+        let mut member = MemberProcess::start(etcd, dir, "m1", ports, &initial_cluster, flags);
         member.wait_healthy();
         member
     }

@@ -40,7 +40,7 @@ fn write_test_data(member: &MemberProcess) {
 
 /// Restores `file` with Mainstay's etcdutl for each target, and checks the started member's state.
 /// A target is a server binary and a `--target-version`, which is omitted if empty.
-fn check_restores(
+fn check_restore_for_each_target(
     directory: &TestDirectory,
     file: &Path,
     expected_state: &KvState,
@@ -74,7 +74,7 @@ fn check_restores(
     }
 }
 
-fn check_both_directions(upstream_version: UpstreamVersion) {
+fn check_snapshot_exchange_with(upstream_version: UpstreamVersion) {
     let Some(upstream) = upstream_version.binary() else { return };
     let Some(etcd_35) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let version = upstream_version.cluster_version();
@@ -110,18 +110,18 @@ fn check_both_directions(upstream_version: UpstreamVersion) {
             (&etcd_35, "3.5"),
             (&upstream, "3.6"),
         ];
-        check_restores(&directory, &file, &expected_state, &targets);
+        check_restore_for_each_target(&directory, &file, &expected_state, &targets);
     }
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
 fn snapshots_are_interchangeable_with_etcd_3_6() {
-    check_both_directions(UpstreamVersion::V36);
+    check_snapshot_exchange_with(UpstreamVersion::V36);
 }
 
 #[test]
 #[ignore = "soak: builds etcd's server module"]
 fn snapshots_are_interchangeable_with_etcd_3_7() {
-    check_both_directions(UpstreamVersion::V37);
+    check_snapshot_exchange_with(UpstreamVersion::V37);
 }

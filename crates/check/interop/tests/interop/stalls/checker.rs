@@ -28,8 +28,15 @@ pub(super) enum ResponseKind {
 pub(super) type KeyChange = (String, Option<String>);
 /// Values and mod revisions by key.
 pub(super) type KeyValues = BTreeMap<String, (String, i64)>;
-/// The highest revision seen in each kind of response, and the member that sent it.
-pub(super) type HighestRevisions = BTreeMap<ResponseKind, (i64, usize)>;
+/// The highest revision seen in each kind of response.
+pub(super) type HighestRevisions = BTreeMap<ResponseKind, ReportedRevision>;
+
+/// A revision in a response, and the member that sent it. Ordered by revision first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ReportedRevision {
+    revision: i64,
+    member: usize,
+}
 
 /// Timestamps of a lease, relative to the start of the run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -98,9 +105,9 @@ impl HistoryChecker {
         *count += 1;
     }
 
-    /// Returns how many responses of the given kind member `n` has sent.
-    pub(super) fn response_count(&self, n: usize, kind: ResponseKind) -> usize {
-        self.response_counts.get(&(n, kind)).copied().unwrap_or(0)
+    /// Returns how many responses of the given kind `member` has sent.
+    pub(super) fn response_count(&self, member: usize, kind: ResponseKind) -> usize {
+        self.response_counts.get(&(member, kind)).copied().unwrap_or(0)
     }
 
     /// Returns how many responses of the given kind all members have sent.
@@ -114,30 +121,30 @@ impl HistoryChecker {
 
     /// Returns the highest revision that any client has seen.
     pub(super) fn highest_revision(&self) -> i64 {
-        self.highest_revisions.values().map(|(revision, _)| *revision).max().unwrap_or(0)
+        self.highest_revisions.values().map(|highest| highest.revision).max().unwrap_or(0)
     }
 
-    fn record_response(&mut self, n: usize, kind: ResponseKind, revision: i64) {
-        *self.response_counts.entry((n, kind)).or_default() += 1;
-        let maximum = self.highest_revisions.entry(kind).or_default();
-        *maximum = (*maximum).max((revision, n));
+    fn record_response(&mut self, member: usize, kind: ResponseKind, revision: i64) {
+        *self.response_counts.entry((member, kind)).or_default() += 1;
+        let highest_revision = self.highest_revisions.entry(kind).or_default();
+        *highest_revision = (*highest_revision).max(ReportedRevision { revision, member });
     }
 
     /// Checks that `revision` is not older than any that a client saw before the request was sent.
     fn check_not_stale(
         &mut self,
-        n: usize,
+        member: usize,
         kind: ResponseKind,
         revision: i64,
         revisions_before: &HighestRevisions,
     ) {
-        let conflict =
-            revisions_before.iter().find(|(_, (seen_revision, _))| *seen_revision > revision);
-        if let Some((earlier_kind, (seen_revision, member))) = conflict {
+        let conflict = revisions_before.iter().find(|(_, earlier)| earlier.revision > revision);
+        if let Some((earlier_kind, earlier_report)) = conflict {
             let example = format!(
-                "m{} was at revision {revision}, after m{} at {seen_revision}",
-                n + 1,
-                member + 1
+                "m{} was at revision {revision}, after m{} at {}",
+                member + 1,
+                earlier_report.member + 1,
+                earlier_report.revision
             );
             self.record_violation(
                 &format!("a {kind:?} is older than an earlier {earlier_kind:?}"),
@@ -149,68 +156,75 @@ impl HistoryChecker {
     /// Records an acknowledged put.
     pub(super) fn record_write(
         &mut self,
-        n: usize,
+        member: usize,
         revisions_before: &HighestRevisions,
         revision: i64,
         put: KeyChange,
     ) {
-        self.check_not_stale(n, ResponseKind::Write, revision - 1, revisions_before);
-        self.record_response(n, ResponseKind::Write, revision);
+        self.check_not_stale(member, ResponseKind::Write, revision - 1, revisions_before);
+        self.record_response(member, ResponseKind::Write, revision);
         self.writes.push((revision, put));
     }
 
     /// Records a read of all keys under [`DATA_PREFIX`].
     pub(super) fn record_read(
         &mut self,
-        n: usize,
+        member: usize,
         kind: ResponseKind,
         revisions_before: &HighestRevisions,
         revision: i64,
         rows: KeyValues,
     ) {
         if kind == ResponseKind::LinearizableRead {
-            self.check_not_stale(n, kind, revision, revisions_before);
+            self.check_not_stale(member, kind, revision, revisions_before);
         }
-        self.record_response(n, kind, revision);
-        self.reads.push(RecordedRead { revision, member: n, rows });
+        self.record_response(member, kind, revision);
+        self.reads.push(RecordedRead { revision, member, rows });
     }
 
-    /// Records the events of one revision from the watcher of member `n`.
-    pub(super) fn record_events(&mut self, n: usize, revision: i64, changes: Vec<KeyChange>) {
-        let last_revision = self.watched_revisions.insert(n, revision).unwrap_or(1);
+    /// Records the events of one revision from the watcher of `member`.
+    pub(super) fn record_events(&mut self, member: usize, revision: i64, changes: Vec<KeyChange>) {
+        let last_revision = self.watched_revisions.insert(member, revision).unwrap_or(1);
         if revision != last_revision + 1 {
-            let example = format!("m{} sent revision {revision} after {last_revision}", n + 1);
+            let example = format!("m{} sent revision {revision} after {last_revision}", member + 1);
             self.record_violation("events have a gap or the wrong order", &example);
         }
 
-        self.record_response(n, ResponseKind::Event, revision);
+        self.record_response(member, ResponseKind::Event, revision);
         for (key, _) in changes.iter().filter(|(_, value)| value.is_none()) {
             if let Some(id) = key.strip_prefix(LEASE_PREFIX).and_then(|id| id.parse().ok()) {
-                self.record_expiry(id);
+                self.record_lease_expiry(id);
             }
         }
 
         let first_changes = self.history.entry(revision).or_insert_with(|| changes.clone());
         if *first_changes != changes {
             let example =
-                format!("{revision} is {changes:?} on m{}, and was {first_changes:?}", n + 1);
+                format!("{revision} is {changes:?} on m{}, and was {first_changes:?}", member + 1);
             self.record_violation("a revision has two contents", &example);
         }
     }
 
     /// Records the response to a progress request, which must name the revision of the last event.
-    pub(super) fn record_progress(&mut self, n: usize, revision: i64) {
-        let last_revision = self.watched_revisions.get(&n).copied().unwrap_or(1);
+    pub(super) fn record_progress(&mut self, member: usize, revision: i64) {
+        let last_revision = self.watched_revisions.get(&member).copied().unwrap_or(1);
         if revision != last_revision {
-            let example = format!("m{} reported {revision} after the event {last_revision}", n + 1);
+            let example =
+                format!("m{} reported {revision} after the event {last_revision}", member + 1);
             self.record_violation("a progress notification is not at the last event", &example);
         }
-        self.record_response(n, ResponseKind::Progress, revision);
+        self.record_response(member, ResponseKind::Progress, revision);
     }
 
-    /// Records a grant or a renewal that was sent to member `n` at `sent_at`.
-    pub(super) fn record_renewal(&mut self, n: usize, id: i64, sent_at: Duration, ttl: i64) {
-        self.record_response(n, ResponseKind::Renewal, 0);
+    /// Records a lease grant or renewal that was sent to `member` at `sent_at`.
+    pub(super) fn record_lease_renewal(
+        &mut self,
+        member: usize,
+        id: i64,
+        sent_at: Duration,
+        ttl: i64,
+    ) {
+        self.record_response(member, ResponseKind::Renewal, 0);
         let lease = self.leases.entry(id).or_default();
         lease.earliest_expiry =
             lease.earliest_expiry.max(sent_at + Duration::from_secs(ttl.unsigned_abs()));
@@ -219,7 +233,7 @@ impl HistoryChecker {
     }
 
     /// Records that the key of a lease was deleted, or that a renewal did not find the lease.
-    pub(super) fn record_expiry(&mut self, id: i64) {
+    pub(super) fn record_lease_expiry(&mut self, id: i64) {
         let elapsed = self.elapsed();
         let lease = self.leases.entry(id).or_default();
         if lease.expired_at.is_none() {
@@ -228,6 +242,8 @@ impl HistoryChecker {
         }
     }
 
+    /// Records a violation if the lease expired less than one TTL after a grant or renewal.
+    ///
     /// Delays cannot cause a false positive: a client sends a renewal before the member processes
     /// it, and observes an expiry after it has happened.
     fn check_no_early_expiry(&mut self, id: i64) {
@@ -287,7 +303,7 @@ impl HistoryChecker {
 }
 
 #[test]
-fn history_checker_detects_each_planted_violation() {
+fn history_checker_detects_each_kind_of_consistency_violation() {
     fn put(value: &str) -> KeyChange {
         (format!("{DATA_PREFIX}0"), Some(value.to_owned()))
     }
@@ -323,7 +339,7 @@ fn history_checker_detects_each_planted_violation() {
     for (expected, plant) in cases {
         let mut checker = HistoryChecker::new();
         checker.record_events(0, 2, vec![put("a")]);
-        checker.record_renewal(0, 7, Duration::ZERO, 3_600);
+        checker.record_lease_renewal(0, 7, Duration::ZERO, 3_600);
 
         plant(&mut checker);
         checker.check_history(checker.highest_revision());

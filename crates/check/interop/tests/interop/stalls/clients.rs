@@ -73,7 +73,7 @@ impl SharedClientState {
         self.connections.lock().expect("no thread panics with the lock")
     }
 
-    fn next_number(&self) -> u64 {
+    fn next_unique_number(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed)
     }
 }
@@ -118,13 +118,13 @@ impl WorkloadClients {
         self.shared.checker()
     }
 
-    /// Starts the clients of member `n`, which must be listening. Its watcher replays all events.
-    pub(super) fn add_member(&mut self, n: usize, endpoint: &str, seed: u64) {
+    /// Starts the clients of `member`, which must be listening. Its watcher replays all events.
+    pub(super) fn add_member(&mut self, member: usize, endpoint: &str, seed: u64) {
         let client = self.runtime.block_on(Client::connect(endpoint, &self.options));
         let connection =
-            MemberConnection { member: n, client: client.expect("the member is listening") };
-        self.shared.connections().insert(n, connection.clone());
-        self.checker().watched_revisions.insert(n, 1);
+            MemberConnection { member, client: client.expect("the member is listening") };
+        self.shared.connections().insert(member, connection.clone());
+        self.checker().watched_revisions.insert(member, 1);
 
         let _context = self.runtime.enter();
         let shared = &self.shared;
@@ -146,19 +146,19 @@ impl WorkloadClients {
             SplitMix64::new(seed),
         ));
         tasks.spawn(watch(Arc::clone(shared), connection));
-        self.tasks.insert(n, tasks);
+        self.tasks.insert(member, tasks);
     }
 
-    /// Stops the clients of member `n`.
-    pub(super) fn remove_member(&mut self, n: usize) {
-        self.shared.connections().remove(&n);
-        if let Some(mut tasks) = self.tasks.remove(&n) {
+    /// Stops the clients of `member`.
+    pub(super) fn remove_member(&mut self, member: usize) {
+        self.shared.connections().remove(&member);
+        if let Some(mut tasks) = self.tasks.remove(&member) {
             self.runtime.block_on(tasks.shutdown());
         }
     }
 
-    /// Makes the next write large. Small writes are handled inline, so they would bypass a held
-    /// `apply` or `log` thread.
+    /// Makes the next write large. Small writes are handled inline, so they would bypass a
+    /// suspended `apply` or `log` thread.
     pub(super) fn request_large_write(&self) {
         self.shared.needs_large_write.store(true, Ordering::Relaxed);
     }
@@ -176,7 +176,7 @@ impl WorkloadClients {
         members: &[usize],
     ) -> Option<KeepAliveGuard> {
         let connections: Vec<MemberConnection> =
-            members.iter().map(|n| self.shared.connections()[n].clone()).collect();
+            members.iter().map(|member| self.shared.connections()[member].clone()).collect();
         let id = self.runtime.block_on(grant_lease(&self.shared, &connections[0], ttl))?;
 
         let mut renewals = JoinSet::new();
@@ -224,7 +224,7 @@ async fn write_key(shared: Arc<SharedClientState>, connection: MemberConnection)
         return None;
     }
 
-    let number = shared.next_number();
+    let number = shared.next_unique_number();
     let key = format!("{DATA_PREFIX}{}", number % 4);
     let value = number.to_string();
     let revisions_before = shared.checker().highest_revisions.clone();
@@ -298,11 +298,11 @@ async fn grant_lease(
         return None;
     }
 
-    let id = shared.next_number().cast_signed();
+    let id = shared.next_unique_number().cast_signed();
     let sent_at = shared.checker().elapsed();
     let response =
         connection.client.lease().lease_grant(pb::LeaseGrantRequest { ttl, id }).await.ok()?;
-    shared.checker().record_renewal(connection.member, id, sent_at, response.get_ref().ttl);
+    shared.checker().record_lease_renewal(connection.member, id, sent_at, response.get_ref().ttl);
 
     let request = pb::PutRequest { lease: id, ..put_request(&format!("{LEASE_PREFIX}{id}"), "") };
     connection.client.kv().put(request).await.ok().map(|_| id)
@@ -321,8 +321,8 @@ async fn renew_lease(
     let response = responses.message().await.ok()??;
 
     match response.ttl {
-        ..=0 => shared.checker().record_expiry(id),
-        ttl => shared.checker().record_renewal(connection.member, id, sent_at, ttl),
+        ..=0 => shared.checker().record_lease_expiry(id),
+        ttl => shared.checker().record_lease_renewal(connection.member, id, sent_at, ttl),
     }
     Some(())
 }
@@ -391,9 +391,14 @@ async fn watch_once(shared: &SharedClientState, connection: &MemberConnection) -
     }
 }
 
-fn record_watch_response(checker: &mut HistoryChecker, n: usize, response: &pb::WatchResponse) {
+fn record_watch_response(
+    checker: &mut HistoryChecker,
+    member: usize,
+    response: &pb::WatchResponse,
+) {
     if response.events.is_empty() && !response.created {
-        checker.record_progress(n, response.header.as_ref().map_or(0, |header| header.revision));
+        checker
+            .record_progress(member, response.header.as_ref().map_or(0, |header| header.revision));
     }
 
     let events = response
@@ -408,7 +413,7 @@ fn record_watch_response(checker: &mut HistoryChecker, n: usize, response: &pb::
     for batch in events.chunk_by(|(revision, _), (next_revision, _)| revision == next_revision) {
         let (revision, _) = batch[0];
         checker.record_events(
-            n,
+            member,
             revision,
             batch.iter().map(|(_, change)| change.clone()).collect(),
         );

@@ -1,11 +1,12 @@
-//! Suspends ("holds") random threads for seconds, while members join, leave and crash.
+//! Suspends random threads for seconds, while members join, leave and crash.
 //!
 //! The checks are:
 //!
 //! - No acknowledged write is lost, and none is acknowledged without a quorum.
 //! - No linearizable read or write observes a revision older than one that any client has seen.
 //! - Events have no gaps, are identical on all members, and are consistent with every read.
-//! - No lease expires before its TTL has passed. A renewed lease survives the hold of one thread.
+//! - No lease expires before its TTL has passed. A renewed lease survives the suspension of one
+//!   thread.
 //! - The peak memory of each member stays below a limit.
 //! - After each fault, all members serve again and respond to progress requests.
 //! - All members have the same hash.
@@ -14,9 +15,9 @@
 
 mod checker;
 mod clients;
-mod hold;
 mod run;
 mod schedule;
+mod suspend;
 
 use std::time::{Duration, SystemTime};
 
@@ -29,49 +30,49 @@ use mainstay_testing::{TIMEOUT, until, until_some};
 
 use checker::{KEY_PREFIX, ResponseKind};
 use clients::{WorkloadClients, prefix_end};
-use hold::ThreadHold;
 use run::StallRun;
 use schedule::StallSchedule;
+use suspend::ThreadSuspension;
 
 const PASSWORD: &str = "canary-of-stalls";
 
 #[test]
 fn short_thread_stalls_preserve_consistency() {
-    let max_hold = Duration::from_millis(1_500);
+    let max_suspension = Duration::from_millis(1_500);
     run_and_check_schedule(
-        &StallSchedule { is_mixed: false, is_long: false, cycles: 1, max_hold },
+        &StallSchedule { is_mixed: false, is_long: false, cycles: 1, max_suspension },
         1,
     );
 }
 
 #[test]
-fn shutdown_exits_with_error_if_shard_thread_is_stuck() {
-    let directory = TestDirectory::new("held-shutdown");
+fn member_exits_with_error_if_request_thread_is_stuck_at_shutdown() {
+    let directory = TestDirectory::new("suspended-shutdown");
     let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .run()
         .expect("Mainstay is built");
     let is_shard = |(name, _): &(String, _)| name == "shard-0";
     let (_, shard) =
-        until_some("a shard", || hold::list_threads(member.pid()).into_iter().find(is_shard));
-    let Ok(hold) = ThreadHold::start(shard, 2 * TIMEOUT) else {
+        until_some("a shard", || suspend::list_threads(member.pid()).into_iter().find(is_shard));
+    let Ok(suspension) = ThreadSuspension::start(shard, 2 * TIMEOUT) else {
         return report_missing("the right to use ptrace", "run the tests with CAP_SYS_PTRACE");
     };
 
     assert!(signal::send(member.pid(), Signal::TERM));
-    // The held thread stays in the list until its tracer releases it.
-    until("the other threads exit", || hold::list_threads(member.pid()).iter().all(is_shard));
-    drop(hold);
+    // The suspended thread stays in the list until its tracer releases it.
+    until("the other threads exit", || suspend::list_threads(member.pid()).iter().all(is_shard));
+    drop(suspension);
     assert_eq!(member.wait_for_exit().code(), Some(1));
 }
 
 #[test]
-#[ignore = "soak: holds threads for minutes"]
+#[ignore = "soak: suspends threads for minutes"]
 fn long_thread_stalls_preserve_consistency() {
     run_and_check_schedule(&long_schedule(false), seed_from_clock());
 }
 
 #[test]
-#[ignore = "soak: holds threads for minutes"]
+#[ignore = "soak: suspends threads for minutes"]
 fn long_thread_stalls_preserve_consistency_in_mixed_cluster() {
     if Implementation::Upstream.binary().is_some() {
         run_and_check_schedule(&long_schedule(true), seed_from_clock());
@@ -90,25 +91,25 @@ fn readyz_reports_stuck_peer_thread() {
     }
 
     let node = &cluster.nodes[0];
-    let threads = hold::list_threads(node.pid().expect("the member is running"));
+    let threads = suspend::list_threads(node.pid().expect("the member is running"));
     let (_, peer_thread) =
         threads.iter().find(|(name, _)| name == "peer").expect("a member has a peer thread");
     let read_readiness = || cluster.http_get(0, "/readyz").expect("the member responds");
 
-    let hold = ThreadHold::start(*peer_thread, TIMEOUT).expect("the thread is running");
+    let suspension = ThreadSuspension::start(*peer_thread, TIMEOUT).expect("the thread is running");
     until("/readyz names the peer thread", || {
         let body = read_readiness();
         let words: Vec<&str> = body.split([' ', ',', '\n']).collect();
         words.contains(&"peer")
     });
 
-    drop(hold);
+    drop(suspension);
     until("the member is ready again", || !read_readiness().contains("failed"));
 }
 
 fn long_schedule(is_mixed: bool) -> StallSchedule {
     let cycles = mainstay_testing::gate_or_soak(1, 3);
-    StallSchedule { is_mixed, is_long: true, cycles, max_hold: Duration::from_secs(4) }
+    StallSchedule { is_mixed, is_long: true, cycles, max_suspension: Duration::from_secs(4) }
 }
 
 fn seed_from_clock() -> u64 {
@@ -121,7 +122,7 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
     eprintln!("MAINSTAY_SEED={seed}");
 
     let key_dir = TestDirectory::new("stalls-key");
-    let Some(mut cluster) = cluster_plan(&key_dir).start() else { return };
+    let Some(mut cluster) = initial_cluster_spec(&key_dir).start() else { return };
     if !can_use_ptrace(&cluster) {
         return;
     }
@@ -154,7 +155,7 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
     // The run proves nothing unless every kind of step and response occurred often enough.
     let min_counts = if schedule.is_long { [30, 12, 4, 3] } else { [4, 6, 1, 1] };
     for (step, min_count) in
-        ["holds", "changes", "restarts", "snapshots"].into_iter().zip(min_counts)
+        ["suspensions", "changes", "restarts", "snapshots"].into_iter().zip(min_counts)
     {
         assert!(step_counts.get(step).is_some_and(|count| *count >= min_count), "too few {step}");
     }
@@ -165,9 +166,9 @@ fn run_and_check_schedule(schedule: &StallSchedule, seed: u64) {
     assert!(expired_leases > 0 || !schedule.is_long, "no lease expired");
 }
 
-/// Returns the plan for the initial single-member cluster. It uses JWT tokens, because a learner
-/// rejects logins, and may miss a simple token if it catches up from a snapshot.
-fn cluster_plan(key_dir: &TestDirectory) -> ClusterSpec {
+/// Describes the initial single-member cluster. It uses JWT tokens, because they are valid on every
+/// member. A learner rejects logins, and may miss a simple token if it catches up from a snapshot.
+fn initial_cluster_spec(key_dir: &TestDirectory) -> ClusterSpec {
     let key_path = key_dir.path().join("key");
     std::fs::write(&key_path, "k".repeat(64)).expect("the file is writable");
     ClusterSpec::new("stalls", &[Implementation::Mainstay])
@@ -182,13 +183,13 @@ fn cluster_plan(key_dir: &TestDirectory) -> ClusterSpec {
         ))
 }
 
-/// Returns whether threads can be held. If not, records the test as skipped.
+/// Returns whether threads can be suspended. If not, records the test as skipped.
 fn can_use_ptrace(cluster: &ProcessCluster) -> bool {
-    let (_, thread) = hold::list_threads(cluster.nodes[0].pid().expect("the member is running"))
+    let (_, thread) = suspend::list_threads(cluster.nodes[0].pid().expect("the member is running"))
         .into_iter()
         .find(|(name, _)| name == "apply")
         .expect("a member has an apply thread");
-    let Err(error) = ThreadHold::start(thread, Duration::ZERO) else { return true };
+    let Err(error) = ThreadSuspension::start(thread, Duration::ZERO) else { return true };
     report_missing(
         "the right to use ptrace",
         &format!("run the tests with CAP_SYS_PTRACE ({error})"),
@@ -238,14 +239,14 @@ fn enable_authentication(cluster: &mut ProcessCluster) -> ClientCredentials {
 
 /// Replays all events from the last remaining member, and checks every response against them.
 fn check_history_on_last_member(run: &mut StallRun) {
-    let n = run.voters[0];
-    run.clients.remove_member(n);
+    let last_member = run.voters[0];
+    run.clients.remove_member(last_member);
     let last_revision = run.clients.checker().highest_revision();
-    run.clients.add_member(n, &run.cluster.nodes[n].endpoint(), 0);
+    run.clients.add_member(last_member, &run.cluster.nodes[last_member].endpoint(), 0);
     run.cluster.eventually("the last member has all events", |_| {
-        (run.clients.checker().watched_revisions[&n] >= last_revision).then_some(())
+        (run.clients.checker().watched_revisions[&last_member] >= last_revision).then_some(())
     });
 
     run.clients.checker().check_history(last_revision);
-    run.kill(n);
+    run.kill(last_member);
 }

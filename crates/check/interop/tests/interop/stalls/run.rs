@@ -10,9 +10,9 @@ use mainstay_types::SplitMix64;
 
 use super::checker::{KEY_PREFIX, ResponseKind};
 use super::clients::{WorkloadClients, put_request};
-use super::hold::{ThreadHold, list_threads};
+use super::suspend::{ThreadSuspension, list_threads};
 
-/// The threads that most holds target. A quarter of the holds choose among all threads instead.
+/// The threads that are usually suspended. One time in four, any thread may be chosen instead.
 const BUSY_THREADS: [&str; 9] =
     ["apply", "apply", "log", "committer", "watch", "consensus", "peer", "shard-0", "background"];
 /// Limit on a member's peak memory, several times what this workload needs.
@@ -20,15 +20,16 @@ const MAX_MEMORY_KIB: u64 = 256 << 10;
 
 /// The cluster, clients and statistics of one run of the stall test.
 pub(super) struct StallRun {
-    /// Declared first so that it is dropped first: a member cannot exit while a thread is held.
-    holds: Vec<(usize, ThreadHold)>,
+    /// Declared first so that it is dropped first: a member cannot exit while a thread is
+    /// suspended.
+    suspensions: Vec<(usize, ThreadSuspension)>,
     pub(super) clients: WorkloadClients,
     pub(super) cluster: ProcessCluster,
     pub(super) rng: SplitMix64,
     /// Voters in the order of their promotion.
     pub(super) voters: Vec<usize>,
     pub(super) learners: Vec<usize>,
-    /// Number of holds, membership changes, restarts and installed snapshots.
+    /// Number of suspensions, membership changes, restarts and installed snapshots.
     pub(super) step_counts: BTreeMap<&'static str, usize>,
     pub(super) peak_memory_kib: u64,
 }
@@ -44,7 +45,7 @@ impl StallRun {
         clients.add_member(0, &cluster.nodes[0].endpoint(), rng.next_u64());
 
         StallRun {
-            holds: Vec::new(),
+            suspensions: Vec::new(),
             clients,
             cluster,
             rng,
@@ -70,7 +71,9 @@ impl StallRun {
 
     /// Returns the Mainstay members among `members`. Only their threads have names to select by.
     pub(super) fn filter_mainstay(&self, mut members: Vec<usize>) -> Vec<usize> {
-        members.retain(|n| self.cluster.nodes[*n].implementation == Implementation::Mainstay);
+        members.retain(|member_index| {
+            self.cluster.nodes[*member_index].implementation == Implementation::Mainstay
+        });
         members
     }
 
@@ -78,54 +81,68 @@ impl StallRun {
         candidates[self.rng.index(candidates.len())].clone()
     }
 
-    /// Holds the thread `name` of member `n`. Returns false if that thread is missing or held.
-    pub(super) fn hold_thread(&mut self, n: usize, name: &str, duration: Duration) -> bool {
-        let threads = self.cluster.nodes[n].pid().map(list_threads).unwrap_or_default();
+    /// Suspends the member's thread `name`. Returns false if it is missing or already suspended.
+    pub(super) fn suspend_thread(
+        &mut self,
+        member_index: usize,
+        name: &str,
+        duration: Duration,
+    ) -> bool {
+        let threads = self.cluster.nodes[member_index].pid().map(list_threads).unwrap_or_default();
         let thread = threads.into_iter().find(|(thread_name, _)| thread_name == name);
-        let Some(Ok(hold)) = thread.map(|(_, id)| ThreadHold::start(id, duration)) else {
+        let Some(Ok(suspension)) = thread.map(|(_, id)| ThreadSuspension::start(id, duration))
+        else {
             return false;
         };
 
-        self.log_step(&format!("hold {name} of m{} for {duration:?}", n + 1));
-        self.holds.push((n, hold));
-        self.count_steps("holds", 1);
+        self.log_step(&format!("suspend {name} of m{} for {duration:?}", member_index + 1));
+        self.suspensions.push((member_index, suspension));
+        self.count_steps("suspensions", 1);
         self.clients.request_large_write();
         true
     }
 
-    /// Holds one to three random threads of random members, each for up to `max_duration`.
-    pub(super) fn hold_random_threads(&mut self, max_duration: Duration) {
+    /// Suspends one to three random threads of random members, each for up to `max_duration`.
+    pub(super) fn suspend_random_threads(&mut self, max_duration: Duration) {
         let mainstay_members = self.filter_mainstay(self.members());
         for _ in 0..=self.rng.below(3) {
-            let Some(&n) = mainstay_members.get(self.rng.index(mainstay_members.len().max(1)))
+            let Some(&member_index) =
+                mainstay_members.get(self.rng.index(mainstay_members.len().max(1)))
             else {
                 return;
             };
             let duration = max_duration / 10 * (1 + self.rng.below(10) as u32);
             let busy_thread = self.pick_random(&BUSY_THREADS);
-            let draw = self.rng.index(1_000);
-            let threads = self.cluster.nodes[n].pid().map(list_threads).unwrap_or_default();
-            let arbitrary_thread = threads.get(draw % threads.len().max(1)).filter(|_| draw < 250);
-            self.hold_thread(n, arbitrary_thread.map_or(busy_thread, |(name, _)| name), duration);
+            let random_number = self.rng.index(1_000);
+            let threads =
+                self.cluster.nodes[member_index].pid().map(list_threads).unwrap_or_default();
+            let arbitrary_thread =
+                threads.get(random_number % threads.len().max(1)).filter(|_| random_number < 250);
+            self.suspend_thread(
+                member_index,
+                arbitrary_thread.map_or(busy_thread, |(name, _)| name),
+                duration,
+            );
         }
     }
 
-    /// Resumes all held threads of member `n`.
-    pub(super) fn release_holds(&mut self, n: usize) {
-        self.holds.retain(|(member, _)| *member != n);
+    /// Resumes all suspended threads of a member.
+    pub(super) fn resume_threads(&mut self, member_index: usize) {
+        self.suspensions.retain(|(member, _)| *member != member_index);
     }
 
-    /// Waits until every hold has expired.
-    pub(super) fn wait_for_holds(&mut self) {
-        mainstay_testing::until("all holds expire", || {
-            self.holds.iter().all(|(_, hold)| hold.is_released())
+    /// Waits until every suspension has expired.
+    pub(super) fn wait_for_threads_to_resume(&mut self) {
+        mainstay_testing::until("all suspensions expire", || {
+            self.suspensions.iter().all(|(_, suspension)| suspension.has_resumed())
         });
-        self.holds.clear();
+        self.suspensions.clear();
     }
 
-    /// Waits until all holds have expired and every member has responded to its clients again.
+    /// Waits until all suspensions have expired and every member has responded to its clients
+    /// again.
     pub(super) fn wait_until_all_serve(&mut self) {
-        self.wait_for_holds();
+        self.wait_for_threads_to_resume();
 
         let voter_kinds = [
             ResponseKind::Write,
@@ -133,22 +150,27 @@ impl StallRun {
             ResponseKind::Event,
             ResponseKind::Progress,
         ];
-        let voter_responses = self.voters.iter().flat_map(|n| voter_kinds.map(|kind| (*n, kind)));
-        let learner_responses = self.learners.iter().map(|n| (*n, ResponseKind::LearnerRead));
-        let response_count = |n, kind| self.clients.checker().response_count(n, kind);
-        let baselines: Vec<_> = voter_responses
+        let voter_responses = self
+            .voters
+            .iter()
+            .flat_map(|member_index| voter_kinds.map(|kind| (*member_index, kind)));
+        let learner_responses =
+            self.learners.iter().map(|member_index| (*member_index, ResponseKind::LearnerRead));
+        let response_count =
+            |member_index, kind| self.clients.checker().response_count(member_index, kind);
+        let initial_response_counts: Vec<_> = voter_responses
             .chain(learner_responses)
-            .map(|(n, kind)| (n, kind, response_count(n, kind)))
+            .map(|(member_index, kind)| (member_index, kind, response_count(member_index, kind)))
             .collect();
 
-        for (n, kind, count_before) in baselines {
+        for (member_index, kind, count_before) in initial_response_counts {
             self.cluster.eventually(
-                &format!("m{} responds to another {kind:?}", n + 1),
+                &format!("m{} responds to another {kind:?}", member_index + 1),
                 |cluster| {
                     for member in self.voters.iter().chain(&self.learners) {
                         assert_running(cluster, *member);
                     }
-                    (response_count(n, kind) > count_before).then_some(())
+                    (response_count(member_index, kind) > count_before).then_some(())
                 },
             );
         }
@@ -170,27 +192,28 @@ impl StallRun {
         });
     }
 
-    /// Retries a membership change of member `n` until it succeeds. A failed request may still have
-    /// taken effect, so `is_done` then decides from the member's entry in the member list.
+    /// Retries a membership change until it succeeds. A failed request may still have taken effect,
+    /// so `is_done` then decides from the affected member's entry in the member list.
     fn change_membership(
         &mut self,
         via_member: usize,
-        n: usize,
+        member_index: usize,
         request: impl Fn(&mut ProcessCluster) -> anyhow::Result<()>,
         is_done: fn(Option<&pb::Member>) -> bool,
     ) {
-        let url = self.cluster.nodes[n].peer_url();
-        let description = format!("m{} changes the membership of m{}", via_member + 1, n + 1);
+        let url = self.cluster.nodes[member_index].peer_url();
+        let description =
+            format!("m{} changes the membership of m{}", via_member + 1, member_index + 1);
         self.cluster.eventually(&description, |cluster| {
             if request(cluster).is_ok() {
                 return Some(());
             }
 
             assert_running(cluster, via_member);
-            let list = cluster.list_members(via_member).ok()?;
-            let member = list.iter().find(|member| member.peer_ur_ls.contains(&url));
+            let member_list = cluster.list_members(via_member).ok()?;
+            let member = member_list.iter().find(|member| member.peer_ur_ls.contains(&url));
             if let Some(member) = member {
-                cluster.nodes[n].id = member.id;
+                cluster.nodes[member_index].id = member.id;
             }
             is_done(member).then_some(())
         });
@@ -203,100 +226,105 @@ impl StallRun {
         via_member: usize,
         implementation: Implementation,
     ) -> usize {
-        let n = self.cluster.new_node(implementation);
-        self.log_step(&format!("add m{} ({implementation:?}) through m{}", n + 1, via_member + 1));
+        let member_index = self.cluster.new_node(implementation);
+        self.log_step(&format!(
+            "add m{} ({implementation:?}) through m{}",
+            member_index + 1,
+            via_member + 1
+        ));
         self.change_membership(
             via_member,
-            n,
-            |cluster| cluster.add_member(via_member, n, true),
+            member_index,
+            |cluster| cluster.add_member(via_member, member_index, true),
             |member| member.is_some(),
         );
-        n
+        member_index
     }
 
     /// Starts a new learner and its clients.
-    pub(super) fn join(&mut self, n: usize) {
+    pub(super) fn join(&mut self, member_index: usize) {
         let existing_members = self.members();
-        self.cluster.join(n, &existing_members);
-        self.cluster.eventually(&format!("m{} has joined", n + 1), |cluster| {
-            if let Some(status) = cluster.nodes[n].try_wait() {
-                // Startup fails if a held peer returns no member list or a stale one, so retry.
-                let log = cluster.nodes[n].log();
+        self.cluster.join(member_index, &existing_members);
+        self.cluster.eventually(&format!("m{} has joined", member_index + 1), |cluster| {
+            if let Some(status) = cluster.nodes[member_index].try_wait() {
+                // Startup fails if a suspended peer returns no member list or a stale one, so
+                // retry.
+                let log = cluster.nodes[member_index].log();
                 let expected_errors = ["cannot fetch cluster info", "error validating peerURLs"];
                 assert!(
                     expected_errors.iter().any(|message| log.contains(message)),
                     "{status}:\n{log}"
                 );
-                cluster.join(n, &existing_members);
+                cluster.join(member_index, &existing_members);
             }
-            cluster.status(n).ok()
+            cluster.status(member_index).ok()
         });
 
-        self.learners.push(n);
-        let endpoint = self.cluster.nodes[n].endpoint();
-        self.clients.add_member(n, &endpoint, self.rng.next_u64());
+        self.learners.push(member_index);
+        let endpoint = self.cluster.nodes[member_index].endpoint();
+        self.clients.add_member(member_index, &endpoint, self.rng.next_u64());
     }
 
-    /// Promotes learner `n` through `via_member`.
-    pub(super) fn promote(&mut self, via_member: usize, n: usize) {
-        self.log_step(&format!("promote m{} through m{}", n + 1, via_member + 1));
-        let request = pb::MemberPromoteRequest { id: self.cluster.nodes[n].id };
+    /// Promotes a learner through `via_member`.
+    pub(super) fn promote(&mut self, via_member: usize, member_index: usize) {
+        self.log_step(&format!("promote m{} through m{}", member_index + 1, via_member + 1));
+        let request = pb::MemberPromoteRequest { id: self.cluster.nodes[member_index].id };
         let promote = |cluster: &mut ProcessCluster| {
             cluster.query(via_member, |client| async move {
                 client.cluster().member_promote(request).await.map(drop)
             })
         };
-        self.change_membership(via_member, n, promote, |member| {
+        self.change_membership(via_member, member_index, promote, |member| {
             member.is_some_and(|member| !member.is_learner)
         });
 
-        self.learners.retain(|learner| *learner != n);
-        self.voters.push(n);
+        self.learners.retain(|learner| *learner != member_index);
+        self.voters.push(member_index);
     }
 
-    /// Removes member `n` through another member. Its process may still be running afterwards.
-    pub(super) fn remove(&mut self, via_member: usize, n: usize) {
-        self.log_step(&format!("remove m{} through m{}", n + 1, via_member + 1));
-        self.check_memory(n);
+    /// Removes a member through `via_member`. Its process may still be running afterwards.
+    pub(super) fn remove(&mut self, via_member: usize, member_index: usize) {
+        self.log_step(&format!("remove m{} through m{}", member_index + 1, via_member + 1));
+        self.check_memory(member_index);
         self.change_membership(
             via_member,
-            n,
-            |cluster| cluster.remove_member(via_member, n),
+            member_index,
+            |cluster| cluster.remove_member(via_member, member_index),
             |member| member.is_none(),
         );
-        self.voters.retain(|voter| *voter != n);
-        self.learners.retain(|learner| *learner != n);
+        self.voters.retain(|voter| *voter != member_index);
+        self.learners.retain(|learner| *learner != member_index);
     }
 
-    /// Kills member `n`, while its threads are still held.
-    pub(super) fn kill(&mut self, n: usize) {
-        if self.members().contains(&n) {
-            assert_running(&mut self.cluster, n);
+    /// Kills a member without first resuming its suspended threads.
+    pub(super) fn kill(&mut self, member_index: usize) {
+        if self.members().contains(&member_index) {
+            assert_running(&mut self.cluster, member_index);
         }
-        self.check_memory(n);
+        self.check_memory(member_index);
 
-        if let Some(pid) = self.cluster.nodes[n].pid() {
+        if let Some(pid) = self.cluster.nodes[member_index].pid() {
             signal::send(pid, Signal::KILL);
         }
-        self.release_holds(n);
-        self.cluster.nodes[n].kill();
+        self.resume_threads(member_index);
+        self.cluster.nodes[member_index].kill();
 
-        self.log_step(&format!("killed m{}", n + 1));
+        self.log_step(&format!("killed m{}", member_index + 1));
         self.count_steps(
             "snapshots",
-            self.cluster.nodes[n].log().matches("applied snapshot").count(),
+            self.cluster.nodes[member_index].log().matches("applied snapshot").count(),
         );
     }
 
     /// Restarts a killed member.
-    pub(super) fn restart(&mut self, n: usize) {
-        self.cluster.spawn(n, &[]);
+    pub(super) fn restart(&mut self, member_index: usize) {
+        self.cluster.spawn(member_index, &[]);
         self.count_steps("restarts", 1);
     }
 
-    /// Checks the peak memory of member `n`, if it is a running Mainstay member.
-    fn check_memory(&mut self, n: usize) {
-        let node = &self.cluster.nodes[n];
+    /// Checks the peak memory of a member, if it is running Mainstay.
+    fn check_memory(&mut self, member_index: usize) {
+        let node = &self.cluster.nodes[member_index];
         let pid = node.pid().filter(|_| node.implementation == Implementation::Mainstay);
         let status =
             pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());
@@ -308,14 +336,14 @@ impl StallRun {
 
         self.peak_memory_kib = self.peak_memory_kib.max(peak_kib);
         if peak_kib > MAX_MEMORY_KIB {
-            let example = format!("m{} had {peak_kib} KiB", n + 1);
+            let example = format!("m{} had {peak_kib} KiB", member_index + 1);
             self.clients.checker().record_violation("a member needs too much memory", &example);
         }
     }
 }
 
-fn assert_running(cluster: &mut ProcessCluster, n: usize) {
-    let node = &mut cluster.nodes[n];
+fn assert_running(cluster: &mut ProcessCluster, member_index: usize) {
+    let node = &mut cluster.nodes[member_index];
     if let Some(status) = node.try_wait() {
         panic!(
             "{} ({:?}) exited with {status}:\n{}",

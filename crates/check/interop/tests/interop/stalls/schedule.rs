@@ -1,7 +1,8 @@
-//! The steps of a run: the cluster grows from one voter and shrinks back, under random holds.
+//! The steps of a run: the cluster grows from one voter and shrinks back, while random threads are
+//! suspended.
 //!
-//! Some interleavings need several specific steps during a single hold, which rarely happens by
-//! chance. Each cycle runs these scenarios explicitly, at the cluster size that they need.
+//! Some interleavings need several specific steps during a single suspension, which rarely happens
+//! by chance. Each cycle runs these scenarios explicitly, at the cluster size that they need.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +13,10 @@ use super::checker::KEY_PREFIX;
 use super::clients::put_request;
 use super::run::StallRun;
 
-/// TTL of the leases that must survive a hold, in seconds.
+/// TTL in seconds of the leases that must survive while a thread is suspended.
 const RENEWED_LEASE_TTL_SECS: i64 = 10;
-/// Duration of a hold that outlasts these leases.
-const LONG_HOLD: Duration = Duration::from_secs(13);
+/// A suspension that lasts longer than [`RENEWED_LEASE_TTL_SECS`].
+const LONG_SUSPENSION: Duration = Duration::from_secs(13);
 /// Number of sequential writes that exceeds a leader's limit on in-flight messages.
 const WRITES_TO_EXCEED_INFLIGHT: usize = 600;
 /// Number of writes after which every member has compacted its log.
@@ -28,7 +29,7 @@ pub(super) struct StallSchedule {
     /// Whether to include the steps that are slow or need an idle machine.
     pub(super) is_long: bool,
     pub(super) cycles: usize,
-    pub(super) max_hold: Duration,
+    pub(super) max_suspension: Duration,
 }
 
 impl StallSchedule {
@@ -40,9 +41,9 @@ impl StallSchedule {
             self.grow_cluster(run, 1);
             if self.is_long {
                 for thread in ["apply", "log", "committer", "watch"] {
-                    check_leases_survive_hold(run, thread);
+                    check_leases_survive_suspension(run, thread);
                 }
-                self.change_membership_while_applier_is_held(run);
+                self.change_membership_while_applier_is_suspended(run);
                 let learner_count = if self.is_mixed { 1 } else { 2 };
                 self.grow_cluster(run, learner_count);
             }
@@ -60,55 +61,56 @@ impl StallSchedule {
         if needs_upstream { Implementation::Upstream } else { Implementation::Mainstay }
     }
 
-    /// Holds random threads, and meanwhile kills a member, moves the leader, or does nothing.
+    /// Suspends random threads, and meanwhile kills a member, moves the leader, or does nothing.
     fn inject_random_faults(&self, run: &mut StallRun) {
-        let rounds = if self.is_long { 2 } else { 0 };
-        for _ in 0..rounds {
-            run.hold_random_threads(self.max_hold);
+        let fault_count = if self.is_long { 2 } else { 0 };
+        for _ in 0..fault_count {
+            run.suspend_random_threads(self.max_suspension);
             let member = run.pick_random(&run.members());
             let voter = run.pick_random(&run.voters.clone());
 
-            // The pause lets work queue up for the held threads.
-            std::thread::sleep(self.max_hold / 10 * run.rng.below(6) as u32);
+            // The pause lets work queue up for the suspended threads.
+            std::thread::sleep(self.max_suspension / 10 * run.rng.below(6) as u32);
             match run.rng.below(4) {
                 0 | 1 => {
                     run.kill(member);
-                    run.hold_random_threads(self.max_hold);
+                    run.suspend_random_threads(self.max_suspension);
                     run.restart(member);
                 }
                 2 => move_leader(run, voter),
                 _ => {}
             }
-            run.wait_for_holds();
+            run.wait_for_threads_to_resume();
         }
         run.wait_until_all_serve();
     }
 
-    /// Adds a learner to a single-voter cluster, and promotes it while the voter's applier is held.
+    /// Adds a learner to a single-voter cluster, and promotes it while the voter's applier is
+    /// suspended.
     fn grow_to_two_voters(&self, run: &mut StallRun) {
         let voter = run.voters[0];
         let learner = run.add_learner(voter, self.next_implementation(run));
         run.join(learner);
         self.inject_random_faults(run);
 
-        run.hold_thread(voter, "apply", 2 * self.max_hold);
+        run.suspend_thread(voter, "apply", 2 * self.max_suspension);
         // Give the learner time to apply entries that the voter has not applied.
-        std::thread::sleep(self.max_hold / 2);
+        std::thread::sleep(self.max_suspension / 2);
         run.promote(voter, learner);
         self.inject_random_faults(run);
     }
 
-    /// Adds learners and promotes the first, each under random holds. The others stay learners.
+    /// Adds learners and promotes the first of them, suspending random threads before each step.
     fn grow_cluster(&self, run: &mut StallRun, learner_count: usize) {
         for _ in 0..learner_count {
-            run.hold_random_threads(self.max_hold);
+            run.suspend_random_threads(self.max_suspension);
             let via_member = run.pick_random(&run.voters.clone());
-            let n = run.add_learner(via_member, self.next_implementation(run));
-            run.join(n);
+            let learner = run.add_learner(via_member, self.next_implementation(run));
+            run.join(learner);
         }
         self.inject_random_faults(run);
 
-        run.hold_random_threads(self.max_hold);
+        run.suspend_random_threads(self.max_suspension);
         let via_member = run.pick_random(&run.voters.clone());
         run.promote(via_member, run.learners[0]);
         self.inject_random_faults(run);
@@ -122,8 +124,9 @@ impl StallSchedule {
         }
 
         let mut other_voters = run.voters.clone();
-        let n = run.learners.first().copied().unwrap_or_else(|| run.pick_random(&other_voters));
-        other_voters.retain(|voter| *voter != n);
+        let departing_member =
+            run.learners.first().copied().unwrap_or_else(|| run.pick_random(&other_voters));
+        other_voters.retain(|voter| *voter != departing_member);
         let via_member = run.pick_random(&other_voters);
 
         let wants_kill = run.rng.below(2) == 0 || other_voters.len() == 1;
@@ -139,16 +142,16 @@ impl StallSchedule {
         if should_kill {
             // A later write or database commit would hide a removal that is not durable.
             run.clients.set_writes_paused(true);
-            run.hold_thread(via_member, "committer", self.max_hold);
+            run.suspend_thread(via_member, "committer", self.max_suspension);
         }
 
-        run.hold_random_threads(self.max_hold);
-        run.remove(via_member, n);
+        run.suspend_random_threads(self.max_suspension);
+        run.remove(via_member, departing_member);
         if should_kill {
             run.kill(via_member);
         }
-        run.clients.remove_member(n);
-        run.kill(n);
+        run.clients.remove_member(departing_member);
+        run.kill(departing_member);
         if should_kill {
             run.restart(via_member);
             run.clients.set_writes_paused(false);
@@ -161,23 +164,23 @@ impl StallSchedule {
     }
 
     /// Makes a follower receive a snapshot while an older membership change awaits its applier.
-    fn change_membership_while_applier_is_held(&self, run: &mut StallRun) {
+    fn change_membership_while_applier_is_suspended(&self, run: &mut StallRun) {
         // The learner fetches the member list from the first peer URL. That list must be current,
-        // so hold the member with the last URL.
+        // so suspend the applier of the member with the last URL.
         let mainstay_voters = run.filter_mainstay(run.voters.clone()).into_iter();
         let lagging_member = mainstay_voters
-            .max_by_key(|learner| run.cluster.nodes[*learner].peer_url())
+            .max_by_key(|voter| run.cluster.nodes[*voter].peer_url())
             .expect("two voters run Mainstay");
         let other_voters: Vec<usize> =
-            run.voters.iter().copied().filter(|learner| *learner != lagging_member).collect();
+            run.voters.iter().copied().filter(|voter| *voter != lagging_member).collect();
         move_leader(run, other_voters[0]);
 
         let count_snapshots = |run: &StallRun| {
             run.cluster.nodes[lagging_member].log().matches("saved a snapshot from").count()
         };
         let snapshots_before = count_snapshots(run);
-        run.hold_thread(lagging_member, "apply", TIMEOUT);
-        // Give the large write that follows each hold time to reach the applier.
+        run.suspend_thread(lagging_member, "apply", TIMEOUT);
+        // Give the large write that follows each suspension time to reach the applier.
         std::thread::sleep(Duration::from_secs(1));
 
         // A full apply queue would block Raft before the snapshot arrives.
@@ -191,13 +194,14 @@ impl StallSchedule {
         run.promote(other_voters[0], learner);
         run.fill_log(other_voters[0], WRITES_TO_COMPACT_LOG);
 
-        // The first leader keeps its log for a while, having sent a snapshot to the learner.
+        // The first leader has just sent a snapshot to the learner, so it delays compacting its
+        // log. Switch to a leader that can only send the lagging member a snapshot.
         move_leader(run, other_voters[1]);
         run.cluster.nodes[lagging_member].resume();
         // Bound the wait, because a member may wait for its applier before accepting the snapshot.
         let resumed_at = Instant::now();
         until_some("a snapshot arrives", || {
-            (count_snapshots(run) > snapshots_before || resumed_at.elapsed() > LONG_HOLD)
+            (count_snapshots(run) > snapshots_before || resumed_at.elapsed() > LONG_SUSPENSION)
                 .then_some(())
         });
 
@@ -206,7 +210,7 @@ impl StallSchedule {
             lagging_member + 1,
             count_snapshots(run) - snapshots_before
         ));
-        run.release_holds(lagging_member);
+        run.resume_threads(lagging_member);
         run.wait_until_all_serve();
         check_write_fails_without_quorum(run, lagging_member);
     }
@@ -221,10 +225,10 @@ fn move_leader(run: &mut StallRun, new_leader: usize) {
 /// not acknowledge a write.
 fn check_write_fails_without_quorum(run: &mut StallRun, leader: usize) {
     move_leader(run, leader);
-    let newest_voters = run.voters.iter().rev().copied().filter(|n| *n != leader);
+    let newest_voters = run.voters.iter().rev().copied().filter(|voter| *voter != leader);
     let killed_voters: Vec<usize> = newest_voters.take(run.voters.len().div_ceil(2)).collect();
-    for n in &killed_voters {
-        run.kill(*n);
+    for voter in &killed_voters {
+        run.kill(*voter);
     }
 
     let write_succeeded = run.cluster.query(leader, |client| async move {
@@ -243,19 +247,20 @@ fn check_write_fails_without_quorum(run: &mut StallRun, leader: usize) {
             .record_violation("a write was acknowledged without a quorum", &example);
     }
 
-    for n in &killed_voters {
-        run.restart(*n);
+    for voter in &killed_voters {
+        run.restart(*voter);
     }
     run.wait_until_all_serve();
 }
 
-/// Checks that leases survive while one thread of one member, usually the leader, is held. One
-/// lease is renewed through all members, and another through all but the held member.
-fn check_leases_survive_hold(run: &mut StallRun, thread: &str) {
+/// Checks that leases survive while one thread of one member, usually the leader, is suspended. One
+/// lease is renewed through all members, and another through all but the suspended member.
+fn check_leases_survive_suspension(run: &mut StallRun, thread: &str) {
     let voters = run.voters.clone();
-    let held_member = run.pick_random(&run.filter_mainstay(voters.clone()));
-    let other_voters: Vec<usize> = voters.iter().copied().filter(|n| *n != held_member).collect();
-    let leader = if run.rng.below(4) == 0 { other_voters[0] } else { held_member };
+    let stalled_member = run.pick_random(&run.filter_mainstay(voters.clone()));
+    let other_voters: Vec<usize> =
+        voters.iter().copied().filter(|n| *n != stalled_member).collect();
+    let leader = if run.rng.below(4) == 0 { other_voters[0] } else { stalled_member };
     move_leader(run, leader);
 
     let leases =
@@ -267,10 +272,14 @@ fn check_leases_survive_hold(run: &mut StallRun, thread: &str) {
                 }),
             )
         });
-    assert!(run.hold_thread(held_member, thread, LONG_HOLD), "a member has a thread {thread}");
-    run.wait_for_holds();
+    assert!(
+        run.suspend_thread(stalled_member, thread, LONG_SUSPENSION),
+        "a member has a thread {thread}"
+    );
+    run.wait_for_threads_to_resume();
 
-    // A revocation may have waited for the held thread, so only a later renewal shows the result.
+    // A revocation may have waited for the suspended thread, so only a later renewal shows the
+    // result.
     run.wait_until_all_serve();
     let released_at = run.clients.checker().elapsed();
     for (name, lease) in leases {
@@ -280,8 +289,9 @@ fn check_leases_survive_hold(run: &mut StallRun, thread: &str) {
                 .then_some(times.expired_at.is_some())
         });
         if has_expired {
-            let kind = format!("a lease renewed through {name} ended while {thread} was held");
-            let example = format!("held on m{}, with the leader m{}", held_member + 1, leader + 1);
+            let kind = format!("a lease renewed through {name} ended while {thread} was suspended");
+            let example =
+                format!("suspended on m{}, with the leader m{}", stalled_member + 1, leader + 1);
             run.clients.checker().record_violation(&kind, &example);
         }
     }

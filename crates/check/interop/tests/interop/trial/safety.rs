@@ -1,4 +1,5 @@
-//! A trial must not harm the cluster or its host, or report success for anything it did not check.
+//! `etcdctl trial` must not harm the cluster or its host, or report success for anything it did not
+//! check.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -44,8 +45,8 @@ fn put_many(member: &StandaloneMember, count: usize, value_bytes: usize) {
 
 /// Starts etcd and a trial whose download is stuck, because each connection stalls after 1 MiB.
 fn start_stalled_download(directory: &TestDirectory) -> Option<(StandaloneMember, TrialProcess)> {
-    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
-    let member = start.flag("--quota-backend-bytes=40000000").run()?;
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let member = spec.flag("--quota-backend-bytes=40000000").run()?;
     put_many(&member, 10, 1_000_000);
 
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
@@ -70,7 +71,7 @@ fn start_stalled_download(directory: &TestDirectory) -> Option<(StandaloneMember
 }
 
 #[test]
-fn trial_cancels_download_before_database_reaches_quota() {
+fn etcdctl_trial_cancels_snapshot_download_before_database_reaches_quota() {
     let directory = TestDirectory::new("trial-growth");
     let Some((member, trial)) = start_stalled_download(&directory) else { return };
 
@@ -83,7 +84,7 @@ fn trial_cancels_download_before_database_reaches_quota() {
 }
 
 #[test]
-fn suspended_trial_releases_snapshot() {
+fn suspending_etcdctl_trial_aborts_its_snapshot_download() {
     let directory = TestDirectory::new("trial-suspended-download");
     let Some((member, trial)) = start_stalled_download(&directory) else { return };
 
@@ -93,8 +94,9 @@ fn suspended_trial_releases_snapshot() {
     until("etcd closes the snapshot", || read_metric(&member, SNAPSHOTS_CLOSED_METRIC) > 0);
 }
 
+/// The watch is canceled while the trial is suspended, and is not resumed at its old revision.
 #[test]
-fn suspended_trial_loses_watch_and_requests_no_backlog() {
+fn etcdctl_trial_does_not_request_events_missed_while_suspended() {
     let directory = TestDirectory::new("trial-suspended");
     let Some(member) = start_upstream(&directory) else { return };
     let trial = TrialProcess::start(&directory, &member, "--compare-every=1s");
@@ -111,7 +113,7 @@ fn suspended_trial_loses_watch_and_requests_no_backlog() {
 }
 
 #[test]
-fn trial_abandons_stalled_copy_when_queue_is_full() {
+fn etcdctl_trial_takes_new_snapshot_if_its_local_member_stalls() {
     let directory = TestDirectory::new("trial-stalled-copy");
     let Some(member) = start_upstream(&directory) else { return };
     let trial = TrialProcess::start(&directory, &member, "--memory=160MiB");
@@ -130,7 +132,7 @@ fn trial_abandons_stalled_copy_when_queue_is_full() {
 }
 
 #[test]
-fn trial_stops_at_memory_limit() {
+fn etcdctl_trial_stops_at_memory_limit() {
     let directory = TestDirectory::new("trial-memory");
     let Some(member) = start_upstream(&directory) else { return };
     let program = directory.path().join("greedy");
@@ -146,7 +148,7 @@ fn trial_stops_at_memory_limit() {
 }
 
 #[test]
-fn trial_exits_with_zero_only_if_v2_keys_are_ruled_out() {
+fn etcdctl_trial_succeeds_only_if_it_confirms_absence_of_v2_keys() {
     let directory = TestDirectory::new("trial-v2");
     let data_dir = directory.path().join("m.etcd");
     let Some(member) = LaunchSpec::new(EtcdKind::Upstream, &data_dir).flag("--enable-v2").run()
@@ -175,7 +177,7 @@ fn trial_exits_with_zero_only_if_v2_keys_are_ruled_out() {
 }
 
 #[test]
-fn check_v2store_accepts_growing_log() {
+fn etcdutl_v2store_check_succeeds_while_wal_is_being_written() {
     let directory = TestDirectory::new("trial-live-log");
     let Some(member) = start_upstream(&directory) else { return };
     let mut check_command = Command::new(mainstay_binary("etcdutl"));

@@ -23,32 +23,33 @@ impl RestoredCluster {
         RestoredCluster { directory: TestDirectory::new(&format!("restore-{name}")), ports }
     }
 
-    fn peer_url(&self, n: usize) -> String {
-        format!("http://127.0.0.1:{}", self.ports[n].1)
+    fn peer_url(&self, member: usize) -> String {
+        format!("http://127.0.0.1:{}", self.ports[member].1)
     }
 
     fn initial_cluster(&self) -> String {
-        let entries: Vec<String> = (0..3).map(|n| format!("m{n}={}", self.peer_url(n))).collect();
+        let entries: Vec<String> =
+            (0..3).map(|member| format!("m{member}={}", self.peer_url(member))).collect();
         entries.join(",")
     }
 
-    fn data_dir(&self, tool_label: &str, n: usize) -> PathBuf {
-        self.directory.path().join(format!("{tool_label}-m{n}.etcd"))
+    fn data_dir(&self, tool_label: &str, member: usize) -> PathBuf {
+        self.directory.path().join(format!("{tool_label}-m{member}.etcd"))
     }
 
     /// Restores all three members with the given tool.
     fn restore(&self, program: &Path, tool_label: &str, file: &Path, extra_flags: &[&str]) {
-        for n in 0..3 {
-            let data_dir = self.data_dir(tool_label, n);
+        for member in 0..3 {
+            let data_dir = self.data_dir(tool_label, member);
             let mut args = vec![
                 "snapshot".to_owned(),
                 "restore".to_owned(),
                 file.display().to_string(),
                 format!("--data-dir={}", data_dir.display()),
-                format!("--name=m{n}"),
+                format!("--name=m{member}"),
                 format!("--initial-cluster={}", self.initial_cluster()),
                 "--initial-cluster-token=another".to_owned(),
-                format!("--initial-advertise-peer-urls={}", self.peer_url(n)),
+                format!("--initial-advertise-peer-urls={}", self.peer_url(member)),
             ];
             args.extend(extra_flags.iter().map(|arg| (*arg).to_owned()));
             let args: Vec<&str> = args.iter().map(String::as_str).collect();
@@ -57,18 +58,18 @@ impl RestoredCluster {
     }
 
     /// Starts all three members, which must form a cluster, have every key, and accept writes.
-    fn check_serves(&self, etcd: &Path, tool_label: &str, revision: i64) {
+    fn start_and_verify_cluster(&self, etcd: &Path, tool_label: &str, revision: i64) {
         // A stall of the test machine must not trigger an election, which would fail the put.
         let flags = [crate::patient::LONG_ELECTION_TIMEOUT_FLAG];
         let members: Vec<MemberProcess> = (0..3)
-            .map(|n| {
-                let data_dir = self.data_dir(tool_label, n);
-                let name = format!("m{n}");
+            .map(|member| {
+                let data_dir = self.data_dir(tool_label, member);
+                let name = format!("m{member}");
                 MemberProcess::start(
                     etcd,
                     &data_dir,
                     &name,
-                    self.ports[n],
+                    self.ports[member],
                     &self.initial_cluster(),
                     &flags,
                 )
@@ -76,7 +77,7 @@ impl RestoredCluster {
             .collect();
 
         let endpoints: Vec<String> =
-            (0..3).map(|n| format!("127.0.0.1:{}", self.ports[n].0)).collect();
+            (0..3).map(|member| format!("127.0.0.1:{}", self.ports[member].0)).collect();
         let endpoints_flag = format!("--endpoints={}", endpoints.join(","));
         let etcdctl = mainstay_binary("etcdctl");
         let deadline = Instant::now() + TIMEOUT;
@@ -119,23 +120,31 @@ fn three_members_restored_from_one_snapshot_form_cluster() {
         let Some(snapshot) = save_snapshot(kind, "trio", flags) else { return };
 
         let cluster = RestoredCluster::new("trio");
-        cluster.restore(&mainstay_binary("etcdutl"), "ours", &snapshot.file, &[]);
-        cluster.restore(&upstream_etcdutl, "theirs", &snapshot.file, &[]);
-        for n in 0..3 {
-            let context = format!("{kind:?}'s file, member {n}");
+        cluster.restore(&mainstay_binary("etcdutl"), "mainstay", &snapshot.file, &[]);
+        cluster.restore(&upstream_etcdutl, "upstream", &snapshot.file, &[]);
+        for member in 0..3 {
+            let context = format!("{kind:?}'s file, member {member}");
             assert_same_contents(
-                &cluster.data_dir("ours", n),
-                &cluster.data_dir("theirs", n),
+                &cluster.data_dir("mainstay", member),
+                &cluster.data_dir("upstream", member),
                 &context,
             );
         }
 
         // Start each kind of member on the other tool's directories, and Mainstay on its own.
-        cluster.check_serves(&mainstay_binary("etcd"), "theirs", snapshot.state.revision);
+        cluster.start_and_verify_cluster(
+            &mainstay_binary("etcd"),
+            "upstream",
+            snapshot.state.revision,
+        );
         if kind == EtcdKind::Upstream {
-            cluster.check_serves(&upstream_etcd, "ours", snapshot.state.revision);
+            cluster.start_and_verify_cluster(&upstream_etcd, "mainstay", snapshot.state.revision);
         } else {
-            cluster.check_serves(&mainstay_binary("etcd"), "ours", snapshot.state.revision);
+            cluster.start_and_verify_cluster(
+                &mainstay_binary("etcd"),
+                "mainstay",
+                snapshot.state.revision,
+            );
         }
     }
 }
@@ -147,13 +156,13 @@ fn restore_with_bump_revision_writes_same_files_as_upstream() {
 
     let cluster = RestoredCluster::new("raised");
     let extra_flags = ["--bump-revision=1000000000", "--mark-compacted"];
-    cluster.restore(&mainstay_binary("etcdutl"), "ours", &snapshot.file, &extra_flags);
-    cluster.restore(&upstream_etcdutl, "theirs", &snapshot.file, &extra_flags);
-    for n in 0..3 {
+    cluster.restore(&mainstay_binary("etcdutl"), "mainstay", &snapshot.file, &extra_flags);
+    cluster.restore(&upstream_etcdutl, "upstream", &snapshot.file, &extra_flags);
+    for member in 0..3 {
         assert_same_contents(
-            &cluster.data_dir("ours", n),
-            &cluster.data_dir("theirs", n),
-            &format!("member {n}"),
+            &cluster.data_dir("mainstay", member),
+            &cluster.data_dir("upstream", member),
+            &format!("member {member}"),
         );
     }
 }

@@ -43,16 +43,16 @@ fn all_endpoints(cluster: &ProcessCluster) -> String {
     endpoints.join(",")
 }
 
-/// Returns a shell command that starts member `n` in the background.
-fn shell_start_command(cluster: &ProcessCluster, n: usize, pid_file: &Path) -> String {
-    let command = cluster.nodes[n].command(&[]).expect("the etcd binary exists");
+/// Returns a shell command that starts `member` in the background.
+fn shell_start_command(cluster: &ProcessCluster, member: usize, pid_file: &Path) -> String {
+    let command = cluster.nodes[member].command(&[]).expect("the etcd binary exists");
     let mut argv = vec![command.get_program().to_string_lossy().into_owned()];
     argv.extend(command.get_args().map(|arg| format!("'{}'", arg.to_string_lossy())));
-    let log = cluster.directory().join(format!("{n}.rolled.log"));
+    let log_path = cluster.directory().join(format!("{member}.rolled.log"));
     let command_line = argv.join(" ");
     format!(
         "{command_line} >'{}' 2>&1 </dev/null & echo $! >'{}'",
-        log.display(),
+        log_path.display(),
         pid_file.display()
     )
 }
@@ -77,23 +77,25 @@ fn roll_script_replaces_all_upstream_members_under_load() {
     // Make sure that the first member to be replaced is the leader.
     cluster.move_leader(0);
     let mut processes = SpawnedProcesses { pid_files: Vec::new() };
-    for n in 0..3 {
-        let pid_file = cluster.directory().join(format!("{n}.pid"));
-        cluster.nodes[n].implementation = Implementation::Mainstay;
-        load.allow_failures(n);
+    for member in 0..3 {
+        let pid_file = cluster.directory().join(format!("{member}.pid"));
+        cluster.nodes[member].implementation = Implementation::Mainstay;
+        load.allow_failures(member);
 
         // Retry, because the script refuses to proceed if a member is slow to respond.
         let output = cluster.eventually("the script accepts the cluster", |cluster| {
             let output = roll_script_command()
                 .args([
                     "--member",
-                    &cluster.nodes[n].endpoint(),
+                    &cluster.nodes[member].endpoint(),
                     "--endpoints",
                     &all_endpoints(cluster),
                 ])
                 .arg("--stop")
-                .arg(shell_stop_command(cluster.nodes[n].pid().expect("the member is running")))
-                .args(["--start", &shell_start_command(cluster, n, &pid_file)])
+                .arg(shell_stop_command(
+                    cluster.nodes[member].pid().expect("the member is running"),
+                ))
+                .args(["--start", &shell_start_command(cluster, member, &pid_file)])
                 .output()
                 .expect("bash runs");
             let was_refused =
@@ -101,13 +103,13 @@ fn roll_script_replaces_all_upstream_members_under_load() {
             (!was_refused).then_some(output)
         });
         processes.pid_files.push(pid_file);
-        load.forbid_failures(n);
+        load.forbid_failures(member);
 
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{stderr}");
         eprint!("{stderr}");
-        load.wait_for_writes_via(&mut cluster, n, 50);
-        let version = cluster.cluster_version(n);
+        load.wait_for_writes_via(&mut cluster, member, 50);
+        let version = cluster.cluster_version(member);
         assert_eq!(version, Some(UpstreamVersion::from_env().reported_cluster_version()));
     }
 

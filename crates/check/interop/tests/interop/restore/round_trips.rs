@@ -11,12 +11,12 @@ use mainstay_interop::{
 use crate::restore::support::{SavedSnapshot, restore, restore_args, run, run_ok, save_snapshot};
 
 /// Copies a restored directory, and returns the settings to run `kind` on it with the same ports.
-fn copy_data_dir(start: &LaunchSpec, kind: EtcdKind) -> LaunchSpec {
-    let destination = start.data_dir.with_extension(format!("for-{kind:?}"));
+fn copy_data_dir(spec: &LaunchSpec, kind: EtcdKind) -> LaunchSpec {
+    let destination = spec.data_dir.with_extension(format!("for-{kind:?}"));
     let result =
-        std::process::Command::new("cp").arg("-a").arg(&start.data_dir).arg(&destination).status();
+        std::process::Command::new("cp").arg("-a").arg(&spec.data_dir).arg(&destination).status();
     assert!(result.is_ok_and(|status| status.success()));
-    LaunchSpec { data_dir: destination, ..start.with_kind(kind) }
+    LaunchSpec { data_dir: destination, ..spec.with_kind(kind) }
 }
 
 /// Restores once with `program`, and starts both Mainstay and upstream on the result.
@@ -26,14 +26,14 @@ fn check_restore_with_both_servers(
     name: &str,
     extra_flags: &[&str],
 ) {
-    let start = snapshot.start(EtcdKind::Mainstay, name);
-    restore(program, &snapshot.file, &start, extra_flags);
-    let upstream_start = copy_data_dir(&start, EtcdKind::Upstream);
-    snapshot.check_serves(&start, &format!("{name}, Mainstay")).stop();
-    snapshot.check_serves(&upstream_start, &format!("{name}, 3.5.16")).stop();
+    let spec = snapshot.start(EtcdKind::Mainstay, name);
+    restore(program, &snapshot.file, &spec, extra_flags);
+    let upstream_spec = copy_data_dir(&spec, EtcdKind::Upstream);
+    snapshot.check_serves(&spec, &format!("{name}, Mainstay")).stop();
+    snapshot.check_serves(&upstream_spec, &format!("{name}, 3.5.16")).stop();
 
     // After Mainstay has used the directory, 3.5.16 must still accept it.
-    let upstream = start.with_kind(EtcdKind::Upstream).run().expect("the etcd binary exists");
+    let upstream = spec.with_kind(EtcdKind::Upstream).run().expect("the etcd binary exists");
     upstream.stop();
 }
 
@@ -44,14 +44,9 @@ fn mainstay_tools_restore_etcd_3_5_snapshot() {
     check_restore_with_both_servers(&snapshot, &mainstay_binary("etcdctl"), "etcdctl", &[]);
 
     let wal_dir = snapshot.directory.path().join("elsewhere/wal").display().to_string();
-    let start = snapshot.start(EtcdKind::Mainstay, "apart").flag(&format!("--wal-dir={wal_dir}"));
-    restore(
-        &mainstay_binary("etcdutl"),
-        &snapshot.file,
-        &start,
-        &[&format!("--wal-dir={wal_dir}")],
-    );
-    snapshot.check_serves(&start, "wal elsewhere").stop();
+    let spec = snapshot.start(EtcdKind::Mainstay, "apart").flag(&format!("--wal-dir={wal_dir}"));
+    restore(&mainstay_binary("etcdutl"), &snapshot.file, &spec, &[&format!("--wal-dir={wal_dir}")]);
+    snapshot.check_serves(&spec, "wal elsewhere").stop();
 }
 
 #[test]
@@ -75,9 +70,9 @@ fn restore_downgrades_3_7_snapshot_only_with_target_version() {
         &["--target-version", "3.5"],
     );
 
-    let start = snapshot.start(EtcdKind::Mainstay, "as it is");
-    restore(&mainstay_binary("etcdutl"), &snapshot.file, &start, &[]);
-    let member = snapshot.check_serves(&start, "3.7");
+    let spec = snapshot.start(EtcdKind::Mainstay, "as it is");
+    restore(&mainstay_binary("etcdutl"), &snapshot.file, &spec, &[]);
+    let member = snapshot.check_serves(&spec, "3.7");
     assert_eq!(snapshot.read_state(&member).cluster_version, "3.7.0");
     member.stop();
 }
@@ -89,17 +84,17 @@ fn restore_of_copied_database_requires_skip_hash_check() {
         let db = snapshot.directory.path().join("copy.db");
         fs::copy(snapshot.data_dir.join("member/snap/db"), &db).expect("the file is copied");
 
-        let start = snapshot.start(EtcdKind::Mainstay, "copy");
-        let args = restore_args(&db, &start);
+        let spec = snapshot.start(EtcdKind::Mainstay, "copy");
+        let args = restore_args(&db, &spec);
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let output = run(&mainstay_binary("etcdutl"), &args);
         assert_eq!(output.code, Some(1));
         let expected_error = "Error: snapshot missing hash but --skip-hash-check=false";
         assert_eq!(output.error_line(), expected_error);
-        assert!(!start.data_dir.exists());
+        assert!(!spec.data_dir.exists());
 
-        restore(&mainstay_binary("etcdutl"), &db, &start, &["--skip-hash-check"]);
-        snapshot.check_serves(&start, &format!("a copy of {kind:?}'s db")).stop();
+        restore(&mainstay_binary("etcdutl"), &db, &spec, &["--skip-hash-check"]);
+        snapshot.check_serves(&spec, &format!("a copy of {kind:?}'s db")).stop();
     }
 }
 

@@ -1,4 +1,4 @@
-//! Holds (suspends) one thread of a member with ptrace, while its other threads keep running.
+//! Suspends one thread of a member with ptrace, while its other threads keep running.
 
 use std::fs;
 use std::sync::mpsc::{Sender, channel};
@@ -24,23 +24,23 @@ pub(super) fn list_threads(pid: u32) -> Vec<(String, Pid)> {
     threads
 }
 
-/// A suspended thread, which resumes when the hold expires or is dropped. Until then, its process
-/// cannot finish exiting, even if it is killed.
-pub(super) struct ThreadHold {
+/// A suspended thread, which resumes when the suspension expires or is dropped. Until then, its
+/// process cannot finish exiting, even if it is killed.
+pub(super) struct ThreadSuspension {
     release_sender: Sender<()>,
     tracer: Option<JoinHandle<()>>,
 }
 
-impl ThreadHold {
+impl ThreadSuspension {
     /// Suspends `thread` for `duration`, and returns once it has stopped.
     ///
     /// # Errors
-    /// Fails if the thread has exited or is already held, or if ptrace is not permitted.
-    pub(super) fn start(thread: Pid, duration: Duration) -> Result<ThreadHold, Errno> {
+    /// Fails if the thread has exited or is already suspended, or if ptrace is not permitted.
+    pub(super) fn start(thread: Pid, duration: Duration) -> Result<ThreadSuspension, Errno> {
         let (release_sender, release_receiver) = channel();
         let (result_sender, result_receiver) = channel();
 
-        // Only the thread that has attached may detach, so each hold has a thread of its own.
+        // Only the thread that has attached may detach, so each suspension has a thread of its own.
         let tracer = std::thread::spawn(move || {
             let result = suspend_thread(thread);
             let _ = result_sender.send(result);
@@ -51,12 +51,12 @@ impl ThreadHold {
             }
         });
 
-        let hold = ThreadHold { release_sender, tracer: Some(tracer) };
-        result_receiver.recv().expect("the tracer reports").map(|()| hold)
+        let suspension = ThreadSuspension { release_sender, tracer: Some(tracer) };
+        result_receiver.recv().expect("the tracer reports").map(|()| suspension)
     }
 
     /// Returns whether the thread has resumed.
-    pub(super) fn is_released(&self) -> bool {
+    pub(super) fn has_resumed(&self) -> bool {
         self.tracer.as_ref().is_none_or(JoinHandle::is_finished)
     }
 }
@@ -67,9 +67,9 @@ fn suspend_thread(thread: Pid) -> Result<(), Errno> {
     waitpid(thread, Some(WaitPidFlag::__WALL)).map(drop)
 }
 
-impl Drop for ThreadHold {
+impl Drop for ThreadSuspension {
     fn drop(&mut self) {
-        // The hold may have expired already.
+        // The suspension may have expired already.
         let _ = self.release_sender.send(());
         if let Some(tracer) = self.tracer.take() {
             let _ = tracer.join();

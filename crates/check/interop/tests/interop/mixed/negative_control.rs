@@ -12,27 +12,27 @@ fn history_checker_detects_lost_acknowledged_writes() {
     load.wait_for_writes(&mut cluster, 200);
 
     // Back up the data of two of the three members, then write more.
-    for n in 0..3 {
-        load.allow_failures(n);
+    for member in 0..3 {
+        load.allow_failures(member);
     }
-    for n in [0, 1] {
-        cluster.stop(n);
-        let dir = cluster.nodes[n].data_dir().to_owned();
+    for member in [0, 1] {
+        cluster.stop(member);
+        let dir = cluster.nodes[member].data_dir().to_owned();
         crate::mixed::removal::copy_dir_recursively(&dir, &dir.with_extension("old"));
-        cluster.restart(n);
+        cluster.restart(member);
     }
     load.wait_for_writes(&mut cluster, 200);
 
     // Restart those two members from their outdated backups.
-    for n in 0..3 {
-        cluster.nodes[n].kill();
+    for member in 0..3 {
+        cluster.nodes[member].kill();
     }
     load.remove_member(2);
-    for n in [0, 1] {
-        let dir = cluster.nodes[n].data_dir().to_owned();
+    for member in [0, 1] {
+        let dir = cluster.nodes[member].data_dir().to_owned();
         std::fs::remove_dir_all(&dir).expect("the directory exists");
         std::fs::rename(dir.with_extension("old"), &dir).expect("the rename succeeds");
-        cluster.spawn(n, &[]);
+        cluster.spawn(member, &[]);
     }
     cluster.wait_all_healthy();
 
@@ -40,7 +40,7 @@ fn history_checker_detects_lost_acknowledged_writes() {
     let error = load.finish(&mut cluster).expect_err("acknowledged writes were lost");
     eprintln!("{error}");
     assert!(
-        ["acknowledged before", "lost", "comes after", "watched"]
+        ["stale revision", "lost", "follows", "watched", "watcher stalled"]
             .iter()
             .any(|phrase| error.to_string().contains(phrase)),
         "{error}"

@@ -3,9 +3,9 @@
 use mainstay_interop::cluster::Implementation;
 use mainstay_interop::cluster::scenarios::{self, ClusterFault, FaultRounds};
 
-fn run_fault_rounds(seed: u64, implementations: &[Implementation]) {
+fn check_survives_leader_faults(seed: u64, implementations: &[Implementation]) {
     let duration_ms = 1_500..3_000;
-    check_rounds(&FaultRounds {
+    run_faults_and_check_progress(&FaultRounds {
         seed,
         implementations: implementations.to_vec(),
         count: 4,
@@ -15,7 +15,7 @@ fn run_fault_rounds(seed: u64, implementations: &[Implementation]) {
     });
 }
 
-fn check_rounds(rounds: &FaultRounds) {
+fn run_faults_and_check_progress(rounds: &FaultRounds) {
     let Some(report) = scenarios::run_fault_rounds(rounds) else { return };
     eprintln!("{}\n{:#?}", report.summary_line(), report.failure_counts);
     assert!(report.acknowledged > 300, "the workload made too little progress");
@@ -23,9 +23,9 @@ fn check_rounds(rounds: &FaultRounds) {
 
 /// Partitions the network by dropping packets between simulated hosts, once under a leader of each
 /// implementation.
-fn run_partition_rounds(seed: u64, implementations: &[Implementation], fault: ClusterFault) {
+fn check_survives_partitions(seed: u64, implementations: &[Implementation], fault: ClusterFault) {
     let duration_ms = 4_000..4_001;
-    check_rounds(&FaultRounds {
+    run_faults_and_check_progress(&FaultRounds {
         seed,
         implementations: implementations.to_vec(),
         count: 2,
@@ -37,7 +37,7 @@ fn run_partition_rounds(seed: u64, implementations: &[Implementation], fault: Cl
 
 #[test]
 fn mixed_cluster_survives_killed_and_paused_leaders() {
-    run_fault_rounds(
+    check_survives_leader_faults(
         0,
         &[Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay],
     );
@@ -46,7 +46,7 @@ fn mixed_cluster_survives_killed_and_paused_leaders() {
 #[test]
 #[ignore = "soak: a variant of the other rounds, with a majority of upstream members"]
 fn mixed_cluster_survives_isolated_and_stopped_leaders() {
-    run_fault_rounds(
+    check_survives_leader_faults(
         2,
         &[Implementation::Upstream, Implementation::Mainstay, Implementation::Upstream],
     );
@@ -54,7 +54,7 @@ fn mixed_cluster_survives_isolated_and_stopped_leaders() {
 
 #[test]
 fn mainstay_majority_survives_partition_from_upstream_member() {
-    run_partition_rounds(
+    check_survives_partitions(
         4,
         &[Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay],
         ClusterFault::PartitionImplementations,
@@ -64,7 +64,7 @@ fn mainstay_majority_survives_partition_from_upstream_member() {
 #[test]
 #[ignore = "soak: a variant of the other rounds, with a majority of upstream members"]
 fn upstream_majority_survives_partition_from_mainstay_member() {
-    run_partition_rounds(
+    check_survives_partitions(
         5,
         &[Implementation::Upstream, Implementation::Mainstay, Implementation::Upstream],
         ClusterFault::PartitionImplementations,
@@ -74,7 +74,7 @@ fn upstream_majority_survives_partition_from_mainstay_member() {
 #[test]
 #[ignore = "soak: a variant of another test in this file"]
 fn mixed_cluster_survives_leader_losing_incoming_packets() {
-    run_partition_rounds(
+    check_survives_partitions(
         6,
         &[Implementation::Mainstay, Implementation::Upstream, Implementation::Mainstay],
         ClusterFault::CutIncoming,
