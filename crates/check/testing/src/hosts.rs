@@ -285,11 +285,13 @@ mod tests {
 
     #[test]
     fn simulated_hosts_reach_each_other_unless_link_is_cut_or_down() {
+        let Some(_) = crate::find_tool("ip") else { return };
         let hosts = match SimulatedHosts::new(3) {
             Ok(hosts) => hosts,
             // Creating namespaces requires root.
             Err(error) => {
-                eprintln!("skipped: {error}");
+                let remedy = format!("run the tests as root outside a container ({error})");
+                crate::report_missing("the right to make network namespaces", &remedy);
                 return;
             }
         };
