@@ -149,6 +149,14 @@ async fn query_state(client: &Client, version_json: &str) -> Result<MemberState,
     })
 }
 
+/// Reads all key-value pairs at the current revision.
+pub(crate) async fn read_current_keys(
+    member: &StandaloneMember,
+) -> anyhow::Result<Vec<mvccpb::KeyValue>> {
+    let client = connect(&member.endpoint()).await?;
+    Ok(read_all_keys(&client, 0).await?)
+}
+
 async fn read_all_keys(
     client: &Client,
     revision: i64,

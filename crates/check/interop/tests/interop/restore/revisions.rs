@@ -5,6 +5,7 @@ use mainstay_interop::{
     EtcdKind, StandaloneMember, UpstreamBinary, find_upstream_binary, mainstay_binary,
 };
 
+use crate::member_state::read_current_keys;
 use crate::restore::support::{restore, run, run_ok, save_snapshot};
 
 const REVISION_BUMP: i64 = 1_000_000;
@@ -25,11 +26,12 @@ fn restore_with_bump_revision_reports_old_revisions_as_compacted() {
             &[&bump_flag, "--mark-compacted"],
         );
         let member = spec.run().expect("the etcd binary exists");
+
+        // The history is compacted, but every key must keep its value, revisions and lease.
+        let restored_keys =
+            snapshot.runtime.block_on(read_current_keys(&member)).expect("the range succeeds");
+        assert_eq!(restored_keys, snapshot.state.rows[&snapshot.state.revision], "{kind:?}");
         check_bumped_revision(&member, snapshot.state.revision, &format!("{kind:?}"));
-        let verification =
-            snapshot.runtime.block_on(snapshot.load.borrow_mut().verify(&member.endpoint()));
-        // The result is only printed, because the load's old revisions are no longer readable.
-        eprintln!("{kind:?}: {verification:?}");
 
         let endpoint_flag = format!("--endpoints={}", member.endpoint());
         let output = run_ok(
