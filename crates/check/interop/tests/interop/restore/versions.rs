@@ -17,11 +17,16 @@ struct KvState {
     history_hash: serde_json::Value,
 }
 
+/// Runs an etcdctl command that must succeed, and returns its stdout.
+fn run_etcdctl_ok(member: &MemberProcess, args: &[&str]) -> String {
+    let output = member.run_etcdctl(args);
+    assert_eq!(output.code, Some(0), "{args:?}: {output:?}");
+    output.stdout
+}
+
 fn read_state(member: &MemberProcess) -> KvState {
     let query_json = |args: &[&str]| -> serde_json::Value {
-        let output = member.run_etcdctl(args);
-        assert_eq!(output.code, Some(0), "{output:?}");
-        serde_json::from_str(&output.stdout).expect("valid JSON")
+        serde_json::from_str(&run_etcdctl_ok(member, args)).expect("valid JSON")
     };
     let range = query_json(&["get", "--prefix", "k", "-w", "json"]);
     let hash = query_json(&["endpoint", "hashkv", "--rev=30", "-w", "json"]);
@@ -30,12 +35,12 @@ fn read_state(member: &MemberProcess) -> KvState {
 
 fn write_test_data(member: &MemberProcess) {
     for n in 0..30 {
-        member.run_etcdctl(&["put", &format!("k{}", n % 7), &format!("v{n}")]);
+        run_etcdctl_ok(member, &["put", &format!("k{}", n % 7), &format!("v{n}")]);
     }
-    member.run_etcdctl(&["del", "k3"]);
-    let grant_output = member.run_etcdctl(&["lease", "grant", "10000"]).stdout;
+    run_etcdctl_ok(member, &["del", "k3"]);
+    let grant_output = run_etcdctl_ok(member, &["lease", "grant", "10000"]);
     let lease_id = grant_output.split(' ').nth(1).expect("the output contains the lease ID");
-    member.run_etcdctl(&["put", "kl", "x", "--lease", lease_id]);
+    run_etcdctl_ok(member, &["put", "kl", "x", "--lease", lease_id]);
 }
 
 /// Restores `file` with Mainstay's etcdutl for each target, and checks the started member's state.
