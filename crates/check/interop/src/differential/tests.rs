@@ -44,12 +44,9 @@ fn comparison_ignores_member_id_but_not_header_revision() {
 
     let difference =
         find_difference(&op, put_outcome(7, 3), put_outcome(8, 3)).expect("the revisions differ");
-    assert!(
-        difference.lines.iter().any(
-            |line| line.contains("header.ResponseHeader.revision: ") || line.contains("header")
-        ),
-        "{difference}"
-    );
+    let [mainstay_line, upstream_line] = &difference.lines[..] else { panic!("{difference}") };
+    assert!(mainstay_line.ends_with("header.ResponseHeader: revision: 7"), "{difference}");
+    assert!(upstream_line.ends_with("header.ResponseHeader: revision: 8"), "{difference}");
 }
 
 #[test]
