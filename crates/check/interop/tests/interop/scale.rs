@@ -101,6 +101,7 @@ async fn compact(client: &Client, revision: i64) {
 
 /// The responses must match even if the client stops reading while the keys are compacted.
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "the cases share one large data set")]
 async fn chunked_range_response_matches_unchunked_response() {
     let directory = TestDirectory::new("pieces");
     let member = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
@@ -500,6 +501,7 @@ async fn limits_on_auth_data_size_and_alarm_count_are_enforced() {
 /// A client that does not read its watch responses fills the memory budget. A second watcher then
 /// has to wait until the member disconnects that client.
 #[tokio::test]
+#[expect(clippy::too_many_lines, reason = "the cases share one large data set")]
 async fn unread_watch_responses_count_against_memory_budget_in_every_protocol() {
     let directory = TestDirectory::new("watch-responses");
     let spec =

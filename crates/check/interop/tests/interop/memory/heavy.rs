@@ -113,6 +113,7 @@ async fn send_without_reading(endpoint: &str, method: &str, request: Vec<u8>, co
 }
 
 /// Runs one client. If it reads its responses, they must be complete despite the memory limit.
+#[expect(clippy::too_many_lines, reason = "one match arm per workload")]
 async fn run_heavy_client(workload: HeavyWorkload, endpoint: String) {
     let client = connect(&endpoint).await;
     let count_keys = async |request| {
