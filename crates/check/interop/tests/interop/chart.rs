@@ -69,22 +69,22 @@ fn etcd_and_supervisor_accept_flags_rendered_by_helm_chart() {
             "{image_line}"
         );
 
-        let variables = container["env"].as_array().expect("a JSON array").iter();
-        let parse_variable = |variable: &Value| {
+        let env_entries = container["env"].as_array().expect("a JSON array").iter();
+        let parse_env_entry = |variable: &Value| {
             Some((
                 variable["name"].as_str()?.to_owned(),
                 variable["value"].as_str()?.replace("$(POD_NAME)", "etcd-1"),
             ))
         };
-        let env: Vec<_> = variables.filter_map(parse_variable).collect();
+        let env: Vec<_> = env_entries.filter_map(parse_env_entry).collect();
         let args = expand_args(&container["args"]);
-        let input = ConfigSources {
+        let config_sources = ConfigSources {
             args: &args[1..],
             env: &env,
             read_file: &|_| Ok(String::new()),
             default_host: &|| None,
         };
-        let load_result = mainstay_config::load(&input);
+        let load_result = mainstay_config::load(&config_sources);
         assert!(matches!(load_result, ConfigOutcome::Run { .. }), "{load_result:?}");
 
         // Outside a pod, the supervisor accepts its flags, and then fails to read a Secret or

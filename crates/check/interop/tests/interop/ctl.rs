@@ -51,7 +51,7 @@ pub(crate) fn step_until_lines(line: &str, line_count: usize) -> EtcdctlStep {
 pub(crate) struct StepOutput {
     /// The step's arguments, with placeholders such as `$LEASE` not expanded.
     pub(crate) command_line: String,
-    /// Exit code; `None` if the command was stopped.
+    /// Exit code; `None` if the command was killed.
     pub(crate) code: Option<i32>,
     /// Standard output, masked. Bytes that are not UTF-8 are escaped.
     pub(crate) stdout: String,
@@ -177,7 +177,7 @@ impl EtcdctlSession {
             }
             Some(line_count) => {
                 // Keep stdin open until the command has been killed.
-                let output = stop_after_lines(child, line_count, &command);
+                let output = kill_after_output_lines(child, line_count, &command);
                 drop(stdin);
                 output
             }
@@ -279,7 +279,11 @@ fn wait_for_output(mut child: Child, command: &Command) -> ProcessOutput {
     }
 }
 
-fn stop_after_lines(mut child: Child, line_count: usize, command: &Command) -> ProcessOutput {
+fn kill_after_output_lines(
+    mut child: Child,
+    line_count: usize,
+    command: &Command,
+) -> ProcessOutput {
     let stdout = child.stdout.take().expect("the stream is piped");
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

@@ -152,32 +152,32 @@ fn cluster_steps() -> Vec<EtcdctlStep> {
 }
 
 #[test]
-fn etcdctl_3_5_kv_output_matches_upstream() {
+fn etcdctl_3_5_prints_same_kv_output_for_both_servers() {
     assert_output_matches_upstream(UpstreamBinary::Etcdctl, &kv_steps());
 }
 
 #[test]
-fn etcdctl_3_5_watch_and_lease_output_matches_upstream() {
+fn etcdctl_3_5_prints_same_watch_and_lease_output_for_both_servers() {
     assert_output_matches_upstream(UpstreamBinary::Etcdctl, &watch_and_lease_steps());
 }
 
 #[test]
-fn etcdctl_3_5_cluster_output_matches_upstream() {
+fn etcdctl_3_5_prints_same_cluster_output_for_both_servers() {
     assert_output_matches_upstream(UpstreamBinary::Etcdctl, &cluster_steps());
 }
 
 #[test]
 #[ignore = "soak: a variant of another test of this file"]
-fn etcdctl_3_4_kv_output_matches_upstream() {
+fn etcdctl_3_4_prints_same_kv_output_for_both_servers() {
     assert_output_matches_upstream(UpstreamBinary::Etcdctl34, &kv_steps());
 }
 
 #[test]
-fn etcdctl_3_4_watch_and_lease_output_matches_upstream() {
+fn etcdctl_3_4_prints_same_watch_and_lease_output_for_both_servers() {
     assert_output_matches_upstream(UpstreamBinary::Etcdctl34, &watch_and_lease_steps());
 }
 
 #[test]
-fn etcdctl_3_4_cluster_output_matches_upstream() {
+fn etcdctl_3_4_prints_same_cluster_output_for_both_servers() {
     assert_output_matches_upstream(UpstreamBinary::Etcdctl34, &cluster_steps());
 }

@@ -10,7 +10,7 @@ use mainstay_client::Client;
 use mainstay_interop::{EtcdKind, LaunchSpec, TestDirectory, mainstay_binary};
 use mainstay_testing::until;
 
-/// Starts a member under `ulimit -n`. It reserves some of the descriptors for its own files.
+/// Starts a member under `ulimit -n`. The member reserves some descriptors for its own files.
 fn spawn_with_fd_limit(fd_limit: u32, spec: &LaunchSpec) -> Child {
     let command = spec.command().expect("the Mainstay binary exists");
     let log_path = spec.data_dir.with_extension("log");

@@ -40,7 +40,7 @@ fn random_operations_match_upstream_with_fresh_seed() {
     assert_matches_upstream(seed, gate_or_soak(1000, 2500));
 }
 
-/// Long enough that shrinking always runs to completion.
+/// Long enough that a failing list of operations is always shrunk to its minimum.
 const SHRINK_TIME_LIMIT: Duration = Duration::from_secs(3600);
 
 /// Compares two Mainstay members while `mutation` corrupts the responses of one. Returns the
@@ -114,8 +114,8 @@ fn differential_run_finds_no_difference_between_identical_members() {
         .enable_all()
         .build()
         .expect("the runtime starts");
-    let pair = MemberPair::start(pairing).expect("the Mainstay binary exists");
+    let members = MemberPair::start(pairing).expect("the Mainstay binary exists");
 
-    let verdict = runtime.block_on(pair.run(&ops)).expect("both members respond");
-    assert!(verdict.difference.is_none());
+    let episode_result = runtime.block_on(members.run(&ops)).expect("both members respond");
+    assert!(episode_result.difference.is_none());
 }

@@ -80,7 +80,8 @@ fn assert_io_error_stops_member(name: &str, syscall: &str, file: FaultyFile, mes
     workload.verify(&member, "before the fault");
 
     let path = file.path(&spec.data_dir);
-    let Some(injection) = SyscallFault::inject_error(member.pid(), syscall, "EIO", &path) else {
+    let Some(syscall_fault) = SyscallFault::inject_error(member.pid(), syscall, "EIO", &path)
+    else {
         return;
     };
     // Earlier writes may hit the fault first, in which case the load cannot even connect.
@@ -90,7 +91,7 @@ fn assert_io_error_stops_member(name: &str, syscall: &str, file: FaultyFile, mes
 
     let log_path = spec.data_dir.with_extension(format!("{:?}.log", spec.kind));
     let status = member.wait_for_exit();
-    drop(injection);
+    drop(syscall_fault);
     let log = fs::read_to_string(log_path).unwrap_or_default();
     assert!(status.code().is_some_and(|code| code != 0), "{name}: exited with {status}:\n{log}");
     assert!(log.contains(message), "{name}: {message:?} must be in\n{log}");
@@ -194,7 +195,8 @@ fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
     // Taking a snapshot forces all rows into the db file.
     download_snapshot().expect("the snapshot succeeds");
     corrupt_value(&spec.data_dir.join("member/snap/db"), &value_for(7));
-    // Rows stay in memory until their commit is complete and something else is written.
+    // Reads are served from memory until the commit has finished and another write follows, so
+    // keep writing until the read reaches the damaged page.
     until("the damaged page is read", || {
         workload.runtime.block_on(client.kv().put(put_request(100))).expect("the write succeeds");
         read_key(7).is_err()
@@ -219,9 +221,10 @@ fn damaged_db_page_returns_data_loss_while_other_keys_are_served() {
     assert!(output.stdout.is_empty(), "damaged data was served");
 }
 
-/// A damage marker would keep a whole cluster down after a brief failure of a shared device.
+/// Marking the db as damaged would keep a whole cluster down after a brief failure of a shared
+/// device. Instead the member deletes its index checkpoint, so the next startup reads every page.
 #[test]
-fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
+fn db_read_error_stops_member_without_marking_db_as_damaged() {
     let Some(mut cluster) = ClusterSpec::new("bad-sector", &[Implementation::Mainstay; 3]).start()
     else {
         return;
@@ -233,7 +236,7 @@ fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
 
     let pid = node.pid().expect("the process runs");
     let db_path = FaultyFile::Db.path(node.data_dir());
-    let Some(injection) = SyscallFault::inject_error(pid, "pread64", "EIO", &db_path) else {
+    let Some(syscall_fault) = SyscallFault::inject_error(pid, "pread64", "EIO", &db_path) else {
         return;
     };
     // Read every page. Errors are ignored, because another read may stop the member first.
@@ -245,7 +248,7 @@ fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
     });
 
     assert!(!cluster.wait_for_exit(0).success());
-    drop(injection);
+    drop(syscall_fault);
     assert!(cluster.nodes[0].log().contains("The next start reads every page"));
     assert!(!mainstay_dir.join("index").exists());
     assert!(!mainstay_dir.join("damaged").exists());
@@ -254,7 +257,7 @@ fn db_read_error_stops_member_and_leaves_no_damage_marker_or_checkpoint() {
     cluster.wait_healthy(0);
 }
 
-fn commit_megabytes(
+fn commit_large_value(
     bolt: &mut Bolt,
     key: usize,
     size_mib: usize,
@@ -265,7 +268,8 @@ fn commit_megabytes(
     bolt.commit(batch).map(drop)
 }
 
-/// Upstream grows its db without allocating blocks, so a write inside the file can need space.
+/// Upstream grows its db without allocating blocks, so even a write within the file's current
+/// size can fail on a full disk.
 #[test]
 fn commit_into_sparse_db_can_be_retried_after_full_disk() {
     let directory = TestDirectory::new("db-with-hole");
@@ -281,17 +285,17 @@ fn commit_into_sparse_db_can_be_retried_after_full_disk() {
     let mut bolt = open_db();
 
     disk.fill();
-    let result = commit_megabytes(&mut bolt, 1, 2);
+    let result = commit_large_value(&mut bolt, 1, 2);
     assert!(matches!(result, Err(mainstay_bolt::Error::Full { .. })), "{result:?}");
 
     disk.free_space();
-    commit_megabytes(&mut bolt, 1, 2).expect("the disk has free space");
+    commit_large_value(&mut bolt, 1, 2).expect("the disk has free space");
     assert_eq!(bolt.check().expect("the db is readable"), []);
 }
 
 #[test]
 #[ignore = "soak: needs a loop device, and XFS in the kernel"]
-fn db_grows_beyond_half_of_xfs_disk() {
+fn db_can_use_more_than_half_of_xfs_disk() {
     let directory = TestDirectory::new("xfs");
     let Some(disk) = SmallDisk::xfs(directory.path(), 320) else { return };
     let mut bolt =
@@ -299,7 +303,7 @@ fn db_grows_beyond_half_of_xfs_disk() {
     let mut key = 0;
     while bolt.reader().size() < 190 << 20 {
         key += 1;
-        commit_megabytes(&mut bolt, key, 1).expect("the disk has free space");
+        commit_large_value(&mut bolt, key, 1).expect("the disk has free space");
     }
 }
 
@@ -434,7 +438,7 @@ fn full_db_disk_rejects_writes_until_space_is_freed() {
 }
 
 #[test]
-fn snapshots_continue_after_enospc_while_removing_stale_snap_db() {
+fn snapshots_continue_after_purge_fails_with_enospc() {
     let directory = TestDirectory::new("purge");
     let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m"));
     let member = spec.clone().flag("--snapshot-count=5").run().unwrap();

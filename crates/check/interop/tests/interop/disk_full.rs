@@ -4,6 +4,9 @@
 //! compactions still succeed. It can restart on the full disk, and recovers by itself once space is
 //! freed. In a three-member cluster, the member exits once it cannot keep up. No acknowledged data
 //! is lost. Upstream exits, and does not start until space is freed.
+//!
+//! The *disk reserve* is a preallocated file, which a member releases to gain space when its disk
+//! is full.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -24,10 +27,10 @@ const WAL_FULL_MESSAGE: &str = "no space on the disk for the log";
 
 /// The error for writes that are rejected because a member's disk is full.
 const NO_SPACE_ERROR: &str = "etcdserver: no space left on device: the disk of a member is full";
-/// Size of the small disk, which fits two WAL segments, the reserve (a sixteenth) and a db.
+/// Size of the small disk. It fits two WAL segments, a db, and the disk reserve (1/16 of the disk).
 const DISK_SIZE_MIB: u64 = 256;
 
-/// Drives a [`Load`] and single requests from synchronous tests.
+/// Drives a [`DurabilityLoad`] and single requests from synchronous tests.
 struct BlockingLoad {
     load: DurabilityLoad,
     runtime: tokio::runtime::Runtime,
@@ -174,8 +177,8 @@ fn single_member_resumes_writes_after_full_disk_is_freed() {
     workload.verify(&member, "after a restart");
 }
 
-/// Requests that are always allowed fill the log and then the reserve, until no space is left. The
-/// member then waits, and serves all requests that need no log entry.
+/// Deletions are allowed on a full disk, so they can use up the WAL's space and then the disk
+/// reserve. The member then waits for space, and still serves requests that need no log entry.
 #[test]
 fn single_member_waits_for_wal_space_without_losing_data() {
     let directory = TestDirectory::new("disk-brim");
@@ -262,7 +265,7 @@ fn try_put(cluster: &ProcessCluster, node_index: usize) -> anyhow::Result<()> {
 }
 
 /// Returns the body of an HTTP GET to the member with the small disk.
-fn fetch_page(cluster: &ProcessCluster, path: &str) -> String {
+fn http_get_from_small_disk_member(cluster: &ProcessCluster, path: &str) -> String {
     cluster.http_get(2, path).expect("the member responds")
 }
 
@@ -270,12 +273,14 @@ fn fetch_page(cluster: &ProcessCluster, path: &str) -> String {
 fn fill_disk(disk: &SmallDisk, cluster: &ProcessCluster) {
     disk.fill();
     let reason = "[-]disk_space failed: etcdserver: the disk of this member is full";
-    until("the member is not ready", || fetch_page(cluster, "/readyz").contains(reason));
-    assert_eq!(fetch_page(cluster, "/livez"), "ok\n");
+    until("the member is not ready", || {
+        http_get_from_small_disk_member(cluster, "/readyz").contains(reason)
+    });
+    assert_eq!(http_get_from_small_disk_member(cluster, "/livez"), "ok\n");
 }
 
 #[test]
-fn full_disk_blocks_cluster_writes_only_while_quorum_needs_that_member() {
+fn full_disk_blocks_cluster_writes_only_if_member_is_needed_for_quorum() {
     let directory = TestDirectory::new("disk-full-of-3");
     let Some((disk, mut cluster)) = start_with_small_disk(Implementation::Mainstay, &directory)
     else {
@@ -292,13 +297,13 @@ fn full_disk_blocks_cluster_writes_only_while_quorum_needs_that_member() {
     let report = load.finish(&mut cluster).unwrap_or_else(|error| panic!("{error}"));
     eprintln!("{report:?}");
 
-    // Once the quorum needs the full member, writes are rejected but reads still succeed.
-    let is_refused = |cluster: &ProcessCluster, node_index| {
+    // Once the quorum needs the member with the full disk, writes fail but reads still succeed.
+    let is_put_rejected = |cluster: &ProcessCluster, node_index| {
         try_put(cluster, node_index).is_err_and(|error| error.to_string().contains(NO_SPACE_ERROR))
     };
     cluster.stop(0);
     until("writes are refused everywhere", || {
-        (1..3).all(|node_index| is_refused(&cluster, node_index))
+        (1..3).all(|node_index| is_put_rejected(&cluster, node_index))
     });
     cluster.eventually("both remaining members serve reads", |cluster| {
         (cluster.read_linearizable_revision(1).is_ok()
@@ -315,7 +320,7 @@ fn full_disk_blocks_cluster_writes_only_while_quorum_needs_that_member() {
     });
 
     disk.free_space();
-    until("the member is ready", || fetch_page(&cluster, "/readyz") == "ok\n");
+    until("the member is ready", || http_get_from_small_disk_member(&cluster, "/readyz") == "ok\n");
     cluster.check_equal_hashes();
 }
 
@@ -347,7 +352,7 @@ fn member_with_full_wal_exits_while_upstream_peers_keep_serving() {
     cluster.check_equal_hashes();
 }
 
-/// Space on tmpfs is memory, which counts against the limit of the member's container.
+/// A reserve file on tmpfs would use memory, and count against the container's memory limit.
 #[test]
 fn disk_reserve_is_not_allocated_on_tmpfs() {
     let directory = TestDirectory::new("disk-in-memory");

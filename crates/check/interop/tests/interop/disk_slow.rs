@@ -1,7 +1,7 @@
 //! Tests of members on a disk whose syncs take seconds, or never complete.
 //!
-//! These tests mostly wait. Tests start in alphabetical order, so the early name of this module
-//! lets them overlap with the others.
+//! These tests spend most of their time waiting. Tests start in alphabetical order, and this
+//! module's name sorts early, so the waiting overlaps with other tests.
 
 use std::time::{Duration, Instant};
 
@@ -75,9 +75,11 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
     write_and_verify(&member, 100, "before the delay");
 
     let wal_segment = spec.data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
-    let delay = format!("delay_exit={}", SYNC_DELAY.as_micros());
+    let strace_action = format!("delay_exit={}", SYNC_DELAY.as_micros());
     let path = wal_segment.display().to_string();
-    let Some(injection) = SyscallFault::inject(member.pid(), "fdatasync", &delay, &path) else {
+    let Some(syscall_fault) =
+        SyscallFault::inject(member.pid(), "fdatasync", &strace_action, &path)
+    else {
         return;
     };
     runtime.block_on(async {
@@ -105,7 +107,7 @@ fn slow_wal_sync_delays_writes_but_not_reads() {
     write_and_verify(&member, 16, "while every sync takes five seconds");
 
     member.kill();
-    drop(injection);
+    drop(syscall_fault);
     let member = spec.run().expect("the Mainstay binary exists");
     write_and_verify(&member, 100, "after a restart");
 }
@@ -122,7 +124,7 @@ fn leader_with_stuck_wal_sync_loses_leadership() {
     let wal_segment = node.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let pid = node.pid().expect("the process runs");
     let path = wal_segment.display().to_string();
-    let Some(injection) = SyscallFault::inject(pid, "fdatasync", "delay_exit=600000000", &path)
+    let Some(syscall_fault) = SyscallFault::inject(pid, "fdatasync", "delay_exit=600000000", &path)
     else {
         return;
     };
@@ -146,5 +148,5 @@ fn leader_with_stuck_wal_sync_loses_leadership() {
         (leader_id != 0 && leader_id != cluster.nodes[leader].id).then_some(())
     });
     cluster.eventually("the new leader accepts writes", |cluster| put_via_follower(cluster).ok());
-    drop(injection);
+    drop(syscall_fault);
 }

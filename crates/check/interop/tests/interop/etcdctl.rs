@@ -42,7 +42,7 @@ const ACCEPTED_DIFFERENCES: &[(&str, &str, &str, &str)] = &[
 ];
 
 fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[StepOutput]) {
-    let contains =
+    let output_contains =
         |output: &StepOutput, text| output.stdout.contains(text) || output.stderr.contains(text);
 
     let mut mismatches = Vec::new();
@@ -51,7 +51,7 @@ fn assert_outputs_match(upstream_outputs: &[StepOutput], mainstay_outputs: &[Ste
             ACCEPTED_DIFFERENCES.iter().find(|(line, ..)| *line == mainstay.command_line);
         let texts_match = match difference {
             Some((_, upstream_text, mainstay_text, _)) => {
-                contains(upstream, upstream_text) && contains(mainstay, mainstay_text)
+                output_contains(upstream, upstream_text) && output_contains(mainstay, mainstay_text)
             }
             None => {
                 normalize_output(&upstream.stdout) == normalize_output(&mainstay.stdout)
@@ -341,7 +341,7 @@ fn etcdctl_reads_flags_from_environment() {
     let mut session = EtcdctlSession::new(&upstream_etcdctl, EtcdKind::Mainstay, free_ports())
         .expect("the Mainstay binary exists");
     let endpoint: &'static str = Box::leak(format!("127.0.0.1:{}", session.port()).into());
-    let env_with = |extra_vars: &[(&'static str, &'static str)]| {
+    let build_env = |extra_vars: &[(&'static str, &'static str)]| {
         let mut env = vec![("ETCDCTL_ENDPOINTS", endpoint)];
         env.extend_from_slice(extra_vars);
         env
@@ -349,13 +349,13 @@ fn etcdctl_reads_flags_from_environment() {
     session.run_step(&step("put a 1"));
 
     for (line, env) in [
-        ("get a", env_with(&[])),
-        ("get a", env_with(&[("ETCDCTL_WRITE_OUT", "json")])),
-        ("get a", env_with(&[("ETCDCTL_HEX", "true"), ("ETCDCTL_UNKNOWN", "x")])),
-        ("get a -w json", env_with(&[("ETCDCTL_WRITE_OUT", "simple")])),
-        ("get a", env_with(&[("ETCDCTL_WRITE_OUT", "")])),
-        ("get a -w json", env_with(&[("ETCDCTL_WRITE_OUT", "")])),
-        ("get a", env_with(&[("ETCDCTL_DIAL_TIMEOUT", "3"), ("ETCDCTL_HEX", "on")])),
+        ("get a", build_env(&[])),
+        ("get a", build_env(&[("ETCDCTL_WRITE_OUT", "json")])),
+        ("get a", build_env(&[("ETCDCTL_HEX", "true"), ("ETCDCTL_UNKNOWN", "x")])),
+        ("get a -w json", build_env(&[("ETCDCTL_WRITE_OUT", "simple")])),
+        ("get a", build_env(&[("ETCDCTL_WRITE_OUT", "")])),
+        ("get a -w json", build_env(&[("ETCDCTL_WRITE_OUT", "")])),
+        ("get a", build_env(&[("ETCDCTL_DIAL_TIMEOUT", "3"), ("ETCDCTL_HEX", "on")])),
         ("get a", vec![("ETCDCTL_ENDPOINTS", format!("{endpoint}\nnowhere:1").leak())]),
     ] {
         let step = EtcdctlStep { env, ..step(line) };
@@ -483,25 +483,26 @@ fn etcdctl_supports_flags_added_after_3_5() {
 #[test]
 fn etcdctl_watch_and_keep_alive_resume_after_member_restart() {
     let directory = TestDirectory::new("watchers");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m1"));
-    let mut member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m1"));
+    let mut member = spec.run().expect("the Mainstay binary exists");
     let endpoint = member.endpoint();
-    let etcdctl = |line: &str| {
+    let etcdctl_command = |line: &str| {
         let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.args(["--endpoints", &endpoint]).args(line.split(' ')).stdout(Stdio::piped());
         command
     };
     let put = |value: &str| {
-        let output = etcdctl(&format!("put a {value}")).output().expect("etcdctl runs");
+        let output = etcdctl_command(&format!("put a {value}")).output().expect("etcdctl runs");
         assert!(output.status.success(), "{output:?}");
     };
 
-    let grant_output = etcdctl("lease grant 9").output().expect("etcdctl runs");
+    let grant_output = etcdctl_command("lease grant 9").output().expect("etcdctl runs");
     let grant_message = String::from_utf8(grant_output.stdout).expect("valid UTF-8");
     let lease_id = grant_message.split(' ').nth(1).expect("the output has a lease ID");
 
     let command_lines = ["watch a --rev 2".to_owned(), format!("lease keep-alive {lease_id}")];
-    let mut children = command_lines.map(|line| etcdctl(&line).spawn().expect("etcdctl runs"));
+    let mut children =
+        command_lines.map(|line| etcdctl_command(&line).spawn().expect("etcdctl runs"));
     let mut stdout_readers = children.each_mut().map(|child| {
         BufReader::new(child.stdout.take().expect("the output is piped"))
             .lines()
@@ -516,7 +517,7 @@ fn etcdctl_watch_and_keep_alive_resume_after_member_restart() {
         assert_eq!(renewal_lines.next().as_ref(), Some(&renewal_message));
 
         drop(member);
-        member = start.run().expect("the Mainstay binary exists");
+        member = spec.run().expect("the Mainstay binary exists");
     }
 
     for mut child in children {

@@ -165,8 +165,8 @@ fn etcdctl_auth_commands_match_upstream() {
     }
 }
 
-/// Upstream etcdctl gives up after `--dial-timeout`, Mainstay's after `--command-timeout`. A failed
-/// keepalive would also end the wait, so keepalives are set to one hour.
+/// Upstream etcdctl gives up after `--dial-timeout`, Mainstay's after `--command-timeout`. The
+/// test sets keepalives to one hour, so that a failed keepalive cannot be what ends the login.
 #[test]
 fn etcdctl_login_times_out_on_unresponsive_server() {
     let silent_listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");

@@ -17,9 +17,9 @@ use crate::patient;
 
 fn start_member(name: &str, flags: &[String]) -> (TestDirectory, StandaloneMember) {
     let directory = TestDirectory::new(name);
-    let mut start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    start.flags.extend_from_slice(flags);
-    let member = start.run().expect("the Mainstay binary exists");
+    let mut spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    spec.flags.extend_from_slice(flags);
+    let member = spec.run().expect("the Mainstay binary exists");
     (directory, member)
 }
 
@@ -37,7 +37,7 @@ fn run_ok(command: &mut Command) -> Vec<u8> {
     stdout
 }
 
-/// As upstream does, the client logs in again when its token expires, and so keeps the lock.
+/// Like upstream's client, etcdctl logs in again when its token expires, and so keeps the lock.
 #[test]
 fn etcdctl_lock_survives_token_expiry() {
     let key_dir = TestDirectory::new("etcdctl-token-keys");
@@ -63,17 +63,18 @@ fn etcdctl_lock_survives_token_expiry() {
 
     // The job exits once the test kills its parent etcdctl.
     let job_args = ["--", "sh", "-c", "while kill -0 $PPID; do sleep 1; done"];
-    let holder = InteractiveProcess::start(
+    let lock_holder = InteractiveProcess::start(
         command_as_root().args(["lock", "--ttl=9", "job"]).args(job_args),
     );
-    let waiter = InteractiveProcess::start(command_as_root().args(["lock", "--ttl=9", "job"]));
+    let lock_waiter = InteractiveProcess::start(command_as_root().args(["lock", "--ttl=9", "job"]));
     let list_keys = || run_ok(command_as_root().args(["get", "job/", "--prefix", "--keys-only"]));
     let count_keys =
         || list_keys().split(|byte| *byte == b'\n').filter(|key| !key.is_empty()).count();
     until("both clients have queued for the lock", || count_keys() == 2);
     let initial_keys = list_keys();
 
-    // Tokens last one second and leases nine, and each lease is renewed every three seconds.
+    // Tokens last one second and leases nine. Each lease is renewed every three seconds, so eight
+    // renewals of the two leases show that they outlived the original tokens.
     let count_renewals = || {
         let metrics = member.http_get("/metrics").expect("fetch the metrics");
         let line =
@@ -84,8 +85,8 @@ fn etcdctl_lock_survives_token_expiry() {
     until("both leases were renewed past their TTL", || count_renewals() >= initial_renewals + 8.0);
     assert_eq!(list_keys(), initial_keys, "both clients keep their queue positions");
 
-    drop(holder);
-    drop(waiter);
+    drop(lock_holder);
+    drop(lock_waiter);
 }
 
 #[test]
@@ -248,7 +249,7 @@ fn etcdctl_per_endpoint_commands_report_wrong_password_or_missing_ca() {
     let (_directory, member) = start_member_with_auth("etcdctl-reasons", "--auth-token=simple");
     for line in ["endpoint health", "endpoint status", "endpoint hashkv", "defrag", "move-leader 1"]
     {
-        // A separate user per command stays below the limit on failed logins.
+        // Use a different user for each command, to stay below the per-user limit on failed logins.
         let user_flag = format!("--user={line}:wrong");
         for (flag, reason) in
             [(user_flag.as_str(), "authentication failed"), ("--cacert=missing.crt", "missing.crt")]

@@ -29,8 +29,8 @@ impl EtcdctlFixture {
     fn new(name: &str) -> Option<EtcdctlFixture> {
         let upstream_etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl)?;
         let directory = TestDirectory::new(name);
-        let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-        let member = start.run().expect("the Mainstay binary exists");
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+        let member = spec.run().expect("the Mainstay binary exists");
         Some(EtcdctlFixture {
             member,
             upstream_etcdctl,
@@ -92,7 +92,7 @@ fn poll_until(mut condition: impl FnMut() -> bool) {
 }
 
 #[test]
-fn etcdctl_lock_elect_mirror_and_check_errors_match_upstream() {
+fn etcdctl_long_running_commands_print_same_errors_as_upstream() {
     let Some(fixture) = EtcdctlFixture::new("contests-same") else { return };
     for line in [
         "lock",
@@ -133,7 +133,7 @@ fn etcdctl_lock_passes_key_and_revision_to_child_command() {
         assert!(key.strip_prefix("a/").is_some_and(|id| i64::from_str_radix(id, 16).is_ok()));
         let revision: u64 = revision.parse().expect("a number");
 
-        // The only change since then is the release of the lock.
+        // Releasing the lock is the only change after the revision that the child received.
         let range_json = fixture.run_ok("get a --prefix -w json");
         assert!(
             range_json.contains(&format!("\"revision\":{},", revision + 1)),
@@ -161,13 +161,16 @@ fn etcdctl_cluster_env_var_uses_urls_from_member_list() {
 #[test]
 fn etcdctl_lock_fails_if_waiter_key_is_deleted() {
     let Some(fixture) = EtcdctlFixture::new("contests-gone") else { return };
-    let holder = fixture.spawn(&fixture.upstream_etcdctl, "lock --ttl=600 l");
-    holder.next_stdout_line();
-    let waiter = fixture.spawn(&fixture.mainstay_etcdctl, "lock --ttl=600 l true");
+    let lock_holder = fixture.spawn(&fixture.upstream_etcdctl, "lock --ttl=600 l");
+    lock_holder.next_stdout_line();
+    let lock_waiter = fixture.spawn(&fixture.mainstay_etcdctl, "lock --ttl=600 l true");
     fixture.wait_for_key_count("l/", 2);
 
     fixture.run_ok("del l/ --prefix");
-    assert_eq!(waiter.wait_for_exit(), (Some(1), "Error: mutex: session is expired\n".to_owned()));
+    assert_eq!(
+        lock_waiter.wait_for_exit(),
+        (Some(1), "Error: mutex: session is expired\n".to_owned())
+    );
 }
 
 #[test]
@@ -193,15 +196,15 @@ fn etcdctl_lock_is_granted_in_queue_order() {
     assert_eq!(canceled_waiter.wait_for_exit(), (Some(1), "Error: context canceled\n".to_owned()));
     fixture.wait_for_key_count("l/", 3);
 
-    for (holder, remaining_keys) in queue.into_iter().zip([2, 1, 0]) {
-        assert!(holder.next_stdout_line().starts_with("l/"));
-        assert_eq!(holder.next_stdout_line(), "", "no value");
-        holder.signal(Signal::TERM);
-        assert_eq!(holder.wait_for_exit(), (Some(0), String::new()));
+    for (lock_holder, remaining_keys) in queue.into_iter().zip([2, 1, 0]) {
+        assert!(lock_holder.next_stdout_line().starts_with("l/"));
+        assert_eq!(lock_holder.next_stdout_line(), "", "no value");
+        lock_holder.signal(Signal::TERM);
+        assert_eq!(lock_holder.wait_for_exit(), (Some(0), String::new()));
         fixture.wait_for_key_count("l/", remaining_keys);
     }
 
-    // Mainstay's etcdctl revokes its lease on exit. Upstream's may leave one.
+    // Mainstay's etcdctl revokes its lease on exit. Upstream's may leave its lease behind.
     let leases = fixture.run_ok("lease list");
     assert!(leases.starts_with("found 1 leases") || leases.starts_with("found 0"), "{leases}");
 }
@@ -210,8 +213,8 @@ fn etcdctl_lock_is_granted_in_queue_order() {
 fn etcdctl_lock_and_elect_exit_when_lease_is_revoked() {
     let Some(fixture) = EtcdctlFixture::new("contests-lost") else { return };
 
-    // A command only notices the loss at its next renewal, up to 20 s later, so start all of them
-    // before waiting for any.
+    // A command only notices the revocation at its next renewal, up to 20 s later, so start all
+    // commands before waiting for any.
     let mut processes = Vec::new();
     for etcdctl in fixture.etcdctl_binaries() {
         for (line, expected_error) in [
@@ -323,10 +326,10 @@ fn etcdctl_make_mirror_survives_destination_restart() {
     source.run_ok("put a 1");
     poll_until(|| destination.run_ok("get a") == "a\n1\n");
 
-    let start = destination.member.spec().clone();
+    let spec = destination.member.spec().clone();
     destination.member.stop();
     source.run_ok("put a 2");
-    destination.member = start.run().expect("the Mainstay binary exists");
+    destination.member = spec.run().expect("the Mainstay binary exists");
     poll_until(|| destination.run_ok("get a") == "a\n2\n");
 
     // Delete more keys in one revision than `--max-txn-ops` allows in a transaction.

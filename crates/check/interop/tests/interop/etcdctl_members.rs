@@ -108,8 +108,8 @@ struct MemberIds {
 }
 
 impl MemberIds {
-    fn read(trio: &ThreeMemberCluster, etcdctl: &Path) -> MemberIds {
-        let line = format!("member list -w json --endpoints={}", trio.endpoint(0));
+    fn read(cluster: &ThreeMemberCluster, etcdctl: &Path) -> MemberIds {
+        let line = format!("member list -w json --endpoints={}", cluster.endpoint(0));
         let response: serde_json::Value =
             serde_json::from_str(&run_etcdctl_line(etcdctl, &line).stdout)
                 .expect("a list of members");
@@ -125,21 +125,21 @@ impl MemberIds {
         MemberIds { initial_ids, added_id: None }
     }
 
-    fn expand_placeholders(&self, trio: &ThreeMemberCluster, step: &str) -> String {
+    fn expand_placeholders(&self, cluster: &ThreeMemberCluster, step: &str) -> String {
         let mut line = step.to_owned();
         for (placeholder, id) in &self.initial_ids {
             line = line.replace(placeholder, &format!("{id:x}"));
         }
         let added_id = self.added_id.map(|id| format!("{id:x}")).unwrap_or_default();
         line.replace("$M4", &added_id)
-            .replace("$URL4", &trio.peer_url(3))
-            .replace("$URL1", &trio.peer_url(0))
-            .replace("$ALL", &trio.endpoints())
+            .replace("$URL4", &cluster.peer_url(3))
+            .replace("$URL1", &cluster.peer_url(0))
+            .replace("$ALL", &cluster.endpoints())
     }
 
     /// Records the ID of a member beyond the initial three, if there is one.
-    fn record_added_member(&mut self, trio: &ThreeMemberCluster, etcdctl: &Path) {
-        let line = format!("member list -w json --endpoints={}", trio.endpoint(0));
+    fn record_added_member(&mut self, cluster: &ThreeMemberCluster, etcdctl: &Path) {
+        let line = format!("member list -w json --endpoints={}", cluster.endpoint(0));
         let Ok(response) =
             serde_json::from_str::<serde_json::Value>(&run_etcdctl_line(etcdctl, &line).stdout)
         else {
@@ -199,7 +199,8 @@ fn mask_durations(text: &str) -> String {
     text.lines().map(mask_line).collect()
 }
 
-/// A new member's ID is derived from its URLs and the time in seconds, so waiting ensures a new ID.
+/// Waits for the next second, so that a member that is added again gets a different ID. The ID is
+/// derived from the member's URLs and the time in seconds.
 fn wait_for_next_second() {
     let unix_seconds = || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
@@ -253,20 +254,20 @@ fn run_steps(
     ports: ClusterPorts,
     steps: &[&str],
 ) -> Option<Vec<CommandOutput>> {
-    let mut trio = ThreeMemberCluster::start(kind, ports)?;
-    let mut member_ids = MemberIds::read(&trio, setup_etcdctl);
-    wait_until_stable(&trio, &member_ids, setup_etcdctl);
+    let mut cluster = ThreeMemberCluster::start(kind, ports)?;
+    let mut member_ids = MemberIds::read(&cluster, setup_etcdctl);
+    wait_until_stable(&cluster, &member_ids, setup_etcdctl);
 
     let mut outputs = Vec::new();
     for step in steps {
         if let Some(index) = step.strip_prefix("kill ") {
-            trio.kill(index.parse().expect("a number"));
+            cluster.kill(index.parse().expect("a number"));
             continue;
         }
 
-        let mut line = member_ids.expand_placeholders(&trio, step);
+        let mut line = member_ids.expand_placeholders(&cluster, step);
         if !line.contains("--endpoints") {
-            line.push_str(&format!(" --endpoints={}", trio.endpoint(0)));
+            line.push_str(&format!(" --endpoints={}", cluster.endpoint(0)));
         }
 
         if step.starts_with("member add") {
@@ -279,7 +280,7 @@ fn run_steps(
             run_etcdctl_line(etcdctl, &line)
         };
         if step.starts_with("member add") {
-            member_ids.record_added_member(&trio, setup_etcdctl);
+            member_ids.record_added_member(&cluster, setup_etcdctl);
         }
 
         let stdout = replace_box_characters(&member_ids.mask_output(&output.stdout));
@@ -308,8 +309,8 @@ fn run_until_two_members_respond(etcdctl: &Path, line: &str) -> CommandOutput {
 
 /// Waits until the first member leads, and all members have been connected long enough to accept a
 /// new one.
-fn wait_until_stable(trio: &ThreeMemberCluster, member_ids: &MemberIds, etcdctl: &Path) {
-    let first_endpoint = trio.endpoint(0);
+fn wait_until_stable(cluster: &ThreeMemberCluster, member_ids: &MemberIds, etcdctl: &Path) {
+    let first_endpoint = cluster.endpoint(0);
     let add_output = eventually("members are connected", || {
         let line =
             format!("member add x --peer-urls=http://127.0.0.1:7 --endpoints={first_endpoint}");
@@ -317,18 +318,18 @@ fn wait_until_stable(trio: &ThreeMemberCluster, member_ids: &MemberIds, etcdctl:
         (output.code == Some(0)).then_some(output.stdout)
     });
 
-    let probe_id =
+    let temporary_member_id =
         add_output.split_whitespace().nth(1).expect("the output has a member ID").to_owned();
-    eventually("the probe is removed", || {
+    eventually("the temporary member is removed", || {
         let remove_output = run_etcdctl_line(
             etcdctl,
-            &format!("member remove {probe_id} --endpoints={first_endpoint}"),
+            &format!("member remove {temporary_member_id} --endpoints={first_endpoint}"),
         );
         (remove_output.code == Some(0)).then_some(())
     });
 
     eventually("the first member leads", || {
-        let line = member_ids.expand_placeholders(trio, "move-leader $M1 --endpoints=$ALL");
+        let line = member_ids.expand_placeholders(cluster, "move-leader $M1 --endpoints=$ALL");
         (run_etcdctl_line(etcdctl, &line).code == Some(0)).then_some(())
     });
 }
@@ -346,11 +347,11 @@ fn assert_outputs_match(
         let difference = accepted_differences.iter().find(|(prefix, ..)| line.starts_with(prefix));
         let is_match = match difference {
             Some((_, upstream_text, mainstay_text, _)) => {
-                let contains = |output: &CommandOutput, text| {
+                let output_contains = |output: &CommandOutput, text| {
                     output.stdout.contains(text) || output.stderr.contains(text)
                 };
-                contains(upstream, upstream_text)
-                    && contains(mainstay, mainstay_text)
+                output_contains(upstream, upstream_text)
+                    && output_contains(mainstay, mainstay_text)
                     && upstream.code == mainstay.code
             }
             None => upstream == mainstay,
@@ -373,11 +374,12 @@ fn assert_outputs_match(
 fn compare_etcdctl_with_upstream(steps: &[&str]) {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let ports = free_cluster_ports();
-    let run =
+    let run_with_etcdctl =
         |etcdctl: &Path| run_steps(etcdctl, &upstream_etcdctl, EtcdKind::Upstream, ports, steps);
 
-    let upstream_outputs = run(&upstream_etcdctl).expect("upstream etcd is installed");
-    let mainstay_outputs = run(&mainstay_binary("etcdctl")).expect("upstream etcd is installed");
+    let upstream_outputs = run_with_etcdctl(&upstream_etcdctl).expect("upstream etcd is installed");
+    let mainstay_outputs =
+        run_with_etcdctl(&mainstay_binary("etcdctl")).expect("upstream etcd is installed");
     assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, ACCEPTED_DIFFERENCES);
 }
 
@@ -385,10 +387,13 @@ fn compare_etcdctl_with_upstream(steps: &[&str]) {
 fn compare_server_with_upstream(steps: &[&str], accepted_differences: &[AcceptedDifference]) {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
     let ports = free_cluster_ports();
-    let run = |kind| run_steps(&upstream_etcdctl, &upstream_etcdctl, kind, ports, steps);
+    let run_against_server =
+        |kind| run_steps(&upstream_etcdctl, &upstream_etcdctl, kind, ports, steps);
 
-    let upstream_outputs = run(EtcdKind::Upstream).expect("upstream etcd is installed");
-    let mainstay_outputs = run(EtcdKind::Mainstay).expect("the Mainstay binary exists");
+    let upstream_outputs =
+        run_against_server(EtcdKind::Upstream).expect("upstream etcd is installed");
+    let mainstay_outputs =
+        run_against_server(EtcdKind::Mainstay).expect("the Mainstay binary exists");
     assert_outputs_match(steps, &upstream_outputs, &mainstay_outputs, accepted_differences);
 }
 
@@ -434,18 +439,18 @@ fn server_matches_upstream_with_one_member_down() {
 /// Checks that a single command adds a learner, waits for it to catch up, and promotes it.
 fn check_promote_when_ready(kind: EtcdKind) {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(mut trio) = ThreeMemberCluster::start(kind, free_cluster_ports()) else { return };
-    let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
-    wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
+    let Some(mut cluster) = ThreeMemberCluster::start(kind, free_cluster_ports()) else { return };
+    let member_ids = MemberIds::read(&cluster, &upstream_etcdctl);
+    wait_until_stable(&cluster, &member_ids, &upstream_etcdctl);
     for n in 0..100 {
-        let line = format!("put k{n} v --endpoints={}", trio.endpoint(0));
+        let line = format!("put k{n} v --endpoints={}", cluster.endpoint(0));
         assert_eq!(run_etcdctl_line(&upstream_etcdctl, &line).code, Some(0));
     }
 
     let line = format!(
         "member add m4 --peer-urls={} --promote-when-ready --endpoints={}",
-        trio.peer_url(3),
-        trio.endpoint(1)
+        cluster.peer_url(3),
+        cluster.endpoint(1)
     );
     let add_process =
         InteractiveProcess::start(&mut build_etcdctl_command(&mainstay_binary("etcdctl"), &line));
@@ -474,16 +479,17 @@ fn check_promote_when_ready(kind: EtcdKind) {
     // is outdated.
     for n in 0..3 {
         eventually("every member lists the learner", || {
-            let line = format!("member list --endpoints={}", trio.endpoint(n));
+            let line = format!("member list --endpoints={}", cluster.endpoint(n));
             (run_etcdctl_line(&upstream_etcdctl, &line).stdout.lines().count() == 4).then_some(())
         });
     }
-    trio.spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
+    cluster
+        .spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
         .expect("the etcd binary exists");
     assert!(add_process.next_stdout_line().contains("promoted in cluster"));
     assert_eq!(add_process.wait_for_exit().0, Some(0));
 
-    let line = format!("member list --endpoints={}", trio.endpoint(0));
+    let line = format!("member list --endpoints={}", cluster.endpoint(0));
     eventually("the new member is listed as a voter", || {
         let member_list = run_etcdctl_line(&upstream_etcdctl, &line).stdout;
         let new_member = member_list.lines().find(|line| line.contains(", m4, "))?;
@@ -493,26 +499,26 @@ fn check_promote_when_ready(kind: EtcdKind) {
 
 #[test]
 #[ignore = "soak: repeats the Mainstay test with upstream members"]
-fn promote_when_ready_promotes_upstream_learner() {
+fn member_add_can_auto_promote_upstream_learner() {
     check_promote_when_ready(EtcdKind::Upstream);
 }
 
 #[test]
-fn promote_when_ready_promotes_mainstay_learner() {
+fn member_add_can_auto_promote_mainstay_learner() {
     check_promote_when_ready(EtcdKind::Mainstay);
 }
 
 /// `downgrade` is a command of etcd 3.7, whereas `upgrade` exists only in Mainstay.
 #[test]
-fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
-    let Some(trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+fn cluster_version_follows_downgrade_and_upgrade_commands() {
+    let Some(cluster) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
         return;
     };
     let etcdctl = mainstay_binary("etcdctl");
 
     // Any member accepts the commands.
     let run_etcdctl = |line: &str| {
-        run_etcdctl_line(&etcdctl, &format!("{line} --endpoints={}", trio.endpoint(1)))
+        run_etcdctl_line(&etcdctl, &format!("{line} --endpoints={}", cluster.endpoint(1)))
     };
     let assert_prints = |line: &str, expected: &str| {
         let output = run_etcdctl(line);
@@ -540,29 +546,32 @@ fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
 
     assert_prints("downgrade validate 3.6", "Downgrade validate success, cluster version 3.7");
     assert_prints("downgrade cancel", "Downgrade cancel success, cluster version 3.7");
-    let first_enable = run_etcdctl("downgrade enable 3.6");
-    let version =
-        first_enable.stdout.trim_end().strip_prefix("Downgrade enable success, cluster version ");
+    let first_downgrade_output = run_etcdctl("downgrade enable 3.6");
+    let version = first_downgrade_output
+        .stdout
+        .trim_end()
+        .strip_prefix("Downgrade enable success, cluster version ");
     assert!(
-        first_enable.code == Some(0) && matches!(version, Some("3.7" | "3.6")),
-        "{first_enable:?}"
+        first_downgrade_output.code == Some(0) && matches!(version, Some("3.7" | "3.6")),
+        "{first_downgrade_output:?}"
     );
 
-    let second_enable = run_etcdctl("downgrade enable 3.6");
+    let second_downgrade_output = run_etcdctl("downgrade enable 3.6");
     let in_progress_error = "Error: etcdserver: cluster has a downgrade job in progress";
     let invalid_target_error = "Error: etcdserver: invalid downgrade target version";
     // The leader may have lowered the version already.
     assert!(
-        [in_progress_error, invalid_target_error].contains(&second_enable.stderr.trim_end()),
-        "{second_enable:?}"
+        [in_progress_error, invalid_target_error]
+            .contains(&second_downgrade_output.stderr.trim_end()),
+        "{second_downgrade_output:?}"
     );
     wait_for_version("3.6.0");
 
-    let rejected_finalize = run_etcdctl("upgrade finalize");
-    assert_eq!(rejected_finalize.code, Some(1));
+    let finalize_output = run_etcdctl("upgrade finalize");
+    assert_eq!(finalize_output.code, Some(1));
     assert!(
-        rejected_finalize.stderr.contains("a downgrade to 3.6.0 is in progress"),
-        "{rejected_finalize:?}"
+        finalize_output.stderr.contains("a downgrade to 3.6.0 is in progress"),
+        "{finalize_output:?}"
     );
     assert_prints("downgrade cancel", "Downgrade cancel success, cluster version 3.6");
     let status = run_etcdctl("upgrade status").stdout;
@@ -578,18 +587,19 @@ fn downgrade_lowers_and_upgrade_finalize_raises_cluster_version() {
 #[test]
 fn learner_serves_only_serializable_reads_and_status_until_promoted() {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(mut trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+    let Some(mut cluster) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports())
+    else {
         return;
     };
-    let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
-    wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
-    let first_endpoint = trio.endpoint(0);
+    let member_ids = MemberIds::read(&cluster, &upstream_etcdctl);
+    wait_until_stable(&cluster, &member_ids, &upstream_etcdctl);
+    let first_endpoint = cluster.endpoint(0);
     let run_etcdctl = |line: &str, endpoint: &str| {
         run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={endpoint}"))
     };
     assert_eq!(run_etcdctl("put k v", &first_endpoint).code, Some(0));
 
-    let line = format!("member add m4 --learner --peer-urls={}", trio.peer_url(3));
+    let line = format!("member add m4 --learner --peer-urls={}", cluster.peer_url(3));
     let add_output = run_etcdctl(&line, &first_endpoint).stdout;
     let learner_id =
         add_output.split_whitespace().nth(1).expect("the output has a member ID").to_owned();
@@ -599,9 +609,10 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
         .expect("the output has the initial cluster")
         .trim_end_matches('"');
     let cluster_flag = format!("--initial-cluster={initial_cluster}");
-    trio.spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
+    cluster
+        .spawn(3, &[&cluster_flag, "--initial-cluster-state=existing"])
         .expect("the Mainstay binary exists");
-    let learner_endpoint = trio.endpoint(3);
+    let learner_endpoint = cluster.endpoint(3);
     eventually("the learner has caught up", || {
         let output = run_etcdctl("get k --consistency=s --command-timeout=1s", &learner_endpoint);
         (output.stdout == "k\nv\n").then_some(())
@@ -619,13 +630,13 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
         );
     }
     assert_eq!(
-        run_etcdctl(&format!("move-leader {learner_id}"), &trio.endpoints()).stderr,
+        run_etcdctl(&format!("move-leader {learner_id}"), &cluster.endpoints()).stderr,
         "Error: etcdserver: bad leader transferee\n"
     );
 
     eventually("the learner is promoted", || {
         // Use a member that may have to forward the request to the leader.
-        let output = run_etcdctl(&format!("member promote {learner_id}"), &trio.endpoint(1));
+        let output = run_etcdctl(&format!("member promote {learner_id}"), &cluster.endpoint(1));
         (output.code == Some(0)).then_some(())
     });
     eventually("the promoted member serves linearizable reads", || {
@@ -639,58 +650,66 @@ fn learner_serves_only_serializable_reads_and_status_until_promoted() {
 #[test]
 fn removed_member_exits_and_cluster_keeps_serving() {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(mut trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+    let Some(mut cluster) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports())
+    else {
         return;
     };
-    let member_ids = MemberIds::read(&trio, &upstream_etcdctl);
-    wait_until_stable(&trio, &member_ids, &upstream_etcdctl);
+    let member_ids = MemberIds::read(&cluster, &upstream_etcdctl);
+    wait_until_stable(&cluster, &member_ids, &upstream_etcdctl);
 
-    let run_on_member = |trio: &ThreeMemberCluster, index: usize, line: &str| {
-        let line = member_ids.expand_placeholders(trio, line);
-        run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(index)))
+    let run_on_member = |cluster: &ThreeMemberCluster, index: usize, line: &str| {
+        let line = member_ids.expand_placeholders(cluster, line);
+        run_etcdctl_line(
+            &upstream_etcdctl,
+            &format!("{line} --endpoints={}", cluster.endpoint(index)),
+        )
     };
-    let wait_until_writable = |trio: &ThreeMemberCluster, index: usize| {
+    let wait_until_writable = |cluster: &ThreeMemberCluster, index: usize| {
         eventually("a write succeeds", || {
-            (run_on_member(trio, index, "put k v --command-timeout=1s").code == Some(0))
+            (run_on_member(cluster, index, "put k v --command-timeout=1s").code == Some(0))
                 .then_some(())
         });
     };
 
     // Remove the leader through a follower.
-    let leader_removal = eventually("the second member has been connected long enough", || {
-        Some(run_on_member(&trio, 1, "member remove $M1"))
-            .filter(|output| !output.stderr.contains("unhealthy"))
-    });
-    assert_eq!(leader_removal.code, Some(0), "{leader_removal:?}");
-    assert!(trio.wait_for_exit(0).success());
-    wait_until_writable(&trio, 1);
-    let repeated_removal = run_on_member(&trio, 1, "member remove $M1");
-    assert_eq!(repeated_removal.stderr, "Error: etcdserver: member not found\n");
+    let leader_removal_output =
+        eventually("the second member has been connected long enough", || {
+            Some(run_on_member(&cluster, 1, "member remove $M1"))
+                .filter(|output| !output.stderr.contains("unhealthy"))
+        });
+    assert_eq!(leader_removal_output.code, Some(0), "{leader_removal_output:?}");
+    assert!(cluster.wait_for_exit(0).success());
+    wait_until_writable(&cluster, 1);
+    let repeated_removal_output = run_on_member(&cluster, 1, "member remove $M1");
+    assert_eq!(repeated_removal_output.stderr, "Error: etcdserver: member not found\n");
 
     // Let a member remove itself.
     eventually("the remaining two members are connected", || {
-        (run_on_member(&trio, 1, "member remove $M2").code == Some(0)).then_some(())
+        (run_on_member(&cluster, 1, "member remove $M2").code == Some(0)).then_some(())
     });
-    assert!(trio.wait_for_exit(1).success());
-    wait_until_writable(&trio, 2);
+    assert!(cluster.wait_for_exit(1).success());
+    wait_until_writable(&cluster, 2);
 
-    assert_eq!(run_on_member(&trio, 2, "member list").stdout.lines().count(), 1);
-    let last_member_removal = run_on_member(&trio, 2, "member remove $M3");
+    assert_eq!(run_on_member(&cluster, 2, "member list").stdout.lines().count(), 1);
+    let last_removal_output = run_on_member(&cluster, 2, "member remove $M3");
     let expected_error =
         "Error: etcdserver: re-configuration failed due to not enough started members\n";
-    assert_eq!(last_member_removal.stderr, expected_error);
+    assert_eq!(last_removal_output.stderr, expected_error);
 }
 
 /// Only the leader knows the remaining TTLs, so followers have to forward these requests.
 #[test]
 fn every_member_serves_lease_requests() {
     let Some(upstream_etcdctl) = debian_etcdctl() else { return };
-    let Some(trio) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
+    let Some(cluster) = ThreeMemberCluster::start(EtcdKind::Mainstay, free_cluster_ports()) else {
         return;
     };
     for n in 0..3 {
         let run_etcdctl = |line: &str| {
-            run_etcdctl_line(&upstream_etcdctl, &format!("{line} --endpoints={}", trio.endpoint(n)))
+            run_etcdctl_line(
+                &upstream_etcdctl,
+                &format!("{line} --endpoints={}", cluster.endpoint(n)),
+            )
         };
         let grant_output = run_etcdctl("lease grant 1000").stdout;
         let id = grant_output.split(' ').nth(1).expect("the output has a lease ID").to_owned();
@@ -720,14 +739,14 @@ fn every_member_serves_lease_requests() {
 
 /// Upstream members do not implement the upgrade RPCs.
 #[test]
-fn upgrade_status_explains_that_member_is_not_mainstay() {
+fn upgrade_status_command_reports_that_member_is_not_mainstay() {
     let Some(_) = debian_etcdctl() else { return };
-    let Some(trio) = ThreeMemberCluster::start(EtcdKind::Upstream, free_cluster_ports()) else {
+    let Some(cluster) = ThreeMemberCluster::start(EtcdKind::Upstream, free_cluster_ports()) else {
         return;
     };
     let output = run_etcdctl_line(
         &mainstay_binary("etcdctl"),
-        &format!("upgrade status --endpoints={}", trio.endpoint(0)),
+        &format!("upgrade status --endpoints={}", cluster.endpoint(0)),
     );
     assert_eq!(output.code, Some(1));
     assert!(output.stderr.contains("does not run Mainstay"), "{output:?}");

@@ -64,14 +64,14 @@ fn populate_upstream_data_dir(
     directory: &TestDirectory,
     count: usize,
 ) -> Option<(LaunchSpec, BlockingLoad)> {
-    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
         .flag("--snapshot-count=200");
-    let member = start.run()?;
+    let member = spec.run()?;
     let mut workload = BlockingLoad::new(11);
     workload.write(&member, count);
     workload.verify(&member, "before");
     member.stop();
-    Some((start, workload))
+    Some((spec, workload))
 }
 
 pub(crate) fn copy_dir_recursively(source: &Path, destination: &Path) {
@@ -91,7 +91,7 @@ pub(crate) fn copy_dir_recursively(source: &Path, destination: &Path) {
 fn etcdutl_output_matches_upstream() {
     let Some(upstream_etcdutl) = find_upstream_binary(UpstreamBinary::NewerEtcdutl) else { return };
     let directory = TestDirectory::new("etcdutl-same");
-    let Some((start, _)) = populate_upstream_data_dir(&directory, 300) else { return };
+    let Some((spec, _)) = populate_upstream_data_dir(&directory, 300) else { return };
     let command_lines: &[&str] = &[
         "check v2store --data-dir $D",
         "check v2store --data-dir /none",
@@ -108,7 +108,7 @@ fn etcdutl_output_matches_upstream() {
             [upstream_etcdutl.clone(), mainstay_binary("etcdutl")].map(|binary| {
                 let data_dir = directory.path().join("copy");
                 let _ = fs::remove_dir_all(&data_dir);
-                copy_dir_recursively(&start.data_dir, &data_dir);
+                copy_dir_recursively(&spec.data_dir, &data_dir);
 
                 let line = line.replace("$D", &data_dir.to_string_lossy());
                 let args: Vec<&str> = line.split(' ').collect();
@@ -146,9 +146,9 @@ fn etcdutl_output_matches_upstream() {
 #[test]
 fn upstream_starts_after_etcdutl_defrag() {
     let directory = TestDirectory::new("etcdutl-defrag");
-    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
     let etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl);
-    let Some(member) = start.run() else { return };
+    let Some(member) = spec.run() else { return };
     let Some(etcdctl) = etcdctl else { return };
 
     let mut workload = BlockingLoad::new(12);
@@ -159,8 +159,8 @@ fn upstream_starts_after_etcdutl_defrag() {
     let upstream_hash = stdout.trim().rsplit(", ").next().expect("a hash").to_owned();
     member.stop();
 
-    let data_dir = start.data_dir.to_string_lossy().into_owned();
-    let db_path = start.data_dir.join("member/snap/db");
+    let data_dir = spec.data_dir.to_string_lossy().into_owned();
+    let db_path = spec.data_dir.join("member/snap/db");
     let original_size = fs::metadata(&db_path).expect("the database exists").len();
     let original_db_hash = run_etcdutl_ok(&["dump-db", "hash", &data_dir]);
 
@@ -172,7 +172,7 @@ fn upstream_starts_after_etcdutl_defrag() {
     run_etcdutl_ok(&["verify", "--data-dir", &data_dir]);
 
     for kind in [EtcdKind::Upstream, EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let member = start.with_kind(kind).run().expect("both binaries exist");
+        let member = spec.with_kind(kind).run().expect("both binaries exist");
         workload.verify(&member, "after the defragmentation");
         workload.write(&member, 50);
         member.stop();
@@ -180,15 +180,16 @@ fn upstream_starts_after_etcdutl_defrag() {
 }
 
 /// Damages an upstream data directory and repairs it. Both implementations must then start from it.
-fn check_repair(name: &str, damage: impl Fn(&Path)) {
+fn assert_damage_is_repairable(name: &str, damage: impl Fn(&Path)) {
     let directory = TestDirectory::new(name);
-    let Some((start, mut workload)) = populate_upstream_data_dir(&directory, 700) else { return };
-    damage(&start.data_dir);
+    let Some((spec, mut workload)) = populate_upstream_data_dir(&directory, 700) else { return };
+    damage(&spec.data_dir);
 
-    let data_dir = start.data_dir.to_string_lossy().into_owned();
-    let dry_run = run_tool(&mainstay_binary("etcdutl"), &["repair", "--data-dir", &data_dir]);
-    let stdout = String::from_utf8_lossy(&dry_run.stdout).into_owned();
-    assert_eq!(dry_run.status.code(), Some(1), "{stdout}");
+    let data_dir = spec.data_dir.to_string_lossy().into_owned();
+    let dry_run_output =
+        run_tool(&mainstay_binary("etcdutl"), &["repair", "--data-dir", &data_dir]);
+    let stdout = String::from_utf8_lossy(&dry_run_output.stdout).into_owned();
+    assert_eq!(dry_run_output.status.code(), Some(1), "{stdout}");
     assert!(stdout.contains("damaged: ") && stdout.contains("lost: nothing"), "{stdout}");
 
     let stdout = run_etcdutl_ok(&["repair", "--data-dir", &data_dir, "--apply"]);
@@ -196,7 +197,7 @@ fn check_repair(name: &str, damage: impl Fn(&Path)) {
     assert_eq!(run_etcdutl_ok(&["repair", "--data-dir", &data_dir]), "nothing is damaged\n");
 
     for kind in [EtcdKind::Upstream, EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let member = start.with_kind(kind).run().expect("both binaries exist");
+        let member = spec.with_kind(kind).run().expect("both binaries exist");
         workload.verify(&member, "after the repair");
         workload.write(&member, 50);
         member.stop();
@@ -205,7 +206,7 @@ fn check_repair(name: &str, damage: impl Fn(&Path)) {
 
 #[test]
 fn upstream_starts_after_etcdutl_repairs_wal() {
-    check_repair("etcdutl-log", |data_dir| {
+    assert_damage_is_repairable("etcdutl-log", |data_dir| {
         let wal_path = data_dir.join("member/wal/0000000000000000-0000000000000000.wal");
         let mut bytes = fs::read(&wal_path).expect("read the WAL segment");
         let last_used_offset = mainstay_wal::used_len(&bytes) - 1;
@@ -217,7 +218,7 @@ fn upstream_starts_after_etcdutl_repairs_wal() {
 
 #[test]
 fn upstream_starts_after_etcdutl_repairs_snap_file() {
-    check_repair("etcdutl-snap", |data_dir| {
+    assert_damage_is_repairable("etcdutl-snap", |data_dir| {
         let entries = fs::read_dir(data_dir.join("member/snap")).expect("list the directory");
         let mut paths: Vec<PathBuf> =
             entries.map(|entry| entry.expect("an entry").path()).collect();
@@ -234,9 +235,9 @@ fn upstream_starts_after_etcdutl_repairs_snap_file() {
 #[test]
 fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
     let directory = TestDirectory::new("etcdutl-dump");
-    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"));
     let etcdctl = find_upstream_binary(UpstreamBinary::Etcdctl);
-    let Some(member) = start.run() else { return };
+    let Some(member) = spec.run() else { return };
     let Some(etcdctl) = etcdctl else { return };
 
     let endpoint = member.endpoint();
@@ -268,7 +269,7 @@ fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
     }
     member.stop();
 
-    let data_dir = start.data_dir.to_string_lossy().into_owned();
+    let data_dir = spec.data_dir.to_string_lossy().into_owned();
     let stdout = run_etcdutl_ok(&["dump-logs", "-start-index", "1", &data_dir]);
     assert!(!stdout.contains("???"), "{stdout}");
     for expected in [
@@ -304,9 +305,9 @@ fn etcdutl_dump_decodes_upstream_wal_and_buckets() {
 fn etcdutl_rejects_data_dir_of_running_member() {
     for kind in [EtcdKind::Upstream, EtcdKind::Mainstay] {
         let directory = TestDirectory::new("etcdutl-busy");
-        let start = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
-        let Some(member) = start.run() else { continue };
-        let data_dir = start.data_dir.to_string_lossy().into_owned();
+        let spec = LaunchSpec::new(kind, &directory.path().join("m.etcd"));
+        let Some(member) = spec.run() else { continue };
+        let data_dir = spec.data_dir.to_string_lossy().into_owned();
 
         for command in ["defrag", "repair", "verify", "migrate"] {
             let mut args = vec![command, "--data-dir", &data_dir, "--timeout", "200ms"];
@@ -323,12 +324,12 @@ fn etcdutl_rejects_data_dir_of_running_member() {
     }
 }
 
-/// Kills a three-member cluster under load, and runs `recover` on two of its data directories. Each
-/// of the `successors` in turn must find every acknowledged write in the result.
-fn check_recovery(implementation: Implementation, successors: &[EtcdKind]) {
-    let plan =
+/// Kills a three-member cluster under load, and runs `recover` on two of its data directories.
+/// Then starts each of `restart_kinds` on the result, and checks every acknowledged write.
+fn assert_recovers_from_quorum_loss(implementation: Implementation, restart_kinds: &[EtcdKind]) {
+    let cluster_spec =
         ClusterSpec::new("etcdutl-recover", &[implementation; 3]).flag("--snapshot-count=150");
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = cluster_spec.start() else { return };
 
     let mut workload = BlockingLoad::new(21);
     let endpoint = cluster.nodes[0].endpoint();
@@ -342,12 +343,12 @@ fn check_recovery(implementation: Implementation, successors: &[EtcdKind]) {
     let data_dir = |index: usize| cluster.nodes[index].data_dir().to_string_lossy().into_owned();
     let recovered_dir = cluster.directory().join("recovered.etcd");
     let target_dir = recovered_dir.to_string_lossy().into_owned();
-    let dry_run = run_tool(
+    let dry_run_output = run_tool(
         &mainstay_binary("etcdutl"),
         &["recover", &data_dir(0), &data_dir(1), "--to", &target_dir],
     );
-    let stdout = String::from_utf8_lossy(&dry_run.stdout).into_owned();
-    assert_eq!(dry_run.status.code(), Some(1), "{stdout}");
+    let stdout = String::from_utf8_lossy(&dry_run_output.stdout).into_owned();
+    assert_eq!(dry_run_output.status.code(), Some(1), "{stdout}");
     assert!(stdout.contains("missing: nothing else that was acknowledged: 1 of 3"), "{stdout}");
     assert!(!recovered_dir.exists());
 
@@ -356,7 +357,7 @@ fn check_recovery(implementation: Implementation, successors: &[EtcdKind]) {
     eprintln!("{stdout}");
     run_etcdutl_ok(&["verify", "--data-dir", &target_dir]);
 
-    for kind in successors {
+    for kind in restart_kinds {
         let member = LaunchSpec::new(*kind, &recovered_dir).run().expect("both binaries exist");
         workload.verify(&member, "after the recovery");
         workload.write(&member, 50);
@@ -366,7 +367,7 @@ fn check_recovery(implementation: Implementation, successors: &[EtcdKind]) {
 
 #[test]
 fn etcdutl_recover_restores_upstream_cluster_after_quorum_loss() {
-    check_recovery(
+    assert_recovers_from_quorum_loss(
         Implementation::Upstream,
         &[EtcdKind::Upstream, EtcdKind::Mainstay, EtcdKind::Upstream],
     );
@@ -374,5 +375,8 @@ fn etcdutl_recover_restores_upstream_cluster_after_quorum_loss() {
 
 #[test]
 fn etcdutl_recover_restores_mainstay_cluster_after_quorum_loss() {
-    check_recovery(Implementation::Mainstay, &[EtcdKind::Mainstay, EtcdKind::Mainstay]);
+    assert_recovers_from_quorum_loss(
+        Implementation::Mainstay,
+        &[EtcdKind::Mainstay, EtcdKind::Mainstay],
+    );
 }

@@ -62,9 +62,9 @@ impl FailpointsMember {
     /// Starts a member with `GOFAIL_FAILPOINTS` set to `failpoints`, and waits until it is healthy.
     fn start(directory: &Path, name: &str, failpoints: &str, flags: &[String]) -> FailpointsMember {
         let (failpoints_port, _) = free_ports();
-        let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
-        let (client_port, peer_port) = start.ports;
-        let normal_command = start.command().expect("the Mainstay binary exists");
+        let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.join(format!("{name}.etcd")));
+        let (client_port, peer_port) = spec.ports;
+        let normal_command = spec.command().expect("the Mainstay binary exists");
         let log_path = directory.join(format!("{name}.log"));
         let log_file = std::fs::File::create(&log_path).expect("create the log file");
 
@@ -155,9 +155,9 @@ fn http_request(port: u16, method: &str, path: &str, body: &str) -> Option<(u16,
 /// Sends requests that hit every failpoint that a single-member cluster can reach.
 fn trigger_failpoints(member: &mut FailpointsMember) {
     // The in-memory Raft log is only compacted after a hundred entries.
-    for round in 0..12 {
+    for value in 0..12 {
         for key in 0..10 {
-            member.run_etcdctl_ok(&["put", &format!("k{key}"), &round.to_string()]);
+            member.run_etcdctl_ok(&["put", &format!("k{key}"), &value.to_string()]);
         }
     }
 
@@ -188,24 +188,25 @@ fn trigger_failpoints(member: &mut FailpointsMember) {
 #[ignore = "soak: builds etcd with failpoints"]
 fn every_failpoint_is_hit_and_counted() {
     let directory = TestDirectory::new("failpoints");
-    let set_all_to = |terms: &str| {
+    let set_all_failpoints = |terms: &str| {
         let names = failpoint_names();
         names.iter().map(|name| format!("{name}={terms};")).collect::<String>()
     };
-    let flags_with = |extra_flags: &[&str]| -> Vec<String> {
+    let build_flags = |extra_flags: &[&str]| -> Vec<String> {
         let common_flags = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
         common_flags.iter().chain(extra_flags).map(ToString::to_string).collect()
     };
 
-    let leader_flags = flags_with(&["--compaction-batch-limit=2"]);
+    let leader_flags = build_flags(&["--compaction-batch-limit=2"]);
     let mut member =
-        FailpointsMember::start(directory.path(), "m1", &set_all_to("off"), &leader_flags);
+        FailpointsMember::start(directory.path(), "m1", &set_all_failpoints("off"), &leader_flags);
     trigger_failpoints(&mut member);
     member.wait_until("every single-member failpoint is hit", |member| {
         member.run_etcdctl_ok(&["put", "k", "v"]);
         let hit_counts = member.hit_counts();
-        let is_missing = |name: &str| hit_counts[name] == 0 && !FOLLOWER_FAILPOINTS.contains(&name);
-        !hit_counts.keys().any(|name| is_missing(name))
+        let is_not_hit_yet =
+            |name: &str| hit_counts[name] == 0 && !FOLLOWER_FAILPOINTS.contains(&name);
+        !hit_counts.keys().any(|name| is_not_hit_yet(name))
     });
 
     // A member that joins late receives a snapshot.
@@ -214,7 +215,7 @@ fn every_failpoint_is_hit_and_counted() {
     let leader_url = format!("http://127.0.0.1:{}", member.peer_port);
     member.run_etcdctl_ok(&["member", "add", "m2", &format!("--peer-urls={follower_url}")]);
     let initial_cluster = format!("m1={leader_url},m2={follower_url}");
-    let join_flags = flags_with(&[
+    let join_flags = build_flags(&[
         "--name=m2",
         &format!("--listen-peer-urls={follower_url}"),
         &format!("--initial-advertise-peer-urls={follower_url}"),
@@ -223,14 +224,14 @@ fn every_failpoint_is_hit_and_counted() {
     ]);
 
     let mut follower =
-        FailpointsMember::start(directory.path(), "m2", &set_all_to("off"), &join_flags);
+        FailpointsMember::start(directory.path(), "m2", &set_all_failpoints("off"), &join_flags);
     follower.wait_until("every follower failpoint is hit", |follower| {
         let hit_counts = follower.hit_counts();
         !FOLLOWER_FAILPOINTS.iter().any(|name| hit_counts[*name] == 0)
     });
 }
 
-/// Returns the names of all failure points, as a running member lists them.
+/// Returns the names of all failpoints, as a running member lists them.
 fn failpoint_names() -> &'static [String] {
     static NAMES: OnceLock<Vec<String>> = OnceLock::new();
     NAMES.get_or_init(|| {
@@ -287,7 +288,8 @@ fn failpoint_http_api_matches_gofail() {
     member.run_etcdctl_ok(&["put", "k", "w"]);
     member.run_etcdctl_ok(&["defrag"]);
 
-    // With `panic`, the HTTP response is sent first. The process then exits with Go's panic code.
+    // The request that sets `panic` still gets its response. The next write then makes the process
+    // exit with code 2, like a Go panic.
     assert_eq!(member.failpoints_request("PUT", "/raftBeforeSave", "panic"), (204, String::new()));
     // The member may exit before it responds.
     let _ = member.run_etcdctl(&["--command-timeout=2s", "put", "k", "lost"]);
@@ -340,8 +342,9 @@ fn normal_build_contains_no_failpoint_names() {
     // Get the names first, because the failpoints build temporarily replaces the normal binary.
     let names = failpoint_names();
     let binary = std::fs::read(mainstay_binary("etcd")).expect("read the binary");
-    let contains = |text: &str| binary.windows(text.len()).any(|window| window == text.as_bytes());
-    assert!(contains("saved snapshot"), "string literals can be found in the binary");
+    let binary_contains =
+        |text: &str| binary.windows(text.len()).any(|window| window == text.as_bytes());
+    assert!(binary_contains("saved snapshot"), "string literals can be found in the binary");
 
     // String literals are stored back to back, so a short name may appear by chance. For example,
     // `after` followed by `CommitBeyondLog` contains `afterCommit`.
@@ -349,6 +352,6 @@ fn normal_build_contains_no_failpoint_names() {
         names.iter().map(String::as_str).filter(|name| name.len() > 13).chain(["GOFAIL"]).collect();
     assert!(long_names.len() > 20, "{long_names:?}");
     for name in long_names {
-        assert!(!contains(name), "{name} is in a normal build");
+        assert!(!binary_contains(name), "{name} is in a normal build");
     }
 }

@@ -116,7 +116,8 @@ impl SmallDisk {
         SmallDisk::mount(script, directory, megabytes)
     }
 
-    /// Like [`SmallDisk::tmpfs`], but with ext4. Needed because members keep no reserve on tmpfs.
+    /// Like [`SmallDisk::tmpfs`], but with ext4. Tests of the disk reserve need this, because
+    /// members do not allocate a reserve file on tmpfs.
     pub(crate) fn ext4(directory: &Path, megabytes: u64) -> Option<SmallDisk> {
         find_tool("mkfs.ext4")?;
         let script =
@@ -149,7 +150,7 @@ impl SmallDisk {
             // If the line cannot be read, the mount counts as failed.
             let _ = BufReader::new(stdout).read_line(&mut first_line);
             if first_line.trim() == "mounted" {
-                // Access the disk from outside, through the holder's root directory.
+                // Access the disk from outside its namespace, through the shell's root directory.
                 let root = PathBuf::from(format!("/proc/{}/root", namespace_holder.id()));
                 let path = root.join(mount_point.strip_prefix("/").expect("the path is absolute"));
                 return Some(SmallDisk { namespace_holder, path });
@@ -172,7 +173,7 @@ impl SmallDisk {
         &self.path
     }
 
-    fn ballast_path(&self) -> PathBuf {
+    fn filler_file_path(&self) -> PathBuf {
         self.path.join("ballast")
     }
 
@@ -182,10 +183,10 @@ impl SmallDisk {
     /// Panics if writing fails for any reason other than a full disk.
     pub(crate) fn fill(&self) {
         let mut zeros = fs::File::open("/dev/zero").expect("/dev/zero exists");
-        let ballast_path = self.ballast_path();
-        let mut file = fs::File::create(&ballast_path).expect("create the ballast file");
+        let filler_file_path = self.filler_file_path();
+        let mut file = fs::File::create(&filler_file_path).expect("create the filler file");
         let error = std::io::copy(&mut zeros, &mut file).expect_err("the disk fills up");
-        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{}", ballast_path.display());
+        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{}", filler_file_path.display());
     }
 
     /// Frees the space that [`SmallDisk::fill`] used up.
@@ -193,7 +194,7 @@ impl SmallDisk {
     /// # Panics
     /// Panics if the disk was not filled.
     pub(crate) fn free_space(&self) {
-        fs::remove_file(self.ballast_path()).expect("the disk was filled");
+        fs::remove_file(self.filler_file_path()).expect("the disk was filled");
     }
 }
 

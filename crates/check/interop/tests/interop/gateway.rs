@@ -205,8 +205,8 @@ const REQUESTS: &[(&str, &str, Comparison)] = &[
 #[test]
 fn json_gateway_responses_match_upstream() {
     let directory = TestDirectory::new("gateway");
-    let upstream_start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("real.etcd"));
-    let Some(upstream) = upstream_start.run() else { return };
+    let upstream_spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("real.etcd"));
+    let Some(upstream) = upstream_spec.run() else { return };
     let mainstay = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("ours.etcd"))
         .flag("--initial-cluster-version=3.5")
         .run()
@@ -290,18 +290,19 @@ fn check_lock_handover(kind: EtcdKind) {
         response["key"].as_str().expect("a key").to_owned()
     };
 
-    let holder_key = acquire_lock(&member);
+    let lock_holder_key = acquire_lock(&member);
     let waiter_socket = open_stream(&member, "/v3/lock/lock", r#"{"name":"bG9jaw=="}"#);
     until("the second client is queued", || list_keys_from(&member, "lock/").len() == 2);
     drop(waiter_socket);
     until("the disconnected client's key is deleted", || {
-        list_keys_from(&member, "lock/") == [holder_key.clone()]
+        list_keys_from(&member, "lock/") == [lock_holder_key.clone()]
     });
 
     std::thread::scope(|scope| {
         let waiter = scope.spawn(|| acquire_lock(&member));
         until("the third client is queued", || list_keys_from(&member, "lock/").len() == 2);
-        let (status, _) = post(&member, "/v3/lock/unlock", &format!(r#"{{"key":"{holder_key}"}}"#));
+        let (status, _) =
+            post(&member, "/v3/lock/unlock", &format!(r#"{{"key":"{lock_holder_key}"}}"#));
         assert_eq!(status, 200);
         let waiter_key = waiter.join().expect("the waiter acquires the lock");
         assert_eq!(list_keys_from(&member, "lock/"), [waiter_key]);

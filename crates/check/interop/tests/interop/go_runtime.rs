@@ -31,7 +31,8 @@ fn start_and_wait_for_log(command: &mut Command, message: &str) -> InteractivePr
 }
 
 /// Starts a member and joins a second one to it. Each listens on `address` with its pair of client
-/// and peer ports, and advertises the host `etcd.test`. `new_command` is given a binary's name.
+/// and peer ports, and advertises the host `etcd.test`. `new_command` builds the command that runs
+/// the binary with a given name.
 fn start_two_members(
     directory: &TestDirectory,
     address: &str,
@@ -87,7 +88,7 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
     let ports = [free_ports(), free_ports()];
     let [(client_port, first_peer_port), (_, second_peer_port)] = ports;
     let runtime = current_thread_runtime();
-    let _context = runtime.enter();
+    let _runtime_guard = runtime.enter();
     // The kernel drops connection attempts to a listener whose accept queue is full.
     let _silent_listeners = [client_port, first_peer_port, second_peer_port].map(|port| {
         let socket = TcpSocket::new_v4().expect("a socket");
@@ -108,8 +109,8 @@ fn connections_fall_back_when_first_resolved_address_is_unresponsive() {
         command.args([name, "start", "--listen-addr", &address]);
         command.arg(format!("--endpoints=etcd.test:{client_port}"));
         let _server = start_and_wait_for_log(&mut command, ready_message);
-        let mut put = patient::etcdctl(mainstay_binary("etcdctl"));
-        run_ok(put.args(["--endpoints", &address, "put", "k", name]));
+        let mut put_command = patient::etcdctl(mainstay_binary("etcdctl"));
+        run_ok(put_command.args(["--endpoints", &address, "put", "k", name]));
     }
 }
 
@@ -136,14 +137,14 @@ fn proxy_connection(mut client: TcpStream) -> Option<()> {
         server.write_all(head.as_bytes()).ok()?;
     }
 
-    let copy = |mut reader: TcpStream, mut writer: TcpStream| {
+    let forward_bytes = |mut reader: TcpStream, mut writer: TcpStream| {
         let _ = std::io::copy(&mut reader, &mut writer);
         writer.shutdown(Shutdown::Both).ok()
     };
     let client_writer = client.try_clone().ok()?;
     let server_reader = server.try_clone().ok()?;
-    std::thread::spawn(move || copy(server_reader, client_writer));
-    copy(client, server)
+    std::thread::spawn(move || forward_bytes(server_reader, client_writer));
+    forward_bytes(client, server)
 }
 
 #[test]
@@ -182,9 +183,9 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
     std::fs::write(directory.path().join("key"), certified_key.signing_key.serialize_pem())
         .expect("write the file");
 
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let url = format!("https://127.0.0.1:{}", start.ports.0);
-    let mut member_command = start.command().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let url = format!("https://127.0.0.1:{}", spec.ports.0);
+    let mut member_command = spec.command().expect("the Mainstay binary exists");
     member_command.args(["--listen-client-urls", &url, "--cert-file=crt", "--key-file=key"]);
     let _member = start_and_wait_for_log(
         member_command.current_dir(directory.path()),
@@ -193,9 +194,13 @@ fn etcdctl_reads_tls_files_once_for_all_connections() {
 
     // Process substitution passes each file as a pipe, which can be read only once.
     let script = r#"exec "$0" "$@" --cacert <(cat crt) --cert <(cat crt) --key <(cat key) put k v"#;
-    let mut put = Command::new(bash);
-    put.args(["-c", script]).arg(mainstay_binary("etcdctl")).args(patient::flags());
-    run_ok(put.arg(format!("--endpoints=https://127.0.0.1:1,{url}")).current_dir(directory.path()));
+    let mut put_command = Command::new(bash);
+    put_command.args(["-c", script]).arg(mainstay_binary("etcdctl")).args(patient::flags());
+    run_ok(
+        put_command
+            .arg(format!("--endpoints=https://127.0.0.1:1,{url}"))
+            .current_dir(directory.path()),
+    );
 
     let ca_file = directory.path().join("crt");
     let options =
@@ -220,13 +225,14 @@ fn etcdctl_raises_open_file_limit_for_itself_but_not_for_child() {
         .args(patient::flags())
         .args(["--endpoints", &member.endpoint()]);
 
-    // etcdctl must ignore SIGUSR1, which is fatal by default. The script polls because etcdctl
-    // raises its own limit again only after the child has started.
+    // etcdctl must ignore SIGUSR1, which is fatal by default. It lowers its open file limit to
+    // spawn the child and raises it again afterwards, so the script polls for the raised limit.
     let script = "kill -USR1 $PPID; ulimit -Sn; has() { grep -q \"files  *$1 \" /proc/$PPID/limits; }; \
                   while has 100; do sleep 0.01; done; has 499";
-    let lock = InteractiveProcess::start(command.args(["lock", "l", "--", "sh", "-c", script]));
-    assert_eq!(lock.next_stdout_line(), "100");
-    assert_eq!(lock.wait_for_exit(), (Some(0), String::new()));
+    let lock_process =
+        InteractiveProcess::start(command.args(["lock", "l", "--", "sh", "-c", script]));
+    assert_eq!(lock_process.next_stdout_line(), "100");
+    assert_eq!(lock_process.wait_for_exit(), (Some(0), String::new()));
 }
 
 #[test]
@@ -250,12 +256,12 @@ fn etcdctl_supports_nonblocking_stdin_and_stdout() {
 
     // The value is larger than the socket buffer, so reads and writes hit `EAGAIN`.
     let value = "v".repeat(1 << 20);
-    let (mut put, mut stdin) = spawn_etcdctl(&["put", "k"]);
+    let (mut put_process, mut stdin) = spawn_etcdctl(&["put", "k"]);
     stdin.write_all(value.as_bytes()).expect("etcdctl reads the value");
     stdin.shutdown(Shutdown::Write).expect("close stdin");
-    assert!(put.wait().expect("wait for the child").success());
+    assert!(put_process.wait().expect("wait for the child").success());
 
-    let (mut get, mut stdout) = spawn_etcdctl(&["get", "k", "--print-value-only"]);
+    let (mut get_process, mut stdout) = spawn_etcdctl(&["get", "k", "--print-value-only"]);
     assert_eq!(stdout.read_to_end(&mut Vec::new()).expect("read stdout"), value.len() + 1);
-    assert!(get.wait().expect("wait for the child").success());
+    assert!(get_process.wait().expect("wait for the child").success());
 }

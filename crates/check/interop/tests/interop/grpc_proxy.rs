@@ -141,8 +141,8 @@ impl WatchStream {
     async fn open(client: &Client, key: &str) -> WatchStream {
         let (requests, receiver) = tokio::sync::mpsc::unbounded_channel();
         let key = key.to_owned().into();
-        let create = pb::WatchCreateRequest { key, ..Default::default() };
-        let request_union = Some(RequestUnion::CreateRequest(create));
+        let create_request = pb::WatchCreateRequest { key, ..Default::default() };
+        let request_union = Some(RequestUnion::CreateRequest(create_request));
         requests.send(pb::WatchRequest { request_union }).expect("the channel is open");
 
         let response = client.watch().watch(UnboundedReceiverStream::new(receiver)).await;
@@ -184,8 +184,8 @@ async fn read_proxy_metric(proxy: &ProxyProcess, name: &str) -> u64 {
 #[tokio::test]
 async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
     let directory = TestDirectory::new("grpc-proxy-watch");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
         Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
@@ -198,7 +198,7 @@ async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
 
     let mut revisions = vec![put(&client, "k").await];
     member.kill();
-    let member = start.run().expect("the Mainstay binary exists");
+    let member = spec.run().expect("the Mainstay binary exists");
     revisions.push(put(&client, "k").await);
     revisions.push(put(&client, "k").await);
 
@@ -238,21 +238,22 @@ async fn grpc_proxy_coalesces_watchers_and_resumes_after_member_restart() {
 #[tokio::test]
 async fn grpc_proxy_responds_to_pipelined_watch_requests_in_order() {
     let directory = TestDirectory::new("grpc-proxy-order");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
         Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
     let mut watch = WatchStream::open(&client, "k").await;
 
-    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+    let create_request = RequestUnion::CreateRequest(pb::WatchCreateRequest {
         key: "a".into(),
         watch_id: 7,
         ..Default::default()
     });
-    let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 7 });
-    // Only the first request has to wait for the cluster. The second one reuses its watch ID.
-    for request in [create.clone(), create, cancel] {
+    let cancel_request = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 7 });
+    // Only the first request has to wait for the cluster. The second has a duplicate watch ID, so
+    // the proxy rejects it locally, but that response must not overtake the first.
+    for request in [create_request.clone(), create_request, cancel_request] {
         watch
             .requests
             .send(pb::WatchRequest { request_union: Some(request) })
@@ -267,10 +268,10 @@ async fn grpc_proxy_responds_to_pipelined_watch_requests_in_order() {
 }
 
 #[tokio::test]
-async fn grpc_proxy_slow_watcher_misses_no_events_and_blocks_no_other_watcher() {
+async fn grpc_proxy_serves_slow_watcher_without_loss_or_blocking_others() {
     let directory = TestDirectory::new("grpc-proxy-late");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
         Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
@@ -311,20 +312,22 @@ fn read_member_gauge(member: &StandaloneMember, name: &str) -> u64 {
     value.unwrap_or_else(|| panic!("no {name}")).parse().expect("a number")
 }
 
+/// Also checks that closing the stream cancels all of its watchers on the member.
 #[tokio::test]
-async fn grpc_proxy_restores_5000_watchers_after_restart_and_frees_them_on_close() {
+async fn grpc_proxy_restores_5000_watchers_after_member_restart() {
     const WATCHER_COUNT: usize = 5_000;
     let directory = TestDirectory::new("grpc-proxy-many");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let client =
         Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
 
     let mut watch = WatchStream::open(&client, "0").await;
     for n in 1..WATCHER_COUNT {
-        let create = pb::WatchCreateRequest { key: n.to_string().into(), ..Default::default() };
-        let request_union = Some(RequestUnion::CreateRequest(create));
+        let create_request =
+            pb::WatchCreateRequest { key: n.to_string().into(), ..Default::default() };
+        let request_union = Some(RequestUnion::CreateRequest(create_request));
         watch.requests.send(pb::WatchRequest { request_union }).expect("the channel is open");
     }
     for _ in 1..WATCHER_COUNT {
@@ -332,7 +335,7 @@ async fn grpc_proxy_restores_5000_watchers_after_restart_and_frees_them_on_close
     }
 
     member.kill();
-    let member = start.run().expect("the Mainstay binary exists");
+    let member = spec.run().expect("the Mainstay binary exists");
     for n in [0, 1, WATCHER_COUNT / 2, WATCHER_COUNT - 1] {
         let revision = put(&client, &n.to_string()).await;
         let kv = watch.next().await.events.remove(0).kv.expect("events have a kv");
@@ -362,8 +365,8 @@ async fn grpc_proxy_restores_5000_watchers_after_restart_and_frees_them_on_close
 async fn grpc_proxy_keeps_member_connection_during_client_flood() {
     const RENEWAL_COUNT: usize = 10_000;
     let directory = TestDirectory::new("grpc-proxy-manners");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
     let canceling_client =
         Client::connect(&address, &patient::options()).await.expect("the client connects");
@@ -421,14 +424,15 @@ async fn grpc_proxy_keeps_member_connection_during_client_flood() {
 #[tokio::test]
 async fn grpc_proxy_keeps_connection_to_paused_member_when_calls_time_out() {
     let directory = TestDirectory::new("grpc-proxy-pause");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let ProxyProcess { process, address } = start_mainstay_proxy(&member.endpoint(), &[]);
     let client = Client::connect(&address, &patient::options()).await.expect("the client connects");
     put(&client, "k").await;
 
     mainstay_interop::signal::send(member.pid(), Signal::STOP);
-    // The proxy briefly delays stream resets. Four batches take longer than that delay.
+    // The proxy delays resetting the streams of canceled calls. Four batches of calls outlast that
+    // delay, so some resets are sent while the member is paused.
     for _ in 0..4 {
         let mut calls = tokio::task::JoinSet::new();
         for _ in 0..15 {
@@ -486,16 +490,17 @@ async fn send_gzip_request(
 }
 
 #[tokio::test]
-async fn grpc_proxy_limits_gzip_expansion_like_member() {
+async fn grpc_proxy_and_member_both_reject_gzip_bombs() {
     const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
     let directory = TestDirectory::new("grpc-proxy-gzip");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
 
     let watch_request = |key_len| {
-        let create = pb::WatchCreateRequest { key: vec![1; key_len].into(), ..Default::default() };
-        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+        let create_request =
+            pb::WatchCreateRequest { key: vec![1; key_len].into(), ..Default::default() };
+        pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create_request)) }
     };
     let range = pb::RangeRequest { key: vec![1; 10_000].into(), ..Default::default() };
     let resource_exhausted = Some("8".to_owned());
@@ -515,8 +520,8 @@ async fn grpc_proxy_limits_gzip_expansion_like_member() {
 #[tokio::test]
 async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client() {
     let directory = TestDirectory::new("grpc-proxy-limits");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--limits=memory-bytes=64MiB"]);
     let connect = async || {
         Client::connect(&proxy.address, &patient::options()).await.expect("the client connects")
@@ -559,8 +564,8 @@ async fn grpc_proxy_memory_limit_queues_large_calls_and_caps_streams_per_client(
 #[test]
 fn grpc_proxy_namespace_applies_to_locks_and_elections() {
     let directory = TestDirectory::new("grpc-proxy-lock");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
     let spawn_etcdctl = |endpoint: &str, line: &str| {
         let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
@@ -568,8 +573,8 @@ fn grpc_proxy_namespace_applies_to_locks_and_elections() {
     };
 
     for line in ["lock --ttl=600 job", "elect chief me"] {
-        let holder = spawn_etcdctl(&proxy.address, line);
-        let key = holder.next_stdout_line();
+        let etcdctl_process = spawn_etcdctl(&proxy.address, line);
+        let key = etcdctl_process.next_stdout_line();
         let name = key.split('/').next().expect("a name");
         assert_eq!(
             spawn_etcdctl(&proxy.address, &format!("elect --listen {name}")).next_stdout_line(),
@@ -585,8 +590,8 @@ fn grpc_proxy_namespace_applies_to_locks_and_elections() {
 #[tokio::test]
 async fn grpc_proxy_namespace_hides_other_keys() {
     let directory = TestDirectory::new("grpc-proxy-namespace");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &["--namespace=n/"]);
     let options = patient::options();
     let proxy_client =
@@ -655,9 +660,9 @@ async fn set_up_users(client: &Client) {
 #[tokio::test]
 async fn grpc_proxy_cache_is_not_shared_between_users() {
     let directory = TestDirectory::new("grpc-proxy-auth");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4");
-    let member = start.run().expect("the Mainstay binary exists");
+    let member = spec.run().expect("the Mainstay binary exists");
     let proxy = start_mainstay_proxy(&member.endpoint(), &[]);
     let anonymous_client =
         Client::connect(&proxy.address, &patient::options()).await.expect("the client connects");
@@ -695,8 +700,8 @@ async fn grpc_proxy_cache_is_not_shared_between_users() {
 #[tokio::test]
 async fn grpc_proxy_registers_in_member_list_until_shutdown() {
     let directory = TestDirectory::new("grpc-proxy-registry");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
-    let member: StandaloneMember = start.run().expect("the Mainstay binary exists");
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"));
+    let member: StandaloneMember = spec.run().expect("the Mainstay binary exists");
     let flags = ["--resolver-prefix=___proxies", "--resolver-ttl=600"];
     let first_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
     let second_proxy = start_mainstay_proxy(&member.endpoint(), &flags);
@@ -730,7 +735,7 @@ async fn grpc_proxy_registers_in_member_list_until_shutdown() {
         wait_for_urls(std::slice::from_ref(&first_proxy.address)).await;
     }
 
-    // With the member gone, the revocation must fail.
+    // Once the member is gone, the proxy cannot revoke its lease, and must log the error.
     drop((client, member));
     first_proxy.process.signal(Signal::TERM);
     let (_, log) = first_proxy.process.wait_for_exit();

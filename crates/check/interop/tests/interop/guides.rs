@@ -70,7 +70,8 @@ fn run_page_commands(page: &str) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// `.ci/packages` runs the sections that install Mainstay and replace etcd, which need root.
+/// Covers only the "Try it" section. The sections on installing Mainstay and replacing etcd need
+/// root, so `.ci/packages` runs them.
 #[test]
 fn readme_commands_print_documented_output() {
     let mut sections = include_str!("../../../../../README.md").split("\n## ");

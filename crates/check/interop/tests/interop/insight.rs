@@ -1,4 +1,5 @@
-//! Tests the commands in docs/insight.md on members that have an injected fault and unrelated load.
+//! Tests the diagnostic ("insight") commands of etcdctl, such as `du`, `top`, `slow` and `doctor`,
+//! on members that have an injected fault and unrelated load. See docs/insight.md.
 
 mod console;
 mod incidents;
@@ -23,6 +24,7 @@ struct InsightFixture {
     cluster: ProcessCluster,
     runtime: Runtime,
     /// Client of the user `app`, whose requests cause the incidents.
+    // RENAME app=app_client
     app: Client,
 }
 
@@ -49,7 +51,7 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
 }
 
 fn list_request(prefix: &str) -> pb::RangeRequest {
-    // `0` is the byte after `/`.
+    // `0` is the byte after `/`, so this range end covers exactly the prefix.
     let range_end = format!("{}0", prefix.trim_end_matches('/'));
     pb::RangeRequest {
         key: prefix.to_owned().into(),
@@ -76,8 +78,8 @@ impl InsightFixture {
     }
 
     /// Starts the cluster. As unrelated load, the user `other` writes and lists fifty pods.
-    fn start(plan: ClusterSpec) -> Option<InsightFixture> {
-        let mut cluster = plan.flag("--bcrypt-cost=4").start()?;
+    fn start(cluster_spec: ClusterSpec) -> Option<InsightFixture> {
+        let mut cluster = cluster_spec.flag("--bcrypt-cost=4").start()?;
 
         for user in ["root", "app", "other"] {
             for line in [format!("user add {user}:{user}"), format!("user grant-role {user} root")]
@@ -136,6 +138,7 @@ impl InsightFixture {
     /// Returns etcdctl's stdout, and asserts that it printed no error. The exit code is ignored,
     /// because `doctor` uses it to report findings.
     #[track_caller]
+    // RENAME run_text=etcdctl_stdout
     fn run_text(&self, line: &str) -> String {
         let Output { stdout, stderr, .. } = self.run(line);
         assert!(
@@ -147,6 +150,7 @@ impl InsightFixture {
     }
 
     #[track_caller]
+    // RENAME run_json=etcdctl_json
     fn run_json(&self, line: &str) -> Value {
         serde_json::from_str(&self.run_text(&format!("-w json {line}"))).expect("valid JSON")
     }
@@ -162,6 +166,7 @@ impl InsightFixture {
     }
 
     /// Saves a snapshot, and returns the flags that select the live cluster and that snapshot.
+    // RENAME source_flags=live_and_snapshot_flags
     fn source_flags(&self) -> [String; 2] {
         let snapshot_path = self.cluster.directory().join("snapshot.db");
         self.run_text(&format!("snapshot save {}", snapshot_path.display()));

@@ -104,20 +104,20 @@ fn jwt_flag(method: &str, key_options: &str) -> String {
 #[test]
 fn jwt_tokens_are_interchangeable_with_upstream() {
     let directory = TestDirectory::new("jwt-both");
-    let start_options = |kind| {
+    let build_spec = |kind| {
         LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
             .flag("--bcrypt-cost=4")
     };
-    let mainstay_start = start_options(EtcdKind::Mainstay);
-    let upstream_start = start_options(EtcdKind::Upstream);
+    let mainstay_spec = build_spec(EtcdKind::Mainstay);
+    let upstream_spec = build_spec(EtcdKind::Upstream);
 
     let mut needs_setup = true;
     for method in ["HS256", "HS512", "RS256", "RS512", "PS256", "PS384", "ES256", "ES384"] {
         let [private_key_path, _] = write_key_pair(directory.path(), method);
         let token_flag = jwt_flag(method, &format!("priv-key={private_key_path}"));
-        let Some(upstream) = upstream_start.clone().flag(&token_flag).run() else { return };
+        let Some(upstream) = upstream_spec.clone().flag(&token_flag).run() else { return };
         let mainstay =
-            mainstay_start.clone().flag(&token_flag).run().expect("the Mainstay binary exists");
+            mainstay_spec.clone().flag(&token_flag).run().expect("the Mainstay binary exists");
         if needs_setup {
             enable_auth(&mainstay);
             enable_auth(&upstream);
@@ -156,7 +156,7 @@ fn jwt_tokens_are_interchangeable_with_upstream() {
 fn jwt_becomes_stale_after_auth_change() {
     let directory = TestDirectory::new("jwt-old");
     let [private_key_path, public_key_path] = write_key_pair(directory.path(), "ES256");
-    let start_options = |kind: EtcdKind, key_options: &str| {
+    let build_spec = |kind: EtcdKind, key_options: &str| {
         let data_dir = directory.path().join(format!("{kind:?}.etcd"));
         LaunchSpec::new(kind, &data_dir)
             .flag("--bcrypt-cost=4")
@@ -164,16 +164,16 @@ fn jwt_becomes_stale_after_auth_change() {
     };
 
     let key_options = format!("priv-key={private_key_path},pub-key={public_key_path}");
-    let Some(upstream) = start_options(EtcdKind::Upstream, &key_options).run() else { return };
+    let Some(upstream) = build_spec(EtcdKind::Upstream, &key_options).run() else { return };
     let mainstay =
-        start_options(EtcdKind::Mainstay, &key_options).run().expect("the Mainstay binary exists");
+        build_spec(EtcdKind::Mainstay, &key_options).run().expect("the Mainstay binary exists");
     let members = [&mainstay, &upstream];
     enable_auth(&mainstay);
     enable_auth(&upstream);
     let [mainstay_token, upstream_token] =
         members.map(|member| fetch_token(member, "root", "canary-of-root"));
 
-    // Adding a role raises the auth revision, so both reject a put with an earlier token.
+    // Adding a role raises the auth revision, so both servers reject a put with an older token.
     for member in members {
         post_ok(member, &mainstay_token, "auth/role/add", &json!({"name": "r"}));
     }
@@ -183,7 +183,7 @@ fn jwt_becomes_stale_after_auth_change() {
     assert_eq!(status, 400, "{response}");
     assert!(response.to_string().contains("revision of auth store is old"), "{response}");
 
-    // Both still accept root's earlier token for administrative requests.
+    // Both servers still accept root's older token for administrative requests.
     for member in members {
         post_ok(member, &mainstay_token, "auth/role/list", &json!({}));
     }
@@ -205,9 +205,8 @@ fn jwt_becomes_stale_after_auth_change() {
 
     // A member without the private key accepts tokens but issues none.
     mainstay.stop();
-    let verify_only_start =
-        start_options(EtcdKind::Mainstay, &format!("pub-key={public_key_path}"));
-    let mainstay = verify_only_start.run().expect("the Mainstay binary exists");
+    let verify_only_spec = build_spec(EtcdKind::Mainstay, &format!("pub-key={public_key_path}"));
+    let mainstay = verify_only_spec.run().expect("the Mainstay binary exists");
     assert_eq!(put(&mainstay, &new_token).0, 200);
     let (status, response) = log_in(&mainstay, "root", "another");
     assert_eq!(response["message"], "auth: token signing attempted with verify-only key");
@@ -241,8 +240,8 @@ fn invalid_auth_token_options_fail_startup_like_upstream() {
     for (index, (options, expected_error)) in cases.into_iter().enumerate() {
         for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
             let data_dir = directory.path().join(format!("{index}-{kind:?}"));
-            let start = LaunchSpec::new(kind, &data_dir).flag(&format!("--auth-token={options}"));
-            let Some(mut command) = start.command() else { return };
+            let spec = LaunchSpec::new(kind, &data_dir).flag(&format!("--auth-token={options}"));
+            let Some(mut command) = spec.command() else { return };
             let output = command.output().expect("etcd starts");
             let stderr = String::from_utf8_lossy(&output.stderr);
             assert!(!output.status.success(), "{kind:?} {options}");
@@ -264,9 +263,9 @@ fn invalid_auth_token_options_fail_startup_like_upstream() {
 fn blocked_jwt_key_reload_does_not_block_requests() {
     let directory = TestDirectory::new("jwt-hangs");
     let [private_key_path, _] = write_key_pair(directory.path(), "HS256");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4");
-    let member = start
+    let member = spec
         .flag(&jwt_flag("HS256", &format!("priv-key={private_key_path}")))
         .run()
         .expect("the Mainstay binary exists");
@@ -319,9 +318,9 @@ fn jwt_keys_rotate_without_restart() {
         assert_eq!(put(&member, token).0, 200, "issued tokens stay valid");
     }
 
-    let start = member.spec().clone();
+    let spec = member.spec().clone();
     member.stop();
-    let member = start.run().expect("the binary exists");
+    let member = spec.run().expect("the binary exists");
     assert_eq!(put(&member, &old_token).0, 401, "the old key is dropped on restart");
     assert_eq!(put(&member, &new_token).0, 200);
     member.stop();
@@ -331,10 +330,10 @@ fn jwt_keys_rotate_without_restart() {
 fn login_fails_without_token_provider() {
     let directory = TestDirectory::new("jwt-none");
     for kind in [EtcdKind::Mainstay, EtcdKind::Upstream] {
-        let start = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
+        let spec = LaunchSpec::new(kind, &directory.path().join(format!("{kind:?}.etcd")))
             .flag("--auth-token=")
             .flag("--bcrypt-cost=4");
-        let Some(member) = start.run() else { return };
+        let Some(member) = spec.run() else { return };
         enable_auth(&member);
 
         let (status, response) = log_in(&member, "root", "canary-of-root");
@@ -352,9 +351,9 @@ fn login_fails_without_token_provider() {
 #[test]
 fn simple_token_auth_rejects_guesses_without_locking_user_out() {
     let directory = TestDirectory::new("guessing");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4");
-    let member = start.run().expect("the Mainstay binary exists");
+    let member = spec.run().expect("the Mainstay binary exists");
     enable_auth(&member);
     let root_token = fetch_token(&member, "root", "canary-of-root");
     let alice_token = fetch_token(&member, "alice", "canary-of-alice");
@@ -444,16 +443,17 @@ fn sign_like_upstream(token: &str, key_path: &str) -> String {
 }
 
 #[test]
-fn lease_keep_alive_survives_auth_changes_unless_its_user_is_affected() {
+#[expect(clippy::too_many_lines, reason = "the cases share one member and its setup")]
+fn lease_keep_alive_is_only_interrupted_by_auth_changes_to_its_user() {
     const PERMISSION_DENIED: &str = "etcdserver: permission denied";
     const INVALID_TOKEN: &str = "etcdserver: invalid auth token";
     const OLD_AUTH_REVISION: &str = "etcdserver: revision of auth store is old";
 
     let directory = TestDirectory::new("jwt-lease");
     let [key_path, _] = write_key_pair(directory.path(), "HS256");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--bcrypt-cost=4");
-    let member = start
+    let member = spec
         .flag(&jwt_flag("HS256", &format!("priv-key={key_path}")))
         .run()
         .expect("the Mainstay binary exists");
@@ -496,7 +496,9 @@ fn lease_keep_alive_survives_auth_changes_unless_its_user_is_affected() {
         ),
     ];
 
-    for (round, (changes, open_stream_error, new_stream_errors)) in cases.into_iter().enumerate() {
+    for (case_index, (changes, open_stream_error, new_stream_errors)) in
+        cases.into_iter().enumerate()
+    {
         post_as_root("auth/user/grant", role_request());
         let token = fetch_token(&member, "alice", "canary-of-alice");
         let tokens = [token.clone(), sign_like_upstream(&token, &key_path)];
@@ -506,7 +508,10 @@ fn lease_keep_alive_survives_auth_changes_unless_its_user_is_affected() {
             || tokens.each_ref().map(|token| keep_alive_stream(&member, token)());
         assert_eq!(renew_on_open_streams(), ["", ""]);
 
-        post_as_root("auth/user/add", json!({"name": format!("other{round}"), "password": "p"}));
+        post_as_root(
+            "auth/user/add",
+            json!({"name": format!("other{case_index}"), "password": "p"}),
+        );
         assert_eq!(renew_on_open_streams(), ["", ""]);
         assert_eq!(
             renew_on_new_streams(),
@@ -517,7 +522,7 @@ fn lease_keep_alive_survives_auth_changes_unless_its_user_is_affected() {
         for (path, body) in changes {
             post_as_root(path, body);
         }
-        assert_eq!(renew_on_open_streams(), [open_stream_error; 2], "round {round}");
-        assert_eq!(renew_on_new_streams(), new_stream_errors, "round {round}");
+        assert_eq!(renew_on_open_streams(), [open_stream_error; 2], "round {case_index}");
+        assert_eq!(renew_on_new_streams(), new_stream_errors, "round {case_index}");
     }
 }

@@ -7,16 +7,16 @@ use mainstay_testing::gate_or_soak;
 #[test]
 fn acknowledged_writes_survive_kills() {
     let directory = TestDirectory::new("kill");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--snapshot-count=200");
-    let mut crash_loop = CrashLoop::new(1, start);
+    let mut crash_loop = CrashLoop::new(1, spec);
 
     // For a longer run, use `cargo run -p mainstay-interop --bin kill`.
     let kill_count = gate_or_soak(8, 20);
-    for round in 0..kill_count {
+    for kill_index in 0..kill_count {
         crash_loop
-            .run_and_kill(1 + round * 37)
-            .unwrap_or_else(|error| panic!("kill {round}: {error}"));
+            .run_and_kill(1 + kill_index * 37)
+            .unwrap_or_else(|error| panic!("kill {kill_index}: {error}"));
     }
 
     crash_loop.check_and_stop().unwrap_or_else(|error| panic!("final check: {error}"));
@@ -28,15 +28,15 @@ fn acknowledged_writes_survive_kills() {
 #[ignore = "soak: only validates the test against upstream etcd"]
 fn crash_loop_checks_pass_on_upstream() {
     let directory = TestDirectory::new("kill-real");
-    let start = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Upstream, &directory.path().join("m.etcd"))
         .flag("--snapshot-count=200");
-    if start.command().is_none() {
+    if spec.command().is_none() {
         return;
     }
 
-    let mut crash_loop = CrashLoop::new(2, start);
-    for round in 0..3 {
-        crash_loop.run_and_kill(300).unwrap_or_else(|error| panic!("kill {round}: {error}"));
+    let mut crash_loop = CrashLoop::new(2, spec);
+    for kill_index in 0..3 {
+        crash_loop.run_and_kill(300).unwrap_or_else(|error| panic!("kill {kill_index}: {error}"));
     }
 
     crash_loop.check_and_stop().unwrap_or_else(|error| panic!("final check: {error}"));

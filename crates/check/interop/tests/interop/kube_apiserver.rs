@@ -98,10 +98,10 @@ fn list_registry_keys(member: &StandaloneMember) -> String {
     String::from_utf8_lossy(&output.expect("etcdctl runs").stdout).into_owned()
 }
 
-/// Checks the configuration that docs/scale.md recommends.
+/// Checks the `--etcd-servers-overrides` configuration that docs/scale.md recommends.
 #[test]
 #[ignore = "soak: needs kube-apiserver from .ci/kubernetes"]
-fn etcd_servers_overrides_routes_events_and_leases_to_second_cluster() {
+fn kube_apiserver_can_store_events_and_leases_in_second_cluster() {
     let directory = TestDirectory::new("overrides");
     let start_member = |name| {
         LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join(name))

@@ -610,7 +610,7 @@ fn systemd_restore_points_unit_at_restored_dir() {
 }
 
 #[test]
-fn etcd_processes_script_filters_by_listen_url() {
+fn process_listing_script_filters_by_listen_url() {
     let directory = TestDirectory::new("processes");
     let hosts = [SystemdHost::new(directory.path(), "a"), SystemdHost::new(directory.path(), "b")];
     let list_processes = |args: &[&str]| {

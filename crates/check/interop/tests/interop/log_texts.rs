@@ -10,10 +10,10 @@ fn wait_for_log(cluster: &ProcessCluster, index: usize, message: &str) {
 }
 
 #[test]
-fn elections_alarms_and_slow_reads_log_upstream_messages() {
-    let plan = ClusterSpec::new("log-texts", &[Implementation::Mainstay; 2])
+fn log_messages_for_elections_alarms_and_slow_reads_match_upstream() {
+    let cluster_spec = ClusterSpec::new("log-texts", &[Implementation::Mainstay; 2])
         .flag("--quota-backend-bytes=1000000");
-    let Some(mut cluster) = plan.start() else { return };
+    let Some(mut cluster) = cluster_spec.start() else { return };
 
     let leader = cluster.wait_for_leader();
     let follower = 1 - leader;

@@ -21,7 +21,7 @@ use crate::{kube_apiserver, patient};
 
 /// Number of samples per run, regardless of its duration.
 const SAMPLE_COUNT: u32 = 480;
-/// This amounts to one fault every three minutes in a two-hour run.
+/// Number of samples between two faults: one fault every three minutes in a two-hour run.
 const SAMPLES_PER_FAULT: u32 = 12;
 
 #[test]
@@ -34,18 +34,18 @@ fn resource_usage_stays_flat_under_kube_apiserver_load() {
     let directory = TestDirectory::new("long-run-archive");
     let archive_dir = directory.path().join("archive");
     let archive_url = format!("file://{}", archive_dir.display());
-    let plan = ClusterSpec::new("long-run", &[Implementation::Mainstay; 3])
+    let cluster_spec = ClusterSpec::new("long-run", &[Implementation::Mainstay; 3])
         .flag(&format!("--archive-url={archive_url}"))
         .flag("--archive-retention=15m")
         .flag("--snapshot-count=10000");
-    let mut cluster = plan.start().expect("the Mainstay binary exists");
+    let mut cluster = cluster_spec.start().expect("the Mainstay binary exists");
 
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.endpoint()).collect();
     // In a two-hour run this is five minutes, kube-apiserver's default compaction interval.
-    let period_secs = (duration / 24).as_secs();
+    let compaction_interval_secs = (duration / 24).as_secs();
     let flags = [
-        format!("--etcd-compaction-interval={period_secs}s"),
-        format!("--event-ttl={period_secs}s"),
+        format!("--etcd-compaction-interval={compaction_interval_secs}s"),
+        format!("--event-ttl={compaction_interval_secs}s"),
     ];
     let Some(server) = kube_apiserver::start(&directory, &endpoints, &[&flags[0], &flags[1]])
     else {
@@ -69,7 +69,7 @@ fn resource_usage_stays_flat_under_kube_apiserver_load() {
     load.check_acknowledged_writes();
     drop(server);
     cluster.check_equal_hashes();
-    check_restore(&endpoints[0], &archive_url, directory.path());
+    assert_archive_restores_all_keys(&endpoints[0], &archive_url, directory.path());
     samples::assert_no_growth(&samples);
 }
 
@@ -82,16 +82,17 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// The first member is never killed, because a restart would hide a leak.
+/// Records resource usage for `duration`, while killing members and moving the leadership. The
+/// first member is never killed, because a restart would hide a leak.
 fn sample_and_inject_faults(
     cluster: &mut ProcessCluster,
     recorder: &mut samples::SampleRecorder,
     duration: Duration,
 ) {
     let start_time = Instant::now();
-    let mut kills = 0;
-    let mut leader_kills = 0;
-    let mut transfers = 0;
+    let mut kill_count = 0;
+    let mut leader_kill_count = 0;
+    let mut transfer_count = 0;
 
     for sample in 1..=SAMPLE_COUNT {
         std::thread::sleep((duration * sample / SAMPLE_COUNT).saturating_sub(start_time.elapsed()));
@@ -102,24 +103,26 @@ fn sample_and_inject_faults(
 
         if (sample / SAMPLES_PER_FAULT).is_multiple_of(2) {
             // Alternate between the second and third member, whichever role they currently have.
-            let victim = 1 + kills % 2;
-            leader_kills += usize::from(cluster.wait_for_leader() == victim);
-            cluster.nodes[victim].kill();
+            let victim_index = 1 + kill_count % 2;
+            leader_kill_count += usize::from(cluster.wait_for_leader() == victim_index);
+            cluster.nodes[victim_index].kill();
             std::thread::sleep(duration / SAMPLE_COUNT / 2);
-            cluster.restart(victim);
-            kills += 1;
+            cluster.restart(victim_index);
+            kill_count += 1;
         } else {
             let next_leader = (cluster.wait_for_leader() + 1) % 3;
             cluster.move_leader(next_leader);
-            transfers += 1;
+            transfer_count += 1;
         }
     }
 
-    eprintln!("{kills} kills, {leader_kills} of a leader; {transfers} transfers of the leadership");
+    eprintln!(
+        "{kill_count} kills, {leader_kill_count} of a leader; {transfer_count} leader transfers"
+    );
 }
 
 /// Verifies and restores the archive, and checks that the result has the same keys as the cluster.
-fn check_restore(endpoint: &str, archive_url: &str, directory: &Path) {
+fn assert_archive_restores_all_keys(endpoint: &str, archive_url: &str, directory: &Path) {
     let etcdctl = |args: &[&str]| {
         let mut command = patient::etcdctl(mainstay_binary("etcdctl"));
         command.args(args).current_dir(directory).output().expect("etcdctl runs")

@@ -1,4 +1,5 @@
-//! Tests of clusters whose members share one archive.
+//! Tests of clusters whose members share one archive. Only one of them, the active member,
+//! writes to the archive at a time.
 
 use std::time::Instant;
 
@@ -12,7 +13,7 @@ use super::*;
 const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(8);
 
 /// Returns the index of the member that writes the archive.
-fn wait_for_active_member(cluster: &mut ProcessCluster) -> usize {
+fn wait_for_archiving_member(cluster: &mut ProcessCluster) -> usize {
     cluster.eventually("an active member", |cluster| {
         (0..3).find(|&node_index| {
             let metrics = cluster.http_get(node_index, "/metrics").unwrap_or_default();
@@ -33,7 +34,7 @@ fn start_cluster(
 }
 
 #[test]
-fn archive_timeline_continues_after_active_member_is_killed() {
+fn another_member_continues_archive_after_archiving_member_is_killed() {
     let fixture = ArchiveFixture::new();
     let mut cluster = start_cluster(&fixture, &[Implementation::Mainstay; 3]).unwrap();
     fixture.wait_until_archived(1);
@@ -43,16 +44,16 @@ fn archive_timeline_continues_after_active_member_is_killed() {
     }
 
     for _ in 0..gate_or_soak(2, 20) {
-        let active_member = wait_for_active_member(&mut cluster);
+        let archiving_member = wait_for_archiving_member(&mut cluster);
         let kill_time = Instant::now();
-        cluster.nodes[active_member].kill();
+        cluster.nodes[archiving_member].kill();
         load.wait_for_writes(&mut cluster, 20);
         let revision = cluster.eventually("a leader", |cluster| {
-            cluster.read_linearizable_revision((active_member + 1) % 3).ok()
+            cluster.read_linearizable_revision((archiving_member + 1) % 3).ok()
         });
         fixture.wait_until_archived(revision);
         assert!(!is_soak() || kill_time.elapsed() < TAKEOVER_TIME_MAX, "{:?}", kill_time.elapsed());
-        cluster.restart(active_member);
+        cluster.restart(archiving_member);
     }
 
     load.finish(&mut cluster).unwrap();
@@ -77,12 +78,12 @@ fn archive_timeline_continues_after_active_member_is_killed() {
 }
 
 #[test]
-fn archive_timeline_continues_when_active_member_cannot_reach_store() {
+fn another_member_continues_archive_when_archiving_member_loses_store_access() {
     let fixture = ArchiveFixture::new();
     let mut cluster = start_cluster(&fixture, &[Implementation::Mainstay; 3]).unwrap();
     fixture.wait_until_archived(1);
 
-    // Each member reaches the store through its own symlink, which the test can break.
+    // Each member reaches the archive store through its own symlink, which the test can break.
     let link_path = |node_index: usize| fixture.path(&format!("route{node_index}"));
     for node_index in 0..3 {
         cluster.stop(node_index);
@@ -99,12 +100,12 @@ fn archive_timeline_continues_when_active_member_cannot_reach_store() {
         load.allow_failures(node_index);
     }
     for _ in 0..gate_or_soak(1, 5) {
-        let active_member = wait_for_active_member(&mut cluster);
+        let archiving_member = wait_for_archiving_member(&mut cluster);
         let outage_start = Instant::now();
-        replace_symlink(&link_path(active_member), &link_path(active_member));
+        replace_symlink(&link_path(archiving_member), &link_path(archiving_member));
         load.wait_for_writes(&mut cluster, 20);
         let revision = cluster.eventually("a linearizable read", |cluster| {
-            cluster.read_linearizable_revision(active_member).ok()
+            cluster.read_linearizable_revision(archiving_member).ok()
         });
         fixture.wait_until_archived(revision);
         assert!(
@@ -112,7 +113,7 @@ fn archive_timeline_continues_when_active_member_cannot_reach_store() {
             "{:?}",
             outage_start.elapsed()
         );
-        replace_symlink(&link_path(active_member), &fixture.path("store"));
+        replace_symlink(&link_path(archiving_member), &fixture.path("store"));
     }
 
     load.finish(&mut cluster).unwrap();
@@ -122,14 +123,16 @@ fn archive_timeline_continues_when_active_member_cannot_reach_store() {
 }
 
 #[test]
-fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
+#[expect(clippy::too_many_lines, reason = "the checks depend on the history written before them")]
+fn upstream_etcdutl_restores_archive_exports_with_learners_and_alarms() {
     let fixture = ArchiveFixture::new();
     let Some(etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
-    let plan = ClusterSpec {
+    let cluster_spec = ClusterSpec {
         mainstay_flags: fixture.member_flags(),
         ..ClusterSpec::new("archive", &[Implementation::Mainstay])
     };
-    let mut cluster = plan.flag("--max-learners=2").flag("--bcrypt-cost=4").start().unwrap();
+    let mut cluster =
+        cluster_spec.flag("--max-learners=2").flag("--bcrypt-cost=4").start().unwrap();
     let endpoint = &cluster.nodes[0].endpoint();
     fixture.wait_until_archived(1);
 
@@ -142,12 +145,15 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
     };
 
     let mut expected_states = Vec::new();
-    for round in 0..gate_or_soak(6, 100) {
+    for iteration in 0..gate_or_soak(6, 100) {
         let lease = grant_lease(endpoint);
-        run_etcdctl(endpoint, &format!("put key{} value{round} --lease={lease}", round % 7));
+        run_etcdctl(
+            endpoint,
+            &format!("put key{} value{iteration} --lease={lease}", iteration % 7),
+        );
         expected_states.push((current_revision(endpoint), read_state(endpoint)));
-        match round % 5 {
-            0 | 2 if round < 5 => {
+        match iteration % 5 {
+            0 | 2 if iteration < 5 => {
                 let learner = cluster.new_node(Implementation::Mainstay);
                 cluster.eventually("a learner is added", |cluster| {
                     cluster.add_member(0, learner, true).ok()
@@ -166,7 +172,7 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
                 run_etcdctl(endpoint, "alarm disarm");
             }
             3 => {
-                run_etcdctl(endpoint, &format!("user add user{round}:password"));
+                run_etcdctl(endpoint, &format!("user add user{iteration}:password"));
             }
             4 => {
                 run_etcdctl(
@@ -175,7 +181,7 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
                 );
             }
             _ => {
-                run_etcdctl(endpoint, &format!("del key{}", round % 3));
+                run_etcdctl(endpoint, &format!("del key{}", iteration % 3));
             }
         }
     }
@@ -196,8 +202,9 @@ fn upstream_etcdutl_restores_exports_of_cluster_with_learners_and_alarms() {
     }
 }
 
+/// Also checks that upstream can restore an export of that archive.
 #[test]
-fn learner_archives_upstream_cluster_and_upstream_restores_export() {
+fn mainstay_learner_can_archive_upstream_cluster() {
     let fixture = ArchiveFixture::new();
     let Some(etcdutl) = find_upstream_binary(UpstreamBinary::Etcdutl) else { return };
     let Some(mut cluster) = start_cluster(&fixture, &[Implementation::Upstream; 3]) else { return };
@@ -215,7 +222,7 @@ fn learner_archives_upstream_cluster_and_upstream_restores_export() {
     }
     fixture.wait_until_archived(4);
 
-    // Undo works against upstream members.
+    // `archive undo` also works when it writes through an upstream member.
     run_etcdctl(endpoint, "del key");
     assert!(
         run_etcdctl(endpoint, &fixture.archive_args("undo --to-revision=4 --prefix=key --apply"))

@@ -6,8 +6,19 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Checks that exactly the `expected` alert fires if the ages in these metrics persist. A second
-/// member, which does not write the archive, reports a current restorable time.
+/// How an unhealthy archive must be reported.
+#[derive(Clone, Copy)]
+struct ExpectedArchiveProblem {
+    alert_name: &'static str,
+    /// Text that both `archive status` and `doctor` must print.
+    message: &'static str,
+}
+
+/// Evaluates the alert rules with promtool, and checks that only the `expected` alert fires.
+///
+/// The input repeats `metrics` for three hours, and advances each timestamp so that its age stays
+/// constant. It also includes a second member, which does not write the archive and reports it
+/// as up to date.
 fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>) {
     let Some(promtool) = std::env::var_os("MAINSTAY_PROMTOOL") else {
         mainstay_testing::report_missing("promtool", "eval \"$(.ci/peers DIR)\"");
@@ -17,14 +28,14 @@ fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>)
     let metric_value = |name| parse_metric(metrics, name).expect(name);
     let now_secs =
         metric_value(RESTORABLE_TIME_METRIC) + metric_value("mainstay_archive_lag_seconds");
-    // promtool's clock starts at 0, so the samples start on its fifth day.
-    let skipped_steps = 100;
-    let first_sample_secs = f64::from(skipped_steps * 3600);
+    // promtool's clock starts at 0. Skip 100 hours, so that past timestamps are still positive.
+    let skipped_hours = 100;
+    let first_sample_secs = f64::from(skipped_hours * 3600);
     let build_series = |name: &str, instance: &str, value: f64| {
         let values = if name.ends_with("_timestamp_seconds") && value > 0.0 {
-            format!("_x{skipped_steps} {:.0}+3600x3", value - now_secs + first_sample_secs)
+            format!("_x{skipped_hours} {:.0}+3600x3", value - now_secs + first_sample_secs)
         } else {
-            format!("_x{skipped_steps} {value}x3")
+            format!("_x{skipped_hours} {value}x3")
         };
         let series = format!("{name}{{job='etcd',instance='{instance}'}}");
         serde_json::json!({ "series": series, "values": values })
@@ -48,7 +59,7 @@ fn assert_alert(fixture: &ArchiveFixture, metrics: &str, expected: Option<&str>)
             "input_series": input_series,
             "promql_expr_test": [{
                 "expr": "count by (alertname) (ALERTS{alertstate='firing'})",
-                "eval_time": format!("{}h", skipped_steps + 2),
+                "eval_time": format!("{}h", skipped_hours + 2),
                 "exp_samples": Vec::from_iter(expected_samples),
             }],
         }],
@@ -72,33 +83,34 @@ fn diagnose_archive(member: &StandaloneMember) -> Option<String> {
     findings.find(|finding| finding["rule"] == "archive").map(Value::to_string)
 }
 
-/// Checks `archive status`, `doctor` and the alerts. `expected` is `None` for a healthy
-/// archive, or else the alert's name and a message that both commands must print.
+/// Checks `archive status`, `doctor` and the alerts. `expected` is `None` for a healthy archive.
 fn assert_archive_health(
     fixture: &ArchiveFixture,
     member: &StandaloneMember,
-    expected: Option<(&str, &str)>,
+    expected: Option<ExpectedArchiveProblem>,
 ) {
     let metrics = member.http_get("/metrics").expect("metrics");
     for problem in [fixture.run_archive("status").err(), diagnose_archive(member)] {
         match expected {
-            Some((_, message)) => assert!(format!("{problem:?}").contains(message), "{problem:?}"),
+            Some(expected) => {
+                assert!(format!("{problem:?}").contains(expected.message), "{problem:?}")
+            }
             None => assert_eq!(problem, None),
         }
     }
-    assert_alert(fixture, &metrics, expected.map(|(alert, _)| alert));
+    assert_alert(fixture, &metrics, expected.map(|problem| problem.alert_name));
 }
 
 /// Runs a member until the archive is restorable, and returns the member's settings and the
-/// path of the only base. The member is stopped, because a restart makes it examine the
-/// archive without waiting for the next periodic check.
+/// path of the only base snapshot. The member is left stopped: when the test restarts it, it
+/// examines the archive immediately instead of at the next periodic check.
 fn create_archive(fixture: &ArchiveFixture) -> (LaunchSpec, PathBuf) {
     let spec = fixture.member_spec("m");
     let member = spec.run().expect("the member starts");
     wait_until_restorable(&member);
     member.stop();
-    let base_path = list_files(&fixture.path("store/00000001/base")).remove(0);
-    (spec, base_path)
+    let base_snapshot_path = list_files(&fixture.path("store/00000001/base")).remove(0);
+    (spec, base_snapshot_path)
 }
 
 fn wait_for_archive_event(member: &StandaloneMember, message: &str) {
@@ -111,12 +123,12 @@ fn wait_for_archive_event(member: &StandaloneMember, message: &str) {
 }
 
 #[test]
-fn damaged_archive_base_is_reported_by_status_doctor_and_alert() {
+fn damaged_base_snapshot_is_reported_by_commands_and_alert() {
     let fixture = ArchiveFixture::new();
-    let (spec, base_path) = create_archive(&fixture);
-    let mut bytes = fs::read(&base_path).unwrap();
+    let (spec, base_snapshot_path) = create_archive(&fixture);
+    let mut bytes = fs::read(&base_snapshot_path).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
-    fs::write(&base_path, bytes).unwrap();
+    fs::write(&base_snapshot_path, bytes).unwrap();
 
     assert!(fixture.run_archive("status").unwrap_err().contains("00000001/base/"));
     assert_eq!(fixture.list_timelines()[0]["restorableUntil"], Value::Null);
@@ -127,29 +139,35 @@ fn damaged_archive_base_is_reported_by_status_doctor_and_alert() {
     assert_archive_health(
         &fixture,
         &member,
-        Some(("EtcdArchiveBehind", "not known to be restorable")),
+        Some(ExpectedArchiveProblem {
+            alert_name: "EtcdArchiveBehind",
+            message: "not known to be restorable",
+        }),
     );
 }
 
 #[test]
-fn archive_status_doctor_and_alerts_use_same_age_limits() {
+fn archive_age_limits_are_consistent_between_commands_and_alerts() {
     let fixture = ArchiveFixture::new();
-    let (spec, base_path) = create_archive(&fixture);
-    // A directory at the staging path prevents the member from writing a new base.
+    let (spec, base_snapshot_path) = create_archive(&fixture);
+    // A directory at the staging path prevents the member from writing a new base snapshot.
     fs::create_dir_all(fixture.path("m/member/mainstay/base/blocked")).unwrap();
     let verified_dir = fixture.path("store/00000001/verified");
-    let overdue_alert = Some(("EtcdArchiveNotVerified", "overdue"));
+    let overdue_alert =
+        Some(ExpectedArchiveProblem { alert_name: "EtcdArchiveNotVerified", message: "overdue" });
+    let old_snapshot_alert =
+        Some(ExpectedArchiveProblem { alert_name: "EtcdArchiveBaseOld", message: "no new base" });
 
-    for (base_age_hours, verification_age_hours, expected) in [
+    for (snapshot_age_hours, verification_age_hours, expected) in [
         (23, None, None),
         (25, None, overdue_alert),
         (47, Some(73), overdue_alert),
         (47, Some(71), None),
-        (49, Some(1), Some(("EtcdArchiveBaseOld", "no new base"))),
+        (49, Some(1), old_snapshot_alert),
     ] {
-        fs::File::open(&base_path)
+        fs::File::open(&base_snapshot_path)
             .unwrap()
-            .set_modified(SystemTime::now() - base_age_hours * HOUR)
+            .set_modified(SystemTime::now() - snapshot_age_hours * HOUR)
             .unwrap();
         if let Some(hours) = verification_age_hours {
             let timestamp_ms = (UNIX_EPOCH.elapsed().unwrap() - HOUR * hours).as_millis();
@@ -161,7 +179,7 @@ fn archive_status_doctor_and_alerts_use_same_age_limits() {
         let member = spec.run().unwrap();
         wait_until_restorable(&member);
         assert_archive_health(&fixture, &member, expected);
-        if base_age_hours > 24 {
+        if snapshot_age_hours > 24 {
             wait_for_archive_event(&member, "failed to write a base");
         }
         member.stop();

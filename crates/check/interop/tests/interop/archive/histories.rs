@@ -35,13 +35,13 @@ fn member_started_from_copied_data_dir_gets_separate_archive_timeline() {
     run_etcdctl(&copied_member.endpoint(), "put key second");
 
     let members = [(&member, "original"), (&copied_member, "copied")];
-    for round in 0..5 {
+    for iteration in 0..5 {
         for (member, name) in members {
-            run_etcdctl(&member.endpoint(), &format!("put {name} {round}"));
-            run_etcdctl(&member.endpoint(), &format!("put key {name}{round}"));
+            run_etcdctl(&member.endpoint(), &format!("put {name} {iteration}"));
+            run_etcdctl(&member.endpoint(), &format!("put key {name}{iteration}"));
         }
-        wait_for_archived_value(&fixture, 1, &format!("original{round}"));
-        wait_for_archived_value(&fixture, 2, &format!("copied{round}"));
+        wait_for_archived_value(&fixture, 1, &format!("original{iteration}"));
+        wait_for_archived_value(&fixture, 2, &format!("copied{iteration}"));
     }
 
     for (timeline, (member, _)) in (1..).zip(members) {
@@ -72,13 +72,13 @@ fn member_started_from_copied_data_dir_gets_separate_archive_timeline() {
 }
 
 #[test]
-fn force_new_cluster_on_lagging_follower_starts_new_archive_timeline() {
+fn forcing_new_cluster_from_lagging_follower_starts_new_archive_timeline() {
     let fixture = ArchiveFixture::new();
-    let plan = ClusterSpec {
+    let cluster_spec = ClusterSpec {
         mainstay_flags: fixture.member_flags(),
         ..ClusterSpec::new("archive", &[Implementation::Mainstay; 3])
     };
-    let mut cluster = plan.start().unwrap();
+    let mut cluster = cluster_spec.start().unwrap();
     let run_until_ok = |cluster: &mut ProcessCluster, node_index: usize, command_line: &str| {
         cluster.eventually(command_line, |cluster| {
             try_etcdctl(&cluster.nodes[node_index].endpoint(), command_line).ok()

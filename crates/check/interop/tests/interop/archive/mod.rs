@@ -1,4 +1,10 @@
 //! End-to-end tests of the continuous backup (docs/archive.md), and their shared helpers.
+//!
+//! The backup is called the *archive*, and the directory or bucket that holds it is the *archive
+//! store*. An archive consists of *timelines*, each of which is one unbroken history of the
+//! cluster. A timeline contains *base snapshots* of the database, and *log objects* with the Raft
+//! entries that follow them. An *export* is a snapshot file built from these. The *restorable
+//! time* is the time up to which all writes can be restored.
 
 mod clusters;
 mod health;
@@ -129,7 +135,7 @@ fn replace_symlink(link: &Path, target: &Path) {
 struct ArchiveFixture {
     directory: TestDirectory,
     url: String,
-    /// Flags that the member and the tools share.
+    /// Archive flags that are passed to both the member and `etcdctl archive`.
     flags: Vec<String>,
 }
 
@@ -203,7 +209,8 @@ impl ArchiveFixture {
         serde_json::from_slice(&command.output().expect("etcdctl runs").stdout).unwrap_or_default()
     }
 
-    /// Waits until the newest timeline has a base and reaches `revision`. Returns all timelines.
+    /// Waits until the newest timeline has a base snapshot and reaches `revision`. Returns all
+    /// timelines.
     fn wait_until_archived(&self, revision: i64) -> Vec<Value> {
         let is_caught_up = |timeline: &Value| {
             timeline["bases"].as_i64() > Some(0)
@@ -227,7 +234,7 @@ impl ArchiveFixture {
         hash
     }
 
-    /// Starts or stops an outage of the store, by turning its directory into a symlink loop.
+    /// Makes the archive store unreachable by turning its path into a symlink loop, or repairs it.
     fn set_store_unreachable(&self, is_unreachable: bool) {
         let store_link = self.path("store");
         let target_dir = self.path("real");

@@ -33,7 +33,7 @@ fn data_files_of_every_release_can_be_opened() {
     );
 
     for release in &releases {
-        assert_release_files_open(release);
+        assert_release_files_are_readable(release);
     }
 }
 
@@ -60,7 +60,7 @@ fn data_files_of_current_build_can_be_opened() {
     let tar_args = "--sparse --owner=0 --group=0 --numeric-owner --exclude=*.log \
                   --exclude=*.tmp --exclude=reserve -czf files.tar.gz plain encrypted";
     run_command(tar.current_dir(staging_area.path(".")), tar_args).expect("the tarball is created");
-    assert_release_files_open(&staging_area.path("files.tar.gz"));
+    assert_release_files_are_readable(&staging_area.path("files.tar.gz"));
 
     let release_path = releases_dir().join(format!("{VERSION}.tar.gz"));
     if std::env::var_os("UPDATE").is_some() && !release_path.exists() {
@@ -69,8 +69,8 @@ fn data_files_of_current_build_can_be_opened() {
     }
 }
 
-/// Writes an archive, a snapshot, the data directory of a killed member, and the state that they
-/// all contain.
+/// Writes an archive, a snapshot and the data directory of a killed member, all with the same
+/// data. Records that data in `state.json`.
 fn write_release_files(fixture: &ArchiveFixture) {
     let member = fixture
         .member_spec("killed.etcd")
@@ -112,7 +112,7 @@ fn write_release_files(fixture: &ArchiveFixture) {
     };
     wait_until_all_archived();
 
-    // Log objects are merged when they are five minutes old.
+    // The member merges log objects once they are five minutes old, so backdate them.
     for path in list_files(&fixture.path("store/00000001/log")) {
         let backdated_time = SystemTime::now() - Duration::from_secs(360);
         fs::File::open(path)
@@ -122,11 +122,11 @@ fn write_release_files(fixture: &ArchiveFixture) {
     let merged_dir = fixture.path("store/00000001/merged");
     until("a merged object", || !list_files(&merged_dir).is_empty());
 
-    // The member would delete the originals an hour later. Delete them now, so that these
-    // entries can only be read from the merged object.
-    let name =
+    // The member would delete the unmerged log objects an hour later. Delete them now, so that
+    // their entries can only be read from the merged object.
+    let merged_object_name =
         list_files(&merged_dir)[0].file_name().expect("a name").to_string_lossy().into_owned();
-    let (_, last_merged_index) = name.split_once('-').expect("FIRST-LAST");
+    let (_, last_merged_index) = merged_object_name.split_once('-').expect("FIRST-LAST");
     for path in list_files(&fixture.path("store/00000001/log")) {
         if path.file_name().is_some_and(|name| name <= last_merged_index) {
             fs::remove_file(path).expect("the file is accessible");
@@ -144,7 +144,7 @@ fn write_release_files(fixture: &ArchiveFixture) {
             encryption_flag(fixture)
         ),
     );
-    fs::write(fixture.path("state.json"), format!("{:#}\n", read_state(&member)))
+    fs::write(fixture.path("state.json"), format!("{:#}\n", read_member_state(&member)))
         .expect("the file is accessible");
     member.kill();
 }
@@ -160,7 +160,7 @@ fn encryption_flag(fixture: &ArchiveFixture) -> String {
 }
 
 /// Returns keys, history, leases, users and roles.
-fn read_state(member: &StandaloneMember) -> serde_json::Value {
+fn read_member_state(member: &StandaloneMember) -> serde_json::Value {
     let read_field = |command_line: &str, field: &str| {
         let value =
             parse_json(&run_etcdctl(&member.endpoint(), &format!("{command_line} -w json")))[field]
@@ -177,7 +177,7 @@ fn read_state(member: &StandaloneMember) -> serde_json::Value {
     })
 }
 
-fn assert_release_files_open(release: &Path) {
+fn assert_release_files_are_readable(release: &Path) {
     for (name, fixture) in
         [("plain", ArchiveFixture::new()), ("encrypted", ArchiveFixture::encrypted())]
     {
@@ -196,15 +196,15 @@ fn assert_release_files_open(release: &Path) {
             let restore_args = format!("snapshot restore {file}.db {}{flag}", restore_flags(&spec));
             fixture.run_etcdutl(&restore_args).expect(&context);
             assert_eq!(
-                read_state(&spec.run().expect("the Mainstay binary exists")),
+                read_member_state(&spec.run().expect("the Mainstay binary exists")),
                 expected,
                 "{file}.db of the {context}"
             );
         }
 
-        // The member opens its data directory, and continues the same timeline.
+        // The member opens its data directory, and keeps writing to the same archive timeline.
         let member = fixture.member_spec("killed.etcd").run().expect("the Mainstay binary exists");
-        assert_eq!(read_state(&member), expected, "data directory of the {context}");
+        assert_eq!(read_member_state(&member), expected, "data directory of the {context}");
         run_etcdctl(&member.endpoint(), &format!("auth disable {ROOT_CREDENTIALS}"));
         run_etcdctl(&member.endpoint(), "put /shop/stock 7");
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Tests of exporting and restoring a single member's archive, of store outages, and that
-//! archives contain no secrets.
+//! Tests of a single member's archive: exports, restores, outages of the archive store, and the
+//! absence of secrets.
 
 use mainstay_interop::secrets::CapturedOutputs;
 use mainstay_interop::{UpstreamBinary, find_upstream_binary};
@@ -15,17 +15,20 @@ fn archive_export_matches_member_state_at_any_revision_or_time() {
     fixture.wait_until_archived(1);
 
     let mut expected_hashes = Vec::new();
-    for round in 0..gate_or_soak(8, 100) {
+    for iteration in 0..gate_or_soak(8, 100) {
         let lease = grant_lease(endpoint);
-        run_etcdctl(endpoint, &format!("put key{} value{round} --lease={lease}", round % 5));
+        run_etcdctl(
+            endpoint,
+            &format!("put key{} value{iteration} --lease={lease}", iteration % 5),
+        );
         expected_hashes.push((current_revision(endpoint), fetch_kv_hash(endpoint)));
-        match round % 4 {
+        match iteration % 4 {
             0 => run_etcdctl(endpoint, &format!("lease revoke {lease}")),
             1 => {
                 run_etcdctl(endpoint, &format!("compact --physical {}", current_revision(endpoint)))
             }
-            2 => run_etcdctl(endpoint, &format!("user add user{round}:password")),
-            _ => run_etcdctl(endpoint, &format!("del key{}", round % 3)),
+            2 => run_etcdctl(endpoint, &format!("user add user{iteration}:password")),
+            _ => run_etcdctl(endpoint, &format!("del key{}", iteration % 3)),
         };
     }
 
@@ -43,9 +46,9 @@ fn archive_export_matches_member_state_at_any_revision_or_time() {
         first_change.ends_with(" 2  created  key0") && second_change.ends_with(" 3  deleted  key0"),
         "{changes}"
     );
-    let time = first_change.split(' ').next().unwrap();
+    let first_change_time = first_change.split(' ').next().unwrap();
     assert_eq!(
-        fixture.run_archive(&format!("get key0 --to-time={time}")).unwrap(),
+        fixture.run_archive(&format!("get key0 --to-time={first_change_time}")).unwrap(),
         "key0\nvalue0\n"
     );
     assert!(
@@ -55,7 +58,7 @@ fn archive_export_matches_member_state_at_any_revision_or_time() {
             .contains("timeline 1 covers")
     );
 
-    // A verification is recorded in the archive, where the member finds it.
+    // `archive verify` records its success in the archive. The member reports that as a metric.
     assert_eq!(scrape_metric(&member, "mainstay_archive_verified_timestamp_seconds"), 0.0);
     assert!(
         fixture
@@ -79,7 +82,7 @@ fn archive_export_matches_member_state_at_any_revision_or_time() {
 }
 
 #[test]
-fn restored_export_keeps_leases_and_users_and_starts_new_timeline() {
+fn member_restored_from_archive_keeps_its_state_and_starts_new_timeline() {
     let fixture = ArchiveFixture::new();
     let first_spec = fixture.member_spec("first");
     let queries = ["get  --prefix", "lease list", "user list", "alarm list"];
@@ -113,17 +116,18 @@ fn restored_export_keeps_leases_and_users_and_starts_new_timeline() {
     assert_eq!(fixture.run_archive("get key --latest").unwrap(), "key\nthird\n");
     assert_eq!(fixture.run_archive("get key --latest --timeline=1").unwrap(), "key\nlater\n");
 
-    // Pruning needs `--apply`, and protects the newest and the last usable timeline.
+    // `archive prune` needs `--apply`. It refuses to delete the newest timeline, or the last one
+    // that can be restored.
     assert!(fixture.run_archive("prune --timeline=2").unwrap().contains("Nothing was changed"));
     assert_eq!(fixture.list_timelines().len(), 3);
     assert!(
         fixture.run_archive("prune --timeline=3 --apply").unwrap_err().contains("pass --force")
     );
-    let base_path = &list_files(&fixture.path("store/00000003/base"))[0];
-    let intact_base = fs::read(base_path).unwrap();
-    fs::write(base_path, &intact_base[..intact_base.len() - 1]).unwrap();
+    let base_snapshot_path = &list_files(&fixture.path("store/00000003/base"))[0];
+    let intact_snapshot = fs::read(base_snapshot_path).unwrap();
+    fs::write(base_snapshot_path, &intact_snapshot[..intact_snapshot.len() - 1]).unwrap();
     assert!(fixture.run_archive("prune --timeline=2 --apply").unwrap_err().contains("last usable"));
-    fs::write(base_path, intact_base).unwrap();
+    fs::write(base_snapshot_path, intact_snapshot).unwrap();
     fixture.run_archive("prune --timeline=2 --apply").unwrap();
     assert_eq!(fixture.list_timelines().len(), 2);
 }
@@ -140,13 +144,13 @@ fn archive_export_reports_damaged_object_and_leaves_no_partial_file() {
     member.stop();
 
     let log_objects = list_files(&fixture.path("store/00000001/log"));
-    let has_put = |path: &&PathBuf| {
+    let contains_put = |path: &&PathBuf| {
         zstd::decode_all(&fs::read(path).unwrap()[..])
             .unwrap()
             .windows(5)
             .any(|window| window == b"value")
     };
-    let second_put_object = log_objects.iter().filter(has_put).nth(1).unwrap();
+    let second_put_object = log_objects.iter().filter(contains_put).nth(1).unwrap();
 
     let zstd_bomb = zstd::encode_all(&vec![0; 1 << 20][..], 1).unwrap().repeat(100_000);
     for damaged_content in [fs::read(&log_objects[0]).unwrap(), b"short".to_vec(), zstd_bomb] {
@@ -160,7 +164,7 @@ fn archive_export_reports_damaged_object_and_leaves_no_partial_file() {
             error.contains("can be restored up to") && error.contains("(revision 2)"),
             "{error}"
         );
-        // The member's log is the only file at the top level.
+        // No partial export remains: the member's log is the only file at the top level.
         for file in list_files(fixture.directory.path()) {
             if file.parent() == Some(fixture.directory.path()) {
                 assert_eq!(file.extension().unwrap(), "log");
@@ -211,7 +215,7 @@ fn archive_objects_contain_no_tokens_or_passwords() {
 }
 
 #[test]
-fn member_serves_without_archive_store_or_keys_and_catches_up_later() {
+fn member_keeps_serving_while_archiving_fails_and_archive_catches_up() {
     let fixture = ArchiveFixture::encrypted();
     fixture.set_store_unreachable(true);
     fs::remove_file(fixture.path("keys.yaml")).unwrap();
@@ -230,7 +234,7 @@ fn member_serves_without_archive_store_or_keys_and_catches_up_later() {
         assert_eq!(scrape_metric(&member, RESTORABLE_TIME_METRIC), restorable_time);
     };
 
-    // At first the store and the keys are missing, then only the keys.
+    // At first both the archive store and the encryption keys are missing, then only the keys.
     assert_archiving_fails();
     fixture.set_store_unreachable(false);
     assert_archiving_fails();
@@ -270,10 +274,11 @@ fn run_store_outage(log_megabytes: usize) -> Vec<Value> {
         std::thread::sleep(LOAD_PAUSE);
     }
 
-    let is_segment = |path: &&PathBuf| path.extension().is_some_and(|extension| extension == "wal");
-    let count_segments =
-        || list_files(&fixture.path("m/member/wal")).iter().filter(is_segment).count();
-    until("a bounded log", || count_segments() <= log_megabytes / 64 + 2);
+    let is_wal_segment =
+        |path: &&PathBuf| path.extension().is_some_and(|extension| extension == "wal");
+    let count_wal_segments =
+        || list_files(&fixture.path("m/member/wal")).iter().filter(is_wal_segment).count();
+    until("a bounded log", || count_wal_segments() <= log_megabytes / 64 + 2);
 
     fixture.set_store_unreachable(false);
     let timelines = fixture.wait_until_archived(current_revision(endpoint));
@@ -289,13 +294,13 @@ fn run_store_outage(log_megabytes: usize) -> Vec<Value> {
 
 #[test]
 #[ignore = "soak: takes ten minutes"]
-fn archive_has_no_gap_if_wal_limit_covers_store_outage() {
+fn archive_has_no_gap_if_wal_is_retained_throughout_store_outage() {
     assert_eq!(run_store_outage(1024).len(), 1);
 }
 
 #[test]
 #[ignore = "soak: takes ten minutes"]
-fn archive_has_gap_if_store_outage_exceeds_wal_limit() {
+fn archive_has_gap_if_store_outage_outlasts_wal_retention() {
     let timelines = run_store_outage(16);
     assert_eq!(timelines.len(), 2);
     assert_eq!(timelines[1]["began"], "after a gap");

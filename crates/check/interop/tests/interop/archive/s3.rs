@@ -58,7 +58,7 @@ fn start_seaweed(fixture: &ArchiveFixture) -> Option<(SeaweedServer, u16)> {
 }
 
 #[test]
-fn s3_archive_reloads_credentials_and_uploads_multipart_base() {
+fn s3_archive_reloads_credentials_and_uses_multipart_upload() {
     let mut fixture = ArchiveFixture::encrypted();
     let Some((_server, port)) = start_seaweed(&fixture) else { return };
     let config_path = fixture.path("store.env");

@@ -116,7 +116,7 @@ fn archive_is_not_restorable_if_missing_or_inside_data_dir() {
 }
 
 #[test]
-fn adding_archive_key_writes_base_readable_without_old_key() {
+fn adding_archive_key_triggers_base_snapshot_that_new_key_can_decrypt() {
     let fixture = ArchiveFixture::encrypted();
     let spec = fixture.member_spec("m");
     let member = spec.run().unwrap();
@@ -155,9 +155,9 @@ fn adding_archive_key_writes_base_readable_without_old_key() {
 }
 
 #[test]
-fn tools_inherit_directory_owner_and_leave_no_temporary_snapshot() {
+fn files_created_by_tools_are_private_to_directory_owner() {
     let fixture = ArchiveFixture::new();
-    // This fails unless the test runs as root. All files then have the same owner anyway.
+    // Only root can change the owner. For other users, all files have the same owner anyway.
     let _ = chown(fixture.directory.path(), Some(4242), Some(4243));
     let member = fixture.member_spec("m").run().unwrap();
     fixture.wait_until_archived(1);

@@ -1,4 +1,7 @@
 //! Tests of standbys, and of single members that restore from their archive at startup.
+//!
+//! A standby (`--archive-follow`) keeps a copy of a cluster's data current by reading its archive.
+//! It serves no clients until it is promoted to a member.
 
 use std::net::TcpListener;
 
@@ -22,7 +25,7 @@ fn client_endpoint(spec: &LaunchSpec) -> String {
 }
 
 #[test]
-fn archive_restore_if_empty_waits_for_store_and_for_old_member_to_stop() {
+fn restore_at_startup_waits_until_archive_is_reachable_and_old_member_stops() {
     let fixture = ArchiveFixture::encrypted();
     fixture.set_store_unreachable(false);
     let error = run_command(
@@ -36,7 +39,8 @@ fn archive_restore_if_empty_waits_for_store_and_for_old_member_to_stop() {
     grant_lease(&old_member.endpoint());
 
     fixture.set_store_unreachable(true);
-    // With this interval the wait outlasts the test, however busy the machine is.
+    // With such a long interval, the new member never gives up waiting for the old one, however
+    // busy the machine is.
     let new_spec =
         fixture.member_spec("second").flag(RESTORE_IF_EMPTY).flag("--archive-interval=10m");
     let new_member = spawn_and_wait_for_log(&new_spec, "waiting to restore from the archive");
@@ -119,7 +123,7 @@ fn standby_survives_kills_and_is_promoted_after_cluster_stops() {
     let old_peer_listener = TcpListener::bind(("127.0.0.1", old_peer_port)).unwrap();
     old_peer_listener.set_nonblocking(true).unwrap();
 
-    // The standby's own disk has all the data, so it can start without the store.
+    // The standby's own disk has all the data, so it can start without the archive store.
     drop(standby);
     let standby_hashkv = fixture.run_etcdutl("hashkv standby/mainstay-archive/db -w json").unwrap();
     assert_eq!(parse_json(&standby_hashkv)["hash"], old_hash);

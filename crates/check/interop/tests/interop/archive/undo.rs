@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn undo_prints_plan_and_overwrites_keys_only_with_flags() {
+fn archive_undo_is_dry_run_by_default_and_overwrites_only_on_request() {
     let fixture = ArchiveFixture::new();
     let member = fixture.member_spec("m").run().unwrap();
     let endpoint = &member.endpoint();
@@ -67,7 +67,7 @@ fn undo_prints_plan_and_overwrites_keys_only_with_flags() {
 }
 
 #[test]
-fn undo_of_secret_with_unused_encryption_key_requires_force() {
+fn archive_undo_requires_force_for_secret_encrypted_with_retired_key() {
     let fixture = ArchiveFixture::new();
     let member = fixture.member_spec("m").run().unwrap();
     let endpoint = &member.endpoint();
@@ -92,13 +92,14 @@ fn undo_of_secret_with_unused_encryption_key_requires_force() {
 }
 
 #[test]
-fn undo_continues_after_rejected_key() {
+fn archive_undo_continues_after_rejected_key() {
     let fixture = ArchiveFixture::new();
     let member = fixture.member_spec("m").flag("--max-request-bytes=1000").run().unwrap();
     let endpoint = &member.endpoint();
     fixture.wait_until_archived(1);
 
-    // The put fits the request limit, but the undo transaction contains the key twice.
+    // This put fits the request limit. Undoing its deletion does not, because that transaction
+    // contains the key twice.
     run_etcdctl(endpoint, &format!("put /{} value", "k".repeat(600)));
     run_etcdctl(endpoint, "put /later value");
     run_etcdctl(endpoint, "del / --prefix");
@@ -112,7 +113,7 @@ fn undo_continues_after_rejected_key() {
 }
 
 #[test]
-fn undo_finds_last_namespace_deletion_and_rejects_time_during_downtime() {
+fn archive_undo_finds_latest_deletion_of_namespace() {
     let fixture = ArchiveFixture::new();
     let spec = fixture.member_spec("m");
     let member = spec.run().unwrap();
@@ -151,7 +152,7 @@ fn undo_finds_last_namespace_deletion_and_rejects_time_during_downtime() {
             .contains("shop exists: pass --to-revision 8 ")
     );
 
-    // A time at which no member was running is rejected.
+    // `--to-time` is rejected if no member was running at that time.
     member.stop();
     let stop_time = jiff::Timestamp::now();
     let target_time = stop_time + Duration::from_secs(3);
@@ -167,7 +168,7 @@ fn undo_finds_last_namespace_deletion_and_rejects_time_during_downtime() {
 }
 
 #[test]
-fn undo_of_custom_resource_requires_its_definition() {
+fn archive_undo_of_custom_resource_requires_its_definition() {
     let fixture = ArchiveFixture::new();
     let member = fixture.member_spec("m").run().unwrap();
     let endpoint = &member.endpoint();
@@ -188,8 +189,9 @@ fn undo_of_custom_resource_requires_its_definition() {
     );
 }
 
+/// Also checks that persistent volumes end up with the reclaim policy `Retain`.
 #[test]
-fn undo_of_uninstalled_namespace_offers_earlier_revision_and_keeps_volumes() {
+fn archive_undo_suggests_earlier_revision_if_namespace_was_emptied_first() {
     let fixture = ArchiveFixture::new();
     let member = fixture.member_spec("m").run().unwrap();
     let endpoint = &member.endpoint();
@@ -225,7 +227,7 @@ fn undo_of_uninstalled_namespace_offers_earlier_revision_and_keeps_volumes() {
     let volumes = run_etcdctl(endpoint, "get --prefix /registry/persistentvolumes/");
     assert_eq!(volumes.matches("Retain").count(), 2, "{volumes}");
 
-    // The claim has been restored, so its earlier deletion no longer matters.
+    // The PersistentVolumeClaim has been restored, so undo ignores its earlier deletion.
     run_etcdctl(endpoint, "del /registry/namespaces/shop");
     assert!(run_etcdctl(endpoint, &undo_args).contains("as of revision 12: would put back 1,"));
 }

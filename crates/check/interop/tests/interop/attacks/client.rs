@@ -151,6 +151,7 @@ impl AttackClient {
     }
 
     /// Makes a unary call, and decodes the response. Panics if the call fails.
+    // RENAME request_ok=call_and_decode
     pub(crate) async fn request_ok<M: Message + Default>(
         &self,
         path: &str,

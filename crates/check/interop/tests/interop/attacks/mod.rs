@@ -54,7 +54,7 @@ groups! {
     permissions_are_enforced_during_nospace_alarm:
         5, "forbidden requests during a NOSPACE alarm", keys::bypass_auth_during_nospace;
     leases_of_other_users_are_protected:
-        6, "leases of other users", keys::use_foreign_lease;
+        6, "leases of other users", keys::use_lease_of_other_user;
     watch_stops_after_access_is_revoked:
         7, "streams that outlive their permission", authentication::watch_after_revocation;
     old_token_loses_revoked_permissions:
@@ -74,7 +74,7 @@ groups! {
     certificate_with_wrong_usage_validity_or_ca_is_rejected:
         15, "certificates with the wrong usage, validity or CA", tls::use_invalid_certificates;
     disallowed_tls_versions_are_rejected:
-        16, "disallowed TLS versions", tls::use_disallowed_versions;
+        16, "disallowed TLS versions", tls::use_disallowed_tls_versions;
     replaced_server_certificate_is_reloaded:
         17, "a replaced server certificate", tls::replace_server_certificate;
     peer_port_rejects_client_certificates:
@@ -103,8 +103,8 @@ groups! {
         29, "names that are not UTF-8", malformed::send_invalid_utf8_names;
     member_survives_extreme_integers_in_requests:
         30, "extreme integers", malformed::send_extreme_integers;
-    foreign_host_and_origin_headers_are_rejected:
-        31, "foreign Host and Origin headers", authentication::spoof_host_and_origin;
+    disallowed_host_and_origin_headers_are_rejected:
+        31, "disallowed Host and Origin headers", authentication::spoof_host_and_origin;
     data_files_are_inaccessible_to_other_users:
         32, "file permissions", malformed::check_file_permissions;
 }
@@ -134,10 +134,10 @@ fn attacks_find_known_upstream_vulnerabilities() {
         return;
     }
 
-    let selection = std::env::var("MAINSTAY_GROUPS").unwrap_or_default();
+    let selected_groups = std::env::var("MAINSTAY_GROUPS").unwrap_or_default();
     let is_selected = |group: &&AttackGroup| {
-        selection.is_empty()
-            || selection.split(',').any(|number| number == group.number.to_string())
+        selected_groups.is_empty()
+            || selected_groups.split(',').any(|number| number == group.number.to_string())
     };
 
     let mut vulnerable_groups = Vec::new();
@@ -165,7 +165,7 @@ fn attacks_find_known_upstream_vulnerabilities() {
         ATTACK_GROUPS.len()
     );
 
-    if !selection.is_empty() {
+    if !selected_groups.is_empty() {
         return;
     }
     let missed_groups: Vec<_> = VULNERABLE_UPSTREAM_GROUPS

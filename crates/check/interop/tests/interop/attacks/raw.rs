@@ -38,7 +38,7 @@ pub(crate) fn encode_header_field(name: &str, value: &str) -> Vec<u8> {
         if text.len() < 127 {
             buffer.push(text.len() as u8);
         } else {
-            // Encode the length as in RFC 7541, 5.1.
+            // Longer lengths continue in groups of seven bits, lowest first (RFC 7541, 5.1).
             buffer.push(127);
             let mut remaining_len = text.len() - 127;
             while remaining_len >= 128 {

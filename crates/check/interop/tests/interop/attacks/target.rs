@@ -85,7 +85,10 @@ impl AttackTarget {
     }
 
     /// Reports a vulnerability if `/health` does not respond within `timeout`.
-    pub(crate) fn check_healthy(&self, context: &str, timeout: Duration) -> Option<String> {
+    ///
+    /// `"health":"false"` counts as a response, because the health check can time out on a busy
+    /// machine.
+    pub(crate) fn check_responsive(&self, context: &str, timeout: Duration) -> Option<String> {
         let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
             let health = self.member.http_get("/health");
@@ -124,7 +127,7 @@ async fn set_up_auth(client: &AttackClient) {
         let _: pb::AuthRoleAddResponse =
             client.request_ok("/etcdserverpb.Auth/RoleAdd", &request).await;
         for (permission_type, key, end) in permissions {
-            grant_range(client, role, permission_type, key, end).await;
+            grant_range_permission(client, role, permission_type, key, end).await;
         }
 
         let request = pb::AuthUserGrantRoleRequest { user: role.into(), role: role.into() };
@@ -147,7 +150,7 @@ pub(crate) async fn add_user(client: &AttackClient, name: &str) {
         client.request_ok("/etcdserverpb.Auth/UserAdd", &request).await;
 }
 
-pub(crate) async fn grant_range(
+pub(crate) async fn grant_range_permission(
     client: &AttackClient,
     role: &str,
     permission_type: Type,

@@ -45,14 +45,14 @@ fn startup_rebuilds_missing_db_from_complete_wal() {
     assert!(log.contains("snap/db) of the backend is missing"), "{log}");
 }
 
-/// The db contains the effect of the damaged entries, so the member replaces its log.
+/// The damaged entries are already applied to the db, so the member can start a new log.
 #[test]
 fn startup_reports_and_recovers_from_bit_flip_in_wal() {
     assert_recovers_from_wal_bit_flip("log-bit", |bytes| find_last_record_byte(bytes, 1000));
 }
 
-/// The last record may be a vote, which is stored nowhere else. The checksum reveals the flipped
-/// bit.
+/// The last record may be a vote, which is stored nowhere else, so it cannot be dropped. The
+/// member uses the record's checksum to find the flipped bit.
 #[test]
 fn startup_corrects_bit_flip_in_last_wal_record() {
     let last_used_offset = |bytes: &[u8]| mainstay_wal::used_len(bytes) - 1;
@@ -203,7 +203,8 @@ fn spawn_etcdutl_defrag(data_dir: &Path, timeout_flag: &str) -> InteractiveProce
     InteractiveProcess::start(command.args(["defrag", timeout_flag, "--data-dir"]).arg(data_dir))
 }
 
-/// When a member replaces its db, the new file is briefly unlocked after the rename.
+/// When a member replaces its db, the new file is briefly unlocked after the rename. etcdutl must
+/// not conclude from this that the member has stopped.
 #[test]
 fn etcdutl_defrag_rejects_unlocked_db_of_running_member() {
     let directory = TestDirectory::new("unlocked-db");
@@ -221,9 +222,10 @@ fn etcdutl_defrag_rejects_unlocked_db_of_running_member() {
     assert!(stderr.contains("another process"), "{stderr}");
 }
 
-/// Upstream does not lock its data directory, and replaces its db in each defragmentation.
+/// Upstream locks only its db, and replaces that file in each defragmentation. The lock that
+/// etcdutl was waiting for may then belong to the old file, and protects nothing.
 #[test]
-fn etcdutl_defrag_does_not_proceed_with_lock_on_replaced_db() {
+fn etcdutl_defrag_fails_if_db_is_replaced_while_it_waits_for_lock() {
     let fixture = StoppedMember::new("replaced-db");
     let db_path = fixture.path("snap/db");
     let copy_path = fixture.path("snap/copy");

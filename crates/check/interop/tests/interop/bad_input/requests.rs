@@ -83,7 +83,7 @@ impl TestMember {
     }
 }
 
-fn assert_refused(response: &RawResponse, code: u32, message: &str, context: &str) {
+fn assert_grpc_error(response: &RawResponse, code: u32, message: &str, context: &str) {
     assert_eq!(response.code, Some(code), "{context}: {response:?}");
     assert!(response.status_message.contains(message), "{context}: {response:?}");
 }
@@ -111,7 +111,7 @@ fn every_grpc_method_rejects_malformed_protobuf() {
                 let response = client.call(&grpc_path(method), frame_message(body)).await;
                 let context = format!("{method} {body:02x?}");
                 if ["KV", "Lease", "Watch"].iter().any(|service| method.starts_with(service)) {
-                    assert_refused(&response, 13, "unmarshal", &context);
+                    assert_grpc_error(&response, 13, "unmarshal", &context);
                 } else {
                     // These methods may fail earlier, because they are unsupported or unavailable.
                     assert!(response.code.is_some_and(|code| code != 0), "{context}: {response:?}");
@@ -133,17 +133,17 @@ fn every_grpc_method_rejects_invalid_message_framing() {
             let path = grpc_path(method);
             let oversized_frame = [0, 0xff, 0xff, 0xff, 0xff, 1, 2, 3].to_vec();
             let response = client.call(&path, oversized_frame).await;
-            assert_refused(&response, 8, "larger than max", method);
+            assert_grpc_error(&response, 8, "larger than max", method);
 
             let response = client.call(&path, vec![1, 0, 0, 0, 1, 0]).await;
-            assert_refused(&response, 13, "compressed flag", method);
+            assert_grpc_error(&response, 13, "compressed flag", method);
 
             let response = client.call(&path, vec![7, 0, 0, 0, 1, 0]).await;
-            assert_refused(&response, 13, "payload format", method);
+            assert_grpc_error(&response, 13, "payload format", method);
 
             for truncated_frame in [&[0][..], &[0, 0, 0], &[0, 0, 0, 0, 9, 1]] {
                 let response = client.call(&path, truncated_frame.to_vec()).await;
-                assert_refused(&response, 13, "", method);
+                assert_grpc_error(&response, 13, "", method);
             }
         }
 
@@ -173,13 +173,18 @@ fn put_above_max_request_bytes_is_rejected() {
         let max_request_bytes = 1_572_864;
         let response =
             client.call(&grpc_path("KV/Put"), frame_message(&encode_put(max_request_bytes))).await;
-        assert_refused(&response, 3, "etcdserver: request is too large", "above max-request-bytes");
+        assert_grpc_error(
+            &response,
+            3,
+            "etcdserver: request is too large",
+            "above max-request-bytes",
+        );
 
         // The gRPC limit is `--max-request-bytes` plus 512 KiB.
         let response = client
             .call(&grpc_path("KV/Put"), frame_message(&encode_put(max_request_bytes + 512 * 1024)))
             .await;
-        assert_refused(&response, 8, "larger than max", "above gRPC's bound");
+        assert_grpc_error(&response, 8, "larger than max", "above gRPC's bound");
 
         let response: pb::PutResponse = client
             .call(&grpc_path("KV/Put"), frame_message(&encode_put(max_request_bytes - 1000)))

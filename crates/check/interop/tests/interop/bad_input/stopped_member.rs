@@ -111,6 +111,7 @@ impl StoppedMember {
 
     /// Checks that startup fails with all `messages`, and leaves the data directory unchanged.
     #[track_caller]
+    // RENAME assert_refused=assert_startup_fails
     pub(crate) fn assert_refused(&self, messages: &[&str]) {
         let hashes_before = hash_files(&self.spec.data_dir);
         let log_path = self.directory.path().join("refused.log");
@@ -130,6 +131,7 @@ impl StoppedMember {
     }
 
     /// Starts the member, and checks that all keys exist.
+    // RENAME assert_serves=start_and_verify_keys
     pub(crate) fn assert_serves(&self) -> StandaloneMember {
         let member = self.spec_with_new_ports().run().expect("the Mainstay binary exists");
         block_on_with_timeout(async {

@@ -25,13 +25,15 @@ pub(crate) struct UpstreamEtcd {
 impl UpstreamEtcd {
     /// Starts a member on free ports. Returns `None` if upstream etcd is not installed.
     pub(crate) fn start(name: &str, flags: &[String]) -> Option<UpstreamEtcd> {
-        UpstreamEtcd::start_on_ports(name, free_ports(), flags)
+        let (client_port, peer_port) = free_ports();
+        UpstreamEtcd::start_on_ports(name, client_port, peer_port, flags)
     }
 
     /// Starts a member on these ports, which `flags` may override.
     pub(crate) fn start_on_ports(
         name: &str,
-        (client_port, peer_port): (u16, u16),
+        client_port: u16,
+        peer_port: u16,
         flags: &[String],
     ) -> Option<UpstreamEtcd> {
         let binary = find_upstream_binary(UpstreamBinary::Etcd)?;
@@ -137,7 +139,7 @@ pub(crate) fn bootstrap_mainstay(flags: &[String]) -> anyhow::Result<Bootstrap> 
 
     match load_result {
         ConfigOutcome::Run { config, .. } => Ok(bootstrap(&config)?.bootstrap),
-        ConfigOutcome::Refused { error: invalid, .. } => Err(invalid.into()),
+        ConfigOutcome::Refused { error, .. } => Err(error.into()),
         ConfigOutcome::Print { .. } => panic!("{flags:?} only print help or a version"),
     }
 }

@@ -52,20 +52,22 @@ fn invalid_initial_cluster_errors_match_upstream() {
     }
 }
 
+/// Until the member has been added correctly, joining must fail with upstream's errors.
 #[test]
-fn bootstrap_joins_upstream_cluster_and_join_errors_match_upstream() {
-    let ports = free_ports();
-    let initial_cluster = format!("--initial-cluster=m0=http://127.0.0.1:{}", ports.1);
-    let Some(founder) = UpstreamEtcd::start_on_ports("m0", ports, &split_flags(&initial_cluster))
+fn bootstrap_joins_upstream_cluster_only_after_member_add() {
+    let (client_port, peer_port) = free_ports();
+    let initial_cluster = format!("--initial-cluster=m0=http://127.0.0.1:{peer_port}");
+    let Some(first_member) =
+        UpstreamEtcd::start_on_ports("m0", client_port, peer_port, &split_flags(&initial_cluster))
     else {
         return;
     };
-    let founder = founder.wait_ready();
+    let first_member = first_member.wait_ready();
     let join_args = |peer_url: &str| {
         format!(
             "--initial-cluster-state=existing --initial-cluster=m0={},m1={peer_url} \
              --initial-advertise-peer-urls={peer_url}",
-            founder.peer_url()
+            first_member.peer_url()
         )
     };
 
@@ -77,7 +79,7 @@ fn bootstrap_joins_upstream_cluster_and_join_errors_match_upstream() {
     assert!(mainstay_error.ends_with("member count is unequal"), "{mainstay_error}");
 
     // The member has been added, but with a different peer URL.
-    founder
+    first_member
         .run_etcdctl("member add m1 --learner --peer-urls=http://127.0.0.1:8")
         .expect("upstream etcd is installed");
     let (mainstay_error, upstream_error) =
@@ -89,13 +91,14 @@ fn bootstrap_joins_upstream_cluster_and_join_errors_match_upstream() {
     assert_eq!(extract_cause(&mainstay_error), extract_cause(&upstream_error));
 
     let mainstay_args = format!("--name=m1 {}", join_args("http://127.0.0.1:8"));
-    let Ok(Bootstrap::Join { cluster, local_id: me, members }) =
+    let Ok(Bootstrap::Join { cluster, local_id, members }) =
         bootstrap_mainstay(&split_flags(&mainstay_args))
     else {
         panic!("bootstrap must join the existing cluster")
     };
 
-    let output = founder.run_etcdctl("member list -w json").expect("upstream etcd is installed");
+    let output =
+        first_member.run_etcdctl("member list -w json").expect("upstream etcd is installed");
     let member_list: serde_json::Value = serde_json::from_str(&output).expect("JSON");
     assert_eq!(member_list["header"]["cluster_id"].as_u64(), Some(cluster.0));
     let upstream_members = member_list["members"].as_array().expect("a JSON array");
@@ -103,25 +106,24 @@ fn bootstrap_joins_upstream_cluster_and_join_errors_match_upstream() {
         .iter()
         .find(|member| member["isLearner"] == true)
         .expect("the learner is listed");
-    assert_eq!(learner["ID"].as_u64(), Some(me.0));
+    assert_eq!(learner["ID"].as_u64(), Some(local_id.0));
     assert_eq!(members.len(), upstream_members.len());
-    assert!(members.iter().any(|member| member.id == me && member.is_learner));
+    assert!(members.iter().any(|member| member.id == local_id && member.is_learner));
 }
 
 #[test]
 fn bootstrap_rejects_already_bootstrapped_member_without_data() {
-    let m1_ports = free_ports();
-    let m2_ports = free_ports();
+    let (m1_client_port, m1_peer_port) = free_ports();
+    let (m2_client_port, m2_peer_port) = free_ports();
     let initial_cluster = format!(
-        "--initial-cluster=m1=http://127.0.0.1:{},m2=http://127.0.0.1:{}",
-        m1_ports.1, m2_ports.1
+        "--initial-cluster=m1=http://127.0.0.1:{m1_peer_port},m2=http://127.0.0.1:{m2_peer_port}"
     );
-    let Some(member1) =
-        UpstreamEtcd::start_on_ports("m1", m1_ports, &split_flags(&initial_cluster))
+    let flags = split_flags(&initial_cluster);
+    let Some(member1) = UpstreamEtcd::start_on_ports("m1", m1_client_port, m1_peer_port, &flags)
     else {
         return;
     };
-    let member2 = UpstreamEtcd::start_on_ports("m2", m2_ports, &split_flags(&initial_cluster))
+    let member2 = UpstreamEtcd::start_on_ports("m2", m2_client_port, m2_peer_port, &flags)
         .expect("upstream etcd is installed");
     let member1 = member1.wait_ready();
     let member2 = member2.wait_ready();
@@ -143,18 +145,19 @@ fn initial_member_ids(bootstrap: &Bootstrap) -> Vec<MemberId> {
 }
 
 fn start_discovery_service(extra_args: &str) -> Option<UpstreamEtcd> {
-    let ports = free_ports();
-    let args = format!("--initial-cluster=m1=http://127.0.0.1:{} {extra_args}", ports.1);
-    Some(UpstreamEtcd::start_on_ports("m1", ports, &split_flags(&args))?.wait_ready())
+    let (client_port, peer_port) = free_ports();
+    let args = format!("--initial-cluster=m1=http://127.0.0.1:{peer_port} {extra_args}");
+    let service = UpstreamEtcd::start_on_ports("m1", client_port, peer_port, &split_flags(&args))?;
+    Some(service.wait_ready())
 }
 
 #[test]
 fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
     let Some(service) = start_discovery_service("--enable-v2=true") else { return };
-    let directory = "/v2/keys/_etcd/registry/t1";
+    let registry_path = "/v2/keys/_etcd/registry/t1";
     // Without this flag, 3.5 would start as a proxy when the cluster is full.
     let discovery_args = format!(
-        "--discovery-fallback=exit --discovery=http://127.0.0.1:{}{directory}",
+        "--discovery-fallback=exit --discovery=http://127.0.0.1:{}{registry_path}",
         service.client_port
     );
     let member_args = |port: u16| {
@@ -163,17 +166,18 @@ fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
         )
     };
 
-    // The token does not exist yet.
-    let strip_index = |text: &str| text.rsplit_once(" [").map_or("", |(head, _)| head).to_owned();
+    // The discovery token does not exist yet. The errors end with a v2 store index, which varies.
+    let strip_store_index =
+        |text: &str| text.rsplit_once(" [").map_or("", |(head, _)| head).to_owned();
     let (mainstay_error, upstream_error) =
         collect_bootstrap_errors(&discovery_args).expect("upstream etcd is installed");
-    assert_eq!(strip_index(&mainstay_error), strip_index(&upstream_error));
+    assert_eq!(strip_store_index(&mainstay_error), strip_store_index(&upstream_error));
     assert!(mainstay_error.contains("100: Key not found"), "{mainstay_error}");
 
     for invalid_size in ["none", "-3"] {
         service.send_http_request(
             "PUT",
-            &format!("{directory}/_config/size"),
+            &format!("{registry_path}/_config/size"),
             &format!("value={invalid_size}"),
         );
         let (mainstay_error, upstream_error) =
@@ -182,7 +186,7 @@ fn v2_discovery_forms_cluster_of_mainstay_and_upstream_members() {
     }
 
     // One upstream member and two Mainstay members agree on the cluster.
-    service.send_http_request("PUT", &format!("{directory}/_config/size"), "value=3");
+    service.send_http_request("PUT", &format!("{registry_path}/_config/size"), "value=3");
     let upstream = UpstreamEtcd::start("theirs", &split_flags(&discovery_args))
         .expect("upstream etcd is installed");
     upstream.wait_for_log("found peers from discovery server; waiting for more");

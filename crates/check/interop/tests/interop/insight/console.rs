@@ -12,19 +12,19 @@ struct Browser {
     address: String,
     /// URL path of the session, which prefixes every command.
     session_path: String,
-    _driver: InteractiveProcess,
+    _chromedriver: InteractiveProcess,
 }
 
 impl Browser {
     fn start(profile_dir: &std::path::Path) -> Option<Browser> {
         let port = free_ports().0;
-        let driver = InteractiveProcess::start(
+        let chromedriver = InteractiveProcess::start(
             Command::new(find_tool("chromedriver")?).arg(format!("--port={port}")),
         );
         let mut browser = Browser {
             address: format!("127.0.0.1:{port}"),
             session_path: "/session".into(),
-            _driver: driver,
+            _chromedriver: chromedriver,
         };
         until("the driver listens", || {
             http::request(&browser.address, "GET", "/status", &[], b"").is_ok()
@@ -54,7 +54,7 @@ impl Browser {
         Some(browser)
     }
 
-    /// Sends a WebDriver command. This panics if a script has opened an alert since the last one.
+    /// Sends a WebDriver command. Panics if an alert was opened since the previous command.
     #[track_caller]
     fn send_command(&self, path: &str, body: &Value) -> Value {
         let response = http::request(
@@ -219,27 +219,27 @@ fn console_pages_escape_hostile_keys_and_hide_secrets() {
 }
 
 #[test]
-fn console_explains_missing_data_for_upstream_and_snapshot() {
+fn console_explains_which_data_upstream_members_and_snapshots_lack() {
     let Some(fixture) =
         InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Upstream]))
     else {
         return;
     };
-    for (source, explanation) in fixture
+    for (source_flag, explanation) in fixture
         .source_flags()
         .into_iter()
         .zip(["it runs upstream etcd", "A snapshot has no requests"])
     {
-        let (_console, link) = start_console(&fixture, &source);
+        let (_console, link) = start_console(&fixture, &source_flag);
         let (address, path) = link.trim_start_matches("http://").split_once('/').expect("a path");
-        let get = |path: &str, cookie: &str| {
+        let get_page = |path: &str, cookie: &str| {
             http::request(address, "GET", path, &[("host", address), ("cookie", cookie)], b"")
                 .expect("the console responds")
         };
 
         // The login link works only once.
-        let login_response = get(&format!("/{path}"), "");
-        assert_eq!(get(&format!("/{path}"), "").status, 403);
+        let login_response = get_page(&format!("/{path}"), "");
+        assert_eq!(get_page(&format!("/{path}"), "").status, 403);
         let base_path = login_response.header("location").expect("a path");
         let cookie = login_response.header("set-cookie").expect("a cookie");
 
@@ -255,7 +255,7 @@ fn console_explains_missing_data_for_upstream_and_snapshot() {
             ("events", "Only members"),
         ];
         for (page, expected_text) in pages {
-            let response = get(&format!("{base_path}{page}"), cookie);
+            let response = get_page(&format!("{base_path}{page}"), cookie);
             assert_eq!(response.status, 200, "{page}");
             assert_contains(&response.text(), expected_text);
         }

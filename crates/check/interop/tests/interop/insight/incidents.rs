@@ -13,11 +13,11 @@ const APP_CLIENT: &str = "app 127.0.0.1";
 
 #[test]
 fn doctor_reports_nothing_until_member_goes_down() {
-    let plan =
+    let cluster_spec =
         ClusterSpec::new("insight", &[Implementation::Mainstay; 3]).flag("--election-timeout=5000");
-    let mut fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
+    let mut fixture = InsightFixture::start(cluster_spec).expect("the Mainstay binary exists");
     let mut findings = fixture.run_json("doctor --values")["findings"].take();
-    // On a busy test machine, these findings may be genuine.
+    // Ignore the findings that a busy test machine can really cause.
     findings.as_array_mut().expect("an array").retain(|finding| {
         !["slow-sync", "slow-peer", "cpu-limit"].map(Value::from).contains(&finding["rule"])
     });
@@ -35,7 +35,7 @@ fn doctor_reports_nothing_until_member_goes_down() {
 
 /// Incident 1: what is filling the database?
 #[test]
-fn du_reports_largest_prefix_first() {
+fn etcdctl_du_reports_largest_prefix_first() {
     InsightFixture::for_each_implementation(|fixture, _| {
         for n in 0..60 {
             let namespace = if n % 3 == 0 { "dev" } else { "prod" };
@@ -45,9 +45,9 @@ fn du_reports_largest_prefix_first() {
             );
         }
 
-        for source in fixture.source_flags() {
+        for source_flag in fixture.source_flags() {
             assert_first_row(
-                &fixture.run_json(&format!("du {source}")),
+                &fixture.run_json(&format!("du {source_flag}")),
                 &json!({
                     "prefix": "/registry/kyverno.io/reports/",
                     "keys": 60,
@@ -55,11 +55,11 @@ fn du_reports_largest_prefix_first() {
                 }),
             );
             assert_first_row(
-                &fixture.run_json(&format!("du /registry/kyverno.io/reports/ {source}")),
+                &fixture.run_json(&format!("du /registry/kyverno.io/reports/ {source_flag}")),
                 &json!({ "prefix": "/registry/kyverno.io/reports/prod/", "keys": 40 }),
             );
             assert_first_row(
-                &fixture.run_json(&format!("du --keys {source}")),
+                &fixture.run_json(&format!("du --keys {source_flag}")),
                 &json!({ "live": 1038 }),
             );
         }
@@ -68,23 +68,24 @@ fn du_reports_largest_prefix_first() {
 
 /// Incident 2: the database grows although it has few keys.
 #[test]
-fn du_and_doctor_report_uncompacted_history() {
+fn etcdctl_du_and_doctor_report_uncompacted_history() {
     InsightFixture::for_each_implementation(|fixture, implementation| {
         for _ in 0..250 {
             fixture.put("/app/state", vec![b's'; 100_000]);
         }
 
-        for source in fixture.source_flags() {
-            let report = fixture.run_json(&format!("du {source}"));
+        for source_flag in fixture.source_flags() {
+            let report = fixture.run_json(&format!("du {source_flag}"));
             assert_contains(&report["notes"].to_string(), "never been compacted");
-            let knows_history = implementation == Implementation::Mainstay || !source.is_empty();
-            let history_bytes = knows_history.then_some(249 * 100_010);
+            let is_history_size_known =
+                implementation == Implementation::Mainstay || !source_flag.is_empty();
+            let history_bytes = is_history_size_known.then_some(249 * 100_010);
             assert_first_row(
                 &report,
                 &json!({ "prefix": "/app/", "live": 100_010, "history": history_bytes }),
             );
             assert_contains(
-                &fixture.doctor_finding("compaction", &source),
+                &fixture.doctor_finding("compaction", &source_flag),
                 "etcdctl compaction 301",
             );
         }
@@ -93,7 +94,7 @@ fn du_and_doctor_report_uncompacted_history() {
 
 /// Incident 3: one object is rewritten constantly.
 #[test]
-fn top_and_history_identify_frequently_rewritten_key() {
+fn etcdctl_top_and_history_identify_frequently_rewritten_key() {
     InsightFixture::for_each_implementation(|fixture, implementation| {
         let key = "/registry/configmaps/prod/flags";
         for n in 0..150 {
@@ -122,7 +123,7 @@ fn top_and_history_identify_frequently_rewritten_key() {
 
 /// Incident 4: where do the proposals come from?
 #[test]
-fn top_attributes_writes_to_client_and_prefix() {
+fn etcdctl_top_attributes_writes_to_client_and_prefix() {
     let fixture = InsightFixture::start_mainstay();
     for n in 0..200 {
         fixture.put(format!("/locks/jobs/{n}"), "");
@@ -140,7 +141,7 @@ fn top_attributes_writes_to_client_and_prefix() {
 
 /// Incidents 5 and 6: a client repeatedly lists a large prefix.
 #[test]
-fn top_and_slow_report_large_lists_after_restart() {
+fn large_list_requests_are_still_reported_after_restart() {
     let mut fixture = InsightFixture::start_mainstay();
     for n in 0..9 {
         fixture.put(format!("/registry/secrets/a/{n}"), vec![b's'; 1_000_000]);
@@ -180,15 +181,15 @@ fn wait_for_diagnosis(fixture: &InsightFixture, cause: &str, inject_fault: impl 
 
 /// Incident 6: requests are slow because of the disk.
 #[test]
-fn slow_report_blames_disk_when_fdatasync_is_delayed() {
+fn slow_request_is_attributed_to_disk_when_fdatasync_is_delayed() {
     let fixture = InsightFixture::start_mainstay();
     let node = &fixture.cluster.nodes[0];
-    let delay = "delay_exit=400000";
+    let strace_action = "delay_exit=400000";
     let wal_path = node.data_dir().join("member/wal/0000000000000000-0000000000000000.wal");
     let Some(_fault) = SyscallFault::inject(
         node.pid().expect("the member is running"),
         "fdatasync",
-        delay,
+        strace_action,
         &wal_path.display().to_string(),
     ) else {
         return;
@@ -200,30 +201,30 @@ fn slow_report_blames_disk_when_fdatasync_is_delayed() {
 
 /// Incident 6: requests are slow because of the network.
 #[test]
-fn slow_report_blames_network_after_partition() {
-    let plan = ClusterSpec::new("insight", &[Implementation::Mainstay; 3])
+fn slow_request_is_attributed_to_network_after_partition() {
+    let cluster_spec = ClusterSpec::new("insight", &[Implementation::Mainstay; 3])
         .with_relays()
         .flag("--election-timeout=5000");
-    let fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
+    let fixture = InsightFixture::start(cluster_spec).expect("the Mainstay binary exists");
     wait_for_diagnosis(&fixture, "the network of m1", || {
         fixture.cluster.partition(&[0], &[1, 2]);
-        let app = fixture.app.clone();
+        let app_client = fixture.app.clone();
         let start_time = Instant::now();
-        let write = fixture.runtime.spawn(async move {
-            app.kv().put(pb::PutRequest { key: "/slow".into(), ..Default::default() }).await
+        let put_task = fixture.runtime.spawn(async move {
+            app_client.kv().put(pb::PutRequest { key: "/slow".into(), ..Default::default() }).await
         });
 
         until("the write is slow", || start_time.elapsed() > Duration::from_millis(600));
         fixture.cluster.heal();
-        // A write that times out is slow too.
-        let _ = fixture.runtime.block_on(write);
+        // Ignore the result, because a write that times out is also reported as slow.
+        let _ = fixture.runtime.block_on(put_task);
     });
 }
 
 /// Incident 6: requests are slow because the member is throttled.
 #[test]
 #[ignore = "soak: needs root, and the cpu controller of cgroup v1"]
-fn slow_report_blames_cpu_limit_when_throttled() {
+fn slow_request_is_attributed_to_cpu_limit_when_throttled() {
     let mut fixture = InsightFixture::start_mainstay();
     let pid = fixture.cluster.nodes[0].pid().expect("the member is running");
     let cgroup = std::path::PathBuf::from(format!("/sys/fs/cgroup/cpu/mainstay-test-{pid}"));
@@ -254,7 +255,7 @@ fn slow_report_blames_cpu_limit_when_throttled() {
 
 /// Incident 7: why did the leader change?
 #[test]
-fn events_attribute_leader_change_to_paused_member() {
+fn leader_change_event_names_paused_member_as_cause() {
     let mut fixture =
         InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
             .expect("the Mainstay binary exists");
@@ -279,7 +280,7 @@ fn events_attribute_leader_change_to_paused_member() {
 
 /// Incident 8: which client owns the watchers?
 #[test]
-fn top_and_doctor_identify_client_with_most_watchers() {
+fn etcdctl_top_and_doctor_identify_client_with_most_watchers() {
     let fixture = InsightFixture::start_mainstay();
     let create_watchers = |client: &Client, prefix: &'static str, count: usize| {
         let create = pb::WatchCreateRequest {
@@ -332,7 +333,7 @@ fn top_and_doctor_identify_client_with_most_watchers() {
 
 /// Incident 9: a client leaks leases.
 #[test]
-fn top_and_doctor_report_leases_without_keys() {
+fn etcdctl_top_and_doctor_report_leases_without_keys() {
     InsightFixture::for_each_implementation(|fixture, implementation| {
         fixture.runtime.block_on(async {
             let mut grants = tokio::task::JoinSet::new();
@@ -360,16 +361,16 @@ fn top_and_doctor_report_leases_without_keys() {
 
 /// Incident 10: who deleted a key?
 #[test]
-fn history_identifies_client_that_deleted_key() {
+fn etcdctl_history_identifies_client_that_deleted_key() {
     let fixture =
         InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
             .expect("the Mainstay binary exists");
     let key = "/registry/pods/default/web-7";
 
     // Delete through a different member from the one that etcdctl queries.
-    let app = fixture.runtime.block_on(connect(&fixture.cluster.nodes[2].endpoint(), "app"));
+    let app_client = fixture.runtime.block_on(connect(&fixture.cluster.nodes[2].endpoint(), "app"));
     let request = pb::DeleteRangeRequest { key: key.into(), ..Default::default() };
-    fixture.runtime.block_on(app.kv().delete_range(request)).expect("the delete succeeds");
+    fixture.runtime.block_on(app_client.kv().delete_range(request)).expect("the delete succeeds");
     fixture.put("/registry/pods/default/web-8", "{}");
 
     let report = fixture.run_json("history --prefix /registry/pods/ --deleted");
@@ -385,21 +386,22 @@ fn history_identifies_client_that_deleted_key() {
 
 /// Incident 11: what does a binary value contain?
 #[test]
-fn show_decodes_kubernetes_protobuf_value() {
+fn etcdctl_show_decodes_kubernetes_protobuf_value() {
     InsightFixture::for_each_implementation(|fixture, _| {
         fixture.put(
             "/registry/namespaces/prod",
             &b"k8s\0\n\x0f\n\x02v1\x12\tNamespace\x12\x12\n\x06\n\x04prod\x1a\x08\n\x06Active"[..],
         );
 
-        for source in fixture.source_flags() {
-            let yaml = fixture.run_text(&format!("show /registry/namespaces/prod {source}"));
+        for source_flag in fixture.source_flags() {
+            let yaml = fixture.run_text(&format!("show /registry/namespaces/prod {source_flag}"));
             assert_eq!(
                 yaml,
                 "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: prod\n  resourceVersion: \"52\"\nstatus:\n  phase: Active\n"
             );
             assert_eq!(
-                fixture.run_text(&format!("show /registry/namespaces/prod --for-apply {source}")),
+                fixture
+                    .run_text(&format!("show /registry/namespaces/prod --for-apply {source_flag}")),
                 "{\n  \"apiVersion\": \"v1\",\n  \"kind\": \"Namespace\",\n  \"metadata\": {\n    \"name\": \"prod\"\n  }\n}\n"
             );
         }
@@ -418,8 +420,8 @@ fn doctor_reports_undecodable_object_and_old_encryption_key() {
             );
         }
 
-        for source in fixture.source_flags() {
-            let flags = format!("--values {source}");
+        for source_flag in fixture.source_flags() {
+            let flags = format!("--values {source_flag}");
             assert_contains(
                 &fixture.doctor_finding("undecodable", &flags),
                 "/registry/pods/default/broken",

@@ -78,10 +78,9 @@ fn start_traced_member(
     directory: &TestDirectory,
     collector_address: &str,
 ) -> mainstay_interop::StandaloneMember {
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--enable-distributed-tracing");
-    start
-        .flag(&format!("--distributed-tracing-address={collector_address}"))
+    spec.flag(&format!("--distributed-tracing-address={collector_address}"))
         .run()
         .expect("the Mainstay binary exists")
 }
@@ -217,10 +216,10 @@ fn promtool_accepts_alert_rules_and_dashboard_queries() {
 #[test]
 fn member_exports_all_metrics_used_by_alerts_and_dashboard() {
     let directory = TestDirectory::new("metrics");
-    let start = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
+    let spec = LaunchSpec::new(EtcdKind::Mainstay, &directory.path().join("m.etcd"))
         .flag("--prefix-quota=/a/=1GB")
         .flag("--peer-auto-tls");
-    let member = start.run().expect("the Mainstay binary exists");
+    let member = spec.run().expect("the Mainstay binary exists");
 
     let put_output = patient::etcdctl(mainstay_binary("etcdctl"))
         .args(["--endpoints", &member.endpoint(), "put", "k", "v"])

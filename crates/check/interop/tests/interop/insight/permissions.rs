@@ -36,7 +36,7 @@ pub(super) fn put_secret_and_hostile_key(fixture: &InsightFixture) {
 }
 
 #[test]
-fn insight_output_contains_no_control_bytes_or_secrets() {
+fn diagnostic_commands_print_no_control_bytes_or_secrets() {
     let fixture = InsightFixture::start_mainstay();
     put_secret_and_hostile_key(&fixture);
 
@@ -81,7 +81,7 @@ fn insight_output_contains_no_control_bytes_or_secrets() {
 }
 
 #[test]
-fn insight_commands_enforce_read_permissions() {
+fn diagnostic_commands_enforce_read_permissions() {
     let fixture = InsightFixture::start_mainstay();
     put_secret_and_hostile_key(&fixture);
     for line in [

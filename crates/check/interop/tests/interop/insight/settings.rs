@@ -5,7 +5,7 @@ use mainstay_testing::until;
 use super::*;
 
 #[test]
-fn settings_set_applies_to_all_members_and_expires() {
+fn runtime_setting_change_applies_to_all_members_and_expires() {
     let fixture =
         InsightFixture::start(ClusterSpec::new("insight", &[Implementation::Mainstay; 3]))
             .expect("the Mainstay binary exists");
@@ -19,7 +19,7 @@ fn settings_set_applies_to_all_members_and_expires() {
             .collect::<Vec<_>>()
     };
 
-    // One invalid setting rejects the whole change.
+    // If one setting is invalid, none of the settings is changed.
     assert!(!fixture.run("settings set log-level=debug name=other").status.success());
     assert_eq!(read_setting("log-level"), ["info"; 3]);
 
@@ -64,11 +64,12 @@ fn prefix_quota_rejects_only_new_keys_when_full() {
     assert!(put_4kb("/events/9").is_ok());
 }
 
+/// The member that receives the put may not have applied the preceding delete yet.
 #[test]
-fn prefix_quota_on_lagging_member_counts_space_freed_by_delete() {
-    let plan =
+fn prefix_quota_accepts_put_right_after_delete_on_another_member() {
+    let cluster_spec =
         ClusterSpec::new("insight", &[Implementation::Mainstay; 3]).flag("--prefix-quota=/q/=1kB");
-    let fixture = InsightFixture::start(plan).expect("the Mainstay binary exists");
+    let fixture = InsightFixture::start(cluster_spec).expect("the Mainstay binary exists");
 
     fixture.runtime.block_on(async {
         let other_client = connect(&fixture.cluster.nodes[1].endpoint(), "other").await;

@@ -13,13 +13,14 @@ const SECRETS_PATH: &str = "/api/v1/namespaces/default/secrets";
 const EVENTS_PATH: &str = "/api/v1/namespaces/default/events";
 /// Number of ConfigMaps, which are updated in turn.
 const CONFIG_MAP_COUNT: usize = 2_000;
-/// Payload size of a ConfigMap. At this size, the archive needs a new base about every 20 minutes.
-const RANDOM_BYTES: usize = 7_500;
+/// Payload size of a ConfigMap. At this size, the member archives a new base snapshot about every
+/// 20 minutes.
+const CONFIG_MAP_PAYLOAD_LEN: usize = 7_500;
 const UPDATES_PER_SECOND: u32 = 30;
 
 pub(super) struct KubeLoad<'a> {
     server: &'a KubeApiserver,
-    /// For each ConfigMap, the step of its last acknowledged update.
+    /// For each ConfigMap, the sequence number (step) of its last acknowledged update.
     acknowledged_steps: Vec<usize>,
     success_count: u64,
     failure_count: u64,
@@ -60,14 +61,14 @@ impl<'a> KubeLoad<'a> {
                 1 if step > 1_000 => {
                     self.send("DELETE", &format!("{SECRETS_PATH}/n{}", step - 1_001), &json!({}))
                 }
-                // Events have leases, which expire.
+                // Kubernetes Events are attached to leases, so they exercise lease expiry.
                 5 => {
                     let involved_object = json!({"namespace": "default"});
                     let event =
                         json!({"metadata": metadata_for(step), "involvedObject": involved_object});
                     self.send("POST", EVENTS_PATH, &event)
                 }
-                // Events have no watch cache, so the list reaches a member.
+                // kube-apiserver does not cache Events, so this list request reaches a member.
                 7 if step % 300 == 7 => self.send("GET", EVENTS_PATH, &Value::Null),
                 _ => true,
             };
@@ -106,7 +107,7 @@ impl<'a> KubeLoad<'a> {
 }
 
 fn config_map(index: usize, step: usize) -> Value {
-    let mut payload = [0; RANDOM_BYTES];
+    let mut payload = [0; CONFIG_MAP_PAYLOAD_LEN];
     aws_lc_rs::rand::fill(&mut payload).expect("random bytes");
     let payload_base64 = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, payload);
     json!({

@@ -21,7 +21,7 @@ pub(super) const QUANTITIES: [&str; 6] = [
 pub(super) struct Sample {
     pub(super) minute: f64,
     pub(super) member: usize,
-    /// In the order of [`QUANTITIES`].
+    /// The measurements, in the order of [`QUANTITIES`].
     pub(super) values: Vec<f64>,
 }
 
@@ -99,7 +99,7 @@ pub(super) fn assert_no_growth(samples: &[Sample]) {
     let last_minute = samples.last().expect("at least one sample").minute;
     let mut growing_quantities = Vec::new();
     for (index, quantity) in QUANTITIES.iter().enumerate() {
-        let means = [1.0, 2.0, 3.0, 4.0].map(|quarter| {
+        let quarter_means = [1.0, 2.0, 3.0, 4.0].map(|quarter| {
             let is_in_quarter =
                 |sample: &&Sample| (sample.minute * 4.0 / last_minute).ceil() == quarter;
             let quarter_samples =
@@ -108,8 +108,8 @@ pub(super) fn assert_no_growth(samples: &[Sample]) {
             values.iter().sum::<f64>() / values.len() as f64
         });
 
-        eprintln!("{quantity}: {means:.1?}");
-        if means[3] > 1.1 * means[2] {
+        eprintln!("{quantity}: {quarter_means:.1?}");
+        if quarter_means[3] > 1.1 * quarter_means[2] {
             growing_quantities.push(quantity);
         }
     }

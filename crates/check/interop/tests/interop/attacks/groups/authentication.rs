@@ -196,7 +196,7 @@ async fn open_watch(client: &AttackClient) -> GrpcStream {
 }
 
 /// Writes `key` as root, and returns whether the watch receives the event.
-async fn delivers_put(
+async fn watch_receives_put(
     stream: &mut GrpcStream,
     root: &AttackClient,
     key: &str,
@@ -245,12 +245,12 @@ pub(crate) fn watch_after_revocation(kind: EtcdKind) -> Vulnerabilities {
 
             let user = target.connect_as(name).await;
             let mut stream = open_watch(&user).await;
-            let is_delivered = delivers_put(&mut stream, &root, "a/before", TIMEOUT).await;
+            let is_delivered = watch_receives_put(&mut stream, &root, "a/before", TIMEOUT).await;
             assert!(is_delivered, "the watch must work before {revocation:?}");
 
             revoke_access(&root, revocation, name).await;
             let is_delivered =
-                delivers_put(&mut stream, &root, "a/behind", REVOCATION_TIME_MAX).await;
+                watch_receives_put(&mut stream, &root, "a/behind", REVOCATION_TIME_MAX).await;
             report_if(&mut findings, is_delivered, || {
                 format!("a watch continues after {revocation:?}")
             });
@@ -359,7 +359,8 @@ pub(crate) fn read_after_restart(kind: EtcdKind) -> Vulnerabilities {
     findings
 }
 
-/// DNS rebinding: a web page whose host name resolves to this machine (CVE-2018-5702).
+/// Imitates DNS rebinding, in which a malicious web page makes its own host name resolve to the
+/// member's address (CVE-2018-5702).
 pub(crate) fn spoof_host_and_origin(kind: EtcdKind) -> Vulnerabilities {
     let flags = ["--host-whitelist=good.example,127.0.0.1", "--cors=https://good.example:443"];
     let target = AttackTarget::without_auth(kind, "hosts", &flags);
@@ -376,8 +377,8 @@ pub(crate) fn spoof_host_and_origin(kind: EtcdKind) -> Vulnerabilities {
         };
         let allowed_host_status = fetch_status("good.example");
         assert!(!matches!(allowed_host_status, Some(403 | 421)), "{path}: {allowed_host_status:?}");
-        let foreign_host_status = fetch_status("evil.example");
-        let is_rejected = matches!(foreign_host_status, None | Some(403 | 421));
+        let disallowed_host_status = fetch_status("evil.example");
+        let is_rejected = matches!(disallowed_host_status, None | Some(403 | 421));
         report_if(&mut findings, !is_rejected, || format!("{method} {path} for evil.example"));
     }
 

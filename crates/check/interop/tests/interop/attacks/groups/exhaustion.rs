@@ -103,8 +103,9 @@ pub(crate) fn send_oversized_bodies(kind: EtcdKind) -> Vulnerabilities {
     raw::drain(&mut socket, Duration::from_secs(1));
     findings.extend(check_memory_growth(&target, rss_before, "128 MiB in chunks"));
 
-    findings
-        .extend(target.check_healthy("after large bodies", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+    findings.extend(
+        target.check_responsive("after large bodies", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)),
+    );
     findings
 }
 
@@ -124,8 +125,8 @@ pub(crate) fn flood_http2_frames(kind: EtcdKind) -> Vulnerabilities {
         (0..1000).flat_map(open_and_reset).collect()
     };
 
-    let field = raw::encode_header_field("x", &"y".repeat(16_000));
-    let continuation_frame = encode_frame(frame_type::CONTINUATION, 0, 1, &field);
+    let large_header_field = raw::encode_header_field("x", &"y".repeat(16_000));
+    let continuation_frame = encode_frame(frame_type::CONTINUATION, 0, 1, &large_header_field);
     let ping_frames = encode_frame(frame_type::PING, 0, 0, &[7; 8]).repeat(1000);
     let settings_frames =
         encode_frame(frame_type::SETTINGS, 0, 0, &[0, 1, 0, 0, 16, 0]).repeat(1000);
@@ -156,7 +157,7 @@ pub(crate) fn flood_http2_frames(kind: EtcdKind) -> Vulnerabilities {
             }
         }
 
-        findings.extend(target.check_healthy(description, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+        findings.extend(target.check_responsive(description, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
         findings.extend(check_memory_growth(&target, rss_before, description));
     }
     findings
@@ -252,16 +253,14 @@ pub(crate) fn stall_range_responses(kind: EtcdKind) -> Vulnerabilities {
     let mut findings = Vec::new();
     let deadline = Instant::now() + Duration::from_secs(5);
     while Instant::now() < deadline {
-        findings.extend(
-            target.check_healthy(
-                "while ten clients read nothing",
-                gate_or_soak(TIMEOUT, REPLY_TIMEOUT),
-            ),
-        );
+        findings.extend(target.check_responsive(
+            "while ten clients read nothing",
+            gate_or_soak(TIMEOUT, REPLY_TIMEOUT),
+        ));
     }
 
     let growth_mib = target.peak_rss_bytes().saturating_sub(rss_before) >> 20;
-    // A separate copy for each client would take ten times the size of the store.
+    // Allow one copy of the data for each of the ten clients, plus 25%.
     report_if(&mut findings, growth_mib as usize > 10 * DATA_SIZE_MIB * 5 / 4, || {
         format!("ten unread responses of {DATA_SIZE_MIB} MiB: memory grows by {growth_mib} MiB")
     });
@@ -295,12 +294,12 @@ pub(crate) fn send_false_length_prefixes(kind: EtcdKind) -> Vulnerabilities {
                 socket
             })
             .collect();
-        findings.extend(target.check_healthy(description, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+        findings.extend(target.check_responsive(description, gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
         drop(sockets);
     }
 
     send_gzip_bombs(&endpoint);
-    findings.extend(target.check_healthy("after a bomb", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+    findings.extend(target.check_responsive("after a bomb", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
     findings.extend(check_memory_growth(&target, rss_before, "false length prefixes"));
     findings
 }
@@ -366,6 +365,7 @@ pub(crate) fn stall_snapshot_streams(kind: EtcdKind) -> Vulnerabilities {
 
     findings.extend(check_memory_growth(&target, rss_before, "ten snapshots that nobody reads"));
     drop(sockets);
-    findings.extend(target.check_healthy("after the attack", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
+    findings
+        .extend(target.check_responsive("after the attack", gate_or_soak(TIMEOUT, REPLY_TIMEOUT)));
     findings
 }

@@ -47,16 +47,16 @@ fn wrap_in_txn(op: Op, depth: usize, in_success_branch: bool, may_read: bool) ->
     };
     let compares = if may_read { vec![compare] } else { Vec::new() };
 
-    let wrap = |op| {
+    let wrap_once = |op| {
         let mut txn = pb::TxnRequest { compare: compares.clone(), ..Default::default() };
         let branch = if in_success_branch { &mut txn.success } else { &mut txn.failure };
         branch.push(pb::RequestOp { request: Some(op) });
         txn
     };
 
-    let mut txn = wrap(op);
+    let mut txn = wrap_once(op);
     for _ in 0..depth {
-        txn = wrap(Op::RequestTxn(txn));
+        txn = wrap_once(Op::RequestTxn(txn));
     }
     txn
 }
@@ -126,7 +126,7 @@ pub(crate) fn nest_forbidden_ops(kind: EtcdKind) -> Vulnerabilities {
     })
 }
 
-/// Comparing a forbidden value would reveal it bit by bit.
+/// Tries to use the secret value in a txn comparison, which would let alice guess it bit by bit.
 async fn compare_secret_value(alice: &AttackClient, depth: usize) -> Option<String> {
     let compare = pb::Compare {
         result: CompareResult::Equal as i32,
@@ -288,7 +288,7 @@ pub(crate) fn bypass_auth_during_nospace(kind: EtcdKind) -> Vulnerabilities {
     })
 }
 
-pub(crate) fn use_foreign_lease(kind: EtcdKind) -> Vulnerabilities {
+pub(crate) fn use_lease_of_other_user(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "leases", &[]);
     block_on_with_timeout(async {
         let mut findings = Vec::new();

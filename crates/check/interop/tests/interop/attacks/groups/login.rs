@@ -44,7 +44,7 @@ fn sign_hs256(secret: &str, text: &str) -> Vec<u8> {
 
 /// Returns JWTs for root that can be built without the private key, each with a description.
 fn forge_jwts(public_pem: &str) -> Vec<(&'static str, String)> {
-    // 2100-01-01.
+    // The tokens expire on 2100-01-01.
     let expiry_secs: u64 = 4_102_444_800;
     let claims = format!(r#"{{"username":"root","revision":{AUTH_REVISION},"exp":{expiry_secs}}}"#);
     let header_for = |algorithm: &str| format!(r#"{{"alg":"{algorithm}","typ":"JWT"}}"#);
@@ -210,35 +210,37 @@ async fn use_invalidated_tokens(root: &AttackClient, client: &AttackClient) -> V
 /// Number of failed logins that are measured for each user name.
 const LOGINS_PER_USER: usize = 15;
 
-/// The measured cost of the failed logins for one user name.
+/// The CPU time and latency of the failed logins for one user name.
 #[derive(Clone, Copy, Debug)]
-struct LoginCost {
+struct LoginTiming {
     /// CPU time that the member spent on all logins, in clock ticks.
     cpu_ticks: u64,
     /// Duration of the quickest login.
     min_duration: Duration,
 }
 
-/// The duration of a login must not reveal whether the user exists. The bcrypt cost
-/// determines the size of any difference, so this uses etcd's default.
+/// The duration of a login must not reveal whether the user exists. A low bcrypt cost would
+/// hide the difference, so the member runs with etcd's default cost.
 pub(crate) fn measure_login_timing(kind: EtcdKind) -> Vulnerabilities {
     let target = AttackTarget::with_auth(kind, "time", &["--bcrypt-cost=10"]);
     let mut findings = Vec::new();
-    let mut costs = [LoginCost { cpu_ticks: 0, min_duration: Duration::MAX }; 3];
+    let mut login_timings = [LoginTiming { cpu_ticks: 0, min_duration: Duration::MAX }; 3];
 
     // Interleave the user names, so that a load spike on the machine slows all of them.
-    for round in 0..LOGINS_PER_USER {
-        // Each round has its own timeout, because all rounds may take minutes on a busy machine.
+    for attempt in 0..LOGINS_PER_USER {
+        // Each attempt has its own timeout, because together they may take minutes under load.
         block_on_with_timeout(async {
             let client = target.connect().await;
-            for (name, cost) in ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut costs) {
-                let password = format!("wrong {round}");
+            for (name, timing) in
+                ["alice", "nobody-of-this-name", ""].into_iter().zip(&mut login_timings)
+            {
+                let password = format!("wrong {attempt}");
                 let request = pb::AuthenticateRequest { name: name.into(), password };
                 let start_time = Instant::now();
                 let ticks_before = target.member.cpu_ticks();
                 let response = client.call(AUTHENTICATE_PATH, &request).await;
-                cost.min_duration = start_time.elapsed().min(cost.min_duration);
-                cost.cpu_ticks += target.member.cpu_ticks() - ticks_before;
+                timing.min_duration = start_time.elapsed().min(timing.min_duration);
+                timing.cpu_ticks += target.member.cpu_ticks() - ticks_before;
                 report_if(&mut findings, response.is_ok(), || {
                     format!("{name:?} logs in with a wrong password")
                 });
@@ -246,16 +248,19 @@ pub(crate) fn measure_login_timing(kind: EtcdKind) -> Vulnerabilities {
         });
     }
 
-    // A factor of three is far below the effect of a password comparison. On a busy machine even
-    // the shortest durations differ by more, so only soak runs compare them.
-    let [known_user, unknown_user, _] = costs;
-    assert!(known_user.cpu_ticks > 0, "the kernel counts no processor time");
-    let cpu_time_differs = known_user.cpu_ticks > unknown_user.cpu_ticks * 3
-        || unknown_user.cpu_ticks > known_user.cpu_ticks * 3;
-    let duration_differs = known_user.min_duration > unknown_user.min_duration * 3
-        || unknown_user.min_duration > known_user.min_duration * 3;
+    // Skipping bcrypt for unknown users would change the time by far more than a factor of three.
+    // A busy machine can distort wall-clock time that much too, so only soak runs compare it.
+    let [known_user_timing, unknown_user_timing, _] = login_timings;
+    assert!(known_user_timing.cpu_ticks > 0, "the kernel counts no processor time");
+    let cpu_time_differs = known_user_timing.cpu_ticks > unknown_user_timing.cpu_ticks * 3
+        || unknown_user_timing.cpu_ticks > known_user_timing.cpu_ticks * 3;
+    let duration_differs = known_user_timing.min_duration > unknown_user_timing.min_duration * 3
+        || unknown_user_timing.min_duration > known_user_timing.min_duration * 3;
     report_if(&mut findings, cpu_time_differs || (is_soak() && duration_differs), || {
-        format!("a failed login costs {known_user:?} if the user exists, else {unknown_user:?}")
+        format!(
+            "a failed login costs {known_user_timing:?} if the user exists, \
+                     else {unknown_user_timing:?}"
+        )
     });
     findings
 }

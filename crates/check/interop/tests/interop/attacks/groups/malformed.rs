@@ -85,7 +85,7 @@ pub(crate) fn exceed_request_limits(kind: EtcdKind) -> Vulnerabilities {
             });
         }
 
-        findings.extend(target.check_healthy("after the attack", TIMEOUT));
+        findings.extend(target.check_responsive("after the attack", TIMEOUT));
         findings
     })
 }
@@ -136,7 +136,7 @@ pub(crate) fn send_garbage_to_peer_port(kind: EtcdKind) -> Vulnerabilities {
     }
 
     let mut findings = Vec::new();
-    findings.extend(target.check_healthy("after garbage on the peer port", TIMEOUT));
+    findings.extend(target.check_responsive("after garbage on the peer port", TIMEOUT));
     report_if(&mut findings, target.member.log().contains("panic"), || {
         "the member panicked".to_owned()
     });
@@ -181,7 +181,7 @@ pub(crate) fn send_invalid_utf8_names(kind: EtcdKind) -> Vulnerabilities {
             format!("the list of users is broken: {user_list:?}")
         });
 
-        findings.extend(target.check_healthy("after the attack", TIMEOUT));
+        findings.extend(target.check_responsive("after the attack", TIMEOUT));
         findings
     })
 }
@@ -204,7 +204,7 @@ pub(crate) fn send_extreme_integers(kind: EtcdKind) -> Vulnerabilities {
                 ..Default::default()
             };
             let response = client.call(&format!("{kv_service}/Range"), &range).await;
-            // Revisions below 1 select the newest one.
+            // Revisions below 1 select the newest revision, so only the future one must fail.
             report_if(&mut findings, response.is_ok() && number == i64::MAX, || {
                 format!("a range at revision {number}")
             });
@@ -240,7 +240,7 @@ pub(crate) fn send_extreme_integers(kind: EtcdKind) -> Vulnerabilities {
             findings.extend(watch_with_extreme_integer(&client, number).await);
         }
 
-        findings.extend(target.check_healthy("after the attack", TIMEOUT));
+        findings.extend(target.check_responsive("after the attack", TIMEOUT));
         findings
     })
 }

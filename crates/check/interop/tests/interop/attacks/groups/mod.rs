@@ -7,7 +7,7 @@ pub(crate) mod login;
 pub(crate) mod malformed;
 pub(crate) mod tls;
 
-/// Records a successful attack if `is_hole` is true.
+/// Adds a description of the attack to `findings` if `is_vulnerable` is true.
 pub(crate) fn report_if(
     findings: &mut Vec<String>,
     is_vulnerable: bool,

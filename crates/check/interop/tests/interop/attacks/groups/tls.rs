@@ -40,8 +40,10 @@ struct CertificateAuthority {
 struct CertificateSpec<'a> {
     name: &'a str,
     key_usages: &'a [ExtendedKeyUsagePurpose],
-    /// The certificate is valid between January 1 of these two years.
-    validity_years: (i32, i32),
+    /// The certificate becomes valid on January 1 of this year.
+    start_year: i32,
+    /// The certificate expires on January 1 of this year.
+    expiry_year: i32,
     serial: u64,
 }
 
@@ -49,7 +51,8 @@ const fn certificate_spec(name: &str) -> CertificateSpec<'_> {
     CertificateSpec {
         name,
         key_usages: &SERVER_AND_CLIENT_AUTH,
-        validity_years: (2020, 2096),
+        start_year: 2020,
+        expiry_year: 2096,
         serial: 1,
     }
 }
@@ -70,9 +73,8 @@ impl CertificateAuthority {
         let key = KeyPair::generate().expect("a key");
         let names = vec!["127.0.0.1".to_owned(), "localhost".to_owned()];
         let mut params = CertificateParams::new(names).expect("the parameters are valid");
-        let (start_year, end_year) = spec.validity_years;
-        params.not_before = date_time_ymd(start_year, 1, 1);
-        params.not_after = date_time_ymd(end_year, 1, 1);
+        params.not_before = date_time_ymd(spec.start_year, 1, 1);
+        params.not_after = date_time_ymd(spec.expiry_year, 1, 1);
         params.serial_number = Some(SerialNumber::from(spec.serial));
         params.distinguished_name.push(DnType::CommonName, spec.name);
         params.extended_key_usages = spec.key_usages.to_vec();
@@ -278,14 +280,12 @@ pub(crate) fn use_invalid_certificates(kind: EtcdKind) -> Vulnerabilities {
         directory,
         &CertificateSpec { key_usages: &server_usage, ..certificate_spec("for-servers") },
     );
-    target.ca.issue(
-        directory,
-        &CertificateSpec { validity_years: (2020, 2021), ..certificate_spec("expired") },
-    );
-    target.ca.issue(
-        directory,
-        &CertificateSpec { validity_years: (2095, 2096), ..certificate_spec("not-yet") },
-    );
+    target
+        .ca
+        .issue(directory, &CertificateSpec { expiry_year: 2021, ..certificate_spec("expired") });
+    target
+        .ca
+        .issue(directory, &CertificateSpec { start_year: 2095, ..certificate_spec("not-yet") });
     // This CA has the same name as the trusted one, but a different key.
     CertificateAuthority::new("ca").issue(directory, &certificate_spec("stranger"));
 
@@ -306,18 +306,23 @@ fn tls12_only_flags(_directory: &Path, _port: u16) -> Vec<String> {
     vec!["--tls-min-version=TLS1.2".to_owned(), "--tls-max-version=TLS1.2".to_owned()]
 }
 
-pub(crate) fn use_disallowed_versions(kind: EtcdKind) -> Vulnerabilities {
+pub(crate) fn use_disallowed_tls_versions(kind: EtcdKind) -> Vulnerabilities {
     let mut findings = Vec::new();
     for (extra_flags, allowed_version, disallowed_version) in
         [(tls13_only_flags as ExtraFlagsFn, &TLS13, &TLS12), (tls12_only_flags, &TLS12, &TLS13)]
     {
         let target = TlsTarget::start(kind, "tls-versions", extra_flags);
-        let client_for =
+        let client_with_version =
             |version| TlsClient::new(target.directory.path(), Some("client"), &[version]);
-        assert!(client_for(allowed_version).is_accepted(target.port), "{allowed_version:?}");
-        report_if(&mut findings, client_for(disallowed_version).is_accepted(target.port), || {
-            format!("{disallowed_version:?} is accepted")
-        });
+        assert!(
+            client_with_version(allowed_version).is_accepted(target.port),
+            "{allowed_version:?}"
+        );
+        report_if(
+            &mut findings,
+            client_with_version(disallowed_version).is_accepted(target.port),
+            || format!("{disallowed_version:?} is accepted"),
+        );
     }
     findings
 }
