@@ -159,27 +159,36 @@ pub(crate) fn guess_simple_tokens(kind: EtcdKind) -> Vulnerabilities {
             });
         }
 
-        let mut tokens = vec![random_part.to_owned()];
+        // Compare only the random parts, because the index alone makes every token unique.
+        let mut random_parts = vec![random_part.to_owned()];
         for _ in 0..20 {
-            tokens.push(log_in(&client, "alice").await.token().to_owned());
+            let alice = log_in(&client, "alice").await;
+            let (random_part, _) = alice.token().split_once('.').expect("a token and an index");
+            random_parts.push(random_part.to_owned());
         }
-        tokens.sort_unstable();
-        tokens.dedup();
-        report_if(&mut findings, tokens.len() != 21, || "a token was issued twice".to_owned());
+        random_parts.sort_unstable();
+        random_parts.dedup();
+        report_if(&mut findings, random_parts.len() != 21, || {
+            "two tokens have the same random part".to_owned()
+        });
 
         findings.extend(use_invalidated_tokens(&root, &client).await);
         findings
     })
 }
 
+async fn add_user_with_root_role(root: &AttackClient, name: &str) {
+    add_user(root, name).await;
+    let grant_request = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
+    let path = "/etcdserverpb.Auth/UserGrantRole";
+    let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &grant_request).await;
+}
+
 /// Uses old tokens after a password change, and after a user was deleted and recreated.
 async fn use_invalidated_tokens(root: &AttackClient, client: &AttackClient) -> Vulnerabilities {
     let mut findings = Vec::new();
     for name in ["dave", "erin"] {
-        add_user(root, name).await;
-        let grant_request = pb::AuthUserGrantRoleRequest { user: name.into(), role: "root".into() };
-        let path = "/etcdserverpb.Auth/UserGrantRole";
-        let _: pb::AuthUserGrantRoleResponse = root.request_ok(path, &grant_request).await;
+        add_user_with_root_role(root, name).await;
     }
 
     let dave = log_in(client, "dave").await;
@@ -198,7 +207,10 @@ async fn use_invalidated_tokens(root: &AttackClient, client: &AttackClient) -> V
     let delete_request = pb::AuthUserDeleteRequest { name: "erin".into() };
     let _: pb::AuthUserDeleteResponse =
         root.request_ok("/etcdserverpb.Auth/UserDelete", &delete_request).await;
-    add_user(root, "erin").await;
+
+    // The recreated user may read the key, so only an invalid token can make the read fail.
+    add_user_with_root_role(root, "erin").await;
+    assert!(log_in(client, "erin").await.get("k1").await.is_ok());
 
     for (client, event) in [(dave, "the password changed"), (erin, "the user was recreated")] {
         let response = client.get("k1").await;
