@@ -45,6 +45,13 @@ fn startup_rebuilds_missing_db_from_complete_wal() {
     assert!(log.contains("snap/db) of the backend is missing"), "{log}");
 }
 
+#[test]
+fn startup_rebuilds_empty_db_from_complete_wal() {
+    let fixture = StoppedMember::new("empty-db");
+    truncate(&fixture.path("snap/db"), 0);
+    fixture.assert_serves().stop();
+}
+
 /// The damaged entries are already applied to the db, so the member can start a new log.
 #[test]
 fn startup_reports_and_recovers_from_bit_flip_in_wal() {
@@ -114,7 +121,6 @@ fn startup_error_describes_db_damage() {
     fixture.assert_refused(&["snap/db", "pages of 4096 bytes"]);
 
     // The failed startups have done no harm: the member starts with the intact file.
-    fs::write(&db_path, b"").expect("a writable file");
     fs::write(&db_path, &intact_db).expect("a writable file");
     fixture.assert_serves().stop();
 
