@@ -65,9 +65,9 @@ fn find_cycles(modules: &ModuleSources) -> Vec<Vec<&str>> {
         for Import { path, name, .. } in uses.iter().filter(|import| import.is_public) {
             let target = match path.strip_prefix("crate::") {
                 Some(target) => target.to_owned(),
-                None => qualify(module, path.trim_start_matches("self::")),
+                None => join_module_path(module, path.trim_start_matches("self::")),
             };
-            reexports.insert(qualify(module, name), target);
+            reexports.insert(join_module_path(module, name), target);
         }
     }
 
@@ -138,7 +138,7 @@ fn find_defining_module<'a>(
     }
 }
 
-fn qualify(module: &str, name: &str) -> String {
+fn join_module_path(module: &str, name: &str) -> String {
     if module.is_empty() { name.to_owned() } else { format!("{module}::{name}") }
 }
 
@@ -155,27 +155,31 @@ struct Import {
 fn parse_imports(source: &str) -> Vec<Import> {
     let source = source.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     let mut imports = Vec::new();
-    let mut rest = source;
-    while !rest.is_empty() {
-        let line = rest.lines().next().unwrap_or_default();
-        let (is_public, body) = match line.strip_prefix("pub") {
-            Some(body) => {
-                (true, body.split_once("use ").filter(|(scope, _)| is_visibility_suffix(scope)))
-            }
+    let mut unparsed_source = source;
+    while !unparsed_source.is_empty() {
+        let line = unparsed_source.lines().next().unwrap_or_default();
+        let (is_public, use_keyword_match) = match line.strip_prefix("pub") {
+            Some(use_keyword_match) => (
+                true,
+                use_keyword_match
+                    .split_once("use ")
+                    .filter(|(scope, _)| is_visibility_suffix(scope)),
+            ),
             None => (false, line.split_once("use ").filter(|(prefix, _)| prefix.is_empty())),
         };
 
-        if body.is_some()
-            && let Some((statement, remainder)) = rest.split_once(';')
+        if use_keyword_match.is_some()
+            && let Some((statement, remainder)) = unparsed_source.split_once(';')
             && let Some((_, tree)) = statement.split_once("use ")
         {
             let tree: String = tree.split_whitespace().collect::<Vec<_>>().join(" ");
             expand_use_tree("", &tree, &mut |path, name| {
                 imports.push(Import { path: path.to_owned(), name: name.to_owned(), is_public });
             });
-            rest = remainder;
+            unparsed_source = remainder;
         } else {
-            rest = rest.split_once('\n').map_or("", |(_, remainder)| remainder);
+            unparsed_source =
+                unparsed_source.split_once('\n').map_or("", |(_, remainder)| remainder);
         }
     }
     imports
@@ -189,7 +193,7 @@ fn is_visibility_suffix(text: &str) -> bool {
 /// Calls `on_import` with the full path and local name of each leaf in a use tree such as
 /// `a::{b, c::{d, e as f}}`.
 fn expand_use_tree(prefix: &str, tree: &str, on_import: &mut dyn FnMut(&str, &str)) {
-    let Some((head, list)) = tree.split_once('{') else {
+    let Some((common_path, subtrees)) = tree.split_once('{') else {
         let (path, alias) = tree.split_once(" as ").unwrap_or((tree, ""));
         let path = format!("{prefix}{path}");
         let path = path.trim_end_matches("::self");
@@ -197,17 +201,17 @@ fn expand_use_tree(prefix: &str, tree: &str, on_import: &mut dyn FnMut(&str, &st
         return on_import(path, if alias.is_empty() { last_segment } else { alias });
     };
 
-    let prefix = format!("{prefix}{}", head.trim());
-    let list = list.trim_end().strip_suffix('}').unwrap_or(list);
+    let prefix = format!("{prefix}{}", common_path.trim());
+    let subtrees = subtrees.trim_end().strip_suffix('}').unwrap_or(subtrees);
     let mut depth = 0;
     let mut item_start = 0;
-    for (offset, character) in list.char_indices().chain([(list.len(), ',')]) {
+    for (offset, character) in subtrees.char_indices().chain([(subtrees.len(), ',')]) {
         match character {
             '{' => depth += 1,
             '}' => depth -= 1,
             ',' if depth == 0 => {
-                if !list[item_start..offset].trim().is_empty() {
-                    expand_use_tree(&prefix, list[item_start..offset].trim(), on_import);
+                if !subtrees[item_start..offset].trim().is_empty() {
+                    expand_use_tree(&prefix, subtrees[item_start..offset].trim(), on_import);
                 }
                 item_start = offset + 1;
             }
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn find_cycles_follows_nested_imports_and_reexports() {
+    fn cycle_detection_follows_nested_imports_and_reexports() {
         let mut modules = module_sources(&[
             ("", "mod a;\npub use a::{Item, b::Other as Name};\n"),
             ("a", "use std::sync::Arc;\nuse crate::{\n    c::{self, Thing},\n};\n"),
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn split_module_path_maps_files_to_modules_and_skips_tests() {
+    fn source_paths_map_to_module_paths_except_for_tests() {
         let module_path = |path: &str| split_module_path(Path::new(path)).map(|(_, module)| module);
         assert_eq!(module_path("crates/net/x/src/a/b.rs"), Some("a::b".to_owned()));
         assert_eq!(module_path("crates/net/x/src/a/mod.rs"), Some("a".to_owned()));

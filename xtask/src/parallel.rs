@@ -31,15 +31,15 @@ struct TestBinary {
 
 /// Builds and runs all test binaries. The error lists the ones that failed.
 pub(crate) fn run_all_tests() -> anyhow::Result<()> {
-    let (summary, binaries) = prepare_binaries()?;
+    let (summary_binary, binaries) = prepare_binaries()?;
     let failures = run_binaries(&binaries, &[]);
-    Command::new(&summary.path).status().with_context(|| SUMMARY_BINARY.to_string())?;
+    Command::new(&summary_binary.path).status().with_context(|| SUMMARY_BINARY.to_string())?;
     if failures.is_empty() { Ok(()) } else { Err(anyhow!(failures.join("; "))) }
 }
 
 /// Runs the tests with exactly these names. Fails if one of them does not exist.
 pub(crate) fn run_named_tests(names: &[&str]) -> anyhow::Result<()> {
-    let (summary, binaries) = prepare_binaries()?;
+    let (summary_binary, binaries) = prepare_binaries()?;
     let failures = run_binaries(&binaries, &[&["--exact"], names].concat());
     if !failures.is_empty() {
         return Err(anyhow!(failures.join("; ")));
@@ -55,9 +55,9 @@ pub(crate) fn run_named_tests(names: &[&str]) -> anyhow::Result<()> {
         bail!("no test binary contains the test {name:?}");
     }
 
-    // The summary overwrites the list of skipped tests. Run it only on success, so that a failed
-    // run can be retried.
-    Command::new(&summary.path).status().with_context(|| SUMMARY_BINARY.to_string())?;
+    // The summary binary overwrites the list of skipped tests. Run it only on success, so that the
+    // same tests can be retried after a failure.
+    Command::new(&summary_binary.path).status().with_context(|| SUMMARY_BINARY.to_string())?;
     Ok(())
 }
 
@@ -70,8 +70,8 @@ fn prepare_binaries() -> anyhow::Result<(TestBinary, Vec<TestBinary>)> {
         .iter()
         .position(|binary| binary.name == SUMMARY_BINARY)
         .context("cargo did not list the test binaries")?;
-    let summary = binaries.remove(summary_index);
-    Ok((summary, binaries))
+    let summary_binary = binaries.remove(summary_index);
+    Ok((summary_binary, binaries))
 }
 
 fn build_test_binaries() -> anyhow::Result<Vec<TestBinary>> {
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn run_binaries_reports_every_failing_binary() {
+    fn parallel_runner_reports_every_failing_test_binary() {
         let temp_dir = tempfile::tempdir().unwrap();
         let directory = temp_dir.path().to_owned();
         let binaries = [("a", "false"), ("b", "true"), ("c", "echo")].map(|(name, binary)| {

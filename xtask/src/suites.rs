@@ -21,8 +21,8 @@ pub(crate) fn run_all() -> anyhow::Result<()> {
     doctest_result.and(test_result)
 }
 
-/// Runs the doctests, selecting them by the `.rs` in their names. `--doc` would also scan the
-/// crates that set `doctest = false`.
+/// Runs the doctests, selecting them by the `.rs` in their names. `--doc` would be slower, because
+/// it also scans the crates that set `doctest = false`.
 fn run_doctests() -> anyhow::Result<()> {
     let mut cargo = std::process::Command::new("cargo");
     cargo.args(["test", "--workspace", "--locked", "--quiet", "--", ".rs"]);

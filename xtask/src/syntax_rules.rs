@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn article_rule_ignores_helpers_and_similar_prefixes() {
+    fn test_name_rule_ignores_helpers_and_words_that_only_start_like_articles() {
         for code in [
             "#[test] fn append_succeeds() {}",
             "#[test] fn anonymous_put_fails() {}",

@@ -16,7 +16,7 @@ const LAYERS: &[&str] =
 /// Number of leading [`LAYERS`] that run in the simulator and so use no clock, thread or socket.
 const PURE_LAYER_COUNT: usize = 4;
 
-/// Crates that the pure layers must not use.
+/// I/O crates, which the layers that run in the simulator must not depend on.
 const IO_CRATES: &[&str] = &["tokio", "tonic", "hyper", "hyper-util", "rustls", "tokio-rustls"];
 
 /// File names that say nothing about the contents, or that clash with a built-in crate.
@@ -117,7 +117,7 @@ fn check_doctests_enabled(path: &Path, text: &str, violations: &mut Vec<String>)
         .lines()
         .map(str::trim_start)
         .filter_map(|line| line.strip_prefix("/// ```").or(line.strip_prefix("//! ```")));
-    // Every other fence opens a code block and names its language.
+    // Code fences come in pairs, and the first of each pair names the block's language.
     if fences.step_by(2).all(|language| language == "text") {
         return;
     }
@@ -262,20 +262,20 @@ mod tests {
     }
 
     #[test]
-    fn long_file_waiver_requires_reason_and_own_line() {
+    fn long_file_waiver_must_have_reason_and_be_on_separate_line() {
         for line in ["// tidy: long file: ", "//! See `// tidy: long file: REASON`."] {
             assert_eq!(check_padded_file(line, FILE_LINES_MAX + 1).len(), 1, "{line}");
         }
     }
 
     #[test]
-    fn parse_dependency_names_ignores_dev_dependencies() {
+    fn manifest_parser_ignores_dev_dependencies() {
         let text = "[dependencies]\nbytes.workspace = true\ntokio = { workspace = true }\n\n[dev-dependencies]\nproptest.workspace = true\n";
         assert_eq!(parse_dependency_names(text), vec!["bytes", "tokio"]);
     }
 
     #[test]
-    fn check_dependency_rejects_higher_layers_and_io_in_pure_layers() {
+    fn layer_check_rejects_upward_dependencies_and_io_crates_in_simulated_code() {
         // Tests start in `xtask/`, but the rule looks for `crates/` in the workspace root.
         std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
             .expect("the workspace root exists");

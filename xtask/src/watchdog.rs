@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_or_kill_kills_process_without_output() {
+    fn watchdog_kills_process_whose_output_file_does_not_grow() {
         let child = Command::new("sleep").arg("1000").spawn().expect("sleep starts");
         let output = File::open("/dev/null").unwrap();
         assert_eq!(wait_or_kill(child, &output, Duration::ZERO).unwrap().code(), None);

@@ -12,7 +12,7 @@ const LINE_WIDTH: usize = 100;
 
 fn main() {
     let report = format_report(&take_skipped_tests());
-    // The workspace lints forbid `print!`. A closed stdout is ignored.
+    // Write to stdout directly, because the workspace lints forbid `print!`. Errors are ignored.
     let _ = std::io::Write::write_all(&mut std::io::stdout(), report.as_bytes());
 }
 

@@ -1,8 +1,8 @@
 //! Builds the static, stripped binaries that go into every package.
 //!
 //! They link glibc, because stable Rust can link it statically with only a C compiler, and its
-//! memory and string functions are faster than musl's. `crates/os/name-service` prevents it from
-//! loading the host's shared libraries.
+//! memory and string functions are faster than musl's. `crates/os/name-service` prevents the static
+//! glibc from loading the host's shared libraries.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -41,8 +41,8 @@ pub(super) fn static_build_command(
         .or_else(|| Some(std::env::home_dir()?.join(".cargo")))
         .unwrap_or_default();
     let sysroot = run_tool(Command::new("rustc").args(["--print", "sysroot"]))?;
-    // Both rustc and the C compiler apply the last matching prefix.
-    let prefixes = [
+    // The most specific paths come last, because rustc and the C compiler use the last match.
+    let path_remappings = [
         (std::env::current_dir()?, "/mainstay"),
         (cargo_home, "/cargo"),
         (sysroot.trim_end().into(), "/rust"),
@@ -55,19 +55,22 @@ pub(super) fn static_build_command(
         env_or_empty("RUSTFLAGS").split_whitespace().map(str::to_owned).collect();
     rustflags.push("-Ctarget-feature=+crt-static".to_owned());
     rustflags.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    rustflags.extend(prefixes.iter().map(|prefix| format!("--remap-path-prefix={prefix}")));
-    let c_flags = prefixes.map(|prefix| format!("-ffile-prefix-map={prefix}")).join(" ");
+    rustflags
+        .extend(path_remappings.iter().map(|remapping| format!("--remap-path-prefix={remapping}")));
+    let c_flags =
+        path_remappings.map(|remapping| format!("-ffile-prefix-map={remapping}")).join(" ");
     let cflags_variable = format!("CFLAGS_{}", arch.rust_target().replace('-', "_"));
 
     let mut cargo = Command::new("cargo");
-    // With an explicit target, build scripts and macros are compiled without the flags.
+    // Passing `--target` keeps Cargo from applying the rustc flags to build scripts and macros.
     cargo
         .args(["build", "--locked", "--target", arch.rust_target()])
         .arg("--target-dir")
         .arg(target_dir);
     cargo.env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
     cargo.env(&cflags_variable, format!("{} {c_flags}", env_or_empty(&cflags_variable)));
-    // mimalloc embeds `__DATE__`. Using the commit time would recompile it on every commit.
+    // mimalloc embeds `__DATE__`, so the date must be fixed. It is 0 rather than the commit time,
+    // which would recompile mimalloc on every commit.
     cargo.env("SOURCE_DATE_EPOCH", "0").env("CARGO_INCREMENTAL", "0");
     Ok(cargo)
 }
@@ -101,10 +104,14 @@ pub(super) fn check_static(path: &Path, arch: Arch) -> anyhow::Result<()> {
     let options = ["--wide", "--file-header", "--program-headers", "--dynamic"];
     let elf_headers = run_tool(Command::new("readelf").args(options).arg(path))?;
 
-    let machine = elf_headers.lines().find_map(|line| line.trim().strip_prefix("Machine:"));
-    if machine.map(str::trim) != Some(arch.elf_machine()) {
-        let machine = machine.map_or("not an ELF file", str::trim);
-        bail!("{}: expected a binary for {}, found: {machine}", path.display(), arch.debian_name());
+    let elf_machine = elf_headers.lines().find_map(|line| line.trim().strip_prefix("Machine:"));
+    if elf_machine.map(str::trim) != Some(arch.elf_machine()) {
+        let elf_machine = elf_machine.map_or("not an ELF file", str::trim);
+        bail!(
+            "{}: expected a binary for {}, found: {elf_machine}",
+            path.display(),
+            arch.debian_name()
+        );
     }
 
     if elf_headers.contains("(NEEDED)") || elf_headers.contains("program interpreter") {

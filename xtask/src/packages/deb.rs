@@ -69,7 +69,7 @@ pub(super) fn build_package(build: &ArchBuild, package: DebPackage) -> anyhow::R
         }
     }
 
-    let (total_bytes, md5sums) = measure_and_checksum(staging.root())?;
+    let FileInventory { total_bytes, md5sums } = take_file_inventory(staging.root())?;
     staging.write(
         "DEBIAN/control",
         render_control_file(build, package, total_bytes).as_bytes(),
@@ -129,8 +129,14 @@ fn add_documentation(
     Ok(())
 }
 
-/// Returns the total size in bytes of the files under `root`, and the contents of `md5sums`.
-fn measure_and_checksum(root: &Path) -> anyhow::Result<(u64, String)> {
+/// The size and checksums of the files in a package.
+struct FileInventory {
+    total_bytes: u64,
+    /// The contents of `DEBIAN/md5sums`.
+    md5sums: String,
+}
+
+fn take_file_inventory(root: &Path) -> anyhow::Result<FileInventory> {
     let mut paths = Vec::new();
     let mut pending_dirs = vec![root.to_owned()];
     let mut total_bytes = 0;
@@ -154,7 +160,7 @@ fn measure_and_checksum(root: &Path) -> anyhow::Result<(u64, String)> {
         // Writing to a String cannot fail.
         let _ = writeln!(md5sums, "{}  {name}", checksum_file("md5sum", &path)?);
     }
-    Ok((total_bytes, md5sums))
+    Ok(FileInventory { total_bytes, md5sums })
 }
 
 /// Returns the contents of `DEBIAN/control`.

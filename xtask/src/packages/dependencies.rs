@@ -98,7 +98,7 @@ impl Dependencies {
         directory: &str,
     ) -> anyhow::Result<()> {
         let mut notices = String::from("The binaries contain these libraries.\n\n");
-        let mut users_by_text: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        let mut libraries_by_license_text: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
         for library in &self.0 {
             notices += &format!("{} {}: {}\n", library.name, library.version, library.license);
 
@@ -111,28 +111,29 @@ impl Dependencies {
                 {
                     let bytes = fs::read(&path).map_err(|e| io_error(&path, &e))?;
                     let text = String::from_utf8_lossy(&bytes).into_owned();
-                    users_by_text.entry(text).or_default().insert(&library.name);
+                    libraries_by_license_text.entry(text).or_default().insert(&library.name);
                 }
             }
         }
 
-        for (text, users) in users_by_text {
-            notices += &format!("\n======== {}\n\n{text}", Vec::from_iter(users).join(", "));
+        for (text, library_names) in libraries_by_license_text {
+            notices +=
+                &format!("\n======== {}\n\n{text}", Vec::from_iter(library_names).join(", "));
         }
         staging.write(&format!("{directory}/THIRD-PARTY-LICENSES"), notices.as_bytes(), 0o644)
     }
 }
 
-/// Returns the libraries that the toolchain links. Debian's cross compilers have the same glibc as
-/// their host.
+/// Returns the libraries that the toolchain links. The host's glibc version is correct for every
+/// architecture, because Debian's cross compilers ship the same version.
 fn toolchain_libraries() -> anyhow::Result<Vec<Library>> {
-    let detect_library = |name: &str, license: &str, command: [&str; 2]| {
-        let output = run_tool(Command::new(command[0]).arg(command[1]))?;
+    let detect_library = |name: &str, license: &str, tool: &str, version_arg: &str| {
+        let output = run_tool(Command::new(tool).arg(version_arg))?;
         let version = output.split_whitespace().nth(1).context("no version")?.to_owned();
         anyhow::Ok(Library { name: name.into(), version, license: license.into(), directory: None })
     };
     Ok(vec![
-        detect_library("glibc", "LGPL-2.1-or-later", ["getconf", "GNU_LIBC_VERSION"])?,
-        detect_library("rust", "MIT OR Apache-2.0", ["rustc", "--version"])?,
+        detect_library("glibc", "LGPL-2.1-or-later", "getconf", "GNU_LIBC_VERSION")?,
+        detect_library("rust", "MIT OR Apache-2.0", "rustc", "--version")?,
     ])
 }

@@ -51,7 +51,7 @@ pub(super) fn write_image(
         };
         populate_rootfs(build, &busybox_root, &rootfs)?;
 
-        let (config, layer) = add_platform(build, &rootfs, &blobs)?;
+        let PlatformBlobs { config, layer } = add_platform(build, &rootfs, &blobs)?;
         let manifest = json!({
             "schemaVersion": 2,
             "mediaType": media_type("manifest.v1+json"),
@@ -180,12 +180,18 @@ fn download_busybox(arch: Arch, work_dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(busybox_root)
 }
 
-/// Packs `rootfs` as a platform's only layer. Returns the config blob and the layer blob.
+/// The blobs that make up the container image for one architecture.
+struct PlatformBlobs {
+    config: Blob,
+    layer: Blob,
+}
+
+/// Packs `rootfs` as a platform's only layer, and adds the layer and its config to `blobs`.
 fn add_platform(
     build: &ArchBuild,
     rootfs: &StagingDir,
     blobs: &StagingDir,
-) -> anyhow::Result<(Blob, Blob)> {
+) -> anyhow::Result<PlatformBlobs> {
     let layer_tar = blobs.root().join("layer.tar");
     rootfs.pack(&layer_tar, build.mtime_secs)?;
     let diff_id = checksum_file("sha256sum", &layer_tar)?;
@@ -213,7 +219,7 @@ fn add_platform(
         "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{diff_id}")] },
         "history": [{ "created": creation_time, "created_by": "cargo xtask image" }],
     });
-    Ok((add_json_blob(blobs, &config)?, layer))
+    Ok(PlatformBlobs { config: add_json_blob(blobs, &config)?, layer })
 }
 
 /// A content-addressed file in the image.

@@ -26,8 +26,8 @@ const TRAINING_RUNS: [&str; 3] = [
 /// Arguments that all training runs share.
 const COMMON_TRAINING_ARGS: &str = "--rounds 1 --seconds 1 --warm-up 0.1";
 
-/// `bench` kills its servers, so the counters must live in a memory-mapped file (`%c`). That mode
-/// requires counter relocation and does not support value profiling.
+/// `bench` kills its servers, so they cannot write a profile on exit. `%c` keeps the counters in a
+/// memory-mapped file instead, which requires counter relocation and rules out value profiling.
 const PROFILE_FILE: &str = "%c%p.profraw";
 const RELOCATE_COUNTERS: &str = "-Cllvm-args=-runtime-counter-relocation";
 const NO_VALUE_PROFILES: &str = "-Cllvm-args=-disable-vp";
