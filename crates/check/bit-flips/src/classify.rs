@@ -25,7 +25,7 @@ const SNAPSHOT_PATH: &str = "/backup/snapshot.db";
 const RESTORED_DIR: &str = "/restored";
 const INDEX_CHECKPOINT_PATH: &str = "/m/member/mainstay/index";
 /// Length of the SHA-256 checksum at the end of a snapshot file.
-const TRAILER_BYTES: usize = 32;
+const SNAPSHOT_CHECKSUM_BYTES: usize = 32;
 
 /// Which file a bit is flipped in, and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,16 +96,16 @@ impl fmt::Display for BitFlip {
 }
 
 impl BitFlip {
-    /// Derives a pseudorandom flip from `seed` and the sequence `number`. If `kind` is `None`,
-    /// the kind is random too.
+    /// Derives a pseudorandom flip from `seed` and `flip_number`. If `kind` is `None`, the kind is
+    /// random too.
     #[must_use]
-    pub fn draw(
+    pub fn random(
         fixture: &DataDirFixture,
         seed: u64,
-        number: u64,
+        flip_number: u64,
         kind: Option<FlipKind>,
     ) -> BitFlip {
-        let mut rng = SimRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ number);
+        let mut rng = SimRng::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ flip_number);
         let random_kind =
             FlipKind::WEIGHTED_CHOICES[rng.below(FlipKind::WEIGHTED_CHOICES.len() as u64) as usize];
         let kind = kind.unwrap_or(random_kind);
@@ -128,7 +128,7 @@ impl BitFlip {
         let file_len = match kind {
             FlipKind::Index => fixture.index_checkpoint.len(),
             FlipKind::Snapshot => fixture.snapshot.len(),
-            FlipKind::BareCopy => fixture.snapshot.len() - TRAILER_BYTES,
+            FlipKind::BareCopy => fixture.snapshot.len() - SNAPSHOT_CHECKSUM_BYTES,
             _ => fixture.disk.contents(&path).map_or(0, |bytes| bytes.len()),
         };
         BitFlip { kind, offset: rng.below(file_len as u64), bit: rng.below(8) as u8, path }
@@ -144,7 +144,7 @@ pub enum FlipOutcome {
     Healed,
     /// The member rejected the damaged file with this error message.
     Refused(String),
-    /// A copy without a checksum was restored with different content, which cannot be detected.
+    /// A database copy was restored with wrong content. It has no checksum, so this is unavoidable.
     Undetectable,
     /// A response is wrong, an acknowledged write is lost, or an error does not name the file.
     Wrong(String),
@@ -161,7 +161,7 @@ impl FlipOutcomeCounts {
             FlipOutcome::Harmless => "harmless",
             FlipOutcome::Healed => "healed",
             FlipOutcome::Refused(_) => "refused",
-            FlipOutcome::Undetectable => "unprovable",
+            FlipOutcome::Undetectable => "undetectable",
             FlipOutcome::Wrong(_) => "WRONG",
         };
         *self.0.entry((kind, label)).or_default() += 1;
@@ -199,11 +199,11 @@ pub fn classify(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
         | FlipKind::Db
         | FlipKind::Sums
         | FlipKind::Index
-        | FlipKind::DbWithIndex => classify_at_startup(fixture, flip),
-        FlipKind::DbInUse => classify_in_use(fixture, flip),
-        FlipKind::Snapshot | FlipKind::BareCopy => classify_restored(fixture, flip),
+        | FlipKind::DbWithIndex => classify_flip_before_startup(fixture, flip),
+        FlipKind::DbInUse => classify_flip_while_running(fixture, flip),
+        FlipKind::Snapshot | FlipKind::BareCopy => classify_flip_before_restore(fixture, flip),
     }));
-    outcome.unwrap_or_else(|_| FlipOutcome::Wrong("it panicked".to_owned()))
+    outcome.unwrap_or_else(|_| FlipOutcome::Wrong("the member panicked".to_owned()))
 }
 
 /// Records which entries a booting member read from the WAL, and whether it detected damage.
@@ -228,7 +228,7 @@ impl BootHooks for BootObserver {
 
 /// A member that has applied its entire log, as the only voter of a cluster would.
 struct BootedMember {
-    machine: StateMachine,
+    state_machine: StateMachine,
     damage_detected: bool,
     last_index: Index,
 }
@@ -243,15 +243,15 @@ fn boot_member(disk: &SimDisk, data_dir: &str) -> anyhow::Result<BootedMember> {
     let mut observer = BootObserver::default();
     let boot_state = boot(&disk, &options, 1, &mut observer)?;
 
-    let mut machine = boot_state.machine;
+    let mut state_machine = boot_state.machine;
     let has_discarded_checksums =
-        matches!(machine.backend().checksum_state(), ChecksumState::Discarded { .. });
+        matches!(state_machine.backend().checksum_state(), ChecksumState::Discarded { .. });
     for entry in observer.entries.iter().filter(|entry| entry.index > boot_state.applied_index) {
-        apply_entry(&mut machine, entry)?;
+        apply_entry(&mut state_machine, entry)?;
     }
 
     let damage_detected = observer.damage_detected || has_discarded_checksums;
-    Ok(BootedMember { machine, damage_detected, last_index: observer.last_index })
+    Ok(BootedMember { state_machine, damage_detected, last_index: observer.last_index })
 }
 
 /// Accepts an error only if its message names the damaged file.
@@ -259,7 +259,7 @@ fn classify_error(flip: &BitFlip, message: String) -> FlipOutcome {
     if message.contains(&flip.path) {
         FlipOutcome::Refused(message)
     } else {
-        FlipOutcome::Wrong(format!("the words do not name the file: {message}"))
+        FlipOutcome::Wrong(format!("the error does not name the file: {message}"))
     }
 }
 
@@ -269,7 +269,7 @@ fn classify_responses(
     damage_detected: bool,
 ) -> FlipOutcome {
     if actual != expected {
-        FlipOutcome::Wrong(format!("answered wrongly: {}", actual.describe_differences(expected)))
+        FlipOutcome::Wrong(format!("wrong responses: {}", actual.describe_differences(expected)))
     } else if damage_detected {
         FlipOutcome::Healed
     } else {
@@ -277,7 +277,7 @@ fn classify_responses(
     }
 }
 
-fn classify_at_startup(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+fn classify_flip_before_startup(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
     let disk = fixture.disk.copy();
     if matches!(flip.kind, FlipKind::Index | FlipKind::DbWithIndex) {
         disk.install(INDEX_CHECKPOINT_PATH, &fixture.index_checkpoint);
@@ -293,46 +293,50 @@ fn classify_at_startup(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome 
     let acked_index = fixture.acked_index;
     if last_index < acked_index {
         return FlipOutcome::Wrong(format!(
-            "the log ends at {last_index}, acknowledged is {acked_index}"
+            "the log ends at {last_index}, but {acked_index} was acknowledged"
         ));
     }
     let Some(expected) = fixture.expected_responses.get(&last_index) else {
-        return FlipOutcome::Wrong(format!("the log ends at {last_index}, which nobody wrote"));
+        return FlipOutcome::Wrong(format!("the log ends at unexpected index {last_index}"));
     };
 
-    match read_responses(&member.machine) {
+    match read_responses(&member.state_machine) {
         Ok(actual) => {
-            let has_dropped_index =
+            let has_discarded_index_checkpoint =
                 flip.kind == FlipKind::Index && disk.contents(INDEX_CHECKPOINT_PATH).is_none();
-            classify_responses(&actual, expected, member.damage_detected || has_dropped_index)
+            classify_responses(
+                &actual,
+                expected,
+                member.damage_detected || has_discarded_index_checkpoint,
+            )
         }
         Err(error) => classify_error(flip, error.0),
     }
 }
 
-fn classify_in_use(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+fn classify_flip_while_running(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
     let disk = fixture.disk.copy();
     let member =
         boot_member(&disk, DATA_DIR).expect("the member boots from an undamaged directory");
     disk.flip_bit(&flip.path, flip.offset, flip.bit);
 
     let expected = &fixture.expected_responses[&member.last_index];
-    match read_responses(&member.machine) {
+    match read_responses(&member.state_machine) {
         Ok(actual) => classify_responses(&actual, expected, false),
         Err(error) => classify_error(flip, error.0),
     }
 }
 
-fn classify_restored(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
-    let is_bare_copy = flip.kind == FlipKind::BareCopy;
-    let len = fixture.snapshot.len() - if is_bare_copy { TRAILER_BYTES } else { 0 };
+fn classify_flip_before_restore(fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
+    let lacks_checksum = flip.kind == FlipKind::BareCopy;
+    let len = fixture.snapshot.len() - if lacks_checksum { SNAPSHOT_CHECKSUM_BYTES } else { 0 };
     let mut bytes = fixture.snapshot[..len].to_vec();
-    let expected = restore_and_read_responses(&bytes, is_bare_copy)
+    let expected = restore_and_read_responses(&bytes, lacks_checksum)
         .expect("the undamaged snapshot can be restored");
 
     bytes[flip.offset as usize] ^= 1 << flip.bit;
-    match restore_and_read_responses(&bytes, is_bare_copy) {
-        Ok(actual) if is_bare_copy && actual != expected => FlipOutcome::Undetectable,
+    match restore_and_read_responses(&bytes, lacks_checksum) {
+        Ok(actual) if lacks_checksum && actual != expected => FlipOutcome::Undetectable,
         Ok(actual) => classify_responses(&actual, &expected, false),
         // This error need not name the file: the user passed it on the command line, and some
         // of the messages have to match upstream's.
@@ -366,5 +370,5 @@ fn restore_and_read_responses(
     restore(&disk, &restore_options, &mut |_| {})?;
 
     let member = boot_member(&sim_disk, RESTORED_DIR)?;
-    read_responses(&member.machine).map_err(|error| anyhow!(error.0))
+    read_responses(&member.state_machine).map_err(|error| anyhow!(error.0))
 }

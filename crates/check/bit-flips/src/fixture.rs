@@ -34,10 +34,10 @@ const ENTRIES_PER_DB_COMMIT: u64 = 60;
 const SNAPSHOT_INDEXES: [u64; 3] = [300, 500, 700];
 /// Index of the last entry that is committed to the database.
 const LAST_DB_INDEX: u64 = 780;
-/// Index of the last entry covered by the key index checkpoint.
-const CHECKPOINT_INDEX: u64 = 750;
+/// Raft index of the last entry that the checkpoint of the key index covers.
+const LAST_CHECKPOINTED_ENTRY: u64 = 750;
 /// Rows deleted by one step of a compaction.
-const COMPACTION_SLICE_ROWS: usize = 64;
+const COMPACTION_BATCH_ROWS: usize = 64;
 /// Term of all entries.
 const TERM: Term = Term(2);
 
@@ -62,7 +62,7 @@ pub(crate) fn member_dir() -> PathBuf {
 }
 
 /// Returns state machine options that match what a member uses at startup.
-pub(crate) fn machine_options() -> StateMachineOptions {
+pub(crate) fn state_machine_options() -> StateMachineOptions {
     StateMachineOptions {
         lease_ttl_min: 2,
         learners_max: 1,
@@ -212,13 +212,13 @@ impl EntryGenerator {
 }
 
 /// Applies an entry. If it starts a compaction, runs the compaction to completion.
-pub(crate) fn apply_entry(machine: &mut StateMachine, entry: &Entry) -> anyhow::Result<()> {
-    let outcome = machine.apply(entry, |_| false)?;
+pub(crate) fn apply_entry(state_machine: &mut StateMachine, entry: &Entry) -> anyhow::Result<()> {
+    let outcome = state_machine.apply(entry, |_| false)?;
     if let Some(batch) = outcome.batch {
-        machine.backend().append(batch);
+        state_machine.backend().append(batch);
     }
-    while let Some((batch, _)) = machine.compaction_slice(COMPACTION_SLICE_ROWS) {
-        machine.backend().append(batch);
+    while let Some((batch, _)) = state_machine.compaction_slice(COMPACTION_BATCH_ROWS) {
+        state_machine.backend().append(batch);
     }
     Ok(())
 }
@@ -232,27 +232,28 @@ impl DataDirFixture {
     pub fn new(seed: u64) -> DataDirFixture {
         let disk = SimDisk::new(seed);
         let mut builder = FixtureBuilder::new(&disk, seed);
-        let mut checkpoint = Vec::new();
+        let mut index_checkpoint = Vec::new();
         for index in 1..=ACKED_ENTRIES {
             builder.append_entry(Index(index));
-            if index == CHECKPOINT_INDEX {
+            if index == LAST_CHECKPOINTED_ENTRY {
                 builder
-                    .machine
+                    .state_machine
                     .index_checkpoint()
-                    .encode(&mut |block| checkpoint.write_all(block))
+                    .encode(&mut |block| index_checkpoint.write_all(block))
                     .expect("writing to a Vec cannot fail");
             }
         }
         builder.flush_wal();
         let acked_only_disk = disk.copy();
 
-        // Recovery may drop unacknowledged entries, so record the responses for each possible end.
+        // Recovery may drop unacknowledged entries, so the log may end at any of them. Record the
+        // expected responses for each case.
         let mut responses_by_index = BTreeMap::new();
-        responses_by_index.insert(Index(ACKED_ENTRIES), expected_responses(&builder.machine));
+        responses_by_index.insert(Index(ACKED_ENTRIES), expected_responses(&builder.state_machine));
         for index in ACKED_ENTRIES + 1..=ACKED_ENTRIES + UNACKED_ENTRIES {
             builder.append_entry(Index(index));
             builder.flush_wal();
-            responses_by_index.insert(Index(index), expected_responses(&builder.machine));
+            responses_by_index.insert(Index(index), expected_responses(&builder.state_machine));
         }
         drop(builder);
 
@@ -271,14 +272,14 @@ impl DataDirFixture {
             acked_only_disk,
             acked_index: Index(ACKED_ENTRIES),
             expected_responses: responses_by_index,
-            index_checkpoint: checkpoint,
+            index_checkpoint,
             snapshot,
         }
     }
 }
 
-fn expected_responses(machine: &StateMachine) -> ResponseDigests {
-    read_responses(machine)
+fn expected_responses(state_machine: &StateMachine) -> ResponseDigests {
+    read_responses(state_machine)
         .unwrap_or_else(|error| panic!("cannot read the undamaged state: {error:?}"))
 }
 
@@ -286,9 +287,9 @@ fn build_snapshot_file(disk: &SimDisk) -> Vec<u8> {
     let path = member_dir().join("snap/db");
     let reader =
         mainstay_backend::bolt::BoltReader::open(disk, &path).expect("the database is valid");
-    let image = reader.file_image();
-    let mut bytes = vec![0; usize::try_from(image.len()).expect("the database fits in memory")];
-    image.read_at(0, &mut bytes).expect("the disk has no faults");
+    let db_file = reader.file_image();
+    let mut bytes = vec![0; usize::try_from(db_file.len()).expect("the database fits in memory")];
+    db_file.read_at(0, &mut bytes).expect("the disk has no faults");
 
     let checksum = Sha256::digest(&bytes);
     bytes.extend_from_slice(&checksum);
@@ -298,7 +299,7 @@ fn build_snapshot_file(disk: &SimDisk) -> Vec<u8> {
 /// Writes the WAL, database and `.snap` files of a fixture, one entry at a time.
 struct FixtureBuilder {
     disk: Arc<dyn Disk>,
-    machine: StateMachine,
+    state_machine: StateMachine,
     wal: Wal,
     generator: EntryGenerator,
     unsaved_entries: Vec<Entry>,
@@ -320,8 +321,8 @@ impl FixtureBuilder {
         };
         let db_options = BackendOptions { no_sync: false, checksums: Some(checksums) };
         let db_path = member_dir().join("snap/db");
-        let machine =
-            StateMachine::open(Arc::clone(&disk), &db_path, db_options, machine_options())
+        let state_machine =
+            StateMachine::open(Arc::clone(&disk), &db_path, db_options, state_machine_options())
                 .expect("the disk has no faults");
 
         let metadata = WalMetadata { member: member_id, cluster: cluster_id };
@@ -332,7 +333,7 @@ impl FixtureBuilder {
         let generator = EntryGenerator { rng: SimRng::new(!seed), revision: 1, last_request_id: 0 };
         FixtureBuilder {
             disk,
-            machine,
+            state_machine,
             wal,
             generator,
             unsaved_entries: Vec::new(),
@@ -343,8 +344,8 @@ impl FixtureBuilder {
     fn append_entry(&mut self, index: Index) {
         let (kind, data) = self.generator.generate_entry(index.0);
         let entry = Entry { term: TERM, index, kind, data };
-        apply_entry(&mut self.machine, &entry).expect("generated entries are valid");
-        self.generator.revision = self.machine.view().revision();
+        apply_entry(&mut self.state_machine, &entry).expect("generated entries are valid");
+        self.generator.revision = self.state_machine.view().revision();
         self.unsaved_entries.push(entry);
 
         if self.unsaved_entries.len() >= ENTRIES_PER_WAL_WRITE {
@@ -353,7 +354,7 @@ impl FixtureBuilder {
         if index.0 <= LAST_DB_INDEX
             && (index.0.is_multiple_of(ENTRIES_PER_DB_COMMIT) || index.0 == LAST_DB_INDEX)
         {
-            self.machine.backend().commit().expect("the disk has no faults");
+            self.state_machine.backend().commit().expect("the disk has no faults");
         }
         if SNAPSHOT_INDEXES.contains(&index.0) {
             self.take_snapshot(index);
@@ -371,16 +372,16 @@ impl FixtureBuilder {
     /// file, records it in the WAL, and purges old files. The last two snapshots are kept.
     fn take_snapshot(&mut self, index: Index) {
         self.flush_wal();
-        self.machine.backend().commit().expect("the disk has no faults");
+        self.state_machine.backend().commit().expect("the disk has no faults");
 
-        let data = Bytes::from(self.machine.snapshot_v2_json());
-        let conf_state = self.machine.conf_state();
+        let data = Bytes::from(self.state_machine.snapshot_v2_json());
+        let conf_state = self.state_machine.conf_state();
         let snapshot = Snapshot { data, index, term: TERM, conf_state: conf_state.clone() };
         let dir = member_dir().join("snap");
         snap::save(&*self.disk, &dir, &snapshot).expect("the disk has no faults");
 
-        let mark = SnapshotMark { index, term: TERM, conf_state: Some(conf_state) };
-        self.wal.save_snapshot(&mark).expect("the disk has no faults");
+        let wal_snapshot_record = SnapshotMark { index, term: TERM, conf_state: Some(conf_state) };
+        self.wal.save_snapshot(&wal_snapshot_record).expect("the disk has no faults");
         self.snapshot_indexes.push(index);
 
         if let [.., previous_index, _] = self.snapshot_indexes[..] {

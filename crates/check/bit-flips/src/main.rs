@@ -20,19 +20,19 @@ const FLIPS_PER_FIXTURE: u64 = 1000;
 #[derive(Parser)]
 #[command(name = "flips")]
 struct BitFlipsArgs {
-    /// Number of flips.
+    /// Number of bit flips to test.
     #[arg(long, default_value_t = 1000)]
     flips: u64,
-    /// Seed of directories and flips.
+    /// Random seed for the data directories and the bit positions.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Number of the first flip.
+    /// Sequence number of the first flip, for reproducing a failure.
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// Flip bits only in this kind of place.
+    /// Test only this kind of flip, such as wal, db or snapshot.
     #[arg(long, value_parser = |name: &str| FlipKind::from_name(name).ok_or("no such kind"))]
     kind: Option<FlipKind>,
-    /// Start this real etcd on each directory.
+    /// Test this upstream etcd binary instead of Mainstay.
     #[arg(long, value_name = "PATH")]
     etcd: Option<String>,
 }
@@ -42,26 +42,27 @@ fn main() -> ExitCode {
     let start_time = Instant::now();
     let mut counts = FlipOutcomeCounts::default();
     let mut cached_fixture = None;
-    let mut etcd = args.etcd.as_deref().map(UpstreamEtcd::new);
+    let mut upstream_etcd = args.etcd.as_deref().map(UpstreamEtcd::new);
 
-    for number in args.from..args.from + args.flips {
-        let seed = args.seed.wrapping_mul(1_000_003).wrapping_add(number / FLIPS_PER_FIXTURE);
+    for flip_number in args.from..args.from + args.flips {
+        let seed = args.seed.wrapping_mul(1_000_003).wrapping_add(flip_number / FLIPS_PER_FIXTURE);
         if cached_fixture.as_ref().is_none_or(|(cached_seed, _)| *cached_seed != seed) {
             cached_fixture = Some((seed, DataDirFixture::new(seed)));
         }
         let Some((_, fixture)) = &cached_fixture else { continue };
 
-        let kind = args.kind.or(etcd.as_ref().map(|_| UpstreamEtcd::flip_kind(number)));
-        let flip = BitFlip::draw(fixture, args.seed, number, kind);
-        let outcome = match &mut etcd {
-            Some(etcd) => etcd.classify(seed, fixture, &flip),
+        let kind =
+            args.kind.or(upstream_etcd.as_ref().map(|_| UpstreamEtcd::flip_kind(flip_number)));
+        let flip = BitFlip::random(fixture, args.seed, flip_number, kind);
+        let outcome = match &mut upstream_etcd {
+            Some(upstream_etcd) => upstream_etcd.classify(seed, fixture, &flip),
             None => classify(fixture, &flip),
         };
 
         counts.record(flip.kind, &outcome);
         if let FlipOutcome::Wrong(reason) = &outcome {
             print_line(&format!(
-                "{flip}\n  {reason}\n  flips --seed {} --from {number} --flips 1",
+                "{flip}\n  {reason}\n  flips --seed {} --from {flip_number} --flips 1",
                 args.seed
             ));
         } else if args.flips == 1 {

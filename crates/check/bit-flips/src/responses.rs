@@ -25,12 +25,12 @@ impl ResponseDigests {
         let mut differences = Vec::new();
         for ((label, digest), (expected_label, expected_digest)) in self.0.iter().zip(&expected.0) {
             if label != expected_label || digest != expected_digest {
-                differences.push(format!("{label} {digest:x} and not {expected_digest:x}"));
+                differences.push(format!("{label} {digest:x} instead of {expected_digest:x}"));
             }
         }
 
         if self.0.len() != expected.0.len() {
-            differences.push(format!("{} answers, not {}", self.0.len(), expected.0.len()));
+            differences.push(format!("{} responses instead of {}", self.0.len(), expected.0.len()));
         }
         differences.join(", ")
     }
@@ -57,17 +57,17 @@ impl Digest {
 
 /// The error message of a failed read.
 #[derive(Debug)]
-pub struct ReadRefused(pub String);
+pub struct StateReadError(pub String);
 
-impl From<MvccError> for ReadRefused {
+impl From<MvccError> for StateReadError {
     fn from(error: MvccError) -> Self {
-        ReadRefused(error.to_string())
+        StateReadError(error.to_string())
     }
 }
 
-impl From<BackendError> for ReadRefused {
+impl From<BackendError> for StateReadError {
     fn from(error: BackendError) -> Self {
-        ReadRefused(error.to_string())
+        StateReadError(error.to_string())
     }
 }
 
@@ -76,11 +76,11 @@ impl From<BackendError> for ReadRefused {
 ///
 /// # Errors
 /// Fails if the commit or any of the reads fails.
-pub fn read_responses(machine: &StateMachine) -> Result<ResponseDigests, ReadRefused> {
-    machine.backend().commit()?;
+pub fn read_responses(state_machine: &StateMachine) -> Result<ResponseDigests, StateReadError> {
+    state_machine.backend().commit()?;
 
     let mut digests = ResponseDigests::default();
-    let view = machine.view();
+    let view = state_machine.view();
     let current_revision = view.revision();
     let compact_revision = view.compact_revision();
     digests.add("revision", current_revision as u64);
@@ -91,7 +91,7 @@ pub fn read_responses(machine: &StateMachine) -> Result<ResponseDigests, ReadRef
     for step in 0..=OLD_REVISIONS {
         let revision =
             oldest_revision + (current_revision - oldest_revision) * step / OLD_REVISIONS;
-        digests.add(format!("keys at {revision}"), digest_keys_at(machine, revision)?);
+        digests.add(format!("keys at {revision}"), digest_keys_at(state_machine, revision)?);
     }
     digests.add("hash", u64::from(view.hash_kv(0)?.hash));
 
@@ -105,8 +105,8 @@ pub fn read_responses(machine: &StateMachine) -> Result<ResponseDigests, ReadRef
     }
     digests.add("changes", history_digest.value());
 
-    digests.add("members", u64::from(crc32c::crc32c(&machine.snapshot_v2_json())));
-    digests.add("leases", digest_leases(machine));
+    digests.add("members", u64::from(crc32c::crc32c(&state_machine.snapshot_v2_json())));
+    digests.add("leases", digest_leases(state_machine));
     for bucket in [
         Bucket::Lease,
         Bucket::Alarm,
@@ -118,7 +118,7 @@ pub fn read_responses(machine: &StateMachine) -> Result<ResponseDigests, ReadRef
         Bucket::MembersRemoved,
     ] {
         let mut digest = Digest::default();
-        for (key, value) in machine.backend().read_bucket(bucket)? {
+        for (key, value) in state_machine.backend().read_bucket(bucket)? {
             digest.add(&key);
             digest.add(&value);
         }
@@ -127,7 +127,7 @@ pub fn read_responses(machine: &StateMachine) -> Result<ResponseDigests, ReadRef
     Ok(digests)
 }
 
-fn digest_keys_at(machine: &StateMachine, revision: i64) -> Result<u64, ReadRefused> {
+fn digest_keys_at(state_machine: &StateMachine, revision: i64) -> Result<u64, StateReadError> {
     let zero_byte = Bytes::from_static(b"\0");
     let request = pb::RangeRequest {
         key: zero_byte.clone(),
@@ -135,7 +135,7 @@ fn digest_keys_at(machine: &StateMachine, revision: i64) -> Result<u64, ReadRefu
         revision,
         ..Default::default()
     };
-    let response = machine.view().range(&request)?;
+    let response = state_machine.view().range(&request)?;
 
     let mut digest = Digest::default();
     digest.add_i64(response.count);
@@ -145,12 +145,12 @@ fn digest_keys_at(machine: &StateMachine, revision: i64) -> Result<u64, ReadRefu
     Ok(digest.value())
 }
 
-fn digest_leases(machine: &StateMachine) -> u64 {
+fn digest_leases(state_machine: &StateMachine) -> u64 {
     let mut digest = Digest::default();
-    for lease in machine.leases().leases() {
+    for lease in state_machine.leases().leases() {
         digest.add_i64(lease.id.0);
         digest.add_i64(lease.ttl);
-        for key in machine.leases().keys(lease.id) {
+        for key in state_machine.leases().keys(lease.id) {
             digest.add(key);
         }
     }

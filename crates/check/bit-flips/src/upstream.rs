@@ -24,11 +24,17 @@ const OLD_REVISIONS: i64 = 6;
 /// A zero byte in base64. Used as both key and range end, it selects all keys.
 const ALL_KEYS: &str = "AA==";
 
+/// The responses of upstream etcd on the undamaged data directory of one fixture.
+struct UndamagedResponses {
+    fixture_seed: u64,
+    digests: ResponseDigests,
+}
+
 /// Runs an upstream etcd binary on damaged data directories.
 pub struct UpstreamEtcd {
     binary: PathBuf,
-    /// The seed of the most recent fixture, and etcd's responses for its undamaged directory.
-    expected: Option<(u64, ResponseDigests)>,
+    /// Cached for the most recent fixture, because starting etcd is slow.
+    expected: Option<UndamagedResponses>,
 }
 
 impl UpstreamEtcd {
@@ -41,8 +47,8 @@ impl UpstreamEtcd {
     /// Returns the kind for the flip with this sequence number. Only files that upstream etcd
     /// reads are damaged.
     #[must_use]
-    pub fn flip_kind(number: u64) -> FlipKind {
-        [FlipKind::Wal, FlipKind::Db, FlipKind::Db, FlipKind::Snap][(number % 4) as usize]
+    pub fn flip_kind(flip_number: u64) -> FlipKind {
+        [FlipKind::Wal, FlipKind::Db, FlipKind::Db, FlipKind::Snap][(flip_number % 4) as usize]
     }
 
     /// Starts etcd on a copy of `fixture` with `flip` applied, and compares its responses with
@@ -51,13 +57,15 @@ impl UpstreamEtcd {
     /// # Panics
     /// Panics if etcd does not start on the undamaged directory.
     pub fn classify(&mut self, seed: u64, fixture: &DataDirFixture, flip: &BitFlip) -> FlipOutcome {
-        if self.expected.as_ref().is_none_or(|(cached_seed, _)| *cached_seed != seed) {
-            let expected = self
+        if self.expected.as_ref().is_none_or(|expected| expected.fixture_seed != seed) {
+            let digests = self
                 .start_and_read_responses(&fixture.acked_only_disk)
                 .expect("etcd starts on an undamaged directory");
-            self.expected = Some((seed, expected));
+            self.expected = Some(UndamagedResponses { fixture_seed: seed, digests });
         }
-        let Some((_, expected)) = &self.expected else { return FlipOutcome::Harmless };
+        let Some(UndamagedResponses { digests: expected, .. }) = &self.expected else {
+            return FlipOutcome::Harmless;
+        };
 
         let disk = fixture.acked_only_disk.copy();
         if disk.contents(&flip.path).is_none_or(|bytes| bytes.len() as u64 <= flip.offset) {
@@ -68,7 +76,7 @@ impl UpstreamEtcd {
         match self.start_and_read_responses(&disk) {
             Ok(actual) if actual == *expected => FlipOutcome::Harmless,
             Ok(actual) => FlipOutcome::Wrong(format!(
-                "answered wrongly: {}",
+                "wrong responses: {}",
                 actual.describe_differences(expected)
             )),
             Err(error) => FlipOutcome::Refused(format!("{error:#}")),
@@ -94,29 +102,31 @@ impl UpstreamEtcd {
 
         let start_time = Instant::now();
         let range_request = json!({ "key": ALL_KEYS, "range_end": ALL_KEYS });
-        let latest_range = loop {
+        let all_keys_response = loop {
             if let Ok(Some(status)) = process.0.try_wait() {
-                bail!("it ended with {status}: {}", directory.last_error_line());
+                bail!("etcd exited with {status}: {}", directory.last_error_line());
             }
             match post_json(client_port, "/v3/kv/range", &range_request) {
                 Ok(response) if response["header"].is_object() => break response,
                 _ if start_time.elapsed() > STARTUP_TIMEOUT => {
-                    bail!("it does not come up");
+                    bail!("etcd did not become ready");
                 }
                 _ => std::thread::sleep(STARTUP_POLL_INTERVAL),
             }
         };
 
-        read_responses(client_port, &latest_range)
+        read_responses(client_port, &all_keys_response)
     }
 }
 
-fn read_responses(port: u16, latest_range: &Value) -> anyhow::Result<ResponseDigests> {
+fn read_responses(port: u16, all_keys_response: &Value) -> anyhow::Result<ResponseDigests> {
     let mut digests = ResponseDigests::default();
-    let revision: i64 =
-        latest_range["header"]["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
+    let revision: i64 = all_keys_response["header"]["revision"]
+        .as_str()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
     digests.add("revision", revision as u64);
-    digests.add("keys", digest_response(latest_range));
+    digests.add("keys", digest_response(all_keys_response));
 
     for step in 0..OLD_REVISIONS {
         let old_revision = (revision - 10 * step).max(1);
@@ -129,7 +139,7 @@ fn read_responses(port: u16, latest_range: &Value) -> anyhow::Result<ResponseDig
     }
 
     // Some damage is visible only when keys are read individually.
-    for kv in latest_range["kvs"].as_array().into_iter().flatten() {
+    for kv in all_keys_response["kvs"].as_array().into_iter().flatten() {
         let response = post_json(port, "/v3/kv/range", &json!({ "key": kv["key"] }))?;
         digests.add(format!("key {}", kv["key"]), digest_response(&response));
     }
