@@ -8,13 +8,16 @@
 //!
 //! - A comparison has two *sides*: Mainstay (`--ours`) and the *reference* (`--theirs`), which is
 //!   upstream etcd or another build of Mainstay.
-//! - A *turn* is one run of a scenario on one side. A *round* is one turn of each side.
-//! - A *row* is a workload such as `put@64`. It becomes one row of the result table.
+//! - A *run* executes a scenario once on one side. A *round* is one run of each side.
+//! - A *workload* such as `put@64` is a kind of request and its pacing. `--rows` selects workloads,
+//!   each of which becomes one table row.
+//! - In a *closed loop*, each client waits for a response before it sends its next request. In an
+//!   *open loop*, requests start at a fixed rate, however slow the server is.
 //!
 //! # Where to start reading
 //!
 //! [`dispatch`] maps each subcommand to one of the [`scenarios`], of which [`compare`] is the
-//! simplest. [`runner`] measures a single row.
+//! simplest. [`runner`] measures a single workload.
 
 mod measure;
 mod options;
@@ -26,19 +29,19 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser as _;
 use measure::loads::KeySpace;
-use measure::report::{RowComparison, print_line};
-use measure::rows::BenchRow;
-use measure::stats::Side;
-use measure::{charts, fill, grpc_client, loads, process, report, rows, runner, servers};
-use options::{BenchCommand, CompareArgs, RowArgs, RunArgs, ServerArgs, TransportArgs};
+use measure::report::{WorkloadComparison, print_line};
+use measure::stats::{PerSide, Side};
+use measure::workloads::Workload;
+use measure::{charts, fill, grpc_client, loads, process, report, runner, servers, workloads};
+use options::{BenchCommand, CompareArgs, RunArgs, ServerArgs, TransportArgs, WorkloadArgs};
 use scenarios::compare::ComparisonConfig;
 use scenarios::{
     archive, big, cluster, compare, failover, faults, hostile, insight, large, learner, leases,
     login, maintenance, scale, space,
 };
 
-/// How long each row is measured unless `--seconds` is given.
-const DEFAULT_ROW_DURATION: Duration = Duration::from_secs(4);
+/// How long each workload is measured unless `--seconds` is given.
+const DEFAULT_WORKLOAD_DURATION: Duration = Duration::from_secs(4);
 
 /// A scenario's default values for `--rounds`, `--keys` and `--value`.
 #[derive(Clone, Copy)]
@@ -51,6 +54,18 @@ struct ScenarioDefaults {
 /// Defaults for scenarios that ignore the number and size of keys.
 const MINIMAL_DEFAULTS: ScenarioDefaults =
     ScenarioDefaults { rounds: 1, key_count: 1, value_bytes: 1 };
+
+/// Results that were measured over one transport: either plain text or mutual TLS.
+struct TransportResults {
+    use_tls: bool,
+    comparisons: Vec<WorkloadComparison>,
+}
+
+/// The formatted result table for one transport.
+struct TransportTable {
+    use_tls: bool,
+    lines: Vec<String>,
+}
 
 fn main() -> ExitCode {
     mainstay_env_os::prepare_process();
@@ -75,7 +90,9 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<()> {
     match command {
         BenchCommand::Run(args) => run_against_existing_server(args).await,
         BenchCommand::Compare(args) => run_member_comparison(args).await,
-        BenchCommand::Proxy { servers, rows } => run_proxy_comparison(servers, rows).await,
+        BenchCommand::Proxy { servers, workloads } => {
+            run_proxy_comparison(servers, workloads).await
+        }
         BenchCommand::Cluster(args) => run_cluster_comparison(args).await,
         BenchCommand::Big { servers, transports } => run_big_scenario(servers, transports).await,
         BenchCommand::Failover { servers, times, fault } => {
@@ -111,11 +128,11 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<()> {
             let defaults = ScenarioDefaults { rounds: 1, key_count: 1_000_000, value_bytes: 1_024 };
             maintenance::run_benchmark(&prepare_comparison(servers, defaults)?, &selection).await
         }
-        BenchCommand::Insight { servers, rows, flood_seconds } => {
-            run_insight_scenario(servers, rows, Duration::from_secs(*flood_seconds)).await
+        BenchCommand::Insight { servers, workloads, flood_seconds } => {
+            run_insight_scenario(servers, workloads, Duration::from_secs(*flood_seconds)).await
         }
-        BenchCommand::Archive { servers, rows, kills } => {
-            run_archive_scenario(servers, rows, *kills).await
+        BenchCommand::Archive { servers, workloads, kills } => {
+            run_archive_scenario(servers, workloads, *kills).await
         }
         BenchCommand::Hostile { servers, attacks } => {
             let mut config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
@@ -146,7 +163,10 @@ fn prepare_comparison(
     let config = ComparisonConfig {
         mainstay_binary: args.ours.clone(),
         reference_binary: args.theirs.as_ref().unwrap_or(&args.ours).clone(),
-        flags: [split_flags(&args.ours_flags), split_flags(&args.theirs_flags)],
+        flags: PerSide {
+            mainstay: split_flags(&args.ours_flags),
+            reference: split_flags(&args.theirs_flags),
+        },
         skips_reference: args.alone,
         directory: args.dir.clone(),
         ports: servers::ServerPorts::allocate(),
@@ -154,7 +174,7 @@ fn prepare_comparison(
         key_count: args.size.keys.unwrap_or(defaults.key_count),
         value_bytes: args.size.value.unwrap_or(defaults.value_bytes),
         warm_up: args.size.warm_up,
-        duration: args.size.seconds.unwrap_or(DEFAULT_ROW_DURATION),
+        duration: args.size.seconds.unwrap_or(DEFAULT_WORKLOAD_DURATION),
     };
 
     std::fs::create_dir_all(&config.directory)
@@ -162,88 +182,89 @@ fn prepare_comparison(
     Ok(config)
 }
 
-/// Parses `--rows`, or `default_rows` if the flag is absent.
-fn parse_rows(args: &RowArgs, default_rows: &str) -> anyhow::Result<Vec<BenchRow>> {
-    BenchRow::parse_list(args.rows.as_deref().unwrap_or(default_rows))
+/// Parses `--rows`, or `default_workloads` if the flag is absent.
+fn parse_workloads(args: &WorkloadArgs, default_workloads: &str) -> anyhow::Result<Vec<Workload>> {
+    Workload::parse_list(args.workloads.as_deref().unwrap_or(default_workloads))
 }
 
 async fn run_member_comparison(args: &CompareArgs) -> anyhow::Result<()> {
     let defaults = ScenarioDefaults { rounds: 2, key_count: 100_000, value_bytes: 256 };
     let config = prepare_comparison(&args.servers, defaults)?;
-    let rows = parse_rows(&args.rows, rows::DEFAULT_COMPARE_ROWS)?;
+    let workloads = parse_workloads(&args.workloads, workloads::DEFAULT_COMPARE_WORKLOADS)?;
 
-    let mut runs = Vec::new();
+    let mut transport_results = Vec::new();
     for use_tls in args.transports.tls_modes() {
         print_line(&format!("# {}", transport_name(use_tls)));
-        let comparisons = compare::compare_members(&config, &rows, use_tls).await?;
-        runs.push((use_tls, comparisons));
+        let comparisons = compare::compare_members(&config, &workloads, use_tls).await?;
+        transport_results.push(TransportResults { use_tls, comparisons });
     }
 
-    let methodology = "Closed loops have 1 connection for 1 client, 4 for 4, 9 for 64 and 30 for \
-        1000; open loops 9; watch streams share at most 10 and the puts have 1 of their own.";
-    print_comparisons(&args.rows, &config, methodology, &runs)?;
-    draw_charts(args, "one member", &runs)
+    let methodology = "Closed loops with 1, 4, 64 and 1000 clients use 1, 4, 9 and 30 connections. \
+        Open loops use 9. Watch streams share at most 10, and their puts use one more.";
+    print_comparisons(&args.workloads, &config, methodology, &transport_results)?;
+    draw_charts(args, "one member", &transport_results)
 }
 
-async fn run_proxy_comparison(server_args: &ServerArgs, row_args: &RowArgs) -> anyhow::Result<()> {
+async fn run_proxy_comparison(
+    server_args: &ServerArgs,
+    workload_args: &WorkloadArgs,
+) -> anyhow::Result<()> {
     let defaults = ScenarioDefaults { rounds: 2, key_count: 10_000, value_bytes: 256 };
     let config = prepare_comparison(server_args, defaults)?;
-    let rows = parse_rows(row_args, rows::DEFAULT_PROXY_ROWS)?;
+    let workloads = parse_workloads(workload_args, workloads::DEFAULT_PROXY_WORKLOADS)?;
 
-    let comparisons = compare::compare_proxies(&config, &rows).await?;
-    let methodology =
-        "Each proxy before a fresh server of ours; CPU, memory and bytes are the proxy's alone.";
-    print_comparisons(row_args, &config, methodology, &[(false, comparisons)])
+    let comparisons = compare::compare_proxies(&config, &workloads).await?;
+    let methodology = "Each proxy runs in front of a new Mainstay server. CPU, memory and written \
+        bytes are measured for the proxy only.";
+    let results = TransportResults { use_tls: false, comparisons };
+    print_comparisons(workload_args, &config, methodology, &[results])
 }
 
 async fn run_cluster_comparison(args: &CompareArgs) -> anyhow::Result<()> {
     let defaults = ScenarioDefaults { rounds: 2, key_count: 10_000, value_bytes: 256 };
     let config = prepare_comparison(&args.servers, defaults)?;
-    let rows = parse_rows(&args.rows, rows::DEFAULT_CLUSTER_ROWS)?;
+    let workloads = parse_workloads(&args.workloads, workloads::DEFAULT_CLUSTER_WORKLOADS)?;
 
-    let mut runs = Vec::new();
+    let mut transport_results = Vec::new();
     for use_tls in args.transports.tls_modes() {
         print_line(&format!("# {}", transport_name(use_tls)));
-        let comparisons = cluster::compare_clusters(&config, &rows, use_tls).await?;
-        runs.push((use_tls, comparisons));
+        let comparisons = cluster::compare_clusters(&config, &workloads, use_tls).await?;
+        transport_results.push(TransportResults { use_tls, comparisons });
     }
 
-    let methodology = "Three members of each on one disk; connections are spread over the members, \
-        CPU, memory and bytes are summed over them.";
-    print_comparisons(&args.rows, &config, methodology, &runs)?;
-    draw_charts(args, "three members", &runs)
+    let methodology = "Each cluster has three members on one disk. Connections are spread over the \
+        members, and CPU, memory and written bytes are summed over them.";
+    print_comparisons(&args.workloads, &config, methodology, &transport_results)?;
+    draw_charts(args, "three members", &transport_results)
 }
 
 async fn run_insight_scenario(
     server_args: &ServerArgs,
-    row_args: &RowArgs,
+    workload_args: &WorkloadArgs,
     flood_duration: Duration,
 ) -> anyhow::Result<()> {
     let defaults = ScenarioDefaults { rounds: 6, key_count: 10_000, value_bytes: 256 };
     let config = insight::disable_insight_on_reference(prepare_comparison(server_args, defaults)?);
-    let rows = parse_rows(row_args, "put@64,range@64,kube@1000/s")?;
+    let workloads = parse_workloads(workload_args, "put@64,range@64,kube@1000/s")?;
 
-    let comparisons = compare::compare_members(&config, &rows, false).await?;
-    print_comparisons(
-        row_args,
-        &config,
-        "Only our side counts requests.",
-        &[(false, comparisons)],
-    )?;
+    let comparisons = compare::compare_members(&config, &workloads, false).await?;
+    let results = TransportResults { use_tls: false, comparisons };
+    print_comparisons(workload_args, &config, "Only our side counts requests.", &[results])?;
     insight::run_benchmark(&config, flood_duration).await
 }
 
 async fn run_archive_scenario(
     server_args: &ServerArgs,
-    row_args: &RowArgs,
+    workload_args: &WorkloadArgs,
     kill_count: u32,
 ) -> anyhow::Result<()> {
     let defaults = ScenarioDefaults { rounds: 2, key_count: 10_000, value_bytes: 256 };
     let config = archive::enable_archive(prepare_comparison(server_args, defaults)?)?;
-    let rows = parse_rows(row_args, "put@1000/s,put@64,kube@1000/s")?;
+    let workloads = parse_workloads(workload_args, "put@1000/s,put@64,kube@1000/s")?;
 
-    let comparisons = archive::run_benchmark(&config, &rows, kill_count).await?;
-    print_comparisons(row_args, &config, "Only our side has an archive.", &[(false, comparisons)])
+    let comparisons = archive::run_benchmark(&config, &workloads, kill_count).await?;
+    let results = TransportResults { use_tls: false, comparisons };
+    print_comparisons(workload_args, &config, "Only our side has an archive.", &[results])
 }
 
 async fn run_big_scenario(
@@ -256,29 +277,30 @@ async fn run_big_scenario(
     let mut tables = Vec::new();
     for use_tls in transports.tls_modes() {
         print_line(&format!("# {}", transport_name(use_tls)));
-        tables.push((use_tls, big::run_benchmark(&config, use_tls).await?));
+        let lines = big::run_benchmark(&config, use_tls).await?;
+        tables.push(TransportTable { use_tls, lines });
     }
 
     let methodology = "Loading: 256 clients on 16 connections. c64: 64 clients on 9 connections. \
         Pages and counts: 4 clients on 4 connections. Ready: from starting the process to the \
-        first linearizable answer, median of 3 kills. HashKV: 1000 reads and 1000 puts per second \
-        beside it, open loop.";
+        first linearizable response, median of 3 kills. During HashKV: 1000 reads and 1000 puts \
+        per second, open loop.";
     print_tables(&config, methodology, &tables)
 }
 
-/// Draws charts of the last run if `--charts` is given.
+/// If `--charts` is given, draws charts for the transport that was measured last.
 fn draw_charts(
     args: &CompareArgs,
     cluster_size: &str,
-    runs: &[(bool, Vec<RowComparison>)],
+    transport_results: &[TransportResults],
 ) -> anyhow::Result<()> {
-    let (Some(directory), Some((use_tls, comparisons))) = (&args.charts, runs.last()) else {
+    let (Some(directory), Some(results)) = (&args.charts, transport_results.last()) else {
         return Ok(());
     };
     charts::write_charts(
         directory,
-        &format!("{cluster_size}, {}", transport_name(*use_tls)),
-        comparisons,
+        &format!("{cluster_size}, {}", transport_name(results.use_tls)),
+        &results.comparisons,
     )
 }
 
@@ -286,28 +308,27 @@ fn transport_name(use_tls: bool) -> &'static str {
     if use_tls { "mutual TLS" } else { "plain" }
 }
 
-/// Prints the tables of all runs, then fails if any row had errors. Each run is tagged with whether
-/// it used TLS.
+/// Prints the tables for all transports, then fails if any workload had errors.
 fn print_comparisons(
-    row_args: &RowArgs,
+    workload_args: &WorkloadArgs,
     config: &ComparisonConfig,
     methodology: &str,
-    runs: &[(bool, Vec<RowComparison>)],
+    transport_results: &[TransportResults],
 ) -> anyhow::Result<()> {
     let mut tables = Vec::new();
-    for (use_tls, comparisons) in runs {
-        let mut table = report::format_tables(comparisons);
-        if row_args.threads {
-            table.extend(report::format_thread_table(comparisons));
+    for TransportResults { use_tls, comparisons } in transport_results {
+        let mut lines = report::format_tables(comparisons);
+        if workload_args.threads {
+            lines.extend(report::format_thread_table(comparisons));
         }
-        tables.push((*use_tls, table));
+        tables.push(TransportTable { use_tls: *use_tls, lines });
     }
 
     let methodology = format!("{methodology} Ratios are medians of the ratios within each round.");
     print_tables(config, &methodology, &tables)?;
 
-    for (_, comparisons) in runs {
-        report::ensure_no_errors(comparisons)?;
+    for results in transport_results {
+        report::ensure_no_errors(&results.comparisons)?;
     }
     Ok(())
 }
@@ -316,7 +337,7 @@ fn print_comparisons(
 fn print_tables(
     config: &ComparisonConfig,
     methodology: &str,
-    tables: &[(bool, Vec<String>)],
+    tables: &[TransportTable],
 ) -> anyhow::Result<()> {
     let cpu_count = std::thread::available_parallelism().map_or(1, |count| count.get());
     let describe_side = |side| -> anyhow::Result<String> {
@@ -329,11 +350,11 @@ fn print_tables(
 
     print_line(&format!("\nours: {mainstay_description}; theirs: {reference_description}"));
     print_line(&format!(
-        "Medians of {} turns of each ({}), {} s a row after {} s of warm-up, {} keys with values \
-         of {} B. Server and one single-threaded client share {cpu_count} CPUs; load average at \
-         the end {}. {methodology} Spread: highest less lowest turn, in per cent of the median.",
+        "Medians of {} runs per side ({}), {} s per workload after {} s of warm-up, {} keys with \
+         values of {} B. Server and one single-threaded client share {cpu_count} CPUs; final load \
+         average {}. {methodology} Spread: maximum minus minimum, as a percentage of the median.",
         config.rounds,
-        config.turn_order().iter().map(|side| side.name()).collect::<Vec<_>>().join(" "),
+        config.run_order().iter().map(|side| side.name()).collect::<Vec<_>>().join(" "),
         config.duration.as_secs_f64(),
         config.warm_up.as_secs_f64(),
         config.key_count,
@@ -341,9 +362,9 @@ fn print_tables(
         process::load_average(),
     ));
 
-    for (use_tls, table) in tables {
-        print_line(&format!("\n## {}\n", transport_name(*use_tls)));
-        for line in table {
+    for table in tables {
+        print_line(&format!("\n## {}\n", transport_name(table.use_tls)));
+        for line in &table.lines {
             print_line(line);
         }
     }
@@ -356,7 +377,7 @@ async fn run_against_existing_server(args: &RunArgs) -> anyhow::Result<()> {
         _ => None,
     };
     let endpoint = grpc_client::Endpoint { address: args.target.clone(), tls };
-    let rows = parse_rows(&args.rows, "put@64")?;
+    let workloads = parse_workloads(&args.workloads, "put@64")?;
     let key_count = args.size.keys.unwrap_or(100_000);
     let value_bytes = args.size.value.unwrap_or(256);
 
@@ -376,22 +397,23 @@ async fn run_against_existing_server(args: &RunArgs) -> anyhow::Result<()> {
     let target =
         runner::LoadTarget { endpoints: vec![endpoint], pids: vec![args.pid], leader_pid: None };
     let mut comparisons = Vec::new();
-    for row in rows {
-        let plan = runner::RunPlan {
-            row,
+    for workload in workloads {
+        let plan = runner::WorkloadPlan {
+            workload,
             key_space: KeySpace { key_count, value_bytes, pinned_revision },
             warm_up: args.size.warm_up,
-            duration: args.size.seconds.unwrap_or(DEFAULT_ROW_DURATION),
+            duration: args.size.seconds.unwrap_or(DEFAULT_WORKLOAD_DURATION),
         };
-        let result = runner::run_row(&target, &plan).await.with_context(|| row.to_string())?;
-        report::print_result("", &row, &result);
+        let result =
+            runner::run_workload(&target, &plan).await.with_context(|| workload.to_string())?;
+        report::print_result("", &workload, &result);
 
-        let mut comparison = RowComparison::new(row);
+        let mut comparison = WorkloadComparison::new(workload);
         comparison.results_mut(Side::Mainstay).push(result);
         comparisons.push(comparison);
     }
 
-    if args.rows.threads {
+    if args.workloads.threads {
         for line in report::format_thread_table(&comparisons) {
             print_line(&line);
         }

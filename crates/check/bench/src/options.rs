@@ -6,47 +6,48 @@ use std::time::Duration;
 use clap::{Args, Parser, value_parser};
 
 const ROWS_HELP: &str = "\
-ROWS are LOAD@CLIENTS (closed loop) or LOAD@RATE/s (open loop: latency counts from the intended \
-start), with commas between. A row with errors or missing events fails the command. Loads:
+ROWS is a comma-separated list of workloads, each either LOAD@CLIENTS (closed loop) or LOAD@RATE/s \
+(open loop: latency is measured from the scheduled start). The command fails if a workload has \
+errors or misses events. LOAD is one of:
   put, range, range-serializable, txn, page500, page1000, page10000, count, keepalive
-  page500-pinned    an older revision, beside 200 puts/s, whose CPU counts with it
-  page500-stream    through RangeStream, which needs etcd 3.7; also page10000-stream
-  watch1000s10      1000 watchers of one prefix on 10 streams; figures are of delivered events
-  watchkeys1000s10  the same, each watcher with its own key
-  kube              the Kubernetes mix on 10000 pods, with 12 watches; kube2000 has a fifth
-  idle              has no @, and sends nothing";
+  page500-pinned    reads a past revision during 200 puts/s, whose CPU time is included
+  page500-stream    uses RangeStream, which requires etcd 3.7; also page10000-stream
+  watch1000s10      1000 watchers of one prefix on 10 streams; results are per delivered event
+  watchkeys1000s10  the same, but each watcher has its own key
+  kube              Kubernetes-style requests on 10000 pods, with 12 watches; kube2000 has 2000 pods
+  idle              sends no requests, and is written without @";
 
-/// Load for etcd, measured on the server. Comparisons start the two servers in turns (A B B A).
+/// Generate load for etcd and measure the server. Comparisons run two servers alternately.
 #[derive(Parser)]
 #[command(name = "bench", after_help = ROWS_HELP)]
 pub(crate) enum BenchCommand {
-    /// Load a server that runs already.
+    /// Generate load for a server that is already running.
     Run(RunArgs),
     /// Compare CPU, memory and latency of single members.
     Compare(CompareArgs),
-    /// Compare clusters of three, with the clients spread over the members.
+    /// Compare three-member clusters, with the clients spread over the members.
     Cluster(CompareArgs),
-    /// Compare `etcd grpc-proxy` of each, before the same server of ours.
+    /// Compare both versions of `etcd grpc-proxy`, each in front of a Mainstay server.
     Proxy {
         #[command(flatten)]
         servers: ServerArgs,
         #[command(flatten)]
-        rows: RowArgs,
+        workloads: WorkloadArgs,
     },
-    /// Load a million keys of 1 KB by single puts, then kill, restart, hash and list.
+    /// Write a million 1 KB keys with single puts, then measure restarts, HashKV and lists.
     Big {
         #[command(flatten)]
         servers: ServerArgs,
         #[command(flatten)]
         transports: TransportArgs,
     },
-    /// Measure the bytes that few puts write, the memory for large lists, and a start with five million keys.
+    /// Measure write amplification, memory for large lists, and startup with five million keys.
     Scale(ServerArgs),
-    /// Load 16 GB into a member with little memory; restart, compact, defragment, save and replace it. Needs root.
+    /// Measure the operation and maintenance of a 16 GB database with little memory. Requires root.
     Large {
         #[command(flatten)]
         servers: ServerArgs,
-        /// Memory of each member, cached pages included.
+        /// Memory limit of each member, including the page cache.
         #[arg(long, value_name = "MB", default_value_t = 2_000)]
         memory_mb: u64,
     },
@@ -54,64 +55,64 @@ pub(crate) enum BenchCommand {
     Failover {
         #[command(flatten)]
         servers: ServerArgs,
-        /// Number of times for each fault.
+        /// How many times each fault is injected.
         #[arg(long, default_value_t = 30)]
         times: usize,
-        /// Only this fault: kill, pause, end, or partition, which needs root.
+        /// Inject only this fault: kill, pause, end (SIGTERM), or partition (requires root).
         #[arg(long)]
         fault: Option<String>,
     },
-    /// Apply the same faults of disks, processes and links to both, and fail where ours does worse. Needs root.
+    /// Inject disk, process and network faults, and fail if Mainstay copes worse. Requires root.
     Faults {
         #[command(flatten)]
         servers: ServerArgs,
-        /// Only these faults.
+        /// Inject only these faults.
         #[arg(long, value_name = "NAME,NAME")]
         only: Option<String>,
     },
     /// Fill three members with 1 GiB, add a fourth, and promote it once it has caught up.
     Learner(ServerArgs),
-    /// Delete nine of ten keys, compact and defragment, beside puts and reads.
+    /// Delete 90% of the keys, then compact and defragment while clients read and write.
     Space(ServerArgs),
     /// Measure a snapshot, a compaction, a defragmentation and a restore under load.
     Chores {
         #[command(flatten)]
         servers: ServerArgs,
-        /// Only some of save, defragment, compaction and restore.
+        /// Run only these tasks: save, defragment, compaction, restore.
         #[arg(long, value_name = "NAME,NAME")]
         only: Option<String>,
     },
-    /// Measure what --archive-url costs, loses and replays. --theirs may be our own program.
+    /// Measure the overhead, data loss and replay speed of --archive-url. --theirs may be Mainstay.
     Archive {
         #[command(flatten)]
         servers: ServerArgs,
         #[command(flatten)]
-        rows: RowArgs,
+        workloads: WorkloadArgs,
         /// Number of times that all members are killed.
         #[arg(long, default_value_t = 20)]
         kills: u32,
     },
-    /// Measure our program against itself with --insight=false, and time du and the console.
+    /// Compare Mainstay with and without --insight, and time `etcdctl du` and the console.
     Insight {
         #[command(flatten)]
         servers: ServerArgs,
         #[command(flatten)]
-        rows: RowArgs,
-        /// Time of the requests that fill all tables. The last ring is full after a day.
+        workloads: WorkloadArgs,
+        /// How long to send requests that fill the accounting tables. Filling them all takes a day.
         #[arg(long, default_value_t = 300)]
         flood_seconds: u64,
     },
-    /// Attack a server in fifteen ways, with a healthy client beside the attackers.
+    /// Run fifteen denial-of-service attacks, and measure their effect on a well-behaved client.
     Hostile {
         #[command(flatten)]
         servers: ServerArgs,
-        /// Only these attacks.
+        /// Run only these attacks.
         #[arg(long, value_name = "NAME,NAME")]
         attacks: Option<String>,
     },
-    /// Let a million leases run out in the same second, beside other clients.
+    /// Let a million leases expire in the same second, and measure the effect on other clients.
     Leases(ServerArgs),
-    /// Measure logins, the puts beside them, and whether timing reveals the names of users.
+    /// Measure the login rate, its effect on puts, and whether timing reveals which users exist.
     Login {
         #[command(flatten)]
         servers: ServerArgs,
@@ -121,28 +122,28 @@ pub(crate) enum BenchCommand {
     },
 }
 
-/// The two servers, and the size of the work. The defaults depend on the command.
+/// The two servers to compare, and the benchmark's size. The defaults depend on the subcommand.
 #[derive(Args)]
 pub(crate) struct ServerArgs {
-    /// Our `etcd`, with its `etcdctl` and `etcdutl` beside it.
+    /// Mainstay's `etcd` binary. `etcdctl` and `etcdutl` must be in the same directory.
     #[arg(long, value_name = "PROGRAM")]
     pub(crate) ours: PathBuf,
-    /// The other `etcd`, which may be another build of ours.
+    /// The reference `etcd` binary: upstream etcd, or another build of Mainstay.
     #[arg(long, value_name = "PROGRAM", required_unless_present = "alone")]
     pub(crate) theirs: Option<PathBuf>,
-    /// Run only our side (compare, cluster, chores, scale, large).
+    /// Run only Mainstay (supported by compare, cluster, chores, scale and large).
     #[arg(long)]
     pub(crate) alone: bool,
-    /// Further flags of our members, separated by spaces.
+    /// Extra flags for the Mainstay members, separated by spaces.
     #[arg(long, value_name = "FLAGS", allow_hyphen_values = true)]
     pub(crate) ours_flags: Option<String>,
-    /// Further flags of their members.
+    /// Extra flags for the reference members, separated by spaces.
     #[arg(long, value_name = "FLAGS", allow_hyphen_values = true)]
     pub(crate) theirs_flags: Option<String>,
-    /// Directory for the data of the servers.
+    /// Directory for the servers' data and logs.
     #[arg(long)]
     pub(crate) dir: PathBuf,
-    /// Number of turns of each server.
+    /// How many times the benchmark runs on each server.
     #[arg(long, value_parser = value_parser!(u16).range(1..))]
     pub(crate) rounds: Option<u16>,
     #[command(flatten)]
@@ -167,10 +168,10 @@ pub(crate) struct SizeArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct RowArgs {
-    /// The loads to measure; `bench --help` explains them.
-    #[arg(long)]
-    pub(crate) rows: Option<String>,
+pub(crate) struct WorkloadArgs {
+    /// The workloads to measure; `bench --help` explains them.
+    #[arg(long = "rows", value_name = "ROWS")]
+    pub(crate) workloads: Option<String>,
     /// Also print CPU and voluntary context switches by thread.
     #[arg(long)]
     pub(crate) threads: bool,
@@ -187,8 +188,8 @@ pub(crate) struct TransportArgs {
 }
 
 impl TransportArgs {
-    /// Returns whether each run uses TLS. Unless exactly one flag is given, there are two runs:
-    /// first without TLS, then with it.
+    /// Returns the values of `use_tls` to benchmark. Unless exactly one flag is given, the
+    /// benchmark runs first without TLS and then with it.
     pub(crate) fn tls_modes(&self) -> Vec<bool> {
         if self.plain == self.tls { vec![false, true] } else { vec![self.tls] }
     }
@@ -199,10 +200,10 @@ pub(crate) struct CompareArgs {
     #[command(flatten)]
     pub(crate) servers: ServerArgs,
     #[command(flatten)]
-    pub(crate) rows: RowArgs,
+    pub(crate) workloads: WorkloadArgs,
     #[command(flatten)]
     pub(crate) transports: TransportArgs,
-    /// Draw cpu.svg and latency.svg of the last table into this directory.
+    /// Write charts of the last result table (cpu.svg and latency.svg) to this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "alone")]
     pub(crate) charts: Option<PathBuf>,
 }
@@ -212,10 +213,10 @@ pub(crate) struct RunArgs {
     /// Address of the server.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) target: String,
-    /// Process id of the server.
+    /// Process ID of the server, for measuring its CPU time and memory.
     #[arg(long, default_value_t = 0)]
     pub(crate) pid: u32,
-    /// Write the keys first.
+    /// Fill the server with keys before measuring.
     #[arg(long)]
     pub(crate) fill: bool,
     /// The CA of the server, for mutual TLS.
@@ -228,7 +229,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "FILE", requires = "ca")]
     pub(crate) key: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) rows: RowArgs,
+    pub(crate) workloads: WorkloadArgs,
     #[command(flatten)]
     pub(crate) size: SizeArgs,
 }

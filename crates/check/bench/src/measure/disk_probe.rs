@@ -55,7 +55,8 @@ impl DiskProbe {
     /// Stops the thread and returns the time span of each synced write.
     pub(crate) fn stop(self) -> io::Result<Vec<TimeSpan>> {
         self.stop_flag.store(true, Ordering::Relaxed);
-        let sync_spans = self.thread.join().map_err(|_| io::Error::other("it has panicked"))?;
+        let sync_spans =
+            self.thread.join().map_err(|_| io::Error::other("the disk probe panicked"))?;
         std::fs::remove_file(&self.path)?;
         sync_spans
     }

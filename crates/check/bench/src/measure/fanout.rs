@@ -28,7 +28,7 @@ impl WatchFanout {
     }
 
     /// Returns the number of connections that the streams share.
-    pub(crate) fn connections(self) -> usize {
+    pub(crate) fn connection_count(self) -> usize {
         self.streams.min(CONNECTIONS_MAX) as usize
     }
 

@@ -15,8 +15,8 @@ use crate::measure::rng::LoadRng;
 pub(crate) struct FillPlan {
     /// Number of puts. By default, each one writes the next key in sequence.
     pub(crate) key_count: u64,
-    /// If set, each put writes a random key whose number is below this bound. The puts of one
-    /// request draw from disjoint partitions, because a transaction must not put a key twice.
+    /// If set, each put writes a random key whose number is below this bound. A transaction must
+    /// not put a key twice, so each put of a batch picks from its own section of the key range.
     pub(crate) random_key_bound: Option<u64>,
     pub(crate) value_bytes: usize,
     /// Number of puts per request. Batches of more than one are sent as transactions.

@@ -168,7 +168,7 @@ impl GrpcCall {
             self.recv_stream = Some(response.into_body());
         }
         let Some(recv_stream) = self.recv_stream.as_mut() else {
-            return Err(GrpcError::Malformed("the call has failed before".into()));
+            return Err(GrpcError::Malformed("the call has already failed".into()));
         };
 
         loop {
@@ -206,17 +206,17 @@ pub(crate) fn encode_message<Req: Message>(request: &Req) -> Bytes {
 /// When the result is `None`, the chunk is consumed and may be replaced by the next one.
 fn split_message(partial_message: &mut BytesMut, chunk: &mut Bytes) -> Option<Bytes> {
     if partial_message.is_empty()
-        && let Some(end) = message_end(chunk)
+        && let Some(end) = find_message_end(chunk)
     {
         return Some(chunk.split_to(end).slice(PREFIX_BYTES..));
     }
 
     partial_message.extend_from_slice(chunk);
     *chunk = Bytes::new();
-    let end = message_end(partial_message)?;
+    let end = find_message_end(partial_message)?;
     let message = partial_message.split_to(end).freeze().slice(PREFIX_BYTES..);
 
-    // Continue with the rest as a chunk, so that its messages need no copy.
+    // Move the bytes after the message back into `chunk`, so that further messages need no copy.
     *chunk = std::mem::take(partial_message).freeze();
     Some(message)
 }
@@ -225,7 +225,7 @@ fn split_message(partial_message: &mut BytesMut, chunk: &mut Bytes) -> Option<By
 const PREFIX_BYTES: usize = 5;
 
 /// Returns the end offset of the first message in `bytes`, or `None` if it is incomplete.
-fn message_end(bytes: &[u8]) -> Option<usize> {
+fn find_message_end(bytes: &[u8]) -> Option<usize> {
     let [_, length_bytes @ ..] = *bytes.first_chunk::<PREFIX_BYTES>()?;
     let end = PREFIX_BYTES + u32::from_be_bytes(length_bytes) as usize;
     (bytes.len() >= end).then_some(end)
@@ -255,14 +255,14 @@ mod tests {
     }
 
     #[test]
-    fn split_message_reassembles_messages_across_any_chunk_boundary() {
+    fn grpc_messages_are_reassembled_across_any_chunk_boundary() {
         let stream_bytes =
             [with_grpc_prefix("one"), with_grpc_prefix(""), with_grpc_prefix("three")].concat();
         for split_offset in 0..stream_bytes.len() {
             let mut partial_message = BytesMut::new();
             let mut messages = Vec::new();
-            for part in [&stream_bytes[..split_offset], &stream_bytes[split_offset..]] {
-                let mut chunk = Bytes::copy_from_slice(part);
+            for chunk_bytes in [&stream_bytes[..split_offset], &stream_bytes[split_offset..]] {
+                let mut chunk = Bytes::copy_from_slice(chunk_bytes);
                 while let Some(message) = split_message(&mut partial_message, &mut chunk) {
                     messages.push(message);
                 }
@@ -275,11 +275,11 @@ mod tests {
     }
 
     #[test]
-    fn encode_message_prepends_compression_flag_and_length() {
+    fn encoded_grpc_message_starts_with_compression_flag_and_length() {
         let request =
             mainstay_proto::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() };
         let bytes = encode_message(&request);
         assert_eq!(&bytes[..PREFIX_BYTES], [0, 0, 0, 0, 3]);
-        assert_eq!(message_end(&bytes), Some(bytes.len()));
+        assert_eq!(find_message_end(&bytes), Some(bytes.len()));
     }
 }

@@ -127,7 +127,7 @@ pub(crate) fn numbered_key(number: u64) -> Bytes {
 }
 
 /// A client that generates the requests of a workload.
-pub(crate) trait Requester: Send + 'static {
+pub(crate) trait RequestGenerator: Send + 'static {
     /// Sends one request and waits for its response.
     fn send_request(&mut self) -> impl Future<Output = Result<(), GrpcError>> + Send;
 }
@@ -138,6 +138,12 @@ struct TrackedKey {
     number: u64,
     /// The last known mod revision, or 0 before the first transaction.
     mod_revision: i64,
+}
+
+/// An open `LeaseKeepAlive` stream, and the lease that it renews.
+struct KeepAliveStream {
+    call: GrpcCall,
+    lease_id: i64,
 }
 
 /// A client for the workloads in which each operation is a single request.
@@ -151,14 +157,13 @@ pub(crate) struct LoadClient {
     txn_keys: Vec<TrackedKey>,
     /// Index into `txn_keys` of the most recently updated key.
     txn_key_index: usize,
-    /// The open keepalive stream and the ID of its lease.
-    keep_alive_stream: Option<(GrpcCall, i64)>,
+    keep_alive_stream: Option<KeepAliveStream>,
 }
 
 /// TTL of the leases in the keepalive workload, long enough to outlast a run.
 const LEASE_TTL_SECONDS: i64 = 600;
 
-impl Requester for LoadClient {
+impl RequestGenerator for LoadClient {
     async fn send_request(&mut self) -> Result<(), GrpcError> {
         match self.kind {
             LoadKind::Put => self.put_random_key().await,
@@ -172,7 +177,7 @@ impl Requester for LoadClient {
             LoadKind::Txn => self.update_next_key().await,
             LoadKind::KeepAlive => self.renew_lease().await,
             LoadKind::Watch(_) | LoadKind::Kube(_) | LoadKind::Idle => {
-                Err(GrpcError::Malformed(format!("{} is no single request", self.kind)))
+                Err(GrpcError::Malformed(format!("{} is not a single-request workload", self.kind)))
             }
         }
     }
@@ -275,32 +280,33 @@ impl LoadClient {
         );
 
         let response: pb::TxnResponse = self.connection.unary(TXN_PATH, &request).await?;
-        self.txn_keys[self.txn_key_index].mod_revision = mod_revision_after(&response);
+        self.txn_keys[self.txn_key_index].mod_revision = mod_revision_after_txn(&response);
         Ok(())
     }
 
     async fn renew_lease(&mut self) -> Result<(), GrpcError> {
         // After an error, the next request opens a new stream with a new lease.
-        let (mut call, id) = match self.keep_alive_stream.take() {
+        let KeepAliveStream { mut call, lease_id } = match self.keep_alive_stream.take() {
             Some(open_stream) => open_stream,
             None => {
                 let grant = pb::LeaseGrantRequest { ttl: LEASE_TTL_SECONDS, ..Default::default() };
                 let grant_response: pb::LeaseGrantResponse =
                     self.connection.unary(LEASE_GRANT_PATH, &grant).await?;
-                (self.connection.open_stream(KEEP_ALIVE_PATH).await?, grant_response.id)
+                let call = self.connection.open_stream(KEEP_ALIVE_PATH).await?;
+                KeepAliveStream { call, lease_id: grant_response.id }
             }
         };
 
-        call.send(encode_message(&pb::LeaseKeepAliveRequest { id }), false)?;
+        call.send(encode_message(&pb::LeaseKeepAliveRequest { id: lease_id }), false)?;
         let message =
             call.next().await?.ok_or_else(|| GrpcError::Malformed("the stream ended".into()))?;
         let response = pb::LeaseKeepAliveResponse::decode(message)
             .map_err(|error| GrpcError::Malformed(error.to_string()))?;
         if response.ttl <= 0 {
-            return Err(GrpcError::Malformed(format!("lease {id:x} is gone")));
+            return Err(GrpcError::Malformed(format!("lease {lease_id:x} is gone")));
         }
 
-        self.keep_alive_stream = Some((call, id));
+        self.keep_alive_stream = Some(KeepAliveStream { call, lease_id });
         Ok(())
     }
 
@@ -349,7 +355,7 @@ pub(crate) fn txn_if_unchanged(
 }
 
 /// Extracts the key's current mod revision from the response to a [`txn_if_unchanged`] request.
-pub(crate) fn mod_revision_after(response: &pb::TxnResponse) -> i64 {
+pub(crate) fn mod_revision_after_txn(response: &pb::TxnResponse) -> i64 {
     if response.succeeded {
         return response.header.as_ref().map_or(0, |header| header.revision);
     }

@@ -1,4 +1,4 @@
-//! Collects named metrics from each turn and prints their medians for both sides.
+//! Collects named metrics from each run and prints their medians for both sides.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,10 +8,14 @@ use tokio::time::Instant;
 use crate::measure::grpc_client::{Endpoint, GrpcError};
 use crate::measure::probe::{LatencyProbe, ProbeKind, latency_quantile, max_latency};
 use crate::measure::report::{format_ratio, print_line};
-use crate::measure::stats::{Side, median};
+use crate::measure::stats::{PerSide, Side, median};
 
-/// A metric's sort position in the table, and its name.
-type MetricKey = (u8, String);
+/// Identifies a metric. The result table is sorted by position, then by name.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct MetricKey {
+    position: u8,
+    name: String,
+}
 
 /// The start and end of a measurement or of a single request.
 #[derive(Clone, Copy, Debug)]
@@ -46,14 +50,14 @@ pub(crate) struct ProbeSamples {
     pub(crate) puts: Vec<TimeSpan>,
 }
 
-/// The metrics that were measured in one turn.
+/// The metrics from one run of a scenario against one server binary.
 #[derive(Debug, Default)]
-pub(crate) struct TurnMetrics(BTreeMap<MetricKey, f64>);
+pub(crate) struct RunMetrics(BTreeMap<MetricKey, f64>);
 
-impl TurnMetrics {
+impl RunMetrics {
     /// Adds a metric. The table is sorted by `position`, then by `name`.
     pub(crate) fn add(&mut self, position: u8, name: impl Into<String>, value: f64) {
-        self.0.insert((position, name.into()), value);
+        self.0.insert(MetricKey { position, name: name.into() }, value);
     }
 
     /// Adds four metrics, starting at `position`, for the put and read latencies during `span`.
@@ -90,28 +94,42 @@ impl TurnMetrics {
     }
 }
 
-/// The value of each metric in every turn, indexed by [`Side`].
+/// The values of each metric from all runs of Mainstay and of the reference.
 #[derive(Debug, Default)]
-pub(crate) struct MetricsTable(BTreeMap<MetricKey, [Vec<f64>; 2]>);
+pub(crate) struct MetricsTable(BTreeMap<MetricKey, PerSide<Vec<f64>>>);
 
 impl MetricsTable {
-    /// Prints and records the metrics of one turn.
-    pub(crate) fn add_turn(&mut self, side: Side, metrics: TurnMetrics) {
-        for ((position, name), value) in metrics.0 {
-            print_line(&format!("{:6} {name:52} {value:>12.3}", side.name()));
-            self.0.entry((position, name)).or_default()[side as usize].push(value);
+    /// Prints and records the metrics of one run.
+    pub(crate) fn add_run(&mut self, side: Side, metrics: RunMetrics) {
+        for (key, value) in metrics.0 {
+            print_line(&format!("{:6} {:52} {value:>12.3}", side.name(), key.name));
+            self.0.entry(key).or_default()[side].push(value);
         }
     }
 
     /// Prints the medians of both sides, and their ratios.
     pub(crate) fn print(&self) {
-        print_line("| figure | ours | theirs | ratio |\n| --- | --- | --- | --- |");
-        for ((_, name), values_by_side) in &self.0 {
-            let medians = values_by_side.each_ref().map(|values| median(values.iter().copied()));
-            let [mainstay, reference] = medians;
-            let ratio = format_ratio(medians);
-            print_line(&format!("| {name} | {mainstay:.2} | {reference:.2} | {ratio} |"));
+        for line in self.format_lines(|_, medians| format_ratio(medians)) {
+            print_line(&line);
         }
+    }
+
+    /// Formats the table as Markdown. `format_ratio_cell` receives a metric's name and medians.
+    pub(crate) fn format_lines(
+        &self,
+        format_ratio_cell: fn(&str, PerSide<f64>) -> String,
+    ) -> Vec<String> {
+        let mut lines = vec![
+            "| figure | ours | theirs | ratio |".to_owned(),
+            "| --- | --- | --- | --- |".to_owned(),
+        ];
+        for (MetricKey { name, .. }, values_by_side) in &self.0 {
+            let medians = values_by_side.map(|values| median(values.iter().copied()));
+            let PerSide { mainstay, reference } = medians;
+            let ratio = format_ratio_cell(name, medians);
+            lines.push(format!("| {name} | {mainstay:.2} | {reference:.2} | {ratio} |"));
+        }
+        lines
     }
 }
 

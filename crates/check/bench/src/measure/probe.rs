@@ -15,7 +15,7 @@ use crate::measure::request_schedule::RequestSchedule;
 
 /// Request rate of each probe.
 const REQUESTS_PER_SECOND: f64 = 1000.0;
-/// Maximum number of in-flight requests per probe. Time spent waiting for a slot counts as latency.
+/// Maximum number of in-flight requests per probe. Further requests wait, which counts as latency.
 const IN_FLIGHT_MAX: usize = 64;
 /// How long the machine's normal latency is measured before HashKV is called.
 const BASELINE_TIME: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ pub(crate) async fn probe_hash_kv(endpoint: &Endpoint) -> Result<HashKvLatency, 
     let request = pb::HashKvRequest::default();
     let call = connection.unary("/etcdserverpb.Maintenance/HashKV", &request);
     let Ok(result) = tokio::time::timeout(HASH_KV_TIMEOUT, call).await else {
-        return Err(GrpcError::Malformed(format!("no answer within {HASH_KV_TIMEOUT:?}")));
+        return Err(GrpcError::Malformed(format!("no response within {HASH_KV_TIMEOUT:?}")));
     };
     let response: pb::HashKvResponse = result?;
     let call_span = TimeSpan::since(call_start);
@@ -176,7 +176,7 @@ impl LatencyProbe {
         let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
         if log.timeout_count > 0 {
             print_line(&format!(
-                "{} probes were given up by the server; their wait counts",
+                "{} probe requests timed out in the server; their latency is included",
                 log.timeout_count
             ));
         }
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn has_low_latency_rejects_missing_or_slow_responses() {
+    fn latency_is_not_considered_low_if_responses_are_missing_or_slow() {
         let span_ms = span_builder();
         let span = span_ms(0, 100);
 

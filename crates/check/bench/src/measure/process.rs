@@ -32,10 +32,10 @@ pub(crate) fn read_stats(pid: u32) -> ProcessStats {
     let io_stats = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
     ProcessStats {
         cpu_ns: cpu_ns(pid),
-        rss: parse_field(&status, "VmRSS:") * 1024,
-        rss_anon: parse_field(&status, "RssAnon:") * 1024,
-        rss_peak: parse_field(&status, "VmHWM:") * 1024,
-        written_bytes: parse_field(&io_stats, "write_bytes:"),
+        rss: parse_proc_field(&status, "VmRSS:") * 1024,
+        rss_anon: parse_proc_field(&status, "RssAnon:") * 1024,
+        rss_peak: parse_proc_field(&status, "VmHWM:") * 1024,
+        written_bytes: parse_proc_field(&io_stats, "write_bytes:"),
     }
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn load_average() -> String {
 }
 
 /// Returns the number that follows `name` at the start of a line, or 0 if there is none.
-pub(crate) fn parse_field(text: &str, name: &str) -> u64 {
+pub(crate) fn parse_proc_field(text: &str, name: &str) -> u64 {
     text.lines()
         .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
         .unwrap_or(0)
@@ -108,14 +108,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_stats_reports_cpu_and_memory_of_current_process() {
+    fn process_stats_include_cpu_time_and_memory() {
         let stats = read_stats(std::process::id());
         assert!(stats.cpu_ns > 0);
         assert!(stats.rss_anon > 0 && stats.rss >= stats.rss_anon && stats.rss_peak >= stats.rss);
     }
 
     #[test]
-    fn parse_sectors_written_reads_seventh_field() {
+    fn written_sectors_are_parsed_from_block_device_stat_file() {
         let stat =
             "  713305    42828 26361970  1126709  1972094   287452 154974216  1902453  1 2 3\n";
         assert_eq!(parse_sectors_written(stat), 154_974_216);
@@ -123,13 +123,13 @@ mod tests {
     }
 
     #[test]
-    fn read_stats_returns_zeros_for_missing_process() {
+    fn process_stats_are_zero_for_nonexistent_pid() {
         assert_eq!(read_stats(u32::MAX).cpu_ns, 0);
         assert_eq!(read_stats(u32::MAX).rss, 0);
     }
 
     #[test]
-    fn parse_busy_ticks_excludes_idle_and_iowait() {
+    fn busy_cpu_ticks_exclude_idle_and_iowait() {
         assert_eq!(parse_busy_ticks("cpu  1 2 4 1000 2000 8 16 32 64 128\ncpu0 9 9"), 63);
         assert_eq!(parse_busy_ticks(""), 0);
     }

@@ -6,70 +6,71 @@ use std::io::Write as _;
 use anyhow::bail;
 
 use crate::measure::loads::LoadKind;
-use crate::measure::rows::BenchRow;
-use crate::measure::runner::RowResult;
-use crate::measure::stats::{Side, median, ratio, spread_percent};
+use crate::measure::runner::WorkloadResult;
+use crate::measure::stats::{PerSide, Side, median, ratio, spread_percent};
+use crate::measure::threads::ThreadGroup;
+use crate::measure::workloads::Workload;
 
-/// Threads that use less than this fraction of their side's CPU time are omitted from the report.
+/// Threads that use less than this fraction of the servers' CPU time are omitted from the report.
 const THREAD_SHARE_MIN: f64 = 0.001;
 
-/// The results of one row on both sides, one result per turn.
-pub(crate) struct RowComparison {
-    pub(crate) row: BenchRow,
-    mainstay_results: Vec<RowResult>,
-    reference_results: Vec<RowResult>,
+/// The results of one workload from all runs of Mainstay and of the reference.
+pub(crate) struct WorkloadComparison {
+    pub(crate) workload: Workload,
+    results: PerSide<Vec<WorkloadResult>>,
 }
 
-impl RowComparison {
-    pub(crate) fn new(row: BenchRow) -> RowComparison {
-        RowComparison { row, mainstay_results: Vec::new(), reference_results: Vec::new() }
+impl WorkloadComparison {
+    pub(crate) fn new(workload: Workload) -> WorkloadComparison {
+        WorkloadComparison { workload, results: PerSide::default() }
     }
 
-    pub(crate) fn results_mut(&mut self, side: Side) -> &mut Vec<RowResult> {
-        match side {
-            Side::Mainstay => &mut self.mainstay_results,
-            Side::Reference => &mut self.reference_results,
-        }
+    pub(crate) fn results_mut(&mut self, side: Side) -> &mut Vec<WorkloadResult> {
+        &mut self.results[side]
     }
 
-    /// Returns the median of `metric` over all turns, for Mainstay and for the reference.
-    pub(crate) fn medians(&self, metric: fn(&RowResult) -> f64) -> [f64; 2] {
-        [&self.mainstay_results, &self.reference_results]
-            .map(|results| median(results.iter().map(metric)))
+    /// Returns the median of `metric` over all runs, for Mainstay and for the reference.
+    pub(crate) fn medians(&self, metric: fn(&WorkloadResult) -> f64) -> PerSide<f64> {
+        self.results.map(|results| median(results.iter().map(metric)))
     }
 
-    fn errors(&self) -> [u64; 2] {
-        [&self.mainstay_results, &self.reference_results]
-            .map(|results| results.iter().map(|result| result.errors).sum())
+    fn error_counts(&self) -> PerSide<u64> {
+        self.results.map(|results| results.iter().map(|result| result.error_count).sum())
     }
 
-    /// Formats the median of the per-round ratios. The two turns of a round run back to back, so
-    /// any drift in the machine's speed cancels out.
-    fn format_paired_ratio(&self, target: Option<f64>, metric: fn(&RowResult) -> f64) -> String {
-        let rounds = self.mainstay_results.iter().zip(&self.reference_results);
-        let ratios: Vec<f64> = rounds
+    /// Divides each Mainstay result by the reference result that was measured right before or after
+    /// it, and formats the median ratio. This pairing cancels out drift in the machine's speed.
+    fn format_paired_ratio(
+        &self,
+        target: Option<f64>,
+        metric: fn(&WorkloadResult) -> f64,
+    ) -> String {
+        let result_pairs = self.results.mainstay.iter().zip(&self.results.reference);
+        let ratios: Vec<f64> = result_pairs
             .filter_map(|(mainstay, reference)| ratio(metric(mainstay), metric(reference)))
             .collect();
 
-        match self.errors() {
-            [0, 0] if ratios.is_empty() => "-".into(),
-            [0, 0] => format_verdict(target, [median(ratios.into_iter()), 1.0]),
-            _ => "FAILED".into(),
+        let error_counts = self.error_counts();
+        if error_counts.mainstay > 0 || error_counts.reference > 0 {
+            "FAILED".into()
+        } else if ratios.is_empty() {
+            "-".into()
+        } else {
+            format_verdict(target, PerSide { mainstay: median(ratios.into_iter()), reference: 1.0 })
         }
     }
 
-    fn spreads(&self, metric: fn(&RowResult) -> f64) -> [f64; 2] {
-        [&self.mainstay_results, &self.reference_results]
-            .map(|results| spread_percent(results.iter().map(metric)))
+    fn spread_percentages(&self, metric: fn(&WorkloadResult) -> f64) -> PerSide<f64> {
+        self.results.map(|results| spread_percent(results.iter().map(metric)))
     }
 }
 
-/// Fails if any row had errors, naming the first such row.
-pub(crate) fn ensure_no_errors(comparisons: &[RowComparison]) -> anyhow::Result<()> {
+/// Fails if any workload had errors, naming the first such workload.
+pub(crate) fn ensure_no_errors(comparisons: &[WorkloadComparison]) -> anyhow::Result<()> {
     for comparison in comparisons {
-        let mut results = comparison.mainstay_results.iter().chain(&comparison.reference_results);
-        if let Some(failed_result) = results.find(|result| result.errors > 0) {
-            bail!("{} failed: {}", comparison.row, failed_result.last_error);
+        let mut results = comparison.results.mainstay.iter().chain(&comparison.results.reference);
+        if let Some(failed_result) = results.find(|result| result.error_count > 0) {
+            bail!("{} failed: {}", comparison.workload, failed_result.last_error);
         }
     }
     Ok(())
@@ -81,19 +82,19 @@ pub(crate) fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// Prints the results of one run on one line.
-pub(crate) fn print_result(name: &str, row: &BenchRow, result: &RowResult) {
-    if row.kind == LoadKind::Idle {
-        let row = row.to_string();
+/// Prints a one-line summary of a workload's results.
+pub(crate) fn print_result(name: &str, workload: &Workload, result: &WorkloadResult) {
+    if workload.kind == LoadKind::Idle {
+        let workload = workload.to_string();
         let cpu_ms = cpu_ms_per_minute(result);
-        let switches = result.switches;
+        let context_switches = result.context_switches;
         print_line(&format!(
-            "{name:6} {row:30} CPU {cpu_ms:.1} ms/minute, {switches:.0} switches/s"
+            "{name:6} {workload:30} CPU {cpu_ms:.1} ms/minute, {context_switches:.0} switches/s"
         ));
         return;
     }
 
-    let error_suffix = match result.errors {
+    let error_suffix = match result.error_count {
         0 => String::new(),
         error_count => format!(" {error_count} ERRORS: {}", result.last_error),
     };
@@ -101,7 +102,7 @@ pub(crate) fn print_result(name: &str, row: &BenchRow, result: &RowResult) {
         "{name:6} {:30} {:>8.0}/s p50 {:>7.3} p99 {:>7.3} p99.9 {:>7.3} max {:>7.3} ms, CPU \
          {:>7.1} us (client {:.1} us, {} conns, others {:.0}%), RSS {:.0} MB (anon {:.0}), {:.1} \
          MB written{}{error_suffix}",
-        row.to_string(),
+        workload.to_string(),
         result.ops_per_second,
         result.p50_ms,
         result.p99_ms,
@@ -109,24 +110,24 @@ pub(crate) fn print_result(name: &str, row: &BenchRow, result: &RowResult) {
         result.max_ms,
         result.cpu_us,
         result.client_cpu_us,
-        row.total_connections(),
+        workload.total_connection_count(),
         result.other_cpu_percent,
         result.rss_mb,
-        result.anon_mb,
+        result.rss_anon_mb,
         result.written_mb,
         result.note,
     ));
 }
 
-fn cpu_ms_per_minute(idle_result: &RowResult) -> f64 {
+fn cpu_ms_per_minute(idle_result: &WorkloadResult) -> f64 {
     idle_result.cpu_us * 60.0 / 1e3
 }
 
 /// Formats one table for workloads and one for idle servers. Each ratio is Mainstay's value divided
 /// by the reference's.
-pub(crate) fn format_tables(comparisons: &[RowComparison]) -> Vec<String> {
+pub(crate) fn format_tables(comparisons: &[WorkloadComparison]) -> Vec<String> {
     let (idle_rows, load_rows): (Vec<_>, Vec<_>) =
-        comparisons.iter().partition(|comparison| comparison.row.kind == LoadKind::Idle);
+        comparisons.iter().partition(|comparison| comparison.workload.kind == LoadKind::Idle);
 
     let header = "row | CPU us/op ours / theirs | ratio | spread % | p50 ms | ratio | p99 ms | \
         ratio | spread % | p99.9 ms | ratio | ops/s | ratio | switches/op | RSS MB | anon MB | \
@@ -144,13 +145,11 @@ pub(crate) fn format_tables(comparisons: &[RowComparison]) -> Vec<String> {
 }
 
 /// Formats the median cost of each thread group. The costs of all followers are added together.
-pub(crate) fn format_thread_table(comparisons: &[RowComparison]) -> Vec<String> {
+pub(crate) fn format_thread_table(comparisons: &[WorkloadComparison]) -> Vec<String> {
     let mut body = Vec::new();
     for comparison in comparisons {
-        for (side, results) in [
-            (Side::Mainstay, &comparison.mainstay_results),
-            (Side::Reference, &comparison.reference_results),
-        ] {
+        for side in [Side::Mainstay, Side::Reference] {
+            let results = &comparison.results[side];
             let total_cpu_us = median(results.iter().map(|result| result.cpu_us));
             let groups: BTreeSet<_> =
                 results.iter().flat_map(|result| result.threads.keys()).collect();
@@ -160,14 +159,15 @@ pub(crate) fn format_thread_table(comparisons: &[RowComparison]) -> Vec<String> 
                     .iter()
                     .map(|result| result.threads.get(group).copied().unwrap_or_default());
                 let cpu_us = median(costs.clone().map(|cost| cost.cpu_us));
-                let switches = median(costs.map(|cost| cost.switches));
+                let context_switches = median(costs.map(|cost| cost.context_switches));
 
                 if cpu_us >= total_cpu_us * THREAD_SHARE_MIN {
-                    let row = comparison.row;
+                    let workload = comparison.workload;
                     let side = side.name();
-                    let (role, name) = group;
+                    let ThreadGroup { member_role: role, thread_name: name } = group;
                     body.push(format!(
-                        "| {row} | {side} | {role} | {name} | {cpu_us:.1} | {switches:.2} |"
+                        "| {workload} | {side} | {role} | {name} | {cpu_us:.1} | \
+                         {context_switches:.2} |"
                     ));
                 }
             }
@@ -186,57 +186,60 @@ fn format_markdown_table(header: &str, body: Vec<String>) -> Vec<String> {
     [format!("| {header} |"), separator].into_iter().chain(body).chain([String::new()]).collect()
 }
 
-fn format_idle_row(comparison: &RowComparison) -> String {
+fn format_idle_row(comparison: &WorkloadComparison) -> String {
     let cells = [
-        comparison.row.to_string(),
-        format_pair(comparison.medians(cpu_ms_per_minute), 1),
+        comparison.workload.to_string(),
+        format_both_sides(comparison.medians(cpu_ms_per_minute), 1),
         comparison.format_paired_ratio(None, |result| result.cpu_us),
-        format_pair(comparison.spreads(|result| result.cpu_us), 0),
-        format_pair(comparison.medians(|result| result.switches), 0),
-        comparison.format_paired_ratio(None, |result| result.switches),
-        format_pair(comparison.medians(|result| result.rss_mb), 0),
+        format_both_sides(comparison.spread_percentages(|result| result.cpu_us), 0),
+        format_both_sides(comparison.medians(|result| result.context_switches), 0),
+        comparison.format_paired_ratio(None, |result| result.context_switches),
+        format_both_sides(comparison.medians(|result| result.rss_mb), 0),
     ];
     format!("| {} |", cells.join(" | "))
 }
 
-fn format_load_row(comparison: &RowComparison) -> String {
+fn format_load_row(comparison: &WorkloadComparison) -> String {
     let cpu_us = comparison.medians(|result| result.cpu_us);
     let p99_ms = comparison.medians(|result| result.p99_ms);
     let p999_ms = comparison.medians(|result| result.p999_ms);
     let written_bytes = comparison.medians(|result| result.written_mb * 1e6);
     let ops_per_second = comparison.medians(|result| result.ops_per_second);
 
-    // All turns have the same duration, so the first one is representative.
-    let seconds = comparison.mainstay_results.first().map_or(1.0, |result| result.seconds);
-    let bytes_per_op =
-        |side: usize| written_bytes[side] / (ops_per_second[side] * seconds).max(1.0);
+    // All runs have the same duration, so the first one is representative.
+    let seconds = comparison.results.mainstay.first().map_or(1.0, |result| result.seconds);
+    let bytes_per_op = PerSide {
+        mainstay: written_bytes.mainstay / (ops_per_second.mainstay * seconds).max(1.0),
+        reference: written_bytes.reference / (ops_per_second.reference * seconds).max(1.0),
+    };
 
-    let [cpu_target, p99_target] =
-        comparison.row.targets().map_or([None; 2], |targets| targets.map(Some));
-    let errors = comparison.errors();
+    let targets = comparison.workload.performance_targets();
+    let cpu_target = targets.map(|targets| targets.max_cpu_ratio);
+    let p99_target = targets.map(|targets| targets.max_p99_ratio);
+    let error_counts = comparison.error_counts();
 
     [
         String::new(),
-        comparison.row.to_string(),
-        format_pair(cpu_us, 1),
+        comparison.workload.to_string(),
+        format_both_sides(cpu_us, 1),
         comparison.format_paired_ratio(cpu_target, |result| result.cpu_us),
-        format_pair(comparison.spreads(|result| result.cpu_us), 0),
-        format_pair(comparison.medians(|result| result.p50_ms), 2),
+        format_both_sides(comparison.spread_percentages(|result| result.cpu_us), 0),
+        format_both_sides(comparison.medians(|result| result.p50_ms), 2),
         comparison.format_paired_ratio(None, |result| result.p50_ms),
-        format_pair(p99_ms, 2),
+        format_both_sides(p99_ms, 2),
         comparison.format_paired_ratio(p99_target, |result| result.p99_ms),
-        format_pair(comparison.spreads(|result| result.p99_ms), 0),
-        format_pair(p999_ms, 2),
+        format_both_sides(comparison.spread_percentages(|result| result.p99_ms), 0),
+        format_both_sides(p999_ms, 2),
         comparison.format_paired_ratio(None, |result| result.p999_ms),
-        format_pair(ops_per_second, 0),
+        format_both_sides(ops_per_second, 0),
         comparison.format_paired_ratio(None, |result| result.ops_per_second),
-        format_pair(comparison.medians(|result| result.switches), 2),
-        format_pair(comparison.medians(|result| result.rss_mb), 0),
-        format_pair(comparison.medians(|result| result.anon_mb), 0),
-        format_pair([bytes_per_op(0), bytes_per_op(1)], 0),
-        format_pair(comparison.medians(|result| result.client_cpu_us), 1),
-        format_pair(comparison.medians(|result| result.other_cpu_percent), 0),
-        format!("{} / {}", errors[0], errors[1]),
+        format_both_sides(comparison.medians(|result| result.context_switches), 2),
+        format_both_sides(comparison.medians(|result| result.rss_mb), 0),
+        format_both_sides(comparison.medians(|result| result.rss_anon_mb), 0),
+        format_both_sides(bytes_per_op, 0),
+        format_both_sides(comparison.medians(|result| result.client_cpu_us), 1),
+        format_both_sides(comparison.medians(|result| result.other_cpu_percent), 0),
+        format!("{} / {}", error_counts.mainstay, error_counts.reference),
         String::new(),
     ]
     .join(" | ")
@@ -244,19 +247,19 @@ fn format_load_row(comparison: &RowComparison) -> String {
     .to_owned()
 }
 
-fn format_pair([mainstay, reference]: [f64; 2], decimals: usize) -> String {
-    format!("{mainstay:.decimals$} / {reference:.decimals$}")
+fn format_both_sides(values: PerSide<f64>, decimals: usize) -> String {
+    format!("{:.decimals$} / {:.decimals$}", values.mainstay, values.reference)
 }
 
 /// Formats `mainstay / reference` with two decimal places.
-pub(crate) fn format_ratio([mainstay, reference]: [f64; 2]) -> String {
-    ratio(mainstay, reference).map_or("-".into(), |ratio| format!("{ratio:.2}"))
+pub(crate) fn format_ratio(values: PerSide<f64>) -> String {
+    ratio(values.mainstay, values.reference).map_or("-".into(), |ratio| format!("{ratio:.2}"))
 }
 
-/// Formats the ratio, and whether it meets its target.
-pub(crate) fn format_verdict(target: Option<f64>, values: [f64; 2]) -> String {
+/// Formats `mainstay / reference`, and states whether this ratio is at most `target`.
+pub(crate) fn format_verdict(target: Option<f64>, values: PerSide<f64>) -> String {
     let ratio_text = format_ratio(values);
-    match (target, ratio(values[0], values[1])) {
+    match (target, ratio(values.mainstay, values.reference)) {
         (Some(target), Some(ratio)) if ratio <= target => {
             format!("{ratio_text} (target {target}: met)")
         }
@@ -269,8 +272,8 @@ pub(crate) fn format_verdict(target: Option<f64>, values: [f64; 2]) -> String {
 mod tests {
     use super::*;
 
-    fn row_result(cpu_us: f64, p99_ms: f64) -> RowResult {
-        RowResult {
+    fn workload_result(cpu_us: f64, p99_ms: f64) -> WorkloadResult {
+        WorkloadResult {
             cpu_us,
             p99_ms,
             ops_per_second: 100.0,
@@ -281,36 +284,39 @@ mod tests {
     }
 
     #[test]
-    fn format_tables_includes_medians_ratios_and_verdicts() {
+    fn result_table_includes_medians_ratios_and_whether_targets_are_met() {
         let mut comparison =
-            RowComparison::new(BenchRow::parse("put@64").expect("the row is valid"));
+            WorkloadComparison::new(Workload::parse("put@64").expect("the workload is valid"));
         *comparison.results_mut(Side::Mainstay) =
-            vec![row_result(10.0, 3.0), row_result(30.0, 1.0)];
-        *comparison.results_mut(Side::Reference) =
-            vec![row_result(40.0, 1.0), row_result(60.0, 1.0), row_result(1000.0, 1.0)];
+            vec![workload_result(10.0, 3.0), workload_result(30.0, 1.0)];
+        *comparison.results_mut(Side::Reference) = vec![
+            workload_result(40.0, 1.0),
+            workload_result(60.0, 1.0),
+            workload_result(1000.0, 1.0),
+        ];
 
-        let rows = format_tables(&[comparison]);
-        let count_separators = |row: &str| row.matches(" | ").count();
-        assert_eq!(count_separators(&rows[0]), count_separators(&rows[2]));
-        assert_eq!(rows[1].matches("---").count(), count_separators(&rows[0]) + 1);
+        let lines = format_tables(&[comparison]);
+        let count_separators = |line: &str| line.matches(" | ").count();
+        assert_eq!(count_separators(&lines[0]), count_separators(&lines[2]));
+        assert_eq!(lines[1].matches("---").count(), count_separators(&lines[0]) + 1);
 
         let expected_prefix = "| put c64 | 20.0 / 60.0 | 0.38 (target 0.5: met) | 100 / 1600 | \
             0.00 / 0.00 | - | 2.00 / 1.00 | 2.00 (target 1: MISSED) | 100 / 0 |";
-        assert!(rows[2].starts_with(expected_prefix), "{}", rows[2]);
-        assert!(rows[2].contains("| 100 / 100 |"), "wrong bytes per operation: {}", rows[2]);
+        assert!(lines[2].starts_with(expected_prefix), "{}", lines[2]);
+        assert!(lines[2].contains("| 100 / 100 |"), "wrong bytes per operation: {}", lines[2]);
     }
 
     #[test]
-    fn request_error_marks_row_as_failed() {
+    fn request_error_marks_workload_as_failed() {
         let mut comparisons =
-            [RowComparison::new(BenchRow::parse("kube@9/s").expect("the row is valid"))];
-        comparisons[0].mainstay_results.push(row_result(1.0, 1.0));
+            [WorkloadComparison::new(Workload::parse("kube@9/s").expect("the workload is valid"))];
+        comparisons[0].results.mainstay.push(workload_result(1.0, 1.0));
         ensure_no_errors(&comparisons).unwrap();
 
-        comparisons[0].reference_results.push(RowResult {
-            errors: 1,
+        comparisons[0].results.reference.push(WorkloadResult {
+            error_count: 1,
             last_error: "no".into(),
-            ..row_result(2.0, 2.0)
+            ..workload_result(2.0, 2.0)
         });
         assert_eq!(
             ensure_no_errors(&comparisons).unwrap_err().to_string(),
@@ -320,10 +326,12 @@ mod tests {
     }
 
     #[test]
-    fn format_verdict_reports_met_or_missed_only_with_target() {
-        assert_eq!(format_verdict(Some(0.5), [1.0, 2.0]), "0.50 (target 0.5: met)");
-        assert_eq!(format_verdict(Some(0.5), [1.01, 2.0]), "0.51 (target 0.5: MISSED)");
-        assert_eq!(format_verdict(Some(0.5), [1.1, 0.0]), "-");
-        assert_eq!(format_verdict(None, [1.0, 4.0]), "0.25");
+    fn ratio_is_labeled_met_or_missed_only_if_it_has_target() {
+        let format_cell =
+            |target, mainstay, reference| format_verdict(target, PerSide { mainstay, reference });
+        assert_eq!(format_cell(Some(0.5), 1.0, 2.0), "0.50 (target 0.5: met)");
+        assert_eq!(format_cell(Some(0.5), 1.01, 2.0), "0.51 (target 0.5: MISSED)");
+        assert_eq!(format_cell(Some(0.5), 1.1, 0.0), "-");
+        assert_eq!(format_cell(None, 1.0, 4.0), "0.25");
     }
 }

@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Minimum time between two wake-ups. Requests due within it start together.
+/// Minimum interval of the timer. At higher rates, each timer tick starts several requests.
 const WAKE_INTERVAL_MIN: Duration = Duration::from_micros(200);
 
 /// A queue of evenly spaced start times, from which idle clients take the next one.
@@ -66,7 +66,8 @@ impl RequestSchedule {
             return None;
         }
 
-        // The semaphore is fair, so start times are released in the order of their numbers.
+        // The semaphore is fair, so clients get their permits in the order of their request
+        // numbers.
         self.due_permits.acquire().await.ok()?.forget();
         Some(self.start + start_offset(self.interval, request_number))
     }
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn count_due_requests_starts_at_one_and_grows_per_interval() {
+    fn first_request_is_due_immediately_and_one_more_per_interval() {
         let interval = Duration::from_millis(2);
         assert_eq!(count_due_requests(Duration::ZERO, interval), 1);
         assert_eq!(count_due_requests(Duration::from_micros(1999), interval), 1);
@@ -117,7 +118,7 @@ mod tests {
             .expect("failed to create the timer");
 
         let mut previous_start = None;
-        let mut count = 0;
+        let mut request_count = 0;
         while let Some(scheduled_at) = schedule.next().await {
             assert!(scheduled_at <= Instant::now(), "a request was released early");
             assert!(
@@ -125,11 +126,11 @@ mod tests {
                     .is_none_or(|previous| scheduled_at - previous == Duration::from_millis(1))
             );
             previous_start = Some(scheduled_at);
-            count += 1;
+            request_count += 1;
         }
 
         let schedule_duration =
             Duration::from_millis(50).saturating_sub(schedule.start - started_at);
-        assert_eq!(count, schedule_duration.as_millis() + 1);
+        assert_eq!(request_count, schedule_duration.as_millis() + 1);
     }
 }

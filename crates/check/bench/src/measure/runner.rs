@@ -1,4 +1,4 @@
-//! Runs a row, and measures latency, CPU time and memory.
+//! Runs a workload, and measures latency, CPU time and memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,31 +9,31 @@ use tokio::time::Instant;
 
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
 use crate::measure::kube::{KubeClient, KubeObjects, KubeWatches};
-use crate::measure::loads::{KeySpace, LoadClient, LoadKind, Requester};
+use crate::measure::loads::{KeySpace, LoadClient, LoadKind, RequestGenerator};
 use crate::measure::process::{self, MB, ProcessStats};
 use crate::measure::request_schedule::RequestSchedule;
-use crate::measure::rows::{BACKGROUND_PUTS_PER_SECOND, BenchRow, Pacing};
 use crate::measure::threads::{ThreadCost, ThreadGroup, ThreadSnapshot};
 use crate::measure::watch_fanout;
+use crate::measure::workloads::{BACKGROUND_PUTS_PER_SECOND, Pacing, Workload};
 
 /// How long to wait for outstanding responses after the measurement window closes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Settings for one row.
+/// A workload, the keys that it uses, and how long it runs.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RunPlan {
-    pub(crate) row: BenchRow,
+pub(crate) struct WorkloadPlan {
+    pub(crate) workload: Workload,
     pub(crate) key_space: KeySpace,
     pub(crate) warm_up: Duration,
     pub(crate) duration: Duration,
 }
 
-/// The results of running one row.
+/// The results of running one workload.
 ///
 /// An operation is normally a request. In a watch workload it is a delivered event, and on an idle
 /// server it is one second.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RowResult {
+pub(crate) struct WorkloadResult {
     pub(crate) ops_per_second: f64,
     /// Duration of the measurement.
     pub(crate) seconds: f64,
@@ -44,7 +44,7 @@ pub(crate) struct RowResult {
     /// CPU time of the server per operation, in microseconds.
     pub(crate) cpu_us: f64,
     /// Voluntary context switches of the server per operation.
-    pub(crate) switches: f64,
+    pub(crate) context_switches: f64,
     /// Costs per operation, by the role of the member and the name of the thread.
     pub(crate) threads: BTreeMap<ThreadGroup, ThreadCost>,
     /// Workload-specific details that are appended to the printed result.
@@ -56,72 +56,72 @@ pub(crate) struct RowResult {
     /// The server's resident memory at the end of the window.
     pub(crate) rss_mb: f64,
     /// Like `rss_mb`, but excluding file-backed pages.
-    pub(crate) anon_mb: f64,
+    pub(crate) rss_anon_mb: f64,
     pub(crate) written_mb: f64,
-    pub(crate) errors: u64,
+    pub(crate) error_count: u64,
     pub(crate) last_error: String,
 }
 
-/// The period that is measured, and the operations recorded in it. Clones share the records.
+/// The time interval that is measured, and the operations recorded in it. Clones share the records.
 #[derive(Clone)]
 pub(crate) struct MeasurementWindow {
     pub(crate) start: Instant,
     pub(crate) end: Instant,
-    counts: Arc<Mutex<WindowCounts>>,
+    stats: Arc<Mutex<OperationStats>>,
 }
 
-struct WindowCounts {
+struct OperationStats {
     /// Latencies, in nanoseconds, of the operations that started in the window.
     latency: Histogram<u64>,
     /// Number of operations that completed in the window.
     completed_count: u64,
-    errors: u64,
+    error_count: u64,
     last_error: String,
 }
 
 impl MeasurementWindow {
     pub(crate) fn new(warm_up: Duration, duration: Duration) -> MeasurementWindow {
         let start = Instant::now() + warm_up;
-        let counts = WindowCounts {
+        let stats = OperationStats {
             latency: Histogram::new(3).expect("a precision of three digits is valid"),
             completed_count: 0,
-            errors: 0,
+            error_count: 0,
             last_error: String::new(),
         };
-        MeasurementWindow { start, end: start + duration, counts: Arc::new(Mutex::new(counts)) }
+        MeasurementWindow { start, end: start + duration, stats: Arc::new(Mutex::new(stats)) }
     }
 
     /// Records one operation. In an open loop, `started_at` is its scheduled start.
     pub(crate) fn record(&self, started_at: Instant, completed_at: Instant) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         if (self.start..self.end).contains(&completed_at) {
-            counts.completed_count += 1;
+            stats.completed_count += 1;
         }
         if (self.start..self.end).contains(&started_at) {
             let latency_ns = completed_at.saturating_duration_since(started_at).as_nanos() as u64;
-            counts.latency.record(latency_ns).expect("the histogram resizes automatically");
+            stats.latency.record(latency_ns).expect("the histogram resizes automatically");
         }
     }
 
     /// Records failed operations.
     pub(crate) fn record_errors(&self, count: u64, error: impl ToString) {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.errors += count;
-        counts.last_error = error.to_string();
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        stats.error_count += count;
+        stats.last_error = error.to_string();
     }
 
-    /// Reads the counters at the start and at the end of the window, sleeping until each.
-    pub(crate) async fn sample_counters(&self, target: &LoadTarget) -> [ResourceCounters; 2] {
+    /// Waits for the window to open and to close, and reads the resource usage at both times.
+    pub(crate) async fn sample_counters(&self, target: &LoadTarget) -> WindowResourceCounters {
         tokio::time::sleep_until(self.start).await;
         let start_counters = ResourceCounters::read(target).await;
         tokio::time::sleep_until(self.end).await;
-        [start_counters, ResourceCounters::read(target).await]
+        WindowResourceCounters { start: start_counters, end: ResourceCounters::read(target).await }
     }
 
     /// Computes the results from the counters at both ends of the window.
-    pub(crate) fn summarize(&self, counters: &[ResourceCounters; 2]) -> RowResult {
+    pub(crate) fn summarize(&self, counters: &WindowResourceCounters) -> WorkloadResult {
         let completed_count =
-            self.counts.lock().unwrap_or_else(PoisonError::into_inner).completed_count;
+            self.stats.lock().unwrap_or_else(PoisonError::into_inner).completed_count;
         self.summarize_per_operation(completed_count.max(1) as f64, counters)
     }
 
@@ -129,43 +129,50 @@ impl MeasurementWindow {
     fn summarize_per_operation(
         &self,
         operations: f64,
-        [before, after]: &[ResourceCounters; 2],
-    ) -> RowResult {
-        let counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        let thread_costs = after.threads.costs_since(&before.threads, operations);
-        let quantile_ms = |quantile| counts.latency.value_at_quantile(quantile) as f64 / 1e6;
+        counters: &WindowResourceCounters,
+    ) -> WorkloadResult {
+        let WindowResourceCounters { start, end } = counters;
+        let stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        let thread_costs = end.threads.costs_since(&start.threads, operations);
+        let quantile_ms = |quantile| stats.latency.value_at_quantile(quantile) as f64 / 1e6;
         let seconds = (self.end - self.start).as_secs_f64();
 
-        let server_cpu_ns = after.server.cpu_ns.saturating_sub(before.server.cpu_ns) as f64;
-        let client_cpu_ns = after.client.cpu_ns.saturating_sub(before.client.cpu_ns) as f64;
-        let busy_ns = after.busy_ns.saturating_sub(before.busy_ns) as f64;
+        let server_cpu_ns = end.server.cpu_ns.saturating_sub(start.server.cpu_ns) as f64;
+        let client_cpu_ns = end.client.cpu_ns.saturating_sub(start.client.cpu_ns) as f64;
+        let busy_ns = end.busy_ns.saturating_sub(start.busy_ns) as f64;
         let cpu_count =
             std::thread::available_parallelism().map_or(1.0, |count| count.get() as f64);
         let other_cpu_ns = busy_ns - server_cpu_ns - client_cpu_ns;
         let ns_per_percent = seconds * cpu_count * 1e7;
 
-        RowResult {
-            ops_per_second: counts.completed_count as f64 / seconds,
+        WorkloadResult {
+            ops_per_second: stats.completed_count as f64 / seconds,
             seconds,
             p50_ms: quantile_ms(0.5),
             p99_ms: quantile_ms(0.99),
             p999_ms: quantile_ms(0.999),
-            max_ms: counts.latency.max() as f64 / 1e6,
+            max_ms: stats.latency.max() as f64 / 1e6,
             cpu_us: server_cpu_ns / 1e3 / operations,
-            switches: thread_costs.values().map(|cost| cost.switches).sum(),
+            context_switches: thread_costs.values().map(|cost| cost.context_switches).sum(),
             threads: thread_costs,
             note: String::new(),
             client_cpu_us: client_cpu_ns / 1e3 / operations,
             other_cpu_percent: (other_cpu_ns / ns_per_percent).max(0.0),
-            rss_mb: after.server.rss as f64 / MB,
-            anon_mb: after.server.rss_anon as f64 / MB,
-            written_mb: after.server.written_bytes.saturating_sub(before.server.written_bytes)
-                as f64
+            rss_mb: end.server.rss as f64 / MB,
+            rss_anon_mb: end.server.rss_anon as f64 / MB,
+            written_mb: end.server.written_bytes.saturating_sub(start.server.written_bytes) as f64
                 / MB,
-            errors: counts.errors,
-            last_error: counts.last_error.clone(),
+            error_count: stats.error_count,
+            last_error: stats.last_error.clone(),
         }
     }
+}
+
+/// The resource usage at the start and at the end of a [`MeasurementWindow`].
+#[derive(Default)]
+pub(crate) struct WindowResourceCounters {
+    start: ResourceCounters,
+    end: ResourceCounters,
 }
 
 /// A snapshot of the resource usage of the server, this process and the whole machine.
@@ -181,7 +188,8 @@ impl ResourceCounters {
     async fn read(target: &LoadTarget) -> ResourceCounters {
         let pids = target.pids.clone();
         let leader_pid = target.leader_pid;
-        // Reading a hundred files on this thread would delay requests.
+        // Thread statistics take about a hundred file reads, which would delay requests if they ran
+        // on the runtime's only thread.
         let read_threads_task =
             tokio::task::spawn_blocking(move || ThreadSnapshot::read(&pids, leader_pid));
 
@@ -213,8 +221,11 @@ impl LoadTarget {
 }
 
 /// Runs `plan` against `target`.
-pub(crate) async fn run_row(target: &LoadTarget, plan: &RunPlan) -> Result<RowResult, GrpcError> {
-    match plan.row.kind {
+pub(crate) async fn run_workload(
+    target: &LoadTarget,
+    plan: &WorkloadPlan,
+) -> Result<WorkloadResult, GrpcError> {
+    match plan.workload.kind {
         LoadKind::Watch(fanout) => watch_fanout::run_watch_load(target, plan, fanout).await,
         LoadKind::PagePinned(_) => run_with_background_puts(target, plan).await,
         LoadKind::Kube(pod_count) => run_kube(target, plan, pod_count).await,
@@ -223,7 +234,10 @@ pub(crate) async fn run_row(target: &LoadTarget, plan: &RunPlan) -> Result<RowRe
     }
 }
 
-async fn run_simple_load(target: &LoadTarget, plan: &RunPlan) -> Result<RowResult, GrpcError> {
+async fn run_simple_load(
+    target: &LoadTarget,
+    plan: &WorkloadPlan,
+) -> Result<WorkloadResult, GrpcError> {
     let window = MeasurementWindow::new(plan.warm_up, plan.duration);
     let load = RunningLoad::start(target, plan, &window).await?;
     let counters = window.sample_counters(target).await;
@@ -231,7 +245,7 @@ async fn run_simple_load(target: &LoadTarget, plan: &RunPlan) -> Result<RowResul
     Ok(window.summarize(&counters))
 }
 
-async fn run_idle(target: &LoadTarget, plan: &RunPlan) -> RowResult {
+async fn run_idle(target: &LoadTarget, plan: &WorkloadPlan) -> WorkloadResult {
     let window = MeasurementWindow::new(plan.warm_up, plan.duration);
     let counters = window.sample_counters(target).await;
     window.summarize_per_operation(plan.duration.as_secs_f64(), &counters)
@@ -240,9 +254,9 @@ async fn run_idle(target: &LoadTarget, plan: &RunPlan) -> RowResult {
 /// Fills the server, runs the Kubernetes workload, and verifies that its watches saw every change.
 async fn run_kube(
     target: &LoadTarget,
-    plan: &RunPlan,
+    plan: &WorkloadPlan,
     pod_count: u64,
-) -> Result<RowResult, GrpcError> {
+) -> Result<WorkloadResult, GrpcError> {
     let leader_index =
         target.pids.iter().position(|pid| Some(*pid) == target.leader_pid).unwrap_or(0);
     let objects = Arc::new(KubeObjects::populate(target.endpoint(leader_index), pod_count).await?);
@@ -257,15 +271,16 @@ async fn run_kube(
     load.wait().await;
 
     let mut result = window.summarize(&counters);
-    // A failed request may have changed an object, so the number of events would be unknown.
-    if result.errors == 0 {
+    // Verify the watches only if all requests succeeded. A failed request may or may not have
+    // changed an object, so the expected number of events would be unknown.
+    if result.error_count == 0 {
         let retry_percent = objects.retry_percent();
         match watches.verify(&objects, RESPONSE_TIMEOUT).await {
             Ok(events) => {
                 result.note = format!(", all {events} events, {retry_percent:.0}% sent twice")
             }
             Err(error) => {
-                result.errors = 1;
+                result.error_count = 1;
                 result.last_error = format!("{error:#}");
             }
         }
@@ -273,19 +288,20 @@ async fn run_kube(
     Ok(result)
 }
 
-/// Runs the row while puts arrive at a steady rate. The CPU time of the puts is included in the
-/// result: it amounts to a few percent, which is too little to subtract accurately.
+/// Runs the workload while puts arrive at a steady rate. The CPU time of the puts is included in
+/// the result: it amounts to a few percent, which is too little to subtract accurately.
 async fn run_with_background_puts(
     target: &LoadTarget,
-    plan: &RunPlan,
-) -> Result<RowResult, GrpcError> {
-    let put_row =
-        BenchRow { kind: LoadKind::Put, pacing: Pacing::OpenLoop(BACKGROUND_PUTS_PER_SECOND) };
+    plan: &WorkloadPlan,
+) -> Result<WorkloadResult, GrpcError> {
+    let put_workload =
+        Workload { kind: LoadKind::Put, pacing: Pacing::OpenLoop(BACKGROUND_PUTS_PER_SECOND) };
     let window = MeasurementWindow::new(plan.warm_up, plan.duration);
     let put_window = MeasurementWindow::new(plan.warm_up, plan.duration);
 
     let put_load =
-        RunningLoad::start(target, &RunPlan { row: put_row, ..*plan }, &put_window).await?;
+        RunningLoad::start(target, &WorkloadPlan { workload: put_workload, ..*plan }, &put_window)
+            .await?;
     let load = RunningLoad::start(target, plan, &window).await?;
     let counters = window.sample_counters(target).await;
     load.wait().await;
@@ -293,8 +309,8 @@ async fn run_with_background_puts(
 
     let mut result = window.summarize(&counters);
     let put_result = put_window.summarize(&counters);
-    if put_result.errors > 0 {
-        result.errors += put_result.errors;
+    if put_result.error_count > 0 {
+        result.error_count += put_result.error_count;
         result.last_error = put_result.last_error;
     }
     Ok(result)
@@ -310,33 +326,39 @@ impl RunningLoad {
     /// Connects and starts all clients, which stop at the window's end.
     pub(crate) async fn start(
         target: &LoadTarget,
-        plan: &RunPlan,
+        plan: &WorkloadPlan,
         window: &MeasurementWindow,
     ) -> Result<RunningLoad, GrpcError> {
         let new_client = |connection, client_index, client_count| {
-            LoadClient::new(connection, plan.row.kind, plan.key_space, client_index, client_count)
+            LoadClient::new(
+                connection,
+                plan.workload.kind,
+                plan.key_space,
+                client_index,
+                client_count,
+            )
         };
         RunningLoad::start_with(target, plan, window, new_client).await
     }
 
     /// Like [`Self::start`], but creates each client with `new_client(connection, index, count)`.
-    async fn start_with<C: Requester>(
+    async fn start_with<C: RequestGenerator>(
         target: &LoadTarget,
-        plan: &RunPlan,
+        plan: &WorkloadPlan,
         window: &MeasurementWindow,
         new_client: impl Fn(Connection, u64, u64) -> C,
     ) -> Result<RunningLoad, GrpcError> {
         let mut connections = Vec::new();
-        for index in 0..plan.row.connections() {
+        for index in 0..plan.workload.connection_count() {
             connections.push(Connection::open(target.endpoint(index)).await?);
         }
 
-        let schedule = match plan.row.pacing {
+        let schedule = match plan.workload.pacing {
             Pacing::OpenLoop(rate) => Some(RequestSchedule::start(rate, window.end)?),
             Pacing::ClosedLoop(_) => None,
         };
 
-        let client_count = plan.row.clients();
+        let client_count = plan.workload.client_count();
         let tasks = (0..client_count)
             .map(|index| {
                 let connection = connections[index % connections.len()].clone();
@@ -356,7 +378,7 @@ impl RunningLoad {
                 abort_handle.abort();
                 self.window.record_errors(
                     1,
-                    format!("no answer within {RESPONSE_TIMEOUT:?} after the end"),
+                    format!("no response within {RESPONSE_TIMEOUT:?} of the window's end"),
                 );
             }
         }
@@ -364,7 +386,7 @@ impl RunningLoad {
 }
 
 async fn run_client(
-    mut client: impl Requester,
+    mut client: impl RequestGenerator,
     window: MeasurementWindow,
     schedule: Option<Arc<RequestSchedule>>,
 ) {

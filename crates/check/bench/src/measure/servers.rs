@@ -158,22 +158,25 @@ pub(crate) struct ServerSpec<'a> {
     pub(crate) flags: Vec<String>,
 }
 
-/// Where a server runs: on the simulated host with the given index, or on loopback if `None`.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ServerHost<'a>(pub(crate) Option<(&'a SimulatedHosts, usize)>);
+/// The network location at which a server runs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ServerHost<'a> {
+    Loopback,
+    Simulated { hosts: &'a SimulatedHosts, index: usize },
+}
 
 impl ServerHost<'_> {
     pub(crate) fn address(&self) -> String {
-        match self.0 {
-            None => "127.0.0.1".to_owned(),
-            Some((hosts, index)) => hosts.address(index),
+        match *self {
+            ServerHost::Loopback => "127.0.0.1".to_owned(),
+            ServerHost::Simulated { hosts, index } => hosts.address(index),
         }
     }
 
     fn command(&self, binary: &Path) -> Command {
-        match self.0 {
-            None => Command::new(binary),
-            Some((hosts, index)) => hosts.command(index, binary),
+        match *self {
+            ServerHost::Loopback => Command::new(binary),
+            ServerHost::Simulated { hosts, index } => hosts.command(index, binary),
         }
     }
 }
@@ -284,10 +287,10 @@ impl ServerProcess {
     ) -> anyhow::Result<()> {
         loop {
             if let Ok(Some(status)) = self.child.try_wait() {
-                bail!("the server ended with {status}; see {}", log_path.display());
+                bail!("the server exited with {status}; see {}", log_path.display());
             }
             if started_at.elapsed() > Duration::from_secs(60) {
-                bail!("no answer within 60 s; see {}", log_path.display());
+                bail!("no response within 60 s; see {}", log_path.display());
             }
 
             if self.is_ready().await {
@@ -308,7 +311,7 @@ impl ServerProcess {
     /// Fails if the process has exited.
     pub(crate) fn ensure_running(&mut self) -> anyhow::Result<()> {
         match self.child.try_wait() {
-            Ok(Some(status)) => Err(anyhow!("the server ended with {status}")),
+            Ok(Some(status)) => Err(anyhow!("the server exited with {status}")),
             _ => Ok(()),
         }
     }
@@ -328,13 +331,13 @@ impl ServerProcess {
 
     /// Blocks until the process exits.
     pub(crate) fn wait_for_exit(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.wait();
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -342,7 +345,7 @@ impl ServerProcess {
 
 impl Drop for ServerProcess {
     fn drop(&mut self) {
-        // The process may have exited already.
+        // Ignore errors, because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

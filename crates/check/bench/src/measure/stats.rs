@@ -1,6 +1,8 @@
-//! Statistics of a comparison: medians, spreads, ratios, and the order of turns.
+//! Statistics of a comparison: medians, spreads, ratios, and the order of runs.
 
-/// One of the two servers being compared. Also serves as an index into per-side arrays.
+use std::ops::{Index, IndexMut};
+
+/// One of the two servers being compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// The server under test (`--ours`).
@@ -19,9 +21,42 @@ impl Side {
     }
 }
 
+/// One value for Mainstay and one for the reference. Can be indexed by [`Side`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PerSide<T> {
+    pub(crate) mainstay: T,
+    pub(crate) reference: T,
+}
+
+impl<T> PerSide<T> {
+    pub(crate) fn map<U>(&self, convert: impl Fn(&T) -> U) -> PerSide<U> {
+        PerSide { mainstay: convert(&self.mainstay), reference: convert(&self.reference) }
+    }
+}
+
+impl<T> Index<Side> for PerSide<T> {
+    type Output = T;
+
+    fn index(&self, side: Side) -> &T {
+        match side {
+            Side::Mainstay => &self.mainstay,
+            Side::Reference => &self.reference,
+        }
+    }
+}
+
+impl<T> IndexMut<Side> for PerSide<T> {
+    fn index_mut(&mut self, side: Side) -> &mut T {
+        match side {
+            Side::Mainstay => &mut self.mainstay,
+            Side::Reference => &mut self.reference,
+        }
+    }
+}
+
 /// Returns the order in which the sides run: A B, then B A, and so on. Alternating the order makes
 /// a gradual change in the machine's speed affect both sides equally.
-pub(crate) fn turn_order(rounds: usize) -> Vec<Side> {
+pub(crate) fn run_order(rounds: usize) -> Vec<Side> {
     (0..rounds)
         .flat_map(|round| match round % 2 {
             0 => [Side::Mainstay, Side::Reference],
@@ -59,9 +94,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turn_order_alternates_first_side_each_round() {
+    fn compared_servers_alternate_in_running_first() {
         let format_order = |rounds| -> String {
-            turn_order(rounds)
+            run_order(rounds)
                 .iter()
                 .map(|side| if *side == Side::Mainstay { 'A' } else { 'B' })
                 .collect()
@@ -83,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn spread_percent_is_relative_to_median() {
+    fn spread_is_value_range_as_percentage_of_median() {
         assert_eq!(spread_percent([].into_iter()), 0.0);
         assert_eq!(spread_percent([5.0].into_iter()), 0.0);
         assert_eq!(spread_percent([9.0, 11.0].into_iter()), 20.0);

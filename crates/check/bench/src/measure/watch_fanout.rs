@@ -16,8 +16,8 @@ use crate::measure::fanout::WatchFanout;
 use crate::measure::grpc_client::{Connection, GrpcCall, GrpcError, encode_message};
 use crate::measure::request_schedule::RequestSchedule;
 use crate::measure::rng::LoadRng;
-use crate::measure::rows::Pacing;
-use crate::measure::runner::{LoadTarget, MeasurementWindow, RowResult, RunPlan};
+use crate::measure::runner::{LoadTarget, MeasurementWindow, WorkloadPlan, WorkloadResult};
+use crate::measure::workloads::Pacing;
 
 /// Maximum number of puts in flight in an open loop.
 const OPEN_LOOP_WRITERS: usize = 64;
@@ -42,11 +42,11 @@ struct WatchLoadState {
 /// Creates the watchers, sends puts during the window, and checks that all events arrive.
 pub(crate) async fn run_watch_load(
     target: &LoadTarget,
-    plan: &RunPlan,
+    plan: &WorkloadPlan,
     fanout: WatchFanout,
-) -> Result<RowResult, GrpcError> {
+) -> Result<WorkloadResult, GrpcError> {
     let mut connections = Vec::new();
-    for connection_index in 0..fanout.connections() {
+    for connection_index in 0..fanout.connection_count() {
         connections.push(Connection::open(target.endpoint(connection_index)).await?);
     }
 
@@ -143,7 +143,7 @@ async fn read_events(mut call: GrpcCall, state: Arc<WatchLoadState>) {
             let Some(scheduled_at) =
                 event.kv.and_then(|kv| decode_scheduled_time(&state, &kv.value))
             else {
-                state.window.record_errors(1, "an event without a time");
+                state.window.record_errors(1, "an event has no timestamp");
                 continue;
             };
             state.window.record(scheduled_at, now);
@@ -166,10 +166,10 @@ fn decode_scheduled_time(state: &WatchLoadState, value: &[u8]) -> Option<Instant
 
 fn spawn_writers(
     connection: &Connection,
-    plan: &RunPlan,
+    plan: &WorkloadPlan,
     state: &Arc<WatchLoadState>,
 ) -> Result<Vec<tokio::task::JoinHandle<()>>, GrpcError> {
-    let (writer_count, schedule) = match plan.row.pacing {
+    let (writer_count, schedule) = match plan.workload.pacing {
         Pacing::ClosedLoop(clients) => (clients, None),
         Pacing::OpenLoop(rate) => {
             (OPEN_LOOP_WRITERS, Some(RequestSchedule::start(rate, state.window.end)?))
@@ -227,49 +227,50 @@ async fn run_writer(
 }
 
 async fn wait_for_events(state: &WatchLoadState) {
-    let expected = state.puts.load(Ordering::Relaxed) * state.fanout.deliveries_per_put();
+    let expected_events = state.puts.load(Ordering::Relaxed) * state.fanout.deliveries_per_put();
     let deadline = Instant::now() + EVENT_TIMEOUT;
     loop {
-        let events = state.events.load(Ordering::Relaxed);
-        if events == expected {
+        let received_events = state.events.load(Ordering::Relaxed);
+        if received_events == expected_events {
             return;
         }
         if Instant::now() > deadline {
-            let mismatch_count = events.abs_diff(expected);
-            state
-                .window
-                .record_errors(mismatch_count, format!("{events} events of {expected} arrived"));
+            let mismatch_count = received_events.abs_diff(expected_events);
+            state.window.record_errors(
+                mismatch_count,
+                format!("{received_events} events of {expected_events} arrived"),
+            );
             return;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-fn decode_response(message: Bytes) -> Result<Delivery, GrpcError> {
-    Delivery::decode(message).map_err(|error| GrpcError::Malformed(error.to_string()))
+fn decode_response(message: Bytes) -> Result<PartialWatchResponse, GrpcError> {
+    PartialWatchResponse::decode(message).map_err(|error| GrpcError::Malformed(error.to_string()))
 }
 
 /// The fields of `WatchResponse` that the benchmark needs. Skipping the others saves CPU time.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Delivery {
+struct PartialWatchResponse {
     #[prost(bool, tag = "3")]
     created: bool,
     #[prost(bool, tag = "4")]
     canceled: bool,
     #[prost(message, repeated, tag = "11")]
-    events: Vec<Event>,
+    events: Vec<PartialEvent>,
 }
 
 /// The subset of `mvccpb.Event` that the benchmark decodes.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Event {
+struct PartialEvent {
     #[prost(message, optional, tag = "2")]
-    kv: Option<Value>,
+    kv: Option<PartialKeyValue>,
 }
 
 /// The subset of `mvccpb.KeyValue` that the benchmark decodes.
 #[derive(Clone, PartialEq, prost::Message)]
-struct Value {
+struct PartialKeyValue {
     #[prost(bytes = "bytes", tag = "5")]
     value: Bytes,
 }
@@ -279,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parse_fanout_validates_watcher_and_stream_counts() {
+    fn fanout_parser_validates_watcher_and_stream_counts() {
         let fanout = WatchFanout::parse("1000s100", false).expect("the fanout is valid");
         assert_eq!(
             (fanout.watchers, fanout.streams, fanout.deliveries_per_put()),
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn decode_response_extracts_flags_and_values_from_full_watch_response() {
+    fn partially_decoded_watch_response_keeps_flags_and_values() {
         let kv = mainstay_proto::mvccpb::KeyValue {
             key: "k".into(),
             value: "12345678rest".into(),
@@ -306,11 +307,11 @@ mod tests {
         let event = mainstay_proto::mvccpb::Event { kv: Some(kv), ..Default::default() };
         let response = pb::WatchResponse { watch_id: 5, events: vec![event], ..Default::default() };
 
-        let delivery =
+        let decoded_response =
             decode_response(response.encode_to_vec().into()).expect("the response is valid");
-        assert!(!delivery.created && !delivery.canceled);
+        assert!(!decoded_response.created && !decoded_response.canceled);
         assert_eq!(
-            delivery.events[0].kv.as_ref().expect("the event has a key-value pair").value,
+            decoded_response.events[0].kv.as_ref().expect("the event has a key-value pair").value,
             "12345678rest"
         );
 

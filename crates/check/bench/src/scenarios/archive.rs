@@ -11,14 +11,14 @@ use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::Connection;
 use crate::measure::loads::{fetch_revision, numbered_key};
 use crate::measure::process::MB;
-use crate::measure::report::{RowComparison, print_line};
-use crate::measure::rows::BenchRow;
+use crate::measure::report::{WorkloadComparison, print_line};
 use crate::measure::servers::{ServerProcess, remove_data_dir};
 use crate::measure::stats::{Side, median};
+use crate::measure::workloads::Workload;
 use crate::scenarios::cluster::BenchCluster;
 use crate::scenarios::compare::{ComparisonConfig, compare_members};
 
-/// Number of puts to replay. Their total size stays below the threshold that triggers a new base.
+/// Number of puts to replay. They are too few to make the archive take a new base snapshot.
 const REPLAY_PUTS: u64 = 200_000;
 const REPLAY_VALUE_BYTES: usize = 1024;
 /// Interval between the puts that are sent before the cluster is killed.
@@ -30,24 +30,25 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn enable_archive(mut config: ComparisonConfig) -> anyhow::Result<ComparisonConfig> {
     config.directory = std::path::absolute(&config.directory)?;
     let archive_flag = format!("--archive-url=file://{}/archive", config.directory.display());
-    config.flags[Side::Mainstay as usize].push(archive_flag);
+    config.flags.mainstay.push(archive_flag);
     Ok(config)
 }
 
-/// Prints data loss and replay speed. Returns the results of `rows` with and without the archive.
+/// Prints data loss and replay speed. Returns the results of `workloads` with and without the
+/// archive.
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
-    rows: &[BenchRow],
+    workloads: &[Workload],
     kill_count: u32,
-) -> anyhow::Result<Vec<RowComparison>> {
+) -> anyhow::Result<Vec<WorkloadComparison>> {
     let archive_dir = config.directory.join("archive");
     remove_data_dir(&archive_dir)?;
-    let comparisons = compare_members(config, rows, false).await?;
+    let comparisons = compare_members(config, workloads, false).await?;
 
     let mut loss_seconds = Vec::new();
     for kill_index in 0..kill_count {
         remove_data_dir(&archive_dir)?;
-        // Spread the kills evenly over the one-second interval between two log objects.
+        // The archive uploads new writes once per second. Spread the kills evenly over that second.
         let write_duration =
             Duration::from_secs(3) + Duration::from_secs(1) * kill_index / kill_count;
         loss_seconds
@@ -95,7 +96,7 @@ fn last_archived_revision(config: &ComparisonConfig, archive_dir: &Path) -> anyh
     let timelines: serde_json::Value = serde_json::from_slice(&status_json)?;
     ensure!(
         timelines[0]["bases"].as_u64() > Some(0) && timelines[1].is_null(),
-        "no base, or two timelines: {timelines}"
+        "expected one timeline with a base snapshot: {timelines}"
     );
     timelines[0]["lastRevision"].as_i64().context("no revision")
 }

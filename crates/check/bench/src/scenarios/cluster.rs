@@ -1,4 +1,4 @@
-//! Starts three-member clusters and compares them row by row.
+//! Starts three-member clusters of both binaries, and compares them on each workload.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,37 +9,37 @@ use mainstay_testing::SimulatedHosts;
 
 use crate::measure::grpc_client::Connection;
 use crate::measure::process;
-use crate::measure::report::{self, RowComparison, print_line};
-use crate::measure::rows::BenchRow;
-use crate::measure::runner::{LoadTarget, RowResult, RunPlan, run_row};
+use crate::measure::report::{self, WorkloadComparison, print_line};
+use crate::measure::runner::{LoadTarget, WorkloadPlan, WorkloadResult, run_workload};
 use crate::measure::servers::{
     Certificates, ServerHost, ServerPorts, ServerProcess, ServerSpec, remove_data_dir,
 };
 use crate::measure::stats::Side;
+use crate::measure::workloads::Workload;
 use crate::scenarios::compare::ComparisonConfig;
 
 pub(crate) const MEMBER_COUNT: usize = 3;
 /// How long to wait for the cluster to elect a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs all rows on both sides, with a fresh cluster for each turn.
+/// Measures all workloads on Mainstay and on the reference, with a fresh cluster for each run.
 pub(crate) async fn compare_clusters(
     config: &ComparisonConfig,
-    rows: &[BenchRow],
+    workloads: &[Workload],
     use_tls: bool,
-) -> anyhow::Result<Vec<RowComparison>> {
+) -> anyhow::Result<Vec<WorkloadComparison>> {
     let certificates = config.generate_certificates(use_tls)?;
-    let mut comparisons: Vec<RowComparison> =
-        rows.iter().map(|row| RowComparison::new(*row)).collect();
+    let mut comparisons: Vec<WorkloadComparison> =
+        workloads.iter().map(|workload| WorkloadComparison::new(*workload)).collect();
 
-    for (turn, side) in config.turn_order().into_iter().enumerate() {
+    for (run_index, side) in config.run_order().into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
-        let results = run_turn(config, side, certificates.as_ref(), rows).await?;
+        let results = benchmark_cluster(config, side, certificates.as_ref(), workloads).await?;
         for (comparison, result) in comparisons.iter_mut().zip(results) {
             comparison.results_mut(side).push(result);
         }
@@ -47,30 +47,34 @@ pub(crate) async fn compare_clusters(
     Ok(comparisons)
 }
 
-async fn run_turn(
+async fn benchmark_cluster(
     config: &ComparisonConfig,
     side: Side,
     certificates: Option<&Certificates>,
-    rows: &[BenchRow],
-) -> anyhow::Result<Vec<RowResult>> {
+    workloads: &[Workload],
+) -> anyhow::Result<Vec<WorkloadResult>> {
     let mut cluster = BenchCluster::start(config, side, certificates, None).await?;
     let name = side.name();
     let leader_index = cluster.wait_for_leader().await?;
     let endpoint = &cluster.members[leader_index].server.endpoint;
     let key_space =
-        config.fill_if_needed(rows, endpoint).await.with_context(|| name.to_string())?;
+        config.fill_if_needed(workloads, endpoint).await.with_context(|| name.to_string())?;
 
     let mut results = Vec::new();
-    for row in rows {
-        let plan =
-            RunPlan { row: *row, key_space, warm_up: config.warm_up, duration: config.duration };
+    for workload in workloads {
+        let plan = WorkloadPlan {
+            workload: *workload,
+            key_space,
+            warm_up: config.warm_up,
+            duration: config.duration,
+        };
         let target = cluster.target(cluster.wait_for_leader().await?);
-        let result = run_row(&target, &plan).await;
-        // Report a member crash in preference to the request error that it causes.
-        cluster.ensure_running().with_context(|| format!("{name}: {row}"))?;
-        let result = result.with_context(|| format!("{name}: {row}"))?;
+        let result = run_workload(&target, &plan).await;
+        // Check for a crash first, because it would explain any request error.
+        cluster.ensure_running().with_context(|| format!("{name}: {workload}"))?;
+        let result = result.with_context(|| format!("{name}: {workload}"))?;
 
-        report::print_result(name, row, &result);
+        report::print_result(name, workload, &result);
         results.push(result);
     }
     Ok(results)
@@ -121,14 +125,17 @@ impl<'a> BenchCluster<'a> {
     }
 
     /// Starts the members with settings derived from `template`. A member with an entry in `disks`
-    /// stores its data there, but still writes its log to the template's directory.
+    /// stores its data there, but its stderr still goes to a file in the template's directory.
     async fn start_members(
         template: ServerSpec<'a>,
         hosts: Option<&'a SimulatedHosts>,
         disks: &[&Path],
     ) -> anyhow::Result<BenchCluster<'a>> {
         let ports: Vec<_> = (0..MEMBER_COUNT).map(|_| ServerPorts::allocate()).collect();
-        let member_host = |index: usize| ServerHost(hosts.map(|hosts| (hosts, index)));
+        let member_host = |index: usize| match hosts {
+            Some(hosts) => ServerHost::Simulated { hosts, index },
+            None => ServerHost::Loopback,
+        };
         let peer_address =
             |index: usize| format!("{}:{}", member_host(index).address(), ports[index].peer);
 

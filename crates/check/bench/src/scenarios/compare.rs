@@ -1,4 +1,4 @@
-//! Compares two single-member servers row by row, running them alternately on the same disk.
+//! Compares two single-member servers on each workload, running them alternately on the same disk.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,32 +9,33 @@ use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::Endpoint;
 use crate::measure::loads::{KeySpace, fetch_revision};
 use crate::measure::process;
-use crate::measure::report::{self, RowComparison, print_line};
-use crate::measure::rows::BenchRow;
-use crate::measure::runner::{RowResult, RunPlan, run_row};
+use crate::measure::report::{self, WorkloadComparison, print_line};
+use crate::measure::runner::{WorkloadPlan, WorkloadResult, run_workload};
 use crate::measure::servers::{
     Certificates, ServerHost, ServerPorts, ServerProcess, ServerSpec, remove_data_dir,
 };
-use crate::measure::stats::{Side, turn_order};
+use crate::measure::stats::{PerSide, Side, run_order};
+use crate::measure::workloads::Workload;
 
 /// The two binaries to compare, and the settings that all scenarios share.
 #[derive(Clone, Debug)]
 pub(crate) struct ComparisonConfig {
     pub(crate) mainstay_binary: PathBuf,
     pub(crate) reference_binary: PathBuf,
-    /// Extra server flags, indexed by [`Side`].
-    pub(crate) flags: [Vec<String>; 2],
+    /// Extra server flags, from `--ours-flags` and `--theirs-flags`.
+    pub(crate) flags: PerSide<Vec<String>>,
     /// Whether only Mainstay runs (`--alone`).
     pub(crate) skips_reference: bool,
     /// The parent directory of all data directories, logs and certificates.
     pub(crate) directory: PathBuf,
     pub(crate) ports: ServerPorts,
+    /// How many times the scenario runs on each side.
     pub(crate) rounds: usize,
     pub(crate) key_count: u64,
     pub(crate) value_bytes: usize,
     /// How long a workload runs before its measurement starts.
     pub(crate) warm_up: Duration,
-    /// How long each row is measured.
+    /// How long each workload is measured.
     pub(crate) duration: Duration,
 }
 
@@ -53,29 +54,29 @@ impl ComparisonConfig {
             data_dir: self.directory.join(format!("{}.etcd", side.name())),
             ports: self.ports,
             certificates,
-            host: ServerHost::default(),
+            host: ServerHost::Loopback,
             peers: Vec::new(),
-            flags: self.flags[side as usize].clone(),
+            flags: self.flags[side].clone(),
         }
     }
 
     /// Returns the order in which the sides run.
-    pub(crate) fn turn_order(&self) -> Vec<Side> {
+    pub(crate) fn run_order(&self) -> Vec<Side> {
         if self.skips_reference {
             vec![Side::Mainstay; self.rounds]
         } else {
-            turn_order(self.rounds)
+            run_order(self.rounds)
         }
     }
 
-    /// Fills the server with keys if any of `rows` needs them, and returns the key space.
+    /// Fills the server with keys if any of `workloads` needs them, and returns the key space.
     pub(crate) async fn fill_if_needed(
         &self,
-        rows: &[BenchRow],
+        workloads: &[Workload],
         endpoint: &Endpoint,
     ) -> anyhow::Result<KeySpace> {
         let ComparisonConfig { key_count, value_bytes, .. } = *self;
-        if rows.iter().any(|row| row.needs_keys()) {
+        if workloads.iter().any(|workload| workload.needs_prefilled_keys()) {
             let plan = FillPlan {
                 key_count,
                 random_key_bound: None,
@@ -101,22 +102,22 @@ impl ComparisonConfig {
     }
 }
 
-/// Runs all rows on both sides, with a fresh server for each turn.
+/// Measures all workloads on Mainstay and on the reference, with a fresh server for each run.
 pub(crate) async fn compare_members(
     config: &ComparisonConfig,
-    rows: &[BenchRow],
+    workloads: &[Workload],
     use_tls: bool,
-) -> anyhow::Result<Vec<RowComparison>> {
-    run_turns(config, rows, use_tls, AccessPath::Direct).await
+) -> anyhow::Result<Vec<WorkloadComparison>> {
+    benchmark_both_sides(config, workloads, use_tls, AccessPath::Direct).await
 }
 
 /// Compares `etcd grpc-proxy` on both sides. The backend server is always Mainstay, so any
 /// difference in the results is due to the proxy.
 pub(crate) async fn compare_proxies(
     config: &ComparisonConfig,
-    rows: &[BenchRow],
-) -> anyhow::Result<Vec<RowComparison>> {
-    run_turns(config, rows, false, AccessPath::Proxy).await
+    workloads: &[Workload],
+) -> anyhow::Result<Vec<WorkloadComparison>> {
+    benchmark_both_sides(config, workloads, false, AccessPath::Proxy).await
 }
 
 /// How clients reach the server.
@@ -126,20 +127,20 @@ enum AccessPath {
     Proxy,
 }
 
-async fn run_turns(
+async fn benchmark_both_sides(
     config: &ComparisonConfig,
-    rows: &[BenchRow],
+    workloads: &[Workload],
     use_tls: bool,
     access_path: AccessPath,
-) -> anyhow::Result<Vec<RowComparison>> {
+) -> anyhow::Result<Vec<WorkloadComparison>> {
     let certificates = config.generate_certificates(use_tls)?;
-    let mut comparisons: Vec<RowComparison> =
-        rows.iter().map(|row| RowComparison::new(*row)).collect();
+    let mut comparisons: Vec<WorkloadComparison> =
+        workloads.iter().map(|workload| WorkloadComparison::new(*workload)).collect();
 
-    for (turn, side) in config.turn_order().into_iter().enumerate() {
+    for (run_index, side) in config.run_order().into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
@@ -150,7 +151,7 @@ async fn run_turns(
             spec.binary = &config.mainstay_binary;
         }
 
-        let results = run_turn(config, &spec, proxy_binary, rows).await?;
+        let results = benchmark_server(config, &spec, proxy_binary, workloads).await?;
         for (comparison, result) in comparisons.iter_mut().zip(results) {
             comparison.results_mut(side).push(result);
         }
@@ -158,17 +159,19 @@ async fn run_turns(
     Ok(comparisons)
 }
 
-async fn run_turn(
+async fn benchmark_server(
     config: &ComparisonConfig,
     spec: &ServerSpec<'_>,
     proxy_binary: Option<&Path>,
-    rows: &[BenchRow],
-) -> anyhow::Result<Vec<RowResult>> {
+    workloads: &[Workload],
+) -> anyhow::Result<Vec<WorkloadResult>> {
     let name = spec.name;
     remove_data_dir(&spec.data_dir)?;
     let (mut server, _) = ServerProcess::start(spec).await?;
-    let key_space =
-        config.fill_if_needed(rows, &server.endpoint).await.with_context(|| name.to_string())?;
+    let key_space = config
+        .fill_if_needed(workloads, &server.endpoint)
+        .await
+        .with_context(|| name.to_string())?;
 
     let proxy_log_path = spec.data_dir.with_extension("proxy.log");
     let mut proxy_process = match proxy_binary {
@@ -178,17 +181,21 @@ async fn run_turn(
 
     let mut results = Vec::new();
     let target = proxy_process.as_ref().unwrap_or(&server).target();
-    for row in rows {
-        let plan =
-            RunPlan { row: *row, key_space, warm_up: config.warm_up, duration: config.duration };
-        let result = run_row(&target, &plan).await;
-        // Report a crash in preference to the request error that it causes.
+    for workload in workloads {
+        let plan = WorkloadPlan {
+            workload: *workload,
+            key_space,
+            warm_up: config.warm_up,
+            duration: config.duration,
+        };
+        let result = run_workload(&target, &plan).await;
+        // Check for a crash first, because it would explain any request error.
         for server_process in std::iter::once(&mut server).chain(&mut proxy_process) {
-            server_process.ensure_running().with_context(|| format!("{name}: {row}"))?;
+            server_process.ensure_running().with_context(|| format!("{name}: {workload}"))?;
         }
-        let result = result.with_context(|| format!("{name}: {row}"))?;
+        let result = result.with_context(|| format!("{name}: {workload}"))?;
 
-        report::print_result(name, row, &result);
+        report::print_result(name, workload, &result);
         results.push(result);
     }
 

@@ -14,20 +14,20 @@ use tokio::sync::mpsc::Sender;
 use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::report::{format_ratio, print_line};
 use crate::measure::servers::{ServerProcess, binary_version};
-use crate::measure::stats::{Side, turn_order};
+use crate::measure::stats::{PerSide, Side, run_order};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
 
-/// How long to wait for a put. Neither upstream nor Mainstay replies to a put that it has forwarded
-/// to a failed leader.
+/// How long to wait for a put. A timeout is needed because neither upstream etcd nor Mainstay
+/// replies to a put that was forwarded to a failed leader.
 const PUT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Interval at which a put is sent through each member, without waiting for earlier replies. The
 /// measurement is no more precise than this interval.
 const PUT_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the first acknowledged put after the fault.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of failovers that one side performs before it is the other side's turn.
-const FAILOVERS_PER_TURN: usize = 5;
+/// Number of failovers that are measured on one cluster before switching to the other binary.
+const FAILOVERS_PER_RUN: usize = 5;
 
 /// The way in which the leader fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub(crate) async fn run_benchmark(
         .filter(|case| selected_fault.is_none_or(|name| name == case.name))
         .collect();
     if cases.is_empty() {
-        bail!("--fault is one of kill, pause, end, partition");
+        bail!("--fault must be one of kill, pause, end, partition");
     }
 
     print_line(&format!(
@@ -96,20 +96,19 @@ pub(crate) async fn run_benchmark(
             LeaderFault::Killed | LeaderFault::Paused | LeaderFault::Terminated => None,
         };
 
-        let mut outages_by_side: [Vec<f64>; 2] = Default::default();
-        for side in turn_order(repetitions.div_ceil(FAILOVERS_PER_TURN)) {
-            let outages_ms = &mut outages_by_side[side as usize];
-            let failover_count = FAILOVERS_PER_TURN.min(repetitions - outages_ms.len());
+        let mut outages_by_side = PerSide::<Vec<f64>>::default();
+        for side in run_order(repetitions.div_ceil(FAILOVERS_PER_RUN)) {
+            let outages_ms = &mut outages_by_side[side];
+            let failover_count = FAILOVERS_PER_RUN.min(repetitions - outages_ms.len());
             outages_ms.extend(
                 measure_failovers(config, side, fault, failover_count, hosts.as_ref()).await?,
             );
         }
 
-        for outages_ms in &mut outages_by_side {
-            outages_ms.sort_by(f64::total_cmp);
-        }
+        outages_by_side.mainstay.sort_by(f64::total_cmp);
+        outages_by_side.reference.sort_by(f64::total_cmp);
         let outages_at_quantile = |quantile: f64| {
-            outages_by_side.each_ref().map(|outages_ms| {
+            outages_by_side.map(|outages_ms| {
                 let index = ((outages_ms.len() - 1) as f64 * quantile).round() as usize;
                 outages_ms[index]
             })
@@ -120,14 +119,14 @@ pub(crate) async fn run_benchmark(
 
         print_line(&format!(
             "| {label} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {} | {:.1} / {:.1} | {repetitions} |",
-            p50_ms[0],
-            p50_ms[1],
+            p50_ms.mainstay,
+            p50_ms.reference,
             format_ratio(p50_ms),
-            p99_ms[0],
-            p99_ms[1],
+            p99_ms.mainstay,
+            p99_ms.reference,
             format_ratio(p99_ms),
-            worst_ms[0],
-            worst_ms[1],
+            worst_ms.mainstay,
+            worst_ms.reference,
         ));
     }
     Ok(())

@@ -23,15 +23,15 @@ use crate::scenarios::compare::ComparisonConfig;
 use clients::{FaultClients, FaultImpact, PUT_INTERVAL};
 use disk::LoopDisk;
 
-/// How long a fault lasts. It is shorter than the members' request timeout, so a request can
-/// outlast it.
+/// How long a fault lasts. This is shorter than the members' request timeout, so a request that
+/// the fault blocks can still succeed afterwards.
 const FAULT_TIME: Duration = Duration::from_secs(6);
 /// How long the impact is still measured after a fault is healed. Exceeds the lease TTL.
 const RECOVERY_TIME: Duration = Duration::from_secs(8);
 /// Delay between the two faults of a combined case.
 const SECOND_FAULT_DELAY: Duration = Duration::from_secs(2);
 /// A slow disk blocks all writes for this long, and is then thawed briefly.
-const SLOW_DISK_PERIOD: Duration = Duration::from_secs(2);
+const SLOW_DISK_FREEZE_TIME: Duration = Duration::from_secs(2);
 /// How long a slow disk accepts writes before it is frozen again.
 const SLOW_DISK_THAW_TIME: Duration = Duration::from_millis(30);
 /// Tolerance for random variation in the duration of an election and the timing of a fault.
@@ -89,7 +89,7 @@ pub(crate) async fn run_benchmark(
         None => all_names.clone(),
     };
     if let Some(unknown_name) = selected_names.iter().find(|name| !all_names.contains(name)) {
-        bail!("no fault {unknown_name}; --only takes {}", all_names.join(", "));
+        bail!("unknown fault {unknown_name}; --only accepts {}", all_names.join(", "));
     }
 
     print_line(&format!(
@@ -112,8 +112,8 @@ pub(crate) async fn run_benchmark(
         );
         let mainstay = mainstay_result.context(*name)?;
         let reference = reference_result.context(*name)?;
-        let is_worse = is_worse(&mainstay, &reference);
-        if is_worse {
+        let is_regression = is_regression(&mainstay, &reference);
+        if is_regression {
             regressions.push(*name);
         }
 
@@ -128,21 +128,22 @@ pub(crate) async fn run_benchmark(
             format_both_sides(|impact| impact.elections),
             format_both_sides(|impact| impact.expired_leases),
             format_both_sides(|impact| impact.closed_watches),
-            if is_worse { "**worse**" } else { "" },
+            if is_regression { "**worse**" } else { "" },
         ));
     }
 
     if !regressions.is_empty() {
-        bail!("worse than the other program: {}", regressions.join(", "));
+        bail!("worse than the reference: {}", regressions.join(", "));
     }
     Ok(())
 }
 
 /// Returns whether a fault affected Mainstay more than the reference, beyond random variation.
-fn is_worse(mainstay: &FaultImpact, reference: &FaultImpact) -> bool {
+fn is_regression(mainstay: &FaultImpact, reference: &FaultImpact) -> bool {
     let puts_during_jitter =
         MEMBER_COUNT as u64 * ELECTION_JITTER.div_duration_f64(PUT_INTERVAL) as u64;
-    // If the fault forces an election, a split or premature vote can make a second one necessary.
+    // If the fault forces an election, allow more variation: a split or premature vote can make a
+    // second election necessary.
     let (outage_tolerance, failure_tolerance) = match reference.elections {
         0 => (ELECTION_JITTER / 3, puts_during_jitter / 3),
         _ => (ELECTION_JITTER, puts_during_jitter),
@@ -206,14 +207,15 @@ impl FaultInjector<'_> {
         }
 
         let end = Instant::now() + FAULT_TIME;
-        while Instant::now() + SLOW_DISK_PERIOD / 2 < end {
-            sleep(SLOW_DISK_PERIOD).await;
+        while Instant::now() + SLOW_DISK_FREEZE_TIME / 2 < end {
+            sleep(SLOW_DISK_FREEZE_TIME).await;
             for fault in faults {
                 if let SlowDisks(roles) = fault {
                     self.apply_to_disks(roles, LoopDisk::thaw)?;
                     sleep(SLOW_DISK_THAW_TIME).await;
                 }
-                // Freeze slow disks again. Refill full ones, in case a member released its reserve.
+                // Freeze slow disks again. Also refill full disks, because a member may have freed
+                // the disk space that it reserves for emergencies.
                 if let SlowDisks(_) | FullDisks(_) = fault {
                     self.inject_fault(*fault)?;
                 }
@@ -280,18 +282,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn is_worse_detects_extra_election_longer_outage_and_expired_lease() {
+    fn extra_election_longer_outage_or_expired_lease_counts_as_regression() {
         let no_impact = FaultImpact::default();
         let one_election = FaultImpact { elections: 1, ..FaultImpact::default() };
-        assert!(is_worse(&one_election, &no_impact));
-        assert!(!is_worse(&no_impact, &one_election));
-        assert!(!is_worse(&one_election, &one_election));
+        assert!(is_regression(&one_election, &no_impact));
+        assert!(!is_regression(&no_impact, &one_election));
+        assert!(!is_regression(&one_election, &one_election));
 
         let slow_election =
             FaultImpact { longest_write_outage: Duration::from_secs(1), ..one_election };
-        assert!(!is_worse(&slow_election, &one_election));
-        assert!(is_worse(&FaultImpact { elections: 0, ..slow_election }, &no_impact));
+        assert!(!is_regression(&slow_election, &one_election));
+        assert!(is_regression(&FaultImpact { elections: 0, ..slow_election }, &no_impact));
 
-        assert!(is_worse(&FaultImpact { expired_leases: 1, ..no_impact }, &no_impact));
+        assert!(is_regression(&FaultImpact { expired_leases: 1, ..no_impact }, &no_impact));
     }
 }

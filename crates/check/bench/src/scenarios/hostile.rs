@@ -27,9 +27,9 @@ use crate::measure::grpc_client::{Connection, Endpoint};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
 use crate::measure::servers::{Certificates, ServerProcess, ServerSpec, remove_data_dir};
-use crate::measure::stats::turn_order;
+use crate::measure::stats::{PerSide, run_order};
 use crate::scenarios::compare::ComparisonConfig;
-use attacks::{ATTACKS, Attack, AttackCounters, AttackPlan};
+use attacks::{ATTACKS, Attack, AttackCase, AttackCounters, AttackPlan};
 
 /// Key that the healthy client writes.
 const HEALTHY_CLIENT_KEY: &str = "healthy";
@@ -47,7 +47,7 @@ const P99_RATIO_MAX: f64 = 2.0;
 /// Maximum growth of the server's memory in MB, for attacks that need no credentials.
 const RSS_GROWTH_MB_MAX: f64 = 64.0 * 1024.0 * 1024.0 / MB;
 
-/// The results of one attack, from a single turn or merged from several.
+/// The results of one attack, from a single run or merged from several.
 struct AttackResult {
     baseline_latencies: Histogram<u64>,
     attack_latencies: Histogram<u64>,
@@ -58,9 +58,9 @@ struct AttackResult {
     closed_connections: u64,
 }
 
-/// The formatted table cells for one side.
+/// The formatted table cells that show how one server coped with an attack.
 #[derive(Default)]
-struct AttackCells {
+struct AttackTableCells {
     latency: String,
     rss_growth: String,
 }
@@ -75,7 +75,7 @@ pub(crate) async fn run_benchmark(
             .is_none_or(|selection| selection.split(',').any(|selected_name| selected_name == name))
     };
 
-    // Servers and attackers do not inherit this priority.
+    // Give the healthy client real-time priority. Servers and attackers do not inherit it.
     set_scheduling_policy(&["--fifo", "--reset-on-fork"], 1)
         .map_err(|error| anyhow!("{error}: this needs root"))?;
     let certificates = Certificates::generate(&config.directory.join("certificates"))?;
@@ -86,33 +86,35 @@ pub(crate) async fn run_benchmark(
             .to_owned(),
         "| --- | --- | --- | --- | --- |".to_owned(),
     ];
-    for (attack, name, description) in ATTACKS.into_iter().filter(|(_, name, _)| is_selected(name))
+    for AttackCase { attack, name, description } in
+        ATTACKS.into_iter().filter(|case| is_selected(case.name))
     {
-        let mut results_by_side: [Option<AttackResult>; 2] = [None, None];
-        for side in turn_order(config.rounds) {
+        let mut results_by_side = PerSide::<Option<AttackResult>>::default();
+        for side in run_order(config.rounds) {
             let spec = config.server_spec(side, attack.uses_tls().then_some(&certificates));
             let result = run_attack(config, &spec, attack)
                 .await
                 .with_context(|| format!("{name}, {}", side.name()))?;
 
-            let AttackCells { latency, rss_growth } = result.format_cells(attack);
+            let AttackTableCells { latency, rss_growth } = result.format_cells(attack);
             print_line(&format!(
                 "{:6} {name:20} p99 {latency}, RSS + {rss_growth} MB; {} connections, {} closed by \
-                 it",
+                 the server",
                 side.name(),
                 result.opened_connections,
                 result.closed_connections,
             ));
 
-            let merged_result = &mut results_by_side[side as usize];
+            let merged_result = &mut results_by_side[side];
             *merged_result = Some(match merged_result.take() {
                 Some(previous_result) => previous_result.merge(result),
                 None => result,
             });
         }
 
-        let [mainstay, reference] = results_by_side
-            .map(|result| result.map(|result| result.format_cells(attack)).unwrap_or_default());
+        let PerSide { mainstay, reference } = results_by_side.map(|result| {
+            result.as_ref().map(|result| result.format_cells(attack)).unwrap_or_default()
+        });
         let cells =
             [mainstay.latency, reference.latency, mainstay.rss_growth, reference.rss_growth]
                 .join(" | ");
@@ -139,7 +141,7 @@ impl AttackResult {
         }
     }
 
-    fn format_cells(&self, attack: Attack) -> AttackCells {
+    fn format_cells(&self, attack: Attack) -> AttackTableCells {
         let p99_ms = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) as f64 / 1e6;
         let baseline_ms = p99_ms(&self.baseline_latencies);
         let attack_ms = p99_ms(&self.attack_latencies);
@@ -154,7 +156,7 @@ impl AttackResult {
         };
         let meets_latency_target = ratio <= P99_RATIO_MAX && self.failed_requests == 0;
 
-        AttackCells {
+        AttackTableCells {
             latency: format!(
                 "{baseline_ms:.2}, {attack_ms:.2} ms ({ratio:.1}{}){failure_suffix}",
                 verdict_suffix(meets_latency_target)
@@ -202,7 +204,7 @@ async fn run_attack(
     let counters = Arc::new(AttackCounters::default());
     let plan = AttackPlan {
         attack,
-        address: server.endpoint.address.parse().context("an address")?,
+        address: server.endpoint.address.parse().context("invalid server address")?,
         deadline: Instant::now() + config.duration,
         client_hello: encode_client_hello(&server.endpoint)?,
         key: HEALTHY_CLIENT_KEY,
@@ -228,7 +230,7 @@ async fn run_attack(
         ),
         rss_sampler
     );
-    attacker_thread.join().map_err(|_| anyhow!("the attackers have panicked"))??;
+    attacker_thread.join().map_err(|_| anyhow!("the attacker thread panicked"))??;
 
     server.ensure_running()?;
     server.kill();
@@ -345,8 +347,8 @@ async fn send_put_or_get(connection: &Connection, request_number: u32) -> anyhow
 fn encode_client_hello(endpoint: &Endpoint) -> anyhow::Result<Vec<u8>> {
     let Some(config) = &endpoint.tls else { return Ok(Vec::new()) };
     let server_name = ServerName::try_from("localhost").expect("localhost is a valid DNS name");
-    let mut client =
-        rustls::ClientConnection::new(Arc::clone(config), server_name).context("a handshake")?;
+    let mut client = rustls::ClientConnection::new(Arc::clone(config), server_name)
+        .context("cannot start a TLS handshake")?;
 
     let mut bytes = Vec::new();
     client.write_tls(&mut bytes)?;

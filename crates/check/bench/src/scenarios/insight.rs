@@ -34,7 +34,7 @@ const CONSOLE_PAGES: [&str; 9] = [
 /// Makes the reference side run the same Mainstay binary, but with request accounting disabled.
 pub(crate) fn disable_insight_on_reference(mut config: ComparisonConfig) -> ComparisonConfig {
     config.reference_binary = config.mainstay_binary.clone();
-    config.flags[Side::Reference as usize].push("--insight=false".to_owned());
+    config.flags.reference.push("--insight=false".to_owned());
     config
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn run_benchmark(
     let overhead_mb = (read_rss_anon(mainstay) - read_rss_anon(reference)) / MB;
     print_line("\n| figure | |\n| --- | --- |");
     print_line(&format!(
-        "| memory of counting after {} s of long, new keys, MB | {overhead_mb:.1} |",
+        "| accounting memory after {} s of unique long keys, MB | {overhead_mb:.1} |",
         flood_duration.as_secs()
     ));
 
@@ -81,7 +81,7 @@ pub(crate) async fn run_benchmark(
         command.args(["--endpoints", &mainstay.endpoint.address]).args(args).stdout(Stdio::piped());
         command
     };
-    // `du k` is the worst case, because every key under that prefix gets its own row.
+    // `du k` is the worst case, because every key under that prefix gets its own table row.
     for args in [&["du"][..], &["du", "k"], &["du", "--keys"]] {
         let started_at = Instant::now();
         ensure!(etcdctl_command(args).output()?.status.success(), "etcdctl {args:?} fails");

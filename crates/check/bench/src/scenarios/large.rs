@@ -10,12 +10,12 @@ use crate::measure::cgroup::Cgroup;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
 use crate::measure::loads::{KeySpace, LoadKind};
-use crate::measure::metrics::{MetricsTable, ReadAndPutProbes, TurnMetrics, run_timed};
+use crate::measure::metrics::{MetricsTable, ReadAndPutProbes, RunMetrics, run_timed};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::rows::{BenchRow, Pacing};
-use crate::measure::runner::{RunPlan, run_row};
+use crate::measure::runner::{WorkloadPlan, run_workload};
 use crate::measure::servers::{ServerPorts, ServerProcess, ServerSpec, remove_data_dir};
+use crate::measure::workloads::{Pacing, Workload};
 use crate::scenarios::compare::ComparisonConfig;
 use crate::scenarios::maintenance::run_cli_tool;
 use crate::scenarios::space::{compact, defragment, file_size_bytes};
@@ -33,22 +33,23 @@ pub(crate) async fn run_benchmark(
     memory_limit_bytes: u64,
 ) -> anyhow::Result<()> {
     let mut table = MetricsTable::default();
-    for side in config.turn_order() {
+    for side in config.run_order() {
         let mut spec = config.server_spec(side, None);
         spec.flags.insert(0, UNLIMITED_QUOTA_FLAG.to_owned());
         remove_data_dir(&spec.data_dir)?;
 
         let cgroup = Cgroup::new("first", memory_limit_bytes)?;
-        let mut turn = LargeDatabaseTurn { config, spec: &spec, metrics: TurnMetrics::default() };
-        let result = turn.measure_all(&cgroup, memory_limit_bytes).await;
+        let mut benchmark =
+            LargeDatabaseBenchmark { config, spec: &spec, metrics: RunMetrics::default() };
+        let result = benchmark.measure_all(&cgroup, memory_limit_bytes).await;
 
-        table.add_turn(side, turn.metrics);
+        table.add_run(side, benchmark.metrics);
         remove_data_dir(&spec.data_dir)?;
         result.with_context(|| format!("{}: see {}", spec.name, spec.log_path().display()))?;
     }
 
     print_line(&format!(
-        "\n{} keys of {} B in {} MB of memory, cached pages included. Puts and reads beside each \
+        "\n{} keys of {} B in {} MB of memory, cached pages included. Puts and reads during each \
          task, 1,000 per second each, open loop.\n",
         config.key_count,
         config.value_bytes,
@@ -58,14 +59,14 @@ pub(crate) async fn run_benchmark(
     Ok(())
 }
 
-/// The settings of one turn, and the metrics collected so far.
-struct LargeDatabaseTurn<'a> {
+/// The settings of one run, and the metrics collected so far.
+struct LargeDatabaseBenchmark<'a> {
     config: &'a ComparisonConfig,
     spec: &'a ServerSpec<'a>,
-    metrics: TurnMetrics,
+    metrics: RunMetrics,
 }
 
-impl LargeDatabaseTurn<'_> {
+impl LargeDatabaseBenchmark<'_> {
     async fn measure_all(
         &mut self,
         cgroup: &Cgroup,
@@ -93,7 +94,7 @@ impl LargeDatabaseTurn<'_> {
         self.measure_task(&server, 40, "compaction", compact(&server.endpoint, &connection))
             .await?;
         self.measure_task(&server, 50, "defragment", defragment(&connection)).await?;
-        self.metrics.add(55, "file after that, MB", self.db_file_bytes() / MB);
+        self.metrics.add(55, "file after defragmenting, MB", self.db_file_bytes() / MB);
 
         let snapshot_path = self.spec.data_dir.with_extension("snapshot");
         let snapshot_arg = snapshot_path.display().to_string();
@@ -139,18 +140,21 @@ impl LargeDatabaseTurn<'_> {
         self.metrics.add(position, format!("{name}: loading, s"), span.seconds());
         self.metrics.add(position + 1, format!("{name}: file, MB"), self.db_file_bytes() / MB);
 
-        let row = BenchRow { kind: LoadKind::Put, pacing: Pacing::ClosedLoop(64) };
+        let workload = Workload { kind: LoadKind::Put, pacing: Pacing::ClosedLoop(64) };
         let key_space = KeySpace { key_count, value_bytes, pinned_revision: 0 };
-        let put_result =
-            run_row(&server.target(), &RunPlan { row, key_space, warm_up, duration }).await?;
-        ensure!(put_result.errors == 0, "{row}: {}", put_result.last_error);
+        let put_result = run_workload(
+            &server.target(),
+            &WorkloadPlan { workload, key_space, warm_up, duration },
+        )
+        .await?;
+        ensure!(put_result.error_count == 0, "{workload}: {}", put_result.last_error);
 
         self.metrics.add(
             position + 2,
-            format!("{name}: {row}, per second"),
+            format!("{name}: {workload}, per second"),
             put_result.ops_per_second,
         );
-        self.metrics.add(position + 3, format!("{name}: {row}, p99 ms"), put_result.p99_ms);
+        self.metrics.add(position + 3, format!("{name}: {workload}, p99 ms"), put_result.p99_ms);
         self.metrics.add(
             position + 4,
             format!("{name}: highest RSS, MB"),

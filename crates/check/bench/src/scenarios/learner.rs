@@ -5,7 +5,6 @@
 //! `etcdctl member add --learner --promote-when-ready`. Upstream has no such option, so the
 //! benchmark adds the learner and retries the promotion, as an operator's script would.
 
-use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,14 +15,15 @@ use mainstay_proto::etcdserverpb as pb;
 
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, Endpoint};
-use crate::measure::loads::{KeySpace, LoadClient, LoadKind, Requester as _};
+use crate::measure::loads::{KeySpace, LoadClient, LoadKind, RequestGenerator as _};
+use crate::measure::metrics::{MetricsTable, RunMetrics};
 use crate::measure::process::{self, MB, ProcessStats};
-use crate::measure::report::{format_ratio, print_line};
+use crate::measure::report::print_line;
 use crate::measure::request_schedule::RequestSchedule;
 use crate::measure::servers::{
     ServerPorts, ServerProcess, ServerSpec, binary_version, remove_data_dir,
 };
-use crate::measure::stats::{Side, median, turn_order};
+use crate::measure::stats::{Side, run_order};
 use crate::scenarios::cluster::{BenchCluster, MEMBER_COUNT};
 use crate::scenarios::compare::ComparisonConfig;
 
@@ -38,28 +38,20 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two attempts to promote, as in `--promote-when-ready`.
 const PROMOTION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the memory of the leader and the learner is sampled.
-const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 const LEARNER_NAME: &str = "four";
 
-/// A metric's sort position in the table, and its name.
-type MetricKey = (u8, &'static str);
-/// The metrics that were measured in one turn.
-type TurnMetrics = BTreeMap<MetricKey, f64>;
-
-/// Runs the benchmark on both sides and prints the table.
+/// Benchmarks Mainstay and the reference, and prints the table.
 pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
-    let mut values_by_metric: BTreeMap<MetricKey, [Vec<f64>; 2]> = BTreeMap::new();
-    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
+    let mut table = MetricsTable::default();
+    for (run_index, side) in run_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
-        for ((position, name), value) in run_turn(config, side).await? {
-            print_line(&format!("{:6} {name:46} {value:>12.3}", side.name()));
-            values_by_metric.entry((position, name)).or_default()[side as usize].push(value);
-        }
+        table.add_run(side, benchmark_learner_join(config, side).await?);
     }
 
     print_line(&format!(
@@ -69,22 +61,20 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
     ));
     print_line(&format!(
         "Three members with {} keys of {} B, {PUTS_PER_SECOND} puts per second over all of them; a \
-         fourth joins as a learner. Medians of {} turns.\n",
+         fourth joins as a learner. Medians of {} runs.\n",
         config.key_count, config.value_bytes, config.rounds
     ));
 
-    print_line("| figure | ours | theirs | ratio |\n| --- | --- | --- | --- |");
-    for ((_, name), values_by_side) in &values_by_metric {
-        let medians = values_by_side.each_ref().map(|values| median(values.iter().copied()));
-        let [mainstay, reference] = medians;
-        let ratio = format_ratio(medians);
-        print_line(&format!("| {name} | {mainstay:.2} | {reference:.2} | {ratio} |"));
-    }
+    table.print();
     Ok(())
 }
 
-async fn run_turn(config: &ComparisonConfig, side: Side) -> anyhow::Result<TurnMetrics> {
-    let mut cluster = BenchCluster::start_with_flags(config, side, &short_log_flags(side)).await?;
+async fn benchmark_learner_join(
+    config: &ComparisonConfig,
+    side: Side,
+) -> anyhow::Result<RunMetrics> {
+    let mut cluster =
+        BenchCluster::start_with_flags(config, side, &short_raft_log_flags(side)).await?;
     let leader_index = cluster.wait_for_leader().await?;
     let endpoint = cluster.members[leader_index].server.endpoint.clone();
 
@@ -99,21 +89,18 @@ async fn run_turn(config: &ComparisonConfig, side: Side) -> anyhow::Result<TurnM
         clients: 8,
         connections: 4,
     };
-    let side_error = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", side.name());
-    fill_keys(&endpoint, fill_plan).await.map_err(|error| side_error(&error))?;
+    let add_side_to_error = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", side.name());
+    fill_keys(&endpoint, fill_plan).await.map_err(|error| add_side_to_error(&error))?;
 
-    let mut metrics = TurnMetrics::new();
-    metrics.insert((10, "db, MB"), fetch_db_size(&endpoint).await? as f64 / MB);
+    let mut metrics = RunMetrics::default();
+    metrics.add(10, "db, MB", fetch_db_size(&endpoint).await? as f64 / MB);
 
     let endpoints = cluster.members.iter().map(|member| member.server.endpoint.clone());
     let background_puts = BackgroundPuts::start(endpoints.collect(), config)
         .await
-        .map_err(|error| side_error(&error))?;
+        .map_err(|error| add_side_to_error(&error))?;
     tokio::time::sleep(BASELINE_TIME).await;
-    background_puts.record_latency(
-        &mut metrics,
-        [(40, "puts before, p50 ms"), (41, "puts before, p99 ms"), (42, "puts before, longest ms")],
-    );
+    background_puts.record_latency(&mut metrics, 40, "puts before");
 
     let leader_pid = cluster.members[leader_index].server.pid();
     // Reset the leader's peak RSS. A kernel that does not support this keeps reporting the peak
@@ -124,32 +111,26 @@ async fn run_turn(config: &ComparisonConfig, side: Side) -> anyhow::Result<TurnM
     let learner_spec = prepare_learner_spec(&cluster, config, side)?;
     let promoted_member =
         add_and_promote(config, side, &endpoint, &learner_spec, leader_pid).await?;
-    background_puts.record_latency(
-        &mut metrics,
-        [
-            (43, "puts meanwhile, p50 ms"),
-            (44, "puts meanwhile, p99 ms"),
-            (45, "puts meanwhile, longest ms"),
-        ],
-    );
+    background_puts.record_latency(&mut metrics, 43, "puts meanwhile");
 
     let leader_stats_after = process::read_stats(leader_pid);
     let leader_cpu_seconds = (leader_stats_after.cpu_ns - leader_stats_before.cpu_ns) as f64 / 1e9;
-    for (metric_key, value) in [
-        ((20, "until it has a vote, s"), promoted_member.time_to_promotion.as_secs_f64()),
-        ((30, "leader's RSS before, MB"), leader_stats_before.rss as f64 / MB),
-        ((31, "leader's highest RSS meanwhile, MB"), leader_stats_after.rss_peak as f64 / MB),
+    for (position, name, value) in [
+        (20, "time until promotion, s", promoted_member.time_to_promotion.as_secs_f64()),
+        (30, "leader's RSS before, MB", leader_stats_before.rss as f64 / MB),
+        (31, "leader's highest RSS meanwhile, MB", leader_stats_after.rss_peak as f64 / MB),
         (
-            (32, "leader's highest RssAnon meanwhile, MB"),
-            promoted_member.leader_peak_anon as f64 / MB,
+            32,
+            "leader's highest RssAnon meanwhile, MB",
+            promoted_member.leader_peak_rss_anon as f64 / MB,
         ),
-        ((33, "leader's CPU meanwhile, s"), leader_cpu_seconds),
-        ((34, "learner's highest RSS, MB"), promoted_member.learner_stats.rss_peak as f64 / MB),
-        ((35, "learner's highest RssAnon, MB"), promoted_member.learner_peak_anon as f64 / MB),
-        ((36, "learner's CPU, s"), promoted_member.learner_stats.cpu_ns as f64 / 1e9),
-        ((46, "puts that failed"), background_puts.failure_count() as f64),
+        (33, "leader's CPU meanwhile, s", leader_cpu_seconds),
+        (34, "learner's highest RSS, MB", promoted_member.learner_stats.rss_peak as f64 / MB),
+        (35, "learner's highest RssAnon, MB", promoted_member.learner_peak_rss_anon as f64 / MB),
+        (36, "learner's CPU, s", promoted_member.learner_stats.cpu_ns as f64 / 1e9),
+        (46, "puts that failed", background_puts.failure_count() as f64),
     ] {
-        metrics.insert(metric_key, value);
+        metrics.add(position, name, value);
     }
 
     cluster.wait_ready().await?;
@@ -159,7 +140,7 @@ async fn run_turn(config: &ComparisonConfig, side: Side) -> anyhow::Result<TurnM
 }
 
 /// Returns flags that keep the Raft log so short that a new member needs a snapshot.
-fn short_log_flags(side: Side) -> Vec<String> {
+fn short_raft_log_flags(side: Side) -> Vec<String> {
     let catch_up_flag = match side {
         Side::Mainstay => "--snapshot-catchup-entries=200",
         // This is the flag's name in etcd 3.5.
@@ -178,7 +159,7 @@ fn prepare_learner_spec<'a>(
         .iter()
         .map(|member| (member.spec.name.to_owned(), member.spec.peer_address()))
         .collect();
-    let mut flags = short_log_flags(side);
+    let mut flags = short_raft_log_flags(side);
     flags.push("--initial-cluster-state=existing".to_owned());
 
     let spec = ServerSpec {
@@ -199,9 +180,9 @@ struct PromotedMember {
     time_to_promotion: Duration,
     learner_stats: ProcessStats,
     /// The learner's highest sampled anonymous RSS, in bytes.
-    learner_peak_anon: u64,
+    learner_peak_rss_anon: u64,
     /// The leader's highest sampled anonymous RSS, in bytes.
-    leader_peak_anon: u64,
+    leader_peak_rss_anon: u64,
 }
 
 /// Adds the learner, starts it, and promotes it.
@@ -221,23 +202,23 @@ async fn add_and_promote(
     wait_until_learner_listed(leader, started_at).await?;
     let server = ServerProcess::spawn(spec)?;
 
-    let mut learner_peak_anon = 0;
-    let mut leader_peak_anon = 0;
-    let mut sample_ticker = tokio::time::interval(MEMORY_INTERVAL);
+    let mut learner_peak_rss_anon = 0;
+    let mut leader_peak_rss_anon = 0;
+    let mut sample_ticker = tokio::time::interval(MEMORY_SAMPLE_INTERVAL);
     let promotion = promotion_method.wait_for_promotion(leader);
     tokio::pin!(promotion);
     loop {
         tokio::select! {
             result = &mut promotion => break result?,
             _ = sample_ticker.tick() => {
-                let learner_anon = process::read_stats(server.pid()).rss_anon;
-                let leader_anon = process::read_stats(leader_pid).rss_anon;
-                learner_peak_anon = learner_peak_anon.max(learner_anon);
-                leader_peak_anon = leader_peak_anon.max(leader_anon);
+                let learner_rss_anon = process::read_stats(server.pid()).rss_anon;
+                let leader_rss_anon = process::read_stats(leader_pid).rss_anon;
+                learner_peak_rss_anon = learner_peak_rss_anon.max(learner_rss_anon);
+                leader_peak_rss_anon = leader_peak_rss_anon.max(leader_rss_anon);
 
                 if started_at.elapsed() > PROMOTION_TIMEOUT {
                     let log_path = spec.log_path();
-                    bail!("no vote within {PROMOTION_TIMEOUT:?}; see {}", log_path.display());
+                    bail!("not promoted within {PROMOTION_TIMEOUT:?}; see {}", log_path.display());
                 }
             }
         }
@@ -249,16 +230,16 @@ async fn add_and_promote(
         server,
         time_to_promotion,
         learner_stats,
-        learner_peak_anon,
-        leader_peak_anon,
+        learner_peak_rss_anon,
+        leader_peak_rss_anon,
     })
 }
 
 /// How the learner gets promoted.
 enum PromotionMethod {
-    /// By this `etcdctl member add --promote-when-ready` process.
+    /// This `etcdctl member add --promote-when-ready` process promotes the learner.
     Etcdctl(tokio::process::Child),
-    /// By retrying `MemberPromote` with this member ID.
+    /// The benchmark retries `MemberPromote` with this member ID until it succeeds.
     Manual(u64),
 }
 
@@ -286,7 +267,7 @@ impl PromotionMethod {
         match self {
             PromotionMethod::Etcdctl(mut child) => match child.wait().await {
                 Ok(status) if status.success() => Ok(()),
-                Ok(status) => Err(anyhow!("etcdctl ended with {status}")),
+                Ok(status) => Err(anyhow!("etcdctl exited with {status}")),
                 Err(error) => Err(anyhow!("etcdctl: {error}")),
             },
             PromotionMethod::Manual(id) => {
@@ -383,14 +364,15 @@ impl BackgroundPuts {
     }
 
     /// Records the p50, p99 and maximum latency since the previous call.
-    fn record_latency(&self, metrics: &mut TurnMetrics, metric_keys: [MetricKey; 3]) {
+    fn record_latency(&self, metrics: &mut RunMetrics, position: u8, phase: &str) {
         let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
         let latency = std::mem::replace(&mut stats.latency, new_histogram());
 
         let to_millis = |latency_ns: u64| latency_ns as f64 / 1e6;
-        let latencies_ns =
-            [latency.value_at_quantile(0.5), latency.value_at_quantile(0.99), latency.max()];
-        metrics.extend(metric_keys.into_iter().zip(latencies_ns.map(to_millis)));
+        let quantile_ms = |quantile| to_millis(latency.value_at_quantile(quantile));
+        metrics.add(position, format!("{phase}, p50 ms"), quantile_ms(0.5));
+        metrics.add(position + 1, format!("{phase}, p99 ms"), quantile_ms(0.99));
+        metrics.add(position + 2, format!("{phase}, longest ms"), to_millis(latency.max()));
     }
 
     fn failure_count(&self) -> u64 {

@@ -12,13 +12,11 @@ use tokio::time::Instant;
 
 use crate::measure::grpc_client::{Connection, GrpcError};
 use crate::measure::loads::numbered_key;
-use crate::measure::metrics::{
-    MetricsTable, ReadAndPutProbes, TurnMetrics, run_timed, sleep_timed,
-};
+use crate::measure::metrics::{MetricsTable, ReadAndPutProbes, RunMetrics, run_timed, sleep_timed};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
 use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
-use crate::measure::stats::turn_order;
+use crate::measure::stats::run_order;
 use crate::scenarios::compare::ComparisonConfig;
 
 /// Number of concurrent clients that grant leases, on one connection.
@@ -34,17 +32,17 @@ const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the latency of the undisturbed server is measured.
 const BASELINE_TIME: Duration = Duration::from_secs(5);
 
-/// Runs the benchmark on both sides and prints the table.
+/// Benchmarks Mainstay and the reference, and prints the table.
 pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
     let mut table = MetricsTable::default();
-    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
+    for (run_index, side) in run_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
-        table.add_turn(side, run_turn(&config.server_spec(side, None), config).await?);
+        table.add_run(side, benchmark_server(&config.server_spec(side, None), config).await?);
     }
 
     print_line(&format!(
@@ -53,9 +51,9 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
         binary_version(&config.reference_binary)?
     ));
     print_line(&format!(
-        "{} leases with a key each, granted over one connection, all to run out in one second; \
-         watched for {} s from then on; puts and reads beside it, 1,000 per second each, open \
-         loop. Medians of {} turns.\n",
+        "{} leases with a key each, granted over one connection, all expiring in one second; \
+         watched for {} s from then on; concurrent puts and reads, 1,000 per second each, open \
+         loop. Medians of {} runs.\n",
         config.key_count,
         config.duration.as_secs(),
         config.rounds
@@ -64,11 +62,14 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
     Ok(())
 }
 
-async fn run_turn(spec: &ServerSpec<'_>, config: &ComparisonConfig) -> anyhow::Result<TurnMetrics> {
+async fn benchmark_server(
+    spec: &ServerSpec<'_>,
+    config: &ComparisonConfig,
+) -> anyhow::Result<RunMetrics> {
     remove_data_dir(&spec.data_dir)?;
     let (mut server, _) = ServerProcess::start(spec).await?;
 
-    let mut metrics = TurnMetrics::default();
+    let mut metrics = RunMetrics::default();
     let result = collect_metrics(&server, config, &mut metrics).await;
     server.ensure_running()?;
     result.with_context(|| spec.name.to_string())?;
@@ -81,7 +82,7 @@ async fn run_turn(spec: &ServerSpec<'_>, config: &ComparisonConfig) -> anyhow::R
 async fn collect_metrics(
     server: &ServerProcess,
     config: &ComparisonConfig,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let connection = Connection::open(&server.endpoint).await?;
     let read_memory_mb = || process::read_stats(server.pid()).rss_anon as f64 / MB;
@@ -106,7 +107,7 @@ async fn collect_metrics(
         (read_memory_mb() - initial_memory_mb) * MB / config.key_count as f64,
     );
     if expiry_time < Instant::now() + 2 * BASELINE_TIME {
-        return Err(GrpcError::Malformed("too slow: they run out before all are there".into()));
+        return Err(GrpcError::Malformed("the leases would expire during the setup".into()));
     }
 
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
@@ -121,14 +122,14 @@ async fn collect_metrics(
         run_timed(wait_for_expiry(&connection, config.duration)).await;
     let remaining_count = expiry_result?;
     let expired_count = config.key_count - remaining_count;
-    metrics.add(30, "gone per second", expired_count as f64 / expiry_span.seconds());
+    metrics.add(30, "expired per second", expired_count as f64 / expiry_span.seconds());
     metrics.add(31, "memory at the end, MB", read_memory_mb());
 
     let samples = probes.stop().await?;
     for (position, phase, span) in [
         (40, "before", baseline_span),
         (50, "while listing", list_span),
-        (60, "while they go", expiry_span),
+        (60, "while expiring", expiry_span),
     ] {
         metrics.add_latencies(position, phase, &samples, span);
     }

@@ -15,11 +15,11 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
-use crate::measure::metrics::{MetricsTable, TurnMetrics};
+use crate::measure::metrics::{MetricsTable, RunMetrics};
 use crate::measure::process;
 use crate::measure::report::print_line;
 use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
-use crate::measure::stats::{median, turn_order};
+use crate::measure::stats::{median, run_order};
 use crate::scenarios::compare::ComparisonConfig;
 
 /// Number of clients that log in concurrently.
@@ -41,13 +41,13 @@ const AUTH_ENABLE_PATH: &str = "/etcdserverpb.Auth/AuthEnable";
 const AUTHENTICATE_PATH: &str = "/etcdserverpb.Auth/Authenticate";
 const PUT_PATH: &str = "/etcdserverpb.KV/Put";
 
-/// Runs the benchmark on both sides and prints the table.
+/// Benchmarks Mainstay and the reference, and prints the table.
 pub(crate) async fn run_benchmark(config: &ComparisonConfig, use_jwt: bool) -> anyhow::Result<()> {
     let mut table = MetricsTable::default();
-    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
+    for (run_index, side) in run_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
@@ -61,7 +61,7 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig, use_jwt: bool) -> a
                 format!("--auth-token=jwt,sign-method=HS256,priv-key={}", key_path.display());
             spec.flags.push(jwt_flag);
         }
-        table.add_turn(side, run_turn(&spec, config.duration).await?);
+        table.add_run(side, benchmark_server(&spec, config.duration).await?);
     }
 
     print_line(&format!(
@@ -71,7 +71,7 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig, use_jwt: bool) -> a
     ));
     print_line(&format!(
         "{CLIENT_COUNT} clients log in without a pause for {} s each time, {USER_COUNT} users, \
-         bcrypt cost 10, {} tokens; beside them {} puts/s, open loop. Medians of {} turns.\n",
+         bcrypt cost 10, {} tokens; concurrently {} puts/s, open loop. Medians of {} runs.\n",
         config.duration.as_secs(),
         if use_jwt { "signed" } else { "simple" },
         1000 / PUT_INTERVAL.as_millis(),
@@ -81,11 +81,11 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig, use_jwt: bool) -> a
     Ok(())
 }
 
-async fn run_turn(spec: &ServerSpec<'_>, duration: Duration) -> anyhow::Result<TurnMetrics> {
+async fn benchmark_server(spec: &ServerSpec<'_>, duration: Duration) -> anyhow::Result<RunMetrics> {
     remove_data_dir(&spec.data_dir)?;
     let (mut server, _) = ServerProcess::start(spec).await?;
 
-    let mut metrics = TurnMetrics::default();
+    let mut metrics = RunMetrics::default();
     let result = collect_metrics(&server, duration, &mut metrics).await;
     server.ensure_running()?;
     result.with_context(|| spec.name.to_string())?;
@@ -98,7 +98,7 @@ async fn run_turn(spec: &ServerSpec<'_>, duration: Duration) -> anyhow::Result<T
 async fn collect_metrics(
     server: &ServerProcess,
     duration: Duration,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let connection = Connection::open(&server.endpoint).await?;
     enable_auth(&connection).await?;
@@ -118,19 +118,19 @@ async fn collect_metrics(
         let login_load = LoginLoad::start(&server.endpoint, kind).await?;
         let started_at = Instant::now();
         let put_p99_ms = measure_put_p99(&root_connection, duration).await?;
-        let [processed_count, rate_limited_count] = login_load.stop().await?;
+        let LoginCounts { processed_count, rate_limited_count } = login_load.stop().await?;
         let cpu_ns = process::read_stats(server.pid()).cpu_ns.saturating_sub(stats_before.cpu_ns);
         let seconds = started_at.elapsed().as_secs_f64();
 
         let name = kind.name();
         metrics.add(
             position,
-            format!("{name}: answered per second"),
+            format!("{name}: processed per second"),
             processed_count as f64 / seconds,
         );
         metrics.add(
             position + 1,
-            format!("{name}: told to wait, per second"),
+            format!("{name}: rate-limited per second"),
             rate_limited_count as f64 / seconds,
         );
         metrics.add(position + 2, format!("{name}: p99 of puts, ms"), put_p99_ms);
@@ -141,9 +141,10 @@ async fn collect_metrics(
         );
     }
 
-    let (existing_user_ms, unknown_user_ms) = time_failed_logins(&server.endpoint).await?;
-    metrics.add(40, "a wrong password of a user, ms", existing_user_ms);
-    metrics.add(41, "a wrong password of nobody, ms", unknown_user_ms);
+    let FailedLoginLatencies { existing_user_ms, unknown_user_ms } =
+        time_failed_logins(&server.endpoint).await?;
+    metrics.add(40, "failed login of an existing user, ms", existing_user_ms);
+    metrics.add(41, "failed login of an unknown user, ms", unknown_user_ms);
     metrics.add(
         42,
         "difference, % of the former",
@@ -219,9 +220,9 @@ enum LoginKind {
 impl LoginKind {
     fn name(self) -> &'static str {
         match self {
-            LoginKind::CorrectPassword => "right logins",
-            LoginKind::WrongPassword => "wrong logins",
-            LoginKind::UnknownUser => "logins of nobody",
+            LoginKind::CorrectPassword => "correct password",
+            LoginKind::WrongPassword => "wrong password",
+            LoginKind::UnknownUser => "unknown user",
         }
     }
 
@@ -242,6 +243,12 @@ enum LoginOutcome {
     /// The login succeeded or failed with `invalid user ID or password`, as expected.
     Processed,
     RateLimited,
+}
+
+/// The number of logins with each [`LoginOutcome`].
+struct LoginCounts {
+    processed_count: u64,
+    rate_limited_count: u64,
 }
 
 /// Clients that log in continuously.
@@ -273,7 +280,7 @@ impl LoginLoad {
     }
 
     /// Stops the clients and returns the numbers of processed and of rate-limited logins.
-    async fn stop(self) -> Result<[u64; 2], GrpcError> {
+    async fn stop(self) -> Result<LoginCounts, GrpcError> {
         for client in self.clients {
             // Clients loop forever, so a finished task must have failed. The others are waiting for
             // a response that is no longer needed.
@@ -283,7 +290,13 @@ impl LoginLoad {
                 client.abort();
             }
         }
-        Ok(self.counts.each_ref().map(|count| count.load(Ordering::Relaxed)))
+
+        let load_count =
+            |outcome: LoginOutcome| self.counts[outcome as usize].load(Ordering::Relaxed);
+        Ok(LoginCounts {
+            processed_count: load_count(LoginOutcome::Processed),
+            rate_limited_count: load_count(LoginOutcome::RateLimited),
+        })
     }
 }
 
@@ -311,9 +324,14 @@ fn classify_login(
     }
 }
 
+/// The median time that the server takes to reject a login.
+struct FailedLoginLatencies {
+    existing_user_ms: f64,
+    unknown_user_ms: f64,
+}
+
 /// Logs in sequentially with wrong passwords, alternating between an existing and an unknown user.
-/// Returns the median latency for each, in milliseconds.
-async fn time_failed_logins(endpoint: &Endpoint) -> Result<(f64, f64), GrpcError> {
+async fn time_failed_logins(endpoint: &Endpoint) -> Result<FailedLoginLatencies, GrpcError> {
     let connection = Connection::open(endpoint).await?;
     let mut existing_user_ms = Vec::new();
     let mut unknown_user_ms = Vec::new();
@@ -330,5 +348,8 @@ async fn time_failed_logins(endpoint: &Endpoint) -> Result<(f64, f64), GrpcError
         }
     }
 
-    Ok((median(existing_user_ms.into_iter()), median(unknown_user_ms.into_iter())))
+    Ok(FailedLoginLatencies {
+        existing_user_ms: median(existing_user_ms.into_iter()),
+        unknown_user_ms: median(unknown_user_ms.into_iter()),
+    })
 }

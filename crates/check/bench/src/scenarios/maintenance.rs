@@ -4,6 +4,9 @@
 //! Puts and reads are probed in an open loop, 1,000 per second each. Short tasks are repeated until
 //! there are enough probes for a p99.9. A separate file on the same disk is probed, too, so that
 //! the longest put can be compared with the disk's own pauses.
+//!
+//! The *baseline* is the latency without any maintenance. It is measured in several consecutive
+//! time windows, whose differences show how noisy the machine is.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,27 +19,27 @@ use crate::measure::disk_probe::DiskProbe;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, GrpcError};
 use crate::measure::metrics::{
-    MetricsTable, ReadAndPutProbes, TimeSpan, TurnMetrics, run_timed, sleep_timed,
+    MetricsTable, ReadAndPutProbes, RunMetrics, TimeSpan, run_timed, sleep_timed,
 };
 use crate::measure::probe::{latency_quantile, max_latency};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
 use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
-use crate::measure::stats::{Side, median, turn_order};
+use crate::measure::stats::{Side, median, run_order};
 use crate::scenarios::compare::ComparisonConfig;
 use crate::scenarios::space::{compact, defragment, file_size_bytes};
 
-/// Number of rounds without any maintenance.
-const BASELINE_ROUNDS: usize = 5;
-/// Duration of a baseline round, and the period for which a task is repeated: 20,000 samples.
-const ROUND_TIME: Duration = Duration::from_secs(20);
+/// Number of time windows in which latency is measured without any maintenance.
+const BASELINE_WINDOWS: usize = 5;
+/// Length of a baseline window, and how long a task is repeated. A probe takes 20,000 samples.
+const WINDOW_DURATION: Duration = Duration::from_secs(20);
 /// Maximum number of repetitions of a task.
 const REPETITIONS_MAX: usize = 12;
 /// Number of random updates, as a percentage of the key count. Each one creates a revision for the
 /// compaction to remove.
 const UPDATES_PERCENT: u64 = 120;
 /// Maximum factor by which a task may raise the p99.9 put latency above the baseline. If the
-/// baseline rounds differ from each other by a larger factor, that factor is the limit instead.
+/// baseline windows differ from each other by a larger factor, that factor is the limit instead.
 const P999_RATIO_MAX: f64 = 1.2;
 /// Pause between two repetitions.
 const REPETITION_PAUSE: Duration = Duration::from_secs(1);
@@ -48,32 +51,32 @@ const PAUSE_AFTER_FILL: Duration = Duration::from_secs(10);
 /// Names of the maintenance tasks.
 const TASKS: [&str; 4] = ["save", "defragment", "compaction", "restore"];
 
-/// The tasks to run, and the number of baseline rounds that precede them.
+/// The tasks to run, and the number of baseline measurements that precede them.
 pub(crate) struct TaskSelection {
     names: Vec<&'static str>,
-    baseline_rounds: usize,
+    baseline_windows: usize,
 }
 
 impl TaskSelection {
     /// Parses a comma-separated list of tasks; `None` selects all. An explicit list gets only one
-    /// baseline round, because such runs are used for diagnosis.
+    /// baseline measurement, because such runs are used for diagnosis.
     pub(crate) fn parse(names: Option<&str>) -> anyhow::Result<TaskSelection> {
         let Some(names) = names else {
-            return Ok(TaskSelection { names: TASKS.to_vec(), baseline_rounds: BASELINE_ROUNDS });
+            return Ok(TaskSelection { names: TASKS.to_vec(), baseline_windows: BASELINE_WINDOWS });
         };
 
         let parse_task = |name: &str| {
             TASKS
                 .into_iter()
                 .find(|task| *task == name)
-                .with_context(|| format!("--only: {name:?} is none of {}", TASKS.join(", ")))
+                .with_context(|| format!("--only: {name:?} is not one of {}", TASKS.join(", ")))
         };
         let names: Vec<_> = names.split(',').map(parse_task).collect::<Result<_, _>>()?;
 
         if names.contains(&"restore") && !names.contains(&"save") {
-            bail!("--only: restore needs the snapshot of save");
+            bail!("--only: restore requires save, which creates the snapshot");
         }
-        Ok(TaskSelection { names, baseline_rounds: 1 })
+        Ok(TaskSelection { names, baseline_windows: 1 })
     }
 
     fn includes(&self, name: &str) -> bool {
@@ -81,22 +84,26 @@ impl TaskSelection {
     }
 }
 
-/// Runs the benchmark on both sides and prints the table. With `--alone`, only Mainstay runs, once.
+/// Benchmarks Mainstay and the reference, and prints the table. With `--alone`, only Mainstay runs,
+/// once.
 pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
     selection: &TaskSelection,
 ) -> anyhow::Result<()> {
     let mut table = MetricsTable::default();
     let sides =
-        if config.skips_reference { vec![Side::Mainstay] } else { turn_order(config.rounds) };
-    for (turn, side) in sides.into_iter().enumerate() {
+        if config.skips_reference { vec![Side::Mainstay] } else { run_order(config.rounds) };
+    for (run_index, side) in sides.into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
-        table.add_turn(side, run_turn(&config.server_spec(side, None), config, selection).await?);
+        table.add_run(
+            side,
+            benchmark_server(&config.server_spec(side, None), config, selection).await?,
+        );
     }
     if config.skips_reference {
         return Ok(());
@@ -108,27 +115,27 @@ pub(crate) async fn run_benchmark(
         binary_version(&config.reference_binary)?
     ));
     print_line(&format!(
-        "{} keys of {} B and {} updates of random ones; puts and reads beside it, 1,000 per second \
-         each, open loop, {BASELINE_ROUNDS} quiet rounds of {} s. Saved and restored by the \
-         tools beside each server. Medians of {} turns.\n",
+        "{} keys of {} B and {} random updates; 1,000 concurrent puts and reads per second each, \
+         open loop; {BASELINE_WINDOWS} baseline windows of {} s. Each server's own tools save and \
+         restore the snapshot. Medians of {} runs.\n",
         config.key_count,
         config.value_bytes,
         config.key_count * UPDATES_PERCENT / 100,
-        ROUND_TIME.as_secs(),
+        WINDOW_DURATION.as_secs(),
         config.rounds
     ));
     table.print();
     Ok(())
 }
 
-async fn run_turn(
+async fn benchmark_server(
     spec: &ServerSpec<'_>,
     config: &ComparisonConfig,
     selection: &TaskSelection,
-) -> anyhow::Result<TurnMetrics> {
+) -> anyhow::Result<RunMetrics> {
     remove_data_dir(&spec.data_dir)?;
-    let mut metrics = TurnMetrics::default();
-    probe_idle_disk(&spec.data_dir, &mut metrics).await.context("a bare file")?;
+    let mut metrics = RunMetrics::default();
+    probe_idle_disk(&spec.data_dir, &mut metrics).await.context("disk probe")?;
 
     let (mut server, _) = ServerProcess::start(spec).await?;
     let snapshot_path = spec.data_dir.with_extension("snapshot");
@@ -150,8 +157,8 @@ async fn run_turn(
     Ok(metrics)
 }
 
-/// Probes the disk without a server. No server can be faster than the disk.
-async fn probe_idle_disk(directory: &Path, metrics: &mut TurnMetrics) -> std::io::Result<()> {
+/// Measures the disk's latency while no server runs, which is a lower bound for any put latency.
+async fn probe_idle_disk(directory: &Path, metrics: &mut RunMetrics) -> std::io::Result<()> {
     let disk_probe = DiskProbe::start(directory)?;
     let total_span = sleep_timed(DISK_PROBE_TIME).await;
     add_max_disk_latency(metrics, 0, "no server", &disk_probe.stop()?, total_span);
@@ -161,7 +168,7 @@ async fn probe_idle_disk(directory: &Path, metrics: &mut TurnMetrics) -> std::io
 async fn measure_restore(
     spec: &ServerSpec<'_>,
     snapshot_path: &Path,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> anyhow::Result<()> {
     // Since etcd 3.6, only etcdutl can restore snapshots.
     let etcdutl = spec.binary.with_file_name("etcdutl");
@@ -183,7 +190,7 @@ async fn collect_metrics(
     config: &ComparisonConfig,
     snapshot_path: &Path,
     selection: &TaskSelection,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let key_count = config.key_count;
     let value_bytes = config.value_bytes;
@@ -204,15 +211,15 @@ async fn collect_metrics(
     fill_keys(&server.endpoint, random_updates).await?;
     tokio::time::sleep(PAUSE_AFTER_FILL).await;
 
-    let baseline = run_baseline_rounds(server, &spec.data_dir, selection.baseline_rounds).await?;
-    metrics.add(1, "quiet: p99.9 of puts, ms", baseline.put_p999_ms);
-    metrics.add(2, "quiet: largest ratio of two rounds", baseline.max_round_ratio);
-    metrics.add(2, "quiet: longest put, ms", baseline.max_put_ms);
-    metrics.add(2, "quiet: longest write of a bare file, ms", baseline.max_disk_write_ms);
+    let baseline = measure_baseline(server, &spec.data_dir, selection.baseline_windows).await?;
+    metrics.add(1, "baseline: p99.9 of puts, ms", baseline.put_p999_ms);
+    metrics.add(2, "baseline: largest ratio of two windows", baseline.max_window_ratio);
+    metrics.add(2, "baseline: longest put, ms", baseline.max_put_ms);
+    metrics.add(2, "baseline: longest write of the disk probe, ms", baseline.max_disk_write_ms);
     metrics.add(
         3,
-        "p99.9 of puts that is borne, ms",
-        baseline.put_p999_ms * baseline.max_round_ratio.max(P999_RATIO_MAX),
+        "acceptable p99.9 of puts, ms",
+        baseline.put_p999_ms * baseline.max_window_ratio.max(P999_RATIO_MAX),
     );
     metrics.add(4, "RSS, MB", process::read_stats(server.pid()).rss as f64 / MB);
 
@@ -245,11 +252,11 @@ async fn collect_metrics(
     }
     if selection.includes("compaction") {
         measure_compaction(server, &connection, data_dir, baseline.write_rate, metrics).await?;
-        metrics.add(50, "file after it, MB", file_size_bytes(&db_path) / MB);
+        metrics.add(50, "file after compaction, MB", file_size_bytes(&db_path) / MB);
     }
     if selection.includes("defragment") {
         repeat_task(server, data_dir, 60, "defragment again", run_defragment, metrics).await?;
-        metrics.add(70, "file after that, MB", file_size_bytes(&db_path) / MB);
+        metrics.add(70, "file after defragmenting, MB", file_size_bytes(&db_path) / MB);
     }
     Ok(())
 }
@@ -261,7 +268,7 @@ async fn measure_compaction(
     connection: &Connection,
     directory: &Path,
     baseline_write_rate: f64,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
     let disk_probe = DiskProbe::start(directory)?;
@@ -275,9 +282,9 @@ async fn measure_compaction(
     result?;
     let written_bytes = net_bytes_written(span.seconds());
 
-    // The space that the compaction frees is reused or released in the following seconds.
-    tokio::time::sleep(ROUND_TIME).await;
-    let total_written_bytes = net_bytes_written(span.seconds() + ROUND_TIME.as_secs_f64());
+    // Keep measuring, because the freed space is reused or released in the following seconds.
+    tokio::time::sleep(WINDOW_DURATION).await;
+    let total_written_bytes = net_bytes_written(span.seconds() + WINDOW_DURATION.as_secs_f64());
 
     let samples = probes.stop().await?;
     let disk_samples = disk_probe.stop()?;
@@ -292,12 +299,12 @@ async fn measure_compaction(
     Ok(())
 }
 
-/// Results of the rounds without maintenance.
+/// The results that were measured while no maintenance task ran.
 struct BaselineStats {
-    /// The median over all rounds of the p99.9 put latency.
+    /// The median over all baseline windows of the p99.9 put latency.
     put_p999_ms: f64,
-    /// The highest p99.9 of any round divided by the lowest.
-    max_round_ratio: f64,
+    /// The highest p99.9 of any baseline window divided by the lowest.
+    max_window_ratio: f64,
     /// The highest put latency. Puts cannot be expected to do better during a task.
     max_put_ms: f64,
     /// The slowest synced write of the disk probe.
@@ -306,34 +313,34 @@ struct BaselineStats {
     write_rate: f64,
 }
 
-async fn run_baseline_rounds(
+async fn measure_baseline(
     server: &ServerProcess,
     directory: &Path,
-    rounds: usize,
+    window_count: usize,
 ) -> Result<BaselineStats, GrpcError> {
-    let mut p999_by_round = Vec::new();
+    let mut p999_by_window = Vec::new();
     let mut max_put_ms = 0.0_f64;
     let initial_disk_bytes = process::disk_bytes_written(directory);
     let started_at = Instant::now();
     let disk_probe = DiskProbe::start(directory)?;
 
-    for _ in 0..rounds {
+    for _ in 0..window_count {
         let probes = ReadAndPutProbes::start(&server.endpoint).await?;
-        let span = sleep_timed(ROUND_TIME).await;
+        let span = sleep_timed(WINDOW_DURATION).await;
         let put_samples = probes.stop().await?.puts;
-        p999_by_round.push(latency_quantile(&put_samples, span, 0.999).as_secs_f64() * 1e3);
+        p999_by_window.push(latency_quantile(&put_samples, span, 0.999).as_secs_f64() * 1e3);
         max_put_ms = max_put_ms.max(max_latency(&put_samples, span).as_secs_f64() * 1e3);
     }
 
     let written_bytes = (process::disk_bytes_written(directory) - initial_disk_bytes) as f64;
     let disk_samples = disk_probe.stop()?;
     let max_disk_write = max_latency(&disk_samples, TimeSpan::since(started_at));
-    let max_p999 = p999_by_round.iter().copied().fold(f64::MIN, f64::max);
-    let min_p999 = p999_by_round.iter().copied().fold(f64::MAX, f64::min);
+    let max_p999 = p999_by_window.iter().copied().fold(f64::MIN, f64::max);
+    let min_p999 = p999_by_window.iter().copied().fold(f64::MAX, f64::min);
 
     Ok(BaselineStats {
-        put_p999_ms: median(p999_by_round.iter().copied()),
-        max_round_ratio: max_p999 / min_p999,
+        put_p999_ms: median(p999_by_window.iter().copied()),
+        max_window_ratio: max_p999 / min_p999,
         max_put_ms,
         max_disk_write_ms: max_disk_write.as_secs_f64() * 1e3,
         write_rate: written_bytes / started_at.elapsed().as_secs_f64(),
@@ -359,14 +366,14 @@ async fn repeat_task(
     position: u8,
     name: &str,
     mut run_task: impl AsyncFnMut() -> Result<(), GrpcError>,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let probes = ReadAndPutProbes::start(&server.endpoint).await?;
     let disk_probe = DiskProbe::start(directory)?;
 
     let started_at = Instant::now();
     let mut spans: Vec<TimeSpan> = Vec::new();
-    while started_at.elapsed() < ROUND_TIME && spans.len() < REPETITIONS_MAX {
+    while started_at.elapsed() < WINDOW_DURATION && spans.len() < REPETITIONS_MAX {
         let (result, span) = run_timed(run_task()).await;
         result?;
         spans.push(span);
@@ -386,14 +393,14 @@ async fn repeat_task(
 
 /// Records the longest write of the disk probe in `span`.
 fn add_max_disk_latency(
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
     position: u8,
     phase: &str,
     disk_samples: &[TimeSpan],
     span: TimeSpan,
 ) {
     let max_write_ms = max_latency(disk_samples, span).as_secs_f64() * 1e3;
-    metrics.add(position, format!("{phase}: longest write of a bare file, ms"), max_write_ms);
+    metrics.add(position, format!("{phase}: longest write of the disk probe, ms"), max_write_ms);
 }
 
 /// Runs etcdctl or etcdutl. If it fails, the error includes its stderr.

@@ -10,13 +10,13 @@ use tokio::task::JoinSet;
 use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError, encode_message};
 use crate::measure::loads::{KeySpace, LoadKind, numbered_key};
-use crate::measure::metrics::{MetricsTable, TurnMetrics, run_timed};
+use crate::measure::metrics::{MetricsTable, RunMetrics, run_timed};
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
-use crate::measure::rows::{BenchRow, Pacing};
-use crate::measure::runner::{RunPlan, run_row};
+use crate::measure::runner::{WorkloadPlan, run_workload};
 use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
 use crate::measure::stats::median;
+use crate::measure::workloads::{Pacing, Workload};
 use crate::scenarios::compare::ComparisonConfig;
 
 /// The list and put measurements use fewer keys than the startup measurement, by this factor.
@@ -26,26 +26,26 @@ const SMALL_VALUE_BYTES: usize = 1024;
 const PUTS_PER_SECOND: f64 = 100.0;
 const LISTING_CLIENTS: usize = 8;
 /// Interval at which the server's memory is sampled.
-const MEMORY_INTERVAL: Duration = Duration::from_millis(5);
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 /// Time that a server is given to release the memory that it needed only for startup.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
-/// Number of restarts per turn. The medians are reported.
-const RESTARTS: usize = 3;
+/// Number of restarts per run. The medians are reported.
+const RESTART_COUNT: usize = 3;
 
-/// Runs the benchmark on both sides and prints the table.
+/// Benchmarks Mainstay and the reference, and prints the table.
 pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
     let mut table = MetricsTable::default();
     let small_key_count = (config.key_count / SMALL_DATABASE_DIVISOR).max(1);
-    for (turn, side) in config.turn_order().into_iter().enumerate() {
+    for (run_index, side) in config.run_order().into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
 
         let spec = config.server_spec(side, None);
-        let mut metrics = TurnMetrics::default();
+        let mut metrics = RunMetrics::default();
         let server = fill_and_restart(&spec, small_key_count, SMALL_VALUE_BYTES).await?;
         measure_concurrent_lists(&server, small_key_count, &mut metrics)
             .await
@@ -55,7 +55,7 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
 
         measure_restarts(&spec, config, &mut metrics).await?;
         remove_data_dir(&spec.data_dir)?;
-        table.add_turn(side, metrics);
+        table.add_run(side, metrics);
     }
 
     print_line(&format!(
@@ -66,7 +66,7 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
     print_line(&format!(
         "Lists and puts: {small_key_count} keys of {SMALL_VALUE_BYTES} B. {LISTING_CLIENTS} \
          clients list all of them at once; {PUTS_PER_SECOND} puts per second of random keys. \
-         Start: {} keys of {} B, median of {RESTARTS} kills. Medians of {} turns.\n",
+         Start: {} keys of {} B, median of {RESTART_COUNT} kills. Medians of {} runs.\n",
         config.key_count, config.value_bytes, config.rounds
     ));
     table.print();
@@ -109,7 +109,7 @@ async fn fill_and_restart(
 async fn measure_concurrent_lists(
     server: &ServerProcess,
     key_count: u64,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let stats_before = process::read_stats(server.pid());
     let mut clients = JoinSet::new();
@@ -121,7 +121,7 @@ async fn measure_concurrent_lists(
     let memory_sampler = async {
         loop {
             peak_rss_anon = peak_rss_anon.max(process::read_stats(server.pid()).rss_anon);
-            tokio::time::sleep(MEMORY_INTERVAL).await;
+            tokio::time::sleep(MEMORY_SAMPLE_INTERVAL).await;
         }
     };
     let (list_results, span) = tokio::select! {
@@ -164,33 +164,31 @@ async fn measure_write_amplification(
     spec: &ServerSpec<'_>,
     config: &ComparisonConfig,
     key_count: u64,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> anyhow::Result<()> {
-    let row = BenchRow { kind: LoadKind::Put, pacing: Pacing::OpenLoop(PUTS_PER_SECOND) };
+    let workload = Workload { kind: LoadKind::Put, pacing: Pacing::OpenLoop(PUTS_PER_SECOND) };
     let key_space = KeySpace { key_count, value_bytes: SMALL_VALUE_BYTES, pinned_revision: 0 };
-    let plan_for = |duration| RunPlan { row, key_space, warm_up: Duration::ZERO, duration };
+    let plan_for =
+        |duration| WorkloadPlan { workload, key_space, warm_up: Duration::ZERO, duration };
 
     // Warm up first, because the server commits sooner than usual after an idle period.
-    run_row(&server.target(), &plan_for(config.duration / 2)).await?;
+    run_workload(&server.target(), &plan_for(config.duration / 2)).await?;
 
-    let read_write_counters = || {
-        [
-            process::read_stats(server.pid()).written_bytes,
-            process::disk_bytes_written(&spec.data_dir),
-        ]
-    };
-    let bytes_before = read_write_counters();
-    let result = run_row(&server.target(), &plan_for(config.duration)).await?;
-    anyhow::ensure!(result.errors == 0, "{}: {row}: {}", spec.name, result.last_error);
-    let bytes_after = read_write_counters();
+    let read_process_bytes = || process::read_stats(server.pid()).written_bytes;
+    let read_disk_bytes = || process::disk_bytes_written(&spec.data_dir);
+    let initial_process_bytes = read_process_bytes();
+    let initial_disk_bytes = read_disk_bytes();
+
+    let result = run_workload(&server.target(), &plan_for(config.duration)).await?;
+    anyhow::ensure!(result.error_count == 0, "{}: {workload}: {}", spec.name, result.last_error);
 
     let put_count = PUTS_PER_SECOND * config.duration.as_secs_f64();
-    for (index, source) in ["the process", "the whole disk"].into_iter().enumerate() {
-        metrics.add(
-            10,
-            format!("written for a put by {source}, KB"),
-            (bytes_after[index] - bytes_before[index]) as f64 / 1e3 / put_count,
-        );
+    for (source, written_bytes) in [
+        ("the process", read_process_bytes() - initial_process_bytes),
+        ("the whole disk", read_disk_bytes() - initial_disk_bytes),
+    ] {
+        let kb_per_put = written_bytes as f64 / 1e3 / put_count;
+        metrics.add(10, format!("written for a put by {source}, KB"), kb_per_put);
     }
     Ok(())
 }
@@ -198,14 +196,14 @@ async fn measure_write_amplification(
 async fn measure_restarts(
     spec: &ServerSpec<'_>,
     config: &ComparisonConfig,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> anyhow::Result<()> {
     fill_and_kill(spec, config.key_count, config.value_bytes).await?;
 
     let mut startup_seconds = Vec::new();
     let mut rss_anon_mb = Vec::new();
     let mut rss_mb = Vec::new();
-    for _ in 0..RESTARTS {
+    for _ in 0..RESTART_COUNT {
         let (server, startup_time) = ServerProcess::start(spec).await?;
         tokio::time::sleep(SETTLING_TIME).await;
 

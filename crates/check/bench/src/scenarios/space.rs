@@ -14,12 +14,12 @@ use crate::measure::fill::{FillPlan, fill_keys};
 use crate::measure::grpc_client::{Connection, Endpoint, GrpcError};
 use crate::measure::loads::{fetch_revision, numbered_key};
 use crate::measure::metrics::{
-    MetricsTable, ReadAndPutProbes, TimeSpan, TurnMetrics, run_timed, sleep_timed,
+    MetricsTable, ReadAndPutProbes, RunMetrics, TimeSpan, run_timed, sleep_timed,
 };
 use crate::measure::process::{self, MB};
 use crate::measure::report::print_line;
 use crate::measure::servers::{ServerProcess, ServerSpec, binary_version, remove_data_dir};
-use crate::measure::stats::turn_order;
+use crate::measure::stats::run_order;
 use crate::scenarios::compare::ComparisonConfig;
 
 /// Only keys whose number is a multiple of this survive the deletion.
@@ -35,17 +35,17 @@ const FILE_SIZE_INTERVAL: Duration = Duration::from_millis(250);
 /// The file counts as shrunk once its size is at most this multiple of the space in use.
 const SHRUNK_FILE_RATIO_MAX: f64 = 1.25;
 
-/// Runs the benchmark on both sides and prints the table.
+/// Benchmarks Mainstay and the reference, and prints the table.
 pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<()> {
     let mut table = MetricsTable::default();
-    for (turn, side) in turn_order(config.rounds).into_iter().enumerate() {
+    for (run_index, side) in run_order(config.rounds).into_iter().enumerate() {
         print_line(&format!(
-            "# turn {}: {}, load {}",
-            turn + 1,
+            "# run {}: {}, load {}",
+            run_index + 1,
             side.name(),
             process::load_average()
         ));
-        table.add_turn(side, run_turn(&config.server_spec(side, None), config).await?);
+        table.add_run(side, benchmark_server(&config.server_spec(side, None), config).await?);
     }
 
     print_line(&format!(
@@ -54,19 +54,22 @@ pub(crate) async fn run_benchmark(config: &ComparisonConfig) -> anyhow::Result<(
         binary_version(&config.reference_binary)?
     ));
     print_line(&format!(
-        "{} keys of {} B, nine of ten deleted and compacted; puts and reads beside it, 1,000 a \
-         second each, open loop. Medians of {} turns.\n",
+        "{} keys of {} B, nine of ten deleted and compacted; concurrent puts and reads, 1,000 a \
+         second each, open loop. Medians of {} runs.\n",
         config.key_count, config.value_bytes, config.rounds
     ));
     table.print();
     Ok(())
 }
 
-async fn run_turn(spec: &ServerSpec<'_>, config: &ComparisonConfig) -> anyhow::Result<TurnMetrics> {
+async fn benchmark_server(
+    spec: &ServerSpec<'_>,
+    config: &ComparisonConfig,
+) -> anyhow::Result<RunMetrics> {
     remove_data_dir(&spec.data_dir)?;
     let (mut server, _) = ServerProcess::start(spec).await?;
 
-    let mut metrics = TurnMetrics::default();
+    let mut metrics = RunMetrics::default();
     let result = collect_metrics(&server, spec, config, &mut metrics).await;
     server.ensure_running()?;
     result.with_context(|| spec.name.to_string())?;
@@ -80,7 +83,7 @@ async fn collect_metrics(
     server: &ServerProcess,
     spec: &ServerSpec<'_>,
     config: &ComparisonConfig,
-    metrics: &mut TurnMetrics,
+    metrics: &mut RunMetrics,
 ) -> Result<(), GrpcError> {
     let db_path = spec.data_dir.join("member/snap/db");
     let connection = Connection::open(&server.endpoint).await?;
@@ -104,7 +107,7 @@ async fn collect_metrics(
 
     let (shrink_result, shrink_span) =
         run_timed(measure_time_to_shrink(&connection, &db_path, compaction_span.end)).await;
-    metrics.add(30, "file is at most 1.25 of what is in use after, s", shrink_result?);
+    metrics.add(30, "time until the file is at most 1.25x the used size, s", shrink_result?);
     let status = fetch_status(&connection).await?;
     let written_bytes = process::read_stats(server.pid()).written_bytes - bytes_written_after;
     metrics.add(31, "file after 60 s, MB", file_size_bytes(&db_path) / MB);

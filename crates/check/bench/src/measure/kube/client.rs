@@ -11,7 +11,7 @@ use pb::request_op::Request::{RequestDeleteRange, RequestPut};
 use super::objects::{KubeObjects, KubeResource};
 use crate::measure::grpc_client::{Connection, GrpcError, encode_message};
 use crate::measure::loads::{
-    RANGE_PATH, Requester, TXN_PATH, mod_revision_after, txn_if_unchanged,
+    RANGE_PATH, RequestGenerator, TXN_PATH, mod_revision_after_txn, txn_if_unchanged,
 };
 use crate::measure::rng::LoadRng;
 
@@ -19,8 +19,8 @@ use crate::measure::rng::LoadRng;
 const PODS_PER_PAGE: i64 = 500;
 /// Size of a newly created pod.
 const NEW_POD_BYTES: usize = 2_500;
-/// Step size through the 100 slots of the request mix. It is coprime to 100, so it visits all.
-const STRIDE: u64 = 37;
+/// Step through the 100 slots of the request mix. Being coprime to 100, it reaches every slot.
+const REQUEST_MIX_STRIDE: u64 = 37;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KubeAction {
@@ -34,7 +34,7 @@ enum KubeAction {
 /// Returns the action for a request. Any 100 consecutive requests contain each action in its exact
 /// proportion, because a random number of expensive list requests would dominate the noise.
 fn action_for_request(request_number: u64) -> KubeAction {
-    match request_number * STRIDE % 100 {
+    match request_number * REQUEST_MIX_STRIDE % 100 {
         0..45 => KubeAction::Update(KubeResource::Leases),
         45..65 => KubeAction::Update(KubeResource::Pods),
         65..70 => KubeAction::Update(KubeResource::Nodes),
@@ -58,7 +58,7 @@ pub(crate) struct KubeClient {
     pod_to_delete: Option<(Bytes, i64)>,
 }
 
-impl Requester for KubeClient {
+impl RequestGenerator for KubeClient {
     async fn send_request(&mut self) -> Result<(), GrpcError> {
         let request_number = self.objects.requests.fetch_add(1, Ordering::Relaxed);
         match action_for_request(request_number) {
@@ -103,13 +103,13 @@ impl KubeClient {
     async fn update_object(&mut self, resource: KubeResource) -> Result<(), GrpcError> {
         // Each client updates its own objects, unless there are more clients than objects. With
         // shared objects, a slower server would be penalized with more conflicts.
-        let object_count = self.objects.count(resource);
+        let object_count = self.objects.initial_count(resource);
         let first_index = self.client_index % object_count;
         let owned_count = (object_count - first_index).div_ceil(self.client_count);
         let object_index = first_index + self.client_count * self.rng.below(owned_count);
 
         let key = resource.key(object_index);
-        let value = self.objects.value(&mut self.rng, resource.value_bytes());
+        let value = self.objects.random_value(&mut self.rng, resource.value_bytes());
         let put = RequestPut(pb::PutRequest { key: key.clone(), value, ..Default::default() });
 
         loop {
@@ -117,7 +117,7 @@ impl KubeClient {
                 self.mod_revisions.get(&(resource, object_index)).copied().unwrap_or(0);
             let request = txn_if_unchanged(key.clone(), expected_revision, put.clone());
             let response = self.send_txn(resource, request).await?;
-            let revision = mod_revision_after(&response);
+            let revision = mod_revision_after_txn(&response);
             if revision <= expected_revision {
                 return Err(GrpcError::Malformed(format!(
                     "{key:?} has no revision above {expected_revision}"
@@ -132,7 +132,8 @@ impl KubeClient {
     }
 
     async fn read_pods(&mut self, range_end: Bytes, limit: i64) -> Result<(), GrpcError> {
-        let key = KubeResource::Pods.key(self.rng.below(self.objects.count(KubeResource::Pods)));
+        let key =
+            KubeResource::Pods.key(self.rng.below(self.objects.initial_count(KubeResource::Pods)));
         let request = pb::RangeRequest { key, range_end, limit, ..Default::default() };
         let response = self.connection.unary_bytes(RANGE_PATH, encode_message(&request)).await?;
         if response.len() < KubeResource::Pods.value_bytes() {
@@ -163,7 +164,7 @@ impl KubeClient {
         lease: i64,
     ) -> Result<(Bytes, i64), GrpcError> {
         let key = self.objects.new_key(resource);
-        let value = self.objects.value(&mut self.rng, value_bytes);
+        let value = self.objects.random_value(&mut self.rng, value_bytes);
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
         let mut request = txn_if_unchanged(key.clone(), 0, RequestPut(put));
         request.failure.clear();
@@ -192,9 +193,9 @@ impl KubeClient {
 /// Returns the revision that a transaction wrote, or an error if its comparison failed.
 fn require_success(response: &pb::TxnResponse) -> Result<i64, GrpcError> {
     if !response.succeeded {
-        return Err(GrpcError::Malformed("a conflict on a key of a single client".into()));
+        return Err(GrpcError::Malformed("conflict on a key that only one client writes".into()));
     }
-    Ok(mod_revision_after(response))
+    Ok(mod_revision_after_txn(response))
 }
 
 #[cfg(test)]

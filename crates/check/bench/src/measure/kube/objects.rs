@@ -13,10 +13,10 @@ use crate::measure::loads::{DEFAULT_POD_COUNT, LEASE_GRANT_PATH, PODS_PER_NODE, 
 use crate::measure::rng::LoadRng;
 
 /// Number of puts per transaction while the server is being filled.
-const FILL_BATCH: usize = 64;
+const PUTS_PER_FILL_TXN: usize = 64;
 /// Number of concurrent transactions while the server is being filled.
-const FILL_IN_FLIGHT: usize = 8;
-/// Time that members are given to settle after being filled with the default number of pods.
+const CONCURRENT_FILL_TXNS: usize = 8;
+/// How long members get to finish background work after the default number of pods is written.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time to live of the lease that all events share, in seconds.
 const EVENT_TTL_SECONDS: i64 = 3_600;
@@ -98,21 +98,22 @@ impl KubeObjects {
 
         let mut puts = Vec::new();
         for resource in KubeResource::ALL {
-            puts.extend((0..objects.count(resource)).map(|number| pb::PutRequest {
+            puts.extend((0..objects.initial_count(resource)).map(|number| pb::PutRequest {
                 key: resource.key(number),
-                value: objects.value(&mut rng, resource.value_bytes()),
+                value: objects.random_value(&mut rng, resource.value_bytes()),
                 ..Default::default()
             }));
         }
 
         let connection = Connection::open(endpoint).await?;
         let mut fill_tasks = JoinSet::new();
-        let puts_per_task = puts.len().div_ceil(FILL_IN_FLIGHT).next_multiple_of(FILL_BATCH);
+        let puts_per_task =
+            puts.len().div_ceil(CONCURRENT_FILL_TXNS).next_multiple_of(PUTS_PER_FILL_TXN);
         for task_puts in puts.chunks(puts_per_task) {
             let connection = connection.clone();
             let task_puts = task_puts.to_vec();
             fill_tasks.spawn(async move {
-                for batch in task_puts.chunks(FILL_BATCH) {
+                for batch in task_puts.chunks(PUTS_PER_FILL_TXN) {
                     put_in_txn(&connection, batch.to_vec()).await?;
                 }
                 Ok(())
@@ -142,7 +143,7 @@ impl KubeObjects {
     }
 
     /// Returns the initial number of objects of this type.
-    pub(super) fn count(&self, resource: KubeResource) -> u64 {
+    pub(super) fn initial_count(&self, resource: KubeResource) -> u64 {
         match resource {
             KubeResource::Leases | KubeResource::Nodes => self.pod_count / PODS_PER_NODE,
             KubeResource::Pods => self.pod_count,
@@ -156,8 +157,8 @@ impl KubeObjects {
         format!("{}/bench/new-{}-{number:09}", resource.path(), self.revision).into()
     }
 
-    /// Returns random bytes without copying them.
-    pub(super) fn value(&self, rng: &mut LoadRng, len: usize) -> Bytes {
+    /// Returns a slice of the random buffer, which avoids generating or copying a value.
+    pub(super) fn random_value(&self, rng: &mut LoadRng, len: usize) -> Bytes {
         let offset = rng.below((RANDOM_POOL_BYTES - len) as u64) as usize;
         self.random_pool.slice(offset..offset + len)
     }

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn validate_events_rejects_duplicate_revision_missing_prev_kv_and_cancellation() {
+    fn watch_validation_rejects_duplicate_revision_missing_prev_kv_and_cancellation() {
         let mut last_revision = 4;
         assert_eq!(validate_events(&watch_response(5, false), &mut last_revision).unwrap(), 1);
         assert_eq!(validate_events(&pb::WatchResponse::default(), &mut last_revision).unwrap(), 0);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn verify_watches_fails_on_missing_or_extra_events() {
+    async fn watch_verification_fails_on_missing_or_extra_events() {
         let objects = KubeObjects::default();
         objects.changes[KubeResource::Pods as usize].store(2, Ordering::Relaxed);
 

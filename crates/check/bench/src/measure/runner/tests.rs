@@ -31,11 +31,11 @@ fn measurement_window_ignores_operations_outside_its_bounds() {
     assert!(is_close(result.p99_ms, 100.0), "{}", result.p99_ms);
     assert!(is_close(result.p999_ms, 500.0), "{}", result.p999_ms);
     assert!(is_close(result.max_ms, 500.0), "{}", result.max_ms);
-    assert_eq!((result.errors, result.last_error.as_str()), (3, "no"));
+    assert_eq!((result.error_count, result.last_error.as_str()), (3, "no"));
 }
 
 #[test]
-fn summarize_divides_cpu_time_by_operation_count() {
+fn cpu_time_is_reported_per_operation() {
     let window = MeasurementWindow::new(Duration::ZERO, Duration::from_secs(1));
     for _ in 0..10 {
         window.record(window.start, window.start + Duration::from_millis(1));
@@ -46,7 +46,8 @@ fn summarize_divides_cpu_time_by_operation_count() {
     end_counters.client.cpu_ns = 20_000;
     end_counters.server.written_bytes = 3_000_000;
 
-    let result = window.summarize(&[ResourceCounters::default(), end_counters]);
+    let counters = WindowResourceCounters { start: ResourceCounters::default(), end: end_counters };
+    let result = window.summarize(&counters);
     assert_eq!((result.cpu_us, result.client_cpu_us, result.written_mb), (50.0, 2.0, 3.0));
 }
 
@@ -87,8 +88,8 @@ async fn open_loop_measures_latency_from_scheduled_start() {
     let stall_duration = Duration::from_millis(400);
     tokio::spawn(run_stalling_server(listener, window.start + stall_duration));
 
-    let plan = RunPlan {
-        row: BenchRow { kind: LoadKind::Put, pacing: Pacing::OpenLoop(2000.0) },
+    let plan = WorkloadPlan {
+        workload: Workload { kind: LoadKind::Put, pacing: Pacing::OpenLoop(2000.0) },
         key_space: KeySpace { key_count: 10, value_bytes: 8, pinned_revision: 0 },
         warm_up: Duration::ZERO,
         duration: Duration::from_millis(500),
@@ -103,8 +104,8 @@ async fn open_loop_measures_latency_from_scheduled_start() {
     load.wait().await;
 
     let result = window.summarize(&counters);
-    assert_eq!((result.errors, result.last_error.as_str()), (0, ""));
-    let sample_count = window.counts.lock().expect("the mutex is not poisoned").latency.len();
+    assert_eq!((result.error_count, result.last_error.as_str()), (0, ""));
+    let sample_count = window.stats.lock().expect("the mutex is not poisoned").latency.len();
     assert!(
         (998.0 - 2.0 * connect_delay_ms..=1001.0).contains(&(sample_count as f64)),
         "{sample_count} of 1000"

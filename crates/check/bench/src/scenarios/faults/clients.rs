@@ -33,7 +33,7 @@ pub(super) struct FaultImpact {
     pub(super) elections: u64,
     /// Number of leases that expired despite keepalives. If no member responds, all leases count.
     pub(super) expired_leases: u64,
-    /// Number of watch streams that were closed. Each member has one.
+    /// Number of watch streams that were closed, out of one stream per member.
     pub(super) closed_watches: u64,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct FaultClients {
     started_at: Instant,
     initial_term: u64,
     stop_sender: watch::Sender<bool>,
-    /// One task per member. It returns the time at which each put was acknowledged, if it was.
+    /// One task per member, which returns each put's acknowledgement time, or `None` if it failed.
     writers: JoinSet<Vec<Option<Instant>>>,
     watches: JoinSet<()>,
     renewals: JoinSet<()>,
@@ -71,12 +71,12 @@ impl FaultClients {
             let request_union =
                 Some(pb::watch_request::RequestUnion::CreateRequest(create_request));
             stream.send(encode_message(&pb::WatchRequest { request_union }), false)?;
-            stream.next().await?.context("the watch is created")?;
+            stream.next().await?.context("the watch was not created")?;
             watches.spawn(async move { while let Ok(Some(_)) = stream.next().await {} });
             writers.spawn(run_writer(endpoint.clone(), stop_sender.subscribe()));
         }
 
-        let initial_term = highest_term(&endpoints).await;
+        let initial_term = fetch_highest_raft_term(&endpoints).await;
         Ok(FaultClients {
             endpoints,
             started_at: Instant::now(),
@@ -92,10 +92,10 @@ impl FaultClients {
     pub(super) async fn stop(mut self) -> anyhow::Result<FaultImpact> {
         self.stop_sender.send_replace(true);
         let stopped_at = Instant::now();
-        let puts: Vec<_> = self.writers.join_all().await.into_iter().flatten().collect();
+        let put_outcomes: Vec<_> = self.writers.join_all().await.into_iter().flatten().collect();
         // Include the start and the end of the run, so that an outage at either edge counts.
         let mut ack_times: Vec<_> =
-            puts.iter().flatten().copied().chain([self.started_at, stopped_at]).collect();
+            put_outcomes.iter().flatten().copied().chain([self.started_at, stopped_at]).collect();
         ack_times.sort_unstable();
         let longest_write_outage =
             ack_times.windows(2).map(|acks| acks[1] - acks[0]).max().unwrap_or_default();
@@ -115,8 +115,10 @@ impl FaultClients {
 
         Ok(FaultImpact {
             longest_write_outage,
-            failed_puts: puts.iter().filter(|put| put.is_none()).count() as u64,
-            elections: highest_term(&self.endpoints).await.saturating_sub(self.initial_term),
+            failed_puts: put_outcomes.iter().filter(|put| put.is_none()).count() as u64,
+            elections: fetch_highest_raft_term(&self.endpoints)
+                .await
+                .saturating_sub(self.initial_term),
             expired_leases: LEASE_COUNT as u64 - live_lease_count,
             closed_watches: std::iter::from_fn(|| self.watches.try_join_next()).count() as u64,
         })
@@ -170,7 +172,7 @@ async fn keep_lease_alive(endpoints: Vec<Endpoint>, id: i64) {
     }
 }
 
-async fn highest_term(endpoints: &[Endpoint]) -> u64 {
+async fn fetch_highest_raft_term(endpoints: &[Endpoint]) -> u64 {
     let mut max_term = 0;
     for endpoint in endpoints {
         let status_call =

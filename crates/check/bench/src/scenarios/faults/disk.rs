@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::{Context as _, ensure};
 use rustix::fs::{FallocateFlags, fallocate};
 
-/// Large enough for two WAL segments, the reserve and a small database. The image is sparse.
+/// Size of the sparse disk image. It holds two WAL segments, a small database, and the space that
+/// a member reserves for emergencies.
 const DISK_BYTES: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 4096;
 

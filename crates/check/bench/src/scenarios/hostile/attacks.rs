@@ -43,24 +43,90 @@ use Attack::{
     UnreadWatches, ZeroWindow,
 };
 
-/// All attacks, with their names and descriptions.
-pub(crate) const ATTACKS: [(Attack, &str, &str); 16] = [
-    (Nothing, "nothing", "nobody attacks"),
-    (IdleTcp, "idle-tcp", "10,000 connections that say nothing"),
-    (HalfHandshakes, "half-handshakes", "5,000 TLS handshakes that stop after the first message"),
-    (Handshakes, "handshakes", "1,000 TLS handshakes per second, given up after the first message"),
-    (SlowHeaders, "slow-headers", "2,000 HTTP/1 requests that end within 4 KiB of headers"),
-    (SlowBodies, "slow-bodies", "500 bodies of JSON that end after 1 MiB of 2"),
-    (HalfMessages, "half-messages", "1,000 connections with 60 KiB of a message of 2 MB"),
-    (EmptyStreams, "empty-streams", "100 connections with 1,000 calls each without a message"),
-    (RapidReset, "rapid-reset", "calls that are reset at once, as fast as they go"),
-    (PingFlood, "ping-flood", "PING frames as fast as they go"),
-    (SettingsFlood, "settings-flood", "SETTINGS frames as fast as they go"),
-    (ContinuationFlood, "continuation-flood", "headers without end, as fast as they go"),
-    (HeaderBombs, "header-bombs", "100 connections, 100 calls each whose headers unpack to 4 MB"),
-    (UnreadRanges, "unread-ranges", "10 clients ask for 100 MB each and read nothing"),
-    (ZeroWindow, "zero-window", "10 clients ask for 100 MB each and open no window"),
-    (UnreadWatches, "unread-watches", "10,000 watches of the healthy client's key, never read"),
+/// An attack, with its name for `--attacks` and its description for the result table.
+pub(crate) struct AttackCase {
+    pub(crate) attack: Attack,
+    pub(crate) name: &'static str,
+    pub(crate) description: &'static str,
+}
+
+pub(crate) const ATTACKS: [AttackCase; 16] = [
+    AttackCase { attack: Nothing, name: "nothing", description: "no attack (control)" },
+    AttackCase {
+        attack: IdleTcp,
+        name: "idle-tcp",
+        description: "10,000 connections that send nothing",
+    },
+    AttackCase {
+        attack: HalfHandshakes,
+        name: "half-handshakes",
+        description: "5,000 TLS handshakes that stop after the first message",
+    },
+    AttackCase {
+        attack: Handshakes,
+        name: "handshakes",
+        description: "1,000 TLS handshakes per second, given up after the first message",
+    },
+    AttackCase {
+        attack: SlowHeaders,
+        name: "slow-headers",
+        description: "2,000 HTTP/1 requests that end within 4 KiB of headers",
+    },
+    AttackCase {
+        attack: SlowBodies,
+        name: "slow-bodies",
+        description: "500 bodies of JSON that end after 1 MiB of 2",
+    },
+    AttackCase {
+        attack: HalfMessages,
+        name: "half-messages",
+        description: "1,000 connections with 60 KiB of a message of 2 MB",
+    },
+    AttackCase {
+        attack: EmptyStreams,
+        name: "empty-streams",
+        description: "100 connections with 1,000 calls each without a message",
+    },
+    AttackCase {
+        attack: RapidReset,
+        name: "rapid-reset",
+        description: "calls that are reset immediately, at the maximum rate",
+    },
+    AttackCase {
+        attack: PingFlood,
+        name: "ping-flood",
+        description: "PING frames at the maximum rate",
+    },
+    AttackCase {
+        attack: SettingsFlood,
+        name: "settings-flood",
+        description: "SETTINGS frames at the maximum rate",
+    },
+    AttackCase {
+        attack: ContinuationFlood,
+        name: "continuation-flood",
+        description: "endless headers, at the maximum rate",
+    },
+    AttackCase {
+        attack: HeaderBombs,
+        name: "header-bombs",
+        description: "100 connections, 100 calls each whose headers unpack to 4 MB",
+    },
+    AttackCase {
+        attack: UnreadRanges,
+        name: "unread-ranges",
+        description: "10 clients ask for 100 MB each and read nothing",
+    },
+    AttackCase {
+        attack: ZeroWindow,
+        name: "zero-window",
+        description: "10 clients ask for 100 MB each and open no window",
+    },
+    AttackCase {
+        attack: UnreadWatches,
+        name: "unread-watches",
+        description: "10,000 watches of the healthy client's key, never read",
+    },
 ];
 
 impl Attack {
@@ -108,15 +174,21 @@ impl AttackPlan {
         let plan = Arc::new(self);
         match plan.attack {
             Nothing => tokio::time::sleep_until(plan.deadline).await,
-            IdleTcp => plan.hold_connections(10_000, |_| Vec::new()).await,
+            IdleTcp => plan.keep_connections_open(10_000, |_| Vec::new()).await,
             HalfHandshakes => {
-                plan.clone().hold_connections(5_000, move |plan| plan.client_hello.clone()).await
+                plan.clone()
+                    .keep_connections_open(5_000, move |plan| plan.client_hello.clone())
+                    .await
             }
             Handshakes => plan.flood_with_handshakes(1_000).await,
-            SlowHeaders => plan.hold_connections(2_000, |_| incomplete_headers_payload()).await,
-            SlowBodies => plan.hold_connections(500, |_| incomplete_body_payload()).await,
-            HalfMessages => plan.hold_connections(1_000, |_| incomplete_message_payload()).await,
-            EmptyStreams => plan.hold_connections(100, |_| empty_streams_payload(1_000)).await,
+            SlowHeaders => {
+                plan.keep_connections_open(2_000, |_| incomplete_headers_payload()).await
+            }
+            SlowBodies => plan.keep_connections_open(500, |_| incomplete_body_payload()).await,
+            HalfMessages => {
+                plan.keep_connections_open(1_000, |_| incomplete_message_payload()).await
+            }
+            EmptyStreams => plan.keep_connections_open(100, |_| empty_streams_payload(1_000)).await,
             RapidReset => plan.flood_with_frames(rapid_reset_payload).await,
             PingFlood => {
                 plan.flood_with_frames(repeat_payload(
@@ -130,8 +202,8 @@ impl AttackPlan {
                 ))
                 .await
             }
-            ContinuationFlood => plan.flood_with_frames(continuation_generator()).await,
-            HeaderBombs => plan.hold_connections(100, |_| header_bombs_payload(100)).await,
+            ContinuationFlood => plan.flood_with_frames(continuation_frame_generator()).await,
+            HeaderBombs => plan.keep_connections_open(100, |_| header_bombs_payload(100)).await,
             UnreadRanges => plan.send_without_reading(10, large_range_payload(WINDOW_MAX)).await,
             ZeroWindow => plan.send_without_reading(10, large_range_payload(0)).await,
             UnreadWatches => plan.send_without_reading(10, watches_payload(plan.key, 1_000)).await,
@@ -148,12 +220,12 @@ impl AttackPlan {
         Some(socket)
     }
 
-    fn is_over(&self) -> bool {
+    fn is_past_deadline(&self) -> bool {
         Instant::now() >= self.deadline
     }
 
     /// Holds open `count` connections that send one payload and then stay silent.
-    async fn hold_connections(
+    async fn keep_connections_open(
         self: &Arc<Self>,
         count: usize,
         build_payload: fn(&AttackPlan) -> Vec<u8>,
@@ -162,7 +234,7 @@ impl AttackPlan {
         let payload: Arc<[u8]> = build_payload(self).into();
 
         for index in 0..count {
-            if self.is_over() {
+            if self.is_past_deadline() {
                 break;
             }
 
@@ -193,7 +265,7 @@ impl AttackPlan {
     /// them.
     async fn flood_with_frames(self: &Arc<Self>, build_payload: impl Fn(u32) -> Bytes) {
         let flood_one_connection = || async {
-            while !self.is_over() {
+            while !self.is_past_deadline() {
                 if let Some(socket) = self.connect().await {
                     let exchange = send_repeatedly(socket, &build_payload);
                     if tokio::time::timeout_at(self.deadline, exchange).await.is_ok() {
@@ -211,7 +283,7 @@ impl AttackPlan {
         let mut tasks = tokio::task::JoinSet::new();
         let mut ticker =
             tokio::time::interval(Duration::from_micros(1_000_000 / handshakes_per_second));
-        while !self.is_over() {
+        while !self.is_past_deadline() {
             ticker.tick().await;
             let plan = Arc::clone(self);
             tasks.spawn(async move {
@@ -328,7 +400,7 @@ fn repeat_payload(payload: Vec<u8>) -> impl Fn(u32) -> Bytes {
 }
 
 /// Returns a generator that starts a header block and then continues it forever.
-fn continuation_generator() -> impl Fn(u32) -> Bytes {
+fn continuation_frame_generator() -> impl Fn(u32) -> Bytes {
     let mut header_block = Vec::new();
     while header_block.len() < 16_000 {
         header_block.extend([0, 1, b'x', 100]);

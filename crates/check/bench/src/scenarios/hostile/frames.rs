@@ -48,7 +48,7 @@ pub(super) fn encode_headers(path: &str) -> Vec<u8> {
     push_literal_header(&mut block, PATH_INDEX, path);
     push_literal_header(&mut block, AUTHORITY_INDEX, "bench");
 
-    // The index of content-type, 31, needs a second byte.
+    // `content-type` has the static table index 31, which HPACK encodes in two bytes as 15 + 16.
     block.extend([0x0f, 16]);
     push_string(&mut block, "application/grpc");
 
@@ -76,7 +76,7 @@ pub(super) fn encode_header_bomb(path: &str, is_first_call: bool) -> Vec<u8> {
     if is_first_call {
         block.push(0x40);
         push_string(&mut block, "x");
-        // The length 3,900 is encoded as 127 and two bytes for the rest.
+        // HPACK encodes the length 3,900 as the prefix 127, followed by the remainder in two bytes.
         let remaining_len = 3_900 - 127;
         block.extend([0x7f, (remaining_len & 0x7f) as u8 | 0x80, (remaining_len >> 7) as u8]);
         block.extend(std::iter::repeat_n(b'v', 3_900));

@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use mainstay_testing::{UpstreamBinary, find_upstream_binary};
 use servers::{TestDirectory, mainstay_binary};
 
-/// Rows that cover every kind of workload, in both open and closed loops.
+/// A value for `--rows` that covers every kind of workload, in both open and closed loops.
 const ROWS: &str = "put@1,put@200/s,range@8,range-serializable@2,txn@4,page500@2,page500-pinned@2,\
     count@2,keepalive@8,watch20s4@50/s,watch20s1@2,watchkeys20s2@50/s,kube100@200/s";
 
@@ -74,7 +74,7 @@ fn run_compare(
         &seconds.to_string(),
         "--ours-flags",
         LONG_TIMEOUT_FLAG,
-        // With the long timeout, upstream would also delay its first election by that much.
+        // Upstream keeps the default timeout, because a long one would delay its first election.
         "--theirs-flags",
         if reference_path == mainstay_path { LONG_TIMEOUT_FLAG } else { "--election-timeout=1000" },
         "--warm-up",
@@ -94,7 +94,7 @@ fn are_both_sides_positive(cell: &str) -> bool {
 }
 
 #[test]
-fn compare_measures_every_workload_without_errors() {
+fn bench_compare_measures_every_workload_without_errors() {
     let mut pending_rows: Vec<&str> = ROWS.split(',').collect();
     let mut seconds = 0.2;
 
@@ -122,14 +122,14 @@ fn compare_measures_every_workload_without_errors() {
 }
 
 #[test]
-fn compare_succeeds_over_mutual_tls() {
+fn bench_compare_succeeds_over_mutual_tls() {
     let rows = run_compare(&mainstay_binary(), "--tls", "put@4,range@200/s,watch20s4@50/s", 0.2);
     assert_eq!(rows.len(), 3, "{rows:?}");
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
 }
 
 #[test]
-fn compare_succeeds_against_upstream_etcd() {
+fn bench_compare_succeeds_against_upstream_etcd() {
     let Some(upstream_path) = find_upstream_binary(UpstreamBinary::Etcd) else { return };
     let rows = run_compare(
         &upstream_path,
@@ -141,7 +141,7 @@ fn compare_succeeds_against_upstream_etcd() {
     assert!(rows.iter().all(|row| row.last().is_some_and(|errors| errors == "0 / 0")), "{rows:?}");
 }
 
-/// Runs one short turn of `command` with `--alone`.
+/// Runs a subcommand of `bench` once and briefly, without a reference server.
 fn run_mainstay_only(command: &str, extra_args: &[&str]) -> Output {
     let directory = TestDirectory::new("bench-alone");
     let mainstay_path = mainstay_binary().display().to_string();
@@ -169,7 +169,7 @@ fn cluster_benchmark_runs_kube_workload_and_reports_thread_costs() {
 }
 
 #[test]
-fn compare_passes_flags_to_server_and_fails_on_rejected_requests() {
+fn bench_compare_forwards_server_flags_and_fails_on_rejected_requests() {
     let flags = "--max-txn-ops=200 --max-request-bytes=100";
     let output = run_mainstay_only("compare", &["--rows", "kube100@1", "--ours-flags", flags]);
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -178,7 +178,7 @@ fn compare_passes_flags_to_server_and_fails_on_rejected_requests() {
 
 #[test]
 #[ignore = "soak: measures in windows of 0.2 s, and waits for an idle machine"]
-fn big_benchmark_reports_loading_restart_hash_kv_and_read_metrics() {
+fn bench_big_reports_metrics_for_every_phase() {
     let directory = TestDirectory::new("bench-big");
     let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
@@ -218,7 +218,7 @@ fn big_benchmark_reports_loading_restart_hash_kv_and_read_metrics() {
 }
 
 #[test]
-fn scale_benchmark_reports_list_restart_and_disk_write_metrics() {
+fn bench_scale_reports_metrics_for_every_phase() {
     let directory = TestDirectory::new("bench-scale");
     let mainstay_path = mainstay_binary().display().to_string();
     let dir = directory.path().display().to_string();
@@ -234,7 +234,7 @@ fn scale_benchmark_reports_list_restart_and_disk_write_metrics() {
 }
 
 #[test]
-fn bench_rejects_unknown_flag_invalid_row_and_unknown_subcommand() {
+fn bench_rejects_unknown_flag_invalid_workload_and_unknown_subcommand() {
     for args in [
         &["compare", "--dir", "x", "--ours", "a", "--theirs", "b", "--rowz", "put@1"][..],
         &["run", "--target", "127.0.0.1:1", "--rows", "put"],
