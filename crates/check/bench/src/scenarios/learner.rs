@@ -74,7 +74,7 @@ async fn benchmark_learner_join(
     side: Side,
 ) -> anyhow::Result<RunMetrics> {
     let mut cluster =
-        BenchCluster::start_with_flags(config, side, &short_raft_log_flags(side)).await?;
+        BenchCluster::start_with_flags(config, side, &member_flags(config, side)).await?;
     let leader_index = cluster.wait_for_leader().await?;
     let endpoint = cluster.members[leader_index].server.endpoint.clone();
 
@@ -139,6 +139,13 @@ async fn benchmark_learner_join(
     Ok(metrics)
 }
 
+/// Returns the flags for every member. The user's flags come last, so that they take precedence.
+fn member_flags(config: &ComparisonConfig, side: Side) -> Vec<String> {
+    let mut flags = short_raft_log_flags(side);
+    flags.extend_from_slice(&config.flags[side]);
+    flags
+}
+
 /// Returns flags that keep the Raft log so short that a new member needs a snapshot.
 fn short_raft_log_flags(side: Side) -> Vec<String> {
     let catch_up_flag = match side {
@@ -159,7 +166,7 @@ fn prepare_learner_spec<'a>(
         .iter()
         .map(|member| (member.spec.name.to_owned(), member.spec.peer_address()))
         .collect();
-    let mut flags = short_raft_log_flags(side);
+    let mut flags = member_flags(config, side);
     flags.push("--initial-cluster-state=existing".to_owned());
 
     let spec = ServerSpec {
@@ -405,6 +412,35 @@ async fn run_writer(
             stats.latency.record(latency_ns).expect("the histogram resizes automatically");
         } else {
             stats.failure_count += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::measure::stats::PerSide;
+
+    #[test]
+    fn learner_benchmark_appends_user_flags_to_its_own() {
+        let config = ComparisonConfig {
+            mainstay_binary: "mainstay".into(),
+            reference_binary: "upstream".into(),
+            flags: PerSide { mainstay: vec!["--a".into()], reference: vec!["--b".into()] },
+            skips_reference: false,
+            directory: "unused".into(),
+            ports: ServerPorts { client: 1, peer: 2 },
+            rounds: 1,
+            key_count: 1,
+            value_bytes: 1,
+            warm_up: Duration::ZERO,
+            duration: Duration::ZERO,
+        };
+
+        for (side, user_flag) in [(Side::Mainstay, "--a"), (Side::Reference, "--b")] {
+            let mut flags = member_flags(&config, side);
+            assert_eq!(flags.pop().as_deref(), Some(user_flag));
+            assert_eq!(flags, short_raft_log_flags(side));
         }
     }
 }
