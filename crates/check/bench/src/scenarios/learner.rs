@@ -78,7 +78,7 @@ async fn benchmark_learner_join(
     let leader_index = cluster.wait_for_leader().await?;
     let endpoint = cluster.members[leader_index].server.endpoint.clone();
 
-    let batch_size = (400_000 / config.value_bytes as u64).clamp(1, 100);
+    let batch_size = puts_per_fill_txn(config.value_bytes);
     let key_count = config.key_count;
     let value_bytes = config.value_bytes;
     let fill_plan = FillPlan {
@@ -137,6 +137,11 @@ async fn benchmark_learner_join(
     promoted_member.server.kill();
     remove_data_dir(&learner_spec.data_dir)?;
     Ok(metrics)
+}
+
+/// Returns how many puts fit into a transaction of about 400 KB, between 1 and 100.
+fn puts_per_fill_txn(value_bytes: usize) -> u64 {
+    (400_000 / value_bytes.max(1) as u64).clamp(1, 100)
 }
 
 /// Returns the flags for every member. The user's flags come last, so that they take precedence.
@@ -420,6 +425,11 @@ async fn run_writer(
 mod tests {
     use super::*;
     use crate::measure::stats::PerSide;
+
+    #[test]
+    fn fill_transaction_has_1_to_100_puts_for_any_value_size() {
+        assert_eq!([0, 4_096, 1_000_000].map(puts_per_fill_txn), [100, 97, 1]);
+    }
 
     #[test]
     fn learner_benchmark_appends_user_flags_to_its_own() {
