@@ -97,7 +97,7 @@ async fn dispatch(command: &BenchCommand) -> anyhow::Result<()> {
         BenchCommand::Big { servers, transports } => run_big_scenario(servers, transports).await,
         BenchCommand::Failover { servers, times, fault } => {
             let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;
-            failover::run_benchmark(&config, *times, fault.as_deref()).await
+            failover::run_benchmark(&config, usize::from(*times), fault.as_deref()).await
         }
         BenchCommand::Faults { servers, only } => {
             let config = prepare_comparison(servers, MINIMAL_DEFAULTS)?;

@@ -56,8 +56,8 @@ pub(crate) enum BenchCommand {
         #[command(flatten)]
         servers: ServerArgs,
         /// How many times each fault is injected.
-        #[arg(long, default_value_t = 30)]
-        times: usize,
+        #[arg(long, default_value_t = 30, value_parser = value_parser!(u16).range(1..))]
+        times: u16,
         /// Inject only this fault: kill, pause, end (SIGTERM), or partition (requires root).
         #[arg(long)]
         fault: Option<String>,

@@ -247,3 +247,20 @@ fn bench_rejects_unknown_flag_invalid_workload_and_unknown_subcommand() {
         assert!(String::from_utf8_lossy(&output.stderr).contains(invalid_arg), "{args:?}");
     }
 }
+
+/// Runs `bench` with server binaries that do not exist, asserts that it fails, and returns stderr.
+fn run_bench_expecting_error(args: &[&str]) -> String {
+    let directory = TestDirectory::new("bench-usage");
+    let dir = directory.path().display().to_string();
+    let server_args = ["--ours", "/nonexistent", "--theirs", "/nonexistent", "--dir", &dir];
+
+    let output = run_bench(&[args, &server_args].concat());
+    assert!(!output.status.success(), "{args:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[test]
+fn bench_failover_rejects_zero_repetitions() {
+    let stderr = run_bench_expecting_error(&["failover", "--times", "0"]);
+    assert!(stderr.contains("--times"), "{stderr}");
+}
