@@ -264,3 +264,9 @@ fn bench_failover_rejects_zero_repetitions() {
     let stderr = run_bench_expecting_error(&["failover", "--times", "0"]);
     assert!(stderr.contains("--times"), "{stderr}");
 }
+
+#[test]
+fn bench_hostile_rejects_unknown_attack_name() {
+    let stderr = run_bench_expecting_error(&["hostile", "--attacks", "idle-tcp,typo"]);
+    assert!(stderr.contains("unknown attack typo;"), "{stderr}");
+}

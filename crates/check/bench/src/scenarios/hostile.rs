@@ -70,10 +70,14 @@ pub(crate) async fn run_benchmark(
     config: &ComparisonConfig,
     selection: Option<&str>,
 ) -> anyhow::Result<()> {
-    let is_selected = |name: &str| {
-        selection
-            .is_none_or(|selection| selection.split(',').any(|selected_name| selected_name == name))
+    let all_names = ATTACKS.map(|case| case.name);
+    let selected_names: Vec<&str> = match selection {
+        Some(selection) => selection.split(',').collect(),
+        None => all_names.to_vec(),
     };
+    if let Some(unknown_name) = selected_names.iter().find(|name| !all_names.contains(name)) {
+        bail!("unknown attack {unknown_name}; --attacks accepts {}", all_names.join(", "));
+    }
 
     // Give the healthy client real-time priority. Servers and attackers do not inherit it.
     set_scheduling_policy(&["--fifo", "--reset-on-fork"], 1)
@@ -87,7 +91,7 @@ pub(crate) async fn run_benchmark(
         "| --- | --- | --- | --- | --- |".to_owned(),
     ];
     for AttackCase { attack, name, description } in
-        ATTACKS.into_iter().filter(|case| is_selected(case.name))
+        ATTACKS.into_iter().filter(|case| selected_names.contains(&case.name))
     {
         let mut results_by_side = PerSide::<Option<AttackResult>>::default();
         for side in run_order(config.rounds) {
